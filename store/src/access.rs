@@ -32,6 +32,7 @@ pub use caller::{Caller, NOBODY};
 pub use records::{Switch, is_uuid};
 pub use rules::{Access, Kind, Rules, Whole};
 pub use seen::{Need, Seen};
+pub(crate) use translate::NAMED;
 pub use translate::translate;
 
 #[doc(hidden)]

@@ -63,7 +63,6 @@ impl Addresses {
         &self.moved
     }
 
-    /// All addresses, by name.
     pub(crate) const fn all(&self) -> &BTreeMap<String, Ipv4Addr> {
         &self.by_name
     }

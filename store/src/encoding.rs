@@ -1,8 +1,7 @@
-//! The encoding of everything that is stored or sent, except JSON, and hexadecimal digits.
+//! The encodings of what is stored or sent: postcard, JSON, times and hexadecimal digits.
 
 use serde::{Serialize, de::DeserializeOwned};
 
-/// Encodes a value.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     let encoded = postcard::to_allocvec(value);
     debug_assert!(encoded.is_ok(), "only types without a length cannot be encoded");
@@ -23,6 +22,20 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 /// differ.
 pub(crate) fn decode_all<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     decode_start(bytes).filter(|(_, rest)| rest.is_empty()).map(|(value, _)| value)
+}
+
+pub(crate) fn to_json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).unwrap_or_default()
+}
+
+pub(crate) fn from_json<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    serde_json::from_slice(bytes).ok()
+}
+
+/// Milliseconds since 1970 as Consul writes a time.
+pub(crate) fn rfc3339(ms: u64) -> String {
+    let time = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    time.unwrap_or_default().to_string()
 }
 
 /// Bytes as hexadecimal digits.

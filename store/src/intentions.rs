@@ -11,12 +11,14 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::names;
+use crate::{
+    encoding::{rfc3339, to_json},
+    names,
+};
 
 /// Stands for all services.
 pub const ALL: &str = "*";
@@ -91,14 +93,9 @@ impl Intention {
 
     /// The rule in the words of Consul.
     pub fn shown(&self) -> String {
-        format!(
-            "{} default/{} => default/{} (ID: {}, Precedence: {})",
-            self.action().to_uppercase(),
-            self.source,
-            self.destination,
-            self.id,
-            self.precedence()
-        )
+        let Self { source, destination, id, .. } = self;
+        let (action, rank) = (self.action().to_uppercase(), self.precedence());
+        format!("{action} default/{source} => default/{destination} (ID: {id}, Precedence: {rank})")
     }
 
     /// A name on one side. The rule is about it, or about all.
@@ -112,12 +109,8 @@ impl Intention {
 
     /// The JSON that clients of Consul know.
     pub fn json(&self) -> Value {
-        let time = |ms: u64| {
-            let time = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
-            time.unwrap_or_default().to_string()
-        };
         let content = Self { create_index: 0, modify_index: 0, ..self.clone() };
-        let hash = Sha256::digest(serde_json::to_vec(&content).unwrap_or_default());
+        let hash = Sha256::digest(to_json(&content));
         json!({
             "ID": self.id,
             "Description": self.description,
@@ -131,8 +124,8 @@ impl Intention {
             "DefaultPort": self.port,
             "Meta": self.meta,
             "Precedence": self.precedence(),
-            "CreatedAt": time(self.created),
-            "UpdatedAt": time(self.updated),
+            "CreatedAt": rfc3339(self.created),
+            "UpdatedAt": rfc3339(self.updated),
             "Hash": STANDARD.encode(hash),
             "CreateIndex": self.create_index,
             "ModifyIndex": self.modify_index,
@@ -147,7 +140,6 @@ pub struct Intentions {
     by_names: BTreeSet<ByNames>,
 }
 
-/// In the order of the IDs.
 #[derive(Clone, Debug)]
 struct ById(Arc<Intention>);
 

@@ -97,7 +97,6 @@ impl Usage {
         usage.total = usage.total + bytes - old.unwrap_or(0);
     }
 
-    /// The number of records of a kind.
     pub(crate) fn count(&self, kind: &str) -> usize {
         self.0.get(kind).map_or(0, |usage| usage.sizes.len())
     }

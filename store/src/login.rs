@@ -120,17 +120,14 @@ impl Method {
     /// The method has no such name, or a `}` is missing.
     pub(crate) fn fill(&self, text: &str, somebody: &Identity) -> Result<String, BindNameError> {
         let (known, mut out, mut rest) = (self.anybody(), String::new(), text);
-        while let Some(at) = rest.find("${") {
-            out.push_str(&rest[..at]);
-            let inner = &rest[at + 2..];
-            let end = inner.find('}').ok_or(BindNameError::Unclosed)?;
-            let name = inner[..end].trim();
+        while let Some((head, tail)) = rest.split_once("${") {
+            let (name, tail) = tail.split_once('}').ok_or(BindNameError::Unclosed)?;
+            let name = name.trim();
             known.value(name).ok_or_else(|| BindNameError::UnknownVariable(name.into()))?;
-            out.push_str(somebody.value(name).unwrap_or_default());
-            rest = &inner[end + 1..];
+            out.extend([head, somebody.value(name).unwrap_or_default()]);
+            rest = tail;
         }
-        out.push_str(rest);
-        Ok(out)
+        Ok(out + rest)
     }
 }
 

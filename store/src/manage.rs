@@ -79,7 +79,7 @@ pub use invitation::{InvitationTerms, check_name};
 #[doc(hidden)]
 pub use request::UNKNOWN_TOKEN;
 pub use request::{Manage, Managed, News, Proof, Question};
-pub(crate) use request::{Plan, PlanContext, ReplicationStatus, Then, delete, put};
+pub(crate) use request::{Plan, PlanContext, ReplicationStatus, Then};
 pub use route::{Right, Route};
 pub use routes::ROUTES;
 pub(crate) use routes::{finish, handed_over, plan};

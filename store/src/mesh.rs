@@ -269,9 +269,8 @@ impl Shape {
             Number(max) => {
                 let written = field.value.as_str().and_then(|text| text.parse().ok());
                 let number = written.or_else(|| unsigned(field.value.as_number()?));
-                let number = number.filter(|number| *number <= max).map(Value::from);
-                number
-                    .ok_or_else(|| format!("{name} must be a whole number from 0 to {max}").into())
+                let wrong = || format!("{name} must be a whole number from 0 to {max}");
+                Ok(number.filter(|number| *number <= max).ok_or_else(wrong)?.into())
             }
             Time => {
                 let nanoseconds = field.duration()?.unwrap_or_default().as_nanos();
@@ -301,10 +300,7 @@ impl Shape {
                     Value::Object(only) => vec![only],
                     _ => field.objects()?,
                 };
-                items
-                    .into_iter()
-                    .map(|item| Ok(Value::from(settings.decode(name, item)?)))
-                    .collect()
+                items.into_iter().map(|item| settings.decode(name, item).map(Value::from)).collect()
             }
             Text | FileMode | Choice(_) | Either(..) | Namespace => {
                 let text = field.text()?.unwrap_or_default();

@@ -161,12 +161,6 @@ pub enum Presence {
     Left,
 }
 
-impl Presence {
-    const fn is_gone(&self) -> bool {
-        matches!(self, Self::Failed | Self::Left)
-    }
-}
-
 /// Something that the driver has to do.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
@@ -351,12 +345,9 @@ impl Replica {
     /// without waiting for the timeout.
     pub fn set_presence(&mut self, presence: BTreeMap<NodeId, Presence>) {
         let leader = self.leader();
-        let was_alive =
-            leader.is_some_and(|l| !matches!(self.presence.get(&l), Some(Presence::Failed)));
+        let was_alive = leader.is_some_and(|l| self.presence.get(&l) != Some(&Presence::Failed));
         self.presence = presence;
-        let has_failed =
-            leader.is_some_and(|l| self.presence.get(&l).is_some_and(Presence::is_gone));
-        if was_alive && has_failed {
+        if was_alive && leader.is_some_and(|l| self.is_gone(&l)) {
             self.hasten();
         }
     }
@@ -459,6 +450,11 @@ impl Replica {
         self.raft.as_ref().is_some_and(|r| r.raft.state == StateRole::Leader)
     }
 
+    /// Whether membership says that a server has failed or left.
+    fn is_gone(&self, node: &NodeId) -> bool {
+        matches!(self.presence.get(node), Some(Presence::Failed | Presence::Left))
+    }
+
     /// Whether this server's number was removed from the log.
     fn is_removed(&self) -> bool {
         self.state.servers().was_removed(self.identity.id)
@@ -467,14 +463,6 @@ impl Replica {
     fn node_of(&self, id: u64) -> Option<NodeId> {
         let listed = self.state.servers().get(id).map(|s| s.node);
         listed.or_else(|| self.senders.get(&id).copied())
-    }
-
-    /// Counts another start of this server. The others see it once it is on disk.
-    fn count_start(&mut self) {
-        let mut identity = self.identity;
-        identity.start.number += 1;
-        let write = Write { identity: Some(identity), ..Write::default() };
-        self.write(write, InFlight::restart(identity));
     }
 
     /// Sets the election timeout for the current term and role. Call it after each input to the
@@ -500,14 +488,11 @@ impl Replica {
 
     /// Calls an election soon. The living voters take turns, so that one of them wins at once.
     fn hasten(&mut self) {
-        let Some(raft) = &mut self.raft else { return };
-        if raft.raft.state == StateRole::Leader {
-            return;
-        }
         let servers = self.state.servers();
-        let is_gone = |node| self.presence.get(node).is_some_and(Presence::is_gone);
-        let alive = servers.iter().filter(|(_, s)| s.is_voter && !is_gone(&s.node));
+        let alive = servers.iter().filter(|(_, s)| s.is_voter && !self.is_gone(&s.node));
         let rank = alive.take_while(|(id, _)| *id != self.identity.id).count();
+        let is_leader = self.is_leader();
+        let Some(raft) = self.raft.as_mut().filter(|_| !is_leader) else { return };
         self.timeout.ticks = (ELECTION_TICKS + 2 + 3 * rank).min(2 * ELECTION_TICKS - 1);
         raft.raft.election_elapsed = ELECTION_TICKS;
         raft.raft.set_randomized_election_timeout(self.timeout.ticks);

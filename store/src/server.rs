@@ -47,7 +47,7 @@ use crate::{
         Ack, Health, Image, Judge, LogId, MIN_STEP_MS, Output as Wanted, Packet, Presence, Replica,
         Settings, Snapshot, Ticket, Why, Write,
     },
-    state::{Changes, Session},
+    state::{Changes, Session, State},
 };
 use acl_changes::AclChangeLog;
 use deduplicate::Attempts;
@@ -246,6 +246,10 @@ impl<C> Server<C> {
             Part::Running(replica) => Some(replica),
             _ => None,
         }
+    }
+
+    fn state(&self) -> Option<&State> {
+        self.replica().map(Replica::state)
     }
 
     fn running(&mut self) -> Option<&mut Replica> {

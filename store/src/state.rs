@@ -40,8 +40,8 @@ pub(crate) mod tests;
 mod write_ids;
 
 pub use expiry::Expiry;
-pub(crate) use keys::entry_bytes;
 pub use keys::{Entry, Found, Op, Outcome, Refused, Table, Verb};
+pub(crate) use keys::{content, delete, entry_bytes, put, set};
 #[doc(hidden)]
 pub use locks::Anchor;
 pub(crate) use locks::raise_floor;

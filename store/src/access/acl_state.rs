@@ -4,7 +4,6 @@
 mod connections;
 mod expired;
 mod hosts;
-mod pairs;
 mod rights_cache;
 
 use std::{
@@ -16,7 +15,7 @@ use siphasher::sip::SipHasher13;
 
 use super::{
     caller::NOBODY,
-    records::{ANONYMOUS, Grants, Policy, Role, Switch, Token, hash},
+    records::{ANONYMOUS, Policy, Role, Switch, Token, hash},
     revocations::{self, Revocations},
     rules::{Access, KINDS, Kind, Rules, WHOLES, Whole},
     seen::{Need, Seen},
@@ -26,6 +25,7 @@ use crate::{
     addresses::Addresses,
     authority::{Account, Root},
     debug::shows,
+    encoding::{from_json, to_json},
     intentions::Intentions,
     limits::Usage,
     pairs::Pairs,
@@ -47,7 +47,7 @@ pub struct AclState {
     revoked: Revocations,
     /// The accessors by the hash of the secret.
     secrets: BTreeMap<String, String>,
-    policies: BTreeMap<String, (Policy, Arc<Rules>)>,
+    policies: BTreeMap<String, (Rules, Policy)>,
     roles: BTreeMap<String, Role>,
     queries: Queries,
     pairs: Pairs,
@@ -70,7 +70,6 @@ pub struct AclState {
     pub(crate) usage: Usage,
 }
 
-/// What somebody may do.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Default))]
 struct Rights {
@@ -133,7 +132,6 @@ impl AclState {
         self.switch.is_on
     }
 
-    /// The datacenter of this cluster.
     pub(crate) fn datacenter(&self) -> &str {
         &self.datacenter
     }
@@ -145,7 +143,7 @@ impl AclState {
     /// Takes over an entry of the log, or what agents get of it. An empty value: it was deleted.
     pub fn set(&mut self, key: &str, value: &[u8]) {
         if let Some(accessor) = key.strip_prefix(revocations::PREFIX) {
-            return self.revoked.set(accessor, serde_json::from_slice(value).ok());
+            return self.revoked.set(accessor, from_json(value));
         }
         let Some((kind, id)) = key.strip_prefix(ACL_PREFIX).and_then(|rest| rest.split_once('/'))
         else {
@@ -153,27 +151,21 @@ impl AclState {
         };
         self.usage.set(kind, id, value.len());
         match kind {
-            "switch" => self.switch = serde_json::from_slice(value).unwrap_or_default(),
-            "token" => return self.set_token(id, serde_json::from_slice(value).ok()),
-            "pair" => return self.pairs.set(id, serde_json::from_slice(value).ok()),
-            "query" => return self.queries.set(id, serde_json::from_slice(value).ok()),
-            "acme" => return replace(&mut self.accounts, id, serde_json::from_slice(value).ok()),
-            "authority" => return replace(&mut self.roots, id, serde_json::from_slice(value).ok()),
-            "address" => return self.addresses.set(id, serde_json::from_slice(value).ok()),
-            "config" => return replace(&mut self.configs, id, serde_json::from_slice(value).ok()),
-            "intention" => {
-                return self.intentions.set(id, serde_json::from_slice(value).ok());
-            }
+            "switch" => self.switch = from_json(value).unwrap_or_default(),
+            "token" => return self.set_token(id, from_json(value)),
+            "pair" => return self.pairs.set(id, from_json(value)),
+            "query" => return self.queries.set(id, from_json(value)),
+            "acme" => return replace(&mut self.accounts, id, from_json(value)),
+            "authority" => return replace(&mut self.roots, id, from_json(value)),
+            "address" => return self.addresses.set(id, from_json(value)),
+            "config" => return replace(&mut self.configs, id, from_json(value)),
+            "intention" => return self.intentions.set(id, from_json(value)),
             "policy" => {
-                let policy = serde_json::from_slice::<Policy>(value).ok();
                 // It was read once when it was written.
-                let read = |p: Policy| {
-                    let rules = Rules::stored(&p.rules, Rules::parse);
-                    (p, Arc::new(rules))
-                };
-                replace(&mut self.policies, id, policy.map(read));
+                let read = |p: Policy| (Rules::stored(&p.rules, Rules::parse), p);
+                replace(&mut self.policies, id, from_json(value).map(read));
             }
-            "role" => replace(&mut self.roles, id, serde_json::from_slice(value).ok()),
+            "role" => replace(&mut self.roles, id, from_json(value)),
             _ => return,
         }
         self.version += 1;
@@ -232,14 +224,7 @@ impl AclState {
     /// Somebody whose rights do not come from the log.
     pub fn guest(&self, description: &str, rules: &str) -> Who {
         let rules = Rules::parse(rules).unwrap_or_default();
-        let rights = Arc::new(Rights { id: (0, 1), rules, switch: Some(self.switch) });
-        Who {
-            rights,
-            accessor: String::new(),
-            description: description.to_owned(),
-            is_host: false,
-            seen: None,
-        }
+        Who { description: description.into(), ..Who::without_token(1, rules, Some(self.switch)) }
     }
 
     /// Whether a secret belongs to a token that exists in this datacenter only. `None`: it is
@@ -250,31 +235,23 @@ impl AclState {
 
     /// Everything that [`AclState::set`] has taken over. It stays as it is now, whatever follows.
     pub fn entries(&self) -> impl Iterator<Item = (String, Vec<u8>)> + use<> {
-        let json = |value: serde_json::Result<Vec<u8>>| value.unwrap_or_default();
-        let entry = move |kind: &str, id: &str, value| (key(kind, id).to_string(), json(value));
-        let switch = entry("switch", "", serde_json::to_vec(&self.switch));
-        let tokens = self.tokens.iter();
-        let tokens = tokens.map(move |(id, t)| entry("token", id, serde_json::to_vec(t)));
-        let policies = self.policies.iter();
-        let policies = policies.map(move |(id, (p, _))| entry("policy", id, serde_json::to_vec(p)));
-        let roles = self.roles.iter().map(move |(id, r)| entry("role", id, serde_json::to_vec(r)));
-        let queries = self.queries.iter();
-        let queries = queries.map(move |q| entry("query", &q.id, serde_json::to_vec(q)));
+        fn entry(kind: &str, id: &str, value: &impl serde::Serialize) -> (String, Vec<u8>) {
+            (key(kind, id).to_string(), to_json(value))
+        }
+        let mut all = vec![entry("switch", "", &self.switch)];
+        all.extend(self.tokens.iter().map(|(id, token)| entry("token", id, token)));
+        all.extend(self.policies.iter().map(|(id, (_, policy))| entry("policy", id, policy)));
+        all.extend(self.roles.iter().map(|(id, role)| entry("role", id, role)));
+        all.extend(self.addresses.all().iter().map(|(id, address)| entry("address", id, address)));
+        all.extend(self.configs.iter().map(|(id, config)| entry("config", id, config)));
+        all.extend(self.revoked.entries());
+        all.extend(self.queries.iter().map(|query| entry("query", &query.id, query)));
+        all.extend(self.roots.iter().map(|(id, root)| entry("authority", id, root)));
+        all.extend(self.accounts.iter().map(|(id, account)| entry("acme", id, account)));
         // There can be so many of them that nobody should have their texts at once.
-        let rules = self.intentions.shared();
-        let rules = rules.map(move |r| entry("intention", &r.id, serde_json::to_vec(&*r)));
-        let roots =
-            self.roots.iter().map(move |(id, r)| entry("authority", id, serde_json::to_vec(r)));
-        let accounts = self.accounts.iter();
-        let accounts = accounts.map(move |(id, a)| entry("acme", id, serde_json::to_vec(a)));
-        let addresses = self.addresses.all().iter();
-        let addresses = addresses.map(move |(id, a)| entry("address", id, serde_json::to_vec(a)));
-        let configs =
-            self.configs.iter().map(move |(id, c)| entry("config", id, serde_json::to_vec(c)));
-        let own = std::iter::once(switch).chain(tokens).chain(policies).chain(roles);
-        let own = own.chain(addresses).chain(configs).chain(self.revoked.entries());
-        let own: Vec<_> = own.chain(queries).chain(roots).chain(accounts).collect();
-        own.into_iter().chain(rules).chain(self.stored_pairs())
+        let rules = self.intentions.shared().map(|rule| entry("intention", &rule.id, &*rule));
+        let pairs = self.pairs.stored().map(|(id, times)| entry("pair", &id, &times));
+        all.into_iter().chain(rules).chain(pairs)
     }
 
     /// The prepared queries.
@@ -302,16 +279,14 @@ impl AclState {
     }
 
     pub(crate) fn policies(&self) -> impl Iterator<Item = &Policy> {
-        self.policies.values().map(|(policy, _)| policy)
+        self.policies.values().map(|(_, policy)| policy)
     }
 
-    /// The name of a policy.
     pub(crate) fn policy_name(&self, id: &str) -> Option<String> {
-        let stored = self.policies.get(id).map(|(policy, _)| policy.name.clone());
+        let stored = self.policies.get(id).map(|(_, policy)| policy.name.clone());
         stored.or_else(|| (id == READ_ONLY).then(|| Policy::read_only().name))
     }
 
-    /// The name of a role.
     pub(crate) fn role_name(&self, id: &str) -> Option<String> {
         self.roles.get(id).map(|role| role.name.clone())
     }
@@ -320,7 +295,6 @@ impl AclState {
         self.roles.values()
     }
 
-    /// The tokens that have expired.
     pub(crate) fn expired(&self, now: u64) -> impl Iterator<Item = &str> {
         let expired = self.tokens.iter().filter(move |(_, token)| token.is_expired(now));
         expired.map(|(accessor, _)| accessor.as_str())
@@ -329,11 +303,9 @@ impl AclState {
     /// What a token may do: the rules of its policies, and of its roles.
     fn rights(&self, token: &Token) -> Arc<Rights> {
         let roles = token.roles.iter().filter_map(|id| self.roles.get(id));
-        let all: Vec<&Grants> =
-            std::iter::once(&token.grants).chain(roles.map(|r| &r.grants)).collect();
         let is_here = |places: &[String]| places.is_empty() || places.contains(&self.datacenter);
         let mut names: Vec<String> = Vec::new();
-        for grants in all {
+        for grants in std::iter::once(&token.grants).chain(roles.map(|r| &r.grants)) {
             names.extend(grants.policies.iter().map(|id| format!("policy/{id}")));
             let services = grants.services.iter().filter(|s| is_here(&s.datacenters));
             names.extend(services.map(|s| format!("service/{}", s.service_name)));
@@ -358,9 +330,9 @@ impl AclState {
                     rules.add(&own_rules("text", &Policy::read_only().rules))
                 }
                 Some(("policy", id)) => {
-                    let policy = self.policies.get(id).filter(|(p, _)| is_here(&p.datacenters));
-                    policy.into_iter().for_each(|(_, more)| rules.add(more));
-                    policy_bytes += policy.map_or(0, |(p, _)| p.rules.len());
+                    let policy = self.policies.get(id).filter(|(_, p)| is_here(&p.datacenters));
+                    policy.into_iter().for_each(|(more, _)| rules.add(more));
+                    policy_bytes += policy.map_or(0, |(_, p)| p.rules.len());
                 }
                 Some((kind, name)) => rules.add(&own_rules(kind, name)),
                 None => {}
@@ -399,40 +371,29 @@ fn own_rules(kind: &str, name: &str) -> Rules {
 
 impl Default for Who {
     fn default() -> Self {
-        Self::without_token(
-            u64::MAX,
-            Some(Switch { is_on: true, denies: true, lists_need_rule: true }),
-        )
+        let switch = Switch { is_on: true, denies: true, lists_need_rule: true };
+        Self::without_token(u64::MAX, Rules::default(), Some(switch))
     }
 }
 
 impl Who {
     /// Somebody who may do everything: ACLs are off, or the agent itself acts.
     pub fn unrestricted() -> Self {
-        Self::without_token(0, None)
+        Self::without_token(0, Rules::default(), None)
     }
 
-    fn without_token(id: u64, switch: Option<Switch>) -> Self {
-        let rights = Arc::new(Rights { id: (0, id), rules: Rules::default(), switch });
-        Self {
-            rights,
-            accessor: String::new(),
-            description: String::new(),
-            is_host: false,
-            seen: None,
-        }
+    fn without_token(id: u64, rules: Rules, switch: Option<Switch>) -> Self {
+        let rights = Arc::new(Rights { id: (0, id), rules, switch });
+        let (accessor, description) = Default::default();
+        Self { rights, accessor, description, is_host: false, seen: None }
     }
 
     /// A number for what this one may do. Whoever has the same one sees the same answers, which can
     /// be kept. While it is remembered who does what, each token has a number of its own.
     pub fn rights_id(&self) -> (u64, u64) {
         let (version, place) = self.rights.id;
-        match &self.seen {
-            None => (version, place),
-            Some(_) => {
-                (version, SipHasher13::new_with_keys(place, 0).hash(self.accessor.as_bytes()))
-            }
-        }
+        let of_token = || SipHasher13::new_with_keys(place, 0).hash(self.accessor.as_bytes());
+        (version, if self.seen.is_some() { of_token() } else { place })
     }
 
     /// The same caller, whose requests `acl suggest` does not learn from.
@@ -497,12 +458,9 @@ impl Who {
 
     /// Whether this one may change everything whose name begins like this, at once.
     pub fn may_change_tree(&self, start: &str) -> bool {
-        !self.is_controlled()
-            || self
-                .rights
-                .rules
-                .of_tree(Kind::Key, start)
-                .unwrap_or_else(|| self.item_by_default("key_prefix", start, Access::Write))
+        let by_default = || self.item_by_default("key_prefix", start, Access::Write);
+        let rules = &self.rights.rules;
+        !self.is_controlled() || rules.of_tree(Kind::Key, start).unwrap_or_else(by_default)
     }
 
     /// Whether this one may list the names of keys that begin like this. Those that it may not read
@@ -537,12 +495,11 @@ impl Who {
             return Ok(());
         }
         let (kind, access) = (kind.name(), access.name());
-        let rule = match kind {
-            "intention" => {
-                format!("service {name:?} {{ policy = \"read\" intentions = \"{access}\" }}")
-            }
-            _ => format!("{kind} {name:?} {{ policy = \"{access}\" }}"),
+        let (block, field) = match kind {
+            "intention" => ("service", "policy = \"read\" intentions"),
+            _ => (kind, "policy"),
         };
+        let rule = format!("{block} {name:?} {{ {field} = \"{access}\" }}");
         Err(self.denied(format!("permission '{kind}:{access}' on {name:?}"), rule))
     }
 

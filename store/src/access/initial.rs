@@ -5,9 +5,8 @@
 //! value of a kind that does not concern them.
 
 use super::records::hash;
-use crate::state::{Entry, Op, State, Verb, own::key};
+use crate::state::{Op, State, content, own::key, put};
 
-/// The description of the token.
 pub(crate) const DESCRIPTION: &str = "Initial Management Token";
 /// Maximum number of remembered secrets. The oldest one is forgotten first.
 const MAX_SECRETS: usize = 1000;
@@ -16,13 +15,11 @@ const MAX_SECRETS: usize = 1000;
 pub(crate) fn record_use(state: &State, secret: &str) -> Option<Op> {
     let (key, hash) = (key("initial", ""), hash(secret));
     let entry = state.own().get(&key);
-    let read = |entry: &Entry| serde_json::from_slice(&entry.value).ok();
-    let mut hashes: Vec<String> = entry.and_then(read).unwrap_or_default();
+    let mut hashes: Vec<String> = entry.map(content).unwrap_or_default();
     if hashes.contains(&hash) {
         return None;
     }
     hashes.push(hash);
     let kept = &hashes[hashes.len().saturating_sub(MAX_SECRETS)..];
-    let value = serde_json::to_vec(kept).unwrap_or_default().into();
-    Some(Op { key, verb: Verb::Cas(value, 0, entry.map_or(0, |entry| entry.modify_index)) })
+    Some(put(key, &kept, entry))
 }

@@ -7,11 +7,11 @@ use super::templates::TemplatedPolicy;
 use crate::{
     authority::Root,
     debug::shows,
-    encoding::hex,
+    encoding::{hex, to_json},
     intentions::Intention,
     prepared::Prepared,
     state::{
-        Entry,
+        Entry, content,
         own::{ACL_PREFIX, READ_ONLY},
     },
 };
@@ -76,7 +76,12 @@ pub(crate) struct Grants {
     pub(crate) templates: Vec<TemplatedPolicy>,
 }
 
-/// A token.
+impl Grants {
+    pub(crate) fn only(policy: &str) -> Self {
+        Self { policies: vec![policy.into()], ..Self::default() }
+    }
+}
+
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Token {
@@ -111,7 +116,6 @@ pub(crate) struct Token {
 // Without the secret.
 shows!(Token { accessor });
 
-/// A policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Policy {
@@ -136,7 +140,6 @@ impl Policy {
     }
 }
 
-/// A role.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Role {
@@ -181,35 +184,28 @@ pub(crate) fn for_agents(
     accessor: impl Fn(&str) -> Option<String>,
 ) -> Vec<u8> {
     let kind = key.strip_prefix(ACL_PREFIX).and_then(|rest| rest.split('/').next());
-    let value = &*entry.value;
     match kind {
-        Some("token") => {
-            let token = serde_json::from_slice::<Token>(value).unwrap_or_default();
-            serde_json::to_vec(&token.for_agents()).unwrap_or_default()
-        }
+        Some("token") => to_json(&content::<Token>(entry).for_agents()),
         Some("query") => {
-            let mut query = serde_json::from_slice::<Prepared>(value).unwrap_or_default();
+            let mut query: Prepared = content(entry);
             if !query.token.is_empty() {
                 // Nobody has the rights of a token that does not exist.
                 query.token = accessor(&query.token).unwrap_or_else(|| "unknown".into());
             }
-            serde_json::to_vec(&query).unwrap_or_default()
+            to_json(&query)
         }
         Some("intention") => {
-            let rule = serde_json::from_slice::<Intention>(value).unwrap_or_default();
             let Entry { create_index, modify_index, .. } = *entry;
-            let rule = Intention { create_index, modify_index, ..rule };
-            serde_json::to_vec(&rule).unwrap_or_default()
+            to_json(&Intention { create_index, modify_index, ..content(entry) })
         }
         Some("authority") => {
-            let root = serde_json::from_slice::<Root>(value).unwrap_or_default();
+            let root = content::<Root>(entry);
             let certificate = crate::authority::without_private_keys(&root.certificate);
-            let root =
-                Root { certificate, key: String::new(), index: Some(entry.create_index), ..root };
-            serde_json::to_vec(&root).unwrap_or_default()
+            let index = Some(entry.create_index);
+            to_json(&Root { certificate, key: String::new(), index, ..root })
         }
         Some("switch" | "policy" | "role" | "acme" | "address" | "config" | "pair") => {
-            value.to_vec()
+            entry.value.to_vec()
         }
         _ => Vec::new(),
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::records::hash;
-use crate::state::Key;
+use crate::{encoding::to_json, state::Key};
 
 /// The keys of the entries begin with this. The accessor follows.
 pub(crate) const PREFIX: &str = "revoked/";
@@ -99,8 +99,7 @@ impl Revocations {
     }
 
     pub(super) fn entries(&self) -> impl Iterator<Item = (String, Vec<u8>)> {
-        let all = self.by_accessor.iter();
-        all.map(|(id, one)| (format!("{PREFIX}{id}"), serde_json::to_vec(one).unwrap_or_default()))
+        self.by_accessor.iter().map(|(id, one)| (format!("{PREFIX}{id}"), to_json(one)))
     }
 
     /// The accessors above the limit. An autoscaling group displaces no other host.

@@ -246,9 +246,7 @@ impl Rules {
     }
 
     fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &BTreeMap<String, Access>> {
-        [false, true]
-            .into_iter()
-            .filter_map(move |is_beginning| self.items.get(&(kind, is_beginning)))
+        [false, true].into_iter().filter_map(move |is_prefix| self.items.get(&(kind, is_prefix)))
     }
 
     /// The rule with the longest beginning of a name.
@@ -296,11 +294,9 @@ fn of_item(kind: &str, item: &Entry) -> Result<(Access, Access), SyntaxError> {
             _ => return error(at, format!("'{key}' is no part of a rule; use policy")),
         }
     }
-    let missing = || SyntaxError {
-        at: item.at,
-        what: format!("the rule for {kind} \"{}\" has no policy", item.key),
+    let Some(found) = found else {
+        return error(item.at, format!("the rule for {kind} \"{}\" has no policy", item.key));
     };
-    let found = found.ok_or_else(missing)?;
     // As in Consul, who may change a service sees who may connect to it, but does not decide that.
     let by_default = if found == Access::Deny { Access::Deny } else { Access::Read };
     Ok((found, intentions.unwrap_or(by_default)))

@@ -51,7 +51,7 @@ impl Seen {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         if known.len() < MAX_OBSERVATIONS && known.insert(hash) {
             // A rule for a prefix covers a name that is too long to keep.
-            let end = (0..=MAX_NAME_BYTES).rfind(|end| name.is_char_boundary(*end)).unwrap_or(0);
+            let end = name.floor_char_boundary(MAX_NAME_BYTES);
             let kind = match end < name.len() {
                 true => format!("{}_prefix", kind.trim_end_matches("_prefix")),
                 false => kind.to_owned(),

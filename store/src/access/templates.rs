@@ -116,10 +116,10 @@ pub(crate) const MAX_IDENTITY_BYTES: usize = 256;
 
 /// Whether a name can stand in the rules that follow from an identity.
 pub(crate) fn is_identity(name: &str) -> bool {
-    let is_inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '_');
-    let is_end = |c: Option<char>| c.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
+    let is_end = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_plain = name.chars().all(|c| is_end(c) || matches!(c, '-' | '_'));
     name.len() <= MAX_IDENTITY_BYTES
-        && name.chars().all(is_inner)
-        && is_end(name.chars().next())
-        && is_end(name.chars().last())
+        && is_plain
+        && name.starts_with(is_end)
+        && name.ends_with(is_end)
 }

@@ -1,11 +1,10 @@
 //! Rules of Consul before version 1.4, where a name also stood for all that begin with it.
 
-use std::fmt::Write as _;
-
 use crate::text::{Entry, SyntaxError, Tree, hcl};
 
 /// What had names.
-const NAMED: [&str; 7] = ["agent", "event", "key", "node", "query", "service", "session"];
+pub(crate) const NAMED: [&str; 7] =
+    ["agent", "event", "key", "node", "query", "service", "session"];
 
 /// Rewrites rules for today's versions. If they have comments, only the names change, so that each
 /// comment stays in its place.
@@ -51,7 +50,6 @@ fn today(kind: &str) -> String {
     if NAMED.contains(&name.as_str()) { format!("{name}_prefix") } else { name }
 }
 
-/// A value in HCL.
 fn show(value: &Tree, indent: &str) -> String {
     match value {
         Tree::Null => "null".into(),
@@ -65,12 +63,9 @@ fn show(value: &Tree, indent: &str) -> String {
         }
         Tree::Object(entries) if entries.is_empty() => "{}".into(),
         Tree::Object(entries) => {
-            let (inner, mut out) = (format!("{indent}  "), "{\n".to_owned());
-            for Entry { key, value, .. } in entries {
-                // Writing to a string cannot fail.
-                let _ = writeln!(out, "{inner}{key} = {}", show(value, &inner));
-            }
-            out + indent + "}"
+            let inner = format!("{indent}  ");
+            let line = |e: &Entry| format!("{inner}{} = {}\n", e.key, show(&e.value, &inner));
+            format!("{{\n{}{indent}}}", entries.iter().map(line).collect::<String>())
         }
     }
 }

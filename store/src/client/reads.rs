@@ -9,7 +9,6 @@ use crate::{access::AclReplica, server::Request, state::Query};
 pub const ACL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time that such a query waits for a change.
 const ACL_WAIT_TIME: Duration = Duration::from_secs(30);
-/// Time that reading a snapshot may take.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How to read.

@@ -40,14 +40,12 @@ impl WriteIds {
 
     /// Names a write.
     pub(super) fn begin(self: &Arc<Self>, request: &mut Request) -> OpenWrite {
-        let name = {
-            let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-            open.0 += 1;
-            let number = open.0;
-            open.1.insert(number);
-            let first = open.1.first().copied().unwrap_or(number);
-            Name { writer: self.writer, number, open: first }
-        };
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        open.0 += 1;
+        let number = open.0;
+        open.1.insert(number);
+        let name = Name { writer: self.writer, number, open: *open.1.first().unwrap_or(&number) };
+        drop(open);
         if let Request::Write(Command::Keys(ops)) = request {
             ops.push(name.to_op(""));
         }

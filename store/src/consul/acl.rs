@@ -30,7 +30,6 @@ use crate::{
     },
 };
 
-/// The name of the policy that denies everything.
 const DENY_ALL: &str = "consul-import-deny-all";
 
 #[derive(Default)]
@@ -58,10 +57,6 @@ fn grants(record: &Value) -> io::Result<Grants> {
         nodes: field(record, "NodeIdentities")?,
         templates: field(record, "TemplatedPolicies")?,
     })
-}
-
-fn only(policy: String) -> Grants {
-    Grants { policies: vec![policy], ..Grants::default() }
 }
 
 fn convert_rules(title: &str, text: &str, is_legacy: bool, out: &mut Output<'_>) -> Option<String> {
@@ -103,7 +98,7 @@ impl Acls {
         let rules: String = field(record, "Rules")?;
         if token.grants == Grants::default() && token.roles.is_empty() {
             if token.kind == OLD_MANAGEMENT {
-                token.grants = only(MANAGEMENT.into());
+                token.grants = Grants::only(MANAGEMENT);
             } else if !rules.is_empty() {
                 let rules = convert_rules(&format!("token {}", token.accessor), &rules, true, out);
                 self.unusable.extend(rules.is_none().then(|| token.accessor.clone()));
@@ -185,17 +180,14 @@ impl Acls {
         if let Some(name) = names.find(|name| !is_identity(name)) {
             return Some(format!("the identity {name:?} is invalid"));
         }
-        if let Some(id) =
-            grants.policies.iter().chain(others).find(|id| self.unusable.contains(*id))
-        {
+        let mut ids = grants.policies.iter().chain(others);
+        if let Some(id) = ids.find(|id| self.unusable.contains(*id)) {
             return Some(format!("the rules of {id} cannot be taken over"));
         }
-        if let [Some(Access::Read | Access::Deny), Some(Access::Write)] =
-            self.merged_mesh_rules(grants, others)
-        {
-            return Some(
-                "operator would grant what the mesh rule of another policy withholds".into(),
-            );
+        let mesh_rules = self.merged_mesh_rules(grants, others);
+        if let [Some(Access::Read | Access::Deny), Some(Access::Write)] = mesh_rules {
+            let why = "operator would grant what the mesh rule of another policy withholds";
+            return Some(why.into());
         }
         grants.templates.iter().find_map(|template| Some(template.rules().err()?.to_string()))
     }
@@ -206,7 +198,7 @@ impl Acls {
             if let Some(why) = self.obstacle(&role.grants, &[]) {
                 out.note(format!("role {:?}: denies everything now: {why}", role.name));
                 self.unusable.extend([role.id.clone(), role.name.to_lowercase()]);
-                (role.grants, is_used) = (only(deny_all.clone()), true);
+                (role.grants, is_used) = (Grants::only(&deny_all), true);
             }
             self.mesh_rules.insert(role.id.clone(), self.merged_mesh_rules(&role.grants, &[]));
             out.own("role", &role.id, &role)?;
@@ -215,7 +207,7 @@ impl Acls {
             let others = [&token.roles[..], std::slice::from_ref(&token.accessor)].concat();
             if let Some(why) = self.obstacle(&token.grants, &others) {
                 out.note(format!("token {}: denies everything now: {why}", token.accessor));
-                (token.grants, token.roles, is_used) = (only(deny_all.clone()), Vec::new(), true);
+                (token.grants, token.roles, is_used) = (Grants::only(&deny_all), Vec::new(), true);
             }
             out.own("token", &token.accessor, &token)?;
         }
@@ -238,12 +230,9 @@ impl Acls {
             let method =
                 method.ok_or("the method is missing; older versions of Consul save only one")?;
             let name = text(record, "BindName").to_lowercase();
+            let next = |start: &str| self.unusable.range(start.to_owned()..).next();
             let is_unusable = match name.split_once("${") {
-                Some((start, _)) => self
-                    .unusable
-                    .range(start.to_owned()..)
-                    .next()
-                    .is_some_and(|n| n.starts_with(start)),
+                Some((start, _)) => next(start).is_some_and(|next| next.starts_with(start)),
                 None => self.unusable.contains(&name),
             };
             if is_unusable && matches!(text(record, "BindType"), "role" | "policy") {

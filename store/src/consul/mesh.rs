@@ -13,7 +13,7 @@ use crate::{
     intentions::{ALL, Intention},
     manage::config,
     names,
-    text::fields::is_empty,
+    text::reader::is_empty,
 };
 
 /// Maximum size of the copies that the sources of one entry get of its name and `Meta`, in bytes.
@@ -29,9 +29,8 @@ pub(super) struct Mesh {
 
 /// Whether one of these fields names a namespace or partition that is not the default one.
 fn is_elsewhere(record: &Value, fields: &[&str]) -> bool {
-    let values =
-        fields.iter().flat_map(|name| [text(record, name), text(&record["EnterpriseMeta"], name)]);
-    values.into_iter().any(|value| !matches!(value, "" | "default" | ALL))
+    let is_other = |of: &Value, name: &str| !matches!(text(of, name), "" | "default" | ALL);
+    fields.iter().any(|name| is_other(record, name) || is_other(&record["EnterpriseMeta"], name))
 }
 
 fn title(rule: &Intention) -> String {
@@ -63,25 +62,22 @@ impl Mesh {
     }
 
     fn add(&mut self, mut rule: Intention, is_for_all_namespaces: bool, out: &mut Output<'_>) {
+        let title = title(&rule);
         // In Consul, a deny from `*` in the default namespace precedes it. Here, it would not.
         if is_for_all_namespaces && rule.allows && rule.source != ALL {
-            return out
-                .note(format!("{}: left out, because it is for all namespaces", title(&rule)));
+            return out.note(format!("{title}: left out, because it is for all namespaces"));
         }
-        let pair =
-            [&rule.destination, &rule.source].map(|name| names::canonical(name).into_owned());
+        let pair = [&rule.destination, &rule.source].map(|name| names::key(name));
         if pair[0] != rule.destination || pair[1] != rule.source {
             let (verb, [to, from]) = (if rule.allows { "allows" } else { "denies" }, &pair);
-            let title = title(&rule);
-            out.note(format!(
-                "{title}: also {verb} {from:?} => {to:?} now; letter case is ignored"
-            ));
+            let more = format!("also {verb} {from:?} => {to:?} now");
+            out.note(format!("{title}: {more}; letter case is ignored"));
         }
         if rule.id.is_empty() {
             rule.id = derived_id(&json!(pair).to_string());
         }
         if let Some(other) = self.intentions.get(&pair) {
-            out.note(format!("{}: merged with one for the same names; deny wins", title(&rule)));
+            out.note(format!("{title}: merged with one for the same names; deny wins"));
             if !other.allows {
                 return;
             }
@@ -127,11 +123,8 @@ impl Mesh {
             } else if !is_empty(&source["SamenessGroup"]) {
                 out.note(format!("{title}: denies the local service instead of a sameness group"));
             }
-            self.add(
-                rule,
-                entry["Namespace"] == ALL || entry["EnterpriseMeta"]["Namespace"] == ALL,
-                out,
-            );
+            let namespaces = [&entry["Namespace"], &entry["EnterpriseMeta"]["Namespace"]];
+            self.add(rule, namespaces.iter().any(|name| *name == ALL), out);
         }
         Ok(())
     }

@@ -3,16 +3,15 @@
 
 use std::io::{self, Read};
 
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-/// Maximum memory of one record, in bytes.
 const MAX_RECORD_BYTES: u64 = 128 << 20;
 /// What each value counts towards that, besides its content.
 const VALUE_BYTES: u64 = 96;
 const MAX_DEPTH: usize = 64;
 /// Seconds from the year 1 to 1970.
 const UNIX_EPOCH_SECONDS: i64 = 62_135_596_800;
-/// The fields that have a time.
 const TIMES: [&str; 8] = [
     "CreateTime",
     "ExpirationTime",
@@ -63,11 +62,7 @@ impl<R: Read> Decoder<R> {
         self.spend(length)?;
         let mut bytes = Vec::with_capacity(length.min(1 << 20) as usize);
         self.input.by_ref().take(length).read_to_end(&mut bytes)?;
-        if bytes.len() as u64 == length {
-            Ok(bytes)
-        } else {
-            Err(io::ErrorKind::UnexpectedEof.into())
-        }
+        (bytes.len() as u64 == length).then_some(bytes).ok_or(io::ErrorKind::UnexpectedEof.into())
     }
 
     fn value(&mut self, depth: usize) -> io::Result<Packed> {
@@ -85,20 +80,19 @@ impl<R: Read> Decoder<R> {
             0xdc..=0xdf => self.number(1 + marker % 2)?,
             _ => return self.scalar(marker).map(Packed::Scalar),
         };
-        match marker {
-            0x80..=0x8f | 0xde | 0xdf => (0..length)
-                .map(|_| self.field(depth + 1))
-                .collect::<Result<_, _>>()
-                .map(Packed::Map),
-            0x90..=0x9f | 0xdc | 0xdd => (0..length)
-                .map(|_| self.value(depth + 1))
-                .collect::<Result<_, _>>()
-                .map(Packed::List),
-            0xc7..=0xc9 | 0xd4..=0xd8 => {
-                Ok(Packed::Extension(self.number(0)? as u8, self.bytes(length)?))
+        let items = 0..length;
+        Ok(match marker {
+            0x80..=0x8f | 0xde | 0xdf => {
+                Packed::Map(items.map(|_| self.field(depth + 1)).collect::<Result<_, _>>()?)
             }
-            _ => self.bytes(length).map(Packed::Bytes),
-        }
+            0x90..=0x9f | 0xdc | 0xdd => {
+                Packed::List(items.map(|_| self.value(depth + 1)).collect::<Result<_, _>>()?)
+            }
+            0xc7..=0xc9 | 0xd4..=0xd8 => {
+                Packed::Extension(self.number(0)? as u8, self.bytes(length)?)
+            }
+            _ => Packed::Bytes(self.bytes(length)?),
+        })
     }
 
     /// Only records that are skipped have other keys than strings.
@@ -127,7 +121,7 @@ impl<R: Read> Decoder<R> {
 /// Go reads all numbers of JSON as floats, and shows the whole ones without a fraction.
 fn float(number: f64) -> Value {
     let value = Value::from(number);
-    value.as_number().and_then(crate::text::fields::whole).map_or(value, Value::from)
+    value.as_number().and_then(crate::text::reader::whole).map_or(value, Value::from)
 }
 
 fn lossy(bytes: Vec<u8>) -> String {
@@ -144,7 +138,6 @@ impl Packed {
         }
     }
 
-    /// Removes a field of a map.
     pub(super) fn take(&mut self, name: &str) -> Option<Self> {
         let Self::Map(fields) = self else { return None };
         let at = fields.iter().position(|(known, _)| known == name)?;
@@ -201,10 +194,7 @@ pub(super) fn text<'a>(record: &'a Value, name: &str) -> &'a str {
 
 /// A field, or its default if it is missing. Another type is an error: to ignore it could grant
 /// more.
-pub(super) fn field<T: serde::de::DeserializeOwned + Default>(
-    record: &Value,
-    name: &str,
-) -> io::Result<T> {
+pub(super) fn field<T: DeserializeOwned + Default>(record: &Value, name: &str) -> io::Result<T> {
     let value = record.get(name).map_or_else(|| Ok(T::default()), T::deserialize);
     value.map_err(|_| io::Error::other(format!("the field {name} has an unknown format")))
 }

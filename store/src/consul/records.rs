@@ -112,9 +112,8 @@ pub(super) fn convert_fenced(
         added.map_err(|e| io::Error::other(format!("Consul's record of type {kind}: {e}")))?;
         if all.kept_bytes + all.nodes.bytes + all.mesh.bytes > MAX_KEPT_BYTES {
             let limit = MAX_KEPT_BYTES >> 20;
-            return Err(io::Error::other(format!(
-                "its records besides KV keys need more than {limit} MiB"
-            )));
+            let why = format!("its records besides KV keys need more than {limit} MiB");
+            return Err(io::Error::other(why));
         }
     }
     all.nodes.finish_node(&mut out);
@@ -213,10 +212,8 @@ impl Conversion {
             return Ok(());
         }
         let Ok(key) = std::str::from_utf8(&key) else {
-            out.note(format!(
-                "KV key \"{}\": left out, because it is no UTF-8",
-                key.escape_ascii()
-            ));
+            let key = key.escape_ascii();
+            out.note(format!("KV key \"{key}\": left out, because it is no UTF-8"));
             return Ok(());
         };
         // Sessions come before keys.
@@ -242,19 +239,15 @@ impl Conversion {
         let lifetime =
             parse_duration(if ttl.is_empty() { "0s" } else { &ttl }).map_err(|_| missing("TTL"))?;
         let service_checks: Vec<Value> = field(record, "ServiceChecks")?;
+        // Consul stores any delay, and applies at most a minute.
+        let applied = |delay_ns: i64| delay_ns.clamp(0, 60_000_000_000).cast_unsigned();
+        let deletes = record["Behavior"] == "delete";
         let session = Session {
             id: text(record, "ID").parse().map_err(|_| missing("ID"))?,
             name: field(record, "Name")?,
             node: field(record, "Node")?,
-            // Consul stores any delay, and applies at most a minute.
-            lock_delay_ns: field::<i64>(record, "LockDelay")?
-                .clamp(0, 60_000_000_000)
-                .cast_unsigned(),
-            behavior: if record["Behavior"] == "delete" {
-                Behavior::Delete
-            } else {
-                Behavior::Release
-            },
+            lock_delay_ns: applied(field(record, "LockDelay")?),
+            behavior: if deletes { Behavior::Delete } else { Behavior::Release },
             ttl,
             ttl_ms: u32::try_from(lifetime.as_millis()).map_err(|_| missing("TTL"))?.into(),
             checks: field(record, "Checks")?,
@@ -289,12 +282,11 @@ fn prepared_query(mut record: Value, out: &mut Output<'_>) -> io::Result<()> {
         Some(tenant) => Err(format!("its service has {tenant}").into()),
         None => query::imported(record.to_string().as_bytes()),
     };
+    // Its ID is a secret.
+    let name = text(&record, "Name");
     match query {
-        Ok(query) => return out.own("query", &query.id, &query),
-        // Its ID is a secret.
-        Err(why) => {
-            out.note(format!("prepared query {:?}: left out: {why}", text(&record, "Name")))
-        }
+        Ok(query) => out.own("query", &query.id, &query)?,
+        Err(why) => out.note(format!("prepared query {name:?}: left out: {why}")),
     }
     Ok(())
 }

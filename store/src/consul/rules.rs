@@ -5,11 +5,9 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use crate::{
-    access::{Access, Rules},
+    access::{Access, NAMED, Rules},
     text::{Entry, Tree, hcl},
 };
-
-const NAMED: [&str; 7] = ["agent", "event", "key", "node", "query", "service", "session"];
 
 #[derive(Default)]
 struct Rewriter {
@@ -117,8 +115,8 @@ impl Rewriter {
                 name => drop(self.changes.insert(format!("the field {name:?} has no effect"))),
             }
         }
-        self.lines
-            .push(format!("{head} {{ {}}}", if denies { "policy = \"deny\" " } else { &body }));
+        let body = if denies { "policy = \"deny\" " } else { &body };
+        self.lines.push(format!("{head} {{ {body}}}"));
         Some(())
     }
 }

@@ -1,6 +1,6 @@
 //! The configuration of login methods, and what it says about the content of a token.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use crate::{
     debug::shows,
@@ -85,23 +85,18 @@ impl Config {
 
 /// A duration that can be negative, in whole seconds.
 fn seconds(field: Field<'_>) -> Result<i64, BodyError> {
-    let is_negative = match &field.value {
-        Value::Number(n) => n.as_f64().is_some_and(|n| n < 0.0),
-        Value::String(text) => text.starts_with('-'),
-        _ => false,
-    };
-    if is_negative {
+    let has_sign = field.value.as_str().is_some_and(|text| text.starts_with('-'));
+    if has_sign || field.value.as_f64().is_some_and(|n| n < 0.0) {
         return Ok(-1);
     }
     let time = field.duration()?.unwrap_or_default();
-    Ok(i64::try_from(time.max(Duration::ZERO).as_secs()).unwrap_or(i64::MAX / 4))
+    Ok(i64::try_from(time.as_secs()).unwrap_or(i64::MAX / 4))
 }
 
 fn jwt(object: Map<String, Value>) -> Result<Jwt, BodyError> {
     let (mut jwt, mut jwks_ca, mut oidc_ca) = (Jwt::default(), String::new(), String::new());
     reader::each(object, |name, field| {
-        let text =
-            |field: Field<'_>| field.text().map(|text| text.unwrap_or_default().trim().to_owned());
+        let text = |field: Field<'_>| String::from_field(field).map(|text| text.trim().to_owned());
         match name {
             "jwtsupportedalgs" => jwt.algorithms = field.texts()?,
             "boundaudiences" => jwt.audiences = field.texts()?,
@@ -123,20 +118,15 @@ fn jwt(object: Map<String, Value>) -> Result<Jwt, BodyError> {
     let keys = &mut jwt.keys;
     let sources = [!keys.given.is_empty(), !keys.set.is_empty(), !keys.provider.is_empty()];
     if sources.iter().filter(|is_set| **is_set).count() != 1 {
-        return Err(
-            "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must \
-                    be set for type \"jwt\""
-                .into(),
-        );
+        let sources = "'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL'";
+        return Err(format!("exactly one of {sources} must be set for type \"jwt\"").into());
     }
-    for (url, ca, names) in [
-        (&keys.set, &jwks_ca, ("JWKSCACert", "JWKSURL")),
-        (&keys.provider, &oidc_ca, ("OIDCDiscoveryCACert", "OIDCDiscoveryURL")),
+    for (url, ca, ca_name, url_name) in [
+        (&keys.set, &jwks_ca, "JWKSCACert", "JWKSURL"),
+        (&keys.provider, &oidc_ca, "OIDCDiscoveryCACert", "OIDCDiscoveryURL"),
     ] {
         if url.is_empty() && !ca.is_empty() {
-            return Err(
-                format!("'{}' should not be set unless '{}' is set", names.0, names.1).into()
-            );
+            return Err(format!("'{ca_name}' should not be set unless '{url_name}' is set").into());
         }
     }
     keys.authorities = jwks_ca + &oidc_ca;
@@ -152,11 +142,7 @@ fn jwt(object: Map<String, Value>) -> Result<Jwt, BodyError> {
     Ok(jwt)
 }
 
-from_object!(Kubernetes {
-    "host" => host,
-    "cacert" => authority,
-    "serviceaccountjwt" => token,
-});
+from_object!(Kubernetes { "host" => host, "cacert" => authority, "serviceaccountjwt" => token });
 
 fn kubernetes(object: Map<String, Value>) -> Result<Kubernetes, BodyError> {
     let mut k = Kubernetes::from_field(Field { name: "Config", value: object.into() })?;
@@ -192,7 +178,6 @@ fn claim<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
     found.filter(|value| !value.is_null())
 }
 
-/// A single value as a text.
 fn text(name: &str, value: &Value) -> Result<String, ClaimError> {
     match value {
         Value::String(text) => Ok(text.clone()),
@@ -239,8 +224,7 @@ impl Jwt {
                 Some(one) => std::slice::from_ref(one),
                 None => continue,
             };
-            let all: Result<Vec<String>, ClaimError> =
-                all.iter().map(|one| text(name, one)).collect();
+            let all: Result<Vec<_>, _> = all.iter().map(|one| text(name, one)).collect();
             lists.insert(to.clone(), json!(all?));
         }
         Ok(Identity(json!({ "value": values, "list": lists })))
@@ -252,10 +236,7 @@ impl Jwt {
             Some(value) => value.as_f64().map(|time| time as i64).ok_or(ClaimError::NoTime(name)),
         };
         let (issued, end, start) = (time("iat")?, time("exp")?, time("nbf")?);
-        let or = |given: i64, default| match given {
-            0 => default,
-            given => given.max(0),
-        };
+        let or = |given: i64, default| if given == 0 { default } else { given.max(0) };
         let end = match end {
             0 if issued == 0 && start == 0 => return Err(ClaimError::Undated),
             0 => issued.max(start).saturating_add(or(self.leeway_end, LEEWAY)),

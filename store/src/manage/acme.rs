@@ -40,13 +40,11 @@ pub(super) fn account(
     if public_key.find(cx.acls.accounts()).is_some_and(|(other, _)| other != id) {
         return Err(Managed { status: 409, body: "another account has this key".into() });
     }
-    let accessor = match old.filter(|_| signer.is_some()) {
-        Some(old) => old.accessor,
-        None => {
-            check_token(cx, &wanted.accessor)?;
-            wanted.accessor.clone()
-        }
-    };
+    let kept = old.filter(|_| signer.is_some()).map(|old| old.accessor);
+    if kept.is_none() {
+        check_token(cx, &wanted.accessor)?;
+    }
+    let accessor = kept.unwrap_or_else(|| wanted.accessor.clone());
     let account = Account { key: public_key.into(), accessor, created: cx.now };
     let account = if wanted.is_deactivated() { account.deactivated() } else { account };
     let mut ops = vec![put(key(KIND, id), &account, entry)];
@@ -111,11 +109,7 @@ fn evict(
     counts.retain(|token, count| *token == own || *count > RESERVED_PER_TOKEN);
     let largest = counts.into_iter().max_by_key(|(token, count)| (*count, *token == own));
     let of_largest = all.filter(|(_, r)| largest.is_some_and(|(token, _)| r.accessor == token));
-    match of_largest.min_by_key(|(_, record)| record.created) {
-        Some((id, _)) => Ok(Some(delete(key(KIND, id)))),
-        None => Err(Managed {
-            status: 429,
-            body: format!("the cluster has its limit of {limit} {what}; delete unused tokens"),
-        }),
-    }
+    let oldest = of_largest.min_by_key(|(_, record)| record.created);
+    let body = format!("the cluster has its limit of {limit} {what}; delete unused tokens");
+    oldest.map(|(id, _)| Some(delete(key(KIND, id)))).ok_or(Managed { status: 429, body })
 }

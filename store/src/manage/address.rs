@@ -18,11 +18,8 @@ pub(super) fn give(cx: &PlanContext<'_>, service: &str) -> Handled<bool> {
     }
     let address = known.free(&name).ok_or_else(|| Managed::failed("no address is free"))?;
     // Two requests at the same time must not take one address, so both change this entry.
-    let latest = key("address", "");
-    let mut ops = vec![
-        put(key("address", &name), &address, None),
-        put(latest.clone(), &(), cx.state.own().get(&latest)),
-    ];
+    let latest = cx.put("address", "", &());
+    let mut ops = vec![put(key("address", &name), &address, None), latest];
     if known.all().len() >= MAX_ADDRESSES {
         let age = |name: &&String| cx.entry("address", name).map(|entry| entry.create_index);
         ops.extend(known.all().keys().min_by_key(age).map(|name| delete(key("address", name))));

@@ -4,8 +4,9 @@ use serde_json::json;
 
 use super::request::{Manage, Managed, Planned, answer, done};
 use crate::{
+    encoding::to_json,
     replica::Autopilot,
-    state::{Key, Op, State, Verb},
+    state::{Key, State, put, set},
     text::duration::go_duration,
 };
 
@@ -28,19 +29,12 @@ pub(super) fn read(state: &State) -> Planned {
 pub(super) fn write(state: &State, request: &Manage) -> Planned {
     let new = Autopilot::parse(&request.body)
         .map_err(|e| Managed::wrong(format!("Error parsing autopilot config: {e}")))?;
-    let value = serde_json::to_vec(&new).unwrap_or_default().into();
-    let verb = match request.parameter("cas") {
-        None => Verb::Set(value, 0),
-        Some(text) => {
-            let index = text.parse().map_err(|_| {
-                Managed::wrong(format!("Error parsing cas value: '{text}' is not a number"))
-            })?;
-            let current = state.own().get(Autopilot::KEY).map_or(0, |e| e.modify_index);
-            if index != current {
-                return answer(&false.into());
-            }
-            Verb::Cas(value, 0, index)
-        }
-    };
-    done(vec![Op { key: Key::from(Autopilot::KEY), verb }])
+    let key = Key::from(Autopilot::KEY);
+    let Some(text) = request.parameter("cas") else { return done(vec![set(key, to_json(&new))]) };
+    let wrong = |_| Managed::wrong(format!("Error parsing cas value: '{text}' is not a number"));
+    let known = state.own().get(&key);
+    if text.parse::<u64>().map_err(wrong)? != known.map_or(0, |entry| entry.modify_index) {
+        return answer(&false.into());
+    }
+    done(vec![put(key, &new, known)])
 }

@@ -25,23 +25,17 @@ use crate::{
     },
 };
 
-/// What a rule gives.
+/// What a rule gives. The first two are identities.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum BindType {
-    /// The rights of a service.
     Service,
-    /// Those of the agent of a node.
     Node,
-    /// A role.
     Role,
-    /// A policy.
     Policy,
-    /// A templated policy.
     TemplatedPolicy,
 }
 
-/// A binding rule.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Binding {
@@ -152,7 +146,6 @@ pub(super) fn json(entry: &Entry) -> Value {
     indexed(json, entry)
 }
 
-/// The rules of a method.
 pub(super) fn of(cx: &PlanContext<'_>, method: &str) -> Vec<Binding> {
     let all = cx.entries("binding").map(content::<Binding>);
     all.filter(|rule| rule.method == method).collect()
@@ -179,14 +172,12 @@ from_object!(Binding {
     "bindvars" => variables,
 } is_sent_back);
 
-/// Checks everything about a rule.
 fn check(cx: &PlanContext<'_>, b: &Binding) -> Result<(), BindingError> {
     if b.method.is_empty() {
         return Err(BindingError::Missing("AuthMethod"));
     }
-    let method = cx.entry("method", &b.method).map(content::<Method>);
-    let method = method.ok_or_else(|| BindingError::NoMethod(b.method.clone()))?;
-    check_for(&method, b)
+    let missing = || BindingError::NoMethod(b.method.clone());
+    check_for(&cx.record("method", &b.method).ok_or_else(missing)?, b)
 }
 
 /// Checks a rule of Consul.
@@ -229,9 +220,8 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     }
     let known = cx.entry("binding", &b.id);
     if !creates {
-        let old = known.map(content::<Binding>);
-        let old =
-            old.ok_or_else(|| Managed::failed(format!("cannot find binding rule {}", b.id)))?;
+        let missing = || Managed::failed(format!("cannot find binding rule {}", b.id));
+        let old: Binding = content(known.ok_or_else(missing)?);
         if b.method.is_empty() {
             b.method.clone_from(&old.method);
         }

@@ -6,7 +6,8 @@ use serde_json::{Map, Value, json};
 use super::{
     operation::{Handled, Step},
     request::{
-        Manage, Managed, Plan, PlanContext, Planned, Proof, Question, Then, content, delete, put,
+        Manage, Managed, Plan, PlanContext, Planned, Proof, Question, Then, answer, content,
+        delete, is_sent_back, put,
     },
 };
 use crate::{
@@ -98,15 +99,14 @@ pub(crate) fn imported(config: Map<String, Value>) -> Result<Value, BodyError> {
     let mut settings = Settings { config };
     if settings.given().0.is_empty() || settings.given().1.is_empty() {
         // Consul has created the other half, and the CA has both.
-        settings
-            .config
-            .retain(|name, _| !matches!(&*reader::plain_name(name), "rootcert" | "privatekey"));
+        let is_given = |name: &str| matches!(name, "rootcert" | "privatekey");
+        settings.config.retain(|name, _| !is_given(&reader::plain_name(name)));
     }
     settings.lifetimes().map(|_| json!(settings))
 }
 
 fn settings(cx: &PlanContext<'_>) -> Settings {
-    cx.entry("ca", "").map(content).unwrap_or_default()
+    cx.record("ca", "").unwrap_or_default()
 }
 
 /// Whether a CA is from the future: a clock was wrong, so nobody accepts it yet.
@@ -146,10 +146,8 @@ fn order(cx: &PlanContext<'_>, request: &Manage, wanted: &Settings, leaf: Option
 
 /// What the driver has made for this order.
 fn made<'a>(request: &'a Manage, order: &Order) -> Option<&'a Made> {
-    match request.proof.as_ref() {
-        Some(Proof::Made(made)) if made.order == *order => Some(made),
-        _ => None,
-    }
+    let Some(Proof::Made(made)) = &request.proof else { return None };
+    (made.order == *order).then_some(made)
 }
 
 /// Removes the CAs whose certificates have all expired. `life`: how long one lives.
@@ -211,8 +209,7 @@ pub(super) fn sign_names(
         true => cx.acls.owner(&wanted.accessor, cx.now),
         false => Some(Who::unrestricted()),
     };
-    let none = || Managed::denied("the token of this account does not exist");
-    let who = who.ok_or_else(none)?;
+    let who = who.ok_or_else(|| Managed::denied("the token of this account does not exist"))?;
     let all = wanted.services.iter().map(|name| (Kind::Service, name));
     let mut all = all.chain(wanted.nodes.iter().map(|name| (Kind::Node, name)));
     all.try_for_each(|(kind, name)| who.check(kind, name, Access::Write))?;
@@ -236,7 +233,7 @@ pub(super) fn signed(
     let ops = match &made.root {
         Some(root) => {
             // Requests at the same time must not make a CA each, so all change this entry.
-            let only = put(key("ca", "latest"), &root.id, cx.entry("ca", "latest"));
+            let only = cx.put("ca", "latest", &root.id);
             [vec![only], add(cx, root, order.lifetimes.1)].concat()
         }
         None if cx.keeper(CA).is_some() => Vec::new(),
@@ -271,23 +268,20 @@ pub(super) fn read(cx: &PlanContext<'_>) -> Planned {
             *text = without_private_keys(text);
         }
     }
-    let index = |read: fn(&crate::state::Entry) -> u64| entry.map_or(1, read);
-    Ok(Plan::Answer(Managed::json(&json!({
+    answer(&json!({
         "Provider": PROVIDER, "Config": config, "State": null, "ForceWithoutCrossSigning": false,
-        "CreateIndex": index(|e| e.create_index), "ModifyIndex": index(|e| e.modify_index),
-    }))))
+        "CreateIndex": entry.map_or(1, |e| e.create_index),
+        "ModifyIndex": entry.map_or(1, |e| e.modify_index),
+    }))
 }
 
 fn parse(body: &[u8]) -> Result<(String, Settings), BodyError> {
     let (mut provider, mut settings) = (String::new(), Settings::default());
-    reader::each(reader::object(body)?, |name, field| {
-        match name {
-            "provider" => provider = field.text()?.unwrap_or_default(),
-            "config" => settings.config = field.object()?,
-            "state" | "createindex" | "modifyindex" | "forcewithoutcrosssigning" => {}
-            _ => return Ok(reader::is_empty(&field.value)),
-        }
-        Ok(true)
+    reader::each(reader::object(body)?, |name, field| match name {
+        "provider" => field.read_into(&mut provider),
+        "config" => field.read_into(&mut settings.config),
+        "state" | "forcewithoutcrosssigning" => Ok(true),
+        _ => Ok(is_sent_back(name, &field.value)),
     })?;
     Ok((provider, settings))
 }
@@ -311,12 +305,10 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         return Err(refuse("set both RootCert and PrivateKey, or neither".into()));
     }
     if let Some(primary) = cx.keeper(CA).filter(|_| !wanted.given().0.is_empty()) {
-        return Err(refuse(format!(
-            "{primary} has the authority of all datacenters; set it there"
-        )));
+        let why = format!("{primary} has the authority of all datacenters; set it there");
+        return Err(refuse(why));
     }
-    let place = key("ca", "");
-    let mut ops = vec![put(place.clone(), &wanted, cx.state.own().get(&place))];
+    let mut ops = vec![cx.put("ca", "", &wanted)];
     let order = order(cx, request, &wanted, None);
     if order.replaces {
         let Some(made) = made(request, &order) else {

@@ -7,9 +7,10 @@ use serde_json::{Map, Value, json};
 
 use super::{
     intention,
+    operation::{Handled, Step, commit},
     request::{
-        Manage, Managed, Plan, PlanContext, Planned, ReplicationStatus, Then, answer, content,
-        delete, put,
+        Manage, Managed, PlanContext, Planned, ReplicationStatus, add_unless_empty, answer,
+        content, decoding, delete, indexed,
     },
 };
 use crate::{
@@ -78,15 +79,13 @@ fn parse(body: &[u8]) -> Result<Sent, BodyError> {
     Ok(Sent { kind, name, fields })
 }
 
-fn permit(cx: &PlanContext<'_>, kind: &str, name: &str, access: Access) -> Result<(), Managed> {
-    let who = cx.who;
-    let allowed: Result<(), Denied> = match kind {
-        INTENTIONS => who.check(Kind::Intention, name, access),
-        SERVICE => who.check(Kind::Service, name, access),
-        _ if access == Access::Write => who.check_whole(Whole::Operator, access),
+fn permit(cx: &PlanContext<'_>, kind: &str, name: &str, access: Access) -> Result<(), Denied> {
+    match kind {
+        INTENTIONS => cx.who.check(Kind::Intention, name, access),
+        SERVICE => cx.who.check(Kind::Service, name, access),
+        _ if access == Access::Write => cx.who.check_whole(Whole::Operator, access),
         _ => Ok(()),
-    };
-    allowed.map_err(|e| Managed::denied(e.to_string()))
+    }
 }
 
 /// An entry as clients see it.
@@ -99,9 +98,7 @@ fn json(kind: &str, name: &str, entry: &Entry) -> Value {
         found[field] = value;
     }
     shape::CONFIG_ENTRY.repair("", &mut found);
-    found["CreateIndex"] = entry.create_index.into();
-    found["ModifyIndex"] = entry.modify_index.into();
-    found
+    indexed(found, entry)
 }
 
 /// The intentions with one destination, as one entry.
@@ -109,16 +106,14 @@ fn of_destination(cx: &PlanContext<'_>, name: &str) -> Option<Value> {
     let mut rules: Vec<&Intention> = cx.acls.intentions().to(name).collect();
     // As they were written, and then those that were created one by one.
     rules.sort_by_key(|r| (r.source == ALL, r.position == 0, r.position, &r.source));
-    let entries = rules.iter().filter_map(|r| cx.state.own().get(&key("intention", &r.id)));
+    let entries = rules.iter().filter_map(|r| cx.entry("intention", &r.id));
     let indexes = entries.map(|e| (e.create_index, e.modify_index));
     let (created, modified) = indexes.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
     let source = |r: &&Intention| {
         let mut source = json!({
             "Name": r.source, "Action": r.action(), "Precedence": r.precedence(), "Type": "consul",
         });
-        if !r.description.is_empty() {
-            source["Description"] = r.description.clone().into();
-        }
+        add_unless_empty(&mut source, "Description", &r.description);
         source
     };
     let meta = rules.first().map(|r| &r.meta).filter(|meta| !meta.is_empty());
@@ -138,10 +133,7 @@ fn of_destination(cx: &PlanContext<'_>, name: &str) -> Option<Value> {
 fn find(cx: &PlanContext<'_>, kind: &str, name: &str) -> Option<Value> {
     match kind {
         INTENTIONS => of_destination(cx, name),
-        _ => {
-            let entry = cx.state.own().get(&key("config", &format!("{kind}/{name}")))?;
-            Some(json(kind, name, entry))
-        }
+        _ => Some(json(kind, name, cx.entry("config", &format!("{kind}/{name}"))?)),
     }
 }
 
@@ -151,12 +143,8 @@ pub(super) fn read(cx: &PlanContext<'_>, item: &str) -> Planned {
     settings(kind).map_err(Managed::failed)?;
     if !name.is_empty() {
         permit(cx, kind, name, Access::Read)?;
-        let missing = || Managed {
-            status: 404,
-            body: format!("Config entry not found for {kind:?} / {name:?}"),
-        };
-        let found = find(cx, kind, name).ok_or_else(missing)?;
-        return answer(&found);
+        let body = format!("Config entry not found for {kind:?} / {name:?}");
+        return answer(&find(cx, kind, name).ok_or(Managed { status: 404, body })?);
     }
     let names: BTreeSet<String> = match kind {
         INTENTIONS => cx.acls.intentions().iter().map(|r| r.destination.clone()).collect(),
@@ -167,8 +155,7 @@ pub(super) fn read(cx: &PlanContext<'_>, item: &str) -> Planned {
         }
     };
     let seen = names.iter().filter(|name| permit(cx, kind, name, Access::Read).is_ok());
-    let all: Vec<Value> = seen.filter_map(|name| find(cx, kind, name)).collect();
-    Ok(Plan::Answer(Managed::json(&all.into())))
+    answer(&seen.filter_map(|name| find(cx, kind, name)).collect())
 }
 
 /// Whether the request has `cas` with another index than the entry's, which is 0 if there is none.
@@ -184,10 +171,8 @@ fn is_outdated(
 }
 
 /// Writes an entry, with `cas` only if it has this index.
-pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let sent = parse(&request.body);
-    let sent =
-        sent.map_err(|e| Managed::wrong(format!("Bad request: Request decoding failed: {e}")))?;
+pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Handled<bool> {
+    let sent = parse(&request.body).map_err(decoding("Bad request: Request"))?;
     let Sent { kind, mut name, fields } = sent;
     if kind == PROXY {
         // As in Consul, there is only one.
@@ -207,17 +192,12 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         return Err(Managed::wrong(found.join("; ")));
     }
     if is_outdated(cx, request, (&kind, &name))? {
-        return Ok(Plan::Answer(Managed::json(&json!(false))));
+        return Ok(Step::Done(Vec::new(), false));
     }
-    let ops = match kind.as_str() {
+    commit(match kind.as_str() {
         INTENTIONS => intention::replace_all(cx, request, &name, fields)?,
-        _ => {
-            let place = key("config", &format!("{kind}/{name}"));
-            vec![put(place.clone(), &fields, cx.state.own().get(&place))]
-        }
-    };
-    let done = Managed::done();
-    Ok(if ops.is_empty() { Plan::Answer(done) } else { Plan::Write(ops, Then::Answer(done)) })
+        _ => vec![cx.put("config", &format!("{kind}/{name}"), &fields)],
+    })
 }
 
 /// Checks an entry of a configuration file, in JSON.
@@ -251,16 +231,14 @@ pub(super) fn remove(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     settings(kind).map_err(Managed::failed)?;
     permit(cx, kind, name, Access::Write)?;
     if is_outdated(cx, request, (kind, name))? {
-        return Ok(Plan::Answer(Managed::json(&json!(false))));
+        return answer(&false.into());
     }
     let place = key("config", &format!("{kind}/{name}"));
     let ops = match kind {
         INTENTIONS => intention::removal(cx, name),
-        _ if cx.state.own().get(&place).is_some() => {
-            vec![delete(place)]
-        }
+        _ if cx.state.own().get(&place).is_some() => vec![delete(place)],
         _ => Vec::new(),
     };
-    let done = request.parameter("cas").map_or(Managed::json(&json!({})), |_| Managed::done());
-    Ok(if ops.is_empty() { Plan::Answer(done) } else { Plan::Write(ops, Then::Answer(done)) })
+    let done = if request.parameter("cas").is_some() { json!(true) } else { json!({}) };
+    Ok(Step::Done(ops, done).into_plan())
 }

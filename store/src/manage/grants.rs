@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{
     names, policy,
-    request::{Managed, PlanContext},
+    request::{Managed, PlanContext, add_unless_empty},
 };
 use crate::{
     access::{
@@ -62,8 +62,7 @@ pub(super) fn resolve(
             false => ("ID", &id, exists(&id).then(|| id.clone())),
         };
         let missing = || Managed::failed(format!("No such ACL {what} with {kind} {value:?}"));
-        let id = found.ok_or_else(missing)?;
-        add(&mut ids, id);
+        add(&mut ids, found.ok_or_else(missing)?);
     }
     Ok(ids)
 }
@@ -81,78 +80,48 @@ impl Given {
     }
 
     /// Checks everything. `what`: a token or a role.
-    pub(super) fn resolve(mut self, cx: &PlanContext<'_>, what: &str) -> Result<Grants, Managed> {
+    pub(super) fn resolve(self, cx: &PlanContext<'_>, what: &str) -> Result<Grants, Managed> {
         let has = |id: &str| cx.acls.policy_name(id).is_some();
         let by_name = |name: &str| policy::by_name(cx, name);
         let policies = resolve("policy", self.policies, has, by_name)?;
-        let rule = |name| names::rule(name, MAX_IDENTITY_BYTES);
-        for s in &self.services {
-            let name = &s.service_name;
-            if name.is_empty() {
-                let what =
-                    format!("Service identity is missing the service name field on this {what}");
-                return Err(Managed::failed(what));
-            }
-            if !is_identity(name) {
-                let what = format!("Service identity {name:?} has an invalid name. {}", rule(name));
-                return Err(Managed::failed(what));
-            }
-        }
-        for n in &self.nodes {
-            let missing = match (n.node_name.as_str(), n.datacenter.as_str()) {
-                ("", _) => "node name",
-                (_, "") => "datacenter",
-                (name, _) if !is_identity(name) => {
-                    return Err(Managed::failed(format!(
-                        "Node identity has an invalid name. {}",
-                        rule(name)
-                    )));
-                }
-                _ => continue,
-            };
-            let what = format!("Node identity is missing the {missing} field on this {what}");
-            return Err(Managed::failed(what));
+        let rule = |name: &str| names::rule(name, MAX_IDENTITY_BYTES);
+        let missing = |kind: &str, field: &str| {
+            format!("{kind} identity is missing the {field} field on this {what}")
+        };
+        let of_services = self.services.iter().filter_map(|s| match s.service_name.as_str() {
+            "" => Some(missing("Service", "service name")),
+            name if is_identity(name) => None,
+            name => Some(format!("Service identity {name:?} has an invalid name. {}", rule(name))),
+        });
+        let of_nodes = self.nodes.iter().filter_map(|n| match n.node_name.as_str() {
+            "" => Some(missing("Node", "node name")),
+            _ if n.datacenter.is_empty() => Some(missing("Node", "datacenter")),
+            name if is_identity(name) => None,
+            name => Some(format!("Node identity has an invalid name. {}", rule(name))),
+        });
+        if let Some(problem) = of_services.chain(of_nodes).next() {
+            return Err(Managed::failed(problem));
         }
         for template in &self.templates {
             template.rules().map_err(|e| Managed::wrong(format!("Invalid {what}: {e}")))?;
         }
-        self.templates.dedup();
-        self.services.sort_by(|a, b| a.service_name.cmp(&b.service_name));
-        self.nodes
-            .sort_by(|a, b| (&a.node_name, &a.datacenter).cmp(&(&b.node_name, &b.datacenter)));
-        Ok(Grants {
-            policies,
-            services: self.services,
-            nodes: self.nodes,
-            templates: self.templates,
-        })
+        let Self { mut services, mut nodes, mut templates, .. } = self;
+        templates.dedup();
+        services.sort_by(|a, b| a.service_name.cmp(&b.service_name));
+        nodes.sort_by(|a, b| (&a.node_name, &a.datacenter).cmp(&(&b.node_name, &b.datacenter)));
+        Ok(Grants { policies, services, nodes, templates })
     }
 }
 
 /// Adds the fields that have a value to JSON.
 pub(super) fn show(cx: &PlanContext<'_>, grants: &Grants, json: &mut Value) {
-    add_links(json, "Policies", &grants.policies, |id| cx.acls.policy_name(id));
-    if !grants.services.is_empty() {
-        json["ServiceIdentities"] = json!(grants.services);
-    }
-    if !grants.nodes.is_empty() {
-        json["NodeIdentities"] = json!(grants.nodes);
-    }
-    if !grants.templates.is_empty() {
-        json["TemplatedPolicies"] = json!(grants.templates);
-    }
+    add_unless_empty(json, "Policies", links(&grants.policies, |id| cx.acls.policy_name(id)));
+    add_unless_empty(json, "ServiceIdentities", &grants.services);
+    add_unless_empty(json, "NodeIdentities", &grants.nodes);
+    add_unless_empty(json, "TemplatedPolicies", &grants.templates);
 }
 
-/// Adds links to what still exists.
-pub(super) fn add_links(
-    json: &mut Value,
-    field: &str,
-    ids: &[String],
-    name: impl Fn(&String) -> Option<String>,
-) {
-    let link = |id: &String| Some(json!({ "ID": id, "Name": name(id)? }));
-    let all: Vec<Value> = ids.iter().filter_map(link).collect();
-    if !all.is_empty() {
-        json[field] = all.into();
-    }
+/// Links to what still exists.
+pub(super) fn links(ids: &[String], name: impl Fn(&String) -> Option<String>) -> Vec<Value> {
+    ids.iter().filter_map(|id| Some(json!({ "ID": id, "Name": name(id)? }))).collect()
 }

@@ -9,7 +9,7 @@ use super::{
     host_record::{EnrolledHost, KIND},
     invitation::{self, InvitationTerms, check_name},
     operation::{Handled, Step, commit},
-    request::{Manage, Managed, PlanContext, content, put},
+    request::{Manage, Managed, PlanContext},
 };
 use crate::{
     access::{
@@ -18,7 +18,7 @@ use crate::{
         revocations::Reason,
     },
     debug::shows,
-    state::{AGENT_CAS, Op, own::key},
+    state::{AGENT_CAS, Op},
 };
 
 /// Time for an enrolled host to become a member. Until then, no other one can take its name.
@@ -104,7 +104,7 @@ fn admit(
         let role = if terms.is_server { "servers" } else { "clients" };
         return Err(Managed::denied(format!("the invitation is only for {role}")));
     }
-    let holder: Option<Token> = cx.entry("token", &old.accessor).map(content);
+    let holder: Option<Token> = cx.record("token", &old.accessor);
     let is_starting = |token: &Token| token.created.abs_diff(cx.now) < STARTUP_MS;
     let why = if is_alive == Some(true) && !wanted.is_returning {
         "a live member; choose another one with -node".to_owned()
@@ -165,7 +165,7 @@ pub(super) fn enroll(
     if old.has_sent(cx, &wanted) && !needs_policy {
         return fits.and_then(|()| commit(Vec::new()));
     }
-    let holder = cx.entry("token", &old.accessor).map(content::<Token>);
+    let holder = cx.record::<Token>("token", &old.accessor);
     let is_same = former.is_some_and(|proof| holder.is_none_or(|t| proof_of(&t.secret) == proof));
     let (terms, used) = admit(cx, (&wanted, is_alive), (&old, is_same))?;
     fits?;
@@ -179,7 +179,7 @@ pub(super) fn enroll(
         node_id: old.node_id.clone().filter(|_| is_same),
     };
     let mut ops = credentials(cx, &wanted, &host, &terms.services);
-    ops.push(put(key(KIND, &host.node), &host, entry));
+    ops.push(cx.put(KIND, &host.node, &host));
     let mut replaced = entry.map(EnrolledHost::removal).unwrap_or_default();
     replaced.retain(|removal| ops.iter().all(|op| op.key != removal.key));
     let reason =
@@ -204,8 +204,7 @@ fn credentials(
         rules: rules(node, services),
         datacenters: Vec::new(),
     };
-    let mut ops = vec![put(key("policy", id), &policy, cx.entry("policy", id))];
-    ops.push(token(cx, node, (id, &wanted.token), id));
+    let mut ops = vec![cx.put("policy", id, &policy), token(cx, node, (id, &wanted.token), id)];
     let management = host.management.as_ref().zip(wanted.management.as_ref());
     ops.extend(management.map(|(id, secret)| token(cx, node, (id, secret), MANAGEMENT)));
     ops
@@ -217,12 +216,12 @@ fn token(cx: &PlanContext<'_>, node: &str, (accessor, secret): (&str, &str), pol
         accessor: accessor.into(),
         secret: secret.into(),
         description: format!("{kind} token of {node}"),
-        grants: Grants { policies: vec![policy.into()], ..Grants::default() },
+        grants: Grants::only(policy),
         is_local: policy != MANAGEMENT,
         created: cx.now,
         ..Token::default()
     };
-    put(key("token", accessor), &token, cx.entry("token", accessor))
+    cx.put("token", accessor, &token)
 }
 
 /// What a running server tells the leader, with its host token.
@@ -264,7 +263,7 @@ pub(super) fn confirm_server(
         }
     }
     if (&before.0, &before.1) != (&host.node_id, &host.management) {
-        ops.push(put(key(KIND, &host.node), &host, cx.entry(KIND, &host.node)));
+        ops.push(cx.put(KIND, &host.node, &host));
     }
     commit(ops)
 }

@@ -6,10 +6,10 @@ use serde_json::{Map, Value, json};
 
 use super::{
     names::rename,
-    request::{Manage, Managed, Plan, PlanContext, Planned, Then, delete, done, put},
+    request::{Manage, Managed, Plan, PlanContext, Planned, Then, answer, decoding, delete, done},
 };
 use crate::{
-    access::{Access, Kind},
+    access::{Access, Denied, Kind},
     intentions::{ALL, Intention},
     mesh::Unsupported,
     state::{Op, own::key},
@@ -23,7 +23,6 @@ const MAX_META_KEYS: usize = 64;
 /// Each intention of a config entry has a copy of its `Meta`. Bytes of all these copies.
 const MAX_COPIED_META_BYTES: usize = 1 << 20;
 
-/// What a client sends.
 #[derive(Default)]
 struct Sent {
     rule: Intention,
@@ -96,15 +95,12 @@ fn problems(sent: &Sent) -> Vec<String> {
         ("DefaultAddr", address),
     ];
     let mut found = excess(&texts, meta.iter().map(|(key, value)| (&**key, &**value)));
-    for (field, name) in
-        [("SourceName", &sent.rule.source), ("DestinationName", &sent.rule.destination)]
-    {
+    for (field, name) in [("SourceName", source), ("DestinationName", destination)] {
         if name.is_empty() {
             found.push(format!("{field} must be set"));
         } else if name != ALL && name.contains('*') {
-            found.push(format!(
-                "{field}: wildcard character '*' cannot be used with partial values"
-            ));
+            let why = "wildcard character '*' cannot be used with partial values";
+            found.push(format!("{field}: {why}"));
         }
     }
     if !matches!(sent.action.as_str(), "allow" | "deny") {
@@ -128,9 +124,8 @@ fn read(cx: &PlanContext<'_>, body: &[u8]) -> Result<Intention, Managed> {
     Ok(Intention { allows: sent.action == "allow", ..sent.rule })
 }
 
-fn permit(cx: &PlanContext<'_>, destination: &str) -> Result<(), Managed> {
-    let allowed = cx.who.check(Kind::Intention, destination, Access::Write);
-    allowed.map_err(|e| Managed::denied(e.to_string()))
+fn permit(cx: &PlanContext<'_>, destination: &str) -> Result<(), Denied> {
+    cx.who.check(Kind::Intention, destination, Access::Write)
 }
 
 /// The name that no other rule has.
@@ -145,17 +140,19 @@ fn replace(cx: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -
     if let Some(old) = old.filter(|old| rule.position == 0 && old.destination == rule.destination) {
         rule.position = old.position;
     }
-    let place = key("intention", &rule.id);
-    let known = cx.state.own().get(&place);
     let mut ops = rename("intention", old.map(pair).as_deref(), Some(&pair(&rule)));
-    ops.push(put(place, &rule, known));
+    ops.push(cx.put("intention", &rule.id, &rule));
     ops
 }
 
-fn refuse_duplicate(cx: &PlanContext<'_>, rule: &Intention) -> Result<(), Managed> {
+/// Writes it unless another rule has its names, and answers with its ID.
+fn save(cx: &PlanContext<'_>, old: Option<&Intention>, rule: Intention) -> Planned {
     let known = cx.acls.intentions().exact(&rule.source, &rule.destination);
-    let Some(known) = known.filter(|known| known.id != rule.id) else { return Ok(()) };
-    Err(Managed::failed(format!("duplicate intention found: {}", known.shown())))
+    if let Some(known) = known.filter(|known| old.is_none_or(|old| old.id != known.id)) {
+        return Err(Managed::failed(format!("duplicate intention found: {}", known.shown())));
+    }
+    let done = Managed::json(&json!({ "ID": rule.id }));
+    Ok(Plan::Write(replace(cx, old, rule), Then::Answer(done)))
 }
 
 pub(super) fn create(cx: &PlanContext<'_>, request: &Manage) -> Planned {
@@ -163,22 +160,16 @@ pub(super) fn create(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     if !rule.id.is_empty() {
         return Err(Managed::wrong("ID must be empty when creating a new intention"));
     }
-    refuse_duplicate(cx, &rule)?;
-    let rule = Intention { id: request.id(0), ..rule };
-    let done = Managed::json(&json!({ "ID": rule.id }));
-    Ok(Plan::Write(replace(cx, None, rule), Then::Answer(done)))
+    save(cx, None, Intention { id: request.id(0), ..rule })
 }
 
 pub(super) fn change(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let old = cx.acls.intentions().get(&request.item);
-    let none =
-        || Managed::failed(format!("Cannot modify non-existent intention: '{}'", request.item));
-    let old = old.ok_or_else(none)?;
+    let id = &request.item;
+    let none = || Managed::failed(format!("Cannot modify non-existent intention: '{id}'"));
+    let old = cx.acls.intentions().get(id).ok_or_else(none)?;
     let rule = Intention { id: old.id.clone(), ..read(cx, &request.body)? };
     permit(cx, &old.destination)?;
-    refuse_duplicate(cx, &rule)?;
-    let done = Managed::json(&json!({ "ID": rule.id }));
-    Ok(Plan::Write(replace(cx, Some(old), rule), Then::Answer(done)))
+    save(cx, Some(old), rule)
 }
 
 fn delete_ops(rule: &Intention) -> Vec<Op> {
@@ -187,16 +178,11 @@ fn delete_ops(rule: &Intention) -> Vec<Op> {
     ops
 }
 
-fn remove_rule(cx: &PlanContext<'_>, rule: &Intention) -> Planned {
-    permit(cx, &rule.destination)?;
-    Ok(Plan::Write(delete_ops(rule), Then::Answer(Managed::done())))
-}
-
 pub(super) fn remove(cx: &PlanContext<'_>, id: &str) -> Planned {
-    match cx.acls.intentions().get(id) {
-        Some(rule) => remove_rule(cx, rule),
-        None => Err(Managed::failed(format!("Cannot delete non-existent intention: '{id}'"))),
-    }
+    let none = || Managed::failed(format!("Cannot delete non-existent intention: '{id}'"));
+    let rule = cx.acls.intentions().get(id).ok_or_else(none)?;
+    permit(cx, &rule.destination)?;
+    done(delete_ops(rule))
 }
 
 /// The names in the parameters `source` and `destination`.
@@ -206,9 +192,8 @@ fn wanted(request: &Manage) -> Result<(&str, &str), Managed> {
         let value = request.parameter(name).ok_or_else(wrong)?;
         // Newer versions of Consul also send the namespace and the partition.
         match value.rsplit_once('/') {
-            None | Some(("default" | "default/default", _)) => {
-                Ok(value.rsplit('/').next().unwrap_or_default())
-            }
+            None => Ok(value),
+            Some(("default" | "default/default", last)) => Ok(last),
             Some(_) => Err(Managed::wrong(format!("{name} {value:?}: there are no namespaces"))),
         }
     };
@@ -233,20 +218,15 @@ pub(super) fn write_exact(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let rule = read(cx, serde_json::Value::Object(body).to_string().as_bytes())?;
     let old = cx.acls.intentions().exact(source, destination);
     let id = old.map_or_else(|| request.id(0), |old| old.id.clone());
-    let ops = replace(cx, old, Intention { id, ..rule });
-    done(ops)
+    done(replace(cx, old, Intention { id, ..rule }))
 }
 
 /// Deletes the rule for two names, if there is one.
 pub(super) fn remove_exact(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let (source, destination) = wanted(request)?;
-    match cx.acls.intentions().exact(source, destination) {
-        Some(rule) => remove_rule(cx, rule),
-        None => {
-            permit(cx, destination)?;
-            Ok(Plan::Answer(Managed::done()))
-        }
-    }
+    let rule = cx.acls.intentions().exact(source, destination);
+    permit(cx, rule.map_or(destination, |rule| &rule.destination))?;
+    rule.map_or_else(|| answer(&true.into()), |rule| done(delete_ops(rule)))
 }
 
 /// What removes all rules for a destination.
@@ -261,7 +241,7 @@ pub(super) fn replace_all(
     destination: &str,
     mut document: Map<String, Value>,
 ) -> Result<Vec<Op>, Managed> {
-    let wrong = |e| Managed::wrong(format!("Bad request: Request decoding failed: {e}"));
+    let wrong = decoding("Bad request: Request");
     let meta = reader::take_field(&mut document, "meta").unwrap_or(Value::Null);
     let sources = reader::take_field(&mut document, "sources").unwrap_or(Value::Null);
     let sources = reader::Field { name: "Sources", value: sources }.objects().map_err(wrong)?;

@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 use super::{
     operation::{Handled, Step},
     request::{Managed, PlanContext, Planned, answer, content, delete, done, put},
-    token::time,
 };
 use crate::{
     access::records::hash,
+    encoding::rfc3339,
     state::{Op, Verb, own::key},
 };
 
@@ -99,7 +99,7 @@ impl Invitation {
     }
 
     fn expiry(&self) -> String {
-        time(self.expires / 1000 * 1000)
+        rfc3339(self.expires / 1000 * 1000)
     }
 
     fn json(&self, now: u64) -> Value {
@@ -141,11 +141,8 @@ pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
     let mut all: Vec<_> = cx.entries(KIND).collect();
     all.sort_by_key(|entry| entry.create_index);
     let all = all.into_iter().map(content::<Invitation>);
-    answer(
-        &all.filter(|one| one.expires + RETENTION_MS > cx.now)
-            .map(|one| one.json(cx.now))
-            .collect(),
-    )
+    let kept = all.filter(|one| one.expires + RETENTION_MS > cx.now);
+    answer(&kept.map(|one| one.json(cx.now)).collect())
 }
 
 pub(super) fn revoke(cx: &PlanContext<'_>, id: &str) -> Planned {

@@ -4,7 +4,10 @@
 use serde_json::{Value, json};
 
 use super::{
-    request::{Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, decoding, put},
+    request::{
+        Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, decoding, is_sent_back,
+        put,
+    },
     token,
 };
 use crate::{
@@ -49,23 +52,12 @@ pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
 
 fn parse(body: &[u8]) -> Result<Token, reader::BodyError> {
     let mut t = Token { kind: CLIENT.into(), ..Token::default() };
-    if body.is_empty() {
-        return Ok(t);
-    }
-    reader::each(reader::object(body)?, |name, field| {
-        match name {
-            "id" => return field.read_into(&mut t.secret),
-            "name" => return field.read_into(&mut t.description),
-            "rules" => return field.read_into(&mut t.rules),
-            "type" => {
-                if let Some(kind) = field.text()?.filter(|kind| !kind.is_empty()) {
-                    t.kind = kind;
-                }
-            }
-            "createindex" | "modifyindex" => {}
-            _ => return Ok(reader::is_empty(&field.value)),
-        }
-        Ok(true)
+    reader::each(reader::object_or_empty(body)?, |name, field| match name {
+        "id" => field.read_into(&mut t.secret),
+        "name" => field.read_into(&mut t.description),
+        "rules" => field.read_into(&mut t.rules),
+        "type" if !field.value.is_null() && field.value != "" => field.read_into(&mut t.kind),
+        _ => Ok(is_sent_back(name, &field.value)),
     })?;
     Ok(t)
 }
@@ -102,21 +94,15 @@ fn save(
     new: Token,
     known: Option<(&Entry, Token)>,
 ) -> Planned {
-    let policies = if new.kind == OLD_MANAGEMENT { vec![MANAGEMENT.into()] } else { Vec::new() };
+    let is_management = new.kind == OLD_MANAGEMENT;
+    let grants = if is_management { Grants::only(MANAGEMENT) } else { Grants::default() };
     let (entry, old) = known.unzip();
-    let old = old.unwrap_or_else(|| Token {
-        accessor: request.id(0),
-        secret: if new.secret.is_empty() { request.id(1) } else { new.secret.clone() },
-        created: cx.now,
-        ..Token::default()
-    });
-    let token = Token {
-        accessor: old.accessor,
-        secret: old.secret,
-        created: old.created,
-        grants: Grants { policies, ..Grants::default() },
-        ..new
+    let (accessor, secret, created) = match old {
+        Some(old) => (old.accessor, old.secret, old.created),
+        None if new.secret.is_empty() => (request.id(0), request.id(1), cx.now),
+        None => (request.id(0), new.secret.clone(), cx.now),
     };
+    let token = Token { accessor, secret, created, grants, ..new };
     let done = Managed::json(&json!({ "ID": token.secret }));
     Ok(Plan::Write(vec![put(key("token", &token.accessor), &token, entry)], Then::Answer(done)))
 }
@@ -151,11 +137,9 @@ pub(super) fn translated(rules: &str) -> Planned {
 
 /// The same for the rules of a token.
 pub(super) fn translated_token(cx: &PlanContext<'_>, accessor: &str) -> Planned {
-    match token::find(cx, accessor) {
-        None => Err(Managed::not_found()),
-        Some((_, t)) if t.rules.is_empty() => {
-            Err(Managed::failed("The specified token does not have any rules set"))
-        }
-        Some((_, t)) => translated(&t.rules),
+    let (_, token) = token::find(cx, accessor).ok_or_else(Managed::not_found)?;
+    if token.rules.is_empty() {
+        return Err(Managed::failed("The specified token does not have any rules set"));
     }
+    translated(&token.rules)
 }

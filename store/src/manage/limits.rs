@@ -11,7 +11,7 @@ use crate::{
     limits::{
         LimitError, MAX_DESCRIPTION_BYTES, MAX_NAME_BYTES, check_certificate_names, check_length,
     },
-    state::{Op, Verb, own::ACL_PREFIX},
+    state::{Entry, Op, Verb, own::ACL_PREFIX},
 };
 
 /// A field of a record: its name in the Raft log and in the API, and its maximum length in bytes.
@@ -35,16 +35,16 @@ const KINDS: [(&str, &str, usize, &[FieldLimit]); 8] = [
 
 /// The plan for a request, unless it exceeds a limit.
 pub(super) fn check(cx: &PlanContext<'_>, request: &Manage, plan: Plan) -> Planned {
-    let checked = match &plan {
+    match &plan {
         // The primary datacenter has checked what is replicated from it. And an operator who has
         // lost all tokens needs a new one to delete others.
-        Plan::Write(..) if request.news.is_some() => Ok(()),
-        Plan::Write(_, Then::ShowFirst(_)) => Ok(()),
-        Plan::Write(ops, _) => check_write(cx, ops),
-        Plan::Ask(question) => check_question(question).map_err(|e| e.to_string()),
-        _ => Ok(()),
-    };
-    checked.map(|()| plan).map_err(Managed::wrong)
+        Plan::Write(..) if request.news.is_some() => {}
+        Plan::Write(_, Then::ShowFirst(_)) => {}
+        Plan::Write(ops, _) => check_write(cx, ops)?,
+        Plan::Ask(question) => check_question(question).map_err(Managed::wrong)?,
+        _ => {}
+    }
+    Ok(plan)
 }
 
 fn check_question(question: &Question) -> Result<(), LimitError> {
@@ -54,7 +54,7 @@ fn check_question(question: &Question) -> Result<(), LimitError> {
     check_length("the service name", &leaf.service, MAX_NAME_BYTES)
 }
 
-fn check_write(cx: &PlanContext<'_>, ops: &[Op]) -> Result<(), String> {
+fn check_write(cx: &PlanContext<'_>, ops: &[Op]) -> Result<(), Managed> {
     for (kind, plural, quota_mib, fields) in KINDS {
         let prefix = format!("{ACL_PREFIX}{kind}/");
         let (mut added, mut removed) = (0, 0);
@@ -63,7 +63,7 @@ fn check_write(cx: &PlanContext<'_>, ops: &[Op]) -> Result<(), String> {
             match &op.verb {
                 Verb::Set(value, _) | Verb::Cas(value, ..) => {
                     added += value.len();
-                    check_fields(fields, value, || old.map(content).unwrap_or_default())?;
+                    check_fields(fields, value, old)?;
                 }
                 Verb::Delete | Verb::DeleteCas(_) => {}
                 _ => continue,
@@ -71,23 +71,23 @@ fn check_write(cx: &PlanContext<'_>, ops: &[Op]) -> Result<(), String> {
             removed += old.map_or(0, |entry| entry.value.len());
         }
         if added > removed && cx.acls.usage.of(kind) + (added - removed) > quota_mib << 20 {
-            return Err(format!(
+            return Err(Managed::wrong(format!(
                 "too many {plural}: the limit is {quota_mib} MiB for all of them; delete some first"
-            ));
+            )));
         }
     }
     Ok(())
 }
 
 /// Checks the fields of a record that differ from those of the `old` one.
-fn check_fields(fields: &[FieldLimit], new: &[u8], old: impl Fn() -> Value) -> Result<(), String> {
+fn check_fields(fields: &[FieldLimit], new: &[u8], old: Option<&Entry>) -> Result<(), Managed> {
     if fields.iter().all(|(.., limit)| new.len() <= *limit) {
         return Ok(());
     }
-    let (new, old) = (serde_json::from_slice::<Value>(new).unwrap_or_default(), old());
+    let new: Value = serde_json::from_slice(new).unwrap_or_default();
+    let old: Value = old.map(content).unwrap_or_default();
     let mut changed = fields.iter().filter(|(field, ..)| new[*field] != old[*field]);
     changed.try_for_each(|(field, name, limit)| {
-        check_length(name, new[*field].as_str().unwrap_or_default(), *limit)
-            .map_err(|e| e.to_string())
+        check_length(name, new[*field].as_str().unwrap_or_default(), *limit).map_err(Managed::wrong)
     })
 }

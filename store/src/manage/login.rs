@@ -1,23 +1,24 @@
 //! Logging in and out.
 
-use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+
+use serde_json::json;
 
 use super::{
     binding::{self, BindType},
     grants::add,
     policy,
     request::{
-        Manage, Managed, Plan, PlanContext, Planned, Proof, Question, Then, content, decoding,
-        delete, done, save,
+        Manage, Managed, PlanContext, Planned, Then, ask_provider, decoding, delete, done, save,
     },
     role,
 };
 use crate::{
     access::records::{Grants, NodeIdentity, ServiceIdentity, Token},
     limits::{MAX_DESCRIPTION_BYTES, check_length},
-    login::{self, Identity, Method},
+    login::{Identity, Method},
     state::own::key,
-    text::reader,
+    text::reader::{self, from_object},
 };
 
 /// What a client sends.
@@ -25,26 +26,10 @@ use crate::{
 struct Wanted {
     method: String,
     bearer: String,
-    meta: Map<String, Value>,
+    meta: BTreeMap<String, String>,
 }
 
-fn parse(body: &[u8]) -> Result<Wanted, reader::BodyError> {
-    let mut w = Wanted::default();
-    reader::each(reader::object(body)?, |name, field| {
-        match name {
-            "authmethod" => return field.read_into(&mut w.method),
-            "bearertoken" => w.bearer = field.text()?.unwrap_or_default().trim().into(),
-            "meta" => {
-                let mut pairs = field.pairs()?;
-                pairs.sort();
-                w.meta = pairs.into_iter().map(|(name, value)| (name, value.into())).collect();
-            }
-            _ => return Ok(reader::is_empty(&field.value)),
-        }
-        Ok(true)
-    })?;
-    Ok(w)
-}
+from_object!(Wanted { "authmethod" => method, "bearertoken" => bearer, "meta" => meta });
 
 /// What the rules of a method give to somebody. It is an error if that is nothing.
 fn gifts(
@@ -95,28 +80,23 @@ fn gifts(
 
 /// Creates a token for somebody who has one of another system.
 pub(super) fn login(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let wanted = parse(&request.body).map_err(decoding("Login"))?;
-    let entry = cx.entry("method", &wanted.method).ok_or_else(|| {
+    let wanted: Wanted = reader::parse(&request.body).map_err(decoding("Login"))?;
+    let method: Method = cx.record("method", &wanted.method).ok_or_else(|| {
         Managed::denied(format!("ACL not found: there is no auth method {:?}", wanted.method))
     })?;
-    let method: Method = content(entry);
-    if wanted.bearer.is_empty() {
+    let bearer = wanted.bearer.trim();
+    if bearer.is_empty() {
         return Err(Managed::failed("missing jwt"));
     }
-    let proof = request.proof.as_ref();
-    let Some(Proof::Login(proof)) =
-        proof.filter(|p| matches!(p, Proof::Login(p) if p.method == method))
-    else {
-        let question = login::Question { method, bearer: Some(wanted.bearer) };
-        return Ok(Plan::Ask(Box::new(Question::Login(question))));
+    let Some(somebody) = request.identity(&method) else {
+        return ask_provider(method, Some(bearer.into()));
     };
-    let somebody = &proof.identity;
     let (grants, roles) = gifts(cx, &method, somebody)?;
     let mut description = "token created via login".to_owned();
     if !wanted.meta.is_empty() {
-        description += &format!(": {}", Value::Object(wanted.meta));
+        description += &format!(": {}", json!(wanted.meta));
         check_length("the token's description with Meta", &description, MAX_DESCRIPTION_BYTES)
-            .map_err(|e| Managed::wrong(e.to_string()))?;
+            .map_err(Managed::wrong)?;
     }
     let token = Token {
         accessor: request.id(0),
@@ -137,8 +117,8 @@ pub(super) fn login(cx: &PlanContext<'_>, request: &Manage) -> Planned {
 /// Deletes the token of the request, if it comes from a login.
 pub(super) fn logout(cx: &PlanContext<'_>) -> Planned {
     let accessor = cx.who.accessor();
-    let token = cx.entry("token", accessor).filter(|_| !cx.secret.is_empty());
-    let token: Token = token.map(content).ok_or_else(Managed::not_found)?;
+    let token = cx.record::<Token>("token", accessor).filter(|_| !cx.secret.is_empty());
+    let token = token.ok_or_else(Managed::not_found)?;
     if token.method.is_empty() {
         return Err(Managed::denied(
             "Permission denied: this token was not created by a login, so 'acl token delete' has \

@@ -8,13 +8,13 @@ use super::{
     binding,
     names::{is_name, rule},
     request::{
-        Manage, Managed, Plan, PlanContext, Planned, Proof, Question, Then, answer, content,
-        decoding, delete, done, indexed, save,
+        Manage, Managed, PlanContext, Planned, Then, add_unless_empty, answer, ask_provider,
+        content, decoding, delete, done, indexed, is_sent_back, save,
     },
     token,
 };
 use crate::{
-    login::{self, Method},
+    login::Method,
     state::{Entry, own::key},
     text::{duration::go_duration, reader},
 };
@@ -22,15 +22,9 @@ use crate::{
 pub(super) fn json(entry: &Entry, with_config: bool) -> Value {
     let m: Method = content(entry);
     let mut json = json!({ "Name": m.name, "Type": m.kind });
-    for (name, text) in [
-        ("DisplayName", m.display_name),
-        ("Description", m.description),
-        ("TokenLocality", m.locality),
-    ] {
-        if !text.is_empty() {
-            json[name] = text.into();
-        }
-    }
+    add_unless_empty(&mut json, "DisplayName", m.display_name);
+    add_unless_empty(&mut json, "Description", m.description);
+    add_unless_empty(&mut json, "TokenLocality", m.locality);
     if m.lifetime > 0 && with_config {
         json["MaxTokenTTL"] = go_duration(Duration::from_millis(m.lifetime)).into();
     }
@@ -48,18 +42,6 @@ pub(super) fn read(cx: &PlanContext<'_>, name: &str) -> Planned {
     answer(&json(cx.entry("method", name).ok_or_else(Managed::missing)?, true))
 }
 
-/// The same with the names in alphabetical order, as Consul shows them.
-fn sorted(value: Value) -> Value {
-    match value {
-        Value::Object(object) => {
-            let mut all: Vec<_> = object.into_iter().map(|(k, v)| (k, sorted(v))).collect();
-            all.sort_by(|a, b| a.0.cmp(&b.0));
-            Value::Object(all.into_iter().collect())
-        }
-        other => other,
-    }
-}
-
 /// A method, and the lifetime of its tokens before it is rounded.
 fn parse(body: &[u8]) -> Result<(Method, Duration), reader::BodyError> {
     let (mut m, mut lifetime) = (Method::default(), Duration::ZERO);
@@ -74,12 +56,13 @@ fn parse(body: &[u8]) -> Result<(Method, Duration), reader::BodyError> {
                 lifetime = field.duration()?.unwrap_or_default();
                 m.lifetime = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
             }
-            "config" => m.config = sorted(field.object()?.into()),
-            "createindex" | "modifyindex" => {}
-            _ => return Ok(reader::is_empty(&field.value)),
+            "config" => m.config = field.object()?.into(),
+            _ => return Ok(is_sent_back(name, &field.value)),
         }
         Ok(true)
     })?;
+    // As Consul shows them.
+    m.config.sort_all_objects();
     Ok((m, lifetime))
 }
 
@@ -133,10 +116,8 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         return Err(Managed::failed(problem));
     }
     m.parse_config().map_err(|e| Managed::failed(format!("Invalid Auth Method: {e}")))?;
-    let is_proven = |proof: &Proof| matches!(proof, Proof::Login(proof) if proof.method == m);
-    if !request.proof.as_ref().is_some_and(is_proven) {
-        let question = login::Question { method: m, bearer: None };
-        return Ok(Plan::Ask(Box::new(Question::Login(question))));
+    if request.identity(&m).is_none() {
+        return ask_provider(m, None);
     }
     save(key("method", &m.name), &m, known, Then::Show)
 }

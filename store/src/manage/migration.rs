@@ -15,6 +15,7 @@ use crate::{
         migration::{
             FINISHED, MOVED, Migration, OLD_SERVER, Phase, Progress, RECORD, REPORT, WANTED,
         },
+        set,
     },
     text::duration::parse_duration,
 };
@@ -129,7 +130,7 @@ pub(super) fn host(cx: &PlanContext<'_>, node: &str, has_moved: bool) -> Handled
     let (migration, entry) = running(cx)?;
     let key = host_key(node);
     let change = match (has_moved, migration.handover_timeout_ms) {
-        (true, _) => Op { key, verb: Verb::Set("true".into(), 0) },
+        (true, _) => set(key, "true"),
         (_, None) => delete(key),
         _ => return Err(Managed::wrong("the handover has begun; see 'quorate migrate status'")),
     };
@@ -159,6 +160,5 @@ pub(super) fn delay(cx: &PlanContext<'_>) -> Handled<bool> {
 pub(super) fn want_copy(cx: &PlanContext<'_>) -> Handled<u64> {
     let (migration, entry) = running(cx)?;
     let number = migration.begun + 1;
-    let want = Op { key: WANTED.into(), verb: Verb::Set(number.to_string().into(), 0) };
-    Ok(Step::Done(vec![unchanged(entry), want], number))
+    Ok(Step::Done(vec![unchanged(entry), set(WANTED.into(), number.to_string())], number))
 }

@@ -5,8 +5,7 @@ use serde_json::Value;
 use super::request::{Manage, Managed, Plan, PlanContext, Planned, answer, content, delete, done};
 use crate::{
     access::is_uuid,
-    state::own::key,
-    state::{Entry, Key, Op, Verb},
+    state::{Entry, Key, Op, Verb, own::key},
 };
 
 const PREFIX: &str = "acl-name/";

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::request::{Manage, Managed, News, Plan, Then};
 use crate::{
-    encoding::{decode_all, encode},
+    encoding::{decode_all, encode, to_json},
     state::Op,
 };
 
@@ -21,30 +21,23 @@ pub trait Operation {
 
 /// Why the leader has not carried out an operation, with the text for users.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub enum Refusal {
     /// An argument is wrong, or does not fit the state.
-    #[error("{0}")]
     Invalid(String),
     /// The caller lacks a permission.
-    #[error("{0}")]
     Denied(String),
     /// A name or a key is taken.
-    #[error("{0}")]
     Conflict(String),
     /// The host was removed.
-    #[error("{0}")]
     Removed(String),
     /// The host would not work in this cluster.
-    #[error("{0}")]
     Unfit(String),
     /// A quota is used up.
-    #[error("{0}")]
     Quota(String),
     /// The leader is too old for it.
-    #[error("{0}")]
     Unsupported(String),
     /// Anything else.
-    #[error("{0}")]
     Failed(String),
 }
 
@@ -148,7 +141,7 @@ pub(super) fn base64() -> Place<Vec<u8>> {
 /// The body in JSON. An empty one is an object without fields.
 pub(super) fn json<T: Serialize + DeserializeOwned>() -> Place<T> {
     Place {
-        write: |to, _, value| to.body = serde_json::to_vec(&value).unwrap_or_default(),
+        write: |to, _, value| to.body = to_json(&value),
         read: |from, name| {
             let body = if from.body.is_empty() { &b"{}"[..] } else { &from.body };
             serde_json::from_slice(body).map_err(|e| undecodable(name, e))

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{
     operation::{Handled, commit},
-    request::{PlanContext, delete, put},
+    request::{PlanContext, delete},
 };
 use crate::{
     pairs::{Pair, Sighting, id},
@@ -18,11 +18,7 @@ const MAX_REMOVED_PAIRS: usize = 500;
 pub(super) fn add(cx: &PlanContext<'_>, seen: &[Sighting]) -> Handled<bool> {
     let (pairs, now) = (cx.acls.pairs(), cx.now / 1000);
     let place = |pair: &Pair<'_>| key("pair", &id(pair.source, pair.destination));
-    let write = |pair: &Pair<'_>| {
-        let key = place(pair);
-        let known = cx.state.own().get(&key);
-        put(key, &pair.times, known)
-    };
+    let write = |pair: &Pair<'_>| cx.put("pair", &id(pair.source, pair.destination), &pair.times);
     let mut ops: Vec<Op> = pairs.changes(seen, now).iter().map(write).collect();
     if ops.is_empty() {
         return commit(ops);

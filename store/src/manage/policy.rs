@@ -6,8 +6,8 @@ use super::{
     host_record::check_policy,
     names::{identify, remove, rename},
     request::{
-        Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, decoding, hashed,
-        is_sent_back, put,
+        Manage, Managed, Plan, PlanContext, Planned, Then, add_unless_empty, answer, content,
+        decoding, hashed, is_sent_back, put,
     },
 };
 use crate::{
@@ -27,11 +27,10 @@ pub(super) fn json(entry: &Entry, with_rules: bool) -> Value {
     let mut json = json!({ "ID": p.id, "Name": p.name, "Description": p.description });
     if with_rules {
         json["Rules"] = p.rules.into();
+    } else {
+        json["Datacenters"] = Value::Null;
     }
-    if !p.datacenters.is_empty() || !with_rules {
-        json["Datacenters"] =
-            if p.datacenters.is_empty() { Value::Null } else { p.datacenters.into() };
-    }
+    add_unless_empty(&mut json, "Datacenters", p.datacenters);
     hashed(json, entry)
 }
 

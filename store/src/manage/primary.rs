@@ -22,7 +22,9 @@ use super::{
     ca::{self, CA},
     intention, names,
     operation::{Handled, Step},
-    request::{Group, Manage, News, PlanContext, Planned, answer, content, delete, mark},
+    request::{
+        Group, Manage, News, PlanContext, Planned, add_unless_empty, answer, content, delete, mark,
+    },
     token,
 };
 use crate::{
@@ -30,8 +32,8 @@ use crate::{
         NOBODY,
         records::{ANONYMOUS, Grants, MANAGEMENT, Role, Token},
     },
-    encoding::hex,
-    state::{Key, Op, Verb, own::ACL_PREFIX},
+    encoding::{hex, rfc3339},
+    state::{Key, Op, own::ACL_PREFIX, set},
 };
 
 /// What is copied of tokens.
@@ -74,23 +76,20 @@ fn kind(name: &str) -> &str {
     name.split('/').next().unwrap_or_default()
 }
 
+fn place(name: &str) -> Key {
+    format!("{ACL_PREFIX}{name}").into()
+}
+
 /// The entries of some kinds, in groups such as `token/3f`.
-fn groups(
-    cx: &PlanContext<'_>,
-    kinds: &[&str],
-    is_wanted: impl Fn(&str) -> bool,
-) -> BTreeMap<String, Group> {
-    let mut all: BTreeMap<String, Group> = BTreeMap::new();
+fn groups(cx: &PlanContext<'_>, kinds: &[&str], is_wanted: impl Fn(&str) -> bool) -> Groups {
+    let mut all = Groups::new();
     for (key, entry) in cx.state.own().tree(ACL_PREFIX) {
         let name = key.strip_prefix(ACL_PREFIX).unwrap_or_default();
         let Some((kind, id)) = name.split_once('/').filter(|(kind, _)| kinds.contains(kind)) else {
             continue;
         };
-        if !is_wanted(name) {
-            continue;
-        }
         let stays_here = |token: Token| token.is_local || token.is_expired(cx.now);
-        if kind == "token" && stays_here(content(entry)) {
+        if !is_wanted(name) || kind == "token" && stays_here(content(entry)) {
             continue;
         }
         let text = String::from_utf8_lossy(&entry.value).into_owned();
@@ -144,29 +143,20 @@ pub(super) fn compare_used(cx: &PlanContext<'_>, used: &Used) -> Handled<Groups>
 
 /// The names of the tokens with these secrets, and of their roles and policies.
 fn belongings(cx: &PlanContext<'_>, secrets: &[String]) -> BTreeSet<String> {
-    let mut names = BTreeSet::new();
-    let mut add = |grants: &Grants| {
-        // That one exists everywhere.
-        let policies = grants.policies.iter().filter(|id| *id != MANAGEMENT);
-        names.extend(policies.map(|id| format!("policy/{id}")));
-    };
     let accessor = |secret: &String| match secret.as_str() {
         NOBODY => Some(ANONYMOUS),
         secret => cx.acls.accessor(secret),
     };
     let found = secrets.iter().filter_map(accessor).filter_map(|id| token::find(cx, id));
-    let tokens: Vec<Token> = found.map(|(_, token)| token).filter(|t| !t.is_local).collect();
-    let mut others = Vec::new();
-    for token in &tokens {
-        add(&token.grants);
-        others.push(format!("token/{}", token.accessor));
-        for id in &token.roles {
-            let role = cx.entry("role", id).map(content::<Role>);
-            role.iter().for_each(|role| add(&role.grants));
-            others.push(format!("role/{id}"));
-        }
+    let mut names = BTreeSet::new();
+    for (_, token) in found.filter(|(_, token)| !token.is_local) {
+        names.insert(format!("token/{}", token.accessor));
+        names.extend(token.roles.iter().map(|id| format!("role/{id}")));
+        let roles = token.roles.iter().filter_map(|id| cx.record::<Role>("role", id));
+        let policies = roles.flat_map(|role| role.grants.policies).chain(token.grants.policies);
+        // That one exists everywhere.
+        names.extend(policies.filter(|id| id != MANAGEMENT).map(|id| format!("policy/{id}")));
     }
-    names.extend(others);
     names
 }
 
@@ -199,11 +189,8 @@ pub(super) fn follow(
             return Ok(Step::Done(Vec::new(), Followed::Digests(digests)));
         }
         let tokens = ours.values().flatten().filter(|(name, _)| name.starts_with("token/"));
-        let secret = |(_, text): (&String, &String)| {
-            serde_json::from_str::<Token>(text).ok().map(|token| token.secret)
-        };
-        let mut secrets: Vec<String> = tokens.filter_map(secret).collect();
-        secrets.push(NOBODY.into());
+        let tokens = tokens.filter_map(|(_, text)| serde_json::from_str::<Token>(text).ok());
+        let secrets = tokens.map(|token| token.secret).chain([NOBODY.into()]).collect();
         return Ok(Step::Done(Vec::new(), Followed::Used(Used { secrets, digests })));
     };
     // What everybody may do here counts before what they may do there.
@@ -219,23 +206,14 @@ pub(super) fn follow(
     let none = Group::new();
     for (name, theirs) in news {
         let ours = ours.get(name).unwrap_or(&none);
-        let mut write = |name: &str, verb: Verb| {
-            if is_partial {
-                let verb = match &verb {
-                    Verb::Delete => Verb::Delete,
-                    _ => Verb::Set(Default::default(), 0),
-                };
-                ops.push(Op { key: mark(name), verb });
-            }
-            ops.push(Op { key: format!("{ACL_PREFIX}{name}").into(), verb });
-        };
         for name in ours.keys().filter(|name| !theirs.contains_key(*name)) {
-            write(name, Verb::Delete);
+            ops.extend(is_partial.then(|| delete(mark(name))));
+            ops.push(delete(place(name)));
         }
-        for (name, text) in theirs.iter().filter(|(name, text)| ours.get(*name) != Some(text)) {
-            if !stays(name) {
-                write(name, Verb::Set(text.clone().into_bytes().into(), 0));
-            }
+        let changed = theirs.iter().filter(|(name, text)| ours.get(*name) != Some(text));
+        for (name, text) in changed.filter(|(name, _)| !stays(name)) {
+            ops.extend(is_partial.then(|| set(mark(name), "")));
+            ops.push(set(place(name), text.clone()));
         }
     }
     let applied = Followed::Applied(!ops.is_empty());
@@ -263,14 +241,9 @@ pub(super) fn follow_connections(cx: &PlanContext<'_>, news: Option<&News>) -> H
         rules.map(|rule| names::key_of("intention", &intention::pair(&rule))).collect()
     };
     let (old_names, new_names) = (names(&old), names(&new));
-    let gone = old.keys().filter(|name| !new.contains_key(*name));
-    let gone = gone.map(|name| -> Key { format!("{ACL_PREFIX}{name}").into() });
+    let gone = old.keys().filter(|name| !new.contains_key(*name)).map(|name| place(name));
     let mut ops: Vec<Op> = gone.chain(old_names).map(delete).collect();
-    let set = |key, text: &str| {
-        let value = text.to_owned().into_bytes().into();
-        Op { key, verb: Verb::Set(value, 0) }
-    };
-    ops.extend(new.iter().map(|(name, text)| set(format!("{ACL_PREFIX}{name}").into(), text)));
+    ops.extend(new.iter().map(|(name, text)| set(place(name), text.to_string())));
     ops.extend(new_names.into_iter().map(|key| set(key, "")));
     let has_ca = new.keys().any(|name| kind(name) == CA);
     let marks = [(RULES, true), (CA, has_ca)].into_iter().filter(|(_, is)| *is);
@@ -285,8 +258,8 @@ pub(super) fn creates_local_token(_: &PlanContext<'_>, request: &Manage) -> bool
 }
 
 pub(super) fn names_local_token(cx: &PlanContext<'_>, request: &Manage) -> bool {
-    let entry = cx.entry("token", request.item.trim_end_matches("/clone"));
-    entry.is_some_and(|entry| content::<Token>(entry).is_local)
+    let accessor = request.item.trim_end_matches("/clone");
+    cx.record::<Token>("token", accessor).is_some_and(|token| token.is_local)
 }
 
 /// `GET /v1/acl/replication`: how the copy is.
@@ -295,7 +268,7 @@ pub(super) fn status(cx: &PlanContext<'_>) -> Planned {
     let is_copy = !primary.is_empty();
     let time = |ms| match ms {
         0 => "0001-01-01T00:00:00Z".to_owned(),
-        ms => token::time(ms),
+        ms => rfc3339(ms),
     };
     let (failed, why) = copying.failure.clone().unwrap_or_default();
     let index = cx.state.own().index_of_tree(ACL_PREFIX);
@@ -306,8 +279,6 @@ pub(super) fn status(cx: &PlanContext<'_>) -> Planned {
         "ReplicatedIndex": index, "ReplicatedRoleIndex": index, "ReplicatedTokenIndex": index,
         "LastSuccess": time(copying.success), "LastError": time(failed),
     });
-    if !why.is_empty() {
-        status["LastErrorMessage"] = why.into();
-    }
+    add_unless_empty(&mut status, "LastErrorMessage", why);
     answer(&status)
 }

@@ -1,11 +1,11 @@
 //! What operators ask for, and what can follow from it.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt::Display};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_core::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::Value;
+use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use crate::{
@@ -14,11 +14,13 @@ use crate::{
     debug::shows,
     login,
     state::{
-        Attempt, Entry, Key, Op, SessionId, State, Verb,
+        Attempt, Entry, Key, Op, SessionId, State,
         own::{REPLICATED_PREFIX, key},
     },
     text::reader::{BodyError, is_empty},
 };
+
+pub(super) use crate::state::{content, delete, put};
 
 /// What the driver of the leader has to find out or to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,6 +145,12 @@ impl Manage {
         Some(value).filter(|value| !value.is_empty()).map(String::as_str)
     }
 
+    /// What the driver has found out with this method, if it is still the same.
+    pub(super) fn identity(&self, method: &login::Method) -> Option<&login::Identity> {
+        let Some(Proof::Login(proof)) = &self.proof else { return None };
+        (proof.method == *method).then_some(&proof.identity)
+    }
+
     /// A new ID or secret. Two are random, and more follow from them.
     pub(super) fn id(&self, n: usize) -> String {
         let more = || {
@@ -164,8 +172,8 @@ impl Managed {
     }
 
     /// A request that cannot be read.
-    pub(super) fn wrong(what: impl Into<String>) -> Self {
-        Self { status: 400, body: what.into() }
+    pub(super) fn wrong(what: impl Display) -> Self {
+        Self { status: 400, body: what.to_string() }
     }
 
     /// A request that cannot be carried out. The status is that of Consul.
@@ -244,26 +252,19 @@ impl<'a> PlanContext<'a> {
         self.state.own().get(&key(kind, id))
     }
 
-    /// All entries of a kind.
+    /// Its content.
+    pub(super) fn record<T: DeserializeOwned + Default>(&self, kind: &str, id: &str) -> Option<T> {
+        self.entry(kind, id).map(content)
+    }
+
+    /// What writes it, unless another write comes first.
+    pub(super) fn put(&self, kind: &str, id: &str, value: &impl Serialize) -> Op {
+        put(key(kind, id), value, self.entry(kind, id))
+    }
+
     pub(super) fn entries(&self, kind: &str) -> impl Iterator<Item = &'a Entry> + use<'a> {
         self.state.own().entries_below(key(kind, ""))
     }
-}
-
-/// What an entry contains. Its reader accepts what it has written, so this never fails.
-pub(super) fn content<T: DeserializeOwned + Default>(entry: &Entry) -> T {
-    serde_json::from_slice(&entry.value).unwrap_or_default()
-}
-
-/// Writes an entry, unless it has changed since. `known`: the current one.
-pub(crate) fn put<T: Serialize>(key: Key, value: &T, known: Option<&Entry>) -> Op {
-    let value = serde_json::to_vec(value).unwrap_or_default().into();
-    Op { key, verb: Verb::Cas(value, 0, known.map_or(0, |entry| entry.modify_index)) }
-}
-
-/// Deletes an entry.
-pub(crate) const fn delete(key: Key) -> Op {
-    Op { key, verb: Verb::Delete }
 }
 
 /// Writes an entry, as [`put`] does, and answers with it.
@@ -283,6 +284,18 @@ pub(super) fn done(ops: Vec<Op>) -> Planned {
 
 pub(super) fn answer(value: &Value) -> Planned {
     Ok(Plan::Answer(Managed::json(value)))
+}
+
+/// Lets the driver find out whose token this is. Without one: whether the method works.
+pub(super) fn ask_provider(method: login::Method, bearer: Option<String>) -> Planned {
+    Ok(Plan::Ask(Box::new(Question::Login(login::Question { method, bearer }))))
+}
+
+/// Adds a field to JSON, unless its value says nothing.
+pub(super) fn add_unless_empty(json: &mut Value, field: &str, value: impl Serialize) {
+    if let Some(value) = Some(json!(value)).filter(|value| !is_empty(value)) {
+        json[field] = value;
+    }
 }
 
 /// Adds the indexes of an entry to its JSON.

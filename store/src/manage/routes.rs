@@ -115,8 +115,7 @@ routes! {
         "create the first token, which may do everything";
     /// Writes a config entry.
     WriteConfigEntry { entry: Vec<u8> as body, cas: Option<String> as parameter } -> bool =
-    PUT "/v1/config" Token, Changes, Copied, Rules, Primary =>
-        |cx, r| config::write(cx, r).map(Step::Plan),
+    PUT "/v1/config" Token, Changes, Copied, Rules, Primary => config::write,
         "write a config entry, such as all intentions for a service; `?cas=`";
     /// Reads the settings of autopilot.
     ReadAutopilot {} -> Value =
@@ -435,11 +434,8 @@ impl HostRequest {
 
 /// What to do about a request.
 pub(crate) fn plan(cx: &PlanContext<'_>, request: &Manage) -> Plan {
-    let planned = match request.route() {
-        Some(route) => route.plan(cx, request),
-        None => Err(unknown(request)),
-    };
-    planned.unwrap_or_else(Plan::Answer)
+    let route = request.route().ok_or_else(|| unknown(request));
+    route.and_then(|route| route.plan(cx, request)).unwrap_or_else(Plan::Answer)
 }
 
 /// Another server is to lead.

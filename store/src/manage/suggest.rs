@@ -33,10 +33,8 @@ type Rules = BTreeMap<(bool, String), Access>;
 /// Adds what an agent has seen.
 pub(super) fn add(cx: &PlanContext<'_>, new: Vec<(String, Need)>) -> Handled<bool> {
     let mut all = BTreeMap::<String, Needs>::new();
-    for (accessor, need) in new {
-        if cx.acls.has_token(&accessor) {
-            all.entry(accessor).or_default().insert(need);
-        }
+    for (accessor, need) in new.into_iter().filter(|(accessor, _)| cx.acls.has_token(accessor)) {
+        all.entry(accessor).or_default().insert(need);
     }
     let own = cx.state.own();
     // Tokens that are gone need no policies.
@@ -123,25 +121,20 @@ fn policy(needs: &Needs) -> String {
     let mut kinds = BTreeMap::<&str, Vec<(&Need, bool)>>::new();
     for need in needs {
         let kind = need.kind.strip_suffix("_prefix");
-        let is_beginning = kind.is_some();
-        kinds.entry(kind.unwrap_or(&need.kind)).or_default().push((need, is_beginning));
+        kinds.entry(kind.unwrap_or(&need.kind)).or_default().push((need, kind.is_some()));
     }
     let mut lines = Vec::new();
     for (kind, needs) in kinds {
         for ((is_beginning, name), level) in smallest(&needs, kind == "key") {
             let level = level.name();
+            let (suffix, name) = (if is_beginning { "_prefix" } else { "" }, Value::from(name));
+            let block =
+                |kind, field| format!("{kind}{suffix} {name} {{\n  {field} = {level:?}\n}}\n");
             lines.push(match kind {
                 "keyring" | "operator" => format!("{kind} = {level:?}\n"),
-                _ => {
-                    let suffix = if is_beginning { "_prefix" } else { "" };
-                    let name = Value::from(name);
-                    // The rules for services say who decides about connections to them.
-                    let (kind, what) = match kind {
-                        "intention" => ("service", "policy = \"read\"\n  intentions"),
-                        _ => (kind, "policy"),
-                    };
-                    format!("{kind}{suffix} {name} {{\n  {what} = {level:?}\n}}\n")
-                }
+                // The rules for services say who decides about connections to them.
+                "intention" => block("service", "policy = \"read\"\n  intentions"),
+                _ => block(kind, "policy"),
             });
         }
     }
@@ -165,20 +158,16 @@ pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
     let mut names = BTreeSet::new();
     let all = cx.state.own().tree(SEEN_PREFIX).filter_map(|(key, entry)| {
         let accessor = &key[SEEN_PREFIX.len()..];
-        let token: Token = content(cx.entry("token", accessor)?);
+        let token: Token = cx.record("token", accessor)?;
         let mut needs: Needs = content(entry);
         let who = cx.acls.owner(accessor, cx.now)?;
         needs.retain(|need| !who.has_rule_for(need));
         if needs.is_empty() {
             return None;
         }
-        let (first, mut name) = (name(&token), name(&token));
-        for n in 2.. {
-            if by_name(cx, &name).is_none() && names.insert(name.clone()) {
-                break;
-            }
-            name = format!("{first}-{n}");
-        }
+        let first = name(&token);
+        let mut free = (1..).map(|n| if n == 1 { first.clone() } else { format!("{first}-{n}") });
+        let name = free.find(|name| by_name(cx, name).is_none() && names.insert(name.clone()))?;
         Some(json!({
             "AccessorID": accessor, "Description": token.description, "Name": name,
             "Rules": policy(&needs),

@@ -35,14 +35,14 @@ pub(super) fn list() -> Planned {
 }
 
 pub(super) fn read(name: &str) -> Planned {
-    answer(&json(Template::find(name).map_err(|e| Managed::wrong(e.to_string()))?))
+    answer(&json(Template::find(name).map_err(Managed::wrong)?))
 }
 
 pub(super) fn preview(request: &Manage) -> Planned {
     let body = if request.body.is_empty() { b"null" } else { &request.body[..] };
     let variables = reader::parse(body).map_err(decoding("Variables"))?;
     let rules = TemplatedPolicy::new(request.item.clone(), variables).rules();
-    let rules = rules.map_err(|e| Managed::wrong(e.to_string()))?;
+    let rules = rules.map_err(Managed::wrong)?;
     let id = hex(&Sha256::digest(&rules)[..16]);
     answer(&json!({
         "ID": id, "Name": format!("synthetic-policy-{id}"),

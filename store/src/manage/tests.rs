@@ -18,7 +18,7 @@ use crate::{
     },
     authority::{Made, Root},
     login::{self, Config},
-    state::{Command, Op, Outcome, Servers, State, own::key},
+    state::{Command, Op, Outcome, Servers, State, delete, own::key},
 };
 
 /// In milliseconds since 1970.

@@ -9,8 +9,8 @@ use super::{
     grants::{self, Given, Link, resolve},
     host_record::{EnrolledHost, check_policy},
     request::{
-        Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, decoding, delete, done,
-        hashed, put, save,
+        Manage, Managed, Plan, PlanContext, Planned, Then, add_unless_empty, answer, content,
+        decoding, delete, done, hashed, put, save,
     },
     role,
 };
@@ -20,6 +20,7 @@ use crate::{
         records::{ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Token, is_uuid},
         revocations::Reason,
     },
+    encoding::rfc3339,
     state::{
         Entry,
         own::{FIRST, key},
@@ -44,34 +45,22 @@ pub(super) fn passed_limit(lifetime: Duration) -> Option<String> {
     }
 }
 
-/// A time as Consul writes it.
-pub(super) fn time(ms: u64) -> String {
-    let time = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
-    time.unwrap_or_default().to_string()
-}
-
 /// A token as clients see it. Lists have no secrets.
 fn json(cx: &PlanContext<'_>, t: &Token, entry: &Entry, secret: Option<String>) -> Value {
     let mut json = json!({ "AccessorID": t.accessor });
-    match (&secret, t.rules.is_empty()) {
-        (_, true) => {}
-        (Some(_), false) => json["Rules"] = t.rules.clone().into(),
-        (None, false) => json["Legacy"] = true.into(),
-    }
     if let Some(secret) = secret {
+        add_unless_empty(&mut json, "Rules", &t.rules);
         json["SecretID"] = secret.into();
+    } else {
+        add_unless_empty(&mut json, "Legacy", !t.rules.is_empty());
     }
     json["Description"] = t.description.clone().into();
     grants::show(cx, &t.grants, &mut json);
-    grants::add_links(&mut json, "Roles", &t.roles, |id| cx.acls.role_name(id));
+    add_unless_empty(&mut json, "Roles", grants::links(&t.roles, |id| cx.acls.role_name(id)));
     json["Local"] = t.is_local.into();
-    if !t.method.is_empty() {
-        json["AuthMethod"] = t.method.clone().into();
-    }
-    if let Some(end) = t.expires {
-        json["ExpirationTime"] = time(end).into();
-    }
-    json["CreateTime"] = time(t.created).into();
+    add_unless_empty(&mut json, "AuthMethod", &t.method);
+    add_unless_empty(&mut json, "ExpirationTime", t.expires.map(rfc3339));
+    json["CreateTime"] = rfc3339(t.created).into();
     hashed(json, entry)
 }
 
@@ -136,20 +125,16 @@ pub(super) fn own(cx: &PlanContext<'_>) -> Planned {
 /// The secret that somebody has chosen for the first token.
 fn first_secret(body: &[u8]) -> Result<Option<String>, reader::BodyError> {
     let mut secret = None;
-    if !body.is_empty() {
-        reader::each(reader::object(body)?, |name, field| {
-            if name == "bootstrapsecret" {
-                secret = field.text()?.filter(|text| !text.is_empty());
-            }
-            Ok(true)
-        })?;
-    }
-    match secret {
-        Some(secret) if !is_uuid(&secret) => {
-            Err("it must be a UUID, as 'uuidgen' prints it".into())
+    reader::each(reader::object_or_empty(body)?, |name, field| {
+        if name == "bootstrapsecret" {
+            secret = field.text()?.filter(|text| !text.is_empty());
         }
-        secret => Ok(secret),
+        Ok(true)
+    })?;
+    if secret.as_ref().is_some_and(|secret| !is_uuid(secret)) {
+        return Err("it must be a UUID, as 'uuidgen' prints it".into());
     }
+    Ok(secret)
 }
 
 /// Creates the first token. It can create all others.
@@ -171,7 +156,7 @@ pub(super) fn first(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         accessor: request.id(0),
         secret: secret.unwrap_or_else(|| request.id(1)),
         description: "Bootstrap Token (Global Management)".into(),
-        grants: Grants { policies: vec![MANAGEMENT.into()], ..Grants::default() },
+        grants: Grants::only(MANAGEMENT),
         kind: OLD_MANAGEMENT.into(),
         created: cx.now,
         ..Token::default()
@@ -193,11 +178,8 @@ struct Wanted {
 }
 
 fn parse(body: &[u8]) -> Result<Wanted, reader::BodyError> {
-    if body.is_empty() {
-        return Ok(Wanted::default());
-    }
     let mut w = Wanted::default();
-    reader::each(reader::object(body)?, |name, field| {
+    reader::each(reader::object_or_empty(body)?, |name, field| {
         let t = &mut w.token;
         match name {
             "accessorid" => return field.read_into(&mut t.accessor),
@@ -276,12 +258,11 @@ fn chosen(cx: &PlanContext<'_>, what: &str, given: &str, new: String) -> Result<
         return Ok(new);
     }
     let is_used = cx.acls.accessor(given).is_some() || cx.acls.has_token(given);
+    let revoked = cx.acls.revoked();
     let problem = match given {
         _ if !is_uuid(given) => format!("{what} is not a valid UUID"),
         _ if is_used => format!("{what} is already in use"),
-        _ if cx.acls.revoked().reason(given).is_some()
-            || cx.acls.revoked().by_accessor.contains_key(given) =>
-        {
+        _ if revoked.reason(given).is_some() || revoked.by_accessor.contains_key(given) => {
             format!("{what} is that of a host's revoked token; run 'quorate join' on that host")
         }
         _ if given.starts_with(RESERVED) => {
@@ -292,7 +273,8 @@ fn chosen(cx: &PlanContext<'_>, what: &str, given: &str, new: String) -> Result<
     Err(Managed::failed(format!("Invalid Token: {problem}")))
 }
 
-fn add(cx: &PlanContext<'_>, request: &Manage, wanted: Wanted) -> Planned {
+pub(super) fn create(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    let wanted = parse(&request.body).map_err(decoding("Token"))?;
     if !wanted.token.method.is_empty() {
         return Err(Managed::failed("AuthMethod field is disallowed outside of Login"));
     }
@@ -301,10 +283,6 @@ fn add(cx: &PlanContext<'_>, request: &Manage, wanted: Wanted) -> Planned {
     let (expires, created) = (end(cx, &wanted)?, cx.now);
     let token = Token { accessor, secret, expires, created, ..resolved(cx, wanted)? };
     save(key("token", &token.accessor), &token, None, Then::Show)
-}
-
-pub(super) fn create(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    add(cx, request, parse(&request.body).map_err(decoding("Token"))?)
 }
 
 pub(super) fn change(cx: &PlanContext<'_>, request: &Manage) -> Planned {
@@ -358,10 +336,8 @@ fn copy(cx: &PlanContext<'_>, request: &Manage, accessor: &str) -> Planned {
         let what = "Cannot clone a legacy ACL with this endpoint; use /v1/acl/clone/SECRET";
         return Err(Managed::failed(what));
     }
-    let description = match wanted.token.description {
-        text if text.is_empty() => old.description.clone(),
-        text => text,
-    };
+    let given = wanted.token.description;
+    let description = if given.is_empty() { old.description.clone() } else { given };
     let (accessor, secret) = (request.id(0), request.id(1));
     let (created, kind) = (cx.now, String::new());
     let token = Token { accessor, secret, description, created, kind, ..old };
@@ -374,7 +350,7 @@ pub(super) fn revoke(cx: &PlanContext<'_>, accessor: &str) -> Planned {
     let first = cx.state.own().get(FIRST).map(content::<String>);
     let is_initial =
         |t: &Token| t.description == initial::DESCRIPTION || first.as_deref() == Some(accessor);
-    let token = cx.entry("token", accessor).map(content::<Token>).filter(is_initial);
+    let token = cx.record::<Token>("token", accessor).filter(is_initial);
     let used = token.and_then(|token| initial::record_use(cx.state, &token.secret));
     let owner = EnrolledHost::owner_of(cx, accessor);
     let revocation = owner.into_iter().flat_map(|host| host.revoke(cx, accessor, Reason::Deleted));

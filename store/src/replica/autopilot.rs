@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    state::{Key, Op, State, Verb},
+    state::{Op, State, content, put},
     text::reader,
 };
 
@@ -46,15 +46,13 @@ impl Autopilot {
 
     /// The current values.
     pub fn of(state: &State) -> Self {
-        let entry = state.own().get(Self::KEY);
-        entry.and_then(|e| serde_json::from_slice(&e.value).ok()).unwrap_or_default()
+        state.own().get(Self::KEY).map(content).unwrap_or_default()
     }
 
     /// Writes these as the first values, unless there are some, or these are the usual ones.
     pub(crate) fn first(&self, state: &State) -> Option<Op> {
         let is_needed = *self != Self::default() && state.own().get(Self::KEY).is_none();
-        let value = serde_json::to_vec(self).unwrap_or_default().into();
-        is_needed.then(|| Op { key: Key::from(Self::KEY), verb: Verb::Cas(value, 0, 0) })
+        is_needed.then(|| put(Self::KEY.into(), self, None))
     }
 
     /// Reads what the leader answers, or the body of a request. As in Consul, what is missing is
@@ -69,12 +67,8 @@ impl Autopilot {
                 *to = given.filter(|time| !time.is_zero()).unwrap_or(*to);
             };
             match name {
-                "cleanupdeadservers" => {
-                    new.cleanup_dead_servers = field.flag()?.unwrap_or_default()
-                }
-                "lastcontactthreshold" => {
-                    set(&mut new.last_contact_threshold, field.duration()?);
-                }
+                "cleanupdeadservers" => return field.read_into(&mut new.cleanup_dead_servers),
+                "lastcontactthreshold" => set(&mut new.last_contact_threshold, field.duration()?),
                 "maxtrailinglogs" => {
                     let given = field.unsigned()?.filter(|n| *n > 0);
                     new.max_trailing_logs = given.unwrap_or(new.max_trailing_logs);

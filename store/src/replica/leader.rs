@@ -370,13 +370,10 @@ impl Replica {
         let is_enough = surplus && voters as u64 > wanted.min_quorum;
         for (id, server) in servers.iter().filter(|(id, _)| *id != me) {
             let presence = self.presence.get(&server.node);
+            let since = *leader.absent.entry(id).or_insert(now);
             if presence == Some(&Presence::Alive) {
                 leader.absent.remove(&id);
             }
-            let since = match presence {
-                Some(Presence::Alive) => now,
-                _ => *leader.absent.entry(id).or_insert(now),
-            };
             // The same agent has begun anew with another disk.
             let is_replaced = servers.iter().any(|(n, s)| n > id && s.node == server.node);
             let is_gone = match presence {

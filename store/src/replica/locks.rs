@@ -2,7 +2,7 @@
 //! tokens never repeat.
 
 use super::{Replica, Ticket};
-use crate::state::{Anchor, Command, KEEPS_ACLS, Op, Servers, State, Verb, raise_floor};
+use crate::state::{Anchor, Command, KEEPS_ACLS, Op, Servers, State, delete, raise_floor};
 
 /// Number of anchors that one entry writes or deletes.
 const MAX_ANCHORS_PER_ENTRY: usize = 16_384;
@@ -38,7 +38,7 @@ impl Replica {
         // A session is the entry after its anchor.
         let unused = Anchor::all(self.state.own())
             .filter(|(_, id, index)| *index < applied && sessions.get(*id).is_none())
-            .map(|(key, ..)| Op { key: key.clone(), verb: Verb::Delete });
+            .map(|(key, ..)| delete(key.clone()));
         let ops: Vec<Op> = missing.into_iter().chain(unused).take(MAX_ANCHORS_PER_ENTRY).collect();
         self.write_own(ops);
     }

@@ -43,10 +43,6 @@ impl Log {
         Self { hard, servers, base, entries: VecDeque::new(), bytes: 0, new_bytes: 0, applied }
     }
 
-    fn last(&self) -> u64 {
-        self.base.index + self.entries.len() as u64
-    }
-
     fn place(&self, index: u64) -> Option<usize> {
         usize::try_from(index.checked_sub(self.base.index + 1)?).ok()
     }
@@ -78,7 +74,6 @@ impl Log {
         }
     }
 
-    /// The entries after `index`.
     pub(super) fn after(&self, index: u64) -> impl Iterator<Item = &Entry> {
         self.entries.iter().skip(self.place(index + 1).unwrap_or(0))
     }
@@ -127,7 +122,7 @@ impl Storage for Log {
     }
 
     fn last_index(&self) -> Result<u64> {
-        Ok(self.last())
+        Ok(self.base.index + self.entries.len() as u64)
     }
 
     /// Only names the snapshot. Its content is the current state, which `transfer` sends apart.

@@ -4,11 +4,9 @@ use quorate_core::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    CONFIRM_TICKS, ELECTION_TICKS, Identity, Image, LogId, Output, Presence, Replica, Start, Why,
+    CONFIRM_TICKS, ELECTION_TICKS, Identity, Image, LogId, Output, Replica, Start, Why,
     convert::{Position, RaftMessage},
-    ready::InFlight,
 };
-use crate::state::Server;
 
 /// A packet from one server to another. Packets may be lost, repeated, delayed and reordered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,35 +62,25 @@ impl Replica {
     }
 
     pub(super) fn send(&mut self, to: NodeId, body: Body) {
-        let packet = self.packet(body);
-        self.outputs.push_back(Output::Send(to, packet));
-    }
-
-    /// Sends a packet once everything before it is on disk, unless the disk is stuck.
-    fn send_after_writes(&mut self, to: NodeId, body: Body) {
-        if !self.is_stuck() {
-            let packets = vec![(to, self.packet(body))];
-            self.write(super::Write::default(), InFlight::of(packets));
-        }
+        self.outputs.push_back(Output::Send(to, self.packet(body)));
     }
 
     /// Asks the others to confirm this start, or to add this server. If it was removed, it asks
     /// until they know that, too.
     pub(super) fn ask(&mut self) {
+        let (mut asked, all) = (Vec::new(), self.presence.keys().copied());
         if self.identity.id == 0 {
-            let others: Vec<_> = self.presence.keys().copied().collect();
-            others.into_iter().for_each(|node| self.send(node, Body::Join));
+            asked.extend(all);
         } else if self.is_neglected_learner() {
-            let (me, last) = (self.identity.node, self.last());
-            let others: Vec<_> = self.presence.keys().copied().filter(|n| *n != me).collect();
-            others.into_iter().for_each(|node| self.send(node, Body::Ask(last)));
+            asked.extend(all.filter(|node| *node != self.identity.node));
         } else if !self.is_confirmed || self.is_removed() {
-            let servers = self.state.servers().iter();
             let is_due = |id: &u64| self.is_confirmed || !self.confirmed_by.contains(id);
-            let voters = servers.filter(|(id, s)| s.is_voter && is_due(id));
-            let voters: Vec<_> = voters.map(|(_, s)| s.node).collect();
-            let last = self.last();
-            voters.into_iter().for_each(|node| self.send(node, Body::Ask(last)));
+            let voters = self.state.servers().iter().filter(|(id, s)| s.is_voter && is_due(id));
+            asked.extend(voters.map(|(_, s)| s.node));
+        }
+        for node in asked {
+            let body = if self.identity.id == 0 { Body::Join } else { Body::Ask(self.last()) };
+            self.send(node, body);
         }
     }
 
@@ -111,8 +99,7 @@ impl Replica {
         let voters: Vec<_> = servers.iter().filter(|(_, s)| s.is_voter).collect();
         let is_confirmed = |id: &u64| self.confirmed_by.contains(id);
         let confirmed = voters.iter().filter(|(id, _)| is_confirmed(id)).count();
-        let is_gone = |s: &Server| self.presence.get(&s.node).is_some_and(Presence::is_gone);
-        let is_complete = voters.iter().all(|(id, s)| is_confirmed(id) || is_gone(s));
+        let is_complete = voters.iter().all(|(id, s)| is_confirmed(id) || self.is_gone(&s.node));
         let is_enough = 2 * confirmed > voters.len() && (is_complete || self.now >= CONFIRM_TICKS);
         if !self.is_confirmed && (is_enough || voters.is_empty()) {
             self.is_confirmed = true;
@@ -127,21 +114,18 @@ impl Replica {
         if self.has_stopped || from.log_id.cluster != own.cluster {
             return;
         }
-        if body == Body::Join {
-            return self.on_join(from);
-        }
-        if let Body::Welcome(id, start) = body {
-            return self.on_welcome(&from, id, start);
-        }
-        if let Body::Outdated(start, needed) = body {
-            let is_late = self.raft.is_some() && self.last().index >= needed;
-            if start == self.identity.start && self.identity.id != 0 && !is_late {
-                self.begin_anew(from.log_id);
+        match body {
+            Body::Join => return self.on_join(from),
+            Body::Welcome(id, start) => return self.on_welcome(&from, id, start),
+            Body::Outdated(start, needed) => {
+                let is_late = self.raft.is_some() && self.last().index >= needed;
+                if start == self.identity.start && self.identity.id != 0 && !is_late {
+                    self.begin_anew(from.log_id);
+                }
+                return;
             }
-            return;
-        }
-        if self.raft.is_none() {
-            return;
+            _ if self.raft.is_none() => return,
+            _ => {}
         }
         if from.log_id.recovery > own.recovery {
             return self.begin_anew(from.log_id);
@@ -186,8 +170,7 @@ impl Replica {
         self.has_new_starts = true;
         if !self.is_confirmed {
             // It was not there when this server asked.
-            let last = self.last();
-            self.send(from.node, Body::Ask(last));
+            self.send(from.node, Body::Ask(self.last()));
         }
         true
     }

@@ -24,7 +24,6 @@ use crate::{
 /// One of this number of writes contains the commit index, so that a restarted server does not
 /// begin far in the past.
 const WRITES_PER_COMMIT_INDEX: u64 = 64;
-/// Ticks that a write may take.
 const WRITE_TIMEOUT_TICKS: u64 = 60;
 
 /// What happens when a write is on disk.
@@ -36,8 +35,8 @@ pub(super) struct InFlight {
     number: Option<u64>,
     /// The library's messages that depend on it.
     messages: Vec<Message>,
-    /// Packets that depend on it.
-    packets: Vec<(NodeId, Box<Packet>)>,
+    /// A packet that depends on it.
+    packet: Option<(NodeId, Box<Packet>)>,
     /// The index of a snapshot that it installs.
     snapshot: Option<u64>,
     /// A new identity that it contains.
@@ -46,21 +45,25 @@ pub(super) struct InFlight {
     voters: Option<Vec<NodeId>>,
 }
 
-impl InFlight {
-    /// These packets leave once the write is on disk.
-    pub(super) fn of(packets: Vec<(NodeId, Box<Packet>)>) -> Self {
-        Self { packets, ..Self::default() }
-    }
-
-    /// The server has this identity once the write is on disk.
-    pub(super) fn restart(identity: Identity) -> Self {
-        Self { identity: Some(identity), ..Self::default() }
-    }
-}
-
 impl Replica {
+    /// Counts another start of this server. The others see it once it is on disk.
+    pub(super) fn count_start(&mut self) {
+        let mut identity = self.identity;
+        identity.start.number += 1;
+        let after = InFlight { identity: Some(identity), ..InFlight::default() };
+        self.write(Write { identity: Some(identity), ..Write::default() }, after);
+    }
+
+    /// Sends a packet once everything before it is on disk, unless the disk is stuck.
+    pub(super) fn send_after_writes(&mut self, to: NodeId, body: Body) {
+        if !self.is_stuck() {
+            let packet = Some((to, self.packet(body)));
+            self.write(Write::default(), InFlight { packet, ..InFlight::default() });
+        }
+    }
+
     /// Begins a write, and remembers what depends on it. An empty write only waits for the others.
-    pub(super) fn write(&mut self, mut write: Write, mut after: InFlight) {
+    fn write(&mut self, mut write: Write, mut after: InFlight) {
         if std::mem::take(&mut self.has_new_starts) {
             write.seen = Some(self.seen.clone());
         }
@@ -96,10 +99,10 @@ impl Replica {
     /// All writes up to this token are on disk.
     pub fn written(&mut self, token: u64) {
         self.written_at = self.now;
-        while !self.has_stopped && self.in_flight.front().is_some_and(|f| f.token <= token) {
-            if let Some(done) = self.in_flight.pop_front() {
-                self.finish(done);
-            }
+        while !self.has_stopped
+            && let Some(done) = self.in_flight.pop_front_if(|f| f.token <= token)
+        {
+            self.finish(done);
         }
     }
 
@@ -108,8 +111,7 @@ impl Replica {
         if let Some(voters) = done.voters {
             self.kept_voters = voters;
         }
-        let packets = done.packets.into_iter().map(|(to, packet)| Output::Send(to, packet));
-        self.outputs.extend(packets);
+        self.outputs.extend(done.packet.map(|(to, packet)| Output::Send(to, packet)));
         let (Some(raft), Some(number)) = (&mut self.raft, done.number) else { return };
         raft.on_persist_ready(number);
         if let Some(index) = done.snapshot {
@@ -228,7 +230,6 @@ impl Replica {
         self.outputs.push_back(Output::TooOld);
     }
 
-    /// Applies a change of the list of servers.
     fn change_servers(&mut self, entry: &Entry) {
         let Some(raft) = &mut self.raft else { return };
         let Some(change) = decode_all::<ServerChange>(&entry.context) else {
@@ -290,9 +291,7 @@ impl Replica {
         let snapshot = Snapshot { at, state: self.state.clone(), base: log.base };
         self.outputs.push_back(Output::Snapshot(Box::new(snapshot)));
     }
-}
 
-impl Replica {
     /// After the loss of a majority, continues alone with everything in this server's log. What
     /// other servers had acknowledged without this one is lost. `newest`: the highest term that a
     /// server has named, because nobody may take a lost one for the leader any more.

@@ -9,7 +9,7 @@ use raft::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Output, Presence, Replica};
+use super::{Output, Replica};
 use crate::state::{Command, Outcome, SessionId};
 
 /// Ticks after which a leader asks again whether it still leads.
@@ -238,9 +238,7 @@ impl Replica {
             if m.get_msg_type() != MessageType::MsgHeartbeat || m.context.is_empty() {
                 return true;
             }
-            let server = servers.get(m.to).filter(|s| s.is_voter);
-            let is_alive =
-                server.is_some_and(|s| !self.presence.get(&s.node).is_some_and(Presence::is_gone));
+            let is_alive = servers.get(m.to).is_some_and(|s| s.is_voter && !self.is_gone(&s.node));
             let is_asked = is_alive && needed > 0;
             needed -= usize::from(is_asked);
             is_asked
@@ -284,10 +282,10 @@ impl Replica {
     /// This server leads no longer: it cannot answer reads.
     pub(super) fn refuse_reads(&mut self) {
         let Reads { waiting, round, confirmed, .. } = &mut self.reads;
-        let mut tickets: Vec<_> = std::mem::take(waiting).into_iter().map(|r| r.0).collect();
-        tickets.extend(round.take().into_iter().flat_map(|r| r.reads).map(|r| r.0));
-        tickets.extend(std::mem::take(confirmed).into_iter().map(|c| c.1.0));
-        for ticket in tickets {
+        let mut reads = std::mem::take(waiting);
+        reads.extend(round.take().into_iter().flat_map(|round| round.reads));
+        reads.extend(confirmed.drain(..).map(|(_, read)| read));
+        for (ticket, _) in reads {
             self.reply(ticket, Reply::Refused(Refusal::NotLeader));
         }
     }

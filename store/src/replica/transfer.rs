@@ -81,7 +81,7 @@ impl Replica {
             let is_behind =
                 |matched| matched < *index || matched + MAX_TRAILING_ENTRIES < log.applied;
             raft.raft.prs().get(*id).is_some_and(|p| is_behind(p.matched))
-                && !presence.is_some_and(Presence::is_gone)
+                && presence.is_none_or(|presence| *presence == Presence::Alive)
                 && log.bytes <= self.settings.log_bytes.saturating_add(*bytes)
         });
         !self.catching_up.is_empty()

@@ -5,7 +5,7 @@ use std::{cell::Cell, sync::Arc};
 use siphasher::sip::SipHasher13;
 
 use super::{
-    Call, Event, LEADERLESS_TICKS, Quotas, Request, Response, Server, UNKNOWN_VOTER_TICKS,
+    Call, Event, LEADERLESS_TICKS, Part, Quotas, Request, Response, Server, UNKNOWN_VOTER_TICKS,
     acl_changes::AclChangeLog, answer_size::excess,
 };
 use crate::{
@@ -14,19 +14,20 @@ use crate::{
         records::{ALL_RULES, ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Policy, Token},
     },
     debug::shows,
+    encoding::to_json,
     manage::{
-        self, Plan, UNKNOWN_TOKEN, delete,
+        self, Plan, UNKNOWN_TOKEN,
         ops::{Operation as _, WriteConfigEntry},
-        put,
         query::{has_session, removal},
     },
     prepared::Prepared,
     replica::{Autopilot, Presence, Replica, Ticket},
     state::{
-        Answer, Command, Found, Op, Outcome, Query, Refused, SessionId, State, Verb,
+        Answer, Command, Found, Op, Outcome, Query, Refused, SessionId, State, Verb, delete,
         external::is_change,
         migration::IN_CONSUL,
         own::{FIRST, key},
+        put, set,
     },
 };
 
@@ -64,7 +65,6 @@ pub struct Control {
 // Without the secret.
 shows!(Control { switch });
 
-/// Why a request was refused, for the client.
 fn refuse(denied: Denied) -> Response {
     Response::Denied(denied.to_string())
 }
@@ -88,27 +88,19 @@ impl<C> Server<C> {
     }
 
     pub(super) fn read_ledger(&mut self) {
-        let read = |replica: &Replica| {
-            let log_id = &replica.identity().log_id;
-            AclChangeLog::read(&self.control.datacenter, log_id, replica.state())
-        };
-        let ledger = self.replica().map(read);
-        self.ledger = ledger.unwrap_or_default();
+        let datacenter = &self.control.datacenter;
+        let read = |r: &Replica| AclChangeLog::read(datacenter, &r.identity().log_id, r.state());
+        self.ledger = self.replica().map(read).unwrap_or_default();
         self.ledger.acls.set_seen(Arc::clone(&self.control.seen));
     }
 
     /// Takes over what has changed in the state.
     pub(super) fn learn(&mut self) {
-        let Some(replica) = self.running() else { return };
+        let Part::Running(replica) = &mut self.part else { return };
         let changes = replica.take_changes();
-        if changes.all {
-            self.read_ledger();
-        } else if !changes.own.is_empty() {
-            let mut ledger = std::mem::take(&mut self.ledger);
-            if let Some(replica) = self.replica() {
-                ledger.learn(replica.state(), &changes);
-            }
-            self.ledger = ledger;
+        match changes.all {
+            true => self.read_ledger(),
+            false => self.ledger.learn(replica.state(), &changes),
         }
         self.changes.extend(changes);
     }
@@ -139,18 +131,11 @@ impl<C> Server<C> {
         if matches!(call.request, Request::Write(Command::Keys(_) | Command::CreateSession(_))) {
             self.check_owner()?;
         }
-        if let Request::Write(Command::Keys(ops)) = &call.request
-            && let Some(state) = self.replica().map(Replica::state)
-            && let Some(excess) = excess(&who, state, ops)
-        {
-            return Err(Response::Written(state.index(), Outcome::Refused(vec![excess])));
-        }
-        let Some(state) = self.replica().map(Replica::state).filter(|_| who.is_controlled()) else {
-            return Ok(who);
-        };
+        let Some(state) = self.state() else { return Ok(who) };
         let allowed = match &call.request {
             Request::Write(Command::Keys(ops)) => {
-                let refused = refused(&who, ops);
+                let excess = excess(&who, state, ops);
+                let refused = excess.map_or_else(|| refused(&who, ops), |excess| vec![excess]);
                 if !refused.is_empty() {
                     return Err(Response::Written(state.index(), Outcome::Refused(refused)));
                 }
@@ -185,7 +170,7 @@ impl<C> Server<C> {
             Query::Ops(ops) => {
                 let refused = refused(&who, ops);
                 if !refused.is_empty() {
-                    let index = self.replica().map_or(0, |replica| replica.state().index());
+                    let index = self.state().map_or(0, State::index);
                     return Err(Response::Answer(index, Answer::Refused(refused)));
                 }
                 Ok(())
@@ -229,9 +214,8 @@ impl<C> Server<C> {
 
     /// Writes what access control needs: the switch, what always exists, and the end of tokens.
     pub(super) fn review_access(&mut self) {
-        if !self.ticks.is_multiple_of(ACL_REVIEW_TICKS)
-            || !self.replica().is_some_and(Replica::is_serving)
-        {
+        let is_serving = self.replica().is_some_and(Replica::is_serving);
+        if !is_serving || !self.ticks.is_multiple_of(ACL_REVIEW_TICKS) {
             return;
         }
         self.learn();
@@ -290,7 +274,7 @@ impl<C> Server<C> {
 
     /// What writes the config entries of the configuration. Once all are there, operators decide.
     fn first_entries(&mut self) -> Vec<Op> {
-        let Some(state) = self.replica().map(Replica::state) else { return Vec::new() };
+        let Some(state) = self.state() else { return Vec::new() };
         let (who, caller) = (Who::unrestricted(), Caller::Anybody);
         let cx = self.plan_context(state, &who, &caller);
         let random = |n: u64| {
@@ -317,11 +301,10 @@ impl<C> Server<C> {
         let (acls, control, wanted) = (&self.ledger.acls, &self.control, self.wanted());
         let mut ops = Vec::new();
         if let Some(switch) = wanted.filter(|wanted| *wanted != acls.switch()) {
-            let value = serde_json::to_vec(&switch).unwrap_or_default().into();
-            ops.push(Op { key: key("switch", ""), verb: Verb::Set(value, 0) });
+            ops.push(set(key("switch", ""), to_json(&switch)));
         }
         ops.extend(self.ended_queries(&[]));
-        ops.extend(self.replica().and_then(|r| self.control.autopilot.first(r.state())));
+        ops.extend(self.state().and_then(|state| control.autopilot.first(state)));
         if !acls.is_on() && !wanted.is_some_and(|switch| switch.is_on) {
             return ops;
         }
@@ -335,33 +318,31 @@ impl<C> Server<C> {
             };
             ops.push(put(key("policy", MANAGEMENT), &policy, None));
         }
-        let token = |accessor: &str, description: &str| Token {
+        let token = |accessor: &str, secret: &str, description: &str| Token {
             accessor: accessor.into(),
+            secret: secret.into(),
             description: description.into(),
             created: self.clock,
             ..Token::default()
         };
         if !acls.has_token(ANONYMOUS) {
-            let about = token(ANONYMOUS, "Anonymous Token");
-            let anonymous = Token { secret: "anonymous".into(), ..about };
+            let anonymous = token(ANONYMOUS, "anonymous", "Anonymous Token");
             ops.push(put(key("token", ANONYMOUS), &anonymous, None));
         }
         // In a copy, a new token would be one too many.
-        let unused = control.management.as_ref().and_then(|secret| {
-            Some((secret, initial::record_use(self.replica()?.state(), secret)?))
-        });
+        let first_use = |secret| Some((secret, initial::record_use(self.state()?, secret)?));
+        let unused = control.management.as_deref().and_then(first_use);
         if let Some((_, used)) = unused.as_ref().filter(|(s, _)| acls.accessor(s).is_some()) {
             ops.push(used.clone());
         } else if let Some((secret, used)) = unused.filter(|_| control.primary.is_none()) {
             ops.push(used);
             let accessor = self.own_accessor();
-            let grants = Grants { policies: vec![MANAGEMENT.into()], ..Grants::default() };
-            let about = token(&accessor, initial::DESCRIPTION);
-            let (secret, kind) = (secret.clone(), OLD_MANAGEMENT.into());
-            let management = Token { secret, kind, grants, ..about };
+            let (kind, grants) = (OLD_MANAGEMENT.into(), Grants::only(MANAGEMENT));
+            let management =
+                Token { kind, grants, ..token(&accessor, secret, initial::DESCRIPTION) };
             ops.push(put(key("token", &accessor), &management, None));
             // Who has this token needs no `acl bootstrap`, and nobody else may get another one.
-            if self.replica().is_some_and(|r| r.state().own().get(FIRST).is_none()) {
+            if self.state().is_some_and(|state| state.own().get(FIRST).is_none()) {
                 ops.push(put(FIRST.into(), &accessor, None));
             }
         }
@@ -373,7 +354,7 @@ impl<C> Server<C> {
 
     /// What removes the queries whose session has ended, or is one of these.
     pub(super) fn ended_queries(&self, ending: &[SessionId]) -> Vec<Op> {
-        let Some(state) = self.replica().map(Replica::state) else { return Vec::new() };
+        let Some(state) = self.state() else { return Vec::new() };
         let has_ended = |query: &&Prepared| {
             !has_session(state, query) || query.session.parse().is_ok_and(|id| ending.contains(&id))
         };

@@ -36,7 +36,6 @@ pub(super) struct AclChangeLog {
 }
 
 impl AclChangeLog {
-    /// Reads everything.
     pub(super) fn read(datacenter: &str, log_id: &LogId, state: &State) -> Self {
         let mut acls = AclState::new(datacenter);
         entries(state).for_each(|(key, entry)| acls.set(key, &entry.value));

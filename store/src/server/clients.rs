@@ -6,7 +6,7 @@ use super::{
 use crate::{
     access::{Caller, Who},
     manage::{self, Manage, Plan, PlanContext},
-    replica::{Refusal, Replica, Reply, Ticket},
+    replica::{Ack, Refusal, Replica, Reply, Ticket},
     state::{Command, Outcome, State, Topic},
 };
 
@@ -14,7 +14,7 @@ impl<C> Server<C> {
     pub(super) fn reply(&mut self, client: C, mut response: Response) {
         // Agents compare these indexes with those of keys, and send the latest with a retry.
         if let Response::Written(index, _) | Response::Managed(index, _) = &mut response {
-            *index += self.replica().map_or(0, |replica| replica.state().index_offset());
+            *index += self.state().map_or(0, State::index_offset);
         }
         self.outputs.push_back(Output::Reply(client, response));
     }
@@ -45,15 +45,10 @@ impl<C> Server<C> {
         let needs_leader =
             matches!(call.request, Request::Write(_) | Request::Renew(_) | Request::Remove(_));
         // It may also lack the end of a migration.
-        let is_migrating = self.replica().is_some_and(|replica| replica.state().is_migrating());
+        let is_migrating = self.state().is_some_and(State::is_migrating);
         let may_refuse = self.is_controlled() || is_migrating;
         if needs_leader && may_refuse && (permitted.is_err() || !self.is_current()) {
-            let ticket = self.next_ticket();
-            if let Some(replica) = self.running() {
-                replica.confirm_read(ticket, None);
-            }
-            self.requests.insert(ticket, Pending::Judge(client, Box::new(call)));
-            return;
+            return self.await_read(Pending::Judge(client, Box::new(call)), None);
         }
         self.carry_out_if(permitted, call, client);
     }
@@ -72,13 +67,10 @@ impl<C> Server<C> {
     }
 
     fn check_quotas(&self, request: &Request) -> Result<(), Response> {
-        match (request, self.replica().filter(|replica| replica.is_leader())) {
-            (Request::Write(command), Some(leader)) => {
-                let checked = self.control.quotas.check(leader.state(), command);
-                checked.map_err(|e| Response::Denied(e.to_string()))
-            }
-            _ => Ok(()),
-        }
+        let leader = self.replica().filter(|replica| replica.is_leader());
+        let (Request::Write(command), Some(leader)) = (request, leader) else { return Ok(()) };
+        let checked = self.control.quotas.check(leader.state(), command);
+        checked.map_err(|e| Response::Denied(e.to_string()))
     }
 
     /// Whether this server leads, and its state has all writes that earlier leaders have answered.
@@ -99,7 +91,7 @@ impl<C> Server<C> {
         let has_problem = self.problem.clone();
         let newest_term = self.members.leads.values().map(|lead| lead.term).max().unwrap_or(0);
         let recovery = if request == Request::Recover { self.random() } else { 0 };
-        let (ticket, wall, monotonic) = (self.next_ticket(), self.clock, self.monotonic);
+        let (wall, monotonic) = (self.clock, self.monotonic);
         let Some(replica) = self.running() else { return };
         let response = match request {
             Request::Query { query, is_stale, after, ack, .. } => {
@@ -108,49 +100,39 @@ impl<C> Server<C> {
                 if is_stale && replica.state().index() > 0 {
                     return self.answer(waiting);
                 }
-                replica.confirm_read(ticket, ack);
-                self.requests.insert(ticket, Pending::Read(waiting));
-                return;
+                return self.await_read(Pending::Read(waiting), ack);
             }
             Request::Write(_) if is_late => Response::NotLeader,
-            Request::Write(mut command) => match has_problem {
-                Some(problem) => {
-                    let others_can = !replica.is_serving() || replica.disk_failed();
-                    if others_can { Response::NotLeader } else { Response::Disk(problem) }
-                }
-                None => {
-                    command.set_time(replica.set_clocks(wall, monotonic));
-                    replica.prepare(&command, wall);
-                    replica.propose(ticket, &command);
-                    self.requests.insert(ticket, Pending::Write(client, who));
-                    return;
-                }
-            },
+            Request::Write(_) if let Some(problem) = has_problem => {
+                let others_can = !replica.is_serving() || replica.disk_failed();
+                if others_can { Response::NotLeader } else { Response::Disk(problem) }
+            }
+            Request::Write(mut command) => {
+                command.set_time(replica.set_clocks(wall, monotonic));
+                replica.prepare(&command, wall);
+                return self.await_write(Pending::Write(client, who), &command);
+            }
             Request::Renew(session) => {
-                replica.renew(ticket, session);
-                self.requests.insert(ticket, Pending::Renew(client));
-                return;
+                let renew = |replica: &mut Replica, ticket| replica.renew(ticket, session);
+                return self.await_replica(Pending::Renew(client), renew);
             }
-            Request::Remove(node) if replica.is_serving() => {
-                if node == replica.identity().node {
-                    // The next leader removes this one.
-                    replica.hand_over(None);
-                    Response::NotLeader
-                } else {
-                    let servers = replica.state().servers().iter().filter(|(_, s)| s.node == node);
-                    let servers: Vec<u64> = servers.map(|(id, _)| id).collect();
-                    servers.into_iter().for_each(|id| replica.remove_server(id));
-                    Response::Done
-                }
+            Request::Remove(_) if !replica.is_serving() => Response::NotLeader,
+            Request::Remove(node) if node == replica.identity().node => {
+                // The next leader removes this one.
+                replica.hand_over(None);
+                Response::NotLeader
             }
-            Request::Remove(_) => Response::NotLeader,
+            Request::Remove(node) => {
+                let servers = replica.state().servers().iter().filter(|(_, s)| s.node == node);
+                let servers: Vec<u64> = servers.map(|(id, _)| id).collect();
+                servers.into_iter().for_each(|id| replica.remove_server(id));
+                Response::Done
+            }
             Request::Leave => return self.leave(client),
             Request::Retire => return self.retire(client),
             Request::LogEnd => Response::LogEnd(replica.on_disk()),
             Request::Manage(request) => {
-                replica.confirm_read(ticket, None);
-                self.requests.insert(ticket, Pending::Plan(client, caller, request));
-                return;
+                return self.await_read(Pending::Plan(client, caller, request), None);
             }
             Request::Recover if replica.term() == 0 => Response::NotLeader,
             Request::Recover => {
@@ -210,20 +192,15 @@ impl<C> Server<C> {
         {
             self.copying.note(news, self.clock);
         }
-        let ticket = self.next_ticket();
         // A query whose session has just ended must not keep its name from another one.
         let needs_names = request.is_about(manage::ops::Subject::Queries) && !request.is_read();
         let ended = if needs_names { self.ended_queries(&[]) } else { Vec::new() };
-        if !ended.is_empty()
-            && self.problem.is_none()
-            && let Some(replica) = self.running()
-        {
-            replica.propose(ticket, &Command::Own(ended));
-            self.requests.insert(ticket, Pending::Plan(client, caller, request));
-            return;
+        if !ended.is_empty() && self.problem.is_none() {
+            return self.await_write(Pending::Plan(client, caller, request), &Command::Own(ended));
         }
-        let Some(state) = self.replica().map(Replica::state) else { return };
+        let Some(state) = self.state() else { return };
         let cx = self.plan_context(state, &who, &caller);
+        let is_late = request.attempt.is_some_and(|attempt| !self.counts(&attempt));
         let response = match (manage::plan(&cx, &request), self.problem.clone()) {
             (Plan::Answer(managed), _) => Response::Managed(state.index(), managed),
             (Plan::Ask(question), _) => Response::Ask(question),
@@ -238,28 +215,36 @@ impl<C> Server<C> {
                 Response::Managed(index, manage::handed_over(is_begun))
             }
             (Plan::Write(..), Some(problem)) => Response::Disk(problem),
-            (Plan::Write(..), None)
-                if request.attempt.is_some_and(|attempt| !self.counts(&attempt)) =>
-            {
-                Response::NotLeader
-            }
+            (Plan::Write(..), None) if is_late => Response::NotLeader,
             (Plan::Write(mut ops, then), None) => {
                 if let Some(Attempt { name, .. }) = request.attempt {
                     ops.push(name.to_op(&serde_json::to_string(&then).unwrap_or_default()));
                 }
-                if let Some(replica) = self.running() {
-                    replica.propose(ticket, &Command::Own(ops));
-                }
-                self.requests.insert(ticket, Pending::Manage(client, caller, request, then));
-                return;
+                let pending = Pending::Manage(client, caller, request, then);
+                return self.await_write(pending, &Command::Own(ops));
             }
         };
         self.reply(client, response);
     }
 
-    pub(super) fn next_ticket(&mut self) -> Ticket {
+    /// Asks the replica for something. Its reply goes to [`Server::on_reply`].
+    pub(super) fn await_replica(
+        &mut self,
+        pending: Pending<C>,
+        ask: impl Fn(&mut Replica, Ticket),
+    ) {
         self.last_ticket += 1;
-        Ticket(self.last_ticket)
+        let ticket = Ticket(self.last_ticket);
+        self.running().into_iter().for_each(|replica| ask(replica, ticket));
+        self.requests.insert(ticket, pending);
+    }
+
+    fn await_read(&mut self, pending: Pending<C>, ack: Option<Ack>) {
+        self.await_replica(pending, |replica, ticket| replica.confirm_read(ticket, ack));
+    }
+
+    fn await_write(&mut self, pending: Pending<C>, command: &Command) {
+        self.await_replica(pending, |replica, ticket| replica.propose(ticket, command));
     }
 
     /// Answers a query, or lets it wait until the answer has changed.
@@ -303,10 +288,8 @@ impl<C> Server<C> {
         let Some(is_serving) = self.replica().map(Replica::is_serving) else { return false };
         self.learn();
         let changes = std::mem::take(&mut self.changes);
-        if !changes.is_empty() {
-            for waiting in self.waiting.wake(&changes) {
-                self.answer(waiting);
-            }
+        for waiting in self.waiting.wake(&changes) {
+            self.answer(waiting);
         }
         if !is_serving {
             for waiting in self.waiting.take_all(|w| !w.is_stale) {
@@ -352,7 +335,7 @@ impl<C> Server<C> {
             ) => (client, Response::NotLeader),
             (Pending::Manage(client, caller, _, then), Reply::Applied(..)) => {
                 self.learn();
-                let Some(state) = self.replica().map(Replica::state) else { return };
+                let Some(state) = self.state() else { return };
                 let who = self.who(&caller).unwrap_or_default();
                 let managed = manage::finish(&self.plan_context(state, &who, &caller), &then);
                 (client, Response::Managed(state.index(), managed))

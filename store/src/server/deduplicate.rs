@@ -61,14 +61,10 @@ impl<C> Server<C> {
         if attempt.doubts == 0 {
             return self.handle(call, client);
         }
-        let ticket = self.next_ticket();
-        match self.running() {
-            Some(replica) => {
-                replica.finish_earlier(ticket);
-                self.requests.insert(ticket, Pending::Repeat(client, Box::new(call)));
-            }
-            None => self.reply(client, Response::NotLeader),
+        if self.replica().is_none() {
+            return self.reply(client, Response::NotLeader);
         }
+        self.await_replica(Pending::Repeat(client, Box::new(call)), Replica::finish_earlier);
     }
 
     /// Whether an attempt may be written to the log now: no later one has come in the meantime.
@@ -80,19 +76,18 @@ impl<C> Server<C> {
     /// The state has everything that earlier attempts have written.
     pub(super) fn repeat(&mut self, call: Call, client: C) {
         self.learn();
-        match self.known(&call) {
-            WriteStatus::Done(answered) => {
-                let response = self.answer_again(&call, answered);
-                self.reply(client, response.unwrap_or(Response::Unknown));
-            }
-            WriteStatus::Forgotten => self.reply(client, Response::Unknown),
-            WriteStatus::Not => self.handle(call, client),
-        }
+        let response = match self.known(&call) {
+            WriteStatus::Done(answered) => self.answer_again(&call, answered),
+            WriteStatus::Forgotten => None,
+            WriteStatus::Not => return self.handle(call, client),
+        };
+        self.reply(client, response.unwrap_or(Response::Unknown));
     }
 
     fn known(&self, call: &Call) -> WriteStatus {
-        let state = self.replica().map(Replica::state);
-        let (Some(state), Some(attempt)) = (state, &call.attempt) else { return WriteStatus::Not };
+        let (Some(attempt), Some(state)) = (&call.attempt, self.state()) else {
+            return WriteStatus::Not;
+        };
         let known = attempt.known.saturating_sub(state.index_offset());
         match &call.request {
             Request::Write(Command::Keys(_) | Command::Own(_)) => {
@@ -119,7 +114,7 @@ impl<C> Server<C> {
         let mut outcome = answered.outcome?;
         if matches!(call.request, Request::Manage(_)) {
             let then: Then = serde_json::from_str(&answered.note).ok()?;
-            let state = self.replica()?.state();
+            let state = self.state()?;
             let managed = manage::finish(&self.plan_context(state, &who, &call.caller), &then);
             return Some(Response::Managed(state.index(), managed));
         }

@@ -128,18 +128,10 @@ impl Lead {
     pub fn decode(body: &[u8]) -> Option<Self> {
         let (lead, rest) = decode_start::<Self>(body)?;
         type More = (ClusterId, bool, bool, Option<Switch>);
-        let (more, rest) =
-            decode_start::<More>(rest).map_or((None, &[][..]), |(more, rest)| (Some(more), rest));
-        let shortest_ttl_ms = decode(rest);
-        let (cluster, disk_failed) = (more.map(|m| m.0), more.is_some_and(|m| m.1));
-        let (is_controlled, wanted) = (more.is_some_and(|m| m.2), more.and_then(|m| m.3));
+        let Some((more, rest)) = decode_start::<More>(rest) else { return Some(lead) };
+        let (cluster, disk_failed, is_controlled, wanted) = more;
+        let (cluster, shortest_ttl_ms) = (Some(cluster), decode(rest));
         Some(Self { cluster, disk_failed, is_controlled, wanted, shortest_ttl_ms, ..lead })
-    }
-}
-
-impl Member {
-    const fn is_alive(self) -> bool {
-        matches!(self.presence, Presence::Alive) && !self.is_leaving
     }
 }
 
@@ -199,7 +191,7 @@ impl Members {
     }
 
     fn is_alive(&self, id: NodeId) -> bool {
-        self.all.get(&id).is_some_and(|m| m.is_alive())
+        self.all.get(&id).is_some_and(|m| m.presence == Presence::Alive && !m.is_leaving)
     }
 
     fn cluster(&self) -> Option<ClusterId> {
@@ -211,9 +203,8 @@ impl Members {
         current_voters(&self.leads, self.cluster(), first, |id| self.is_alive(id))
     }
 
-    /// The servers that are alive.
     fn living(&self) -> impl Iterator<Item = NodeId> {
-        self.all.iter().filter(|(_, m)| m.is_server && m.is_alive()).map(|(id, _)| *id)
+        self.all.iter().filter(|(id, m)| m.is_server && self.is_alive(**id)).map(|(id, _)| *id)
     }
 
     /// Why no leader can be elected, or `None` if it is only a matter of time.
@@ -229,7 +220,7 @@ impl Members {
         let is_empty = |id: &NodeId| self.leads.get(id).is_some_and(|lead| lead.term == 0);
         let known: Vec<NodeId> =
             voters.iter().copied().filter(|id| self.all.contains_key(id)).collect();
-        let (alive, down): (Vec<_>, Vec<_>) = known.iter().partition(|id| self.all[*id].is_alive());
+        let (alive, down): (Vec<_>, Vec<_>) = known.iter().partition(|id| self.is_alive(**id));
         let (mut empty, whole): (Vec<_>, Vec<_>) = alive.into_iter().partition(is_empty);
         // A voter that is unknown may only not have started yet. But if its agent has lost its
         // whole data directory, it has come back with another ID.

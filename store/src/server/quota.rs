@@ -40,7 +40,6 @@ impl Default for Quotas {
 }
 
 impl Quotas {
-    /// Fails if a command exceeds a quota.
     pub(super) fn check(self, state: &State, command: &Command) -> Result<(), QuotaError> {
         let (what, setting, limit, used, growth) = match command {
             Command::Keys(ops) => {

@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     access::Caller,
-    manage::Question,
-    manage::{Manage, Managed},
+    manage::{Manage, Managed, Question},
     replica::{Ack, Position},
     state::{Answer, Attempt, Command, Outcome, Query, SessionId},
     versions::{NAMES, OWN, RELEASED},

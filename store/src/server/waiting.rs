@@ -7,7 +7,6 @@ use crate::{
     state::{Changes, Key, Query, Topic, own::ACL_PREFIX},
 };
 
-/// A query that waits for a change.
 #[derive(Debug)]
 pub(super) struct Waiting<C> {
     pub(super) query: Query,
@@ -18,7 +17,6 @@ pub(super) struct Waiting<C> {
     pub(super) client: C,
 }
 
-/// All queries that wait.
 #[derive(Debug)]
 pub(super) struct WaitingQueries<C> {
     by_topic: BTreeMap<Topic, Vec<Waiting<C>>>,
@@ -58,7 +56,7 @@ impl<C> WaitingQueries<C> {
 
     /// Removes the queries whose answers may have changed.
     pub(super) fn wake(&mut self, changes: &Changes) -> Vec<Waiting<C>> {
-        if self.by_topic.is_empty() {
+        if self.by_topic.is_empty() || changes.is_empty() {
             return Vec::new();
         }
         if changes.all {
@@ -81,7 +79,6 @@ impl<C> WaitingQueries<C> {
         woken
     }
 
-    /// Removes the queries that match.
     pub(super) fn take_all(&mut self, matches: impl Fn(&Waiting<C>) -> bool) -> Vec<Waiting<C>> {
         let topics: Vec<Topic> = self.by_topic.keys().cloned().collect();
         let (mut taken, mut kept) = (Vec::new(), Vec::new());

@@ -2,14 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::own::Key;
 
 /// The times at which keys are deleted.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(transparent)]
 pub struct Expiry {
     by_key: BTreeMap<Key, u64>,
+    #[serde(skip)]
     by_time: BTreeSet<(u64, Key)>,
 }
 
@@ -43,12 +45,6 @@ impl Expiry {
             self.by_key.insert(key.clone(), end);
             self.by_time.insert((end, key.clone()));
         }
-    }
-}
-
-impl Serialize for Expiry {
-    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        self.by_key.serialize(out)
     }
 }
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
     expiry::Expiry,
@@ -14,7 +14,10 @@ use super::{
     sessions::{Behavior, Session, SessionId, Sessions},
     sized::{QuotaSize, SizedMap},
 };
-use crate::versions::{NAMES, RELEASED};
+use crate::{
+    encoding::{from_json, to_json},
+    versions::{NAMES, RELEASED},
+};
 
 /// Number of deleted keys whose index is remembered.
 const MAX_TOMBSTONES: usize = 8192;
@@ -64,6 +67,25 @@ pub struct Op {
     pub key: Key,
     /// What to do.
     pub verb: Verb,
+}
+
+/// The JSON in an entry. Its reader accepts what it has written, so this never fails.
+pub(crate) fn content<T: DeserializeOwned + Default>(entry: &Entry) -> T {
+    from_json(&entry.value).unwrap_or_default()
+}
+
+/// Writes JSON, unless the entry has changed since. `known`: the current one.
+pub(crate) fn put<T: Serialize>(key: Key, value: &T, known: Option<&Entry>) -> Op {
+    let index = known.map_or(0, |entry| entry.modify_index);
+    Op { key, verb: Verb::Cas(to_json(value).into(), 0, index) }
+}
+
+pub(crate) fn set(key: Key, value: impl Into<Bytes>) -> Op {
+    Op { key, verb: Verb::Set(value.into(), 0) }
+}
+
+pub(crate) const fn delete(key: Key) -> Op {
+    Op { key, verb: Verb::Delete }
 }
 
 /// What an operation does. Those that fail prevent all others of the same command.
@@ -199,6 +221,9 @@ pub(super) struct Deleted {
 /// What an acquisition depends on: the sessions, and a number that its lock index must exceed.
 type Locking<'a> = (&'a Sessions, u64);
 
+/// The result of each operation, or those that have failed, by their place.
+pub(super) type Results = Result<Vec<Found>, Vec<(u32, Refused)>>;
+
 /// What the entries were before, to take changes back.
 type Undo = Vec<(Key, Option<Entry>)>;
 
@@ -238,7 +263,11 @@ impl Table {
         within(&self.entries, prefix)
     }
 
-    /// The same without the keys, for a prefix that the caller does not keep.
+    pub(super) fn copy_tree(&self, prefix: &str) -> Vec<(Key, Entry)> {
+        self.tree(prefix).map(|(key, entry)| (key.clone(), entry.clone())).collect()
+    }
+
+    /// The same as [`Table::tree`] without the keys, for a prefix that the caller does not keep.
     pub(crate) fn entries_below(&self, prefix: Key) -> impl Iterator<Item = &Entry> {
         let from = self.entries.range(Key::clone(&prefix)..);
         from.take_while(move |(key, _)| key.starts_with(&*prefix)).map(|(_, entry)| entry)
@@ -272,7 +301,7 @@ impl Table {
         ops: Vec<Op>,
         locking: Locking<'_>,
         changed: &mut Vec<Key>,
-    ) -> Result<Vec<Found>, Vec<(u32, Refused)>> {
+    ) -> Results {
         let (mut found, mut refused, mut undo) = (Vec::new(), Vec::new(), Undo::new());
         let mut ends = Vec::new();
         for (op, place) in ops.into_iter().zip(0..) {
@@ -299,9 +328,7 @@ impl Table {
         while let Some((key, before)) = undo.pop() {
             match before {
                 Some(entry) => self.put(key, entry),
-                None => {
-                    self.take(&key);
-                }
+                None => drop(self.take(&key)),
             }
         }
         Err(refused)
@@ -333,10 +360,7 @@ impl Table {
         let checked = |entry: &Entry| Ok(Found::Changed(key.clone(), entry.without_value()));
         match (&op.verb, current) {
             (Verb::Get, Some(entry)) => Ok(Found::Read(vec![(key.clone(), entry.clone())])),
-            (Verb::GetTree, _) => {
-                let all = self.tree(key).map(|(k, e)| (k.clone(), e.clone()));
-                Ok(Found::Read(all.collect()))
-            }
+            (Verb::GetTree, _) => Ok(Found::Read(self.copy_tree(key))),
             (Verb::CheckNotExists, Some(_)) => Err(Refused::Exists),
             (Verb::CheckIndex(index), Some(e)) if e.modify_index == *index => checked(e),
             (Verb::CheckIndex(_), Some(e)) => Err(Refused::Stale(e.modify_index)),
@@ -508,17 +532,16 @@ impl Table {
         let before = std::mem::take(&mut self.entries);
         let mut entries = old.entries;
         entries.change_all(|key, entry| {
-            let seen = before.get(key).map_or_else(|| self.deleted(key).index, |e| e.modify_index);
-            if !keeps_indexes || entry.modify_index <= seen {
+            let last = |e: &Entry| Deleted { index: e.modify_index, lock_index: e.lock_index };
+            let last = before.get(key).map_or_else(|| self.deleted(key), last);
+            if !keeps_indexes || entry.modify_index <= last.index {
                 (entry.create_index, entry.modify_index) = (index, index);
             }
-            let last =
-                before.get(key).map_or_else(|| self.deleted(key).lock_index, |e| e.lock_index);
-            entry.lock_index = entry.lock_index.max(last.saturating_add(u64::from(last > 0)));
+            let next = last.lock_index.saturating_add(u64::from(last.lock_index > 0));
+            entry.lock_index = entry.lock_index.max(next);
         });
-        let locks = before.iter().map(|(key, e)| (key.clone(), e.lock_index));
-        let deleted = locks.map(|(key, lock_index)| (key, Deleted { index, lock_index }));
-        self.deleted.extend(deleted);
+        let deleted = |e: &Entry| Deleted { index, lock_index: e.lock_index };
+        self.deleted.extend(before.iter().map(|(key, e)| (key.clone(), deleted(e))));
         self.forgotten.index = index;
         (self.entries, self.locks, self.expiry) = (entries, old.locks, old.expiry);
     }

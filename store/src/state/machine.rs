@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     external::{self, Change, Verdict, is_change},
     import::{self, IMPORT, Record},
-    keys::{Entry, Found, Op, Outcome, Refused, Table, Verb},
+    keys::{Entry, Op, Outcome, Results, Table, Verb, set},
     locks,
     migration::{FINISHED, RECORD, RUNNING, is_for_logins},
     own::{ANCHORS, Key, LOCK_FLOOR, has_builtin_grants, is_saved},
@@ -170,11 +170,8 @@ impl State {
 
     /// What has become of a part of a snapshot: its offset, its length, and whether it is the last
     /// one. An agent has first sent it when it knew this index.
-    pub fn find_part(
-        &self,
-        (offset, length, is_last): (u64, u64, bool),
-        known: u64,
-    ) -> WriteStatus {
+    pub fn find_part(&self, part: (u64, u64, bool), known: u64) -> WriteStatus {
+        let (offset, length, is_last) = part;
         let (offset, there) = (offset & !KEEPS_ACLS, self.restoring() as u64);
         let is_done = match is_last {
             // If another snapshot has replaced it since then, that makes no difference.
@@ -194,7 +191,6 @@ impl State {
         self.index = index;
     }
 
-    /// Changes the list of servers.
     pub(crate) fn change_servers(&mut self, index: u64, change: ServerChange) {
         self.index = index;
         self.servers.apply(change);
@@ -230,7 +226,7 @@ impl State {
                 Outcome::Done
             }
             Command::Restore { offset, part, is_last } => {
-                let outcome = self.restore((offset, part, is_last), &mut changes.own);
+                let outcome = self.restore(offset, part, is_last, &mut changes.own);
                 changes.all = is_last && outcome == Outcome::Done;
                 outcome
             }
@@ -252,7 +248,7 @@ impl State {
     fn run(&mut self, is_own: bool, mut ops: Vec<Op>, changes: &mut Changes) -> Outcome {
         let (name, index) = (Name::take(&mut ops), self.index);
         let result = match is_own {
-            true => self.own.run(index, ops, (&self.sessions, 0), &mut changes.own),
+            true => self.run_own(ops, &mut changes.own),
             false => self.run_keys(ops, changes),
         };
         let outcome = result.map_or_else(Outcome::Refused, Outcome::Found);
@@ -262,35 +258,26 @@ impl State {
         outcome
     }
 
+    fn run_own(&mut self, ops: Vec<Op>, changed: &mut Vec<Key>) -> Results {
+        self.own.run(self.index, ops, (&self.sessions, 0), changed)
+    }
+
     /// Carries out operations on KV keys, and a change of external nodes: all or none.
-    fn run_keys(
-        &mut self,
-        mut ops: Vec<Op>,
-        changes: &mut Changes,
-    ) -> Result<Vec<Found>, Vec<(u32, Refused)>> {
-        let (own, verdict) = match Change::take(&mut ops) {
-            Some(change) => {
-                let (own, verdict) = external::plan(&self.own, &change.ok_or_else(Vec::new)?);
-                (own, Some(verdict))
-            }
-            None => (Vec::new(), None),
-        };
+    fn run_keys(&mut self, mut ops: Vec<Op>, changes: &mut Changes) -> Results {
+        let change = Change::take(&mut ops).map(|read| read.ok_or_else(Vec::new)).transpose()?;
+        let (own, verdict) = change.map(|change| external::plan(&self.own, &change)).unzip();
         if matches!(verdict, Some(Verdict::Outdated(_))) {
             ops.clear();
         }
         let locking = (&self.sessions, locks::floor(&self.own));
         let mut found = self.keys.run(self.client_index(), ops, locking, &mut changes.keys)?;
         // They were planned for this state, so their conditions hold.
-        let _ = self.own.run(self.index, own, (&self.sessions, 0), &mut changes.own);
+        let _ = self.run_own(own.unwrap_or_default(), &mut changes.own);
         found.extend(verdict.as_ref().map(Verdict::to_found));
         Ok(found)
     }
 
-    fn restore(
-        &mut self,
-        (offset, part, is_last): (u64, Bytes, bool),
-        changed: &mut Vec<Key>,
-    ) -> Outcome {
+    fn restore(&mut self, offset: u64, part: Bytes, is_last: bool, own: &mut Vec<Key>) -> Outcome {
         let (offset, keeps_acls) = (offset & !KEEPS_ACLS, offset >= KEEPS_ACLS);
         if offset == 0 {
             self.restoring.clear();
@@ -304,7 +291,7 @@ impl State {
         }
         let parts = std::mem::take(&mut self.restoring);
         if parts.first().is_some_and(|part| part.first() == Some(&IMPORT)) {
-            return self.import(parts, changed);
+            return self.import(parts, own);
         }
         if self.is_migrating() || Self::contents(parts.iter().cloned()).is_none() {
             return Outcome::BadSnapshot;
@@ -318,7 +305,7 @@ impl State {
                 false => self.own.towards(&old.own, is_saved),
             };
             // These operations have no condition that could fail.
-            let _ = self.own.run(self.index, ops, (&self.sessions, 0), changed);
+            let _ = self.run_own(ops, own);
         }
         self.keys.replace(self.client_index(), old.keys, false);
         self.sessions.replace(self.client_index(), old.sessions);
@@ -359,12 +346,12 @@ impl State {
         let mut ops = self.own.towards(&own, is_meant);
         if is_handover {
             ops.push(Op { key: RUNNING.into(), verb: Verb::DeleteTree });
-            ops.push(Op { key: FINISHED.into(), verb: Verb::Set("true".into(), 0) });
+            ops.push(set(FINISHED.into(), "true"));
             let free = keys.tree("").filter(|(_, e)| e.lock_index > 0 && e.session.is_none());
             self.sessions.assume_delays(self.client_index(), free.map(|(key, _)| key.clone()));
         }
         // These operations have no condition that could fail.
-        let _ = self.own.run(self.index, ops, (&self.sessions, 0), changed);
+        let _ = self.run_own(ops, changed);
         if is_handover {
             // Clients have only seen Consul's indexes, and go on with them.
             self.keys = Table::default();
@@ -386,12 +373,8 @@ impl State {
 
     /// What clients get in a snapshot. Both share the values.
     pub(crate) fn public(&self) -> Self {
-        Self {
-            own: self.own.part(is_saved),
-            restoring: Vec::new(),
-            index_offset: 0,
-            ..self.clone()
-        }
+        let own = self.own.part(is_saved);
+        Self { own, restoring: Vec::new(), index_offset: 0, ..self.clone() }
     }
 
     pub(crate) fn with_servers(self, servers: Servers) -> Self {
@@ -494,14 +477,13 @@ impl Command {
         };
         match self {
             _ if self.format() > FORMAT => FORWARDING,
-            Self::Restore { offset: 0, part, .. }
-                if matches!(part[..], [WITH_OFFSET | IMPORT, ..]) =>
-            {
-                IMPORTS
-            }
+            Self::Restore { offset: 0, part, .. } => match part[..] {
+                [WITH_OFFSET | IMPORT, ..] => IMPORTS,
+                [WITH_EXPIRY, ..] => NAMES,
+                [WITH_OWN, ..] => OWN,
+                _ => RELEASED,
+            },
             Self::Own(ops) if ops.iter().any(is_new) => IMPORTS,
-            Self::Restore { offset: 0, part, .. } if part.first() == Some(&WITH_OWN) => OWN,
-            Self::Restore { offset: 0, part, .. } if part.first() == Some(&WITH_EXPIRY) => NAMES,
             Self::Keys(ops) => ops.iter().map(|op| op.verb.since()).max().unwrap_or(RELEASED),
             Self::Expire(_) => NAMES,
             Self::Own(ops) => ops.iter().map(|op| super::own::since(&op.key)).max().unwrap_or(OWN),

@@ -5,9 +5,10 @@ use std::{collections::BTreeMap, fmt, marker::PhantomData};
 
 use bytes::Bytes;
 use postcard::{Deserializer, de_flavors::Flavor};
-use serde::{Deserialize, de};
+use serde::de::{self, Deserialize, DeserializeOwned};
 
 use super::{
+    expiry::Expiry,
     keys::{Deleted, Entry, Table},
     machine::{FORMAT, State, WITH_EXPIRY, WITH_NEW_RULES, WITH_OFFSET, WITH_OWN},
     own::{ACL_PREFIX, FIRST, Key},
@@ -29,23 +30,9 @@ pub struct Contents {
 impl State {
     /// The state in a snapshot, or `None` if it is damaged or has a newer format.
     pub fn from_parts(parts: impl Iterator<Item = Bytes>) -> Option<Self> {
-        let mut source = Source::new(parts);
-        let (mut state, own): (Self, Table) = match source.pop().ok()? {
-            FORMAT => (read(source)?, Table::default()),
-            WITH_OWN => read(source)?,
-            WITH_EXPIRY => {
-                let (mut state, own, expiry): (Self, _, _) = read(source)?;
-                state.keys.expiry = expiry;
-                (state, own)
-            }
-            WITH_OFFSET | WITH_NEW_RULES => {
-                let (mut state, own, expiry, offset): (Self, _, _, _) = read(source)?;
-                (state.keys.expiry, state.index_offset) = (expiry, offset);
-                (state, own)
-            }
-            _ => return None,
-        };
-        (state.own, state.named) = (own, Named::since(state.index));
+        let (mut state, own, expiry, offset) = read::<Self, Table, Expiry>(parts)?;
+        (state.own, state.named) = (own.unwrap_or_default(), Named::since(state.index));
+        (state.keys.expiry, state.index_offset) = (expiry.unwrap_or_default(), offset.unwrap_or(0));
         Some(state)
     }
 
@@ -89,18 +76,11 @@ impl State {
         type Keys<E> = (E, Count<(SessionId, Key)>, Count<(Key, Deleted)>, Deleted);
         type Outline = (u64, Keys<Count<(Key, Entry)>>, Sessions, Servers, Count<Bytes>);
         type Own = Keys<Vec<(Key, Skipped<Entry>)>>;
-        let mut source = Source::new(parts);
-        let ((index, keys, sessions, servers, _), own) = match source.pop().ok()? {
-            FORMAT => (read::<Outline>(source)?, Vec::new()),
-            WITH_OWN => read::<(Outline, Own)>(source).map(|(state, own)| (state, own.0))?,
-            WITH_EXPIRY => read::<(Outline, Own, Count<(Key, u64)>)>(source)
-                .map(|(state, own, _)| (state, own.0))?,
-            WITH_OFFSET | WITH_NEW_RULES => read::<(Outline, Own, Count<(Key, u64)>, u64)>(source)
-                .map(|(state, own, ..)| (state, own.0))?,
-            _ => return None,
-        };
+        let ((index, keys, sessions, servers, _), own, ..) =
+            read::<Outline, Own, Count<(Key, u64)>>(parts)?;
         let contents = Contents { keys: keys.0.number, sessions: sessions.iter().len() };
-        Some((contents, own.into_iter().map(|(key, _)| key).collect(), (index, servers)))
+        let own = own.into_iter().flat_map(|own| own.0).map(|(key, _)| key);
+        Some((contents, own.collect(), (index, servers)))
     }
 }
 
@@ -108,27 +88,37 @@ impl State {
 struct Skipped<T>(PhantomData<T>);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Skipped<T> {
-    fn deserialize<D: de::Deserializer<'de>>(source: D) -> std::result::Result<Self, D::Error> {
+    fn deserialize<D: de::Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
         T::deserialize(source).map(|_| Self(PhantomData))
     }
 }
 
-/// Reads a value that takes all of the source.
-fn read<T: de::DeserializeOwned>(source: Source<impl Iterator<Item = Bytes>>) -> Option<T> {
+/// The state and, as far as the format has them, the cluster's own records, the times of expiry
+/// and the offset of indexes.
+type Sections<S, O, E> = (S, Option<O>, Option<E>, Option<u64>);
+
+/// Reads all of a snapshot.
+fn read<S: DeserializeOwned, O: DeserializeOwned, E: DeserializeOwned>(
+    parts: impl Iterator<Item = Bytes>,
+) -> Option<Sections<S, O, E>> {
+    let mut source = Source::new(parts);
+    let format = source.pop().ok().filter(|format| (FORMAT..=WITH_NEW_RULES).contains(format))?;
     let mut source = Deserializer::from_flavor(source);
-    let value = T::deserialize(&mut source).ok()?;
-    source.finalize().ok()?.then_some(value)
+    let state = S::deserialize(&mut source).ok()?;
+    let own = (format >= WITH_OWN).then(|| O::deserialize(&mut source)).transpose().ok()?;
+    let expiry = (format >= WITH_EXPIRY).then(|| E::deserialize(&mut source)).transpose().ok()?;
+    let offset = (format >= WITH_OFFSET).then(|| u64::deserialize(&mut source)).transpose().ok()?;
+    source.finalize().ok()?.then_some((state, own, expiry, offset))
 }
 
 /// The elements of a list or map, which are read and dropped.
-#[derive(Debug, Default)]
-pub(super) struct Count<T> {
+struct Count<T> {
     number: usize,
     of: PhantomData<T>,
 }
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Count<T> {
-    fn deserialize<D: de::Deserializer<'de>>(source: D) -> std::result::Result<Self, D::Error> {
+    fn deserialize<D: de::Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
         source.deserialize_seq(Self { number: 0, of: PhantomData })
     }
 }
@@ -140,10 +130,7 @@ impl<'de, T: Deserialize<'de>> de::Visitor<'de> for Count<T> {
         f.write_str("a list")
     }
 
-    fn visit_seq<A: de::SeqAccess<'de>>(
-        mut self,
-        mut all: A,
-    ) -> std::result::Result<Self, A::Error> {
+    fn visit_seq<A: de::SeqAccess<'de>>(mut self, mut all: A) -> Result<Self, A::Error> {
         while all.next_element::<T>()?.is_some() {
             self.number += 1;
         }

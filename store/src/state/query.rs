@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    keys::{Entry, Found, Op, Refused, Table},
+    keys::{Entry, Found, Op, Refused},
     machine::State,
     own::Key,
     servers::Server,
@@ -106,10 +106,6 @@ impl Query {
     }
 }
 
-fn tree(keys: &Table, prefix: &Key) -> Answer {
-    Answer::Entries(keys.tree(prefix).map(|(key, entry)| (key.clone(), entry.clone())).collect())
-}
-
 impl State {
     /// The index of the last change of a topic. At least 1.
     pub fn index_of(&self, topic: &Topic) -> u64 {
@@ -128,8 +124,8 @@ impl State {
                 self.keys.get(key).map(|e| (key.clone(), e.clone())).into_iter().collect(),
             ),
             Query::Expiry(key) => Answer::Expiry(self.keys.expiry().of(key)),
-            Query::Tree(key) => tree(&self.keys, key),
-            Query::Own(key) => tree(&self.own, key),
+            Query::Tree(key) => Answer::Entries(self.keys.copy_tree(key)),
+            Query::Own(key) => Answer::Entries(self.own.copy_tree(key)),
             // Only a server with its ledger knows that.
             Query::Access(_) => Answer::Access { is_whole: false, records: Vec::new() },
             Query::Names(key, separator) => Answer::Names(self.names(key, separator, |_| true)),
@@ -143,14 +139,10 @@ impl State {
                 }
                 if refused.is_empty() { Answer::Found(found) } else { Answer::Refused(refused) }
             }
-            Query::Session(id) => {
-                Answer::Sessions(self.sessions.get(*id).cloned().into_iter().collect())
-            }
+            Query::Session(id) => Answer::Sessions(Vec::from_iter(self.sessions.get(*id).cloned())),
             Query::Sessions(node) => {
-                let is_on = |s: &&Session| {
-                    node.as_ref().is_none_or(|node| s.node.eq_ignore_ascii_case(node))
-                };
-                Answer::Sessions(self.sessions.iter().filter(is_on).cloned().collect())
+                let is_on = |name: &str| node.as_ref().is_none_or(|n| n.eq_ignore_ascii_case(name));
+                Answer::Sessions(self.sessions.iter().filter(|s| is_on(&s.node)).cloned().collect())
             }
             Query::Servers => {
                 Answer::Servers(self.servers().iter().map(|(id, server)| (id, *server)).collect())

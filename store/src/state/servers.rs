@@ -60,7 +60,6 @@ impl Servers {
         self.iter().filter(|(_, s)| s.is_voter).map(|(id, _)| id)
     }
 
-    /// The agents of the servers that vote.
     pub(crate) fn voting_nodes(&self) -> Vec<NodeId> {
         self.iter().filter(|(_, s)| s.is_voter).map(|(_, s)| s.node).collect()
     }
@@ -75,7 +74,6 @@ impl Servers {
         self.expected
     }
 
-    /// Whether a server with this number was removed.
     pub(crate) fn was_removed(&self, id: u64) -> bool {
         id < self.next && !self.all.contains_key(&id)
     }

@@ -173,7 +173,6 @@ impl Sessions {
         }
     }
 
-    /// No sessions, since this index.
     pub(super) fn empty_since(index: u64) -> Self {
         Self { changed: index, ..Self::default() }
     }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Deref};
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 
 /// A value that counts towards a quota.
 pub(crate) trait QuotaSize<K> {
@@ -11,7 +11,9 @@ pub(crate) trait QuotaSize<K> {
 }
 
 /// Invariant: `bytes` is the sum of [`QuotaSize::quota_bytes`] of all entries.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(from = "BTreeMap<K, V>")]
+#[serde(bound = "K: Deserialize<'de> + Ord, V: Deserialize<'de> + QuotaSize<K>")]
 pub(super) struct SizedMap<K, V> {
     map: BTreeMap<K, V>,
     bytes: u64,
@@ -66,15 +68,5 @@ impl<K, V: QuotaSize<K>> From<BTreeMap<K, V>> for SizedMap<K, V> {
 impl<K: Serialize, V: Serialize> Serialize for SizedMap<K, V> {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         self.map.serialize(out)
-    }
-}
-
-impl<'de, K, V> Deserialize<'de> for SizedMap<K, V>
-where
-    K: Deserialize<'de> + Ord,
-    V: Deserialize<'de> + QuotaSize<K>,
-{
-    fn deserialize<D: Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
-        BTreeMap::<K, V>::deserialize(source).map(Self::from)
     }
 }

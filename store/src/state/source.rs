@@ -3,7 +3,6 @@
 use bytes::{Buf, Bytes};
 use postcard::{Error, Result, de_flavors::Flavor};
 
-/// Bytes that come in parts.
 pub(super) struct Source<I> {
     parts: I,
     /// What is left of the current part.
@@ -20,10 +19,8 @@ impl<I: Iterator<Item = Bytes>> Source<I> {
     /// Goes on to the next part if necessary. Returns `false` at the end.
     fn has_more(&mut self) -> bool {
         while self.part.is_empty() {
-            match self.parts.next() {
-                Some(next) => self.part = next,
-                None => return false,
-            }
+            let Some(next) = self.parts.next() else { return false };
+            self.part = next;
         }
         true
     }

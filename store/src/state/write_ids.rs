@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::keys::{Found, Op, Outcome, Verb};
+use super::keys::{Entry, Found, Op, Outcome, Verb};
 
 /// The beginning of an operation that is a name.
 const WRITE_ID_PREFIX: &str = "\0write/";
@@ -164,8 +164,7 @@ impl Named {
         while let Some(old) = writer.answers.first_entry().filter(|old| *old.key() < writer.open) {
             writer.bytes -= size(&old.remove());
         }
-        let size_of_outcome = outcome_size(outcome);
-        let outcome = (size_of_outcome <= MAX_ANSWER_BYTES).then(|| outcome.clone());
+        let outcome = (outcome_size(outcome) <= MAX_ANSWER_BYTES).then(|| outcome.clone());
         let answered = Answered { index, outcome, note };
         writer.bytes += size(&answered);
         // If a condition had failed, the leader may have written it again under the same name.
@@ -194,12 +193,11 @@ fn size(answered: &Answered) -> usize {
 
 fn outcome_size(outcome: &Outcome) -> usize {
     let Outcome::Found(found) = outcome else { return 0 };
+    let size = |key: &str, entry: &Entry| key.len() + entry.value.len() + 128;
     let read = |found: &Found| match found {
         Found::Nothing => 0,
-        Found::Changed(key, entry) => key.len() + entry.value.len() + 128,
-        Found::Read(entries) => {
-            entries.iter().map(|(key, entry)| key.len() + entry.value.len() + 128).sum()
-        }
+        Found::Changed(key, entry) => size(key, entry),
+        Found::Read(entries) => entries.iter().map(|(key, entry)| size(key, entry)).sum(),
     };
     found.iter().map(read).sum()
 }

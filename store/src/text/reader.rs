@@ -73,9 +73,7 @@ impl From<BodyError> for String {
 /// A field with its name as written, for messages.
 #[derive(Debug)]
 pub struct Field<'a> {
-    /// Its name.
     pub name: &'a str,
-    /// Its value.
     pub value: Value,
 }
 
@@ -87,7 +85,12 @@ pub fn object(body: &[u8]) -> Result<Map<String, Value>, BodyError> {
     parse(body)
 }
 
-/// The same for an object with certain fields.
+/// The same if the body may be empty.
+pub(crate) fn object_or_empty(body: &[u8]) -> Result<Map<String, Value>, BodyError> {
+    if body.is_empty() { Ok(Map::new()) } else { object(body) }
+}
+
+/// As [`object`], for an object with certain fields.
 pub(crate) fn parse<T: FromField>(body: &[u8]) -> Result<T, BodyError> {
     let value = if body.is_empty() { Err(BodyError::Empty) } else { json(body) };
     T::from_field(Field { name: "the body", value: value? })

@@ -4,12 +4,16 @@ use std::collections::BTreeMap;
 
 use super::{AclState, Denied, Who};
 use crate::{
-    access::rules::{Access, Kind},
+    access::{
+        revocations,
+        rules::{Access, Kind},
+    },
     addresses::Addresses,
     authority::{Account, Root},
     intentions::Intentions,
     names,
-    state::own::ACL_PREFIX,
+    pairs::Pairs,
+    state::own::{ACL_PREFIX, PAIRS},
 };
 
 impl AclState {
@@ -49,10 +53,18 @@ impl AclState {
     /// Whether an entry with this name says something about connections between services.
     pub fn is_about_connections(key: &str) -> bool {
         let rest = key.strip_prefix(ACL_PREFIX).unwrap_or_default();
-        ["intention/", "authority/", "address/", "config/"]
-            .iter()
-            .any(|kind| rest.starts_with(kind))
-            || key.starts_with(crate::access::revocations::PREFIX)
+        let kinds = ["intention/", "authority/", "address/", "config/"];
+        kinds.iter().any(|kind| rest.starts_with(kind)) || key.starts_with(revocations::PREFIX)
+    }
+
+    /// The services that were seen to connect to each other.
+    pub const fn pairs(&self) -> &Pairs {
+        &self.pairs
+    }
+
+    /// Whether an entry with this name is such a pair.
+    pub fn is_pair(key: &str) -> bool {
+        key.starts_with(PAIRS)
     }
 
     /// Whether a service may connect to another one.

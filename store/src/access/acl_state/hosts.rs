@@ -25,7 +25,7 @@ impl AclState {
     }
 
     pub(crate) fn rules_of(&self, policy: &str) -> Option<&Rules> {
-        self.policies.get(policy).map(|(_, rules)| &**rules)
+        self.policies.get(policy).map(|(rules, _)| rules)
     }
 }
 

@@ -1,6 +1,9 @@
 //! The permissions of tokens, and their expiry.
 
-use super::{super::records::for_agents, *};
+use super::{
+    super::records::{Grants, for_agents},
+    *,
+};
 use crate::state::Entry;
 
 const SECRET: &str = "11111111-1111-4111-8111-111111111111";
