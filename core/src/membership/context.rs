@@ -155,6 +155,8 @@ pub(crate) struct Context {
     pub(super) streams_opened: u64,
     /// Until then, this node has only the first parts of a long member list.
     pub(super) list_expected_until: Instant,
+    /// The address of the live member that had this node's ID when it was refused.
+    pub(super) id_holder: Option<SocketAddr>,
     /// The state to keep on disk. Change it, then call [`Context::persist`].
     pub(crate) durable: Durable,
     tokens: u64,
@@ -195,6 +197,7 @@ impl Context {
             streams: BTreeMap::new(),
             streams_opened: 0,
             list_expected_until: Instant::ZERO,
+            id_holder: None,
             tokens: 0,
             unsaved: None,
             corrections_left: 0,

@@ -319,6 +319,9 @@ impl Exchange {
             self.crowd.has_list |= matches!(s.kind, Kind::Full | Kind::Referred);
             cx.list_expected_until = Instant::ZERO;
         }
+        if let Err(JoinError::IdTaken { addr, .. }) = result {
+            cx.id_holder = Some(addr);
+        }
         self.sync.take_if(|sync| *sync == id);
         if let Some(join) = s.join {
             let is_referred = matches!(s.kind, Kind::Referred);

@@ -84,6 +84,10 @@ impl Own {
     /// leaves the ID to the copy, so that the two do not replace each other forever.
     fn replace(&mut self, cx: &mut Context, members: &Members, claim: &Claim) {
         let (theirs, addr) = (claim.version().generation, claim.record.addr);
+        // That one was there first, so this node is the copy.
+        if cx.id_holder == Some(addr) {
+            return;
+        }
         if let Some(o) = self.other.as_mut().filter(|o| o.addr == addr) {
             let wins = theirs == o.begun && members.me().addr < addr;
             if theirs >= o.begun && !wins {
