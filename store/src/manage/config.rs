@@ -155,6 +155,9 @@ pub(super) fn read(cx: &PlanContext<'_>, item: &str) -> Planned {
         }
     };
     let seen = names.iter().filter(|name| permit(cx, kind, name, Access::Read).is_ok());
+    // Intentions can spell one destination in several ways.
+    let mut listed = BTreeSet::new();
+    let seen = seen.filter(|name| kind != INTENTIONS || listed.insert(name.to_ascii_lowercase()));
     answer(&seen.filter_map(|name| find(cx, kind, name)).collect())
 }
 

@@ -15,7 +15,7 @@ use crate::{
 const MAX_CHANGES: usize = 8192;
 
 /// The keys of the entries for agents begin with one of these.
-const PREFIXES: [&str; 2] = [ACL_PREFIX, revocations::PREFIX];
+pub(super) const PREFIXES: [&str; 2] = [ACL_PREFIX, revocations::PREFIX];
 
 fn entries(state: &State) -> impl Iterator<Item = (&Key, &Entry)> {
     PREFIXES.into_iter().flat_map(|prefix| state.own().tree(prefix))

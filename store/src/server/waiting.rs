@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use super::acl_changes::PREFIXES;
 use crate::{
     access::Caller,
-    state::{Changes, Key, Query, Topic, own::ACL_PREFIX},
+    state::{Changes, Key, Query, Topic},
 };
 
 #[derive(Debug)]
@@ -63,7 +64,7 @@ impl<C> WaitingQueries<C> {
             return self.take_all(|_| true);
         }
         let mut woken = self.take(&Topic::All);
-        if changes.own.iter().any(|key| key.starts_with(ACL_PREFIX)) {
+        if changes.own.iter().any(|key| PREFIXES.iter().any(|prefix| key.starts_with(prefix))) {
             woken.extend(self.take(&Topic::Access));
         }
         if changes.sessions {
