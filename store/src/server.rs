@@ -42,10 +42,10 @@ pub use request::{Call, Elsewhere, Request, Response};
 
 use crate::{
     access::{Caller, Who},
-    manage::{Manage, ReplicationStatus, Then},
+    manage::{Manage, ReplicationStatus, Then, is_removed_server},
     replica::{
-        Ack, Health, Image, Judge, LogId, MIN_STEP_MS, Output as Wanted, Packet, Presence, Replica,
-        Settings, Snapshot, Ticket, Why, Write,
+        Ack, Body, Health, Image, Judge, LogId, MIN_STEP_MS, Output as Wanted, Packet, Presence,
+        Replica, Settings, Snapshot, Ticket, Why, Write,
     },
     state::{Changes, Session, State},
 };
@@ -304,7 +304,9 @@ impl<C> Server<C> {
 
     /// A packet from another server has arrived.
     pub fn receive(&mut self, packet: Packet) {
-        if let Some(replica) = self.running() {
+        let is_removed = |state| is_removed_server(state, &self.ledger.acls, packet.from.node);
+        let is_refused = packet.body == Body::Join && self.state().is_some_and(is_removed);
+        if let Some(replica) = self.running().filter(|_| !is_refused) {
             replica.receive(packet);
         }
     }

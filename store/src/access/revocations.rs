@@ -37,6 +37,9 @@ pub(crate) struct Revocation {
     /// That of the secret. Empty: version 0.5.0 has deleted the token.
     pub(crate) hash: String,
     pub(crate) node: String,
+    /// The node ID of a server.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) node_id: Option<String>,
     pub(crate) reason: Reason,
     pub(crate) is_ephemeral: bool,
     /// Higher than that of all earlier entries. The log of a restored cluster begins anew.

@@ -85,11 +85,13 @@ fn unknown_token(node: &str) -> Managed {
     ))
 }
 
-/// Checks that a host may enroll. Returns its terms, and what uses its invitation.
+/// Checks that a host may enroll. Returns its terms, and what uses its invitation. `is_member`: if a
+/// live member has its name, that is this host.
 fn admit(
     cx: &PlanContext<'_>,
     (wanted, is_alive): (&HostRequest, Option<bool>),
     (old, is_same): (&EnrolledHost, bool),
+    is_member: bool,
 ) -> Result<(InvitationTerms, Option<Op>), Managed> {
     // The first server has no invitation.
     if wanted.management.as_deref() == Some(cx.secret)
@@ -108,7 +110,7 @@ fn admit(
     let is_starting = |token: &Token| token.created.abs_diff(cx.now) < STARTUP_MS;
     let why = if is_alive == Some(true) && !wanted.is_returning {
         "a live member; choose another one with -node".to_owned()
-    } else if is_alive == Some(true) && holder.is_some() && !is_same {
+    } else if is_alive == Some(true) && holder.is_some() && !is_same && !is_member {
         "another host now; to take it back, stop the agents with that name, and repeat".to_owned()
     } else if is_alive.is_none() && holder.as_ref().is_some_and(is_starting) && !is_same {
         "a host that has just enrolled; choose another one with -node".to_owned()
@@ -166,8 +168,10 @@ pub(super) fn enroll(
         return fits.and_then(|()| commit(Vec::new()));
     }
     let holder = cx.record::<Token>("token", &old.accessor);
+    // After a restore, the record under the name of a running host can be that of a former one.
+    let is_member = former.is_some() && fits.is_ok();
     let is_same = former.is_some_and(|proof| holder.is_none_or(|t| proof_of(&t.secret) == proof));
-    let (terms, used) = admit(cx, (&wanted, is_alive), (&old, is_same))?;
+    let (terms, used) = admit(cx, (&wanted, is_alive), (&old, is_same), is_member)?;
     fits?;
     let known = [old.management.as_deref().unwrap_or_default(), cx.who.accessor()];
     let management = wanted.management.as_ref().map(|s| accessor(cx, s, &known, request.id(1)));

@@ -70,11 +70,25 @@ impl EnrolledHost {
             Some(token) => hash(&content::<Token>(token).secret),
             None => revoked.by_accessor.get(accessor).cloned().unwrap_or_default().hash,
         };
-        let (node, is_ephemeral) = (self.node.clone(), self.is_ephemeral);
-        let new =
-            Revocation { hash, node, reason, is_ephemeral, index: revoked.index.saturating_add(1) };
+        let (node, node_id) = (self.node.clone(), self.node_id.clone());
+        let (is_ephemeral, index) = (self.is_ephemeral, revoked.index.saturating_add(1));
+        let new = Revocation { hash, node, node_id, reason, is_ephemeral, index };
         revocations::keys(accessor).map(|key| put(key.clone(), &new, cx.state.own().get(&key)))
     }
+}
+
+/// Whether the server with this node ID was removed, and has not enrolled again. Its disk still has
+/// a certificate, with which it would get the data and a vote. A new record lacks the ID at first.
+pub(crate) fn is_removed_server(state: &State, acls: &AclState, id: NodeId) -> bool {
+    let id = id.to_string();
+    let is_its = |node_id: &Option<String>| node_id.as_ref() == Some(&id);
+    let is_final = |one: &Revocation| {
+        let new = state.own().get(&key(KIND, &one.node)).map(EnrolledHost::of);
+        new.is_none_or(|new| new.node_id.is_some() || new.management.is_none())
+    };
+    let mut all = acls.revoked().by_accessor.values();
+    all.any(|one| one.reason == Reason::Removed && is_its(&one.node_id) && is_final(one))
+        && !state.own().tree(HOSTS).any(|(_, entry)| is_its(&EnrolledHost::of(entry).node_id))
 }
 
 /// What writes the entries below `from` that are missing below `to`, or with `replaces` differ.

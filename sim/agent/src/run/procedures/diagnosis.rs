@@ -7,10 +7,11 @@ use serde_json::Value;
 
 use super::{
     Operator, PATIENCE, SHORT_PATIENCE,
+    access::REACTION_TIME,
     hosts::BOOT_TIME,
     is_known,
     machines::SERVERS,
-    model::{Defect, Host, REAP_HOURS, Status},
+    model::{Defect, Host, REAP_HOURS, Status, Terms},
 };
 use crate::cluster::MANAGEMENT;
 
@@ -174,6 +175,9 @@ impl Operator {
 
     /// Lets `doctor` name one defect, and repairs it.
     fn treat(&mut self, machine: usize, host: &Host, defect: Defect, is_gone: bool) -> Option<()> {
+        if host.is_founder && self.has_enrolled_itself(host, defect)? {
+            return Some(());
+        }
         let finding = match (self.visible_fault(host, defect), defect) {
             (None, _) => None,
             // Only root on that server notices it.
@@ -207,6 +211,21 @@ impl Operator {
             Defect::Cloned if host.is_enrolled() => Some(()),
             _ => self.rejoin(machine),
         }
+    }
+
+    /// The founder creates its own tokens again whenever it leads, unless they were revoked.
+    fn has_enrolled_itself(&mut self, host: &Host, defect: Defect) -> Option<bool> {
+        let mut recorded = self.model.revoked.iter().filter(|revoked| revoked.is_recorded);
+        if defect != Defect::NoToken || recorded.any(|r| host.secrets().any(|s| *s == r.secret)) {
+            return Some(false);
+        }
+        self.world.wait(REACTION_TIME)?;
+        let has_token = self.is_valid(&host.token)?;
+        if has_token {
+            let terms = Terms { is_limited: false, ..host.terms };
+            self.model.enroll(&Host { terms, ..host.clone() });
+        }
+        Some(has_token)
     }
 
     /// Does what a finding says. Returns false if it says nothing that applies to this host.
