@@ -4,7 +4,7 @@
 use hickory_proto::{
     ProtoError,
     op::{Edns, Header, Metadata, emit_message_parts},
-    rr::{Name, Record},
+    rr::Record,
     serialize::binary::{BinEncodable, BinEncoder},
 };
 use hickory_server::zone_handler::Queries;
@@ -24,12 +24,6 @@ impl BinEncodable for Question<'_> {
 
 /// A record, and whether it has the name of the question.
 struct Named<'a>(&'a Record, bool);
-
-impl<'a> Named<'a> {
-    fn new(record: &'a Record, asked: Option<&Name>) -> Self {
-        Self(record, asked.is_some_and(|name| record.name.eq_case(name)))
-    }
-}
 
 impl BinEncodable for Named<'_> {
     fn emit(&self, encoder: &mut BinEncoder<'_>) -> Result<(), ProtoError> {
@@ -62,7 +56,8 @@ pub(super) fn encode(
     let asked = queries.queries().first().map(|query| query.original().name());
     let sections =
         [&reply.answers[..answers], &reply.authorities[..], &reply.additionals[..additionals]];
-    let sections = sections.map(|all| all.iter().map(|r| Named::new(r, asked)).collect::<Vec<_>>());
+    let is_asked = |record: &Record| asked.is_some_and(|name| record.name.eq_case(name));
+    let sections = sections.map(|all| Vec::from_iter(all.iter().map(|r| Named(r, is_asked(r)))));
     let question = asked.map(|_| Question(queries.as_bytes()));
     let mut bytes = Vec::with_capacity(usize::from(limit.min(4096)));
     let mut encoder = BinEncoder::new(&mut bytes);

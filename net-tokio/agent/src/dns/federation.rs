@@ -37,7 +37,6 @@ const DATACENTERS_TTL: Duration = Duration::from_secs(10);
 /// Time that asking for them may take.
 const DATACENTERS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is known of other datacenters.
 #[derive(Debug)]
 pub(super) struct RemoteDatacenters {
     /// Their last answers, which count again while they cannot be reached.
@@ -60,12 +59,8 @@ impl RemoteDatacenters {
         {
             return is_in(all);
         }
-        let all = timeout(DATACENTERS_TIMEOUT, handle.store().datacenter_names())
-            .await
-            .unwrap_or_default();
-        let found = is_in(&all);
-        *self.names.locked() = Some((Instant::now(), all));
-        found
+        let all = timeout(DATACENTERS_TIMEOUT, handle.store().datacenter_names()).await;
+        is_in(&self.names.locked().insert((Instant::now(), all.unwrap_or_default())).1)
     }
 
     /// Lets a datacenter answer a query, which may be a prepared one. If it cannot be reached, its
@@ -87,10 +82,10 @@ impl RemoteDatacenters {
         let asked = Asked::Dns { query, is_tcp, prepared, is_outside };
         let caller = handle.access().elsewhere(&handle.access().dns_caller()).await;
         let known = || self.answers.locked();
+        let failed = || Answer::bare(ResponseCode::ServFail);
         match handle.store().pass(&caller, datacenter, asked).await {
             Ok(Replied::Dns(packet)) => {
-                let answer = Message::from_vec(&packet).ok().map(forwarded);
-                let answer = answer.unwrap_or_else(|| Answer::bare(ResponseCode::ServFail));
+                let answer = Message::from_vec(&packet).ok().map_or_else(failed, forwarded);
                 if answer.code != ResponseCode::ServFail && !max_age.is_zero() {
                     known().insert(key, (Instant::now(), answer.clone()), packet.len());
                 }
@@ -99,7 +94,6 @@ impl RemoteDatacenters {
             Err(StoreError::NoDatacenter) => None,
             _ => {
                 let last = known().get(&key).filter(|(then, _)| then.elapsed() <= max_age).cloned();
-                let failed = || Answer::bare(ResponseCode::ServFail);
                 Some((last.map_or_else(failed, |(_, answer)| answer), true))
             }
         }

@@ -21,28 +21,13 @@ pub(super) const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 /// The root name, the type OPT, a UDP size of 1232 bytes, version 0, and no options.
 const EMPTY_OPT: [u8; 11] = [0, 0, 41, 4, 208, 0, 0, 0, 0, 0, 0];
 
-/// How to handle a packet, according to its header.
-enum Screened {
-    Ignore,
-    Refuse,
-    Decode,
-}
-
-/// Checks a packet before it is decoded:
-/// - Replies are ignored. Otherwise two servers could answer each other forever.
+/// Checks a query before it is decoded:
 /// - Packets with several questions are refused, because decoding them takes more memory.
 /// - A compressed name is refused. The reply repeats the question byte by byte, and a compression
 ///   pointer could only refer to the header, which is different in the reply.
-fn screen(packet: &[u8]) -> Screened {
-    let Some(head) = packet.first_chunk::<12>() else { return Screened::Ignore };
-    if head[2] & 0x80 != 0 {
-        return Screened::Ignore;
-    }
-    match u16::from_be_bytes([head[4], head[5]]) {
-        0 => Screened::Decode,
-        1 if !first_name_is_compressed(packet) => Screened::Decode,
-        _ => Screened::Refuse,
-    }
+fn is_decodable(head: &[u8; 12], packet: &[u8]) -> bool {
+    let questions = u16::from_be_bytes([head[4], head[5]]);
+    questions == 0 || questions == 1 && !first_name_is_compressed(packet)
 }
 
 /// Whether the first name contains a compression pointer (RFC 1035 §4.1.4) or an unknown type of
@@ -69,8 +54,7 @@ fn has_opt(packet: &[u8]) -> Option<bool> {
 
 /// Writes a FORMERR reply with the ID, opcode and RD flag of the query. Without an OPT record, a
 /// client would take this for a server without EDNS (RFC 6891 §7).
-fn form_error(packet: &[u8], out: &mut Vec<u8>) {
-    let Some(head) = packet.first_chunk::<12>() else { return };
+fn form_error(head: &[u8; 12], packet: &[u8], out: &mut Vec<u8>) {
     let has_opt = has_opt(packet).unwrap_or(false);
     out.extend([head[0], head[1], 0x80 | (head[2] & 0x79), 1, 0, 0, 0, 0, 0, 0, 0, has_opt.into()]);
     if has_opt {
@@ -95,17 +79,15 @@ pub(super) fn reply_to(
         return None;
     }
     out.clear();
-    let request = match screen(packet) {
-        Screened::Ignore => {
-            count(&counters.dns_drop_not_queries);
-            return None;
-        }
-        Screened::Refuse => None,
-        Screened::Decode => Request::from_bytes(packet.to_vec(), from, protocol).ok(),
+    // Replies are ignored. Otherwise two servers could answer each other forever.
+    let Some(head) = packet.first_chunk().filter(|head: &&[u8; 12]| head[2] & 0x80 == 0) else {
+        count(&counters.dns_drop_not_queries);
+        return None;
     };
-    let Some(request) = request else {
+    let decode = || Request::from_bytes(packet.to_vec(), from, protocol);
+    let Some(Ok(request)) = is_decodable(head, packet).then(decode) else {
         count(&counters.dns_drop_malformed);
-        form_error(packet, out);
+        form_error(head, packet, out);
         return None;
     };
     count(&counters.dns_queries);

@@ -12,6 +12,7 @@ use std::{
 };
 
 use hickory_proto::{
+    ProtoError,
     op::{Edns, Message, Metadata, OpCode, Query, ResponseCode},
     rr::{
         RData, Record, RecordType,
@@ -175,10 +176,8 @@ impl Responder {
         match answer(&self.zone, &view, question, cx, &who, prepared) {
             Outcome::Reply(reply) => reply,
             Outcome::Forward => {
-                match Box::pin(self.forwarder.forward(request.as_slice(), query)).await {
-                    Some(m) => forwarded(m),
-                    None => Answer::bare(ResponseCode::ServFail),
-                }
+                let reply = Box::pin(self.forwarder.forward(request.as_slice(), query)).await;
+                reply.map_or_else(|| Answer::bare(ResponseCode::ServFail), forwarded)
             }
             Outcome::Datacenter(name, unknown) => {
                 if !Box::pin(self.elsewhere.knows(&self.handle, &name)).await {
@@ -204,9 +203,7 @@ impl Responder {
             Outcome::FallBack(reply) => Box::pin(self.fall_back(request)).await.unwrap_or(reply),
         }
     }
-}
 
-impl Responder {
     /// Lets a datacenter answer. `None`: nobody knows it. Also returns whether it does not answer
     /// now, and this is what it has said before.
     async fn ask(
@@ -343,10 +340,8 @@ fn followed(request: &Request, reply: &Answer) -> Option<Request> {
 
 /// The client for whom a resolver asks (RFC 7871).
 fn subnet(edns: &Edns) -> Option<ClientSubnet> {
-    match edns.option(EdnsCode::Subnet) {
-        Some(EdnsOption::Subnet(subnet)) => Some(*subnet),
-        _ => None,
-    }
+    let EdnsOption::Subnet(subnet) = edns.option(EdnsCode::Subnet)? else { return None };
+    Some(*subnet)
 }
 
 /// Converts the reply of a recursor, or of another datacenter.
@@ -398,20 +393,16 @@ impl Responder {
         let mut metadata = Metadata::response_from_request(&request.metadata);
         metadata.recursion_available = !self.zone.config.recursors.is_empty();
         metadata.authentic_data = reply.authentic;
+        let log = |error: &ProtoError| debug!(text.error = %error, "cannot encode DNS reply");
         if let Err(error) = fit(&mut reply, &metadata, &request.queries, edns.as_ref(), limit) {
-            debug!(text.error = %error, "cannot encode DNS reply");
+            log(&error);
             reply = Answer::bare(ResponseCode::ServFail);
         }
         metadata.authoritative = reply.authoritative;
         metadata.truncation = reply.truncated;
         metadata.response_code = reply.code;
         let all = (reply.answers.len(), reply.additionals.len());
-        match encode(&reply, all, &metadata, &request.queries, edns.as_ref(), limit) {
-            Ok((_, bytes)) => bytes,
-            Err(error) => {
-                debug!(text.error = %error, "cannot encode DNS reply");
-                Vec::new()
-            }
-        }
+        let encoded = encode(&reply, all, &metadata, &request.queries, edns.as_ref(), limit);
+        encoded.inspect_err(log).map(|(_, bytes)| bytes).unwrap_or_default()
     }
 }

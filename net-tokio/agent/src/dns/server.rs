@@ -42,6 +42,8 @@ const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of queries of a TCP connection that can wait for recursors. Further ones are not read.
 const MAX_WAITING: usize = 64;
 
+type WaitingReplies = JoinSet<io::Result<()>>;
+
 /// Why the server cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum DnsError {
@@ -89,14 +91,11 @@ impl DnsServer {
         tcp: Vec<TcpListener>,
     ) -> Result<Self, DnsError> {
         for socket in &udp {
-            if let Some(own) = own_recursor(socket.local_addr()?, &config.recursors) {
-                return Err(DnsError::OwnRecursor(own));
-            }
+            check_recursors(socket.local_addr()?, &config.recursors)?;
         }
         let zone = Zone::new(&handle.info, config)?;
-        let mut seed = [0; 8];
-        random::fill(&mut seed).map_err(DnsError::Random)?;
-        let responder = Arc::new(Responder::new(handle, zone, u64::from_le_bytes(seed)));
+        let seed = random::u64().map_err(DnsError::Random)?;
+        let responder = Arc::new(Responder::new(handle, zone, seed));
         let limit = ConnectionLimit::new(MAX_CONNECTIONS);
         let mut tasks = JoinSet::new();
         for socket in udp {
@@ -115,9 +114,7 @@ impl DnsServer {
     /// # Errors
     /// [`DnsError::OwnRecursor`].
     pub fn add_busy(&mut self, addr: SocketAddr) -> Result<(), DnsError> {
-        if let Some(own) = own_recursor(addr, self.responder.recursors()) {
-            return Err(DnsError::OwnRecursor(own));
-        }
+        check_recursors(addr, self.responder.recursors())?;
         let relay = relay(&self.responder, addr);
         let (responder, passing) = (Arc::clone(&self.responder), relay.clone());
         self.tasks.spawn(async move {
@@ -144,13 +141,13 @@ impl DnsServer {
     }
 }
 
-/// The recursor that is the server on this socket.
-fn own_recursor(listen: SocketAddr, recursors: &[SocketAddr]) -> Option<SocketAddr> {
+/// Fails if a recursor is the server on this socket.
+fn check_recursors(listen: SocketAddr, recursors: &[SocketAddr]) -> Result<(), DnsError> {
     let is_own = |r: &&SocketAddr| {
         r.port() == listen.port()
             && (r.ip() == listen.ip() || listen.ip().is_unspecified() && is_local(r.ip()))
     };
-    recursors.iter().find(is_own).copied()
+    recursors.iter().find(is_own).map_or(Ok(()), |own| Err(DnsError::OwnRecursor(*own)))
 }
 
 /// What passes other names on, for programs of this host that ask on the usual port.
@@ -168,26 +165,22 @@ async fn serve_tcp(
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
-        match listener.accept().await {
-            Ok((stream, from)) => {
-                let Some(permit) = limit.admit(from.ip()) else {
-                    count(&responder.counters.dns_connections_refused);
-                    continue;
-                };
-                let (responder, relay) = (Arc::clone(&responder), relay.clone());
-                connections.spawn(async move {
-                    let served = serve_connection(stream, from, &responder, relay.as_ref());
-                    if let Err(error) = served.await {
-                        debug!(text.error = %error, text.client = %from, "DNS connection closed");
-                    }
-                    drop(permit);
-                });
+        let log = |error: &io::Error| debug!(text.error = %error, "cannot accept DNS connection");
+        let Ok((stream, from)) = listener.accept().await.inspect_err(log) else {
+            sleep(ERROR_BACKOFF).await;
+            continue;
+        };
+        let Some(permit) = limit.admit(from.ip()) else {
+            count(&responder.counters.dns_connections_refused);
+            continue;
+        };
+        let (responder, relay) = (Arc::clone(&responder), relay.clone());
+        connections.spawn(async move {
+            if let Err(error) = serve_connection(stream, from, &responder, relay.as_ref()).await {
+                debug!(text.error = %error, text.client = %from, "DNS connection closed");
             }
-            Err(error) => {
-                debug!(text.error = %error, "cannot accept DNS connection");
-                sleep(ERROR_BACKOFF).await;
-            }
-        }
+            drop(permit);
+        });
     }
 }
 
@@ -206,12 +199,7 @@ async fn serve_connection(
         let packet = match next_query(&mut stream, &mut waiting).await {
             Ok(packet) => packet,
             // The client may only have closed its own direction.
-            Err(error) => {
-                while let Some(sent) = waiting.join_next().await {
-                    sent??;
-                }
-                return Err(error);
-            }
+            Err(error) => return drain(&mut waiting, 0).await.and(Err(error)),
         };
         let mut out = Vec::new();
         let pending = reply_to(&responder.state(), relay, &packet, (from, Protocol::Tcp), &mut out);
@@ -226,16 +214,19 @@ async fn serve_connection(
     }
 }
 
-/// Reads a query while others wait for their replies.
-async fn next_query(
-    stream: &mut ReadHalf,
-    waiting: &mut JoinSet<io::Result<()>>,
-) -> io::Result<Vec<u8>> {
-    while waiting.len() >= MAX_WAITING
+/// Waits until no more than `rest` replies are left to send.
+async fn drain(waiting: &mut WaitingReplies, rest: usize) -> io::Result<()> {
+    while waiting.len() > rest
         && let Some(sent) = waiting.join_next().await
     {
         sent??;
     }
+    Ok(())
+}
+
+/// Reads a query while others wait for their replies.
+async fn next_query(stream: &mut ReadHalf, waiting: &mut WaitingReplies) -> io::Result<Vec<u8>> {
+    drain(waiting, MAX_WAITING - 1).await?;
     let mut query = pin!(read_query(stream));
     loop {
         tokio::select! {

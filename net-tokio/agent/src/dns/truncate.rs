@@ -22,7 +22,6 @@ const LOCAL_UDP_BYTES: u16 = 65_507;
 /// Size of an OPT record without options.
 const OPT_BYTES: u16 = 11;
 
-/// Size of an OPT record.
 fn opt_bytes(edns: &Edns) -> u16 {
     let options = edns.options().as_ref().iter().map(|(_, option)| 4 + option.len());
     options.fold(OPT_BYTES, u16::saturating_add)
