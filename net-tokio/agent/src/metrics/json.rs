@@ -12,32 +12,28 @@ impl Snapshot {
     /// All metrics. `now` is the time since 1970, `uptime` the time since the agent started.
     pub fn to_json(&self, now: Duration, uptime: Duration) -> MetricsJson {
         let name = |n: &str| format!("{PREFIX}.{n}");
-        let mut gauges: Vec<_> = self
-            .gauges
-            .iter()
-            .map(|(n, v)| GaugeJson { name: name(n), value: *v, labels: Labels::new() })
-            .collect();
+        let gauge = |name, value| GaugeJson { name, value, labels: Labels::new() };
+        let mut gauges = Vec::from_iter(self.gauges.iter().map(|(n, v)| gauge(name(n), *v)));
         gauges.extend(self.members.iter().map(|(status, n)| GaugeJson {
-            name: name("members"),
-            value: *n as u64,
             labels: Labels::from([("status", status.as_str().to_owned())]),
+            ..gauge(name("members"), *n as u64)
         }));
         let uptime_s = uptime.as_secs_f64().max(1.0);
         let counters =
-            self.counters.iter().map(|(n, count)| CounterJson::new(name(n), *count, uptime_s));
+            self.counters.iter().map(|(n, count)| SampleJson::counter(name(n), *count, uptime_s));
         let (mut counters, mut samples) = (Vec::from_iter(counters), Vec::new());
         for (name, _, value) in &self.named {
-            let (name, labels) = ((*name).to_owned(), Labels::new());
+            let name = (*name).to_owned();
             match value {
-                Value::Gauge(value) => gauges.push(GaugeJson { name, value: *value, labels }),
-                Value::Counter(n) => counters.push(CounterJson::new(name, *n, uptime_s)),
-                Value::Summary(s) => samples.push(SampleJson::new(name, s, uptime_s)),
+                Value::Gauge(value) => gauges.push(gauge(name, *value)),
+                Value::Counter(n) => counters.push(SampleJson::counter(name, *n, uptime_s)),
+                Value::Summary(s) => samples.push(SampleJson::times(name, s, uptime_s)),
             }
         }
         for (counter, _, value) in OF_PAIRS {
-            counters.extend(self.pairs.iter().map(|pair| CounterJson {
+            counters.extend(self.pairs.iter().map(|pair| SampleJson {
                 labels: labels(pair).map(|(label, text)| (label, text.to_owned())).into(),
-                ..CounterJson::new(name(counter), value(pair), uptime_s)
+                ..SampleJson::counter(name(counter), value(pair), uptime_s)
             }));
         }
         MetricsJson { timestamp: utc_text(now), gauges, points: [], counters, samples }
@@ -60,59 +56,36 @@ struct GaugeJson {
     labels: Labels,
 }
 
-/// A counter in Consul's format, which treats it as a series of samples with the value 1.
+/// A series of samples since the agent started, in Consul's format.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct CounterJson {
+struct SampleJson<T> {
     name: String,
     count: u64,
-    /// Average per second since the agent started.
+    /// The sum per second.
     rate: f64,
-    sum: u64,
-    min: u8,
-    max: u8,
-    mean: u8,
-    stddev: u8,
+    sum: T,
+    min: T,
+    max: T,
+    mean: T,
+    stddev: T,
     labels: Labels,
 }
 
-impl CounterJson {
-    fn new(name: String, count: u64, uptime_s: f64) -> Self {
-        let one = u8::from(count > 0);
-        let rate = count as f64 / uptime_s;
-        let labels = Labels::new();
+impl SampleJson<u64> {
+    /// Consul treats a counter as samples with the value 1.
+    fn counter(name: String, count: u64, uptime_s: f64) -> Self {
+        let (one, rate, labels) = (u64::from(count > 0), count as f64 / uptime_s, Labels::new());
         Self { name, count, rate, sum: count, min: one, max: one, mean: one, stddev: 0, labels }
     }
 }
 
-/// Times in milliseconds since the agent started, in Consul's format.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct SampleJson {
-    name: String,
-    count: u64,
-    rate: f64,
-    sum: f64,
-    min: f64,
-    max: f64,
-    mean: f64,
-    stddev: f64,
-    labels: Labels,
-}
-
-impl SampleJson {
-    fn new(name: String, s: &Summary, uptime_s: f64) -> Self {
-        Self {
-            name,
-            count: s.count,
-            rate: s.sum / uptime_s,
-            sum: s.sum,
-            min: s.min,
-            max: s.max,
-            mean: s.mean(),
-            stddev: s.deviation(),
-            labels: Labels::new(),
-        }
+impl SampleJson<f64> {
+    /// In milliseconds.
+    fn times(name: String, s: &Summary, uptime_s: f64) -> Self {
+        let Summary { count, sum, min, max, .. } = *s;
+        let (rate, mean, stddev) = (sum / uptime_s, s.mean(), s.deviation());
+        Self { name, count, rate, sum, min, max, mean, stddev, labels: Labels::new() }
     }
 }
 
@@ -122,8 +95,8 @@ pub struct MetricsJson {
     timestamp: String,
     gauges: Vec<GaugeJson>,
     points: [u8; 0],
-    counters: Vec<CounterJson>,
-    samples: Vec<SampleJson>,
+    counters: Vec<SampleJson<u64>>,
+    samples: Vec<SampleJson<f64>>,
 }
 
 #[cfg(test)]

@@ -79,7 +79,9 @@ impl Snapshot {
         ];
         let age = handle.access().age();
         gauges.extend(age.map(|age| ("acl_copy_age_seconds", age.as_secs())));
-        let mut named: Vec<_> = memory().into_iter().collect();
+        let help = "memory that the agent uses, in bytes";
+        let memory = |bytes| ("consul.runtime.alloc_bytes", help, Value::Gauge(bytes));
+        let mut named = Vec::from_iter(process::resident_bytes().map(memory));
         if view.local().is_some_and(|m| m.record.role.is_server()) {
             named.extend(handle.store().stats.metrics());
         }
@@ -103,10 +105,4 @@ impl Snapshot {
         let named = self.named.iter().map(|(name, _, value)| ((*name).to_owned(), value.clone()));
         gauges.chain(members).chain(counters).chain(named).collect()
     }
-}
-
-/// The memory that this process uses. `None` if the system does not say.
-fn memory() -> Option<Metric> {
-    let bytes = Value::Gauge(process::resident_bytes()?);
-    Some(("consul.runtime.alloc_bytes", "memory that the agent uses, in bytes", bytes))
 }

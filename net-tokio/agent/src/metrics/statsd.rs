@@ -1,6 +1,6 @@
 //! Sends the metrics to programs such as statsd and Datadog's agent, over UDP.
 
-use std::{collections::HashMap, fmt::Write as _, io, time::Duration};
+use std::{collections::HashMap, io, time::Duration};
 
 use quorate_catalog::url::host_and_port;
 use quorate_host::{
@@ -113,15 +113,14 @@ fn changed(metrics: Vec<(String, Value)>, before: &mut Reported) -> Vec<(String,
         let old = before.insert(name.clone(), (count, sum)).unwrap_or_default();
         let new = count.saturating_sub(old.0);
         let mean = (sum - old.1) / new as f64;
-        match value {
-            _ if new == 0 => {}
+        let text = match (new, value) {
+            (0, _) => continue,
+            (1, Value::Summary(_)) => format!("{mean:.3}|ms"),
             // One line stands for all of them.
-            Value::Summary(_) if new > 1 => {
-                out.push((name, format!("{mean:.3}|ms|@{:.6}", 1.0 / new as f64)));
-            }
-            Value::Summary(_) => out.push((name, format!("{mean:.3}|ms"))),
-            _ => out.push((name, format!("{new}|c"))),
-        }
+            (_, Value::Summary(_)) => format!("{mean:.3}|ms|@{:.6}", 1.0 / new as f64),
+            _ => format!("{new}|c"),
+        };
+        out.push((name, text));
     }
     out
 }
@@ -138,7 +137,6 @@ fn lines(values: &[(String, String)], host: Option<&str>, tags: &[String]) -> Ve
     values.iter().map(line).collect()
 }
 
-/// A program that receives metrics.
 #[derive(Debug, Default)]
 struct Receiver {
     /// Why the last report was not sent.
@@ -150,14 +148,10 @@ impl Receiver {
     async fn send(&mut self, to: Option<&str>, lines: &[String]) {
         let Some(to) = to else { return };
         let problem = send(to, lines).await.err().map(|e| e.to_string());
-        if problem != self.problem {
-            match &problem {
-                Some(why) => tracing::warn!(
-                    addr = %to, error = %why,
-                    "metrics are not sent to {to}: {why}"
-                ),
-                None => tracing::info!(addr = %to, "metrics are sent to {to} again"),
-            }
+        match &problem {
+            _ if problem == self.problem => {}
+            Some(e) => tracing::warn!(addr = %to, error = %e, "metrics are not sent to {to}: {e}"),
+            None => tracing::info!(addr = %to, "metrics are sent to {to} again"),
         }
         self.problem = problem;
     }
@@ -176,8 +170,7 @@ async fn send(to: &str, lines: &[String]) -> io::Result<()> {
             socket.send(packet.as_bytes()).await?;
             packet.clear();
         }
-        // Writing to a string cannot fail.
-        let _ = packet.write_str(line);
+        packet += line;
     }
     socket.send(packet.as_bytes()).await.map(drop)
 }

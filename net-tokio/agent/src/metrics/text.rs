@@ -1,9 +1,6 @@
 //! Metrics as text, in the OpenMetrics format and in Prometheus's older one.
 
-use std::{
-    collections::HashSet,
-    fmt::{self, Write as _},
-};
+use std::{collections::HashSet, fmt};
 
 use prometheus_client::{
     collector::Collector,
@@ -67,27 +64,20 @@ impl Snapshot {
 }
 
 impl Collector for Snapshot {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        use prometheus_client::metrics::MetricType::{Counter, Gauge};
+        let gauge = |value: u64| ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
         for (name, value) in &self.gauges {
-            let gauge = ConstGauge::new(i64::try_from(*value).unwrap_or(i64::MAX));
             let help = name.replace('_', " ");
-            gauge.encode(encoder.encode_descriptor(name, &help, None, gauge.metric_type())?)?;
+            gauge(*value).encode(encoder.encode_descriptor(name, &help, None, Gauge)?)?;
         }
-        let kind = ConstGauge::new(0i64).metric_type();
-        let mut members = encoder.encode_descriptor("members", "members by status", None, kind)?;
+        let mut members = encoder.encode_descriptor("members", "members by status", None, Gauge)?;
         for (status, n) in &self.members {
-            let gauge = ConstGauge::new(i64::try_from(*n).unwrap_or(i64::MAX));
-            gauge.encode(members.encode_family(&[("status", status.as_str())])?)?;
+            gauge(*n as u64).encode(members.encode_family(&[("status", status.as_str())])?)?;
         }
         for (name, value) in &self.counters {
-            let counter = ConstCounter::new(*value);
-            let help = name.replace('_', " ");
-            counter.encode(encoder.encode_descriptor(
-                name,
-                &help,
-                None,
-                counter.metric_type(),
-            )?)?;
+            let (counter, help) = (ConstCounter::new(*value), name.replace('_', " "));
+            counter.encode(encoder.encode_descriptor(name, &help, None, Counter)?)?;
         }
         Ok(())
     }
@@ -106,20 +96,19 @@ fn named(metrics: &[Metric], format: Format) -> String {
             Value::Counter(_) => "counter",
             Value::Summary(_) => "summary",
         };
-        // Writing to a string cannot fail.
-        let _ = writeln!(out, "# HELP {name} {help}.");
+        out += &format!("# HELP {name} {help}.\n");
         if !kind.is_empty() {
-            let _ = writeln!(out, "# TYPE {name} {kind}");
+            out += &format!("# TYPE {name} {kind}\n");
         }
-        let _ = match value {
-            Value::Gauge(n) | Value::Counter(n) => writeln!(out, "{name} {n}"),
+        match value {
+            Value::Gauge(n) | Value::Counter(n) => out += &format!("{name} {n}\n"),
             Value::Summary(s) => {
                 for part in [0.5, 0.9, 0.99] {
-                    let _ = writeln!(out, "{name}{{quantile=\"{part}\"}} {}", s.quantile(part));
+                    out += &format!("{name}{{quantile=\"{part}\"}} {}\n", s.quantile(part));
                 }
-                writeln!(out, "{name}_sum {}\n{name}_count {}", s.sum, s.count)
+                out += &format!("{name}_sum {}\n{name}_count {}\n", s.sum, s.count);
             }
-        };
+        }
     }
     out
 }
@@ -131,11 +120,10 @@ fn pairs(all: &[Count]) -> String {
         format!("{name}=\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
     };
     for (name, help, value) in OF_PAIRS.iter().filter(|_| !all.is_empty()) {
-        // Writing to a string cannot fail.
-        let _ = writeln!(out, "# HELP {PREFIX}_{name} {help}.\n# TYPE {PREFIX}_{name} counter");
+        out += &format!("# HELP {PREFIX}_{name} {help}.\n# TYPE {PREFIX}_{name} counter\n");
         for pair in all {
             let labels = labels(pair).map(label).join(",");
-            let _ = writeln!(out, "{PREFIX}_{name}_total{{{labels}}} {}", value(pair));
+            out += &format!("{PREFIX}_{name}_total{{{labels}}} {}\n", value(pair));
         }
     }
     out
@@ -144,32 +132,22 @@ fn pairs(all: &[Count]) -> String {
 /// The metrics of this process in the OpenMetrics format, with the names that all of Prometheus's
 /// libraries use. What the system does not say is missing.
 fn process() -> String {
-    let used = usage();
-    let all = [
-        ("cpu_seconds", "CPU time in seconds", used.cpu_seconds),
-        ("max_fds", "maximum number of open files", used.max_fds),
-        ("open_fds", "number of open files", used.open_fds),
-        ("resident_memory_bytes", "resident memory in bytes", used.resident_memory_bytes),
-        (
-            "start_time_seconds",
-            "start of the process in seconds since 1970",
-            used.start_time_seconds,
-        ),
-        ("virtual_memory_bytes", "virtual memory in bytes", used.virtual_memory_bytes),
-        (
-            "virtual_memory_max_bytes",
-            "maximum virtual memory in bytes",
-            used.virtual_memory_max_bytes,
-        ),
-    ];
-    let mut out = String::new();
-    for (name, help, value) in all {
-        let Some(value) = value else { continue };
+    let (used, mut out) = (usage(), String::new());
+    let mut add = |name: &str, help: &str, value: Option<f64>| {
+        let Some(value) = value else { return };
         let (kind, end) = if name == "cpu_seconds" { ("counter", "_total") } else { ("gauge", "") };
-        // Writing to a string cannot fail.
-        let _ = writeln!(out, "# HELP process_{name} {help}.\n# TYPE process_{name} {kind}");
-        let _ = writeln!(out, "process_{name}{end} {value}");
-    }
+        out += &format!("# HELP process_{name} {help}.\n# TYPE process_{name} {kind}\n");
+        out += &format!("process_{name}{end} {value}\n");
+    };
+    add("cpu_seconds", "CPU time in seconds", used.cpu_seconds);
+    add("max_fds", "maximum number of open files", used.max_fds);
+    add("open_fds", "number of open files", used.open_fds);
+    add("resident_memory_bytes", "resident memory in bytes", used.resident_memory_bytes);
+    let help = "start of the process in seconds since 1970";
+    add("start_time_seconds", help, used.start_time_seconds);
+    add("virtual_memory_bytes", "virtual memory in bytes", used.virtual_memory_bytes);
+    let help = "maximum virtual memory in bytes";
+    add("virtual_memory_max_bytes", help, used.virtual_memory_max_bytes);
     out
 }
 
@@ -185,9 +163,7 @@ fn to_prometheus(text: &str) -> String {
         let name = words.by_ref().nth(2).filter(|name| counters.contains(*name));
         match name.filter(|_| line.starts_with("# ")) {
             Some(name) => {
-                let (start, rest) = (&line[..7], words.next().unwrap_or_default());
-                // Writing to a string cannot fail.
-                let _ = writeln!(out, "{start}{name}_total {rest}");
+                out.extend([&line[..7], name, "_total ", words.next().unwrap_or(""), "\n"])
             }
             None => out.extend([line, "\n"]),
         }
