@@ -79,17 +79,16 @@ impl Source {
             }
             return Ok(Self::Exec { command, variables: Vec::new(), port: default_port });
         }
-        if text.trim() == "mdns" || text.split_whitespace().any(|word| word == "provider=mdns") {
-            let service = mdns::parse(text);
-            return service.map(Self::Mdns).ok_or_else(|| AddressError::Host(text.to_owned()));
+        let has = |wanted| text.split_whitespace().any(|word| word == wanted);
+        if text.trim() == "mdns" || has("provider=mdns") {
+            mdns::parse(text).map(Self::Mdns).ok_or_else(|| AddressError::Host(text.to_owned()))
+        } else if has("provider=aws") {
+            aws::parse(text, default_port).ok_or(AddressError::Aws)
+        } else if has("provider=gce") {
+            gce::parse(text, default_port).ok_or(AddressError::Gce)
+        } else {
+            parse_join_addr(text, default_port).map(Self::Addr)
         }
-        if text.split_whitespace().any(|word| word == "provider=aws") {
-            return aws::parse(text, default_port).ok_or(AddressError::Aws);
-        }
-        if text.split_whitespace().any(|word| word == "provider=gce") {
-            return gce::parse(text, default_port).ok_or(AddressError::Gce);
-        }
-        parse_join_addr(text, default_port).map(Self::Addr)
     }
 
     /// Whether a program finds the addresses.

@@ -12,7 +12,6 @@
 mod events;
 mod full;
 mod grace;
-mod jobs;
 mod meta;
 mod publish;
 mod streams;
@@ -33,9 +32,9 @@ use quorate_base::{
     transport::{Net, Udp},
 };
 use quorate_core::{
-    Command, CommandOutcome, Durable, Event, Instant, JoinError, JoinId, KeyringId, KeyringReport,
-    LocalState, Node, Persist, PersistToken, StreamAction, StreamError, StreamEvent, StreamId,
-    wire::KeyOp,
+    Command, CommandError, CommandOutcome, Durable, Event, Instant, JoinError, JoinId, KeyringId,
+    KeyringReport, LocalState, Node, Persist, PersistToken, StreamAction, StreamError, StreamEvent,
+    StreamId, wire::KeyOp,
 };
 use quorate_host::sync::Lock as _;
 use tokio::{
@@ -44,7 +43,7 @@ use tokio::{
 };
 
 use crate::{
-    catalog::{events::EventLog, jobs::Job},
+    catalog::{events::EventLog, jobs::Job, published::Published},
     pool::node::{Coordinates, Request, RequestError, Stopped},
 };
 use streams::{Input, Streams};
@@ -52,8 +51,7 @@ use user::UserEvents;
 
 pub use grace::stopping;
 pub use meta::entry as meta_entry;
-pub use publish::Publisher;
-pub use publish::SERVER_TAG;
+pub use publish::{Publisher, SERVER_TAG};
 
 /// Number of datagrams, stream inputs and commands in one batch.
 const BATCH: usize = 64;
@@ -107,10 +105,12 @@ pub struct Parts<N: Net, C> {
     pub events: Arc<EventLog>,
 }
 
-/// Returns the result of a join or leave.
-type Reply = oneshot::Sender<Result<usize, RequestError>>;
+/// Sending fails if the requester has stopped waiting.
+type Reply<T> = oneshot::Sender<Result<T, RequestError>>;
 
-type KeyringReply = oneshot::Sender<Result<Box<KeyringReport>, RequestError>>;
+fn confirm(reply: Reply<()>, done: Result<CommandOutcome, CommandError>) {
+    drop(reply.send(done.map(drop).map_err(RequestError::from)));
+}
 
 /// Owns the node and connects it to the network, the disk and the handles.
 #[derive(Debug)]
@@ -124,16 +124,14 @@ pub struct Driver<N: Net, C> {
     requests: mpsc::Receiver<Request>,
     jobs: mpsc::Receiver<Job>,
     io: Arc<IoCounters>,
-    joins: Vec<(JoinId, Reply)>,
-    keyrings: Vec<(KeyringId, KeyringReply)>,
+    joins: Vec<(JoinId, Reply<usize>)>,
+    keyrings: Vec<(KeyringId, Reply<Box<KeyringReport>>)>,
     /// They are answered when the driver has released its sockets and files, so that an agent can
     /// start in the same place.
-    leaves: Vec<Reply>,
+    leaves: Vec<Reply<usize>>,
     user_events: UserEvents,
     limit_warnings: full::LimitWarnings,
-    /// The local state that was logged last.
     logged_state: LocalState,
-    /// The cluster ID that was logged last.
     logged_cluster: Option<u64>,
     /// When the driver stops, and the reason.
     ending: Option<(Instant, Stopped)>,
@@ -150,6 +148,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
     pub fn new(parts: Parts<N, C>) -> Self {
         let streams =
             Streams::start(parts.net, parts.listener, parts.accepted_max, Arc::clone(&parts.io));
+        let Published { changes, history, .. } = parts.publisher.published();
         Self {
             node: parts.node,
             clock: parts.clock,
@@ -157,15 +156,12 @@ impl<N: Net, C: Clock> Driver<N, C> {
             streams,
             disk: parts.disk,
             requests: parts.requests,
-            jobs: parts.publisher.published().changes.jobs().receiver(),
+            jobs: changes.jobs().receiver(),
             io: parts.io,
             joins: Vec::new(),
             keyrings: Vec::new(),
             leaves: Vec::new(),
-            user_events: UserEvents::new(
-                parts.events,
-                Arc::clone(&parts.publisher.published().history),
-            ),
+            user_events: UserEvents::new(parts.events, Arc::clone(history)),
             publisher: parts.publisher,
             logged_state: LocalState::Starting,
             logged_cluster: None,
@@ -217,7 +213,6 @@ impl<N: Net, C: Clock> Driver<N, C> {
         let leaves = std::mem::take(&mut self.leaves);
         self.finish().await;
         if let Stopped::Left { confirmed } = stopped {
-            // Sending a reply fails if the requester has stopped waiting.
             leaves.into_iter().for_each(|reply| drop(reply.send(Ok(confirmed))));
         }
         stopped
@@ -229,9 +224,8 @@ impl<N: Net, C: Clock> Driver<N, C> {
 
     /// Waits for input or the next timer. Passes the input to the node.
     async fn wait(&mut self, stop: &mut oneshot::Receiver<()>) -> std::ops::ControlFlow<()> {
-        let timer = self.node.poll_timeout();
         let end = self.ending.as_ref().map(|(at, _)| *at);
-        let deadline = timer.into_iter().chain(end).min();
+        let deadline = self.node.poll_timeout().into_iter().chain(end).min();
         tokio::select! {
             biased;
             _ = stop => return std::ops::ControlFlow::Break(()),
@@ -239,10 +233,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
             (id, input) = self.streams.next() => self.on_stream(id, input),
             Some(request) = self.requests.recv() => self.on_request(request),
             Some(job) = self.jobs.recv(), if !self.node.is_comparing() => self.on_job(job),
-            token = saved(&mut self.disk) => {
-                let now = self.clock.now();
-                self.node.handle_persisted(now, token);
-            }
+            token = saved(&mut self.disk) => self.node.handle_persisted(self.clock.now(), token),
             Ok(()) = self.udp.writable(), if self.unsent.is_some() => {}
             () = self.clock.sleep_until(deadline.unwrap_or(Instant::FAR_FUTURE)) => {}
         }
@@ -256,26 +247,32 @@ impl<N: Net, C: Clock> Driver<N, C> {
 
     /// Reads one batch from each source. Returns `true` if one of them was full.
     fn read_batch(&mut self) -> bool {
-        let mut full = self.read_datagrams();
+        let datagrams = self.read_datagrams();
         // Carry out the node's stream actions before its next input.
+        self.drain_streams(self.clock.now());
+        let streams =
+            self.batch(|own| own.streams.try_next(), |own, (id, input)| own.on_stream(id, input));
+        let requests = self.batch(|own| own.requests.try_recv().ok(), Self::on_request);
+        let jobs = self.batch(Self::next_job, Self::on_job);
+        datagrams || streams || requests || jobs
+    }
+
+    /// Handles up to [`BATCH`] inputs from one source. Returns `true` if there were so many.
+    fn batch<T>(&mut self, next: fn(&mut Self) -> Option<T>, handle: fn(&mut Self, T)) -> bool {
+        (0..BATCH).all(|_| next(self).map(|input| handle(self, input)).is_some())
+    }
+
+    /// Jobs wait during the first comparison of the catalog: the view is behind the node then.
+    fn next_job(&mut self) -> Option<Job> {
+        if self.node.is_comparing() { None } else { self.jobs.try_recv().ok() }
+    }
+
+    fn on_job(&mut self, job: Job) {
         let now = self.clock.now();
+        let reply = job(&mut self.node, now);
+        self.tell_all(now);
         self.drain_streams(now);
-        let mut n = 0;
-        while n < BATCH
-            && let Some((id, input)) = self.streams.try_next()
-        {
-            self.on_stream(id, input);
-            n += 1;
-        }
-        full |= n == BATCH;
-        n = 0;
-        while n < BATCH
-            && let Ok(request) = self.requests.try_recv()
-        {
-            self.on_request(request);
-            n += 1;
-        }
-        full | (n == BATCH) | self.run_jobs()
+        reply();
     }
 
     fn read_datagrams(&mut self) -> bool {
@@ -324,7 +321,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
 
     fn on_request(&mut self, request: Request) {
         let now = self.clock.now();
-        // Sending a reply fails if the requester has stopped waiting.
+        let mut run = |command| self.node.command(now, command);
         match request {
             Request::Join { addr, reply } => self.join(now, Command::Join { addr }, reply),
             Request::JoinNode { addr, id, reply } => {
@@ -333,30 +330,30 @@ impl<N: Net, C: Clock> Driver<N, C> {
             Request::AutoJoin { addr, is_fallback, reply } => {
                 self.join(now, Command::AutoJoin { addr, is_fallback }, reply);
             }
-            Request::Leave { reply } => match self.node.command(now, Command::Leave) {
+            Request::Leave { reply } => match run(Command::Leave) {
                 Ok(_) => self.leaves.push(reply),
                 Err(e) => drop(reply.send(Err(e.into()))),
             },
             Request::ForceLeave { name, prune, reply } => {
-                self.run_command(now, Command::ForceLeave { name, prune }, reply);
+                confirm(reply, run(Command::ForceLeave { name, prune }));
             }
-            Request::Suspect { id, reply } => {
-                self.run_command(now, Command::Suspect(id), reply);
-            }
+            Request::Suspect { id, reply } => confirm(reply, run(Command::Suspect(id))),
             Request::Fire { event, reply } => UserEvents::fire(&mut self.node, now, *event, reply),
             Request::SetMeta { meta, reply } => {
                 let changes = meta::entry(&meta).into_iter().collect();
-                let done = self.node.command(now, Command::SetMeta(meta)).and_then(|_| {
-                    self.node.command(now, Command::SetRecords { changes, replace: false })
-                });
+                let records = Command::SetRecords { changes, replace: false };
+                let done = run(Command::SetMeta(meta)).and_then(|_| run(records));
                 self.tell_all(now);
-                drop(reply.send(done.map(|_| ()).map_err(RequestError::from)));
+                confirm(reply, done);
             }
-            Request::SetAddr { addr, reply } => {
-                self.run_command(now, Command::SetAddr(addr), reply);
-            }
-            Request::Reseed { seed, reply } => self.run_command(now, Command::Reseed(seed), reply),
-            Request::OwnKeyring { op, reply } => self.change_keyring(now, op, reply),
+            Request::SetAddr { addr, reply } => confirm(reply, run(Command::SetAddr(addr))),
+            Request::Reseed { seed, reply } => confirm(reply, run(Command::Reseed(seed))),
+            Request::OwnKeyring { op, reply } => match op {
+                KeyOp::List => drop(reply.send(Ok(()))),
+                KeyOp::Install(key) => confirm(reply, run(Command::InstallKey(key))),
+                KeyOp::Use(key) => confirm(reply, run(Command::UseKey(key))),
+                KeyOp::Remove(key) => confirm(reply, run(Command::RemoveKey(key))),
+            },
             Request::SetRecords { mut changes, replace, reply } => {
                 if replace {
                     changes.extend(meta::published(&self.node));
@@ -366,54 +363,26 @@ impl<N: Net, C: Clock> Driver<N, C> {
                 if replace {
                     self.publisher.published().history.know_own();
                 }
-                drop(reply.send(done.map(|_| ()).map_err(RequestError::from)));
+                confirm(reply, done);
             }
             Request::SetShared { entries, reply } => {
-                let done = self.node.command(now, Command::SetShared { entries });
+                let done = run(Command::SetShared { entries });
                 self.tell_all(now);
-                drop(reply.send(done.map(|_| ()).map_err(RequestError::from)));
+                confirm(reply, done);
             }
-            Request::Coordinates { reply } => {
-                drop(reply.send(Coordinates::of_node(&self.node)));
-            }
-            Request::Keyring { op, reply } => {
-                match self.node.command(now, Command::Keyring(op)) {
-                    Ok(CommandOutcome::Keyring(id)) => self.keyrings.push((id, reply)),
-                    // Cannot happen: the other outcomes belong to other commands.
-                    Ok(_) => drop(reply.send(Err(RequestError::Stopped))),
-                    Err(e) => drop(reply.send(Err(e.into()))),
-                }
-            }
+            Request::Coordinates { reply } => drop(reply.send(Coordinates::of_node(&self.node))),
+            Request::Keyring { op, reply } => match run(Command::Keyring(op)) {
+                Ok(CommandOutcome::Keyring(id)) => self.keyrings.push((id, reply)),
+                // Cannot happen: the other outcomes belong to other commands.
+                Ok(_) => drop(reply.send(Err(RequestError::Stopped))),
+                Err(e) => drop(reply.send(Err(e.into()))),
+            },
             Request::Stats { reply } => drop(reply.send(Box::new(self.node.stats().clone()))),
         }
         self.drain_streams(now);
     }
 
-    fn change_keyring(
-        &mut self,
-        now: Instant,
-        op: KeyOp,
-        reply: oneshot::Sender<Result<(), RequestError>>,
-    ) {
-        match op {
-            KeyOp::List => drop(reply.send(Ok(()))),
-            KeyOp::Install(key) => self.run_command(now, Command::InstallKey(key), reply),
-            KeyOp::Use(key) => self.run_command(now, Command::UseKey(key), reply),
-            KeyOp::Remove(key) => self.run_command(now, Command::RemoveKey(key), reply),
-        }
-    }
-
-    fn run_command(
-        &mut self,
-        now: Instant,
-        command: Command,
-        reply: oneshot::Sender<Result<(), RequestError>>,
-    ) {
-        let done = self.node.command(now, command);
-        drop(reply.send(done.map(|_| ()).map_err(RequestError::from)));
-    }
-
-    fn join(&mut self, now: Instant, join: Command, reply: Reply) {
+    fn join(&mut self, now: Instant, join: Command, reply: Reply<usize>) {
         match self.node.command(now, join) {
             Ok(CommandOutcome::Joining(id)) => self.joins.push((id, reply)),
             Ok(_) => drop(reply.send(Ok(0))),
@@ -467,16 +436,11 @@ impl<N: Net, C: Clock> Driver<N, C> {
     fn transmit(&mut self, now: Instant) -> bool {
         let mut any = false;
         loop {
-            let (to, len) = match self.unsent.take() {
-                Some(unsent) => unsent,
-                None => {
-                    self.outgoing.clear();
-                    match self.node.poll_transmit(now, &mut self.outgoing) {
-                        Some(t) => (t.to, t.len),
-                        None => return any,
-                    }
-                }
-            };
+            let next = self.unsent.take().or_else(|| {
+                self.outgoing.clear();
+                self.node.poll_transmit(now, &mut self.outgoing).map(|t| (t.to, t.len))
+            });
+            let Some((to, len)) = next else { return any };
             any = true;
             let bytes = self.outgoing.get(..len).unwrap_or(&self.outgoing);
             match self.udp.try_send_to(bytes, to) {
@@ -558,15 +522,9 @@ impl<N: Net, C: Clock> Driver<N, C> {
             events::cluster(self.node.cluster(), self.publisher.pool());
         }
         let local = self.node.local();
-        if local.state == self.logged_state {
-            return;
+        if std::mem::replace(&mut self.logged_state, local.state) != local.state {
+            events::own_state(local.state, &local.record, self.publisher.pool());
         }
-        match local.state {
-            LocalState::Running => events::alive(&local.record, self.publisher.pool()),
-            LocalState::Left => events::left(&local.record, self.publisher.pool()),
-            LocalState::Starting | LocalState::Leaving => {}
-        }
-        self.logged_state = local.state;
     }
 
     async fn finish(self) {

@@ -97,15 +97,14 @@ impl Bound {
         const ATTEMPTS: u32 = 16;
         let mut attempt = 1;
         loop {
-            let udp = bind_udp(addr).map_err(|e| (true, e))?;
+            let udp = DatagramSocket::bind(addr).map_err(|e| (true, e))?;
+            // Optional: with the default size, bursts of packets are lost earlier.
+            let _ = udp.set_recv_buffer_size(UDP_BUFFER_BYTES);
             let port = udp.local_addr().map_err(|e| (true, e))?.port();
             match TcpListener::bind(SocketAddr::new(addr.ip(), port)) {
                 Ok(tcp) => {
-                    return Ok(Self {
-                        udp: Arc::new(udp),
-                        tcp: Arc::new(tcp),
-                        source: Some(source),
-                    });
+                    let (udp, tcp) = (Arc::new(udp), Arc::new(tcp));
+                    return Ok(Self { udp, tcp, source: Some(source) });
                 }
                 // The port that was free for UDP is taken for TCP. Try another one.
                 Err(e) if addr.port() == 0 && attempt < ATTEMPTS => {
@@ -119,19 +118,10 @@ impl Bound {
             }
         }
     }
-}
 
-impl Bound {
     fn source(&self) -> io::Result<IpAddr> {
         self.source.ok_or_else(|| io::Error::from(io::ErrorKind::NetworkDown))
     }
-}
-
-fn bind_udp(addr: SocketAddr) -> io::Result<DatagramSocket> {
-    let udp = DatagramSocket::bind(addr)?;
-    // Optional: with the default size, bursts of packets are lost earlier.
-    let _ = udp.set_recv_buffer_size(UDP_BUFFER_BYTES);
-    Ok(udp)
 }
 
 impl Gossip {
@@ -146,12 +136,8 @@ impl Gossip {
         allowed: Allowed,
     ) -> Result<Self, (bool, io::Error)> {
         let bound = ArcSwap::from_pointee(Bound::new(addr, source)?);
-        Ok(Self(Arc::new(Shared {
-            bound,
-            moved: Notify::new(),
-            allowed,
-            diversion: Diversion::default(),
-        })))
+        let (moved, diversion) = Default::default();
+        Ok(Self(Arc::new(Shared { bound, moved, allowed, diversion })))
     }
 
     fn allows(&self, host: SocketAddr) -> bool {
@@ -285,9 +271,7 @@ impl Net for GossipStreams {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let source = gossip.0.bound.load().source()?;
-        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect_from(to, Some(source)))
-            .await
-            .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect_from(to, Some(source))).await??;
         let _ = stream.set_nodelay();
         Ok(stream)
     }

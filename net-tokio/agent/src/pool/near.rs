@@ -37,11 +37,10 @@ impl Distances {
         &self,
         node: &NodeHandle,
     ) -> Result<Arc<(Instant, Coordinates)>, Unknown> {
-        let last = self.0.load_full();
-        if let Some(last) = last.as_ref().filter(|l| l.0.elapsed() < MAX_AGE) {
-            return Ok(Arc::clone(last));
+        match self.0.load_full() {
+            Some(last) if last.0.elapsed() < MAX_AGE => Ok(last),
+            _ => self.latest(node).await,
         }
-        self.latest(node).await
     }
 
     /// The same without the cache, for clients that wait for changes.

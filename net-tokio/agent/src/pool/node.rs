@@ -278,11 +278,9 @@ impl NodeHandle {
     pub fn new(info: AgentInfo, published: Published) -> (Self, mpsc::Receiver<Request>) {
         let (tx, requests) = mpsc::channel(256);
         let events = Arc::new(EventLog::new(Arc::clone(&published.changes)));
-        let (join_port, allowed) = (info.advertise.port(), Arc::default());
-        (
-            Self { info: Arc::new(info), join_port, allowed, published, requests: tx, events },
-            requests,
-        )
+        let (join_port, info) = (info.advertise.port(), Arc::new(info));
+        let allowed = Arc::default();
+        (Self { info, join_port, allowed, published, requests: tx, events }, requests)
     }
 
     /// The current view. Never waits.

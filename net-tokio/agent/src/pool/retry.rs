@@ -10,7 +10,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    future::Future,
     net::SocketAddr,
     slice,
     time::Duration,
@@ -145,9 +144,8 @@ pub const fn is_whole(role: Role) -> bool {
     matches!(role, Role::Server { expect: 1, .. } | Role::Server { bootstrap: true, .. })
 }
 
-/// The result for each address of a target, or why there is no address. An address that needs no
-/// join has no result.
-type TargetResult = Result<Vec<(SocketAddr, Option<Result<usize, RequestError>>)>, DiscoverError>;
+/// The result for each address of a target. An address that needs no join has no result.
+type JoinResults = Vec<(SocketAddr, Option<Result<usize, RequestError>>)>;
 
 /// What earlier rounds have found out.
 #[derive(Clone, Debug, Default)]
@@ -179,7 +177,6 @@ impl JoinProgress {
     }
 }
 
-/// The results of one round.
 #[derive(Debug, Default)]
 struct Round {
     /// Number of successful joins.
@@ -275,11 +272,8 @@ async fn retry_rounds(
             if r.failures.is_empty() {
                 tracing::info!("retry_join: no other agent was found");
             }
-            tracing::info!(
-                wait = ?policy.interval,
-                "retry_join: trying again: wait={:?}",
-                policy.interval
-            );
+            let wait = policy.interval;
+            tracing::info!(?wait, "retry_join: trying again: wait={wait:?}");
         }
         had_server |= agent.lists_server();
         let mut is_serverless = || {
@@ -345,12 +339,8 @@ fn log_round(setting: &str, r: &Round) {
             tracing::warn!(%setting, %target, error = %why, "{setting}: {target}: {why}");
         }
     }
-    if r.joined > 0 {
-        tracing::info!(
-            %setting, count = %r.joined,
-            "{setting}: joined the cluster: contacted={}",
-            r.joined
-        );
+    if let count @ 1.. = r.joined {
+        tracing::info!(%setting, %count, "{setting}: joined the cluster: contacted={count}");
     }
 }
 
@@ -364,22 +354,19 @@ async fn round(agent: &impl Join, targets: &[JoinTarget], known: &JoinProgress) 
         for target in some {
             let (agent, target, known) = (agent.clone(), target.clone(), known.clone());
             tasks.spawn(async move {
-                let found = addresses(&agent, &target, &known).await;
-                let printed = found.as_ref().ok().cloned().filter(|_| target.source.is_program());
-                let results = match found {
-                    Ok(found) => Ok(contact(&agent, found, &known.answered).await),
-                    Err(why) => Err(why),
-                };
-                (target.text, printed, results)
+                let failure = |why: DiscoverError| (target.text.clone(), why.to_string());
+                let found = addresses(&agent, &target, &known).await.map_err(failure)?;
+                let printed = target.source.is_program().then(|| found.clone());
+                Ok((target.text, printed, contact(&agent, found, &known.answered).await))
             });
         }
         while let Some(done) = tasks.join_next().await {
-            match done {
+            match done.unwrap_or_else(|e| Err(("(a join)".to_owned(), e.to_string()))) {
                 Ok((text, printed, results)) => {
                     add_results(&mut out, &text, results);
                     out.known.printed.extend(printed.map(|printed| (text, printed)));
                 }
-                Err(e) => out.failures.push(("(a join)".to_owned(), e.to_string())),
+                Err(failure) => out.failures.push(failure),
             }
         }
     }
@@ -416,7 +403,6 @@ async fn fall_back(
     false
 }
 
-/// The addresses of a target.
 async fn addresses(
     agent: &impl Join,
     target: &JoinTarget,
@@ -427,11 +413,8 @@ async fn addresses(
     }
     let found = target.source.addresses(&agent.own()).await;
     // A program that fails beside other members is no reason to run it again and again.
-    if target.source.is_program() && !agent.is_alone() {
-        Ok(found.unwrap_or_default())
-    } else {
-        found
-    }
+    let is_excused = target.source.is_program() && !agent.is_alone();
+    if is_excused { Ok(found.unwrap_or_default()) } else { found }
 }
 
 /// Joins the addresses, except for those that have answered.
@@ -439,7 +422,7 @@ async fn contact(
     agent: &impl Join,
     mut addrs: Vec<SocketAddr>,
     answered: &BTreeSet<SocketAddr>,
-) -> Vec<(SocketAddr, Option<Result<usize, RequestError>>)> {
+) -> JoinResults {
     let (mut results, mut joins) = (Vec::new(), JoinSet::new());
     if addrs.len() > CONCURRENT_JOINS {
         // Not all agents of a large cluster should begin with the same ones.
@@ -467,11 +450,7 @@ async fn contact(
     results
 }
 
-fn add_results(out: &mut Round, text: &str, results: TargetResult) {
-    let results = match results {
-        Ok(r) => r,
-        Err(why) => return out.failures.push((text.to_owned(), why.to_string())),
-    };
+fn add_results(out: &mut Round, text: &str, results: JoinResults) {
     for (addr, result) in results {
         match result {
             None => {}
@@ -488,7 +467,7 @@ fn add_results(out: &mut Round, text: &str, results: TargetResult) {
                 }
                 let addr = addr.to_string();
                 let why = if addr == text { e.to_string() } else { format!("{addr}: {e}") };
-                out.failures.push((text.to_owned(), why.to_string()));
+                out.failures.push((text.to_owned(), why));
                 continue;
             }
         }

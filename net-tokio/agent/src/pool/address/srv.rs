@@ -40,22 +40,19 @@ pub(super) async fn lookup(name: &str) -> io::Result<Vec<(String, u16)>> {
                 break;
             }
         }
-        match reply {
-            Some(reply) => match reply.metadata.response_code {
-                ResponseCode::NoError => match targets(&reply) {
-                    found if found.is_empty() => error = "the name has no SRV records".into(),
-                    found => return Ok(found),
-                },
-                ResponseCode::NXDomain => {}
-                code => error = format!("the DNS server answers: {code}"),
-            },
-            None => {
-                error = format!("no answer from the DNS servers in {SERVERS}");
-                // They will not answer for the next name, either.
-                if began.elapsed() >= time {
-                    break;
-                }
+        let Some(reply) = reply else {
+            error = format!("no answer from the DNS servers in {SERVERS}");
+            // They will not answer for the next name, either.
+            if began.elapsed() >= time {
+                break;
             }
+            continue;
+        };
+        match (reply.metadata.response_code, targets(&reply)) {
+            (ResponseCode::NoError, found) if !found.is_empty() => return Ok(found),
+            (ResponseCode::NoError, _) => error = "the name has no SRV records".into(),
+            (ResponseCode::NXDomain, _) => {}
+            (code, _) => error = format!("the DNS server answers: {code}"),
         }
     }
     Err(io::Error::other(error))
@@ -104,7 +101,6 @@ fn names(name: &str, config: &Config) -> Vec<Name> {
         name.set_fqdn(true);
         Some(name)
     };
-    let dots = name.matches('.').count();
     let mut all = Vec::new();
     if !name.ends_with('.') {
         all.extend(config.get_last_search_or_domain().map(|domain| match domain.as_str() {
@@ -112,7 +108,7 @@ fn names(name: &str, config: &Config) -> Vec<Name> {
             domain => format!("{name}.{domain}"),
         }));
     }
-    let is_long = u32::try_from(dots).is_ok_and(|dots| dots >= config.ndots);
+    let is_long = name.matches('.').count() >= config.ndots as usize;
     all.insert(if is_long { 0 } else { all.len() }, name.to_owned());
     all.iter().filter_map(|name| whole(name)).collect()
 }

@@ -34,10 +34,7 @@ pub(super) fn words(text: &str) -> Vec<String> {
 /// the tag is missing, or it is about containers (`service=ecs`).
 pub(super) fn parse(text: &str, port: u16) -> Option<Source> {
     let words = words(text);
-    let get = |key: &str| {
-        let mut all = words.iter().filter_map(|word| word.split_once('='));
-        all.find(|(name, _)| *name == key).map(|(_, value)| value)
-    };
+    let get = |key: &str| words.iter().find_map(|word| word.strip_prefix(key)?.strip_prefix('='));
     let (key, value) = (get("tag_key")?, get("tag_value")?);
     if get("service") == Some("ecs") {
         return None;

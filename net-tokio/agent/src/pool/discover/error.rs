@@ -9,7 +9,6 @@ use std::{
 
 use crate::pool::address::AddressError;
 
-/// See the module documentation.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DiscoverError {
     #[error(transparent)]

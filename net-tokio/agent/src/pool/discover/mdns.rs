@@ -18,7 +18,7 @@ use hickory_proto::{
     op::{Message, MessageType, OpCode, Query},
     rr::{
         Name, RData, Record, RecordType,
-        rdata::{A, AAAA, PTR, SRV, TXT},
+        rdata::{PTR, SRV, TXT},
     },
 };
 use quorate_host::net::bind_multicast;
@@ -54,11 +54,10 @@ fn service(cluster: &str) -> Option<Name> {
 pub(super) fn parse(words: &str) -> Option<Service> {
     let value = |key| words.split_whitespace().find_map(|w| w.strip_prefix(key)?.strip_prefix('='));
     let Some(service) = value("service") else { return Some(None) };
-    let mut name = Name::from_ascii(format!("{service}.{}", value("domain").unwrap_or("local")));
-    if let Ok(name) = &mut name {
-        name.set_fqdn(true);
-    }
-    name.ok().map(Some)
+    let domain = value("domain").unwrap_or("local");
+    let mut name = Name::from_ascii(format!("{service}.{domain}")).ok()?;
+    name.set_fqdn(true);
+    Some(Some(name))
 }
 
 /// Returns the addresses of some agents that answer. This one is among them if it is the only one.
@@ -76,8 +75,7 @@ pub(super) async fn ask(wanted: &Service, own: &Own) -> Result<Vec<SocketAddr>, 
         sent.map_err(|e| DiscoverError::Multicast(GROUP.0, e))?;
         let end = Instant::now() + wait;
         while let Ok(got) = timeout_at(end, socket.recv(&mut buffer)).await {
-            let len = got?;
-            found.extend(addresses(&buffer[..len], &name));
+            found.extend(addresses(&buffer[..got?], &name));
             while found.len() > MAX_JOIN_TARGETS {
                 found.pop_last();
             }
@@ -175,10 +173,6 @@ fn records(service: &Name, addr: SocketAddr) -> Option<[Record; 4]> {
     let service_name = service.to_ascii();
     let whole = service_name.split_once("._sub.").map_or(&*service_name, |(_, whole)| whole);
     let instance = Name::from_ascii(format!("agent-{label}.{whole}")).ok()?;
-    let ip = match addr.ip() {
-        IpAddr::V4(ip) => RData::A(A(ip)),
-        IpAddr::V6(ip) => RData::AAAA(AAAA(ip)),
-    };
     let srv = SRV::new(0, 0, addr.port(), host.clone());
     // There are no properties, but there must be a record.
     let txt = TXT::new(vec![String::new()]);
@@ -186,7 +180,7 @@ fn records(service: &Name, addr: SocketAddr) -> Option<[Record; 4]> {
         Record::from_rdata(service.clone(), TTL, RData::PTR(PTR(instance.clone()))),
         Record::from_rdata(instance.clone(), TTL, RData::SRV(srv)),
         Record::from_rdata(instance, TTL, RData::TXT(txt)),
-        Record::from_rdata(host, TTL, ip),
+        Record::from_rdata(host, TTL, addr.ip().into()),
     ])
 }
 

@@ -48,7 +48,7 @@ const MAX_AGENTS: usize = 32;
 const ADDRESSES_PER_END: usize = 3;
 
 /// A hash of name and token.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Group([u8; 32]);
 
 impl Group {
@@ -71,12 +71,6 @@ impl Group {
 impl fmt::Display for Group {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&store::hex(&self.0))
-    }
-}
-
-impl fmt::Debug for Group {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
     }
 }
 
@@ -110,7 +104,7 @@ impl MeetingPoint {
     pub(super) async fn ask(&self, own: SocketAddr) -> Result<Vec<SocketAddr>, DiscoverError> {
         let mut nonce = [0; 8];
         random::fill(&mut nonce).map_err(DiscoverError::Random)?;
-        let nonce = format!("{:016x}", u64::from_be_bytes(nonce));
+        let nonce = store::hex(&nonce);
         let mut question = format!("{MAGIC} {nonce} {} {own} ", self.group).into_bytes();
         question.resize(QUESTION_BYTES, b'.');
 
@@ -163,7 +157,6 @@ async fn serve(socket: DatagramSocket) {
     }
 }
 
-/// What a meeting point remembers.
 #[derive(Debug, Default)]
 struct Meetings {
     /// The addresses with the time of their last question. Those that came first are first.

@@ -7,17 +7,17 @@ mod bootstrap;
 use std::{net::SocketAddr, sync::Arc};
 
 use quorate_catalog::doctor::report::{Notice, NoticeKind};
-use quorate_core::{ClusterIdentity, Event, KeyringReport, Node, NodeId, Record};
+use quorate_core::{ClusterIdentity, Event, LocalState, Node, NodeId, Record};
 use tracing::{Level, field};
 
-/// `member alive: NAME ADDR`
-pub(super) fn alive(record: &Record, pool: Option<&str>) {
-    emit(level_in(pool, Level::INFO, record), &alive_line(record, Words::of(pool)), Some(record));
-}
-
-/// `member left: NAME`
-pub(super) fn left(record: &Record, pool: Option<&str>) {
-    emit(level_in(pool, Level::INFO, record), &left_line(record, Words::of(pool)), Some(record));
+/// `member alive: NAME ADDR` or `member left: NAME` for this agent.
+pub(super) fn own_state(state: LocalState, record: &Record, pool: Option<&str>) {
+    let line = match state {
+        LocalState::Running => alive_line(record, Words::of(pool)),
+        LocalState::Left => left_line(record, Words::of(pool)),
+        LocalState::Starting | LocalState::Leaving => return,
+    };
+    emit(level_in(pool, Level::INFO, record), &line, Some(record));
 }
 
 /// `cluster ID: ID`
@@ -31,34 +31,28 @@ pub(super) fn cluster(identity: &ClusterIdentity, pool: Option<&str>) {
 /// Logs an event of the node. The driver logs the state of this agent itself.
 pub(super) fn log(event: &Event, node: &Node, pool: Option<&str>) {
     let words @ Words { member, other_key } = Words::of(pool);
-    let line = match event {
-        Event::Refuted { by, version } => {
+    let subject = subject(event);
+    let is_gone =
+        matches!(event, Event::Suspected { .. } | Event::Failed { .. } | Event::Reaped { .. });
+    let successor = subject.filter(|_| is_gone).and_then(|gone| successor(node, gone));
+    let line = match (event, successor.as_deref()) {
+        (Event::Reaped { .. }, Some(Record { name, addr, id, .. })) => {
+            Some((Level::INFO, format!("{member} replaced: {name} {addr} id={id}")))
+        }
+        (_, Some(_)) => None,
+        (Event::Refuted { by, version }, _) => {
             let by = name_of(node, *by);
             let line = format!("suspicion of this agent refuted: by={by} version={version}");
             Some((Level::WARN, line))
         }
-        Event::Suspected { record, .. } | Event::Failed { record } | Event::Reaped { record } => {
-            match successor(node, record) {
-                Some(new) if matches!(event, Event::Reaped { .. }) => {
-                    let line =
-                        format!("{member} replaced: {} {} id={}", new.name, new.addr, new.id);
-                    Some((Level::INFO, line))
-                }
-                Some(_) => None,
-                None => describe(event, node.local().record.id, words),
-            }
-        }
-        Event::Degraded { record, degraded: true } if node.keys_differ(record.addr) => {
+        (Event::Degraded { record, degraded: true }, _) if node.keys_differ(record.addr) => {
             let (name, addr) = (&record.name, record.addr);
             Some((Level::WARN, format!("{member} degraded: {name} {addr} ({other_key})")))
         }
         _ => describe(event, node.local().record.id, words),
     };
     if let Some((level, line)) = line {
-        let subject = subject(event);
-        let reaped = subject.filter(|_| matches!(event, Event::Reaped { .. }));
-        let new = reaped.and_then(|gone| successor(node, gone));
-        let subject = new.as_deref().or(subject);
+        let subject = successor.as_deref().or(subject);
         let level = match event {
             // While a WAN link is cut, there would be one each second, among the important ones.
             Event::Suspected { .. } | Event::SuspicionRefuted { .. } if pool.is_some() => {
@@ -153,7 +147,8 @@ fn left_line(record: &Record, Words { member, .. }: Words) -> String {
 
 fn describe(event: &Event, local: NodeId, words: Words) -> Option<(Level, String)> {
     let Words { member, other_key } = words;
-    let info = |line| Some((Level::INFO, line));
+    let levels = [Level::DEBUG, Level::INFO, Level::WARN, Level::ERROR];
+    let [debug, info, warn, error] = levels.map(|level| move |line: String| Some((level, line)));
     match event {
         Event::Alive { record } | Event::Left { record } if record.id == local => None,
         Event::Alive { record } => info(alive_line(record, words)),
@@ -165,57 +160,50 @@ fn describe(event: &Event, local: NodeId, words: Words) -> Option<(Level, String
         Event::SuspicionRefuted { record } => info(format!("suspicion refuted: {}", record.name)),
         Event::Failed { record } => info(format!("{member} failed: {}", record.name)),
         Event::Reaped { record } => info(format!("{member} reaped: {}", record.name)),
-        Event::Refused { record, holder, addr } => {
-            Some((Level::WARN, refused(record, *holder, *addr, local)))
+        Event::Refused { record, holder, addr } => warn(refused(record, *holder, *addr, local)),
+        Event::NameConflict { other, holder } if holder.id == other.id => {
+            let (id, addr, other) = (holder.id, holder.addr, other.addr);
+            error(format!("node ID used twice: {id} addr={addr} other={other} ({COPY})"))
         }
-        Event::NameConflict { other, holder } => {
-            let line = if holder.id == other.id {
-                let (id, addr, other) = (holder.id, holder.addr, other.addr);
-                format!("node ID used twice: {id} addr={addr} other={other} ({COPY})")
-            } else {
-                format!(
-                    "name used twice: {} addr={} id={} other={} other_id={} (start one of them \
-                     with another -node)",
-                    holder.name, holder.addr, holder.id, other.addr, other.id
-                )
-            };
-            Some((Level::ERROR, line))
+        Event::NameConflict { other, holder } => error(format!(
+            "name used twice: {} addr={} id={} other={} other_id={} (start one of them with \
+             another -node)",
+            holder.name, holder.addr, holder.id, other.addr, other.id
+        )),
+        Event::Degraded { record, degraded: true } => warn(format!(
+            "{member} degraded: {} {} (reachable only through other members or over TCP; check \
+             that UDP is not blocked between the two hosts)",
+            record.name, record.addr
+        )),
+        Event::Degraded { record, degraded: false } => {
+            info(format!("{member} no longer degraded: {} {}", record.name, record.addr))
         }
-        Event::Degraded { .. } => degraded(event, member),
-        Event::KeysDiffer { addr } => {
-            Some((Level::WARN, format!("encryption keys differ: {addr} ({other_key})")))
-        }
+        Event::KeysDiffer { addr } => warn(format!("encryption keys differ: {addr} ({other_key})")),
         Event::OtherCluster { addr } => {
-            Some((Level::WARN, format!("agent of another cluster ignored: {addr} ({REUSED})")))
+            warn(format!("agent of another cluster ignored: {addr} ({REUSED})"))
         }
-        Event::Paused { gap_ms } => {
-            let line = format!(
-                "process paused: gap_ms={gap_ms} (stopped or short of CPU; timeouts extended)"
-            );
-            Some((Level::WARN, line))
+        Event::Paused { gap_ms } => warn(format!(
+            "process paused: gap_ms={gap_ms} (stopped or short of CPU; timeouts extended)"
+        )),
+        Event::Lost { count } => warn(format!(
+            "membership events dropped: count={count} (the member list is still correct)"
+        )),
+        Event::JoinFinished { addr, result, .. } => debug(match result {
+            Ok(members) => format!("join finished: {addr} members={members}"),
+            Err(e) => format!("join failed: {addr} error={e}"),
+        }),
+        Event::KeyringFinished { report, .. } => {
+            let line = format!("keyring operation finished: {report}");
+            if report.is_complete() { debug(line) } else { warn(line) }
         }
-        Event::Lost { count } => {
-            let line = format!(
-                "membership events dropped: count={count} (the member list is still correct)"
-            );
-            Some((Level::WARN, line))
-        }
-        Event::JoinFinished { addr, result, .. } => {
-            let line = match result {
-                Ok(members) => format!("join finished: {addr} members={members}"),
-                Err(e) => format!("join failed: {addr} error={e}"),
-            };
-            Some((Level::DEBUG, line))
-        }
-        Event::KeyringFinished { report, .. } => Some(keyring_line(report)),
         Event::LeaveFinished { confirmed } => {
-            Some((Level::DEBUG, format!("leave finished: confirmed={confirmed}")))
+            debug(format!("leave finished: confirmed={confirmed}"))
         }
         // `log` handles refutations. User events are logged by `UserEvents`.
         Event::Refuted { .. } | Event::User { .. } => None,
         Event::Bootstrap { status } => bootstrap::line(status),
         Event::BootstrapConflict { server, conflict } => {
-            Some((Level::ERROR, bootstrap::conflict(server, *conflict)))
+            error(bootstrap::conflict(server, *conflict))
         }
     }
 }
@@ -266,30 +254,6 @@ fn refused(record: &Record, holder: NodeId, addr: SocketAddr, local: NodeId) -> 
         format!("{who}: node ID in use: {id} holder={addr} ({COPY})")
     } else {
         format!("{who}: name in use: {name} holder={addr} (start one of them with another -node)")
-    }
-}
-
-fn keyring_line(report: &KeyringReport) -> (Level, String) {
-    let level = if report.is_complete() { Level::DEBUG } else { Level::WARN };
-    (level, format!("keyring operation finished: {report}"))
-}
-
-/// The lines for members that can be reached only through others or over TCP.
-fn degraded(event: &Event, member: &str) -> Option<(Level, String)> {
-    match event {
-        Event::Degraded { record, degraded: true } => {
-            let line = format!(
-                "{member} degraded: {} {} (reachable only through other members or over TCP; check \
-                 that UDP is not blocked between the two hosts)",
-                record.name, record.addr
-            );
-            Some((Level::WARN, line))
-        }
-        Event::Degraded { record, degraded: false } => {
-            let line = format!("{member} no longer degraded: {} {}", record.name, record.addr);
-            Some((Level::INFO, line))
-        }
-        _ => None,
     }
 }
 

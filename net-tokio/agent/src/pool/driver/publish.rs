@@ -64,7 +64,6 @@ type Changed = BTreeMap<NodeId, Option<Member>>;
 /// Creates and publishes views.
 #[derive(Debug)]
 pub struct Publisher {
-    /// The latest view.
     view: View,
     /// The node's revision in it.
     revision: Option<u64>,
@@ -155,9 +154,7 @@ impl Publisher {
         if node.coordinate() != coordinate && now >= at + COORDINATE_INTERVAL {
             self.coordinate = (node.coordinate(), now);
             self.view.index = next_index(self.view.index, self.time.1);
-            let mut touched = Touched::default();
-            touched.change(Topic::Coordinates);
-            self.announce(touched);
+            self.announce(Touched(vec![(Topic::Coordinates, true)]));
         }
         // Later records are changes, which the history needs one by one.
         let mut all = if self.view.is_synced { None } else { self.take_packed(node) };
@@ -222,8 +219,7 @@ impl Publisher {
         changed.extend(std::iter::from_fn(|| node.poll_member()));
         let stopping = records.iter().filter(|r| r.key.kind == RecordKind::STOPPING);
         changed.extend(stopping.map(|r| r.owner));
-        if self.revision != Some(node.revision()) {
-            self.revision = Some(node.revision());
+        if self.revision.replace(node.revision()) != Some(node.revision()) {
             is_news = true;
             let degraded = node.degraded().collect();
             changed.extend(self.degraded.symmetric_difference(&degraded));
@@ -361,8 +357,6 @@ impl Publisher {
         let mut offers = Vec::new();
         for (id, now) in members {
             let before = self.view.member(id).cloned();
-            let names = before.iter().chain(&now).map(|m| m.record.name.clone());
-            let names: Vec<_> = names.collect();
             let (now, is_changed) = match (&before, now) {
                 (None, None) => continue,
                 (Some(gone), None) => {
@@ -383,11 +377,11 @@ impl Publisher {
                 news.nodes.insert(id);
             }
             if is_changed {
-                let is_server = before.iter().chain(&now).any(|m| m.record.role.is_server());
-                if is_server || self.replaced.has(id) {
+                let states = || before.iter().chain(&now);
+                if states().any(|m| m.record.role.is_server()) || self.replaced.has(id) {
                     offers.extend(self.replaced.offer(id, now.as_ref()));
                 }
-                let hosts = names.iter().filter_map(|name| host_id(name.as_str()));
+                let hosts = states().filter_map(|m| host_id(m.record.name.as_str()));
                 news.nodes.extend(hosts.filter(|id| self.shared.nodes.contains_key(id)));
             }
             self.view.set_member(id, now);
@@ -431,12 +425,11 @@ impl Publisher {
         };
         let is_other = before.is_none_or(|b| b.status != now.status);
         let status_index = index(is_other, |m| m.status_index);
-        let (create_index, modify_index, check_index) = (
-            index(false, |m| m.create_index),
-            // One that has left is only in the list of members.
-            index(entry || !is_same && now.status == Status::Left, |m| m.modify_index),
-            index(check, |m| m.check_index),
-        );
+        let create_index = index(false, |m| m.create_index);
+        // One that has left is only in the list of members.
+        let is_modified = entry || !is_same && now.status == Status::Left;
+        let modify_index = index(is_modified, |m| m.modify_index);
+        let check_index = index(check, |m| m.check_index);
         (Member { create_index, modify_index, check_index, status_index, ..now }, !is_same)
     }
 

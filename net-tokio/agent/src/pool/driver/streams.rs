@@ -53,14 +53,14 @@ const LINGER: Duration = Duration::from_secs(1);
 /// Pause after a failed accept, for example because of too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// An event on a stream.
 #[derive(Debug)]
 pub(super) enum Input {
     /// A remote member has connected.
-    Accepted { from: SocketAddr },
+    Accepted {
+        from: SocketAddr,
+    },
     /// An outgoing connection is open.
     Connected,
-    /// Received data.
     Data(Vec<u8>),
     /// The remote end sends no more data.
     Finished,
@@ -68,20 +68,13 @@ pub(super) enum Input {
     Failed(StreamError),
 }
 
-/// A message from a stream's task to the driver.
-#[derive(Debug)]
-enum Message {
-    /// The first message of an accepted stream, with the link to its task.
-    Accepted(SocketAddr, Link),
-    /// Any other message.
-    Input(Input),
-}
+/// From a stream's task to the driver. The first one of an accepted stream has the link.
+type Message = (StreamId, Input, Option<Link>);
 
 #[derive(Debug)]
 enum Output {
     Write(Vec<u8>),
     Close,
-    Abort,
 }
 
 /// The driver's link to a stream's task. Dropping it aborts the stream.
@@ -120,22 +113,31 @@ impl Drop for Waiting {
     }
 }
 
-fn link(all: &Arc<AtomicUsize>) -> (Link, mpsc::UnboundedReceiver<Output>, Arc<Waiting>) {
-    let (outputs, rx) = mpsc::unbounded_channel();
-    let waiting = Arc::new(Waiting { here: AtomicUsize::new(0), all: Arc::clone(all) });
-    (Link { outputs, waiting: Arc::clone(&waiting) }, rx, waiting)
+/// What the tasks of all streams share.
+#[derive(Clone, Debug)]
+struct Shared {
+    inputs: mpsc::Sender<Message>,
+    waiting: Arc<AtomicUsize>,
+    io: Arc<IoCounters>,
 }
 
-/// All streams of the driver.
+impl Shared {
+    /// Both ends of the channels of a new stream.
+    fn link(&self, id: StreamId) -> (Link, Task) {
+        let (sender, outputs) = mpsc::unbounded_channel();
+        let waiting = Arc::new(Waiting { here: 0.into(), all: Arc::clone(&self.waiting) });
+        let link = Link { outputs: sender, waiting: Arc::clone(&waiting) };
+        (link, Task { id, inputs: self.inputs.clone(), outputs, waiting })
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Streams<N: Net> {
     net: N,
     links: BTreeMap<StreamId, Link>,
-    inputs_tx: mpsc::Sender<(StreamId, Message)>,
-    inputs: mpsc::Receiver<(StreamId, Message)>,
-    waiting: Arc<AtomicUsize>,
+    shared: Shared,
+    inputs: mpsc::Receiver<Message>,
     tasks: JoinSet<()>,
-    io: Arc<IoCounters>,
     /// Size of all services and checks in bytes. A member that knows none gets them at once.
     pub(super) catalog_bytes: usize,
     /// The same for the member list.
@@ -150,27 +152,11 @@ impl<N: Net> Streams<N> {
         accepted_max: usize,
         io: Arc<IoCounters>,
     ) -> Self {
-        let (inputs_tx, inputs) = mpsc::channel(MAX_QUEUED_CHUNKS);
-        let waiting = Arc::new(AtomicUsize::new(0));
+        let (sender, inputs) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let shared = Shared { inputs: sender, waiting: Arc::default(), io };
         let mut tasks = JoinSet::new();
-        tasks.spawn(accept_loop::<N>(
-            listener,
-            ConnectionLimit::new(accepted_max),
-            inputs_tx.clone(),
-            Arc::clone(&waiting),
-            Arc::clone(&io),
-        ));
-        Self {
-            net,
-            links: BTreeMap::new(),
-            inputs_tx,
-            inputs,
-            waiting,
-            tasks,
-            io,
-            catalog_bytes: 0,
-            list_bytes: 0,
-        }
+        tasks.spawn(accept_loop::<N>(listener, ConnectionLimit::new(accepted_max), shared.clone()));
+        Self { net, links: BTreeMap::new(), shared, inputs, tasks, catalog_bytes: 0, list_bytes: 0 }
     }
 
     /// The next input of an open stream, if there is one.
@@ -178,48 +164,39 @@ impl<N: Net> Streams<N> {
         // Remove the results of finished tasks.
         while self.tasks.try_join_next().is_some() {}
         loop {
-            let (id, message) = self.inputs.try_recv().ok()?;
-            if let Some(input) = self.admit(id, message) {
-                return Some((id, input));
+            let message = self.inputs.try_recv().ok()?;
+            if let Some(next) = self.admit(message) {
+                return Some(next);
             }
         }
     }
 
     /// Waits for the next input of an open stream. Cancel safe.
     pub(super) async fn next(&mut self) -> (StreamId, Input) {
-        loop {
-            let Some((id, message)) = self.inputs.recv().await else {
-                // Cannot happen: `self` holds a sender.
-                std::future::pending().await
-            };
-            if let Some(input) = self.admit(id, message) {
-                return (id, input);
+        while let Some(message) = self.inputs.recv().await {
+            if let Some(next) = self.admit(message) {
+                return next;
             }
         }
+        // Cannot happen: `self` holds a sender.
+        std::future::pending().await
     }
 
-    fn admit(&mut self, id: StreamId, message: Message) -> Option<Input> {
-        match message {
-            Message::Accepted(from, link) => {
-                self.links.insert(id, link);
-                Some(Input::Accepted { from })
-            }
-            // The stream was closed or aborted meanwhile.
-            Message::Input(_) if !self.links.contains_key(&id) => None,
-            Message::Input(Input::Failed(e)) => {
-                self.links.remove(&id);
-                Some(Input::Failed(e))
-            }
-            Message::Input(input) => Some(input),
-        }
+    /// `None`: the stream was closed or aborted meanwhile.
+    fn admit(&mut self, (id, input, link): Message) -> Option<(StreamId, Input)> {
+        self.links.extend(link.map(|link| (id, link)));
+        let is_open = match input {
+            Input::Failed(_) => self.links.remove(&id).is_some(),
+            _ => self.links.contains_key(&id),
+        };
+        is_open.then_some((id, input))
     }
 
     /// Connects in the background.
     pub(super) fn open(&mut self, id: StreamId, to: SocketAddr) {
-        let (link, outputs, waiting) = link(&self.waiting);
+        let (link, task) = self.shared.link(id);
         self.links.insert(id, link);
-        let (net, inputs) = (self.net.clone(), self.inputs_tx.clone());
-        self.tasks.spawn(run_opened(net, to, Task { id, inputs, outputs, waiting }));
+        self.tasks.spawn(run_opened(self.net.clone(), to, task));
     }
 
     /// Queues data to send.
@@ -229,7 +206,7 @@ impl<N: Net> Streams<N> {
     pub(super) fn write(&mut self, id: StreamId, bytes: Vec<u8>) -> Result<(), StreamError> {
         let Some(link) = self.links.get(&id) else { return Ok(()) };
         if !link.waiting.add(bytes.len(), self.catalog_bytes, self.list_bytes) {
-            count(&self.io.io_streams_stalled);
+            count(&self.shared.io.io_streams_stalled);
             self.abort(id);
             return Err(StreamError::TimedOut);
         }
@@ -247,9 +224,7 @@ impl<N: Net> Streams<N> {
 
     /// Closes a stream at once. Queued data is lost.
     pub(super) fn abort(&mut self, id: StreamId) {
-        if let Some(link) = self.links.remove(&id) {
-            let _ = link.outputs.send(Output::Abort);
-        }
+        self.links.remove(&id);
     }
 
     /// Stops all tasks. Streams that are closing have `limit` to finish.
@@ -261,15 +236,9 @@ impl<N: Net> Streams<N> {
     }
 }
 
-async fn accept_loop<N: Net>(
-    mut listener: N::Listener,
-    limit: ConnectionLimit,
-    inputs: mpsc::Sender<(StreamId, Message)>,
-    all: Arc<AtomicUsize>,
-    io: Arc<IoCounters>,
-) {
-    let mut tasks = JoinSet::new();
-    let mut n = 0_u64;
+async fn accept_loop<N: Net>(mut listener: N::Listener, limit: ConnectionLimit, shared: Shared) {
+    let Shared { inputs, io, .. } = &shared;
+    let (mut tasks, mut n) = (JoinSet::new(), 0);
     loop {
         while tasks.try_join_next().is_some() {}
         let accepted = tokio::select! {
@@ -296,10 +265,8 @@ async fn accept_loop<N: Net>(
             N::abort(stream);
             continue;
         };
-        let id = StreamId::accepted(n);
+        let (link, task) = shared.link(StreamId::accepted(n));
         n += 1;
-        let (link, outputs, waiting) = link(&all);
-        let task = Task { id, inputs: inputs.clone(), outputs, waiting };
         tasks.spawn(run_accepted::<N>(listener.screen(stream), from, link, task, permit));
     }
     drop(listener);
@@ -309,9 +276,16 @@ async fn accept_loop<N: Net>(
 /// The channels of a stream's task.
 struct Task {
     id: StreamId,
-    inputs: mpsc::Sender<(StreamId, Message)>,
+    inputs: mpsc::Sender<Message>,
     outputs: mpsc::UnboundedReceiver<Output>,
     waiting: Arc<Waiting>,
+}
+
+impl Task {
+    /// Returns whether the driver still runs.
+    async fn tell(&self, input: Input) -> bool {
+        self.inputs.send((self.id, input, None)).await.is_ok()
+    }
 }
 
 async fn run_accepted<N: Net>(
@@ -327,16 +301,14 @@ async fn run_accepted<N: Net>(
         () = task.inputs.closed() => None,
     };
     let Some(stream) = stream else { return };
-    if task.inputs.send((task.id, Message::Accepted(from, link))).await.is_ok() {
-        pump::<N>(stream, task).await;
+    if task.inputs.send((task.id, Input::Accepted { from }, Some(link))).await.is_ok() {
+        Pump::<N>::run(stream, task, Vec::new(), false).await;
     }
 }
 
 async fn run_opened<N: Net>(net: N, to: SocketAddr, mut task: Task) {
-    let mut early = Vec::new();
-    let mut close = false;
-    let connect = net.connect(to);
-    tokio::pin!(connect);
+    let (mut early, mut close) = (Vec::new(), false);
+    let mut connect = std::pin::pin!(net.connect(to));
     let connected = loop {
         tokio::select! {
             biased;
@@ -344,38 +316,19 @@ async fn run_opened<N: Net>(net: N, to: SocketAddr, mut task: Task) {
                 Some(Output::Write(bytes)) if bytes.is_empty() => {}
                 Some(Output::Write(bytes)) => early.push(bytes),
                 Some(Output::Close) => close = true,
-                Some(Output::Abort) | None => return,
+                None => return,
             },
             connected = &mut connect => break connected,
         }
     };
     match connected {
         Ok(stream) => {
-            if task.inputs.send((task.id, Message::Input(Input::Connected))).await.is_ok() {
-                Pump::<N>::new(stream, task, early, close).run().await;
+            if task.tell(Input::Connected).await {
+                Pump::<N>::run(stream, task, early, close).await;
             }
         }
-        Err(e) => {
-            let failed = Message::Input(Input::Failed(stream_error(&e, true)));
-            let _ = task.inputs.send((task.id, failed)).await;
-        }
+        Err(e) => _ = task.tell(Input::Failed(stream_error(&e, true))).await,
     }
-}
-
-async fn pump<N: Net>(stream: N::Stream, task: Task) {
-    Pump::<N>::new(stream, task, Vec::new(), false).run().await;
-}
-
-/// The state of the receiving side.
-enum Reading {
-    /// Waits for data from the socket.
-    Socket,
-    /// The buffer contains this number of bytes for the driver.
-    Chunk(usize),
-    /// The remote end has finished. The driver does not know yet.
-    Eof,
-    /// The remote end has finished, and the driver knows.
-    Done,
 }
 
 /// Copies data between a connected stream and the driver.
@@ -386,51 +339,38 @@ struct Pump<N: Net> {
     queue: VecDeque<Vec<u8>>,
     /// Number of bytes already sent from the first entry of the queue.
     written: usize,
-    closing: bool,
 }
 
-/// How a stream ends.
 enum End {
     /// Close it after sending the queued data.
     Closed,
     /// Reset it.
     Abort,
-    /// It has failed.
     Broken(io::Error),
 }
 
 impl<N: Net> Pump<N> {
-    fn new(stream: N::Stream, task: Task, early: Vec<Vec<u8>>, closing: bool) -> Self {
+    /// `early`: what the driver has written already. `is_closed`: it has closed the stream, too.
+    async fn run(stream: N::Stream, task: Task, early: Vec<Vec<u8>>, is_closed: bool) {
         let (rd, wr) = tokio::io::split(stream);
-        Self { rd, wr, task, queue: early.into(), written: 0, closing }
-    }
-
-    async fn run(mut self) {
-        let mut end = if self.closing { End::Closed } else { self.exchange().await };
-        if matches!(end, End::Closed) {
-            let parts = self.task.waiting.here.load(Ordering::Relaxed) / FLUSH_BYTES + 1;
-            let limit = FLUSH_TIMEOUT * u32::try_from(parts).unwrap_or(1);
-            end = match timeout(limit, self.flush()).await {
-                Ok(Ok(())) => End::Closed,
-                _ => End::Abort,
-            };
-        }
+        let mut pump = Self { rd, wr, task, queue: early.into(), written: 0 };
+        let end = if is_closed { End::Closed } else { pump.exchange().await };
+        let parts = pump.task.waiting.here.load(Ordering::Relaxed) / FLUSH_BYTES + 1;
+        let limit = FLUSH_TIMEOUT * u32::try_from(parts).unwrap_or(1);
         match end {
-            End::Closed => {
-                let _ = timeout(LINGER, self.read_to_end()).await;
+            End::Closed if matches!(timeout(limit, pump.flush()).await, Ok(Ok(()))) => {
+                let _ = timeout(LINGER, pump.read_to_end()).await;
             }
-            End::Abort => N::abort(self.rd.unsplit(self.wr)),
-            End::Broken(e) => {
-                let failed = Message::Input(Input::Failed(stream_error(&e, false)));
-                let _ = self.task.inputs.send((self.task.id, failed)).await;
-            }
+            End::Closed | End::Abort => N::abort(pump.rd.unsplit(pump.wr)),
+            End::Broken(e) => _ = pump.task.tell(Input::Failed(stream_error(&e, false))).await,
         }
     }
 
     /// Copies data in both directions until the driver ends the stream or it fails.
     async fn exchange(&mut self) -> End {
         let mut buf = vec![0; FIRST_CHUNK_BYTES];
-        let mut reading = Reading::Socket;
+        // How many bytes of the buffer wait for the driver. 0 stands for the end of the stream.
+        let (mut received, mut is_finished) = (None, false);
         // A clone, because a permit must not borrow from `self`.
         let inputs = self.task.inputs.clone();
         loop {
@@ -441,33 +381,25 @@ impl<N: Net> Pump<N> {
                     Some(Output::Write(bytes)) if bytes.is_empty() => {}
                     Some(Output::Write(bytes)) => self.queue.push_back(bytes),
                     Some(Output::Close) => return End::Closed,
-                    Some(Output::Abort) | None => return End::Abort,
+                    None => return End::Abort,
                 },
                 done = self.wr.write(head), if !head.is_empty() => match done {
                     Ok(0) => return End::Broken(io::ErrorKind::WriteZero.into()),
                     Ok(n) => self.wrote(n),
                     Err(e) => return End::Broken(e),
                 },
-                room = inputs.reserve(),
-                    if matches!(reading, Reading::Chunk(_) | Reading::Eof) =>
-                {
+                room = inputs.reserve(), if received.is_some() => {
                     let Ok(room) = room else { return End::Abort };
-                    reading = match reading {
-                        Reading::Chunk(n) => {
-                            let data = Input::Data(buf[..n].to_vec());
-                            room.send((self.task.id, Message::Input(data)));
-                            buf.resize(CHUNK_BYTES, 0);
-                            Reading::Socket
-                        }
-                        _ => {
-                            room.send((self.task.id, Message::Input(Input::Finished)));
-                            Reading::Done
-                        }
-                    };
+                    if let Some(n @ 1..) = received.take() {
+                        room.send((self.task.id, Input::Data(buf[..n].to_vec()), None));
+                        buf.resize(CHUNK_BYTES, 0);
+                    } else {
+                        room.send((self.task.id, Input::Finished, None));
+                        is_finished = true;
+                    }
                 }
-                got = self.rd.read(&mut buf), if matches!(reading, Reading::Socket) => match got {
-                    Ok(0) => reading = Reading::Eof,
-                    Ok(n) => reading = Reading::Chunk(n),
+                got = self.rd.read(&mut buf), if received.is_none() && !is_finished => match got {
+                    Ok(n) => received = Some(n),
                     Err(e) => return End::Broken(e),
                 },
             }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_catalog::record::ServiceRecord;
-use quorate_core::{Command, CommandOutcome, Instant, Node, UserEvent, catalog::RecordKind};
+use quorate_core::{Command, CommandOutcome, Event, Instant, Node, UserEvent, catalog::RecordKind};
 use quorate_host::clock;
 
 use crate::{
@@ -14,7 +14,6 @@ use crate::{
     pool::node::{FireReply, RequestError},
 };
 
-/// User events in the driver.
 #[derive(Debug)]
 pub(crate) struct UserEvents {
     log: Arc<EventLog>,
@@ -46,8 +45,7 @@ impl UserEvents {
     }
 
     /// Handles the node's events about user events. Ignores all others.
-    pub(crate) fn on_event(&self, node: &Node, event: &quorate_core::Event) {
-        use quorate_core::Event;
+    pub(crate) fn on_event(&self, node: &Node, event: &Event) {
         match event {
             Event::User { event } => self.log_event(node, event),
             Event::Lost { .. } => self.recover(node),
@@ -65,18 +63,15 @@ impl UserEvents {
     }
 
     fn log_event(&self, node: &Node, event: &UserEvent) {
-        let name = event.name.escape_debug();
+        let (name, id) = (event.name.escape_debug(), event.id);
         let Some(wrapped) = EventBody::decode(&event.payload) else {
-            tracing::warn!(
-                event = %name, event_id = %event.id,
-                "event ignored: {name} id={} (unknown format; upgrade this agent)",
-                event.id
+            return tracing::warn!(
+                event = %name, event_id = %id,
+                "event ignored: {name} id={id} (unknown format; upgrade this agent)"
             );
-            return;
         };
-        let since_epoch = clock::since_epoch();
-        if let Some(mut at) = self.history.at(since_epoch, node.catalog().is_synced()) {
-            at.event(event.id, event.name.as_str(), wrapped.payload(), wrapped.filters());
+        if let Some(mut at) = self.history.at(clock::since_epoch(), node.catalog().is_synced()) {
+            at.event(id, event.name.as_str(), wrapped.payload(), wrapped.filters());
         }
         let local = node.local().record;
         let records = node.catalog().records(local.id);
@@ -84,18 +79,13 @@ impl UserEvents {
         let services = services.filter_map(|(_, body)| ServiceRecord::decode(body));
         match wrapped.filters().matches(local.name.as_str(), services) {
             Ok(true) => {
-                tracing::debug!(
-                    event = %name, event_id = %event.id,
-                    "event received: {name} id={}",
-                    event.id
-                );
+                tracing::debug!(event = %name, event_id = %id, "event received: {name} id={id}");
                 self.log.push(wrapped.into_event(event));
             }
             Ok(false) => {}
             Err(e) => tracing::warn!(
-                event = %name, event_id = %event.id, error = %e,
-                "event ignored: {name} id={} error={e}",
-                event.id
+                event = %name, event_id = %id, error = %e,
+                "event ignored: {name} id={id} error={e}"
             ),
         }
     }

@@ -31,7 +31,6 @@ const MAX_QUEUED: usize = 128;
 /// How many small and large test datagrams have arrived.
 pub(crate) type Arrivals = [u8; 2];
 
-/// A connection for the doctor.
 pub(crate) struct DivertedStream {
     pub(crate) stream: TcpStream,
     /// Until this is dropped, the connection counts against the limit of the gossip port.

@@ -61,7 +61,7 @@ async fn data_is_copied_in_both_directions() {
     let mut rest = Vec::new();
     remote.read_to_end(&mut rest).await.unwrap();
     assert_eq!(rest, b"bye");
-    assert_eq!(s.waiting.load(Ordering::Relaxed), 0);
+    assert_eq!(s.shared.waiting.load(Ordering::Relaxed), 0);
 }
 
 #[tokio::test]
