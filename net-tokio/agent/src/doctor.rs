@@ -12,13 +12,7 @@ mod latest;
 mod ports;
 mod wire;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    net::SocketAddr,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use quorate_base::{
     limit::ConnectionCount,
@@ -128,17 +122,14 @@ impl Doctor {
     /// The same without a wait for silent agents. If the survey is slow, the result is the last
     /// one, or has only this agent. What this agent knows by itself is always current.
     pub async fn quick_survey(self: &Arc<Self>) -> Option<Arc<Survey>> {
-        let (handle, reuse) =
-            (&self.dialer.handle, Reuse { if_unchanged: MAX_REUSE, ..Reuse::default() });
+        let handle = &self.dialer.handle;
+        let reuse = Reuse { if_unchanged: MAX_REUSE, ..Reuse::default() };
         let found = match timeout(QUICK_TIMEOUT, self.survey()).await {
             Ok(survey) => Some(survey?),
             Err(_) => self.survey.get(&handle.view(), reuse),
         };
-        let empty = || Survey {
-            view: handle.view(),
-            responses: BTreeMap::new(),
-            refuting: BTreeSet::new(),
-        };
+        let (responses, refuting) = Default::default();
+        let empty = || Survey { view: handle.view(), responses, refuting };
         let mut survey = found.map_or_else(empty, Arc::unwrap_or_clone);
         let measured = match survey.responses.remove(&handle.info.id) {
             Some(Response::Report(report, _)) => Arc::unwrap_or_clone(report),
@@ -170,7 +161,8 @@ impl Doctor {
         let mut members: Vec<_> = before.members().filter(|m| is_expected(&before, m)).collect();
         members.sort_by_key(|m| (m.record.id != before.local_id, m.status));
         for m in members {
-            let (id, addr, is_old) = (m.record.id, m.record.addr, is_old(m, before.local_id));
+            let (id, addr) = (m.record.id, m.record.addr);
+            let is_old = m.record.protocol.1 < REPORTS_SINCE && id != before.local_id;
             if is_old && m.status == Status::Alive {
                 responses.insert(id, Response::TooOld);
                 continue;
@@ -215,11 +207,8 @@ impl Doctor {
             let report = self.own_report(Duration::ZERO).await.ok_or(Reach::Unknown)?;
             return Ok(Response::Report(report, (0, 0)));
         } else if is_old {
-            return Err(self
-                .dialer
-                .knock(addr)
-                .await
-                .map_or_else(|e| e.reach, |()| Reach::Unknown));
+            self.dialer.knock(addr).await.map_err(|e| e.reach)?;
+            return Err(Reach::Unknown);
         }
         let (mut session, ahead) = self.dialer.open(id, addr, false).await.map_err(|e| e.reach)?;
         let report = session.receive(wire::MAX_REPORT_BYTES).await.map_err(|_| Reach::Unknown)?;
@@ -255,8 +244,4 @@ impl Doctor {
         report.hidden_from_dns.truncate(MAX_SENT_ITEMS);
         session.send(&report).await
     }
-}
-
-fn is_old(m: &Member, own: NodeId) -> bool {
-    m.record.protocol.1 < REPORTS_SINCE && m.record.id != own
 }

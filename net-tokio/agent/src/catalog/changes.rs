@@ -36,7 +36,6 @@ pub const FOREIGN_WAIT: Duration = Duration::from_secs(1);
 struct Table {
     /// The index at the start.
     first: u64,
-    /// The latest index.
     latest: u64,
     /// The index at which a name was last forgotten.
     forgotten: u64,
@@ -91,12 +90,9 @@ impl Changes {
         table.latest = table.latest.max(index);
         let is_health =
             |topic: &Topic| matches!(topic, Topic::Service(_) | Topic::Checks | Topic::Nodes);
-        if touched.0.iter().any(|(topic, _)| is_health(topic)) {
-            table.wake(&Topic::AllInstances);
-            let key = table.key(&Topic::AllInstances);
-            table.changed.insert(key, index);
-        }
-        for (topic, exists) in touched.0 {
+        let has_health = touched.0.iter().any(|(topic, _)| is_health(topic));
+        let implied = has_health.then_some((Topic::AllInstances, true));
+        for (topic, exists) in implied.into_iter().chain(touched.0) {
             table.wake(&topic);
             let key = table.key(&topic);
             if exists {
@@ -111,9 +107,7 @@ impl Changes {
     /// A topic has changed that the view does not contain, at this time since 1970.
     pub fn change(&self, topic: Topic, since_epoch: Duration) {
         let index = next_index(self.0.locked().latest, since_epoch);
-        let mut touched = Touched::default();
-        touched.change(topic);
-        self.publish(index, touched);
+        self.publish(index, Touched(vec![(topic, true)]));
     }
 
     /// Wakes the queries that wait for a topic, without a new index.
@@ -140,7 +134,8 @@ impl Changes {
         limit: Duration,
         mut is_done: impl FnMut() -> bool,
     ) {
-        let waiter = Waiter::new(self, topic);
+        let wake = Arc::clone(self.0.locked().waiting.entry(topic.clone()).or_default());
+        let waiter = Waiter { changes: self, topic, wake };
         let done = async {
             loop {
                 // Created before the check, so that no change is missed in between.
@@ -161,13 +156,6 @@ struct Waiter<'a> {
     changes: &'a Changes,
     topic: &'a Topic,
     wake: Arc<Notify>,
-}
-
-impl<'a> Waiter<'a> {
-    fn new(changes: &'a Changes, topic: &'a Topic) -> Self {
-        let wake = Arc::clone(changes.0.locked().waiting.entry(topic.clone()).or_default());
-        Self { changes, topic, wake }
-    }
 }
 
 impl Drop for Waiter<'_> {

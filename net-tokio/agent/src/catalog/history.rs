@@ -141,22 +141,14 @@ impl History {
 
     /// These certificates expire soon.
     pub(crate) fn note_expiring(&self, certificates: BTreeMap<String, Expiring>) {
-        let mut known = self.expiring.locked();
-        if *known != certificates {
-            *known = certificates;
-            self.learned();
-        }
+        self.note(&mut *self.expiring.locked(), certificates);
     }
 
     /// This agent has looked for its cluster. `why`: it has found nobody.
     pub fn looked(&self, why: Option<String>) {
         let mut known = self.cut_off.locked();
         let since = known.as_ref().map_or_else(now, |(since, _)| *since);
-        let new = why.map(|why| (since, why));
-        if *known != new {
-            *known = new;
-            self.learned();
-        }
+        self.note(&mut *known, why.map(|why| (since, why)));
     }
 
     /// This agent has asked the leader at this second. `why`: no connection to it works.
@@ -164,9 +156,11 @@ impl History {
         let mut known = self.unreachable.locked();
         let since = known.as_ref().map_or(second, |(since, ..)| *since);
         // A leader that restarts closes its connections, too.
-        let new = why.map(|why| (since, why, since + 2 <= second));
-        if *known != new {
-            *known = new;
+        self.note(&mut *known, why.map(|why| (since, why, since + 2 <= second)));
+    }
+
+    fn note<T: PartialEq>(&self, known: &mut T, new: T) {
+        if std::mem::replace(known, new) != *known {
             self.learned();
         }
     }
@@ -366,9 +360,8 @@ impl ChangeRecorder<'_> {
                     let [old, record] = [&before, body].map(|b| CheckRecord::decode(b.as_ref()?));
                     let record = record.filter(|r| old.is_some_and(|old| old.status != r.status));
                     // Its agent knows best when it has changed. A wrong clock does not count.
-                    let since = record.map(|r| r.since).filter(|since| *since > 0);
-                    let since = since.filter(|s| self.at.abs_diff(*s) < 60);
-                    since.unwrap_or(self.at)
+                    let is_plausible = |since: &u64| *since > 0 && self.at.abs_diff(*since) < 60;
+                    record.map(|r| r.since).filter(is_plausible).unwrap_or(self.at)
                 }
                 _ => continue,
             };

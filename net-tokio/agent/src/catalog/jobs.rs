@@ -60,7 +60,6 @@ impl Jobs {
         result.await.ok()
     }
 
-    /// Notes whether a shared record has changed.
     pub(crate) fn note(&self, has_changed: bool) {
         self.revision.fetch_add(has_changed.into(), Ordering::Relaxed);
     }

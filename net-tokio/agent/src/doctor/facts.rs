@@ -130,11 +130,6 @@ fn hidden_from_dns(handle: &AgentHandle) -> Vec<String> {
     let is_wanted = |name: &&str| {
         ![SERVER_SERVICE, HOST_PROXY].contains(name) && !name.ends_with("-sidecar-proxy")
     };
-    view.services
-        .listings()
-        .filter(is_hidden)
-        .map(ServiceListing::name)
-        .filter(is_wanted)
-        .map(shortened)
-        .collect()
+    let hidden = view.services.listings().filter(is_hidden).map(ServiceListing::name);
+    hidden.filter(is_wanted).map(shortened).collect()
 }

@@ -75,12 +75,8 @@ impl<T: Send + Sync + 'static> Latest<T> {
         let ((sender, result), leader) = (oneshot::channel(), leader(view));
         task::spawn(async move {
             let (result, at) = (Arc::new(work.await), Instant::now());
-            finished.store(Some(Arc::new(Finished {
-                at,
-                leader,
-                membership,
-                result: Arc::clone(&result),
-            })));
+            let done = Finished { at, leader, membership, result: Arc::clone(&result) };
+            finished.store(Some(Arc::new(done)));
             drop((turn, sender.send(result)));
             sleep(MAX_AGE).await;
             finished.rcu(|last| last.clone().filter(|last| last.at != at));

@@ -9,10 +9,7 @@ use quorate_certificates::tls::words;
 use quorate_core::{Label, NodeId};
 use quorate_host::{clock::now_ms, net::TcpStream, random};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tokio::{
-    task::JoinSet,
-    time::{Instant, timeout_at},
-};
+use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
     handle::AgentHandle,
@@ -49,7 +46,6 @@ struct Greeting {
     clock_ms: Option<u64>,
 }
 
-/// Why a connection has not opened.
 #[derive(Debug)]
 pub(super) struct OpenError {
     pub(super) reach: Reach,
@@ -69,7 +65,6 @@ impl From<io::Error> for OpenError {
     }
 }
 
-/// An open connection.
 pub(super) struct Session {
     rd: Reader,
     wr: Writer,
@@ -141,8 +136,7 @@ impl Dialer {
                     }
                 }
             };
-            if let Ok(result) = timeout_at(Instant::now() + OPEN_TIMEOUT / ATTEMPTS, progress).await
-            {
+            if let Ok(result) = timeout(OPEN_TIMEOUT / ATTEMPTS, progress).await {
                 return result;
             }
         }

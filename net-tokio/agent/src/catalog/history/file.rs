@@ -30,7 +30,6 @@ const MAX_BYTES: usize = 1 << 28;
 /// The file may have this many bytes more than twice what is in memory.
 const SLACK: usize = 1 << 20;
 
-/// See the module documentation.
 #[derive(Debug)]
 pub(super) struct File {
     dir: PathBuf,
@@ -67,23 +66,18 @@ fn next(bytes: &[u8]) -> Option<(Option<Entry>, usize)> {
 }
 
 impl File {
-    /// Reads what an earlier run has left.
     pub(super) fn open(dir: PathBuf) -> (Self, Log) {
         let (path, mut log) = (dir.join(NAME), Log::default());
         log.is_saved = true;
-        let new = |dir| Self { dir, size: None, has_failed: false };
-        let bytes = match read_file(&path, MAX_BYTES) {
-            Ok(Some(bytes)) => bytes,
-            Ok(None) => return (new(dir), log),
-            Err(e) => {
-                tracing::warn!(error = %e, "the history begins anew: {e} ({})", set_aside(&path));
-                return (new(dir), log);
-            }
-        };
+        let file = Self { dir, size: None, has_failed: false };
+        let read = read_file(&path, MAX_BYTES).inspect_err(|e| {
+            tracing::warn!(error = %e, "the history begins anew: {e} ({})", set_aside(&path));
+        });
+        let Ok(Some(bytes)) = read else { return (file, log) };
         let Some(mut rest) = bytes.strip_prefix(&START) else {
             let kept = set_aside(&path);
             tracing::warn!("the history begins anew: another version has written it ({kept})");
-            return (new(dir), log);
+            return (file, log);
         };
         while let Some((entry, size)) = next(rest) {
             rest = &rest[size..];
@@ -100,8 +94,7 @@ impl File {
         let written = fs::metadata(&path).ok().and_then(|m| m.modified);
         let written = written.and_then(|t| t.duration_since(UNIX_EPOCH).ok());
         log.gap = written.map(|t| t.as_secs());
-        let size = rest.is_empty().then_some(bytes.len());
-        (Self { size, ..new(dir) }, log)
+        (Self { size: rest.is_empty().then_some(bytes.len()), ..file }, log)
     }
 
     /// Adds what is new, or writes everything if the file has become much larger than that. When
