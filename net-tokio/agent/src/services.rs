@@ -43,6 +43,7 @@ use tokio::{
 
 use crate::{catalog::changes::Changes, pool::node::NodeHandle};
 use catalog_requests::obey;
+use probe::ProbeContext;
 use registry::{log_status, log_sync};
 use store::{StoreError, Stored};
 
@@ -105,7 +106,6 @@ pub struct Local {
     registry: Mutex<Registry>,
     /// Number of registrations by connection so far.
     connections: AtomicU64,
-    /// Number of changes.
     changes: watch::Sender<u64>,
     /// Number of changes that cannot wait to be saved.
     urgent: watch::Sender<u64>,
@@ -168,12 +168,9 @@ impl Local {
         for id in registry.take_unsettled() {
             runner::settle(self, registry, &id);
         }
-        let mut number = 0;
-        self.changes.send_modify(|n| {
-            *n += 1;
-            number = *n;
-        });
-        number
+        // The lock on the registry keeps others from counting in between.
+        self.changes.send_modify(|n| *n += 1);
+        *self.changes.borrow()
     }
 
     /// As [`Local::edit`], for definitions. Waits until the node knows the change, and until it is
@@ -318,10 +315,7 @@ impl Local {
             (change, self.signal(&mut registry))
         };
         log_status(id, &change);
-        match reached(&self.published, number).await? {
-            Some(e) => Err(LocalError::Node(e)),
-            None => Ok(()),
-        }
+        reached(&self.published, number).await?.map_or(Ok(()), |e| Err(LocalError::Node(e)))
     }
 
     /// Looks at a check, and stores a new result if there is one. `None` if the check is gone.
@@ -392,15 +386,11 @@ impl Local {
         };
         let service_id = service.unwrap_or_default();
         let what = if service.is_some() { "service" } else { "node" };
-        let notes = reason.map_or_else(
-            || {
-                format!(
-                    "Maintenance mode is enabled for this {what}, but no reason was provided. \
-                     This is a default message."
-                )
-            },
-            str::to_owned,
+        let default = format!(
+            "Maintenance mode is enabled for this {what}, but no reason was provided. This is a \
+             default message."
         );
+        let notes = reason.map_or(default, str::to_owned);
         let check = CheckDefinition::maintenance(id, name, service_id, notes);
         self.define(|registry| {
             if !service_id.is_empty() && !registry.services().contains_key(service_id) {
@@ -438,7 +428,7 @@ impl Local {
 
 /// Runs a check once, without registering it. Keeps up to `output_bytes` of its output.
 pub async fn run_once(check: &CheckDefinition, output_bytes: usize) -> Outcome {
-    probe::run(check, output_bytes, None).await
+    probe::run(check, ProbeContext::new(check.timeout, output_bytes)).await
 }
 
 /// A service that is registered by a connection. Dropping it removes the service, unless another
@@ -523,12 +513,11 @@ fn load(dir: &Path) -> Result<Stored, LocalError> {
         Ok(stored) => Ok(stored),
         Err(StoreError::Newer(version)) => Err(LocalError::Newer { path, version }),
         Err(e) => {
-            let kept = set_aside(&path);
+            let (kept, path) = (set_aside(&path), path.display());
             tracing::error!(
-                path = %path.display(), error = %e,
-                "services registered over HTTP are lost: cannot read {}: {e} ({kept}); \
-                 register them again",
-                path.display()
+                %path, error = %e,
+                "services registered over HTTP are lost: cannot read {path}: {e} ({kept}); \
+                 register them again"
             );
             Ok(Stored::default())
         }

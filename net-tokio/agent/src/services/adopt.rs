@@ -60,12 +60,9 @@ impl Local {
                     && let Err(e) = registry.put_check(check.clone(), Source::Api)
                 {
                     refused.push(format!("check {:?}: {e}", check.id));
-                    let critical = CheckDefinition::maintenance(
-                        check.id,
-                        &check.name,
-                        &check.service_id,
-                        e.to_string(),
-                    );
+                    let CheckDefinition { id, name, service_id, .. } = check;
+                    let critical =
+                        CheckDefinition::maintenance(id, &name, &service_id, e.to_string());
                     // It fails if the service is missing, too.
                     let _ = registry.put_check(critical, Source::Api);
                 }

@@ -13,12 +13,12 @@ use quorate_catalog::{
     },
 };
 use quorate_core::{
-    NodeId,
+    NodeId, TooLong,
     catalog::{RecordKey, RecordKind, shared_owner},
 };
 use tokio::time::Instant;
 
-use super::{Local, Source};
+use super::{Local, Service, Source};
 use crate::pool::node::NodeHandle;
 
 /// Time between two searches for removals whose agent is gone for good. Temporary services and
@@ -65,26 +65,21 @@ pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
             } else if !is_gone(*owner) {
                 continue;
             }
-            if let Ok(key) = removal_key(target) {
-                // If it fails, this agent is leaving.
-                let _ = node.set_shared(key, None).await;
-            }
+            forget(&node, removal_key(target)).await;
         }
         for (target, tags) in of_agent(&view.tags, agent) {
             let is_settled = match target.0 == me {
                 true => change_tags(&local, &view, target, tags, &mut obeyed).await,
                 false => is_gone(target.0),
             };
-            if is_settled && let Ok(key) = tags_key(target) {
-                let _ = node.set_shared(key, None).await;
+            if is_settled {
+                forget(&node, tags_key(target)).await;
             }
         }
         let has = |key: &RecordKey| local.registry().has(key);
         for target in ended(&view.temporary, &mut known, Instant::now(), (me, agent), has, is_gone)
         {
-            if let Ok(key) = temporary_key(&target) {
-                let _ = node.set_shared(key, None).await;
-            }
+            forget(&node, temporary_key(&target)).await;
         }
         obeyed.retain(|target, _| view.tags.contains_key(target));
         let pause = if obeyed.is_empty() { CLEANUP_INTERVAL } else { TAG_REQUEST_TTL };
@@ -138,11 +133,8 @@ async fn change_tags(
     }
     let id = target.1.id();
     // A service in a file was not registered again at the start, unless the file is another one.
-    let is_in_file = local
-        .registry()
-        .services()
-        .get(id)
-        .is_some_and(|s| s.source == Source::File && tags.from.contains(&s.record.tags));
+    let is_same = |s: &Service| s.source == Source::File && tags.from.contains(&s.record.tags);
+    let is_in_file = local.registry().services().get(id).is_some_and(is_same);
     if (is_in_file || counts(local, view, &target.1, tags.generation))
         && let Err(e) = local.set_tags(id, tags.to.clone()).await
     {
@@ -160,15 +152,17 @@ async fn replace_node(node: &NodeHandle, view: &View) {
     let name = node.info.name.as_str();
     let Ok(host) = node_key(name) else { return };
     for key in keys_of(view, shared_owner(&host)) {
-        if let Ok(key) = key_on(name, &key) {
-            let _ = node.set_shared(key, None).await;
-        }
+        forget(node, key_on(name, &key)).await;
     }
     // Does nothing if there is no such node.
-    let _ = node.set_shared(host, None).await;
-    if let Ok(key) = coordinate_key(name) {
-        let _ = node.set_shared(key, None).await;
-    }
+    forget(node, Ok(host)).await;
+    forget(node, coordinate_key(name)).await;
+}
+
+/// Removes a shared record. If that fails, this agent is leaving.
+async fn forget(node: &NodeHandle, key: Result<RecordKey, TooLong>) {
+    let Ok(key) = key else { return };
+    let _ = node.set_shared(key, None).await;
 }
 
 #[cfg(test)]

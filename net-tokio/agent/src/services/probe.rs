@@ -27,12 +27,21 @@ type ProbeResult = Result<(CheckStatus, String), ProbeError>;
 
 /// What a run has: its time, and certificates.
 #[derive(Clone, Copy)]
-struct ProbeContext<'a> {
-    limit: Limit,
+pub(super) struct ProbeContext<'a> {
+    pub(super) limit: Limit,
+    /// Size of the output to keep.
+    pub(super) output_bytes: usize,
     /// Those of the agent, if checks may use them.
-    tls: Option<&'a CheckTls>,
-    /// See [`run_confined`].
-    is_confined: bool,
+    pub(super) tls: Option<&'a CheckTls>,
+    /// For a check that a container has defined. It connects only to its own target. It shows no
+    /// client certificate, because the container could relay the connection to an agent.
+    pub(super) is_confined: bool,
+}
+
+impl ProbeContext<'_> {
+    pub(super) fn new(time: Duration, output_bytes: usize) -> Self {
+        Self { limit: Limit::new(time), output_bytes, tls: None, is_confined: false }
+    }
 }
 
 /// TLS for other requests than checks. With `own`, it has the agent's CA and certificate.
@@ -40,35 +49,10 @@ pub fn client_tls<'a>(tls: &'a super::Tls, own: Option<&'a CheckTls>) -> impl Se
     tls::Trust { tls, own, is_anonymous: false }
 }
 
-/// Runs a check once. `output_bytes`: size of the output to keep. Checks that do not run by
-/// themselves are critical.
-pub(super) async fn run(
-    check: &CheckDefinition,
-    output_bytes: usize,
-    tls: Option<&CheckTls>,
-) -> Outcome {
-    let terms = ProbeContext { limit: Limit::new(check.timeout), tls, is_confined: false };
-    run_with(check, output_bytes, terms).await
-}
-
-/// As [`run`], for a check that a container has defined. It connects only to its own target. It
-/// shows no client certificate, because the container could relay the connection to an agent.
-pub(super) async fn run_confined(
-    check: &CheckDefinition,
-    output_bytes: usize,
-    tls: Option<&CheckTls>,
-) -> Outcome {
-    let terms = ProbeContext { limit: Limit::new(check.timeout), tls, is_confined: true };
-    run_with(check, output_bytes, terms).await
-}
-
-async fn run_with(
-    check: &CheckDefinition,
-    output_bytes: usize,
-    terms: ProbeContext<'_>,
-) -> Outcome {
-    let done = match &check.probe {
-        Probe::Http { .. } => http::get(&check.probe, output_bytes, terms).await.map(|got| got.1),
+/// Runs a check once. Checks that do not run by themselves are critical.
+pub(super) async fn run(check: &CheckDefinition, terms: ProbeContext<'_>) -> Outcome {
+    outcome(match &check.probe {
+        Probe::Http { .. } => http::get(&check.probe, terms).await.map(|got| got.1),
         Probe::Tcp(target) => connect::tcp(target, None, terms).await,
         Probe::TcpTls { target, tls } => connect::tcp(target, Some(tls), terms).await,
         Probe::Udp(target) => connect::udp(target, terms).await,
@@ -80,17 +64,16 @@ async fn run_with(
             http2::ping(target, use_tls.then_some(tls), terms).await
         }
         Probe::OsService(name) => os_service::check(name, terms).await,
-        Probe::Script(args) => script::run(args, output_bytes, terms).await,
+        Probe::Script(args) => script::run(args, terms).await,
         Probe::Docker { container, args } => {
-            script::run_in_container("docker", container, args, output_bytes, terms).await
+            script::run_in_container("docker", container, args, terms).await
         }
         Probe::Ttl(_)
         | Probe::Alias { .. }
         | Probe::Maintenance
         | Probe::Copied
         | Probe::Later(_) => Err(ProbeError::NotRunnable(check.probe.kind())),
-    };
-    outcome(done)
+    })
 }
 
 /// Runs an HTTP check once, and returns the status of the response.
@@ -99,8 +82,7 @@ async fn run_with(
 /// There is none, for this reason if the connection has failed.
 #[doc(hidden)]
 pub async fn http_status(probe: &Probe, time: Duration) -> Result<StatusCode, Option<ErrorKind>> {
-    let terms = ProbeContext { limit: Limit::new(time), tls: None, is_confined: false };
-    http::get(probe, 0, terms).await.map(|got| got.0).map_err(|e| match e {
+    http::get(probe, ProbeContext::new(time, 0)).await.map(|got| got.0).map_err(|e| match e {
         ProbeError::Http { cause: SendError::Dial(DialError::Connect(_, e)), .. } => Some(e.kind()),
         _ => None,
     })
@@ -109,8 +91,7 @@ pub async fn http_status(probe: &Probe, time: Duration) -> Result<StatusCode, Op
 /// Runs another program of the operator like a script check.
 pub(crate) async fn run_program(args: &[String], time: Duration) -> Outcome {
     const OUTPUT_BYTES: usize = 1024;
-    let terms = ProbeContext { limit: Limit::new(time), tls: None, is_confined: false };
-    outcome(script::run(args, OUTPUT_BYTES, terms).await)
+    outcome(script::run(args, ProbeContext::new(time, OUTPUT_BYTES)).await)
 }
 
 fn outcome(done: ProbeResult) -> Outcome {

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_base::task::Task;
+use quorate_base::{connect::Limit, task::Task};
 use quorate_catalog::{
     record::{CheckRecord, CheckStatus},
     topics::Topic,
@@ -14,7 +14,7 @@ use quorate_catalog::{
 use quorate_host::random;
 use tokio::time::{Instant, sleep_until};
 
-use super::{CheckDefinition, Local, Outcome, Probe, Registry, Source, probe};
+use super::{CheckDefinition, Local, Outcome, Probe, ProbeContext, Registry, Source, probe};
 
 /// Shortest time after which a critical service is removed, as in Consul. A program that only hangs
 /// for a moment would not register it again.
@@ -33,10 +33,7 @@ pub(super) fn settle(local: &Arc<Local>, registry: &mut Registry, id: &str) {
             Probe::Ttl(_) => Some(Task::start(expire(local, definition))),
             Probe::Alias { .. } => Some(Task::start(follow(local, definition))),
             Probe::Maintenance | Probe::Copied | Probe::Later(_) => None,
-            _ => {
-                let is_fresh = check.latest.output.is_empty();
-                Some(Task::start(repeat(local, definition, is_fresh)))
-            }
+            _ => Some(Task::start(repeat(local, definition, check.latest.output.is_empty()))),
         };
     }
     let service = Some(&definition.service_id).filter(|id| !id.is_empty());
@@ -104,10 +101,10 @@ async fn repeat(local: Weak<Local>, check: CheckDefinition, is_fresh: bool) {
         }) else {
             return;
         };
-        let outcome = match source {
-            Source::Found(_) => probe::run_confined(&check, output_bytes, tls.as_ref()).await,
-            _ => probe::run(&check, output_bytes, tls.as_ref()).await,
-        };
+        let (tls, is_confined) = (tls.as_ref(), matches!(source, Source::Found(_)));
+        let terms =
+            ProbeContext { limit: Limit::new(check.timeout), output_bytes, tls, is_confined };
+        let outcome = probe::run(&check, terms).await;
         let Some(local) = local.upgrade() else { return };
         local.report_if(&check.id, |current| {
             let status = streak.add(&check, current.latest.status, outcome.status);

@@ -30,7 +30,6 @@ pub(super) const FILE: &str = "services.json";
 /// The format of the file, and of its journal.
 const VERSION: u32 = 1;
 
-/// The content of the file.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stored {
     version: u32,
@@ -111,15 +110,11 @@ impl SavedResult {
     /// What has to be kept of a check's result.
     fn of(check: &Check) -> Option<Self> {
         let is_kept = !matches!(check.source, Source::Connection(_));
-        is_kept.then(|| Self {
-            shown: check.shown.clone(),
-            since: check.since,
-            stamp: Some(check.stamp),
-        })
+        let (since, stamp) = (check.since, Some(check.stamp));
+        is_kept.then(|| Self { shown: check.shown.clone(), since, stamp })
     }
 }
 
-/// Why the file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StoreError {
     #[error("{0}")]
@@ -139,14 +134,12 @@ impl Stored {
         let checks = registry.checks().values();
         let results =
             checks.clone().filter_map(|c| Some((c.definition.id.clone(), SavedResult::of(c)?)));
+        let registered = checks.filter(|c| c.source == Source::Api);
         Self {
             version: VERSION,
             journal: 0,
             services: services.map(|(id, s)| (id.clone(), s.record.clone())).collect(),
-            checks: checks
-                .filter(|c| c.source == Source::Api)
-                .map(|c| c.definition.clone())
-                .collect(),
+            checks: registered.map(|c| c.definition.clone()).collect(),
             results: results.collect(),
             tags: tags.collect(),
         }

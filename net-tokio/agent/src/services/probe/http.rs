@@ -19,7 +19,6 @@ use crate::services::Probe;
 /// Runs an HTTP check. Also returns the status of the response.
 pub(super) async fn get(
     probe: &Probe,
-    output_bytes: usize,
     terms: ProbeContext<'_>,
 ) -> Result<(StatusCode, (CheckStatus, String)), ProbeError> {
     let Probe::Http { url, method, headers, body, disable_redirects, tls } = probe else {
@@ -46,12 +45,10 @@ pub(super) async fn get(
     if is_redirect && is_confined && !disable_redirects {
         // The container answers, so it stays in DNS.
         let why = "to another host or port; use a path that the container answers itself";
-        return Ok((
-            status,
-            (CheckStatus::Warning, format!("HTTP {method} {url}: {status} {why}")),
-        ));
+        let output = format!("HTTP {method} {url}: {status} {why}");
+        return Ok((status, (CheckStatus::Warning, output)));
     }
-    let mut text = Tail::new(output_bytes);
+    let mut text = Tail::new(terms.output_bytes);
     let mut body = response.into_body();
     loop {
         let why = match timeout_at(terms.limit.end, body.frame()).await {

@@ -79,11 +79,8 @@ pub(super) async fn health(
         let body = Limited::new(body, MAX_ANSWER_BYTES).collect().await?;
         Ok::<_, Box<dyn std::error::Error + Send + Sync>>((head, body))
     };
-    let (head, body) = terms
-        .limit
-        .wait("no answer", answer)
-        .await?
-        .map_err(|e| ProbeError::GrpcTransport(reason(&*e)))?;
+    let answer = terms.limit.wait("no answer", answer).await?;
+    let (head, body) = answer.map_err(|e| ProbeError::GrpcTransport(reason(&*e)))?;
     // An error without a message has no trailers, but more headers.
     let trailer = |name| body.trailers().and_then(|t| t.get(name)).or(head.headers.get(name));
     let text = |name| trailer(name).and_then(|v| v.to_str().ok()).unwrap_or_default();
@@ -115,8 +112,7 @@ fn refusal(service: &str, code: &str, message: &str) -> String {
 
 /// Why there is no answer.
 fn reason(e: &(dyn std::error::Error + 'static)) -> String {
-    let mut cause = Some(e);
-    while let Some(e) = cause {
+    for e in std::iter::successors(Some(e), |&e| e.source()) {
         let inner = e.downcast_ref::<h2::Error>();
         if is_closed(e) || inner.and_then(h2::Error::get_io).is_some_and(|e| is_closed(e)) {
             return "the server closed the connection; it may expect TLS, or not speak HTTP/2"
@@ -126,7 +122,6 @@ fn reason(e: &(dyn std::error::Error + 'static)) -> String {
         if inner.is_some_and(|e| e.is_library() || e.is_go_away()) {
             return format!("the server does not speak HTTP/2 on this port ({e})");
         }
-        cause = e.source();
     }
     words(e)
 }

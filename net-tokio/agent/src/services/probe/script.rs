@@ -22,19 +22,13 @@ const STATE_BYTES: usize = 4096;
 
 /// Runs a program until it exits. If the future is dropped before, or the time is over, the program
 /// and all processes that it has started are killed.
-pub(super) async fn run(
-    args: &[String],
-    output_bytes: usize,
-    terms: ProbeContext<'_>,
-) -> ProbeResult {
-    let Some((program, rest)) = args.split_first() else {
-        return Err(ProbeError::NoArgs);
-    };
+pub(super) async fn run(args: &[String], terms: ProbeContext<'_>) -> ProbeResult {
+    let (program, rest) = args.split_first().ok_or(ProbeError::NoArgs)?;
     let (mut child, mut output) = start(program, rest).map_err(|e| ProbeError::ScriptStart {
         program: program.clone(),
         cause: obstacle(program, &e),
     })?;
-    let mut tail = Tail::new(output_bytes);
+    let mut tail = Tail::new(terms.output_bytes);
     let mut buffer = [0; 4096];
     let mut is_open = true;
     let exit = loop {
@@ -89,8 +83,7 @@ fn with_reason(output: String, exit: ExitStatus) -> String {
 
 /// Why a program did not start.
 fn obstacle(program: &str, e: &io::Error) -> String {
-    let found = find(program);
-    match (e.kind(), found) {
+    match (e.kind(), find(program)) {
         (io::ErrorKind::NotFound, Some(path)) => match interpreter(&path) {
             Some(line) if line.ends_with('\r') => {
                 "its first line ends as on Windows; save the file with Unix line ends".into()
@@ -145,20 +138,19 @@ pub(super) async fn run_in_container(
     docker: &str,
     container: &str,
     args: &[String],
-    output_bytes: usize,
     terms: ProbeContext<'_>,
 ) -> ProbeResult {
     let command = |words: &[&str]| -> Vec<String> {
         [docker].iter().chain(words).chain(&[container]).map(|word| (*word).to_owned()).collect()
     };
     let exec = [&command(&["exec"]), args].concat();
-    let (status, output) = run(&exec, output_bytes, terms).await?;
+    let (status, output) = run(&exec, terms).await?;
     if status != CheckStatus::Warning {
         return Ok((status, output));
     }
     // Docker itself exits with 1, too, if it cannot run the program.
     let inspect = command(&["container", "inspect", "--format={{.State.Status}}"]);
-    let (_, state) = run(&inspect, STATE_BYTES, terms).await?;
+    let (_, state) = run(&inspect, ProbeContext { output_bytes: STATE_BYTES, ..terms }).await?;
     let is_running = state.lines().any(|line| line == "running");
     Ok((if is_running { status } else { CheckStatus::Critical }, output))
 }

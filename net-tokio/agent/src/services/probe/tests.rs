@@ -25,6 +25,10 @@ fn definition(fields: CheckFields) -> CheckDefinition {
     CheckDefinition::new(CheckFields { id, interval, ..fields }).unwrap()
 }
 
+async fn run(check: &CheckDefinition, output_bytes: usize, tls: Option<&CheckTls>) -> Outcome {
+    super::run(check, ProbeContext { tls, ..ProbeContext::new(check.timeout, output_bytes) }).await
+}
+
 async fn status_of(fields: CheckFields) -> (&'static str, String) {
     let outcome = run(&definition(fields), 20, None).await;
     (outcome.status.as_str(), outcome.output)
@@ -101,8 +105,7 @@ esac
     let write = "printf %s \"$1\" > \"$0\" && chmod +x \"$0\"";
     let written = std::process::Command::new("sh").args(["-c", write, &docker, fake]).status();
     assert!(written.unwrap().success());
-    let terms =
-        ProbeContext { limit: Limit::new(Duration::from_secs(60)), tls: None, is_confined: false };
+    let terms = ProbeContext::new(Duration::from_secs(60), 99);
     for (container, program, status, output) in [
         ("up", "true", CheckStatus::Passing, "fine\n"),
         ("up", "false", CheckStatus::Warning, "low\n"),
@@ -111,10 +114,10 @@ esac
         ("gone", "true", CheckStatus::Critical, "Cannot connect to the Docker daemon\n"),
     ] {
         let args = [program.to_owned()];
-        let run = script::run_in_container(&docker, container, &args, 99, terms).await;
+        let run = script::run_in_container(&docker, container, &args, terms).await;
         assert_eq!(run.unwrap(), (status, output.to_owned()), "{program} in {container}");
     }
-    let none = script::run_in_container("/no/docker", "up", &["true".to_owned()], 99, terms).await;
+    let none = script::run_in_container("/no/docker", "up", &["true".to_owned()], terms).await;
     assert!(none.unwrap_err().to_string().starts_with("cannot run '/no/docker': "));
 }
 
@@ -278,7 +281,9 @@ async fn a_check_can_use_the_certificates_of_the_agent() {
         assert!(output.contains(want), "{output}");
     }
     let tls = CheckTls { certificates, name: "node-1".into() };
-    let output = super::run_confined(&check, 99, Some(&tls)).await.output;
+    let terms = ProbeContext::new(check.timeout, 99);
+    let terms = ProbeContext { tls: Some(&tls), is_confined: true, ..terms };
+    let output = super::run(&check, terms).await.output;
     assert!(output.contains("checks from labels have none"), "{output}");
     let (_, output) = status_of(CheckFields { tls_skip_verify: Some(true), ..fields }).await;
     assert!(

@@ -53,14 +53,8 @@ impl Secure for Trust<'_> {
         protocols: &[&str],
         limit: Limit,
     ) -> Result<Secured, HandshakeError> {
-        let host = match &*self.tls.server_name {
-            "" => host,
-            name => name,
-        };
-        let started = async {
-            let config = config(*self).await?;
-            Secured::start(config, stream, host, protocols).await
-        };
+        let host = if self.tls.server_name.is_empty() { host } else { &self.tls.server_name };
+        let started = async { Secured::start(config(*self).await?, stream, host, protocols).await };
         let started = limit.wait("TLS: no answer to the handshake", started).await?;
         started.map_err(|e| match is_closed(&e) {
             true => HandshakeError::Closed,
@@ -105,30 +99,27 @@ async fn config(Trust { tls, own, is_anonymous }: Trust<'_>) -> io::Result<Clien
 
 /// What is wrong with a connection or a certificate.
 pub(super) fn words(e: &Error) -> String {
-    let certificate = match e {
-        Error::InvalidCertificate(certificate) => certificate,
+    match e {
+        Error::InvalidCertificate(certificate) => about_certificate(certificate),
         Error::InvalidMessage(_) => {
-            return "the server does not speak TLS on this port; is it plain HTTP?".into();
+            "the server does not speak TLS on this port; is it plain HTTP?".into()
         }
         Error::PeerIncompatible(_) | Error::AlertReceived(AlertDescription::ProtocolVersion) => {
-            return format!("the server and this agent have no version of TLS in common ({e})");
+            format!("the server and this agent have no version of TLS in common ({e})")
         }
         Error::AlertReceived(AlertDescription::CertificateRequired) => {
-            return "the server requires a certificate of its clients; set \
-                    enable_agent_tls_for_checks, so that checks have that of the agent"
-                .into();
+            "the server requires a certificate of its clients; set enable_agent_tls_for_checks, \
+             so that checks have that of the agent"
+                .into()
         }
         Error::AlertReceived(AlertDescription::HandshakeFailure) => {
-            return "the server refuses the handshake; it may require a certificate of its clients, \
-                    or other ciphers"
-                .into();
+            "the server refuses the handshake; it may require a certificate of its clients, or \
+             other ciphers"
+                .into()
         }
-        Error::AlertReceived(alert) => {
-            return format!("the server refuses the handshake: {alert:?}");
-        }
-        _ => return e.to_string(),
-    };
-    about_certificate(certificate)
+        Error::AlertReceived(alert) => format!("the server refuses the handshake: {alert:?}"),
+        _ => e.to_string(),
+    }
 }
 
 fn about_certificate(e: &CertificateError) -> String {
@@ -155,10 +146,8 @@ fn about_certificate(e: &CertificateError) -> String {
             format!("the certificate expired {} days ago", days(*not_after, *time))
         }
         CertificateError::NotValidYetContext { time, not_before } => {
-            format!(
-                "the certificate is valid in {} days; check the clocks",
-                days(*time, *not_before)
-            )
+            let days = days(*time, *not_before);
+            format!("the certificate is valid in {days} days; check the clocks")
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
             let expected = expected.to_str();

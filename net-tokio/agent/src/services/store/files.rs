@@ -55,47 +55,35 @@ struct Header {
 
 /// Reads the changes that belong to the file with this number, the oldest first.
 pub(super) fn read_journal(dir: &Path, number: u64) -> Vec<JournalEntry> {
-    let path = dir.join(JOURNAL);
-    let bytes = match fs::read(&path) {
-        Ok(bytes) => bytes,
-        Err(e) => {
-            if e.kind() != io::ErrorKind::NotFound {
-                let path = path.display();
-                tracing::error!(
-                    %path, error = %e,
-                    "the latest registrations are lost: cannot read {path}: {e}"
-                );
-            }
-            return Vec::new();
-        }
-    };
-    let mut lines = bytes.split_inclusive(|b| *b == b'\n');
-    let header = lines.next().map(|line| from_json::<Header>(line.trim_ascii_end()));
-    let header = header.transpose().unwrap_or_else(|e| {
-        let path = path.display();
+    let file = dir.join(JOURNAL);
+    let path = file.display();
+    let lost = |e: &io::Error, advice: &str| {
         tracing::error!(
             %path, error = %e,
-            "the latest registrations are lost: cannot read {path}: {e}; repeat them"
+            "the latest registrations are lost: cannot read {path}: {e}{advice}"
         );
-        None
+    };
+    let bytes = fs::read(&file).unwrap_or_else(|e| {
+        if e.kind() != io::ErrorKind::NotFound {
+            lost(&e, "");
+        }
+        Vec::new()
     });
+    let mut lines = bytes.split_inclusive(|b| *b == b'\n');
+    let header = lines.next().map(|line| from_json::<Header>(line.trim_ascii_end()));
+    let header = header.and_then(|header| header.inspect_err(|e| lost(e, "; repeat them")).ok());
     if number == 0 || header.is_none_or(|h| h.journal != number) {
         return Vec::new();
     }
     // The last line may be incomplete after a crash. Nobody was told that it is saved.
     let complete = lines.filter(|line| line.ends_with(b"\n"));
-    let changed = complete.filter_map(|line| match from_json(line.trim_ascii_end()) {
-        Ok(changed) => Some(changed),
-        Err(e) => {
-            tracing::error!(
-                path = %path.display(), error = %e,
-                "a registration is lost: cannot read a line of {}: {e}; repeat it",
-                path.display()
-            );
-            None
-        }
-    });
-    changed.collect()
+    let log = |e: &io::Error| {
+        tracing::error!(
+            %path, error = %e,
+            "a registration is lost: cannot read a line of {path}: {e}; repeat it"
+        );
+    };
+    complete.filter_map(|line| from_json(line.trim_ascii_end()).inspect_err(log).ok()).collect()
 }
 
 /// What to write next.
@@ -218,14 +206,12 @@ pub(in crate::services) async fn save(
         if let Some(mut open) = files.take() {
             let work = open.next(&mut local.registry(), local.stops.load(Ordering::Relaxed));
             let written = spawn_blocking(move || (open.write(work), open)).await;
-            let (result, open) = match written {
-                Ok((result, open)) => (result.map_err(|e| e.to_string()), Some(open)),
-                Err(e) => (Err(e.to_string()), dir.clone().map(Files::new)),
+            (error, files) = match written {
+                Ok((result, open)) => (result.err().map(|e| e.to_string()), Some(open)),
+                Err(e) => (Some(e.to_string()), dir.clone().map(Files::new)),
             };
-            files = open;
-            if let Err(e) = result {
+            if let Some(e) = &error {
                 tracing::error!(error = %e, "services and checks not saved: {e}");
-                error = Some(e);
             }
         }
         done.send_replace((number, error));
