@@ -163,12 +163,9 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
     // The number of such packets at the last request.
     let mut explained = 0;
     let (mut revoked, mut held) = (None, Vec::new());
+    let known_standing = &handle.store().host.standing;
     let mut set_standing = |standing| {
-        handle
-            .store()
-            .host
-            .standing
-            .send_if_modified(|old| std::mem::replace(old, standing) != standing);
+        known_standing.send_if_modified(|old| std::mem::replace(old, standing) != standing);
         let hold =
             || handle.history().notices.hold(Notice::new(NoticeKind::ProxyToken, HOST_TOKEN, ""));
         held.resize_with(usize::from(standing != Standing::Enrolled), hold);

@@ -160,7 +160,6 @@ impl AgentHandle {
         &self.access
     }
 
-    /// What the proxies of this agent share.
     pub(crate) fn proxies(&self) -> &Proxies {
         &self.proxies
     }

@@ -25,6 +25,5 @@ mod updates;
 
 pub use endpoints::{local, reach, wait_for_instances};
 pub use error::ProxyConfigError;
-pub use setup::Wanted;
-pub use setup::{full_setup, setup};
+pub use setup::{Wanted, full_setup, setup};
 pub use updates::News;

@@ -66,7 +66,7 @@ use store::{
     },
     replica::{Ack, Position},
     server::{Attempt, Call, Request, Response},
-    state::{Answer, Command, Outcome, Query, SessionId, State},
+    state::{Answer, Command, Entry, Key, Outcome, Query, SessionId, State},
 };
 use tokio::{
     sync::{mpsc, oneshot},
@@ -81,8 +81,7 @@ use login::Logins;
 use replication::PrimaryState;
 
 pub use datacenters::{Answers, Datacenter, Datacenters};
-pub use server::{StoreParts, StoreServer};
-pub use server::{channel, start};
+pub use server::{StoreParts, StoreServer, channel, start};
 pub use sessions::{NODE_CHECK, anchor};
 pub use sign::CertifyError;
 pub(crate) use stats::{Metric, StoreStats, Summary, Value};
@@ -146,7 +145,8 @@ pub struct Store {
     server: Option<mpsc::Sender<LocalRequest>>,
     /// Whether that server still reads its file.
     is_reading: AtomicBool,
-    /// What that server can confirm to the leader.
+    /// What that server can confirm to the leader. It must be set before a packet leaves that says
+    /// something else.
     ack: Mutex<Option<Ack>>,
     /// The leader that it follows, and its term.
     raft_leader: Mutex<Option<(NodeId, u64)>>,
@@ -160,12 +160,10 @@ pub struct Store {
     pub(crate) host: enroll::OwnHost,
     /// The certificates of services.
     pub leaves: leaves::Leaves,
-    /// The domain of DNS names.
     domain: String,
     /// Whom to ask about unknown tokens.
     keeper: Mutex<PrimaryState>,
     write_ids: Arc<WriteIds>,
-    /// What has changed in the cluster.
     history: Arc<History>,
     /// For the metrics.
     pub stats: Arc<StoreStats>,
@@ -186,7 +184,7 @@ impl Store {
             history,
             domain,
             leaves: leaves::Leaves::default(),
-            view: Arc::clone(links.view()),
+            view: Arc::clone(&links.view),
             links,
             detour: Mutex::default(),
             is_reading: AtomicBool::new(server.is_some()),
@@ -209,12 +207,6 @@ impl Store {
         self.server.as_ref().filter(|_| !self.is_reading.load(Ordering::Relaxed))
     }
 
-    /// Sets what the server in this process can confirm. It must be set before a packet leaves that
-    /// says something else.
-    fn set_ack(&self, ack: Option<Ack>) {
-        *self.ack.locked() = ack;
-    }
-
     /// Copies the replica of the server in this process, once it has caught up with a leader. No
     /// ACL applies, so this is no request that a client could send. `None`: a later call waits.
     pub(crate) async fn copy_replica(&self) -> Option<ReplicaCopy> {
@@ -230,7 +222,7 @@ impl Store {
 
     /// The current keys for traffic between agents.
     pub const fn keys(&self) -> &Keys {
-        self.links.keys()
+        &self.links.keys
     }
 
     /// Writes a command. Returns its index and its result.
@@ -334,6 +326,21 @@ impl Store {
         self.manage_self(asked, caller, attempt).await
     }
 
+    /// The internal entries with a prefix, from the server in this process.
+    pub(crate) async fn own_entries(
+        &self,
+        prefix: &str,
+        is_stale: bool,
+        time: Duration,
+    ) -> Option<Vec<(Key, Entry)>> {
+        let query = Query::Own(prefix.into());
+        let request = Request::Query { query, is_stale, after: None, time, ack: None };
+        match self.ask_self(request).await? {
+            Response::Answer(_, Answer::Entries(all)) => Some(all),
+            _ => None,
+        }
+    }
+
     /// The future is large. Boxed, it is compiled once, and KV requests do not copy it.
     #[inline(never)]
     fn manage_self(
@@ -415,9 +422,7 @@ impl Store {
     pub async fn newer_server(&self) -> Option<NodeId> {
         let view = self.view.load_full();
         let mut newest = None;
-        let own = std::iter::once(view.local_id);
-        let others = view.live_servers().map(|m| m.record.id).filter(|id| *id != view.local_id);
-        for server in own.chain(others) {
+        for server in std::iter::once(view.local_id).chain(other_servers(&view)) {
             if let Some((end, _)) = self.log_end(server).await
                 && newest.is_none_or(|(newest, _)| end > newest)
             {
@@ -443,11 +448,11 @@ impl Store {
         let others = view.live_servers().map(|m| m.record.id);
         own.or_else(|| others.min_by_key(|id| !self.links.is_open(*id)))
     }
+}
 
-    /// Whether a server speaks this protocol version.
-    fn knows(&self, server: NodeId, version: u8) -> bool {
-        self.view.load().by_id(server).is_some_and(|m| m.record.protocol.1 >= version)
-    }
+/// The live servers besides this agent.
+fn other_servers(view: &View) -> impl Iterator<Item = NodeId> {
+    view.live_servers().map(|m| m.record.id).filter(|id| *id != view.local_id)
 }
 
 /// The index, the answer to a query, and whether something is left out of it.

@@ -178,12 +178,8 @@ impl Contact {
                 Ok((EnrollResponse::Info(Introduction { info, revokes }), local))
                     if invitation.matches(&info.cas) =>
                 {
-                    return Ok(Self {
-                        info,
-                        local,
-                        servers: invitation.servers[at..].into(),
-                        revokes,
-                    });
+                    let servers = invitation.servers[at..].into();
+                    return Ok(Self { info, local, servers, revokes });
                 }
                 Ok((EnrollResponse::Failed(_, why), _)) => {
                     EnrollError::Handshake(server.clone(), why)

@@ -6,11 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use quorate_catalog::view::Status;
 use quorate_core::{Name, NodeId};
-use store::{
-    manage::{EnrolledHost, HOSTS},
-    server::{Request, Response},
-    state::{Answer, Query},
-};
+use store::manage::{EnrolledHost, HOSTS};
 use tokio::time::sleep;
 
 use crate::handle::AgentHandle;
@@ -36,11 +32,7 @@ fn suspects(handle: &AgentHandle, seen: &mut BTreeSet<NodeId>) -> Vec<Name> {
 /// Whether an enrolled host has a name. `None`: this server does not lead any more.
 async fn has_record(handle: &AgentHandle, name: &Name) -> Option<bool> {
     let node = name.as_str().to_ascii_lowercase();
-    let (query, time) = (Query::Own(format!("{HOSTS}{node}").into()), POLL_INTERVAL);
-    let request = Request::Query { query, is_stale: false, after: None, time, ack: None };
-    let Response::Answer(_, Answer::Entries(all)) = handle.store().ask_self(request).await? else {
-        return None;
-    };
+    let all = handle.store().own_entries(&format!("{HOSTS}{node}"), false, POLL_INTERVAL).await?;
     Some(all.iter().any(|(_, entry)| EnrolledHost::of(entry).node == node))
 }
 

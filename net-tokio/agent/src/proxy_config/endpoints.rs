@@ -66,10 +66,15 @@ impl WatchedState for EndpointsWatch {
         let before = std::mem::replace(&mut self.next, Next::Later);
         let who = self.handle.access().who(&self.caller).await?;
         let (name, there) = (&self.to.name, &self.to.datacenter);
+        let own = self.handle.info.label.as_str();
+        let is_remote = !there.is_empty() && !there.eq_ignore_ascii_case(own);
         if self.to.is_query {
-            return self.prepared(who).await.map(Arc::new);
+            return Ok(Arc::new(match is_remote {
+                true => self.ask(there, name, "prepared").await?.1,
+                false => self.prepared(who).await?,
+            }));
         }
-        if !there.is_empty() && !there.eq_ignore_ascii_case(self.handle.info.label.as_str()) {
+        if is_remote {
             let index = if let Next::Ask(index) = &before { index } else { "0" };
             let (index, reach) = self.ask(there, name, &format!("index={index}&wait=60s")).await?;
             self.next = Next::Ask(index);
@@ -113,10 +118,7 @@ impl EndpointsWatch {
 
     /// What a prepared query finds here, or in the first datacenter that has a healthy instance.
     async fn prepared(&self, client: Who) -> Result<Endpoints, ProxyConfigError> {
-        let (gate, there) = (self.handle.access(), &self.to.datacenter);
-        if !there.is_empty() && !there.eq_ignore_ascii_case(self.handle.info.label.as_str()) {
-            return Ok(self.ask(there, &self.to.name, "prepared").await?.1);
-        }
+        let gate = self.handle.access();
         let query = gate.prepared(&self.to.name).await?;
         let who = gate.asker(&query, client)?;
         let wanted = &query.service;
@@ -191,10 +193,7 @@ fn view_for(handle: &AgentHandle, who: &Who, service: &str) -> Result<Arc<View>,
     let first = view.services.get(service).and_then(|found| found.instances().iter().next());
     let name = first.map_or_else(|| service.to_owned(), |instance| instance.record().name);
     who.check(Kind::Service, &name, Access::Read)?;
-    match handle.is_complete(&view) {
-        true => Ok(view),
-        false => Err(ProxyConfigError::CatalogIncomplete),
-    }
+    if handle.is_complete(&view) { Ok(view) } else { Err(ProxyConfigError::CatalogIncomplete) }
 }
 
 /// The instances of a service in this datacenter. They are computed once for all proxies.

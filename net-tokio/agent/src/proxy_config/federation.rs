@@ -6,7 +6,7 @@ use hyper::body::Bytes;
 use quorate_base::task;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use store::access::{Caller, NOBODY};
+use store::access::Caller;
 use tokio::time::{Instant, timeout};
 
 use super::error::ProxyConfigError;
@@ -28,19 +28,17 @@ pub(super) async fn get<T: DeserializeOwned>(
 ) -> Result<(String, T), ProxyConfigError> {
     let gate = handle.access();
     let caller = gate.elsewhere(&gate.caller(caller)).await;
-    let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
-    let headers = vec![("x-consul-token".into(), token.into())];
-    let asked = Asked::Http { method: "GET".into(), target, headers, body: Bytes::new() };
+    let asked = Asked::http_as(&caller, "GET".into(), target, Bytes::new());
     match handle.store().pass(&caller, there, asked).await? {
         Replied::Http { status: 200, headers, body } => {
             let index = headers.into_iter().find(|(name, _)| name == "x-consul-index");
             let found = serde_json::from_slice(&body)?;
             Ok((index.map_or("0".into(), |(_, index)| index), found))
         }
-        Replied::Http { body, .. } => Err(ProxyConfigError::RemoteRefused(
-            there.into(),
-            String::from_utf8_lossy(&body).into(),
-        )),
+        Replied::Http { body, .. } => {
+            let text = String::from_utf8_lossy(&body).into();
+            Err(ProxyConfigError::RemoteRefused(there.into(), text))
+        }
         _ => Err(ProxyConfigError::RemoteUnexpected(there.into())),
     }
 }

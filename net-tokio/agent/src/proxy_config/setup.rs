@@ -7,7 +7,7 @@ use std::{
 };
 
 use quorate_catalog::{
-    doctor::report::Notice,
+    doctor::report::{Notice, NoticeKind},
     record::{CheckStatus, HOST_PROXY, PROXY, ServiceRecord},
     topics::Topic,
 };
@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     handle::AgentHandle,
-    servers::{StoreError, leaves::LEAF_POLL_INTERVAL},
+    servers::{StoreError, access::AccessError, leaves::LEAF_POLL_INTERVAL},
     services::{
         self, CheckFields, Outcome, Registry, ServiceDefinition, ServiceFields, endpoints::NOMAD,
     },
@@ -131,7 +131,9 @@ impl WatchedState for SetupWatch {
         self.index = self.handle.changes().index(&Topic::Intentions);
         let gate = self.handle.access();
         let who = token::resolve(&self.handle, &self.caller).await;
-        self._notice = token::notice(&self.handle, &who);
+        let is_gone = matches!(who, Err(ProxyConfigError::Token(AccessError::Unknown)));
+        let notice = || Notice::new(NoticeKind::ProxyToken, "", "");
+        self._notice = is_gone.then(|| self.handle.history().notices.hold(notice()));
         let who = who?;
         let roots = gate.roots().await?;
         let root = roots.last().ok_or(ProxyConfigError::NoCa)?;
@@ -246,18 +248,15 @@ impl SetupWatch {
     /// Lets `quorate why` show on all hosts which services the proxy of this one leaves out,
     /// except the `optional` ones.
     async fn tell(&mut self, setup: &Setup, optional: &BTreeSet<String>) {
-        let missing: Vec<_> =
-            setup.problems.iter().filter(|(name, _)| !optional.contains(*name)).collect();
-        let output = match missing.first() {
+        let missing = || setup.problems.iter().filter(|(name, _)| !optional.contains(*name));
+        let names = Vec::from_iter(missing().map(|(name, _)| name.as_str())).join(", ");
+        let (status, output) = match missing().next() {
             Some((_, why)) => {
-                let names: Vec<&str> = missing.iter().map(|(name, _)| name.as_str()).collect();
-                format!("the proxy leaves out {}: {why}", names.join(", "))
+                (CheckStatus::Warning, format!("the proxy leaves out {names}: {why}"))
             }
-            None => String::new(),
+            None => (CheckStatus::Passing, String::new()),
         };
         if self.told.replace(output.clone()).as_ref() != Some(&output) {
-            let status =
-                if output.is_empty() { CheckStatus::Passing } else { CheckStatus::Warning };
             // This fails if an operator has removed the check.
             let _ = self.handle.local().report_ttl(COMPLETE, Outcome { status, output }).await;
         }
@@ -343,10 +342,8 @@ fn add_host(
         }
     }
     let mut needed: BTreeSet<String> = setup.services.keys().cloned().collect();
-    for (id, services::Service { record, source, .. }) in registry.services() {
-        if !record.is_ordinary() {
-            continue;
-        }
+    let ordinary = registry.services().iter().filter(|(_, known)| known.record.is_ordinary());
+    for (id, services::Service { record, source, .. }) in ordinary {
         let name = store::names::key(&record.name);
         let is_foreign = foreign.contains(&(name.clone(), id.clone()));
         if !is_foreign {

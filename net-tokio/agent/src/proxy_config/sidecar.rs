@@ -66,17 +66,14 @@ impl<'a> Defaults<'a> {
         let for_all = field(self.proxy, "config");
         let for_all = for_all.as_object().or_else(|| for_all[0].as_object());
         for (name, value) in for_all.into_iter().flatten() {
-            if settings["Config"].is_null() || settings["Config"].is_object() {
-                let own = &mut settings["Config"][name];
-                if own.is_null() {
-                    *own = value.clone();
-                }
+            let config = &settings["Config"];
+            if (config.is_null() || config.is_object()) && config[name].is_null() {
+                settings["Config"][name] = value.clone();
             }
         }
         let mut exposed = [self.service, self.proxy].into_iter().map(|e| field(e, "expose"));
-        if let Some(expose) =
-            exposed.find(|e| !e.is_null()).filter(|_| settings["Expose"].is_null())
-        {
+        let expose = exposed.find(|e| !e.is_null());
+        if let Some(expose) = expose.filter(|_| settings["Expose"].is_null()) {
             settings["Expose"] = crate::services::proxy_settings(expose.clone());
         }
     }

@@ -1,8 +1,5 @@
 //! The token of a proxy. A proxy ends its connections if it hears that its token is unknown.
 
-use std::sync::Arc;
-
-use quorate_catalog::doctor::report::{Notice, NoticeKind};
 use store::{
     access::{Caller, Who, is_uuid},
     manage::ops::{ReadOwnToken, Refusal},
@@ -40,13 +37,4 @@ pub(super) async fn resolve(
         Ok(_) => Err(ProxyConfigError::TokenNotReplicated),
         Err(e) => Err(ProxyConfigError::TokenUnchecked(e)),
     }
-}
-
-/// Lets the doctor know of a token that does not exist, until the result is dropped.
-pub(super) fn notice(
-    handle: &AgentHandle,
-    who: &Result<Who, ProxyConfigError>,
-) -> Option<Arc<Notice>> {
-    let is_gone = matches!(who, Err(ProxyConfigError::Token(AccessError::Unknown)));
-    is_gone.then(|| handle.history().notices.hold(Notice::new(NoticeKind::ProxyToken, "", "")))
 }

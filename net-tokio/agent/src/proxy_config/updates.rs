@@ -16,7 +16,6 @@ const DEBOUNCE: Duration = Duration::from_millis(10);
 /// exists.
 pub type News<T> = mpsc::Receiver<Result<Arc<T>, ProxyConfigError>>;
 
-/// Something that changes.
 pub(super) trait WatchedState: Send + 'static {
     type State: PartialEq + Send + Sync;
 

@@ -24,7 +24,6 @@ const DETECTION_GRACE: Duration = Duration::from_secs(10);
 /// Number of failures that are remembered.
 const MAX_FAILURES: usize = 256;
 
-/// Why a connection has failed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(crate) enum LinkError {
     #[error("{CLOSED}")]

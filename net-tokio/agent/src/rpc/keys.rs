@@ -14,7 +14,6 @@ pub struct Keys {
     ring: Arc<RwLock<Option<Keyring>>>,
     /// The ID of the key in `encrypt`.
     configured: Arc<RwLock<Option<[u8; 4]>>>,
-    /// The certificates for the server port.
     tls: Option<Arc<ServerTls>>,
     /// Why connections fail that these should protect.
     pub(crate) failures: Failures,
@@ -76,6 +75,10 @@ impl Keys {
         if self.ring.read().unwrap_or_else(PoisonError::into_inner).as_ref() != keys {
             *self.ring.write().unwrap_or_else(PoisonError::into_inner) = keys.cloned();
         }
+    }
+
+    pub(crate) fn issuer(&self) -> Option<&Issuer> {
+        self.tls()?.issuer.as_ref()
     }
 
     /// The certificates for the server port.

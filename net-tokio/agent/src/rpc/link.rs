@@ -14,12 +14,10 @@ use quorate_core::{
     Label, NodeId,
     wire::{CHECKSUM_BYTES, Keyring, SALT_BYTES, Salt, StreamCipher, TAG_BYTES, checksum},
 };
-use quorate_host::{
-    net::{SocketOptions, TcpStream},
-    random,
-};
+use quorate_host::{net::TcpStream, random};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter},
+    sync::mpsc,
     time::timeout,
 };
 
@@ -47,18 +45,19 @@ const LAN_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
 /// The same for Raft packets. The election that follows must end before a session is overdue.
 const RAFT_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for streams, whose other side may write to a slow disk or to a slow client.
-const STREAM_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(660);
+pub(crate) const STREAM_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(660);
 /// Time for the heads.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The receiving half of a connection.
-pub(crate) struct Reader<R = Box<dyn AsyncRead + Send + Unpin>> {
+type ReadHalf = Box<dyn AsyncRead + Send + Unpin>;
+type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
+
+pub(crate) struct Reader<R = ReadHalf> {
     io: BufReader<R>,
     cipher: Option<StreamCipher>,
 }
 
-/// The sending half of a connection.
-pub(crate) struct Writer<W = Box<dyn AsyncWrite + Send + Unpin>> {
+pub(crate) struct Writer<W = WriteHalf> {
     io: BufWriter<W>,
     cipher: Option<StreamCipher>,
 }
@@ -106,7 +105,6 @@ pub(crate) struct PoolCredentials<'a> {
     pub(crate) keys: Option<&'a Keyring>,
 }
 
-/// What the other side's head says.
 struct Head<'a> {
     circle: PoolCredentials<'a>,
     /// The ID of its key.
@@ -146,22 +144,18 @@ async fn read_head<'a, R: AsyncRead + Unpin>(
         io.read_exact(&mut key).await?;
         io.read_exact(&mut salt).await?;
     }
-    let mut node = None;
-    if mode & FLAG_NODE_ID != 0 {
-        node = Some(NodeId::from_bytes(io.read_u128().await?.to_be_bytes()));
-    }
+    let id = if mode & FLAG_NODE_ID != 0 { Some(io.read_u128().await?) } else { None };
+    let node = id.map(|id| NodeId::from_bytes(id.to_be_bytes()));
     let purpose = if mode & FLAG_STREAM != 0 { Purpose::Stream } else { Purpose::Everything };
     let purpose = if allowed == Purpose::Certificate { allowed } else { purpose };
     Ok(Head { circle, key, salt, purpose, node })
 }
 
-/// A new connection.
 pub(crate) enum Connection {
     Plain(TcpStream),
     Tls(Box<dyn Duplex>),
 }
 
-/// What a connection is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// Requests and packets.
@@ -219,11 +213,6 @@ pub(crate) async fn open(
     opened.map(Connection::Tls)
 }
 
-/// Lets the other side of a stream read as slowly as it likes.
-pub(crate) fn be_patient(socket: &SocketOptions) -> io::Result<()> {
-    socket.set_user_timeout(STREAM_DEAD_PEER_TIMEOUT)
-}
-
 /// Protects a connection that the other side has opened. Also returns whether it may do everything,
 /// or only ask for a certificate. `has_key`: it has to know a key of gossip.
 pub(crate) async fn accept(
@@ -262,14 +251,13 @@ pub(crate) async fn begin(
     let own = salt()?;
     let key = keys.and_then(|keys| keys.keys().next());
     let exchange = async {
-        wr.write_all(&head(label, key.map(|key| (key.id().0, own)), purpose, node)).await?;
+        wr.io.write_all(&head(label, key.map(|key| (key.id().0, own)), purpose, node)).await?;
         wr.flush().await?;
-        read_head(&mut rd, &[PoolCredentials { label, keys }], Purpose::Everything).await
+        read_head(&mut rd.io, &[PoolCredentials { label, keys }], Purpose::Everything).await
     };
     let theirs = timeout(HANDSHAKE_TIMEOUT, exchange).await??.salt;
-    let ciphers = key.map(|key| StreamCipher::pair(key, &own, &theirs));
-    let (outgoing, incoming) = ciphers.unzip();
-    Ok((Reader { io: rd, cipher: incoming }, Writer { io: wr, cipher: outgoing }))
+    (wr.cipher, rd.cipher) = key.map(|key| StreamCipher::pair(key, &own, &theirs)).unzip();
+    Ok((rd, wr))
 }
 
 /// Begins a connection that the other side has opened. `circles`: to which it may belong. Returns
@@ -284,40 +272,37 @@ pub(crate) async fn answer<'a, F: Future<Output = io::Result<()>>>(
     let (mut rd, mut wr) = halves(connection);
     let own = salt()?;
     let exchange = async {
-        let theirs = read_head(&mut rd, circles, purpose).await?;
+        let theirs = read_head(&mut rd.io, circles, purpose).await?;
         let key = theirs.circle.keys.map(|keys| {
             let key = keys.keys().find(|key| key.id().0 == theirs.key);
             key.ok_or_else(|| invalid("the other agent uses an unknown key"))
         });
         let key = key.transpose()?;
         admit(theirs.circle.label, theirs.node).await?;
-        let head =
-            head(theirs.circle.label, key.map(|key| (key.id().0, own)), Purpose::Everything, None);
-        wr.write_all(&head).await?;
+        let own_key = key.map(|key| (key.id().0, own));
+        wr.io.write_all(&head(theirs.circle.label, own_key, Purpose::Everything, None)).await?;
         wr.flush().await?;
         io::Result::Ok((key, theirs))
     };
     let (key, theirs) = timeout(HANDSHAKE_TIMEOUT, exchange).await??;
-    let ciphers = key.map(|key| StreamCipher::pair(key, &theirs.salt, &own));
-    let (incoming, outgoing) = ciphers.unzip();
-    let (rd, wr) = (Reader { io: rd, cipher: incoming }, Writer { io: wr, cipher: outgoing });
+    (rd.cipher, wr.cipher) = key.map(|key| StreamCipher::pair(key, &theirs.salt, &own)).unzip();
     Ok((rd, wr, theirs.circle.label, theirs.purpose))
 }
 
-type Halves =
-    (BufReader<Box<dyn AsyncRead + Send + Unpin>>, BufWriter<Box<dyn AsyncWrite + Send + Unpin>>);
-
-fn halves(connection: Connection) -> Halves {
-    match connection {
+/// They get their ciphers after the heads.
+fn halves(connection: Connection) -> (Reader, Writer) {
+    let (rd, wr): (ReadHalf, WriteHalf) = match connection {
         Connection::Plain(stream) => {
             let (rd, wr) = stream.into_split();
-            (BufReader::new(rd), BufWriter::new(wr))
+            (rd, wr)
         }
         Connection::Tls(stream) => {
             let (rd, wr) = tokio::io::split(stream);
-            (BufReader::new(Box::new(rd)), BufWriter::new(Box::new(wr)))
+            (Box::new(rd), Box::new(wr))
         }
-    }
+    };
+    let rd = Reader { io: BufReader::new(rd), cipher: None };
+    (rd, Writer { io: BufWriter::new(wr), cipher: None })
 }
 
 impl<W: AsyncWrite + Unpin> Writer<W> {
@@ -330,16 +315,29 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
             let more = if n + 1 < count { CONTINUATION_BIT } else { 0 };
             let length = (u32::try_from(body.len()).unwrap_or(0) | more).to_le_bytes();
             self.io.write_all(&length).await?;
-            match &mut self.cipher {
-                Some(cipher) => {
-                    let tag = cipher.encrypt(&length, body);
-                    self.io.write_all(body).await?;
-                    self.io.write_all(&tag).await?;
-                }
-                None => {
-                    self.io.write_all(body).await?;
-                    self.io.write_all(&checksum(body)).await?;
-                }
+            let tag = self.cipher.as_mut().map(|cipher| cipher.encrypt(&length, body));
+            self.io.write_all(body).await?;
+            match tag {
+                Some(tag) => self.io.write_all(&tag).await?,
+                None => self.io.write_all(&checksum(body)).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends `next`, and then a queue until it is closed. Items that wait share one flush.
+    pub(crate) async fn send_all<T>(
+        &mut self,
+        mut next: Option<T>,
+        queue: &mut mpsc::Receiver<T>,
+        mut encode: impl FnMut(T) -> Vec<u8>,
+    ) -> io::Result<()> {
+        while let Some(item) = next {
+            self.send(encode(item)).await?;
+            next = queue.try_recv().ok();
+            if next.is_none() {
+                self.flush().await?;
+                next = queue.recv().await;
             }
         }
         Ok(())

@@ -14,7 +14,7 @@ use quorate_certificates::issuer::Application;
 use quorate_core::NodeId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use store::{
-    access::Caller,
+    access::{Caller, NOBODY},
     replica::Packet,
     server::{self, Call},
 };
@@ -130,6 +130,12 @@ pub enum Replied {
 }
 
 impl Asked {
+    /// An HTTP request with the caller's token. The other agent must not use its default one.
+    pub(crate) fn http_as(caller: &Caller, method: String, target: String, body: Bytes) -> Self {
+        let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
+        Self::Http { method, target, headers: vec![("x-consul-token".into(), token.into())], body }
+    }
+
     /// Whether it does no harm to ask again if the answer is lost.
     pub(crate) fn can_repeat(&self) -> bool {
         match self {

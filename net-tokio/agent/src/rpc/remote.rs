@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    fmt, io,
+    io,
     net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex},
     time::Duration,
@@ -81,42 +81,6 @@ impl Route {
         let connection = link::open(stream, keys.tls(), datacenter, purpose).await?;
         link::begin(connection, &view.label, ring.as_ref(), purpose, node).await
     }
-
-    /// Opens a connection. Notes why it fails.
-    pub(crate) async fn connect(
-        &self,
-        view: &ArcSwap<View>,
-        keys: &Keys,
-        purpose: Purpose,
-    ) -> io::Result<(Reader, Writer)> {
-        let to = self.to;
-        let view_now = view.load_full();
-        let opened = async {
-            let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect_from(to, self.own)).await;
-            let stream = stream.unwrap_or_else(|e| Err(e.into())).inspect_err(|e| {
-                let is_alive = |m: &Member| m.status == Status::Alive && !m.suspect;
-                if view.load().by_id(self.server).is_some_and(is_alive) {
-                    keys.failures.add_unreachable(to, e);
-                }
-            })?;
-            self.begin(stream, &view_now, keys, purpose).await
-        };
-        let opened = tokio::select! {
-            opened = opened => opened,
-            () = self.changed(view) => Err(io::Error::other("an address has changed")),
-        };
-        match &opened {
-            Ok(_) => keys.failures.clear(to.ip()),
-            Err(e) => keys.failures.add("connection to server", to, e),
-        }
-        opened
-    }
-}
-
-impl fmt::Display for Route {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.to.fmt(f)
-    }
 }
 
 type PendingResponses = (Request, oneshot::Sender<Response>);
@@ -132,8 +96,8 @@ struct Link {
 /// The connections for requests to other servers.
 #[derive(Clone)]
 pub(crate) struct Links {
-    view: Arc<ArcSwap<View>>,
-    keys: Keys,
+    pub(crate) view: Arc<ArcSwap<View>>,
+    pub(crate) keys: Keys,
     open: Arc<Mutex<BTreeMap<NodeId, Link>>>,
 }
 
@@ -142,12 +106,38 @@ impl Links {
         Self { view, keys, open: Arc::default() }
     }
 
-    pub(crate) const fn keys(&self) -> &Keys {
-        &self.keys
+    /// Whether a server speaks this protocol version.
+    pub(crate) fn knows(&self, server: NodeId, version: u8) -> bool {
+        self.view.load().by_id(server).is_some_and(|m| m.record.protocol.1 >= version)
     }
 
-    pub(crate) const fn view(&self) -> &Arc<ArcSwap<View>> {
-        &self.view
+    /// Opens a connection. Notes why it fails.
+    pub(crate) async fn connect(
+        &self,
+        route: Route,
+        purpose: Purpose,
+    ) -> io::Result<(Reader, Writer)> {
+        let (Self { view, keys, .. }, to) = (self, route.to);
+        let view_now = view.load_full();
+        let opened = async {
+            let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect_from(to, route.own)).await;
+            let stream = stream.unwrap_or_else(|e| Err(e.into())).inspect_err(|e| {
+                let is_alive = |m: &Member| m.status == Status::Alive && !m.suspect;
+                if view.load().by_id(route.server).is_some_and(is_alive) {
+                    keys.failures.add_unreachable(to, e);
+                }
+            })?;
+            route.begin(stream, &view_now, keys, purpose).await
+        };
+        let opened = tokio::select! {
+            opened = opened => opened,
+            () = route.changed(view) => Err(io::Error::other("an address has changed")),
+        };
+        match &opened {
+            Ok(_) => keys.failures.clear(to.ip()),
+            Err(e) => keys.failures.add("connection to server", to, e),
+        }
+        opened
     }
 
     fn existing(&self, server: NodeId) -> Option<mpsc::Sender<PendingResponses>> {
@@ -196,7 +186,7 @@ impl Links {
     ) -> io::Result<Response> {
         let gone = || io::Error::other("it is no server any more");
         let route = Route::of(&self.view.load(), server).ok_or_else(gone)?;
-        let (mut rd, mut wr) = route.connect(&self.view, &self.keys, Purpose::Certificate).await?;
+        let (mut rd, mut wr) = self.connect(route, Purpose::Certificate).await?;
         wr.send(encode_request(1, &Request::Sign(application))).await?;
         wr.flush().await?;
         let answer = timeout(CERTIFICATE_TIMEOUT, rd.receive()).await??;
@@ -206,7 +196,7 @@ impl Links {
 
     pub(crate) async fn open(&self, server: NodeId) -> Option<mpsc::Sender<PendingResponses>> {
         let route = Route::of(&self.view.load(), server)?;
-        let (rd, wr) = route.connect(&self.view, &self.keys, Purpose::Everything).await.ok()?;
+        let (rd, wr) = self.connect(route, Purpose::Everything).await.ok()?;
         let mut open = self.open.locked();
         open.retain(|_, link| !link.requests.is_closed());
         // Another request may have opened one in the meantime.
@@ -247,25 +237,14 @@ async fn run(
     };
     let send = async {
         let mut number = 0;
-        while let Some(mut next) = requests.recv().await {
-            loop {
-                number += 1;
-                let (request, reply) = next;
-                waiting.locked().insert(number, reply);
-                wr.send(encode_request(number, &request)).await?;
-                match requests.try_recv() {
-                    Ok(more) => next = more,
-                    Err(_) => break,
-                }
-            }
-            wr.flush().await?;
-        }
-        // Another connection has replaced this one.
-        let is_needed = || {
-            let waiting = waiting.locked();
-            waiting.values().any(|reply| !reply.is_closed())
+        let encode = |(request, reply)| {
+            number += 1;
+            waiting.locked().insert(number, reply);
+            encode_request(number, &request)
         };
-        while is_needed() {
+        wr.send_all(requests.recv().await, &mut requests, encode).await?;
+        // Another connection has replaced this one.
+        while waiting.locked().values().any(|reply| !reply.is_closed()) {
             sleep(ROUTE_POLL_INTERVAL).await;
         }
         io::Result::Ok(())
@@ -280,67 +259,49 @@ async fn run(
 
 /// The connections for packets to other servers.
 pub(crate) struct Peers {
-    view: Arc<ArcSwap<View>>,
-    keys: Keys,
-    links: BTreeMap<NodeId, mpsc::Sender<Box<Packet>>>,
+    links: Links,
+    queues: BTreeMap<NodeId, mpsc::Sender<Box<Packet>>>,
 }
 
 impl Peers {
-    pub(crate) const fn new(view: Arc<ArcSwap<View>>, keys: Keys) -> Self {
-        Self { view, keys, links: BTreeMap::new() }
+    pub(crate) fn new(view: Arc<ArcSwap<View>>, keys: Keys) -> Self {
+        Self { links: Links::new(view, keys), queues: BTreeMap::new() }
     }
 
     /// Ends the connections to all other servers than these.
     pub(crate) fn retain(&mut self, is_server: impl Fn(&NodeId) -> bool) {
-        self.links.retain(|id, _| is_server(id));
+        self.queues.retain(|id, _| is_server(id));
     }
 
     /// Sends a packet. It is lost if the connection is slow or broken.
     pub(crate) fn send(&mut self, to: NodeId, packet: Box<Packet>) {
-        let link = self.links.entry(to).or_insert_with(|| {
+        let queue = self.queues.entry(to).or_insert_with(|| {
             let (tx, rx) = mpsc::channel(MAX_QUEUED_PACKETS);
-            task::spawn(feed(Arc::clone(&self.view), self.keys.clone(), to, rx));
+            task::spawn(feed(self.links.clone(), to, rx));
             tx
         });
-        let _ = link.try_send(packet);
+        let _ = queue.try_send(packet);
     }
 }
 
 /// Sends packets to a server. Opens the connection again if it breaks.
-async fn feed(
-    view: Arc<ArcSwap<View>>,
-    keys: Keys,
-    to: NodeId,
-    mut packets: mpsc::Receiver<Box<Packet>>,
-) {
-    while let Some(mut packet) = packets.recv().await {
-        let Some(route) = Route::of(&view.load(), to) else { continue };
-        let Ok((_rd, mut wr)) = route.connect(&view, &keys, Purpose::Raft).await else {
+async fn feed(links: Links, to: NodeId, mut packets: mpsc::Receiver<Box<Packet>>) {
+    while let Some(first) = packets.recv().await {
+        let Some(route) = Route::of(&links.view.load(), to) else { continue };
+        let Ok((_rd, mut wr)) = links.connect(route, Purpose::Raft).await else {
             sleep(2 * TICK).await;
             while packets.try_recv().is_ok() {}
             continue;
         };
-        let sent = async {
-            loop {
-                wr.send(encode_packet(&packet)).await?;
-                while let Ok(more) = packets.try_recv() {
-                    wr.send(encode_packet(&more)).await?;
-                }
-                wr.flush().await?;
-                match packets.recv().await {
-                    Some(next) => packet = next,
-                    None => return Ok(()),
-                }
-            }
-        };
-        let sent: io::Result<()> = tokio::select! {
-            sent = sent => sent,
-            () = route.changed(&view) => Ok(()),
+        let sent = tokio::select! {
+            sent = wr.send_all(Some(first), &mut packets, |packet| encode_packet(&packet)) => sent,
+            () = route.changed(&links.view) => Ok(()),
         };
         if let Err(e) = sent {
+            let to = route.to;
             tracing::debug!(
-                addr = %route, error = %e,
-                "store: connection to server lost: {route} error={e}"
+                addr = %to, error = %e,
+                "store: connection to server lost: {to} error={e}"
             );
         }
     }

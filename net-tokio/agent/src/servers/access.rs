@@ -21,6 +21,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use quorate_base::persist::{PersistError, write_until_saved};
 use quorate_catalog::topics::Topic;
 use quorate_host::{
@@ -33,7 +34,7 @@ use store::{
     client::{ACL_POLL_INTERVAL, next_acl_query},
     manage::ops::{OwnToken, ReadOwnToken, ReportNeeds},
     prepared::{NotPrepared, Prepared},
-    state::{Answer, Query},
+    state::{Answer, Key, Query},
 };
 use tokio::{
     sync::Notify,
@@ -96,7 +97,6 @@ pub struct AclResolver {
     is_confirmed: AtomicBool,
     /// What clients do without a rule.
     seen: Arc<Seen>,
-    /// What the proxies of this host have reported.
     traffic: Mutex<Traffic>,
     tokens: RwLock<AgentTokens>,
     /// Where tokens are kept that were set over HTTP.
@@ -114,8 +114,7 @@ store::shows!(AclResolver {});
 impl AclResolver {
     /// Whether this is `acl.tokens.agent_recovery`, which no server knows.
     pub fn is_recovery(&self, secret: &str) -> bool {
-        let tokens = self.tokens.read().unwrap_or_else(PoisonError::into_inner);
-        !secret.is_empty() && tokens.recovery.as_deref() == Some(secret)
+        !secret.is_empty() && self.tokens().recovery.as_deref() == Some(secret)
     }
 
     /// Begins with the saved copy of the ACLs, if there is one.
@@ -157,6 +156,10 @@ impl AclResolver {
         self.copy.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn tokens(&self) -> RwLockReadGuard<'_, AgentTokens> {
+        self.tokens.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Whether access control is on: here, in the copy, or as the leader says.
     fn is_on(&self, copy: &AclReplica) -> bool {
         let wanted = self.config.switch.is_some_and(|switch| switch.is_on);
@@ -176,10 +179,8 @@ impl AclResolver {
     /// The time since the leader has last confirmed the copy. `None`: there is none.
     pub fn age(&self) -> Option<Duration> {
         let copy = self.copy();
-        if !self.is_on(&copy) {
-            return None;
-        }
-        copy.confirmed.map(|then| clock::now().duration_since(then).unwrap_or_default())
+        let confirmed = copy.confirmed.filter(|_| self.is_on(&copy));
+        confirmed.map(|then| clock::now().duration_since(then).unwrap_or_default())
     }
 
     /// What default allow means for an agent without a copy. `None`: nobody may do anything.
@@ -209,14 +210,10 @@ impl AclResolver {
             return Ok(copy.book.guest("the recovery token of this agent", &rules));
         }
         if !copy.is_usable() {
-            return match self.rules_without_copy() {
-                Some(rules) => Ok(copy.book.guest("an agent without a cluster", rules)),
-                None => {
-                    let why = self.store.trouble();
-                    let why = why.unwrap_or("see its log, and acl.enabled on the servers".into());
-                    Err(AccessError::NoCopy(why))
-                }
-            };
+            let hint = || "see its log, and acl.enabled on the servers".into();
+            let no_copy = || AccessError::NoCopy(self.store.trouble().unwrap_or_else(hint));
+            let rules = self.rules_without_copy().ok_or_else(no_copy)?;
+            return Ok(copy.book.guest("an agent without a cluster", rules));
         }
         let found = copy.book.who(secret, now_ms());
         let chosen = || {
@@ -258,7 +255,7 @@ impl AclResolver {
 
     /// For whom this agent takes those who ask over DNS.
     pub(crate) fn dns_caller(&self) -> Caller {
-        let tokens = self.tokens.read().unwrap_or_else(PoisonError::into_inner);
+        let tokens = self.tokens();
         let secret = tokens.dns.as_ref().or(tokens.default.as_ref());
         secret.map_or(Caller::Anybody, |secret| Caller::new(secret))
     }
@@ -279,8 +276,7 @@ impl AclResolver {
 
     /// The caller, or the one for whom this agent takes those without a token.
     pub fn caller(&self, caller: &Caller) -> Caller {
-        let tokens = self.tokens.read().unwrap_or_else(PoisonError::into_inner);
-        match (caller, &tokens.default) {
+        match (caller, &self.tokens().default) {
             (Caller::Anybody, Some(secret)) => Caller::new(secret),
             _ => caller.clone(),
         }
@@ -305,13 +301,8 @@ impl AclResolver {
             self.unsaved.notified().await;
             let (gate, dir) = (Arc::clone(self), dir.clone());
             let save = move || gate.kept.locked().save(&dir);
-            write_until_saved(save, |e| {
-                tracing::warn!(
-                    error = %e,
-                    "tokens not saved: {e} (trying again)"
-                )
-            })
-            .await;
+            let report = |e| tracing::warn!(error = %e, "tokens not saved: {e} (trying again)");
+            write_until_saved(save, report).await;
         }
     }
 
@@ -471,8 +462,7 @@ impl AclResolver {
     async fn ask_leader(self: &Arc<Self>, dir: Option<&Path>) {
         loop {
             // Also without ACLs: intentions and prepared queries must be here before an outage.
-            let has_leader = self.store.known_leader().is_some();
-            if has_leader {
+            if self.store.known_leader().is_some() {
                 let (query, reading) = next_acl_query(&self.copy(), self.is_confirmed());
                 let asked = self.store.query(&Caller::Anybody, query, reading).await;
                 if let Ok((index, Answer::Access { is_whole, records }, _)) = asked {
@@ -519,12 +509,7 @@ impl AclResolver {
         }
     }
 
-    fn update(
-        &self,
-        index: u64,
-        is_whole: bool,
-        records: Vec<(store::state::Key, hyper::body::Bytes)>,
-    ) {
+    fn update(&self, index: u64, is_whole: bool, records: Vec<(Key, Bytes)>) {
         let is_about_connections =
             is_whole || records.iter().any(|(key, _)| AclState::is_about_connections(key));
         let has_pairs = records.iter().any(|(key, _)| AclState::is_pair(key));

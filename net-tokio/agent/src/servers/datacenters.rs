@@ -22,7 +22,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Delivery, Store, StoreError};
+use super::{Delivery, Store, StoreError, other_servers};
 use crate::{
     pool::node::NodeHandle,
     rpc::{
@@ -87,7 +87,7 @@ impl Datacenters {
     }
 
     pub(crate) const fn keys(&self) -> &Keys {
-        self.links.keys()
+        &self.links.keys
     }
 
     /// The servers of a datacenter that are alive.
@@ -188,10 +188,8 @@ impl Datacenters {
     async fn answers(&self, server: NodeId, datacenter: &str) -> bool {
         let passed = Passed { datacenter: datacenter.to_owned(), asked: Asked::Ping };
         let request = Request::Pass(Caller::Anybody, Box::new(passed));
-        match self.links.send(server, request).await {
-            Some(answer) => answer.await == Ok(Response::Passed(Replied::Pong)),
-            None => false,
-        }
+        let Some(answer) = self.links.send(server, request).await else { return false };
+        answer.await == Ok(Response::Passed(Replied::Pong))
     }
 
     /// Whether there is such a datacenter. The name must be in lower case.
@@ -207,10 +205,8 @@ impl Datacenters {
 
     /// Whether a datacenter has been silent for so long that a question need not wait for it.
     fn is_lost(&self, datacenter: &str) -> bool {
-        self.ways
-            .locked()
-            .get(datacenter)
-            .is_some_and(|(_, last)| last.elapsed() > 3 * UNREACHABLE_TIMEOUT)
+        let ways = self.ways.locked();
+        ways.get(datacenter).is_some_and(|(_, last)| last.elapsed() > 3 * UNREACHABLE_TIMEOUT)
     }
 
     /// The datacenters except `own` that do not answer.
@@ -223,9 +219,11 @@ impl Datacenters {
         others.filter(is_silent).collect()
     }
 
-    /// Asks a datacenter. `repeats`: whether to ask again if the answer is lost.
-    async fn ask(&self, datacenter: &str, request: Request, repeats: bool) -> Response {
-        let datacenter = datacenter.to_ascii_lowercase();
+    /// Asks a datacenter. If the answer is lost, it asks again where that does no harm.
+    async fn ask(&self, caller: &Caller, passed: Passed) -> Response {
+        let datacenter = passed.datacenter.to_ascii_lowercase();
+        let repeats = passed.asked.can_repeat();
+        let request = Request::Pass(caller.clone(), Box::new(passed));
         if !self.knows(&datacenter) {
             return Response::NoPath(false);
         }
@@ -277,12 +275,10 @@ impl Store {
         datacenter: &str,
         asked: Asked,
     ) -> Result<Replied, StoreError> {
-        let repeats = asked.can_repeat();
         let passed = Passed { datacenter: datacenter.to_owned(), asked };
-        let request = Request::Pass(caller.clone(), Box::new(passed));
         let response = match self.datacenters() {
-            Some(all) => all.ask(datacenter, request, repeats).await,
-            None => self.pass_to_server(request, repeats).await,
+            Some(all) => all.ask(caller, passed).await,
+            None => self.pass_to_server(caller, passed).await,
         };
         match response {
             Response::Passed(reply) => Ok(reply),
@@ -295,20 +291,15 @@ impl Store {
 
     /// The names of all datacenters, the nearest first. Nothing if no server answers.
     pub(crate) async fn datacenter_names(&self) -> Vec<String> {
-        match self.datacenters() {
-            Some(all) => all.by_distance().await.into_iter().map(|d| d.name).collect(),
-            None => {
-                let own = self.view.load().label.to_string();
-                let (method, target) = ("GET".into(), "/v1/catalog/datacenters".into());
-                let asked =
-                    Asked::Http { method, target, headers: Vec::new(), body: Default::default() };
-                match self.pass(&Caller::Anybody, &own, asked).await {
-                    Ok(Replied::Http { body, .. }) => {
-                        serde_json::from_slice(&body).unwrap_or_default()
-                    }
-                    _ => Vec::new(),
-                }
-            }
+        if let Some(all) = self.datacenters() {
+            return all.by_distance().await.into_iter().map(|d| d.name).collect();
+        }
+        let own = self.view.load().label.to_string();
+        let (method, target) = ("GET".into(), "/v1/catalog/datacenters".into());
+        let asked = Asked::Http { method, target, headers: Vec::new(), body: Default::default() };
+        match self.pass(&Caller::Anybody, &own, asked).await {
+            Ok(Replied::Http { body, .. }) => serde_json::from_slice(&body).unwrap_or_default(),
+            _ => Vec::new(),
         }
     }
 
@@ -342,13 +333,14 @@ impl Store {
     }
 
     /// Asks the servers of this datacenter, one after the other.
-    async fn pass_to_server(&self, request: Request, repeats: bool) -> Response {
+    async fn pass_to_server(&self, caller: &Caller, passed: Passed) -> Response {
         let (view, start) = (self.view.load_full(), Instant::now());
-        let servers = view.live_servers().map(|m| m.record.id).filter(|id| *id != view.local_id);
+        let repeats = passed.asked.can_repeat();
+        let request = Request::Pass(caller.clone(), Box::new(passed));
         // A server that is alone knows no other datacenter. A client may have lost its servers.
         let is_alone = view.local().is_some_and(|m| m.record.role.is_server());
         let mut last = if is_alone { Response::NoPath(false) } else { refused() };
-        for server in servers {
+        for server in other_servers(&view) {
             match self.attempt_there(server, request.clone(), FORWARD_TIMEOUT, false).await {
                 // One that has just started knows less than the others.
                 Delivery::Answered(Response::NoPath(is_known)) => {
@@ -379,12 +371,8 @@ impl Store {
     ) -> Response {
         let own = self.view.load().label.clone();
         if !passed.datacenter.eq_ignore_ascii_case(own.as_str()) {
-            let Some(all) = self.datacenters().filter(|_| is_near) else {
-                return refused();
-            };
-            let (datacenter, repeats) = (passed.datacenter.clone(), passed.asked.can_repeat());
-            let request = Request::Pass(caller.clone(), Box::new(passed));
-            return all.ask(&datacenter, request, repeats).await;
+            let Some(all) = self.datacenters().filter(|_| is_near) else { return refused() };
+            return all.ask(caller, passed).await;
         }
         match (passed.asked, answers.upgrade()) {
             (Asked::Ping, _) => Response::Passed(Replied::Pong),

@@ -14,7 +14,7 @@ use store::{
 };
 use tokio::time::{Duration, Instant};
 
-use super::{REQUEST_TIMEOUT, Store};
+use super::{REQUEST_TIMEOUT, Store, leader_client::of_store};
 use crate::rpc::message::{Request, Response};
 
 /// Shortest time between two attempts to open the direct connection.
@@ -41,14 +41,10 @@ impl Store {
         let delivery = match via {
             None => self.attempt(leader, call, time, true).await,
             Some(via) => {
-                match Box::pin(self.attempt_there(via, Request::Forward(leader, call), time, false))
-                    .await
-                {
-                    Delivery::Answered(Response::Store(response)) => Delivery::Answered(response),
-                    Delivery::Answered(Response::NoPath(false)) | Delivery::NotSent => {
-                        Delivery::NotSent
-                    }
-                    Delivery::Answered(_) | Delivery::Lost => Delivery::Lost,
+                let request = Request::Forward(leader, call);
+                match Box::pin(self.attempt_there(via, request, time, false)).await {
+                    Delivery::Answered(Response::NoPath(false)) => Delivery::NotSent,
+                    delivery => of_store(delivery),
                 }
             }
         };

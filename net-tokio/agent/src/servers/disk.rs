@@ -32,7 +32,6 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// Number of encoded parts of a snapshot that wait to be written.
 const MAX_QUEUED_PARTS: usize = 2;
 
-/// What the thread has to do.
 #[derive(Debug)]
 enum Job {
     Write(Box<Write>),
@@ -42,7 +41,6 @@ enum Job {
 /// What is on disk when the agent starts.
 pub(super) type Found = Result<Option<Image>, DiskError>;
 
-/// The thread that writes.
 #[derive(Debug)]
 pub(super) struct Writer {
     jobs: mpsc::UnboundedSender<Job>,
@@ -70,13 +68,13 @@ impl Writer {
                 let image = disk.as_mut().map(Disk::load).transpose()?.flatten();
                 Ok((disk, image))
             });
-            let has_data = matches!(&loaded, Ok((_, Some(image))) if !image.entries.is_empty());
-            let (disk, sent) = match loaded {
-                Ok((disk, image)) => (disk, found.send(Ok(image))),
+            let (disk, image) = match loaded {
+                Ok(loaded) => loaded,
                 Err(e) => return drop(found.send(Err(e))),
             };
+            let has_data = image.as_ref().is_some_and(|image| !image.entries.is_empty());
             // It fails if the agent has stopped in the meantime.
-            if sent.is_ok() {
+            if found.send(Ok(image)).is_ok() {
                 let file = path.unwrap_or_default();
                 stats.file.get_or_init(|| file.clone());
                 let work =
@@ -111,7 +109,6 @@ impl Writer {
     }
 }
 
-/// The state of the thread.
 struct WriterState {
     disk: Option<Disk>,
     file: PathBuf,
@@ -195,11 +192,8 @@ impl WriterState {
         while let Some(Err(e)) = self.disk.as_mut().map(|disk| disk.write(writes)) {
             let e = Some(e.to_string());
             if let Some(e) = e.as_ref().filter(|_| *problem.borrow() != e) {
-                let file = self.file.display();
-                tracing::error!(
-                    path = %file, error = %e,
-                    "store: cannot write {file}, trying again: {e}"
-                );
+                let path = self.file.display();
+                tracing::error!(%path, error = %e, "store: cannot write {path}, trying again: {e}");
             }
             problem.send_replace(e);
             if done.is_closed() {
@@ -237,17 +231,13 @@ impl WriterState {
         }
         self.is_copying = disk.step().unwrap_or_else(|e| {
             // The log still has everything. The next snapshot follows when it has grown.
-            tracing::warn!(
-                path = %self.file.display(), error = %e,
-                "store: cannot write a snapshot to {}: {e}",
-                self.file.display()
-            );
+            let path = self.file.display();
+            tracing::warn!(%path, error = %e, "store: cannot write a snapshot to {path}: {e}");
             false
         });
     }
 }
 
-/// The file system of this host, for the store.
 struct HostFiles;
 
 #[derive(Debug)]

@@ -18,8 +18,8 @@ use store::{
         EnrolledHost, HOSTS, HostRequest,
         ops::{ConfirmServer, EnrollHost, Refusal, ServerReport, proof_of},
     },
-    server::{Request, Response},
-    state::{Answer, Command, Query},
+    server::Request,
+    state::Command,
     versions::FORWARDING,
 };
 use tokio::{
@@ -62,8 +62,6 @@ pub(crate) struct OwnHost {
     pub(crate) service_tokens: watch::Sender<BTreeSet<String>>,
 }
 
-store::shows!(OwnHost { standing });
-
 /// Why a host that is set up would not work in this cluster.
 fn obstacle(view: &View, node: &str, (host, from): (&Installation, IpAddr)) -> Option<String> {
     let own = view.bootstrap().quorum.as_ref().map(|quorum| quorum.cluster);
@@ -92,8 +90,7 @@ impl Store {
 
     /// The agent CA, if this is a server of such a cluster.
     pub(super) fn enrollment_ca(&self) -> Option<&Authority> {
-        let tls = self.keys().tls().filter(|tls| tls.is_enrolled)?;
-        tls.issuer.as_ref()?.settings.authority.as_ref()
+        self.keys().issuer().filter(|_| self.is_enrolled())?.settings.authority.as_ref()
     }
 
     /// What new hosts learn first. `None`: this agent enrolls none.
@@ -168,7 +165,6 @@ impl Store {
         Grant { keys: keys.collect(), servers: servers.take(16).collect(), ca }
     }
 
-    /// Answers the request on a connection.
     pub(super) async fn serve_enrollment(
         &self,
         stream: &mut dyn Duplex,
@@ -191,13 +187,8 @@ impl Store {
         loop {
             sleep(REAP_INTERVAL).await;
             let before = std::mem::take(&mut missing);
-            let (query, time) = (Query::Own(HOSTS.into()), REQUEST_TIMEOUT);
-            let request = Request::Query { query, is_stale: false, after: None, time, ack: None };
-            let Some(Response::Answer(_, Answer::Entries(all))) = self.ask_self(request).await
-            else {
-                continue;
-            };
-            for (_, entry) in all {
+            let all = self.own_entries(HOSTS, false, REQUEST_TIMEOUT).await;
+            for (_, entry) in all.unwrap_or_default() {
                 let host = EnrolledHost::of(&entry);
                 if !host.is_ephemeral || self.view.load().by_name(&host.node).is_some() {
                     continue;

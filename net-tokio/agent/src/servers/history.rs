@@ -69,10 +69,8 @@ impl Answer {
 /// Divides a span at multiples of [`STEP`].
 fn parts((from, to): Span) -> impl Iterator<Item = Span> {
     let width = ((to - from) / PARTS_PER_SPAN).next_multiple_of(STEP).max(STEP);
-    (0..)
-        .map(move |n| from + n * width)
-        .take_while(move |start| *start < to)
-        .map(move |start| (start, to.min(start + width)))
+    let starts = (0..).map(move |n| from + n * width).take_while(move |start| *start < to);
+    starts.map(move |start| (start, to.min(start + width)))
 }
 
 impl Store {
@@ -214,24 +212,17 @@ fn answer(history: &History, question: Question) -> Answer {
     let mut answer = Answer { since: log.since, gap: log.gap(), found: Vec::new() };
     match question {
         Question::Compare(spans) => {
-            answer.found = spans
-                .into_iter()
-                .map(|(span, sum)| {
-                    if log.sum(span) == sum {
-                        return Found::Same;
-                    }
-                    let copy = |(key, change): (&Key, &Change)| (key.clone(), change.clone());
-                    let changes: Vec<_> =
-                        log.within(span).map(copy).take(MAX_CHANGES_PER_SPAN + 1).collect();
-                    // What happened in one step is never divided.
-                    let is_small = changes.len() <= MAX_CHANGES_PER_SPAN || span.1 - span.0 <= STEP;
-                    if is_small {
-                        Found::Changes(log.within(span).map(copy).collect())
-                    } else {
-                        Found::Many
-                    }
-                })
-                .collect();
+            let copy = |(key, change): (&Key, &Change)| (key.clone(), change.clone());
+            // What happened in one step is never divided.
+            let is_small = |span: Span| {
+                log.within(span).nth(MAX_CHANGES_PER_SPAN).is_none() || span.1 - span.0 <= STEP
+            };
+            let compare = |(span, sum)| match log.sum(span) == sum {
+                true => Found::Same,
+                false if is_small(span) => Found::Changes(log.within(span).map(copy).collect()),
+                false => Found::Many,
+            };
+            answer.found = spans.into_iter().map(compare).collect();
         }
         Question::Offer(agent, mut new) => {
             new.retain(|(key, _)| answer.leaves(agent, key));

@@ -25,6 +25,15 @@ use crate::{
     rpc::{failures::LinkError, keys::ServerTls, message},
 };
 
+/// An answer that is not from a store leaves the request in doubt.
+pub(super) fn of_store(delivery: Delivery<message::Response>) -> Delivery {
+    match delivery {
+        Delivery::Answered(message::Response::Store(response)) => Delivery::Answered(response),
+        Delivery::NotSent => Delivery::NotSent,
+        Delivery::Answered(_) | Delivery::Lost => Delivery::Lost,
+    }
+}
+
 impl Store {
     /// Sends a request to the leader. Waits for a new one if necessary.
     ///
@@ -81,7 +90,7 @@ impl Store {
         let is_alive = |id| view.by_id(id).is_some_and(|m| m.status == Status::Alive);
         let own = self.raft_leader.locked().filter(|(id, _)| is_alive(*id));
         let (id, term) = own.into_iter().chain(told).max_by_key(|(_, term)| *term)?;
-        Some(KnownLeader { id, term, knows_write_ids: self.knows(id, NAMES) })
+        Some(KnownLeader { id, term, knows_write_ids: self.links.knows(id, NAMES) })
     }
 
     /// Adds the cause to an error. `obstacle`: why no leader can be elected.
@@ -105,11 +114,9 @@ impl Store {
                 Err(StoreError::Disk(name.unwrap_or_default().into(), why))
             }
             Response::Upgrade(servers) => {
-                let name = |id: &NodeId| {
-                    view.by_id(*id).map_or_else(
-                        || format!("{id} (gone; it is removed soon)"),
-                        |m| m.record.name.to_string(),
-                    )
+                let name = |id: &NodeId| match view.by_id(*id) {
+                    Some(m) => m.record.name.to_string(),
+                    None => format!("{id} (gone; it is removed soon)"),
                 };
                 let names: Vec<String> = servers.iter().map(name).collect();
                 Err(StoreError::Upgrade(names.join(", ")))
@@ -177,11 +184,7 @@ impl Store {
         if let Request::Query { ack, .. } = &mut call.request {
             *ack = *self.ack.locked();
         }
-        match Box::pin(self.attempt_there(server, call.into(), time, leads)).await {
-            Delivery::Answered(message::Response::Store(response)) => Delivery::Answered(response),
-            Delivery::NotSent => Delivery::NotSent,
-            Delivery::Answered(_) | Delivery::Lost => Delivery::Lost,
-        }
+        of_store(Box::pin(self.attempt_there(server, call.into(), time, leads)).await)
     }
 
     /// Sends a request to another agent, which is a server. `leads`: it has to be the leader.
@@ -193,7 +196,7 @@ impl Store {
         leads: bool,
     ) -> Delivery<message::Response> {
         let since = request.since();
-        if since > RELEASED && !self.knows(server, since) {
+        if since > RELEASED && !self.links.knows(server, since) {
             return Delivery::Answered(Response::Upgrade(vec![server]).into());
         }
         let sent = self.links.send(server, request).await;

@@ -88,7 +88,6 @@ impl Leaf {
     }
 }
 
-/// What is known of the certificates.
 #[derive(Debug, Default)]
 struct LeafCache {
     /// The latest one of each service.
@@ -314,14 +313,8 @@ async fn apply(
     };
     let content = read_authority(&certificate);
     let content = content.ok_or_else(|| broken("the leader has sent none".into()))?;
-    Ok(Leaf {
-        key: key.serialize_pem(),
-        certificate,
-        content,
-        index: now_ms(),
-        root: root.to_owned(),
-        received: now_ms() / 1000,
-    })
+    let (key, root, now) = (key.serialize_pem(), root.to_owned(), now_ms());
+    Ok(Leaf { key, certificate, content, index: now, root, received: now / 1000 })
 }
 
 /// Random bytes for new IDs.

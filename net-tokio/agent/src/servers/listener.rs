@@ -11,6 +11,7 @@ use std::{
 };
 
 use quorate_base::{limit::ConnectionLimit, task};
+use quorate_catalog::view::Member;
 use quorate_core::NodeId;
 use quorate_host::{
     net::{TcpListener, TcpStream},
@@ -62,20 +63,17 @@ pub(super) async fn listen(port: ServerPort, mut listener: TcpListener, most: us
     // Connections end with this task: the process may start another agent.
     let running = tokio::sync::watch::Sender::new(());
     loop {
-        let accepted = match timeout(ADDRESS_POLL_INTERVAL, listener.accept()).await {
-            Ok(accepted) => accepted,
+        let (stream, from) = match timeout(ADDRESS_POLL_INTERVAL, listener.accept()).await {
+            Ok(Ok(accepted)) => accepted,
+            Ok(Err(e)) => {
+                tracing::warn!(error = %e, "store: cannot accept a connection: {e}");
+                sleep(ADDRESS_POLL_INTERVAL).await;
+                continue;
+            }
             Err(_) => {
                 if follows {
                     follow(&port.node, &mut listener);
                 }
-                continue;
-            }
-        };
-        let (stream, from) = match accepted {
-            Ok(accepted) => accepted,
-            Err(e) => {
-                tracing::warn!(error = %e, "store: cannot accept a connection: {e}");
-                sleep(ADDRESS_POLL_INTERVAL).await;
                 continue;
             }
         };
@@ -106,9 +104,7 @@ pub(super) async fn listen(port: ServerPort, mut listener: TcpListener, most: us
 fn follow(node: &NodeHandle, listener: &mut TcpListener) {
     let (Ok(bound), view) = (listener.local_addr(), node.view()) else { return };
     let own = view.local().map(|m| m.record.addr.ip()).filter(|ip| *ip != bound.ip());
-    if let Some(Ok(moved)) =
-        own.map(|ip: IpAddr| TcpListener::bind(SocketAddr::new(ip, bound.port())))
-    {
+    if let Some(Ok(moved)) = own.map(|ip| TcpListener::bind(SocketAddr::new(ip, bound.port()))) {
         *listener = moved;
     }
 }
@@ -120,7 +116,6 @@ struct Accepted {
     purpose: Purpose,
     /// Whether the agent on the other side is in this datacenter.
     is_near: bool,
-    /// Whether it may take part in Raft.
     may_replicate: bool,
 }
 
@@ -128,15 +123,10 @@ struct Accepted {
 /// not say it, and are known by their address or by the gossip key.
 fn is_member(pool: &NodeHandle, ip: IpAddr, named: Option<NodeId>, has_key: bool) -> bool {
     let view = pool.view();
-    let has_address = view.by_ip(ip).is_some_and(|m| m.external.is_none());
+    let is_agent = |m: Option<&Member>| m.is_some_and(|m| m.external.is_none());
+    let is_known = has_key || is_agent(view.by_ip(ip));
     let is_allowed = pool.allowed.is_empty() || pool.allowed.iter().any(|net| net.contains(&ip));
-    match named {
-        Some(id) => {
-            view.by_id(id).is_some_and(|m| m.external.is_none())
-                && (has_key || has_address || is_allowed)
-        }
-        None => has_key || has_address,
-    }
+    named.map_or(is_known, |id| is_agent(view.by_id(id)) && (is_known || is_allowed))
 }
 
 /// Fails if the agent at the other end is no member. `is_near`: it speaks for this datacenter.
@@ -208,34 +198,37 @@ async fn begin(
     };
     let own = &node.info.label;
     let mut circles = vec![PoolCredentials { label: own, keys: keys.as_ref() }];
-    circles.extend(
-        others
-            .iter()
-            .map(|(view, keys)| PoolCredentials { label: &view.label, keys: keys.as_ref() }),
-    );
+    if let Some((view, keys)) = &others {
+        circles.push(PoolCredentials { label: &view.label, keys: keys.as_ref() });
+    }
     let admit = |label, named| admit(port, from, label == own, named);
     let (rd, wr, label, purpose) = link::answer(connection, &circles, purpose, admit).await?;
     if purpose == Purpose::Stream {
-        link::be_patient(&socket)?;
+        // The other side of a stream may read slowly.
+        socket.set_user_timeout(link::STREAM_DEAD_PEER_TIMEOUT)?;
     }
     Ok(Some(Accepted { rd, wr, purpose, is_near: label == own, may_replicate }))
 }
 
 async fn serve(port: &Arc<ServerPort>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
     let Some(accepted) = begin(port, stream, from).await? else { return Ok(()) };
-    let Accepted { mut rd, wr, purpose, is_near, may_replicate } = accepted;
+    let Accepted { mut rd, mut wr, purpose, is_near, may_replicate } = accepted;
     if purpose == Purpose::Stream {
         stream::answer(&port.answers, rd, wr, is_near).await;
         return Ok(());
     }
-    let (answers, waiting) = mpsc::channel(64);
-    let sender = tokio::spawn(answer(wr, waiting));
+    let (answers, mut waiting) = mpsc::channel(64);
+    let sender = tokio::spawn(async move {
+        let encode = |(number, response)| encode_response(number, &response);
+        wr.send_all(waiting.recv().await, &mut waiting, encode).await
+    });
     let result = loop {
         let message = match rd.receive().await {
             Ok(bytes) => decode_message(&bytes),
             Err(e) => break Err(e),
         };
-        if purpose == Purpose::Certificate && !is_application(&message) {
+        let is_application = matches!(message, Received::Request(_, Request::Sign(_)));
+        if purpose == Purpose::Certificate && !is_application {
             break Err(invalid("it only wanted a certificate"));
         }
         if !is_near && !is_question(&message) {
@@ -285,10 +278,6 @@ fn is_question(message: &Received) -> bool {
     }
 }
 
-fn is_application(message: &Received) -> bool {
-    matches!(message, Received::Request(_, Request::Sign(_)))
-}
-
 /// Answers a request. `is_near`: the agent that sends it is in this datacenter.
 async fn respond(port: &ServerPort, from: SocketAddr, request: Request, is_near: bool) -> Response {
     let store = &port.store;
@@ -302,12 +291,10 @@ async fn respond(port: &ServerPort, from: SocketAddr, request: Request, is_near:
         Request::ForwardHistory(leader, question) => {
             Box::pin(store.forward_history(leader, question)).await
         }
-        Request::Sign(application) => {
-            match store.keys().tls().and_then(|tls| tls.issuer.as_ref()) {
-                Some(issuer) => store.answer_application(issuer, from.ip(), &application).await,
-                None => server::Response::NotLeader.into(),
-            }
-        }
+        Request::Sign(application) => match store.keys().issuer() {
+            Some(issuer) => store.answer_application(issuer, from.ip(), &application).await,
+            None => server::Response::NotLeader.into(),
+        },
     }
 }
 
@@ -348,17 +335,6 @@ async fn encoded(index: u64, state: State) -> server::Response {
                 .into(),
         ),
     }
-}
-
-async fn answer(mut wr: Writer, mut waiting: mpsc::Receiver<(u64, Response)>) -> io::Result<()> {
-    while let Some((number, response)) = waiting.recv().await {
-        wr.send(encode_response(number, &response)).await?;
-        while let Ok((number, response)) = waiting.try_recv() {
-            wr.send(encode_response(number, &response)).await?;
-        }
-        wr.flush().await?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

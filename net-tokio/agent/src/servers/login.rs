@@ -44,8 +44,6 @@ pub(crate) struct Logins {
     known: Mutex<JwksCache>,
 }
 
-store::shows!(Logins {});
-
 impl Logins {
     /// Answers a question of the store. It takes some seconds if another system does not answer.
     ///
@@ -61,8 +59,10 @@ impl Logins {
                 Identity::default()
             }
             (Config::Kubernetes(kubernetes), Some(token)) => review(&kubernetes, &token).await?,
-            (Config::Kubernetes(kubernetes), None) => {
-                check(&kubernetes)?;
+            (Config::Kubernetes(Kubernetes { authority, token, .. }), None) => {
+                // The configuration is checked without asking Kubernetes.
+                fetch::cas(&authority).map_err(LoginError::InvalidCa)?;
+                Signed::parse(&token).map_err(LoginError::InvalidReviewerToken)?;
                 Identity::default()
             }
         };
@@ -76,8 +76,7 @@ impl Logins {
             return Err(LoginError::Algorithm(signed.algorithm));
         }
         for oldest in [JWKS_TTL, MIN_JWKS_INTERVAL] {
-            let keys = self.keys(&jwt.keys, oldest).await;
-            let keys = keys.map_err(LoginError::NoKeys)?;
+            let keys = self.keys(&jwt.keys, oldest).await.map_err(LoginError::NoKeys)?;
             if let Some(claims) = signed.verify(&keys) {
                 let claims = claims.map_err(LoginError::MalformedClaims)?;
                 let now = i64::try_from(now_ms() / 1000).unwrap_or(i64::MAX);
@@ -111,8 +110,7 @@ impl Logins {
         if let Some((_, keys)) = last.as_ref().filter(|(then, _)| then.elapsed() < oldest) {
             return Ok(Arc::clone(keys));
         }
-        let fetched = fetch_keys(source).await;
-        match (fetched, last) {
+        match (fetch_keys(source).await, last) {
             (Ok(keys), _) => {
                 let mut all = self.known.locked();
                 all.retain(|_, (then, _)| then.elapsed() < JWKS_TTL);
@@ -162,13 +160,6 @@ fn place_of_keys<'a>(provider: &str, about: &'a Value) -> Result<&'a str, Discov
         return Err(DiscoveryError::PlainHttp(place.into()));
     }
     Ok(place)
-}
-
-/// Checks the configuration for Kubernetes, as far as this is possible without asking it.
-fn check(kubernetes: &Kubernetes) -> Result<(), LoginError> {
-    fetch::cas(&kubernetes.authority).map_err(LoginError::InvalidCa)?;
-    Signed::parse(&kubernetes.token).map_err(LoginError::InvalidReviewerToken)?;
-    Ok(())
 }
 
 /// Asks Kubernetes whose token it is.

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use quorate_base::text::escape;
 use quorate_host::sync::Lock as _;
 use store::{
-    access::{Caller, NOBODY},
+    access::Caller,
     manage::{
         Manage, Managed, News, UNKNOWN_TOKEN,
         ops::{
@@ -27,7 +27,6 @@ const UNKNOWN_TOKEN_TTL: Duration = Duration::from_secs(10);
 /// Number of such tokens.
 const MAX_UNKNOWN_TOKENS: usize = 1024;
 
-/// Why nothing is replicated from the primary datacenter.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ReplicationError {
     #[error("acl.tokens.replication is not set")]
@@ -111,44 +110,6 @@ impl Store {
         request: &Manage,
     ) -> Response {
         let answer = self.ask_primary(caller, primary, request).await;
-        self.follow_change(caller, primary, request).await;
-        Response::Managed(0, answer)
-    }
-
-    /// Asks who has a token that is unknown here. Returns whether it is known now.
-    pub(super) async fn learn_token(&self, caller: &Caller) -> bool {
-        let secret = caller.secret();
-        let name = {
-            let mut keeper = self.keeper.locked();
-            keeper.unknown.retain(|_, then| then.elapsed() < UNKNOWN_TOKEN_TTL);
-            match &keeper.name {
-                Some(name) if !secret.is_empty() && !keeper.unknown.contains_key(secret) => {
-                    name.clone()
-                }
-                _ => return false,
-            }
-        };
-        match Box::pin(self.follow(ReplicationScope::Used(Some(secret)), &name)).await {
-            Ok(true) => true,
-            Ok(false) => {
-                let mut keeper = self.keeper.locked();
-                if keeper.unknown.len() < MAX_UNKNOWN_TOKENS {
-                    keeper.unknown.insert(secret.to_owned(), Instant::now());
-                }
-                false
-            }
-            Err(why) => {
-                tracing::debug!(
-                    node = %name, error = %why,
-                    "a token is unknown here, and {name} does not say more: {why}"
-                );
-                false
-            }
-        }
-    }
-
-    /// Takes over what a client has changed with a request to the datacenter that keeps the tokens.
-    async fn follow_change(&self, caller: &Caller, primary: &str, request: &Manage) {
         let (is_partial, copier) = {
             let keeper = self.keeper.locked();
             (keeper.name.is_some(), keeper.copier.clone())
@@ -158,8 +119,34 @@ impl Store {
             true => ReplicationScope::All(caller),
             false => ReplicationScope::Connections(&copier),
         };
-        // The next look repeats it.
+        // If the change is not copied now, the next look repeats it.
         let _ = Box::pin(self.follow(what, primary)).await;
+        Response::Managed(0, answer)
+    }
+
+    /// Asks who has a token that is unknown here. Returns whether it is known now.
+    pub(super) async fn learn_token(&self, caller: &Caller) -> bool {
+        let secret = caller.secret();
+        let name = {
+            let mut keeper = self.keeper.locked();
+            keeper.unknown.retain(|_, then| then.elapsed() < UNKNOWN_TOKEN_TTL);
+            keeper.name.clone().filter(|_| !keeper.unknown.contains_key(secret))
+        };
+        let Some(name) = name.filter(|_| !secret.is_empty()) else { return false };
+        match Box::pin(self.follow(ReplicationScope::Used(Some(secret)), &name)).await {
+            Ok(true) => return true,
+            Ok(false) => {
+                let mut keeper = self.keeper.locked();
+                if keeper.unknown.len() < MAX_UNKNOWN_TOKENS {
+                    keeper.unknown.insert(secret.to_owned(), Instant::now());
+                }
+            }
+            Err(why) => tracing::debug!(
+                node = %name, error = %why,
+                "a token is unknown here, and {name} does not say more: {why}"
+            ),
+        }
+        false
     }
 
     /// Lets the datacenter that keeps the tokens and rules answer a request about them.
@@ -169,20 +156,13 @@ impl Store {
             target.push(if target.contains('?') { '&' } else { '?' });
             target += &format!("{}={}", escape(name), escape(value));
         }
-        let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
-        let asked = Asked::Http {
-            method: request.method.clone(),
-            target,
-            headers: vec![("x-consul-token".into(), token.into())],
-            body: request.body.clone().into(),
-        };
+        let asked =
+            Asked::http_as(caller, request.method.clone(), target, request.body.clone().into());
         match self.pass(caller, datacenter, asked).await {
             Ok(Replied::Http { status, body, .. }) => {
                 let body = String::from_utf8_lossy(&body).into_owned();
-                match status {
-                    500.. => Managed { status, body: format!("{datacenter}: {body}") },
-                    _ => Managed { status, body },
-                }
+                let body = if status >= 500 { format!("{datacenter}: {body}") } else { body };
+                Managed { status, body }
             }
             Ok(_) => Managed::failed("another datacenter has answered something else"),
             Err(e) => {

@@ -142,17 +142,16 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
     if let Some(peers) =
         data_dir.as_ref().map(|dir| dir.join(PEERS_FILE)).filter(|path| fs::exists(path))
     {
+        let path = peers.display();
         tracing::warn!(
-            path = %peers.display(),
-            "store: {} is not read; after the loss of a quorum, run 'quorate operator raft \
-             recover' on one remaining server, and remove the file",
-            peers.display()
+            %path,
+            "store: {path} is not read; after the loss of a quorum, run 'quorate operator raft \
+             recover' on one remaining server, and remove the file"
         );
     }
     let stats = Arc::clone(&store.stats);
     let (writer, found) = Writer::start(data_dir.map(|dir| dir.join(FILE)), stats)?;
     let (packet_tx, mut packets) = mpsc::channel(QUEUE_CAPACITY);
-    let peers = Peers::new(store.view.clone(), store.keys().clone());
     let driven = (node.clone(), Arc::clone(&store));
     let (stop, mut stopped) = oneshot::channel();
     let (opened_tx, opened) = oneshot::channel();
@@ -167,7 +166,7 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
             Ok(image) => {
                 driven.1.is_reading.store(false, Ordering::Relaxed);
                 drop(opened_tx.send(Ok(())));
-                let driver = Driver::new(driven, (image, control, reset), writer, peers);
+                let driver = Driver::new(driven, (image, control, reset), writer);
                 driver.run(packets, requests, stopped).await;
             }
             Err(e) => drop(opened_tx.send(Err(e))),
@@ -179,7 +178,6 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
     Ok(StoreServer { opened, stop, server, _listener: listener, _answers: answers })
 }
 
-/// A client that waits.
 #[derive(Debug)]
 struct Client {
     reply: oneshot::Sender<Response>,
@@ -211,7 +209,6 @@ impl Driver {
         (node, store): (NodeHandle, Arc<Store>),
         (image, control, reset): (Option<Image>, Control, Option<PathBuf>),
         writer: Writer,
-        peers: Peers,
     ) -> Self {
         let view = node.view();
         // Without random numbers, servers call elections at the same time, and again.
@@ -220,7 +217,7 @@ impl Driver {
             server: Server::new(image, lead::members(&view), settings).with_control(control),
             reset,
             writer,
-            peers,
+            peers: Peers::new(Arc::clone(&store.view), store.keys().clone()),
             members: view.members_version(),
             is_announcing: Arc::default(),
             has_skipped_rebase: false,
@@ -345,10 +342,8 @@ impl Driver {
     /// Marks failed servers as left if the log does not count them any more: they were replaced, or
     /// never voted.
     fn remove_replaced(&self, view: &View) {
-        let Some(state) = self.server.replica().filter(|r| r.is_serving()).map(Replica::state)
-        else {
-            return;
-        };
+        let state = self.server.replica().filter(|r| r.is_serving()).map(Replica::state);
+        let Some(state) = state.filter(|s| Autopilot::of(s).cleanup_dead_servers) else { return };
         let is_counted = |m: &Member| state.servers().iter().any(|(_, s)| s.node == m.record.id);
         let is_replaced = |m: &&Member| {
             let failed_for =
@@ -356,9 +351,6 @@ impl Driver {
             let is_lost = m.status == Status::Failed && m.record.role.is_server();
             is_lost && !is_counted(m) && failed_for() >= DEAD_SERVER_TIMEOUT
         };
-        if !Autopilot::of(state).cleanup_dead_servers {
-            return;
-        }
         for member in view.servers().filter(is_replaced) {
             let (node, store) = (self.node.clone(), Arc::clone(&self.store));
             let name = member.record.name.clone();
@@ -389,7 +381,7 @@ impl Driver {
     /// Does what the server wants.
     fn drain(&mut self) {
         while let Some(output) = self.server.poll() {
-            self.store.set_ack(self.server.ack());
+            *self.store.ack.locked() = self.server.ack();
             // Before the answer to a write, so that clients find it there.
             self.store.stats.set_progress(self.server.replica());
             match output {
@@ -455,11 +447,8 @@ fn log(view: &View, event: &Event) {
             );
         }
         Event::Elected(id, term) => {
-            tracing::info!(
-                node = %name(*id), %term,
-                "store leader elected: {} term={term}",
-                name(*id)
-            )
+            let node = name(*id);
+            tracing::info!(%node, %term, "store leader elected: {node} term={term}");
         }
         Event::Leaderless(obstacle) => {
             let why = obstacle.as_ref().map(|o| lead::explain(view, o));
@@ -475,12 +464,11 @@ fn log(view: &View, event: &Event) {
             tracing::warn!("store: continuing without the lost servers");
         }
         Event::Outdated(servers) => {
-            let names: Vec<_> = servers.iter().map(|id| name(*id)).collect();
+            let names = Vec::from_iter(servers.iter().map(|id| name(*id))).join(", ");
             tracing::error!(
-                names = %names.join(", "),
-                "acl: access control is not on yet, because these servers are too old: {} (upgrade \
-                 them)",
-                names.join(", ")
+                %names,
+                "acl: access control is not on yet, because these servers are too old: {names} \
+                 (upgrade them)"
             );
         }
         Event::Left => {}
@@ -492,20 +480,11 @@ fn log(view: &View, event: &Event) {
 
 /// Reads and removes the file with the index that lets the first token be created again. It must
 /// not count a second time.
-fn take_reset(path: &Path) -> Option<u64> {
-    let text = fs::read_to_string(path).ok()?;
-    let index = text.trim().parse().ok();
-    match (index, fs::remove_file(path)) {
-        (Some(_), Err(e)) => tracing::warn!(
-            path = %path.display(), error = %e,
-            "not removed: {}: {e}",
-            path.display()
-        ),
-        (None, _) => tracing::warn!(
-            path = %path.display(),
-            "no reset index in {}: it needs a number",
-            path.display()
-        ),
+fn take_reset(file: &Path) -> Option<u64> {
+    let (index, path) = (fs::read_to_string(file).ok()?.trim().parse().ok(), file.display());
+    match (index, fs::remove_file(file)) {
+        (Some(_), Err(e)) => tracing::warn!(%path, error = %e, "not removed: {path}: {e}"),
+        (None, _) => tracing::warn!(%path, "no reset index in {path}: it needs a number"),
         (Some(_), Ok(())) => {}
     }
     index

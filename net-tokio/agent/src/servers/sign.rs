@@ -13,7 +13,7 @@ use store::{
     limits::LimitError,
     manage::ops::{Refusal, RestoreAgentCas},
     server::{self, Request},
-    state::{AGENT_CAS, Answer, Command, Key, Op, Query, Verb},
+    state::{AGENT_CAS, Command, Key, Op, Verb},
 };
 use tokio::time::{Instant, sleep};
 
@@ -119,12 +119,7 @@ impl Store {
 
     /// The CAs of agents that are valid now. `None`: this agent is no server, or has no data yet.
     pub(super) async fn known_cas(&self) -> Option<Vec<StoredCa>> {
-        let (query, time) = (Query::Own(AGENT_CAS.into()), REQUEST_TIMEOUT);
-        let request = Request::Query { query, is_stale: true, after: None, time, ack: None };
-        let server::Response::Answer(_, Answer::Entries(all)) = self.ask_self(request).await?
-        else {
-            return None;
-        };
+        let all = self.own_entries(AGENT_CAS, true, REQUEST_TIMEOUT).await?;
         let all = all.iter().filter_map(|(key, entry)| {
             let since = key.strip_prefix(AGENT_CAS)?.parse().ok()?;
             let ca = Authority::from_pem(std::str::from_utf8(&entry.value).ok()?)?;
@@ -156,16 +151,16 @@ impl Store {
         if cas.is_empty() {
             return Ok(());
         }
-        match self.run(caller, RestoreAgentCas { cas: cas.to_vec() }).await? {
-            Ok(_) => {}
-            // During an upgrade, the cluster has these CAs anyway.
-            Err(Refusal::Unsupported(_)) => tracing::warn!(
+        let restored = self.run(caller, RestoreAgentCas { cas: cas.to_vec() }).await?;
+        // During an upgrade, the cluster has these CAs anyway.
+        if let Err(Refusal::Unsupported(_)) = restored {
+            tracing::warn!(
                 "snapshot: the CAs of agents are not restored: the leader is too old; if the \
                  servers are new, upgrade them and restore again"
-            ),
-            Err(e) => return Err(StoreError::Denied(e.to_string())),
+            );
+            return Ok(());
         }
-        Ok(())
+        restored.map(drop).map_err(|e| StoreError::Denied(e.to_string()))
     }
 
     /// Whether a server has lately shown a certificate from a CA that this agent does not know.
@@ -188,7 +183,7 @@ impl Store {
     /// of all CAs. Without a key, only the CAs that this agent knows as a server.
     pub async fn certify(&self, application: &Application) -> Result<String, CertifyError> {
         store::limits::check_certificate_names(&application.names)?;
-        let issuer = self.keys().tls().and_then(|tls| tls.issuer.as_ref());
+        let issuer = self.keys().issuer();
         let mut known = match issuer {
             Some(issuer) => self.agent_cas(issuer).await?.unwrap_or_default(),
             None => Vec::new(),
@@ -213,7 +208,7 @@ impl Store {
         let mut problem = CertifyError::NoServer;
         for server in view.live_servers().filter(|m| m.record.id != view.local_id) {
             let (id, name) = (server.record.id, server.record.name.to_string());
-            problem = if !self.knows(id, message::SINCE) {
+            problem = if !self.links.knows(id, message::SINCE) {
                 CertifyError::IssuerTooOld(name)
             } else {
                 match self.links.apply(id, application.clone()).await {

@@ -55,7 +55,6 @@ impl Summary {
         self.sum / (self.count as f64).max(1.0)
     }
 
-    /// The standard deviation.
     pub(crate) fn deviation(&self) -> f64 {
         let mean = self.mean();
         (self.squares / (self.count as f64).max(1.0) - mean * mean).max(0.0).sqrt()
@@ -71,12 +70,9 @@ impl Summary {
     }
 }
 
-/// The value of a metric.
 #[derive(Clone, Debug)]
 pub(crate) enum Value {
-    /// Goes up and down.
     Gauge(u64),
-    /// Only goes up.
     Counter(u64),
     /// Times in milliseconds.
     Summary(Box<Summary>),
@@ -103,7 +99,6 @@ pub struct StoreStats {
     snapshots: Mutex<Option<SnapshotStats>>,
 }
 
-/// How scheduled snapshots have gone.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SnapshotStats {
     /// In seconds since 1970.
@@ -171,7 +166,6 @@ impl StoreStats {
         *self.snapshots.locked()
     }
 
-    /// All metrics.
     pub(crate) fn metrics(&self) -> Vec<Metric> {
         let count = |c: &AtomicU64| Value::Counter(c.load(Ordering::Relaxed));
         let times = |t: &Times| Value::Summary(Box::new(t.0.locked().clone()));
@@ -179,37 +173,23 @@ impl StoreStats {
         let file = self.file.get().and_then(|file| fs::metadata(file).ok());
         let bytes = Value::Gauge(file.map_or(0, |file| file.len));
         let [follower, candidate, leader] = &self.roles;
-        all.extend([
-            ("quorate.store_file_bytes", "size of the store's file", bytes),
-            (
-                "consul.raft.apply",
-                "writes to the log by this server as leader",
-                count(&self.writes),
-            ),
-            ("consul.raft.state.follower", "how often it became a follower", count(follower)),
-            ("consul.raft.state.candidate", "how often it called an election", count(candidate)),
-            ("consul.raft.state.leader", "how often it was elected", count(leader)),
-            (
-                "consul.raft.commitTime",
-                "ms until a majority had a write of this leader",
-                times(&self.commits),
-            ),
-            (
-                "consul.raft.leader.dispatchLog",
-                "ms to write entries to this server's disk",
-                times(&self.disk_writes),
-            ),
-            (
-                "consul.raft.leader.lastContact",
-                "ms since this leader last heard from each follower",
-                times(&self.contacts),
-            ),
-        ]);
+        let mut add = |name, help, value| all.push((name, help, value));
+        add("quorate.store_file_bytes", "size of the store's file", bytes);
+        add("consul.raft.apply", "writes to the log by this server as leader", count(&self.writes));
+        add("consul.raft.state.follower", "how often it became a follower", count(follower));
+        add("consul.raft.state.candidate", "how often it called an election", count(candidate));
+        add("consul.raft.state.leader", "how often it was elected", count(leader));
+        let help = "ms until a majority had a write of this leader";
+        add("consul.raft.commitTime", help, times(&self.commits));
+        let help = "ms to write entries to this server's disk";
+        add("consul.raft.leader.dispatchLog", help, times(&self.disk_writes));
+        let help = "ms since this leader last heard from each follower";
+        add("consul.raft.leader.lastContact", help, times(&self.contacts));
         if let Some(SnapshotStats { last_success, failures }) = *self.snapshots.locked() {
             let help = "Unix time of the last scheduled snapshot that was saved and copied";
-            all.push(("quorate.snapshot_last_success", help, Value::Gauge(last_success)));
+            add("quorate.snapshot_last_success", help, Value::Gauge(last_success));
             let help = "failed attempts to save or copy a scheduled snapshot";
-            all.push(("quorate.snapshot_failures", help, Value::Counter(failures)));
+            add("quorate.snapshot_failures", help, Value::Counter(failures));
         }
         all
     }

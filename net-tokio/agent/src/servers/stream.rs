@@ -8,14 +8,14 @@ use std::{
 };
 
 use quorate_base::task;
-use quorate_catalog::{lead::obstacle, view::View};
+use quorate_catalog::lead::obstacle;
 use quorate_core::NodeId;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split},
     time::{Instant, sleep, timeout},
 };
 
-use super::{Answers, LEADER_POLL_INTERVAL, LEADER_TIMEOUT, Store, StoreError};
+use super::{Answers, LEADER_POLL_INTERVAL, LEADER_TIMEOUT, Store, StoreError, other_servers};
 use crate::rpc::{
     link::{Purpose, Reader, Writer},
     remote::{Links, Route},
@@ -30,10 +30,6 @@ const PART_BYTES: usize = 64 << 10;
 const LINGER: Duration = Duration::from_secs(2);
 /// Time for a connection to another datacenter.
 const WAN_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-
-fn knows_streams(view: &View, server: NodeId) -> bool {
-    view.by_id(server).is_some_and(|m| m.record.protocol.1 >= STREAMS_SINCE)
-}
 
 /// Sends a stream in messages, until it ends.
 async fn send(mut from: ReadHalf<DuplexStream>, wr: &mut Writer) -> io::Result<()> {
@@ -79,11 +75,9 @@ pub(super) async fn answer(answers: &Weak<dyn Answers>, rd: Reader, wr: Writer, 
 }
 
 impl Links {
-    /// Opens a stream to a server.
     async fn stream(&self, server: NodeId) -> Option<DuplexStream> {
-        let (view, keys) = (self.view(), self.keys());
-        let route = Route::of(&view.load(), server)?;
-        let (rd, wr) = route.connect(view, keys, Purpose::Stream).await.ok()?;
+        let route = Route::of(&self.view.load(), server)?;
+        let (rd, wr) = self.connect(route, Purpose::Stream).await.ok()?;
         let (own, other) = duplex(PART_BYTES);
         task::spawn(pump(rd, wr, other));
         Some(own)
@@ -102,7 +96,7 @@ impl Store {
                 false => self.known_leader().map(|leader| leader.id),
             };
             if let Some(server) = server {
-                if server == view.local_id || !knows_streams(&view, server) {
+                if server == view.local_id || !self.links.knows(server, STREAMS_SINCE) {
                     return None;
                 }
                 // Another server asks the leader, and adds the agent CAs itself.
@@ -125,10 +119,9 @@ impl Store {
     /// `None`: it is too old.
     pub async fn stream_to(&self, datacenter: &str) -> Result<Option<DuplexStream>, StoreError> {
         let Some(all) = self.datacenters().map(Arc::clone) else {
-            let view = self.view.load_full();
-            let servers =
-                view.live_servers().map(|m| m.record.id).filter(|id| *id != view.local_id);
-            let (new, old): (Vec<_>, Vec<_>) = servers.partition(|id| knows_streams(&view, *id));
+            let knows_streams = |id: &NodeId| self.links.knows(*id, STREAMS_SINCE);
+            let (new, old): (Vec<_>, Vec<_>) =
+                other_servers(&self.view.load()).partition(knows_streams);
             for server in new {
                 if let Some(stream) = self.links.stream(server).await {
                     return Ok(Some(stream));
@@ -146,7 +139,7 @@ impl Store {
         let end = Instant::now() + WAN_CONNECT_TIMEOUT;
         while Instant::now() < end {
             if let Some(server) = all.way(&name) {
-                if !knows_streams(&all.node().view(), server) {
+                if !all.links.knows(server, STREAMS_SINCE) {
                     return Ok(None);
                 }
                 if let Some(stream) = all.links.stream(server).await {

@@ -19,8 +19,7 @@ impl Datacenters {
     /// Keeps accepting the certificates of a datacenter. Returns if this server has none from its
     /// cluster.
     pub(super) async fn keep_trust(self: Arc<Self>, datacenter: String) {
-        let issuer = self.keys().tls().and_then(|tls| tls.issuer.as_ref());
-        let Some(issuer) = issuer.filter(|issuer| issuer.serves_servers) else { return };
+        let Some(issuer) = self.keys().issuer().filter(|i| i.serves_servers) else { return };
         let usual = MAX_POLL_INTERVAL.min(issuer.settings.lifetime / 12);
         loop {
             let due = Instant::now() + usual;
@@ -41,17 +40,13 @@ impl Datacenters {
 
     /// Asks a datacenter for its CAs until it answers, or issues no certificates.
     pub(super) async fn begin_trust(&self, datacenter: &str) {
-        let Some(tls) = self.keys().tls() else { return };
-        if tls.issuer.as_ref().is_none_or(|issuer| !issuer.serves_servers) {
-            return;
-        }
+        let is_issuer = self.keys().issuer().is_some_and(|issuer| issuer.serves_servers);
+        let Some(tls) = self.keys().tls().filter(|_| is_issuer) else { return };
         for turn in 0.. {
             let servers = self.servers(datacenter);
             let Some(server) = servers.get(turn % servers.len().max(1)) else { return };
             match self.links.apply(*server, Application::for_authorities()).await {
-                Ok(Response::Signed(cas)) => {
-                    return tls.certificates.trust(datacenter, cas).await;
-                }
+                Ok(Response::Signed(cas)) => return tls.certificates.trust(datacenter, cas).await,
                 Ok(Response::Store(server::Response::NotLeader)) => return,
                 _ => sleep(RETRY_BACKOFF).await,
             }

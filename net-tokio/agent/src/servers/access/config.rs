@@ -55,17 +55,11 @@ impl AgentTokens {
     /// Those that were set over HTTP.
     pub(super) fn kept(dir: &Path) -> Self {
         let path = dir.join(TOKENS_FILE);
-        let read = match fs::read(&path) {
-            Ok(bytes) => from_json(&bytes).map_err(|e| e.to_string()),
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Self::default(),
-            Err(e) => Err(e.to_string()),
-        };
-        read.unwrap_or_else(|e| {
-            tracing::warn!(
-                path = %path.display(), error = %e,
-                "tokens not read: {}: {e}; set them again",
-                path.display()
-            );
+        fs::read(&path).and_then(|bytes| from_json(&bytes)).unwrap_or_else(|e| {
+            if e.kind() != std::io::ErrorKind::NotFound {
+                let path = path.display();
+                tracing::warn!(%path, error = %e, "tokens not read: {path}: {e}; set them again");
+            }
             Self::default()
         })
     }

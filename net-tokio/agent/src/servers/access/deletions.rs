@@ -28,13 +28,10 @@ impl Deletions {
     /// Reads the copy of an earlier run, without the tokens that were deleted after it was saved.
     pub(super) fn load_copy(&self, dir: &Path) -> Option<AclReplica> {
         let (mut copy, path) = (file::load(dir)?, dir.join(FILE));
-        let content: Content = match fs::read(&path).and_then(|bytes| from_json(&bytes)) {
+        let read = fs::read(&path).and_then(|bytes| from_json::<Content>(&bytes));
+        let content = match read.inspect_err(|e| file::warn_unless_missing(&path, e)) {
             Ok(content) => content,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Some(copy),
-            Err(e) => {
-                file::warn_unreadable(&path, &e);
-                return None;
-            }
+            Err(e) => return (e.kind() == io::ErrorKind::NotFound).then_some(copy),
         };
         content.tokens.keys().for_each(|key| copy.book.set(key, &[]));
         // A restore may have brought them back.

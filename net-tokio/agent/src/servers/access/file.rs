@@ -27,7 +27,6 @@ pub(super) const FILE: &str = "access.json";
 /// everything.
 pub(super) const UNVERIFIED: u64 = 1;
 
-/// The copy in a file.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Saved<T> {
     pub(super) index: u64,
@@ -40,7 +39,6 @@ pub(super) struct Saved<T> {
     entries: T,
 }
 
-/// The entries to write.
 pub(super) struct Written(RefCell<Box<dyn Iterator<Item = (String, Vec<u8>)>>>);
 
 impl Serialize for Written {
@@ -52,7 +50,6 @@ impl Serialize for Written {
     }
 }
 
-/// What was read.
 struct Read(AclState);
 
 impl<'de> Deserialize<'de> for Read {
@@ -80,22 +77,17 @@ impl<'de> Visitor<'de> for Read {
 /// log. The servers have it, too.
 pub(super) fn load(dir: &Path) -> Option<AclReplica> {
     let path = dir.join(FILE);
-    match read(&path) {
-        Ok(copy) => Some(copy),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => None,
-        Err(e) => {
-            warn_unreadable(&path, &e);
-            None
-        }
-    }
+    read(&path).inspect_err(|e| warn_unless_missing(&path, e)).ok()
 }
 
-pub(super) fn warn_unreadable(path: &Path, e: &io::Error) {
-    let path = path.display();
-    tracing::warn!(
-        %path, error = %e,
-        "access rules not read: {path}: {e} (fetching them from the servers)"
-    );
+pub(super) fn warn_unless_missing(path: &Path, e: &io::Error) {
+    if e.kind() != io::ErrorKind::NotFound {
+        let path = path.display();
+        tracing::warn!(
+            %path, error = %e,
+            "access rules not read: {path}: {e} (fetching them from the servers)"
+        );
+    }
 }
 
 fn read(path: &Path) -> io::Result<AclReplica> {
@@ -103,13 +95,10 @@ fn read(path: &Path) -> io::Result<AclReplica> {
     let is_verified = Checksum::JSON.verify_file(&file)?;
     file.rewind()?;
     let saved: Saved<Read> = serde_json::from_reader(BufReader::new(file))?;
+    let is_trusted = is_verified && saved.has_revocations;
     Ok(AclReplica {
         book: saved.entries.0,
-        index: if is_verified && saved.has_revocations {
-            saved.index
-        } else {
-            saved.index.min(UNVERIFIED)
-        },
+        index: if is_trusted { saved.index } else { saved.index.min(UNVERIFIED) },
         confirmed: Some(UNIX_EPOCH + Duration::from_millis(saved.confirmed)),
     })
 }

@@ -1,6 +1,6 @@
 //! What this datacenter copies from the one that keeps tokens and rules for all.
 
-use std::{sync::PoisonError, time::Duration};
+use std::time::Duration;
 
 use store::access::Caller;
 use tokio::time::{Instant, sleep};
@@ -28,23 +28,19 @@ impl ReplicationLogger {
     fn tell(&mut self, primary: &str, result: Option<ReplicationError>) {
         let what = self.what;
         match &result {
-            Some(why @ ReplicationError::NoToken) if result != self.last => {
-                tracing::info!(
-                    subject = %what, datacenter = %primary, error = %why,
-                    "this datacenter has its own {what}, not those of {primary}: {why}"
-                );
-            }
-            Some(why) if result != self.last => {
-                tracing::warn!(
-                    subject = %what, datacenter = %primary, error = %why,
-                    "{what} of {primary} are not copied: {why}"
-                );
-            }
-            None if self.last.is_some() => tracing::info!(
+            _ if result == self.last => {}
+            Some(why @ ReplicationError::NoToken) => tracing::info!(
+                subject = %what, datacenter = %primary, error = %why,
+                "this datacenter has its own {what}, not those of {primary}: {why}"
+            ),
+            Some(why) => tracing::warn!(
+                subject = %what, datacenter = %primary, error = %why,
+                "{what} of {primary} are not copied: {why}"
+            ),
+            None => tracing::info!(
                 subject = %what, datacenter = %primary,
                 "{what} of {primary} are copied again"
             ),
-            _ => {}
         }
         self.last = result;
     }
@@ -63,14 +59,12 @@ impl AclResolver {
         let mut tokens = ReplicationLogger::new("tokens and policies");
         let mut rules = ReplicationLogger::new("rules and authorities for connections");
         let mut latest = None::<Instant>;
-        let replication =
-            || self.tokens.read().unwrap_or_else(PoisonError::into_inner).replication.clone();
         for pause in std::iter::once(Duration::ZERO).chain(std::iter::repeat(REPLICATION_INTERVAL))
         {
             sleep(pause).await;
             let view = self.published.view.load();
             let leads = view.lead().is_some_and(|(leader, _)| leader == view.local_id);
-            let token = replication();
+            let token = self.tokens().replication.clone();
             let caller = token.as_deref().map_or(Caller::Anybody, Caller::new);
             let (is_controlled, has_token) = (self.is_controlled(), token.is_some());
             let is_partial = is_controlled && !has_token;

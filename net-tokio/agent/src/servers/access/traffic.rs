@@ -29,7 +29,6 @@ const MAX_PAIRS_PER_REQUEST: usize = 500;
 /// Time until the leader is asked again, if it has not taken a request.
 const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
-/// What proxies have reported.
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     /// The sums and the second of the last report, by source, destination and side.

@@ -17,7 +17,6 @@ const CAPACITY: Capacity = Capacity {
     consequence: "further services get none from this agent",
 };
 
-/// Why a service gets no certificate from this agent.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AdmitError {
     #[error(transparent)]
@@ -29,7 +28,6 @@ pub(super) enum AdmitError {
     Full,
 }
 
-/// See the module documentation.
 #[derive(Debug)]
 pub(super) struct ActiveServices(BoundedCache<String, ()>);
 
@@ -46,10 +44,7 @@ impl ActiveServices {
     /// Its name is too long, or too many others need theirs.
     pub(super) fn admit(&mut self, service: &str) -> Result<(), AdmitError> {
         check_length("the service name", service, MAX_NAME_BYTES)?;
-        if self.0.insert(service.to_owned(), (), 0) {
-            return Ok(());
-        }
-        Err(AdmitError::Full)
+        if self.0.insert(service.to_owned(), (), 0) { Ok(()) } else { Err(AdmitError::Full) }
     }
 }
 

@@ -44,7 +44,6 @@ pub(crate) enum LoginError {
     Annotation(FetchError),
 }
 
-/// Why an auth method has no public keys.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum KeySourceError {
     #[error("error parsing public key JWTValidationPubKeys[{0}]: {1}")]

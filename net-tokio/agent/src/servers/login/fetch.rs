@@ -3,7 +3,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use http_body_util::{BodyExt, Limited};
-use hyper::{StatusCode, Uri, http::uri::InvalidUri};
+use hyper::{Response, StatusCode, Uri, body::Incoming, http::uri::InvalidUri};
 use quorate_base::{
     connect::Limit,
     request::{HandshakeError, Outgoing, Secure, Secured, SendError, redirect, send},
@@ -23,7 +23,6 @@ const ACCEPTED_TYPES: &str = "application/json, application/jwk-set+json, */*;q=
 /// Most bytes of an answer.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-/// A request has failed.
 #[derive(Debug, thiserror::Error)]
 #[error("{url}: {cause}")]
 pub(crate) struct FetchError {
@@ -31,7 +30,6 @@ pub(crate) struct FetchError {
     cause: FetchFailure,
 }
 
-/// Why it has failed.
 #[derive(Debug, thiserror::Error)]
 enum FetchFailure {
     #[error("invalid URL: {0}")]
@@ -50,7 +48,6 @@ enum FetchFailure {
     Json(serde_json::Error),
 }
 
-/// Why a PEM text has no usable CA certificates.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CaPemError {
     #[error("there is no certificate in it")]
@@ -61,7 +58,6 @@ pub(crate) enum CaPemError {
     Invalid(#[from] Error),
 }
 
-/// A request.
 #[derive(Clone, Copy, Default)]
 pub(super) struct JsonRequest<'a> {
     pub(super) url: &'a str,
@@ -78,41 +74,32 @@ pub(super) struct JsonRequest<'a> {
 /// # Errors
 /// There is no answer, its status is no success, or it is no JSON.
 pub(super) async fn fetch(wanted: JsonRequest<'_>) -> Result<Value, FetchError> {
-    let url = wanted.url;
-    follow(wanted, Limit::new(FETCH_TIMEOUT))
-        .await
-        .map_err(|cause| FetchError { url: url.into(), cause })
+    let found = follow(wanted, Limit::new(FETCH_TIMEOUT)).await;
+    found.map_err(|cause| FetchError { url: wanted.url.into(), cause })
 }
 
 /// Also asks where the answer says that the content is.
 async fn follow(wanted: JsonRequest<'_>, limit: Limit) -> Result<Value, FetchFailure> {
     let mut url: Uri = wanted.url.parse()?;
     for _ in 0..=MAX_REDIRECTS {
-        match ask(&wanted, &url, limit).await? {
-            Reply::Content(content) => return Ok(content),
-            Reply::Elsewhere(next) => {
-                let is_same = next.authority() == url.authority() && next.scheme() == url.scheme();
-                // Others must not get the token, and everybody on the way could change the answer.
-                if !is_same && !wanted.token.is_empty()
-                    || url.scheme_str() == Some("https") && next.scheme_str() != Some("https")
-                {
-                    return Err(FetchFailure::UnsafeRedirect(Box::new(next)));
-                }
-                url = next;
-            }
+        let (response, _connection) =
+            send(outgoing(&wanted, &url.to_string()), &Trust(wanted.cas), limit).await?;
+        // A request with content is not sent to anybody else.
+        let next = redirect(&url, &response).filter(|_| wanted.body.is_none()).transpose()?;
+        let Some(next) = next else { return content(response, limit).await };
+        let is_same = next.authority() == url.authority() && next.scheme() == url.scheme();
+        // Others must not get the token, and everybody on the way could change the answer.
+        if !is_same && !wanted.token.is_empty()
+            || url.scheme_str() == Some("https") && next.scheme_str() != Some("https")
+        {
+            return Err(FetchFailure::UnsafeRedirect(Box::new(next)));
         }
+        url = next;
     }
     Err(FetchFailure::TooManyRedirects)
 }
 
-/// What the other side has answered.
-enum Reply {
-    Content(Value),
-    /// The content is at another address.
-    Elsewhere(Uri),
-}
-
-async fn ask(wanted: &JsonRequest<'_>, url: &Uri, limit: Limit) -> Result<Reply, FetchFailure> {
+fn outgoing<'a>(wanted: &JsonRequest<'_>, url: &'a str) -> Outgoing<'a> {
     let mut headers = vec![("User-Agent", "quorate"), ("Accept", ACCEPTED_TYPES)];
     let token = format!("Bearer {}", wanted.token);
     if !wanted.token.is_empty() {
@@ -122,21 +109,18 @@ async fn ask(wanted: &JsonRequest<'_>, url: &Uri, limit: Limit) -> Result<Reply,
         headers.push(("Content-Type", "application/json"));
     }
     let headers = headers.iter().map(|(name, value)| ((*name).into(), vec![(*value).into()]));
-    let outgoing = Outgoing {
-        url: &url.to_string(),
+    Outgoing {
+        url,
         method: if wanted.body.is_some() { "POST" } else { "GET" },
         headers: headers.collect(),
         body: wanted.body.map(Value::to_string).unwrap_or_default().into(),
         disable_redirects: true,
         is_confined: false,
-    };
-    let (response, _connection) =
-        send(outgoing, &Trust(wanted.cas), limit).await.map_err(FetchFailure::Transport)?;
-    let status = response.status();
-    // A request with content is not sent to anybody else.
-    if let Some(next) = redirect(url, &response).filter(|_| wanted.body.is_none()) {
-        return next.map(Reply::Elsewhere).map_err(FetchFailure::Transport);
     }
+}
+
+async fn content(response: Response<Incoming>, limit: Limit) -> Result<Value, FetchFailure> {
+    let status = response.status();
     let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect();
     let body = limit.wait("no end of the answer", body).await.map_err(SendError::from)?;
     let body = body.map_err(FetchFailure::Incomplete)?.to_bytes();
@@ -144,8 +128,7 @@ async fn ask(wanted: &JsonRequest<'_>, url: &Uri, limit: Limit) -> Result<Reply,
         let text = String::from_utf8_lossy(&body[..body.len().min(200)]).trim().to_owned();
         return Err(FetchFailure::Status(status, text));
     }
-    let content = serde_json::from_slice(&body);
-    content.map(Reply::Content).map_err(FetchFailure::Json)
+    serde_json::from_slice(&body).map_err(FetchFailure::Json)
 }
 
 /// The certificates of CAs in PEM. Empty: those that this host trusts.
@@ -186,8 +169,7 @@ pub(super) fn cas(pem: &str) -> Result<Vec<CertificateDer<'static>>, CaPemError>
 
 async fn trusting(pem: &str) -> Result<ClientConfig, String> {
     let all = if pem.is_empty() {
-        let read = spawn_blocking(trusted_by_host);
-        read.await.map_err(|e| e.to_string())?
+        spawn_blocking(trusted_by_host).await.map_err(|e| e.to_string())?
     } else {
         cas(pem).map_err(|e| e.to_string())?
     };
