@@ -407,9 +407,15 @@ impl Store {
         let own = self.view.load().local_id;
         let end = Instant::now() + LEAVE_TIMEOUT;
         let is_needed = || self.view.load().is_needed();
-        while self.server().is_some() && is_needed() && Instant::now() < end {
-            self.ask_self(Request::Leave).await;
+        // One without a vote may be getting it, so it stays until its replica was removed.
+        let is_learner = !is_needed();
+        while self.server().is_some() && Instant::now() < end {
             let leader = self.view.load().lead().map(|(node, _)| node).filter(|l| *l != own);
+            let is_listed = is_learner && leader.is_some() && self.log_end(own).await.is_some();
+            if !is_needed() && !is_listed {
+                return;
+            }
+            self.ask_self(Request::Leave).await;
             if let Some(leader) = leader {
                 self.attempt(leader, Request::Remove(own).into(), LEAVE_TIMEOUT, true).await;
             }
