@@ -72,9 +72,19 @@ impl Store {
             Some(own) => own.clone(),
             None => Authority::create(&issuer.domain, issuer.settings.authority_lifetime)?,
         };
-        let key = format!("{AGENT_CAS}{:012}", now()).into();
-        let op = Op { key, verb: Verb::Cas(new.to_pem().into(), 0, 0) };
-        match self.ask_self(Request::Write(Command::Own(vec![op]))).await {
+        let (now, mut ops) = (now(), Vec::new());
+        let key = |since: u64| Key::from(format!("{AGENT_CAS}{since:012}"));
+        let add = |since, ca: &Authority| Op {
+            key: key(since),
+            verb: Verb::Cas(ca.to_pem().into(), 0, 0),
+        };
+        // The times order the CAs. Those from a clock that was ahead move before the new one.
+        let ahead = known.iter().rev().take_while(|(since, _)| *since > now);
+        for ((since, ca), age) in ahead.zip(1..) {
+            ops.extend([Op { key: key(*since), verb: Verb::Delete }, add(now - age, ca)]);
+        }
+        ops.push(add(now, &new));
+        match self.ask_self(Request::Write(Command::Own(ops))).await {
             Some(server::Response::Written(..)) => {
                 tracing::info!("new authority for certificates");
                 Ok(self.known_cas().await)
