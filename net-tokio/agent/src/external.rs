@@ -21,9 +21,8 @@ use store::{
     access::Caller,
     client::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT},
     manage::ops::{Binary, ListExternal, Refusal, WriteExternal},
-    server::{Request, Response},
     state::{
-        Answer, Command, Found, Op, Outcome, Query, Refused,
+        Command, Found, Op, Outcome, Refused,
         external::{Change, GUARDS, PAGE_BYTES, Verdict},
     },
     versions::FORWARDING,
@@ -384,12 +383,7 @@ pub async fn reconcile(handle: &AgentHandle) -> Result<usize, WriteError> {
 
 /// The index of the last change of external nodes in the log of this server. 0: there was none.
 async fn last_change(handle: &AgentHandle) -> Option<u64> {
-    let (query, time) = (Query::Own(GUARDS.into()), POLL_INTERVAL);
-    let request = Request::Query { query, is_stale: true, after: None, time, ack: None };
-    let Response::Answer(_, Answer::Entries(guards)) = handle.store().ask_self(request).await?
-    else {
-        return None;
-    };
+    let guards = handle.store().own_entries(GUARDS, true, POLL_INTERVAL).await?;
     Some(guards.iter().map(|(_, guard)| guard.modify_index).max().unwrap_or(0))
 }
 

@@ -156,7 +156,9 @@ fn process() -> String {
 fn to_prometheus(text: &str) -> String {
     let counter =
         |line: &str| line.strip_prefix("# TYPE ")?.strip_suffix(" counter").map(String::from);
-    let counters: HashSet<String> = text.lines().filter_map(counter).collect();
+    let mut counters: HashSet<String> = text.lines().filter_map(counter).collect();
+    // Those with Consul's names are complete already.
+    counters.retain(|name| !text.contains(&format!("\n{name} ")));
     let mut out = String::with_capacity(text.len() + 16 * counters.len());
     for line in text.lines().filter(|line| *line != "# EOF") {
         let mut words = line.splitn(4, ' ');
@@ -205,6 +207,8 @@ mod tests {
         let want = "# HELP a_b_total a counter.\n# TYPE a_b_total counter\na_b_total 5\n\
                     # HELP c a gauge.\n# TYPE c gauge\nc{d=\"e f\"} 5\n";
         assert_eq!(to_prometheus(text), want);
+        let complete = "# HELP consul_a a counter.\n# TYPE consul_a counter\nconsul_a 5\n";
+        assert_eq!(to_prometheus(complete), complete);
     }
 
     #[test]

@@ -71,7 +71,8 @@ impl File {
         log.is_saved = true;
         let file = Self { dir, size: None, has_failed: false };
         let read = read_file(&path, MAX_BYTES).inspect_err(|e| {
-            tracing::warn!(error = %e, "the history begins anew: {e} ({})", set_aside(&path));
+            let kept = set_aside(&path);
+            tracing::warn!(error = %e, "the history begins anew: {e} ({kept})");
         });
         let Ok(Some(bytes)) = read else { return (file, log) };
         let Some(mut rest) = bytes.strip_prefix(&START) else {
