@@ -125,16 +125,13 @@ impl<'a> Lookup<'a> {
         let sees = |i: &Healthy<'_>| {
             !is_secure || self.who.may(Kind::Service, &i.instance.record().name, Access::Read)
         };
-        let at_port = |i| match port {
-            Some(name) => Healthy::at_port(i, name),
-            None => Some(i),
-        };
         // `_NAME._tcp` leaves out the instances for UDP, if the service has others.
         let is_tcp = matches!(asked, ServiceName::Underscored { tag: None, .. })
             && (1..service.instances().len()).contains(&service.with_tags(["udp"]).len());
         let fits = |i: &Healthy<'_>| !is_tcp || !is_udp_only(&i.instance.record().tags);
         let healthy = self.healthy(&all, service.heaviest()).filter(sees).filter(fits);
-        let mut healthy = healthy.filter_map(at_port).peekable();
+        let healthy = healthy.filter_map(|i| port.map_or(Some(i), |name| i.at_port(name)));
+        let mut healthy = healthy.peekable();
         healthy.peek()?;
         // Resolvers ask for both kinds of addresses. Do not search all instances for one that none
         // of them has.
@@ -291,10 +288,8 @@ impl<'a> Lookup<'a> {
     }
 
     fn if_healthy<'i>(&'i self, instance: &'i Instance) -> Option<Healthy<'i>> {
-        let worst = match self.zone.config.only_passing {
-            true => CheckStatus::Passing,
-            false => CheckStatus::Warning,
-        };
+        let only_passing = self.zone.config.only_passing;
+        let worst = if only_passing { CheckStatus::Passing } else { CheckStatus::Warning };
         let status = self.view.health(instance);
         let member = self.view.by_id(instance.node).filter(|_| status <= worst)?;
         sees(self.who, member).then(|| Healthy::new(&self.cx, (member, instance), status))

@@ -200,8 +200,7 @@ impl<R: Runtime> Registry<R> {
         let all = self.with_proxies(vec![service])?;
         let keys = all.iter().map(admit_service).collect::<Result<Vec<_>, _>>()?;
         all.iter().flat_map(|s| &s.checks).try_for_each(|c| self.admit(c, source))?;
-        self.check_count(&all, &[])?;
-        self.check_room(&all, &[])?;
+        self.check_capacity(&all, &[])?;
         for (key, service) in keys.into_iter().zip(all) {
             self.write_service(key, service, source, replace_checks);
         }
@@ -261,8 +260,7 @@ impl<R: Runtime> Registry<R> {
             return Err(LocalError::of_nothing(&check));
         }
         self.admit(&check, source)?;
-        self.check_count(&[], std::slice::from_ref(&check))?;
-        self.check_room(&[], std::slice::from_ref(&check))?;
+        self.check_capacity(&[], std::slice::from_ref(&check))?;
         self.insert(check, source);
         Ok(())
     }

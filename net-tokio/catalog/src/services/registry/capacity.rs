@@ -46,15 +46,15 @@ impl<R: Runtime> Registry<R> {
         Ok(all)
     }
 
-    /// Whether the node can take these services and checks.
-    pub(super) fn check_count(
+    /// Whether the node, its memory and the catalog can take these services and checks.
+    pub(super) fn check_capacity(
         &self,
         services: &[ServiceDefinition],
         checks: &[CheckDefinition],
     ) -> Result<(), LocalError> {
         let new_services = services.iter().filter(|s| !self.services.contains_key(&s.id)).count();
-        let all = services.iter().flat_map(|s| &s.checks).chain(checks);
-        let new = all.filter(|c| !self.checks.contains_key(&c.id)).count();
+        let all = || services.iter().flat_map(|s| &s.checks).chain(checks);
+        let new = all().filter(|c| !self.checks.contains_key(&c.id)).count();
         let count = self.services.len() + self.checks.len() + new_services + new;
         let reserved = match checks {
             _ if count <= OWN_RECORDS => 0,
@@ -65,32 +65,24 @@ impl<R: Runtime> Registry<R> {
                 near.take_while(|id| id.starts_with('_')).filter(|id| is_maintenance(id)).count()
             }
         };
-        if count > OWN_RECORDS + reserved { Err(TooManyRecords(count).into()) } else { Ok(()) }
-    }
-
-    /// Whether the catalog has room for services and checks.
-    pub(super) fn check_room(
-        &self,
-        services: &[ServiceDefinition],
-        checks: &[CheckDefinition],
-    ) -> Result<(), LocalError> {
-        let checks = || services.iter().flat_map(|s| &s.checks).chain(checks);
+        if count > OWN_RECORDS + reserved {
+            return Err(TooManyRecords(count).into());
+        }
+        let limited = || all().filter(|check| !is_maintenance(&check.id));
         // What an earlier run has saved is restored without a limit.
         if self.room.is_some() {
-            self.check_memory(checks().filter(|check| !is_maintenance(&check.id)))?;
+            self.check_memory(limited())?;
         }
         // Counting takes long, and matters only near the limit.
-        let most = (services.len() + checks().count()) * 2 * Body::MAX;
-        let Some(room) = self.room.filter(|room| *room < most) else {
-            return Ok(());
-        };
+        let most = (services.len() + all().count()) * 2 * Body::MAX;
+        let Some(room) = self.room.filter(|room| *room < most) else { return Ok(()) };
         let size = |body: Option<Body>| body.map_or(0, |body| body.len() + RecordKey::MAX_ID);
         let (mut old, mut new) = (0, 0);
         for service in services {
             old += size(RecordKey::service(&service.id).ok().and_then(|key| self.body(&key)));
             new += size(service.record.encode().ok());
         }
-        for check in checks().filter(|check| !is_maintenance(&check.id)) {
+        for check in limited() {
             let first = Outcome { status: check.status, output: String::new() };
             old += size(RecordKey::check(&check.id).ok().and_then(|key| self.body(&key)));
             new += size(record(check, &first, 0).encode().ok());

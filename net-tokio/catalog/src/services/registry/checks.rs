@@ -17,8 +17,8 @@ pub(super) fn memory(check: &CheckDefinition) -> usize {
 #[derive(Debug, Default)]
 pub(super) struct Checks<R: Runtime> {
     all: BTreeMap<String, Check<R>>,
-    /// IDs of checks by service. Those of the node have an empty one.
-    of_service: BTreeMap<String, BTreeSet<String>>,
+    /// The IDs of service and check. Checks of the node have an empty service.
+    of_service: BTreeSet<(String, String)>,
     bytes: usize,
 }
 
@@ -40,21 +40,14 @@ impl<R: Runtime> Checks<R> {
     pub(super) fn insert(&mut self, id: String, check: Check<R>) {
         self.remove(&id);
         self.bytes += memory(&check.definition);
-        let service = check.definition.service_id.clone();
-        self.of_service.entry(service).or_default().insert(id.clone());
+        self.of_service.insert((check.definition.service_id.clone(), id.clone()));
         self.all.insert(id, check);
     }
 
     pub(super) fn remove(&mut self, id: &str) -> Option<Check<R>> {
         let check = self.all.remove(id)?;
         self.bytes -= memory(&check.definition);
-        let service = &check.definition.service_id;
-        if let Some(ids) = self.of_service.get_mut(service) {
-            ids.remove(id);
-            if ids.is_empty() {
-                self.of_service.remove(service);
-            }
-        }
+        self.of_service.remove(&(check.definition.service_id.clone(), id.to_owned()));
         Some(check)
     }
 
@@ -70,8 +63,8 @@ impl<R: Runtime> Checks<R> {
 
     /// The checks of a service, or those of the node if `service` is empty. Sorted by ID.
     pub(super) fn of(&self, service: &str) -> impl Iterator<Item = &Check<R>> {
-        let ids = self.of_service.get(service).into_iter().flatten();
-        ids.filter_map(|id| self.all.get(id))
+        let ids = self.of_service.range((service.to_owned(), String::new())..);
+        ids.take_while(move |(of, _)| of == service).filter_map(|(_, id)| self.all.get(id))
     }
 }
 
