@@ -41,7 +41,19 @@ pub(super) async fn serve_udp(
     // An error shows again when the socket is read.
     let _ = socket.readable().await;
     let (pending, mut replies) = mpsc::channel(MAX_PENDING);
-    let Ok(threads) = Threads::start(&socket, &responder, relay.clone(), pending) else {
+    let threads = socket.for_batches().and_then(|socket| {
+        let shared = Arc::new(Shared {
+            socket,
+            responder: Arc::clone(&responder),
+            relay: relay.clone(),
+            pending,
+            runtime: Handle::current(),
+            max_threads: thread::parallelism().min(MAX_THREADS),
+            is_stopped: AtomicBool::new(false),
+        });
+        Ok(Threads { _first: shared.spawn(1)?, shared })
+    });
+    let Ok(threads) = threads else {
         return serve_on_event_loop(Arc::new(socket), responder, relay).await;
     };
     drop(socket);
@@ -63,8 +75,6 @@ pub(super) async fn serve_udp(
     }
 }
 
-type PendingReplies = mpsc::Sender<(PendingReply, Received)>;
-
 /// The threads of a socket. Dropping this ends them, and closes the socket.
 struct Threads {
     shared: Arc<Shared>,
@@ -75,30 +85,10 @@ struct Shared {
     socket: BatchSocket,
     responder: Arc<Responder>,
     relay: Option<Arc<Relay>>,
-    pending: PendingReplies,
+    pending: mpsc::Sender<(PendingReply, Received)>,
     runtime: Handle,
     max_threads: usize,
     is_stopped: AtomicBool,
-}
-
-impl Threads {
-    fn start(
-        socket: &DatagramSocket,
-        responder: &Arc<Responder>,
-        relay: Option<Arc<Relay>>,
-        pending: PendingReplies,
-    ) -> io::Result<Self> {
-        let shared = Arc::new(Shared {
-            socket: socket.for_batches()?,
-            responder: Arc::clone(responder),
-            relay,
-            pending,
-            runtime: Handle::current(),
-            max_threads: thread::parallelism().min(MAX_THREADS),
-            is_stopped: AtomicBool::new(false),
-        });
-        Ok(Self { _first: shared.spawn(1)?, shared })
-    }
 }
 
 impl Drop for Threads {

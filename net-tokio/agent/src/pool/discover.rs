@@ -98,9 +98,6 @@ impl Source {
 
     /// The addresses to try now. There may be none, because there is no other agent yet. `own` is
     /// what this agent tells of itself.
-    ///
-    /// # Errors
-    /// Why there is no address, for the log.
     pub(crate) async fn addresses(&self, own: &Own) -> Result<Vec<SocketAddr>, DiscoverError> {
         match self {
             Self::Addr(addr) => addr.candidates().await.map_err(DiscoverError::Address),

@@ -27,16 +27,16 @@ pub enum Unknown {
     Busy,
 }
 
-/// The latest coordinates from the node, with their time.
+/// Coordinates with their time.
+type Measured = (Instant, Coordinates);
+
+/// The latest coordinates from the node.
 #[derive(Debug, Default)]
-pub(crate) struct Distances(ArcSwapOption<(Instant, Coordinates)>);
+pub(crate) struct Distances(ArcSwapOption<Measured>);
 
 impl Distances {
     /// The coordinates. If the node does not answer in time, older ones are used.
-    pub(crate) async fn get(
-        &self,
-        node: &NodeHandle,
-    ) -> Result<Arc<(Instant, Coordinates)>, Unknown> {
+    pub(crate) async fn get(&self, node: &NodeHandle) -> Result<Arc<Measured>, Unknown> {
         match self.0.load_full() {
             Some(last) if last.0.elapsed() < MAX_AGE => Ok(last),
             _ => self.latest(node).await,
@@ -44,10 +44,7 @@ impl Distances {
     }
 
     /// The same without the cache, for clients that wait for changes.
-    pub(crate) async fn latest(
-        &self,
-        node: &NodeHandle,
-    ) -> Result<Arc<(Instant, Coordinates)>, Unknown> {
+    pub(crate) async fn latest(&self, node: &NodeHandle) -> Result<Arc<Measured>, Unknown> {
         match timeout(TIMEOUT, node.coordinates()).await {
             Ok(Some(now)) => {
                 let view = node.view();

@@ -331,11 +331,17 @@ fn candidates(view: &View, wanted: &Wanted, is_outside: bool) -> Vec<Candidate> 
         wanted.connect = connect;
         for (member, instance) in instances(view, &Who::unrestricted(), &wanted) {
             let covered = covered.get(&instance.node).unwrap_or(&none);
-            let found = match connect {
-                true => Some(secure(member, &instance, is_outside)),
-                false => ordinary(view, (member, &instance), covered, is_outside),
+            let record = instance.record();
+            let host_proxy = || view.services.of_node(instance.node)?.instance(HOST_PROXY);
+            let (acceptor, way) = match connect {
+                true if record.is_ordinary() => (&instance, Transport::Native),
+                true => (&instance, Transport::Proxy),
+                false if !record.needs_host_proxy(instance.id(), covered) => continue,
+                // An instance without a proxy of its own is behind that of its host.
+                false if let Some(proxy) = host_proxy() => (proxy, Transport::Proxy),
+                false => (&instance, Transport::Plain),
             };
-            let Some((target, way)) = found else { continue };
+            let target = address(member, acceptor, is_outside);
             let is_healthy = health(view, member, &instance, &ignored) != CheckStatus::Critical;
             let with_agent = wanted.ignore_check_ids.as_deref().unwrap_or_default();
             let status = health(view, member, &instance, with_agent);
@@ -365,25 +371,6 @@ fn address(member: &Member, instance: &Instance, is_outside: bool) -> String {
         (_, Some(host)) => join(host, record.port),
         _ => join(&member.address(), record.port),
     }
-}
-
-fn secure(member: &Member, instance: &Instance, is_outside: bool) -> (String, Transport) {
-    let way = if instance.record().is_ordinary() { Transport::Native } else { Transport::Proxy };
-    (address(member, instance, is_outside), way)
-}
-
-/// An instance without a proxy of its own is behind that of its host.
-fn ordinary(
-    view: &View,
-    (member, instance): (&Member, &Instance),
-    covered: &BTreeSet<(String, Option<String>)>,
-    is_outside: bool,
-) -> Option<(String, Transport)> {
-    instance.record().needs_host_proxy(instance.id(), covered).then_some(())?;
-    Some(match view.services.of_node(instance.node).and_then(|node| node.instance(HOST_PROXY)) {
-        Some(proxy) => (address(member, proxy, is_outside), Transport::Proxy),
-        None => (address(member, instance, is_outside), Transport::Plain),
-    })
 }
 
 #[cfg(test)]

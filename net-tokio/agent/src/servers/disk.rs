@@ -58,7 +58,7 @@ impl Writer {
         stats: Arc<StoreStats>,
     ) -> Result<(Self, oneshot::Receiver<Found>), DiskError> {
         let (jobs, waiting) = mpsc::unbounded_channel();
-        let (sender, done) = mpsc::unbounded_channel();
+        let (written, done) = mpsc::unbounded_channel();
         let (status, problem) = watch::channel(None);
         let (found, image) = oneshot::channel();
         let work = async move {
@@ -77,9 +77,10 @@ impl Writer {
             if found.send(Ok(image)).is_ok() {
                 let file = path.unwrap_or_default();
                 stats.file.get_or_init(|| file.clone());
+                let (next, is_copying) = (None, false);
                 let work =
-                    WriterState { disk, file, stats, has_data, next: None, is_copying: false };
-                work.run(waiting, &sender, &status).await;
+                    WriterState { disk, file, stats, has_data, next, is_copying, written, status };
+                work.run(waiting).await;
             }
         };
         thread::spawn("store", work).map_err(|e| DiskError::Io(e.to_string()))?;
@@ -118,15 +119,13 @@ struct WriterState {
     /// A snapshot that waits until the one before it is finished.
     next: Option<Box<Snapshot>>,
     is_copying: bool,
+    written: mpsc::UnboundedSender<u64>,
+    /// Dropped after `disk`: when it is closed, [`Writer::finish`] takes the file for closed.
+    status: watch::Sender<Option<String>>,
 }
 
 impl WriterState {
-    async fn run(
-        mut self,
-        mut jobs: mpsc::UnboundedReceiver<Job>,
-        done: &mpsc::UnboundedSender<u64>,
-        problem: &watch::Sender<Option<String>>,
-    ) {
+    async fn run(mut self, mut jobs: mpsc::UnboundedReceiver<Job>) {
         loop {
             let first = match jobs.try_recv() {
                 Ok(job) => Some(job),
@@ -151,8 +150,8 @@ impl WriterState {
             }
             self.keep_replaced(&writes);
             if !writes.is_empty() {
-                let is_written = self.write(&writes, done, problem).await;
-                if !is_written || done.send(last).is_err() {
+                let is_written = self.write(&writes).await;
+                if !is_written || self.written.send(last).is_err() {
                     return;
                 }
             }
@@ -182,27 +181,22 @@ impl WriterState {
     }
 
     /// Repeats writes until they are on disk. Returns `false` if the agent stops before.
-    async fn write(
-        &mut self,
-        writes: &[Write],
-        done: &mpsc::UnboundedSender<u64>,
-        problem: &watch::Sender<Option<String>>,
-    ) -> bool {
+    async fn write(&mut self, writes: &[Write]) -> bool {
         let began = Instant::now();
         while let Some(Err(e)) = self.disk.as_mut().map(|disk| disk.write(writes)) {
             let e = Some(e.to_string());
-            if let Some(e) = e.as_ref().filter(|_| *problem.borrow() != e) {
+            if let Some(e) = e.as_ref().filter(|_| *self.status.borrow() != e) {
                 let path = self.file.display();
                 tracing::error!(%path, error = %e, "store: cannot write {path}, trying again: {e}");
             }
-            problem.send_replace(e);
-            if done.is_closed() {
+            self.status.send_replace(e);
+            if self.written.is_closed() {
                 return false;
             }
             thread::sleep(RETRY_BACKOFF).await;
         }
         self.stats.disk_writes.add(began.elapsed());
-        if problem.send_replace(None).is_some() {
+        if self.status.send_replace(None).is_some() {
             tracing::info!("store: writing again");
         }
         true

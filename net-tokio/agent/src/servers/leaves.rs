@@ -8,7 +8,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, OnceLock},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -111,13 +111,9 @@ pub struct Leaves {
 }
 
 impl Leaves {
-    fn known(&self) -> MutexGuard<'_, LeafCache> {
-        self.known.locked()
-    }
-
     fn find(&self, service: &str, root: &str) -> (Option<Arc<Leaf>>, bool) {
         let now = now_ms() / 1000;
-        let known = self.known().leaves.get(service).cloned();
+        let known = self.known.locked().leaves.get(service).cloned();
         let is_fresh = known.as_ref().is_some_and(|leaf| !leaf.is_due(root, now));
         let known = known.filter(|leaf| is_fresh || leaf.content.end > now);
         (known, is_fresh)
@@ -125,11 +121,11 @@ impl Leaves {
 
     /// Whether a service has a certificate, however old.
     pub fn has(&self, service: &str) -> bool {
-        self.known().leaves.contains_key(service)
+        self.known.locked().leaves.contains_key(service)
     }
 
     fn keep(&self, service: &str, leaf: &Arc<Leaf>) {
-        let mut known = self.known();
+        let mut known = self.known.locked();
         known.has_news = true;
         known.failures.remove(service);
         let leaves = &mut known.leaves;
@@ -143,7 +139,7 @@ impl Leaves {
 
     /// Notes why a service has got no other certificate.
     fn fail(&self, service: &str, why: &StoreError) {
-        let mut known = self.known();
+        let mut known = self.known.locked();
         if known.leaves.contains_key(service) {
             known.failures.insert(service.to_owned(), (now_ms() / 1000, why.clone()));
         }
@@ -152,7 +148,7 @@ impl Leaves {
     /// The certificates that cannot be renewed in time, by service. Forgets those that have
     /// expired.
     fn expiring(&self) -> BTreeMap<String, Expiring> {
-        let (now, mut known) = (now_ms() / 1000, self.known());
+        let (now, mut known) = (now_ms() / 1000, self.known.locked());
         let LeafCache { leaves, failures, .. } = &mut *known;
         leaves.retain(|_, leaf| leaf.content.end + KEEP_EXPIRED_SECONDS > now);
         failures.retain(|service, (at, why)| {
@@ -186,7 +182,7 @@ impl Leaves {
             let received = now.min(index / 1000);
             Some((service, Arc::new(Leaf { key, certificate, content, index, root, received })))
         });
-        self.known().leaves = leaves.collect();
+        self.known.locked().leaves = leaves.collect();
         // It is opened once.
         let _ = self.dir.set(dir);
     }
@@ -196,7 +192,7 @@ impl Leaves {
     fn save(&self) -> Duration {
         let Some(dir) = self.dir.get() else { return LEAF_POLL_INTERVAL };
         let leaves = {
-            let mut known = self.known();
+            let mut known = self.known.locked();
             known.has_news = false;
             known.leaves.clone()
         };
@@ -209,7 +205,7 @@ impl Leaves {
             }
             Err(e) => {
                 tracing::warn!(error = %e, "certificates of services not saved, trying again: {e}");
-                self.known().has_news = true;
+                self.known.locked().has_news = true;
                 Duration::from_secs(MIN_RENEWAL_SECONDS)
             }
         }
@@ -229,7 +225,7 @@ impl Leaves {
     ) -> Result<Arc<Leaf>, StoreError> {
         // A host that has enrolled again needs new certificates, as after a rotation of the CA.
         let root = &*store.host.tag.get().map_or(root.to_owned(), |tag| format!("{root}/{tag}"));
-        let admitted = self.known().active.admit(service);
+        let admitted = self.known.locked().active.admit(service);
         if let (Some(leaf), true) = self.find(service, root) {
             return Ok(leaf);
         }
@@ -285,7 +281,7 @@ impl Store {
 
     /// Saves new certificates, if there are any. Returns the time until the next write.
     pub async fn save_leaves(self: &Arc<Self>) -> Duration {
-        if !self.leaves.known().has_news {
+        if !self.leaves.known.locked().has_news {
             return Duration::ZERO;
         }
         let store = Arc::clone(self);
@@ -393,13 +389,13 @@ mod tests {
         let found = found.unwrap();
         assert_eq!((&found.key, &found.certificate), (&web.key, &web.certificate));
         assert_eq!((found.index, is_fresh), (web.index, true));
-        assert_eq!(opened().known().leaves.len(), 1, "the other one is useless");
+        assert_eq!(opened().known.locked().leaves.len(), 1, "the other one is useless");
         let mut bytes = std::fs::read(&path).unwrap();
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         for damaged in [&bytes[..], &bytes[..middle], b""] {
             std::fs::write(&path, damaged).unwrap();
-            assert!(opened().known().leaves.is_empty());
+            assert!(opened().known.locked().leaves.is_empty());
         }
     }
 

@@ -46,9 +46,6 @@ pub(crate) struct Logins {
 
 impl Logins {
     /// Answers a question of the store. It takes some seconds if another system does not answer.
-    ///
-    /// # Errors
-    /// Why the token does not count, or the method does not work.
     pub(crate) async fn answer(&self, question: Question) -> Result<Proof, LoginError> {
         let Question { method, bearer } = question;
         let identity = match (method.parse_config().map_err(LoginError::Config)?, bearer) {

@@ -175,9 +175,6 @@ impl Store {
 
     /// Copies what another datacenter keeps for all into the log of this one, in which this server
     /// leads. Returns whether there was something new.
-    ///
-    /// # Errors
-    /// Why that datacenter did not answer.
     pub(super) async fn follow(
         &self,
         what: ReplicationScope<'_>,

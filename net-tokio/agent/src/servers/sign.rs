@@ -60,9 +60,6 @@ pub enum CertifyError {
 impl Store {
     /// The CAs that are valid now, the oldest one first. Adds one if it is time for that,
     /// which only the leader can. `None`: this server does not know them yet.
-    ///
-    /// # Errors
-    /// Why there is none.
     async fn agent_cas(&self, issuer: &Issuer) -> Result<Option<Vec<StoredCa>>, CertifyError> {
         let Some(known) = self.known_cas().await else { return Ok(None) };
         if !issuer.needs_another(&known)? {

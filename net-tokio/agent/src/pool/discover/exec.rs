@@ -21,28 +21,23 @@ pub(super) async fn addresses(
     variables: &[(&'static str, String)],
     port: u16,
 ) -> Result<Vec<SocketAddr>, DiscoverError> {
-    let done = timeout(TIMEOUT, run(command, variables)).await;
-    let output = done.map_err(|_| DiscoverError::ProgramTimeout(TIMEOUT))??;
+    let run = async {
+        let (program, args) = command.split_first().ok_or(DiscoverError::NoProgram)?;
+        let mut child = Program::start(program, args, variables, (Stdio::piped(), Stdio::piped()))
+            .map_err(|e| DiscoverError::Spawn(program.clone(), e))?;
+        let (stdout, stderr) = (child.0.stdout.take(), child.0.stderr.take());
+        let lost = |e: io::Error| DiscoverError::Read(program.clone(), e);
+        let (output, errors) = tokio::try_join!(read(stdout), read(stderr)).map_err(lost)?;
+        let status = child.0.wait().await.map_err(lost)?;
+        if !status.success() {
+            let last = errors.trim_end().lines().last().unwrap_or("no message on standard error");
+            return Err(DiscoverError::ProgramFailed(last.to_owned(), status));
+        }
+        Ok(output)
+    };
+    let output =
+        timeout(TIMEOUT, run).await.map_err(|_| DiscoverError::ProgramTimeout(TIMEOUT))??;
     parse_list(&output, port).await.map_err(DiscoverError::Output)
-}
-
-/// Returns the standard output.
-async fn run(
-    command: &[String],
-    variables: &[(&'static str, String)],
-) -> Result<String, DiscoverError> {
-    let (program, args) = command.split_first().ok_or(DiscoverError::NoProgram)?;
-    let mut child = Program::start(program, args, variables, (Stdio::piped(), Stdio::piped()))
-        .map_err(|e| DiscoverError::Spawn(program.clone(), e))?;
-    let (stdout, stderr) = (child.0.stdout.take(), child.0.stderr.take());
-    let lost = |e: io::Error| DiscoverError::Read(program.clone(), e);
-    let (output, errors) = tokio::try_join!(read(stdout), read(stderr)).map_err(lost)?;
-    let status = child.0.wait().await.map_err(lost)?;
-    if !status.success() {
-        let last = errors.trim_end().lines().last().unwrap_or("no message on standard error");
-        return Err(DiscoverError::ProgramFailed(last.to_owned(), status));
-    }
-    Ok(output)
 }
 
 /// Reads until the end. Returns an error if the output is too long.

@@ -193,15 +193,11 @@ fn addresses(packet: &[u8], service: &Name) -> Vec<SocketAddr> {
     }
     for record in answer.all_sections() {
         let RData::SRV(srv) = &record.data else { continue };
-        out.extend(answer.all_sections().filter(|r| r.name == srv.target).filter_map(|r| {
-            let ip: IpAddr = match &r.data {
-                RData::A(ip) => ip.0.into(),
-                // A link-local address means nothing without its network interface.
-                RData::AAAA(ip) if !ip.0.is_unicast_link_local() => ip.0.into(),
-                _ => return None,
-            };
-            Some(SocketAddr::new(ip, srv.port))
-        }));
+        let of_target = answer.all_sections().filter(|r| r.name == srv.target);
+        let ips = of_target.filter_map(|r| r.data.ip_addr());
+        // A link-local address means nothing without its network interface.
+        let ips = ips.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
+        out.extend(ips.map(|ip| SocketAddr::new(ip, srv.port)));
     }
     out
 }

@@ -20,10 +20,6 @@ struct ReplicationLogger {
 }
 
 impl ReplicationLogger {
-    const fn new(what: &'static str) -> Self {
-        Self { what, last: None }
-    }
-
     /// `result`: why there is no copy.
     fn tell(&mut self, primary: &str, result: Option<ReplicationError>) {
         let what = self.what;
@@ -56,8 +52,9 @@ impl AclResolver {
     /// Copies what another datacenter keeps for all, while this server leads.
     pub(super) async fn follow_primary(&self) {
         let Some(primary) = self.config.primary.as_deref() else { return };
-        let mut tokens = ReplicationLogger::new("tokens and policies");
-        let mut rules = ReplicationLogger::new("rules and authorities for connections");
+        let mut tokens = ReplicationLogger { what: "tokens and policies", last: None };
+        let mut rules =
+            ReplicationLogger { what: "rules and authorities for connections", last: None };
         let mut latest = None::<Instant>;
         for pause in std::iter::once(Duration::ZERO).chain(std::iter::repeat(REPLICATION_INTERVAL))
         {
