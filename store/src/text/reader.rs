@@ -134,46 +134,30 @@ pub fn each(
 }
 
 /// What a field can contain. `null` means the default.
-pub(crate) trait FromField: Sized {
+pub trait FromField: Sized {
     /// Fails if the value has another type.
     fn from_field(field: Field<'_>) -> Result<Self, BodyError>;
 }
 
-impl FromField for String {
-    fn from_field(field: Field<'_>) -> Result<Self, BodyError> {
-        field.text().map(Option::unwrap_or_default)
-    }
+/// Says how each type is read from a field.
+macro_rules! from_field {
+    ($($type:ty: |$field:ident| $read:expr;)+) => {$(
+        impl FromField for $type {
+            fn from_field($field: Field<'_>) -> Result<Self, BodyError> {
+                $read
+            }
+        }
+    )+};
 }
 
-impl FromField for u32 {
-    fn from_field(field: Field<'_>) -> Result<Self, BodyError> {
-        let number = field.unsigned()?.unwrap_or_default();
-        Ok(Self::try_from(number).unwrap_or(Self::MAX))
-    }
-}
-
-impl FromField for bool {
-    fn from_field(field: Field<'_>) -> Result<Self, BodyError> {
-        field.flag().map(Option::unwrap_or_default)
-    }
-}
-
-impl FromField for Vec<String> {
-    fn from_field(field: Field<'_>) -> Result<Self, BodyError> {
-        field.texts()
-    }
-}
-
-impl FromField for BTreeMap<String, String> {
-    fn from_field(field: Field<'_>) -> Result<Self, BodyError> {
-        field.pairs().map(Self::from_iter)
-    }
-}
-
-impl FromField for Map<String, Value> {
-    fn from_field(field: Field<'_>) -> Result<Self, BodyError> {
-        field.object()
-    }
+from_field! {
+    String: |field| field.text().map(Option::unwrap_or_default);
+    bool: |field| field.flag().map(Option::unwrap_or_default);
+    u64: |field| field.unsigned().map(Option::unwrap_or_default);
+    u32: |field| u64::from_field(field).map(|number| number.try_into().unwrap_or(Self::MAX));
+    Vec<String>: |field| field.texts();
+    BTreeMap<String, String>: |field| field.pairs().map(Self::from_iter);
+    Map<String, Value>: |field| field.object();
 }
 
 impl<T: FromField> FromField for Option<T> {
@@ -229,7 +213,7 @@ pub fn is_empty(value: &Value) -> bool {
 /// Reads the value. Each method returns an error if it has another type.
 impl Field<'_> {
     /// Reads the value into its place. Returns `true`: the field is known.
-    pub(crate) fn read_into<T: FromField>(self, place: &mut T) -> Result<bool, BodyError> {
+    pub fn read_into<T: FromField>(self, place: &mut T) -> Result<bool, BodyError> {
         *place = T::from_field(self)?;
         Ok(true)
     }
@@ -307,8 +291,7 @@ impl Field<'_> {
     /// A list of strings.
     pub fn texts(self) -> Result<Vec<String>, BodyError> {
         let name = self.name;
-        let each = self.list()?.into_iter().map(|value| Field { name, value }.text());
-        each.map(|text| text.map(Option::unwrap_or_default)).collect()
+        self.list()?.into_iter().map(|value| String::from_field(Field { name, value })).collect()
     }
 
     /// An object. `null` is an empty one.
@@ -341,8 +324,7 @@ impl Field<'_> {
     /// An object of strings.
     pub fn pairs(self) -> Result<Vec<(String, String)>, BodyError> {
         let each = self.members()?.into_iter().map(|(name, path, value)| {
-            let text = Field { name: &path, value }.text()?;
-            Ok((name, text.unwrap_or_default()))
+            Ok((name, String::from_field(Field { name: &path, value })?))
         });
         each.collect()
     }

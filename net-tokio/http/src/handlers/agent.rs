@@ -304,14 +304,12 @@ pub(crate) async fn set_token(handle: &AgentHandle, call: &Call<'_>) -> Result<R
     if !handle.access().is_controlled() {
         return Err(ApiError::Access);
     }
-    let mut token = None;
-    body::read(call.body, |name, field| {
-        let is_token = name == "token";
-        if is_token {
-            token = field.text()?.filter(|text| !text.is_empty());
-        }
-        Ok(is_token)
+    let mut token = String::new();
+    body::read(call.body, |name, field| match name {
+        "token" => field.read_into(&mut token),
+        _ => Ok(false),
     })?;
+    let token = Some(token).filter(|token| !token.is_empty());
     let slot: fn(&mut AgentTokens) -> &mut Option<String> = match call.param {
         "default" | "acl_token" => |all| &mut all.default,
         "dns" => |all| &mut all.dns,

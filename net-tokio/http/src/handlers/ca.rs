@@ -135,14 +135,11 @@ fn service_in(uri: &str) -> Result<&str, ApiError> {
 /// The agent decides alone, so this works without servers.
 pub(crate) async fn authorize(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let (mut target, mut client) = (String::new(), String::new());
-    body::read(call.body, |name, field| {
-        match name {
-            "target" => target = field.text()?.unwrap_or_default(),
-            "clientcerturi" => client = field.text()?.unwrap_or_default(),
-            "clientcertserial" | "targetnamespace" | "targetpartition" => {}
-            _ => return Ok(body::is_empty(&field.value)),
-        }
-        Ok(true)
+    body::read(call.body, |name, field| match name {
+        "target" => field.read_into(&mut target),
+        "clientcerturi" => field.read_into(&mut client),
+        "clientcertserial" | "targetnamespace" | "targetpartition" => Ok(true),
+        _ => Ok(body::is_empty(&field.value)),
     })?;
     if target.is_empty() {
         let what = "Bad request: Target service must be specified";

@@ -273,17 +273,13 @@ pub(crate) fn check(body: &[u8]) -> Result<CheckFields, ApiError> {
 
 /// Reads the body of `agent/check/update`.
 pub(crate) fn outcome(body: &[u8]) -> Result<Outcome, ApiError> {
-    let (mut status, mut output) = (None, None);
-    read(body, |name, field| {
-        match name {
-            "status" => status = field.text()?,
-            "output" => output = field.text()?,
-            _ => return Ok(false),
-        }
-        Ok(true)
+    let (mut status, mut output) = (String::new(), String::new());
+    read(body, |name, field| match name {
+        "status" => field.read_into(&mut status),
+        "output" => field.read_into(&mut output),
+        _ => Ok(false),
     })?;
-    let status = self::status(&status.unwrap_or_default())?;
-    Ok(Outcome { status, output: output.unwrap_or_default() })
+    Ok(Outcome { status: self::status(&status)?, output })
 }
 
 fn check_fields(object: Map<String, Value>) -> Result<CheckFields, BodyError> {

@@ -70,11 +70,9 @@ fn counts(keys: &[(Key, usize)]) -> Counts {
 /// Reads the key from a request body. Error messages never contain the key.
 fn key(body: &[u8]) -> Result<Key, ApiError> {
     let mut key = String::new();
-    let read = body::read(body, |name, field| {
-        if name == "key" {
-            key = field.text()?.unwrap_or_default();
-        }
-        Ok(true)
+    let read = body::read(body, |name, field| match name {
+        "key" => field.read_into(&mut key),
+        _ => Ok(true),
     });
     read.map_err(|_| {
         ApiError::Key("the request body must be a JSON object such as {\"Key\": \"...\"}".into())

@@ -123,29 +123,20 @@ impl CatalogOp {
             }
         };
         let (mut verb, mut node, mut fields) = (String::new(), String::new(), Map::new());
-        registered("transaction", object, |name, field| {
-            match (name, kind) {
-                ("verb", _) => verb = field.text()?.unwrap_or_default(),
-                ("node", Kind::Service) => node = field.text()?.unwrap_or_default(),
-                ("node", Kind::Node) | ("service", Kind::Service) | ("check", Kind::Check) => {
-                    fields = field.object()?;
-                }
-                _ => return Ok(false),
+        registered("transaction", object, |name, field| match (name, kind) {
+            ("verb", _) => field.read_into(&mut verb),
+            ("node", Kind::Service) => field.read_into(&mut node),
+            ("node", Kind::Node) | ("service", Kind::Service) | ("check", Kind::Check) => {
+                field.read_into(&mut fields)
             }
-            Ok(true)
+            _ => Ok(false),
         })?;
         let (mut index, mut body) = (0, Map::new());
         each(fields, |name, field| {
             let key = match (name, kind) {
-                ("modifyindex", _) => {
-                    index = field.unsigned()?.unwrap_or(0);
-                    return Ok(true);
-                }
+                ("modifyindex", _) => return field.read_into(&mut index),
                 ("createindex", _) => return Ok(true),
-                ("node", Kind::Check) => {
-                    node = field.text()?.unwrap_or_default();
-                    return Ok(true);
-                }
+                ("node", Kind::Check) => return field.read_into(&mut node),
                 ("meta", Kind::Node) => "NodeMeta",
                 _ => field.name,
             };
