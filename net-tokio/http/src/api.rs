@@ -190,6 +190,7 @@ impl Api {
             let permit = &Permit::check(route.permission, self, caller, param).await?;
             let (past, filter) = (&**self.history(), None);
             let call = Call {
+                path,
                 param,
                 query,
                 body,
@@ -201,7 +202,7 @@ impl Api {
                 filter,
                 has_hidden,
             };
-            self.handle_call(route, (method, uri, path), call).await
+            self.handle_call(route, uri, call).await
         };
         let Some(bridge) = bridge else { return answer().await };
         migration::check(route, query)?;
@@ -213,18 +214,18 @@ impl Api {
     async fn handle_call(
         &self,
         route: &Route,
-        (method, uri, path): (&Method, &Uri, &str),
+        uri: &Uri,
         call: Call<'_>,
     ) -> Result<Reply, ApiError> {
         let Call { query, caller, .. } = call;
         // In a box, because the compiler limits how deeply futures are nested.
-        let mut reply = self.unless_stopped(Box::pin(self.follow(route, path, &call))).await??;
-        let has_waited = method == Method::GET && (query.has("index") || query.has("hash"));
+        let mut reply = self.unless_stopped(Box::pin(self.follow(route, &call))).await??;
+        let has_waited = route.method == Method::GET && (query.has("index") || query.has("hash"));
         if has_waited && !matches!(route.handler, Handler::Blocking(..)) {
             let permit = &call.check_again(self).await?;
             if permit.outdates(call.permit) {
                 let again = Call { permit, query: &query.without_index(), ..call };
-                reply = Box::pin(self.follow(route, path, &again)).await?;
+                reply = Box::pin(self.follow(route, &again)).await?;
             }
         }
         // As in Consul, nobody learns without a token that there is more.
@@ -236,7 +237,7 @@ impl Api {
     }
 
     /// Calls the handler of a route. What is in a box takes no memory while a blocking query waits.
-    async fn follow(&self, route: &Route, path: &str, call: &Call<'_>) -> Result<Reply, ApiError> {
+    async fn follow(&self, route: &Route, call: &Call<'_>) -> Result<Reply, ApiError> {
         let at = route.filterable;
         let text = call.query.get("filter").zip(at);
         let parsed = text.map(|(text, at)| Filter::parse_within(text, at.fields, Budget::NEW));
@@ -253,13 +254,13 @@ impl Api {
             self.check_datacenter(call.query)?;
         }
         match route.handler {
-            Handler::Plain(read) => Ok(self.read(read, &self.view(), 0, path, call)),
+            Handler::Plain(read) => Ok(self.read(read, &self.view(), 0, call)),
             Handler::Status(read) => {
                 let view = self.view();
-                Ok(self.read(read, &view, view.index, path, call))
+                Ok(self.read(read, &view, view.index, call))
             }
             Handler::Members(read) => {
-                let reply = Box::pin(self.members(read, path, call)).await?;
+                let reply = Box::pin(self.members(read, call)).await?;
                 Ok(reply.filtered(filter, call.layout()))
             }
             Handler::Blocking(read, topic) => {
@@ -288,7 +289,7 @@ impl Api {
                     None => (view, call.past),
                 };
                 let call = &Call { past, ..*call };
-                let reply = self.read(read, &view, index, path, call);
+                let reply = self.read(read, &view, index, call);
                 let reply = reply.filtered(filter, call.layout()).with_index(index, &view);
                 // Every answer comes from the agent's own copy. Consul has one of services only.
                 let is_cached = route.has(Flag::Cached) && call.query.has("cached");
@@ -303,12 +304,7 @@ impl Api {
         }
     }
 
-    async fn members(
-        &self,
-        read: ViewHandler,
-        path: &str,
-        call: &Call<'_>,
-    ) -> Result<Reply, ApiError> {
+    async fn members(&self, read: ViewHandler, call: &Call<'_>) -> Result<Reply, ApiError> {
         let index = match call.query.has("index") || call.query.has("after") {
             true => Some(blocking::wait_for_change(self, call.query, &Topic::Members).await?),
             false => None,
@@ -320,7 +316,7 @@ impl Api {
             (true, None) => return Ok(call.reply(&())),
         };
         let meta = index.map(|index| ReadMeta::new(index, &view));
-        Ok(Reply { meta, ..self.read(read, &view, 0, path, call) })
+        Ok(Reply { meta, ..self.read(read, &view, 0, call) })
     }
 
     fn check_datacenter(&self, query: &query::Query) -> Result<(), ApiError> {
@@ -337,14 +333,7 @@ impl Api {
     }
 
     /// Computes a reply, unless one with the same index is cached.
-    fn read(
-        &self,
-        read: ViewHandler,
-        view: &View,
-        index: u64,
-        path: &str,
-        call: &Call<'_>,
-    ) -> Reply {
+    fn read(&self, read: ViewHandler, view: &View, index: u64, call: &Call<'_>) -> Reply {
         let make = || {
             call.has_hidden.store(false, Ordering::Relaxed);
             let reply = read(view, &self.info, call);
@@ -357,7 +346,7 @@ impl Api {
         if call.query.has("near") || call.query.has("at") {
             return make();
         }
-        let mut key = path.to_owned() + &call.query.without(&NEUTRAL_PARAMETERS);
+        let mut key = call.path.to_owned() + &call.query.without(&NEUTRAL_PARAMETERS);
         key.extend(call.filter.and(call.query.get("filter")));
         key += &format!("#{}", call.past.lessons());
         let version = Version { members: view.members_version(), index };

@@ -18,6 +18,8 @@ use crate::{
 /// The parts of a request that a handler needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Call<'a> {
+    /// Without double slashes in its fixed part.
+    pub(crate) path: &'a str,
     /// The decoded variable part of the path, or an empty text.
     pub(crate) param: &'a str,
     pub(crate) query: &'a Query,

@@ -60,8 +60,7 @@ pub(super) fn pass<'a>(
             return Err(ApiError::internal("another datacenter has answered something else"));
         };
         let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
-        let headers = Some(Arc::new(read(headers).collect()));
-        Ok(Reply { body, headers, ..Reply::empty(status) })
+        Ok(Reply { body, headers: Some(Arc::new(read(headers))), ..Reply::empty(status) })
     })
 }
 
@@ -164,12 +163,9 @@ fn has_healthy(body: &[u8]) -> bool {
 }
 
 /// Names and values that make valid headers.
-pub(super) fn read(
-    headers: Vec<(String, String)>,
-) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
-    headers.into_iter().filter_map(|(name, value)| {
-        Some((HeaderName::try_from(name).ok()?, HeaderValue::try_from(value).ok()?))
-    })
+pub(super) fn read(headers: Vec<(String, String)>) -> HeaderMap {
+    let valid = |(name, value): (String, String)| name.parse().ok().zip(value.parse().ok());
+    headers.into_iter().filter_map(valid).collect()
 }
 
 /// The headers of an answer for another datacenter, without those of the connection.

@@ -188,7 +188,7 @@ impl Bridge {
         let body = collect(body, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT).await;
         let body = body.map_err(|e| ApiError::Migration(format!("Consul's response: {e}")))?;
         drop(slot);
-        let headers = Some(Arc::new(forward::read(forward::written(&head.headers)).collect()));
+        let headers = Some(Arc::new(forward::read(forward::written(&head.headers))));
         Ok(Reply { body: body.into(), headers, ..Reply::empty(head.status) })
     }
 

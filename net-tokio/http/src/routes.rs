@@ -1,10 +1,10 @@
 //! The table of methods, paths, permissions and handlers. It is used for routing, for `Allow`
 //! headers and for `OPTIONS`. What only the leader can answer is in `store/src/manage/routes.rs`.
 
-use std::{borrow::Cow, fmt::Write as _, pin::Pin, sync::LazyLock};
+use std::{borrow::Cow, fmt::Write as _, sync::LazyLock};
 
 use hyper::Method;
-use quorate_base::text;
+use quorate_base::{task::BoxFuture, text};
 use quorate_catalog::{
     record::CheckStatus,
     topics::Topic,
@@ -42,8 +42,7 @@ use crate::{
 pub(crate) type ViewHandler = fn(&View, &AgentInfo, &Call<'_>) -> Reply;
 
 /// The answer of a request that needs more than the view.
-pub(crate) type ReplyFuture<'a> =
-    Pin<Box<dyn Future<Output = Result<Reply, ApiError>> + Send + 'a>>;
+pub(crate) type ReplyFuture<'a> = BoxFuture<'a, Result<Reply, ApiError>>;
 
 /// Carries out a request that needs more than the view, such as counters or the node.
 pub(crate) type AsyncHandler = for<'a> fn(&'a ServerState, &'a Call<'a>) -> ReplyFuture<'a>;

@@ -133,8 +133,7 @@ impl HttpStreams {
     ) -> Replied {
         let reply = match (method.parse(), target.parse::<Uri>()) {
             (Ok(method), Ok(uri)) if may_be_passed(&method, uri.path()) => {
-                let headers = forward::read(headers).collect();
-                self.api.answer(&method, &uri, &headers, &body).await
+                self.api.answer(&method, &uri, &forward::read(headers), &body).await
             }
             _ => ApiError::BodyBroken.into(),
         };

@@ -20,7 +20,7 @@ use quorate_catalog::{
     view::GrpcInfo,
 };
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use store::{
     access::{Access, Kind},
     text::filter::parse_bool,
@@ -314,15 +314,6 @@ impl<'a> ServiceJson<'a> {
     }
 }
 
-/// A service with its checks.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct HealthJson<'a> {
-    aggregated_status: &'static str,
-    service: Option<ServiceJson<'a>>,
-    checks: Option<Vec<CheckJson<'a>>>,
-}
-
 /// The worst status of these checks, with its status code. Maintenance is worse than all others.
 fn aggregate<'a>(checks: impl Iterator<Item = &'a Check>) -> (StatusCode, &'static str) {
     let is_maintenance = |id: &str| id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE);
@@ -345,19 +336,15 @@ fn health((status, reason): (StatusCode, &str), json: &impl Serialize, call: &Ca
     Reply { status, ..reply }.with_header("x-consul-reason", reason.to_owned())
 }
 
-fn health_json<'a>(
-    registry: &'a Registry,
-    node: &'a str,
-    id: &'a str,
-    service: &'a Service,
-) -> HealthJson<'a> {
+/// A service with its checks.
+fn health_json(registry: &Registry, node: &str, id: &str, service: &Service) -> Value {
     let checks =
         registry.checks_for(id).map(|c| CheckJson::of_agent(registry, node, c).in_health());
-    HealthJson {
-        aggregated_status: aggregate(registry.checks_for(id)).1,
-        service: Some(ServiceJson::new(id, service)),
-        checks: Some(checks.collect()),
-    }
+    json!({
+        "AggregatedStatus": aggregate(registry.checks_for(id)).1,
+        "Service": ServiceJson::new(id, service),
+        "Checks": Vec::from_iter(checks),
+    })
 }
 
 /// `GET /v1/agent/health/service/name/NAME`.
@@ -380,7 +367,7 @@ pub(crate) async fn health_of_id(handle: &AgentHandle, call: &Call<'_>) -> Resul
     let (registry, node) = (handle.local().registry(), handle.info.name.as_str());
     let Some(service) = registry.services().get(call.param) else {
         let reason = &format!("ServiceId {} not found", call.param);
-        let json = HealthJson { aggregated_status: "critical", service: None, checks: None };
+        let json = json!({ "AggregatedStatus": "critical", "Service": null, "Checks": null });
         return Ok(health((StatusCode::NOT_FOUND, reason), &json, call));
     };
     let json = health_json(&registry, node, call.param, service);

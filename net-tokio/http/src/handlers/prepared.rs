@@ -15,7 +15,7 @@ use crate::{
     error::ApiError,
     forward,
     handlers::service::ServiceEntry,
-    reply::{Layout, LazyList, ReadMeta, Reply, to_json},
+    reply::{Layout, LazyList, Reply, to_json},
 };
 
 /// Where other datacenters answer for a query of this one.
@@ -42,10 +42,8 @@ async fn asked(handle: &AgentHandle, call: &Call<'_>) -> Result<(Prepared, Who),
 /// The greatest number of instances in the answer.
 fn limit(call: &Call<'_>) -> Result<usize, ApiError> {
     let Some(text) = call.query.get("limit") else { return Ok(usize::MAX) };
-    let limit = text.parse().map_err(|_| {
-        let wrong = format!("Bad limit: '{text}'; use a number of 0 or more");
-        ApiError::Parameter(wrong)
-    })?;
+    let wrong = |_| ApiError::Parameter(format!("Bad limit: '{text}'; use a number of 0 or more"));
+    let limit = text.parse().map_err(wrong)?;
     Ok(if limit == 0 { usize::MAX } else { limit })
 }
 
@@ -73,8 +71,7 @@ pub(crate) async fn execute(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
     found.truncate(limit);
     let nodes = LazyList(found.iter().map(|(m, i)| ServiceEntry::new(&view, call, m, i)));
     let nodes: Value = serde_json::from_slice(&to_json(&nodes, Layout::Compact, MAX_NODES_BYTES)?)
-        .map_err(|e| ApiError::Internal(e.to_string()))?;
-    let known_leader = view.leader().is_some();
+        .map_err(ApiError::internal)?;
     let mut answer = json!({
         "Service": query.service.service,
         "Nodes": nodes,
@@ -83,14 +80,13 @@ pub(crate) async fn execute(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
         "Failovers": 0,
         "Index": 0,
         "LastContact": 0,
-        "KnownLeader": known_leader,
+        "KnownLeader": view.leader().is_some(),
         "ConsistencyLevel": "leader",
     });
     if found.is_empty() && !call.param.is_empty() {
         fall_back(handle, call, &query, &mut answer).await;
     }
-    let meta = Some(ReadMeta { index: view.index, known_leader });
-    Ok(Reply { meta, ..Reply::json(&answer, call.layout()) })
+    Ok(call.reply(&answer).with_index(view.index, &view))
 }
 
 /// Lets other datacenters answer, one after the other, until one finds something.

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use hyper::StatusCode;
 use quorate_agent::{
     external::{self, Draft},
     handle::AgentHandle,
@@ -45,7 +44,7 @@ fn invalid(e: impl std::fmt::Display) -> ApiError {
 fn read(handle: &AgentHandle, call: &Call<'_>) -> Result<Registration, ApiError> {
     let r = registration(call.body)?;
     if r.node.name.is_empty() {
-        return Err(ApiError::Body("Must provide node".into()));
+        return Err(invalid("Must provide node"));
     }
     check_datacenter(handle, &r)?;
     Ok(r)
@@ -59,12 +58,10 @@ pub(crate) fn check_datacenter(handle: &AgentHandle, r: &Registration) -> Result
 
 fn check_node(node: &NodeRecord, needs_address: bool) -> Result<(), ApiError> {
     if needs_address && node.address.is_empty() {
-        let what = "Must provide address if SkipNodeUpdate is not set";
-        return Err(ApiError::Body(what.into()));
+        return Err(invalid("Must provide address if SkipNodeUpdate is not set"));
     }
     if node.address.chars().any(|c| c.is_whitespace() || c.is_control()) {
-        let what = "Address must be an IP address or a host name, without spaces";
-        return Err(ApiError::Body(what.into()));
+        return Err(invalid("Address must be an IP address or a host name, without spaces"));
     }
     if !node.id.is_empty() {
         node.id.parse::<NodeId>().map_err(|e| ApiError::Body(format!("ID: {e}")))?;
@@ -278,9 +275,7 @@ pub(crate) fn note_reads(view: &View, r: &Registration, draft: &mut Draft) {
             let id = known.and_then(|m| m.external.as_ref()?.id.parse().ok());
             let holders = id.into_iter().flat_map(|id| view.hosts.with_given_id(id));
             draft.reads.extend(holders.flat_map(|m| node_key(m.record.name.as_str())));
-            draft
-                .reads
-                .extend(keys.map(|key| key_on(name, &key)).chain([node_key(name)]).flatten());
+            draft.reads.extend(keys.flat_map(|key| key_on(name, &key)).chain(node_key(name)));
         }
     }
 }
@@ -329,8 +324,7 @@ fn check_reserved(view: &View, r: &Registration) -> Result<(), ApiError> {
     let check = view.services.of_node(m.record.id).and_then(|n| n.checks.get(NODE_CHECK));
     let is_other = !id.is_empty() && !r.node.id.is_empty() && !id.eq_ignore_ascii_case(&r.node.id);
     if is_other && check.is_some_and(|check| check.status != CheckStatus::Critical) {
-        let name = &r.node.name;
-        return Err(ApiError::Body(format!("Node name {name} is reserved by node {id}")));
+        return Err(invalid(format!("Node name {} is reserved by node {id}", r.node.name)));
     }
     Ok(())
 }
@@ -422,7 +416,7 @@ pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
         Ok((additions(call, view, r.clone(), draft)?, ()))
     };
     write(handle, call, &r, decide).await?;
-    done(call)
+    Ok(call.reply(&true))
 }
 
 /// `PUT /v1/catalog/deregister`.
@@ -436,9 +430,5 @@ pub(crate) async fn deregister(handle: &AgentHandle, call: &Call<'_>) -> Result<
     if let Some(failed) = write(handle, call, &r, decide).await? {
         handle.force_leave(failed, false).await?;
     }
-    done(call)
-}
-
-fn done(call: &Call<'_>) -> Result<Reply, ApiError> {
-    Ok(Reply { status: StatusCode::OK, ..Reply::json(&true, call.layout()) })
+    Ok(call.reply(&true))
 }

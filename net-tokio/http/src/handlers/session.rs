@@ -8,7 +8,6 @@ use quorate_agent::{
 };
 use quorate_catalog::{record::CheckStatus, view::Status};
 use quorate_host::random;
-use serde::Serialize;
 use serde_json::{Value, json};
 use store::{
     access::{Access, Kind},
@@ -25,7 +24,7 @@ use crate::{
     call::Call,
     error::ApiError,
     handlers::kv::{holder, read, session_id},
-    reply::Reply,
+    reply::{LazyList, Reply},
 };
 
 /// Lock delays below this number are seconds, and others nanoseconds.
@@ -40,55 +39,28 @@ pub const SHORTEST_TTL: Duration = Duration::from_secs(10);
 /// The longest time to live.
 pub const LONGEST_TTL: Duration = Duration::from_secs(24 * 3600);
 
-#[derive(Debug, Serialize)]
-struct CheckJson<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    #[serde(rename = "Namespace")]
-    namespace: &'static str,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct SessionJson<'a> {
-    #[serde(rename = "ID")]
-    id: String,
-    name: &'a str,
-    node: &'a str,
-    lock_delay: u64,
-    behavior: &'static str,
-    #[serde(rename = "TTL")]
-    ttl: &'a str,
-    node_checks: &'a [String],
-    service_checks: Option<Vec<CheckJson<'a>>>,
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    checks: &'a [String],
-    create_index: u64,
-    modify_index: u64,
-}
-
-impl<'a> SessionJson<'a> {
-    fn new(s: &'a Session) -> Self {
-        let checks = s.service_checks.iter().map(|id| CheckJson { id, namespace: "" });
-        let checks: Vec<_> = checks.collect();
-        Self {
-            id: s.id.to_string(),
-            name: &s.name,
-            node: &s.node,
-            // Go's durations have a sign.
-            lock_delay: s.lock_delay_ns.min(i64::MAX.unsigned_abs()),
-            behavior: match s.behavior {
-                Behavior::Release => "release",
-                Behavior::Delete => "delete",
-            },
-            ttl: &s.ttl,
-            node_checks: &s.node_checks,
-            service_checks: Some(checks).filter(|all| !all.is_empty()),
-            checks: &s.checks,
-            create_index: s.create_index,
-            modify_index: s.create_index,
-        }
+fn session_json(s: &Session) -> Value {
+    let checks = s.service_checks.iter().map(|id| json!({ "ID": id, "Namespace": "" }));
+    let mut shown = json!({
+        "ID": s.id.to_string(),
+        "Name": s.name,
+        "Node": s.node,
+        // Go's durations have a sign.
+        "LockDelay": s.lock_delay_ns.min(i64::MAX.unsigned_abs()),
+        "Behavior": match s.behavior {
+            Behavior::Release => "release",
+            Behavior::Delete => "delete",
+        },
+        "TTL": s.ttl,
+        "NodeChecks": s.node_checks,
+        "ServiceChecks": (!s.service_checks.is_empty()).then(|| Vec::from_iter(checks)),
+    });
+    if !s.checks.is_empty() {
+        shown["Checks"] = json!(s.checks);
     }
+    shown["CreateIndex"] = s.create_index.into();
+    shown["ModifyIndex"] = s.create_index.into();
+    shown
 }
 
 fn nanoseconds(duration: Duration) -> u64 {
@@ -202,18 +174,15 @@ fn check(handle: &AgentHandle, s: &Session) -> Result<Anchor, ApiError> {
     let node = node.ok_or_else(|| ApiError::Session("Missing node registration".into()))?;
     let known = view.services.of_node(node.record.id);
     for id in s.checks.iter().chain(&s.node_checks).chain(&s.service_checks) {
-        let status = if id == NODE_CHECK && node.external.is_none() {
-            let is_passing = node.is_passing();
-            Some(if is_passing { CheckStatus::Passing } else { CheckStatus::Critical })
+        let is_critical = if id == NODE_CHECK && node.external.is_none() {
+            !node.is_passing()
         } else {
-            known.and_then(|n| n.checks.get(id)).map(|c| c.status)
+            let missing = || ApiError::Session(format!("Missing check '{id}' registration"));
+            let check = known.and_then(|n| n.checks.get(id)).ok_or_else(missing)?;
+            check.status == CheckStatus::Critical
         };
-        match status {
-            None => return Err(ApiError::Session(format!("Missing check '{id}' registration"))),
-            Some(CheckStatus::Critical) => {
-                return Err(ApiError::Session(format!("Check '{id}' is in critical state")));
-            }
-            Some(_) => {}
+        if is_critical {
+            return Err(ApiError::Session(format!("Check '{id}' is in critical state")));
         }
     }
     Ok(anchor(&view, node, s))
@@ -248,7 +217,7 @@ fn json(answer: &Answer, call: &Call<'_>) -> Reply {
         Answer::Sessions(sessions) => &sessions[..],
         _ => &[],
     };
-    call.reply(&sessions.iter().map(SessionJson::new).collect::<Vec<_>>())
+    call.reply(&LazyList(sessions.iter().map(session_json)))
 }
 
 /// `PUT /v1/session/renew/ID`.

@@ -302,8 +302,7 @@ async fn ask(
     let request = request.header("connection", "close").header(TOKEN_HEADER, token).body(body);
     let request = request.map_err(ApiError::internal)?;
     let (head, mut body) = sender.send_request(request).await.map_err(failed)?.into_parts();
-    let headers = forward::read(forward::written(&head.headers)).collect();
-    let headers = Some(Arc::new(headers));
+    let headers = Some(Arc::new(forward::read(forward::written(&head.headers))));
     if head.status != StatusCode::OK || *method != Method::GET {
         let text = collect(body, MAX_ERROR_BYTES, Duration::from_secs(5)).await?;
         return Ok(Reply { status: head.status, headers, ..Reply::text(Content::Empty, text) });

@@ -173,18 +173,15 @@ impl KeyOp {
 
     /// The results, each as JSON.
     fn results(&self, found: &Found) -> Vec<Value> {
-        match found {
+        let entries = match found {
             Found::Nothing if self.is_optional => {
-                vec![json!({ "KV": EntryJson::new(&self.op.key, &Entry::default()) })]
+                vec![EntryJson::new(&self.op.key, &Entry::default())]
             }
             Found::Nothing => Vec::new(),
-            Found::Changed(key, e) => {
-                vec![json!({ "KV": EntryJson::new(key, e).without_value() })]
-            }
-            Found::Read(all) => {
-                all.iter().map(|(key, e)| json!({ "KV": EntryJson::new(key, e) })).collect()
-            }
-        }
+            Found::Changed(key, e) => vec![EntryJson::new(key, e).without_value()],
+            Found::Read(all) => all.iter().map(|(key, e)| EntryJson::new(key, e)).collect(),
+        };
+        entries.into_iter().map(|entry| json!({ "KV": entry })).collect()
     }
 }
 
@@ -220,16 +217,11 @@ fn transaction(body: &[u8]) -> Result<Transaction, ApiError> {
     Ok(all)
 }
 
-/// A text in an object. The case of its name does not matter.
-fn text<'a>(object: &'a Map<String, Value>, name: &str) -> &'a str {
-    let found = object.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
-    found.and_then(|(_, value)| value.as_str()).unwrap_or_default()
-}
-
 impl Transaction {
     fn add(&mut self, op_index: u32, kind: &str, value: Value) -> Result<(), BodyError> {
         let object = Field { name: kind, value }.object()?;
-        let verb = text(&object, "verb");
+        let verb = object.iter().find(|(name, _)| name.eq_ignore_ascii_case("verb"));
+        let verb = verb.and_then(|(_, verb)| verb.as_str()).unwrap_or_default();
         let added = if kind.eq_ignore_ascii_case("kv") {
             self.is_write |= WRITE_VERBS.contains(&verb);
             KeyOp::new(object)?.map(|op| self.keys.push((op_index, op)))
@@ -324,22 +316,17 @@ pub(crate) async fn run(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, 
     let results = transaction.run(handle, call).await?;
     let Transaction { mut errors, is_write, .. } = transaction;
     errors.sort_by_key(|e| e.op_index);
-    let is_done = errors.is_empty();
-    let mut reply = if is_done {
-        json!({ "Results": results, "Errors": null })
-    } else {
-        json!({ "Results": null, "Errors": errors })
+    let (status, mut reply) = match errors.is_empty() {
+        true => (StatusCode::OK, json!({ "Results": results, "Errors": null })),
+        false => (StatusCode::CONFLICT, json!({ "Results": null, "Errors": errors })),
     };
     let known_leader = handle.view().leader().is_some();
-    if !is_write && let Value::Object(fields) = &mut reply {
-        fields.extend([
-            ("Index".to_owned(), 0.into()),
-            ("LastContact".to_owned(), 0.into()),
-            ("KnownLeader".to_owned(), known_leader.into()),
-            ("ConsistencyLevel".to_owned(), "".into()),
-        ]);
+    if !is_write {
+        reply["Index"] = 0.into();
+        reply["LastContact"] = 0.into();
+        reply["KnownLeader"] = known_leader.into();
+        reply["ConsistencyLevel"] = "".into();
     }
-    let status = if is_done { StatusCode::OK } else { StatusCode::CONFLICT };
     let meta = (!is_write).then_some(ReadMeta { index: 0, known_leader });
-    Ok(Reply { status, meta, ..Reply::json(&reply, call.layout()) })
+    Ok(Reply { status, meta, ..call.reply(&reply) })
 }
