@@ -68,12 +68,8 @@ pub enum Access {
 impl Access {
     /// Whether a rule that says this allows something that needs `needed`.
     pub const fn allows(self, needed: Self) -> bool {
-        match (self, needed) {
-            (Self::Deny, _) | (_, Self::Deny) => false,
-            (Self::Write, _) | (_, Self::Read) => true,
-            (Self::List, _) => matches!(needed, Self::List),
-            (Self::Read, _) => false,
-        }
+        // Apart from `Deny`, each variant includes those before it.
+        !matches!(self, Self::Deny) && self as u8 >= needed as u8
     }
 
     /// The name in rules.

@@ -14,6 +14,7 @@ use super::{
     token,
 };
 use crate::{
+    access::records::Token,
     login::Method,
     state::{Entry, own::key},
     text::{duration::go_duration, reader},
@@ -125,7 +126,8 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
 /// Deletes a method with its binding rules and its tokens.
 pub(super) fn remove(cx: &PlanContext<'_>, name: &str) -> Planned {
     let rules = binding::of(cx, name).into_iter().map(|rule| key("binding", &rule.id));
-    let tokens = token::of_method(cx, name).into_iter().map(|id| key("token", &id));
+    let tokens = cx.entries("token").map(content::<Token>).filter(|token| token.method == name);
+    let tokens = tokens.map(|token| key("token", &token.accessor));
     let all = std::iter::once(key("method", name)).chain(rules).chain(tokens);
     done(all.map(delete).collect())
 }

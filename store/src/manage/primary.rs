@@ -253,10 +253,6 @@ pub(super) fn follow_connections(cx: &PlanContext<'_>, news: Option<&News>) -> H
     Ok(Step::Done(ops, applied))
 }
 
-pub(super) fn creates_local_token(_: &PlanContext<'_>, request: &Manage) -> bool {
-    token::is_for_here(&request.body)
-}
-
 pub(super) fn names_local_token(cx: &PlanContext<'_>, request: &Manage) -> bool {
     let accessor = request.item.trim_end_matches("/clone");
     cx.record::<Token>("token", accessor).is_some_and(|token| token.is_local)

@@ -81,9 +81,8 @@ pub(crate) fn imported(body: &[u8]) -> Result<Prepared, BodyError> {
 
 fn check_content(query: &Prepared) -> Result<(), BodyError> {
     if !matches!(query.template.kind.as_str(), "" | BY_PREFIX) {
-        return Err(
-            format!("Bad Template.Type {:?}; use {BY_PREFIX:?}", query.template.kind).into()
-        );
+        let kind = &query.template.kind;
+        return Err(format!("Bad Template.Type {kind:?}; use {BY_PREFIX:?}").into());
     }
     if query.service.node_meta.iter().flatten().any(|(key, _)| key.is_empty()) {
         return Err("NodeMeta has a pair without a key".into());
@@ -111,13 +110,16 @@ pub(crate) fn has_session(state: &State, query: &Prepared) -> bool {
 }
 
 /// Fails if the caller may not read or change a query.
-fn check(cx: &PlanContext<'_>, query: &Prepared, access: Access) -> Result<(), Managed> {
-    let Some(name) = query.ruled_name() else { return Ok(()) };
-    cx.who.check(Kind::Query, name, access).map_err(denied)
+fn check(cx: &PlanContext<'_>, query: &Prepared, access: Access) -> Result<(), Denied> {
+    query.ruled_name().map_or(Ok(()), |name| cx.who.check(Kind::Query, name, access))
 }
 
-fn denied(e: Denied) -> Managed {
-    Managed::denied(e.to_string())
+/// Fails if the caller may not learn the ID of a query. Without a name, that is enough to use it.
+fn check_listed(cx: &PlanContext<'_>, query: &Prepared) -> Result<(), Denied> {
+    match query.ruled_name() {
+        Some(name) => cx.who.check(Kind::Query, name, Access::Read),
+        None => cx.who.check_whole(Whole::Acl, Access::Write),
+    }
 }
 
 fn missing() -> Managed {
@@ -133,9 +135,8 @@ fn find<'a>(cx: &PlanContext<'a>, id: &str) -> Result<(&'a Entry, Prepared), Man
         )));
     }
     let entry = cx.entry("query", id).ok_or_else(missing)?;
-    Some((entry, content(entry)))
-        .filter(|(_, query)| has_session(cx.state, query))
-        .ok_or_else(missing)
+    let query = content(entry);
+    if has_session(cx.state, &query) { Ok((entry, query)) } else { Err(missing()) }
 }
 
 /// The same for a request that changes it.
@@ -146,13 +147,8 @@ fn find_to_change<'a>(cx: &PlanContext<'a>, id: &str) -> Result<(&'a Entry, Prep
     })
 }
 
-/// Whether the caller may see secrets.
-fn sees_tokens(cx: &PlanContext<'_>) -> bool {
-    cx.who.check_whole(Whole::Acl, Access::Write).is_ok()
-}
-
 fn json(cx: &PlanContext<'_>, entry: &Entry, mut query: Prepared) -> Value {
-    if !query.token.is_empty() && !sees_tokens(cx) {
+    if !query.token.is_empty() && !cx.who.may_whole(Whole::Acl, Access::Write) {
         query.token = HIDDEN.into();
     }
     indexed(json!(query), entry)
@@ -160,14 +156,8 @@ fn json(cx: &PlanContext<'_>, entry: &Entry, mut query: Prepared) -> Value {
 
 pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
     let all = cx.entries("query").map(|entry| (entry, content(entry)));
-    let seen = all.filter(|(_, query): &(_, Prepared)| {
-        let may_see = match query.ruled_name() {
-            Some(_) => check(cx, query, Access::Read).is_ok(),
-            // Whoever knows the ID of such a query may use it.
-            None => sees_tokens(cx),
-        };
-        may_see && has_session(cx.state, query)
-    });
+    let seen =
+        all.filter(|(_, query)| check_listed(cx, query).is_ok() && has_session(cx.state, query));
     answer(&seen.map(|(entry, query)| json(cx, entry, query)).collect())
 }
 
@@ -183,10 +173,7 @@ pub(super) fn explain(cx: &PlanContext<'_>, name: &str) -> Planned {
         NotPrepared::Unknown => missing(),
         e => Managed::wrong(e.to_string()),
     })?;
-    match query.ruled_name() {
-        Some(_) => check(cx, &query, Access::Read)?,
-        None => cx.who.check_whole(Whole::Acl, Access::Write).map_err(denied)?,
-    }
+    check_listed(cx, &query)?;
     let entry = cx.entry("query", &query.id).ok_or_else(missing)?;
     answer(&json!({
         "Query": json(cx, entry, query),

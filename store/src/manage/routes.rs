@@ -292,7 +292,7 @@ routes! {
     GET "/v1/acl/token/{*accessor}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
         |cx, r| token::read(cx, &r.item), "one token";
     PUT "/v1/acl/token" Acl(Write), Changes, Copied, Acls,
-        PrimaryUnless(primary::creates_local_token) => token::create, "create a token";
+        PrimaryUnless(token::is_for_here) => token::create, "create a token";
     PUT "/v1/acl/token/{*accessor}" Acl(Write), Updates, Copied, Acls,
         PrimaryUnless(primary::names_local_token) => token::change,
         "change a token; with `/clone` at the end, create another one like it";

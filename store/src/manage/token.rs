@@ -103,12 +103,6 @@ pub(super) fn list(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     answer(&all.collect())
 }
 
-/// The accessors of the tokens that a login method has created.
-pub(super) fn of_method(cx: &PlanContext<'_>, method: &str) -> Vec<String> {
-    let all = cx.entries("token").map(content::<Token>);
-    all.filter(|token| token.method == method).map(|token| token.accessor).collect()
-}
-
 pub(super) fn read(cx: &PlanContext<'_>, accessor: &str) -> Planned {
     let (entry, _) = find(cx, accessor).ok_or_else(Managed::not_found)?;
     Ok(Plan::Answer(show(cx, entry, &Then::Show(key("token", accessor)))))
@@ -210,8 +204,8 @@ fn parse(body: &[u8]) -> Result<Wanted, reader::BodyError> {
 }
 
 /// Whether a new token is for this datacenter only. Whoever answers says what is wrong with it.
-pub(super) fn is_for_here(body: &[u8]) -> bool {
-    parse(body).is_ok_and(|wanted| wanted.token.is_local)
+pub(super) fn is_for_here(_: &PlanContext<'_>, request: &Manage) -> bool {
+    parse(&request.body).is_ok_and(|wanted| wanted.token.is_local)
 }
 
 /// Checks what a client wants the token to do.

@@ -252,9 +252,9 @@ impl Replica {
     /// Whether an operation needs a lock that nobody gets yet, but in a moment.
     pub fn is_free_soon(&self, ops: &[Op]) -> bool {
         let Some(leader) = &self.leader else { return false };
-        let (now, delays) = (self.now, self.state.sessions());
+        let (now, delays) = (self.now, self.state.sessions().delays());
         let is_soon = |key: &Key| {
-            let name = delays.delay_of(key).map(|delay| (key.clone(), delay.since));
+            let name = delays.get(key).map(|delay| (key.clone(), delay.since));
             let end = name.and_then(|name| leader.delays.get(&name));
             end.is_some_and(|end| (now + 1..=now + LOCK_DELAY_WAIT_TICKS).contains(end))
         };

@@ -55,14 +55,11 @@ impl<C> Server<C> {
     pub fn request(&mut self, call: Call, client: C) {
         let Some(attempt) = call.attempt else { return self.handle(call, client) };
         let term = self.replica().map_or(0, Replica::term);
-        if !self.attempts.accept(term, &attempt) {
+        if !self.attempts.accept(term, &attempt) || self.replica().is_none() {
             return self.reply(client, Response::NotLeader);
         }
         if attempt.doubts == 0 {
             return self.handle(call, client);
-        }
-        if self.replica().is_none() {
-            return self.reply(client, Response::NotLeader);
         }
         self.await_replica(Pending::Repeat(client, Box::new(call)), Replica::finish_earlier);
     }

@@ -82,10 +82,8 @@ impl<C> WaitingQueries<C> {
 
     pub(super) fn take_all(&mut self, matches: impl Fn(&Waiting<C>) -> bool) -> Vec<Waiting<C>> {
         let topics: Vec<Topic> = self.by_topic.keys().cloned().collect();
-        let (mut taken, mut kept) = (Vec::new(), Vec::new());
-        for waiting in topics.iter().flat_map(|topic| self.take(topic)) {
-            if matches(&waiting) { taken.push(waiting) } else { kept.push(waiting) }
-        }
+        let all = topics.iter().flat_map(|topic| self.take(topic));
+        let (taken, kept): (Vec<_>, Vec<_>) = all.partition(matches);
         kept.into_iter().for_each(|waiting| self.add(waiting));
         taken
     }

@@ -178,8 +178,10 @@ impl State {
             true => self.named.restored > known,
             false => there == offset + length && length > 0,
         };
+        let done =
+            Answered { index: self.index, outcome: Some(Outcome::Done), note: String::new() };
         match is_done {
-            true => WriteStatus::Done(Answered::done(self.index)),
+            true => WriteStatus::Done(done),
             false if offset == 0 && is_last => self.named.unknown(known),
             false if offset == 0 || there == offset => WriteStatus::Not,
             false => WriteStatus::Forgotten,

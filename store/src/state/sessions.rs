@@ -135,12 +135,8 @@ impl Sessions {
         self.delays.contains_key(key)
     }
 
-    pub(crate) fn delay_of(&self, key: &str) -> Option<&Delay> {
-        self.delays.get(key)
-    }
-
-    pub(crate) fn delays(&self) -> impl Iterator<Item = (&Key, &Delay)> {
-        self.delays.iter()
+    pub(crate) const fn delays(&self) -> &BTreeMap<Key, Delay> {
+        &self.delays
     }
 
     pub(super) fn create(&mut self, index: u64, session: Session) {

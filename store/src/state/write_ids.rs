@@ -83,13 +83,6 @@ pub struct Answered {
     pub note: String,
 }
 
-impl Answered {
-    /// A command without a result was carried out.
-    pub(super) const fn done(index: u64) -> Self {
-        Self { index, outcome: Some(Outcome::Done), note: String::new() }
-    }
-}
-
 /// The writes of an agent.
 #[derive(Clone, Debug, Default)]
 struct Writer {
