@@ -35,8 +35,8 @@ const MAX_OPS: usize = 128;
 const MAX_ATTEMPTS: usize = 16;
 
 /// The operations that change a key.
-const WRITE_VERBS: [&str; 7] =
-    ["set", "cas", "lock", "unlock", "delete", "delete-tree", "delete-cas"];
+const WRITE_VERBS: [&str; 8] =
+    ["set", "cas", "lock", "unlock", "delete", "delete-tree", "delete-cas", "expire"];
 
 /// An operation on a key.
 #[derive(Clone, Debug)]
