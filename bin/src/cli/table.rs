@@ -15,13 +15,12 @@ use crate::{
     config::keys,
     flag::{Flag, many, switch},
 };
-use access::Acl;
-use client::{CLIENT, CONFIG_FORMAT, READ};
+use access::{Acl, META};
+use client::{CLIENT, CONFIG_FORMAT, FORMAT, READ};
 
 /// The arguments that a command takes after its flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operands {
-    /// None.
     None,
     /// Any number. The text describes them in the usage line.
     Any(&'static str),
@@ -118,7 +117,6 @@ pub(crate) enum Ask {
 pub(crate) struct Spec {
     /// The name on the command line, in one or several words.
     pub(crate) name: &'static str,
-    /// The action that it runs.
     pub(crate) action: Action,
     /// The arguments after the flags.
     pub(crate) operands: Operands,
@@ -144,6 +142,9 @@ impl Spec {
 
     pub(crate) fn flags(&self) -> impl Iterator<Item = &'static Flag> + use<> {
         let implied: &[&[Flag]] = match self.action {
+            Action::Ask(Ask::Acl(
+                Acl::Create(_) | Acl::List(_) | Acl::Read(_) | Acl::Update(_),
+            )) => &[META, FORMAT, READ, CLIENT],
             Action::Ask(Ask::Acl(_)) => &[READ, CLIENT],
             Action::Ask(_) | Action::Proxy => &[CLIENT],
             _ => &[],

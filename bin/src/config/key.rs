@@ -10,7 +10,7 @@ use super::{
     ignored::Ignored,
     value::{Source, Value, is_meta_key, set},
 };
-use crate::flag::Flag;
+use crate::flag::{Flag, many, one, switch};
 
 /// Returns the field of a key.
 type Field<S, T> = fn(&mut S) -> &mut T;
@@ -90,8 +90,22 @@ impl<S> Clone for Key<S> {
 impl<S> Copy for Key<S> {}
 
 impl<S> Key<S> {
-    pub(super) const fn flag(self, flag: Flag) -> Self {
+    /// Adds a flag with a value, which the help calls `value`. For a list or an object, it may be
+    /// repeated.
+    pub(super) const fn flag(self, name: &'static str, value: &'static str) -> Self {
+        let flag = match self.target {
+            KeyBinding::List(_) | KeyBinding::Map(_) => many(name, value, ""),
+            _ => one(name, value, ""),
+        };
         Self { flag: Some(flag), ..self }
+    }
+
+    pub(super) const fn switch(self, name: &'static str) -> Self {
+        Self { flag: Some(switch(name, "")), ..self }
+    }
+
+    pub(super) const fn help(self, help: &'static str) -> Self {
+        Self { flag: Some(Flag { help, ..self.flag.expect("the help of a flag") }), ..self }
     }
 
     pub(super) const fn at_once(self) -> Self {
@@ -162,9 +176,6 @@ impl Found<'_> {
     }
 
     /// Reads all objects in the value into one.
-    ///
-    /// # Errors
-    /// As [`Found::each`].
     pub(super) fn read<S: Default>(
         self,
         (table, fields): Keys<S>,

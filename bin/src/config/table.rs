@@ -29,17 +29,17 @@ const fn setting(path: &'static str, target: KeyBinding<Settings>) -> Key<Settin
 pub(super) const SETTINGS: &[Key<Settings>] = &[
     // Servers.
     setting("server", One(|s| &mut s.server))
-        .flag(switch("server", "Run as a server instead of a client.")),
-    setting("bootstrap", One(|s| &mut s.bootstrap)).flag(switch(
-        "bootstrap",
-        "Bootstrap Raft with this server as the only voter. Set it on one server only.",
-    )),
-    setting("bootstrap_expect", One(|s| &mut s.bootstrap_expect)).flag(one(
-        "bootstrap-expect",
-        "count",
-        "Number of servers to wait for before Raft is bootstrapped, at most 16. Use 1 for a \
-         single server.",
-    )),
+        .switch("server")
+        .help("Run as a server instead of a client."),
+    setting("bootstrap", One(|s| &mut s.bootstrap))
+        .switch("bootstrap")
+        .help("Bootstrap Raft with this server as the only voter. Set it on one server only."),
+    setting("bootstrap_expect", One(|s| &mut s.bootstrap_expect))
+        .flag("bootstrap-expect", "count")
+        .help(
+            "Number of servers to wait for before Raft is bootstrapped, at most 16. Use 1 for a \
+             single server.",
+        ),
     setting(
         "autopilot.cleanup_dead_servers",
         One(|s| &mut s.agent.server.autopilot.cleanup_dead_servers),
@@ -64,62 +64,45 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("snapshots.interval", One(|s| &mut s.agent.server.snapshots.interval)),
     setting("snapshots.retain", One(|s| &mut s.agent.server.snapshots.retain)),
     // The node.
-    setting("data_dir", One(|s| &mut s.data_dir)).flag(one(
-        "data-dir",
-        "dir",
-        "Data directory for the agent's state. Required unless -dev is set.",
-    )),
-    setting("consul_data_dir", One(|s| &mut s.agent.consul_data_dir)).flag(one(
-        "consul-data-dir",
-        "dir",
-        "Data directory of a Consul agent. Its services, checks and tokens are adopted once.",
-    )),
-    setting("consul_addr", One(|s| &mut s.agent.consul_addr)).flag(one(
-        "consul-addr",
-        "url",
-        "URL of this host's Consul agent during a live migration.",
-    )),
-    setting("node_name", One(|s| &mut s.node_name)).flag(one(
-        "node",
-        "name",
-        "Name of the node, unique in the cluster. Default: the host name.",
-    )),
-    setting("node_id", One(|s| &mut s.node_id)).flag(one(
-        "node-id",
-        "uuid",
-        "ID of the node. Default: a random ID, kept in the data directory.",
-    )),
-    setting("node_meta", Map(|s| &mut s.node_meta)).at_once().flag(many(
-        "node-meta",
-        "key:value",
-        "Metadata of the node. May be repeated.",
-    )),
-    setting("datacenter", One(|s| &mut s.datacenter)).flag(one(
-        "datacenter",
-        "name",
-        "Datacenter of the agent. Default dc1.",
-    )),
+    setting("data_dir", One(|s| &mut s.data_dir))
+        .flag("data-dir", "dir")
+        .help("Data directory for the agent's state. Required unless -dev is set."),
+    setting("consul_data_dir", One(|s| &mut s.agent.consul_data_dir))
+        .flag("consul-data-dir", "dir")
+        .help(
+            "Data directory of a Consul agent. Its services, checks and tokens are adopted once.",
+        ),
+    setting("consul_addr", One(|s| &mut s.agent.consul_addr))
+        .flag("consul-addr", "url")
+        .help("URL of this host's Consul agent during a live migration."),
+    setting("node_name", One(|s| &mut s.node_name))
+        .flag("node", "name")
+        .help("Name of the node, unique in the cluster. Default: the host name."),
+    setting("node_id", One(|s| &mut s.node_id))
+        .flag("node-id", "uuid")
+        .help("ID of the node. Default: a random ID, kept in the data directory."),
+    setting("node_meta", Map(|s| &mut s.node_meta))
+        .at_once()
+        .flag("node-meta", "key:value")
+        .help("Metadata of the node. May be repeated."),
+    setting("datacenter", One(|s| &mut s.datacenter))
+        .flag("datacenter", "name")
+        .help("Datacenter of the agent. Default dc1."),
     // Addresses.
-    setting("bind_addr", One(|s| &mut s.bind_addr)).flag(one(
-        "bind",
-        "address",
+    setting("bind_addr", One(|s| &mut s.bind_addr)).flag("bind", "address").help(
         "Bind address for cluster traffic: an IP or a go-sockaddr template such as {{ \
-         GetPrivateIP }}. Default: all addresses. Set it, or -advertise, if the host has several \
-         private IPv4 addresses or none.",
-    )),
-    setting("advertise_addr", One(|s| &mut s.advertise_addr)).flag(one(
-        "advertise",
-        "address",
+         GetPrivateIP }}. Default: all addresses. Set it, or -advertise, if the host has \
+         several private IPv4 addresses or none.",
+    ),
+    setting("advertise_addr", One(|s| &mut s.advertise_addr)).flag("advertise", "address").help(
         "Address to advertise to other agents. Behind NAT, it can include the gossip port. \
          Default: the address of -bind, or the host's private IPv4 address.",
-    )),
+    ),
     setting("advertise_addr_ipv4", One(|s| &mut s.advertise_addr_ipv4)),
     setting("advertise_addr_ipv6", One(|s| &mut s.advertise_addr_ipv6)),
-    setting("client_addr", One(|s| &mut s.client_addr)).flag(one(
-        "client",
-        "addresses",
-        "Bind addresses for the HTTP API and DNS, separated by spaces. Default 127.0.0.1.",
-    )),
+    setting("client_addr", One(|s| &mut s.client_addr))
+        .flag("client", "addresses")
+        .help("Bind addresses for the HTTP API and DNS, separated by spaces. Default 127.0.0.1."),
     setting("addresses.dns", One(|s| &mut s.dns_addr)),
     setting("addresses.grpc", One(|s| &mut s.grpc_addr)),
     setting("addresses.grpc_tls", One(|s| &mut s.grpc_tls_addr)),
@@ -152,64 +135,42 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("unix_sockets.group", One(|s| &mut s.socket_group)),
     setting("unix_sockets.mode", One(|s| &mut s.socket_mode)),
     setting("unix_sockets.user", One(|s| &mut s.socket_user)),
-    setting("serf_lan", One(|s| &mut s.serf_lan)).flag(one(
-        "serf-lan-bind",
-        "address",
-        "Bind address for LAN gossip. Default: that of -bind.",
-    )),
-    setting("ports.serf_lan", One(|s| &mut s.serf_lan_port)).flag(one(
-        "serf-lan-port",
-        "port",
-        "LAN gossip port, UDP and TCP. Default 8301.",
-    )),
-    setting("ports.server", One(|s| &mut s.server_port)).flag(one(
-        "server-port",
-        "port",
-        "Server RPC port, TCP. Default 8300.",
-    )),
-    setting("ports.http", One(|s| &mut s.http_port)).flag(one(
-        "http-port",
-        "port",
-        "HTTP API port, or -1 to disable it. Default 8500.",
-    )),
-    setting("ports.https", One(|s| &mut s.https_port)).flag(one(
-        "https-port",
-        "port",
-        "HTTPS API port, or -1 to disable it. It needs cert_file and key_file. Default -1.",
-    )),
-    setting("ports.grpc", One(|s| &mut s.grpc_port)).flag(one(
-        "grpc-port",
-        "port",
+    setting("serf_lan", One(|s| &mut s.serf_lan))
+        .flag("serf-lan-bind", "address")
+        .help("Bind address for LAN gossip. Default: that of -bind."),
+    setting("ports.serf_lan", One(|s| &mut s.serf_lan_port))
+        .flag("serf-lan-port", "port")
+        .help("LAN gossip port, UDP and TCP. Default 8301."),
+    setting("ports.server", One(|s| &mut s.server_port))
+        .flag("server-port", "port")
+        .help("Server RPC port, TCP. Default 8300."),
+    setting("ports.http", One(|s| &mut s.http_port))
+        .flag("http-port", "port")
+        .help("HTTP API port, or -1 to disable it. Default 8500."),
+    setting("ports.https", One(|s| &mut s.https_port))
+        .flag("https-port", "port")
+        .help("HTTPS API port, or -1 to disable it. It needs cert_file and key_file. Default -1."),
+    setting("ports.grpc", One(|s| &mut s.grpc_port)).flag("grpc-port", "port").help(
         "gRPC (xDS) port for Envoy, usually 8502, or -1 to disable it. Default -1, with -dev \
          8502.",
-    )),
-    setting("ports.grpc_tls", One(|s| &mut s.grpc_tls_port)).flag(one(
-        "grpc-tls-port",
-        "port",
-        "gRPC port with TLS, usually 8503. It needs cert_file and key_file. Default -1.",
-    )),
+    ),
+    setting("ports.grpc_tls", One(|s| &mut s.grpc_tls_port))
+        .flag("grpc-tls-port", "port")
+        .help("gRPC port with TLS, usually 8503. It needs cert_file and key_file. Default -1."),
     setting("tls.grpc.use_auto_cert", One(|s| &mut s.grpc_has_issued)),
-    setting("ports.dns", One(|s| &mut s.dns_port)).flag(one(
-        "dns-port",
-        "port",
-        "DNS port, UDP and TCP, or -1 to disable it. Default 8600.",
-    )),
+    setting("ports.dns", One(|s| &mut s.dns_port))
+        .flag("dns-port", "port")
+        .help("DNS port, UDP and TCP, or -1 to disable it. Default 8600."),
     // DNS.
-    setting("domain", One(|s| &mut s.domain)).flag(one(
-        "domain",
-        "name",
-        "DNS domain for service discovery. Default consul.",
-    )),
-    setting("alt_domain", One(|s| &mut s.alt_domain)).flag(one(
-        "alt-domain",
-        "name",
-        "Alternative DNS domain.",
-    )),
-    setting("recursors", List(|s| &mut s.recursors)).flag(many(
-        "recursor",
-        "address",
-        "Upstream DNS server for queries outside the domain. May be repeated.",
-    )),
+    setting("domain", One(|s| &mut s.domain))
+        .flag("domain", "name")
+        .help("DNS domain for service discovery. Default consul."),
+    setting("alt_domain", One(|s| &mut s.alt_domain))
+        .flag("alt-domain", "name")
+        .help("Alternative DNS domain."),
+    setting("recursors", List(|s| &mut s.recursors))
+        .flag("recursor", "address")
+        .help("Upstream DNS server for queries outside the domain. May be repeated."),
     setting("dns_config.a_record_limit", One(|s| &mut s.agent.dns.a_record_limit)),
     setting("dns_config.enable_additional_node_meta_txt", One(|s| &mut s.agent.dns.node_meta_txt)),
     setting("dns_config.enable_truncate", One(|s| &mut s.agent.dns.enable_truncate)),
@@ -226,12 +187,12 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("dns_config.soa.retry", One(|s| &mut s.agent.dns.soa.retry_s)),
     setting("dns_config.udp_answer_limit", One(|s| &mut s.agent.dns.udp_answer_limit)),
     // HTTP.
-    setting("http_config.allow_write_http_from", List(|s| &mut s.writers)).flag(many(
-        "allow-write-http-from",
-        "network",
-        "Allow HTTP API writes only from this CIDR, such as 10.0.0.0/8. Other clients can only \
-         read. May be repeated. Default: all clients may write.",
-    )),
+    setting("http_config.allow_write_http_from", List(|s| &mut s.writers))
+        .flag("allow-write-http-from", "network")
+        .help(
+            "Allow HTTP API writes only from this CIDR, such as 10.0.0.0/8. Other clients can only \
+             read. May be repeated. Default: all clients may write.",
+        ),
     setting("http_config.allowed_hosts", List(|s| &mut s.agent.http.allowed_hosts)),
     setting("http_config.block_endpoints", List(|s| &mut s.agent.http.blocked)),
     setting("http_config.response_headers", Map(|s| &mut s.response_headers)),
@@ -247,190 +208,156 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("telemetry.dogstatsd_tags", List(|s| &mut s.agent.telemetry.tags)),
     setting("telemetry.statsd_address", One(|s| &mut s.agent.telemetry.statsd)),
     setting("ui", One(|s| &mut s.ui))
-        .flag(switch("ui", "Serve the web UI at /ui/. Always on with -dev.")),
+        .switch("ui")
+        .help("Serve the web UI at /ui/. Always on with -dev."),
     // Other agents.
-    setting("start_join", List(|s| &mut s.agent.pool.start_join)).flag(many(
-        "join",
-        "address",
+    setting("start_join", List(|s| &mut s.agent.pool.start_join)).flag("join", "address").help(
         "Address of an agent to join at startup. The agent exits if no join succeeds. May be \
          repeated.",
-    )),
-    setting("retry_join", List(|s| &mut s.agent.pool.retry_join)).flag(many(
-        "retry-join",
-        "address",
-        "Agents to join, with retries until a join succeeds: an address, mdns for the local \
-         network, a name with SRV records, or exec:PROGRAM, which prints addresses. May be \
-         repeated.",
-    )),
-    setting("retry_interval", One(|s| &mut s.agent.pool.retry_interval)).flag(one(
-        "retry-interval",
-        "duration",
-        "Time between join attempts. Default 30s.",
-    )),
-    setting("retry_max", One(|s| &mut s.agent.pool.retry_max)).flag(one(
-        "retry-max",
-        "count",
-        "Rounds of join attempts before the agent exits. 0 means no limit. Default 0.",
-    )),
-    setting("serf_lan_allowed_cidrs", List(|s| &mut s.allowed_lan)).flag(many(
-        "serf-lan-allowed-cidrs",
-        "network",
-        "Allow only hosts in this CIDR, such as 10.0.0.0/8, in the LAN gossip pool. Set it on all \
-         agents. May be repeated. Default: all hosts.",
-    )),
+    ),
+    setting("retry_join", List(|s| &mut s.agent.pool.retry_join))
+        .flag("retry-join", "address")
+        .help(
+            "Agents to join, with retries until a join succeeds: an address, mdns for the local \
+             network, a name with SRV records, or exec:PROGRAM, which prints addresses. May be \
+             repeated.",
+        ),
+    setting("retry_interval", One(|s| &mut s.agent.pool.retry_interval))
+        .flag("retry-interval", "duration")
+        .help("Time between join attempts. Default 30s."),
+    setting("retry_max", One(|s| &mut s.agent.pool.retry_max))
+        .flag("retry-max", "count")
+        .help("Rounds of join attempts before the agent exits. 0 means no limit. Default 0."),
+    setting("serf_lan_allowed_cidrs", List(|s| &mut s.allowed_lan))
+        .flag("serf-lan-allowed-cidrs", "network")
+        .help(
+            "Allow only hosts in this CIDR, such as 10.0.0.0/8, in the LAN gossip pool. Set it on \
+             all agents. May be repeated. Default: all hosts.",
+        ),
     // Other datacenters.
-    setting("ports.serf_wan", One(|s| &mut s.serf_wan_port)).flag(one(
-        "serf-wan-port",
-        "port",
-        "WAN gossip port, UDP and TCP, or -1 to disable WAN federation. Default 8302.",
-    )),
-    setting("serf_wan", One(|s| &mut s.serf_wan)).flag(one(
-        "serf-wan-bind",
-        "address",
-        "Bind address for WAN gossip. Default: that of -bind.",
-    )),
-    setting("advertise_addr_wan", One(|s| &mut s.advertise_addr_wan)).flag(one(
-        "advertise-wan",
-        "address",
-        "Address to advertise to servers in other datacenters. Default: that of -advertise.",
-    )),
-    setting("serf_wan_allowed_cidrs", List(|s| &mut s.allowed_wan)).flag(many(
-        "serf-wan-allowed-cidrs",
-        "network",
-        "Allow only servers in this CIDR in the WAN gossip pool. Set it on all servers. May be \
-         repeated.",
-    )),
-    setting("start_join_wan", List(|s| &mut s.wan().start_join)).flag(many(
-        "join-wan",
-        "address",
+    setting("ports.serf_wan", One(|s| &mut s.serf_wan_port))
+        .flag("serf-wan-port", "port")
+        .help("WAN gossip port, UDP and TCP, or -1 to disable WAN federation. Default 8302."),
+    setting("serf_wan", One(|s| &mut s.serf_wan))
+        .flag("serf-wan-bind", "address")
+        .help("Bind address for WAN gossip. Default: that of -bind."),
+    setting("advertise_addr_wan", One(|s| &mut s.advertise_addr_wan))
+        .flag("advertise-wan", "address")
+        .help("Address to advertise to servers in other datacenters. Default: that of -advertise."),
+    setting("serf_wan_allowed_cidrs", List(|s| &mut s.allowed_wan))
+        .flag("serf-wan-allowed-cidrs", "network")
+        .help(
+            "Allow only servers in this CIDR in the WAN gossip pool. Set it on all servers. May be \
+             repeated.",
+        ),
+    setting("start_join_wan", List(|s| &mut s.wan().start_join)).flag("join-wan", "address").help(
         "Address of a server in another datacenter to join once, at startup. May be repeated.",
-    )),
-    setting("retry_join_wan", List(|s| &mut s.wan().retry_join)).flag(many(
-        "retry-join-wan",
-        "address",
-        "Servers in other datacenters to join for WAN federation, with retries until a join \
-         succeeds. May be repeated.",
-    )),
-    setting("retry_interval_wan", One(|s| &mut s.wan().retry_interval)).flag(one(
-        "retry-interval-wan",
-        "duration",
-        "Time between join attempts for -retry-join-wan. Default 30s.",
-    )),
-    setting("retry_max_wan", One(|s| &mut s.wan().retry_max)).flag(one(
-        "retry-max-wan",
-        "count",
-        "Rounds of -retry-join-wan before the agent gives up. 0 means no limit. Default 0.",
-    )),
+    ),
+    setting("retry_join_wan", List(|s| &mut s.wan().retry_join))
+        .flag("retry-join-wan", "address")
+        .help(
+            "Servers in other datacenters to join for WAN federation, with retries until a join \
+             succeeds. May be repeated.",
+        ),
+    setting("retry_interval_wan", One(|s| &mut s.wan().retry_interval))
+        .flag("retry-interval-wan", "duration")
+        .help("Time between join attempts for -retry-join-wan. Default 30s."),
+    setting("retry_max_wan", One(|s| &mut s.wan().retry_max))
+        .flag("retry-max-wan", "count")
+        .help("Rounds of -retry-join-wan before the agent gives up. 0 means no limit. Default 0."),
     setting("gossip_wan.gossip_interval", One(|s| &mut s.wan().tuning.gossip_interval)),
     setting("gossip_wan.probe_interval", One(|s| &mut s.wan().tuning.probe_interval)),
     setting("gossip_wan.probe_timeout", One(|s| &mut s.wan().tuning.probe_timeout)),
     setting("translate_wan_addrs", One(|s| &mut s.agent.translates)),
     setting("reconnect_timeout_wan", One(|s| &mut s.wan().tuning.reconnect_timeout)),
     setting("rejoin_after_leave", One(|s| &mut s.agent.rejoin_after_leave))
-        .flag(switch("rejoin", "Rejoin the cluster at startup, even after a leave.")),
-    setting("rendezvous", One(|s| &mut s.rendezvous)).flag(switch(
-        "rendezvous",
+        .switch("rejoin")
+        .help("Rejoin the cluster at startup, even after a leave."),
+    setting("rendezvous", One(|s| &mut s.rendezvous)).switch("rendezvous").help(
         "Act as the rendezvous point for agents with -atlas-join, on UDP port 7223. This agent \
          need not be in their cluster.",
-    )),
+    ),
     setting("ports.rendezvous", One(|s| &mut s.rendezvous_port)),
     // Older versions of Consul have the keys of Atlas.
     setting("atlas_join", One(|s| &mut s.atlas_join))
-        .flag(switch("atlas-join", "Join all agents that have the same -atlas and -atlas-token.")),
-    setting("atlas_infrastructure", One(|s| &mut s.atlas_infrastructure)).flag(one(
-        "atlas",
-        "name",
-        "Infrastructure name for -atlas-join, such as me/web.",
-    )),
-    setting("atlas_token", One(|s| &mut s.atlas_token)).flag(one(
-        "atlas-token",
-        "token",
-        "Secret for -atlas-join. Default: the variable ATLAS_TOKEN.",
-    )),
-    setting("atlas_endpoint", One(|s| &mut s.atlas_endpoint)).flag(one(
-        "atlas-endpoint",
-        "address",
-        "Address of the agent with -rendezvous.",
-    )),
-    setting("encrypt", One(|s| &mut s.encrypt)).flag(one(
-        "encrypt",
-        "key",
+        .switch("atlas-join")
+        .help("Join all agents that have the same -atlas and -atlas-token."),
+    setting("atlas_infrastructure", One(|s| &mut s.atlas_infrastructure))
+        .flag("atlas", "name")
+        .help("Infrastructure name for -atlas-join, such as me/web."),
+    setting("atlas_token", One(|s| &mut s.atlas_token))
+        .flag("atlas-token", "token")
+        .help("Secret for -atlas-join. Default: the variable ATLAS_TOKEN."),
+    setting("atlas_endpoint", One(|s| &mut s.atlas_endpoint))
+        .flag("atlas-endpoint", "address")
+        .help("Address of the agent with -rendezvous."),
+    setting("encrypt", One(|s| &mut s.encrypt)).flag("encrypt", "key").help(
         "Gossip encryption key, the same on all agents: 16, 24 or 32 bytes in Base64. Generate \
          one with 'quorate keygen'.",
-    )),
-    setting("disable_keyring_file", One(|s| &mut s.agent.forgets_keys)).flag(switch(
-        "disable-keyring-file",
-        "Do not persist the gossip keyring. After a restart, the agent has only the key of \
-         -encrypt.",
-    )),
-    setting("protocol", One(|s| &mut s.protocol)).flag(one(
-        "protocol",
-        "version",
-        "Newest protocol version to use with other agents, 1 to 6. Default: the newest.",
-    )),
+    ),
+    setting("disable_keyring_file", One(|s| &mut s.agent.forgets_keys))
+        .switch("disable-keyring-file")
+        .help(
+            "Do not persist the gossip keyring. After a restart, the agent has only the key of \
+             -encrypt.",
+        ),
+    setting("protocol", One(|s| &mut s.protocol))
+        .flag("protocol", "version")
+        .help("Newest protocol version to use with other agents, 1 to 6. Default: the newest."),
     setting("disable_coordinates", One(|s| &mut s.disable_coordinates)),
     setting("reconnect_timeout", One(|s| &mut s.agent.pool.tuning.reconnect_timeout)),
     setting("leave_on_terminate", One(|s| &mut s.leave_on_terminate)),
     setting("skip_leave_on_interrupt", One(|s| &mut s.skip_leave_on_interrupt)),
     // The log and the process.
-    setting("log_level", One(|s| &mut s.log_level)).at_once().flag(one(
-        "log-level",
-        "level",
-        "Log level: trace, debug, info, warn or err. Default info.",
-    )),
+    setting("log_level", One(|s| &mut s.log_level))
+        .at_once()
+        .flag("log-level", "level")
+        .help("Log level: trace, debug, info, warn or err. Default info."),
     setting("log_json", One(|s| &mut s.log_json))
-        .flag(switch("log-json", "Write each log line as a JSON object.")),
-    setting("log_file", One(|s| &mut s.log_file)).flag(one(
-        "log-file",
-        "path",
-        "Write the log to this file as well.",
-    )),
-    setting("log_rotate_bytes", One(|s| &mut s.log_rotate_bytes)).flag(one(
-        "log-rotate-bytes",
-        "bytes",
-        "Rotate the log file at this size. Default: no limit.",
-    )),
-    setting("log_rotate_duration", One(|s| &mut s.log_rotate_duration)).flag(one(
-        "log-rotate-duration",
-        "duration",
-        "Rotate the log file at this age. Default 24h.",
-    )),
-    setting("log_rotate_max_files", One(|s| &mut s.log_rotate_max_files)).flag(one(
-        "log-rotate-max-files",
-        "count",
-        "Number of rotated log files to keep. 0 means all, -1 none. Default 0.",
-    )),
+        .switch("log-json")
+        .help("Write each log line as a JSON object."),
+    setting("log_file", One(|s| &mut s.log_file))
+        .flag("log-file", "path")
+        .help("Write the log to this file as well."),
+    setting("log_rotate_bytes", One(|s| &mut s.log_rotate_bytes))
+        .flag("log-rotate-bytes", "bytes")
+        .help("Rotate the log file at this size. Default: no limit."),
+    setting("log_rotate_duration", One(|s| &mut s.log_rotate_duration))
+        .flag("log-rotate-duration", "duration")
+        .help("Rotate the log file at this age. Default 24h."),
+    setting("log_rotate_max_files", One(|s| &mut s.log_rotate_max_files))
+        .flag("log-rotate-max-files", "count")
+        .help("Number of rotated log files to keep. 0 means all, -1 none. Default 0."),
     setting("enable_syslog", One(|s| &mut s.enable_syslog))
-        .flag(switch("syslog", "Write the log to syslog as well.")),
+        .switch("syslog")
+        .help("Write the log to syslog as well."),
     setting("syslog_facility", One(|s| &mut s.syslog_facility)),
-    setting("pid_file", One(|s| &mut s.pid_file)).flag(one(
-        "pid-file",
-        "path",
-        "PID file. The agent removes it when it exits.",
-    )),
+    setting("pid_file", One(|s| &mut s.pid_file))
+        .flag("pid-file", "path")
+        .help("PID file. The agent removes it when it exits."),
     setting("auto_reload_config", One(|s| &mut s.reloads_itself))
-        .flag(switch("auto-reload-config", "Reload configuration files when they change.")),
+        .switch("auto-reload-config")
+        .help("Reload configuration files when they change."),
     // Services, checks and watches.
     setting("service", Objects(services::add_services)).at_once(),
     setting("services", Objects(services::add_services)).at_once(),
     setting("check", Objects(services::add_checks)).at_once(),
     setting("checks", Objects(services::add_checks)).at_once(),
-    setting("enable_script_checks", One(|s| &mut s.enable_script_checks)).at_once().flag(switch(
-        "enable-script-checks",
-        "Enable script health checks, even those registered over HTTP. Anyone who can reach the \
-         HTTP API can then run commands on this host.",
-    )),
+    setting("enable_script_checks", One(|s| &mut s.enable_script_checks))
+        .at_once()
+        .switch("enable-script-checks")
+        .help(
+            "Enable script health checks, even those registered over HTTP. Anyone who can reach \
+             the HTTP API can then run commands on this host.",
+        ),
     setting("enable_local_script_checks", One(|s| &mut s.enable_local_script_checks))
         .at_once()
-        .flag(switch(
-            "enable-local-script-checks",
-            "Enable script health checks from configuration files only.",
-        )),
-    setting("check_output_max_size", One(|s| &mut s.check_output_max_size)).at_once().flag(one(
-        "check_output_max_size",
-        "bytes",
-        "Maximum size of a health check's stored output. Default 4096.",
-    )),
+        .switch("enable-local-script-checks")
+        .help("Enable script health checks from configuration files only."),
+    setting("check_output_max_size", One(|s| &mut s.check_output_max_size))
+        .at_once()
+        .flag("check_output_max_size", "bytes")
+        .help("Maximum size of a health check's stored output. Default 4096."),
     setting("docker.enabled", One(|s| &mut s.agent.registration.docker.enabled)),
     setting("docker.address", One(|s| &mut s.agent.registration.docker.address)),
     setting("docker.allowed_services", List(|s| &mut s.agent.registration.docker.allowed_services)),

@@ -39,7 +39,7 @@ pub(crate) enum Acl {
     Logout,
 }
 
-const META: &[Flag] = &[switch("meta", "Also show the hash and the Raft indexes.")];
+pub(super) const META: &[Flag] = &[switch("meta", "Also show the hash and the Raft indexes.")];
 const ID: &[Flag] = &[one("id", "id", "The ID, or a unique prefix of it.")];
 const ACCESSOR: &[Flag] = &[
     one("accessor-id", "id", "Accessor ID of the token, or a unique prefix of it."),
@@ -175,66 +175,38 @@ const fn acl(name: &'static str, action: Acl, flags: &'static [&'static [Flag]])
 const OWN_TOKEN: &[Flag] = &[switch("self", "Show the token that this command uses.")];
 
 pub(super) const ROWS: &[Spec] = &[
-    acl(
-        "acl auth-method create",
-        Acl::Create(Thing::Method),
-        &[METHOD_TYPE, METHOD, DESCRIPTION, META, FORMAT],
-    ),
+    acl("acl auth-method create", Acl::Create(Thing::Method), &[METHOD_TYPE, METHOD, DESCRIPTION]),
     acl("acl auth-method delete", Acl::Delete(Thing::Method), &[METHOD_NAME]),
-    acl("acl auth-method list", Acl::List(Thing::Method), &[META, FORMAT]),
-    acl("acl auth-method read", Acl::Read(Thing::Method), &[METHOD_NAME, META, FORMAT]),
-    acl(
-        "acl auth-method update",
-        Acl::Update(Thing::Method),
-        &[METHOD, DESCRIPTION, NO_MERGE, META, FORMAT],
-    ),
-    acl(
-        "acl binding-rule create",
-        Acl::Create(Thing::Rule),
-        &[RULE_METHOD, RULE, DESCRIPTION, META, FORMAT],
-    ),
+    acl("acl auth-method list", Acl::List(Thing::Method), &[]),
+    acl("acl auth-method read", Acl::Read(Thing::Method), &[METHOD_NAME]),
+    acl("acl auth-method update", Acl::Update(Thing::Method), &[METHOD, DESCRIPTION, NO_MERGE]),
+    acl("acl binding-rule create", Acl::Create(Thing::Rule), &[RULE_METHOD, RULE, DESCRIPTION]),
     acl("acl binding-rule delete", Acl::Delete(Thing::Rule), &[ID]),
-    acl("acl binding-rule list", Acl::List(Thing::Rule), &[RULE_METHOD, META, FORMAT]),
-    acl("acl binding-rule read", Acl::Read(Thing::Rule), &[ID, META, FORMAT]),
-    acl(
-        "acl binding-rule update",
-        Acl::Update(Thing::Rule),
-        &[ID, RULE, DESCRIPTION, NO_MERGE, META, FORMAT],
-    ),
+    acl("acl binding-rule list", Acl::List(Thing::Rule), &[RULE_METHOD]),
+    acl("acl binding-rule read", Acl::Read(Thing::Rule), &[ID]),
+    acl("acl binding-rule update", Acl::Update(Thing::Rule), &[ID, RULE, DESCRIPTION, NO_MERGE]),
     acl("acl bootstrap", Acl::Bootstrap, &[FORMAT]).takes(Any("[file|-]")),
-    acl("acl policy create", Acl::Create(Thing::Policy), &[NAME, DESCRIPTION, RULES, META, FORMAT]),
+    acl("acl policy create", Acl::Create(Thing::Policy), &[NAME, DESCRIPTION, RULES]),
     acl("acl policy delete", Acl::Delete(Thing::Policy), &[ID, NAME]),
-    acl("acl policy list", Acl::List(Thing::Policy), &[META, FORMAT]),
-    acl("acl policy read", Acl::Read(Thing::Policy), &[ID, NAME, META, FORMAT]),
-    acl(
-        "acl policy update",
-        Acl::Update(Thing::Policy),
-        &[ID, NAME, DESCRIPTION, RULES, NO_MERGE, META, FORMAT],
-    ),
-    acl("acl role create", Acl::Create(Thing::Role), &[NAME, DESCRIPTION, GRANTS, META, FORMAT]),
+    acl("acl policy list", Acl::List(Thing::Policy), &[]),
+    acl("acl policy read", Acl::Read(Thing::Policy), &[ID, NAME]),
+    acl("acl policy update", Acl::Update(Thing::Policy), &[ID, NAME, DESCRIPTION, RULES, NO_MERGE]),
+    acl("acl role create", Acl::Create(Thing::Role), &[NAME, DESCRIPTION, GRANTS]),
     acl("acl role delete", Acl::Delete(Thing::Role), &[ID, NAME]),
-    acl("acl role list", Acl::List(Thing::Role), &[META, FORMAT]),
-    acl("acl role read", Acl::Read(Thing::Role), &[ID, NAME, META, FORMAT]),
-    acl(
-        "acl role update",
-        Acl::Update(Thing::Role),
-        &[ID, NAME, DESCRIPTION, GRANTS, NO_MERGE, META, FORMAT],
-    ),
+    acl("acl role list", Acl::List(Thing::Role), &[]),
+    acl("acl role read", Acl::Read(Thing::Role), &[ID, NAME]),
+    acl("acl role update", Acl::Update(Thing::Role), &[ID, NAME, DESCRIPTION, GRANTS, NO_MERGE]),
     acl("acl set-agent-token", Acl::SetAgentToken, &[]).takes(Any("<kind> <token>")),
     acl("acl suggest", Acl::Suggest, &[SUGGEST_DIR, FORMAT]),
     acl("acl token clone", Acl::Clone, &[ACCESSOR, DESCRIPTION, FORMAT]),
-    acl(
-        "acl token create",
-        Acl::Create(Thing::Token),
-        &[DESCRIPTION, GRANTS, ROLES, NEW_TOKEN, META, FORMAT],
-    ),
+    acl("acl token create", Acl::Create(Thing::Token), &[DESCRIPTION, GRANTS, ROLES, NEW_TOKEN]),
     acl("acl token delete", Acl::Delete(Thing::Token), &[ACCESSOR]),
-    acl("acl token list", Acl::List(Thing::Token), &[META, FORMAT]),
-    acl("acl token read", Acl::Read(Thing::Token), &[ACCESSOR, OWN_TOKEN, META, FORMAT]),
+    acl("acl token list", Acl::List(Thing::Token), &[]),
+    acl("acl token read", Acl::Read(Thing::Token), &[ACCESSOR, OWN_TOKEN]),
     acl(
         "acl token update",
         Acl::Update(Thing::Token),
-        &[ACCESSOR, DESCRIPTION, GRANTS, ROLES, MERGE, META, FORMAT],
+        &[ACCESSOR, DESCRIPTION, GRANTS, ROLES, MERGE],
     ),
     acl("acl translate-rules", Acl::Translate, &[TRANSLATE]).takes(Any("<rules|@file|->")),
     acl("login", Acl::Login, &[LOGIN]),
