@@ -9,7 +9,7 @@ use std::{
 
 use net_tokio::http::LogSource;
 use quorate_host::{clock, sync::Lock as _};
-use tracing::{Event, Subscriber, level_filters::LevelFilter, warn};
+use tracing::{Event, Level, Subscriber, warn};
 use tracing_subscriber::{
     Layer, Registry,
     filter::Targets,
@@ -25,7 +25,7 @@ use super::{
     monitor::Monitor,
     syslog::{DEV_LOG, Syslog},
 };
-use crate::config::plan::log::{LogLevel, LogPlan};
+use crate::config::plan::log::LogPlan;
 
 /// Where the log goes. Clones share the destinations.
 #[derive(Clone, Debug)]
@@ -49,9 +49,9 @@ impl Sink {
     }
 
     /// Changes the log level of the running agent.
-    pub(super) fn set_level(&self, level: LogLevel) {
+    pub(super) fn set_level(&self, level: Level) {
         // This fails only after the subscriber was dropped.
-        let _ = self.filter.reload(filter(level));
+        let _ = self.filter.reload(targets(level));
     }
 
     /// The log for clients of `agent/monitor`.
@@ -88,11 +88,8 @@ impl<S: Subscriber> Layer<S> for Lines {
 }
 
 /// Starts logging for the rest of the process.
-///
-/// # Errors
-/// The log file cannot be opened.
 pub(super) fn init(plan: &LogPlan) -> io::Result<Sink> {
-    let (filter, handle) = reload::Layer::new(filter(plan.level));
+    let (filter, handle) = reload::Layer::new(targets(plan.level));
     let file = plan.file.as_deref().map(|path| LogFile::open(path, plan.rotation)).transpose()?;
     let file = file.map(|file| Arc::new(Mutex::new(file)));
     let own_file = file.clone();
@@ -126,29 +123,18 @@ pub(crate) fn inherit(_: &LogPlan) -> io::Result<Sink> {
     Ok(Sink { file: None, queue: None, filter: unused(), monitor: Monitor::new(unused()) })
 }
 
-fn filter(level: LogLevel) -> Targets {
-    targets(match level {
-        LogLevel::Trace => LevelFilter::TRACE,
-        LogLevel::Debug => LevelFilter::DEBUG,
-        LogLevel::Info => LevelFilter::INFO,
-        LogLevel::Warn => LevelFilter::WARN,
-        LogLevel::Error => LevelFilter::ERROR,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tracing::Level;
 
     #[test]
     fn library_events_below_warn_appear_only_at_level_trace() {
-        let info = filter(LogLevel::Info);
+        let info = targets(Level::INFO);
         assert!(info.would_enable("net_tokio::pool::driver", &Level::INFO));
         assert!(!info.would_enable("net_tokio::pool::driver", &Level::DEBUG));
         assert!(!info.would_enable("hickory_server::server", &Level::INFO));
         assert!(info.would_enable("hickory_server::server", &Level::WARN));
-        assert!(!filter(LogLevel::Error).would_enable("hyper", &Level::WARN));
-        assert!(filter(LogLevel::Trace).would_enable("hyper", &Level::TRACE));
+        assert!(!targets(Level::ERROR).would_enable("hyper", &Level::WARN));
+        assert!(targets(Level::TRACE).would_enable("hyper", &Level::TRACE));
     }
 }

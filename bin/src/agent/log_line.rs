@@ -6,9 +6,8 @@
 use std::fmt::{self, Write as _};
 
 use tracing::{
-    Event,
+    Event, Level,
     field::{Field, Visit},
-    level_filters::LevelFilter,
 };
 use tracing_subscriber::filter::Targets;
 
@@ -25,8 +24,8 @@ fn is_own(target: &str) -> bool {
 }
 
 /// What is logged at a level.
-pub(super) fn targets(level: LevelFilter) -> Targets {
-    let libraries = if level == LevelFilter::TRACE { level } else { level.min(LevelFilter::WARN) };
+pub(super) fn targets(level: Level) -> Targets {
+    let libraries = if level == Level::TRACE { level } else { level.min(Level::WARN) };
     OWN.iter().fold(Targets::new().with_default(libraries), |t, own| t.with_target(*own, level))
 }
 
@@ -49,26 +48,18 @@ pub(super) fn line(event: &Event<'_>, json: bool) -> String {
 /// names and outputs from other members cannot begin another one.
 pub(super) fn text(event: &Event<'_>) -> String {
     let target = event.metadata().target();
-    let mut text = Text { line: format!("{}:", source(target)), shows_all: !is_own(target) };
-    event.record(&mut text);
-    printable(&text.line, &[]).into_owned()
-}
-
-struct Text {
-    line: String,
-    /// The messages of libraries need their fields.
-    shows_all: bool,
-}
-
-impl Visit for Text {
-    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+    let mut line = format!("{}:", source(target));
+    // The messages of libraries need their fields.
+    let shows_all = !is_own(target);
+    event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
         // Writing to a string cannot fail.
         let _ = match (field.name(), field.name().strip_prefix(TEXT_PREFIX)) {
-            ("message", _) => write!(self.line, " {value:?}"),
-            (_, None) if !self.shows_all => Ok(()),
-            (_, Some(name)) | (name, None) => write!(self.line, " {name}={value:?}"),
+            ("message", _) => write!(line, " {value:?}"),
+            (_, None) if !shows_all => Ok(()),
+            (_, Some(name)) | (name, None) => write!(line, " {name}={value:?}"),
         };
-    }
+    });
+    printable(&line, &[]).into_owned()
 }
 
 /// The fields of an event. Its message is called `@message`. Names are constants in the source

@@ -7,7 +7,7 @@ use hyper::body::Bytes;
 use net_tokio::http::{LogRequest, LogSource};
 use quorate_host::sync::Lock as _;
 use tokio::sync::{mpsc, watch};
-use tracing::{Event, Subscriber, level_filters::LevelFilter};
+use tracing::{Event, Subscriber};
 use tracing_subscriber::{Layer, Registry, filter::Targets, layer::Context, reload};
 
 use super::log_line::{line, targets};
@@ -15,7 +15,6 @@ use super::log_line::{line, targets};
 /// Number of lines that can wait for a client. It misses further ones.
 const CAPACITY: usize = 512;
 
-/// A client.
 #[derive(Debug)]
 struct Listener {
     request: LogRequest,
@@ -43,8 +42,7 @@ impl Monitor {
         let level = {
             let mut listeners = self.listeners.locked();
             change(&mut listeners);
-            let levels = listeners.iter().map(|l| LevelFilter::from_level(l.request.level));
-            levels.max()
+            listeners.iter().map(|l| l.request.level).max()
         };
         // This fails only after the subscriber was dropped.
         let _ = self.filter.reload(level.map_or_else(Targets::new, targets));
@@ -54,7 +52,7 @@ impl Monitor {
 impl LogSource for Monitor {
     fn follow(&self, request: LogRequest) -> mpsc::Receiver<Bytes> {
         let (lines, receiver) = mpsc::channel(CAPACITY);
-        let filter = targets(LevelFilter::from_level(request.level));
+        let filter = targets(request.level);
         let closed = lines.clone();
         let (missed, misses) = watch::channel(0);
         self.change(|all| all.push(Listener { request, filter, lines, missed }));

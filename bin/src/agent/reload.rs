@@ -7,14 +7,10 @@ use std::sync::Arc;
 
 use net_tokio::{certificates::tls::reread, handle::AgentHandle, services::LocalError};
 use quorate_host::thread::spawn_blocking;
-use tracing::{info, warn};
+use tracing::{Level, info, warn};
 
 use super::{log::Sink, watches::Watches};
-use crate::config::{
-    error::ConfigError,
-    plan::{Plan, log::LogLevel},
-    validate::check_certificates,
-};
+use crate::config::{error::ConfigError, plan::Plan, validate::check_certificates};
 
 /// Reads files and flags again.
 pub(super) type Replan = Arc<dyn Fn() -> Result<Plan, ConfigError> + Send + Sync>;
@@ -105,18 +101,20 @@ impl Reloader {
         late.map_or(Ok(restart), Err)
     }
 
-    fn set_log_level(&mut self, level: LogLevel) {
+    fn set_log_level(&mut self, level: Level) {
         let old = std::mem::replace(&mut self.plan.log.level, level);
         if level == old {
             return;
         }
+        let (first, rest) = level.as_str().split_at(1);
+        let name = first.to_owned() + &rest.to_ascii_lowercase();
         // Logged while the more verbose of the two levels is set, so that the line appears.
-        if level > old {
-            info!(log_level = ?level, "log_level changed: {level:?}");
+        if level < old {
+            info!(log_level = %name, "log_level changed: {name}");
         }
         self.sink.set_level(level);
-        if level < old {
-            info!(log_level = ?level, "log_level changed: {level:?}");
+        if level > old {
+            info!(log_level = %name, "log_level changed: {name}");
         }
     }
 

@@ -108,8 +108,6 @@ pub(crate) enum ConfigError {
     ExpectNegative(i64),
     #[error("bootstrap_expect cannot be {0}; the limit is {max} servers", max = MAX_VOTERS)]
     ExpectTooLarge(i64),
-    #[error("datacenter '{0}' is not valid; use 1 to 64 letters, digits, dashes and underscores")]
-    Datacenter(String),
     #[error("node_name '{name}' is not valid: {cause}; choose one with -node")]
     NodeName { name: String, cause: NameError },
     #[error("node_id '{0}' is not a UUID (8-4-4-4-12 hexadecimal digits)")]
@@ -149,16 +147,12 @@ pub(crate) enum ConfigError {
         "recursors: '{text}' is not the address of a DNS server: {cause}; use one such as 192.0.2.1"
     )]
     Recursor { text: String, cause: io::Error },
-    #[error("log_level '{0}' is not valid; use trace, debug, info, warn or err")]
-    LogLevel(String),
-    #[error("syslog_facility '{0}' is not valid; use local0 to local7, daemon or user")]
-    Facility(String),
     #[error("{key}: {cause}")]
     Addr { key: &'static str, cause: AddrError },
     #[error("{key} cannot be {ip}; other agents need an address at which they can reach this host")]
     AdvertiseAny { key: &'static str, ip: IpAddr },
     /// `atlas_join` without one of the settings that it needs.
-    #[error("atlas_join needs {}", atlas_advice(.0))]
+    #[error("atlas_join needs {0}")]
     Atlas(&'static str),
     #[error("atlas_endpoint: {0}")]
     Endpoint(String),
@@ -174,15 +168,12 @@ impl ConfigError {
     pub(super) const fn key(&self) -> Option<&'static str> {
         Some(match self {
             Self::DefaultPolicy(key, _) => key,
-            Self::Datacenter(_) => "datacenter",
             Self::NodeName { .. } => "node_name",
             Self::NodeId(_) => "node_id",
             Self::NodeMeta(_) => "node_meta",
             Self::EncryptKey(_) => "encrypt",
             Self::Protocol { .. } => "protocol",
             Self::Recursor { .. } => "recursors",
-            Self::LogLevel(_) => "log_level",
-            Self::Facility(_) => "syslog_facility",
             Self::Endpoint(_) => "atlas_endpoint",
             Self::Join { key, .. }
             | Self::Range { key, .. }
@@ -192,15 +183,6 @@ impl ConfigError {
             | Self::AdvertiseAny { key, .. } => key,
             _ => return None,
         })
-    }
-}
-
-fn atlas_advice(key: &str) -> &'static str {
-    match key {
-        "atlas_infrastructure" => {
-            "atlas_infrastructure, a name that your agents share; set it with -atlas"
-        }
-        _ => "atlas_token, a secret that your agents share; set it with -atlas-token",
     }
 }
 

@@ -42,7 +42,7 @@ use super::{
 };
 use log::LogPlan;
 pub(crate) use values::Mode;
-use values::{Context, Result, covers, listen};
+use values::{Context, Result, covers, invalid, listen};
 
 /// Signals on which the agent leaves the cluster. On other signals it exits without leaving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -267,7 +267,7 @@ fn label(s: &Settings) -> Result<Label> {
     let fits = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'_';
     match Label::new(dc.as_str()) {
         Ok(label) if dc.bytes().all(fits) => Ok(label),
-        _ => Err(ConfigError::Datacenter(dc)),
+        _ => invalid("datacenter", dc, "1 to 64 letters, digits, dashes and underscores"),
     }
 }
 

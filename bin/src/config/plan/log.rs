@@ -2,31 +2,18 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use super::values::Result;
-use crate::config::{error::ConfigError, settings::Settings};
+use tracing::Level;
+
+use super::values::{Result, invalid};
+use crate::config::settings::Settings;
 
 /// Age at which a log file is replaced, as in Consul.
 const ROTATE_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Log levels, the most verbose first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum LogLevel {
-    /// Everything, including messages of libraries.
-    Trace,
-    /// Details for troubleshooting.
-    Debug,
-    /// Changes in the cluster and on this agent.
-    Info,
-    /// Problems that may need attention.
-    Warn,
-    /// Failures.
-    Error,
-}
-
 /// Level, format and destinations of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LogPlan {
-    pub(crate) level: LogLevel,
+    pub(crate) level: Level,
     pub(crate) json: bool,
     pub(crate) file: Option<PathBuf>,
     pub(crate) rotation: Rotation,
@@ -73,15 +60,16 @@ impl LogPlan {
     pub(crate) fn new(s: &Settings) -> Result<Self> {
         let level = s.log_level.as_deref().unwrap_or("info");
         let level = match level.to_ascii_lowercase().as_str() {
-            "trace" => LogLevel::Trace,
-            "debug" => LogLevel::Debug,
-            "info" => LogLevel::Info,
-            "warn" | "warning" => LogLevel::Warn,
-            "err" | "error" => LogLevel::Error,
-            _ => return Err(ConfigError::LogLevel(level.to_owned())),
+            "trace" => Level::TRACE,
+            "debug" => Level::DEBUG,
+            "info" => Level::INFO,
+            "warn" | "warning" => Level::WARN,
+            "err" | "error" => Level::ERROR,
+            _ => return invalid("log_level", level, "trace, debug, info, warn or err"),
         };
         let facility = s.syslog_facility.as_deref().unwrap_or("local0");
-        let known = || Facility::named(facility).ok_or(ConfigError::Facility(facility.into()));
+        let unknown = || invalid("syslog_facility", facility, "local0 to local7, daemon or user");
+        let known = || Facility::named(facility).map_or_else(unknown, Ok);
         let syslog = s.enable_syslog.then(known).transpose()?;
         let rotation = Rotation {
             bytes: u64::try_from(s.log_rotate_bytes).ok().filter(|n| *n > 0),

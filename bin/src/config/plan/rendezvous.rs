@@ -44,22 +44,24 @@ fn meeting_point(
         }
         return Ok(None);
     }
-    let [name, token, endpoint] = needed.map(|(key, value)| {
-        value.as_deref().filter(|text| !text.is_empty()).ok_or(ConfigError::Atlas(key))
-    });
-    let (name, token) = (name?, token?);
-    let endpoint = match own {
+    let [name, token, endpoint] =
+        needed.map(|(_, value)| value.as_deref().filter(|text| !text.is_empty()));
+    let no_name = "atlas_infrastructure, a name that your agents share; set it with -atlas";
+    let name = name.ok_or(ConfigError::Atlas(no_name))?;
+    let no_token = "atlas_token, a secret that your agents share; set it with -atlas-token";
+    let token = token.ok_or(ConfigError::Atlas(no_token))?;
+    let endpoint = match (endpoint, own) {
+        (Some(endpoint), _) => endpoint.to_owned(),
         // An agent that listens on all addresses reaches itself at the loopback address.
-        Some(own) if endpoint.is_err() => {
+        (None, Some(own)) => {
             let ip = if own.ip().is_unspecified() { addr::LOOPBACK } else { own.ip() };
             SocketAddr::new(ip, own.port()).to_string()
         }
         // Such agents have always started. They have other ways to find each other.
-        None if endpoint.is_err() => {
+        (None, None) => {
             cx.warn(NO_ATLAS);
             return Ok(None);
         }
-        _ => endpoint?.to_owned(),
     };
     let point = MeetingPoint::new(&endpoint, name, token);
     point.map(Some).map_err(|e| ConfigError::Endpoint(e.to_string()))

@@ -42,7 +42,7 @@ fn defaults() {
     assert_eq!((p.agent.domain.as_str(), p.agent.pool.retry_max), ("consul", 0));
     assert_eq!(p.agent.pool.retry_interval, std::time::Duration::from_secs(30));
     assert_eq!(p.leave_on, LeaveOn { interrupt: true, terminate: true });
-    assert_eq!(p.log.level, log::LogLevel::Info);
+    assert_eq!(p.log.level, tracing::Level::INFO);
     assert!(p.warnings.is_empty(), "{:?}", p.warnings);
 }
 
