@@ -294,27 +294,38 @@ async fn run_once(
 
 /// Ends the process after a request, or after the agent has stopped.
 async fn exit(
-    agent: Agent,
+    mut agent: Agent,
     requests: &mut Requests,
     reloader: &mut Reloader,
     end: Result<Request, Stopped>,
 ) -> ExitCode {
     notify(&[NotifyState::Stopping]);
     let handlers = std::mem::take(&mut reloader.watches).finish();
-    let cause = match end {
-        Ok(request) => request,
-        Err(stopped) => return report_stop(agent, requests, handlers, &stopped).await,
+    let stopped = match end {
+        Err(stopped) => stopped,
+        Ok(cause) if leaves(cause, reloader.plan.leave_on) => {
+            info!(?cause, "leaving the cluster: cause={cause:?} (a second signal exits at once)");
+            match leave(&mut agent, requests, reloader).await {
+                Some(stopped) => stopped,
+                None => return ExitCode::FAILURE,
+            }
+        }
+        Ok(cause) => {
+            info!(
+                ?cause,
+                "exiting without a leave: cause={cause:?} (other members will see a failure)"
+            );
+            close(agent, requests, handlers).await;
+            return ExitCode::FAILURE;
+        }
     };
-    if !leaves(cause, reloader.plan.leave_on) {
-        info!(
-            ?cause,
-            "exiting without a leave: cause={cause:?} (other members will see a failure)"
-        );
-        close(agent, requests, handlers).await;
-        return ExitCode::FAILURE;
+    close(agent, requests, handlers).await;
+    if stopped.is_wanted() {
+        info!("{stopped}");
+        return ExitCode::SUCCESS;
     }
-    info!(?cause, "leaving the cluster: cause={cause:?} (a second signal exits at once)");
-    leave(agent, requests, handlers, reloader).await
+    error!("{stopped}");
+    refuse(&stopped.to_string())
 }
 
 /// Starts the agent. If a request to exit comes in the meantime, the agent may be a member already.
@@ -356,12 +367,12 @@ fn leaves(request: Request, on: LeaveOn) -> bool {
     }
 }
 
+/// Leaves the cluster. `None`: the process has to exit before that is complete.
 async fn leave(
-    mut agent: Agent,
+    agent: &mut Agent,
     requests: &mut Requests,
-    handlers: impl Future<Output = ()>,
     reloader: &mut Reloader,
-) -> ExitCode {
+) -> Option<Stopped> {
     let handle = agent.handle().clone();
     let gone = async {
         if let Err(e) = handle.leave().await {
@@ -375,15 +386,11 @@ async fn leave(
         stopped = timeout(LEAVE_TIMEOUT, gone) => stopped,
         request = requests.next_exit(reloader) => {
             warn!(cause = ?request, "exiting before the leave was complete: cause={request:?}");
-            return ExitCode::FAILURE;
+            return None;
         }
     };
-    let Ok(stopped) = stopped else {
-        let timeout_s = LEAVE_TIMEOUT.as_secs();
-        error!(%timeout_s, "leave timed out: timeout_s={timeout_s}");
-        return ExitCode::FAILURE;
-    };
-    report_stop(agent, requests, handlers, &stopped).await
+    let timeout_s = LEAVE_TIMEOUT.as_secs();
+    stopped.inspect_err(|_| error!(%timeout_s, "leave timed out: timeout_s={timeout_s}")).ok()
 }
 
 /// Waits for the handlers of watches, which may ask the agent. Then it shuts the agent down, so
@@ -404,22 +411,6 @@ async fn close(agent: Agent, requests: &mut Requests, handlers: impl Future<Outp
         },
         () = cut_short => {}
     }
-}
-
-/// Logs why the agent stopped, and returns the exit code.
-async fn report_stop(
-    agent: Agent,
-    requests: &mut Requests,
-    handlers: impl Future<Output = ()>,
-    stopped: &Stopped,
-) -> ExitCode {
-    close(agent, requests, handlers).await;
-    if stopped.is_wanted() {
-        info!("{stopped}");
-        return ExitCode::SUCCESS;
-    }
-    error!("{stopped}");
-    refuse(&stopped.to_string())
 }
 
 /// The agent's main settings, printed at startup.

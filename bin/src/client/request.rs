@@ -79,18 +79,16 @@ pub(super) async fn warn_if_hidden(p: &Parsed, client: &Client) -> bool {
 }
 
 /// Parts of `/v1/agent/self`.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
 pub(super) struct AgentSelf {
-    #[serde(rename = "Config", default)]
     pub(super) config: AgentConfig,
-    #[serde(rename = "Stats", default)]
     pub(super) stats: BTreeMap<String, BTreeMap<String, String>>,
 }
 
 #[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
 pub(super) struct AgentConfig {
-    #[serde(rename = "NodeName", default)]
     pub(super) node_name: String,
-    #[serde(rename = "Datacenter", default)]
     pub(super) datacenter: String,
 }

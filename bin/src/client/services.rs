@@ -12,7 +12,6 @@ use super::{
 };
 use crate::{cli::parse::Parsed, config::settings::Settings, output, text::escape};
 
-/// Registers services.
 pub(super) async fn register(p: &Parsed, client: &Client) -> CommandResult {
     let files = p.operands();
     let has_flags = ["name", "id", "user", "unit"].iter().any(|flag| p.one(flag).is_some());
@@ -32,7 +31,6 @@ pub(super) async fn register(p: &Parsed, client: &Client) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Deregisters services.
 pub(super) async fn deregister(p: &Parsed, client: &Client) -> CommandResult {
     let (files, id) = (p.operands(), p.given("id"));
     let ids = match (files.is_empty(), id) {
@@ -53,10 +51,7 @@ pub(super) async fn deregister(p: &Parsed, client: &Client) -> CommandResult {
 
 /// The services that configuration files define.
 fn from_files(files: &[&str]) -> CommandResult<Settings> {
-    let mut settings = Settings::default();
-    for file in files {
-        settings.add_path(Path::new(file), None).context("Error")?;
-    }
+    let settings = Settings::from_paths(files, None).context("Error")?;
     if settings.services.is_empty() {
         return refuse(format!("Error: no service is defined in {}", files.join(" ")));
     }

@@ -37,9 +37,6 @@ pub(crate) enum Format {
 
 impl Format {
     /// The format that `-config-format` chooses for all files.
-    ///
-    /// # Errors
-    /// [`ConfigError::Format`]: there is no such format.
     pub(crate) fn of_flag(name: Option<&str>) -> Result<Option<Self>, ConfigError> {
         let name = name.filter(|name| !name.is_empty());
         name.map(|name| Self::named(name).ok_or(ConfigError::Format)).transpose()
@@ -61,6 +58,13 @@ impl Format {
 }
 
 impl Settings {
+    /// The settings in these files and directories, as [`Settings::add_path`] reads them.
+    pub(crate) fn from_paths(paths: &[&str], format: Option<Format>) -> Result<Self, ConfigError> {
+        let mut settings = Self::default();
+        paths.iter().try_for_each(|path| settings.add_path(Path::new(path), format))?;
+        Ok(settings)
+    }
+
     /// Adds a file, or the files of a directory in alphabetical order. The extension of a file is
     /// its format, unless `format` is given. Files with other extensions are skipped.
     ///
@@ -112,9 +116,6 @@ impl Settings {
     }
 
     /// Adds the text of a file. `path` is only used in messages.
-    ///
-    /// # Errors
-    /// As [`Settings::add_path`].
     pub(crate) fn add_text(
         &mut self,
         path: &Path,

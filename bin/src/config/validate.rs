@@ -34,11 +34,7 @@ pub(crate) fn validate(
     format: Option<&str>,
     host: &Host,
 ) -> Result<Vec<Warning>, ConfigError> {
-    let format = Format::of_flag(format)?;
-    let mut settings = Settings::default();
-    for path in paths {
-        settings.add_path(Path::new(path), format)?;
-    }
+    let settings = Settings::from_paths(paths, Format::of_flag(format)?)?;
     if settings.data_dir.is_none() {
         let rest = Settings { data_dir: Some(".".into()), ..settings.clone() };
         let (plan, _) = plan_anywhere(rest, host)?;
@@ -79,9 +75,6 @@ pub(crate) fn validate(
 }
 
 /// Reads the files with certificates. Returns warnings. `or_else` decides what is only a warning.
-///
-/// # Errors
-/// What is wrong with them.
 pub(crate) fn check_certificates(
     plan: &Plan,
     or_else: impl Fn(TlsError) -> Result<String, ConfigError>,

@@ -17,7 +17,6 @@ const AGENTS: u8 = 3;
 /// One agent's name and addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct AgentAddrs {
-    /// The node's name.
     pub(super) name: String,
     /// Gossip, UDP and TCP.
     pub(super) gossip: SocketAddr,

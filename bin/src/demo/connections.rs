@@ -6,7 +6,6 @@ use std::{
     fs,
     net::{IpAddr, SocketAddr, TcpListener},
     path::Path,
-    time::Instant,
 };
 
 use hickory_proto::rr::{RData, RecordType};
@@ -16,11 +15,10 @@ use quorate_host::{
     user::own_label,
 };
 use serde_json::json;
-use tokio::time::sleep;
 
 use super::{
-    AgentAddrs, Agents, Cluster, DemoError, READY_TIMEOUT, Screen, system,
-    web::{self, POLL_INTERVAL, Web},
+    AgentAddrs, Agents, Cluster, DemoError, Screen, poll, system,
+    web::{self, Web},
 };
 use crate::cli::table::VIRTUAL_STATUS_FILE;
 
@@ -85,29 +83,24 @@ fn free(ip: IpAddr) -> Result<SocketAddr, DemoError> {
 /// The virtual address of `web`, if the first proxy gets the connections to it. It says that in the
 /// file `status`.
 async fn virtual_address(status: &Path, first: &AgentAddrs) -> Option<IpAddr> {
-    let started = Instant::now();
-    while started.elapsed() < READY_TIMEOUT {
+    let address = poll(async || {
         let is_virtual = fs::read(status).ok().and_then(|json| serde_json::from_slice(&json).ok());
         if is_virtual == Some(false) {
-            return None;
+            return Ok(None);
         }
         let answer = web::ask(first.dns, NAME, RecordType::A).await;
-        if is_virtual == Some(true)
-            && let Some(RData::A(ip)) =
-                answer.iter().flat_map(|a| &a.answers).map(|r| &r.data).next()
-        {
-            return Some(ip.0.into());
+        match (is_virtual, answer.iter().flat_map(|a| &a.answers).map(|r| &r.data).next()) {
+            (Some(true), Some(RData::A(ip))) => Ok(Some(ip.0.into())),
+            _ => Err(DemoError::Service(format!("{NAME} has no address"))),
         }
-        sleep(POLL_INTERVAL).await;
-    }
-    None
+    });
+    address.await.ok().flatten()
 }
 
 /// Waits until all requests are answered by this number of instances, or none of them is. Returns
 /// the answers.
 async fn until(to: SocketAddr, count: usize) -> Result<String, DemoError> {
-    let started = Instant::now();
-    loop {
+    poll(async || {
         let mut answers = Vec::new();
         for _ in 0..REQUESTS {
             answers.extend(web::get(to).await.ok().map(|text| format!("\"{text}\"")));
@@ -118,10 +111,8 @@ async fn until(to: SocketAddr, count: usize) -> Result<String, DemoError> {
             let text = format!("{count} of {REQUESTS} requests are answered  {texts}");
             return Ok(text.trim_end().to_owned());
         }
-        if started.elapsed() > READY_TIMEOUT {
-            let what = format!("{} instances answer through the proxies", different.len());
-            return Err(DemoError::Service(what));
-        }
-        sleep(POLL_INTERVAL).await;
-    }
+        let what = format!("{} instances answer through the proxies", different.len());
+        Err(DemoError::Service(what))
+    })
+    .await
 }

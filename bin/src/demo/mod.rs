@@ -37,6 +37,8 @@ use screen::Screen;
 
 /// Longest wait for each condition. An emulated machine needs much of it.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time between two looks at something that is about to happen.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time between two updates of the table.
 const REFRESH: Duration = Duration::from_millis(500);
 
@@ -68,7 +70,17 @@ fn system(what: &'static str) -> impl Fn(io::Error) -> DemoError + Copy {
     move |cause| DemoError::System { what, cause }
 }
 
-/// Runs the demo.
+/// Repeats `look` until it succeeds. After [`READY_TIMEOUT`], its last error counts.
+async fn poll<T>(look: impl AsyncFn() -> Result<T, DemoError>) -> Result<T, DemoError> {
+    let started = Instant::now();
+    loop {
+        match look().await {
+            Err(_) if started.elapsed() <= READY_TIMEOUT => sleep(POLL_INTERVAL).await,
+            found => return found,
+        }
+    }
+}
+
 pub(crate) async fn serve(p: &Parsed) -> ExitCode {
     match p.one("for").map_or(Ok(Duration::MAX), text::duration) {
         Ok(limit) => output::finish(run(limit).await),

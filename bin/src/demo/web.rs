@@ -23,7 +23,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{AgentAddrs, Agents, Cluster, DemoError, READY_TIMEOUT, Screen, addrs::client, system};
+use super::{AgentAddrs, Agents, Cluster, DemoError, Screen, addrs::client, poll, system};
 use crate::client::http::HttpError;
 
 /// The name in DNS.
@@ -34,8 +34,6 @@ const LIVENESS_DELAY: Duration = Duration::from_secs(1);
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a request. A slow answer must not look like a denied one.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time between two looks at something that is about to happen.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An instance of the service.
 pub(super) struct Web {
@@ -118,18 +116,14 @@ async fn serve(listener: TcpListener, text: String) {
 
 /// Waits until DNS returns this number of instances.
 async fn until(agent: &AgentAddrs, count: usize) -> Result<Vec<(String, SocketAddr)>, DemoError> {
-    let started = Instant::now();
-    loop {
-        let found = lookup(agent.dns).await.unwrap_or_default();
-        if found.len() == count {
-            return Ok(found);
-        }
-        if started.elapsed() > READY_TIMEOUT {
+    poll(async || match lookup(agent.dns).await.unwrap_or_default() {
+        found if found.len() == count => Ok(found),
+        found => {
             let what = format!("{} has {} instances of {NAME}", agent.name, found.len());
-            return Err(DemoError::Service(what));
+            Err(DemoError::Service(what))
         }
-        sleep(POLL_INTERVAL).await;
-    }
+    })
+    .await
 }
 
 /// Asks a question over DNS.

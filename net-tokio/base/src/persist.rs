@@ -46,7 +46,7 @@ use quorate_host::{
 pub use catalog::{CATALOG, load_catalog};
 pub use format::SlotFault;
 pub use keyring::{KEYRING, KeyringFault};
-pub use retry::write_until_saved;
+pub use retry::{on_thread, write_until_saved};
 pub use sealed::{SealedError, read_sealed, write_sealed};
 pub use writer::Writer;
 

@@ -62,10 +62,8 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, DecodeE
     let (pairs, rest) = bytes.as_chunks::<2>();
     let mut text = String::with_capacity(bytes.len());
     for c in char::decode_utf16(pairs.iter().map(|pair| unit(*pair))) {
-        match c {
-            Ok(c) => text.push(c),
-            Err(_) => return Err(DecodeError { before: text }),
-        }
+        let Ok(c) = c else { return Err(DecodeError { before: text }) };
+        text.push(c);
     }
     if rest.is_empty() { Ok(Cow::Owned(text)) } else { Err(DecodeError { before: text }) }
 }

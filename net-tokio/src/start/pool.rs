@@ -16,7 +16,7 @@ use quorate_agent::{
 use quorate_base::{
     clock::{Clock, TokioClock},
     counters::IoCounters,
-    persist::{DataDir, KEYRING, PersistError, Writer, load_catalog, random_id},
+    persist::{DataDir, KEYRING, Writer, load_catalog, on_thread, random_id},
     task::{self, Task},
 };
 use quorate_catalog::view::AgentInfo;
@@ -24,7 +24,7 @@ use quorate_core::{
     ClusterIdentity, Command, Config, ConfigError, Durable, Instant, Node, NodeId, Tuning,
     catalog::CatalogCopy, wire::Keyring,
 };
-use quorate_host::{clock, random, thread::spawn_blocking};
+use quorate_host::{clock, random};
 use tokio::{
     sync::oneshot,
     task::{AbortHandle, JoinHandle},
@@ -137,7 +137,7 @@ impl StoredState {
             let cluster = dir.load_cluster(&durable);
             Ok(Self { dir: Some(dir), durable, cluster, catalog: load_catalog(&path) })
         };
-        Ok(blocking(open).await?)
+        Ok(on_thread(open).await?)
     }
 
     /// Chooses between the keyring of the directory, which contains the latest keys of the cluster,
@@ -167,12 +167,6 @@ impl StoredState {
         }
         Some(stored.clone())
     }
-}
-
-async fn blocking<T: Send + 'static>(
-    f: impl FnOnce() -> Result<T, PersistError> + Send + 'static,
-) -> Result<T, PersistError> {
-    spawn_blocking(f).await.unwrap_or_else(|e| Err(PersistError::Thread(e.to_string())))
 }
 
 /// This agent in a pool, before it starts.
@@ -287,7 +281,7 @@ async fn first_save(
     let Some(mut dir) = dir else { return Ok(Disk::None) };
     if let Some(p) = node.poll_persist() {
         let (state, keys) = (p.state, p.keys);
-        dir = blocking(move || {
+        dir = on_thread(move || {
             keys.iter().try_for_each(|k| dir.save_keys(k))?;
             dir.save(&state).map(|()| dir)
         })

@@ -71,10 +71,7 @@ impl Registered {
         paths: &[&str],
         warnings: &mut Vec<String>,
     ) -> Result<(), ConfigError> {
-        let mut settings = Settings::default();
-        for path in paths {
-            settings.add_path(Path::new(path), None)?;
-        }
+        let mut settings = Settings::from_paths(paths, None)?;
         if paths.is_empty()
             && Path::new(CONFIG_DIR).exists()
             && let Err(e) = settings.add_path(Path::new(CONFIG_DIR), None)

@@ -11,9 +11,10 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Runs `write` once on a thread that may block.
-pub(super) async fn on_thread(
-    write: impl FnOnce() -> Result<(), PersistError> + Send + 'static,
-) -> Result<(), PersistError> {
+#[doc(hidden)]
+pub async fn on_thread<T: Send + 'static>(
+    write: impl FnOnce() -> Result<T, PersistError> + Send + 'static,
+) -> Result<T, PersistError> {
     spawn_blocking(write).await.unwrap_or_else(|e| Err(PersistError::Thread(e.to_string())))
 }
 
