@@ -26,7 +26,6 @@ const SERVER_WARNING: &str = "\
     that are not server nodes. Store them as securely as CA keys.
 ";
 
-/// Runs one of the two commands.
 pub(crate) fn command(p: &Parsed) -> ExitCode {
     let done = if p.spec.action == Action::CreateCa { write_ca(p) } else { certificate(p) };
     done.map_or_else(|e| output::fail(&e), |text| output::print(&text))

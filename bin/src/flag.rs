@@ -13,12 +13,10 @@ pub(crate) enum Takes {
     Many(&'static str),
 }
 
-/// One flag.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Flag {
     /// The name without dashes.
     pub(crate) name: &'static str,
-    /// The values that it takes.
     pub(crate) takes: Takes,
     /// One to three sentences. A flag with an empty text is hidden.
     pub(crate) help: &'static str,

@@ -52,9 +52,6 @@ pub(crate) struct Signals {
 
 impl Signals {
     /// Waits for them from now on, so that they do not end the process.
-    ///
-    /// # Errors
-    /// The system refuses it.
     pub(crate) fn new() -> io::Result<Self> {
         let catch = process::Signals::catch;
         let hangup = (!process::ignores_hangup()).then(|| catch(Signal::Hangup)).transpose()?;
@@ -85,18 +82,12 @@ pub(crate) struct Child {
 
 impl Child {
     /// Starts a program, in a process group of its own if `is_group`.
-    ///
-    /// # Errors
-    /// It does not exist, or cannot be started.
     pub(crate) fn start(mut command: Command, is_group: bool) -> io::Result<Self> {
         let (child, supervisor) = process::spawn_supervised(&mut command, is_group)?;
         Ok(Self { child, supervisor })
     }
 
     /// Waits until the program has ended by itself.
-    ///
-    /// # Errors
-    /// It was not successful.
     pub(crate) async fn ended(&mut self) -> Result<(), ExitError> {
         success(self.child.wait().await?)
     }

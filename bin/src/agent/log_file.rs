@@ -15,7 +15,6 @@ use crate::config::plan::log::Rotation;
 /// The name of the file if only a directory is configured.
 const NAME: &str = "quorate.log";
 
-/// An open log file.
 #[derive(Debug)]
 pub(super) struct LogFile {
     path: PathBuf,
@@ -29,9 +28,6 @@ pub(super) struct LogFile {
 
 impl LogFile {
     /// Opens or creates the file, and the directories above it. `path` can also be a directory.
-    ///
-    /// # Errors
-    /// The file cannot be opened.
     pub(super) fn open(path: &Path, rotation: Rotation) -> io::Result<Self> {
         let is_dir = path.is_dir() || path.to_string_lossy().ends_with(std::path::is_separator);
         let path = if is_dir { path.join(NAME) } else { path.to_owned() };

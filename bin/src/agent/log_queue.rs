@@ -35,9 +35,6 @@ enum Job {
 
 impl Queue {
     /// Starts the thread, which passes each text to `write`.
-    ///
-    /// # Errors
-    /// The system cannot start a thread.
     pub(super) fn new(write: impl FnMut(&[u8]) + Send + 'static) -> io::Result<Self> {
         let (jobs, received) = sync_channel(CAPACITY);
         let lost = Arc::new(AtomicU64::new(0));

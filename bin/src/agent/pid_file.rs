@@ -24,9 +24,6 @@ pub(super) struct PidFileError {
 impl PidFile {
     /// Opens the file, and leaves its content as it is: another agent may run. Missing directories
     /// are created.
-    ///
-    /// # Errors
-    /// [`PidFileError`] with the path and the cause.
     pub(super) fn open(path: &Path) -> Result<Self, PidFileError> {
         let failed = |cause| PidFileError { path: path.to_owned(), cause };
         if let Some(dir) = path.parent() {

@@ -71,7 +71,6 @@ pub(super) fn usage_line(spec: &Spec) -> String {
     format!("Usage: {} {}{flags}{operands}\n", program(), spec.name)
 }
 
-/// The help text of a command.
 pub(crate) fn help(spec: &Spec) -> String {
     const WIDTH: usize = 72;
     let mut out = usage_line(spec);

@@ -37,7 +37,6 @@ Data directory of that agent.
 result. 127: the command is missing or unknown.
 ";
 
-/// The whole page.
 pub(crate) fn page() -> String {
     let mut uses: BTreeMap<(&str, &str), (usize, &Flag)> = BTreeMap::new();
     for flag in COMMANDS.iter().flat_map(|spec| spec.flags()).filter(|f| !f.help.is_empty()) {

@@ -54,7 +54,6 @@ impl Thing {
     }
 }
 
-/// Runs a command.
 pub(super) async fn command(what: Acl, p: &Parsed, client: &Client) -> CommandResult {
     if let Some(format) = p.one("format").filter(|f| !matches!(*f, "pretty" | "json")) {
         return refuse(format!("Unknown format: {}", printable(format, &[])));

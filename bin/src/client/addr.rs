@@ -16,10 +16,8 @@ pub(crate) enum Endpoint {
     Tcp {
         /// A name or an IP, without brackets.
         host: String,
-        /// The TCP port.
         port: u16,
     },
-    /// The path of a Unix socket.
     Unix(PathBuf),
 }
 
@@ -36,9 +34,6 @@ pub(crate) enum EndpointError {
 
 impl Endpoint {
     /// Parses an address. The default port is 8500.
-    ///
-    /// # Errors
-    /// [`EndpointError`], which names a supported form.
     pub(crate) fn parse(text: &str) -> Result<Self, EndpointError> {
         let wrong = || EndpointError::Form(text.to_owned());
         let mut default = DEFAULT_PORT;

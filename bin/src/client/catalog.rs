@@ -48,7 +48,6 @@ struct Service {
     tags: Vec<String>,
 }
 
-/// Prints the datacenters.
 pub(super) async fn datacenters(p: &Parsed, client: &Client) -> CommandResult {
     let answer = client.get::<Vec<String>>(&p.with_query("/v1/catalog/datacenters", &[])).await;
     let names = answer.context("Error listing datacenters")?;
@@ -62,7 +61,6 @@ fn with_node_meta(p: &Parsed, path: &str, parameters: Parameters<'_>) -> String 
     p.with_query(path, &Vec::from_iter(parameters.iter().copied().chain(meta)))
 }
 
-/// Prints the nodes.
 pub(super) async fn nodes(p: &Parsed, client: &Client) -> CommandResult {
     let path = match p.given("service") {
         Some(service) => format!("/v1/catalog/service/{}", escape(service)),
@@ -106,7 +104,6 @@ fn node_table(nodes: &[Node], is_detailed: bool) -> String {
 /// The beginning of error messages.
 const NO_SERVICES: &str = "Error listing services";
 
-/// Prints the services.
 pub(super) async fn services(p: &Parsed, client: &Client) -> CommandResult {
     let is_tagged = p.is_on("tags");
     if p.is_on("watch") {

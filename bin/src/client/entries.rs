@@ -18,7 +18,6 @@ use crate::{
 
 const PATH: &str = "/v1/config";
 
-/// Runs one of the commands.
 pub(super) async fn command(what: Document, p: &Parsed, client: &Client) -> CommandResult {
     // As in Consul, 0 means that there is no such entry.
     let index = p.is_on("cas").then(|| p.one("modify-index").unwrap_or("0"));

@@ -37,7 +37,6 @@ struct Proxy {
 /// Finds an environment variable by its name without `CONSUL_`.
 type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Runs the command.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let env = |name: &str| variable(&|name| std::env::var(name).ok(), name);
     let file = find(p, client, &env).await.and_then(|proxy| {

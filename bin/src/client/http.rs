@@ -61,14 +61,12 @@ pub(crate) enum HttpError {
     Transport {
         /// `Get`, `Put`, `Post` or `Delete`.
         verb: String,
-        /// The whole URL.
         url: String,
         cause: TransportError,
     },
     /// The agent answered with a status other than 200.
     #[error("Unexpected response code: {code} ({})", printable(body, &[]))]
     Status {
-        /// The HTTP status.
         code: u16,
         /// The body of the answer: an error message.
         body: String,

@@ -43,7 +43,6 @@ impl Intention {
     }
 }
 
-/// Runs one of the commands.
 pub(super) async fn command(rule: Rule, p: &Parsed, client: &Client) -> CommandResult {
     match rule {
         Rule::Check => check(p, client).await,

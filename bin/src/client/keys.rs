@@ -16,7 +16,6 @@ use crate::{cli::parse::Parsed, text::escape};
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Entry {
-    /// The key.
     pub(super) key: String,
     /// The value. The agent sends it in Base64, or `null` if it is empty.
     #[serde(deserialize_with = "from_base64")]
@@ -77,9 +76,6 @@ impl Keys<'_> {
 
     /// Whether there is this key, or any that begins with it if `is_tree`. What the token may not
     /// read does not exist for it.
-    ///
-    /// # Errors
-    /// The agent did not answer.
     pub(super) async fn exists(&self, key: &str, is_tree: bool) -> Result<bool, HttpError> {
         let found = match is_tree {
             true => self.names(key, "/").await.map(|names| !names.is_empty()),

@@ -35,7 +35,6 @@ pub(super) struct Table {
     pub(super) rows: Vec<Row>,
 }
 
-/// A row of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Row {
     /// One for each column.
@@ -45,7 +44,6 @@ pub(super) struct Row {
 }
 
 impl Table {
-    /// The table as text.
     pub(super) fn text(&self) -> String {
         let rows = self.rows.iter().map(|row| row.cells.clone());
         table(&std::iter::once(self.head.clone()).chain(rows).collect::<Vec<_>>())

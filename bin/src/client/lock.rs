@@ -136,9 +136,6 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
 }
 
 /// Waits for the lock.
-///
-/// # Errors
-/// Why this process does not get it.
 async fn acquire(
     slot: &Slot<'_>,
     timeout: Option<Duration>,

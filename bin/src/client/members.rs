@@ -27,7 +27,6 @@ const FAILED: &str = "Error retrieving members";
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Member {
-    /// Its name.
     pub(crate) name: String,
     addr: String,
     port: u16,

@@ -74,7 +74,6 @@ use error::{CommandResult, Context as _, refuse};
 use http::Client;
 use request::{AgentSelf, READ_TIMEOUT};
 
-/// Runs one of the commands.
 pub(crate) async fn serve(ask: Ask, p: &Parsed) -> ExitCode {
     dispatch(ask, p).await.unwrap_or_else(|e| output::fail(&e.to_string()))
 }

@@ -187,9 +187,6 @@ fn shown(path: &str, state: Option<Bytes>) -> Bytes {
 
 /// Runs the program with a state as its input, and waits until it ends. Breaks after a signal,
 /// which ends the program as well.
-///
-/// # Errors
-/// It cannot be started, or was not successful.
 async fn run(
     program: &[&str],
     is_shell: bool,
@@ -213,9 +210,6 @@ async fn run(
 }
 
 /// Starts a program that gets a state, in a process group of its own.
-///
-/// # Errors
-/// It does not exist, or cannot be started.
 pub(crate) fn start(mut command: Command, index: u64) -> io::Result<Child> {
     command.env("CONSUL_INDEX", index.to_string()).stdin(Stdio::piped());
     Child::start(command, true)

@@ -25,7 +25,6 @@ const FORMS: &str = "{{ GetPrivateIP }} or {{ GetInterfaceIP \"eth0\" }}";
 /// Name and addresses of a host.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Host {
-    /// The host name.
     pub(crate) name: String,
     /// The addresses, in the order of the interfaces.
     pub(crate) addrs: Vec<HostAddr>,
@@ -40,11 +39,9 @@ pub(crate) struct Host {
 /// An address of this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HostAddr {
-    /// The name of the interface.
     pub(crate) interface: String,
     /// The state of the interface.
     pub(crate) flags: Flags,
-    /// The address.
     pub(crate) ip: IpAddr,
     /// Number of bits that all addresses in its network share.
     pub(crate) prefix: u8,
@@ -175,9 +172,6 @@ impl Host {
     }
 
     /// The first address of an interface, preferably an IPv4 address.
-    ///
-    /// # Errors
-    /// [`AddrError::NoMatch`].
     pub(crate) fn first_on(&self, interface: &str) -> Result<IpAddr, AddrError> {
         let own = self.addrs.iter().filter(|a| a.interface == interface).map(|a| a.ip);
         let usable = own.filter(|ip| ip.is_ipv4() || ip.is_loopback() || is_routable_v6(*ip));
@@ -237,9 +231,6 @@ impl Host {
     }
 
     /// Parses an IP address or a template that results in one address.
-    ///
-    /// # Errors
-    /// [`AddrError`], which says what to write instead.
     pub(crate) fn one(&self, text: &str) -> Result<IpAddr, AddrError> {
         match self.several(text)?.as_slice() {
             [ip] => Ok(*ip),
@@ -283,7 +274,6 @@ fn outbound() -> Option<IpAddr> {
         .find_map(|far| net::source_for(far.parse().ok()?).ok())
 }
 
-/// The loopback address.
 pub(crate) const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// The address that stands for all addresses.
 pub(crate) const ANY: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);

@@ -169,9 +169,6 @@ fn define_check(
 }
 
 /// Adds the definitions in `check` or `checks` at the top of a file.
-///
-/// # Errors
-/// As [`add_services`].
 pub(super) fn add_checks(settings: &mut Settings, found: Found<'_>) -> Result<(), ConfigError> {
     let source = found.source;
     for (at, fields) in found.each("check", CHECK)? {

@@ -122,7 +122,6 @@ pub(crate) struct Settings {
     pub(crate) enable_script_checks: bool,
     pub(crate) enable_local_script_checks: bool,
     pub(crate) check_output_max_size: Option<i64>,
-    /// Definitions of services.
     pub(crate) services: Vec<ServiceDefinition>,
     /// The same as they were given.
     pub(crate) given_services: Vec<ServiceFields>,
@@ -234,9 +233,6 @@ pub(crate) struct CertificateFiles {
 
 impl CertificateFiles {
     /// The files of a service in a directory, for the user who writes them.
-    ///
-    /// # Errors
-    /// The service cannot be the name of a file.
     pub(crate) fn new(service: &str, dir: PathBuf) -> Result<Self, InvalidFileName> {
         if service.contains('/') || service.starts_with('.') {
             return Err(InvalidFileName(service.to_owned()));

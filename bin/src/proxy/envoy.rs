@@ -53,9 +53,6 @@ impl<'a> Arguments<'a> {
     }
 
     /// Reads the file.
-    ///
-    /// # Errors
-    /// It cannot be read, or lacks something.
     pub(super) fn options(&self) -> Result<Options, ProxyError> {
         let wrong = |cause| ProxyError::Bootstrap { file: self.file.into(), cause };
         Ok(Options { threads: self.threads, ..read(self.file).map_err(wrong)? })

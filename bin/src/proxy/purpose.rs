@@ -71,9 +71,6 @@ impl Options {
     }
 
     /// Reads the flags.
-    ///
-    /// # Errors
-    /// What is wrong with them.
     pub(super) fn of(p: &Parsed, client: Client) -> Result<Self, ProxyError> {
         let from_env = |flag, name| {
             let variable = quorate_host::process::variable(name).filter(|value| !value.is_empty());

@@ -41,10 +41,6 @@ const TICK: Duration = Duration::from_secs(1);
 /// Most threads for connections, unless an operator wants more.
 const DEFAULT_MAX_THREADS: usize = 8;
 
-/// Runs a proxy.
-///
-/// # Errors
-/// Why it cannot start.
 pub(super) fn run(options: Options) -> Result<(), ProxyError> {
     if let Some(why) = lacks(Feature::Proxy) {
         return Err(ProxyError::Io(io::Error::new(io::ErrorKind::Unsupported, why)));

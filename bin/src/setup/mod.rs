@@ -42,7 +42,6 @@ pub(crate) fn is_meant(p: &Parsed) -> bool {
     }
 }
 
-/// Runs one of the two commands.
 pub(crate) async fn serve(p: &Parsed) -> ExitCode {
     output::finish(if p.spec.action == Action::Init {
         init::run(p).await

@@ -48,7 +48,6 @@ const RTO_MAX: (i64, i64, u32) = (6, 44, 1500);
 /// The type of a cluster whose instances are a resource of their own.
 const EDS: i32 = 3;
 
-/// The kinds of resources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     Secret,
@@ -80,7 +79,6 @@ impl Kind {
     }
 }
 
-/// One resource.
 pub(super) struct Item {
     /// A hash of the content, so that it is the same after a restart of the agent.
     pub(super) version: String,

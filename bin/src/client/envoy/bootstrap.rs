@@ -30,9 +30,6 @@ const UPSTREAM_TAGS: [(&str, &str); 4] = [
 ];
 
 /// The whole file. `token`: what Envoy sends to the agent.
-///
-/// # Errors
-/// A flag or a setting of the proxy is wrong.
 pub(super) fn file(
     p: &Parsed,
     proxy: &Proxy,

@@ -28,9 +28,6 @@ pub(super) struct XdsEndpoint {
 
 impl XdsEndpoint {
     /// Reads flags, variables and files. `ports`: the URLs of the agent's gRPC ports, if known.
-    ///
-    /// # Errors
-    /// What is wrong or missing.
     pub(super) fn new(
         p: &Parsed,
         env: Variables<'_>,

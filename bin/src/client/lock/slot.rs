@@ -69,7 +69,6 @@ pub(super) enum Attempt {
 pub(super) struct Slot<'a> {
     pub(super) keys: Keys<'a>,
     pub(super) settings: Settings,
-    /// The ID of the session.
     pub(super) session: String,
 }
 
@@ -223,7 +222,6 @@ impl<'a> Slot<'a> {
         }
     }
 
-    /// Releases the lock.
     pub(super) async fn release(&self) -> Result<(), HttpError> {
         match self.is_semaphore() {
             true => self.leave().await,

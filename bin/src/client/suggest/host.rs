@@ -91,9 +91,6 @@ pub(super) struct Labeled {
 }
 
 /// All ports of this network namespace, sorted by number.
-///
-/// # Errors
-/// The list of sockets cannot be read.
 pub(super) fn ports() -> io::Result<Vec<Port>> {
     let mut all: Vec<(Protocol, Socket)> = Vec::new();
     for protocol in [Protocol::Tcp, Protocol::Udp] {

@@ -32,7 +32,6 @@ pub(super) struct Plan {
     pub(super) left_out: Vec<(Port, String)>,
 }
 
-/// A suggested service.
 #[derive(Debug)]
 pub(super) struct Service {
     pub(super) name: String,
@@ -45,7 +44,6 @@ pub(super) struct Service {
     pub(super) notes: Vec<&'static str>,
 }
 
-/// A port of a suggested service.
 #[derive(Debug)]
 pub(super) struct SuggestedPort {
     pub(super) name: String,

@@ -14,7 +14,6 @@ use crate::text::{printable, wrap};
 /// The width at which comments are wrapped, in bytes.
 const COLUMNS: usize = 100;
 
-/// The whole file.
 pub(super) fn file(plan: &Plan) -> String {
     let mut out = String::new();
     if plan.services.is_empty() {

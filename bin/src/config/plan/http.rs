@@ -17,9 +17,6 @@ const MAX_VALUE_BYTES: usize = 16 << 20;
 
 /// Checks the settings of the HTTP server. Removes its Unix sockets from `addresses.http`, so that
 /// only IP addresses remain there.
-///
-/// # Errors
-/// The first setting that is wrong.
 pub(super) fn plan(s: &mut Settings, mode: Mode, http: &mut HttpConfig) -> Result {
     let all = s.http_addr.take().unwrap_or_default();
     let (paths, ips): (Vec<_>, Vec<_>) =
