@@ -69,6 +69,25 @@ fn an_evicted_live_server_stays_out_until_it_joins_again() {
 }
 
 #[test]
+fn the_disk_of_a_pruned_server_gets_neither_data_nor_a_vote() {
+    let Some(lab) = lab!() else { return };
+    let [s1, s2] = [("s1", 11), ("s2", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _first = s1.set_up("init");
+    let mut second = s2.set_up(&s1.invite("-server"));
+    let has_ids = || !s1.ok("hosts -format=json").contains(r#""NodeID": null"#);
+    eventually("both vote", SOON, || has_voters(&s1, 2) && has_ids());
+    s2.ok("leave");
+    second.kill();
+    s1.ok("force-leave -prune s2");
+    let second = s2.start();
+    second.line("s2 was removed or replaced, so its agent waits", SOON);
+    assert!(has_voters(&s1, 1) && !second.tail().contains("joined the other servers"));
+
+    s2.ok(&s1.invite("-server"));
+    eventually("it votes again", SOON, || has_voters(&s2, 2));
+}
+
+#[test]
 fn join_replaces_the_tokens_of_any_running_host() {
     let Some(lab) = lab!() else { return };
     let [s1, s2, c1] = [("s1", 11), ("s2", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));

@@ -101,7 +101,7 @@ impl Reloader {
         late.map_or(Ok(restart), Err)
     }
 
-    fn set_log_level(&mut self, level: Level) {
+    pub(super) fn set_log_level(&mut self, level: Level) {
         let old = std::mem::replace(&mut self.plan.log.level, level);
         if level == old {
             return;

@@ -228,6 +228,7 @@ pub(super) async fn run(
                 joined = enrollment::until_joined(&plan, &restart) => *joined,
             };
         }
+        reloader.set_log_level(plan.log.level);
         reloader.plan = plan.clone();
         let config = &mut plan.agent;
         config.http.reload = Some(reloads.clone());
