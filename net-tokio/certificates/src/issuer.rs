@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use quorate_host::clock;
 use rcgen::SubjectPublicKeyInfo;
 use serde::{Deserialize, Serialize};
 
+pub use crate::tls::host::now;
 use crate::{
     names::is_reserved,
     tls::{Authority, CaError},
@@ -71,11 +71,6 @@ impl Application {
 
 /// A CA, and when it came into the log.
 pub type StoredCa = (u64, Authority);
-
-/// The time in seconds since 1970.
-pub fn now() -> u64 {
-    clock::since_epoch().as_secs()
-}
 
 impl Issuer {
     /// Whether a CA has to be added to these, which are valid.

@@ -10,7 +10,7 @@ mod direct;
 mod files;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz_tests;
-mod host;
+pub(crate) mod host;
 mod keys;
 pub mod pem;
 pub mod signer;
@@ -18,7 +18,7 @@ mod verifier;
 
 use std::{
     collections::BTreeMap,
-    fmt, io,
+    io,
     net::IpAddr,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
@@ -28,7 +28,7 @@ use std::{
 use arc_swap::ArcSwap;
 use quorate_base::transport::Duplex;
 use quorate_host::{
-    clock, net::TcpStream, process::ProcessLocal, sync::Lock as _, thread::spawn_blocking,
+    net::TcpStream, process::ProcessLocal, sync::Lock as _, thread::spawn_blocking,
 };
 use tokio::{sync::Notify, time::timeout};
 use tokio_rustls::{
@@ -41,6 +41,7 @@ use tokio_rustls::{
 use x509_parser::prelude::GeneralName;
 
 use files::{Expiry, Files, ForCheck, client, is_valid, server};
+use host::now;
 
 pub(crate) use ca::public_key;
 pub use ca::{Authority, EARLY, for_agent, for_authority, new_key};
@@ -57,7 +58,7 @@ pub use files::{TlsError, check_signed};
 pub use keys::{is_signed_by, key_type, provider, verify_es512};
 pub use pem::{PKCS12, armor};
 pub use signer::{CaSigner, is_same_ca};
-pub use verifier::{Anybody, lenient};
+pub use verifier::{Anybody, CustomVerifier, lenient};
 
 /// The file in the data directory for what the cluster has issued: a key, its certificate, and
 /// those of all CAs.
@@ -199,10 +200,6 @@ pub fn names_in(issued: &str) -> Vec<String> {
     names.iter().flat_map(|names| &names.value.general_names).filter_map(name).collect()
 }
 
-fn now() -> u64 {
-    clock::since_epoch().as_secs()
-}
-
 /// The CAs of other datacenters by their names, in PEM.
 type Others = BTreeMap<String, String>;
 
@@ -213,11 +210,7 @@ pub struct Certificates {
     loaded: ArcSwap<Loaded>,
 }
 
-impl fmt::Debug for Certificates {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Certificates").field(&self.settings).finish()
-    }
-}
+store::shows!(Certificates { settings });
 
 impl Certificates {
     /// Reads the files.
@@ -225,9 +218,8 @@ impl Certificates {
     /// # Errors
     /// [`TlsError`] names the file.
     pub fn new(settings: TlsSettings) -> Result<Arc<Self>, TlsError> {
-        let others = Mutex::default();
         let loaded = ArcSwap::from_pointee(Loaded::new(&settings, &Others::default())?);
-        Ok(Arc::new(Self { settings, others, loaded }))
+        Ok(Arc::new(Self { settings, others: Mutex::default(), loaded }))
     }
 
     /// Also accepts what these CAs of another datacenter have signed.

@@ -8,20 +8,20 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use quorate_certificates::tls::{client_builder, is_valid_now, provider, server_builder};
+use quorate_certificates::tls::{
+    CustomVerifier, client_builder, is_valid_now, provider, server_builder, signer::parse,
+};
 use quorate_host::sync::Lock as _;
 use tokio_rustls::rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, NamedGroup, RootCertStore,
-    ServerConfig, SignatureScheme,
+    CertificateError, ClientConfig, Error, NamedGroup, RootCertStore, ServerConfig,
     client::{
         ClientSessionStore, Resumption, Tls12ClientSessionValue, Tls13ClientSessionValue,
-        UnbufferedClientConnection,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        UnbufferedClientConnection, WebPkiServerVerifier,
         verify_server_cert_signed_by_trust_anchor,
     },
-    crypto::{CryptoProvider, ring::Ticketer, verify_tls12_signature, verify_tls13_signature},
+    crypto::{CryptoProvider, ring::Ticketer},
     pki_types::{
-        CertificateDer, PrivateKeyDer, ServerName, UnixTime,
+        CertificateDer, PrivateKeyDer, ServerName,
         pem::{self, PemObject},
     },
     server::{
@@ -30,7 +30,7 @@ use tokio_rustls::rustls::{
     },
     sign::{CertifiedKey, SingleCertAndKey},
 };
-use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
+use x509_parser::prelude::GeneralName;
 
 use super::{
     handshake::PROTOCOL,
@@ -151,8 +151,7 @@ impl Identity {
     }
 
     fn client_config(&self, service: &str, way: Transport) -> Result<Arc<ClientConfig>, Error> {
-        let (cas, provider) = (Arc::clone(&self.cas), Arc::clone(&self.provider));
-        let verifier = Verifier { service: service.to_owned(), cas, provider };
+        let verifier = self.verifier(service.to_owned())?;
         let client = client_builder(Arc::clone(&self.provider));
         let client = client.with_safe_default_protocol_versions()?;
         let client = client.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
@@ -163,6 +162,24 @@ impl Identity {
             client.alpn_protocols = vec![PROTOCOL.to_vec(), b"http/1.1".to_vec()];
         }
         Ok(Arc::new(client))
+    }
+
+    /// Accepts the certificates of one service.
+    fn verifier(&self, service: String) -> Result<CustomVerifier, Error> {
+        let (cas, provider) = (Arc::clone(&self.cas), Arc::clone(&self.provider));
+        let algorithms = provider.signature_verification_algorithms.all;
+        let library = WebPkiServerVerifier::builder_with_provider(Arc::clone(&cas), provider);
+        Ok(CustomVerifier {
+            library: library.build().map_err(|e| Error::General(e.to_string()))?,
+            check: Box::new(move |certificate, others, _, now| {
+                let parsed = ParsedCertificate::try_from(certificate)?;
+                verify_server_cert_signed_by_trust_anchor(&parsed, &cas, others, now, algorithms)?;
+                match owner(certificate) {
+                    Some(name) if store::names::same(&name, &service) => Ok(()),
+                    _ => Err(CertificateError::NotValidForName.into()),
+                }
+            }),
+        })
     }
 }
 
@@ -202,7 +219,7 @@ impl ClientSessionStore for Sessions {
 /// The service to which a certificate belongs, in lower case, if it is valid now. A connection that
 /// goes on with an earlier session shows the certificate of that time.
 pub(super) fn owner(certificate: &CertificateDer<'_>) -> Option<String> {
-    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    let parsed = parse(certificate).ok()?;
     is_valid_now(parsed.validity()).then_some(())?;
     let names = parsed.subject_alternative_name().ok().flatten()?;
     let mut uris = names.value.general_names.iter().filter_map(|name| match name {
@@ -216,58 +233,5 @@ pub(super) fn owner(certificate: &CertificateDer<'_>) -> Option<String> {
             Some(store::names::key(service))
         }
         _ => None,
-    }
-}
-
-/// Accepts the certificates of one service.
-#[derive(Debug)]
-struct Verifier {
-    service: String,
-    cas: Arc<RootCertStore>,
-    provider: Arc<CryptoProvider>,
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let parsed = ParsedCertificate::try_from(certificate)?;
-        let algorithms = self.provider.signature_verification_algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&parsed, &self.cas, others, now, algorithms)?;
-        match owner(certificate) {
-            Some(name) if store::names::same(&name, &self.service) => {
-                Ok(ServerCertVerified::assertion())
-            }
-            _ => Err(CertificateError::NotValidForName.into()),
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signature, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signature, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
     }
 }

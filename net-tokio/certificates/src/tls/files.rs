@@ -104,8 +104,9 @@ impl From<Error> for TlsError {
     }
 }
 
+type Verifier = Arc<dyn ServerCertVerifier>;
 /// See [`super::Certificates::for_check`].
-pub(super) type ForCheck = (Option<Arc<dyn ServerCertVerifier>>, Option<Arc<CertifiedKey>>);
+pub(super) type ForCheck = (Option<Verifier>, Option<Arc<CertifiedKey>>);
 
 /// What the files contain.
 pub(super) struct Files {
@@ -241,7 +242,7 @@ impl Files {
         }
         let names = if name.is_some() { Names::Host } else { Names::Any };
         let name = ServerName::try_from(name.unwrap_or("localhost")).ok()?;
-        let verifier = self.servers(keys::provider().into(), names).ok()??;
+        let verifier = self.servers(names).ok()??;
         let (own, others) = own.cert.split_first()?;
         let checked = verifier.verify_server_cert(own, others, &name, &[], unix_time());
         let why = match checked.err()? {
@@ -252,29 +253,15 @@ impl Files {
     }
 
     /// Verifies servers with a certificate for their host or for `name`.
-    pub(super) fn verifier(
-        &self,
-        name: &str,
-    ) -> Result<Option<Arc<dyn ServerCertVerifier>>, TlsError> {
+    pub(super) fn verifier(&self, name: &str) -> Result<Option<Verifier>, TlsError> {
         // A node can have a name that no certificate has.
-        let name = ServerName::try_from(name.to_owned());
-        let names = name.map_or(Names::Host, Names::HostOr);
-        self.servers(keys::provider().into(), names)
+        self.servers(ServerName::try_from(name.to_owned()).map_or(Names::Host, Names::HostOr))
     }
 
     /// Verifies servers. `None`: there are no CAs.
-    fn servers(
-        &self,
-        provider: Arc<CryptoProvider>,
-        names: Names,
-    ) -> Result<Option<Arc<dyn ServerCertVerifier>>, TlsError> {
-        let roots = self.roots();
-        roots.map(|roots| servers(roots, self.direct(&provider), provider, names)).transpose()
-    }
-
-    fn direct(&self, provider: &CryptoProvider) -> Direct {
-        let algorithms = provider.signature_verification_algorithms;
-        Direct { cas: self.cas.clone(), algorithms }
+    fn servers(&self, names: Names) -> Result<Option<Verifier>, TlsError> {
+        let provider = keys::provider().into();
+        self.roots().map(|roots| servers(roots, self.cas.clone(), provider, names)).transpose()
     }
 
     /// The CAs. `None`: there are none.
@@ -336,7 +323,8 @@ pub(super) fn server(
     }
     let builder = if settings.verify_incoming {
         let roots = files.roots().ok_or(TlsError::NoAuthority("verify_incoming"))?;
-        let direct = files.direct(&provider);
+        let algorithms = provider.signature_verification_algorithms;
+        let direct = Direct { cas: files.cas.clone(), algorithms };
         let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, provider);
         if settings.admits_applicants {
             verifier = verifier.allow_unauthenticated();
@@ -353,12 +341,14 @@ pub(super) fn server(
     Ok(Some(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(own)))))
 }
 
+/// `cas`: those for [`Direct`].
 fn servers(
     roots: Arc<RootCertStore>,
-    direct: Direct,
+    cas: Vec<CertificateDer<'static>>,
     provider: Arc<CryptoProvider>,
     names: Names,
-) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
+) -> Result<Verifier, TlsError> {
+    let direct = Direct { cas, algorithms: provider.signature_verification_algorithms };
     let library = WebPkiServerVerifier::builder_with_provider(roots, provider).build();
     let library = library.map_err(|e| TlsError::Library(e.to_string()))?;
     Ok(Arc::new(Servers { library, direct, names }))
@@ -371,9 +361,7 @@ fn servers(
 pub fn trusting(
     cas: Vec<CertificateDer<'static>>,
 ) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
-    let provider = Arc::new(keys::provider());
-    let algorithms = provider.signature_verification_algorithms;
-    servers(roots(cas.iter().cloned()), Direct { cas, algorithms }, provider, Names::Host)
+    servers(roots(cas.iter().cloned()), cas, keys::provider().into(), Names::Host)
 }
 
 /// For outgoing connections. `None`: there is no CA to trust. `is_stranger`: without the
@@ -388,26 +376,21 @@ pub(super) fn client(
         // Agents prefer it wherever it is offered, and it takes ten times as long as the others.
         Arc::make_mut(&mut provider).kx_groups.retain(|g| g.name() != NamedGroup::secp384r1);
     }
-    let builder = client_builder(Arc::clone(&provider))
-        .with_protocol_versions(versions(settings))?
-        .dangerous();
-    let builder = if settings.skip_verify {
-        builder.with_custom_certificate_verifier(Arc::new(Anybody(provider)))
-    } else {
-        let names = if settings.verify_server_hostname { Names::Host } else { Names::Any };
-        let verifier = match files.servers(Arc::clone(&provider), names.clone())? {
-            Some(verifier) => verifier,
-            None if settings.trusts_host => {
-                servers(roots(trusted_by_host()), files.direct(&provider), provider, names)?
-            }
-            None => {
-                let needs = settings.verify_outgoing && settings.issued.is_none();
-                let needs = needs.then_some(TlsError::NoAuthority("verify_outgoing"));
-                return needs.map_or(Ok(None), Err);
-            }
-        };
-        builder.with_custom_certificate_verifier(verifier)
+    let builder =
+        client_builder(Arc::clone(&provider)).with_protocol_versions(versions(settings))?;
+    let names = if settings.verify_server_hostname { Names::Host } else { Names::Any };
+    let verifier: Verifier = match files.roots() {
+        _ if settings.skip_verify => Arc::new(Anybody(provider)),
+        Some(roots) => servers(roots, files.cas.clone(), provider, names)?,
+        None if settings.trusts_host => {
+            servers(roots(trusted_by_host()), files.cas.clone(), provider, names)?
+        }
+        None if settings.verify_outgoing && settings.issued.is_none() => {
+            return Err(TlsError::NoAuthority("verify_outgoing"));
+        }
+        None => return Ok(None),
     };
+    let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     Ok(Some(match files.own.clone().filter(|_| !is_stranger) {
         Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
         None => builder.with_no_client_auth(),

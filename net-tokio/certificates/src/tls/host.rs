@@ -20,6 +20,11 @@ impl TimeProvider for WallClock {
     }
 }
 
+/// The time in seconds since 1970.
+pub fn now() -> u64 {
+    clock::since_epoch().as_secs()
+}
+
 /// The time by the clock of this host.
 pub(crate) fn unix_time() -> UnixTime {
     UnixTime::since_unix_epoch(clock::since_epoch())
@@ -27,7 +32,7 @@ pub(crate) fn unix_time() -> UnixTime {
 
 /// Whether a certificate is valid by that clock.
 pub fn is_valid_now(validity: &Validity) -> bool {
-    let now = i64::try_from(clock::since_epoch().as_secs()).unwrap_or(i64::MAX);
+    let now = i64::try_from(now()).unwrap_or(i64::MAX);
     ASN1Time::from_timestamp(now).is_ok_and(|now| validity.is_valid_at(now))
 }
 

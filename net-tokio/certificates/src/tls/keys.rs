@@ -55,19 +55,17 @@ fn with_p521() -> WebPkiSupportedAlgorithms {
     #[allow(deprecated, reason = "as above")]
     let known = ring::default_provider().signature_verification_algorithms;
     // With TLS 1.2, the name of a scheme stands for any curve.
-    let with = |scheme: SignatureScheme| match scheme {
-        SignatureScheme::ECDSA_NISTP256_SHA256 => Some(new[0]),
-        SignatureScheme::ECDSA_NISTP384_SHA384 => Some(new[1]),
-        _ => None,
-    };
     let mut mapping: Vec<(SignatureScheme, &'static [Algorithm])> = Vec::new();
-    for (scheme, all) in known.mapping {
-        let all: Vec<Algorithm> = all.iter().copied().chain(with(*scheme)).collect();
-        mapping.push((*scheme, Vec::leak(all)));
+    for &(scheme, all) in known.mapping {
+        let more: &[Algorithm] = match scheme {
+            SignatureScheme::ECDSA_NISTP256_SHA256 => &[new[0]],
+            SignatureScheme::ECDSA_NISTP384_SHA384 => &[new[1]],
+            _ => &[],
+        };
+        mapping.push((scheme, [all, more].concat().leak()));
     }
     mapping.push((SignatureScheme::ECDSA_NISTP521_SHA512, Vec::leak(vec![new[2]])));
-    let all: Vec<Algorithm> = known.all.iter().copied().chain(new).collect();
-    WebPkiSupportedAlgorithms { all: Vec::leak(all), mapping: Vec::leak(mapping) }
+    WebPkiSupportedAlgorithms { all: [known.all, &new].concat().leak(), mapping: mapping.leak() }
 }
 
 /// Verifies signatures with keys on the curve P-521, and a hash.

@@ -1,6 +1,6 @@
 //! Accepts certificates that the library would refuse.
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 use tokio_rustls::rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
@@ -17,14 +17,14 @@ use super::direct::{Direct, Side, has_name};
 
 /// The methods of a verifier about signatures: the library's, and then what [`Direct`] accepts.
 macro_rules! signatures {
-    ($library:ident $(, $direct:ident)?) => {
+    ($($direct:ident)?) => {
         fn verify_tls12_signature(
             &self,
             message: &[u8],
             certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            let verified = self.$library.verify_tls12_signature(message, certificate, signature);
+            let verified = self.library.verify_tls12_signature(message, certificate, signature);
             $(let verified =
                 self.$direct.or_owner(verified, certificate, message, signature, usize::MAX);)?
             verified
@@ -36,27 +36,45 @@ macro_rules! signatures {
             certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            let verified = self.$library.verify_tls13_signature(message, certificate, signature);
+            let verified = self.library.verify_tls13_signature(message, certificate, signature);
             $(let verified = self.$direct.or_owner(verified, certificate, message, signature, 1);)?
             verified
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            self.$library.supported_verify_schemes()
+            self.library.supported_verify_schemes()
         }
     };
 }
 
-/// See [`lenient`].
-struct Lenient<F> {
-    verifier: Arc<WebPkiServerVerifier>,
-    appeal: F,
+type Answer = Result<(), Error>;
+/// Decides about a server's certificate. It also gets the intermediate ones, the host and the time.
+type Check = dyn Fn(&CertificateDer<'_>, &[CertificateDer<'_>], &ServerName<'_>, UnixTime) -> Answer
+    + Send
+    + Sync;
+
+/// Verifies servers with a check of its own. The library verifies only the handshake's signatures.
+#[doc(hidden)]
+pub struct CustomVerifier {
+    pub library: Arc<WebPkiServerVerifier>,
+    pub check: Box<Check>,
 }
 
-impl<F> fmt::Debug for Lenient<F> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Lenient").field(&self.verifier).finish()
+store::shows!(CustomVerifier { library });
+
+impl ServerCertVerifier for CustomVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        (self.check)(certificate, others, name, now).map(|()| ServerCertVerified::assertion())
     }
+
+    signatures!();
 }
 
 /// Verifies servers. `appeal` decides about certificates that the library refuses. It looks at the
@@ -68,32 +86,16 @@ where
         + Sync
         + 'static,
 {
-    Arc::new(Lenient { verifier, appeal })
-}
-
-impl<F> ServerCertVerifier for Lenient<F>
-where
-    F: Fn(&CertificateDer<'_>, &ServerName<'_>, CertificateError) -> Result<(), Error>
-        + Send
-        + Sync,
-{
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        match self.verifier.verify_server_cert(certificate, others, name, ocsp, now) {
-            Err(Error::InvalidCertificate(e)) => {
-                (self.appeal)(certificate, name, e).map(|()| ServerCertVerified::assertion())
+    Arc::new(CustomVerifier {
+        library: Arc::clone(&verifier),
+        check: Box::new(move |certificate, others, name, now| {
+            // The library ignores OCSP responses.
+            match verifier.verify_server_cert(certificate, others, name, &[], now) {
+                Err(Error::InvalidCertificate(e)) => appeal(certificate, name, e),
+                other => other.map(drop),
             }
-            other => other,
-        }
-    }
-
-    signatures!(verifier);
+        }),
+    })
 }
 
 /// For which host a server needs a certificate.
@@ -149,7 +151,7 @@ impl ServerCertVerifier for Servers {
         Err(Error::InvalidCertificate(if is_other_name { e } else { unnamed }))
     }
 
-    signatures!(library, direct);
+    signatures!(direct);
 }
 
 /// Verifies clients. Also accepts what [`Direct`] does.
@@ -181,7 +183,7 @@ impl ClientCertVerifier for Clients {
         verified
     }
 
-    signatures!(library, direct);
+    signatures!(direct);
 }
 
 /// Accepts all certificates.
