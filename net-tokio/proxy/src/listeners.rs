@@ -11,14 +11,15 @@ use std::{
     time::Duration,
 };
 
+use quorate_base::task::Task;
 use quorate_host::{
     net::proxy::{OwnedSocket, borrow},
+    sync::Lock as _,
+    thread,
     user::is_privileged,
 };
-use quorate_host::{sync::Lock as _, thread};
 use tokio::{
     runtime::Handle,
-    task::AbortHandle,
     time::{Instant, sleep},
 };
 
@@ -217,13 +218,7 @@ pub fn wanted(setup: &Setup, host: Option<&Address>, is_virtual: bool) -> BTreeM
 /// A socket, and the task that accepts its connections.
 struct OpenListener {
     socket: Arc<Listener>,
-    task: Option<(Role, AbortHandle)>,
-}
-
-impl Drop for OpenListener {
-    fn drop(&mut self) {
-        self.task.iter().for_each(|(_, task)| task.abort());
-    }
+    task: Option<(Role, Task)>,
 }
 
 /// See the module documentation.
@@ -273,8 +268,8 @@ impl Listeners {
             }
             let Some(OpenListener { socket, task }) = self.open.get_mut(address) else { continue };
             if task.as_ref().is_none_or(|(old, _)| old != role) {
-                let new = tokio::spawn(Arc::clone(shared).accept(Arc::clone(socket), role.clone()));
-                task.replace((role.clone(), new.abort_handle())).inspect(|(_, old)| old.abort());
+                let accept = Arc::clone(shared).accept(Arc::clone(socket), role.clone());
+                *task = Some((role.clone(), Task::start(accept)));
             }
         }
     }
@@ -328,13 +323,9 @@ impl Listeners {
         let socket = Listener::tcp("127.0.0.1", 0, false)?;
         let fd = socket.duplicate()?;
         let is_root = is_privileged();
-        let prepared = match is_root {
-            true => kernel::prepare(None).map(|is_new| self.has_prepared |= is_new),
-            false => Ok(()),
-        };
-        let Err(e) = prepared.and_then(|()| kernel::attach(borrow(&fd))) else {
-            return Ok(socket);
-        };
+        let prepared = if is_root { kernel::prepare(None) } else { Ok(false) };
+        self.has_prepared |= matches!(prepared, Ok(true));
+        let Err(e) = prepared.and_then(|_| kernel::attach(borrow(&fd))) else { return Ok(socket) };
         let why = match e.kind() {
             io::ErrorKind::AlreadyExists => "another proxy on this host has them".to_owned(),
             io::ErrorKind::AddrInUse => e.to_string(),
