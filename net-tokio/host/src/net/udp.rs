@@ -95,11 +95,10 @@ impl DatagramSocket {
     /// `WouldBlock` only if the kernel's buffer is empty. The runtime alone may report this too
     /// early after the process was paused.
     pub fn try_recv_from(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        let socket = match &self.0 {
-            Inner::Os(os) => &os.socket,
-            Inner::Simulated(socket) => return socket.try_recv(buf).map(|got| (got.len, got.from)),
-        };
-        sys::try_recv_from(socket, buf)
+        match &self.0 {
+            Inner::Os(os) => sys::try_recv_from(&os.socket, buf),
+            Inner::Simulated(socket) => socket.try_recv(buf).map(|got| (got.len, got.from)),
+        }
     }
 
     /// Waits until there may be a datagram. Cancel safe.
@@ -222,18 +221,16 @@ impl OsSocket {
         let is_gone = |e: &io::Error| {
             matches!(e.kind(), AddrNotAvailable | InvalidInput | NetworkUnreachable)
         };
-        match self.send_as(bytes, to, source) {
-            Err(e) if source.is_some() && is_gone(&e) => self.send_as(bytes, to, None),
-            done => done,
-        }
-    }
-
-    fn send_as(&self, bytes: &[u8], to: SocketAddr, source: Option<IpAddr>) -> io::Result<()> {
         let to = match to {
             SocketAddr::V4(v4) if self.is_v6 => (v4.ip().to_ipv6_mapped(), v4.port()).into(),
             other => other,
         };
-        sys::send_now(&self.socket, bytes, to, source)
+        match sys::send_now(&self.socket, bytes, to, source) {
+            Err(e) if source.is_some() && is_gone(&e) => {
+                sys::send_now(&self.socket, bytes, to, None)
+            }
+            done => done,
+        }
     }
 }
 

@@ -57,16 +57,13 @@ impl Connection {
     fn socket(&self) -> io::Result<Option<Socket>> {
         let owner = self.owner.and_then(|(process, fd)| Some((Pid::from_raw(process)?, fd)));
         let Some((process, fd)) = owner else { return Ok(None) };
+        let refused =
+            |e| io::Error::other(format!("pidfd_getfd: {e}; it needs root and Linux 5.6"));
         let socket = match pidfd_open(process, PidfdFlags::empty())
             .and_then(|process| pidfd_getfd(process, fd, PidfdGetfdFlags::empty()))
         {
             Err(Errno::SRCH | Errno::BADF) => return Ok(None),
-            Err(e) => {
-                return Err(io::Error::other(format!(
-                    "pidfd_getfd: {e}; it needs root and Linux 5.6"
-                )));
-            }
-            Ok(fd) => Socket::from(fd),
+            other => other.map(Socket::from).map_err(refused)?,
         };
         // The descriptor may have got another use.
         let read = |addr: io::Result<SockAddr>| addr.ok()?.as_socket().map(canonical);

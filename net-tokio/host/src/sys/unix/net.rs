@@ -14,6 +14,7 @@ use tokio::net::{TcpSocket, TcpStream};
 type Interface = (String, InterfaceFlags, Option<(IpAddr, u8)>);
 
 pub(crate) fn interfaces() -> Vec<Interface> {
+    let ip_of = |addr: &SockaddrStorage| super::udp::socket_addr(addr).map(|addr| addr.ip());
     let entries = getifaddrs().into_iter().flatten();
     let interface = |entry: nix::ifaddrs::InterfaceAddress| {
         let prefix = match entry.netmask.as_ref().and_then(ip_of) {
@@ -25,11 +26,6 @@ pub(crate) fn interfaces() -> Vec<Interface> {
         (entry.interface_name, entry.flags, address)
     };
     entries.map(interface).collect()
-}
-
-fn ip_of(addr: &SockaddrStorage) -> Option<IpAddr> {
-    let v4 = addr.as_sockaddr_in().map(|a| a.ip().into());
-    v4.or_else(|| addr.as_sockaddr_in6().map(|a| a.ip().into()))
 }
 
 /// The number of a network interface.

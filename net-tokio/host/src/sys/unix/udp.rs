@@ -100,7 +100,7 @@ pub(crate) fn send_now(
     Ok(())
 }
 
-fn socket_addr(addr: &SockaddrStorage) -> Option<SocketAddr> {
+pub(super) fn socket_addr(addr: &SockaddrStorage) -> Option<SocketAddr> {
     let v4 = addr.as_sockaddr_in().map(|a| SocketAddrV4::from(*a).into());
     v4.or_else(|| addr.as_sockaddr_in6().map(|a| SocketAddrV6::from(*a).into()))
 }
