@@ -353,10 +353,15 @@ impl<C> Server<C> {
         let log_id = LogId { cluster, recovery: (0, 0) };
         let (local, disk) = (self.members.local, self.random() | 1);
         let first = Image::of_first_voter(local, log_id, disk, &voters);
-        let first = first.filter(|_| self.members.is_first);
+        // The only initial voter would elect itself, although others may have the data by now.
+        let heirs = if voters.len() == 1 { self.members.others_with_data() } else { Vec::new() };
+        let is_led = self.members.leader().is_some_and(|id| heirs.contains(&id));
+        let first = first.filter(|_| self.members.is_first && !is_led);
         // If there is a leader, it tells this server to join.
-        self.awaits_data =
-            first.is_some() && !self.members.has_leader() && self.awaits_voter(&voters);
+        self.awaits_data = first.is_some()
+            && (self.awaits_voter(&heirs)
+                || !heirs.is_empty()
+                || !self.members.has_leader() && self.awaits_voter(&voters));
         if !self.awaits_data {
             self.begin(first.unwrap_or_else(|| Image::empty(local, log_id, disk)), true);
         }

@@ -248,6 +248,12 @@ impl Node {
         &self.cx.stats
     }
 
+    /// Whether the peers on its disk include a server.
+    #[doc(hidden)]
+    pub fn has_saved_servers(&self) -> bool {
+        self.cx.durable.peers.iter().any(|peer| peer.role.is_server())
+    }
+
     /// Number of open streams.
     pub fn open_streams(&self) -> usize {
         self.cx.streams.len()

@@ -187,7 +187,23 @@ impl Members {
 
     /// Whether a server leads.
     pub fn has_leader(&self) -> bool {
-        leader(&self.leads, self.cluster(), |id| self.is_alive(id)).is_some()
+        self.leader().is_some()
+    }
+
+    pub(super) fn leader(&self) -> Option<NodeId> {
+        leader(&self.leads, self.cluster(), |id| self.is_alive(id)).map(|(id, _)| id)
+    }
+
+    /// The other servers that have data of this cluster, or have failed before they could say so.
+    pub(super) fn others_with_data(&self) -> Vec<NodeId> {
+        let has_data = |id, m: &Member| match self.leads.get(id) {
+            Some(lead) => {
+                lead.term > 0 && (lead.cluster.is_none() || lead.cluster == self.cluster())
+            }
+            None => m.presence == Presence::Failed,
+        };
+        let servers = self.all.iter().filter(|(_, m)| m.is_server && m.presence != Presence::Left);
+        servers.filter(|(id, m)| **id != self.local && has_data(id, m)).map(|(id, _)| *id).collect()
     }
 
     fn is_alive(&self, id: NodeId) -> bool {

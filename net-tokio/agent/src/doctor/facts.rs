@@ -122,9 +122,10 @@ fn hidden_from_dns(handle: &AgentHandle) -> Vec<String> {
     let who = gate.somebody(&gate.dns_caller()).map(Who::unobserved);
     let may = |kind, name: &str| who.as_ref().is_some_and(|who| who.may(kind, name, Access::Read));
     let is_hidden = |service: &ServiceListing<'_>| {
-        let mut nodes = service.nodes().filter_map(|id| view.by_id(id));
+        // A saved catalog can have services of hosts that are no members any more.
+        let mut nodes = service.nodes().filter_map(|id| view.by_id(id)).peekable();
         !may(Kind::Service, service.name())
-            || !nodes.any(|m| may(Kind::Node, m.record.name.as_str()))
+            || nodes.peek().is_some() && !nodes.any(|m| may(Kind::Node, m.record.name.as_str()))
     };
     // Nobody looks proxies up by name.
     let is_wanted = |name: &&str| {

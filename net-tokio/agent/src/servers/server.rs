@@ -31,7 +31,7 @@ use store::{
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinHandle,
-    time::{Instant, MissedTickBehavior, interval, sleep},
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
 
 use super::{
@@ -64,6 +64,8 @@ const ANNOUNCE_BACKOFF: Duration = Duration::from_secs(10);
 const LEADER_VERSION_TICKS: u64 = 60;
 /// The same for a leader that agents take for failed.
 const UNSEEN_LEADER_TICKS: u64 = 10;
+/// Time in which the servers of an earlier run have answered, or count as failed.
+const FORMER_SERVERS_TIMEOUT: Duration = Duration::from_secs(15);
 /// A server that has failed for this long may be removed.
 const DEAD_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -130,6 +132,15 @@ async fn read(mut found: oneshot::Receiver<Found>, packets: &mut mpsc::Receiver<
     }
 }
 
+/// A server that has lost its file must not begin a log before it knows who has the data.
+async fn hear_of_servers(node: &NodeHandle) {
+    if node.changes().jobs().run(|node, _| node.has_saved_servers()).await == Some(true) {
+        while !node.view().is_synced {
+            sleep(TICK).await;
+        }
+    }
+}
+
 /// A way to a server in this process.
 pub fn channel() -> (mpsc::Sender<LocalRequest>, mpsc::Receiver<LocalRequest>) {
     mpsc::channel(QUEUE_CAPACITY)
@@ -166,6 +177,13 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
             Ok(image) => {
                 driven.1.is_reading.store(false, Ordering::Relaxed);
                 drop(opened_tx.send(Ok(())));
+                let heard = timeout(FORMER_SERVERS_TIMEOUT, hear_of_servers(&driven.0));
+                tokio::select! {
+                    biased;
+                    _ = &mut stopped, if image.is_none() => return writer.finish().await,
+                    _ = heard, if image.is_none() => {}
+                    else => {}
+                }
                 let driver = Driver::new(driven, (image, control, reset), writer);
                 driver.run(packets, requests, stopped).await;
             }

@@ -64,6 +64,9 @@ pub const OPERATOR_INVARIANTS: [&str; 12] = [
 const PATIENCE: Duration = Duration::from_secs(60);
 /// After this time, what looks like a known failure counts as one.
 const SHORT_PATIENCE: Duration = Duration::from_secs(8);
+/// Time between two searches of gossip for members to reap, and of the leader for their hosts.
+const REAP_INTERVAL: Duration = Duration::from_secs(30);
+const LOOK_INTERVAL: Duration = Duration::from_secs(600);
 /// The operator writes this many keys in turn.
 const KEYS: u64 = 5;
 /// By how much the clock is ahead at `init`.
@@ -308,10 +311,17 @@ impl Operator {
         for machine in self.model.machines(is_reaped).into_iter().filter(|_| has_quorum) {
             let Host { name, token, .. } = self.host(machine).clone();
             let grant = self.model.state.grants.get(&token);
+            if grant.is_none_or(|grant| !grant.terms.is_ephemeral) {
+                continue;
+            }
             // The leader looks after the jumps of the clock, so it may need a day more.
-            if grant.is_some_and(|grant| grant.terms.is_ephemeral)
-                && (hours >= REAP_HOURS + 24 || !self.is_valid(&token)?)
-            {
+            let is_due = hours >= REAP_HOURS + 24;
+            if is_due && self.is_valid(&token)? {
+                // A jump does not advance the timers of gossip. Then the leader looks twice.
+                self.world.wait(REAP_INTERVAL)?;
+                (0..2).try_for_each(|_| self.world.age(LOOK_INTERVAL))?;
+            }
+            if is_due || !self.is_valid(&token)? {
                 self.model.remove(&name, model::REAPED);
             }
         }

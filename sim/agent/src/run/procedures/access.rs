@@ -153,7 +153,9 @@ impl Operator {
                 self.host(machine).services.insert("api");
             }
             (1, true) if host.services.contains("api") => {
-                self.insist_or(machine, &format!("services deregister -id=api {token}"), &["404"])?;
+                // It may be repeated after a power failure.
+                let line = format!("services deregister -id=api {token}");
+                self.insist_or(machine, &line, &["404", "Unknown service"])?;
                 self.host(machine).services.remove("api");
             }
             (0 | 1, false) => self.expect_refusal(machine, &line, "Permission denied")?,

@@ -296,7 +296,9 @@ impl Audit {
             let may_go = voters.len() >= MIN_QUORUM
                 || host.hours_down >= REAP_HOURS
                 || !model.voters.contains(&host.name);
-            if host.is_enrolled() && !host.is_adrift && !votes && (host.is_up() || !may_go) {
+            // Without its token, it gets no new gossip key, and needs `join` to get a vote again.
+            let is_due = host.is_up() && (model.knows(host) || model.voters.contains(&host.name));
+            if host.is_enrolled() && !host.is_adrift && !votes && (is_due || !may_go) {
                 return Err(self.of_host("voters", machine, "it is no voter"));
             }
         }
