@@ -36,9 +36,6 @@ fn is_own_name(word: &str) -> bool {
 
 /// In the image, replaces this process by another program, such as `sh -c 'consul agent'`. Returns
 /// only if that is not possible: outside the image, and without such a program.
-///
-/// # Errors
-/// The program exists, but cannot be started.
 pub(crate) fn start_other(words: &[String]) -> io::Result<()> {
     let [program, arguments @ ..] = words else { return Ok(()) };
     if process::variable_os(PLACE).is_none() {
@@ -80,9 +77,6 @@ impl Image {
     }
 
     /// Reads the settings that come before those of other files.
-    ///
-    /// # Errors
-    /// [`ConfigError`] with the file or variable, and the position in it.
     pub(super) fn add_files(&self, settings: &mut Settings) -> Result<(), ConfigError> {
         if let Some(directory) = self.config.as_ref().filter(|path| fs::is_dir(path)) {
             settings.add_path(directory, None)?;
@@ -91,9 +85,6 @@ impl Image {
     }
 
     /// Sets the addresses of interfaces, which replace those in files. Flags replace both.
-    ///
-    /// # Errors
-    /// [`ConfigError`]: an interface has no address, or does not exist.
     pub(super) fn add_interfaces(
         &self,
         settings: &mut Settings,

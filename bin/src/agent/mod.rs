@@ -72,9 +72,6 @@ pub(crate) enum LogError {
 }
 
 /// Starts the log of a process that is no agent, on standard output.
-///
-/// # Errors
-/// The level is unknown.
 pub(crate) fn log_for(level: &str, is_json: bool) -> Result<(), LogError> {
     let settings =
         Settings { log_level: Some(level.to_owned()), log_json: is_json, ..Settings::default() };

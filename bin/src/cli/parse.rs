@@ -85,9 +85,6 @@ impl Parsed {
 }
 
 /// Parses the arguments after the command's name.
-///
-/// # Errors
-/// [`ParseError`]: help was requested, or an argument is wrong.
 pub(crate) fn parse(spec: &'static Spec, words: &[String]) -> Result<Parsed, ParseError> {
     let words = normalise(spec, words);
     if words.iter().take_while(|w| *w != "--").any(|w| w == "--help") {

@@ -11,9 +11,6 @@ use pem::Pem;
 use super::error::{CommandResult, Context as _};
 
 /// The certificates and the private key in PEM. `password_file`: that for PKCS#12.
-///
-/// # Errors
-/// What is wrong with the files, and how to convert them.
 pub(super) fn read(
     certificate_file: &str,
     key_file: &str,

@@ -75,9 +75,6 @@ fn file_hint(argument: &str) -> String {
 }
 
 /// Reads the keys of an export. The names of the fields can be in any letter case.
-///
-/// # Errors
-/// The text is not JSON, or a key or a value is not valid.
 pub(super) fn read(bytes: &[u8], prefix: &str) -> CommandResult<Vec<Import>> {
     let step = "Cannot unmarshal data";
     let text = text::decode(bytes).context(step)?;

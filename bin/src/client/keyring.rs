@@ -1,9 +1,9 @@
 //! `keyring`: lists or changes the encryption keys of a running cluster.
 
-use std::{collections::BTreeMap, fmt::Write as _, process::ExitCode, time::Duration};
+use std::{fmt::Write as _, process::ExitCode, time::Duration};
 
 use hyper::Method;
-use serde::Deserialize;
+use net_tokio::http::responses::Pool;
 
 use super::{
     error::{CommandResult, Context as _, refuse},
@@ -17,20 +17,6 @@ const PATH: &str = "/v1/operator/keyring";
 pub(super) const ROTATE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Largest relay factor that Consul allows.
 const RELAY_MAX: u8 = 5;
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Pool {
-    #[serde(default, rename = "WAN")]
-    is_wan: bool,
-    datacenter: String,
-    #[serde(default)]
-    messages: BTreeMap<String, String>,
-    keys: BTreeMap<String, usize>,
-    #[serde(default)]
-    primary_keys: BTreeMap<String, usize>,
-    num_nodes: usize,
-}
 
 /// Runs the operation that the flags name.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
@@ -99,7 +85,7 @@ async fn show(client: &Client, is_local: bool, is_primary: bool) -> CommandResul
 fn text(pools: &[Pool], is_primary: bool) -> String {
     let mut out = String::new();
     for pool in pools {
-        let _ = match pool.is_wan {
+        let _ = match pool.wan {
             true => writeln!(out, "\nWAN:"),
             false => writeln!(out, "\n{} (LAN):", pool.datacenter),
         };

@@ -1,6 +1,7 @@
 //! `rtt`: estimates the round-trip time between two nodes from their network coordinates.
 //! Output and exit codes are Consul's.
 
+use net_tokio::http::responses::CoordinateJson;
 use serde::Deserialize;
 
 use super::{
@@ -10,30 +11,19 @@ use super::{
 };
 use crate::{cli::parse::Parsed, output};
 
-/// A network coordinate. All values are in seconds.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Coord {
-    vec: Vec<f64>,
-    adjustment: f64,
-    height: f64,
-}
-
-impl Coord {
-    /// The estimated round-trip time in seconds.
-    fn distance(&self, other: &Self) -> f64 {
-        let squares = self.vec.iter().zip(&other.vec).map(|(a, b)| (a - b).powi(2));
-        let raw = squares.sum::<f64>().sqrt() + self.height + other.height;
-        let adjusted = raw + self.adjustment + other.adjustment;
-        if adjusted > 0.0 { adjusted } else { raw }
-    }
+/// The estimated round-trip time in seconds.
+fn distance(a: &CoordinateJson, b: &CoordinateJson) -> f64 {
+    let squares = a.vec.iter().zip(&b.vec).map(|(a, b)| (a - b).powi(2));
+    let raw = squares.sum::<f64>().sqrt() + a.height + b.height;
+    let adjusted = raw + a.adjustment + b.adjustment;
+    if adjusted > 0.0 { adjusted } else { raw }
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Entry {
     node: String,
-    coord: Coord,
+    coord: CoordinateJson,
 }
 
 /// The servers of a datacenter.
@@ -92,7 +82,7 @@ fn estimate<'a>(
         let entry = entries.iter().find(|e| e.node.eq_ignore_ascii_case(name));
         entry.map(|e| &e.coord).ok_or(name)
     };
-    let ms = find(one)?.distance(find(other)?) * 1000.0;
+    let ms = distance(find(one)?, find(other)?) * 1000.0;
     Ok(format!("Estimated {one} <-> {other} rtt: {ms:.3} ms (using {pool} coordinates)\n"))
 }
 

@@ -16,6 +16,7 @@ use net_tokio::{
         changes::changed_at,
         doctor::{CHECK_FAILING, DNS_DENIED, Diagnosis, Finding, Severity, listed},
     },
+    http::responses::{Kind, Problem, Reason},
 };
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -82,39 +83,6 @@ struct Check {
     notes: String,
     output: String,
     modify_index: u64,
-}
-
-/// A problem, as returned by `/v1/quorate/problems`.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Problem {
-    kind: String,
-    status: String,
-    service: String,
-    #[serde(rename = "ServiceID")]
-    service_id: String,
-    node: String,
-    name: String,
-    since: u64,
-    expires: Option<u64>,
-    instances: usize,
-    services: Vec<String>,
-    reasons: Vec<Reason>,
-    event: Option<Event>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Event {
-    time: u64,
-    text: String,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Reason {
-    text: String,
-    count: usize,
 }
 
 /// Explains the state of each instance, or everything that is wrong. The exit code is 1 if the
@@ -237,7 +205,7 @@ async fn of_service(cx: Inquiry<'_>, wanted: &DnsName<'_>) -> CommandResult<Stri
 async fn problems(cx: Inquiry<'_>) -> CommandResult<String> {
     let all: Vec<Problem> = cx.list("/v1/quorate/problems").await?;
     let mut shown: String = all.iter().map(|problem| summary(problem, cx.now)).collect();
-    if cx.parameters.is_empty() && all.iter().any(|problem| problem.kind != "hidden") {
+    if cx.parameters.is_empty() && all.iter().any(|problem| problem.kind != Kind::Hidden) {
         // Hosts that are down delay the rest by seconds.
         if output::write_out(&shown).is_ok() {
             shown.clear();
@@ -252,7 +220,7 @@ async fn problems(cx: Inquiry<'_>) -> CommandResult<String> {
     }
     Ok(match (&all[..], faults.is_empty()) {
         ([], true) => "All nodes and instances are healthy.\n".to_owned(),
-        ([Problem { kind, reasons, .. }], true) if kind == "hidden" => {
+        ([Problem { kind, reasons, .. }], true) if *kind == Kind::Hidden => {
             let seen = reasons.first().map_or("", |reason| &reason.text);
             format!("No known problems, but {seen}.\n")
         }
@@ -263,7 +231,8 @@ async fn problems(cx: Inquiry<'_>) -> CommandResult<String> {
 /// The certificates of a service that cannot be renewed. Older agents do not know that.
 async fn certificates(cx: Inquiry<'_>, name: &str) -> String {
     let all: Vec<Problem> = cx.list("/v1/quorate/problems").await.unwrap_or_default();
-    let is_meant = |p: &&Problem| p.kind == "certificate" && p.service.eq_ignore_ascii_case(name);
+    let is_meant =
+        |p: &&Problem| p.kind == Kind::Certificate && p.service.eq_ignore_ascii_case(name);
     all.iter().filter(is_meant).map(|p| summary(p, cx.now)).collect()
 }
 
@@ -272,11 +241,11 @@ async fn of_node(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
     let checks: Vec<Value> = cx.list(&format!("/v1/health/node/{}", escape(name))).await?;
     let all: Vec<Problem> = cx.list("/v1/quorate/problems").await?;
     if checks.is_empty() {
-        let hidden = all.iter().find(|problem| problem.kind == "hidden");
+        let hidden = all.iter().find(|problem| problem.kind == Kind::Hidden);
         if let Some(seen) = hidden.and_then(|problem| problem.reasons.first()) {
             return refuse(format!("No service '{name}' found, but {}.", seen.text));
         }
-        let is_meant = |p: &&Problem| p.kind == "gone" && p.service.eq_ignore_ascii_case(name);
+        let is_meant = |p: &&Problem| p.kind == Kind::Gone && p.service.eq_ignore_ascii_case(name);
         return match all.iter().find(is_meant) {
             Some(gone) => Ok(summary(gone, cx.now)),
             None => without_trace(cx.client, name).await,
@@ -340,33 +309,35 @@ fn age(now: Duration, since: Duration) -> SignedDuration {
 /// A problem in a line.
 fn summary(p: &Problem, now: Duration) -> String {
     let Problem { service, service_id, node, instances, .. } = p;
-    if p.kind == "hidden" {
+    if p.kind == Kind::Hidden {
         let seen = p.reasons.first().map_or("", |reason| &reason.text);
         return format!("There may be more problems: {seen}.\n");
     }
     let about = match (service.as_str(), service_id.as_str(), node.as_str()) {
-        ("", _, "") if p.kind == "agent" => "this agent".to_owned(),
-        ("", _, "") if p.kind == "datacenter" => format!("datacenter {}", p.name),
+        ("", _, "") if p.kind == Kind::Agent => "this agent".to_owned(),
+        ("", _, "") if p.kind == Kind::Datacenter => format!("datacenter {}", p.name),
         ("", _, "") => "keys, sessions and locks".to_owned(),
         ("", _, node) => format!("node {node}"),
-        (service, _, node) if p.kind == "certificate" => {
+        (service, _, node) if p.kind == Kind::Certificate => {
             format!("certificate of {service} on {node}")
         }
         (service, _, "") => service.to_owned(),
         (service, id, node) if id.contains(service) => format!("{id} on {node}"),
         (service, id, node) => format!("{service} ({id}) on {node}"),
     };
-    let state = match (p.kind.as_str(), service.as_str(), node.as_str()) {
-        ("agent", ..) => "has no contact with its cluster".into(),
-        ("datacenter", ..) => "does not answer".into(),
-        ("store", ..) => "cannot be changed".into(),
-        ("gone", ..) => "no instance is left".into(),
-        ("certificate", ..) => match p.expires.map(Duration::from_secs) {
+    let state = match (p.kind, service.as_str(), node.as_str()) {
+        (Kind::Agent, ..) => "has no contact with its cluster".into(),
+        (Kind::Datacenter, ..) => "does not answer".into(),
+        (Kind::Store, ..) => "cannot be changed".into(),
+        (Kind::Gone, ..) => "no instance is left".into(),
+        (Kind::Certificate, ..) => match p.expires.map(Duration::from_secs) {
             Some(end) if end > now => format!("expires in {:#}; no new one", age(end, now)),
             _ => "has expired; no new one".into(),
         },
-        ("service", ..) | (_, _, "") if *instances == 1 => "its only instance is not in DNS".into(),
-        ("service", ..) | (_, _, "") => format!("none of {instances} instances is in DNS"),
+        (Kind::Service, ..) | (_, _, "") if *instances == 1 => {
+            "its only instance is not in DNS".into()
+        }
+        (Kind::Service, ..) | (_, _, "") => format!("none of {instances} instances is in DNS"),
         (_, "", _) if p.status == "critical" && !p.services.is_empty() => {
             let names = connections::listed(p.services.iter().cloned(), MAX_LISTED_SERVICES);
             format!("not in DNS, with {names}")

@@ -197,9 +197,6 @@ impl Host {
     /// The address to advertise if the agent listens on `any`, which is `0.0.0.0` or `::`. Only
     /// interfaces that are up count, and the loopback interface only if there is no other one.
     /// Networks of containers count only if no other address fits.
-    ///
-    /// # Errors
-    /// [`AddrError::Missing`] or [`AddrError::Several`], with the addresses that were found.
     pub(crate) fn advertised_for(&self, any: IpAddr) -> Result<IpAddr, AddrError> {
         let up = || self.addrs.iter().filter(|a| a.is_up());
         let mut usable: Vec<&HostAddr> =
@@ -240,9 +237,6 @@ impl Host {
 
     /// Parses several addresses or templates, separated by spaces. Each address is returned once.
     /// `0.0.0.0` and `::` include all others.
-    ///
-    /// # Errors
-    /// The first [`AddrError`], or [`AddrError::Empty`] if there is no address.
     pub(crate) fn several(&self, text: &str) -> Result<Vec<IpAddr>, AddrError> {
         let rendered = template::render(self, text)
             .map_err(|cause| AddrError::Template { text: text.trim().to_owned(), cause })?;

@@ -31,9 +31,6 @@ const CERTIFICATE: &[Key<Fields>] = &[
 ];
 
 /// Adds the certificates in `certificate` or `certificates`.
-///
-/// # Errors
-/// An unknown key, a value of the wrong type, or files that cannot be written.
 pub(super) fn add_certificates(
     settings: &mut Settings,
     found: Found<'_>,

@@ -231,9 +231,6 @@ impl Settings {
     }
 
     /// Adds the value of a flag. `name` is only used in messages.
-    ///
-    /// # Errors
-    /// [`ConfigError::Flag`]: the value does not have the type of the key.
     pub(crate) fn add_flag(
         &mut self,
         name: &'static str,

@@ -141,9 +141,6 @@ fn text(source: &Source<'_>, at: usize, name: &str, value: Tree) -> Result<Strin
 impl Found<'_> {
     /// The objects in the value: one, or those of a list. Each comes with the offset of its first
     /// key.
-    ///
-    /// # Errors
-    /// A value of another type.
     pub(super) fn objects(self) -> Result<Vec<(usize, Vec<Entry>)>, ConfigError> {
         match self.value {
             Tree::Null => Ok(Vec::new()),
@@ -158,9 +155,6 @@ impl Found<'_> {
 
     /// Reads each object in the value, whose name in messages is `section`. They come with the
     /// offsets of their first keys.
-    ///
-    /// # Errors
-    /// An unknown key, or a value of the wrong type.
     pub(super) fn each<S: Default>(
         self,
         section: &str,
@@ -217,9 +211,6 @@ impl Found<'_> {
     }
 
     /// Stores the value in a field.
-    ///
-    /// # Errors
-    /// The value does not have the type of the field.
     pub(super) fn fill(self, slot: Slot<'_>) -> Result<(), ConfigError> {
         match slot {
             Slot::Text(to) => self.store(KeyBinding::One(|to| to), to),
@@ -235,9 +226,6 @@ impl Found<'_> {
     }
 
     /// Stores the value in the field of its key.
-    ///
-    /// # Errors
-    /// The value does not have the type of the key.
     pub(super) fn store<S: Default>(
         self,
         target: KeyBinding<S>,

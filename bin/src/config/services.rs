@@ -91,9 +91,6 @@ const CHECK: Keys<CheckFields> = (&[
 ], |check| Some(check));
 
 /// Adds the definitions in `service` or `services`.
-///
-/// # Errors
-/// An unknown key, a value of the wrong type, or a definition that cannot work.
 pub(super) fn add_services(settings: &mut Settings, found: Found<'_>) -> Result<(), ConfigError> {
     let source = found.source;
     for (at, service) in found.each("service", SERVICE)? {

@@ -58,9 +58,6 @@ const HTTP: &[Key<CheckFields>] = &[
 ];
 
 /// Adds the watches in `watches`.
-///
-/// # Errors
-/// An unknown key, a value of the wrong type, or a watch that cannot work.
 pub(super) fn add_watches(settings: &mut Settings, found: Found<'_>) -> Result<(), ConfigError> {
     let source = found.source;
     for (at, fields) in found.each::<Fields>("watches", (WATCH, |_| None))? {

@@ -51,9 +51,6 @@ impl AgentAddrs {
 }
 
 /// Chooses names and addresses for all agents.
-///
-/// # Errors
-/// The system has no free ports.
 pub(super) fn choose() -> io::Result<Cluster> {
     let default = [0, 1, 2].map(default_addrs);
     if default.iter().all(is_free) && can_share_port(&default) {

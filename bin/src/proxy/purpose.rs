@@ -151,9 +151,6 @@ fn given(p: &Parsed, service: &str) -> Result<Purpose, ProxyError> {
 
 impl Purpose {
     /// Does what has to come first. Returns the request with which the agent tells the setup.
-    ///
-    /// # Errors
-    /// The agent does not know the service, or refuses the registration.
     pub(super) async fn begin(&self, client: &Client) -> Result<(Method, String), PrepareError> {
         let asked = match self {
             Self::Host((_, port)) => {

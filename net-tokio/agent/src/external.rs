@@ -215,7 +215,8 @@ enum Committed {
     Outdated(Vec<RecordKey>),
 }
 
-async fn write_keys(
+/// Carries out operations on KV keys alone.
+pub async fn write_keys(
     handle: &AgentHandle,
     caller: &Caller,
     ops: Vec<Op>,

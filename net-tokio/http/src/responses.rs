@@ -1,6 +1,8 @@
 //! The responses that the CLI reads, too. It also asks older agents, so a new field needs a
 //! default.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -117,4 +119,106 @@ pub struct LeftOut {
     pub destination_name: String,
     /// Whether it was allowed before a rule forbade it.
     pub was_allowed: bool,
+}
+
+/// A Vivaldi coordinate in seconds.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct CoordinateJson {
+    pub vec: Vec<f64>,
+    pub error: f64,
+    pub adjustment: f64,
+    pub height: f64,
+}
+
+/// Keys in base64, with the number of members that have each.
+pub type Counts = BTreeMap<String, usize>;
+
+/// The gossip keys of one pool.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Pool {
+    #[serde(rename = "WAN")]
+    pub wan: bool,
+    pub datacenter: String,
+    pub segment: String,
+    /// The members that failed, and their errors.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub messages: BTreeMap<String, String>,
+    pub keys: Counts,
+    pub primary_keys: Counts,
+    pub num_nodes: usize,
+}
+
+/// What a problem is about. They are shown in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    /// This agent has no contact with others. So it may miss everything below.
+    Agent,
+    /// No instance of a service is healthy.
+    Service,
+    /// The host of the last instance of a service has left lately.
+    Gone,
+    /// Keys cannot be changed.
+    Store,
+    /// Another datacenter does not answer. Only servers know.
+    Datacenter,
+    /// A node has failed, or one of its own checks.
+    Node,
+    /// One of several instances.
+    Instance,
+    /// This agent cannot renew the certificate of a service.
+    Certificate,
+    /// Somebody has taken something out of DNS on purpose.
+    Maintenance,
+    /// Nothing is wrong, but the caller may not see everything.
+    Hidden,
+    /// Only a newer agent knows it.
+    #[serde(other)]
+    Unknown,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Reason {
+    pub text: String,
+    /// Of so many instances.
+    pub count: usize,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Problem {
+    pub kind: Kind,
+    pub status: String,
+    /// Empty for a node.
+    pub service: String,
+    #[serde(rename = "ServiceID")]
+    pub service_id: String,
+    /// Empty for a service.
+    pub node: String,
+    /// The name in DNS.
+    pub name: String,
+    /// In seconds since 1970. 0: unknown.
+    pub since: u64,
+    /// When a certificate expires, in seconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires: Option<u64>,
+    /// Number of instances that it concerns.
+    pub instances: usize,
+    /// What a node offers.
+    pub services: BTreeSet<String>,
+    /// The most frequent one first.
+    pub reasons: Vec<Reason>,
+    /// What may have caused it.
+    pub event: Option<Event>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Event {
+    /// In seconds since 1970.
+    pub time: u64,
+    pub text: String,
 }

@@ -80,9 +80,6 @@ async fn read(socket: &mut impl Socket, to: &mut Vec<u8>) -> io::Result<()> {
 }
 
 /// Reads the first message of a client. `None`: it was a check of whether somebody listens.
-///
-/// # Errors
-/// It does not speak TLS.
 pub(super) async fn hello(socket: &mut impl Socket) -> io::Result<Option<Hello>> {
     let mut bytes = Vec::new();
     loop {
@@ -149,9 +146,6 @@ impl<S: Socket> Opening<S> {
     }
 
     /// Tells the client what has become of its connection, if it waits for that.
-    ///
-    /// # Errors
-    /// It is gone.
     pub(super) async fn tell(&mut self, verdict: Verdict) -> io::Result<()> {
         if !self.has_verdict() {
             return Ok(());

@@ -54,9 +54,6 @@ pub(super) struct GrpcCall {
 
 impl GrpcCall {
     /// Begins the answer.
-    ///
-    /// # Errors
-    /// The client has gone.
     pub(super) fn accept(from: RecvStream, mut to: SendResponse<Bytes>) -> Result<Self, StreamEnd> {
         let mut head = Response::new(());
         head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
@@ -64,9 +61,6 @@ impl GrpcCall {
     }
 
     /// The next request. Cancel safe.
-    ///
-    /// # Errors
-    /// There will be none.
     pub(super) async fn read<M: Message + Default>(&mut self) -> Result<M, StreamEnd> {
         loop {
             if let Some(message) = take(&mut self.unread)? {
@@ -79,9 +73,6 @@ impl GrpcCall {
     }
 
     /// Sends an answer. It waits for a slow client, so that no answers pile up.
-    ///
-    /// # Errors
-    /// The client has gone.
     pub(super) async fn write(&mut self, message: &impl Message) -> Result<(), StreamEnd> {
         let mut rest = framed(message);
         while !rest.is_empty() {

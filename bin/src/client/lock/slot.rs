@@ -74,9 +74,6 @@ pub(super) struct Slot<'a> {
 
 impl<'a> Slot<'a> {
     /// Creates a session.
-    ///
-    /// # Errors
-    /// The agent does not answer, or refuses it.
     pub(super) async fn new(keys: Keys<'a>, settings: Settings) -> CommandResult<Self> {
         let behavior = if settings.limit == 1 { "release" } else { "delete" };
         let ttl = format!("{}s", SESSION_TTL.as_secs());

@@ -63,9 +63,6 @@ pub(super) struct Registered {
 
 impl Registered {
     /// Adds the services in these files and directories, or else in the usual directory.
-    ///
-    /// # Errors
-    /// One of `paths` cannot be read, or has a mistake.
     pub(super) fn add_files(
         &mut self,
         paths: &[&str],

@@ -12,9 +12,6 @@ use super::values::{Context, Result};
 use crate::config::{error::ConfigError, settings::Settings};
 
 /// Computes those settings of the DNS server that do not come from the files as they are.
-///
-/// # Errors
-/// [`ConfigError`]: a recursor is not an address, or a domain is not valid.
 pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> Result {
     let dns = &mut agent.dns;
     dns.node_ttl_s = ttl_s(s.node_ttl);

@@ -54,9 +54,6 @@ impl Facility {
 
 impl LogPlan {
     /// Checks the settings of the log.
-    ///
-    /// # Errors
-    /// An unknown level or facility.
     pub(crate) fn new(s: &Settings) -> Result<Self> {
         let level = s.log_level.as_deref().unwrap_or("info");
         let level = match level.to_ascii_lowercase().as_str() {

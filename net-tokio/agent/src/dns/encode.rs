@@ -42,9 +42,6 @@ impl BinEncodable for Named<'_> {
 
 /// Writes a reply with the first `answers` and `additionals` of its records, as far as `limit`
 /// bytes allow. The header that it returns says how many have fitted.
-///
-/// # Errors
-/// A record cannot be encoded.
 pub(super) fn encode(
     reply: &Answer,
     (answers, additionals): (usize, usize),

@@ -38,9 +38,6 @@ pub(super) fn limit_bytes(protocol: Protocol, client: IpAddr, edns_bytes: Option
 }
 
 /// Removes records from `reply` until it fits into `limit` bytes.
-///
-/// # Errors
-/// A record cannot be encoded.
 pub(super) fn fit(
     reply: &mut Answer,
     metadata: &Metadata,

@@ -186,9 +186,6 @@ impl Stored {
     }
 
     /// Combines what was stored with what configuration files define. The files have priority.
-    ///
-    /// # Errors
-    /// What is wrong with each definition in the files.
     pub(super) fn restore(
         self,
         registry: &mut Registry,

@@ -17,10 +17,9 @@ use crate::{
     body,
     call::Call,
     error::ApiError,
-    handlers::{
-        bootstrap, coordinate::CoordinateJson, incremental::changed, nodes::MetaJson, raft,
-    },
+    handlers::{bootstrap, incremental::changed, nodes::MetaJson, raft},
     reply::{Content, Reply},
+    responses::CoordinateJson,
     state::ServerState,
 };
 

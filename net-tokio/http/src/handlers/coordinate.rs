@@ -22,23 +22,14 @@ use crate::{
     call::Call,
     error::ApiError,
     reply::Reply,
+    responses::CoordinateJson,
 };
-
-/// A Vivaldi coordinate in seconds.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct CoordinateJson {
-    vec: [f64; DIMENSIONS],
-    error: f64,
-    adjustment: f64,
-    height: f64,
-}
 
 impl From<&Coordinate> for CoordinateJson {
     fn from(c: &Coordinate) -> Self {
         let seconds = |ns: i64| ns as f64 / 1e9;
         Self {
-            vec: c.vec_ns.map(seconds),
+            vec: c.vec_ns.map(seconds).into(),
             error: f64::from(c.error_ppm) / 1e6,
             adjustment: seconds(c.adjustment_ns),
             height: seconds(c.height_ns),

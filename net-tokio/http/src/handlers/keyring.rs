@@ -11,11 +11,17 @@ use quorate_core::{
     KeyringReport,
     wire::{Key, KeyOp},
 };
-use serde::Serialize;
 use serde_json::{Value, json};
 use store::text::filter::parse_bool;
 
-use crate::{body, call::Call, error::ApiError, forward, reply::Reply};
+use crate::{
+    body,
+    call::Call,
+    error::ApiError,
+    forward,
+    reply::Reply,
+    responses::{Counts, Pool},
+};
 
 /// The operation of a request, according to its method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,31 +36,13 @@ pub(crate) enum Verb {
     Remove,
 }
 
-/// Keys in base64, with the number of members that have each.
-type Counts = BTreeMap<String, usize>;
-
-#[derive(Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct PoolJson<'a> {
-    #[serde(rename = "WAN")]
-    wan: bool,
-    datacenter: &'a str,
-    segment: &'static str,
-    /// The members that failed, and their errors.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    messages: BTreeMap<String, String>,
-    keys: Counts,
-    primary_keys: Counts,
-    num_nodes: usize,
-}
-
-impl<'a> PoolJson<'a> {
-    fn new(datacenter: &'a str, wan: bool, report: &KeyringReport) -> Self {
+impl Pool {
+    fn new(datacenter: &str, wan: bool, report: &KeyringReport) -> Self {
         let told = report.failures.iter().map(|(n, _, why)| (n.to_string(), why.to_string()));
         Self {
             wan,
-            datacenter,
-            segment: "",
+            datacenter: datacenter.into(),
+            segment: String::new(),
             messages: told.collect(),
             keys: counts(&report.keys),
             primary_keys: counts(&report.primary),
@@ -143,7 +131,7 @@ pub(crate) async fn run(
             }
         }
         let place = if wan { 0 } else { pools.len() };
-        pools.insert(place, json!(PoolJson::new(handle.info.label.as_str(), wan, &report)));
+        pools.insert(place, json!(Pool::new(handle.info.label.as_str(), wan, &report)));
     }
     for datacenter in others {
         match pass(handle, verb, call, &datacenter).await {
@@ -151,7 +139,11 @@ pub(crate) async fn run(
             Err(e) => {
                 let messages = BTreeMap::from([(datacenter.clone(), e.clone())]);
                 let datacenter = &*datacenter;
-                pools.push(json!(PoolJson { datacenter, messages, ..PoolJson::default() }));
+                pools.push(json!(Pool {
+                    datacenter: datacenter.into(),
+                    messages,
+                    ..Pool::default()
+                }));
                 problems.push(format!("{datacenter}: {e}"));
             }
         }

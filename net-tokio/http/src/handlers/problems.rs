@@ -17,10 +17,14 @@ use quorate_catalog::{
     view::{AgentInfo, Check, Instance, Member, Status, View},
 };
 use quorate_core::NodeId;
-use serde::Serialize;
 use store::access::{self, Access};
 
-use crate::{call::Call, handlers::history::means_maintenance, reply::Reply};
+use crate::{
+    call::Call,
+    handlers::history::means_maintenance,
+    reply::Reply,
+    responses::{Event, Kind, Problem, Reason},
+};
 
 /// Longest reason, in characters.
 const MAX_REASON_CHARS: usize = 100;
@@ -28,76 +32,6 @@ const MAX_REASON_CHARS: usize = 100;
 const RECENT_SECONDS: u64 = 3600;
 /// Checks whose output ends with the reason, after a colon.
 const NETWORK_CHECK_TYPES: [&str; 5] = ["grpc", "h2ping", "http", "tcp", "udp"];
-
-/// What a problem is about. They are shown in this order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Kind {
-    /// This agent has no contact with others. So it may miss everything below.
-    Agent,
-    /// No instance of a service is healthy.
-    Service,
-    /// The host of the last instance of a service has left lately.
-    Gone,
-    /// Keys cannot be changed.
-    Store,
-    /// Another datacenter does not answer. Only servers know.
-    Datacenter,
-    /// A node has failed, or one of its own checks.
-    Node,
-    /// One of several instances.
-    Instance,
-    /// This agent cannot renew the certificate of a service.
-    Certificate,
-    /// Somebody has taken something out of DNS on purpose.
-    Maintenance,
-    /// Nothing is wrong, but the caller may not see everything.
-    Hidden,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Reason {
-    text: String,
-    /// Of so many instances.
-    count: usize,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Problem<'a> {
-    kind: Kind,
-    status: &'static str,
-    /// Empty for a node.
-    service: &'a str,
-    #[serde(rename = "ServiceID")]
-    service_id: &'a str,
-    /// Empty for a service.
-    node: &'a str,
-    /// The name in DNS.
-    name: String,
-    /// In seconds since 1970. 0: unknown.
-    since: u64,
-    /// When a certificate expires, in seconds since 1970.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expires: Option<u64>,
-    /// Number of instances that it concerns.
-    instances: usize,
-    /// What a node offers.
-    services: BTreeSet<String>,
-    /// The most frequent one first.
-    reasons: Vec<Reason>,
-    /// What may have caused it.
-    event: Option<Event>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Event {
-    /// In seconds since 1970.
-    time: u64,
-    text: String,
-}
 
 /// Why something is not healthy.
 #[derive(Clone, Debug)]
@@ -211,7 +145,7 @@ fn grouped(all: &[Vec<Cause>]) -> Vec<Reason> {
 }
 
 /// What is common to all problems. `all`: the causes for each instance.
-fn problem<'a>(kind: Kind, name: String, all: &[Vec<Cause>]) -> Problem<'a> {
+fn problem(kind: Kind, name: String, all: &[Vec<Cause>]) -> Problem {
     let worst = all.iter().flatten().map(|cause| cause.status).max().unwrap_or_default();
     // Other checks may fail meanwhile.
     let is_planned = |causes: &Vec<Cause>| causes.iter().any(|cause| cause.is_maintenance);
@@ -219,10 +153,10 @@ fn problem<'a>(kind: Kind, name: String, all: &[Vec<Cause>]) -> Problem<'a> {
     let first = |causes: &Vec<Cause>| causes.iter().map(|cause| cause.since).min();
     Problem {
         kind: if is_maintenance { Kind::Maintenance } else { kind },
-        status: worst.as_str(),
-        service: "",
-        service_id: "",
-        node: "",
+        status: worst.as_str().into(),
+        service: String::new(),
+        service_id: String::new(),
+        node: String::new(),
         name,
         // When the last of them became bad.
         since: all.iter().filter_map(first).max().unwrap_or_default(),
@@ -257,12 +191,12 @@ struct VisibleCatalog<'a> {
     call: &'a Call<'a>,
 }
 
-impl<'a> VisibleCatalog<'a> {
+impl VisibleCatalog<'_> {
     fn has(&self, m: &Member) -> bool {
         self.call.sees_node(m.record.name.as_str())
     }
 
-    fn services(&self) -> Vec<Problem<'a>> {
+    fn services(&self) -> Vec<Problem> {
         let Self { view, info, call } = *self;
         let mut all = Vec::new();
         let sees = |node: &NodeId| view.by_id(*node).is_some_and(|m| self.has(m));
@@ -282,15 +216,15 @@ impl<'a> VisibleCatalog<'a> {
                 let causes = Vec::from_iter(seen.map(|i| Cause::of_instance(view, call.past, i)));
                 let problem = problem(Kind::Service, name, &causes);
                 let event = event(view, call, problem.since, service.name());
-                all.push(Problem { service: service.name(), event, ..problem });
+                all.push(Problem { service: service.name().into(), event, ..problem });
                 continue;
             }
             // The problems of its node are shown once, and not for each instance.
             for i in failing {
                 let Some(m) = view.by_id(i.node).filter(|m| m.is_passing()) else { continue };
                 let problem = problem(Kind::Instance, name.clone(), &[Cause::of_own(call.past, i)]);
-                let (service, service_id) = (service.name(), i.id());
-                let node = m.record.name.as_str();
+                let (service, service_id) = (service.name().into(), i.id().into());
+                let node = m.record.name.to_string();
                 all.push(Problem { service, service_id, node, ..problem });
             }
         }
@@ -298,20 +232,20 @@ impl<'a> VisibleCatalog<'a> {
     }
 
     /// Services whose last host has left lately.
-    fn gone(&self, left: &'a BTreeMap<String, (u64, NodeId)>) -> Vec<Problem<'a>> {
+    fn gone(&self, left: &BTreeMap<String, (u64, NodeId)>) -> Vec<Problem> {
         let Self { view, info, call } = *self;
         let is_gone = |name: &str| view.services.listing(name).is_none() && call.sees_service(name);
         let all = left.iter().filter(|(name, _)| is_gone(name)).filter_map(|(name, (at, node))| {
             let text = format!("its host {} left", view.by_id(*node)?.record.name);
             let dns = format!("{name}.service.{}", info.domain);
             let problem = problem(Kind::Gone, dns, &[vec![Cause::critical(*at, text)]]);
-            Some(Problem { service: name, instances: 0, ..problem })
+            Some(Problem { service: name.clone(), instances: 0, ..problem })
         });
         all.collect()
     }
 
     /// What concerns the whole agent, or all servers.
-    fn cluster(&self) -> Vec<Problem<'a>> {
+    fn cluster(&self) -> Vec<Problem> {
         let (view, past) = (self.view, self.call.past);
         let lonely = lonely(view, past).map(|cause| (Kind::Agent, cause));
         let outage = outage(view, |m| past.health_index(m));
@@ -327,11 +261,11 @@ impl<'a> VisibleCatalog<'a> {
         all.chain(silent).collect()
     }
 
-    fn nodes(&self) -> Vec<Problem<'a>> {
+    fn nodes(&self) -> Vec<Problem> {
         let Self { view, info, call } = *self;
         let mut all = Vec::new();
         for m in view.nodes().filter(|m| m.status != Status::Left && self.has(m)) {
-            let node = m.record.name.as_str();
+            let node = m.record.name.to_string();
             let name = format!("{node}.node.{}", info.domain);
             let causes = Cause::of_node(view, call.past, m);
             if !causes.is_empty() {
@@ -353,7 +287,7 @@ impl<'a> VisibleCatalog<'a> {
     }
 
     /// Certificates of services that this agent cannot renew.
-    fn certificates(&self, expiring: &'a BTreeMap<String, Expiring>) -> Vec<Problem<'a>> {
+    fn certificates(&self, expiring: &BTreeMap<String, Expiring>) -> Vec<Problem> {
         let Self { view, info, call } = *self;
         let Some(own) = view.local().filter(|m| self.has(m)) else { return Vec::new() };
         let seen = expiring.iter().filter(|(service, _)| call.sees_service(service));
@@ -363,14 +297,14 @@ impl<'a> VisibleCatalog<'a> {
             let status = if has_expired { critical.status } else { CheckStatus::Warning };
             let name = format!("{service}.service.{}", info.domain);
             let problem = problem(Kind::Certificate, name, &[vec![Cause { status, ..critical }]]);
-            let (node, expires) = (own.record.name.as_str(), Some(found.end));
-            Problem { service, node, expires, ..problem }
+            let (node, expires) = (own.record.name.to_string(), Some(found.end));
+            Problem { service: service.clone(), node, expires, ..problem }
         });
         all.collect()
     }
 
     /// Says how much the caller may see, if that is not everything.
-    fn hidden(&self) -> Option<Problem<'a>> {
+    fn hidden(&self) -> Option<Problem> {
         let Self { view, call, .. } = *self;
         let services = view.services.listings();
         let services: Vec<bool> = services.map(|s| call.sees_service(s.name())).collect();
@@ -417,7 +351,7 @@ pub(crate) fn list(view: &View, info: &AgentInfo, call: &Call<'_>) -> Reply {
     let expiring = call.past.expiring();
     let lists = [seen.services(), seen.gone(&left), seen.cluster(), seen.nodes()];
     let lists = lists.into_iter().chain([seen.certificates(&expiring)]);
-    let mut all: Vec<Problem<'_>> = lists.flatten().chain(seen.hidden()).collect();
+    let mut all: Vec<Problem> = lists.flatten().chain(seen.hidden()).collect();
     all.sort_by_key(|p| (p.kind, p.status != "critical", Reverse(p.since)));
     call.reply(&all)
 }

@@ -15,7 +15,7 @@ use quorate_agent::{
 use quorate_catalog::view::View;
 use serde_json::{Map, Value, json};
 use store::{
-    state::{Answer, Command, Entry, Found, Key, Op, Outcome, Query, Refused, Verb},
+    state::{Answer, Entry, Found, Key, Op, Query, Refused, Verb},
     text::reader,
 };
 
@@ -296,11 +296,7 @@ async fn run_all(
         return Ok(Ok(Vec::new()));
     }
     if !ops.iter().all(|op| op.verb.is_read()) {
-        return Ok(match handle.store().write(call.caller, Command::Keys(ops)).await?.1 {
-            Outcome::Found(found) => Ok(found),
-            Outcome::Refused(why) => Err(why),
-            _ => Ok(Vec::new()),
-        });
+        return Ok(external::write_keys(handle, call.caller, ops).await?);
     }
     let reading = ReadOptions { blocking: None, ..reading(call)? };
     Ok(match handle.store().query(call.caller, Query::Ops(ops), reading).await?.1 {

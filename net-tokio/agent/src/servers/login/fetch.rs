@@ -70,9 +70,6 @@ pub(super) struct JsonRequest<'a> {
 }
 
 /// Sends a request.
-///
-/// # Errors
-/// There is no answer, its status is no success, or it is no JSON.
 pub(super) async fn fetch(wanted: JsonRequest<'_>) -> Result<Value, FetchError> {
     let found = follow(wanted, Limit::new(FETCH_TIMEOUT)).await;
     found.map_err(|cause| FetchError { url: wanted.url.into(), cause })
@@ -154,9 +151,6 @@ impl Secure for Trust<'_> {
 }
 
 /// The certificates of CAs in PEM.
-///
-/// # Errors
-/// There are none.
 pub(super) fn cas(pem: &str) -> Result<Vec<CertificateDer<'static>>, CaPemError> {
     let all = match tls::pem::certificates(pem) {
         Err(tls::pem::PemError::NoCertificate) => Err(CaPemError::Empty),
