@@ -29,7 +29,6 @@ pub(super) fn targets(level: Level) -> Targets {
     OWN.iter().fold(Targets::new().with_default(libraries), |t, own| t.with_target(*own, level))
 }
 
-/// An event as a line.
 pub(super) fn line(event: &Event<'_>, json: bool) -> String {
     let now = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%S.%3fZ");
     let level = event.metadata().level();

@@ -33,7 +33,6 @@ struct Node {
     meta: Option<BTreeMap<String, String>>,
 }
 
-/// A node with its services, by ID.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct NodeServices {

@@ -4,6 +4,7 @@ use std::{path::Path, process::ExitCode};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use net_tokio::base::text;
+use net_tokio::http::responses::ErrorJson;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use store::text::fields::{take_field, unsigned};
@@ -191,14 +192,7 @@ fn failure(e: &Import, why: &HttpError) -> String {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Refusal {
-    errors: Vec<Refused>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Refused {
-    op_index: usize,
-    what: String,
+    errors: Vec<ErrorJson>,
 }
 
 /// Writes all of these keys, or none. An error has the place of the key that caused it. That is the
@@ -213,10 +207,9 @@ async fn write_together(keys: Keys<'_>, all: &[Import]) -> Result<(), (usize, Ht
     let Err(e) = sent else { return Ok(()) };
     if let HttpError::Status { code, body } = &e
         && let Ok(Refusal { errors }) = serde_json::from_str(body)
-        && let Some(Refused { op_index, what }) =
-            errors.into_iter().find(|r| r.op_index < all.len())
+        && let Some(first) = errors.into_iter().find(|e| (e.op_index as usize) < all.len())
     {
-        return Err((op_index, HttpError::Status { code: *code, body: what }));
+        return Err((first.op_index as usize, HttpError::Status { code: *code, body: first.what }));
     }
     Err((0, e))
 }

@@ -26,7 +26,6 @@ struct Entry {
     coord: CoordinateJson,
 }
 
-/// The servers of a datacenter.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Datacenter {

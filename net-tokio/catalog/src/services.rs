@@ -28,3 +28,9 @@ pub use unsupported::missing_feature;
 pub const NODE_MAINTENANCE: &str = "_node_maintenance";
 /// The check of a service's maintenance mode has this ID, followed by a colon and the service's.
 pub const SERVICE_MAINTENANCE: &str = "_service_maintenance";
+
+/// Whether a check with this ID stands for maintenance.
+#[doc(hidden)]
+pub fn means_maintenance(id: &str) -> bool {
+    id == NODE_MAINTENANCE || id.starts_with("_service_maintenance:")
+}

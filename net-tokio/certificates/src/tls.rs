@@ -65,7 +65,6 @@ pub use verifier::{Anybody, CustomVerifier, lenient};
 pub const ISSUED: &str = "certificates.pem";
 /// Time between two looks at the files.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Time for a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The log warns this many days before a certificate expires.
 const WARNINGS: [u64; 3] = [1, 7, 30];

@@ -222,3 +222,11 @@ pub struct Event {
     pub time: u64,
     pub text: String,
 }
+
+/// Why an operation of a transaction has failed.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ErrorJson {
+    pub op_index: u32,
+    pub what: String,
+}

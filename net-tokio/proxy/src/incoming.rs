@@ -22,7 +22,6 @@ use super::{
     state::{LocalService, Proxy, State},
 };
 
-/// Time for a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Proxy {

@@ -184,7 +184,6 @@ impl GrpcSockets {
 }
 
 impl Sockets {
-    /// The tags of this agent.
     pub(super) fn tags(&self, config: &AgentConfig) -> Result<Pairs, PairsError> {
         let port = self.wan.as_ref().map(|wan| wan::tag(wan.addrs.bind, config.pool.bind.ip()));
         let advertised = config.pool.advertise.ip();

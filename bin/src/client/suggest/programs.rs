@@ -94,7 +94,6 @@ const KNOWN: &[KnownProgram] = &[
     known("elasticsearch", &[], &[(9200, "http", Health("/")), (9300, "transport", Silent)]),
 ];
 
-/// The program with this name.
 pub(super) fn by_name(name: &str) -> Option<&'static KnownProgram> {
     KNOWN.iter().find(|known| known.name == name || known.aliases.contains(&name))
 }

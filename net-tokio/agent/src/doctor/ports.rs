@@ -23,7 +23,6 @@ const NEIGHBOURS: usize = 3;
 const MAX_TESTERS: usize = 32;
 /// Most servers that are tested in each gossip pool.
 const MAX_SERVERS: usize = 16;
-/// Time for one test.
 const TEST_TIMEOUT: Duration = Duration::from_millis(2400);
 /// A test has this many rounds, each with this many small datagrams and a large one. With 5% loss,
 /// fewer than one test in a million loses a quarter.

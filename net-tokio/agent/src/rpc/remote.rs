@@ -34,7 +34,6 @@ use crate::rpc::{
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two looks at the addresses of a connection.
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Time for a certificate.
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of requests that wait to be sent on one connection.
 const MAX_QUEUED_REQUESTS: usize = 1024;

@@ -79,9 +79,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
 
 /// Critical health checks, outside of maintenance.
 fn checks(view: &View, found: &mut Vec<Finding>) {
-    let is_planned = |check: &Check| {
-        check.id() == "_node_maintenance" || check.id().starts_with("_service_maintenance:")
-    };
+    let is_planned = |check: &Check| crate::services::means_maintenance(check.id());
     for m in view.nodes().filter(|m| m.status == Status::Alive) {
         let Some(node) = view.services.notable_of(m.record.id) else { continue };
         if node.own_checks().any(|check| is_planned(check)) {

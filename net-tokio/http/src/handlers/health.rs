@@ -111,7 +111,6 @@ impl<'a> CheckJson<'a> {
         }
     }
 
-    /// A check of this agent.
     pub(crate) fn of_agent(registry: &'a Registry, node: &'a str, check: &'a OwnCheck) -> Self {
         let definition = &check.definition;
         let service = registry.services().get(&definition.service_id).map(|s| &s.record);

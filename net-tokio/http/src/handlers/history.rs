@@ -13,6 +13,7 @@ use quorate_agent::{
 use quorate_base::{clock::timestamp, text::gist};
 use quorate_catalog::{
     record::{CheckRecord, CheckStatus, ServiceRecord},
+    services::means_maintenance,
     view::View,
 };
 use quorate_core::{
@@ -55,11 +56,6 @@ pub(crate) struct ChangeJson {
     output: String,
     /// All of that for people.
     text: String,
-}
-
-/// Whether a check with this ID stands for maintenance.
-pub(crate) fn means_maintenance(id: &str) -> bool {
-    id.starts_with("_node_maintenance") || id.starts_with("_service_maintenance:")
 }
 
 /// The names of nodes and services, also of those that are gone.

@@ -13,6 +13,7 @@ use quorate_base::text::gist;
 use quorate_catalog::{
     lead::outage,
     record::{CheckRecord, CheckStatus},
+    services::means_maintenance,
     topics::changed_at,
     view::{AgentInfo, Check, Instance, Member, Status, View},
 };
@@ -21,7 +22,6 @@ use store::access::{self, Access};
 
 use crate::{
     call::Call,
-    handlers::history::means_maintenance,
     reply::Reply,
     responses::{Event, Kind, Problem, Reason},
 };

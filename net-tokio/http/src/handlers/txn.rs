@@ -25,9 +25,10 @@ use crate::{
     error::ApiError,
     handlers::kv::{EntryJson, decode, expire, holder, reading},
     reply::{ReadMeta, Reply},
+    responses::ErrorJson,
 };
 use catalog::{CatalogOp, Plan};
-use error::{ErrorJson, InvalidOp};
+use error::InvalidOp;
 
 /// Maximum number of operations.
 const MAX_OPS: usize = 128;

@@ -9,7 +9,7 @@ use quorate_catalog::view::{View, shared::anticipate};
 use quorate_core::Name;
 use serde_json::{Map, Value, json};
 
-use super::error::{ErrorJson, InvalidOp};
+use super::error::InvalidOp;
 use crate::{
     body::{BodyError, each, registered},
     call::Call,
@@ -22,6 +22,7 @@ use crate::{
         service::ServiceJson,
     },
     ownership::registered_by_name,
+    responses::ErrorJson,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

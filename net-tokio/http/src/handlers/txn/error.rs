@@ -1,7 +1,5 @@
 //! Why an operation of a transaction fails.
 
-use serde::Serialize;
-
 use crate::handlers::kv::InvalidTtl;
 
 /// An operation that is well-formed JSON, but cannot run.
@@ -19,11 +17,4 @@ pub(super) enum InvalidOp {
     Ttl(InvalidTtl),
     #[error("unknown KV verb {verb:?}")]
     UnknownVerb { verb: String },
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct ErrorJson {
-    pub(super) op_index: u32,
-    pub(super) what: String,
 }
