@@ -134,10 +134,10 @@ async fn read(mut found: oneshot::Receiver<Found>, packets: &mut mpsc::Receiver<
 
 /// A server that has lost its file must not begin a log before it knows who has the data.
 async fn hear_of_servers(node: &NodeHandle) {
-    if node.changes().jobs().run(|node, _| node.has_saved_servers()).await == Some(true) {
-        while !node.view().is_synced {
-            sleep(TICK).await;
-        }
+    // Nobody answers until gossip has started.
+    let knew_servers = || node.changes().jobs().run(|node, _| node.has_saved_servers());
+    while !node.view().is_synced && knew_servers().await != Some(false) {
+        sleep(TICK / 5).await;
     }
 }
 
