@@ -11,41 +11,13 @@ use super::{
     error::{CommandResult, Context as _},
     http::{Client, HttpError},
     live::{self, Row, Table},
-    request::{Parameters, warn_if_hidden},
+    request::{Node, NodeServices, Parameters, warn_if_hidden},
 };
 use crate::{
     cli::parse::Parsed,
     output,
     text::{escape, lines, table},
 };
-
-/// A node, also as a part of a service instance.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Node {
-    #[serde(rename = "ID")]
-    id: String,
-    node: String,
-    address: String,
-    datacenter: String,
-    tagged_addresses: Option<BTreeMap<String, String>>,
-    #[serde(alias = "NodeMeta")]
-    meta: Option<BTreeMap<String, String>>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct NodeServices {
-    services: BTreeMap<String, Service>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Service {
-    service: String,
-    #[serde(default)]
-    tags: Vec<String>,
-}
 
 pub(super) async fn datacenters(p: &Parsed, client: &Client) -> CommandResult {
     let answer = client.get::<Vec<String>>(&p.with_query("/v1/catalog/datacenters", &[])).await;
@@ -158,12 +130,9 @@ fn health(body: &[u8], node: Option<&str>, is_tagged: bool) -> Result<Table, Htt
         .collect();
     // The same order as that of `why`: first those without any healthy instance.
     rows.sort_by_key(|(is_up, row)| (*is_up, !row.is_problem));
-    let head = ["Service", "Instances", "Passing", "Warning", "Critical", "Tags"];
-    let columns = head.len() - usize::from(!is_tagged);
-    Ok(Table {
-        head: head[..columns].iter().map(ToString::to_string).collect(),
-        rows: rows.into_iter().map(|(_, row)| row).collect(),
-    })
+    let head = &["Service", "Instances", "Passing", "Warning", "Critical", "Tags"];
+    let head = &head[..head.len() - usize::from(!is_tagged)];
+    Ok(Table { head, rows: rows.into_iter().map(|(_, row)| row).collect() })
 }
 
 /// The tags of each service, by its name.
@@ -174,8 +143,8 @@ async fn services_with_tags(p: &Parsed, client: &Client) -> Result<Tags, HttpErr
     if let Some(node) = p.given("node") {
         let path = with_node_meta(p, &format!("/v1/catalog/node/{}", escape(node)), &[]);
         let node: Option<NodeServices> = client.get(&path).await?;
-        for service in node.into_iter().flat_map(|node| node.services.into_values()) {
-            all.entry(service.service).or_default().extend(service.tags);
+        for service in node.and_then(|node| node.services).unwrap_or_default().into_values() {
+            all.entry(service.service).or_default().extend(service.tags.unwrap_or_default());
         }
     } else {
         all = client.get(&with_node_meta(p, "/v1/catalog/services", &[])).await?;

@@ -1,7 +1,7 @@
 //! `history`: shows what has changed in the cluster. Also reads the times that people type.
 
 use jiff::{SignedDuration, Timestamp, ToSpan, Zoned, civil::DateTime, civil::Time};
-use serde::Deserialize;
+use net_tokio::http::responses::ChangeJson;
 
 use super::{
     error::{CommandResult, Context as _, refuse},
@@ -9,15 +9,6 @@ use super::{
     request::READ_TIMEOUT,
 };
 use crate::{cli::parse::Parsed, output, text::printable};
-
-/// A change, as returned by `/v1/quorate/history`.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Change {
-    time: String,
-    kind: String,
-    text: String,
-}
 
 /// Reads a time: `1h` ago, the last `03:12`, `yesterday 18:00`, `2026-12-24 18:00`, or as programs
 /// write it. Returns seconds since 1970.
@@ -90,7 +81,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     ];
     let path = p.with_query("/v1/quorate/history", &parameters);
     let (headers, body) = client.read(&path, READ_TIMEOUT).await.context("Error querying agent")?;
-    let all: Vec<Change> = serde_json::from_slice(&body).context("Error querying agent")?;
+    let all: Vec<ChangeJson> = serde_json::from_slice(&body).context("Error querying agent")?;
     if headers.contains_key("x-quorate-history-truncated") {
         eprintln!("These are the latest {} changes. -until shows earlier ones.", all.len());
     }
@@ -115,7 +106,7 @@ pub(super) fn local(time: Timestamp, now: &Zoned) -> String {
     time.to_zoned(now.time_zone().clone()).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
-fn line(change: &Change, now: &Zoned) -> String {
+fn line(change: &ChangeJson, now: &Zoned) -> String {
     let time = change.time.parse::<Timestamp>().unwrap_or_default();
     // Names and outputs come from other members.
     format!("{}  {}\n", local(time, now), printable(&change.text, &[]))

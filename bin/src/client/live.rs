@@ -30,7 +30,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Table {
     /// The names of the columns.
-    pub(super) head: Vec<String>,
+    pub(super) head: &'static [&'static str],
     /// The rows in their order.
     pub(super) rows: Vec<Row>,
 }
@@ -45,8 +45,9 @@ pub(super) struct Row {
 
 impl Table {
     pub(super) fn text(&self) -> String {
-        let rows = self.rows.iter().map(|row| row.cells.clone());
-        table(&std::iter::once(self.head.clone()).chain(rows).collect::<Vec<_>>())
+        let mut rows = vec![Vec::from_iter(self.head.iter().map(ToString::to_string))];
+        rows.extend(self.rows.iter().map(|row| row.cells.clone()));
+        table(&rows)
     }
 }
 

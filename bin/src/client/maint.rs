@@ -2,23 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
-
 use super::{
     error::{CommandResult, Context as _, refuse},
     http::Client,
-    request::AgentSelf,
+    request::{AgentSelf, Check},
 };
 use crate::{cli::parse::Parsed, output, text::escape};
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Check {
-    #[serde(rename = "ServiceID", default)]
-    service_id: String,
-    #[serde(default)]
-    notes: String,
-}
 
 /// Changes the maintenance mode. Without flags, it is shown.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
@@ -59,7 +48,7 @@ async fn show(client: &Client) -> CommandResult {
 }
 
 fn text(node: &str, checks: &BTreeMap<String, Check>) -> String {
-    let describe = |(id, Check { service_id, notes }): (&String, &Check)| {
+    let describe = |(id, Check { service_id, notes, .. }): (&String, &Check)| {
         if id == "_node_maintenance" {
             return Some(format!("Node:\n  Name:   {node}\n  Reason: {notes}\n\n"));
         }

@@ -131,10 +131,7 @@ fn table(members: &[Member], is_detailed: bool) -> Table {
         cells: if is_detailed { m.detailed_row() } else { m.row() },
         is_problem: m.status() == "failed",
     };
-    Table {
-        head: head.iter().map(ToString::to_string).collect(),
-        rows: members.iter().map(row).collect(),
-    }
+    Table { head, rows: members.iter().map(row).collect() }
 }
 
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use hyper::{Method, body::Bytes};
+use net_tokio::catalog::record::NamedPort;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::http::{Client, HttpError};
@@ -32,11 +33,11 @@ impl Client {
     }
 
     pub(super) async fn put(&self, path: &str, body: impl Into<Bytes>) -> Result<Bytes, HttpError> {
-        self.send_body(Method::PUT, path, body.into(), CHANGE_TIMEOUT).await
+        self.exchange(Method::PUT, path, body.into(), CHANGE_TIMEOUT).await.map(|(_, body)| body)
     }
 
     pub(super) async fn post(&self, path: &str, body: String) -> Result<Bytes, HttpError> {
-        self.send_body(Method::POST, path, body.into(), CHANGE_TIMEOUT).await
+        self.exchange(Method::POST, path, body.into(), CHANGE_TIMEOUT).await.map(|(_, body)| body)
     }
 
     pub(super) async fn delete(&self, path: &str) -> Result<Bytes, HttpError> {
@@ -91,4 +92,53 @@ pub(super) struct AgentSelf {
 pub(super) struct AgentConfig {
     pub(super) node_name: String,
     pub(super) datacenter: String,
+}
+
+/// A node, also as a part of a service instance.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Node {
+    #[serde(rename = "ID")]
+    pub(super) id: String,
+    pub(super) node: String,
+    pub(super) address: String,
+    pub(super) datacenter: String,
+    pub(super) tagged_addresses: Option<BTreeMap<String, String>>,
+    #[serde(alias = "NodeMeta")]
+    pub(super) meta: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct NodeServices {
+    pub(super) services: Option<BTreeMap<String, Service>>,
+}
+
+/// A service in an answer of the agent.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Service {
+    #[serde(rename = "ID")]
+    pub(super) id: String,
+    pub(super) service: String,
+    pub(super) kind: String,
+    pub(super) tags: Option<Vec<String>>,
+    pub(super) address: String,
+    pub(super) port: u16,
+    pub(super) ports: Option<Vec<NamedPort>>,
+    pub(super) connect: serde_json::Value,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Check {
+    #[serde(rename = "CheckID")]
+    pub(super) id: String,
+    #[serde(rename = "ServiceID")]
+    pub(super) service_id: String,
+    pub(super) r#type: String,
+    pub(super) status: String,
+    pub(super) notes: String,
+    pub(super) output: String,
+    pub(super) modify_index: u64,
 }

@@ -1,7 +1,7 @@
 //! `rtt`: estimates the round-trip time between two nodes from their network coordinates.
 //! Output and exit codes are Consul's.
 
-use net_tokio::http::responses::CoordinateJson;
+use net_tokio::http::responses::{CoordinateJson, NodeCoordinate};
 use serde::Deserialize;
 
 use super::{
@@ -21,29 +21,23 @@ fn distance(a: &CoordinateJson, b: &CoordinateJson) -> f64 {
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Entry {
-    node: String,
-    coord: CoordinateJson,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
 struct Datacenter {
     datacenter: String,
-    coordinates: Vec<Entry>,
+    coordinates: Vec<NodeCoordinate>,
 }
 
 /// All nodes of this datacenter, or the servers of all datacenters by their full names.
-async fn entries(client: &Client, is_wan: bool) -> Result<Vec<Entry>, HttpError> {
+async fn entries(client: &Client, is_wan: bool) -> Result<Vec<NodeCoordinate>, HttpError> {
     if !is_wan {
         return client.get("/v1/coordinate/nodes").await;
     }
     let all: Vec<Datacenter> = client.get("/v1/coordinate/datacenters").await?;
-    let named = |Datacenter { datacenter, coordinates }| {
-        let name = move |e: Entry| Entry { node: format!("{}.{datacenter}", e.node), ..e };
-        coordinates.into_iter().map(name)
-    };
-    Ok(all.into_iter().flat_map(named).collect())
+    let mut entries = Vec::new();
+    for Datacenter { datacenter, mut coordinates } in all {
+        coordinates.iter_mut().for_each(|e| e.node += &format!(".{datacenter}"));
+        entries.extend(coordinates);
+    }
+    Ok(entries)
 }
 
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
@@ -72,7 +66,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
 /// # Errors
 /// The name of the node that has no coordinate.
 fn estimate<'a>(
-    entries: &[Entry],
+    entries: &[NodeCoordinate],
     one: &'a str,
     other: &'a str,
     pool: &str,
@@ -98,7 +92,7 @@ mod tests {
             )
         };
         let json = format!("[{},{}]", coord("a", 0.0005, 0.00003), coord("B", 0.0, 0.000015));
-        let entries: Vec<Entry> = serde_json::from_str(&json).unwrap();
+        let entries: Vec<NodeCoordinate> = serde_json::from_str(&json).unwrap();
         assert_eq!(
             estimate(&entries, "a", "b", "LAN").unwrap(),
             "Estimated a <-> b rtt: 0.565 ms (using LAN coordinates)\n"

@@ -28,7 +28,7 @@ use super::{
     history,
     http::{Client, HttpError},
     members::{MEMBERS, Member},
-    request::Parameters,
+    request::{Check, Node, Parameters, Service},
 };
 use crate::{
     cli::parse::Parsed,
@@ -49,40 +49,6 @@ struct Instance {
     /// Why DNS leaves it out, whatever its health.
     #[serde(skip)]
     left_out: Option<String>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Node {
-    node: String,
-    address: String,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Service {
-    #[serde(rename = "ID")]
-    id: String,
-    address: String,
-    port: u16,
-    tags: Option<Vec<String>>,
-    #[serde(default)]
-    kind: String,
-    #[serde(default)]
-    connect: Value,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Check {
-    #[serde(rename = "CheckID")]
-    id: String,
-    #[serde(default)]
-    r#type: String,
-    status: String,
-    notes: String,
-    output: String,
-    modify_index: u64,
 }
 
 /// Explains the state of each instance, or everything that is wrong. The exit code is 1 if the

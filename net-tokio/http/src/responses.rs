@@ -131,6 +131,36 @@ pub struct CoordinateJson {
     pub height: f64,
 }
 
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct NodeCoordinate {
+    pub node: String,
+    #[serde(default)]
+    pub segment: String,
+    pub coord: CoordinateJson,
+}
+
+/// A change in the history.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ChangeJson {
+    pub time: String,
+    /// `node`, `service`, `check`, `event` or `leader`.
+    pub kind: String,
+    pub node: String,
+    pub service: String,
+    #[serde(rename = "ServiceID")]
+    pub service_id: String,
+    #[serde(rename = "CheckID")]
+    pub check_id: String,
+    /// What has become of it, such as `failed` or `critical`.
+    pub status: String,
+    /// The output of the check, or the payload of the event.
+    pub output: String,
+    /// All of that for people.
+    pub text: String,
+}
+
 /// Keys in base64, with the number of members that have each.
 pub type Counts = BTreeMap<String, usize>;
 

@@ -14,7 +14,7 @@ const OLD_TEXT: usize = 24;
 /// The latest table, with the last change of each row.
 #[derive(Debug, Default)]
 pub(super) struct History {
-    head: Vec<String>,
+    head: &'static [&'static str],
     rows: Vec<TrackedRow>,
 }
 
@@ -78,7 +78,7 @@ impl History {
                 (!known.row.is_problem, age.is_none(), age)
             });
         }
-        let head = [vec!["Changed".to_owned()], self.head.clone()].concat();
+        let head = Vec::from_iter(["Changed"].iter().chain(self.head).map(ToString::to_string));
         let rows = all.into_iter().map(|known| (known.cells(now), known.is_recent(now)));
         std::iter::once((head, false)).chain(rows).collect()
     }
@@ -123,7 +123,7 @@ mod tests {
             cells: vec![(*name).to_owned(), (*status).to_owned()],
             is_problem: *status == "failed",
         };
-        let head = vec!["Node".to_owned(), "Status".to_owned()];
+        let head = &["Node", "Status"];
         history.update(Table { head, rows: rows.iter().map(row).collect() }, &at(second));
     }
 

@@ -6,16 +6,16 @@ use std::{
     path::Path,
 };
 
-use net_tokio::{base::listening::covers, catalog::record::NamedPort};
+use net_tokio::base::listening::covers;
 use quorate_host::net::interfaces;
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::host::Port;
 use crate::{
     client::{
         http::{Client, HttpError},
-        request::READ_TIMEOUT,
+        request::{NodeServices, READ_TIMEOUT, Service},
     },
     config::{error::ConfigError, layout::CONFIG_DIR, settings::Settings},
     text::{escape, query},
@@ -23,24 +23,6 @@ use crate::{
 
 /// The ports of an agent that has not said which ones it has.
 const USUAL_PORTS: [u16; 5] = [8300, 8301, 8302, 8500, 8600];
-
-/// A service in an answer of the agent.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Service {
-    #[serde(rename = "ID")]
-    id: String,
-    service: String,
-    address: String,
-    port: u16,
-    ports: Option<Vec<NamedPort>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Node {
-    services: Option<BTreeMap<String, Service>>,
-}
 
 /// See the module documentation.
 #[derive(Debug, Default)]
@@ -84,6 +66,7 @@ impl Registered {
                     address: one.record.address.clone(),
                     port: one.record.port,
                     ports: Some(one.record.ports()),
+                    ..Service::default()
                 });
             }
         }
@@ -126,7 +109,7 @@ impl Registered {
         let names = nodes.iter().map(|node| &node["Node"]).chain([&agent["Config"]["NodeName"]]);
         for name in names.filter_map(Value::as_str).collect::<BTreeSet<_>>() {
             let path = format!("/v1/catalog/node/{}", escape(name));
-            let node: Option<Node> = self.get(client, &path).await?;
+            let node: Option<NodeServices> = self.get(client, &path).await?;
             let services = node.and_then(|node| node.services).unwrap_or_default();
             services.into_values().for_each(|service| self.add(service));
         }

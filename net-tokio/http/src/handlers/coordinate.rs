@@ -12,7 +12,6 @@ use quorate_catalog::{
     },
 };
 use quorate_core::{Coordinate, DIMENSIONS};
-use serde::Serialize;
 use serde_json::{Map, Value};
 use store::access::{Access, Kind};
 
@@ -22,7 +21,7 @@ use crate::{
     call::Call,
     error::ApiError,
     reply::Reply,
-    responses::CoordinateJson,
+    responses::{CoordinateJson, NodeCoordinate},
 };
 
 impl From<&Coordinate> for CoordinateJson {
@@ -37,32 +36,21 @@ impl From<&Coordinate> for CoordinateJson {
     }
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct NodeJson<'a> {
-    pub(crate) node: &'a str,
-    segment: &'static str,
-    coord: CoordinateJson,
-}
-
-impl<'a> NodeJson<'a> {
-    pub(crate) fn new(node: &'a str, at: &Coordinate) -> Self {
-        Self { node, segment: "", coord: at.into() }
+impl NodeCoordinate {
+    pub(crate) fn new(node: &str, at: &Coordinate) -> Self {
+        Self { node: node.into(), segment: String::new(), coord: at.into() }
     }
 }
 
 /// The known coordinates, sorted by name. Members that have left are not included. `name` limits
 /// the list to one member.
-pub(crate) fn listed<'a>(
-    view: &'a View,
-    known: &Coordinates,
-    name: Option<&str>,
-) -> Vec<NodeJson<'a>> {
+pub(crate) fn listed(view: &View, known: &Coordinates, name: Option<&str>) -> Vec<NodeCoordinate> {
     let wanted = |m: &Member| name.is_none_or(|n| m.record.name.as_str().eq_ignore_ascii_case(n));
     let mut members =
         Vec::from_iter(view.nodes().filter(|m| m.status != Status::Left && wanted(m)));
     members.sort_by(|a, b| a.record.name.cmp(&b.record.name));
-    let json = |m: &'a Member| Some(NodeJson::new(m.record.name.as_str(), known.of(m.record.id)?));
+    let json =
+        |m: &Member| Some(NodeCoordinate::new(m.record.name.as_str(), known.of(m.record.id)?));
     members.into_iter().filter_map(json).collect()
 }
 
@@ -74,7 +62,7 @@ pub(crate) async fn nodes(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     let view = handle.view();
     let name = Some(call.param).filter(|n| !n.is_empty());
     let mut nodes = listed(&view, &known.1, name);
-    nodes.retain(|n| call.sees_node(n.node));
+    nodes.retain(|n| call.sees_node(&n.node));
     // All nodes are in the segment without a name.
     if call.query.get("segment").is_some() {
         nodes.clear();

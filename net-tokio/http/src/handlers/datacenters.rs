@@ -5,11 +5,8 @@ use quorate_agent::{handle::AgentHandle, servers::Datacenter};
 use serde_json::{Value, json};
 
 use crate::{
-    call::Call,
-    error::ApiError,
-    forward,
-    handlers::coordinate::{self, NodeJson},
-    reply::Reply,
+    call::Call, error::ApiError, forward, handlers::coordinate, reply::Reply,
+    responses::NodeCoordinate,
 };
 
 /// All datacenters, the nearest first. Nothing if this agent does not know them.
@@ -41,7 +38,7 @@ pub(crate) async fn names(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     Ok(call.reply(&if names.is_empty() { vec![handle.info.label.as_str()] } else { names }))
 }
 
-fn datacenter_json(name: &str, servers: &[NodeJson<'_>]) -> Value {
+fn datacenter_json(name: &str, servers: &[NodeCoordinate]) -> Value {
     json!({ "Datacenter": name, "AreaID": "wan", "Coordinates": servers })
 }
 
@@ -54,13 +51,13 @@ pub(crate) async fn coordinates(handle: &AgentHandle, call: &Call<'_>) -> Result
     let all = known(handle).await;
     if !all.is_empty() {
         let all = all.iter().map(|datacenter| {
-            let servers = datacenter.servers.iter().map(|(name, at)| NodeJson::new(name, at));
+            let servers = datacenter.servers.iter().map(|(name, at)| NodeCoordinate::new(name, at));
             datacenter_json(&datacenter.name, &Vec::from_iter(servers))
         });
         return Ok(call.reply(&Vec::from_iter(all)));
     }
     let view = handle.view();
     let mut coordinates = coordinate::listed(&view, &own.1, None);
-    coordinates.retain(|n| view.by_name(n.node).is_some_and(|m| m.record.role.is_server()));
+    coordinates.retain(|n| view.by_name(&n.node).is_some_and(|m| m.record.role.is_server()));
     Ok(call.reply(&[datacenter_json(handle.info.label.as_str(), &coordinates)]))
 }

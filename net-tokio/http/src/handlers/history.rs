@@ -28,6 +28,7 @@ use crate::{
     call::Call,
     error::{ApiError, MomentError},
     reply::Reply,
+    responses::ChangeJson,
 };
 
 /// Number of changes in an answer at most: the latest ones.
@@ -36,27 +37,6 @@ const MAX_CHANGES: usize = 10_000;
 const TRUNCATED_HEADER: HeaderName = HeaderName::from_static("x-quorate-history-truncated");
 /// The usual length of a timeline, in seconds.
 const DEFAULT_TIMELINE_SECONDS: u64 = 3600;
-
-/// A change for clients.
-#[derive(Debug, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct ChangeJson {
-    time: String,
-    /// `node`, `service`, `check`, `event` or `leader`.
-    kind: &'static str,
-    node: String,
-    service: String,
-    #[serde(rename = "ServiceID")]
-    service_id: String,
-    #[serde(rename = "CheckID")]
-    check_id: String,
-    /// What has become of it, such as `failed` or `critical`.
-    status: &'static str,
-    /// The output of the check, or the payload of the event.
-    output: String,
-    /// All of that for people.
-    text: String,
-}
 
 /// The names of nodes and services, also of those that are gone.
 struct Names<'a> {
@@ -107,8 +87,8 @@ impl<'a> Names<'a> {
 }
 
 impl ChangeJson {
-    fn of(kind: &'static str, status: &'static str, text: String) -> Self {
-        Self { kind, status, text, ..Self::default() }
+    fn of(kind: &str, status: &str, text: String) -> Self {
+        Self { kind: kind.into(), status: status.into(), text, ..Self::default() }
     }
 
     /// `None`: it is of no interest.
@@ -134,7 +114,7 @@ impl ChangeJson {
     /// The order within a second. A host that replaces another one comes after its end, and a
     /// leader after the failure of the last one.
     fn rank(&self) -> u8 {
-        match (self.kind, self.status) {
+        match (self.kind.as_str(), self.status.as_str()) {
             ("event", _) => 0,
             (_, "left" | "removed" | "failed") => 1,
             ("leader", _) => 3,
@@ -256,7 +236,7 @@ pub(crate) async fn list(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     let is_wanted = |name: &str, value: &str| {
         call.query.get(name).is_none_or(|wanted| wanted.eq_ignore_ascii_case(value))
     };
-    let sees = |shown: &ChangeJson| match shown.kind {
+    let sees = |shown: &ChangeJson| match shown.kind.as_str() {
         "event" => call.sees(Kind::Event, &shown.service),
         _ => call.sees_node(&shown.node) && call.sees_service(&shown.service),
     };
