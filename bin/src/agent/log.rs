@@ -88,7 +88,7 @@ impl<S: Subscriber> Layer<S> for Lines {
 }
 
 /// Starts logging for the rest of the process.
-pub(super) fn init(plan: &LogPlan) -> io::Result<Sink> {
+pub(crate) fn init(plan: &LogPlan) -> io::Result<Sink> {
     let (filter, handle) = reload::Layer::new(targets(plan.level));
     let file = plan.file.as_deref().map(|path| LogFile::open(path, plan.rotation)).transpose()?;
     let file = file.map(|file| Arc::new(Mutex::new(file)));

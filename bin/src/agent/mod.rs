@@ -60,24 +60,7 @@ use image::Image;
 use log::Sink;
 use run::refuse;
 
-pub(crate) use log::inherit as inherit_log;
-
-/// Why the log cannot start.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum LogError {
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    #[error(transparent)]
-    Open(io::Error),
-}
-
-/// Starts the log of a process that is no agent, on standard output.
-pub(crate) fn log_for(level: &str, is_json: bool) -> Result<(), LogError> {
-    let settings =
-        Settings { log_level: Some(level.to_owned()), log_json: is_json, ..Settings::default() };
-    let plan = LogPlan::new(&settings)?;
-    log::init(&plan).map(drop).map_err(LogError::Open)
-}
+pub(crate) use log::{inherit as inherit_log, init as init_log};
 
 /// Runs an agent until it exits.
 pub(crate) fn command(p: &Parsed) -> ExitCode {

@@ -86,9 +86,8 @@ fn change_startup(home: &Path, wanted: bool) -> io::Result<Vec<&'static str>> {
     for (file, line) in STARTUP {
         let path = home.join(file);
         let old = match fs::read_to_string(&path) {
-            Ok(old) => old,
             Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
-            Err(e) => return Err(e),
+            read => read?,
         };
         if old.contains(line) == wanted {
             continue;

@@ -7,7 +7,7 @@
 use clap::{
     Arg, ArgAction, ArgMatches, Command,
     builder::StringValueParser,
-    error::{ContextKind, ContextValue, ErrorKind},
+    error::{ContextKind, ErrorKind},
 };
 use store::text::filter::parse_bool;
 
@@ -147,17 +147,10 @@ fn clap_command(spec: &Spec) -> Command {
     cmd.arg(Arg::new(OPERANDS).num_args(0..))
 }
 
-fn context(e: &clap::Error, kind: ContextKind) -> Option<String> {
-    match e.get(kind)? {
-        ContextValue::String(s) => Some(s.clone()),
-        ContextValue::Strings(v) => v.first().cloned(),
-        _ => None,
-    }
-}
-
 /// Rewrites an error of clap, which names flags with two dashes.
 fn explain(spec: &Spec, e: &clap::Error) -> String {
-    let arg = context(e, ContextKind::InvalidArg).unwrap_or_default();
+    let context = |kind| e.get(kind).map(ToString::to_string).unwrap_or_default();
+    let (arg, value) = (context(ContextKind::InvalidArg), context(ContextKind::InvalidValue));
     let name = arg.trim_start_matches('-').split(['=', '[', ' ']).next().unwrap_or_default();
     match e.kind() {
         ErrorKind::UnknownArgument => {
@@ -166,9 +159,9 @@ fn explain(spec: &Spec, e: &clap::Error) -> String {
             format!("unknown flag -{name}{}", hint.unwrap_or_default())
         }
         ErrorKind::InvalidValue | ErrorKind::NoEquals | ErrorKind::ValueValidation => {
-            match context(e, ContextKind::InvalidValue).filter(|v| !v.is_empty()) {
-                Some(value) => format!("-{name}: '{value}' is not true or false"),
-                None => format!("-{name} needs a value"),
+            match value.as_str() {
+                "" => format!("-{name} needs a value"),
+                value => format!("-{name}: '{value}' is not true or false"),
             }
         }
         _ => e.to_string().lines().next().unwrap_or_default().to_owned(),

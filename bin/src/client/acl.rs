@@ -151,14 +151,11 @@ impl Requests<'_> {
 
     async fn bootstrap(&self) -> CommandResult<String> {
         let mut wanted = Object::new();
-        match self.p.operands()[..] {
-            [] => {}
-            [file] => {
-                let file = if file == "-" { "-".to_owned() } else { format!("@{file}") };
-                let text = kv::text(&file).context("Unable to read bootstrap token")?;
-                wanted.insert("BootstrapSecret".into(), text.trim().into());
-            }
-            _ => return self.p.wrong_usage("Only one file can be specified."),
+        let too_many = |_| self.p.wrong_usage("Only one file can be specified.");
+        if let Some(file) = self.p.operand().or_else(too_many)? {
+            let file = if file == "-" { "-".to_owned() } else { format!("@{file}") };
+            let text = kv::text(&file).context("Unable to read bootstrap token")?;
+            wanted.insert("BootstrapSecret".into(), text.trim().into());
         }
         let made = self.put("/v1/acl/bootstrap", wanted).await;
         Ok(self.shown(Thing::Token, made.context("Failed ACL bootstrapping")?))

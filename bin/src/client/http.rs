@@ -172,18 +172,7 @@ impl Client {
         path: &str,
         limit: Duration,
     ) -> Result<Bytes, HttpError> {
-        self.send_body(method, path, Bytes::new(), limit).await
-    }
-
-    /// Sends a request with a body. Returns the body of the answer.
-    pub(crate) async fn send_body(
-        &self,
-        method: Method,
-        path: &str,
-        body: Bytes,
-        limit: Duration,
-    ) -> Result<Bytes, HttpError> {
-        self.exchange(method, path, body, limit).await.map(|(_, body)| body)
+        self.exchange(method, path, Bytes::new(), limit).await.map(|(_, body)| body)
     }
 
     /// Sends a GET request. Returns the headers and the body of the answer.

@@ -148,10 +148,7 @@ fn import(item: Value, place: usize, prefix: &str) -> CommandResult<Import> {
 
 /// The beginning of a long text.
 fn shortened(text: &str) -> String {
-    match text.char_indices().nth(60) {
-        Some((end, _)) => format!("{}...", &text[..end]),
-        None => text.to_owned(),
-    }
+    if text.chars().count() > 60 { format!("{text:.60}...") } else { text.to_owned() }
 }
 
 /// Number of keys that fit into the next transaction: at least one.

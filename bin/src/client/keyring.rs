@@ -32,11 +32,10 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     ];
     let mut given: Vec<_> =
         changes.into_iter().filter_map(|(flag, m, say)| Some((m, say, p.one(flag)?))).collect();
-    let is_set = |flag| p.is_on(flag);
-    let is_local = is_set("local-only");
-    let what = match (is_set("list"), is_set("list-primary"), given.pop(), given.is_empty()) {
-        (false, false, None, _) if is_set("rotate") && !is_local => return rotate(client).await,
-        _ if is_set("rotate") => "-rotate takes no other keyring flag.",
+    let is_local = p.is_on("local-only");
+    let what = match (p.is_on("list"), p.is_on("list-primary"), given.pop(), given.is_empty()) {
+        (false, false, None, _) if p.is_on("rotate") && !is_local => return rotate(client).await,
+        _ if p.is_on("rotate") => "-rotate takes no other keyring flag.",
         (true, false, None, _) => return show(client, is_local, false).await,
         (false, true, None, _) => return show(client, is_local, true).await,
         (false, false, Some(_), true) if is_local => {
@@ -65,7 +64,7 @@ async fn rotate(client: &Client) -> CommandResult {
 async fn change(client: &Client, method: Method, say: &str, key: &str) -> CommandResult {
     output::print(&format!("==> {say}\n"));
     let body = serde_json::json!({ "Key": key }).to_string();
-    client.send_body(method, PATH, body.into(), CHANGE_TIMEOUT).await.context("Error")?;
+    client.exchange(method, PATH, body.into(), CHANGE_TIMEOUT).await.context("Error")?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -1,6 +1,6 @@
 //! `kv delete`, `kv export`, `kv get` and `kv put`: the key/value store.
 
-use std::{fmt::Write as _, io};
+use std::io;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use net_tokio::base::input::{MAX_INPUT_BYTES, read_limited};
@@ -120,20 +120,17 @@ fn format(entries: &[Entry], is_tree: bool, p: &Parsed) -> Vec<u8> {
 
 /// Everything about an entry, up to the place where the value begins.
 fn details(e: &Entry) -> String {
-    let mut out = String::new();
-    for (name, value) in [
+    let all = [
         ("CreateIndex", e.create_index.to_string()),
         ("Flags", e.flags.to_string()),
         ("Key", e.key.clone()),
         ("LockIndex", e.lock_index.to_string()),
         ("ModifyIndex", e.modify_index.to_string()),
         ("Session", e.session.clone().unwrap_or_else(|| "-".to_owned())),
-    ] {
-        // Writing to a string cannot fail.
-        let _ = writeln!(out, "{name:<17}{value}");
-    }
-    let end = e.expiration_time.as_ref().map(|end| format!("{:<17}{end}\n", "ExpirationTime"));
-    out + &end.unwrap_or_default() + &format!("{:<17}", "Value")
+    ];
+    let end = e.expiration_time.clone().map(|end| ("ExpirationTime", end));
+    let lines = all.into_iter().chain(end).map(|(name, value)| format!("{name:<17}{value}\n"));
+    lines.chain([format!("{:<17}", "Value")]).collect()
 }
 
 /// A write, and the texts that say how it went.

@@ -94,16 +94,6 @@ fn clean(path: &str) -> String {
     parts.join("/")
 }
 
-/// Why the program does not run any more.
-enum End {
-    /// It has ended by itself. The value says whether it was successful.
-    Child(bool),
-    /// Another process may have the lock now.
-    Lost,
-    /// The command was told to end.
-    Signal,
-}
-
 /// Runs the program with the lock.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let options = Options::new(p)?;
@@ -126,13 +116,9 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let lost = async {
         tokio::select! { () = slot.lost() => {}, () = expired => {} }
     };
-    let end = run(p, &options.program, lost, &mut signals, &say).await;
+    let code = run(p, &options.program, lost, &mut signals, &say).await;
     say(give_back(&slot).await?);
-    match end {
-        End::Child(false) if p.is_on("child-exit-code") => Ok(ExitCode::from(EXIT_CHILD)),
-        End::Lost => Ok(ExitCode::FAILURE),
-        End::Child(_) | End::Signal => Ok(ExitCode::SUCCESS),
-    }
+    Ok(code)
 }
 
 /// Waits for the lock.
@@ -165,14 +151,15 @@ async fn give_back(slot: &Slot<'_>) -> CommandResult<&'static str> {
     Ok(if is_removed { "Cleanup succeeded" } else { "Cleanup aborted, lock in use" })
 }
 
-/// Runs the program until it ends or has to be stopped.
+/// Runs the program until it ends or has to be stopped. Returns the exit code of the command.
 async fn run(
     p: &Parsed,
     program: &[&str],
     lost: impl Future<Output = ()>,
     signals: &mut Signals,
     say: &impl Fn(&str),
-) -> End {
+) -> ExitCode {
+    let failed = if p.is_on("child-exit-code") { EXIT_CHILD.into() } else { ExitCode::SUCCESS };
     let mut command = program::command(program, p.switch("shell") != Some(false));
     command.env("CONSUL_LOCK_HELD", "true");
     if !p.is_on("pass-stdin") {
@@ -183,27 +170,27 @@ async fn run(
         Ok(child) => child,
         Err(e) => {
             output::fail(&format!("Error starting handler: {e}"));
-            return End::Child(false);
+            return failed;
         }
     };
-    let (end, signal) = tokio::select! {
+    let (code, signal) = tokio::select! {
         ended = child.ended() => {
             if let Err(why) = &ended {
                 output::fail(&format!("Error running handler: {why}"));
             }
             say("Child terminated, releasing lock");
-            return End::Child(ended.is_ok());
+            return if ended.is_ok() { ExitCode::SUCCESS } else { failed };
         }
-        () = lost => (End::Lost, Stop::Terminate),
-        signal = signals.next() => (End::Signal, signal),
+        // Another process may have the lock now.
+        () = lost => (output::fail("Lock lost, killing child"), Stop::Terminate),
+        signal = signals.next() => {
+            say("Shutdown triggered, killing child");
+            (ExitCode::SUCCESS, signal)
+        }
     };
-    match end {
-        End::Lost => drop(output::fail("Lock lost, killing child")),
-        _ => say("Shutdown triggered, killing child"),
-    }
     child.stop(signal).await;
     say("Child terminated");
-    end
+    code
 }
 
 #[cfg(test)]

@@ -69,13 +69,10 @@ fn from_flags(p: &Parsed) -> CommandResult<ServiceFields> {
     let text = |flag: &str| p.given(flag).map(str::to_owned);
     let name = text("name").ok_or("Service name is required: set -name")?;
     let pairs = |flag: &str| -> CommandResult<Vec<(String, String)>> {
-        let each = p.many(flag).into_iter().map(|pair| {
-            let (key, value) = pair
-                .split_once('=')
-                .ok_or_else(|| format!("-{flag}: '{pair}' is not of the form key=value"))?;
-            Ok((key.to_owned(), value.to_owned()))
-        });
-        each.collect()
+        match p.many(flag).into_iter().find(|pair| !pair.contains('=')) {
+            Some(pair) => refuse(format!("-{flag}: '{pair}' is not of the form key=value")),
+            None => Ok(p.pairs(flag).map(|(key, value)| (key.into(), value.into())).collect()),
+        }
     };
     let port = |text: &str| match text.parse::<u16>() {
         Ok(port) => Ok(Some(port.into())),

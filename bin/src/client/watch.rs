@@ -82,13 +82,8 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
 /// `-passingonly` is neither `true` nor `false`.
 fn subject(p: &Parsed) -> CommandResult<Subject> {
     let text = |name| p.given(name).map(String::from);
-    let passing_only = match p.given("passingonly") {
-        None => None,
-        Some(text) => {
-            let what = || format!("-passingonly is '{text}'; use true or false");
-            Some(text.parse().map_err(|_| what())?)
-        }
-    };
+    let wrong = |text: &str| format!("-passingonly is '{text}'; use true or false");
+    let passing_only = p.given("passingonly").map(|text| text.parse().map_err(|_| wrong(text)));
     Ok(Subject {
         kind: text("type"),
         datacenter: text("datacenter"),
@@ -97,7 +92,7 @@ fn subject(p: &Parsed) -> CommandResult<Subject> {
         prefix: text("prefix"),
         service: text("service"),
         tags: p.many("tag").into_iter().map(String::from).collect(),
-        passing_only,
+        passing_only: passing_only.transpose()?,
         state: text("state"),
         name: text("name"),
         ..Subject::default()
@@ -156,13 +151,11 @@ impl<'a> States<'a> {
                         return Some((index, state));
                     }
                 }
-                Err(e) => {
-                    if !failed(&e) {
-                        return None;
-                    }
+                Err(e) if failed(&e) => {
                     self.failures += 1;
                     sleep((RETRY.0 * self.failures).min(RETRY.1)).await;
                 }
+                Err(_) => return None,
             }
         }
     }

@@ -18,7 +18,7 @@ use super::{
     key::{Found, Key, KeyBinding},
     keys,
     settings::{Given, Settings, check_inside},
-    value::{Source, is_meta_key, set},
+    value::{Source, is_plain_name, set},
 };
 
 /// Largest accepted configuration file.
@@ -261,7 +261,7 @@ impl Settings {
             KeyBinding::Map(at) => {
                 // As in Consul, a key can stand alone.
                 let (k, v) = value.split_once(':').unwrap_or((value, ""));
-                if !is_meta_key(k) {
+                if !is_plain_name(k) {
                     return Err(wrong());
                 }
                 set(at(self), k.to_owned(), v.to_owned());

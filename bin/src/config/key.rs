@@ -8,7 +8,7 @@ use store::text::{Entry, Tree};
 use super::{
     error::ConfigError,
     ignored::Ignored,
-    value::{Source, Value, is_meta_key, set},
+    value::{Source, Value, is_plain_name, set},
 };
 use crate::flag::{Flag, many, one, switch};
 
@@ -258,7 +258,7 @@ impl Found<'_> {
                         Tree::Null => continue,
                         value => text(source, at, &format!("{name}.{key}"), value)?,
                     };
-                    if !is_meta_key(&key) {
+                    if !is_plain_name(&key) {
                         let advice = "use letters, digits, dashes and underscores";
                         let what = format!("{name} has an invalid key '{key}'; {advice}");
                         return Err(source.syntax(at, what));

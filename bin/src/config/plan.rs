@@ -38,7 +38,7 @@ use super::{
     error::ConfigError,
     keys,
     settings::{Given, Settings, Watch},
-    value::Secret,
+    value::{Secret, is_plain_name},
 };
 use log::LogPlan;
 pub(crate) use values::Mode;
@@ -264,9 +264,8 @@ fn node_name(s: &Settings, cx: &mut Context<'_>) -> Result<Name> {
 
 fn label(s: &Settings) -> Result<Label> {
     let dc = s.datacenter.as_deref().unwrap_or("dc1").to_ascii_lowercase();
-    let fits = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'_';
     match Label::new(dc.as_str()) {
-        Ok(label) if dc.bytes().all(fits) => Ok(label),
+        Ok(label) if is_plain_name(&dc) => Ok(label),
         _ => invalid("datacenter", dc, "1 to 64 letters, digits, dashes and underscores"),
     }
 }

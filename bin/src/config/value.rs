@@ -257,8 +257,9 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Whether Consul accepts the name as a key of metadata.
-pub(super) fn is_meta_key(name: &str) -> bool {
+/// Whether a name has only letters, digits, dashes and underscores. Consul accepts no other keys of
+/// metadata.
+pub(super) fn is_plain_name(name: &str) -> bool {
     name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'))
 }
 

@@ -98,21 +98,17 @@ impl Fields {
             (Some("http"), _, _) | (_, Some(_), [_, ..]) => {
                 Err("a watch has one handler; use args, or handler_type = \"http\"".into())
             }
-            (None | Some("script"), Some(text), []) => {
-                Ok(Handler::Program { words: vec![text], is_shell: true })
-            }
-            (None | Some("script"), None, []) => {
-                Err("the handler is missing; set args to a program and its arguments".into())
-            }
-            (None | Some("script"), None, _) if args[0].is_empty() => {
-                Err("the first value of args is empty; set it to a program".into())
-            }
-            (None | Some("script"), None, _) => {
-                Ok(Handler::Program { words: args, is_shell: false })
-            }
-            (Some(other), _, _) => {
+            (Some(other), _, _) if other != "script" => {
                 Err(format!("unknown handler type '{other}'; use script or http"))
             }
+            (_, Some(text), _) => Ok(Handler::Program { words: vec![text], is_shell: true }),
+            (_, None, []) => {
+                Err("the handler is missing; set args to a program and its arguments".into())
+            }
+            _ if args[0].is_empty() => {
+                Err("the first value of args is empty; set it to a program".into())
+            }
+            _ => Ok(Handler::Program { words: args, is_shell: false }),
         }
     }
 }

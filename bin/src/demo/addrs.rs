@@ -45,7 +45,7 @@ impl AgentAddrs {
         body: &str,
     ) -> Result<(), DemoError> {
         let sent =
-            self.client().send_body(method, path, body.to_owned().into(), READY_TIMEOUT).await;
+            self.client().exchange(method, path, body.to_owned().into(), READY_TIMEOUT).await;
         sent.map(drop).map_err(|cause| DemoError::Service(cause.to_string()))
     }
 }

@@ -21,10 +21,7 @@ impl Screen {
 
     /// Replaces the last table.
     pub(super) fn table(&mut self, table: &str) {
-        let text = frame(self.is_terminal, &self.last, table);
-        if !text.is_empty() {
-            put(&text);
-        }
+        put(&frame(self.is_terminal, &self.last, table));
         self.last = table.to_owned();
     }
 }

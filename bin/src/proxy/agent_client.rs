@@ -80,7 +80,7 @@ pub(super) async fn report(client: &Client, proxy: &Proxy, waiting: &mut Vec<Cou
         let rest = waiting.len().saturating_sub(500);
         let body = serde_json::to_vec(&waiting[rest..]).unwrap_or_default().into();
         let path = "/v1/quorate/proxy/counts";
-        if client.send_body(Method::POST, path, body, REQUEST_TIMEOUT).await.is_err() {
+        if client.exchange(Method::POST, path, body, REQUEST_TIMEOUT).await.is_err() {
             return;
         }
         waiting.truncate(rest);

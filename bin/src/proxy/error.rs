@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::{agent::LogError, client::http::HttpError};
+use crate::{client::http::HttpError, config::error::ConfigError};
 
 pub(super) type Cause = Box<dyn std::error::Error + Send + Sync>;
 
@@ -27,7 +27,7 @@ pub(super) enum ProxyError {
     #[error("cannot use {file}: {cause} (it must come from 'connect envoy -bootstrap')")]
     Bootstrap { file: String, cause: Cause },
     #[error(transparent)]
-    Log(LogError),
+    Log(ConfigError),
     #[error("cannot replace the proxy: {0}")]
     Handover(io::Error),
     #[error("cannot start the event loop: {0}")]

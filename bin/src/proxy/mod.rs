@@ -26,6 +26,7 @@ use crate::{
     agent,
     cli::parse::Parsed,
     client::{http::Client, options},
+    config::{plan::log::LogPlan, settings::Settings},
     output,
 };
 use error::ProxyError;
@@ -60,8 +61,10 @@ pub(crate) fn as_envoy(words: &[String]) -> Option<ExitCode> {
     Some(start(arguments.level(), false, arguments.options()))
 }
 
-fn start(level: &str, is_json: bool, options: Result<Options, ProxyError>) -> ExitCode {
-    let log = agent::log_for(level, is_json).map_err(ProxyError::Log);
+fn start(level: &str, log_json: bool, options: Result<Options, ProxyError>) -> ExitCode {
+    let settings = Settings { log_level: Some(level.into()), log_json, ..Settings::default() };
+    let plan = LogPlan::new(&settings).map_err(ProxyError::Log);
+    let log = plan.and_then(|plan| agent::init_log(&plan).map(drop).map_err(ProxyError::Io));
     output::finish(log.and(options).and_then(run::run))
 }
 

@@ -86,7 +86,7 @@ impl Options {
                 return Err(ProxyError::NoService);
             }
             _ => {
-                let listen = p.given("listen").map(|at| address("listen", at)).transpose()?;
+                let listen = p.given("listen").map(|at| address("listen", at, "")).transpose()?;
                 Purpose::Host(listen.unwrap_or((String::new(), PORT)))
             }
         };
@@ -102,15 +102,10 @@ impl Options {
     }
 }
 
-/// Reads the value of a flag.
-fn address(flag: &str, text: &str) -> Result<Address, ProxyError> {
-    let found = split(text).filter(|(_, port)| *port > 0);
-    found.ok_or_else(|| ProxyError::Address { flag: flag.into(), text: text.into() })
-}
-
-/// The same with a default for the host.
-fn address_or(flag: &str, text: &str, default: &str) -> Result<Address, ProxyError> {
-    let (host, port) = address(flag, text)?;
+/// Reads the value of a flag, with a default for the host.
+fn address(flag: &str, text: &str, default: &str) -> Result<Address, ProxyError> {
+    let wrong = || ProxyError::Address { flag: flag.into(), text: text.into() };
+    let (host, port) = split(text).filter(|(_, port)| *port > 0).ok_or_else(wrong)?;
     Ok((if host.is_empty() { default.to_owned() } else { host }, port))
 }
 
@@ -118,7 +113,7 @@ fn address_or(flag: &str, text: &str, default: &str) -> Result<Address, ProxyErr
 fn given(p: &Parsed, service: &str) -> Result<Purpose, ProxyError> {
     let local = match (p.given("listen"), p.given("service-addr")) {
         (Some(_), None) => return Err(ProxyError::NoServiceAddress),
-        (_, Some(local)) => address_or("service-addr", local, "127.0.0.1")?,
+        (_, Some(local)) => address("service-addr", local, "127.0.0.1")?,
         _ => Address::default(),
     };
     let upstreams = p.many("upstream").into_iter().map(|given| {
@@ -131,12 +126,12 @@ fn given(p: &Parsed, service: &str) -> Result<Purpose, ProxyError> {
             _ => (name.to_owned(), false),
         };
         let destination = Destination { name, is_query, ..Destination::default() };
-        let listen = address_or("upstream", &at, "127.0.0.1")?;
+        let listen = address("upstream", &at, "127.0.0.1")?;
         Ok(Upstream { listen, destination, patience_ms: PATIENCE_MS })
     });
     let sidecar = Sidecar {
         service: service.to_owned(),
-        listen: p.given("listen").map(|at| address_or("listen", at, "0.0.0.0")).transpose()?,
+        listen: p.given("listen").map(|at| address("listen", at, "0.0.0.0")).transpose()?,
         local,
         upstreams: upstreams.collect::<Result<_, ProxyError>>()?,
         settings: Value::Null,
@@ -168,7 +163,7 @@ impl Purpose {
                         "Proxy": { "DestinationServiceName": sidecar.service },
                     });
                     let (path, body) = ("/v1/agent/service/register", service.to_string().into());
-                    client.send_body(Method::PUT, path, body, REQUEST_TIMEOUT).await?;
+                    client.exchange(Method::PUT, path, body, REQUEST_TIMEOUT).await?;
                 }
                 format!("service={}", escape(&sidecar.service))
             }

@@ -43,9 +43,6 @@ pub(crate) fn is_meant(p: &Parsed) -> bool {
 }
 
 pub(crate) async fn serve(p: &Parsed) -> ExitCode {
-    output::finish(if p.spec.action == Action::Init {
-        init::run(p).await
-    } else {
-        join::run(p).await
-    })
+    let is_init = p.spec.action == Action::Init;
+    output::finish(if is_init { init::run(p).await } else { join::run(p).await })
 }

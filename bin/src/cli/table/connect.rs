@@ -2,7 +2,7 @@
 
 use super::{
     Action, Ask,
-    Operands::Any,
+    Operands::{self, Any},
     Spec, ask,
     client::{FORMAT, READ},
     run,
@@ -115,6 +115,8 @@ const PREPARE: &[Flag] = &[
     switch("remove", "Undo the setup. A reboot undoes it, too."),
 ];
 
+const PAIR: Operands = Any("<source> <destination>");
+
 pub(super) const ROWS: &[Spec] = &[
     ask("acme", Ask::Acme, &[]),
     ask("certificate", Ask::Certificate, &[FILES]).takes(Any("<service>")),
@@ -126,13 +128,10 @@ pub(super) const ROWS: &[Spec] = &[
     ask("connect ca set-config", Ask::CaChange, &[CA_FLAGS]),
     run("connect prepare", Action::Prepare, &[PREPARE]),
     run("connect proxy", Action::Proxy, &[PROXY_FLAGS]),
-    ask("intention check", Ask::Intention(Rule::Check), &[READ])
-        .takes(Any("<source> <destination>")),
-    ask("intention create", Ask::Intention(Rule::Create), &[CREATE, READ])
-        .takes(Any("<source> <destination>")),
-    ask("intention delete", Ask::Intention(Rule::Delete), &[READ])
-        .takes(Any("<source> <destination>")),
-    ask("intention get", Ask::Intention(Rule::Get), &[READ]).takes(Any("<source> <destination>")),
+    ask("intention check", Ask::Intention(Rule::Check), &[READ]).takes(PAIR),
+    ask("intention create", Ask::Intention(Rule::Create), &[CREATE, READ]).takes(PAIR),
+    ask("intention delete", Ask::Intention(Rule::Delete), &[READ]).takes(PAIR),
+    ask("intention get", Ask::Intention(Rule::Get), &[READ]).takes(PAIR),
     ask("intention list", Ask::Intention(Rule::List), &[READ]),
     ask("intention match", Ask::Intention(Rule::Match), &[MATCH, READ]).takes(Any("<service>")),
     ask("intention suggest", Ask::Intention(Rule::Suggest), &[FORMAT, READ]),

@@ -62,18 +62,21 @@ impl Requests<'_> {
             format!("Error writing token to {}: {}", printable(sink, &[]), reason(&e))
         };
         // First, so that no token is created that nobody gets.
-        let file = SecretFile::new(sink).map_err(unwritable)?;
+        let new = format!("{sink}.new");
+        let mut file = create_secret_file(sink, &new).map_err(unwritable)?;
         let meta: Value = self.p.pairs("meta").collect();
         let body = json!({ "AuthMethod": method, "BearerToken": bearer.trim(), "Meta": meta });
         let path = self.p.with_query("/v1/acl/login", &[]);
         let answer = self.client.post(&path, body.to_string()).await.map_err(|e| {
             // Nothing was written to it.
-            let _ = fs::remove_file(format!("{sink}.new"));
+            let _ = fs::remove_file(&new);
             format!("Error logging in: {e}")
         })?;
         let token: Value = serde_json::from_slice(&answer)?;
         let secret = token["SecretID"].as_str().ok_or("the answer has no SecretID")?;
-        file.keep(secret).map_err(unwritable)?;
+        // Readers see the old secret or the new one.
+        let kept = file.write_all(secret.as_bytes()).and_then(|()| fs::rename(&new, sink));
+        kept.map_err(unwritable)?;
         Ok(String::new())
     }
 
@@ -119,31 +122,14 @@ impl Requests<'_> {
     }
 }
 
-/// A new file for a secret, which only its owner can read.
-struct SecretFile<'a> {
-    path: &'a str,
-    file: File,
-}
-
-impl<'a> SecretFile<'a> {
-    fn new(path: &'a str) -> io::Result<Self> {
-        if let Some(directory) = Path::new(path).parent() {
-            quorate_host::fs::create_dir_all(directory)?;
-        }
-        let new = format!("{path}.new");
-        // One that is left from a crash may be open to others.
-        if let Err(e) = fs::remove_file(&new)
-            && e.kind() != io::ErrorKind::NotFound
-        {
-            return Err(e);
-        }
-        let file = quorate_host::fs::create_new(&new, 0o600)?;
-        Ok(Self { path, file })
+/// Creates the file `new`, which only its owner can read, in the directory of `sink`.
+fn create_secret_file(sink: &str, new: &str) -> io::Result<File> {
+    if let Some(directory) = Path::new(sink).parent() {
+        quorate_host::fs::create_dir_all(directory)?;
     }
-
-    /// Puts the secret in its place. Readers see the old one or the new one.
-    fn keep(mut self, secret: &str) -> io::Result<()> {
-        self.file.write_all(secret.as_bytes())?;
-        fs::rename(format!("{}.new", self.path), self.path)
+    // One that is left from a crash may be open to others.
+    match fs::remove_file(new) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+        _ => quorate_host::fs::create_new(new, 0o600),
     }
 }

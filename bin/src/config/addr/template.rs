@@ -4,7 +4,7 @@
 //! A template is a pipeline. Its first function returns a list of addresses or a text. Each of the
 //! others gets the result of the one before it.
 
-use std::{cmp::Ordering, iter, net::IpAddr};
+use std::{cmp::Ordering, iter, mem, net::IpAddr};
 
 use quorate_host::net::InterfaceFlags as Flags;
 use regex::bytes::{Regex, RegexBuilder};
@@ -91,8 +91,6 @@ pub(crate) enum AddrTemplateError {
     Unclosed,
     #[error("a closing quote is missing")]
     UnclosedQuote,
-    #[error("it is empty")]
-    Empty,
     #[error("a function is missing")]
     NoFunction,
     #[error("'{0}' needs a list of addresses")]
@@ -159,20 +157,19 @@ fn evaluate(host: &Host, pipeline: &str) -> Result<String, AddrTemplateError> {
     match value {
         Some(Value::Text(text)) => Ok(text),
         Some(Value::Addrs(_)) => Err(AddrTemplateError::ResultIsList),
-        None => Err(AddrTemplateError::Empty),
+        None => Err(AddrTemplateError::NoFunction),
     }
 }
 
 /// Splits a pipeline into commands, and each command into words. Texts are in double quotes or
 /// backquotes.
 fn commands(pipeline: &str) -> Result<Vec<Vec<String>>, AddrTemplateError> {
-    let mut all = vec![Vec::new()];
+    let (mut all, mut words) = (Vec::new(), Vec::new());
     let mut chars = pipeline.chars().peekable();
     while let Some(c) = chars.next() {
-        let words = all.last_mut().ok_or(AddrTemplateError::Empty)?;
         match c {
             _ if c.is_whitespace() => {}
-            '|' => all.push(Vec::new()),
+            '|' => all.push(mem::take(&mut words)),
             '"' | '`' => words.push(quoted(&mut chars, c)?),
             _ => {
                 let is_plain = |n: &char| !n.is_whitespace() && !matches!(n, '|' | '"' | '`');
@@ -181,6 +178,7 @@ fn commands(pipeline: &str) -> Result<Vec<Vec<String>>, AddrTemplateError> {
             }
         }
     }
+    all.push(words);
     if all.iter().any(Vec::is_empty) { Err(AddrTemplateError::NoFunction) } else { Ok(all) }
 }
 

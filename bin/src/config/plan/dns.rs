@@ -9,7 +9,7 @@ use net_tokio::{
 use quorate_host::net::lookup_host_blocking;
 
 use super::values::{Context, Result};
-use crate::config::{error::ConfigError, settings::Settings};
+use crate::config::{error::ConfigError, settings::Settings, value::is_plain_name};
 
 /// Computes those settings of the DNS server that do not come from the files as they are.
 pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> Result {
@@ -59,10 +59,7 @@ fn recursors(given: &[String], cx: &mut Context<'_>) -> Result<Vec<SocketAddr>> 
 /// Checks a domain name. Returns it in lower case, without dots at the ends.
 fn domain(key: &'static str, value: &str) -> Result<String> {
     let name = value.trim_matches('.').to_ascii_lowercase();
-    let label_fits = |l: &str| {
-        (1..=63).contains(&l.len())
-            && l.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
-    };
+    let label_fits = |l: &str| (1..=63).contains(&l.len()) && is_plain_name(l);
     // A DNS name has at most 255 octets. It must hold a node name and a datacenter as well.
     if name.len() <= 128 && name.split('.').all(label_fits) {
         Ok(name)

@@ -7,7 +7,7 @@ use net_tokio::http::{HttpConfig, UnixSocket};
 use quorate_host::{process::user_id, user::group_id};
 
 use super::values::{Mode, Result, invalid, networks};
-use crate::config::settings::Settings;
+use crate::config::{settings::Settings, value::is_plain_name};
 
 /// The start of a Unix socket in `addresses.http`.
 pub(super) const UNIX: &str = "unix://";
@@ -49,9 +49,8 @@ pub(super) fn plan(s: &mut Settings, mode: Mode, http: &mut HttpConfig) -> Resul
 }
 
 fn is_host_pattern(text: &str) -> bool {
-    let is_valid = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
     let mut labels = text.strip_prefix("*.").unwrap_or(text).split('.');
-    text == "*" || labels.all(|label| !label.is_empty() && label.chars().all(is_valid))
+    text == "*" || labels.all(|label| !label.is_empty() && is_plain_name(label))
 }
 
 /// The Unix sockets for these words of a setting, which begin with [`UNIX`].

@@ -159,8 +159,7 @@ fn wan(s: &mut Settings, cx: &mut Context<'_>, agent: &AgentConfig) -> Result<Op
         return Ok(None);
     }
     let port = port("ports.serf_wan", s.serf_wan_port.unwrap_or(8302))?;
-    let bind = cx.addr("serf_wan", &s.serf_wan)?;
-    let bind = bind.unwrap_or(agent.server.bind);
+    let bind = cx.addr("serf_wan", &s.serf_wan)?.unwrap_or(agent.server.bind);
     let advertise = agent.outside.unwrap_or_else(|| agent.pool.advertise.ip());
     let allowed = match allowed("serf_wan_allowed_cidrs", &s.allowed_wan, advertise) {
         Ok(allowed) => allowed,

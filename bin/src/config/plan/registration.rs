@@ -3,6 +3,7 @@
 use net_tokio::{registration::Address, services::Scripts, start::AgentConfig};
 
 use super::values::{Result, invalid};
+use crate::config::value::is_plain_name;
 
 /// Refuses settings that contradict each other.
 pub(super) fn check(agent: &AgentConfig) -> Result {
@@ -14,10 +15,7 @@ pub(super) fn check(agent: &AgentConfig) -> Result {
         let allowed = "an address that clients can reach, and none with docker.internal";
         return invalid("docker.ip", ip, allowed);
     }
-    let is_key = |key: &str| {
-        let is_plain = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
-        !key.is_empty() && key.bytes().all(is_plain) && !key.starts_with("SERVICE_")
-    };
+    let is_key = |key: &str| !key.is_empty() && is_plain_name(key) && !key.starts_with("SERVICE_");
     if let Some(key) = docker.env_meta.iter().find(|key| !is_key(key)) {
         let allowed = "keys of metadata, such as \"region\" for the variable SERVICE_REGION";
         return invalid("docker.env_meta", key, allowed);
