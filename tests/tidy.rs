@@ -227,7 +227,8 @@ fn core_is_deterministic() {
             for word in OUTSIDE_WORLD.iter().filter(|w| line.contains(**w)) {
                 findings.add(s, i, &format!("{word} in core"));
             }
-            if line.contains("async fn") || line.contains(".await") {
+            let is_keyword = |rest: &str| !rest.starts_with(char::is_alphabetic);
+            if line.contains("async fn") || line.split(".await").skip(1).any(is_keyword) {
                 findings.add(s, i, "async in core");
             }
             if line.contains("unsafe ") {

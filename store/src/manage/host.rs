@@ -85,8 +85,8 @@ fn unknown_token(node: &str) -> Managed {
     ))
 }
 
-/// Checks that a host may enroll. Returns its terms, and what uses its invitation. `is_member`: if a
-/// live member has its name, that is this host.
+/// Checks that a host may enroll. Returns its terms, and what uses its invitation. `is_member`: if
+/// a live member has its name, that is this host.
 fn admit(
     cx: &PlanContext<'_>,
     (wanted, is_alive): (&HostRequest, Option<bool>),

@@ -138,13 +138,8 @@ pub(crate) async fn run(
             Ok(more) => pools.extend(more),
             Err(e) => {
                 let messages = BTreeMap::from([(datacenter.clone(), e.clone())]);
-                let datacenter = &*datacenter;
-                pools.push(json!(Pool {
-                    datacenter: datacenter.into(),
-                    messages,
-                    ..Pool::default()
-                }));
                 problems.push(format!("{datacenter}: {e}"));
+                pools.push(json!(Pool { datacenter, messages, ..Pool::default() }));
             }
         }
     }

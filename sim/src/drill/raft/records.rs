@@ -114,7 +114,10 @@ fn end(c: &mut Cluster, host: &HostRequest, ending: Ending) -> Checked<Option<Ho
     let is_returning = ending == Ending::Rotation;
     let heir = HostRequest { is_returning, ..invite(c, &host.node, old.server, Some(1))? };
     if is_returning {
-        let clone = enroll(c, &heir, Some("another token"))?;
+        // The agent of the server has seen that the live member is at another address.
+        let (former, obstacle) = (Some(proof_of("another token")), Some("a copy".into()));
+        let clone = EnrollHost { host: (heir.clone(), Some(true)), former, obstacle };
+        let clone = c.run("", clone)?.err();
         ensure!(matches!(clone, Some(Refusal::Conflict(_))), "a clone gets {clone:?}");
     }
     ensure_eq!(enroll(c, &heir, is_returning.then_some(&host.token))?, None, "{ending:?}");
