@@ -33,6 +33,10 @@ ALLOWED = {
     "Consul 1.8.7 panics, as in go-immutable-radix after a recursive delete": (
         "consul does not answer.*quorate was running.*consul had exited"
     ),
+    "in Consul, a check that is registered again is often critical for a moment, and ends sessions": (
+        r'^PUT /v1/agent/check/register (?!.*"Status": "(passing|warning)")'
+        r".* \| then /v1/session/list / \| quorate \[{"
+    ),
     "two checks with one ID in a request: either may win": (
         r'/service/register.*"Checks": .*("CheckID": "[^"]+").*\1.* \| then '
     ),
