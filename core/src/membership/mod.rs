@@ -248,10 +248,10 @@ impl Node {
         &self.cx.stats
     }
 
-    /// Whether the peers on its disk include a server.
+    /// Whether its disk names other members.
     #[doc(hidden)]
-    pub fn has_saved_servers(&self) -> bool {
-        self.cx.durable.peers.iter().any(|peer| peer.role.is_server())
+    pub fn has_saved_peers(&self) -> bool {
+        !self.cx.durable.peers.is_empty()
     }
 
     /// Number of open streams.

@@ -319,8 +319,11 @@ impl Exchange {
             self.crowd.has_list |= matches!(s.kind, Kind::Full | Kind::Referred);
             cx.list_expected_until = Instant::ZERO;
         }
-        if let Err(JoinError::IdTaken { addr, .. }) = result {
-            cx.id_holder = Some(addr);
+        // A copy says the same about itself, so only a third member counts.
+        if let Err(JoinError::IdTaken { addr: holder, .. }) = result
+            && holder != addr
+        {
+            cx.id_holder = Some(holder);
         }
         self.sync.take_if(|sync| *sync == id);
         if let Some(join) = s.join {
