@@ -107,10 +107,12 @@ fn admit(
         return Err(Managed::denied(format!("the invitation is only for {role}")));
     }
     let holder: Option<Token> = cx.record("token", &old.accessor);
+    // Only its own word shows that. But an invitation for servers grants all permissions anyway.
+    let is_itself = is_same || is_member && terms.is_server;
     let is_starting = |token: &Token| token.created.abs_diff(cx.now) < STARTUP_MS;
     let why = if is_alive == Some(true) && !wanted.is_returning {
         "a live member; choose another one with -node".to_owned()
-    } else if is_alive == Some(true) && holder.is_some() && !is_same && !is_member {
+    } else if is_alive == Some(true) && holder.is_some() && !is_itself {
         "another host now; to take it back, stop the agents with that name, and repeat".to_owned()
     } else if is_alive.is_none() && holder.as_ref().is_some_and(is_starting) && !is_same {
         "a host that has just enrolled; choose another one with -node".to_owned()

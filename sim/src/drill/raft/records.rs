@@ -114,8 +114,10 @@ fn end(c: &mut Cluster, host: &HostRequest, ending: Ending) -> Checked<Option<Ho
     let is_returning = ending == Ending::Rotation;
     let heir = HostRequest { is_returning, ..invite(c, &host.node, old.server, Some(1))? };
     if is_returning {
-        // The agent of the server has seen that the live member is at another address.
-        let (former, obstacle) = (Some(proof_of("another token")), Some("a copy".into()));
+        // The agent has seen that the live server is at another address. A client's own word
+        // about that does not count.
+        let former = Some(proof_of("another token"));
+        let obstacle = old.server.then(|| "a copy".into());
         let clone = EnrollHost { host: (heir.clone(), Some(true)), former, obstacle };
         let clone = c.run("", clone)?.err();
         ensure!(matches!(clone, Some(Refusal::Conflict(_))), "a clone gets {clone:?}");
