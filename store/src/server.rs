@@ -354,7 +354,8 @@ impl<C> Server<C> {
         let (local, disk) = (self.members.local, self.random() | 1);
         let first = Image::of_first_voter(local, log_id, disk, &voters);
         // The only initial voter would elect itself, although others may have the data by now.
-        let heirs = if voters.len() == 1 { self.members.others_with_data() } else { Vec::new() };
+        let mut heirs = self.members.others_with_data(self.ticks < UNKNOWN_VOTER_TICKS);
+        heirs.retain(|_| voters.len() == 1);
         let is_led = self.members.leader().is_some_and(|id| heirs.contains(&id));
         let first = first.filter(|_| self.members.is_first && !is_led);
         // If there is a leader, it tells this server to join.

@@ -195,12 +195,13 @@ impl Members {
     }
 
     /// The other servers that have data of this cluster, or have failed before they could say so.
-    pub(super) fn others_with_data(&self) -> Vec<NodeId> {
+    /// `is_early`: a live one that has said nothing may still be reading its file.
+    pub(super) fn others_with_data(&self, is_early: bool) -> Vec<NodeId> {
         let has_data = |id, m: &Member| match self.leads.get(id) {
             Some(lead) => {
                 lead.term > 0 && (lead.cluster.is_none() || lead.cluster == self.cluster())
             }
-            None => m.presence == Presence::Failed,
+            None => is_early || m.presence == Presence::Failed,
         };
         let servers = self.all.iter().filter(|(_, m)| m.is_server && m.presence != Presence::Left);
         servers.filter(|(id, m)| **id != self.local && has_data(id, m)).map(|(id, _)| *id).collect()

@@ -135,8 +135,8 @@ async fn read(mut found: oneshot::Receiver<Found>, packets: &mut mpsc::Receiver<
 /// A server that has lost its file must not begin a log before it knows who has the data.
 async fn hear_of_servers(node: &NodeHandle) {
     // Nobody answers until gossip has started.
-    let knew_servers = || node.changes().jobs().run(|node, _| node.has_saved_servers());
-    while !node.view().is_synced && knew_servers().await != Some(false) {
+    let has_peers = || node.changes().jobs().run(|node, _| node.has_saved_peers());
+    while !node.view().is_synced && has_peers().await != Some(false) {
         sleep(TICK / 5).await;
     }
 }
