@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     data_dir::mount_tmpfs,
-    support::{Process, Spec, binary, eventually, lab, quorate, require},
+    support::{Process, Spec, binary, eventually, lab, quorate, require, until},
 };
 
 const SOON: Duration = Duration::from_secs(60);
@@ -69,8 +69,39 @@ fn a_snapshot_without_tokens_leaves_the_bootstrap_to_nobody_else() {
     let saved = files(&spec.data().join("snapshots"));
     let out = server.run(&["snapshot", "restore", "-bootstrap", saved[0].to_str().unwrap()]);
     let (_, secret) = out.stderr.trim().split_once("management token: ").expect(&out.stderr);
+    assert!(out.stderr.contains(&format!("repeat it with -token={secret} ")), "{out:?}");
     assert_eq!(server.put("/v1/acl/bootstrap").status, 403);
     assert_eq!(server.put(&format!("/v1/kv/k?token={secret}")).status, 200);
+}
+
+#[test]
+fn a_client_drops_the_tokens_of_a_lost_log_when_it_takes_a_new_one() {
+    let Some(lab) = lab!() else { return };
+    let spec = lab.agent("s1", "127.0.0.11").server().arg(ACLS);
+    let mut server = spec.start();
+    let client = lab.agent("c1", "127.0.0.12").arg("-retry-join=127.0.0.11").start();
+    let bootstrap = || {
+        let created =
+            until("the bootstrap works", SOON, || match client.put("/v1/acl/bootstrap") {
+                reply if reply.status == 200 => Ok(reply.body),
+                reply => Err(reply.body),
+            });
+        let created: serde_json::Value = serde_json::from_str(&created.0).unwrap();
+        created["SecretID"].as_str().unwrap().to_owned()
+    };
+    let status = |secret: &str| client.get(&format!("/v1/agent/self?token={secret}")).status;
+    let old = bootstrap();
+    for _ in 0..20 {
+        assert_eq!(client.put(&format!("/v1/kv/k?token={old}")).status, 200);
+    }
+    let token = format!("-token={old}");
+    let created = client.run(&["acl", "token", "create", "-service-identity=web", &token]);
+    assert!(created.stdout.contains("SecretID"), "{created:?}");
+    server.kill();
+    fs::remove_file(spec.data().join("store.redb")).unwrap();
+    let _server = spec.start();
+    let new = bootstrap();
+    assert_eq!((status(&new), status(&old)), (200, 403));
 }
 
 #[test]

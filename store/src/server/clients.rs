@@ -262,6 +262,10 @@ impl<C> Server<C> {
         let Some(replica) = self.replica() else { return };
         let state = replica.state();
         let (index, is_news) = match waiting.query.topic() {
+            // The leader has all changes, so a higher version is from a log that was lost.
+            Topic::Access if !waiting.is_stale => {
+                (self.ledger.version(), self.ledger.version() != waiting.after)
+            }
             Topic::Access => (self.ledger.version(), self.ledger.is_newer_than(waiting.after)),
             // This server may only be behind. The leader knows, and without one nothing changes.
             _ if waiting.after > state.client_index() && !knows_all => match replica.leader() {
