@@ -12,6 +12,7 @@ use std::{
 };
 
 use hyper::{Method, body::Bytes};
+use net_tokio::base::persist::random_id;
 use quorate_core::catalog::RecordKind;
 use quorate_host::fs::{self, File};
 use store::{
@@ -191,23 +192,23 @@ async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> CommandResu
         verified(BufReader::new(&mut file))?;
         file.rewind().context("Error reading snapshot file")?;
     }
-    // Without a place to show the token, it would be lost.
-    let shown = quorate_host::process::write_stderr("Creating the first token.\n");
+    // The token is shown before it exists, so that nothing can lose it.
+    let secret = random_id().context("Error creating a token")?.to_string();
+    let shown = quorate_host::process::write_stderr(&format!(
+        "Creating the first token.\nIf this is interrupted, repeat it with -token={secret} instead \
+         of -bootstrap.\n"
+    ));
     shown.context("Error writing to standard error")?;
-    let first = bootstrap(p, client).await.map_err(|e| match e {
+    let first = bootstrap(p, client, &secret).await.map_err(|e| match e {
         HttpError::Status { code: 401 | 403, .. } => {
             format!("Error bootstrapping ACLs: {e} (with a token or without ACLs, omit -bootstrap)")
         }
         _ => format!("Error bootstrapping ACLs: {e}"),
     })?;
-    output::note(&format!(
-        "If this is interrupted, repeat it with -token={} instead of -bootstrap.\n",
-        first.token()
-    ));
     let restored = upload(p, &first, file).await;
     // At an agent of 0.5, a snapshot from before any bootstrap lets anybody create the first token.
     let is_replaced = restored.is_ok() && is_token_gone(p, &first).await;
-    match if is_replaced { bootstrap(p, client).await } else { Ok(first) } {
+    match if is_replaced { bootstrap(p, client, &secret).await } else { Ok(first) } {
         Ok(owner) => eprintln!("The new servers have this management token: {}", owner.token()),
         Err(HttpError::Status { code: 403, .. }) => {}
         Err(e) => eprintln!("Warning: run 'quorate acl bootstrap' if you have no token: {e}"),
@@ -216,9 +217,10 @@ async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> CommandResu
 }
 
 /// Creates the first token, and returns a client that sends it.
-async fn bootstrap(p: &Parsed, client: &Client) -> Result<Client, HttpError> {
+async fn bootstrap(p: &Parsed, client: &Client, secret: &str) -> Result<Client, HttpError> {
     let (client, path) = (client.clone().with_token(NOBODY), "/v1/acl/bootstrap");
-    let created = client.send(Method::PUT, &p.with_query(path, &[]), READ_TIMEOUT).await?;
+    let body = serde_json::json!({ "BootstrapSecret": secret }).to_string();
+    let created = client.put(&p.with_query(path, &[]), body).await?;
     let created: serde_json::Value = serde_json::from_slice(&created).unwrap_or_default();
     Ok(client.with_token(created["SecretID"].as_str().unwrap_or(NOBODY)))
 }
