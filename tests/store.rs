@@ -219,6 +219,9 @@ fn only_the_newest_data_that_is_left_can_be_continued() {
     servers[2].kill();
     servers[3].kill();
     servers[1] = specs[1].start();
+    // A recovery that came sooner would take this server for the only one that is left.
+    let other = ("n11".to_owned(), "alive".to_owned());
+    eventually("it knows the other one", SOON, || servers[1].members().contains(&other));
     let recover = |agent: &Agent| send(agent, "PUT", "/v1/operator/raft/recover", "");
     until("the old data is refused", SOON, || match recover(&servers[1]) {
         (400, why) if why.starts_with("n11 has newer data") => Ok(()),
