@@ -33,7 +33,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use quorate_base::{persist::set_aside, task::Task};
-use quorate_catalog::{services::output::shorten, view::View};
+use quorate_catalog::{record::CheckStatus, services::output::shorten, view::View};
 use quorate_certificates::tls::Certificates;
 use quorate_host::sync::Lock as _;
 use tokio::{
@@ -290,7 +290,8 @@ impl Local {
         self.define(|r| Ok(r.remove_check(id))).await.map(drop)
     }
 
-    /// Stores what an application says about its TTL check. Waits until the node knows it.
+    /// Stores what an application says about its TTL check. Waits until the node knows it. A
+    /// failure ends sessions, so it also waits for the disk: a crash must not undo it.
     ///
     /// # Errors
     /// [`LocalError::NoTtl`], [`LocalError::Node`] or [`LocalError::Stopped`].
@@ -299,6 +300,7 @@ impl Local {
         id: &str,
         mut result: Outcome,
     ) -> Result<(), LocalError> {
+        let fails = result.status == CheckStatus::Critical;
         let (change, number) = {
             let mut registry = self.registry();
             let is_ttl = |c: &&mut Check| matches!(c.definition.probe, Probe::Ttl(_));
@@ -311,10 +313,19 @@ impl Local {
             if kept < total {
                 result.output += &format!(" ... (captured {kept} of {total} bytes)");
             }
-            let Some(change) = registry.report(id, result) else { return Ok(()) };
-            (change, self.signal(&mut registry))
+            match registry.report(id, result) {
+                Some(change) => (Some(change), self.signal(&mut registry)),
+                // An earlier report of this failure may still wait.
+                None if fails => (None, *self.changes.borrow()),
+                None => return Ok(()),
+            }
         };
-        log_status(id, &change);
+        change.inspect(|change| log_status(id, change));
+        if fails && self.saved.borrow().0 < number {
+            self.urgent.send_replace(number);
+            // It is in effect on a full disk, too, and the log has that error.
+            reached(&self.saved, number).await?;
+        }
         reached(&self.published, number).await?.map_or(Ok(()), |e| Err(LocalError::Node(e)))
     }
 

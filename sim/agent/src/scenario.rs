@@ -39,7 +39,7 @@ steps! {
     Reload "reload" 1 None, "HOST: send SIGHUP";
     Poweroff "poweroff" 1 None, "HOST: cut the power, which loses unsynced writes";
     Tear "tear" 1 Some(0..=40), "HOST N: the power fails after N more disk operations";
-    Blackout "blackout" 0 Some(0..=5), "N: all lose power after the next write of the Nth kind";
+    Blackout "blackout" 0 Some(0..=6), "N: all lose power after the next write of the Nth kind";
     Down "down" 0 None, "all servers lose power, and then the clients restart";
     Up "up" 0 None, "switch all hosts on, and start the agents that do not run";
     Outage "outage" 0 Some(1..=2400), "HOURS: all hosts are without power for this long";

@@ -32,8 +32,15 @@ const MAX_JUMP: Duration = Duration::from_secs(8 * 3600);
 const TIME_BETWEEN_JUMPS: Duration = Duration::from_secs(3);
 
 /// The paths of the kinds of writes that the step `blackout` waits for.
-const WRITES: [&str; 6] =
-    ["/v1/kv/new", "/v1/agent/service", "/v1/catalog", "/v1/session", "/v1/acl", "/v1/config"];
+const WRITES: [&str; 7] = [
+    "/v1/kv/new",
+    "/v1/agent/service",
+    "/v1/catalog",
+    "/v1/session",
+    "/v1/acl",
+    "/v1/config",
+    "/v1/agent/check/fail",
+];
 /// The faults of the step `aim`, with their numbers.
 const LEADER_FAULTS: [(Kind, i64); 7] = [
     (Kind::Crash, 0),

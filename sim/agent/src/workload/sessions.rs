@@ -226,7 +226,10 @@ impl Job<'_> {
                 _ = (self.put(&deregister, &null).await?, self.register(FOREVER).await?)
             }
         }
-        let caused_at = self.user.now();
+        let (caused_at, host) = (self.user.now(), self.user.host());
+        // A full disk saves nothing, and the TTL of a check begins anew with its agent.
+        let is_durable = self.user.checks().conditions.linked_since(host, host).is_some()
+            && self.cause != Cause::CheckLapses;
         while self.user.now() < caused_at + PATIENCE {
             let began = self.user.now();
             match self.exists().await? {
@@ -236,10 +239,11 @@ impl Job<'_> {
                 }
                 Some((false, _)) => return Some(()),
                 Some((true, _)) => {
-                    // A status that was not saved yet is gone after a restart.
-                    (self.user.agent_started_at() == life).then_some(())?;
+                    let has_restarted = self.user.agent_started_at() != life;
                     let (mut checks, cause) = (self.user.checks(), self.cause);
-                    let served = checks.led_since(self.user.host());
+                    let has_disk = checks.lost_disks(host) == self.disks;
+                    (!has_restarted || is_durable && has_disk).then_some(())?;
+                    let served = checks.led_since(host);
                     let served = served.or((cause == Cause::Destroyed).then_some(caused_at));
                     let has_time =
                         served.is_none_or(|at| began < caused_at.max(at) + cause.bound());
