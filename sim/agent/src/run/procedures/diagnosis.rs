@@ -42,14 +42,15 @@ impl Finding {
         }
     }
 
-    /// Whether it is a fault that is about a host with this defect.
+    /// Whether it names a host with this defect: as a fault, unless gossip has forgotten the host.
     fn explains(&self, name: &str, defect: Defect) -> bool {
         let is_named = self.nodes.iter().any(|node| node == name);
         let is_about_others = self.id == "isolated" && defect == Defect::Down;
         let is_symptom = ["check-failing", "mesh-failing"].contains(&self.id.as_str());
         // The conflict of node IDs is reported for a while after it has ended.
         let is_past = self.id == "duplicate-id" && defect != Defect::Cloned;
-        self.is_fault && (is_named && !is_symptom && !is_past || is_about_others)
+        let is_forgotten = self.id == "host-missing" && defect == Defect::Down;
+        (self.is_fault || is_forgotten) && (is_named && !is_symptom && !is_past || is_about_others)
     }
 
     /// The command of its repair that begins with a word.
