@@ -53,6 +53,7 @@ mod recovery;
 mod registration;
 mod reload;
 mod renewal;
+mod revert;
 mod routes;
 mod rtt;
 mod saved;

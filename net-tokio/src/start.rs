@@ -78,6 +78,8 @@ pub use address_watch::ChooseAddrs;
 pub use config::{AgentConfig, ServerConfig};
 pub use error::{Service, StartError};
 pub use pool::PoolConfig;
+#[doc(hidden)]
+pub use quorate_agent::snapshots::SnapshotName;
 pub use quorate_agent::snapshots::{FILE_PLACEHOLDER, SnapshotConfig};
 pub use quorate_certificates::renewal::AutoEncrypt;
 pub use tls::TlsConfig;

@@ -86,6 +86,7 @@ pub(crate) enum Ask {
     KvGet,
     KvImport,
     KvPut,
+    KvRevert,
     Leave,
     Lock,
     Maint,

@@ -1,6 +1,6 @@
 //! `kv import`: writes the keys of an export, or of a saved answer of `/v1/kv/?recurse`.
 
-use std::{path::Path, process::ExitCode};
+use std::{fmt::Display, path::Path, process::ExitCode};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use net_tokio::base::text;
@@ -28,9 +28,13 @@ const MAX_EXPORT_BYTES: u64 = 1 << 30;
 /// A key to write.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Import {
-    key: String,
-    flags: u64,
-    value: Vec<u8>,
+    pub(super) key: String,
+    pub(super) flags: u64,
+    pub(super) value: Vec<u8>,
+    /// It is written only if it has this `ModifyIndex`, or with 0 if it does not exist.
+    pub(super) cas: Option<u64>,
+    /// Its TTL, such as `30s`.
+    pub(super) ttl: Option<String>,
 }
 
 /// Writes the keys of a file. Nothing is written if one of them is not valid.
@@ -38,19 +42,27 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let argument = p.operand().map_err(|e| format!("Error! {e}"))?;
     let argument = argument.ok_or("Error! Missing DATA argument")?;
     let all = load(argument, p.one("prefix").unwrap_or_default(), MAX_EXPORT_BYTES)?;
-    let keys = Keys { client, flags: p };
-    let mut rest = &all[..];
+    write_all(Keys { client, flags: p }, &all, ["Imported", "imported", "import"]).await
+}
+
+/// Writes keys in batches, and prints their names. The words say what that is called.
+pub(super) async fn write_all(
+    keys: Keys<'_>,
+    all: &[Import],
+    [label, participle, verb]: [&str; 3],
+) -> CommandResult {
+    let mut rest = all;
     while !rest.is_empty() {
         let (next, later) = rest.split_at(fitting(rest));
         let (done, failure) = write(keys, next).await;
         output::print(&String::from_iter(
-            next[..done].iter().map(|e| format!("Imported: {}\n", e.key)),
+            next[..done].iter().map(|e| format!("{label}: {}\n", e.key)),
         ));
         if let Some(why) = failure {
             let written = all.len() - rest.len() + done;
             return refuse(format!(
-                "{why}\n{written} of {} keys were imported before it; to import the rest, solve \
-                 this and run the same command again",
+                "{why}\n{written} of {} keys were {participle} before it; to {verb} the rest, \
+                 solve this and run the same command again",
                 all.len()
             ));
         }
@@ -143,7 +155,7 @@ fn import(item: Value, place: usize, prefix: &str) -> CommandResult<Import> {
         })?,
         Some(_) => return wrong(&format!("'value' of the key '{key}' must be a string in Base64")),
     };
-    Ok(Import { key, flags, value })
+    Ok(Import { key, flags, value, cas: None, ttl: None })
 }
 
 /// The beginning of a long text.
@@ -157,7 +169,7 @@ fn fitting(all: &[Import]) -> usize {
     let fits = all.iter().take(MAX_KEYS).take_while(|e| {
         // The value is in Base64, and the rest of an operation takes up to 100 bytes.
         bytes += e.value.len() / 3 * 4 + e.key.len() + 100;
-        bytes <= MAX_BYTES
+        bytes <= MAX_BYTES && e.ttl.is_none()
     });
     fits.count().max(1)
 }
@@ -173,15 +185,19 @@ async fn write(keys: Keys<'_>, all: &[Import]) -> (usize, Option<String>) {
         }
     }
     for (done, e) in all.iter().enumerate() {
-        let flags = e.flags.to_string();
-        if let Err(why) = keys.put(&e.key, &[("flags", Some(&flags))], e.value.clone()).await {
-            return (done, Some(failure(e, &why)));
+        let (flags, cas) = (e.flags.to_string(), e.cas.map(|index| index.to_string()));
+        let parameters =
+            [("flags", Some(&*flags)), ("cas", cas.as_deref()), ("ttl", e.ttl.as_deref())];
+        match keys.put(&e.key, &parameters, e.value.clone()).await {
+            Ok(true) => {}
+            Ok(false) => return (done, Some(failure(e, &"it has changed meanwhile"))),
+            Err(why) => return (done, Some(failure(e, &why))),
         }
     }
     (all.len(), None)
 }
 
-fn failure(e: &Import, why: &HttpError) -> String {
+fn failure(e: &Import, why: &impl Display) -> String {
     format!("Error! Failed writing data for key {}: {why}", e.key)
 }
 
@@ -197,7 +213,11 @@ struct Refusal {
 async fn write_together(keys: Keys<'_>, all: &[Import]) -> Result<(), (usize, HttpError)> {
     let ops = all.iter().map(|e| {
         let value = STANDARD.encode(&e.value);
-        json!({"KV": {"Verb": "set", "Key": e.key, "Flags": e.flags, "Value": value}})
+        let mut op = json!({"Verb": "set", "Key": e.key, "Flags": e.flags, "Value": value});
+        if let Some(index) = e.cas {
+            (op["Verb"], op["Index"]) = ("cas".into(), index.into());
+        }
+        json!({ "KV": op })
     });
     let body = Value::Array(ops.collect()).to_string();
     let sent = keys.client.put(&keys.flags.with_query("/v1/txn", &[]), body).await;
@@ -216,7 +236,7 @@ mod tests {
     use super::*;
 
     fn import(key: &str, flags: u64, value: &[u8]) -> Import {
-        Import { key: key.into(), flags, value: value.into() }
+        Import { key: key.into(), flags, value: value.into(), cas: None, ttl: None }
     }
 
     #[test]

@@ -16,8 +16,8 @@ use super::{
 };
 use crate::{cli::parse::Parsed, output};
 
-const NO_KEY: &str = "Error! Missing KEY argument";
-const QUERY_FAILED: &str = "Error querying Consul agent";
+pub(super) const NO_KEY: &str = "Error! Missing KEY argument";
+pub(super) const QUERY_FAILED: &str = "Error querying Consul agent";
 const NO_TTL: &str = "this agent would keep the key for ever; upgrade it, or leave out -ttl";
 
 /// Maximum size of the input of `kv put`: the largest value fits in Base64.
@@ -25,7 +25,7 @@ const MAX_VALUE_INPUT_BYTES: u64 = 2 * MAX_INPUT_BYTES;
 
 /// The only argument: a key, or a prefix if `is_tree`. As in Consul, it can have a slash in front
 /// of the key's name. The slash belongs to the name if there is such a key.
-async fn key(keys: Keys<'_>, is_tree: bool) -> CommandResult<String> {
+pub(super) async fn key(keys: Keys<'_>, is_tree: bool) -> CommandResult<String> {
     let given = keys.flags.operand()?.unwrap_or_default();
     let Some(name) = given.strip_prefix('/') else { return Ok(given.to_owned()) };
     let has_slash = !name.is_empty() && keys.exists(given, is_tree).await.context(QUERY_FAILED)?;
@@ -99,7 +99,7 @@ pub(super) async fn get(p: &Parsed, client: &Client) -> CommandResult {
     Ok(output::print_data(&format(&found, is_tree, p)))
 }
 
-fn format(entries: &[Entry], is_tree: bool, p: &Parsed) -> Vec<u8> {
+pub(super) fn format(entries: &[Entry], is_tree: bool, p: &Parsed) -> Vec<u8> {
     let [is_base64, is_detailed] = ["base64", "detailed"].map(|name| p.is_on(name));
     let mut out = Vec::new();
     for (i, e) in entries.iter().enumerate() {

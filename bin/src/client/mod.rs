@@ -3,7 +3,8 @@
 //!
 //! A module uses only those below it in this list:
 //!
-//! - `acl`, `hosts`, `import`, `raft`, `why`
+//! - `revert` gets keys back from snapshots.
+//! - `acl`, `hosts`, `import`, `raft`, `saved`, `why`
 //! - `ca`, `autopilot`, `bootstrap`, `catalog`, `certificate`, `entries`, `envoy`, `event`,
 //!   `history`, `intention`, `invite`, `keyring`, `kv`, `lock`, `maint`, `members`, `monitor`,
 //!   `migrate`, `rtt`, `services`, `snapshot`, `suggest` and `doctor` are commands, too.
@@ -48,7 +49,9 @@ pub(crate) mod options;
 mod raft;
 mod refusal;
 mod request;
+mod revert;
 mod rtt;
+mod saved;
 mod services;
 pub(crate) mod snapshot;
 mod suggest;
@@ -113,9 +116,11 @@ async fn dispatch(ask: Ask, p: &Parsed) -> CommandResult {
         Ask::Leave => leave(client).await,
         Ask::KvDelete => kv::delete(p, client).await,
         Ask::KvExport => kv::export(p, client).await,
+        Ask::KvGet if saved::is_meant(p) => saved::get(p, client).await,
         Ask::KvGet => kv::get(p, client).await,
         Ask::KvImport => import::command(p, client).await,
         Ask::KvPut => kv::put(p, client).await,
+        Ask::KvRevert => revert::command(p, client).await,
         Ask::Lock => lock::command(p, client).await,
         Ask::Acl(what) => acl::command(what, p, client).await,
         Ask::AutopilotShow => autopilot::show(p, client).await,

@@ -6,7 +6,7 @@ use std::{
     io::{self, BufReader, Read, Write as _},
     ops::ControlFlow,
     path::{Path, PathBuf},
-    sync::mpsc::sync_channel,
+    sync::mpsc::{Iter, sync_channel},
     thread,
     time::Duration,
 };
@@ -32,6 +32,7 @@ use super::{
 use crate::{cli::parse::Parsed, output, text};
 
 const PATH: &str = "/v1/snapshot";
+const CORRUPT: &str = "Error verifying snapshot";
 /// The longest time without progress while a snapshot is sent or received.
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// Number of parts that wait to be checked.
@@ -104,21 +105,30 @@ fn open(p: &Parsed) -> CommandResult<File> {
     user_file::open(path).map_err(|e| cannot_open(path, &e)).context("Error opening snapshot file")
 }
 
-/// What a snapshot contains. Reads it to its end.
-fn verified(input: impl Read + Send) -> CommandResult<Inventory> {
+/// Lets `look` go through the parts of a snapshot, which is read to its end. Returns the index and
+/// the origin of an intact one, and what `look` has found.
+pub(super) fn scan<T>(
+    input: impl Read + Send,
+    look: impl FnOnce(Iter<'_, Bytes>) -> T,
+) -> CommandResult<(u64, Option<Origin>, T)> {
     let mut origin = None;
     let keep = |found| origin = Some(found);
     let (parts, unpacked) = sync_channel(MAX_QUEUED_CHUNKS);
     let (read, found) = thread::scope(|scope| {
         let reading =
             scope.spawn(move || consul::unpack(input, |part, _| parts.send(part).is_ok(), keep));
-        let found = State::inventory(unpacked.iter());
+        let found = look(unpacked.iter());
         // Otherwise, the other thread would wait for somebody who reads the rest.
         unpacked.iter().for_each(drop);
         (reading.join(), found)
     });
-    let step = "Error verifying snapshot";
-    let index = read.map_err(|_| "reading it has failed").context(step)?.context(step)?;
+    let index = read.map_err(|_| "reading it has failed").context(CORRUPT)?.context(CORRUPT)?;
+    Ok((index, origin, found))
+}
+
+/// What a snapshot contains.
+fn verified(input: impl Read + Send) -> CommandResult<Inventory> {
+    let (index, origin, found) = scan(input, |parts| State::inventory(parts))?;
     let (found, extras, notes) = match origin {
         Some(Origin::Consul(mut report)) => {
             let extras = net_tokio::http::consul_extras(&mut report);
@@ -128,7 +138,7 @@ fn verified(input: impl Read + Send) -> CommandResult<Inventory> {
         Some(Origin::Quorate(extras)) => (found, Some(extras), Vec::new()),
         None => (found, None, Vec::new()),
     };
-    let (contents, kinds) = found.ok_or("its content cannot be read").context(step)?;
+    let (contents, kinds) = found.ok_or("its content cannot be read").context(CORRUPT)?;
     Ok(Inventory { index, contents, kinds, extras, notes })
 }
 
@@ -240,7 +250,7 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> CommandResult {
     });
     let saved = saved.await;
     drop(parts);
-    let checked = checking.join().unwrap_or_else(|_| refuse("Error verifying snapshot"));
+    let checked = checking.join().unwrap_or_else(|_| refuse(CORRUPT));
     let cannot_write = |e| format!("Error writing snapshot file: {}", cannot_open(path, &e));
     let _ = saved.context("Error saving snapshot")?;
     written.map_err(cannot_write)?;

@@ -62,6 +62,13 @@ pub(crate) fn usual_dirs() -> Vec<PathBuf> {
     [CONFIG_DIR.into()].into_iter().chain(data.map(|dir| in_data_dir(&dir))).collect()
 }
 
+/// The directory with this host's configuration, unless its agent is started with another one.
+pub(crate) fn own_dir() -> PathBuf {
+    let named = process::variable(DIR_VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from);
+    let enrolled = || usual_dirs().into_iter().find(|dir| fs::exists(dir.join(SETTINGS)));
+    named.or_else(enrolled).unwrap_or_else(|| CONFIG_DIR.into())
+}
+
 /// The text of a small file, without white space at its ends.
 pub(crate) fn read_text(path: &Path) -> io::Result<String> {
     text_of(File::open(path)?)

@@ -25,6 +25,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::{handle::AgentHandle, servers::ReplicaCopy, services::run_program};
 use directory::Series;
+#[doc(hidden)]
+pub use directory::SnapshotName;
 
 /// What stands for the path of the snapshot in [`SnapshotConfig::command`].
 pub const FILE_PLACEHOLDER: &str = "{}";

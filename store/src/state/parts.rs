@@ -9,6 +9,7 @@ use serde::de::{self, Deserialize, DeserializeOwned};
 
 use super::{
     expiry::Expiry,
+    import::{self, IMPORT, Record},
     keys::{Deleted, Entry, Table},
     machine::{FORMAT, State, WITH_EXPIRY, WITH_NEW_RULES, WITH_OFFSET, WITH_OWN},
     own::{ACL_PREFIX, FIRST, Key},
@@ -70,10 +71,37 @@ impl State {
         Self::outline(parts).map(|(.., origin)| origin)
     }
 
+    /// Passes on each KV key of a snapshot, or of an import from Consul, and keeps none. Returns
+    /// when they expire. `None`: as above, and then the keys are of no use.
+    #[doc(hidden)]
+    pub fn scan_keys(
+        parts: impl Iterator<Item = Bytes>,
+        mut take: impl FnMut(Key, Entry),
+    ) -> Option<Expiry> {
+        /// What follows the entries in the encoding of a state.
+        type Rest = (Keys<()>, Sessions, Servers, Count<Bytes>);
+        let mut parts = parts.filter(|part| !part.is_empty()).peekable();
+        if parts.peek()?[0] == IMPORT {
+            let only_keys = |record| {
+                if let Record::Key(key, entry) = record {
+                    take(key, entry);
+                }
+            };
+            return import::read(parts, only_keys).map(|_| Expiry::default());
+        }
+        let (format, mut source) = begin(parts)?;
+        let (_index, count) = <(u64, u64)>::deserialize(&mut source).ok()?;
+        for _ in 0..count {
+            let (key, entry) = Deserialize::deserialize(&mut source).ok()?;
+            take(key, entry);
+        }
+        let rest = finish::<Rest, Keys<Count<(Key, Entry)>>, Expiry, _>(format, source);
+        rest.map(|(_, _, expiry, _)| expiry.unwrap_or_default())
+    }
+
     /// With the keys of the cluster's own records, and the origin.
     fn outline(parts: impl Iterator<Item = Bytes>) -> Option<(Contents, Vec<Key>, (u64, Servers))> {
-        /// The same as the encoding of a table of keys, and of a state.
-        type Keys<E> = (E, Count<(SessionId, Key)>, Count<(Key, Deleted)>, Deleted);
+        /// The same as the encoding of a state.
         type Outline = (u64, Keys<Count<(Key, Entry)>>, Sessions, Servers, Count<Bytes>);
         type Own = Keys<Vec<(Key, Skipped<Entry>)>>;
         let ((index, keys, sessions, servers, _), own, ..) =
@@ -83,6 +111,9 @@ impl State {
         Some((contents, own.collect(), (index, servers)))
     }
 }
+
+/// The same as the encoding of a table of keys, with its entries as `E`.
+type Keys<E> = (E, Count<(SessionId, Key)>, Count<(Key, Deleted)>, Deleted);
 
 /// A value that is read and dropped.
 struct Skipped<T>(PhantomData<T>);
@@ -101,9 +132,30 @@ type Sections<S, O, E> = (S, Option<O>, Option<E>, Option<u64>);
 fn read<S: DeserializeOwned, O: DeserializeOwned, E: DeserializeOwned>(
     parts: impl Iterator<Item = Bytes>,
 ) -> Option<Sections<S, O, E>> {
+    let (format, source) = begin(parts)?;
+    finish(format, source)
+}
+
+/// Reads the number of its format.
+fn begin<'de, I: Iterator<Item = Bytes> + 'de>(
+    parts: I,
+) -> Option<(u8, Deserializer<'de, Source<I>>)> {
     let mut source = Source::new(parts);
     let format = source.pop().ok().filter(|format| (FORMAT..=WITH_NEW_RULES).contains(format))?;
-    let mut source = Deserializer::from_flavor(source);
+    Some((format, Deserializer::from_flavor(source)))
+}
+
+/// Reads all that is left. `S` is the state, or the rest of it.
+fn finish<'de, S, O, E, I>(
+    format: u8,
+    mut source: Deserializer<'de, Source<I>>,
+) -> Option<Sections<S, O, E>>
+where
+    S: DeserializeOwned,
+    O: DeserializeOwned,
+    E: DeserializeOwned,
+    I: Iterator<Item = Bytes> + 'de,
+{
     let state = S::deserialize(&mut source).ok()?;
     let own = (format >= WITH_OWN).then(|| O::deserialize(&mut source)).transpose().ok()?;
     let expiry = (format >= WITH_EXPIRY).then(|| E::deserialize(&mut source)).transpose().ok()?;

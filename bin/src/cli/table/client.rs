@@ -221,6 +221,31 @@ const KV_GET: &[Flag] = &[
     ),
 ];
 
+/// Flags of commands that read KV keys from snapshots.
+const SAVED: &[Flag] = &[
+    one(
+        "snapshot",
+        "path",
+        "Read this snapshot, or the scheduled ones in this directory. Default with -at and for \
+         'kv revert': those of this server.",
+    ),
+    one(
+        "at",
+        "time",
+        "Read the last scheduled snapshot before this time, such as 2h (two hours ago), 03:12, or \
+         '2026-12-24 18:00'.",
+    ),
+];
+
+const KV_REVERT: &[Flag] = &[
+    switch(
+        "recurse",
+        "Bring back the deleted keys with this prefix. With -at or one file, also changed ones.",
+    ),
+    switch("list", "List the versions of the key in the snapshots, and write nothing."),
+    switch("dry-run", "Show which keys would be written, and write nothing."),
+];
+
 const KV_PUT: &[Flag] = &[
     switch("base64", "The data is in Base64: decode it first."),
     one("flags", "number", "A number to store with the value. Its meaning is up to you."),
@@ -347,9 +372,10 @@ pub(super) const ROWS: &[Spec] = &[
     ask("keyring", Ask::Keyring, &[KEYRING]),
     ask("kv delete", Ask::KvDelete, &[KV_DELETE, READ]).takes(Any("<key>")),
     ask("kv export", Ask::KvExport, &[READ]).takes(Any("[prefix]")),
-    ask("kv get", Ask::KvGet, &[KV_GET, READ]).takes(Any("[key]")),
+    ask("kv get", Ask::KvGet, &[KV_GET, SAVED, READ]).takes(Any("[key]")),
     ask("kv import", Ask::KvImport, &[KV_IMPORT, READ]).takes(Verbatim("<json|@file|->")),
     ask("kv put", Ask::KvPut, &[KV_PUT, READ]).takes(Verbatim("<key> [data|@file|-]")),
+    ask("kv revert", Ask::KvRevert, &[KV_REVERT, SAVED, READ]).takes(Any("<key>")),
     ask("leave", Ask::Leave, &[]),
     ask("lock", Ask::Lock, &[LOCK, READ]).takes(Verbatim("<prefix> <program...>")),
     ask("maint", Ask::Maint, &[MAINT]),

@@ -37,18 +37,58 @@ pub(super) struct Series {
     index: u64,
 }
 
+/// The parts of the name of a scheduled snapshot.
+#[derive(Clone, Copy, Debug)]
+pub struct SnapshotName<'a> {
+    /// `DATACENTER-NODE-CLUSTER`.
+    series: &'a str,
+    /// When it was saved, since 1970.
+    pub time: Duration,
+    /// Its Raft index.
+    pub index: u64,
+}
+
+impl<'a> SnapshotName<'a> {
+    /// `None`: the file has another kind of name.
+    pub fn parse(path: &'a Path) -> Option<Self> {
+        let (rest, index) = path.file_name()?.to_str()?.strip_suffix(".snap")?.rsplit_once('-')?;
+        let (series, time) = rest.rsplit_once('-')?;
+        let time = Offset::UTC.to_timestamp(DateTime::strptime(TIME_FORMAT, time).ok()?).ok()?;
+        Some(Self { series, time: time.as_duration().try_into().ok()?, index: index.parse().ok()? })
+    }
+
+    /// `CLUSTER`, which is the same for all snapshots of one Raft log.
+    pub fn cluster(&self) -> &'a str {
+        self.series.rsplit_once('-').map_or("", |(_, cluster)| cluster)
+    }
+
+    /// Whether a server of this datacenter has saved it: the one with this name, or any.
+    pub fn is_from(&self, datacenter: &str, node: Option<&str>) -> bool {
+        let series = self.series.to_ascii_lowercase();
+        let begins = |host: &str| series.strip_prefix(&escape(host).to_ascii_lowercase());
+        match node {
+            Some(node) => begins(&format!("{datacenter}-{node}-")) == Some(self.cluster()),
+            None => begins(&format!("{datacenter}-")).is_some(),
+        }
+    }
+}
+
+/// The name may end up in a shell command.
+fn escape(name: &str) -> String {
+    let escaped = name.chars().map(|c| match c.is_ascii_alphanumeric() || "-._".contains(c) {
+        true => c.to_string(),
+        false => format!("+{:x}", u32::from(c)),
+    });
+    escaped.collect()
+}
+
 fn failed(path: &Path) -> impl Fn(io::Error) -> SnapshotError {
     move |e| SnapshotError::Io(path.into(), e)
 }
 
 impl Series {
     pub(super) fn new(dir: PathBuf, name: &str, index: u64) -> Self {
-        // The name may end up in a shell command.
-        let escaped = name.chars().map(|c| match c.is_ascii_alphanumeric() || "-._".contains(c) {
-            true => c.to_string(),
-            false => format!("+{:x}", u32::from(c)),
-        });
-        Self { dir, prefix: escaped.collect::<String>() + "-", index }
+        Self { dir, prefix: escape(name) + "-", index }
     }
 
     /// The number in `CLUSTER` for a log that ends at this index: the last one in use from `first`
@@ -78,11 +118,9 @@ impl Series {
     }
 
     fn parse(&self, path: &Path) -> Option<(u64, Duration)> {
-        let rest = path.file_name()?.to_str()?.strip_prefix(&self.prefix)?;
-        let (time, index) = rest.strip_suffix(".snap")?.split_once('-')?;
-        let time = Offset::UTC.to_timestamp(DateTime::strptime(TIME_FORMAT, time).ok()?).ok()?;
-        let index = index.parse().ok().filter(|index| *index <= self.index)?;
-        Some((index, time.as_duration().try_into().ok()?))
+        let name = SnapshotName::parse(path)?;
+        let is_own = self.prefix.strip_suffix('-') == Some(name.series) && name.index <= self.index;
+        is_own.then_some((name.index, name.time))
     }
 
     /// The files with their times, the oldest first. The index decides, because clocks can step.

@@ -1,0 +1,140 @@
+//! `kv revert`: writes KV keys as a snapshot has them. All other data stays as it is.
+
+use std::collections::BTreeMap;
+
+use quorate_host::clock::now_ms;
+
+use super::{
+    error::{CommandError, CommandResult, Context as _, refuse},
+    http::Client,
+    import::{Import, write_all},
+    keys::{Entry, Keys, ON},
+    kv::{self, NO_KEY, QUERY_FAILED},
+    request::CHANGE_TIMEOUT,
+    saved::{self, Saved, SavedKey},
+};
+use crate::{cli::parse::Parsed, output, text};
+
+/// The keys that are wanted back.
+struct Wanted {
+    /// A key, or a prefix.
+    name: String,
+    is_tree: bool,
+    /// Whether keys that exist get their old value. A prefix has keys that were changed on purpose,
+    /// so that needs a snapshot that the user has chosen.
+    overwrites: bool,
+    /// What the cluster has now.
+    current: BTreeMap<String, Entry>,
+}
+
+fn is_same(a: &Entry, b: &Entry) -> bool {
+    (&a.value, a.flags) == (&b.value, b.flags)
+}
+
+impl Wanted {
+    /// The write that brings a key back, if that is wanted. It fails if the key changes before.
+    fn write(&self, (old, end): SavedKey) -> Option<Import> {
+        let now = self.current.get(&old.key);
+        let is_locked = old.session.is_some() || now.is_some_and(|now| now.session.is_some());
+        let stays = now.is_some_and(|now| !self.overwrites || is_same(now, &old));
+        let left_ms = end.map(|end| end.saturating_sub(now_ms()));
+        // The keys of locks, and those with a TTL, come and go by themselves.
+        if stays || self.is_tree && is_locked || left_ms == Some(0) {
+            return None;
+        }
+        let cas = Some(now.map_or(0, |now| now.modify_index));
+        let ttl = left_ms.map(|ms| format!("{ms}ms"));
+        Some(Import { key: old.key, flags: old.flags, value: old.value, cas, ttl })
+    }
+
+    /// Reads a snapshot. Among several, one that is corrupt or has just been removed is skipped.
+    fn read(&self, saved: &Saved, all: &[Saved]) -> CommandResult<Option<Vec<SavedKey>>> {
+        match saved.read(&self.name, self.is_tree) {
+            Err(e @ CommandError::Step { .. }) if all.len() > 1 => {
+                output::fail(&format!("Warning: snapshot skipped: {e}"));
+                Ok(None)
+            }
+            read => read.map(Some),
+        }
+    }
+
+    /// The error if no snapshot has anything to write.
+    fn not_found(&self, all: &[Saved]) -> String {
+        let what = match (self.is_tree, self.overwrites) {
+            (false, _) if self.current.is_empty() => "the key",
+            (false, _) => "another value for",
+            (true, true) => "a deleted or changed key with the prefix",
+            (true, false) => "a deleted key (for changed ones, add -at) with the prefix",
+        };
+        let place = match all {
+            [.., oldest] if all.len() > 1 => format!("since {}", oldest.time()),
+            _ => format!("in {}", all[0].path.display()),
+        };
+        let name = &self.name;
+        format!("Error! No snapshot {place} has {what} '{name}'; expired keys do not count")
+    }
+}
+
+pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
+    let (keys, is_tree) = (Keys { client, flags: p }, p.is_on("recurse"));
+    let name = kv::key(keys, is_tree).await?;
+    if p.operand()?.is_none() || name.is_empty() && !is_tree {
+        return refuse(NO_KEY);
+    } else if is_tree && p.is_on("list") {
+        return p.wrong_usage("-list shows one key; for a prefix, use -dry-run");
+    }
+    let all = saved::select(p, client).await?;
+    let parameters = [("recurse", ON.filter(|_| is_tree))];
+    let found = keys.read::<Entry>(&name, &parameters, CHANGE_TIMEOUT).await;
+    let current = found.context(QUERY_FAILED)?.1.into_iter().map(|e| (e.key.clone(), e)).collect();
+    let is_chosen = p.one("at").is_some() || all[0].is_named();
+    let wanted = Wanted { name, is_tree, overwrites: is_chosen || !is_tree, current };
+    if p.is_on("list") {
+        return Ok(output::print(&versions(&wanted, &all)?));
+    }
+    for saved in &all {
+        let Some(found) = wanted.read(saved, &all)? else { continue };
+        let is_current =
+            |(old, _): &SavedKey| wanted.current.get(&old.key).is_some_and(|now| is_same(now, old));
+        if is_chosen && !found.is_empty() && found.iter().all(is_current) {
+            saved.announce();
+            return Ok(output::print("Nothing to revert: the snapshot has the current values\n"));
+        }
+        let writes: Vec<_> = found.into_iter().filter_map(|old| wanted.write(old)).collect();
+        if writes.is_empty() {
+            continue;
+        }
+        saved.announce();
+        if p.is_on("dry-run") {
+            let line = |write: &Import| format!("Would revert: {}", write.key);
+            return Ok(output::print(&text::lines(writes.iter().map(line))));
+        }
+        return write_all(keys, &writes, ["Reverted", "reverted", "revert"]).await;
+    }
+    refuse(wanted.not_found(&all))
+}
+
+/// A table with the newest snapshot of each version of a key. Values may be secret or binary.
+fn versions(wanted: &Wanted, all: &[Saved]) -> CommandResult<String> {
+    let row = |time: String, entry: Option<&Entry>, file: String| {
+        let cells = entry.map(|e| [e.modify_index, e.value.len() as u64, e.flags]);
+        let cells = cells.map_or(["-"; 3].map(String::from), |all| all.map(|n| n.to_string()));
+        [time].into_iter().chain(cells).chain([file]).collect::<Vec<_>>()
+    };
+    let mut last = wanted.current.get(&wanted.name).cloned();
+    let head = ["Time", "ModifyIndex", "Bytes", "Flags", "Snapshot"].map(String::from).to_vec();
+    let mut rows = vec![head, row("now".into(), last.as_ref(), "-".into())];
+    for saved in all {
+        let Some(mut found) = wanted.read(saved, all)? else { continue };
+        let old = found.pop().map(|(entry, _)| entry);
+        let is_known = match (&old, &last) {
+            (Some(old), Some(last)) => is_same(old, last),
+            (old, last) => old.is_none() && last.is_none(),
+        };
+        if !is_known {
+            rows.push(row(saved.time(), old.as_ref(), saved.path.display().to_string()));
+        }
+        last = old;
+    }
+    Ok(text::table(&rows))
+}
