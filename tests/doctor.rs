@@ -2,6 +2,7 @@
 
 mod large;
 mod reports;
+mod setup;
 
 use std::{fs, io::Read as _, net::TcpStream, time::Duration};
 

@@ -209,6 +209,12 @@ fn what_does_not_fit_together_is_found_before_the_start() {
 
 /// Writes a CA, and a certificate that has expired.
 pub(crate) fn write_expired(dir: &Path) {
+    let end = SystemTime::now() - Duration::from_secs(60);
+    write_valid(dir, end - Duration::from_secs(3600), end);
+}
+
+/// The same with a certificate that is valid between two times.
+pub(crate) fn write_valid(dir: &Path, begin: SystemTime, end: SystemTime) {
     let (own, key) = (new_key().unwrap(), new_key().unwrap());
     let day = Duration::from_secs(86_400);
     let ca = for_authority("An authority", day).unwrap();
@@ -216,7 +222,7 @@ pub(crate) fn write_expired(dir: &Path) {
     write("consul-agent-ca.pem", ca.self_signed(&own).unwrap().pem());
     let name = "server.dc1.consul";
     let mut certificate = for_agent(vec![name.to_owned()], name, day).unwrap();
-    certificate.not_after = (SystemTime::now() - Duration::from_secs(60)).into();
+    (certificate.not_before, certificate.not_after) = (begin.into(), end.into());
     write("old.pem", certificate.signed_by(&key, &Issuer::new(ca, own)).unwrap().pem());
     write("old-key.pem", key.serialize_pem());
 }

@@ -69,19 +69,30 @@ pub(crate) enum RunState<'a> {
     Running,
     /// Why the agent does not run.
     Down(&'a str),
+    /// Why it is not enrolled yet. It runs, and tries again.
+    Enrolling(&'a str),
 }
 
 impl<'a> RunState<'a> {
     const PREFIX: &'static str = "==> ";
     const RUNNING: &'static str = "Log lines follow:";
+    const ENROLLING: &'static str = "not enrolled yet: ";
 
     pub(crate) fn encode(&self) -> String {
-        Self::PREFIX.to_owned() + if let Self::Down(why) = self { why } else { Self::RUNNING }
+        match self {
+            Self::Running => [Self::PREFIX, Self::RUNNING].concat(),
+            Self::Down(why) => [Self::PREFIX, why].concat(),
+            Self::Enrolling(why) => [Self::PREFIX, Self::ENROLLING, why].concat(),
+        }
     }
 
     pub(crate) fn decode(line: &'a str) -> Option<Self> {
         let text = line.strip_prefix(Self::PREFIX)?;
-        Some(if text == Self::RUNNING { Self::Running } else { Self::Down(text) })
+        Some(match text.strip_prefix(Self::ENROLLING) {
+            Some(why) => Self::Enrolling(why),
+            None if text == Self::RUNNING => Self::Running,
+            None => Self::Down(text),
+        })
     }
 }
 

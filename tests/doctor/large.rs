@@ -124,6 +124,15 @@ fn reports_and_their_findings() {
     };
     let mut expired = tested("Server", "Rejected");
     expired["certificate"] = json!([0, ""]);
+    let with = |mut report: Value, subject: &str| {
+        report["notices"] = json!([{"kind": "Unknown", "subject": subject, "detail": ""}]);
+        report
+    };
+    // It reaches the first server, so the last one is to blame.
+    let mut one_refuses = tested("Server", "Rejected");
+    let mut works = tested("Server", "Works")["tests"][0].take();
+    works["to"] = json!(NodeId::from_bytes(1_u128.to_be_bytes()));
+    one_refuses["tests"].as_array_mut().unwrap().push(works);
     for (report, want) in [
         (json!({"of_a_newer_version": 1, "lag": 100, "acl_age": 120}), ""),
         (tested("Newer", "Unreachable"), ""),
@@ -131,7 +140,16 @@ fn reports_and_their_findings() {
         (tested("Proxy", "Unreachable"), "port-blocked n3"),
         (tested("Gossip", "NoDatagrams"), "port-blocked n2"),
         (tested("Server", "Rejected"), "handshake-failed n2"),
+        (one_refuses, "handshake-failed n3"),
         (expired, "certificate-expired n2"),
+        (
+            with(tested("Server", "Rejected"), "certificate-not-valid-yet"),
+            "certificate-not-valid-yet n2",
+        ),
+        (with(json!({}), "catalog-missing"), "catalog-missing n2"),
+        (with(tested("Gossip", "NoLargeDatagrams"), "catalog-missing"), "mtu n2"),
+        (with(json!({"lag": 101}), "reload-failed"), "reload-failed n2 server-lagging n2"),
+        (with(json!({}), "of-a-newer-version"), ""),
         (json!({"lag": 101}), "server-lagging n2"),
         (json!({"acl_age": 121}), "acl-stale n2"),
         (json!({"lag": 101, "acl_age": 121, "disk": [0, 1 << 30]}), "disk-full n2"),

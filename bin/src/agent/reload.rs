@@ -5,8 +5,16 @@
 
 use std::sync::Arc;
 
-use net_tokio::{certificates::tls::reread, handle::AgentHandle, services::LocalError};
-use quorate_host::thread::spawn_blocking;
+use net_tokio::{
+    catalog::doctor::report::{
+        Notice,
+        subject::{CONFIG_INVALID, RELOAD_FAILED},
+    },
+    certificates::tls::reread,
+    handle::AgentHandle,
+    services::LocalError,
+};
+use quorate_host::{fs, thread::spawn_blocking};
 use tracing::{Level, info, warn};
 
 use super::{log::Sink, watches::Watches};
@@ -18,9 +26,9 @@ pub(super) type Replan = Arc<dyn Fn() -> Result<Plan, ConfigError> + Send + Sync
 /// Why a reload has failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReloadError {
-    /// The previous configuration stays in effect.
-    #[error("{0}")]
-    Refused(String),
+    /// The previous configuration stays in effect. `shown` is the reason for `doctor`.
+    #[error("{why}")]
+    Refused { why: String, shown: String },
     /// The new configuration is in effect, but its services are not saved or not announced.
     #[error(transparent)]
     Incomplete(LocalError),
@@ -35,15 +43,39 @@ pub(super) struct Reloader {
     /// Set once the agent has started. Until then a reload only reopens the log file.
     pub(super) handle: Option<AgentHandle>,
     pub(super) watches: Watches,
+    /// Tells `doctor` that the last reload was refused.
+    pub(super) refusal: Option<Arc<Notice>>,
 }
 
 impl Reloader {
+    /// The agent has started. From now on, `doctor` finds out whether it would start again.
+    pub(super) fn attach(&mut self, handle: &AgentHandle) {
+        self.handle = Some(handle.clone());
+        // A pipe can be read only once.
+        if self.plan.paths.iter().all(|given| fs::is_file(&given.path) || fs::is_dir(&given.path)) {
+            let replan = Arc::clone(&self.replan);
+            let notice = |e: ConfigError| Notice::about(CONFIG_INVALID, &e.without_values());
+            handle.history().notices.inspect_with(move || obstacle(&replan).map(notice));
+        }
+    }
+
     /// Reopens the log file, reads the configuration, and applies changes of `node_meta`,
     /// `log_level`, services and checks. Returns the names of other settings that have changed.
     ///
     /// # Errors
     /// The configuration is wrong, or the agent refuses it: the old one stays in effect.
     pub(super) async fn reload(&mut self) -> Result<String, ReloadError> {
+        let result = self.apply().await;
+        self.refusal = match (&result, &self.handle) {
+            (Err(ReloadError::Refused { shown, .. }), Some(handle)) => {
+                Some(handle.history().notices.hold(Notice::about(RELOAD_FAILED, shown)))
+            }
+            _ => None,
+        };
+        result
+    }
+
+    async fn apply(&mut self) -> Result<String, ReloadError> {
         info!("Configuration reload triggered");
         let (sink, replan) = (self.sink.clone(), Arc::clone(&self.replan));
         match run_blocking(move || sink.reopen()).await {
@@ -54,12 +86,8 @@ impl Reloader {
             }
         }
         let Some(handle) = &self.handle else { return Ok(String::new()) };
-        let replan = run_blocking(move || {
-            let new = replan()?;
-            let told = check_certificates(&new, |e| Err(ConfigError::Tls(e)))?;
-            Ok::<_, ConfigError>((new, told))
-        });
-        let (new, told) = replan.await.map_err(refused)?;
+        let read = spawn_blocking(move || read(&replan)).await.map_err(refused)?;
+        let (new, told) = read.map_err(|e| refused_as(e.without_values(), &e))?;
         for w in new.warnings.iter().chain(&told) {
             warn!("{w}");
         }
@@ -128,11 +156,34 @@ impl Reloader {
     }
 }
 
+/// Reads the configuration and the certificates that it names. Also returns warnings about those.
+fn read(replan: &Replan) -> Result<(Plan, Vec<String>), ConfigError> {
+    let new = replan()?;
+    let told = check_certificates(&new, |e| Err(ConfigError::Tls(e)))?;
+    Ok((new, told))
+}
+
+/// What in the present files would end a reload or a start.
+fn obstacle(replan: &Replan) -> Option<ConfigError> {
+    let mistakes = match read(replan) {
+        Ok((plan, _)) => plan.agent.services.mistakes(),
+        Err(e) => return Some(e),
+    };
+    // An application may have registered that service.
+    let is_sure = |e: &LocalError| !matches!(e, LocalError::CheckOfNothing(..));
+    mistakes.into_iter().find(is_sure).map(ConfigError::Local)
+}
+
 /// Logs why a reload has changed nothing.
 fn refused(why: impl ToString) -> ReloadError {
+    refused_as(why.to_string(), &why)
+}
+
+/// The same for a reason that may have secrets.
+fn refused_as(shown: String, why: &impl ToString) -> ReloadError {
     let why = why.to_string();
     warn!(error = %why, "reload failed: {why} (the previous configuration stays in effect)");
-    ReloadError::Refused(why)
+    ReloadError::Refused { why, shown }
 }
 
 /// Runs blocking disk access on another thread, so that the event loop can continue.

@@ -214,8 +214,14 @@ pub(super) async fn run(
     warn_about_files(&plan);
     let (connections, warning) = files::raise_limit();
     warning.iter().for_each(|w| warn!("{w}"));
-    let mut reloader =
-        Reloader { replan, plan: plan.clone(), sink, handle: None, watches: Watches::default() };
+    let mut reloader = Reloader {
+        replan,
+        plan: plan.clone(),
+        sink,
+        handle: None,
+        watches: Watches::default(),
+        refusal: None,
+    };
     let mut is_removed = enrollment::is_removed(&plan);
     loop {
         if is_removed {
@@ -273,7 +279,7 @@ async fn run_once(
     let end = if let Some(request) = early {
         Ok(request)
     } else {
-        reloader.handle = Some(agent.handle().clone());
+        reloader.attach(agent.handle());
         reloader.watches.set(agent.handle(), &reloader.plan.watches);
         reloader.sink.flush();
         output::print(&banner(&agent.handle().info));

@@ -7,8 +7,9 @@ use std::{
     time::Duration,
 };
 
-use net_tokio::catalog::doctor::{Diagnosis, Finding, Severity, listed};
+use net_tokio::catalog::doctor::{Diagnosis, Examination, Finding, Severity, listed};
 use quorate_host::{fs, simulated::require_os};
+use regex::Regex;
 use store::access::revocations::host_tag;
 use tokio::{process::Command, time::timeout};
 
@@ -23,7 +24,7 @@ use crate::{
     config::{
         addr::Host,
         error::ConfigError,
-        layout::{CONFIG_DIR, DATA_DIR, HOST_TOKEN, REMOVED, read_own},
+        layout::{CONFIG_DIR, DATA_DIR, HOST_TOKEN, REMOVED, own_dir, read_own},
         validate::{Warning, validate},
     },
     output::{self, RunState},
@@ -45,7 +46,10 @@ pub(super) async fn examine(
 
 /// A finding in a line, and its repair in another one.
 pub(super) fn describe(f: &Finding) -> String {
-    let severity = if f.severity == Severity::Fault { "fault" } else { "advice" };
+    describe_as(if f.severity == Severity::Fault { "fault" } else { "advice" }, f)
+}
+
+fn describe_as(severity: &str, f: &Finding) -> String {
     let place =
         if f.nodes.is_empty() { String::new() } else { format!(" on {}", listed(&f.nodes)) };
     // The texts come from other members.
@@ -58,23 +62,53 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if !["pretty", "json"].contains(&format) {
         return p.wrong_usage(&format!("Unknown format: {format}"));
     }
-    let diagnosis = match examine(p, client, &[]).await {
-        Ok(diagnosis) => diagnosis,
-        Err(e) => Diagnosis { findings: vec![not_examined(p, e).await], ..Diagnosis::default() },
-    };
-    let Diagnosis { agents, answered, findings, .. } = &diagnosis;
-    let mut text: String = findings.iter().map(describe).collect();
-    if format == "json" {
-        text = format!("{:#}\n", serde_json::json!(diagnosis));
-    } else if *agents > 0 {
-        let verdict = if findings.is_empty() { " Nothing found." } else { "" };
-        text += &format!("Examined {answered} of {agents} agents.{verdict}\n");
+    let is_elsewhere = p.given("datacenter").is_some();
+    if is_elsewhere && p.is_on("local") {
+        return p.wrong_usage("-local examines the host of the agent, so it takes no -datacenter");
     }
+    // Root on a client has only the host's token, which may not examine other hosts.
+    let has_host_token =
+        || read_own(&own_dir().join(HOST_TOKEN)).is_ok_and(|t| t == client.token());
+    let is_local = p.switch("local").unwrap_or_else(|| !is_elsewhere && has_host_token());
+    let path = p.with_query("/v1/quorate/doctor", &[("local", is_local.then_some("1"))]);
+    let examined = match client.get_raw(&path).await {
+        Ok(examined) => examined,
+        Err(e) => {
+            let findings = vec![not_examined(p, e).await];
+            let diagnosis = Diagnosis { findings, ..Diagnosis::default() };
+            Examination { diagnosis, ..Examination::default() }
+        }
+    };
+    let findings = &examined.diagnosis.findings;
+    let text = match format {
+        "json" => format!("{:#}\n", serde_json::json!(examined)),
+        _ => summary(&examined),
+    };
     let printed = Ok(output::print(&text));
     match findings.iter().map(|f| f.severity).min() {
         None => printed,
         Some(Severity::Fault) => Ok(ExitCode::FAILURE),
         Some(Severity::Advice) => Ok(ExitCode::from(EXIT_ADVICE)),
+    }
+}
+
+fn summary(examined: &Examination) -> String {
+    let Examination { diagnosis, is_local, reminders } = examined;
+    let Diagnosis { node, agents, answered, findings, .. } = diagnosis;
+    let later = reminders.iter().map(|f| describe_as("reminder", f));
+    let text: String = findings.iter().map(describe).chain(later).collect();
+    let verdict = match (&findings[..], &reminders[..]) {
+        ([], []) => " Nothing found.",
+        ([], _) => " Nothing else found.",
+        _ => "",
+    };
+    match agents {
+        0 => text,
+        _ if *is_local => {
+            let rest = "For all hosts, run 'quorate doctor' on a server.";
+            format!("{text}Examined only {node}.{verdict} {rest}\n")
+        }
+        _ => format!("{text}Examined {answered} of {agents} agents.{verdict}\n"),
     }
 }
 
@@ -117,21 +151,21 @@ async fn not_examined(p: &Parsed, e: HttpError) -> Finding {
 async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Finding {
     let start = "run 'systemctl start quorate'";
     let down = |cause: String, fix: String| Finding::fault("agent-down", cause, fix);
-    let correct = format!("correct that, and {start}");
     // Another user may not read the files.
     let is_packaged = dir.is_none() && is_local && fs::read_dir(CONFIG_DIR).is_ok();
     if is_packaged && is_removed() {
         let fix = "run 'quorate join' here with a new invitation, or stop the agent";
         return down("this host was removed or replaced, so its agent waits".into(), fix.into());
     }
-    if is_packaged && let Some(why) = last_exit().await {
-        return down(format!("the agent has exited: {why}"), correct);
+    let journal = if is_packaged { journal().await } else { None };
+    if let Some(finding) = journal.as_deref().and_then(last_run) {
+        return finding;
     }
     let dir = dir.or(is_packaged.then_some(CONFIG_DIR));
     let obstacle = match dir.map(|dir| validate(&[dir], None, &Host::current())) {
         // This user may not be the agent's.
         Some(Err(ConfigError::Read { cause, .. })) if cause.kind() == PermissionDenied => None,
-        Some(Err(e)) => Some(e.to_string()),
+        Some(Err(e)) => Some(e.without_values()),
         Some(Ok(warnings)) => warnings.into_iter().find_map(|warning| match warning {
             Warning::Obstacle(why) => Some(why),
             Warning::Other(_) => None,
@@ -139,7 +173,10 @@ async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Find
         None => None,
     };
     match obstacle {
-        Some(why) => down(format!("no agent answers, and its configuration fails: {why}"), correct),
+        Some(why) => down(
+            format!("no agent answers, and its configuration fails: {why}"),
+            format!("correct that, and {start}; 'quorate validate DIR' has the details"),
+        ),
         None => down(refusal, format!("{start}; 'journalctl -u quorate' shows why it stopped")),
     }
 }
@@ -151,13 +188,67 @@ fn is_removed() -> bool {
     tag.is_some() && tag == read(DATA_DIR, REMOVED)
 }
 
-/// The error with which the last run of the service has ended.
-async fn last_exit() -> Option<String> {
+/// The last lines of the packaged service.
+async fn journal() -> Option<String> {
     require_os().ok()?;
     let mut command = Command::new("journalctl");
     command.args(["-u", "quorate", "-n", "30", "-o", "cat"]).stdin(Stdio::null());
     let output = timeout(JOURNAL_TIMEOUT, command.kill_on_drop(true).output()).await.ok()?.ok()?;
-    let log = String::from_utf8_lossy(&output.stdout);
-    let RunState::Down(why) = log.lines().rev().find_map(RunState::decode)? else { return None };
-    Some(why.to_owned())
+    Some(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Why the last run in a journal has ended, or does not answer yet.
+fn last_run(journal: &str) -> Option<Finding> {
+    let (cause, fix) = match journal.lines().rev().find_map(RunState::decode)? {
+        RunState::Running => return None,
+        RunState::Enrolling(why) => {
+            let cause = format!("the agent has started, but is not enrolled yet: {why}");
+            let fix =
+                "correct that; the agent tries again by itself, and needs a server's port 8300";
+            return Some(Finding::fault("not-enrolled", cause, fix));
+        }
+        RunState::Down(why) => (
+            format!("the agent has exited: {}", without_values(why)?),
+            "correct that, and run 'systemctl start quorate'; 'journalctl -u quorate' has more",
+        ),
+    };
+    Some(Finding::fault("agent-down", cause, fix))
+}
+
+/// [`ConfigError::without_values`] for an error of which only the text is left.
+fn without_values(why: &str) -> Option<String> {
+    let place = Regex::new(r"[^\s(]+: line \d+, column \d+").ok()?;
+    let of_flag = Regex::new(r"(?i)((secret|token|password)\w*=)[^\s']+").ok()?;
+    Some(match place.find(why) {
+        Some(place) => format!("its configuration is not valid at {}", place.as_str()),
+        None => of_flag.replace_all(why, "$1...").into_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_journal_gives_the_state_of_the_last_run_without_secrets() {
+        let waiting = RunState::Enrolling("no server").encode();
+        assert_eq!(waiting, "==> not enrolled yet: no server");
+        for (journal, want) in [
+            ("==> full\n==> Quorate agent running!\n==> Log lines follow:\nline", ""),
+            ("==> Log lines follow:\n==> full\nStopped.", "agent-down the agent has exited: full"),
+            (&format!("==> full\n{waiting}"), "not-enrolled the agent has started"),
+            (&format!("{waiting}\n==> exiting"), "agent-down the agent has exited: exiting"),
+            (
+                "==> node_id 'hush' is no UUID (/a.hcl: line 2, column 1)",
+                "at /a.hcl: line 2, column 1",
+            ),
+            ("==> /a.hcl: line 3, column 9: unknown key 'hush'", "at /a.hcl: line 3, column 9"),
+            ("==> retry_join: 'provider=x secret_key=hush' is not", "secret_key=...' is not"),
+        ] {
+            let found = last_run(journal).map(|f| format!("{} {}", f.id, f.cause));
+            let found = found.unwrap_or_default();
+            assert!(found.contains(want) && found.is_empty() == want.is_empty(), "{found}");
+            assert!(!found.contains("hush"), "{found}");
+        }
+    }
 }

@@ -164,6 +164,24 @@ pub(crate) enum ConfigError {
 }
 
 impl ConfigError {
+    /// The message for `doctor`, whose output people pass on. It has the place, and no text from
+    /// there: a mistake can make a secret look like any value, or like a key.
+    pub(crate) fn without_values(&self) -> String {
+        match self {
+            Self::Skipped { cause, .. } => cause.without_values(),
+            Self::Placed { cause, place } => format!("{place}: {}", cause.without_values()),
+            Self::Syntax { place, .. } => format!("{place}: the text is not valid"),
+            Self::Type { place, expected, .. } => format!("{place}: the value must be {expected}"),
+            Self::UnknownKey { place, near, .. } => format!("{place}: unknown key{}", hint(*near)),
+            Self::Definition { place, .. } => format!("{place}: the definition is not valid"),
+            Self::Flag { name, expected, .. } => format!("-{name} is not {expected}"),
+            Self::ExtraArguments(_) => "the command has unexpected arguments".into(),
+            Self::Value { key, allowed, .. } => format!("{key} is not valid; use {allowed}"),
+            Self::Addr { .. } | Self::AdvertiseAny { .. } | Self::Range { .. } => self.to_string(),
+            _ => self.key().map_or_else(|| self.to_string(), |key| format!("{key} is not valid")),
+        }
+    }
+
     /// The setting whose value is wrong, if it is a single one.
     pub(super) const fn key(&self) -> Option<&'static str> {
         Some(match self {

@@ -18,6 +18,8 @@ use quorate_host::{
 /// The directories of the packages.
 pub(crate) const CONFIG_DIR: &str = quorate_host::fs::CONFIG_DIR;
 pub(crate) const DATA_DIR: &str = quorate_host::fs::DATA_DIR;
+/// The packages run the agent and the proxy as this user.
+pub(crate) const AGENT_USER: &str = "quorate";
 /// Names another directory than [`CONFIG_DIR`].
 pub(crate) const DIR_VARIABLE: &str = "QUORATE_CONFIG_DIR";
 

@@ -66,6 +66,8 @@ pub(crate) struct Plan {
     pub(crate) service_tokens: Vec<Secret>,
     /// The invitation in the settings, and its file. They are read at startup.
     invitation: (Option<Secret>, Option<PathBuf>),
+    /// The files and directories that were read.
+    pub(crate) paths: Vec<Given>,
     /// Files and directories whose changes lead to a reload. `None`: it has to be asked for.
     pub(crate) followed: Option<Vec<Given>>,
     /// The values of settings that need a restart, with their keys.
@@ -154,6 +156,7 @@ impl Plan {
             watches: if s.disable_watches { Vec::new() } else { s.watches },
             service_tokens: s.service_tokens,
             invitation: (s.invitation, s.invitation_file),
+            paths: s.paths.clone(),
             followed: s.reloads_itself.then_some(s.paths),
             late,
             warnings: cx.warnings,

@@ -1,25 +1,31 @@
 //! `quorate validate`: finds what would end the start of an agent, without starting one.
 
 use std::{
+    collections::BTreeSet,
     io,
     net::IpAddr,
     path::{Path, PathBuf},
 };
 
 use net_tokio::{certificates::tls::TlsError, services::LocalError};
-use quorate_host::{fs, net::check_local};
+use quorate_host::{
+    fs,
+    net::check_local,
+    user::{self, User},
+};
 
 use super::{
     addr::{AddrError, Host},
     error::ConfigError,
     files::Format,
+    layout::{AGENT_USER, CONFIG_DIR},
     plan::{Mode, Plan},
     settings::{Settings, Watch},
 };
 
 /// A problem of a valid configuration.
 pub(crate) enum Warning {
-    /// No user can start an agent with it on this host.
+    /// The agent cannot start with it on this host.
     Obstacle(String),
     Other(String),
 }
@@ -65,6 +71,7 @@ pub(crate) fn validate(
         e => Err(ConfigError::Tls(e)),
     })?;
     let mut warnings = Vec::from_iter(warnings.into_iter().chain(told).map(Warning::Other));
+    warnings.extend(unreadable(&plan, format.is_some_and(|format| !format.is_empty())));
     match addresses {
         Some(e) => {
             warnings.push(Warning::Obstacle(format!("an agent cannot start on this host: {e}")))
@@ -157,6 +164,46 @@ fn obstacles(plan: &Plan) -> Vec<Warning> {
         }
     }
     found
+}
+
+/// The user of the agent, if root asks and it is another one: the owner of the data directory, or
+/// before the first start that of the packages.
+fn agent_user(plan: &Plan) -> Option<User> {
+    let is_packaged = plan.paths.iter().any(|given| given.path.starts_with(CONFIG_DIR));
+    let owner = plan.agent.data_dir.as_ref().and_then(|dir| fs::owner(dir).ok());
+    let packaged = || user::find(AGENT_USER).filter(|_| is_packaged);
+    let found = owner.map(|(id, group)| User { id, group }).or_else(packaged);
+    found.filter(|found| found.id != 0 && user::is_privileged())
+}
+
+/// The files that root has just read, and the agent cannot. `has_any_name`: their names do not
+/// matter.
+fn unreadable(plan: &Plan, has_any_name: bool) -> Vec<Warning> {
+    let Some(agent) = agent_user(plan) else { return Vec::new() };
+    let (mut paths, tls) = (BTreeSet::new(), &plan.agent.tls);
+    let mut add = |path: &PathBuf, has_any_name: bool| {
+        let counts = |file: &PathBuf| has_any_name || Format::of_file(file).is_some();
+        let inside = fs::read_dir(path).unwrap_or_default().into_iter();
+        let files = inside.chain([path.clone()]).filter(|file| fs::is_file(file) && counts(file));
+        paths.extend(files.chain(fs::is_dir(path).then(|| path.clone())));
+    };
+    plan.paths.iter().for_each(|given| add(&given.path, has_any_name));
+    for tls in [&tls.https, &tls.grpc, &tls.servers] {
+        let cas = tls.ca_file.as_ref().or(tls.ca_path.as_ref());
+        let all = cas.into_iter().chain(&tls.cert_file).chain(&tls.key_file);
+        all.for_each(|path| add(path, true));
+    }
+    let closed: BTreeSet<_> = paths.iter().filter_map(|p| user::closed_to(agent, p)).collect();
+    let name = user::name_of(agent.id).unwrap_or_else(|| agent.id.to_string());
+    let group = user::find(&name).map_or(agent.group, |account| account.group);
+    let warning = |path: &PathBuf| {
+        Warning::Obstacle(format!(
+            "the agent's user {name} cannot read {}, so a reload or a start will fail; run 'chgrp \
+             {group} {path:?} && chmod g+rX {path:?}'",
+            path.display()
+        ))
+    };
+    closed.iter().map(warning).collect()
 }
 
 /// The path, or the directory in which it would be created, if this user cannot write to it.

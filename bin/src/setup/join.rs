@@ -32,7 +32,7 @@ use crate::{
         },
         settings::Settings,
     },
-    output::print,
+    output::{RunState, print},
     text::printable,
 };
 
@@ -321,8 +321,8 @@ pub(crate) async fn enroll_agent(settings: Settings, invitation: &Invitation) ->
             done => return done.map(drop),
         };
         if reported.replace(e.clone()).as_ref() != Some(&e) {
-            let why = printable(&e.to_string(), &[]).into_owned();
-            let _ = process::write_stderr(&format!("==> not enrolled yet: {why} (trying again)\n"));
+            let why = format!("{} (trying again)", printable(&e.to_string(), &[]));
+            let _ = process::write_stderr(&(RunState::Enrolling(&why).encode() + "\n"));
         }
         let jitter = random::u64().unwrap_or(0) % RETRY_BACKOFF_MS;
         sleep(Duration::from_millis(RETRY_BACKOFF_MS + jitter)).await;

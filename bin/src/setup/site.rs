@@ -21,14 +21,12 @@ use crate::{
     config::{
         addr::Host,
         error::ConfigError,
-        layout::{self, CA, CREDENTIALS, HOST_TOKEN, SERVERS, SETTINGS},
+        layout::{self, AGENT_USER, CA, CREDENTIALS, HOST_TOKEN, SERVERS, SETTINGS},
         plan::{Mode, Plan},
         settings::Settings,
     },
 };
 
-/// The packages run the agent and the proxy as this user.
-const AGENT_USER: &str = "quorate";
 /// Flags that become settings.
 const FLAGS: [(&str, &str); 5] = [
     ("node", "node_name"),

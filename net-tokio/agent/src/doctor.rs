@@ -1,12 +1,14 @@
 //! Collects the reports of all agents, from which [`quorate_catalog::doctor`] computes findings.
-//! It needs no server, and does nothing until somebody asks.
+//! It needs no server, and sends nothing until somebody asks.
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `arrival` notices that the catalog does not arrive.
 //! - `facts` reads the state of this agent, and `ports` tests those of other hosts.
 //! - `wire` has the connections and their messages.
 //! - `latest` shares results between callers.
 
+mod arrival;
 mod facts;
 mod latest;
 mod ports;
@@ -87,10 +89,11 @@ impl Doctor {
         });
         let lan = Arc::clone(&doctor).serve(doctor.dialer.clone());
         let wan = doctor.wan.clone().map(|dialer| Arc::clone(&doctor).serve(dialer));
+        let arrival = arrival::watch(doctor.dialer.handle.clone());
         let serve = async move {
             match wan {
-                Some(wan) => _ = tokio::join!(biased; lan, wan),
-                None => lan.await,
+                Some(wan) => _ = tokio::join!(biased; lan, wan, arrival),
+                None => _ = tokio::join!(biased; lan, arrival),
             }
         };
         (doctor, Box::pin(serve))

@@ -7,16 +7,19 @@ use std::{
     io,
     num::NonZeroUsize,
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use quorate_catalog::{
-    doctor::report::{Notice, NoticeKind},
+    doctor::report::{
+        Notice, NoticeKind,
+        subject::{FIRST_DAY, SNAPSHOTS_LOCAL},
+    },
     record::CheckStatus,
     view::external,
 };
 use quorate_core::ClusterId;
-use quorate_host::{clock, thread::spawn_blocking};
+use quorate_host::{clock, fs, thread::spawn_blocking};
 use store::{
     archive::{ArchiveError, Extras},
     state::{Servers, State},
@@ -37,6 +40,8 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(60);
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The command may run for an interval, but at least for this long.
 const MIN_COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
+/// For this long, a new server need not copy its snapshots elsewhere.
+const SETUP_TIME: Duration = Duration::from_hours(24);
 
 /// The settings in `snapshots`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,6 +125,30 @@ pub async fn run(handle: AgentHandle, config: SnapshotConfig, dir: PathBuf) {
             }
         }
     }
+}
+
+/// Tells `quorate doctor` if the snapshots stay on the disk of the data, until it is dropped.
+#[doc(hidden)]
+pub async fn note_if_local(handle: AgentHandle, config: SnapshotConfig, data_dir: PathBuf) {
+    let dir = config.directory(Some(&data_dir));
+    let Some(dir) = dir.filter(|_| config.command.is_empty()) else { return };
+    let look = spawn_blocking(move || {
+        // A file system of another size is another one, and may be on another host.
+        let size =
+            |dir: &Path| dir.ancestors().find_map(|dir| Some(fs::disk_space(dir).ok()?.total));
+        let created = fs::metadata(data_dir.join("node-id")).ok().and_then(|file| file.modified);
+        let created = created.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let age = created.and_then(|time| clock::since_epoch().checked_sub(time));
+        (size(&dir) == size(&data_dir)).then(|| age.unwrap_or_default())
+    });
+    let Ok(Some(age)) = look.await else { return };
+    let hold = |detail| handle.history().notices.hold(Notice::about(SNAPSHOTS_LOCAL, detail));
+    if let Some(rest) = SETUP_TIME.checked_sub(age) {
+        let _new = hold(FIRST_DAY);
+        sleep(rest).await;
+    }
+    let _old = hold("");
+    std::future::pending().await
 }
 
 struct Schedule<'a> {

@@ -4,7 +4,7 @@
 //!
 //! A module uses only those below it in this list:
 //!
-//! - `network`, `hosts`, `servers` and `services` have the rules.
+//! - `network`, `hosts`, `servers`, `services` and `setup` have the rules.
 //! - `records` compares the records of enrolled hosts with the members and voters.
 //! - `finding` is their result.
 //! - [`report`] is their input.
@@ -16,14 +16,16 @@ mod records;
 pub mod report;
 mod servers;
 mod services;
+mod setup;
 
 use std::collections::BTreeMap;
 
 use store::manage::ops::HostSummary;
 
-pub use finding::{CHECK_FAILING, DNS_DENIED, Diagnosis, Finding, Severity, listed};
+pub use finding::{CHECK_FAILING, DNS_DENIED, Diagnosis, Examination, Finding, Severity, listed};
 pub use records::{HOST_TOKEN, SERVICE_WITHHELD};
 use report::{Survey, is_expected};
+pub use setup::reminders;
 
 /// All findings that the caller may read, faults first. Equal ones of several nodes become one.
 pub fn diagnose(survey: &Survey, may_read: &dyn Fn(&Finding) -> bool) -> Diagnosis {
@@ -48,6 +50,7 @@ pub fn diagnose_hosts(
         enrolled.inspect(|hosts| records::examine(survey, hosts, &mut found));
     }
     hosts::configuration(survey, &mut found);
+    setup::examine(survey, &mut found);
     let mut merged = BTreeMap::<_, Finding>::new();
     for one in found.into_iter().filter(may_read) {
         let key = (one.severity, one.id.clone(), one.cause.clone(), one.fix.clone());

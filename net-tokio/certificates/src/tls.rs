@@ -251,6 +251,14 @@ impl Certificates {
         self.loaded.load().files.expires.as_ref().map(|e| e.at.saturating_sub(now()))
     }
 
+    /// The file of the certificate, if its validity has not begun by the clock of this host.
+    #[doc(hidden)]
+    pub fn not_valid_yet(&self) -> Option<PathBuf> {
+        let loaded = self.loaded.load();
+        let (begin, _) = files::validity(loaded.files.own.as_ref()?.cert.first()?)?;
+        loaded.files.expires.as_ref().filter(|_| begin > now()).map(|own| own.file.clone())
+    }
+
     /// A line if the certificate expires soon.
     pub fn warning(&self) -> Option<String> {
         self.loaded.load().warning(now()).map(|(_, line)| line)

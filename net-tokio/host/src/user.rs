@@ -1,5 +1,7 @@
 //! Users and groups. No lookup finds any on a simulated host, or on Windows, which has no IDs.
 
+use std::path::{Path, PathBuf};
+
 use crate::{simulated::require_os, sys};
 pub use crate::{
     sys::{ELEVATION_ADVICE, chown_command, is_privileged, own_id, own_label},
@@ -19,4 +21,11 @@ pub fn group_id(name: &str) -> Option<u32> {
 /// The name of the user with an ID.
 pub fn name_of(id: u32) -> Option<String> {
     require_os().ok().and_then(|()| sys::user_name(id))
+}
+
+/// The file, or the directory above it, whose mode keeps a user from reading a path. `None`: there
+/// is none, or that is not known.
+#[doc(hidden)]
+pub fn closed_to(user: User, path: &Path) -> Option<PathBuf> {
+    require_os().ok().and_then(|()| sys::closed_to(user, path))
 }

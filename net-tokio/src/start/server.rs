@@ -71,8 +71,10 @@ pub(super) fn start_tasks(handle: &AgentHandle, config: &AgentConfig) -> Vec<Tas
     let follow = Task::start(external::follow(handle.clone()));
     let wanted = config.server.snapshots.clone();
     let dir = wanted.directory(config.data_dir.as_deref());
+    let note = |dir| Task::start(snapshots::note_if_local(handle.clone(), wanted.clone(), dir));
+    let note = config.data_dir.clone().map(note);
     let save = dir.map(|dir| Task::start(snapshots::run(handle.clone(), wanted, dir)));
-    save.into_iter().chain([follow]).collect()
+    save.into_iter().chain(note).chain([follow]).collect()
 }
 
 /// Answers clients of other datacenters.

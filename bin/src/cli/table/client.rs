@@ -166,11 +166,14 @@ const HISTORY: &[Flag] = &[
     one("node", "name", "Show only the changes on this node."),
 ];
 
-const DOCTOR: &[Flag] = &[one(
-    "config-dir",
-    "path",
-    "Configuration to check if no agent runs. Default /etc/quorate.d.",
-)];
+const DOCTOR: &[Flag] = &[
+    one("config-dir", "path", "Configuration to check if no agent runs. Default /etc/quorate.d."),
+    switch(
+        "local",
+        "Examine only this host, which needs no operator's token. Default: true with the token of \
+         an enrolled host.",
+    ),
+];
 
 const WHY: &[Flag] = &[one(
     "at",

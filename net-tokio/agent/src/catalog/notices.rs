@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt,
     sync::{Arc, Mutex, MutexGuard, Weak},
     time::Duration,
 };
@@ -23,6 +24,24 @@ pub struct Notices(Mutex<CurrentNotices>);
 struct CurrentNotices {
     events: BTreeMap<Notice, Instant>,
     held: Vec<Weak<Notice>>,
+    inspection: Option<Inspection>,
+}
+
+/// Looks at something outside of the agent when `doctor` asks.
+#[derive(Clone)]
+pub(crate) struct Inspection(Arc<Mutex<dyn Fn() -> Option<Notice> + Send>>);
+
+impl Inspection {
+    /// It blocks. While one run hangs, others find nothing, and take no more threads.
+    pub(crate) fn run(&self) -> Option<Notice> {
+        (self.0.try_lock().ok()?)()
+    }
+}
+
+impl fmt::Debug for Inspection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Inspection")
+    }
 }
 
 impl Notices {
@@ -39,6 +58,16 @@ impl Notices {
         let notice = Arc::new(notice);
         self.current().held.push(Arc::downgrade(&notice));
         notice
+    }
+
+    /// Lets each report ask a function whether the configuration is valid. It may block.
+    #[doc(hidden)]
+    pub fn inspect_with(&self, look: impl Fn() -> Option<Notice> + Send + 'static) {
+        self.0.locked().inspection = Some(Inspection(Arc::new(Mutex::new(look))));
+    }
+
+    pub(crate) fn inspection(&self) -> Option<Inspection> {
+        self.0.locked().inspection.clone()
     }
 
     /// Notes an event, which expires.

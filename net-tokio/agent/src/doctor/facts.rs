@@ -1,20 +1,33 @@
 //! Reads the state of this agent for its report.
 
-use std::{net::Ipv4Addr, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::Ipv4Addr, path::PathBuf, sync::Arc, time::Duration};
 
 use quorate_catalog::{
-    doctor::report::{Notice, NoticeKind, Report, Snapshots, shortened},
+    doctor::report::{
+        Notice, NoticeKind, Report, Snapshots, shortened,
+        subject::{CERTIFICATE_EARLY, CONFIG_INVALID, USER_UNKNOWN},
+    },
     record::HOST_PROXY,
     view::{SERVER_SERVICE, ServiceListing},
 };
 use quorate_certificates::tls::Certificates;
-use quorate_host::{fs, net::lookup_host, thread::spawn_blocking};
+use quorate_host::{
+    fs,
+    net::lookup_host,
+    process::user_id,
+    simulated::require_os,
+    system::{Feature, lacks},
+    thread::spawn_blocking,
+};
 use store::access::{Access, Kind, Who};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::wire::OPEN_TIMEOUT;
 use crate::{
-    catalog::history::now, handle::AgentHandle, pool::gossip::TestSockets, rpc::keys::ServerTls,
+    catalog::history::now,
+    handle::AgentHandle,
+    pool::{discover::without_output, gossip::TestSockets},
+    rpc::keys::ServerTls,
 };
 
 /// What the doctor needs of an agent's configuration.
@@ -35,9 +48,16 @@ pub struct DoctorConfig {
 /// The settings, and the parts of the report that take time, except for tests of ports.
 pub(super) async fn measure(handle: &AgentHandle, config: &DoctorConfig) -> Report {
     let disk = disk(config.data_dir.clone());
-    let (disk, lag, unresolved_domain) =
-        tokio::join!(biased; disk, lag(handle), unresolved_domain(handle));
-    Report { disk, lag: lag.unwrap_or(0), unresolved_domain, ..config.settings.clone() }
+    let (disk, lag, unresolved_domain, invalid, mut notices) = tokio::join!(
+        biased;
+        disk,
+        lag(handle),
+        unresolved_domain(handle),
+        invalid_configuration(handle),
+        unknown_users(handle)
+    );
+    notices.extend(invalid);
+    Report { disk, lag: lag.unwrap_or(0), unresolved_domain, notices, ..config.settings.clone() }
 }
 
 /// Adds what the agent has in memory.
@@ -49,6 +69,13 @@ pub(super) fn read(
 ) -> Report {
     let (gate, keys, history) = (handle.access(), handle.store().keys(), handle.history());
     let mut notices = history.notices.all();
+    // `measured` may be an earlier report.
+    let is_measured = |n: &&Notice| {
+        n.kind == NoticeKind::Unknown && [CONFIG_INVALID, USER_UNKNOWN].contains(&&*n.subject)
+    };
+    notices.extend(measured.notices.iter().filter(is_measured).cloned());
+    let early = config.certificates.iter().filter_map(|tls| tls.not_valid_yet());
+    notices.extend(early.map(|file| Notice::about(CERTIFICATE_EARLY, &file.to_string_lossy())));
     for (service, found) in history.expiring() {
         notices.insert(Notice::new(NoticeKind::CertificateUnrenewed, &service, &found.why));
     }
@@ -66,7 +93,7 @@ pub(super) fn read(
     let anonymous = gate.somebody(&store::access::Caller::Anybody);
     Report {
         notices: notices.into_iter().collect(),
-        join_error: history.cut_off().map(|(_, why)| shortened(&why)),
+        join_error: history.cut_off().map(|(_, why)| shortened(without_output(&why))),
         snapshots,
         is_enrolled: handle.store().is_enrolled(),
         lacks_gossip_key: keys.get().is_none(),
@@ -91,6 +118,36 @@ async fn unresolved_domain(handle: &AgentHandle) -> Option<String> {
     let found = timeout(OPEN_TIMEOUT, lookup_host(&name, 0)).await;
     let works = matches!(found, Ok(Ok(all)) if all.iter().any(|addr| addr.ip() == ip));
     (!works).then(|| domain.to_owned())
+}
+
+async fn invalid_configuration(handle: &AgentHandle) -> Option<Notice> {
+    let inspection = handle.history().notices.inspection()?;
+    timeout(OPEN_TIMEOUT, spawn_blocking(move || inspection.run())).await.ok()?.ok()?
+}
+
+/// The services whose `connect.user` this host does not have.
+async fn unknown_users(handle: &AgentHandle) -> Vec<Notice> {
+    // Such a host has no users to look up.
+    if require_os().is_err() || lacks(Feature::Proxy).is_some() {
+        return Vec::new();
+    }
+    let mut named = BTreeSet::new();
+    for service in handle.local().registry().services().values() {
+        let connect = service.record.extra("Connect").unwrap_or_default();
+        let user = connect["User"].as_str().filter(|u| !u.is_empty() && u.parse::<u32>().is_err());
+        named.extend(user.map(|user| (user.to_owned(), service.record.name.clone())));
+    }
+    if named.is_empty() {
+        return Vec::new();
+    }
+    let look_up = spawn_blocking(move || {
+        let unknown = named.iter().filter(|(user, _)| user_id(user).is_none());
+        let notice = |(user, service): &(String, String)| {
+            Notice::about(USER_UNKNOWN, &format!("{user:.64}\n{service}"))
+        };
+        unknown.map(notice).collect()
+    });
+    timeout(OPEN_TIMEOUT, look_up).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 async fn disk(dir: Option<PathBuf>) -> Option<(u64, u64)> {

@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 
 use crate::pool::address::{AddressError, JoinAddr, parse_join_addr};
 
-pub(crate) use error::DiscoverError;
+pub(crate) use error::{DiscoverError, without_output};
 pub use rendezvous::{DEFAULT_PORT as DEFAULT_RENDEZVOUS_PORT, MeetingPoint};
 
 /// What an agent tells those that it asks for others.

@@ -10,6 +10,7 @@ use crate::view::Member;
 pub const CHECK_FAILING: &str = "check-failing";
 /// The ID of services that ACLs hide from DNS.
 pub const DNS_DENIED: &str = "dns-denied";
+pub(super) const CLOCK_SKEW: &str = "clock-skew";
 /// Most names in a sentence.
 const MAX_LISTED: usize = 5;
 
@@ -88,6 +89,22 @@ pub struct Diagnosis {
     pub is_partial: bool,
     /// Faults come first.
     pub findings: Vec<Finding>,
+}
+
+/// The answer of `/v1/quorate/doctor`.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Examination {
+    /// The findings.
+    #[serde(flatten)]
+    pub diagnosis: Diagnosis,
+    /// Whether they are only those that concern the agent that was asked.
+    #[serde(default, rename = "Local")]
+    pub is_local: bool,
+    /// Advice that does not count yet, because the cluster is new.
+    #[serde(default)]
+    pub reminders: Vec<Finding>,
 }
 
 /// Whether a fault of this node is among the findings.

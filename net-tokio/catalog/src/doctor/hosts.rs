@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::BUILD_TAG;
 
 use super::{
-    finding::{Finding, blames},
-    report::{NoticeKind, Report, Response, Survey, is_networked},
+    finding::{CLOCK_SKEW, Finding, blames},
+    report::{NoticeKind, Report, Response, Survey, is_networked, subject::CERTIFICATE_EARLY},
 };
 use crate::view::{Member, Status};
 
@@ -42,6 +42,15 @@ pub(super) fn causes(survey: &Survey, found: &mut Vec<Finding>) {
         }));
     }
     clocks(survey, found);
+    for (m, report) in survey.reports() {
+        let Some(file) = report.details(CERTIFICATE_EARLY).next() else { continue };
+        if !found.iter().any(|f| f.id == CLOCK_SKEW && f.nodes.contains(m.record.name.as_str())) {
+            let cause = format!("its certificate is not valid yet: {file}");
+            let fix = "correct the clock of the host that has made it, and replace the file; \
+                       with auto_encrypt, the agent gets a new one by itself";
+            found.push(Finding::fault(CERTIFICATE_EARLY, cause, fix).on(m));
+        }
+    }
 }
 
 fn clocks(survey: &Survey, found: &mut Vec<Finding>) {
@@ -61,7 +70,7 @@ fn clocks(survey: &Survey, found: &mut Vec<Finding>) {
         if ms > MAX_SKEW_MS {
             let seconds = ms.saturating_add(500) / 1000;
             let cause = format!("its clock is {seconds} s {side} the other hosts");
-            found.push(Finding::fault("clock-skew", cause, "timedatectl set-ntp true").on(m));
+            found.push(Finding::fault(CLOCK_SKEW, cause, "timedatectl set-ntp true").on(m));
         }
     }
 }

@@ -7,9 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::NodeId;
 
 use super::{
-    finding::{Finding, blames, listed},
+    finding::{CLOCK_SKEW, Finding, blames, listed},
     records::removal,
-    report::{NoticeKind, Port, PortTest, Reach, Response, Survey},
+    report::{
+        NoticeKind, Port, PortTest, Reach, Report, Response, Survey,
+        subject::{CATALOG_MISSING, CERTIFICATE_EARLY},
+    },
 };
 use crate::view::{Member, Status};
 
@@ -38,11 +41,20 @@ pub(super) fn isolation(survey: &Survey) -> Option<Finding> {
         let names = listed(others.iter().map(|(m, _)| &m.record.name));
         let fix = "check the network and the firewall of this host first: ip address; ip route";
         Finding::fault("isolated", format!("it reaches no other host ({names})"), fix)
-    } else {
-        let is_unexplained = count(Reach::Unreachable) + count(Reach::Refused) == 0;
-        let why = report.join_error.as_ref().filter(|_| is_unexplained)?;
-        let fix = "correct that, retry_join or the firewall; then run 'quorate join ADDRESS'";
+    } else if count(Reach::Unreachable) + count(Reach::Refused) > 0 {
+        return None;
+    } else if let Some(why) = &report.join_error {
+        let fix = match report.is_enrolled {
+            true => "correct that or the firewall, or run 'quorate join' with a new invitation",
+            false => "correct that, retry_join or the firewall; then run 'quorate join ADDRESS'",
+        };
         Finding::fault("join-failed", format!("it cannot join its cluster: {why}"), fix)
+    } else if others.len() > 1 && count(Reach::Rejected) == others.len() {
+        let cause = "all other agents refuse it: it has another gossip key or datacenter";
+        let fix = if report.is_enrolled { FETCH_KEY } else { SET_KEY };
+        Finding::fault("gossip-key-mismatch", cause, fix)
+    } else {
+        return None;
     };
     Some(finding.on(own).observable())
 }
@@ -60,6 +72,9 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     // Hosts whose own link is bad, which explains the tests that they have made.
     let mut bad_links = BTreeSet::new();
     let mut unexplained = Vec::new();
+    // What keeps the catalog from the asker keeps large reports from it, too.
+    let mut own = survey.reports().filter(|(m, _)| m.record.id == survey.view.local_id);
+    let lacks_catalog = own.any(|(_, report)| report.notes(CATALOG_MISSING));
     for (m, response) in survey.agents() {
         let tests = inbound.remove(&m.record.id).unwrap_or_default();
         let link = bad_link(&tests);
@@ -69,6 +84,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
         }
         match response {
             _ if link.is_some_and(|test| test.reach == Reach::Lossy) => {}
+            Response::Missing(Reach::Unknown) if lacks_catalog => {}
             // Anybody can cause such a notice, so it only explains why a member refuses.
             Response::Missing(Reach::Rejected) if other_keys.contains(&m.address()) => {
                 let cause = "the agent at its address has another gossip key, or none";
@@ -159,8 +175,19 @@ fn ports(
     found: &mut Vec<Finding>,
 ) {
     let mut by_source = BTreeMap::new();
-    let expired = survey.reports().filter(|(_, r)| matches!(r.certificate, Some((0, _))));
-    let expired: BTreeSet<_> = expired.map(|(m, _)| m.record.id).collect();
+    let is_invalid = |m: &Member, r: &Report| {
+        let is_skewed =
+            |f: &Finding| f.id == CLOCK_SKEW && f.nodes.contains(m.record.name.as_str());
+        matches!(r.certificate, Some((0, _)))
+            || r.notes(CERTIFICATE_EARLY)
+            || found.iter().any(is_skewed)
+    };
+    // Hosts whose certificate or clock explains a failed handshake.
+    let invalid = survey.reports().filter(|(m, report)| is_invalid(m, report));
+    let invalid: BTreeSet<_> = invalid.map(|(m, _)| m.record.id).collect();
+    // Whoever gets through to one host is not why nobody gets through to another.
+    let passed = all.iter().flat_map(|(_, tests)| tests).filter(|(_, t)| t.reach == Reach::Works);
+    let passed: BTreeSet<_> = passed.map(|(from, test)| (from.record.id, test.port)).collect();
     for (to, tests) in &all {
         let works = tests.iter().filter(|(_, test)| test.reach == Reach::Works);
         let working: BTreeSet<Port> = works.map(|(_, test)| test.port).collect();
@@ -169,10 +196,11 @@ fn ports(
             let is_reached = working.contains(&test.port);
             // A single stalled connection can be bad luck with lost packets.
             let is_loss = bad_links.contains(&from.record.id) || test.reach == Reach::Stalled;
-            let has_expired = expired.contains(&from.record.id) || expired.contains(&test.to);
-            if is_reached && is_loss || test.reach == Reach::Rejected && has_expired {
+            let is_explained = invalid.contains(&from.record.id) || invalid.contains(&test.to);
+            let is_rejected = test.reach == Reach::Rejected;
+            if is_reached && is_loss || is_rejected && is_explained {
                 continue;
-            } else if is_reached || test.reach == Reach::Rejected {
+            } else if is_reached || is_rejected && !passed.contains(&(from.record.id, test.port)) {
                 let key = (from.record.id, test.addr.port(), test.reach, &test.error);
                 let (.., targets) = by_source.entry(key).or_insert((*from, *test, Vec::new()));
                 targets.push(&to.record.name);

@@ -114,7 +114,33 @@ pub fn shortened(text: &str) -> String {
     text.chars().take(256).collect()
 }
 
+/// The subjects of notices of the kind [`NoticeKind::Unknown`], which version 0.5.0 skips. Each is
+/// the ID of its finding.
+#[doc(hidden)]
+pub mod subject {
+    /// The last reload was refused. The detail is the reason, without values.
+    pub const RELOAD_FAILED: &str = "reload-failed";
+    /// The agent would not start with its present files. The detail is as above.
+    pub const CONFIG_INVALID: &str = "config-invalid";
+    /// `connect.user` names nobody. The detail has a line with the user, and one with the service.
+    pub const USER_UNKNOWN: &str = "user-unknown";
+    /// The validity of the agent's certificate has not begun. The detail is its file.
+    pub const CERTIFICATE_EARLY: &str = "certificate-not-valid-yet";
+    /// The agent has members, but has never received their catalog.
+    pub const CATALOG_MISSING: &str = "catalog-missing";
+    /// Nothing copies the scheduled snapshots. The detail is [`FIRST_DAY`], or empty.
+    pub const SNAPSHOTS_LOCAL: &str = "snapshots-not-copied";
+    /// The detail of a server that is less than a day old.
+    pub const FIRST_DAY: &str = "first day";
+}
+
 impl Notice {
+    /// One with a [`subject`].
+    #[doc(hidden)]
+    pub fn about(subject: &str, detail: &str) -> Self {
+        Self::new(NoticeKind::Unknown, subject, detail)
+    }
+
     /// Long texts are cut.
     pub fn new(kind: NoticeKind, subject: &str, detail: &str) -> Self {
         Self { kind, subject: shortened(subject), detail: shortened(detail) }
@@ -171,6 +197,18 @@ pub struct Report {
     pub unresolved_domain: Option<String>,
     /// Services of which the token of DNS may read no instance.
     pub hidden_from_dns: Vec<String>,
+}
+
+impl Report {
+    /// The details of its notices with a [`subject`].
+    pub(super) fn details(&self, subject: &'static str) -> impl Iterator<Item = &str> {
+        let is_meant = move |n: &&Notice| n.kind == NoticeKind::Unknown && n.subject == subject;
+        self.notices.iter().filter(is_meant).map(|notice| notice.detail.as_str())
+    }
+
+    pub(super) fn notes(&self, subject: &'static str) -> bool {
+        self.details(subject).next().is_some()
+    }
 }
 
 /// What has come of asking an agent.

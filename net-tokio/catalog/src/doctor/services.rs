@@ -8,8 +8,8 @@ use super::{
     report::{Notice, NoticeKind, Survey},
 };
 use crate::{
-    record::CheckStatus,
-    view::{Check, Status, View},
+    record::{CheckStatus, HOST_PROXY},
+    view::{Check, Instance, Member, Status, View},
 };
 
 /// Services that a sentence names. Reports are cut, so the number of the others is unknown.
@@ -125,6 +125,24 @@ fn mesh(survey: &Survey, found: &mut Vec<Finding>) {
             ),
         };
         let cause = format!("connections of {from} to {to} fail: {why}");
-        found.push(Finding::fault("mesh-failing", cause, fix).on(m).about(to).about(from));
+        let finding = Finding::fault("mesh-failing", cause, fix).about(to).about(from);
+        let lacking = (*kind == NoticeKind::OutboundFails).then(|| without_proxy(view, to));
+        let blamed = lacking.filter(|hosts| !hosts.is_empty()).unwrap_or_else(|| vec![m]);
+        found.extend(blamed.into_iter().map(|host| finding.clone().on(host)));
     }
+}
+
+/// The hosts of a service, if none of them runs a proxy for it.
+fn without_proxy<'a>(view: &'a View, name: &str) -> Vec<&'a Member> {
+    let works = |i: &Instance| view.health(i) != CheckStatus::Critical;
+    let has_host_proxy = |id| {
+        view.services.of_node(id).and_then(|n| n.instance(HOST_PROXY)).is_some_and(|i| works(i))
+    };
+    let mut sidecars = view.services.secure(name).into_iter().flat_map(|s| s.instances().iter());
+    let instances = view.services.get(name).into_iter().flat_map(|s| s.instances().iter());
+    let nodes: BTreeSet<_> = instances.filter(|i| works(i)).map(|i| i.node).collect();
+    if sidecars.any(|i| works(i)) || nodes.iter().any(|id| has_host_proxy(*id)) {
+        return Vec::new();
+    }
+    nodes.into_iter().filter_map(|id| view.member(id)).collect()
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_agent::servers::StoreError;
 use quorate_catalog::{
-    doctor::{Finding, diagnose_hosts},
+    doctor::{CHECK_FAILING, Examination, Finding, Severity, diagnose_hosts, reminders},
     view::View,
 };
 use store::{
@@ -21,17 +21,25 @@ const ALL_RULES: &str = "use a token with operator = \"read\", and with policy =
                          node_prefix \"\", agent_prefix \"\" and service_prefix \"\"";
 
 /// A cause on one node names others, so the caller has to see all members.
-fn check(who: &Who, view: &View, own: &str) -> Result<(), ApiError> {
+fn check(who: &Who, view: &View, own: &str, is_local: bool) -> Result<(), ApiError> {
     // The recovery token is the only one in a cluster that has never had a leader. Unlike a stored
     // token with the same rules, it has no accessor.
-    let is_recovery = who.accessor().is_empty() && who.may(Kind::Agent, own, Access::Write);
-    let is_operator = is_recovery || who.may_whole(Whole::Operator, Access::Read);
+    let is_owner =
+        (is_local || who.accessor().is_empty()) && who.may(Kind::Agent, own, Access::Write);
+    let is_operator = is_owner || who.may_whole(Whole::Operator, Access::Read);
     let sees_all =
         view.members().all(|m| who.may(Kind::Node, m.record.name.as_str(), Access::Read));
     match is_operator && sees_all {
         true => Ok(()),
         false => Err(StoreError::Denied(format!("Permission denied: {ALL_RULES}")).into()),
     }
+}
+
+/// Whether a finding is about a host, or a visible fault of the servers on which that depends.
+fn concerns(f: &Finding, view: &View, own: &str) -> bool {
+    let is_server = |name: &String| view.servers().any(|m| m.record.name.as_str() == name);
+    let is_shared = f.is_observable && f.severity == Severity::Fault && f.id != CHECK_FAILING;
+    f.nodes.contains(own) || is_shared && (f.nodes.is_empty() || f.nodes.iter().any(is_server))
 }
 
 /// The records of the enrolled hosts. If the leader sends none, other findings say why.
@@ -43,11 +51,12 @@ async fn hosts(server: &ServerState, call: &Call<'_>) -> Option<Vec<HostSummary>
     timeout(time, server.store().run(call.caller, ListHosts { node: None })).await.ok()?.ok()?.ok()
 }
 
-/// `GET /v1/quorate/doctor`.
+/// `GET /v1/quorate/doctor`. With `?local`, whoever controls this agent gets what concerns it.
 pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     // `why` and the web UI ask by themselves. That is no reason for `acl suggest` to grant this.
     let (who, own) = (call.who().clone().unobserved(), server.info.name.as_str());
-    check(&who, &server.view(), own)?;
+    let is_local = call.query.has("local");
+    check(&who, &server.view(), own, is_local)?;
     let doctor = server.config.doctor.as_ref().ok_or(ApiError::Stopped)?;
     let survey = async {
         match (call.query.has("quick"), call.query.has("cached")) {
@@ -59,24 +68,30 @@ pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Rep
     let (survey, hosts) = tokio::join!(biased; survey, hosts(server, call));
     let survey = survey.ok_or(ApiError::Stopped)?;
     let view = &survey.view;
-    check(&who, view, own)?;
+    check(&who, view, own, is_local)?;
     let reads = |kind, name: &str| who.may(kind, name, Access::Read);
     let is_operator = who.may_whole(Whole::Operator, Access::Read);
-    let sees_inside = |node: &str| is_operator && reads(Kind::Agent, node);
+    let sees_inside =
+        |node: &str| (is_operator || is_local && node == own) && reads(Kind::Agent, node);
     let has_hidden = std::cell::Cell::new(false);
     let may_read = |f: &Finding| {
+        if is_local && !concerns(f, view, own) {
+            return false;
+        }
         let may = f.services.iter().all(|name| reads(Kind::Service, name))
             && f.nodes.iter().all(|n| reads(Kind::Node, n) && (f.is_observable || sees_inside(n)));
         has_hidden.set(has_hidden.get() || !may);
         may
     };
     let mut diagnosis = diagnose_hosts(&survey, hosts.as_deref(), &may_read);
-    let sees_all = view.members().all(|m| sees_inside(m.record.name.as_str()))
+    let reminders = reminders(&survey).into_iter().filter(may_read).collect();
+    let mut names = view.members().map(|m| m.record.name.as_str());
+    let sees_all = (if is_local { sees_inside(own) } else { names.all(sees_inside) })
         && view.hosts.iter().all(|m| reads(Kind::Node, m.record.name.as_str()))
         && view.services.listings().all(|service| reads(Kind::Service, service.name()));
     if !sees_all || has_hidden.get() {
         let cause = "this token may not read everything, so there may be more findings";
         diagnosis.findings.insert(0, Finding::fault("permission-denied", cause, ALL_RULES));
     }
-    Ok(call.reply(&diagnosis))
+    Ok(call.reply(&Examination { diagnosis, is_local, reminders }))
 }

@@ -19,6 +19,9 @@ const DIAGNOSIS: Duration = Duration::from_secs(60);
 const SIDECAR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const ANSWER_TIME: Duration = Duration::from_secs(5);
 const SETTLE_TIME: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_hours(24);
+/// The advice for snapshots that stay on their servers.
+pub(super) const LOCAL_SNAPSHOTS: &str = "snapshots-not-copied";
 
 /// The IDs that may describe a step. None: it is no fault.
 fn expected(step: &Step, servers: usize, asker: usize) -> &'static [&'static str] {
@@ -55,6 +58,15 @@ fn describes(finding: &Value, step: &Step, ids: &[&str]) -> bool {
 }
 
 impl World {
+    /// Whether a server may take its first day to be over. From then on, [`LOCAL_SNAPSHOTS`] is
+    /// right: a simulated host starts no program that could copy them.
+    pub(super) fn may_be_a_day_old(&self) -> bool {
+        let is_far =
+            |s: &Step| s.kind == Kind::Clock && s.number.unsigned_abs() >= DAY.as_secs() / 2;
+        let skipped = Duration::from_millis(self.skipped_ms.unsigned_abs());
+        skipped + self.now() >= DAY || self.scenario.steps.iter().any(is_far)
+    }
+
     /// The findings at a host. Advice counts if the cluster is well configured.
     fn findings(&mut self, host: usize) -> Option<Vec<Value>> {
         let client = self.users[host].client.clone();
@@ -68,7 +80,8 @@ impl World {
         });
         let is_safe = ["acl", "tls", "snapshots"].iter().all(|word| self.scenario.has(word));
         let counts = |f: &Value| f["Severity"] == "fault" || is_safe && self.scenario.servers >= 3;
-        let all: Vec<_> = all?.into_iter().filter(counts).collect();
+        let is_due = |f: &Value| f["ID"] == LOCAL_SNAPSHOTS && self.may_be_a_day_old();
+        let all: Vec<_> = all?.into_iter().filter(|f| counts(f) && !is_due(f)).collect();
         let ids: Vec<_> = all.iter().map(|f| format!("{} {}", f["ID"], f["Nodes"])).collect();
         lock(&self.checks).see(&format!("n{}", host + 1), format!("doctor: {}", ids.join(", ")));
         self.wait(SETTLE_TIME).map(|()| all)

@@ -169,7 +169,7 @@ impl Operator {
         let interruption = self.world.random.between(1, 200) as u32;
         self.interruption = Some(interruption);
         // Until NTP corrects it, the clock of the first host may be wrong.
-        let hours = Random::new(self.world.scenario.seed, "clock").pick(&WRONG_HOURS);
+        let hours = self.wrong_hours();
         self.world.machines[0].clock_offset_ms.store(hours * 3_600_000, Relaxed);
         self.init(0, "")?;
         self.insist(
@@ -282,6 +282,11 @@ impl Operator {
         self.check("host-works", read == value, || format!("{key} is {read} after {value}"))?;
         self.model.state.keys.insert(key, value);
         self.take_lock()
+    }
+
+    /// By how much the clock of the first host is ahead at `init`.
+    fn wrong_hours(&self) -> i64 {
+        Random::new(self.world.scenario.seed, "clock").pick(&WRONG_HOURS)
     }
 
     /// Lets hours pass for a running cluster.

@@ -42,3 +42,12 @@ pub(crate) enum DiscoverError {
     #[error("{0}: no answer within {1:?}")]
     RendezvousTimeout(SocketAddr, Duration),
 }
+
+/// The message of such an error for others to read. A program's output may have credentials.
+pub(crate) fn without_output(message: &str) -> &str {
+    match message.split_once(": ") {
+        Some(("the program has failed", _)) => "its program has failed; the log has the output",
+        Some(("the program has printed", _)) => "its program prints no addresses; see the log",
+        _ => message,
+    }
+}

@@ -1,9 +1,12 @@
 //! Users and groups.
 
-use std::path::Path;
+use std::{
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
 
 use nix::unistd;
-use rustix::process::geteuid;
+use rustix::{fs::getxattr, process::geteuid};
 
 use crate::types::User;
 
@@ -41,4 +44,31 @@ pub(crate) fn group_id(name: &str) -> Option<u32> {
 
 pub(crate) fn user_name(id: u32) -> Option<String> {
     Some(unistd::User::from_uid(id.into()).ok()??.name)
+}
+
+pub(crate) fn closed_to(user: User, path: &Path) -> Option<PathBuf> {
+    const READ: u32 = 4;
+    const SEARCH: u32 = 1;
+    let account = unistd::User::from_uid(user.id.into()).ok().flatten();
+    let is_listed = |id: u32| {
+        let group = unistd::Group::from_gid(id.into()).ok().flatten();
+        let lists = |name: &String| group.is_some_and(|group| group.mem.contains(name));
+        account.as_ref().is_some_and(|own| own.gid.as_raw() == id || lists(&own.name))
+    };
+    let denies = |path: &Path, wanted: u32| {
+        let Ok(file) = path.metadata() else { return false };
+        let shift = match file.gid() {
+            _ if file.uid() == user.id => 6,
+            group if group == user.group || is_listed(group) => 3,
+            _ => 0,
+        };
+        // A POSIX ACL may allow more than the mode.
+        (file.mode() >> shift) & wanted != wanted
+            && getxattr(path, "system.posix_acl_access", &mut [0_u8; 1024]).is_err()
+    };
+    let real = path.canonicalize().ok()?;
+    let above = [path, &real].into_iter().flat_map(|path| path.ancestors().skip(1));
+    let own = if real.is_dir() { READ | SEARCH } else { READ };
+    let mut all = above.map(|dir| (dir, SEARCH)).chain([(path, own)]);
+    all.find(|(path, wanted)| denies(path, *wanted)).map(|(path, _)| path.to_owned())
 }

@@ -63,6 +63,10 @@ pub(crate) const fn find_user(_: &str) -> Option<User> {
     None
 }
 
+pub(crate) const fn closed_to(_: User, _: &Path) -> Option<std::path::PathBuf> {
+    None
+}
+
 pub(crate) const fn group_id(_: &str) -> Option<u32> {
     None
 }

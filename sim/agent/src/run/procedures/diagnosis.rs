@@ -13,7 +13,7 @@ use super::{
     machines::SERVERS,
     model::{Defect, Host, REAP_HOURS, Status, Terms},
 };
-use crate::cluster::MANAGEMENT;
+use crate::{cluster::MANAGEMENT, run::doctor::LOCAL_SNAPSHOTS};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// A refused join or a failed mesh connection counts for this long.
@@ -278,7 +278,7 @@ impl Operator {
     }
 
     /// Nothing is broken, so `doctor` finds no fault. It advises three servers exactly if there are
-    /// fewer.
+    /// fewer, and a copy of the snapshots only after the first day.
     fn expect_silence(&mut self) -> Option<()> {
         for machine in self.model.machines(|host| !host.is_enrolled() && host.is_up()) {
             self.put_away(machine)?;
@@ -307,7 +307,9 @@ impl Operator {
         loop {
             let (server, flags) = self.console("")?;
             let all = self.findings(server, &flags)?;
-            let ids: Vec<_> = all.iter().map(|finding| finding.id.as_str()).collect();
+            let mut ids: Vec<_> = all.iter().map(|finding| finding.id.as_str()).collect();
+            let is_old = self.world.may_be_a_day_old() || self.wrong_hours() < 0;
+            ids.retain(|id| !(is_old && *id == LOCAL_SNAPSHOTS));
             let wanted = (self.model.voters.len() < 3).then_some("no-failure-tolerance");
             let message = format!("nothing is broken{size}, and doctor finds {}", summary(&all));
             let patience = if is_known("false-alarm", &message) {

@@ -1,0 +1,73 @@
+//! Notices that the catalog does not arrive, although the agent has joined its cluster. Gossip and
+//! the join get through a path that drops large packets, and the catalog does not.
+
+use std::time::Duration;
+
+use quorate_catalog::{
+    doctor::{
+        listed,
+        report::{Notice, subject::CATALOG_MISSING},
+    },
+    view::Status,
+};
+use tokio::time::sleep;
+
+use crate::handle::AgentHandle;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// So many polls in a row must find members, and no catalog. The node tries every 5 s at least.
+const MAX_POLLS: u32 = 6;
+
+/// Ends when the agent has compared its catalog with that of another one.
+pub(super) async fn watch(handle: AgentHandle) {
+    let (mut polls, mut notice) = (0_u32, None);
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let view = handle.view();
+        if view.is_synced {
+            if notice.is_some() {
+                tracing::info!("catalog received");
+            }
+            return;
+        }
+        let others = view.members().filter(|m| m.record.id != view.local_id);
+        let alive = others.filter(|m| m.status == Status::Alive);
+        let from = listed(alive.map(|m| format!("{} ({})", m.record.name, m.record.addr)));
+        polls = if from.is_empty() { 0 } else { polls.saturating_add(1) };
+        if polls == 0 {
+            notice = None;
+        } else if polls == MAX_POLLS {
+            tracing::warn!(
+                %from,
+                "catalog not received: it does not arrive from {from}; DNS lacks services or has \
+                 outdated ones (check the MTU of the path, and firewalls for TCP to that port)"
+            );
+            notice = Some(handle.history().notices.hold(Notice::about(CATALOG_MISSING, "")));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_base::task::Task;
+    use quorate_catalog::testing;
+
+    use super::*;
+    use crate::servers::access::AccessConfig;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_catalog_that_stays_away_is_noted() {
+        for is_synced in [false, true] {
+            let mut view = testing::view(20);
+            view.is_synced = is_synced;
+            let (handle, _parts) = AgentHandle::new(testing::info(), view, AccessConfig::default());
+            let _task = Task::start(watch(handle.clone()));
+            let notice = Notice::about(CATALOG_MISSING, "");
+            let is_noted = || handle.history().notices.all().contains(&notice);
+            sleep(POLL_INTERVAL * (MAX_POLLS - 1)).await;
+            assert!(!is_noted());
+            sleep(POLL_INTERVAL * 2).await;
+            assert_eq!(is_noted(), !is_synced);
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! What a host lacks although its agent runs: valid files, users, the catalog, and backups.
+//!
+//! These findings explain no other ones, so they come last.
+
+use super::{
+    finding::Finding,
+    report::{
+        Report, Survey, is_networked,
+        subject::{
+            CATALOG_MISSING, CONFIG_INVALID, FIRST_DAY, RELOAD_FAILED, SNAPSHOTS_LOCAL,
+            USER_UNKNOWN,
+        },
+    },
+};
+use crate::view::Member;
+
+/// The faults of a host's network that keep the catalog from it.
+const NETWORK_FAULTS: [&str; 4] = ["mtu", "packet-loss", "port-blocked", "isolated"];
+const CORRECT: &str = "correct that, and run 'quorate reload' there; 'quorate validate DIR' and \
+                       the agent's log have the details";
+
+pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
+    for (m, report) in survey.reports() {
+        found.extend(files(report).into_iter().chain(users(report)).map(|finding| finding.on(m)));
+    }
+    catalogs(survey, found);
+    found.extend(local_snapshots(survey).filter(|(_, is_new)| !is_new).map(|(advice, _)| advice));
+}
+
+/// What becomes advice after the first day of the cluster.
+#[doc(hidden)]
+pub fn reminders(survey: &Survey) -> Vec<Finding> {
+    Vec::from_iter(local_snapshots(survey).filter(|(_, is_new)| *is_new).map(|(advice, _)| advice))
+}
+
+/// The present state of the files counts. Those that a reload has refused may have changed since.
+fn files(report: &Report) -> Option<Finding> {
+    let [refused, invalid] = [RELOAD_FAILED, CONFIG_INVALID].map(|id| report.details(id).next());
+    let (id, cause) = match (refused, invalid) {
+        (None, None) => return None,
+        (None, Some(why)) => (CONFIG_INVALID, format!("its next reload or start will fail: {why}")),
+        (Some(_), Some(why)) => (
+            RELOAD_FAILED,
+            format!("its last reload has failed, and so will its next start: {why}"),
+        ),
+        (Some(why), None) => {
+            let cause = "its last reload has failed, so it runs with an older configuration";
+            (RELOAD_FAILED, format!("{cause}: {why}"))
+        }
+    };
+    Some(Finding::fault(id, cause, CORRECT))
+}
+
+fn users(report: &Report) -> impl Iterator<Item = Finding> {
+    report.details(USER_UNKNOWN).filter_map(|detail| {
+        let (user, service) = detail.split_once('\n')?;
+        let cause = format!("the user {user} does not exist, so no program connects as {service}");
+        let fix = "create the user, or set connect.user of the service to another name or to an ID";
+        Some(Finding::fault(USER_UNKNOWN, cause, fix).about(service))
+    })
+}
+
+fn catalogs(survey: &Survey, found: &mut Vec<Finding>) {
+    let effect = "the catalog does not arrive, so its DNS lacks services or has outdated ones";
+    let (mut unexplained, mut is_explained) = (Vec::new(), false);
+    for (m, _) in survey.reports().filter(|(_, report)| report.notes(CATALOG_MISSING)) {
+        let is_cause = |f: &&mut Finding| {
+            NETWORK_FAULTS.contains(&&*f.id) && f.nodes.contains(m.record.name.as_str())
+        };
+        let cause = found.iter_mut().find(is_cause).map(|f| f.cause += &format!("; {effect}"));
+        is_explained |= cause.is_some();
+        unexplained.extend(cause.is_none().then_some(m));
+    }
+    // Catalogs are exchanged, so whoever has only such a host to ask gets none, either.
+    if is_explained && survey.reports().all(|(_, report)| report.notes(CATALOG_MISSING)) {
+        return;
+    }
+    let fix = "check that TCP with large packets reaches it from the gossip port of others; if \
+               they are dropped, set the MTU of the path: ip link set DEVICE mtu BYTES";
+    found.extend(unexplained.iter().map(|m| Finding::fault(CATALOG_MISSING, effect, fix).on(m)));
+}
+
+/// One server that copies its snapshots is enough. Also returns whether all of them are new.
+fn local_snapshots(survey: &Survey) -> Option<(Finding, bool)> {
+    let is_server = |m: &Member| m.record.role.is_server();
+    let mut servers: Vec<_> = survey.reports().filter(|(m, _)| is_server(m)).collect();
+    let is_known = servers.len() == survey.agents().filter(|(m, _)| is_server(m)).count();
+    servers.retain(|(_, report)| report.snapshots.is_some());
+    let all_stay = servers.iter().all(|(_, report)| report.notes(SNAPSHOTS_LOCAL));
+    if !(is_known && all_stay && servers.iter().any(|(m, _)| is_networked(m))) {
+        return None;
+    }
+    let is_new = servers.iter().all(|(_, r)| r.details(SNAPSHOTS_LOCAL).all(|d| d == FIRST_DAY));
+    let cause = "no scheduled snapshot leaves its server, so the backups are lost with the servers";
+    let fix = "set snapshots.command on a server, and restart its agent; if another program \
+               fetches the files, set it to [\"true\", \"{}\"] (docs/recovery.md)";
+    let advice = Finding::advice(SNAPSHOTS_LOCAL, cause, fix);
+    Some((servers.iter().map(|(m, _)| *m).fold(advice, Finding::on), is_new))
+}
