@@ -41,6 +41,7 @@ mod limits;
 mod live;
 mod locks;
 mod logs;
+mod monitoring;
 mod moving;
 mod names;
 mod permissions;

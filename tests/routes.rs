@@ -141,6 +141,10 @@ fn each_route_needs_exactly_its_permissions() {
     let agent = lab.agent("n11", "127.0.0.11").server().arg(acl).arg(encrypt).start();
     let config = json!({ "JWTValidationPubKeys": [KEY], "BoundAudiences": ["quorate"] });
     fill(&agent, &config);
+    let wanted = r#"{"TemplatedPolicies": [{"TemplateName": "builtin/metrics"}]}"#;
+    let made = ask(&agent, MANAGEMENT, "PUT", "/v1/acl/token", wanted).1;
+    let scraper =
+        serde_json::from_str::<Value>(&made).unwrap()["SecretID"].as_str().unwrap().to_owned();
     let (mut secrets, mut wrong) = (BTreeMap::new(), Vec::new());
     let mut secret = |rules: String| -> String {
         let name = format!("p{}", secrets.len());
@@ -164,7 +168,16 @@ fn each_route_needs_exactly_its_permissions() {
                 callers.push((format!("all but {kind}:{lesser}"), secret(rules), false));
             }
         }
-        callers.push((format!("[{heading}]"), secret(rules(&needs, "deny")), true));
+        let exact = if heading == "metrics" {
+            callers.push(("management".into(), MANAGEMENT.into(), false));
+            scraper.clone()
+        } else {
+            secret(rules(&needs, "deny"))
+        };
+        callers.push((format!("[{heading}]"), exact, true));
+        if heading.contains(':') {
+            callers.insert(0, ("builtin/metrics".into(), scraper.clone(), false));
+        }
         for (who, secret, is_allowed) in callers {
             let got = answer(&agent, &secret, parts[0], body);
             let is_refused = !heading.is_empty() && begins(&got, without);

@@ -180,7 +180,6 @@ impl Agent {
         let others = known_others(&handle, &pool.driver.node, is_to_join(&pool, &config));
         let (certificates, io) = (tls.all(), Arc::clone(&pool.driver.io));
         let mut metrics = Sources { certificates, io, ..Sources::default() };
-
         let mut tasks = tls.start(&handle, dir.clone(), config.pool.choose_addrs.clone());
         tasks.push(start_doctor(&handle, &pool, wan.as_ref(), &metrics, &mut config));
         tasks.push(Task::start(Arc::clone(handle.access()).follow(dir.clone())));
@@ -206,6 +205,7 @@ impl Agent {
         ends.add(dns, DnsServer::shutdown);
         let report = |to| Task::start(statsd::report(handle.clone(), metrics.clone(), to));
         tasks.extend(Some(config.telemetry).filter(Telemetry::is_on).map(report));
+        config.http.doctor.iter().for_each(|doctor| doctor.scraper().offer(&metrics));
         let http = HttpConfig { data_dir: dir, metrics, ..config.http };
         let http = HttpServer::start_on(handle.clone(), sockets.http.listeners, http);
         tasks.extend(envoy::start(&handle, sockets.grpc.listeners, http.streams()));

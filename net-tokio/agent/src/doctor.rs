@@ -5,6 +5,7 @@
 //!
 //! - `arrival` notices that the catalog does not arrive.
 //! - `facts` reads the state of this agent, and `ports` tests those of other hosts.
+//! - `scrape` fetches the metrics of other agents over the same connections.
 //! - `wire` has the connections and their messages.
 //! - `latest` shares results between callers.
 
@@ -12,6 +13,7 @@ mod arrival;
 mod facts;
 mod latest;
 mod ports;
+mod scrape;
 mod wire;
 
 use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
@@ -38,6 +40,7 @@ use crate::{
 };
 pub use facts::DoctorConfig;
 use latest::{Latest, MAX_AGE, Reuse};
+pub use scrape::{ScrapeError, Scraper};
 use wire::{Dialer, REPORTS_SINCE};
 
 /// Time for all agents to report.
@@ -68,6 +71,7 @@ pub struct Doctor {
     started: Instant,
     report: Latest<Report>,
     survey: Latest<Survey>,
+    scraper: Scraper,
 }
 
 impl Doctor {
@@ -79,6 +83,7 @@ impl Doctor {
     ) -> (Arc<Self>, BoxFuture<'static, ()>) {
         let wan = config.wan.clone().and_then(|sockets| Dialer::wan(handle.clone(), sockets));
         let doctor = Arc::new(Self {
+            scraper: Scraper::new(Dialer::lan(handle.clone(), sockets.clone())),
             dialer: Dialer::lan(handle, sockets),
             wan,
             answered: ConnectionCount::default(),
@@ -97,6 +102,11 @@ impl Doctor {
             }
         };
         (doctor, Box::pin(serve))
+    }
+
+    /// Fetches metrics.
+    pub const fn scraper(&self) -> &Scraper {
+        &self.scraper
     }
 
     fn serve(self: Arc<Self>, dialer: Dialer) -> BoxFuture<'static, ()> {
@@ -239,6 +249,8 @@ impl Doctor {
         } else if dialer.label != self.dialer.label {
             // Reports stay in their datacenter.
             return Err(io::ErrorKind::PermissionDenied.into());
+        } else if session.is_scrape {
+            return self.scraper.answer(session).await;
         }
         let reuse = self.reuse_time().max(MIN_REPORT_REUSE);
         let report = self.own_report(reuse).await.ok_or(io::ErrorKind::Interrupted)?;

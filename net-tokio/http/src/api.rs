@@ -196,6 +196,7 @@ impl Api {
                 body,
                 upload,
                 accepted,
+                headers,
                 caller,
                 permit,
                 past,

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use hyper::HeaderMap;
 use quorate_agent::{catalog::history::History, handle::AgentHandle};
 use serde::Serialize;
 use store::access::{Access, Caller, Kind, Who};
@@ -29,6 +30,8 @@ pub(crate) struct Call<'a> {
     pub(crate) upload: Option<&'a Upload>,
     /// The types that the client accepts, or nothing.
     pub(crate) accepted: &'a str,
+    /// Replies are cached without regard to these, unless the handler is asynchronous.
+    pub(crate) headers: &'a HeaderMap,
     /// With what the client asks a server.
     pub(crate) caller: &'a Caller,
     /// The result of the route's ACL check.

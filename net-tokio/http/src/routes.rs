@@ -378,6 +378,10 @@ routes! {
         Handler::Blocking(prometheus::targets, |_| Topic::AllInstances),
         filter by_handler(fields::INSTANCE),
         "the instances of all services as targets for Prometheus; `?service=`, `?tag=`";
+    GET "/v1/prometheus/agents" HandlerChecks, Shows, Stays, Host => run!(metrics::agents),
+        "all agents as targets for Prometheus, which it scrapes through this one";
+    GET "/v1/prometheus/metrics" HandlerChecks, Shows, Stays, Host => run!(metrics::scrape),
+        "the metrics of any agent; `?node=`";
     GET "/v1/quorate/proxy/setup" HandlerResolves, ShowsSecret, Stays, Proxy => run!(proxy::setup),
         "for a proxy: its certificates, rules and ports, and each change";
     PUT "/v1/quorate/proxy/host/{port}" HandlerResolves, Changes, Stays, Proxy => run!(proxy::host),

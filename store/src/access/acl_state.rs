@@ -19,6 +19,7 @@ use super::{
     revocations::{self, Revocations},
     rules::{Access, KINDS, Kind, Rules, WHOLES, Whole},
     seen::{Need, Seen},
+    templates::READ_METRICS,
     translate::translate,
 };
 use crate::{
@@ -78,6 +79,8 @@ struct Rights {
     rules: Rules,
     /// `None`: access control is off.
     switch: Option<Switch>,
+    /// Whether they come from `builtin/metrics` alone.
+    is_scraper: bool,
 }
 
 /// Somebody who asks for something. The default one may do nothing.
@@ -339,7 +342,8 @@ impl AclState {
             }
         }
         let id = (self.version + 1, known.inserted);
-        let rights = Arc::new(Rights { id, rules, switch: Some(self.switch) });
+        let is_scraper = names == [format!("text/{READ_METRICS}")];
+        let rights = Arc::new(Rights { id, rules, switch: Some(self.switch), is_scraper });
         known.insert(names, Arc::clone(&rights), policy_bytes);
         rights
     }
@@ -383,7 +387,7 @@ impl Who {
     }
 
     fn without_token(id: u64, rules: Rules, switch: Option<Switch>) -> Self {
-        let rights = Arc::new(Rights { id: (0, id), rules, switch });
+        let rights = Arc::new(Rights { id: (0, id), rules, switch, is_scraper: false });
         let (accessor, description) = Default::default();
         Self { rights, accessor, description, is_host: false, seen: None }
     }
@@ -421,6 +425,12 @@ impl Who {
     /// Whether access control is on.
     pub fn is_controlled(&self) -> bool {
         self.rights.switch.is_some()
+    }
+
+    /// Whether this one may read the metrics of all agents. Each of them gets its secret, so its
+    /// token has `builtin/metrics` and nothing else.
+    pub fn may_scrape(&self) -> bool {
+        self.rights.is_scraper && self.accessor != ANONYMOUS
     }
 
     /// The accessor of the token. Empty: access control is off.

@@ -22,7 +22,10 @@ const WRITE_SERVICE: &str = r#"service "{{.Name}}" { policy = "write" }"#;
 const WRITE_SERVICES: &str = r#"service_prefix "" { policy = "write" }"#;
 const WRITE_SIDECAR: &str = r#"service "{{.Name}}-sidecar-proxy" { policy = "write" }"#;
 
-pub(crate) static TEMPLATES: [Template; 6] = [
+/// No rule gives this permission: older versions would drop a whole policy with an unknown one.
+pub(super) const READ_METRICS: &str = "# Reads the metrics of all agents. It must be alone.";
+
+pub(crate) static TEMPLATES: [Template; 7] = [
     Template {
         name: "builtin/api-gateway",
         description: "Register a gateway, and read the catalog",
@@ -32,6 +35,11 @@ pub(crate) static TEMPLATES: [Template; 6] = [
         name: "builtin/dns",
         description: "Answer DNS queries",
         rules: &[READ_SERVICES, READ_NODES, READ_QUERIES],
+    },
+    Template {
+        name: "builtin/metrics",
+        description: "List all agents, and read their metrics. The token must have nothing else",
+        rules: &[READ_METRICS],
     },
     Template {
         name: "builtin/node",

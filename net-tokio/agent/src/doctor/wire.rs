@@ -38,6 +38,9 @@ struct Question {
     to: NodeId,
     /// That of the test datagrams that follow. `None` asks for the report.
     nonce: Option<u64>,
+    /// Asks for the metrics instead. The token follows after the greeting.
+    #[serde(default)]
+    is_scrape: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -69,6 +72,7 @@ pub(super) struct Session {
     rd: Reader,
     wr: Writer,
     pub(super) nonce: u64,
+    pub(super) is_scrape: bool,
 }
 
 impl Session {
@@ -170,6 +174,17 @@ impl Dialer {
         addr: SocketAddr,
         is_test: bool,
     ) -> Result<(Session, (i64, i64)), OpenError> {
+        self.open_for(to, addr, is_test, false).await
+    }
+
+    /// The same, or asks for its metrics.
+    pub(super) async fn open_for(
+        &self,
+        to: NodeId,
+        addr: SocketAddr,
+        is_test: bool,
+        is_scrape: bool,
+    ) -> Result<(Session, (i64, i64)), OpenError> {
         let begin = move |own: Self, stream| -> BoxFuture<'static, _> {
             Box::pin(async move {
                 let (label, keys) = (&own.label, own.keys.get());
@@ -177,8 +192,8 @@ impl Dialer {
                 let (rd, wr) =
                     link::begin(plain, label, keys.as_ref(), Purpose::Everything, None).await?;
                 let nonce = random::u64().map_err(|_| Reach::Unknown)?;
-                let (mut session, sent) = (Session { rd, wr, nonce }, now_ms());
-                session.send(&Question { to, nonce: is_test.then_some(nonce) }).await?;
+                let (mut session, sent) = (Session { rd, wr, nonce, is_scrape }, now_ms());
+                session.send(&Question { to, nonce: is_test.then_some(nonce), is_scrape }).await?;
                 let Greeting { clock_ms } = session.receive(MAX_MESSAGE_BYTES).await?;
                 let text = "another agent answers there".into();
                 let theirs = clock_ms.ok_or(OpenError { reach: Reach::Stranger, text })?;
@@ -198,8 +213,9 @@ impl Dialer {
         let pools = [PoolCredentials { label: &self.label, keys: keys.as_ref() }];
         let (plain, admit) = (Connection::Plain(stream), |_, _| std::future::ready(Ok(())));
         let (rd, wr, ..) = link::answer(plain, &pools, Purpose::Everything, admit).await?;
-        let mut session = Session { rd, wr, nonce: 0 };
-        let Question { to, nonce } = session.receive(MAX_MESSAGE_BYTES).await?;
+        let mut session = Session { rd, wr, nonce: 0, is_scrape: false };
+        let Question { to, nonce, is_scrape } = session.receive(MAX_MESSAGE_BYTES).await?;
+        session.is_scrape = is_scrape;
         if to != info.id {
             session.send(&Greeting { clock_ms: None }).await?;
             return Err(io::ErrorKind::NotFound.into());

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use quorate_base::counters::{DnsCounters, HttpCounters, IoCounters};
-use quorate_catalog::view::Status;
+use quorate_catalog::{
+    record::{CheckStatus, HOST_PROXY},
+    view::{Status, View},
+};
 use quorate_certificates::tls::Certificates;
 use quorate_core::Stats;
 use quorate_host::process;
@@ -61,6 +64,12 @@ pub(super) fn labels(pair: &Count) -> [(&'static str, &str); 3] {
     [("source", &pair.source), ("destination", &pair.destination), ("side", side)]
 }
 
+/// Whether no check of this host's proxy is critical. `None`: the host has no proxy.
+fn is_proxy_up(view: &View) -> Option<bool> {
+    let proxy = view.services.of_node(view.local_id)?.instance(HOST_PROXY)?;
+    Some(proxy.checks().iter().all(|check| check.status != CheckStatus::Critical))
+}
+
 impl Snapshot {
     /// Reads all metrics. `stats` are those of the node.
     pub fn new(handle: &AgentHandle, stats: &Stats, sources: &Sources) -> Self {
@@ -79,6 +88,7 @@ impl Snapshot {
         ];
         let age = handle.access().age();
         gauges.extend(age.map(|age| ("acl_copy_age_seconds", age.as_secs())));
+        gauges.extend(is_proxy_up(&view).map(|is_up| ("proxy_up", is_up.into())));
         let help = "memory that the agent uses, in bytes";
         let memory = |bytes| ("consul.runtime.alloc_bytes", help, Value::Gauge(bytes));
         let mut named = Vec::from_iter(process::resident_bytes().map(memory));

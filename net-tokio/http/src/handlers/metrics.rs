@@ -1,14 +1,26 @@
-//! `/v1/agent/metrics`: the metrics as Consul's JSON, or as text for Prometheus.
+//! `/v1/agent/metrics`: the metrics as Consul's JSON, or as text for Prometheus. With
+//! `/v1/prometheus/agents` and `/v1/prometheus/metrics`, it scrapes all agents through this one.
 
-use quorate_agent::metrics::{snapshot::Snapshot, text::Format};
+use hyper::{StatusCode, header::HOST};
+use quorate_agent::{
+    doctor::ScrapeError,
+    metrics::{snapshot::Snapshot, text::Format},
+};
+use quorate_catalog::view::Status;
 use quorate_host::clock::since_epoch;
+use serde_json::json;
 
 use crate::{
     call::Call,
     error::ApiError,
+    permit,
     reply::{Content, Reply},
     state::ServerState,
 };
+
+const NO_SCRAPER: &str = "Permission denied: this needs ACLs, and a token that can do nothing \
+    else, because each agent gets it; run \
+    'quorate acl token create -templated-policy=builtin/metrics'";
 
 /// `GET /v1/agent/metrics`.
 pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
@@ -22,10 +34,62 @@ pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply,
         Some("prometheus") => Format::preferred(call.accepted),
         Some(other) => return Err(ApiError::Format(other.to_owned())),
     };
-    let text = metrics.text(format).map_err(ApiError::internal)?;
+    Ok(reply(format, metrics.text(format).map_err(ApiError::internal)?))
+}
+
+fn reply(format: Format, text: String) -> Reply {
     let media_type = match format {
         Format::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
         Format::Prometheus => "text/plain; version=0.0.4; charset=utf-8",
     };
-    Ok(Reply::text(Content::Other(media_type), text))
+    Reply::text(Content::Other(media_type), text)
+}
+
+/// The client has to send the token itself: the agent's default token does not count.
+fn check_scraper(call: &Call<'_>) -> Result<(), ApiError> {
+    let has_token = !permit::caller(call.query, call.headers).secret().is_empty();
+    if has_token && call.who().may_scrape() { Ok(()) } else { Err(ApiError::Closed(NO_SCRAPER)) }
+}
+
+/// `GET /v1/prometheus/agents`. Each target has the address at which the client has reached this
+/// agent. Failed members stay, so that their `up` becomes 0.
+pub(crate) async fn agents(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    check_scraper(call)?;
+    let host = call.headers.get(HOST).and_then(|host| host.to_str().ok());
+    let host = host.ok_or_else(|| ApiError::Parameter("the header Host is missing".into()))?;
+    let view = server.view();
+    if !server.is_complete(&view) {
+        // Prometheus then keeps the targets that it has.
+        return Err(ApiError::no_cluster(server));
+    }
+    let members = view.members().filter(|m| matches!(m.status, Status::Alive | Status::Failed));
+    let targets = members.map(|m| {
+        let node = m.record.name.as_str();
+        let role = if m.record.role.is_server() { "server" } else { "client" };
+        let labels = json!({
+            "__metrics_path__": "/v1/prometheus/metrics", "__param_node": node,
+            "instance": node, "datacenter": view.label.as_str(), "role": role,
+        });
+        json!({ "targets": [host], "labels": labels })
+    });
+    Ok(call.reply(&Vec::from_iter(targets)))
+}
+
+/// `GET /v1/prometheus/metrics`. Each failure has its own status: Prometheus shows no more.
+pub(crate) async fn scrape(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    check_scraper(call)?;
+    let scraper = server.config.doctor.as_ref().ok_or(ApiError::Stopped)?.scraper();
+    let node = call.query.get("node").unwrap_or(server.info.name.as_str());
+    let format = Format::preferred(call.accepted);
+    let failure = |e: ScrapeError| {
+        let status = match e {
+            ScrapeError::Unknown(_) => StatusCode::NOT_FOUND,
+            ScrapeError::TooOld(_) => StatusCode::NOT_IMPLEMENTED,
+            ScrapeError::Unreachable(_) => StatusCode::BAD_GATEWAY,
+            ScrapeError::Refused(..) => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Reply { status, ..ApiError::Parameter(e.to_string()).into() }
+    };
+    let text = scraper.scrape(node, call.caller.secret(), format).await;
+    Ok(text.map_or_else(failure, |text| reply(format, text)))
 }

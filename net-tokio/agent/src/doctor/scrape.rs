@@ -1,0 +1,122 @@
+//! Fetches the metrics of any agent over its gossip port, so that monitoring needs no open HTTP
+//! port. The agent that has the metrics checks the token.
+
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use quorate_base::task::BoxFuture;
+use quorate_catalog::view::Status;
+use quorate_core::Record;
+use serde::{Deserialize, Serialize};
+use store::access::Caller;
+use tokio::time::timeout;
+
+use super::wire::{Dialer, MAX_MESSAGE_BYTES, Session};
+use crate::metrics::{
+    snapshot::{Snapshot, Sources},
+    text::Format,
+};
+
+/// The protocol version from which agents answer.
+const SCRAPES_SINCE: u8 = 6;
+/// Less than the 10 seconds after which Prometheus gives up.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(9);
+/// Enough for the most pairs of services, with the longest names.
+const MAX_METRICS_BYTES: usize = 32 << 20;
+
+#[derive(Serialize, Deserialize)]
+struct Request {
+    token: String,
+    is_open_metrics: bool,
+}
+
+/// The metrics, or why the agent does not give them.
+type Response = Result<String, String>;
+
+/// Why there are no metrics of an agent. Each variant has its name.
+#[derive(Debug, thiserror::Error)]
+pub enum ScrapeError {
+    /// It is no member, or has left.
+    #[error("no agent has the name {0:?}; see 'quorate members'")]
+    Unknown(String),
+    /// It does not know the request.
+    #[error("the agent of {0} is older than version 0.6; upgrade it")]
+    TooOld(String),
+    /// The connection has failed.
+    #[error("the agent of {0} does not answer on its gossip port; run 'quorate doctor'")]
+    Unreachable(String),
+    /// It has answered with this reason.
+    #[error("the agent of {0} gives no metrics: {1}")]
+    Refused(String, String),
+}
+
+/// Asks other agents for their metrics, and answers them.
+#[derive(Debug)]
+pub struct Scraper {
+    dialer: Dialer,
+    sources: OnceLock<Sources>,
+}
+
+impl Scraper {
+    pub(super) const fn new(dialer: Dialer) -> Self {
+        Self { dialer, sources: OnceLock::new() }
+    }
+
+    /// From now on, this agent gives its metrics.
+    pub fn offer(&self, sources: &Sources) {
+        self.sources.get_or_init(|| sources.clone());
+    }
+
+    /// The metrics of a member. It gets `token`, so check first that this may do nothing else.
+    pub fn scrape<'a>(
+        &'a self,
+        node: &'a str,
+        token: &str,
+        format: Format,
+    ) -> BoxFuture<'a, Result<String, ScrapeError>> {
+        let request =
+            Request { token: token.to_owned(), is_open_metrics: format == Format::OpenMetrics };
+        let view = self.dialer.handle.view();
+        let member = view.member_by_name(node).filter(|m| m.status != Status::Left);
+        let record = member.map(|m| Arc::clone(&m.record));
+        Box::pin(async move {
+            let record = record.ok_or_else(|| ScrapeError::Unknown(node.into()))?;
+            let response = if record.id == self.dialer.handle.info.id {
+                self.read(&request).await
+            } else if record.protocol.1 < SCRAPES_SINCE {
+                return Err(ScrapeError::TooOld(node.into()));
+            } else {
+                let response = timeout(SCRAPE_TIMEOUT, self.ask(&record, &request)).await;
+                response.ok().flatten().ok_or_else(|| ScrapeError::Unreachable(node.into()))?
+            };
+            response.map_err(|why| ScrapeError::Refused(node.into(), why))
+        })
+    }
+
+    async fn ask(&self, to: &Record, request: &Request) -> Option<Response> {
+        let (mut session, _) = self.dialer.open_for(to.id, to.addr, false, true).await.ok()?;
+        session.send(request).await.ok()?;
+        session.receive(MAX_METRICS_BYTES).await.ok()
+    }
+
+    pub(super) async fn answer(&self, mut session: Session) -> io::Result<()> {
+        let request = session.receive(MAX_MESSAGE_BYTES).await?;
+        session.send(&self.read(&request).await).await
+    }
+
+    async fn read(&self, request: &Request) -> Response {
+        let handle = &self.dialer.handle;
+        // Unlike `Caller::Anybody`, an empty secret does not stand for the agent's default token.
+        let who = handle.access().who(&Caller::Token(request.token.clone())).await;
+        if !who.map_err(|e| e.to_string())?.may_scrape() {
+            return Err("its replica of the ACLs does not let this token read them".into());
+        }
+        let sources = self.sources.get().ok_or("it has not finished its start")?;
+        let stats = handle.stats().await.ok_or("it stops")?;
+        let format = if request.is_open_metrics { Format::OpenMetrics } else { Format::Prometheus };
+        Snapshot::new(handle, &stats, sources).text(format).map_err(|e| e.to_string())
+    }
+}
