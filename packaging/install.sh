@@ -61,7 +61,7 @@ case $1 in
     if [ -x "$to/lib/quorate/names" ]; then "$to/lib/quorate/names" remove; fi
     rm -f "$units/quorate.service" "$units/quorate-proxy.service" "$units"/quorate-names.*
     if has_systemd; then systemctl daemon-reload; fi
-    rm -rf "$to/bin/quorate" "$to/lib/quorate" "$to/share/man/man1/quorate.1" \
+    rm -rf "$to/bin/quorate" "$to/lib/quorate" "$to/share/quorate" "$to/share/man/man1/quorate.1" \
         "$to/share/bash-completion/completions/quorate" \
         "$to/share/zsh/site-functions/_quorate" \
         "$to/share/fish/vendor_completions.d/quorate.fish"
@@ -85,6 +85,8 @@ if ! "$to/bin/quorate.new" version; then
 fi
 mv -f "$to/bin/quorate.new" "$to/bin/quorate"
 put 755 names "$to/lib/quorate/names"
+put 644 alerts.yml "$to/share/quorate/alerts.yml"
+put 644 dashboard.json "$to/share/quorate/dashboard.json"
 put 644 quorate.1 "$to/share/man/man1/quorate.1"
 put 644 quorate.bash "$to/share/bash-completion/completions/quorate"
 put 644 quorate.zsh "$to/share/zsh/site-functions/_quorate"
@@ -95,6 +97,12 @@ if [ ! -e /etc/quorate.d/quorate.hcl ]; then
     # The files can contain the encryption key.
     chown root:quorate /etc/quorate.d
     chmod 750 /etc/quorate.d
+fi
+# Version 0.5.0 has enrolled hosts without this copy of the CA certificate for everybody.
+if [ -f /etc/quorate.d/cluster/ca.pem ] && [ ! -s /etc/quorate-ca.pem ]; then
+    sed -n '/^-----BEGIN CERTIFICATE-----/,/^-----END CERTIFICATE-----/p' \
+        /etc/quorate.d/cluster/ca.pem >/etc/quorate-ca.pem
+    chmod 644 /etc/quorate-ca.pem
 fi
 "$to/lib/quorate/names" upgrade
 if has_systemd; then

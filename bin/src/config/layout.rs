@@ -46,6 +46,14 @@ pub(crate) const REMOVED: &str = "removed";
 /// In the data directory: the IP address with which an enrolled agent has last started.
 pub(crate) const ADDRESS: &str = "address";
 
+/// Beside [`CONFIG_DIR`], which other users cannot enter: a copy of [`CA`] for everybody.
+pub(crate) const PUBLIC_CA: &str = "quorate-ca.pem";
+
+/// The path of [`PUBLIC_CA`].
+pub(crate) fn public_ca() -> PathBuf {
+    Path::new(CONFIG_DIR).with_file_name(PUBLIC_CA)
+}
+
 /// The directory of an agent that enrolls by itself. It may not write its configuration.
 pub(crate) fn in_data_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("enrollment")

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf, absolute},
 };
 
-use net_tokio::base::persist::random_id;
+use net_tokio::{base::persist::random_id, certificates::tls::pem};
 use quorate_host::{
     fs,
     net::TcpListener,
@@ -21,10 +21,11 @@ use crate::{
     config::{
         addr::Host,
         error::ConfigError,
-        layout::{self, AGENT_USER, CA, CREDENTIALS, HOST_TOKEN, SERVERS, SETTINGS},
+        layout::{self, AGENT_USER, CA, CREDENTIALS, HOST_TOKEN, PUBLIC_CA, SERVERS, SETTINGS},
         plan::{Mode, Plan},
         settings::Settings,
     },
+    output::print,
 };
 
 /// Flags that become settings.
@@ -209,10 +210,11 @@ impl Site {
         Ok(())
     }
 
-    /// Writes a file that only this user can read.
+    /// Writes a file that only this user can read, unless it is the CA's certificate.
     pub(super) fn write(&self, name: &str, text: &str) -> Result {
+        let is_secret = name != CA;
         let (dir, name) = name.rsplit_once('/').unwrap_or(("", name));
-        Ok(layout::write_own(&self.dir.join(dir), name, text, true)?)
+        Ok(layout::write_own(&self.dir.join(dir), name, text, is_secret)?)
     }
 
     /// The secret in a file. Creates it if an earlier run has not.
@@ -240,10 +242,24 @@ impl Site {
         }
     }
 
-    /// Lets the agent's user read all files but the management token.
+    /// Lets the agent's user read all files but the management token, and everybody the CA.
     pub(super) fn share(&self) -> Result {
         let all = [CREDENTIALS, CA, HOST_TOKEN, SERVERS, SETTINGS].map(|name| self.dir.join(name));
         let mut all = all.iter().filter(|path| fs::exists(path));
-        all.try_for_each(|path| fs::share_with(path, AGENT_USER).map_err(file_error(path)))
+        all.try_for_each(|path| fs::share_with(path, AGENT_USER).map_err(file_error(path)))?;
+        let Some(above) = self.dir.parent().filter(|_| self.dir == Path::new(layout::CONFIG_DIR))
+        else {
+            return Ok(());
+        };
+        // An agent that was set up by hand may have its CA elsewhere.
+        let text = layout::read_own(&self.dir.join(CA)).unwrap_or_default();
+        let cas = pem::certificates(&text).unwrap_or_default();
+        // In a container, only the directory itself may be writable.
+        if !cas.is_empty()
+            && let Err(e) = layout::write_own(above, PUBLIC_CA, &pem::bundle(&cas), false)
+        {
+            print(&format!("Warning: other users get no copy of the CA certificate: {e}\n"));
+        }
+        Ok(())
     }
 }

@@ -9,6 +9,7 @@ use crate::{
         addr::Endpoint,
         error::{CommandResult, Context as _, refuse},
     },
+    config::layout::public_ca,
 };
 use net_tokio::base::input::{read_file, read_text};
 
@@ -61,7 +62,9 @@ impl XdsEndpoint {
         if !is_tls {
             return Ok(Self { endpoint, cas: None, own: None });
         }
-        let path = of_grpc.or(of_http).ok_or(
+        let of_cluster =
+            || Some(public_ca()).filter(|path| path.exists())?.to_str().map(Into::into);
+        let path = of_grpc.or(of_http).or_else(of_cluster).ok_or(
             "the agent's gRPC port has TLS, but no authority is named; set -grpc-ca-file (in \
              Nomad: consul.grpc_ca_file)",
         )?;
