@@ -5,6 +5,7 @@
 //!
 //! - `acme` and `ca` issue certificates, and `proxy` configures proxies.
 //! - `leader` passes on what only the leader can answer, and `ui` serves the web UI.
+//! - `preflight` tells the web UI what a token may do, and whether a text is valid.
 //! - `doctor`, `host`, `metrics`, `monitor` and `problems` are for diagnosis.
 //! - `invitation` invites hosts, and `rotation` replaces the gossip key.
 //! - `migration` compares this agent with Consul, and records that its host has moved.
@@ -51,6 +52,7 @@ pub(crate) mod migration;
 pub(crate) mod monitor;
 mod nodes;
 pub(crate) mod overview;
+pub(crate) mod preflight;
 pub(crate) mod prepared;
 pub(crate) mod problems;
 pub(crate) mod prometheus;

@@ -466,6 +466,12 @@ impl Who {
         allowed.unwrap_or_else(|| self.item_by_default(kind.name(), name, access))
     }
 
+    /// Whether this one may read or change some item whose name begins like this.
+    pub fn may_some(&self, kind: Kind, start: &str, access: Access) -> bool {
+        let by_rules = self.rights.rules.of_some(kind, start, access);
+        !self.is_controlled() || by_rules.unwrap_or_else(|| self.by_default())
+    }
+
     /// Whether this one may change everything whose name begins like this, at once.
     pub fn may_change_tree(&self, start: &str) -> bool {
         let by_default = || self.item_by_default("key_prefix", start, Access::Write);

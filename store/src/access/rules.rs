@@ -219,11 +219,24 @@ impl Rules {
     pub fn of_tree(&self, kind: Kind, start: &str) -> Option<bool> {
         let start = &*kind.spelling(start);
         let base = self.of_beginning(kind, start).map(|access| access == Access::Write);
-        let mut within = self.of_kind(kind).flat_map(|names| {
+        let has_other = self.within(kind, start).any(|access| access != Access::Write);
+        if has_other { Some(false) } else { base }
+    }
+
+    /// Whether this is allowed for some name that begins with `start`. `None`: the default counts.
+    pub(super) fn of_some(&self, kind: Kind, start: &str, needed: Access) -> Option<bool> {
+        let start = &*kind.spelling(start);
+        let base = self.of_beginning(kind, start).map(|access| access.allows(needed));
+        if self.within(kind, start).any(|access| access.allows(needed)) { Some(true) } else { base }
+    }
+
+    /// The rules whose names begin with `start`.
+    fn within(&self, kind: Kind, start: &str) -> impl Iterator<Item = Access> {
+        let rules = self.of_kind(kind).flat_map(move |names| {
             let from = (Bound::Included(start), Bound::Unbounded);
-            names.range::<str, _>(from).take_while(|(name, _)| name.starts_with(start))
+            names.range::<str, _>(from).take_while(move |(name, _)| name.starts_with(start))
         });
-        if within.any(|(_, access)| *access != Access::Write) { Some(false) } else { base }
+        rules.map(|(_, access)| *access)
     }
 
     /// Whether there is a rule that allows this for some item of a kind.
