@@ -1,5 +1,6 @@
 //! Tests of the web interface in a real browser, as a user sees it.
 
+mod preflight;
 mod scenarios;
 
 use std::time::Duration;
@@ -409,8 +410,11 @@ fn the_page_asks_before_it_breaks_a_value() {
     http::request_with(one.http(), "DELETE", path, b"").unwrap();
     http::request_with(one.http(), "PUT", path, br#"{"a": 1}"#).unwrap();
     browser.shows(&["Somebody else has changed this key"]);
-    let asked = browser.value(save);
-    assert!(asked.as_str().unwrap().contains("your text is not"), "{asked}");
+    browser.value(save);
+    until("it asks about the syntax", SOON, || {
+        let asked = browser.value("window.asked").to_string();
+        if asked.contains("Not valid JSON: line 1") { Ok(()) } else { Err(asked) }
+    });
     assert_eq!(one.get("/v1/kv/app/config?raw").body, r#"{"a": 1}"#);
     open(&mut browser, &one, "search/CONF%20app");
     browser.shows(&["KV keys (1)", "app/config"]);
@@ -447,16 +451,23 @@ fn the_page_takes_a_token() {
     let acl = format!("enabled = true tokens {{ initial_management = \"{SECRET}\" }}");
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui");
     let one = one.arg(format!("-hcl=acl {{ {acl} }}")).start();
+    until("a permission is asked for, but not used", SOON, || {
+        let body = br#"[{"Resource": "key", "Access": "write", "Name": "unused"}]"#;
+        let reply = http::request_with(one.http(), "POST", "/v1/quorate/permissions", body);
+        let answer = reply.expect("a reply").body;
+        if answer.trim() == "[true]" { Ok(()) } else { Err(answer) }
+    });
     open(&mut browser, &one, "");
-    browser.shows(&["leader", "ACLs"]);
+    browser.shows(&["leader", "Log in"]);
     open(&mut browser, &one, "access");
-    browser.shows(&["This agent enforces ACLs", "Enter an ACL token with the permission"]);
+    browser.shows(&["This agent enforces ACLs", "acl:read", "Log in with an ACL token"]);
     // The page itself has read nodes without a token.
     let path = format!("/v1/acl/suggestions?token={SECRET}");
     until("a policy is suggested", SOON, || {
         let found = one.get(&path).body;
         if found.contains("node") { Ok(()) } else { Err(found) }
     });
+    assert!(!one.get(&path).body.contains("unused"));
     // It loads the page again, which must not happen before the browser has answered.
     let enter = format!(
         "document.getElementById('token').value = '{SECRET}'; \

@@ -15,7 +15,7 @@ const administer = size => async (tab, one) => {
   await tab.click('Create a policy');
   await tab.fill({ Name: size, Description: MARKUP, Rules: 'acl = "maybe"' });
   await tab.click('Create');
-  await tab.shows('line 1 of Rules');
+  await tab.shows('That did not work: The rules are not valid: line 1');
   await tab.fill({ Rules: 'acl = "read"' });
   await tab.click('Create');
   await tab.shows(`Created the policy ${size}.`, MARKUP);
@@ -75,18 +75,25 @@ await scenario(setup, {
       await tab.shows('does not know this ACL token');
     }
     assert.equal(await tab.value('localStorage.length'), 0);
+    await tab.inspect('login');
     await tab.logIn(ROOT);
     await tab.shows('your token');
   },
   'policies and tokens on a desktop': administer('desktop'),
   'policies and tokens on a phone': administer('phone'),
 
-  async 'a login in another tab keeps a draft'(tab, one) {
+  async 'a draft outlives its token, and a login in another tab'(tab, one) {
+    const first = await one.token('first', 'acl = "write"');
     await tab.open(one, 'policies');
+    await tab.logIn(first.SecretID);
     await tab.click('Create a policy');
     await tab.fill({ Rules: '# draft' });
+    await one.api('DELETE', `acl/token/${first.AccessorID}`);
+    await tab.shows('expired or been deleted');
+    await tab.inspect('token-gone');
     const other = await tab.another();
     await other.open(one, 'tokens');
+    await other.shows('Enter the SecretID');
     await other.logIn((await one.token('second', 'acl = "write"')).SecretID);
     await other.call('Page.navigate', { url: 'about:blank' });
     await tab.call('Page.bringToFront');
@@ -110,8 +117,8 @@ await scenario(setup, {
     const auditor = await one.token('auditor', 'acl = "read"');
     await tab.open(one, 'policies');
     await tab.logIn(auditor.SecretID);
-    await tab.click('Delete a-phone');
-    await tab.shows('That did not work', 'acl:write', 'Log in with an ACL token');
+    await tab.shows('a-phone', 'Your ACL token may not change policies.');
+    await tab.resize('desktop');
     await one.api('DELETE', `acl/token/${auditor.AccessorID}`);
     await tab.shows('expired or been deleted', 'Invalid token');
     await tab.lacks('a-phone');

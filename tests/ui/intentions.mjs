@@ -15,7 +15,7 @@ const create = async (tab, Source, Destination) => {
 
 await scenario(() => server(10), {
   async 'the ACL views say that ACLs are off'(tab, one) {
-    for (const view of ['tokens', 'policies', 'access']) {
+    for (const view of ['tokens', 'policies', 'roles', 'access']) {
       await tab.open(one, view);
       await tab.shows('ACLs are disabled');
     }
@@ -63,6 +63,7 @@ await scenario(() => server(10), {
     await tab.click('Create an intention');
     await create(tab, 'far', 'consul');
     await tab.shows('Created the intention');
+    await tab.inspect('datacenters');
     assert.deepEqual([await sources(one), await sources(two)], [['*', 'web'], ['far']]);
     await two.api('POST', 'quorate/proxy/counts',
       [{ source: 'far', destination: 'consul', refused: 1 }]);

@@ -91,6 +91,49 @@ await scenario(() => server(10, ACLS), {
     await tab.shows('corrected', 'Expires in 1 h');
   },
 
+  async 'JSON and HCL are checked, and saved only after a confirmation'(tab, one) {
+    for (const [key, saved, broken, format] of [
+      ['by-name.json', 'x', '{\n"a": 1,\n}', 'JSON: line 3'],
+      ['by-value', '{"a": 1}', '{"a": 1', 'JSON: line 1'],
+      ['by-name.hcl', 'x', 'a = 1\nb = two', 'HCL: line 2'],
+      ['job', 'job "a" {\n  count = 1\n}', 'job "a" {\n  count = 2\n', 'HCL: line 1'],
+    ]) {
+      await one.api('PUT', `kv/${key}`, Buffer.from(saved));
+      await tab.open(one, `keys/${key}`);
+      await tab.shows(key);
+      await tab.fill({ [`Value (${saved.length} byte${saved.length > 1 ? 's' : ''})`]: broken });
+      tab.agrees = false;
+      await tab.click('Save');
+      await until(() => assert(tab.question.startsWith(`Not valid ${format}`), tab.question));
+      await tab.offers('Save', 'Discard my text', 'Download', 'Delete');
+      assert.equal(atob((await read(one, key)).Value), saved);
+      tab.agrees = true;
+    }
+    await tab.shows('Not valid HCL: line 1');
+    await tab.inspect('key-syntax');
+    await save(tab, {});
+    await tab.open(one, 'keys/');
+    await tab.click('Create a key');
+    await tab.fill({ Key: 'new', Value: '{"a": }' });
+    await tab.shows('Not valid JSON: line 1');
+    await tab.fill({ Value: '{"a": 1}' });
+    await tab.shows('Valid JSON.');
+    await tab.click('Create');
+    await tab.shows('Value (8 bytes)');
+  },
+
+  async 'other formats are saved without a question'(tab, one) {
+    tab.question = '';
+    for (const [key, text] of Object.entries({
+      nginx: 'server {\n  listen 80;\n}', ini: '[a]\nb = c', template: '{{ key "a" }}',
+    })) {
+      await one.api('PUT', `kv/${key}`, Buffer.from(text));
+      await tab.open(one, `keys/${key}`);
+      await save(tab, { [`Value (${text.length} bytes)`]: `${text}\n}` });
+    }
+    assert.equal(tab.question, '');
+  },
+
   async 'logging out asks before it discards text'(tab, one) {
     await tab.open(one, 'keys/freeze');
     await tab.fill({ 'Value (1 byte)': 'my draft' });

@@ -39,3 +39,17 @@ fn the_topology_is_drawn() {
     let Some(_lab) = lab!() else { return };
     run("topology.mjs");
 }
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn an_edit_loses_no_field_and_no_newer_change() {
+    let Some(_lab) = lab!() else { return };
+    run("edits.mjs");
+}
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn a_secure_cluster_offers_what_each_token_may_do() {
+    let Some(_lab) = lab!() else { return };
+    run("permissions.mjs");
+}

@@ -1,12 +1,13 @@
 // Real agents, and Chromium through its debugging pipe. Both exit when this process does.
 
 import assert from 'node:assert/strict';
-import { spawn } from 'node:child_process';
+import { execFile, spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { existsSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { promisify } from 'node:util';
 
 export const MARKUP = '<img src=x onerror=alert(1)>';
 export const ROOT = '11111111-2222-4333-8444-555555555555';
@@ -18,6 +19,11 @@ const BROWSERS = ['chromium', 'chromium-browser', 'google-chrome', 'chrome'];
 const FLAGS = ['--headless', '--disable-gpu', '--no-first-run', '--remote-debugging-pipe',
   '--disable-background-networking', '--disable-component-update', '--disable-sync',
   '--disable-quic', '--disable-dev-shm-usage', ...process.getuid() === 0 ? ['--no-sandbox'] : []];
+
+// A row of the header begins with each element that is below all those before it.
+const HEADER_ROWS = `[...document.querySelectorAll('header :is(a, button, input, select, span, p)')]
+  .filter(e => e.checkVisibility()).map(e => e.getBoundingClientRect()).filter(box => box.height)
+  .filter((box, i, all) => all.slice(0, i).every(other => other.bottom <= box.top)).length`;
 
 export const directory = mkdtempSync(join(tmpdir(), 'quorate-ui-'));
 const stops = [];
@@ -33,20 +39,23 @@ export const until = async attempt => {
   }
 };
 
-// Starts an agent on 127.0.0.N, and waits for a leader.
-export const agent = async (n, ...flags) => {
+const binary = () =>
+  process.env.QUORATE_BIN ?? assert.fail('set QUORATE_BIN to the path of quorate');
+const identity = n =>
+  [`-node=node-${n}`, `-bind=127.0.0.${n}`, `-data-dir=${join(directory, `data-${n}`)}`];
+
+// Starts an agent on 127.0.0.N, and waits for a leader. `secret`: the token of `api`.
+const start = async (n, flags, secret) => {
   const ip = `127.0.0.${n}`;
-  assert(process.env.QUORATE_BIN, 'set QUORATE_BIN to the path of quorate');
-  const child = spawn(process.env.QUORATE_BIN, ['agent', '-ui', `-node=node-${n}`, `-bind=${ip}`,
-    `-client=${ip}`, `-data-dir=${join(directory, ip)}`, '-until-stdin-ends', ...flags],
-  { stdio: ['pipe', 'ignore', 'inherit'] });
+  const child = spawn(binary(), ['agent', `-client=${ip}`, '-until-stdin-ends', ...flags],
+    { stdio: ['pipe', 'ignore', 'inherit'] });
   const exit = once(child, 'exit');
   const kill = () => child.kill('SIGKILL') && exit;
   stops.push(kill);
   const api = async (method, path, body) => {
     const answer = await fetch(`http://${ip}:8500/v1/${path}`, { method,
       body: body instanceof Buffer ? body : JSON.stringify(body),
-      headers: { 'X-Consul-Token': ROOT, 'X-Requested-With': 'test' } });
+      headers: { 'X-Consul-Token': secret, 'X-Requested-With': 'test' } });
     const text = await answer.text();
     assert(answer.ok, `${path}: ${answer.status} ${text}`);
     // Flags have more digits than a number.
@@ -57,7 +66,21 @@ export const agent = async (n, ...flags) => {
     return api('PUT', 'acl/token', { Description: Name, Policies: [{ Name }] });
   };
   await until(() => api('GET', 'kv/?keys'));
-  return { api, token, kill, ui: `http://${ip}:8500/ui/` };
+  return { api, token, kill, secret, ui: `http://${ip}:8500/ui/` };
+};
+
+export const agent = (n, ...flags) => start(n, ['-ui', ...identity(n), ...flags], ROOT);
+
+// Sets a host up with `quorate init` or `join`, and starts its agent. `run` is its root's CLI.
+export const host = async (n, command, secret) => {
+  const etc = join(directory, `etc-${n}`);
+  const env = { ...process.env, QUORATE_CONFIG_DIR: etc, QUORATE_HTTP_ADDR: `127.0.0.${n}:8500` };
+  const run = async (...words) =>
+    (await promisify(execFile)(binary(), words, { env })).stdout.trim();
+  await run(...command, '-start=false', ...identity(n));
+  const read = name => readFileSync(join(etc, 'cluster', name), 'utf8').trim();
+  const started = await start(n, [`-config-dir=${etc}`], secret ?? read('management-token'));
+  return { ...started, run, hostToken: read('host-token') };
 };
 
 export const server = (n, ...flags) => agent(n, '-server', '-bootstrap-expect=1', ...flags);
@@ -157,6 +180,13 @@ class Tab {
     return until(async () => assert(!(await this.value(all)).includes(text), `${text} remains`));
   }
 
+  // Waits until the view has exactly these buttons and forms.
+  offers(...wanted) {
+    const all = `[...document.querySelectorAll('main :is(button, .button, summary)')]
+      .filter(e => e.checkVisibility()).map(e => e.ariaLabel ?? e.textContent)`;
+    return until(async () => assert.deepEqual((await this.value(all)).sort(), wanted.sort()));
+  }
+
   // Clicks the visible control with this text or label, if nothing covers it. That is one step in
   // the page, because a live update can move the control.
   async click(name) {
@@ -195,15 +225,31 @@ class Tab {
     }
   }
 
-  async logIn(secret) {
-    await this.fill({ 'ACL token': secret });
+  async #reloadsAfter(button) {
     await this.value('window.isOld = true');
-    await this.click('Log in');
+    await this.click(button);
     await until(async () => assert(!await this.value('window.isOld')));
-    await this.shows('Log out');
   }
 
-  // Checks at both sizes that the page fits the screen, and that no name became markup.
+  // Logs out first, if the page has no login field, and returns to the same view.
+  async logIn(secret) {
+    const state = `[location.hash, ...['access', 'account'].map(id =>
+      document.getElementById(id).checkVisibility())]`;
+    const [hash, hasField] = await until(async () => {
+      const found = await this.value(state);
+      assert(found[1] || found[2], 'the header has no login');
+      return found;
+    });
+    if (!hasField) await this.#reloadsAfter('Log out');
+    await this.fill({ 'ACL token': secret });
+    await this.value(`history.replaceState(null, '', ${JSON.stringify(hash)})`);
+    await this.#reloadsAfter('Log in');
+    await this.shows('Log out');
+    assert(!(await this.value(state))[1], 'the login field remains');
+  }
+
+  // Checks at both sizes that the page fits the screen, that the header has at most two rows, and
+  // that no name became markup.
   async inspect(name) {
     const before = this.size;
     for (const [size, [width]] of Object.entries(SIZES)) {
@@ -211,6 +257,7 @@ class Tab {
       await until(async () => assert(
         await this.value('document.documentElement.scrollWidth') <= width, `${name} is too wide`));
       assert.equal(await this.value('document.querySelectorAll("img").length'), 0);
+      assert(await this.value(HEADER_ROWS) <= 2, `the header of ${name} is too high on a ${size}`);
       if (!process.env.QUORATE_SCREENSHOTS) continue;
       const { data } = await this.call('Page.captureScreenshot');
       writeFileSync(join(process.env.QUORATE_SCREENSHOTS, `${name}-${size}.png`), data, 'base64');

@@ -1,14 +1,14 @@
 // Access control: how old the copy of this agent is, and policies for what programs do without one.
 
-import { access as login } from './api.js';
 import { h } from './dom.js';
+import { loading } from './forms.js';
 import { heading, link, list } from './parts.js';
 import { store } from './store.js';
 
 // The token of those who have none.
 export const ANONYMOUS = '00000000-0000-0000-0000-000000000002';
 
-const TABS = { tokens: 'Tokens', policies: 'Policies', access: 'Suggestions' };
+const TABS = { tokens: 'Tokens', policies: 'Policies', roles: 'Roles', access: 'Suggestions' };
 
 export const aclHeading = current => [
   heading('Access control (ACLs)'),
@@ -21,9 +21,6 @@ const row = s => h('li', { 'data-key': s.AccessorID },
     s.AccessorID === ANONYMOUS ? 'anonymous token' : s.Description || s.AccessorID)),
   h('pre', {}, s.Rules));
 
-const missing = page => page.status === 403 && !login.isUnknown
-  ? 'Enter an ACL token with the permission “acl:read” above.' : page.error ?? 'Loading …';
-
 export const access = (_, page) => ['ACLs', [
   aclHeading('access'),
   store.self?.copyAge && h('p', { class: 'quiet' },
@@ -31,6 +28,6 @@ export const access = (_, page) => ['ACLs', [
   h('section', { class: 'card' }, h('h2', {}, 'Suggested ACL policies'),
     h('p', { class: 'quiet' }, 'They allow the requests that no ACL rule covered while ',
       'acl.default_policy is “allow”. The command “quorate acl suggest” writes them to files.'),
-    page.data === undefined ? h('p', { class: page.error ? 'critical' : 'quiet' }, missing(page))
+    page.data === undefined ? loading(page)
       : list('policies', page.data, row, 'No request without an ACL rule was observed.')),
 ]];

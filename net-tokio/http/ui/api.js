@@ -54,6 +54,10 @@ export class Refused extends Error {
   }
 }
 
+// Whether the text of an error comes from `http_config`, and not from ACLs.
+export const isReadOnly = text => text.startsWith('Access is restricted');
+export const isBlocked = text => text.startsWith('Endpoint is blocked');
+
 // Whether the request was sent in vain, or its answer was lost.
 export const hasNoAnswer = error => error.name === 'AbortError' || error instanceof TypeError;
 
@@ -63,8 +67,8 @@ export const UNKNOWN_TOKEN = 'ACL not found';
 const MEANINGS = new Map([
   [UNKNOWN_TOKEN, 'The agent does not know your ACL token. It may have expired or been deleted. ' +
     'Log in with another one, or log out.'],
-  ['ACL support disabled', 'ACLs are disabled, so there are no tokens or policies. To enable ' +
-    'them, set acl { enabled = true } on the servers.'],
+  ['ACL support disabled', 'ACLs are disabled, so there are no tokens, policies or roles. ' +
+    'To enable them, set acl { enabled = true } on the servers.'],
   [NOTHING_TO_READ, 'Enter an ACL token that may read nodes and services.'],
 ]);
 
@@ -104,7 +108,7 @@ export const send = async (path, options = {}) => {
     clearTimeout(timer);
     signal?.removeEventListener('abort', abort);
   }
-  access.isOn ||= answer.status === 403;
+  access.isOn ||= answer.status === 403 && !isReadOnly(text) && !isBlocked(text);
   clockOffset = Date.parse(answer.headers.get('Date')) - Date.now() || 0;
   const isFiltered = answer.headers.has('X-Consul-Results-Filtered-By-ACLs');
   const index = answer.headers.get('X-Consul-Index');

@@ -9,11 +9,15 @@ import { distances } from './distances.js';
 import { h, update } from './dom.js';
 import { intentions } from './intentions.js';
 import * as keys from './keys.js';
-import { showLogin, startLogin } from './login.js';
-import { copy, forgetMore, heading, showMore } from './parts.js';
+import { showLogin, startLogin, whoText } from './login.js';
+import { copy, forgetMore, heading, link, showMore } from './parts.js';
+import { isAsking, maySome, watchPermissions } from './permissions.js';
 import { policies } from './policies.js';
 import { followFindings } from './problems.js';
+import { roles } from './roles.js';
+import * as sessions from './sessions.js';
 import { followChecks, store, watch } from './store.js';
+import { checkSoon } from './syntax.js';
 import * as time from './timeline.js';
 import { tokens } from './tokens.js';
 import { topology } from './topology.js';
@@ -32,22 +36,25 @@ const both = (a, b) => (...where) => {
 };
 // A view gets its data from a blocking `query`, from `poll`, or `once`. `actions` has a function for
 // each `data-do`. `isStandalone`: it works without nodes and services. `menu`: its entry there.
+// `formatOf` says how to check the text area of a form. `isOffered`: whether the menu has it.
 const VIEWS = {
   '': { show: views.overview, open: both(both(time.open, latest), followFindings),
     query: () => '/v1/quorate/problems' },
   services: { show: (name, page) => name ? views.service(name, page) : views.services(),
     query: name => name && `/v1/quorate/connections/${encodeURIComponent(name)}`,
     open: changes.open(of('service')) },
-  nodes: { show: name => name ? views.node(name) : views.nodes(), open: changes.open(of('node')) },
+  nodes: { show: (name, page) => name ? views.node(name, page) : views.nodes(),
+    query: sessions.query, actions: sessions.actions, open: changes.open(of('node')) },
   checks: { show: views.checks },
   keys: { show: keys.keys, query: keys.query, open: keys.open, actions: keys.actions,
-    isVolatile: keys.isVolatile, isStandalone: true },
+    isVolatile: keys.isVolatile, formatOf: keys.formatOf, isStandalone: true,
+    isOffered: () => maySome('key', 'read') },
   events: { show: views.events, open: changes.open(() => 'limit=500') },
   distances: { show: distances, query: () => '/v1/coordinate/nodes' },
   timeline: { show: time.timeline, open: time.open },
   access: { show: rules, once: () => '/v1/acl/suggestions', isStandalone: true, menu: 'tokens' },
   search: { show: views.search, once: searchQuery },
-  intentions, policies, tokens, topology,
+  intentions, policies, roles, tokens, topology,
 };
 
 // The view that is shown: its name, what it shows, and the answer to its own query.
@@ -68,7 +75,8 @@ const readAddress = () => {
 };
 
 // Whether the token allows nothing in this view. Text that is not saved stays visible.
-const needsLogin = () => access.isUnknown ? !(page.name === 'keys' && keys.hasDrafts())
+const needsLogin = () => access.isUnknown
+  ? !(page.isDirty || page.name === 'keys' && keys.hasDrafts())
   : store.isHidden && !VIEWS[page.name].isStandalone;
 
 // Says that a view may be incomplete.
@@ -79,7 +87,21 @@ const hiddenText = () => {
   return isFiltered ? 'Your ACL token may not read everything, so entries may be missing.' : '';
 };
 
+// The entries of the menu in which the token may see something.
+const offered = () => [...$('menu').children].filter(a => {
+  const { isOffered, isStandalone } = VIEWS[a.hash.split('/')[1]];
+  return isStandalone ? isOffered() !== false : !(access.token && store.isHidden);
+});
+
+const noAccess = () => {
+  const others = offered().map((a, i) => [i > 0 && ', ', link(a.hash, a.textContent)]);
+  return ['No access', [heading('No access'),
+    h('p', {}, 'Your ACL token may not read nodes or services. To use another one, log out.'),
+    others.length > 0 && h('p', {}, 'It has access to: ', others, '.')]];
+};
+
 const viewContent = () => {
+  if (needsLogin() && access.token && !access.isUnknown) return noAccess();
   if (needsLogin()) {
     return ['Log in', [heading('Log in'), h('p', {}, 'Enter the SecretID of an ACL token above.')]];
   }
@@ -88,7 +110,8 @@ const viewContent = () => {
 };
 
 const stateText = () => {
-  if (access.isUnknown || needsLogin()) return store.problem;
+  if (access.isUnknown) return store.problem;
+  if (needsLogin()) return access.token ? '' : store.problem;
   if (store.problem && !store.isHidden) return `${store.problem} Trying again …`;
   if (store.isLoaded && store.isAlone) {
     const keys = store.hasServers && !store.leader ? ', and the KV store is read-only' : '';
@@ -106,14 +129,21 @@ const render = () => {
   if ($('state').textContent !== state) $('state').textContent = state;
   showLogin();
   if (store.self) showPlace(store.self);
+  $('footer').textContent = [$('where').textContent, whoText()].filter(Boolean).join(' · ');
+  $('find').hidden = access.isUnknown || store.isHidden;
+  const entries = offered();
+  for (const a of $('menu').children) a.hidden = !entries.includes(a);
   if (!store.isLoaded && !VIEWS[page.name].isStandalone && !needsLogin()) {
     update(content, h('main', {}, h('p', { class: 'quiet' }, 'Loading …')));
     return;
   }
   const [title, parts] = viewContent();
+  const key = `${page.name}/${page.rest}`;
+  // Buttons would appear a moment after their rows.
+  if (isAsking() && content.firstElementChild.dataset.key === key) return;
   document.title = `${title} – quorate`;
   const focused = document.activeElement;
-  update(content, h('main', {}, h('div', { 'data-key': `${page.name}/${page.rest}` }, parts)));
+  update(content, h('main', {}, h('div', { 'data-key': key }, parts)));
   // An element loses the focus when it moves.
   if (focused !== document.activeElement && focused.isConnected) {
     focused.focus({ preventScroll: true });
@@ -159,6 +189,8 @@ const markMenu = () => {
     const isHere = a.hash.split('/')[1] === (VIEWS[page.name].menu ?? page.name);
     if (isHere) a.setAttribute('aria-current', 'page');
     else a.removeAttribute('aria-current');
+    // On a phone, the menu scrolls sideways.
+    if (isHere) $('menu').scrollLeft = a.offsetLeft - ($('menu').clientWidth - a.offsetWidth) / 2;
   }
 };
 
@@ -198,18 +230,24 @@ const startPolling = view => {
 
 const hasSecret = () => page.created?.length > 0;
 
+// Whether the reader agrees to lose what only this view has.
+const mayLeave = () => hasSecret()
+  ? confirm('The SecretID of the new token is not shown again. Leave anyway?')
+  : !page.isDirty || confirm('Discard the changes that you have not saved?');
+
 const open = () => {
   const { name, rest } = readAddress();
   if (name === page.name && rest === page.rest) return false;
-  if (hasSecret() && !confirm('The SecretID of the new token is not shown again. Leave anyway?')) {
-    history.pushState(null, '', '#/tokens');
+  if (!mayLeave()) {
+    history.pushState(null, '', page.hash);
     showSearch();
     return false;
   }
   page.stop();
   page.stopPolling?.();
   const { query, once, open: begin } = VIEWS[name];
-  const next = { name, rest, query: query?.(rest), stop: () => {} };
+  const next = { name, rest, query: query?.(rest), stop: () => {}, hash: location.hash,
+    result: page.farewell };
   page = next;
   // That leaves connections to the agent for other windows.
   followChecks(!VIEWS[name].isStandalone);
@@ -227,7 +265,6 @@ const loadOnce = async (view, path) => {
   try {
     ({ data: view.data, isFiltered: view.isFiltered } = await send(path));
   } catch (error) {
-    view.status = error.status;
     view.error = describe(error);
   }
   renderSoon();
@@ -283,10 +320,12 @@ const act = async element => {
     return;
   }
   if (view.poll) startPolling(at);
+  if (element.matches('form') && !result.isBad && (result.say || result.go)) at.isDirty = false;
   if (!result.go) say(result.say ?? '', result.isBad);
   if (element.matches('form') && !result.isBad) content.querySelector('[data-focus]')?.focus();
   if (result.go) {
     isLink = true;
+    at.farewell = result.say;
     location.hash = result.go;
     renderSoon();
   }
@@ -324,13 +363,21 @@ content.addEventListener('input', event => {
   if (event.target.id === 'filter') {
     page.filter = event.target.value;
     renderSoon();
-  } else if (form && (page.name === 'keys' && keys.typed(form) || page.result)) {
+  } else if (form) {
+    // The drafts of keys outlive their view.
+    if (page.name === 'keys') keys.typed(form);
+    else page.isDirty = true;
+    if (event.target.matches('textarea')) page.syntax = undefined;
+    checkSoon(page, form, VIEWS[page.name].formatOf, renderSoon);
     page.result = '';
     renderSoon();
   }
 });
 
-addEventListener('resize', renderSoon);
+addEventListener('resize', () => {
+  markMenu();
+  renderSoon();
+});
 
 const find = () => {
   clearTimeout(typing);
@@ -360,7 +407,8 @@ document.addEventListener('keydown', event => {
   $('search').focus();
 });
 
-startLogin(() => keys.hasDrafts() || hasSecret() || Boolean($('field-rules')?.value), renderSoon);
+startLogin(() => keys.hasDrafts() || hasSecret() || Boolean(page.isDirty), renderSoon);
+watchPermissions(renderSoon);
 open();
 showSearch();
 watch(renderSoon);

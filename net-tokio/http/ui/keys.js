@@ -2,8 +2,10 @@
 
 import { access, agentNow, CHANGE_MS, send } from './api.js';
 import { h } from './dom.js';
-import { field, result, textIn } from './forms.js';
+import { field, readOnly, result, textIn } from './forms.js';
 import { expiry, link, linkTo, list, none } from './parts.js';
+import { may, maySome } from './permissions.js';
+import { check, formatOfValue, syntaxNote } from './syntax.js';
 import { count } from './words.js';
 
 // What the reader has typed and not saved, by key, or by folder for a new key. It outlives visits
@@ -53,17 +55,6 @@ const textOf = bytes => {
   }
 };
 
-// Why a text is no JSON object or list. Other values may be JSON by chance.
-const jsonError = text => {
-  if (!/^\s*[[{]/.test(text)) return 'it is no object and no list';
-  try {
-    JSON.parse(text);
-    return '';
-  } catch (error) {
-    return error.message;
-  }
-};
-
 const DUMPED = 128;
 const PER_LINE = 8;
 
@@ -92,8 +83,9 @@ const keyRow = folder => key => h('li', { 'data-key': key, class: 'line' },
   link(linkTo.key(key), key.slice(folder.length) || '(empty name)'),
   key.endsWith('/') && h('span', { class: 'end quiet' }, 'folder'));
 
-const createForm = (folder, isOpen) => {
+const createForm = (folder, isOpen, page) => {
   const draft = drafts.get(folder);
+  if (!draft && !maySome('key', 'write', folder)) return false;
   const name = h('input', { id: 'new-key', name: 'key', value: folder, required: true,
     autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false' });
   const value = h('textarea', { id: 'new-value', name: 'value', rows: 6, spellcheck: 'false' });
@@ -102,7 +94,7 @@ const createForm = (folder, isOpen) => {
     h('summary', {}, 'Create a key'),
     h('form', { 'data-do': 'create', 'data-folder': folder },
       h('label', { for: 'new-key' }, 'Key'), name,
-      h('label', { for: 'new-value' }, 'Value'), value,
+      h('label', { for: 'new-value' }, 'Value'), value, syntaxNote(page),
       field('ttl', 'TTL',
         { value: draft?.ttl, hint: 'Such as 90s or 24h. Empty: the key does not expire.' }),
       h('button', { class: 'main' }, 'Create')));
@@ -113,28 +105,30 @@ const nameOf = key => key.slice(key.lastIndexOf('/') + 1);
 const download = (key, text) =>
   h('button', { type: 'button', 'data-do': 'download', 'data-key-name': key }, text);
 
-const folderView = (folder, keys, isFiltered) => {
+const folderView = (folder, page) => {
+  const keys = page.data ?? [];
   const empty = 'There are no keys here yet.';
   // Without a token, the agent does not say whether it hides keys.
-  const isComplete = access.token && !isFiltered;
+  const isComplete = access.token && !page.isFiltered;
   const entries = keys.filter(k => k !== folder);
   return [
     h('p', { class: 'quiet' }, count(entries.length, 'entry', 'entries')),
-    createForm(folder, false),
+    createForm(folder, false, page),
     list(`keys ${folder}`, entries, keyRow(folder), isComplete ? empty : none('keys', empty)),
     entries.length < keys.length && h('div', {},
       h('p', { class: 'quiet' }, `The folder itself has a value, too: the key “${folder}”.`),
       h('div', { class: 'buttons' }, download(folder, 'Download it'),
-        h('button', { type: 'button', 'data-do': 'delete', 'data-key-name': folder },
-          'Delete it'))),
+        may('key', 'write', folder) &&
+          h('button', { type: 'button', 'data-do': 'delete', 'data-key-name': folder },
+            'Delete it'))),
   ];
 };
 
 const sizeOf = entry => count(bytesOf(entry.Value).length, 'byte');
 
-const preview = entry => {
+const preview = (entry, style) => {
   const bytes = bytesOf(entry.Value);
-  return h('pre', {}, textOf(bytes) ?? dump(bytes));
+  return h('pre', { class: style }, textOf(bytes) ?? dump(bytes));
 };
 
 // What has happened to the key since the reader began to type.
@@ -144,12 +138,12 @@ const conflict = entry => h('div', { class: 'conflict' },
       `Somebody else has changed this key. It is now (${sizeOf(entry)}):`), preview(entry)]
     : h('p', { class: 'critical' }, 'Somebody else has deleted this key. Or its TTL has run out.'));
 
-const textForm = (entry, draft) => {
+const textForm = (entry, draft, page) => {
   const text = entry && textOf(bytesOf(entry.Value));
   const area = h('textarea', { id: 'value', name: 'value', rows: 14, spellcheck: 'false' }, text);
   if (draft) area.value = draft.text;
   const size = draft ? 'not saved yet' : sizeOf(entry);
-  return [h('label', { for: 'value' }, `Value (${size})`), area];
+  return [h('label', { for: 'value' }, `Value (${size})`), area, syntaxNote(page, Boolean(draft))];
 };
 
 const fileForm = entry => [
@@ -160,12 +154,27 @@ const fileForm = entry => [
 const ttlHint = entry => `Such as 90s or 24h. ${entry?.ExpirationTime
   ? 'Empty keeps the expiry, and 0 removes it.' : 'Empty: the key does not expire.'}`;
 
+const facts = entry => h('p', { class: 'quiet' },
+  `Created at index ${entry.CreateIndex}, last changed at index ${entry.ModifyIndex}.`,
+  entry.Session && ` Locked by ${holderOf(entry.Session)}.`);
+
+const expiryNote = entry => h('p', { class: 'warning', hidden: !entry?.ExpirationTime },
+  entry?.ExpirationTime && `${expiry(entry.ExpirationTime)}.`);
+
+const readOnlyView = (key, entry) => [
+  readOnly('this key', false),
+  h('section', { class: 'card' }, h('h2', {}, `Value (${sizeOf(entry)})`), expiryNote(entry),
+    preview(entry, 'whole'), h('div', { class: 'buttons' }, download(key, 'Download')),
+    facts(entry))];
+
 // `entry` is null if the key does not exist any more, and the reader has typed a value for it.
-const valueView = (key, entry, isSaving) => {
+const valueView = (key, entry, page) => {
+  const { isSaving } = page;
   const text = entry ? textOf(bytesOf(entry.Value)) : undefined;
   const index = entry?.ModifyIndex ?? 0;
   if (text !== undefined && isSameText(drafts.get(key)?.text ?? '', text)) drafts.delete(key);
   const draft = drafts.get(key);
+  if (!draft && entry && !may('key', 'write', key)) return readOnlyView(key, entry);
   if (draft && !isSaving) draft.index ??= index;
   const isChanged = draft && !isSaving && draft.index !== index;
   // The index of the value that the reader sees, so that nobody's change is overwritten.
@@ -173,10 +182,9 @@ const valueView = (key, entry, isSaving) => {
   const save = isSaving ? 'Saving …' : isChanged && entry ? 'Overwrite' : 'Save';
   return h('form', { class: 'card', 'data-do': 'save', 'data-key': `value ${key}`, ...seen,
     'data-crlf': text?.includes('\r\n'),
-    'data-session': entry?.Session, 'data-json': text !== undefined && !jsonError(text) },
-  h('p', { class: 'warning', hidden: !entry?.ExpirationTime },
-    entry?.ExpirationTime && `${expiry(entry.ExpirationTime)}.`),
-  draft || text !== undefined ? textForm(entry, draft) : fileForm(entry),
+    'data-session': entry?.Session },
+  expiryNote(entry),
+  draft || text !== undefined ? textForm(entry, draft, page) : fileForm(entry),
   isChanged && conflict(entry),
   field('ttl', 'New TTL', { hint: ttlHint(entry) }),
   h('div', { class: 'buttons' },
@@ -185,23 +193,22 @@ const valueView = (key, entry, isSaving) => {
     entry && download(key, 'Download'),
     entry && h('button', { type: 'button', 'data-do': 'delete', ...seen,
       'data-session': entry.Session }, 'Delete')),
-  entry && h('p', { class: 'quiet' }, `Created at index ${entry.CreateIndex}, last changed at ` +
-    `index ${entry.ModifyIndex}.`, entry.Session && ` Locked by ${holderOf(entry.Session)}.`));
+  entry && facts(entry));
 };
 
-const missingView = key => [
+const missingView = (key, page) => [
   h('p', { class: 'quiet' }, 'This key does not exist. There may be a folder ',
     link(linkTo.key(`${key}/`), `${key}/`), '.'),
-  createForm(key, true)];
+  createForm(key, true, page)];
 
 export const keys = (key, page) => {
   const title = key === '' ? 'KV store' : key;
   const content = () => {
     if (page.data === undefined) return h('p', { class: 'quiet' }, page.error ?? 'Loading …');
-    if (isFolder(key)) return folderView(key, page.data ?? [], page.isFiltered);
+    if (isFolder(key)) return folderView(key, page);
     const entry = page.data?.[0] ?? null;
     const isEdited = drafts.has(key) && !('name' in drafts.get(key));
-    return entry || isEdited ? valueView(key, entry, page.isSaving) : missingView(key);
+    return entry || isEdited ? valueView(key, entry, page) : missingView(key, page);
   };
   return [title, [
     key !== '' && path(key), h('h1', { tabindex: -1 }, title),
@@ -231,17 +238,16 @@ const current = async key => {
   };
 };
 
-// The reader has typed something. Returns whether that is the first change.
+// The reader has typed something.
 export const typed = form => {
   const { key, value } = form.elements;
   const { do: action, folder, keyName, index } = form.dataset;
   if (action === 'create') {
     drafts.set(folder, { name: key.value, text: value.value, ttl: textIn(form, 'ttl') });
-    return false;
+    return;
   }
   const old = drafts.get(keyName);
   if (value) drafts.set(keyName, { text: value.value, index: old ? old.index : Number(index) });
-  return !old;
 };
 
 // A field without a draft shows the value of the key, also if the reader has undone a change.
@@ -251,11 +257,20 @@ export const showSaved = (key, area) => {
   }
 };
 
-// What somebody may not want to do. They are asked before that.
-const doubt = ({ session, json }, text) => {
-  if (session) return `This key is locked by ${holderOf(session)}, who may rely on its value.`;
-  const error = json !== undefined && text !== undefined && jsonError(text);
-  return error && `The value is JSON, and your text is not: ${error}`;
+// The format that the text in a form should have.
+export const formatOf = form => {
+  const { key, value } = form.elements;
+  return formatOfValue(key?.value ?? form.dataset.keyName, value.defaultValue, value.value);
+};
+
+const agrees = doubt => confirm(`${doubt}\n\nSave it anyway?`);
+
+// Any text can be a value, so the reader decides about one that is not valid.
+const isAccepted = async (form, text) => {
+  const { value } = form.elements;
+  if (!value || isSameText(text, value.defaultValue)) return true;
+  const verdict = await check(await formatOf(form), text);
+  return !verdict?.isBad || agrees(verdict.text);
 };
 
 const CHANGED = 'somebody else has just changed this key.';
@@ -268,18 +283,20 @@ export const actions = {
     if (key.startsWith('/')) throw new Error('a key cannot begin with “/”.');
     if (key.endsWith('/')) throw new Error('the key needs a name after the last “/”.');
     const ttl = ttlParameter(textIn(form, 'ttl'));
-    const isNew = await change(key, { cas: 0, ...ttl }, 'PUT', form.elements.value.value);
+    const text = form.elements.value.value;
+    if (!await isAccepted(form, text)) return { say: '' };
+    const isNew = await change(key, { cas: 0, ...ttl }, 'PUT', text);
     if (!isNew) throw new Error('this key exists already.');
     drafts.delete(form.dataset.folder);
     return { go: linkTo.key(key) };
   },
   save: async form => {
-    const { keyName, crlf, index } = form.dataset;
+    const { keyName, crlf, index, session } = form.dataset;
     const { file, value } = form.elements;
     const text = value?.value;
-    const question = doubt(form.dataset, text);
-    if (question && !confirm(`${question}\n\nSave it anyway?`)) return { say: '' };
     const newTtl = textIn(form, 'ttl');
+    const lock = session && `This key is locked by ${holderOf(session)}, who may rely on its value.`;
+    if (lock && !agrees(lock) || !await isAccepted(form, text)) return { say: '' };
     const { bytes, flags, ttl } = await current(keyName);
     const old = bytes && textOf(bytes);
     const body = file ? file.files[0] ?? bytes

@@ -40,12 +40,15 @@ const refusal = async token => {
   }
 };
 
-/** Updates the header. */
+/** Who is logged in. Empty: nobody. */
+export const whoText = () => !access.token ? '' : access.isUnknown ? 'Invalid token'
+  : ownToken?.Description || ownToken?.AccessorID.slice(0, 8) || 'Logged in';
+
+/** Updates the header. It has the login field only while no valid token is logged in. */
 export const showLogin = () => {
-  element('access').hidden = !access.isOn && !access.token;
+  element('access').hidden = access.token ? !access.isUnknown : !access.isOn;
   element('account').hidden = !access.token;
-  element('who').textContent = access.isUnknown ? 'Invalid token'
-    : ownToken?.Description || ownToken?.AccessorID.slice(0, 8) || 'Logged in';
+  element('who').textContent = element('who').title = whoText();
 };
 
 /**

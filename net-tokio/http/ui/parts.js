@@ -15,6 +15,7 @@ export const linkTo = {
   node: name => `#/nodes/${encode(name)}`,
   topology: name => `#/topology/${encode(name)}`,
   policy: id => `#/policies/${encode(id)}`,
+  role: id => `#/roles/${encode(id)}`,
   key: key => `#/keys/${key.split('/').map(encode).join('/')}`,
 };
 

@@ -1,60 +1,73 @@
 // @ts-check
-// ACL policies: list, show, create and delete.
+// ACL policies: list, show, create, edit and delete.
 
 import { aclHeading } from './access.js';
 import { h } from './dom.js';
+import { editor, idIn, isEdit, saving } from './editor.js';
 import {
-  createForm, deleteButton, deletion, field, filteredList, loading, namesIn, result, textIn, write,
+  columns, createForm, deleteButton, deletion, editLink, entry, field, filteredList, loading,
+  namesIn, readOnly, remark, result, textIn, write,
 } from './forms.js';
-import { heading, link, linkTo, list } from './parts.js';
+import { GLOBAL_MANAGEMENT, isHostPolicy, loadPolicies, READ_ONLY, usedBy } from './grants.js';
+import { heading, link, linkTo } from './parts.js';
+import { may } from './permissions.js';
+import { check, selectLine, syntaxNote } from './syntax.js';
 
+/** @import { Kind } from './editor.js' */
 /** @import { Get, Outcome, Page, View } from './forms.js' */
-/** @import { Link, Token } from './tokens.js' */
-/** @typedef {Link & {Description: string, Datacenters?: string[], Rules?: string}} Policy */
+/** @import { Link, Policy } from './grants.js' */
+/** @import { Token } from './tokens.js' */
 /** @typedef {{all: Policy[], one?: {policy: Policy, tokens: Token[], roles: Link[]}}} Data */
 
-const GLOBAL_MANAGEMENT = '00000000-0000-0000-0000-000000000001';
+const PATH = '/v1/acl/policy';
 const EXAMPLE = 'service_prefix "" { policy = "read" }\nnode_prefix "" { policy = "read" }';
+const HOSTS_NOTE = 'Each host from “quorate init” or “join” has a policy. Edit its service rules ' +
+  'to change which services the host may register. The policy is deleted with its host.';
 
-/** @type {(get: Get, id: string) => Promise<Data>} */
-const poll = async (get, id) => {
-  /** @type {Policy[]} */
-  const all = (await get('/v1/acl/policies')).data;
-  all.sort((a, b) => a.Name.localeCompare(b.Name));
-  // The agent has the same error for an unknown policy as for an unknown token.
-  if (!all.some(p => p.ID === id)) return { all };
-  const paths = [`policy/${id}`, `tokens?policy=${id}`, `roles?policy=${id}`];
-  const [policy, tokens, roles] =
-    await Promise.all(paths.map(async path => (await get(`/v1/acl/${path}`)).data));
+/**
+ * The agent has the same error for an unknown policy as for an unknown token, so the list decides.
+ * @type {(get: Get, id: string, all: Policy[]) => Promise<Policy | undefined>}
+ */
+const readListed = async (get, id, all) =>
+  all.some(p => p.ID === id) ? (await get(`${PATH}/${id}`)).data : undefined;
+
+/** @type {(get: Get, rest: string) => Promise<Data>} */
+const poll = async (get, rest) => {
+  const [id, all] = [idIn(rest), await loadPolicies(get)];
+  const policy = await readListed(get, id, all);
+  if (!policy) return { all };
+  const [tokens, roles] = await Promise.all(['tokens', 'roles']
+    .map(async users => (await get(`/v1/acl/${users}?policy=${id}`)).data));
   return { all, one: { policy, tokens, roles } };
 };
 
 /** @param {Policy} p */
-const summary = p => [
+const isBuiltIn = p => [GLOBAL_MANAGEMENT, READ_ONLY.ID].includes(p.ID);
+
+/** @param {Policy} p */
+const buttons = p => !isBuiltIn(p) && may('acl', 'write') &&
+  [editLink('policies', p.ID, p.Name), !isHostPolicy(p) && deleteButton(p.ID, p.Name)];
+
+/** @param {Policy} p */
+const traits = p => [
+  isBuiltIn(p) && remark('built-in'),
   p.Datacenters && h('span', { class: 'tag' }, `only in ${p.Datacenters.join(', ')}`),
-  p.ID === GLOBAL_MANAGEMENT ? h('span', { class: 'end quiet' }, 'built-in')
-    : deleteButton(p.ID, p.Name),
 ];
 
 /** @param {Policy} p */
-const row = p => h('li', { 'data-key': p.ID },
-  h('div', { class: 'line' }, link(linkTo.policy(p.ID), p.Name), summary(p)),
+const row = p => entry(p.ID, buttons(p),
+  h('div', { class: 'line' }, link(linkTo.policy(p.ID), p.Name), traits(p)),
   p.Description && h('p', { class: 'notes quiet' }, p.Description));
-
-/** @param {string[]} user */
-const userRow = ([kind, id, name]) => h('li', { 'data-key': id, class: 'line' },
-  h('span', { class: 'tag' }, kind), h('b', {}, name), h('code', {}, id));
 
 /** @param {NonNullable<Data['one']>} one */
 const details = ({ policy, tokens, roles }) => [
-  h('p', { class: 'line' }, h('span', {}, policy.Description), h('code', {}, policy.ID),
-    summary(policy)),
+  h('div', { class: 'entry' },
+    h('div', { class: 'line' }, policy.Description && h('span', {}, policy.Description),
+      h('code', {}, policy.ID), traits(policy)),
+    h('div', { class: 'actions' }, buttons(policy))),
   h('section', { class: 'card' }, h('h2', {}, 'Rules'),
     h('pre', { class: 'whole' }, policy.Rules || '# This policy has no rules.')),
-  h('h2', {}, 'Used by'),
-  list('users', [...roles.map(r => ['role', r.ID, r.Name]),
-    ...tokens.map(t => ['token', t.AccessorID, t.Description])],
-  userRow, 'No token or role in this datacenter has this policy.'),
+  usedBy('policy', tokens, roles),
 ];
 
 /** @type {(page: Page<Data>) => View} */
@@ -67,34 +80,82 @@ const showOne = page => {
     [link('#/policies', 'Policies'), heading(title), result(page), one ? details(one) : missing]];
 };
 
-/** @type {(id: string, page: Page<Data>) => View} */
-const show = (id, page) => id ? showOne(page) : ['ACL policies', [
-  aclHeading('policies'),
-  result(page),
-  createForm('Create a policy', page,
-    field('policy', 'Name', { required: true, hint: 'Letters, digits, - and _.' }),
-    field('description', 'Description'),
-    field('rules', 'Rules', { rows: 8, placeholder: EXAMPLE, hint: 'HCL or JSON.' }),
-    field('datacenters', 'Datacenters', { hint: 'Separated by commas. Empty: all.' })),
-  !page.data ? loading(page) : filteredList('policies', page, page.data.all,
-    { row, texts: p => [p.Name, p.Description, p.ID] }),
-]];
+/** @type {(page: Page<Data>, p?: Policy) => unknown[]} */
+const fields = (page, p) => [
+  columns(
+    field('policy', 'Name', p && isHostPolicy(p)
+      ? { value: p.Name, readonly: true, hint: 'The policy of a host keeps its name.' }
+      : { value: p?.Name, required: true, hint: 'Letters, digits, - and _.' }),
+    field('datacenters', 'Datacenters',
+      { value: p?.Datacenters?.join(', '), hint: 'Separated by commas. Empty: all.' })),
+  field('description', 'Description', { value: p?.Description }),
+  field('rules', 'Rules', { value: p?.Rules, rows: p ? 12 : 8, placeholder: EXAMPLE }),
+  syntaxNote(page, Boolean(page.isDirty)),
+];
 
-/** @type {(form: HTMLFormElement) => Promise<Outcome>} */
-const create = async form => {
-  const { Name } = await write('PUT', '/v1/acl/policy', {
+/** The leader would refuse rules that are not valid. @param {HTMLFormElement} form */
+const checkRules = async form => {
+  const area = /** @type {HTMLTextAreaElement} */ (form.querySelector('textarea'));
+  const verdict = await check('rules', area.value);
+  if (!verdict?.isBad) return true;
+  selectLine(area, verdict.line ?? 1);
+  throw new Error(verdict.text);
+};
+
+/** @type {Kind<Policy>} */
+const kind = {
+  name: 'policy',
+  path: PATH,
+  address: linkTo.policy,
+  nameOf: p => p.Name,
+  read: async (get, id) => readListed(get, id, await loadPolicies(get)),
+  values: form => ({
     Name: textIn(form, 'policy'),
     Description: textIn(form, 'description'),
     // Not trimmed, because errors name a line.
-    Rules: new FormData(form).get('rules'),
+    Rules: String(new FormData(form).get('rules')),
     Datacenters: namesIn(form, 'datacenters'),
+  }),
+  facts: ({ Name, Description, Rules = '', Datacenters }) =>
+    ({ Name, Description, Rules, Datacenters: Datacenters?.join(', ') ?? '' }),
+  approves: checkRules,
+};
+
+/** @type {(page: Page<Data>) => View} */
+const showEditor = page => {
+  const policy = page.data?.one?.policy;
+  return editor(kind, page, policy, {
+    fields: p => fields(page, p),
+    mayWrite: may('acl', 'write'),
+    obstacle: policy && isBuiltIn(policy) ? 'A built-in policy cannot be changed.' : undefined,
   });
+};
+
+/** @type {(rest: string, page: Page<Data>) => View} */
+const show = (rest, page) => isEdit(rest) ? showEditor(page) : rest ? showOne(page)
+  : ['ACL policies', [
+    aclHeading('policies'),
+    result(page),
+    !page.data ? loading(page) : [
+      readOnly('policies', may('acl', 'write')),
+      (may('acl', 'write') || page.isDirty) && createForm('Create a policy', page, fields(page)),
+      filteredList('policies', page, page.data.all, { row,
+        texts: p => [p.Name, p.Description, p.ID],
+        hosts: { owns: isHostPolicy, title: 'Policies of hosts', note: HOSTS_NOTE } }),
+    ],
+  ]];
+
+/** @type {(form: HTMLFormElement) => Promise<Outcome>} */
+const create = async form => {
+  const values = kind.values(form);
+  await checkRules(form);
+  const { Name } = await write('PUT', PATH, values);
   form.reset();
   return { say: `Created the policy ${Name}.` };
 };
 
 const remove =
-  deletion('policy', '/v1/acl/policy', 'All tokens and roles that have it lose its rules at once.');
+  deletion('policy', PATH, 'All tokens and roles that have it lose its rules at once.');
 
-export const policies =
-  { show, poll, actions: { create, delete: remove }, isStandalone: true, menu: 'tokens' };
+export const policies = { show, poll, formatOf: () => 'rules', isStandalone: true, menu: 'tokens',
+  actions: { create, update: saving(kind), delete: remove } };

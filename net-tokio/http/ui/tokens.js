@@ -1,31 +1,71 @@
 // @ts-check
-// ACL tokens: list, create and delete. Only the open view has the secret of a new token.
+// ACL tokens: list, create, edit and delete. Only the open view has the secret of a new token.
 
 import { aclHeading, ANONYMOUS } from './access.js';
 import { h } from './dom.js';
+import { editor, idIn, isEdit, saving } from './editor.js';
 import {
-  choices, createForm, deleteButton, deletion, field, filteredList, loading, namesIn, result,
-  textIn, write,
+  choices, createForm, deleteButton, deletion, editLink, entry, field, filteredList, loading,
+  readOnly, remark, result, textIn, write,
 } from './forms.js';
+import {
+  GLOBAL_MANAGEMENT, grantFacts, grantsIn, grantTags, identityFields, linkChoices, linksIn,
+  loadPolicies,
+} from './grants.js';
 import { ownToken } from './login.js';
-import { copyButton, expiry, link, linkTo } from './parts.js';
+import { copyButton, expiry } from './parts.js';
+import { may } from './permissions.js';
 
+/** @import { Kind } from './editor.js' */
 /** @import { Get, Outcome, Page, View } from './forms.js' */
-/** @typedef {{ID: string, Name: string}} Link A policy or a role. */
+/** @import { Grants, Link } from './grants.js' */
 /**
- * @typedef {{AccessorID: string, SecretID?: string, Description: string, CreateIndex: number,
- *   Policies?: Link[], Roles?: Link[], ServiceIdentities?: {ServiceName: string}[],
- *   NodeIdentities?: {NodeName: string}[], Local: boolean, Legacy?: boolean, AuthMethod?: string,
+ * @typedef {Grants & {AccessorID: string, SecretID?: string, Description: string, Hash: string,
+ *   CreateIndex: number, Local: boolean, Legacy?: boolean, AuthMethod?: string,
  *   ExpirationTime?: string}} Token
  */
-/** @typedef {{tokens: Token[], policies: Link[], roles: Link[]}} Data */
+/**
+ * `ofHosts`: the AccessorIDs of the tokens that `quorate init` and `join` have created.
+ * @typedef {{tokens: Token[], ofHosts: Set<string>, policies: Link[], roles: Link[]}} Data
+ */
 /** @typedef {Page<Data> & {created?: Token[]}} TokensPage */
+
+const PATH = '/v1/acl/token';
+const HOSTS_NOTE = '“quorate init” and “join” create these tokens, and a host stops working ' +
+  'without its own. To replace them, run “quorate join -rotate” on the host. To revoke them, run ' +
+  '“quorate force-leave -evict NODE”.';
+// An update would delete its rules.
+const LEGACY_NOTE = 'This legacy token has rules of its own. Replace them with policies first: ' +
+  '“quorate acl token update -upgrade-legacy”.';
+
+/** A host's token has a policy with the same ID. @param {Token} t */
+const isHostToken = t => t.Local && Boolean(t.Policies?.some(p => p.ID === t.AccessorID));
+
+/**
+ * A server also has a management token, which is described like its host token. A clone of it has
+ * the same description, but is newer.
+ * @param {Token[]} tokens The newest first.
+ */
+const tokensOfHosts = tokens => {
+  const managers = new Map(tokens.filter(t => t.Policies?.some(p => p.ID === GLOBAL_MANAGEMENT))
+    .map(t => [t.Description, t.AccessorID]));
+  return new Set(tokens.filter(isHostToken).flatMap(t => {
+    const manager = managers.get(`Management ${t.Description.replace(/^Host /, '')}`);
+    return manager ? [t.AccessorID, manager] : [t.AccessorID];
+  }));
+};
+
+/**
+ * Unlike the route of one token, the list has no secrets.
+ * @type {(get: Get) => Promise<Token[]>}
+ */
+const loadTokens = async get => (await get('/v1/acl/tokens')).data;
 
 /** @type {(get: Get) => Promise<Data>} */
 const poll = async get => {
-  const tokens = (await get('/v1/acl/tokens')).data;
-  const [policies, roles] = await Promise.all([get('/v1/acl/policies'), get('/v1/acl/roles')]);
-  return { tokens, policies: policies.data, roles: roles.data };
+  const tokens = (await loadTokens(get)).sort((a, b) => b.CreateIndex - a.CreateIndex);
+  const [policies, roles] = await Promise.all([loadPolicies(get), get('/v1/acl/roles')]);
+  return { tokens, ofHosts: tokensOfHosts(tokens), policies, roles: roles.data };
 };
 
 /** Descriptions need not be unique. @param {Token} t */
@@ -33,32 +73,32 @@ const nameOf = t =>
   t.Description ? `“${t.Description}” (${t.AccessorID.slice(0, 8)})` : t.AccessorID;
 
 /** @param {Token} t */
+const isOwn = t => t.AccessorID === ownToken?.AccessorID;
+
+/** @param {Token} t */
 const traits = t => [
-  ...(t.Roles ?? []).map(r => `role ${r.Name}`),
-  ...(t.ServiceIdentities ?? []).map(s => `service ${s.ServiceName}`),
-  ...(t.NodeIdentities ?? []).map(n => `node ${n.NodeName}`),
   t.AuthMethod ? `auth method ${t.AuthMethod}` : '',
   t.Local ? 'local' : '',
   t.Legacy ? 'legacy' : '',
 ].filter(Boolean);
 
-/** Why the agent would refuse to delete a token. @param {Token} t */
-const protection = t => t.AccessorID === ANONYMOUS ? 'built-in'
-  : t.AccessorID === ownToken?.AccessorID && 'your token';
+/** The agent refuses to delete the anonymous token, and that of the request. @param {Token} t */
+const buttons = t => may('acl', 'write') && [
+  !t.Legacy && editLink('tokens', t.AccessorID, nameOf(t)),
+  t.AccessorID !== ANONYMOUS && !isOwn(t) && deleteButton(t.AccessorID, nameOf(t)),
+];
 
-/** @param {Token} t */
-const row = t => h('li', { 'data-key': t.AccessorID },
+/** @type {(data: Data) => (t: Token) => Element} */
+const row = ({ ofHosts }) => t => entry(t.AccessorID, !ofHosts.has(t.AccessorID) && buttons(t),
   h('div', { class: 'line' }, h('b', {}, t.Description || '(no description)'),
-    protection(t) ? h('span', { class: 'end quiet' }, protection(t))
-      : deleteButton(t.AccessorID, nameOf(t))),
-  h('div', { class: 'line' }, h('code', { title: 'AccessorID' }, t.AccessorID),
-    t.Policies?.map(p => link(linkTo.policy(p.ID), p.Name)),
-    traits(t).map(text => h('span', { class: 'tag' }, text)),
-    t.ExpirationTime && h('span', { class: 'quiet' }, expiry(t.ExpirationTime))));
+    isOwn(t) && h('span', { class: 'badge passing' }, 'your token'),
+    t.AccessorID === ANONYMOUS && remark('built-in'),
+    t.ExpirationTime && remark(expiry(t.ExpirationTime))),
+  h('div', { class: 'line' }, h('code', { title: 'AccessorID' }, t.AccessorID), grantTags(t),
+    traits(t).map(text => h('span', { class: 'tag' }, text))));
 
 /** @param {Token} t */
-const texts = t =>
-  [t.Description, t.AccessorID, ...traits(t), ...(t.Policies ?? []).map(p => p.Name)];
+const texts = t => [t.Description, t.AccessorID, ...traits(t), ...Object.values(grantFacts(t))];
 
 /** @param {Token} t */
 const secret = t => h('section',
@@ -68,51 +108,64 @@ const secret = t => h('section',
   h('p', { class: 'line' }, h('code', {}, t.SecretID), copyButton(t.SecretID),
     h('button', { type: 'button', 'data-do': 'dismiss', 'data-id': t.AccessorID }, 'Done')));
 
-/** @type {(name: string, all: Link[]) => unknown} */
-const linkChoices = (name, all) => choices(name, { type: 'checkbox', name },
-  all.toSorted((a, b) => a.Name.localeCompare(b.Name)).map(l => [l.ID, l.Name]));
+/** @type {(data: Data | undefined, t?: Partial<Token>) => unknown[]} */
+const fields = (data, t = {}) => [
+  field('description', 'Description', { value: t.Description }),
+  linkChoices('Policies', data?.policies ?? [], t.Policies),
+  linkChoices('Roles', data?.roles ?? [], t.Roles),
+  identityFields(t),
+];
 
-/** @param {Data} data */
-const fields = ({ policies, roles }) => [
-  field('description', 'Description'),
-  linkChoices('Policies', policies),
-  linkChoices('Roles', roles),
-  field('services', 'Service identities', { hint: 'Service names, separated by commas.' }),
-  field('nodes', 'Node identities', { hint: 'NODE:DATACENTER, separated by commas.' }),
-  field('ttl', 'TTL', { hint: 'From 1m to 24h. Empty: the token does not expire.' }),
-  choices('Scope', { type: 'checkbox', name: 'local' }, [['yes', 'Only this datacenter']]),
+/** @type {Kind<Token>} */
+const kind = {
+  name: 'token',
+  path: PATH,
+  address: () => '#/tokens',
+  nameOf,
+  read: async (get, id) => (await loadTokens(get)).find(t => t.AccessorID === id),
+  values: (form, old) => ({
+    Description: textIn(form, 'description'), Roles: linksIn(form, 'Roles'), ...grantsIn(form, old),
+  }),
+  facts: t => ({ Description: t.Description, ...grantFacts(t) }),
+  approves: (_, t) => !isOwn(t) ||
+    confirm('You are logged in with this token, and may lose access. Save it anyway?'),
+};
+
+/** @type {(id: string, page: TokensPage) => View} */
+const showEditor = (id, page) => {
+  const token = page.data?.tokens.find(t => t.AccessorID === id);
+  return editor(kind, page, token, {
+    fields: t => fields(page.data, t),
+    mayWrite: may('acl', 'write'),
+    obstacle: page.data?.ofHosts.has(id) ? HOSTS_NOTE : token?.Legacy ? LEGACY_NOTE : undefined,
+  });
+};
+
+/** @type {(page: TokensPage, data: Data) => unknown[]} */
+const content = (page, data) => [
+  readOnly('tokens', may('acl', 'write')),
+  (may('acl', 'write') || page.isDirty) && createForm('Create a token', page, fields(data),
+    field('ttl', 'TTL', { hint: 'From 1m to 24h. Empty: the token does not expire.' }),
+    choices('Scope', { type: 'checkbox', name: 'local' }, [['yes', 'Only this datacenter']])),
+  filteredList('tokens', page, data.tokens, { row: row(data), texts,
+    hosts: { owns: t => data.ofHosts.has(t.AccessorID), title: 'Tokens of hosts',
+      note: HOSTS_NOTE } }),
 ];
 
 /** @type {(rest: string, page: TokensPage) => View} */
-const show = (_, page) => ['ACL tokens', [
+const show = (rest, page) => isEdit(rest) ? showEditor(idIn(rest), page) : ['ACL tokens', [
   aclHeading('tokens'),
   result(page),
   page.created?.map(secret),
-  !page.data ? loading(page) : [
-    createForm('Create a token', page, fields(page.data)),
-    filteredList('tokens', page, page.data.tokens.toSorted((a, b) => b.CreateIndex - a.CreateIndex),
-      { row, texts }),
-  ],
+  page.data ? content(page, page.data) : loading(page),
 ]];
-
-/** @param {string} text */
-const nodeIdentity = text => {
-  const [, NodeName, Datacenter] = /^(.+):(.+)$/.exec(text) ?? [];
-  if (!NodeName) throw new Error(`write the node identity “${text}” as NODE:DATACENTER.`);
-  return { NodeName, Datacenter };
-};
 
 /** @type {(form: HTMLFormElement, page: TokensPage) => Promise<Outcome>} */
 const create = async (form, page) => {
-  const values = new FormData(form);
-  const token = await write('PUT', '/v1/acl/token', {
-    Description: textIn(form, 'description'),
-    Policies: values.getAll('Policies').map(ID => ({ ID })),
-    Roles: values.getAll('Roles').map(ID => ({ ID })),
-    ServiceIdentities: namesIn(form, 'services').map(ServiceName => ({ ServiceName })),
-    NodeIdentities: namesIn(form, 'nodes').map(nodeIdentity),
+  const token = await write('PUT', PATH, {
+    ...kind.values(form),
     ExpirationTTL: textIn(form, 'ttl') || undefined,
-    Local: values.has('local'),
+    Local: new FormData(form).has('local'),
   });
   page.created = [token, ...page.created ?? []];
   form.reset();
@@ -126,7 +179,7 @@ const dismiss = (button, page) => {
   return {};
 };
 
-const remove = deletion('token', '/v1/acl/token', 'Everything that uses it loses access at once.');
+const remove = deletion('token', PATH, 'Everything that uses it loses access at once.');
 
-export const tokens =
-  { show, poll, actions: { create, dismiss, delete: remove }, isStandalone: true };
+export const tokens = { show, poll, isStandalone: true, isOffered: () => may('acl', 'read'),
+  actions: { create, dismiss, update: saving(kind), delete: remove } };

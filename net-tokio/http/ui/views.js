@@ -5,10 +5,12 @@ import { access } from './api.js';
 import { changes } from './changes.js';
 import { connections, dependents } from './connections.js';
 import { h } from './dom.js';
+import { result } from './forms.js';
 import {
   badge, bar, checkRow, dot, heading, instanceRow, link, linkTo, list, matcher, none, reasons, tags,
 } from './parts.js';
 import { adviceCard, problems } from './problems.js';
+import { sessions } from './sessions.js';
 import { store } from './store.js';
 import { chart } from './timeline.js';
 import { count } from './words.js';
@@ -154,7 +156,7 @@ export const nodes = () => ['Nodes', [
 const facts = pairs => h('dl', {}, pairs.filter(([, value]) => value).map(([name, value]) =>
   h('div', {}, h('dt', {}, name), h('dd', {}, value))));
 
-export const node = name => {
+export const node = (name, page) => {
   const n = store.nodes.find(other => other.name === name);
   const back = link('#/nodes', 'Nodes', { class: 'back' });
   if (!n) {
@@ -162,7 +164,7 @@ export const node = name => {
       'cluster now. It may have left.', access.isOn && ' Or ACLs hide it.'), latest(name)]];
   }
   return [name, [
-    back, heading(name), reasons(n.checks),
+    back, heading(name), result(page), reasons(n.checks),
     facts([['Address', n.address], ['Role', n.role], ['Version', n.version], ['ID', n.id],
       ...Object.entries(n.meta ?? {})]),
     h('h2', {}, 'Service instances'),
@@ -171,6 +173,7 @@ export const node = name => {
     h('h2', {}, 'Health checks'),
     list(`checks ${name}`, store.checks.filter(c => c.Node === name),
       c => checkRow(c, c.ServiceID && h('span', {}, 'of ', c.ServiceID)), 'No health checks.'),
+    sessions(name, page),
     latest(name),
   ]];
 };

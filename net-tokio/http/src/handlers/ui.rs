@@ -13,9 +13,10 @@ macro_rules! files {
 
 const FILES: &[(&str, &str)] = files!(
     "index.html" "style.css" "icon.svg" "access.js" "api.js" "app.js" "changes.js"
-    "connections.js" "distances.js" "dom.js" "forms.js" "graph.js" "intentions.js" "keys.js"
-    "login.js" "parts.js" "policies.js" "problems.js" "store.js" "timeline.js" "tokens.js"
-    "topology.js" "views.js" "words.js"
+    "connections.js" "distances.js" "dom.js" "editor.js" "forms.js" "grants.js" "graph.js"
+    "intentions.js" "keys.js" "login.js" "parts.js" "permissions.js" "policies.js" "problems.js"
+    "roles.js" "sessions.js" "store.js" "syntax.js" "timeline.js" "tokens.js" "topology.js"
+    "views.js" "words.js"
 );
 
 /// A file of the web UI, or a redirect to one.
@@ -72,6 +73,7 @@ fn own_view(consuls: &str) -> String {
         }
         "intentions" => kind.to_owned(),
         "acls" if rest.starts_with("policies") => "policies".to_owned(),
+        "acls" if rest.starts_with("roles") => "roles".to_owned(),
         "acls" => "tokens".to_owned(),
         _ => String::new(),
     }
@@ -108,6 +110,7 @@ mod tests {
             ("dc1/kv/app/a%20b/edit", "keys/app/a%20b"),
             ("dc1/intentions", "intentions"),
             ("dc1/acls/policies", "policies"),
+            ("dc1/acls/roles", "roles"),
             ("dc1/acls/tokens", "tokens"),
             ("dc1/peers", ""),
         ] {
