@@ -141,7 +141,10 @@ pub(crate) enum ConfigError {
     /// A certificate that cannot be used.
     #[error("{0}")]
     Tls(TlsError),
-    #[error("{key} '{value}' is not a valid domain name; use at most 128 characters")]
+    #[error(
+        "{key} '{value}' is not a valid domain name; use at most 128 characters, in labels of 1 to \
+         63 letters, digits, dashes and underscores"
+    )]
     Domain { key: &'static str, value: String },
     #[error(
         "recursors: '{text}' is not the address of a DNS server: {cause}; use one such as 192.0.2.1"

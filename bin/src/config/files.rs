@@ -2,7 +2,7 @@
 //!
 //! Files are read in the given order (those of a directory in alphabetical order), then flags. A
 //! later value replaces an earlier one, and an empty string removes it. Lists are joined. The same
-//! rules apply to a key that a file contains more than once.
+//! rules apply to a key that a file contains more than once. [`precedence`] has the exceptions.
 
 use std::{borrow::Cow, collections::BTreeSet, io::ErrorKind, path::Path};
 
@@ -16,7 +16,7 @@ use store::text::{
 use super::{
     error::ConfigError,
     key::{Found, Key, KeyBinding},
-    keys,
+    keys, precedence,
     settings::{Given, Settings, check_inside},
     value::{Source, is_plain_name, set},
 };
@@ -176,6 +176,13 @@ impl Settings {
                     check_inside(source, key.path, at, &value)?;
                     self.ignore(idle, key.path.to_owned(), &value);
                 }
+                (KeyBinding::One(_), value)
+                    if !precedence::assign(
+                        &mut self.defined,
+                        key.path,
+                        source.place(at),
+                        &value,
+                    ) => {}
                 (_, value) => {
                     if !matches!(key.target, KeyBinding::Section | KeyBinding::Objects(_)) {
                         self.defined.settings.insert(key.path, source.place(at));
@@ -241,6 +248,7 @@ impl Settings {
             return Err(ConfigError::Flag { name, value: value.into(), expected: "no such key" });
         };
         self.defined.settings.remove(path);
+        self.defined.values.remove(precedence::setting(path));
         let expected = if matches!(target, KeyBinding::Map(_)) {
             "key:value, with letters, digits, dashes and underscores in the key"
         } else {

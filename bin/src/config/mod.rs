@@ -6,7 +6,7 @@
 //! - `validate` checks files for a command.
 //! - `plan` computes the configuration of the agent.
 //! - `files` reads files, and merges them with flags.
-//! - `keys` finds keys by their names.
+//! - `keys` finds keys by their names, and `precedence` decides between two values of one.
 //! - `table` lists the settings.
 //! - `ca`, `certificate`, `entries` and `watches` read settings with keys of their own.
 //! - `services` reads definitions of services and checks.
@@ -29,6 +29,7 @@ pub(crate) mod key;
 pub(crate) mod keys;
 pub(crate) mod layout;
 pub(crate) mod plan;
+mod precedence;
 mod services;
 pub(crate) mod settings;
 pub(crate) mod subject;

@@ -98,7 +98,8 @@ impl Plan {
         check_protections(&s)?;
         check_platform(&s, mode)?;
         let late = keys::values_until_restart(&mut s);
-        let mut cx = Context { mode, host, warnings: s.warnings.clone() };
+        let mut cx =
+            Context { mode, host, warnings: [&s.warnings[..], &s.defined.warnings].concat() };
         let mut agent = s.agent.clone();
         let log = LogPlan::new(&s)?;
         agent.role = server::role(&s, &mut cx)?;
@@ -117,7 +118,7 @@ impl Plan {
         (agent.label, agent.meta) = (label(&s)?, Pairs::new(s.node_meta.clone())?);
         dns::plan(&s, &mut cx, &mut agent)?;
         pool::join(&s, &mut cx, &mut agent.pool)?;
-        agent.access.switch = server::access(&s)?;
+        agent.access.switch = server::access(&s, &mut cx)?;
         agent.access.connections = server::connections(&s)?;
         // A datacenter can be its own primary one.
         let primary = s.primary_datacenter.take().or(s.acl_datacenter.clone());
@@ -129,6 +130,7 @@ impl Plan {
         client_addrs(&s, host, &mut agent)?;
         tls::plan(&s, &mut cx, &mut agent)?;
         enrollment::plan(&s, &mut cx, &mut agent)?;
+        enrollment::lend_token(&agent, &mut s.watches);
         let used = check_ports(&agent)?;
         grpc::plan(&s, &mut cx, &mut agent, used);
         cx.warnings.extend(exposure::warnings(&agent));
@@ -303,5 +305,7 @@ fn check_ports(agent: &AgentConfig) -> Result<Vec<(&'static str, SocketAddr)>> {
     Ok(used)
 }
 
+#[cfg(test)]
+mod precedence_tests;
 #[cfg(test)]
 mod tests;

@@ -258,7 +258,24 @@ pub(crate) struct Defined {
     pub(super) checks: BTreeMap<String, (Place, (Option<usize>, usize))>,
     /// Where files set other settings, by their keys. Those from flags are missing.
     pub(super) settings: BTreeMap<&'static str, Place>,
+    /// The single values in files that count, by the setting that their keys stand for.
+    pub(super) values: BTreeMap<&'static str, Assignment>,
+    /// Warnings about those that do not count.
+    pub(super) warnings: Vec<String>,
 }
+
+/// A single value in a file.
+#[derive(Clone, PartialEq)]
+pub(super) struct Assignment {
+    /// Its key, which can be an older name of the setting.
+    pub(super) name: &'static str,
+    pub(super) place: Place,
+    /// Empty: it counts as not set.
+    pub(super) value: String,
+}
+
+// The value can be a secret.
+store::shows!(Assignment { name, place });
 
 impl Settings {
     /// The invitation in a setting, in a file, or in a variable.

@@ -447,7 +447,7 @@ pub(super) const OTHER_NAMES: &[(&str, &str)] = &[
     ("verify_incoming_https", "tls.https.verify_incoming"),
     ("verify_incoming_rpc", "tls.internal_rpc.verify_incoming"),
     ("verify_outgoing", "tls.defaults.verify_outgoing"),
-    ("verify_server_hostname", "tls.defaults.verify_server_hostname"),
+    ("verify_server_hostname", "tls.internal_rpc.verify_server_hostname"),
 ];
 
 /// Objects whose keys are in these tables.

@@ -8,7 +8,11 @@ use quorate_host::fs;
 use store::access::is_uuid;
 
 use super::values::{Context, Result};
-use crate::config::{error::ConfigError, layout::FOUNDER, settings::Settings};
+use crate::config::{
+    error::ConfigError,
+    layout::FOUNDER,
+    settings::{Settings, Watch},
+};
 
 /// Refuses settings with which the gossip key would be enough to pass for a server.
 pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> Result {
@@ -47,4 +51,20 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
     // An enrolled agent starts without its invitation, too.
     agent.enrollment.invitation = s.invitation().ok().flatten();
     Ok(())
+}
+
+/// Lets watches without a token see the services, nodes and checks that DNS on this host sees.
+pub(super) fn lend_token(agent: &AgentConfig, watches: &mut [Watch]) {
+    if agent.access.tokens.default.is_some() {
+        return;
+    }
+    for Watch { path, token, .. } in watches {
+        let is_catalog = ["/v1/catalog/", "/v1/health/"].iter().any(|of| path.starts_with(of));
+        // Other datacenters do not know the token.
+        let dc = path.split(['?', '&']).find_map(|parameter| parameter.strip_prefix("dc="));
+        let is_here = dc.is_none_or(|dc| dc.eq_ignore_ascii_case(agent.label.as_str()));
+        if token.is_none() && is_catalog && is_here {
+            token.clone_from(&agent.enrollment.host_token);
+        }
+    }
 }

@@ -132,9 +132,15 @@ pub(super) fn connections(s: &Settings) -> Result<Option<bool>> {
 }
 
 /// Whether access control is on, and what it allows by default. `None`: the agent follows its
-/// cluster. As in Consul, acl_datacenter turns it on, unless acl.enabled turns it off.
-pub(super) fn access(s: &Settings) -> Result<Option<Switch>> {
+/// cluster. As in Consul 1.8, acl_datacenter turns it on, unless acl.enabled turns it off.
+pub(super) fn access(s: &Settings, cx: &mut Context<'_>) -> Result<Option<Switch>> {
     let denies = !allows("acl.default_policy", s.acl_default_policy.as_deref())?.unwrap_or(true);
+    if s.acl_enabled == Some(false) && s.acl_datacenter.is_some() {
+        cx.warn(
+            "ACLs are off because of acl.enabled, although acl_datacenter turns them on in newer \
+             versions of Consul (set acl.enabled = true, or use primary_datacenter instead)",
+        );
+    }
     let is_on = s.acl_enabled.or(s.acl_datacenter.as_ref().map(|_| true));
     Ok(is_on.map(|is_on| Switch { is_on, denies, lists_need_rule: s.lists_need_rule }))
 }

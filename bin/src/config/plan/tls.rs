@@ -29,8 +29,9 @@ const MIN_LIFETIME: Duration = Duration::from_secs(5);
 pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> Result {
     agent.tls.https = settings(&s.tls_https, &s.tls)?;
     agent.tls.servers = settings(&s.tls_servers, &s.tls)?;
-    auto_encrypt(s, cx, agent)?;
     agent.tls.grpc = settings(&s.tls_grpc, &s.tls)?;
+    overlaps(s, cx, agent);
+    auto_encrypt(s, cx, agent)?;
     agent.tls.grpc.issued =
         agent.tls.https.issued.clone().filter(|_| s.grpc_has_issued != Some(false));
     // As in Consul, the old key `verify_incoming` does not concern proxies.
@@ -55,6 +56,34 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
         );
     }
     Ok(())
+}
+
+/// Where the values of a section must not simply replace or inherit the defaults.
+fn overlaps(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) {
+    let given = |setting: &str| s.defined.values.get(setting);
+    let is_old = |setting: &str| given(setting).is_some_and(|found| found.name != setting);
+    let is_for_all = s.tls.verify_incoming == Some(true) && is_old("tls.defaults.verify_incoming");
+    let all = &mut agent.tls;
+    for (section, tls) in
+        [("https", &mut all.https), ("internal_rpc", &mut all.servers), ("grpc", &mut all.grpc)]
+    {
+        // As in Consul, an empty value lets a section trust its own directory instead.
+        let file = given(&format!("tls.{section}.ca_file"));
+        if file.is_some_and(|file| file.value.is_empty()) && tls.ca_path.is_some() {
+            tls.ca_file = None;
+        }
+        // In Consul 1.8, each of the old keys is enough. Templates set all three.
+        let setting = format!("tls.{section}.verify_incoming");
+        if let Some(off) = given(&setting).filter(|_| is_for_all && is_old(&setting))
+            && !std::mem::replace(&mut tls.verify_incoming, true)
+        {
+            cx.warn(format!(
+                "{}: {} has no effect: verify_incoming requires certificates (to make an \
+                 exception, set {setting} instead)",
+                off.place, off.name
+            ));
+        }
+    }
 }
 
 /// Lets the cluster issue certificates.
@@ -100,6 +129,12 @@ fn auto_encrypt(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> 
         cx.warn(
             "servers accept agents without a certificate: set verify_incoming_rpc when all agents \
              have auto_encrypt",
+        );
+    }
+    if !is_server && !tls.verify_server_hostname {
+        cx.warn(
+            "this agent takes any certificate of the CA for that of a server: set \
+             verify_server_hostname (Consul would copy it from the servers)",
         );
     }
     (tls.admits_applicants, tls.verify_outgoing) = (is_server, tls.verify_outgoing || !is_server);

@@ -1,0 +1,82 @@
+//! Decides which of two values of a setting counts, and warns about the other one.
+//!
+//! The later one counts, unless the setting has two names. As in Consul, the newer name then wins
+//! within a file, wherever it stands.
+
+use store::text::Tree;
+
+use super::{
+    error::Place,
+    settings::{Assignment, Defined},
+    table::OTHER_NAMES,
+};
+
+/// The setting that a name stands for.
+pub(super) fn setting(name: &'static str) -> &'static str {
+    OTHER_NAMES.iter().find(|(other, _)| *other == name).map_or(name, |(_, setting)| setting)
+}
+
+/// Higher for a newer name. Consul has moved its settings into sections.
+fn rank(name: &'static str) -> (usize, bool) {
+    (name.matches('.').count(), setting(name) == name)
+}
+
+/// Notes a single value in a file. Returns whether it replaces the one before.
+pub(super) fn assign(
+    defined: &mut Defined,
+    name: &'static str,
+    place: Place,
+    value: &Tree,
+) -> bool {
+    let value = match value.clone().single() {
+        Tree::Text(text) => text.trim_end_matches(['\r', '\n']).to_owned(),
+        Tree::Bool(flag) => flag.to_string(),
+        Tree::Int(number) => number.to_string(),
+        other => other.json(&[]).to_string(),
+    };
+    let new = Assignment { name, place, value };
+    if let Some(old) = defined.values.get(setting(name)).filter(|old| !old.value.is_empty()) {
+        if stays(old, &new) {
+            defined.warnings.extend(warning(&new, old));
+            return false;
+        }
+        defined.warnings.extend(warning(old, &new));
+    }
+    defined.values.insert(setting(name), new);
+    true
+}
+
+/// Whether a value counts in spite of a later one.
+fn stays(old: &Assignment, new: &Assignment) -> bool {
+    let is_newer = rank(old.name) > rank(new.name);
+    if old.place.path == new.place.path {
+        return is_newer || old.name != new.name && new.value.is_empty();
+    }
+    // Consul 1.8 prefers the newer name in any file, and today's Consul the later file. Where
+    // that makes a difference to the ACLs, the stricter value counts.
+    let is_lax = matches!(
+        (new.name, new.value.as_str()),
+        ("acl_default_policy", "allow" | "") | ("acl_enable_key_list_policy", "false" | "")
+    );
+    is_newer && is_lax
+}
+
+/// Says that a value has no effect, unless nothing of it is lost. Values can be secrets.
+fn warning(lost: &Assignment, kept: &Assignment) -> Option<String> {
+    let is_listed = |word| kept.value.split_whitespace().any(|other| other == word);
+    let is_list = lost.name.starts_with("addresses.") || lost.name == "client_addr";
+    let is_kept =
+        lost.value == kept.value || is_list && lost.value.split_whitespace().all(is_listed);
+    // Repeated keys have a warning of their own, and flags are meant to override files.
+    let is_repeated = lost.name == kept.name && lost.place.path == kept.place.path;
+    let is_flag = kept.place.path.as_os_str() == "-hcl" && lost.place.path != kept.place.path;
+    (!is_kept && !is_repeated && !is_flag && !lost.value.is_empty()).then(|| {
+        format!(
+            "{}: {} has no effect: {} in {} overrides it (set it in one place only)",
+            lost.place,
+            lost.name,
+            kept.name,
+            kept.place.path.display()
+        )
+    })
+}
