@@ -11,7 +11,7 @@ use std::{
 };
 
 use hickory_proto::rr::RecordType;
-use rustix::process::Signal;
+use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 use serde_json::{Value, json};
 use socket2::{Domain, Socket, Type};
 
@@ -48,12 +48,18 @@ fn require_virtual_addresses() {
 
 /// A TCP socket that belongs to a user.
 fn socket_of(user: u32, at: &str) -> (Socket, SocketAddr) {
+    sockets_of(user, at, 1).remove(0)
+}
+
+/// Several of them. Each change of the user has to reach all threads, which takes long.
+fn sockets_of(user: u32, at: &str, count: usize) -> Vec<(Socket, SocketAddr)> {
     let at = at.parse().unwrap();
     let set_user = |user: u32| nix::unistd::seteuid(user.into()).unwrap();
     set_user(user);
-    let socket = Socket::new(Domain::for_address(at), Type::STREAM, None);
+    let new = |_| Socket::new(Domain::for_address(at), Type::STREAM, None);
+    let all = Vec::from_iter((0..count).map(new));
     set_user(0);
-    (socket.unwrap(), at)
+    all.into_iter().map(|socket| (socket.unwrap(), at)).collect()
 }
 
 fn connect(user: u32, to: &str) -> TcpStream {
@@ -454,4 +460,38 @@ fn prepare_leaves_a_range_in_use_alone_and_can_be_undone() {
         assert!(!state().unwrap().contains("local 240.0.0.0/8"));
         sh(&format!("ip {} dev fan0", what.replace('@', "delete"))).unwrap();
     }
+}
+
+#[test]
+#[ignore = "needs root, namespaces, nft, tc and Linux 5.9"]
+fn a_user_with_many_connections_keeps_nobody_out() {
+    let Some(lab) = lab!(private) else { return };
+    require_virtual_addresses();
+    // The agent and the proxy inherit it.
+    setrlimit(Resource::Nofile, Rlimit { current: Some(2048), maximum: Some(2048) }).unwrap();
+    let _db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
+    let agent = agent(&lab, SERVICES);
+    let proxy = proxy(&agent, "");
+    let sockets = |to: &str, count| sockets_of(STRANGER, to, count);
+    let open = |(socket, to): (Socket, SocketAddr)| {
+        socket.connect(&to.into()).and_then(|()| socket.set_read_timeout(Some(SOON))).unwrap();
+        TcpStream::from(socket)
+    };
+    let hold = |all: Vec<_>| Vec::from_iter(all.into_iter().map(open));
+
+    // The proxy has to ask its agent for the instances.
+    let held = hold(sockets(&agent.http().to_string(), 1100));
+    agent.line("http: connection refused", SOON);
+    reaches_db(SHOP);
+    drop(held);
+
+    let (busy, idle) = (sockets(DB, 600), sockets("127.0.0.11:20999", 600));
+    let is_greeted = |stream: &TcpStream| stream.peek(&mut [0]).is_ok_and(|bytes| bytes > 0);
+    let held = Vec::from_iter(busy.into_iter().map(open).take_while(is_greeted));
+    proxy.line("has too many, and the proxy is short of open files", SOON);
+    assert!(held.len() > 400 && ask(SHOP, DB).starts_with("db "), "{}", held.len());
+
+    let _idle = hold(idle);
+    proxy.line("no handshake yet, and the proxy is short of open files", SOON);
+    reaches_db(SHOP);
 }

@@ -3,11 +3,14 @@
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use hyper::Method;
-use net_tokio::proxy::{
-    Proxy,
-    changes::{HEARTBEAT, Line, apply},
-    destinations::Subscribe,
-    plan::Count,
+use net_tokio::{
+    base::limit::ConnectionCount,
+    proxy::{
+        Proxy,
+        changes::{HEARTBEAT, Line, apply},
+        destinations::Subscribe,
+        plan::Count,
+    },
 };
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -18,28 +21,34 @@ use crate::{client::http::Client, text::escape};
 
 /// Time until an agent that has not answered is asked again.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
+/// For each so many destinations, that time is added once more.
+const DESTINATIONS_PER_INTERVAL: usize = 100;
 
 /// Calls `each` with the state at a path, and again after each change, or with the reason why it is
-/// not known. Never returns.
+/// not known. Never returns. `many`: for a destination, the proxy and the number of all of them,
+/// which must flood neither the agent nor the log.
 pub(super) async fn follow<T: DeserializeOwned>(
     client: &Client,
     (request, what): ((&Method, &str), &str),
+    many: Option<(&Proxy, &ConnectionCount)>,
     mut each: impl FnMut(Result<T, &str>),
 ) {
-    let mut told = None;
+    let (mut told, mut is_logged) = (None, false);
     let mut take = |state: Result<T, String>| match state {
         Ok(state) => {
-            if told.take().is_some() {
+            told = None;
+            if std::mem::take(&mut is_logged) {
                 tracing::info!(subject = %what, "received {what}");
             }
             each(Ok(state));
         }
         Err(why) if told.as_ref() == Some(&why) => {}
         Err(why) => {
-            tracing::warn!(
-                subject = %what, error = %why,
-                "cannot get {what}: {why} (trying again)"
-            );
+            let line = format!("cannot get {what}: {why} (trying again)");
+            if many.is_none_or(|(proxy, _)| proxy.admit_warning(&line)) {
+                tracing::warn!(subject = %what, error = %why, "{line}");
+                is_logged = true;
+            }
             each(Err(told.insert(why)));
         }
     };
@@ -66,7 +75,8 @@ pub(super) async fn follow<T: DeserializeOwned>(
         if let Err(e) = client.follow(request, 3 * HEARTBEAT, read).await {
             take(Err(e.to_string()));
         }
-        sleep(RECONNECT_INTERVAL).await;
+        let more = many.map_or(0, |(_, all)| all.get() / DESTINATIONS_PER_INTERVAL);
+        sleep(RECONNECT_INTERVAL * (1 + u32::try_from(more).unwrap_or(0))).await;
     }
 }
 
@@ -89,19 +99,21 @@ pub(super) async fn report(client: &Client, proxy: &Proxy, waiting: &mut Vec<Cou
 
 /// Follows the instances of destinations at the agent.
 pub(super) fn subscriber(client: Arc<Client>, proxy: Arc<Proxy>) -> Subscribe {
+    let all = ConnectionCount::default();
     Box::new(move |to, own| {
         let kind = if to.is_query { "&prepared" } else { "" };
         let (name, datacenter) = (escape(&to.name), escape(&to.datacenter));
         let path = format!("/v1/quorate/proxy/reach/{name}?in={datacenter}{kind}");
         let what = format!("the instances of {}", to.name);
-        let (client, proxy) = (Arc::clone(&client), Arc::clone(&proxy));
+        let (client, proxy, all) = (Arc::clone(&client), Arc::clone(&proxy), all.clone());
         let task = tokio::spawn(async move {
+            let _counted = all.add();
             let each = |reach: Result<_, &str>| match (own.upgrade(), reach) {
                 (Some(targets), Ok(reach)) => proxy.set_reach(&targets, reach),
                 (Some(targets), Err(why)) => proxy.set_reach_problem(&targets, why),
                 (None, _) => {}
             };
-            follow(&client, ((&Method::GET, &path), &what), each).await;
+            follow(&client, ((&Method::GET, &path), &what), Some((&proxy, &all)), each).await;
         });
         task.abort_handle()
     })

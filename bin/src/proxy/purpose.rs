@@ -49,6 +49,8 @@ pub(super) struct Options {
     pub(super) containers: Vec<IpNet>,
     /// Number of threads for connections. `None`: one for each processor.
     pub(super) threads: Option<usize>,
+    /// The limit of open files, if there is one.
+    pub(super) files: Option<u64>,
     /// Whether it exits when its input is closed, as in the demo.
     pub(super) follows_input: bool,
     /// Where it tells the demo whether it has got the virtual addresses.
@@ -65,6 +67,7 @@ impl Options {
             allows_plain_text: false,
             containers: Vec::new(),
             threads: None,
+            files: None,
             follows_input: false,
             status_file: None,
         }

@@ -17,7 +17,7 @@ use net_tokio::proxy::{
 use quorate_host::{
     fs,
     net::unix::UnixStream,
-    process::{Signal, Signals},
+    process::{Signal, Signals, raise_file_limit},
     service::NotifyState,
     sync::Lock as _,
     system::{Feature, lacks},
@@ -34,7 +34,7 @@ use super::{
     error::ProxyError,
     purpose::{Options, Purpose, REQUEST_TIMEOUT},
 };
-use crate::agent::{files::raise_limit, run::watch_stdin, systemd::notify};
+use crate::agent::{run::watch_stdin, systemd::notify};
 
 /// Time between two reports to the agent, and two attempts to use an address that is taken.
 const TICK: Duration = Duration::from_secs(1);
@@ -51,10 +51,10 @@ pub(super) fn run(options: Options) -> Result<(), ProxyError> {
     if matches!(start, Start::Done) {
         return Ok(());
     }
-    raise_limit();
+    let files = raise_file_limit();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(ProxyError::EventLoop)?;
-    let done = runtime.block_on(begin(options, &program, start));
+    let done = runtime.block_on(begin(Options { files, ..options }, &program, start));
     runtime.shutdown_background();
     done
 }
@@ -79,6 +79,7 @@ async fn serve(
     let (mut terminate, mut interrupt) =
         (Signals::catch(Signal::Terminate)?, Signals::catch(Signal::Interrupt)?);
     let proxy = Arc::new(Proxy::new(options.allows_plain_text));
+    proxy.set_file_limit(options.files.unwrap_or(0));
     let client = Arc::new(options.client.clone().with_port_owners(Arc::clone(proxy.port_owners())));
     let (mut listeners, mut callers) = (Listeners::default(), Callers::default());
     callers.containers.clone_from(&options.containers);
@@ -106,6 +107,8 @@ async fn serve(
         }
         Err(why) => proxy.set_problem(why),
     };
+    let settings =
+        agent_client::follow(&client, (request, "the settings of this proxy"), None, each);
     let reports = async {
         let mut waiting = Vec::new();
         loop {
@@ -117,7 +120,7 @@ async fn serve(
     let mut running =
         RunningProxy { shared, listeners, changes, program, status_file, is_in_charge };
     tokio::select! {
-        () = agent_client::follow(&client, (request, "the settings of this proxy"), each) => {}
+        () = settings => {}
         () = reports => {}
         done = running.run(old) => done?,
         _ = async { watch_stdin().await }, if options.follows_input => {}

@@ -1,20 +1,28 @@
 //! Limits open connections, in total and per remote address, so that one client that hangs or opens
-//! many connections does not keep others out.
+//! many connections does not keep others out. Also limits how often a failure is logged.
 
 use std::{
     collections::HashMap,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc, Mutex,
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
+    time::Duration,
 };
 
-use quorate_host::sync::Lock as _;
+use quorate_host::{
+    net::{TcpStream, kernel},
+    sync::Lock as _,
+};
+use tokio::time::Instant;
 
 /// Maximum number of connections from one remote address, as in Consul. Loopback addresses have no
 /// limit of their own, because all programs on this host share them.
 pub const MAX_PER_ADDRESS: usize = 200;
+
+/// Shortest time between two log lines of a [`LogLimit`].
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Counts open connections. Clones share the count.
 #[derive(Clone, Debug)]
@@ -30,12 +38,15 @@ pub struct ConnectionLimit {
 struct Open {
     total: usize,
     by_address: HashMap<IpAddr, usize>,
+    /// Local connections that came while half of the total was in use, by their user's ID.
+    by_user: HashMap<u32, usize>,
 }
 
 /// Permission for one connection. Dropping it makes space for another one.
 #[derive(Debug)]
 pub struct Permit {
     from: IpAddr,
+    user: Option<u32>,
     open: Arc<Mutex<Open>>,
 }
 
@@ -54,16 +65,55 @@ impl ConnectionLimit {
     /// Admits a connection from this address. `None` if a limit is reached: the connection should
     /// be closed at once.
     pub fn admit(&self, from: IpAddr) -> Option<Permit> {
+        self.admit_user(from, || None)
+    }
+
+    /// The same, but if one local user has filled the total, everybody else gets an eighth more.
+    /// `user` finds who has opened a local connection. It is asked from half of the total on.
+    #[doc(hidden)]
+    pub fn admit_user(&self, from: IpAddr, user: impl FnOnce() -> Option<u32>) -> Option<Permit> {
         let from = from.to_canonical();
-        let mut open = self.open.locked();
+        let is_busy = from.is_loopback() && self.open.locked().total >= self.total / 2;
+        let user = is_busy.then(user).flatten();
+        let (mut open, reserve) = (self.open.locked(), self.total / 8);
+        let is_heavy = |count: &usize| *count >= reserve;
+        let has_reserve = open.by_user.values().any(is_heavy)
+            && !user.and_then(|user| open.by_user.get(&user)).is_some_and(is_heavy);
+        let total = self.total.saturating_add(if has_reserve { reserve } else { 0 });
         let here = open.by_address.get(&from).copied().unwrap_or(0);
-        if open.total >= self.total || (here >= self.per_address && !from.is_loopback()) {
+        if open.total >= total || (here >= self.per_address && !from.is_loopback()) {
             return None;
         }
         open.total += 1;
         open.by_address.insert(from, here + 1);
+        if let Some(user) = user {
+            *open.by_user.entry(user).or_default() += 1;
+        }
         drop(open);
-        Some(Permit { from, open: Arc::clone(&self.open) })
+        Some(Permit { from, user, open: Arc::clone(&self.open) })
+    }
+}
+
+/// The user who has opened a connection from a loopback address. Only Linux tells.
+#[doc(hidden)]
+pub fn local_user(accepted: &TcpStream) -> Option<u32> {
+    let plain = |at: SocketAddr| SocketAddr::new(at.ip().to_canonical(), at.port());
+    let (from, to) = (accepted.peer_addr().ok()?, accepted.local_addr().ok()?);
+    kernel::owner(plain(from), Some(plain(to)), kernel::LOOPBACK)?.user
+}
+
+/// Keeps a failure that repeats from flooding the log.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct LogLimit(Option<Instant>);
+
+impl LogLimit {
+    /// Whether to log it now: the first time, and then once a minute.
+    pub fn admits(&mut self) -> bool {
+        self.0.take_if(|at| at.elapsed() >= LOG_INTERVAL);
+        let is_due = self.0.is_none();
+        self.0.get_or_insert_with(Instant::now);
+        is_due
     }
 }
 
@@ -71,6 +121,10 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let mut open = self.open.locked();
         open.total -= 1;
+        if let Some(count) = self.user.and_then(|user| open.by_user.get_mut(&user)) {
+            *count -= 1;
+            open.by_user.retain(|_, count| *count > 0);
+        }
         if let Some(here) = open.by_address.get_mut(&self.from) {
             *here -= 1;
             if *here == 0 {
@@ -142,5 +196,29 @@ mod tests {
             let held: Vec<Permit> = (0..2000).map_while(|_| limit.admit(local)).collect();
             assert_eq!(held.len(), 1000);
         }
+    }
+
+    #[test]
+    fn a_local_user_who_fills_the_total_leaves_an_eighth_to_others() {
+        let limit = ConnectionLimit::new(800);
+        let fill = |from: &str, user| -> Vec<Permit> {
+            (0..2000).map_while(|_| limit.admit_user(from.parse().unwrap(), || user)).collect()
+        };
+        let greedy = fill("127.0.0.1", Some(7));
+        assert_eq!((greedy.len(), fill("127.0.0.2", Some(7)).len()), (800, 0));
+        assert_eq!(fill("127.0.0.1", Some(8)).len(), 100);
+        assert_eq!(fill("10.0.0.1", None).len(), 100);
+        drop(greedy);
+        assert!(limit.open.locked().by_user.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failure_is_logged_once_a_minute() {
+        let (mut limit, mut lines) = (LogLimit::default(), Vec::new());
+        for second in 0..150 {
+            lines.extend(limit.admits().then_some(second));
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        assert_eq!(lines, [0, 60, 120]);
     }
 }

@@ -216,6 +216,11 @@ impl ClientSessionStore for Sessions {
     fn remove_tls12_session(&self, _: &ServerName<'static>) {}
 }
 
+/// Whether a certificate has expired, or is not valid yet.
+pub(super) fn is_untimely(certificate: &CertificateDer<'_>) -> bool {
+    parse(certificate).is_ok_and(|parsed| !is_valid_now(parsed.validity()))
+}
+
 /// The service to which a certificate belongs, in lower case, if it is valid now. A connection that
 /// goes on with an earlier session shows the certificate of that time.
 pub(super) fn owner(certificate: &CertificateDer<'_>) -> Option<String> {

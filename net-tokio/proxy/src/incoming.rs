@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::{
     backend::{Backend, BackendError},
     handshake::{Opening, Verdict, hello},
-    identity::owner,
+    identity::{is_untimely, owner},
     ledger::{REVOKED, Side, forbidden},
     pipe::Pipe,
     plan::Service,
@@ -34,8 +34,16 @@ impl Proxy {
         sidecar: Option<&str>,
         from: IpAddr,
     ) {
-        let greeted = timeout(HANDSHAKE_TIMEOUT, self.greet(socket, sidecar)).await;
-        let done = match greeted.unwrap_or_else(|_| Err("no handshake in time".into())) {
+        let greeted = tokio::select! {
+            biased;
+            greeted = timeout(HANDSHAKE_TIMEOUT, self.greet(socket, sidecar)) => {
+                greeted.unwrap_or_else(|_| Err("no handshake in time".into()))
+            }
+            () = self.shares.displaced(self.connections().get()) => {
+                Err("no handshake yet, and the proxy is short of open files".into())
+            }
+        };
+        let done = match greeted {
             Ok(Some((opening, service))) => self.admit::<N>(opening, &service, sidecar).await,
             other => other.map(drop),
         };
@@ -76,7 +84,10 @@ impl Proxy {
         sidecar: Option<&str>,
     ) -> Result<(), String> {
         let shown = opening.tls.state().and_then(|state| state.peer_certificates()?.first());
-        let source = shown.and_then(owner).ok_or("its certificate is not that of a service")?;
+        let source = shown.and_then(owner).ok_or_else(|| match shown.is_some_and(is_untimely) {
+            true => "its certificate has expired, or is not valid yet (compare the clocks)",
+            false => "its certificate is not that of a service",
+        })?;
         let host = peer_host(&opening.tls);
         if self.is_revoked(host) {
             let _ = opening.tell(Verdict::Forbidden).await;

@@ -13,7 +13,7 @@
 //! - `backend` connects to an instance on this host.
 //! - `port_owners` decides whether the process on a port is the service.
 //! - `accounts` knows units and users.
-//! - `ledger` has the open connections, and counts them.
+//! - `ledger` has the open connections, and counts them. `shares` divides the open files.
 //! - `targets` chooses where a connection goes.
 //! - `balance` divides connections by weight.
 //! - `identity` has the certificate of a service, and checks those of others.
@@ -51,6 +51,7 @@ mod pipe;
 pub mod plan;
 mod port_owners;
 mod revocation;
+mod shares;
 mod socket;
 mod state;
 mod targets;

@@ -3,6 +3,7 @@
 use std::{
     io,
     net::{IpAddr, SocketAddr},
+    time::Duration,
 };
 
 use quorate_host::{
@@ -33,6 +34,14 @@ pub(super) enum Accepted {
 }
 
 impl Accepted {
+    /// The client gets a reset, unless it is gone.
+    pub(super) fn reset(self) {
+        let _ = match self {
+            Self::Os(socket, _) => socket.set_linger(Some(Duration::ZERO)),
+            Self::Simulated(stream) => stream.set_zero_linger(),
+        };
+    }
+
     /// Lets the event loop of this thread drive it.
     pub(super) fn into_stream(self) -> io::Result<Stream> {
         match self {

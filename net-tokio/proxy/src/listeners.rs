@@ -104,12 +104,23 @@ impl Dispatcher {
     }
 
     fn let_out(&self, socket: Accepted, caller: Caller, targets: Arc<Targets>, ms: u32) {
+        let Some(counted) = self.proxy.shares.admit(&caller.about, self.proxy.connections().get())
+        else {
+            socket.reset();
+            return self.proxy.warn(format!(
+                "connection refused: {} has too many, and the proxy is short of open files (raise \
+                 LimitNOFILE)",
+                caller.about
+            ));
+        };
+        let opening = self.proxy.shares.opening.add();
         self.pass(socket, move |proxy, stream| async move {
+            let _opening = opening;
             let patience = Duration::from_millis(ms.into());
             let done = match proxy.screen(&caller, &targets, patience).await {
                 Ok(()) => {
                     let source = (caller.name.as_str(), Arc::clone(&targets));
-                    Arc::clone(&proxy).let_out::<System>(stream, source, patience).await
+                    proxy.let_out_with::<System>(stream, source, patience, counted).await
                 }
                 Err(refused) => {
                     stream.reset();
@@ -140,8 +151,7 @@ impl Dispatcher {
                 self.let_out(Accepted::Os(socket, true), caller, targets, PATIENCE_MS)
             }
             Err(why) => {
-                // The program gets a reset, unless it is gone.
-                let _ = socket.set_linger(Some(Duration::ZERO));
+                Accepted::Os(socket, true).reset();
                 let line = format!("connection refused: from={} {why}", from.ip());
                 if self.proxy.ledger.admit_warning(&line) {
                     tracing::warn!(from = %from.ip(), error = %why, "{line}");

@@ -42,6 +42,17 @@ impl Proxy {
         (source, targets): (&str, Arc<Targets>),
         patience: Duration,
     ) -> Result<(), String> {
+        self.let_out_with::<N>(socket, (source, targets), patience, ()).await
+    }
+
+    /// The same. `counted` lives as long as the connection.
+    pub(super) async fn let_out_with<N: Network>(
+        &self,
+        socket: impl Socket,
+        (source, targets): (&str, Arc<Targets>),
+        patience: Duration,
+        counted: impl Send + 'static,
+    ) -> Result<(), String> {
         targets.wait(patience).await;
         let known = match targets.latest() {
             Ok(known) => known,
@@ -57,7 +68,7 @@ impl Proxy {
             Ok(opening) if allows(&targets, source) => {
                 let host = peer_host(&opening.tls);
                 // Its rules are followed as long as somebody has it.
-                let kept = (Arc::clone(&targets), self.connections().add());
+                let kept = (Arc::clone(&targets), self.connections().add(), counted);
                 pair.carry(Pipe::new(socket, opening), host, kept);
                 self.recheck_host(host);
                 // The rules may have changed in the meantime.

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
 };
 
 use arc_swap::ArcSwap;
@@ -15,6 +15,7 @@ use super::{
     ledger::{Ledger, Side},
     plan::{Count, Endpoints, Setup},
     port_owners::PortOwners,
+    shares::Shares,
     targets::Targets,
 };
 
@@ -45,6 +46,7 @@ pub struct Proxy {
     /// The tags of the hosts whose certificates are revoked.
     pub(super) revoked: ArcSwap<BTreeSet<u64>>,
     connections: ConnectionCount,
+    pub(super) shares: Shares,
     pub(super) port_owners: Arc<PortOwners>,
     /// Whether connections to hosts without a proxy are in plain text. Otherwise they fail.
     pub(super) allows_plain_text: bool,
@@ -65,6 +67,12 @@ impl Proxy {
     /// The connections that it carries. A caller adds those that it is about to pass in.
     pub const fn connections(&self) -> &ConnectionCount {
         &self.connections
+    }
+
+    /// Tells it the limit of open files, so that no client takes all of them.
+    #[doc(hidden)]
+    pub fn set_file_limit(&self, files: u64) {
+        self.shares.files.store(usize::try_from(files).unwrap_or(0), Relaxed);
     }
 
     /// Who has the ports of this host's services.
@@ -128,5 +136,11 @@ impl Proxy {
     /// Writes a warning about a connection, unless the log has just got the same.
     pub fn warn(&self, line: String) {
         self.ledger.warn(line);
+    }
+
+    /// Whether the caller may write such a warning itself. If so, it counts as written.
+    #[doc(hidden)]
+    pub fn admit_warning(&self, line: &str) -> bool {
+        self.ledger.admit_warning(line)
     }
 }

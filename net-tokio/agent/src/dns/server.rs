@@ -10,7 +10,7 @@ use std::{io, net::SocketAddr, path::Path, pin::pin, sync::Arc, time::Duration};
 use hickory_server::net::xfer::Protocol;
 use quorate_base::{
     counters::{DnsCounters, count},
-    limit::ConnectionLimit,
+    limit::{ConnectionLimit, local_user},
     relay::{self, Relay},
     sockets::bind_when_free,
 };
@@ -170,7 +170,7 @@ async fn serve_tcp(
             sleep(ERROR_BACKOFF).await;
             continue;
         };
-        let Some(permit) = limit.admit(from.ip()) else {
+        let Some(permit) = limit.admit_user(from.ip(), || local_user(&stream)) else {
             count(&responder.counters.dns_connections_refused);
             continue;
         };
