@@ -12,7 +12,10 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::support::{Lab, Process, binary, eventually, lab, process::exists, quorate};
+use crate::{
+    enrollment::Host,
+    support::{Lab, Process, binary, eventually, lab, process::exists, quorate},
+};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -185,4 +188,24 @@ fn a_handler_finishes_its_work_when_the_agent_stops() {
     one.line("cause=Terminate", SOON);
     fs::write(begun.with_extension("stop"), "").unwrap();
     eventually("the handler has finished", SOON, || done.exists());
+}
+
+#[test]
+fn without_a_token_a_watch_sees_what_dns_sees_or_warns() {
+    let Some(lab) = lab!() else { return };
+    let host = Host::new(&lab, "s1", 11);
+    let agent = host.set_up("init");
+    host.ok("services register -name=db -port=5432");
+    host.ok("kv put secret/a b");
+    let program = |file: &str| json!(["sh", "-c", "cat > \"$0\"", lab.path(file)]);
+    let watches = json!({ "watches": [
+        { "type": "service", "service": "db", "args": program("service") },
+        { "type": "keyprefix", "prefix": "secret/", "args": program("keys") },
+    ]});
+    fs::write(host.file("watches.json"), watches.to_string()).unwrap();
+    host.ok("reload");
+    let has = |file: &str, part| fs::read_to_string(lab.path(file)).is_ok_and(|s| s.contains(part));
+    eventually("both handlers run", SOON, || has("service", "5432") && has("keys", "null"));
+    agent.line("gets only some or none of /v1/kv/secret", SOON);
+    assert_eq!(agent.process.lines_with("watch result filtered by ACLs").len(), 1);
 }

@@ -9,7 +9,7 @@ use net_tokio::{
         record::CheckStatus,
     },
     handle::AgentHandle,
-    http::{HttpConfig, HttpStreams},
+    http::HttpStreams,
     services::{CheckDefinition, Probe, run_once},
 };
 use quorate_host::process::{OutputPipe, Stop};
@@ -24,7 +24,7 @@ use crate::{
     client::{
         certificate::{WRITE_RETRY_INTERVAL, renew},
         http::{Client, HttpError},
-        watch::{States, WAIT, feed, seen_events::SeenEvents, start},
+        watch::{FILTERED_ADVICE, States, WAIT, feed, seen_events::SeenEvents, start},
     },
     config::settings::{CertificateFiles, Handler, Watch},
     program::{self, Child},
@@ -71,7 +71,7 @@ impl Watches {
                 self.running.push(old.swap_remove(at));
                 continue;
             }
-            let new = || Arc::new(HttpStreams::new(handle.clone(), HttpConfig::default()));
+            let new = || Arc::new(HttpStreams::for_watches(handle.clone()));
             let agent = (handle.clone(), Arc::clone(self.server.get_or_insert_with(new)));
             let (ends, ended) = oneshot::channel();
             let news = SeenEvents::after(events.iter().map(|e| e.id.to_string()), &watch.path);
@@ -118,10 +118,17 @@ async fn run(
         last = text;
         true
     };
-    let client = &client;
+    let (client, path, handler) = (&client, &watch.path, &watch.handler);
     // Dropping `latest` at its end tells the handler that no state follows.
     let follow = async move {
-        let mut seen = States::new(client, &watch.path, WAIT);
+        let mut seen = States::new(client, path, WAIT).when_filtered(move || {
+            let path = path.trim_end_matches('?');
+            warn!(
+                %handler, %path,
+                "watch result filtered by ACLs: {handler} gets only some or none of {path} \
+                 ({FILTERED_ADVICE})"
+            );
+        });
         let follow = async {
             while let Some(state) = seen.changed(&mut failed).await {
                 latest.send_replace(Some(state));
@@ -132,7 +139,7 @@ async fn run(
             _ = ended => {}
         }
     };
-    tokio::join!(follow, serve(&handle, &watch.handler, client, news, states));
+    tokio::join!(follow, serve(&handle, handler, client, news, states));
 }
 
 /// Runs the handler for each state. What changes while it runs comes next, in one step.

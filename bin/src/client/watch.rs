@@ -12,7 +12,11 @@ use std::{
 use hyper::{Method, body::Bytes};
 use quorate_host::process::Stop;
 use serde_json::Value;
-use tokio::{io::AsyncWriteExt, process::Command, time::sleep};
+use tokio::{
+    io::AsyncWriteExt,
+    process::Command,
+    time::{Instant, sleep, sleep_until},
+};
 
 use super::{
     error::{CommandResult, Context as _, refuse},
@@ -32,6 +36,9 @@ pub(crate) const WAIT: Duration = Duration::from_secs(330);
 /// Time to wait after a failed request: this long for each failure in a row, up to the second
 /// value.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+
+/// What to do about a result that ACLs have filtered.
+pub(crate) const FILTERED_ADVICE: &str = "give the watch a token that may read all of it";
 
 /// Prints the current state, or waits for changes if a program is given.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
@@ -59,7 +66,9 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         // A request that is wrong stays wrong.
         !matches!(e, HttpError::Status { code: 400, .. })
     };
-    let mut states = States::new(client, &path, WAIT);
+    let mut states = States::new(client, &path, WAIT).when_filtered(|| {
+        output::fail(&format!("Warning: ACLs hide some or all of the result; {FILTERED_ADVICE}"));
+    });
     let mut news = SeenEvents::new(&path);
     loop {
         let next = tokio::select! {
@@ -111,13 +120,20 @@ pub(crate) struct States<'a> {
     last: Option<Bytes>,
     /// Number of failed requests in a row.
     failures: u32,
+    /// Runs when ACLs first hide something.
+    on_filtered: Option<Box<dyn FnOnce() + Send + 'a>>,
 }
 
 impl<'a> States<'a> {
     /// Asks for a path with a `?`. An answer may take as long as `limit`.
     pub(crate) fn new(client: &'a Client, path: &'a str, limit: Duration) -> Self {
         let known = "index=0".to_owned();
-        Self { client, path, limit, index: 0, known, last: None, failures: 0 }
+        Self { client, path, limit, index: 0, known, last: None, failures: 0, on_filtered: None }
+    }
+
+    /// Calls `warn` for the first answer that ACLs have filtered.
+    pub(crate) fn when_filtered(self, warn: impl FnOnce() + Send + 'a) -> Self {
+        Self { on_filtered: Some(Box::new(warn)), ..self }
     }
 
     /// The next answer and its index. It can be the same again.
@@ -126,6 +142,10 @@ impl<'a> States<'a> {
         let (headers, state) = self.client.read_if_any(&path, self.limit).await?;
         let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let index = header("x-consul-index").and_then(|text| text.parse().ok()).unwrap_or(0);
+        let is_filtered = header("x-consul-results-filtered-by-acls") == Some("true");
+        if let Some(warn) = self.on_filtered.take_if(|_| is_filtered) {
+            warn();
+        }
         // An index that falls is that of another agent.
         self.index = if index < self.index { 0 } else { index };
         // Services of the agent have a hash instead.
@@ -143,12 +163,17 @@ impl<'a> States<'a> {
         mut failed: impl FnMut(&HttpError) -> bool,
     ) -> Option<(u64, Bytes)> {
         loop {
+            let (began, known) = (Instant::now(), self.known.clone());
             match self.next().await {
                 Ok((index, state)) => {
                     self.failures = 0;
                     if self.last.as_ref() != Some(&state) {
                         self.last = Some(state.clone());
                         return Some((index, state));
+                    }
+                    // A server that does not wait, or a cache in between, would be flooded.
+                    if self.known == known {
+                        sleep_until(began + RETRY.0).await;
                     }
                 }
                 Err(e) if failed(&e) => {
@@ -174,7 +199,11 @@ fn shown(path: &str, state: Option<Bytes>) -> Bytes {
         entry.entry("Session").or_insert_with(|| "".into());
     }
     let is_list = path.contains("recurse=");
-    let value = if is_list { Value::Array(entries) } else { entries.swap_remove(0) };
+    let value = if is_list {
+        Value::Array(entries)
+    } else {
+        entries.into_iter().next().unwrap_or_default()
+    };
     if is_pretty { format!("{value:#}\n") } else { value.to_string() }.into()
 }
 
@@ -229,6 +258,7 @@ mod tests {
         assert_eq!(shown("/v1/kv/a?", state()), one);
         assert_eq!(shown("/v1/kv/a?recurse=1", state()), format!("[{one}]"));
         assert_eq!(shown("/v1/kv/a?", None), "null");
+        assert_eq!(shown("/v1/kv/a?", Some(Bytes::from_static(b"[]"))), "null");
         assert!(shown("/v1/kv/a?&pretty", state()).starts_with(b"{\n  \"Key\": \"a\",\n"));
     }
 

@@ -61,6 +61,8 @@ pub(crate) struct Api {
     pub(super) memory: RequestMemory,
     /// What ACME clients have ordered.
     orders: Orders,
+    /// Whether its only clients are the watches of this agent.
+    pub(super) is_for_watches: bool,
 }
 
 impl Deref for Api {
@@ -81,7 +83,7 @@ impl Api {
         let counters = Arc::clone(&config.metrics.http);
         let (cache, memory) = (Cache::default(), RequestMemory::new());
         let state = ServerState { handle, config, started: Instant::now(), stop };
-        Self { state, counters, cache, memory, orders: Orders::default() }
+        Self { state, counters, cache, memory, orders: Orders::default(), is_for_watches: false }
     }
 
     /// Refuses a request without reading all of it, so the connection has to be closed.
@@ -230,7 +232,7 @@ impl Api {
             }
         }
         // As in Consul, nobody learns without a token that there is more.
-        reply.is_filtered &= !caller.secret().is_empty();
+        reply.is_filtered &= self.is_for_watches || !caller.secret().is_empty();
         if !route.has(Flag::Failover) || !query.has(blocking::FALLBACK_PARAMETER) {
             return Ok(reply);
         }

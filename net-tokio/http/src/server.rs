@@ -14,7 +14,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use quorate_agent::{handle::AgentHandle, rpc::message::Replied};
 use quorate_base::{
     counters::{HttpCounters, count},
-    limit::{ConnectionLimit, Permit},
+    limit::{ConnectionLimit, Permit, local_user},
     task::{self, BoxFuture},
     transport::Duplex,
 };
@@ -123,6 +123,16 @@ impl HttpStreams {
         Self { api: Arc::new(Api::new(handle, config, stopped)), stop }
     }
 
+    /// The same for the agent's own watches. Without a token, too, they learn that ACLs have
+    /// filtered a result.
+    #[doc(hidden)]
+    pub fn for_watches(handle: AgentHandle) -> Self {
+        let (stop, stopped) = watch::channel(false);
+        let mut api = Api::new(handle, HttpConfig::default(), stopped);
+        api.is_for_watches = true;
+        Self { api: Arc::new(api), stop }
+    }
+
     /// Answers a request that another agent has passed on.
     pub async fn answer(
         &self,
@@ -211,7 +221,11 @@ async fn listen(listener: Acceptor, api: Arc<Api>, limit: ConnectionLimit) {
                 continue;
             }
         };
-        if let Some(permit) = limit.admit(from) {
+        let user = || match &stream {
+            Accepted::Tcp(stream, _) => local_user(stream),
+            Accepted::Unix(_) => None,
+        };
+        if let Some(permit) = limit.admit_user(from, user) {
             count(&api.counters.http_connections);
             connections.spawn(serve(stream, from, Arc::clone(&api), permit));
         } else {
