@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::support::{Agent, Lab, Random, Spec, lab};
+use crate::support::{Agent, Lab, Random, Spec, eventually, lab};
 use net_tokio::base::persist::DataDir;
 use quorate_core::Durable;
 
@@ -205,7 +205,7 @@ fn the_proxy_of_a_host_starts_again_on_a_full_disk() {
     };
     for port in [8503, 8504] {
         let _proxy = start(port);
-        crate::support::eventually("the proxy listens", SOON, || {
+        eventually("the proxy listens", SOON, || {
             std::net::TcpStream::connect(("127.0.0.11", port)).is_ok()
         });
         fill(&disk);
@@ -232,7 +232,7 @@ fn a_disk_that_fills_up_while_the_agent_runs() {
     assert!(line.text.contains("free some space"), "{}", line.text);
     assert_eq!(stored(&lab, &data).expect("readable").generation, before.generation);
     fs::remove_file(disk.join("filler")).expect("removed");
-    crate::support::eventually("the peer is written", SOON, || {
+    eventually("the peer is written", SOON, || {
         stored(&lab, &data).is_some_and(|s| s.peers.iter().any(|p| p.name.as_str() == "agent-two"))
     });
     one.sees(&both, SOON);
@@ -344,4 +344,33 @@ fn no_other_user_can_open_the_lock() {
     fs::set_permissions(dir.join("lock"), fs::Permissions::from_mode(0o644)).unwrap();
     let _open = DataDir::open(&dir, None).unwrap();
     assert_eq!(fs::metadata(dir.join("lock")).unwrap().permissions().mode() & 0o077, 0);
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn a_certificate_is_used_although_the_disk_is_full() {
+    let Some(lab) = lab!(private) else { return };
+    let disk = lab.path("disk");
+    mount_tmpfs(&disk, "size=16m");
+    let key = "-encrypt=AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
+    let issue = "-hcl=auto_encrypt { allow_tls = true } verify_incoming_rpc = true";
+    let _server = lab.agent("server", "127.0.0.10").server().arg(key).arg(issue).start();
+    let spec = lab.agent("client", "127.0.0.11").arg("-retry-join=127.0.0.10").arg(key);
+    let spec = spec.arg(format!("-data-dir={}", disk.join("data").display()));
+    let spec = spec.arg("-hcl=auto_encrypt { tls = true }");
+    let writes =
+        |agent: &Agent| eventually("a write", SOON, || agent.put("/v1/kv/a").status == 200);
+    let mut client = spec.start();
+    writes(&client);
+    client.kill();
+    // As if it had expired while the host was off.
+    let file = disk.join("data/certificates.pem");
+    fs::remove_file(&file).unwrap();
+    fill(&disk);
+    let client = spec.start();
+    writes(&client);
+    client.line("certificates not saved", SOON);
+    let others = fs::read_dir(&disk).unwrap().map(|entry| entry.unwrap().path());
+    others.filter(|path| path.is_file()).for_each(|path| fs::remove_file(path).unwrap());
+    eventually("it is saved", SOON, || file.exists());
 }

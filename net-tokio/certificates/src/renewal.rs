@@ -1,19 +1,21 @@
 //! Certificates that renew themselves (`auto_encrypt`). The agent keeps what the cluster has issued
 //! in its data directory, and asks for the next certificate after a third of its life.
+//! On a full disk, it keeps them in memory until they can be saved.
 
-use std::{error::Error, path::PathBuf, time::Duration};
+use std::{error::Error, path::PathBuf, sync::Arc, time::Duration};
 
 use quorate_base::persist::{
+    PersistError,
     checksum::{Checksum, Damaged},
-    read_file, replace_file,
+    on_thread, read_file, replace_file,
 };
-use quorate_host::thread::spawn_blocking;
+use quorate_host::{sync::Lock as _, thread::spawn_blocking};
 use rcgen::PublicKeyData as _;
 use tokio::time::{Instant, sleep};
 
 use crate::{
     issuer::{Application, IssuerSettings},
-    tls::{ISSUED, is_due, names_in, new_key, reread},
+    tls::{ISSUED, UNSAVED, is_due, names_in, new_key, reread},
 };
 
 /// Time between two looks.
@@ -49,6 +51,8 @@ pub struct Renewal<N, A> {
     apply: A,
     /// What is in the file, without its checksum. Empty: it has to be replaced.
     saved: String,
+    /// What belongs into the file, with its checksum, while that cannot be written.
+    unsaved: Option<Arc<str>>,
     /// Whether the log has said that the file is damaged.
     is_damaged: bool,
     /// The names for which this process has asked last. The cluster may leave some out.
@@ -67,7 +71,17 @@ where
     /// a server.
     pub fn new(dir: PathBuf, has_own: bool, is_server: bool, names: N, apply: A) -> Self {
         let (saved, asked) = Default::default();
-        Self { dir, has_own, is_server, names, apply, saved, is_damaged: false, asked }
+        Self {
+            dir,
+            has_own,
+            is_server,
+            names,
+            apply,
+            saved,
+            unsaved: None,
+            is_damaged: false,
+            asked,
+        }
     }
 
     /// Never returns. `meets_unknown_ca` says whether a server and this agent do not know each
@@ -96,9 +110,19 @@ where
     /// Reads the file, because it may be damaged or removed while the agent runs. One without a
     /// checksum stays in use until it is replaced.
     async fn load(&mut self) {
-        let path = self.dir.join(ISSUED);
-        let read = spawn_blocking(move || read_file(&path, MAX_BYTES).ok().flatten()).await;
-        let bytes = read.ok().flatten().unwrap_or_default();
+        let bytes = match self.unsaved.clone() {
+            Some(text) => {
+                if self.write(&text).await.is_ok() {
+                    self.unsaved = None;
+                }
+                text.as_bytes().to_vec()
+            }
+            None => {
+                let path = self.dir.join(ISSUED);
+                let read = spawn_blocking(move || read_file(&path, MAX_BYTES).ok().flatten()).await;
+                read.ok().flatten().unwrap_or_default()
+            }
+        };
         let is_whole = bytes.is_empty() || bytes.trim_ascii_end().ends_with(b"-----");
         let content = match Checksum::LINE.verify(&bytes) {
             Ok(None) if !is_whole => Err(Damaged),
@@ -120,7 +144,10 @@ where
         let cas = (self.apply)(Application::for_authorities()).await.map_err(|e| e.to_string())?;
         let is_outdated = !self.saved.ends_with(&cas);
         if self.has_own {
-            return if is_outdated { self.save(cas).await } else { Ok(()) };
+            if is_outdated {
+                self.save(cas).await;
+            }
+            return Ok(());
         }
         let names = (self.names)();
         let known_names = names_in(&self.saved);
@@ -135,18 +162,28 @@ where
             is_server: self.is_server,
         };
         let signed = (self.apply)(application).await.map_err(|e| e.to_string())?;
-        self.save(key.serialize_pem() + &signed).await?;
+        self.save(key.serialize_pem() + &signed).await;
         self.asked = names;
         Ok(())
     }
 
-    async fn save(&self, text: String) -> Result<(), String> {
-        let (dir, checksum) = (self.dir.clone(), Checksum::LINE.of(text.as_bytes()));
-        let bytes = (text + &checksum).into_bytes();
-        let write = move || replace_file(&dir, ISSUED, &bytes, true);
-        let written = spawn_blocking(write).await.map_err(|e| e.to_string())?;
-        written.map_err(|e| e.to_string())?;
+    /// Puts new certificates to use, whether or not they can be saved.
+    async fn save(&mut self, text: String) {
+        let checksum = Checksum::LINE.of(text.as_bytes());
+        let text = Arc::from(text + &checksum);
+        let failure = self.write(&text).await.err();
+        if let Some(e) = &failure {
+            if self.unsaved.is_none() {
+                tracing::warn!(error = %e, "certificates not saved: {e} (in use, trying again)");
+            }
+            UNSAVED.get().locked().insert(self.dir.join(ISSUED), Arc::downgrade(&text));
+        }
+        self.unsaved = failure.map(|_| text);
         reread();
-        Ok(())
+    }
+
+    async fn write(&self, text: &Arc<str>) -> Result<(), PersistError> {
+        let (dir, text) = (self.dir.clone(), Arc::clone(text));
+        on_thread(move || replace_file(&dir, ISSUED, text.as_bytes(), true)).await
     }
 }

@@ -21,7 +21,7 @@ use std::{
     io,
     net::IpAddr,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
@@ -74,6 +74,9 @@ const FIRST_BYTE: u8 = 0x16;
 
 /// Wakes everybody who follows files.
 static REREAD: ProcessLocal<Notify> = ProcessLocal::new();
+
+/// What belongs into a file [`ISSUED`] that cannot be written, by its path. It counts instead.
+pub(crate) static UNSAVED: ProcessLocal<Mutex<BTreeMap<PathBuf, Weak<str>>>> = ProcessLocal::new();
 
 /// Lets this process look at the files of its certificates at once.
 pub fn reread() {

@@ -11,6 +11,7 @@ use std::{
 };
 
 use quorate_agent::pool::{gossip::Relocation, node::NodeHandle};
+use quorate_base::limit::LogLimit;
 use quorate_catalog::view::AgentInfo;
 use quorate_host::net::check_local;
 use tokio::time::sleep;
@@ -163,6 +164,7 @@ pub(super) async fn follow(
         return;
     }
     let (mut current, mut lost) = (Current::new(addrs, &*choice), None);
+    let mut log = LogLimit::default();
     loop {
         sleep(ADDRESS_POLL_INTERVAL).await;
         let (addrs, ip) = (current.addrs, current.addrs.source());
@@ -188,10 +190,12 @@ pub(super) async fn follow(
                 let addr = next.bind;
                 let listen = (addr != addrs.bind).then_some(addr);
                 if let Err(e) = sockets.move_to(listen, next.source()) {
-                    tracing::warn!(
-                        %addr, error = %e,
-                        "cannot listen on a new address: {addr} error={e}"
-                    );
+                    if log.admits() {
+                        tracing::warn!(
+                            %addr, error = %e,
+                            "cannot listen on a new address: {addr} error={e}"
+                        );
+                    }
                     continue;
                 }
                 let (old, new) = (addrs.advertise, next.advertise);

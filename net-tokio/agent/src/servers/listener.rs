@@ -10,11 +10,16 @@ use std::{
     time::Duration,
 };
 
-use quorate_base::{limit::ConnectionLimit, task};
+use quorate_base::{
+    limit::{ConnectionLimit, LogLimit},
+    task,
+};
 use quorate_catalog::view::Member;
 use quorate_core::NodeId;
 use quorate_host::{
     net::{TcpListener, TcpStream},
+    process::ProcessLocal,
+    sync::Lock as _,
     thread::spawn_blocking,
 };
 use store::{
@@ -62,11 +67,14 @@ pub(super) async fn listen(port: ServerPort, mut listener: TcpListener, most: us
     let follows = bound.is_ok_and(is_own);
     // Connections end with this task: the process may start another agent.
     let running = tokio::sync::watch::Sender::new(());
+    let mut log = LogLimit::default();
     loop {
         let (stream, from) = match timeout(ADDRESS_POLL_INTERVAL, listener.accept()).await {
             Ok(Ok(accepted)) => accepted,
             Ok(Err(e)) => {
-                tracing::warn!(error = %e, "store: cannot accept a connection: {e}");
+                if log.admits() {
+                    tracing::warn!(error = %e, "store: cannot accept a connection: {e}");
+                }
                 sleep(ADDRESS_POLL_INTERVAL).await;
                 continue;
             }
@@ -136,6 +144,7 @@ async fn admit(
     is_near: bool,
     named: Option<NodeId>,
 ) -> io::Result<()> {
+    static LOG: ProcessLocal<std::sync::Mutex<LogLimit>> = ProcessLocal::new();
     let (ip, has_key) = (from.ip().to_canonical(), port.store.keys().get().is_some());
     let wan = port.store.datacenters().filter(|_| !is_near);
     let pool = wan.as_ref().map_or(&port.node, |all| all.node());
@@ -144,7 +153,7 @@ async fn admit(
     while !is_member(pool, ip, named, has_key) {
         if Instant::now() >= end {
             // An agent that has just started knows nobody yet.
-            if port.node.view().members().nth(1).is_some() {
+            if port.node.view().members().nth(1).is_some() && LOG.get().locked().admits() {
                 tracing::warn!(
                     %from,
                     "store: connection refused: {from} (not the address of a member)"

@@ -7,7 +7,7 @@ use std::{
 };
 
 use quorate_core::{ClusterIdentity, Instant, Persist, PersistToken, catalog::Catalog};
-use quorate_host::{sync::Lock as _, thread::spawn_blocking};
+use quorate_host::sync::Lock as _;
 use tokio::{
     sync::{mpsc, watch},
     task::JoinHandle,
@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::{DataDir, PersistError, catalog::CatalogFile, retry::on_thread};
-use crate::task;
+use crate::{limit::LogLimit, task};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
@@ -94,7 +94,8 @@ async fn run(
     cluster: watch::Receiver<ClusterIdentity>,
     done: mpsc::Sender<PersistToken>,
 ) {
-    let (mut pause, mut saved_cluster) = (FIRST_PAUSE, None);
+    let (mut pause, mut saved_cluster, mut log) = (FIRST_PAUSE, None, LogLimit::default());
+    let mut cluster_log = LogLimit::default();
     // An error of `changed` means that the sender is gone and everything was seen.
     while queue.changed().await.is_ok() {
         loop {
@@ -102,7 +103,11 @@ async fn run(
             let Some(Persist { token, state, keys }) = next else { break };
             let identity = cluster.borrow().clone();
             if saved_cluster.as_ref() != Some(&identity) {
-                saved_cluster = save_cluster(&dir, identity).await;
+                let saved = save_cluster(&dir, identity).await;
+                if let Some(e) = saved.as_ref().err().filter(|_| cluster_log.admits()) {
+                    tracing::warn!(error = %e, "the cluster ID is not saved: {e}");
+                }
+                saved_cluster = saved.ok();
             }
             let dir = Arc::clone(&dir);
             let save = move || {
@@ -113,14 +118,16 @@ async fn run(
             };
             match on_thread(save).await {
                 Ok(()) => {
-                    pause = FIRST_PAUSE;
+                    (pause, log) = (FIRST_PAUSE, LogLimit::default());
                     if done.send(token).await.is_err() {
                         return;
                     }
                     break;
                 }
                 Err(e) => {
-                    tracing::error!(error = %e, "the state is not saved, trying again: {e}");
+                    if log.admits() {
+                        tracing::error!(error = %e, "the state is not saved, trying again: {e}");
+                    }
                     sleep(pause).await;
                     pause = (pause * 2).min(LONGEST_PAUSE);
                 }
@@ -134,13 +141,7 @@ async fn run(
 async fn save_cluster(
     dir: &Arc<Mutex<DataDir>>,
     identity: ClusterIdentity,
-) -> Option<ClusterIdentity> {
+) -> Result<ClusterIdentity, PersistError> {
     let dir = Arc::clone(dir);
-    let saved = spawn_blocking(move || {
-        let dir = dir.locked();
-        let failed =
-            |e: &PersistError| tracing::warn!(error = %e, "the cluster ID is not saved: {e}");
-        dir.save_cluster(&identity).inspect_err(failed).ok().map(|()| identity)
-    });
-    saved.await.ok().flatten()
+    on_thread(move || dir.locked().save_cluster(&identity).map(|()| identity)).await
 }

@@ -3,11 +3,11 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Weak},
 };
 
 use quorate_base::{persist::checksum::Checksum, text::decode};
-use quorate_host::fs;
+use quorate_host::{fs, sync::Lock as _};
 use tokio_rustls::rustls::{
     ClientConfig, Error, InconsistentKeys, NamedGroup, RootCertStore, ServerConfig,
     SupportedCipherSuite, SupportedProtocolVersion,
@@ -20,7 +20,7 @@ use tokio_rustls::rustls::{
 };
 
 use super::{
-    EARLY, Others, TlsSettings,
+    EARLY, Others, TlsSettings, UNSAVED,
     diagnosis::about,
     direct::Direct,
     host::{client_builder, server_builder, trusted_by_host, unix_time},
@@ -190,8 +190,13 @@ impl Files {
             files.cas.extend(read.flatten().flatten());
             files.bytes.push(cas.clone().into_bytes());
         }
-        if let Some(path) = settings.issued.as_ref().filter(|path| fs::exists(path)) {
-            files.add_issued(path)?;
+        if let Some(path) = &settings.issued {
+            let unsaved = UNSAVED.get().locked().get(path).and_then(Weak::upgrade);
+            match unsaved {
+                Some(text) => files.add_issued(path, text.as_bytes().to_vec()),
+                None if fs::exists(path) => files.add_issued(path, read(path)?),
+                None => {}
+            }
         }
         match (&settings.cert_file, &settings.key_file) {
             (None, None) => {}
@@ -212,11 +217,10 @@ impl Files {
     /// Adds what the cluster has issued: the key and the certificate of this agent, if it has none
     /// of the operator, and those of all CAs. What has expired, is not valid yet or is
     /// damaged counts as missing: this agent gets another one as if it were new.
-    fn add_issued(&mut self, path: &Path) -> Result<(), TlsError> {
-        let bytes = read(path)?;
+    fn add_issued(&mut self, path: &Path, bytes: Vec<u8>) {
         let intact = Checksum::LINE.verify(&bytes).ok();
         let Some(mut all) = intact.and_then(|_| certificates(path, &bytes).ok()) else {
-            return Ok(());
+            return;
         };
         let own = key(path, &bytes).ok().map(|key| (all.remove(0), key));
         all.retain(|ca| is_valid(ca));
@@ -230,7 +234,6 @@ impl Files {
         self.bytes.push(vec![u8::from(self.own.is_some()), u8::from(!all.is_empty())]);
         self.cas.extend(all);
         self.bytes.push(bytes);
-        Ok(())
     }
 
     /// Why agents that trust the same CAs will not accept the certificate of this one.

@@ -15,10 +15,13 @@ use std::{
     time::Duration,
 };
 
-use quorate_base::persist::{
-    PersistError,
-    checksum::{from_json, to_json},
-    replace_file,
+use quorate_base::{
+    limit::LogLimit,
+    persist::{
+        PersistError,
+        checksum::{from_json, to_json},
+        replace_file,
+    },
 };
 use quorate_host::{
     fs::{self, File, WriteOptions},
@@ -198,7 +201,7 @@ pub(in crate::services) async fn save(
     done: watch::Sender<Progress>,
 ) {
     let (mut changes, mut urgent) = (local.changes(), local.urgent.subscribe());
-    let mut files = dir.clone().map(Files::new);
+    let (mut files, mut log) = (dir.clone().map(Files::new), LogLimit::default());
     loop {
         urgent.borrow_and_update();
         let number = *changes.borrow_and_update();
@@ -210,8 +213,12 @@ pub(in crate::services) async fn save(
                 Ok((result, open)) => (result.err().map(|e| e.to_string()), Some(open)),
                 Err(e) => (Some(e.to_string()), dir.clone().map(Files::new)),
             };
-            if let Some(e) = &error {
-                tracing::error!(error = %e, "services and checks not saved: {e}");
+            match &error {
+                Some(e) if log.admits() => {
+                    tracing::error!(error = %e, "services and checks not saved: {e}");
+                }
+                Some(_) => {}
+                None => log = LogLimit::default(),
             }
         }
         done.send_replace((number, error));
