@@ -5,6 +5,7 @@ mod client;
 use std::{fs, time::Duration};
 
 use rcgen::{CertificateParams, KeyPair};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::{
@@ -294,4 +295,27 @@ fn a_revoked_certificate_is_due_for_renewal() {
         assert_eq!(outcome(&by.post("revoke", &revoke)), "400 alreadyRevoked");
     }
     assert_eq!(agent.get("/acme/renewal/AA.AA").status, 404);
+}
+
+#[test]
+fn an_order_is_ready_again_if_its_client_disconnects() {
+    let Some(lab) = lab!() else { return };
+    let mut server = server(&lab, "server", "");
+    let spec = lab.agent("client", "127.0.0.12").arg("-retry-join=127.0.0.11");
+    let agent = spec.arg(r#"-hcl=service { name = "web" }"#).start();
+    eventually("it has a leader", SOON, || agent.put("/v1/kv/a").status == 200);
+    let client = Client::registered(&agent);
+    let reply = client.post("order", &identifiers(&[WEB]));
+    let (url, order) = (reply.header("location").unwrap(), reply.json());
+    let (path, csr) =
+        (order["finalize"].as_str().unwrap(), csr(&[WEB], &KeyPair::generate().unwrap()));
+    server.process.signal(Signal::STOP);
+    let stream =
+        client.begin(path, &client.sign(&client.head(path), &json!({ "csr": encode(&csr) })));
+    let is = |status: &str| client.post(url, READ).json()["status"] == status;
+    eventually("it is being signed", SOON, || is("processing"));
+    drop(stream);
+    eventually("it is ready", SOON, || is("ready"));
+    server.process.signal(Signal::CONT);
+    eventually("it is signed", SOON, || client.finalize(&order, &csr).json()["status"] == "valid");
 }

@@ -89,6 +89,11 @@ impl<'a> Client<'a> {
     }
 
     pub(super) fn send(&self, path: &str, signed: &Value) -> http::Reply {
+        http::read_reply(self.begin(path, signed)).unwrap()
+    }
+
+    /// Sends a request without reading its answer.
+    pub(super) fn begin(&self, path: &str, signed: &Value) -> TcpStream {
         let (to, body) = (self.agent.http(), signed.to_string());
         let (path, length) = (path.rsplit("/acme/").next().unwrap(), body.len());
         let mut stream = TcpStream::connect(to).unwrap();
@@ -97,7 +102,7 @@ impl<'a> Client<'a> {
              Content-Length: {length}\r\nConnection: close\r\n\r\n{body}"
         );
         stream.write_all(request.as_bytes()).unwrap();
-        http::read_reply(stream).unwrap()
+        stream
     }
 
     pub(super) fn post(&self, path: &str, payload: &Value) -> http::Reply {

@@ -20,7 +20,7 @@ use super::{
     context::{AcmeContext, AcmeResponse, not_found},
     csr,
     message::{Problem, decode, malformed},
-    orders::{Order, Status},
+    orders::{Order, Orders, Status},
 };
 
 /// Most names in an order.
@@ -61,6 +61,31 @@ pub(super) fn names_in(payload: &Value) -> Result<Vec<String>, Problem> {
     check_certificate_names(&names)
         .map_err(|e| Problem::new("rejectedIdentifier", &e.to_string()))?;
     Ok(names)
+}
+
+/// An order whose CSR is being signed. If its client disconnects meanwhile, it is ready again.
+struct Signing<'a> {
+    orders: &'a Orders,
+    account: &'a str,
+    /// `None`: the request has got its answer.
+    id: Option<&'a str>,
+}
+
+impl Signing<'_> {
+    fn finish(mut self) {
+        self.id = None;
+    }
+}
+
+impl Drop for Signing<'_> {
+    fn drop(&mut self) {
+        let Some(id) = self.id else { return };
+        self.orders.with(self.account, id, |order| {
+            if order.status == Status::Processing {
+                order.status = Status::Ready;
+            }
+        });
+    }
 }
 
 impl AcmeContext<'_> {
@@ -245,7 +270,9 @@ impl AcmeContext<'_> {
             order.status = Status::Processing;
             Ok(order.names.clone())
         })?;
+        let signing = Signing { orders: self.orders, account: &by.id, id: Some(id) };
         let signed = self.sign(by, &names, payload).await;
+        signing.finish();
         self.with_order(by, id, |order| {
             if order.status == Status::Processing {
                 // After an error, the client may send another CSR.
