@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use crate::support::{Agent, eventually, http, lab, until};
+use crate::{
+    access::{MANAGEMENT, ask, token},
+    support::{Agent, eventually, http, lab, until},
+};
 use hickory_proto::rr::RecordType;
 use rustix::process::Signal;
 
@@ -364,4 +367,51 @@ fn a_short_deregister_critical_service_after_is_extended() {
     let one = lab.agent("one", "127.0.0.10").arg(hcl).start();
     std::thread::sleep(Duration::from_secs(2));
     assert_eq!(one.get("/v1/agent/checks").json()["service:web"]["Status"], "critical");
+}
+
+#[test]
+fn a_check_of_the_type_session_follows_its_session() {
+    let Some(lab) = lab!() else { return };
+    let one = lab.agent("one", "127.0.0.10").server().start();
+    let send = |path: &str, body: &str| ask(&one, "", "PUT", &format!("/v1/{path}"), body);
+    let node = r#"{"Node": "far", "Address": "192.0.2.9", "Service": {"Service": "web"},
+        "Check": {"Name": "alive", "Type": "session", "Definition": {"SessionName": "monitor"}}}"#;
+    eventually("it is registered", SOON, || send("catalog/register", node).0 == 200);
+    let create = |name: &str| {
+        let session = format!(r#"{{"Node": "far", "Name": "{name}", "NodeChecks": ["alive"]}}"#);
+        send("session/create", &session)
+    };
+    for _ in 0..2 {
+        assert!(create("other").1.contains("critical state"));
+        let session: serde_json::Value = serde_json::from_str(&create("monitor").1).unwrap();
+        finds(&one, true);
+        assert_eq!(create("other").0, 200);
+        assert_eq!(
+            send(&format!("session/destroy/{}", session["ID"].as_str().unwrap()), "").0,
+            200
+        );
+        finds(&one, false);
+        one.says("/v1/session/list", "[]", SOON);
+    }
+}
+
+#[test]
+fn the_token_of_a_node_deregisters_its_services_and_checks() {
+    let Some(lab) = lab!() else { return };
+    let acl = format!(r#"default_policy = "deny", tokens {{ master = "{MANAGEMENT}" }}"#);
+    let spec = lab.agent("one", "127.0.0.10").server();
+    let one = spec.arg(format!("-hcl=acl {{ enabled = true, {acl} }}")).start();
+    let [far, near] = ["far", "near"]
+        .map(|node| token(&one, node, &format!(r#"node "{node}" {{ policy = "write" }}"#)).0);
+    let node = r#"{"Node": "far", "Address": "192.0.2.9", "Service": {"Service": "db"},
+        "Check": {"Name": "up", "ServiceID": "db"}}"#;
+    assert_eq!(ask(&one, MANAGEMENT, "PUT", "/v1/catalog/register", node).0, 200);
+    for (part, list) in [(r#""CheckID": "up""#, "checks"), (r#""ServiceID": "db""#, "service")] {
+        let body = format!(r#"{{"Node": "far", {part}}}"#);
+        for (token, status) in [(&near, 403), (&far, 200)] {
+            assert_eq!(ask(&one, token, "PUT", "/v1/catalog/deregister", &body).0, status);
+            let left = ask(&one, MANAGEMENT, "GET", &format!("/v1/health/{list}/db"), "").1;
+            assert_eq!(left.trim() == "[]", status == 200, "{left}");
+        }
+    }
 }

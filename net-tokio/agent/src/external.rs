@@ -4,6 +4,8 @@
 //! An agent decides on a write by its copy, commits it, and merges the result before it answers.
 //! The leader repairs what is left: it spreads what the copy lacks, and adopts what was written by
 //! gossip. Without servers, or with one of an earlier version, the copy is all there is.
+//!
+//! The leader also keeps the checks of the type `session` in step with their sessions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +13,10 @@ use std::{
     time::Duration,
 };
 
-use quorate_catalog::view::{Status, View, shared::coordinate_key};
+use quorate_catalog::{
+    record::{CheckRecord, CheckStatus},
+    view::{Status, View, shared::coordinate_key},
+};
 use quorate_core::{
     CommandError, Node,
     catalog::{Entry, RecordKey, RecordKind, SharedRecord, is_shared},
@@ -22,14 +27,18 @@ use store::{
     client::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT},
     manage::ops::{Binary, ListExternal, Refusal, WriteExternal},
     state::{
-        Command, Found, Op, Outcome, Refused,
+        Answer, Command, Found, Op, Outcome, Query, Refused, Session,
         external::{Change, GUARDS, PAGE_BYTES, Verdict},
     },
     versions::FORWARDING,
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{handle::AgentHandle, pool::node::RequestError, servers::StoreError};
+use crate::{
+    handle::AgentHandle,
+    pool::node::RequestError,
+    servers::{ReadOptions, StoreError, followed_session},
+};
 
 /// The kinds of records that the log owns, in the order in which they depend on each other.
 /// Coordinates are measurements, and only gossiped.
@@ -339,6 +348,14 @@ async fn copied_keys(handle: &AgentHandle) -> Result<Vec<RecordKey>, RequestErro
 /// Makes this agent's copy and the log equal: of each record, both get the newer version. Returns
 /// the number of records.
 pub async fn reconcile(handle: &AgentHandle) -> Result<usize, WriteError> {
+    reconcile_and_list(handle, &mut BTreeSet::new()).await
+}
+
+/// The same. Adds the keys of the checks of the type `session` in the log.
+async fn reconcile_and_list(
+    handle: &AgentHandle,
+    session_checks: &mut BTreeSet<RecordKey>,
+) -> Result<usize, WriteError> {
     if !has_log(&handle.view()) {
         return Ok(0);
     }
@@ -352,6 +369,11 @@ pub async fn reconcile(handle: &AgentHandle) -> Result<usize, WriteError> {
         let (copies, mut missing) = (copies(handle, keys, Vec::new()).await?, Vec::new());
         for (stored, copy) in page.into_iter().zip(copies) {
             unlisted.remove(&stored.key);
+            let check = stored.body.as_ref().filter(|_| stored.key.kind == RecordKind::CHECK);
+            let check = check.and_then(|body| CheckRecord::decode(body));
+            if check.as_ref().and_then(followed_session).is_some() {
+                session_checks.insert(stored.key.clone());
+            }
             if copy.supersedes(&stored) {
                 newer.push(copy);
             } else if stored.supersedes(&copy) {
@@ -388,9 +410,46 @@ async fn last_change(handle: &AgentHandle) -> Option<u64> {
     Some(guards.iter().map(|(_, guard)| guard.modify_index).max().unwrap_or(0))
 }
 
+/// What to write if a check of the type `session` disagrees with the sessions on its node.
+fn correction(view: &View, key: &RecordKey, sessions: &[Session]) -> Option<Entry> {
+    let (node, id) = key.id().split_once('\0')?;
+    let check = view.services.of_node(view.hosts.by_name(node)?.record.id)?.checks.get(id)?;
+    let record = check.record();
+    let name = followed_session(&record)?;
+    let live = sessions.iter().find(|s| s.name == name && s.node.eq_ignore_ascii_case(node));
+    let (status, output) = match (live, record.status == CheckStatus::Critical) {
+        (Some(_), true) => (CheckStatus::Passing, "its session exists"),
+        (None, false) => (CheckStatus::Critical, "its session does not exist"),
+        _ => return None,
+    };
+    let record = CheckRecord { status, output: output.into(), ..record };
+    Some((key.clone(), Some(record.encode().ok()?)))
+}
+
+/// Lets these checks pass while their sessions exist. Returns the pause until the next look, which
+/// is longer if there are many sessions.
+async fn follow_sessions(
+    handle: &AgentHandle,
+    checks: &BTreeSet<RecordKey>,
+) -> Result<Duration, WriteError> {
+    let (all, caller) = (Query::Sessions(None), &Caller::Anybody);
+    let (_, answer, _) = handle.store().query(caller, all, ReadOptions::default()).await?;
+    let Answer::Sessions(sessions) = answer else { return Err(StoreError::Unknown.into()) };
+    for key in checks {
+        if correction(&handle.view(), key, &sessions).is_some() {
+            let decide = |view: &View| {
+                let writes = Vec::from_iter(correction(view, key, &sessions));
+                (Draft { writes, needs_order: true, ..Draft::default() }, ())
+            };
+            write(handle, caller, &[], decide).await.map(drop)?;
+        }
+    }
+    Ok(PAUSE_PER_RECORD * u32::try_from(sessions.len() + checks.len()).unwrap_or(u32::MAX))
+}
+
 /// While this server leads, reconciles after each change of the log or of the copy.
 pub async fn follow(handle: AgentHandle) {
-    let mut reconciled = None;
+    let (mut reconciled, mut session_checks, mut due) = (None, BTreeSet::new(), Instant::now());
     loop {
         sleep(POLL_INTERVAL).await;
         let view = handle.view();
@@ -398,13 +457,20 @@ pub async fn follow(handle: AgentHandle) {
         drop(view);
         let revision = handle.changes().jobs().revision();
         let Some(index) = (if leads { last_change(&handle).await } else { None }) else { continue };
+        if !session_checks.is_empty() && due <= Instant::now() {
+            match follow_sessions(&handle, &session_checks).await {
+                Ok(pause) => due = Instant::now() + pause,
+                Err(e) => tracing::debug!(error = %e, "checks of sessions not updated: {e}"),
+            }
+        }
         if reconciled == Some((index, revision)) {
             continue;
         }
         let is_unused = index == 0 && copied_keys(&handle).await.is_ok_and(|all| all.is_empty());
-        match if is_unused { Ok(0) } else { reconcile(&handle).await } {
+        let mut found = BTreeSet::new();
+        match if is_unused { Ok(0) } else { reconcile_and_list(&handle, &mut found).await } {
             Ok(count) => {
-                reconciled = Some((index, revision));
+                (reconciled, session_checks) = (Some((index, revision)), found);
                 sleep(PAUSE_PER_RECORD * u32::try_from(count).unwrap_or(u32::MAX)).await;
             }
             Err(e) => tracing::debug!(error = %e, "external nodes not reconciled: {e}"),

@@ -82,7 +82,8 @@ use replication::PrimaryState;
 
 pub use datacenters::{Answers, Datacenter, Datacenters};
 pub use server::{StoreParts, StoreServer, channel, start};
-pub use sessions::{NODE_CHECK, anchor};
+pub(crate) use sessions::followed_session;
+pub use sessions::{NODE_CHECK, anchor, rules_out};
 pub use sign::CertifyError;
 pub(crate) use stats::{Metric, StoreStats, Summary, Value};
 pub use store::client::ReadOptions;

@@ -1,9 +1,10 @@
 //! Whether a session may go on, as membership and health checks say.
 
 use quorate_catalog::{
-    record::CheckStatus,
-    view::{Member, Status, View},
+    record::{CheckRecord, CheckStatus},
+    view::{Check, Member, Status, View},
 };
+use serde_json::{Map, Value};
 use store::{
     replica::Health,
     state::{Anchor, Session},
@@ -14,6 +15,24 @@ pub const NODE_CHECK: &str = "serfHealth";
 
 fn check_ids(session: &Session) -> impl Iterator<Item = &String> {
     session.checks.iter().chain(&session.node_checks).chain(&session.service_checks)
+}
+
+/// For a check of the type `session`: the name of the sessions on its node that it follows.
+pub(crate) fn followed_session(check: &CheckRecord) -> Option<String> {
+    (check.kind == "session").then(|| {
+        let fields: Map<String, Value> =
+            serde_json::from_str(&check.definition).unwrap_or_default();
+        let name = fields.iter().find(|(key, _)| key.eq_ignore_ascii_case("SessionName"));
+        name.and_then(|(_, name)| name.as_str()).unwrap_or_default().to_owned()
+    })
+}
+
+/// Whether a check rules out a session on this node. One that follows the session does not: it is
+/// critical until the session exists.
+#[doc(hidden)]
+pub fn rules_out(check: &Check, node: &Member, session: &Session) -> bool {
+    let follows = || followed_session(&check.record()).is_some_and(|name| name == session.name);
+    check.status == CheckStatus::Critical && !(node.external.is_some() && follows())
 }
 
 /// What a session on this node depends on now.
@@ -69,7 +88,7 @@ fn sample(view: &View, node: &Member, session: &Session) -> Health {
             continue;
         }
         match view.services.of_node(node.record.id).and_then(|n| n.checks.get(id)) {
-            Some(check) if check.status == CheckStatus::Critical && is_alive => return Health::Bad,
+            Some(check) if is_alive && rules_out(check, node, session) => return Health::Bad,
             Some(_) => {}
             None if is_alive => health = Health::CheckMissing,
             None => health = Health::NodeFailed,

@@ -18,6 +18,7 @@ const SIDECAR: &str = "-sidecar-proxy";
 const MARK: &str = "Sidecar";
 /// What is in `Config` belongs to the proxy, and stays as it is.
 const FREE: &str = "Config";
+const LOOPBACK: &str = "127.0.0.1";
 
 /// The names of the settings.
 #[rustfmt::skip]
@@ -85,10 +86,15 @@ pub(super) fn sidecar(
         return Err(DefinitionError::SidecarOfSidecar);
     }
     let mut settings = settings(given.proxy.as_ref());
+    let is_socket = of.port == 0 && !settings.contains_key("LocalServicePort");
+    let socket = of.extra("SocketPath").filter(|_| is_socket);
     let defaults = [
         ("DestinationServiceName", json!(of.name)),
         ("DestinationServiceID", json!(id)),
-        ("LocalServiceAddress", json!("127.0.0.1")),
+        match socket {
+            Some(path) => ("LocalServiceSocketPath", path),
+            None => ("LocalServiceAddress", json!(LOOPBACK)),
+        },
         ("LocalServicePort", json!(of.port)),
     ];
     for (name, value) in defaults.into_iter().filter(|(_, value)| !is_empty(value)) {
@@ -99,8 +105,8 @@ pub(super) fn sidecar(
     let address = given.address.or(inherited);
     let mut checks = given.checks;
     if checks.is_empty() {
-        let local = settings["LocalServiceAddress"].as_str().unwrap_or_default().to_owned();
-        let host = address.clone().unwrap_or(local);
+        let local = settings.get("LocalServiceAddress").and_then(Value::as_str);
+        let host = address.as_deref().or(local).unwrap_or(LOOPBACK).to_owned();
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         checks.push(CheckFields {
             name: Some("Connect Sidecar Listening".into()),
@@ -178,6 +184,17 @@ mod tests {
             "Upstreams": [{"DestinationName": "db", "LocalBindPort": 5000}],
         });
         assert_eq!(proxy_settings(given), want);
+    }
+
+    #[test]
+    fn a_sidecar_gets_the_unix_socket_of_its_service() {
+        let (name, socket_path) = (Some("web".into()), Some("/run/web.sock".into()));
+        let sidecar = Some(Box::default());
+        let service = ServiceFields { name, socket_path, sidecar, ..ServiceFields::default() };
+        let sidecar = ServiceDefinition::new(service).unwrap().sidecar.unwrap();
+        let settings = sidecar.record.extra("Proxy").unwrap();
+        assert_eq!(settings["LocalServiceSocketPath"], "/run/web.sock");
+        assert_eq!(sidecar.checks[0].probe, Probe::Tcp("127.0.0.1:0".into()));
     }
 
     #[test]

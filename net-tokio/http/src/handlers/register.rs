@@ -423,7 +423,10 @@ pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
 pub(crate) async fn deregister(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let r = read(handle, call)?;
     let decide = |view: &View, _: &mut Draft| {
-        permit_removal(call, view, &r)?;
+        // As in Consul, the node's token may remove all that is on it, except in a transaction.
+        if call.who().check(Kind::Node, &r.node.name, Access::Write).is_err() {
+            permit_removal(call, view, &r)?;
+        }
         let (writes, failed) = deletions(view, &r)?;
         Ok((writes, failed.map(|m| m.record.name.clone())))
     };

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use quorate_agent::{
     handle::AgentHandle,
-    servers::{NODE_CHECK, ReadOptions, anchor},
+    servers::{NODE_CHECK, ReadOptions, anchor, rules_out},
 };
-use quorate_catalog::{record::CheckStatus, view::Status};
+use quorate_catalog::view::Status;
 use quorate_host::random;
 use serde_json::{Value, json};
 use store::{
@@ -179,7 +179,7 @@ fn check(handle: &AgentHandle, s: &Session) -> Result<Anchor, ApiError> {
         } else {
             let missing = || ApiError::Session(format!("Missing check '{id}' registration"));
             let check = known.and_then(|n| n.checks.get(id)).ok_or_else(missing)?;
-            check.status == CheckStatus::Critical
+            rules_out(check, node, s)
         };
         if is_critical {
             return Err(ApiError::Session(format!("Check '{id}' is in critical state")));
