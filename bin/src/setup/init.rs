@@ -12,7 +12,7 @@ use net_tokio::certificates::{
     tls::{Authority, read_authority},
 };
 use quorate_host::{clock, fs, random};
-use store::archive;
+use store::consul::{self, Origin};
 
 use super::{
     error::{Result, SetupError},
@@ -124,12 +124,22 @@ fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
 /// The agent CAs of a snapshot, the newest one last. Sets the datacenter and domain that it names.
 fn restored_cas(site: &mut Site, path: &Path) -> Result<Vec<Authority>> {
     let unusable = |why: &str| SetupError::Invalid(format!("{}: {why}", path.display()));
-    let (file, mut saved) = (fs::File::open(path).map_err(file_error(path))?, Vec::new());
+    let (file, mut saved) = (fs::File::open(path).map_err(file_error(path))?, None);
     if !fs::is_file(path) {
         return Err(unusable("it is read twice, so it must be a regular file"));
     }
-    archive::unpack_with(BufReader::new(file), |_, _| true, |extras| saved = extras.agent_cas)
+    consul::unpack(BufReader::new(file), |_, _| true, |origin| saved = Some(origin))
         .map_err(|e| unusable(&e.to_string()))?;
+    let saved = match saved {
+        Some(Origin::Consul(_)) => {
+            return Err(unusable(
+                "it is a snapshot of Consul, which has no agent CA; run 'quorate init' with \
+                 Consul's -datacenter, then 'quorate snapshot restore' with this file",
+            ));
+        }
+        Some(Origin::Quorate(extras)) => extras.agent_cas,
+        None => Vec::new(),
+    };
     let cas = saved.iter().filter_map(|(_, pem)| Authority::from_pem(pem));
     let cas: Vec<_> = cas.filter(|ca| ca.is_valid(now())).collect();
     let newest = cas.last().and_then(|ca| read_authority(ca.certificate())).ok_or_else(|| {
