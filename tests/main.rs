@@ -47,6 +47,7 @@ mod names;
 mod permissions;
 mod picture;
 mod ports;
+mod preflight;
 mod protocol;
 mod proxies;
 mod queries;

@@ -1,6 +1,6 @@
 //! Tests of the web interface in a real browser, as a user sees it.
 
-mod preflight;
+mod dry_run;
 mod scenarios;
 
 use std::time::Duration;

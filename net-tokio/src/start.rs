@@ -189,7 +189,7 @@ impl Agent {
         ends.add(Some(local.map_err(StartError::Services)?), LocalTasks::finish);
         adopt::services(consul, &handle, dir.as_deref()).await?;
         let store = server::start(&handle, &config, sockets.server, store).await?;
-        tasks.extend(migration::start(&handle, &config));
+        tasks.extend(migration::tasks(&handle, &config).into_iter().flatten());
         tasks.extend(server::start_tasks(&handle, &config));
         tasks.extend(enrollment::start(&handle, &config.enrollment, &config.access));
         tasks.extend(help_others(&pool, &config, sockets.rendezvous));

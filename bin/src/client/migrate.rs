@@ -1,5 +1,6 @@
 //! `migrate`: the steps of a live migration from Consul.
 
+mod preflight;
 mod redirect;
 
 use std::{collections::BTreeSet, fmt::Write as _, time::Duration};
@@ -35,7 +36,8 @@ const MAX_DIFFERENCES_SHOWN: usize = 50;
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct HostStatus {
-    risks: Vec<String>,
+    #[serde(flatten)]
+    findings: preflight::Findings,
     redirect: Option<Redirect>,
     obstacle: Option<String>,
     has_copy: bool,
@@ -62,6 +64,8 @@ struct LastSnapshot {
     milliseconds: u64,
     notes: Vec<String>,
     note_count: usize,
+    #[serde(default)]
+    losses: Vec<String>,
 }
 
 pub(super) async fn command(step: Step, p: &Parsed, client: &Client) -> CommandResult {
@@ -72,12 +76,14 @@ pub(super) async fn command(step: Step, p: &Parsed, client: &Client) -> CommandR
         Step::Finish => {
             let time = p.one("timeout").map(|time| ("timeout", time));
             let parameters = time.into_iter().chain(is_forced.then_some(("force", "true")));
+            let accepted = preflight::accepted(p).context("Error")?.join(",");
+            let parameters = parameters.chain([("accept", &*accepted)]);
             change(client, step, &query(&format!("{PATH}/finish"), parameters)).await
         }
         Step::Host if cleans && (undoes || is_forced) => refuse("-clean takes no -undo or -force"),
         Step::Host if cleans => clean(client).await,
         Step::Host if undoes => undo(client, is_forced).await,
-        Step::Host => move_host(client, p, is_forced).await,
+        Step::Host => move_host(client, p).await,
     };
     Ok(output::print(&result.context("Error")?))
 }
@@ -127,11 +133,11 @@ async fn status(client: &Client) -> CommandResult<String> {
     };
     let host: HostStatus = get(client, HOST_PATH).await?;
     out.extend(host.obstacle.map(|why| format!("This host cannot move: {why}\n")));
-    out.extend(host.risks.iter().map(|why| format!("This host needs -force: {why}\n")));
-    Ok(out)
+    Ok(out + &host.findings.describe().await)
 }
 
-async fn check_move(client: &Client, host: &HostStatus, is_forced: bool) -> CommandResult<()> {
+async fn check_move(client: &Client, host: &HostStatus, p: &Parsed) -> CommandResult<()> {
+    let (accepted, is_forced) = (preflight::accepted(p)?, p.is_on("force"));
     if !host.has_copy {
         return refuse("quorate does not copy Consul's records; see 'quorate migrate status'");
     } else if let Some(why) = &host.obstacle {
@@ -139,20 +145,15 @@ async fn check_move(client: &Client, host: &HostStatus, is_forced: bool) -> Comm
     } else if is_forced {
         return Ok(());
     }
-    let (_, mut lines) = differences(client).await?;
-    lines.extend(host.risks.iter().flat_map(|risk| ["\n  ", risk]));
-    match lines.is_empty() {
-        true => Ok(()),
-        false => refuse(format!("clients may notice this; fix it, or use -force:{lines}")),
-    }
+    host.findings.check(client, &accepted).await
 }
 
 /// After the handover, it only restores the redirect.
-async fn move_host(client: &Client, p: &Parsed, is_forced: bool) -> CommandResult<String> {
+async fn move_host(client: &Client, p: &Parsed) -> CommandResult<String> {
     let sources = redirect::source_rules(p.many("allow-from").iter().map(|cidr| &**cidr))?;
     let mut host: HostStatus = get(client, HOST_PATH).await?;
     if !host.is_finished {
-        check_move(client, &host, is_forced).await?;
+        check_move(client, &host, p).await?;
     } else if host.has_ports {
         return refuse("the migration has finished; use -clean");
     }
@@ -284,6 +285,9 @@ fn describe(status: &MigrationStatus) -> String {
     out.extend(last.notes.iter().map(|note| format!("  {note}\n")));
     if *note_count > last.notes.len() {
         out += "  and more; 'quorate snapshot inspect' lists everything\n";
+    }
+    if status.phase != "finished" && !last.losses.is_empty() {
+        let _ = writeln!(out, "Losses: {}", last.losses.join(", "));
     }
     out
 }

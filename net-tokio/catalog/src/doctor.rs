@@ -4,13 +4,15 @@
 //!
 //! A module uses only those below it in this list:
 //!
-//! - `network`, `hosts`, `servers`, `services` and `setup` have the rules.
+//! - `network`, `hosts`, `servers`, `services`, `setup` and `migration` have the rules.
 //! - `records` compares the records of enrolled hosts with the members and voters.
 //! - `finding` is their result.
 //! - [`report`] is their input.
 
 mod finding;
 mod hosts;
+#[doc(hidden)]
+pub mod migration;
 mod network;
 mod records;
 pub mod report;
@@ -47,6 +49,7 @@ pub fn diagnose_hosts(
         network::examine(survey, &mut found);
         servers::examine(survey, &mut found);
         services::examine(survey, &mut found);
+        migration::examine(survey, &mut found);
         enrolled.inspect(|hosts| records::examine(survey, hosts, &mut found));
     }
     hosts::configuration(survey, &mut found);

@@ -7,7 +7,7 @@ use std::{
 
 use hyper::{HeaderMap, StatusCode, body::Bytes};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 use store::{
     consul::{NoteTopic, Report},
     live_acls::{self, AclKind},
@@ -23,6 +23,8 @@ use crate::{
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const MAX_RESPONSE_BYTES: usize = 256 << 20;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time for Consul's word on its health. Monitoring does not wait much longer.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(4);
 /// The status of a member that has left, in Serf.
 const LEFT: u64 = 3;
 
@@ -32,6 +34,10 @@ pub(crate) type Entries = BTreeMap<Key, Bytes>;
 
 pub(crate) fn consul_index(headers: &HeaderMap) -> Option<u64> {
     headers.get("x-consul-index")?.to_str().ok()?.parse().ok()
+}
+
+pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
 }
 
 pub(crate) fn text(value: &Value) -> &str {
@@ -132,6 +138,27 @@ impl ConsulApi<'_> {
         Ok(present.map(|member| text(&member["Name"]).to_lowercase()).collect())
     }
 
+    /// `Healthy`, `FailureTolerance` and `Servers` of Consul's Autopilot. Without an answer, it is
+    /// not healthy, and `Error` says why.
+    pub(crate) async fn health(self) -> Value {
+        let path = "operator/autopilot/health";
+        let asking = async {
+            let mut sent = self.send(path).await?;
+            // That is the status of a report about unhealthy servers.
+            if sent.0.status() == StatusCode::TOO_MANY_REQUESTS {
+                *sent.0.status_mut() = StatusCode::OK;
+            }
+            parse::<Value>(path, sent).await
+        };
+        let error = match tokio::time::timeout(HEALTH_TIMEOUT, asking).await {
+            Ok(Ok(health)) if health["Healthy"].is_boolean() => return health,
+            Ok(Ok(_)) => format!("Consul's /v1/{path} has an unknown format"),
+            Ok(Err(e)) => e.to_string(),
+            Err(_) => format!("no answer from Consul at {} within {HEALTH_TIMEOUT:?}", self.0.url),
+        };
+        json!({"Healthy": false, "FailureTolerance": 0, "Error": error})
+    }
+
     /// The whole record for an element of a list.
     async fn complete(
         self,
@@ -176,7 +203,8 @@ impl ConsulApi<'_> {
         }
         let (mut entries, report) = self.convert(records, cache).await?;
         entries.retain(|key, _| is_for_logins(key));
-        Ok((entries, report.notes_about(|topic| topic == NoteTopic::Login).collect()))
+        let notes = report.notes_with_topics().filter(|(topic, _)| *topic == NoteTopic::Login);
+        Ok((entries, notes.map(|(_, note)| note).collect()))
     }
 }
 

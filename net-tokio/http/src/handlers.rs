@@ -5,10 +5,11 @@
 //!
 //! - `acme` and `ca` issue certificates, and `proxy` configures proxies.
 //! - `leader` passes on what only the leader can answer, and `ui` serves the web UI.
-//! - `preflight` tells the web UI what a token may do, and whether a text is valid.
+//! - `dry_run` tells the web UI what a token may do, and whether a text is valid.
 //! - `doctor`, `host`, `metrics`, `monitor` and `problems` are for diagnosis.
 //! - `invitation` invites hosts, and `rotation` replaces the gossip key.
 //! - `migration` compares this agent with Consul, and records that its host has moved.
+//! - `preflight` has the warnings about a Consul agent.
 //! - `join`, `leave`, `keyring`, `event` and `datacenters` are about the gossip pools.
 //! - `agent` describes this agent, and `local` has its services and health checks.
 //! - `txn`, `session`, `snapshot`, `raft` and `autopilot` ask the servers.
@@ -34,6 +35,7 @@ pub(crate) mod coordinate;
 pub(crate) mod datacenters;
 mod definition;
 pub(crate) mod doctor;
+pub(crate) mod dry_run;
 pub(crate) mod event;
 pub(crate) mod health;
 pub(crate) mod history;

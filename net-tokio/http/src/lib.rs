@@ -80,6 +80,8 @@ pub use handlers::agent::RESTART_REQUIRED;
 pub use handlers::consul::{consul_check, consul_extras, consul_service};
 pub use handlers::join::{join_failure, join_failures, resolve_failure};
 pub use handlers::local::GRPC_ADDRESSES;
+#[doc(hidden)]
+pub use handlers::preflight::OLDEST_ENVOY;
 pub use handlers::session::{LONGEST_TTL, SHORTEST_TTL};
 pub use ipnet::IpNet;
 pub use routes::routes_as_markdown;

@@ -12,8 +12,12 @@
 //! tell the leader in time, that write fails as unconfirmed.
 //!
 //! - `leader` copies Consul's records, and carries out the handover.
+//! - `tags` copies the tags that were overridden in Consul's catalog.
+//! - `health` shows how Consul is doing.
 
+mod health;
 mod leader;
+mod tags;
 
 use std::{
     sync::{Arc, atomic::Ordering},

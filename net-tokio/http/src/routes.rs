@@ -28,10 +28,10 @@ use crate::{
     fields::{self, Filterable, by_handler, list, within},
     handlers::{
         acme, agent, autopilot, bootstrap, ca, catalog, connections, coordinate, datacenters,
-        doctor, event, health, history, host, intentions, invitation, join,
+        doctor, dry_run, event, health, history, host, intentions, invitation, join,
         keyring::{self, Verb},
-        kv, leave, local, metrics, migration, monitor, overview, preflight, prepared, problems,
-        prometheus, proxy, raft, register, rotation, service, session, snapshot, txn,
+        kv, leave, local, metrics, migration, monitor, overview, prepared, problems, prometheus,
+        proxy, raft, register, rotation, service, session, snapshot, txn,
     },
     permit::Permission,
     reply::Reply,
@@ -398,9 +398,9 @@ routes! {
     GET "/v1/quorate/doctor" HandlerChecks, Shows, Stays, Dc => run!(doctor::examine),
         "asks all agents, and lists faults and unsafe settings with their repairs";
     POST "/v1/quorate/permissions" HandlerChecks, Changes, Stays, Dc =>
-        run!(preflight::permissions),
+        run!(dry_run::permissions),
         "which of these the token has: `[{\"Resource\", \"Access\", \"Name\", \"Prefix\"}]`";
-    POST "/v1/quorate/syntax/{format}" HandlerChecks, Changes, Stays, Dc => run!(preflight::syntax),
+    POST "/v1/quorate/syntax/{format}" HandlerChecks, Changes, Stays, Dc => run!(dry_run::syntax),
         "the first error in the body, read as `json`, `hcl`, or the `rules` of a policy";
     GET "/v1/quorate/rules/{*service}" Filtered, Shows, Stays, Dc => run!(intentions::explain),
         "which services may not connect to this one, in a few words; blocking";

@@ -86,7 +86,7 @@ fn add_ports(config: &mut AgentConfig, consul_port: u16) -> Redirect {
     Redirect { api: api.map(add).concat(), dns: add(&mut config.dns.addrs), consul_port }
 }
 
-pub(super) fn start(handle: &AgentHandle, config: &AgentConfig) -> Option<Task> {
+fn start(handle: &AgentHandle, config: &AgentConfig) -> Option<Task> {
     let bridge = config.http.bridge.clone()?;
     let (consul, own) = config.consul_data_dir.clone().zip(config.data_dir.clone())?;
     let handle = handle.clone();
@@ -101,6 +101,16 @@ pub(super) fn start(handle: &AgentHandle, config: &AgentConfig) -> Option<Task> 
         write_until_saved(move || replace_file(&own, FINISHED, b"", false), report).await;
         bridge.watch_redirect().await;
     }))
+}
+
+pub(super) fn tasks(handle: &AgentHandle, config: &AgentConfig) -> [Option<Task>; 2] {
+    [start(handle, config), watch(handle, config)]
+}
+
+/// Tells `doctor` and the metrics how Consul is doing.
+fn watch(handle: &AgentHandle, config: &AgentConfig) -> Option<Task> {
+    let (bridge, handle) = (config.http.bridge.clone()?, handle.clone());
+    Some(Task::start(async move { bridge.watch_health(&handle).await }))
 }
 
 async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
@@ -127,7 +137,7 @@ async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
                 if (&now.services, &now.checks, count())
                     != (&last.services, &last.checks, last_count)
                 {
-                    local.align(&now.services, &now.checks);
+                    local.align_since(&last.services, &now.services, &now.checks);
                     let results = now.reports.iter().filter_map(adopt::result).collect();
                     let added = local.adopt(now.services.clone(), now.checks.clone(), results);
                     errors.extend(added.await.unwrap_or_else(|e| vec![e.to_string()]));

@@ -38,6 +38,7 @@ pub(super) struct Acls {
     tokens: Vec<Token>,
     roles: Vec<Role>,
     methods: BTreeMap<String, Method>,
+    refused_methods: BTreeSet<String>,
     /// By the name of their method.
     bindings: BTreeMap<String, Vec<Value>>,
     /// The IDs and lower-case names of what cannot be taken over.
@@ -61,7 +62,7 @@ fn grants(record: &Value) -> io::Result<Grants> {
 
 fn convert_rules(title: &str, text: &str, is_legacy: bool, out: &mut Output<'_>) -> Option<String> {
     let (rules, changes) = rules::convert(text, is_legacy)?;
-    changes.iter().for_each(|change| out.note(format!("{title}: {change}")));
+    changes.iter().for_each(|(topic, change)| out.note(*topic, format!("{title}: {change}")));
     Some(rules)
 }
 
@@ -131,7 +132,10 @@ impl Acls {
             rules.as_ref().and_then(|text| Rules::parse(text).ok()?.of_whole(Whole::Operator));
         self.mesh_rules.insert(policy.id.clone(), [rules::mesh(&policy.rules), operator]);
         policy.rules = rules.unwrap_or_else(|| {
-            out.note(format!("{title}: denies everything now, because its rules cannot be read"));
+            out.note(
+                NoteTopic::Acl,
+                format!("{title}: denies everything now, because its rules cannot be read"),
+            );
             self.unusable.extend([policy.id.clone(), policy.name.to_lowercase()]);
             let original = policy.rules.replace('\r', "").replace('\n', "\n# ");
             format!("{}\n# In Consul:\n# {original}", ALL_RULES.replace("write", "deny"))
@@ -151,11 +155,14 @@ impl Acls {
 
     pub(super) fn auth_method(&mut self, mut record: Value, out: &mut Output<'_>) {
         strip(&mut record);
+        // It only names the tokens of logins.
+        record.as_object_mut().and_then(|fields| fields.remove("TokenNameFormat"));
         match method::imported(record.to_string().as_bytes()) {
             Ok(method) => drop(self.methods.insert(method.name.clone(), method)),
             Err(why) => {
-                let note = format!("auth method {:?}: left out: {why}", text(&record, "Name"));
-                out.report.note_about(NoteTopic::Login, &note);
+                let name = text(&record, "Name");
+                out.note(NoteTopic::Login, format!("auth method {name:?}: left out: {why}"));
+                self.refused_methods.insert(name.into());
             }
         }
     }
@@ -196,7 +203,10 @@ impl Acls {
         let (deny_all, mut is_used) = (derived_id(DENY_ALL), false);
         for mut role in std::mem::take(&mut self.roles) {
             if let Some(why) = self.obstacle(&role.grants, &[]) {
-                out.note(format!("role {:?}: denies everything now: {why}", role.name));
+                out.note(
+                    NoteTopic::Acl,
+                    format!("role {:?}: denies everything now: {why}", role.name),
+                );
                 self.unusable.extend([role.id.clone(), role.name.to_lowercase()]);
                 (role.grants, is_used) = (Grants::only(&deny_all), true);
             }
@@ -206,7 +216,10 @@ impl Acls {
         for mut token in std::mem::take(&mut self.tokens) {
             let others = [&token.roles[..], std::slice::from_ref(&token.accessor)].concat();
             if let Some(why) = self.obstacle(&token.grants, &others) {
-                out.note(format!("token {}: denies everything now: {why}", token.accessor));
+                out.note(
+                    NoteTopic::Acl,
+                    format!("token {}: denies everything now: {why}", token.accessor),
+                );
                 (token.grants, token.roles, is_used) = (Grants::only(&deny_all), Vec::new(), true);
             }
             out.own("token", &token.accessor, &token)?;
@@ -225,10 +238,12 @@ impl Acls {
 
     /// Writes all rules of a method or none, because one of them may bind a policy that denies.
     fn write_bindings(&self, method: &str, all: &[Value], out: &mut Output<'_>) -> io::Result<()> {
+        let missing = match self.refused_methods.contains(method) {
+            true => "the method is left out",
+            false => "the method is missing; older versions of Consul save only one",
+        };
         let convert = |record: &Value| {
-            let method = self.methods.get(method);
-            let method =
-                method.ok_or("the method is missing; older versions of Consul save only one")?;
+            let method = self.methods.get(method).ok_or(missing)?;
             let name = text(record, "BindName").to_lowercase();
             let next = |start: &str| self.unusable.range(start.to_owned()..).next();
             let is_unusable = match name.split_once("${") {
@@ -248,7 +263,7 @@ impl Acls {
             }
             Err(why) => {
                 let note = format!("binding rules of the auth method {method:?}: left out: {why}");
-                out.report.note_about(NoteTopic::Login, &note);
+                out.note(NoteTopic::Login, note);
             }
         }
         Ok(())

@@ -2,13 +2,34 @@
 
 use std::io;
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::Value;
 
 use super::{
     msgpack::{field, text},
-    output::{Output, derived_id},
+    output::{NoteTopic, Output, derived_id},
 };
 use crate::{authority::Root, manage::ca};
+
+/// How the public keys begin, in DER, whose private keys can sign here: P-256, P-384, P-521,
+/// Ed25519, and RSA with 2048, 3072 and 4096 bits. Consul also has P-224.
+const SIGNING_KEYS: [&[u8]; 7] = [
+    b"\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00",
+    b"\x06\x05\x2b\x81\x04\x00\x22\x03\x62\x00",
+    b"\x06\x05\x2b\x81\x04\x00\x23\x03\x81\x86\x00",
+    b"\x06\x03\x2b\x65\x70\x03\x21\x00",
+    b"\x0d\x01\x01\x01\x05\x00\x03\x82\x01\x0f\x00",
+    b"\x0d\x01\x01\x01\x05\x00\x03\x82\x01\x8f\x00",
+    b"\x0d\x01\x01\x01\x05\x00\x03\x82\x02\x0f\x00",
+];
+
+/// Whether the first certificate of a text in PEM has such a key.
+fn can_sign(pem: &str) -> bool {
+    let block = pem.split("-----BEGIN CERTIFICATE-----").nth(1).unwrap_or_default();
+    let digits = block.chars().take_while(|c| *c != '-').filter(|c| !c.is_whitespace());
+    let der = STANDARD.decode(digits.collect::<String>()).unwrap_or_default();
+    SIGNING_KEYS.iter().any(|start| der.windows(start.len()).any(|bytes| bytes == *start))
+}
 
 #[derive(Default)]
 pub(super) struct Ca {
@@ -31,13 +52,19 @@ impl Ca {
         };
         let cluster_id = text(&self.config, "ClusterID").to_ascii_lowercase();
         let Some(state) = self.keys.iter().find(has_key).filter(|_| !cluster_id.is_empty()) else {
-            out.note(format!(
+            out.note(NoteTopic::Ca, format!(
                 "CA of the provider {:?}: left out, because the snapshot lacks the root's private \
                  key; quorate signs with its own CA, or that of the primary datacenter",
                 text(&self.config, "Provider")
             ));
             return Ok(());
         };
+        if !can_sign(text(active, "RootCert")) {
+            let note = "CA: left out, because its key is not P-256, P-384, P-521, Ed25519, or RSA \
+                        with 2048 to 4096 bits; rotate it in Consul, or quorate signs with its own";
+            out.note(NoteTopic::Ca, note);
+            return Ok(());
+        }
         let times =
             self.roots.iter().map(|root| &root["RotatedOutAt"]).chain([&active["NotBefore"]]);
         let since = times.filter_map(Value::as_u64).fold(1, u64::max);
@@ -58,7 +85,7 @@ impl Ca {
         }
         match ca::imported(field(&self.config, "Config")?) {
             Ok(settings) => out.own("ca", "", &settings)?,
-            Err(why) => out.note(format!("CA configuration: left out: {why}")),
+            Err(why) => out.note(NoteTopic::Ca, format!("CA configuration: left out: {why}")),
         }
         Ok(())
     }

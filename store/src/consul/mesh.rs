@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::{
     msgpack::{field, strip, text},
-    output::{Output, derived_id},
+    output::{NoteTopic, Output, derived_id},
 };
 use crate::{
     intentions::{ALL, Intention},
@@ -54,7 +54,10 @@ impl Mesh {
             ..Intention::default()
         };
         if is_elsewhere(record, &["SourceNS", "DestinationNS"]) {
-            out.note(format!("{}: left out, because it is for another namespace", title(&rule)));
+            out.note(
+                NoteTopic::Intention,
+                format!("{}: left out, because it is for another namespace", title(&rule)),
+            );
         } else {
             self.add(rule, record["DestinationNS"] == ALL, out);
         }
@@ -65,19 +68,25 @@ impl Mesh {
         let title = title(&rule);
         // In Consul, a deny from `*` in the default namespace precedes it. Here, it would not.
         if is_for_all_namespaces && rule.allows && rule.source != ALL {
-            return out.note(format!("{title}: left out, because it is for all namespaces"));
+            return out.note(
+                NoteTopic::Intention,
+                format!("{title}: left out, because it is for all namespaces"),
+            );
         }
         let pair = [&rule.destination, &rule.source].map(|name| names::key(name));
         if pair[0] != rule.destination || pair[1] != rule.source {
             let (verb, [to, from]) = (if rule.allows { "allows" } else { "denies" }, &pair);
             let more = format!("also {verb} {from:?} => {to:?} now");
-            out.note(format!("{title}: {more}; letter case is ignored"));
+            out.note(NoteTopic::Intention, format!("{title}: {more}; letter case is ignored"));
         }
         if rule.id.is_empty() {
             rule.id = derived_id(&json!(pair).to_string());
         }
         if let Some(other) = self.intentions.get(&pair) {
-            out.note(format!("{title}: merged with one for the same names; deny wins"));
+            out.note(
+                NoteTopic::Intention,
+                format!("{title}: merged with one for the same names; deny wins"),
+            );
             if !other.allows {
                 return;
             }
@@ -115,13 +124,22 @@ impl Mesh {
                 || [source, entry].iter().any(|of| is_elsewhere(of, &["Namespace", "Partition"]));
             let title = title(&rule);
             if is_foreign {
-                out.note(format!("{title}: left out; it is for a peer, namespace or partition"));
+                out.note(
+                    NoteTopic::Intention,
+                    format!("{title}: left out; it is for a peer, namespace or partition"),
+                );
                 continue;
             }
             if is_layer_7 {
-                out.note(format!("{title}: denies now, because quorate has no L7 rules or JWTs"));
+                out.note(
+                    NoteTopic::Intention,
+                    format!("{title}: denies now, because quorate has no L7 rules or JWTs"),
+                );
             } else if !is_empty(&source["SamenessGroup"]) {
-                out.note(format!("{title}: denies the local service instead of a sameness group"));
+                out.note(
+                    NoteTopic::Intention,
+                    format!("{title}: denies the local service instead of a sameness group"),
+                );
             }
             let namespaces = [&entry["Namespace"], &entry["EnterpriseMeta"]["Namespace"]];
             self.add(rule, namespaces.iter().any(|name| *name == ALL), out);
@@ -137,19 +155,27 @@ impl Mesh {
         if entry["Kind"] == "service-intentions" {
             return self.service_intentions(&entry, out);
         }
-        let id = format!("{}/{}", text(&entry, "Kind"), text(&entry, "Name"));
-        let Ok(settings) = config::settings(text(&entry, "Kind")) else {
-            out.note(format!("config entry {id:?}: left out, because quorate lacks this kind"));
-            return Ok(());
-        };
+        let kind = text(&entry, "Kind").to_owned();
+        let id = format!("{kind}/{}", text(&entry, "Name"));
         strip(&mut entry);
         remove_empty(&mut entry);
+        let Ok(settings) = config::settings(&kind) else {
+            let note = format!("config entry {id:?}: left out, because quorate lacks this kind");
+            out.note(topic_of_missing(&kind, &entry), note);
+            return Ok(());
+        };
+        // Consul derives the protocol of proxy-defaults from its `Config`, and never shows it.
+        let is_derived = |name: &str| name == "Protocol" && kind == "proxy-defaults";
+        let is_setting = |name: &str| !matches!(name, "Kind" | "Name") && !is_derived(name);
         let mut kept = Map::new();
         let all = entry.as_object().into_iter().flatten();
-        for (name, value) in all.filter(|(name, _)| !matches!(name.as_str(), "Kind" | "Name")) {
+        for (name, value) in all.filter(|(name, _)| is_setting(name)) {
             match settings.decode("", Map::from_iter([(name.clone(), value.clone())])) {
                 Ok(setting) => kept.extend(setting),
-                Err(why) => out.note(format!("config entry {id:?}: {name} is left out: {why}")),
+                Err(why) => {
+                    let note = format!("config entry {id:?}: {name} is left out: {why}");
+                    out.note(NoteTopic::ConfigEntry, note);
+                }
             }
         }
         out.own("config", &id, &kept)
@@ -157,6 +183,20 @@ impl Mesh {
 
     pub(super) fn finish(self, out: &mut Output<'_>) -> io::Result<()> {
         self.intentions.values().try_for_each(|rule| out.own("intention", &rule.id, rule))
+    }
+}
+
+/// What is lost with an entry of a kind that quorate lacks. It has no empty settings.
+fn topic_of_missing(kind: &str, entry: &Value) -> NoteTopic {
+    let mut names = entry.as_object().into_iter().flat_map(Map::keys);
+    let is_blank = names.all(|name| matches!(name.as_str(), "Kind" | "Name" | "Meta"));
+    match kind {
+        "mesh" | "service-resolver" | "service-router" if is_blank => NoteTopic::Harmless,
+        "exported-services" | "sameness-group" => NoteTopic::Peering,
+        _ if ["-gateway", "-route", "-certificate"].iter().any(|end| kind.ends_with(end)) => {
+            NoteTopic::Gateway
+        }
+        _ => NoteTopic::ConfigEntry,
     }
 }
 

@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use super::{
     msgpack::{strip, tenant, text},
-    output::Output,
+    output::{NoteTopic, Output},
 };
-use crate::text::duration::go_duration;
+use crate::text::{duration::go_duration, reader::is_empty};
 
 #[derive(Default)]
 pub(super) struct Nodes {
@@ -18,6 +18,8 @@ pub(super) struct Nodes {
     /// The current node.
     name: String,
     has_agent: bool,
+    /// The ID of one of its sidecars.
+    sidecar: Option<String>,
     registrations: Vec<String>,
 }
 
@@ -30,8 +32,9 @@ impl Nodes {
         let check = &record["Check"];
         self.has_agent |= check["CheckID"] == "serfHealth" && check["Name"] == "Serf Health Status";
         if let Some(tenant) = tenant(&record["Service"]).or_else(|| tenant(&record["Check"])) {
-            return out.note(format!("catalog entry with {tenant}: left out"));
+            return out.note(NoteTopic::Tenant, format!("catalog entry with {tenant}: left out"));
         }
+        self.check_proxy(&record["Service"], out);
         for name in ["Interval", "Timeout", "TTL", "DeregisterCriticalServiceAfter"] {
             if let Some(time) = record.pointer_mut(&format!("/Check/Definition/{name}"))
                 && let Some(nanoseconds @ 1..) = time.as_u64()
@@ -50,7 +53,28 @@ impl Nodes {
         self.registrations.push(body);
     }
 
+    /// Names a proxy that would get no configuration.
+    fn check_proxy(&mut self, service: &Value, out: &mut Output<'_>) {
+        let (kind, proxy) = (text(service, "Kind"), &service["Proxy"]);
+        let name = text(service, "Service");
+        if kind.ends_with("-gateway") {
+            let note = format!("{kind} {name:?}: gets no configuration; quorate has no gateways");
+            out.note(NoteTopic::Gateway, note);
+        } else if kind == "connect-proxy" {
+            self.sidecar = Some(text(service, "ID").into());
+            if proxy["Mode"] == "transparent" || !is_empty(&proxy["EnvoyExtensions"]) {
+                let why = "quorate has no transparent proxy and no Envoy extensions";
+                out.note(NoteTopic::Proxy, format!("proxy {name:?}: gets no configuration; {why}"));
+            }
+        }
+    }
+
     pub(super) fn finish_node(&mut self, out: &mut Output<'_>) {
+        if let Some(id) = self.sidecar.take().filter(|_| !self.has_agent) {
+            let why = "its node has no agent, and quorate does not serve consul-dataplane";
+            let note = format!("sidecar {id:?} on {:?}: gets no configuration; {why}", self.name);
+            out.note(NoteTopic::Dataplane, note);
+        }
         if std::mem::take(&mut self.has_agent) {
             self.bytes -= self.registrations.drain(..).map(|body| memory(&body)).sum::<u64>();
             out.report.agents.push(self.name.clone());

@@ -22,14 +22,57 @@ const MAX_NOTES: usize = 10_000;
 const AGENTS_PER_NOTE: usize = 10;
 const MAX_NOTE_CHARS: usize = 400;
 
-/// What a note is about, as far as a live migration treats it differently.
+/// What a note is about. During a live migration, an operator accepts a loss by its topic.
 #[doc(hidden)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NoteTopic {
+    Acl,
     /// An auth method or a binding rule.
     Login,
-    Autopilot,
+    Ca,
+    ConfigEntry,
+    /// A sidecar without an agent.
+    Dataplane,
+    ExternalNode,
+    Federation,
+    Gateway,
+    Intention,
+    Key,
+    MeshRule,
+    Peering,
+    /// A sidecar that needs a feature which quorate lacks.
+    Proxy,
+    Query,
+    /// A record of a namespace, a partition or a peer.
+    Tenant,
     Other,
+    /// No client depends on it.
+    Harmless,
+}
+
+impl NoteTopic {
+    /// Its name among [`LOSSES`](crate::state::migration::LOSSES). `None`: it is no loss.
+    pub const fn loss(self) -> Option<&'static str> {
+        Some(match self {
+            Self::Acl => "acls",
+            Self::Login => "auth-methods",
+            Self::Ca => "ca",
+            Self::ConfigEntry => "config-entries",
+            Self::Dataplane => "dataplane",
+            Self::ExternalNode => "external-nodes",
+            Self::Federation => "wan-federation",
+            Self::Gateway => "gateways",
+            Self::Intention => "intentions",
+            Self::Key => "keys",
+            Self::MeshRule => "mesh-rules",
+            Self::Peering => "peering",
+            Self::Proxy => "proxy-features",
+            Self::Query => "queries",
+            Self::Tenant => "tenancy",
+            Self::Other => "other",
+            Self::Harmless => return None,
+        })
+    }
 }
 
 /// What a snapshot of Consul contains.
@@ -47,7 +90,7 @@ pub struct Report {
     /// The nodes that have an agent. They are left out.
     pub agents: Vec<String>,
     /// With the number of records that each is about.
-    notes: BTreeMap<String, (NoteTopic, u64)>,
+    notes: BTreeMap<(String, NoteTopic), u64>,
 }
 
 impl Report {
@@ -56,32 +99,31 @@ impl Report {
         self.note_about(NoteTopic::Other, note);
     }
 
-    pub(super) fn note_about(&mut self, mut topic: NoteTopic, note: &str) {
+    #[doc(hidden)]
+    pub fn note_about(&mut self, topic: NoteTopic, note: &str) {
         let printable = note.chars().map(|c| if c.is_control() { ' ' } else { c });
-        let mut note: String = printable.take(MAX_NOTE_CHARS).collect();
-        if self.notes.len() >= MAX_NOTES && !self.notes.contains_key(&note) {
-            note = format!("further records: left out or changed; only {MAX_NOTES} are named");
-            topic = NoteTopic::Other;
+        let mut key = (printable.take(MAX_NOTE_CHARS).collect(), topic);
+        if self.notes.len() >= MAX_NOTES && !self.notes.contains_key(&key) {
+            key.0 = format!("further records: left out or changed; only {MAX_NOTES} are named");
         }
-        self.notes.entry(note).or_insert((topic, 0)).1 += 1;
+        *self.notes.entry(key).or_default() += 1;
     }
 
     /// A line for everything that is left out or changed. None has a secret.
     pub fn notes(&self) -> impl Iterator<Item = String> {
-        self.notes_about(|_| true)
-    }
-
-    #[doc(hidden)]
-    pub fn notes_about(&self, is_wanted: fn(NoteTopic) -> bool) -> impl Iterator<Item = String> {
         let agents = self.agents.chunks(AGENTS_PER_NOTE).map(|names| {
             format!("nodes with an agent: left out; use -consul-data-dir on {names:?}")
         });
-        let others = self.notes.iter().filter(move |(_, (topic, _))| is_wanted(*topic));
-        let others = others.map(|(note, (_, count))| match count {
-            1 => note.clone(),
-            _ => format!("{note} ({count} times)"),
-        });
-        others.chain(agents.filter(move |_| is_wanted(NoteTopic::Other)))
+        self.notes_with_topics().map(|(_, note)| note).chain(agents)
+    }
+
+    /// The same without those about agents.
+    #[doc(hidden)]
+    pub fn notes_with_topics(&self) -> impl Iterator<Item = (NoteTopic, String)> {
+        self.notes.iter().map(|((note, topic), count)| match count {
+            1 => (*topic, note.clone()),
+            _ => (*topic, format!("{note} ({count} times)")),
+        })
     }
 }
 
@@ -99,8 +141,8 @@ impl<'a> Output<'a> {
         Self { report: Report::default(), sink, unsent, fence }
     }
 
-    pub(super) fn note(&mut self, note: impl AsRef<str>) {
-        self.report.note(note.as_ref());
+    pub(super) fn note(&mut self, topic: NoteTopic, note: impl AsRef<str>) {
+        self.report.note_about(topic, note.as_ref());
     }
 
     /// The end of a record is always held back, so only the last part completes an import.

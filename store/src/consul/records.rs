@@ -52,8 +52,11 @@ const AUTH_METHOD: u8 = 27;
 const VIRTUAL_IP: u8 = 32;
 const PEERING: u8 = 35;
 /// Consul's bookkeeping: tombstones, coordinates, the old ACL bootstrap, unfinished writes,
-/// federation states, system metadata, free virtual IPs, and the CAs and secrets of peerings.
-const INTERNAL: [u8; 9] = [5, 6, 11, 29, 30, 31, 33, 38, 40];
+/// federation states, system metadata, free virtual IPs, the names of services by kind, the CAs
+/// and secrets of peerings, the census for licenses, and feature gates.
+const INTERNAL: [u8; 12] = [5, 6, 11, 29, 30, 31, 33, 34, 38, 40, 44, 45];
+/// Consul adds this to a type that a server may ignore.
+const IGNORABLE: u8 = 128;
 
 /// What notes call the records that are converted.
 const fn title(kind: u8) -> Option<&'static str> {
@@ -164,8 +167,8 @@ impl Conversion {
         // Intentions for all namespaces count in the default one, too.
         if let Some(tenant) = tenant(&record).filter(|_| record["Kind"] != "service-intentions") {
             let is_login = matches!(kind, AUTH_METHOD | BINDING_RULE);
-            let topic = if is_login { NoteTopic::Login } else { NoteTopic::Other };
-            out.report.note_about(topic, &format!("{title} with {tenant}: left out"));
+            let topic = if is_login { NoteTopic::Login } else { NoteTopic::Tenant };
+            out.note(topic, format!("{title} with {tenant}: left out"));
             return Ok(());
         }
         if !matches!(kind, NODE | SESSION | QUERY | INDEX | INTENTION | CONFIG_ENTRY) {
@@ -186,8 +189,8 @@ impl Conversion {
             ROLE => self.acls.role(&record)?,
             BINDING_RULE => self.acls.binding_rule(record),
             AUTH_METHOD => self.acls.auth_method(record, out),
-            AUTOPILOT => out.report.note_about(
-                NoteTopic::Autopilot,
+            AUTOPILOT => out.note(
+                NoteTopic::Harmless,
                 "Autopilot configuration: left out; the servers keep their own",
             ),
             _ => self.acls.is_bootstrapped |= record["Key"] == "acl-token-bootstrap",
@@ -208,19 +211,20 @@ impl Conversion {
         let (key, value) = (bytes("Key")?, bytes("Value")?);
         let record = record.json();
         if let Some(tenant) = tenant(&record) {
-            out.note(format!("KV key with {tenant}: left out"));
+            out.note(NoteTopic::Tenant, format!("KV key with {tenant}: left out"));
             return Ok(());
         }
         let Ok(key) = std::str::from_utf8(&key) else {
             let key = key.escape_ascii();
-            out.note(format!("KV key \"{key}\": left out, because it is no UTF-8"));
+            out.note(NoteTopic::Key, format!("KV key \"{key}\": left out, because it is no UTF-8"));
             return Ok(());
         };
         // Sessions come before keys.
         let holder: String = field(&record, "Session")?;
         let session = holder.parse().ok().filter(|id| self.sessions.contains(id));
         if session.is_none() && !holder.is_empty() {
-            out.note(format!("KV key {key:?}: unlocked, because its session is missing"));
+            let note = format!("KV key {key:?}: unlocked, because its session is missing");
+            out.note(NoteTopic::Key, note);
         }
         let entry = Entry {
             value: value.into(),
@@ -263,15 +267,25 @@ impl Conversion {
 }
 
 fn skip(kind: u8, record: Packed, out: &mut Output<'_>) {
-    match kind {
-        _ if INTERNAL.contains(&kind) => {}
-        VIRTUAL_IP => out.note("virtual IP: left out; the service gets another one"),
-        PEERING => {
-            out.note(format!("cluster peering {:?}: left out", text(&record.json(), "Name")))
+    let (topic, note) = match kind {
+        _ if INTERNAL.contains(&(kind % IGNORABLE)) => return,
+        // Consul gives one to each service of the mesh. Only transparent proxies use it.
+        VIRTUAL_IP => {
+            (NoteTopic::Harmless, "virtual IP: left out; the service gets another one".into())
         }
-        64..128 => out.note(format!("record of Consul Enterprise, type {kind}: left out")),
-        _ => out.note(format!("record of the unknown type {kind}: left out")),
-    }
+        PEERING => {
+            let note = format!("cluster peering {:?}: left out", text(&record.json(), "Name"));
+            (NoteTopic::Peering, note)
+        }
+        64..IGNORABLE => {
+            (NoteTopic::Other, format!("record of Consul Enterprise, type {kind}: left out"))
+        }
+        _ => {
+            let topic = if kind < IGNORABLE { NoteTopic::Other } else { NoteTopic::Harmless };
+            (topic, format!("record of the unknown type {kind}: left out"))
+        }
+    };
+    out.note(topic, note);
 }
 
 fn prepared_query(mut record: Value, out: &mut Output<'_>) -> io::Result<()> {
@@ -286,7 +300,7 @@ fn prepared_query(mut record: Value, out: &mut Output<'_>) -> io::Result<()> {
     let name = text(&record, "Name");
     match query {
         Ok(query) => out.own("query", &query.id, &query)?,
-        Err(why) => out.note(format!("prepared query {name:?}: left out: {why}")),
+        Err(why) => out.note(NoteTopic::Query, format!("prepared query {name:?}: left out: {why}")),
     }
     Ok(())
 }

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
+use super::output::NoteTopic;
 use crate::{
-    access::{Access, NAMED, Rules},
+    access::{Access, NAMED, Rules, Whole},
     text::{Entry, Tree, hcl},
 };
 
@@ -16,11 +17,13 @@ struct Rewriter {
     /// Whether `mesh` withholds what `operator` grants here.
     limits_mesh: bool,
     lines: Vec<String>,
-    changes: BTreeSet<String>,
+    changes: Changes,
 }
 
+type Changes = BTreeSet<(NoteTopic, String)>;
+
 /// The rules to store, and what has changed in them. `None`: they cannot be read.
-pub(super) fn convert(text: &str, is_legacy: bool) -> Option<(String, BTreeSet<String>)> {
+pub(super) fn convert(text: &str, is_legacy: bool) -> Option<(String, Changes)> {
     // In Consul, a carriage return ends no comment.
     let lines = text.split("\r\n").map(|line| line.replace('\r', " "));
     let text = lines.collect::<Vec<_>>().join("\r\n");
@@ -30,6 +33,13 @@ pub(super) fn convert(text: &str, is_legacy: bool) -> Option<(String, BTreeSet<S
     rewriter.block(&tree, false)?;
     let rewritten = rewriter.lines.join("\n");
     let rules = Rules::parse(&rewritten).ok()?;
+    if let Some(access) = mesh(&text) {
+        // Reads of config entries need no such rule.
+        let is_lost =
+            access == Access::Write && rules.of_whole(Whole::Operator) != Some(Access::Write);
+        let topic = if is_lost { NoteTopic::MeshRule } else { NoteTopic::Harmless };
+        rewriter.changes.insert((topic, "mesh has no effect; operator decides".into()));
+    }
     let is_same = Rules::parse(&text).is_ok_and(|original| original == rules);
     Some((if is_same { text } else { rewritten }, rewriter.changes))
 }
@@ -57,6 +67,10 @@ fn word(entry: &Entry) -> Option<String> {
 }
 
 impl Rewriter {
+    fn note(&mut self, change: impl Into<String>) {
+        self.changes.insert((NoteTopic::Acl, change.into()));
+    }
+
     /// `denies`: it is not known whether Consul applies these rules. To deny is safe in both cases.
     fn block(&mut self, tree: &Tree, denies: bool) -> Option<()> {
         for entry in entries(tree)? {
@@ -69,7 +83,7 @@ impl Rewriter {
                     let name = scope.key.to_ascii_lowercase();
                     let applies = name == "default" || kind != key && "default".starts_with(&name);
                     let result = if applies { "deny now" } else { "are left out" };
-                    self.changes.insert(format!("the rules in {key} {name:?} {result}"));
+                    self.note(format!("the rules in {key} {name:?} {result}"));
                     if applies {
                         self.block(&scope.value, true)?;
                     }
@@ -87,15 +101,20 @@ impl Rewriter {
             "acl" | "keyring" | "operator" => {
                 let mut access = if denies { "deny".into() } else { word(entry)? };
                 if key == "operator" && access == "write" && self.limits_mesh {
-                    self.changes.insert("operator only reads now, because of its mesh rule".into());
+                    self.note("operator only reads now, because of its mesh rule");
                     access = "read".into();
                 }
                 self.lines.push(format!("{key} = {access:?}"));
             }
             // The default for a whole namespace.
             "policy" if denies => return None,
-            "mesh" => drop(self.changes.insert("mesh has no effect; operator decides".into())),
-            _ => drop(self.changes.insert(format!("the rule {key:?} has no effect"))),
+            "mesh" => {}
+            _ => {
+                // What these rules are about does not exist here.
+                let is_harmless = matches!(key, "peering" | "identity" | "identity_prefix");
+                let topic = if is_harmless { NoteTopic::Harmless } else { NoteTopic::Acl };
+                self.changes.insert((topic, format!("the rule {key:?} has no effect")));
+            }
         }
         Some(())
     }
@@ -109,10 +128,10 @@ impl Rewriter {
                     body += &format!("{name} = {:?} ", word(entry)?)
                 }
                 "sentinel" => {
-                    self.changes.insert(format!("{head} denies now, because it needs Sentinel"));
+                    self.note(format!("{head} denies now, because it needs Sentinel"));
                     denies = true;
                 }
-                name => drop(self.changes.insert(format!("the field {name:?} has no effect"))),
+                name => self.note(format!("the field {name:?} has no effect")),
             }
         }
         let body = if denies { "policy = \"deny\" " } else { &body };

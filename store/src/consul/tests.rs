@@ -331,6 +331,16 @@ fn only_nodes_with_the_check_of_an_agent_are_left_out() {
 }
 
 #[test]
+fn each_loss_can_be_accepted() {
+    use NoteTopic::*;
+    let records = [Acl, Login, Ca, ConfigEntry, ExternalNode, Intention, Key, MeshRule, Query];
+    let features = [Dataplane, Federation, Gateway, Peering, Proxy, Tenant, Other];
+    for name in records.into_iter().chain(features).map(|topic| topic.loss().unwrap()) {
+        assert_eq!(crate::state::migration::parse_losses(name).unwrap(), [name]);
+    }
+}
+
+#[test]
 fn during_a_migration_only_the_current_fence_imports() {
     use crate::state::migration::RECORD;
     let mut free_lock = key("k", "v", 3);

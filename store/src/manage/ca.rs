@@ -122,12 +122,17 @@ fn roots(cx: &PlanContext<'_>) -> Vec<Root> {
     all
 }
 
+/// Whether another datacenter keeps the CAs, or Consul during a live migration.
+fn has_copies(cx: &PlanContext<'_>) -> bool {
+    cx.keeper(CA).is_some() || cx.state.is_migrating()
+}
+
 /// What has to be done for a request.
 fn order(cx: &PlanContext<'_>, request: &Manage, wanted: &Settings, leaf: Option<Leaf>) -> Order {
     let current = roots(cx).pop();
     let (root, life) = wanted.lifetimes().unwrap_or((3650 * DAY, 3 * DAY));
-    // Only the datacenter that keeps it replaces it.
-    let is_copy = current.is_some() && cx.keeper(CA).is_some();
+    // Only its keeper replaces it.
+    let is_copy = current.is_some() && has_copies(cx);
     // That of the operator would only be replaced by itself.
     let is_old = wanted.given().0.is_empty()
         && current.as_ref().is_some_and(|r| cx.now / DAY > (r.created + root / 2) / DAY);
@@ -236,7 +241,7 @@ pub(super) fn signed(
             let only = cx.put("ca", "latest", &root.id);
             [vec![only], add(cx, root, order.lifetimes.1)].concat()
         }
-        None if cx.keeper(CA).is_some() => Vec::new(),
+        None if has_copies(cx) => Vec::new(),
         // The lifetime may have been longer when the old CA signed.
         None => retire(cx, order.lifetimes.1.max(3 * DAY)),
     };

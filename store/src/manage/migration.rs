@@ -13,7 +13,8 @@ use crate::{
     state::{
         Entry, Key, Op, Verb,
         migration::{
-            FINISHED, MOVED, Migration, OLD_SERVER, Phase, Progress, RECORD, REPORT, WANTED,
+            ACCEPTED, FINISHED, MOVED, Migration, OLD_SERVER, Phase, Progress, RECORD, REPORT,
+            WANTED, parse_losses,
         },
         set,
     },
@@ -52,6 +53,13 @@ pub(super) fn progress(cx: &PlanContext<'_>, node: &str) -> Handled<Progress> {
     let is_late = |m: Migration| m.begun > m.progress.copied || !m.copy_error.is_empty();
     let is_behind = is_stalled || cx.state.own().get(RECORD).map(content).is_some_and(is_late);
     Ok(Step::Done(Vec::new(), Progress { has_moved, is_stalled, is_behind, ..current(cx) }))
+}
+
+/// The names of the losses in the last snapshot.
+pub(super) fn losses(cx: &PlanContext<'_>) -> Handled<Vec<String>> {
+    let mut report: Value = cx.state.own().get(REPORT).map(content).unwrap_or_default();
+    let names = report.get_mut("Losses").and_then(|all| serde_json::from_value(all.take()).ok());
+    Ok(Step::Done(Vec::new(), names.unwrap_or_default()))
 }
 
 pub(super) fn status(cx: &PlanContext<'_>) -> Planned {
@@ -111,6 +119,8 @@ pub(super) fn finish(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let timeout = parse_duration(request.parameter("timeout").unwrap_or("20s")).ok();
     let timeout = timeout.filter(|t| (Duration::from_secs(1)..=MAX_HANDOVER_TIMEOUT).contains(t));
     let timeout = timeout.ok_or_else(|| Managed::wrong("the timeout must be from 1s to 10m"))?;
+    let accepted = parse_losses(request.parameter("accept").unwrap_or_default());
+    let accepted = accepted.map_err(|e| Managed::wrong(e.to_string()))?;
     if current(cx).phase == Phase::Finished {
         return answer(&true.into());
     }
@@ -121,7 +131,8 @@ pub(super) fn finish(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     migration.handover_timeout_ms = u64::try_from(timeout.as_millis()).ok();
     migration.accepts_losses = request.parameter("force") == Some("true");
     migration.handover_error.clear();
-    done(vec![put(RECORD.into(), &migration, Some(entry))])
+    let accepted = set(ACCEPTED.into(), json!(accepted).to_string());
+    done(vec![put(RECORD.into(), &migration, Some(entry)), accepted])
 }
 
 /// A host has moved, or is about to go back.

@@ -229,6 +229,10 @@ routes! {
     ReadMigration { node: String as item } -> Progress =
     GET "/v1/quorate/migration/progress/{node}" Public, Shows, Stays, Cluster, Here =>
         |cx, _| migration::progress(cx, &node), "";
+    /// Reads the names of what the migration would lose.
+    ReadLosses { node: String as item } -> Vec<String> =
+    GET "/v1/quorate/migration/losses/{node}" Public, Shows, Stays, Cluster, Here =>
+        |cx, _| migration::losses(cx), "";
     /// Records that the clients of a host reach Consul again.
     ReportLostRedirect { node: String as item } -> bool =
     PUT "/v1/quorate/migration/lost/{node}" Public, Changes, Stays, Cluster, Here =>
@@ -381,7 +385,7 @@ routes! {
     PUT "/v1/quorate/migration/start" Acl(Write), Changes, Start, Cluster, Here =>
         |cx, _| migration::start(cx), "start it";
     PUT "/v1/quorate/migration/finish" Acl(Write), Changes, Stays, Cluster, Here =>
-        migration::finish, "begin the handover; `?timeout=`, `?force=true`";
+        migration::finish, "begin the handover; `?timeout=`, `?accept=`, `?force=true`";
 }
 
 impl Manage {

@@ -13,10 +13,41 @@ pub const RECORD: &str = "migration/record";
 pub const WANTED: &str = "migration/wanted";
 /// The lower-case name of a host that has moved follows this.
 pub const MOVED: &str = "migration/host/";
+/// The names of the losses that the operator of the handover accepts, in JSON.
+#[doc(hidden)]
+pub const ACCEPTED: &str = "migration/accepted";
 /// What the leader has found in the last snapshot, as the HTTP API shows it.
 pub const REPORT: &str = "migration-report";
 /// Exists after the handover.
 pub(crate) const FINISHED: &str = "migration-finished";
+
+/// The name of differences between the catalogs.
+#[doc(hidden)]
+pub const CATALOG: &str = "catalog";
+/// All that an operator can accept: the topics of notes, and what the check of a host finds.
+#[doc(hidden)]
+#[rustfmt::skip]
+pub const LOSSES: [&str; 19] = [
+    "acls", "auth-methods", "auto-encrypt", "ca", CATALOG, "config-entries", "dataplane", "envoy",
+    "external-nodes", "gateways", "intentions", "keys", "mesh-rules", "other", "peering",
+    "proxy-features", "queries", "tenancy", "wan-federation",
+];
+
+/// A name that is not among [`LOSSES`].
+#[doc(hidden)]
+#[derive(Debug, thiserror::Error)]
+#[error("no loss has the name {0:?}; accept one of {all}", all = LOSSES.join(", "))]
+pub struct UnknownLoss(String);
+
+/// Reads names of losses, with commas between them.
+#[doc(hidden)]
+pub fn parse_losses(names: &str) -> Result<Vec<&'static str>, UnknownLoss> {
+    let find = |name: &str| {
+        let found = LOSSES.into_iter().find(|known| known.eq_ignore_ascii_case(name));
+        found.ok_or_else(|| UnknownLoss(name.chars().take(64).collect()))
+    };
+    names.split(',').map(str::trim).filter(|name| !name.is_empty()).map(find).collect()
+}
 
 /// Why the leader refuses a request for data that Consul owns.
 pub(crate) const IN_CONSUL: &str = "Consul has this data until 'quorate migrate finish'; ask \

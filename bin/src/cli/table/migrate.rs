@@ -11,6 +11,8 @@ pub(crate) enum Step {
     Finish,
 }
 
+const ACCEPT: Flag =
+    many("accept", "name", "Accept a loss that 'migrate status' names. May be repeated.");
 const ALLOW_FROM: Flag =
     many("allow-from", "cidr", "Of other hosts, redirect only these. May be repeated.");
 const UNDO: Flag = switch("undo", "Send this host's clients back to Consul.");
@@ -22,8 +24,8 @@ const TIMEOUT: Flag =
     one("timeout", "duration", "Abort if writes have waited this long. Default 20s.");
 
 pub(super) const ROWS: &[Spec] = &[
-    ask("migrate finish", Ask::Migrate(Step::Finish), &[&[ACCEPT_LOSSES, TIMEOUT]]),
-    ask("migrate host", Ask::Migrate(Step::Host), &[&[ALLOW_FROM, CLEAN, FORCE, UNDO]]),
+    ask("migrate finish", Ask::Migrate(Step::Finish), &[&[ACCEPT, ACCEPT_LOSSES, TIMEOUT]]),
+    ask("migrate host", Ask::Migrate(Step::Host), &[&[ACCEPT, ALLOW_FROM, CLEAN, FORCE, UNDO]]),
     ask("migrate start", Ask::Migrate(Step::Start), &[]),
     ask("migrate status", Ask::Migrate(Step::Status), &[]),
 ];

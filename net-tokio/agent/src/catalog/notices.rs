@@ -71,7 +71,8 @@ impl Notices {
     }
 
     /// Notes an event, which expires.
-    pub(crate) fn add(&self, notice: Notice) {
+    #[doc(hidden)]
+    pub fn add(&self, notice: Notice) {
         let events = &mut self.current().events;
         events.remove(&notice);
         if events.keys().filter(|known| known.kind == notice.kind).count() < MAX_EVENTS {

@@ -97,6 +97,8 @@ pub struct StoreStats {
     progress: Mutex<Option<Progress>>,
     /// `None`: no snapshots are scheduled.
     snapshots: Mutex<Option<SnapshotStats>>,
+    /// While Consul has the data: whether its servers are healthy, and how many may fail.
+    consul: Mutex<Option<(bool, u64)>>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -138,14 +140,26 @@ impl StoreStats {
         gauge("consul.raft.applied_index", "last entry that was applied", applied);
         gauge("consul.raft.last_index", "last entry of the log", replica.last().index);
         if let Some((is_healthy, tolerance)) = replica.fitness() {
+            let consul = *self.consul.locked();
+            let (is_consul_healthy, limit) = consul.unwrap_or((true, u64::MAX));
             let healthy = "whether all servers are alive and have the latest data";
-            gauge("consul.autopilot.healthy", healthy, is_healthy.into());
+            gauge("consul.autopilot.healthy", healthy, (is_healthy && is_consul_healthy).into());
             let help = "number of servers that may fail before writes stop";
-            gauge("consul.autopilot.failure_tolerance", help, tolerance as u64);
+            gauge("consul.autopilot.failure_tolerance", help, limit.min(tolerance as u64));
+            if consul.is_some() {
+                let help = "whether the servers of Consul are healthy, while it has the data";
+                gauge("quorate.migration_consul_healthy", help, is_consul_healthy.into());
+            }
         }
         for ticks in replica.silences() {
             self.contacts.add(TICK * u32::try_from(ticks).unwrap_or(u32::MAX));
         }
+    }
+
+    /// Notes how Consul is doing during a live migration. `None`: it does not matter.
+    #[doc(hidden)]
+    pub fn set_consul_health(&self, health: Option<(bool, u64)>) {
+        *self.consul.locked() = health;
     }
 
     /// Notes how far the log is. `None`: the replica does not run.

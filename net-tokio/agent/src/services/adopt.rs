@@ -2,17 +2,47 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{CheckDefinition, Local, LocalError, Outcome, ServiceDefinition, Source, reached};
+use quorate_catalog::record::ServiceRecord;
+
+use super::{
+    CheckDefinition, Local, LocalError, Outcome, Service, ServiceDefinition, Source, reached,
+};
+
+/// Whether a service is as it was registered, apart from tags that it got through the catalog.
+/// Consul does not write those to its files. `before`: the last registration, if that is known.
+fn is_current(known: &Service, new: &ServiceRecord, before: Option<&ServiceRecord>) -> bool {
+    let has_newer_tags = new.enable_tag_override
+        && (before.is_none_or(|before| before.tags == new.tags)
+            || known.first_tags.as_ref() == Some(&new.tags));
+    known.record == *new
+        || has_newer_tags
+            && known.record == ServiceRecord { tags: known.record.tags.clone(), ..new.clone() }
+}
 
 impl Local {
     /// Changes or removes what was registered over HTTP and differs from these definitions.
     /// [`Local::adopt`] then adds the missing ones, and names those that are refused.
     pub fn align(self: &Arc<Self>, services: &[ServiceDefinition], checks: &[CheckDefinition]) {
+        self.align_since(&[], services, checks);
+    }
+
+    /// The same if the services were `before` at the last time. New tags in a definition then
+    /// replace overridden ones.
+    #[doc(hidden)]
+    pub fn align_since(
+        self: &Arc<Self>,
+        before: &[ServiceDefinition],
+        services: &[ServiceDefinition],
+        checks: &[CheckDefinition],
+    ) {
+        let before = BTreeMap::from_iter(before.iter().map(|old| (&old.id, &old.record)));
         let services = BTreeMap::from_iter(services.iter().map(|service| (&service.id, service)));
         let checks = BTreeMap::from_iter(checks.iter().map(|check| (&check.id, check)));
         self.edit(|registry| {
             let differing = registry.services().iter().filter(|(id, old)| {
-                old.source == Source::Api && services.get(id).is_none_or(|s| s.record != old.record)
+                let before = before.get(id).copied();
+                old.source == Source::Api
+                    && services.get(id).is_none_or(|new| !is_current(old, &new.record, before))
             });
             for id in Vec::from_iter(differing.map(|(id, _)| id.clone())) {
                 let new = services.get(&id).copied().cloned();

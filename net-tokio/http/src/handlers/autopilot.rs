@@ -10,15 +10,18 @@ use quorate_catalog::{
     view::{Member, Status, View},
 };
 use quorate_core::BUILD_TAG;
-use serde_json::json;
+use serde_json::{Value, json};
 use store::{
     manage::ops::ReadAutopilot,
     replica::{Autopilot, Position},
-    state::{Answer, Query},
+    state::{Answer, Query, migration::Phase},
     text::duration::go_duration,
 };
 
-use crate::{call::Call, error::ApiError, handlers::kv::reading, reply::Reply};
+use crate::{
+    bridge::token_for_consul, call::Call, consul_api::ConsulApi, error::ApiError,
+    handlers::kv::reading, reply::Reply, state::ServerState,
+};
 
 /// Whether all servers are healthy, and how many more voters may fail. `servers`: whether each one
 /// is healthy, and whether it votes.
@@ -43,14 +46,23 @@ async fn wanted(handle: &AgentHandle, call: &Call<'_>) -> Autopilot {
     Autopilot::parse(shown.to_string().as_bytes()).unwrap_or_default()
 }
 
+/// The health of Consul's servers, while they have the data.
+async fn of_consul(server: &ServerState, call: &Call<'_>) -> Option<Value> {
+    let bridge = server.config.bridge.as_ref()?;
+    if matches!(bridge.phase(), Phase::NotStarted | Phase::Finished) {
+        return None;
+    }
+    Some(Box::pin(ConsulApi(bridge, token_for_consul(server, call.caller)).health()).await)
+}
+
 /// `GET /v1/operator/autopilot/health`. As in Consul, the status is 429 if a server is not healthy.
-pub(crate) async fn health(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(crate) async fn health(handle: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     let reading = ReadOptions { blocking: None, ..reading(call)? };
     let (_, answer, _) = handle.store().query(call.caller, Query::Servers, reading).await?;
     let Answer::Servers(all) = answer else {
         return Err(ApiError::internal("the leader did not list the servers"));
     };
-    let wanted = wanted(handle, call).await;
+    let (wanted, consul) = (wanted(handle, call).await, of_consul(handle, call).await);
     let view = handle.view();
     let leader = view.lead().map(|(id, _)| id);
     let mut ends = Vec::with_capacity(all.len());
@@ -89,8 +101,16 @@ pub(crate) async fn health(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
     });
     let (servers, states): (Vec<_>, Vec<_>) = servers.unzip();
     let (is_healthy, tolerance) = summary(&states);
-    let shown = json!({ "Healthy": is_healthy, "FailureTolerance": tolerance, "Servers": servers });
-    let status = if is_healthy { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
+    let mut shown =
+        json!({ "Healthy": is_healthy, "FailureTolerance": tolerance, "Servers": servers });
+    if let Some(consul) = consul {
+        let limit = consul["FailureTolerance"].as_u64().unwrap_or(0);
+        shown["Healthy"] = (is_healthy && consul["Healthy"] == true).into();
+        shown["FailureTolerance"] = limit.min(tolerance as u64).into();
+        shown["Consul"] = consul;
+    }
+    let status =
+        if shown["Healthy"] == true { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
     Ok(Reply { status, ..call.reply(&shown) })
 }
 

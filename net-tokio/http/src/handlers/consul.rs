@@ -7,7 +7,10 @@ use quorate_agent::services::{
     CheckDefinition, NODE_MAINTENANCE, SERVICE_MAINTENANCE, ServiceDefinition,
 };
 use serde_json::{Value, json};
-use store::{archive::Extras, consul::Report};
+use store::{
+    archive::Extras,
+    consul::{NoteTopic, Report},
+};
 
 use crate::{
     error::ApiError,
@@ -69,7 +72,8 @@ pub fn consul_extras(report: &mut Report) -> Extras {
             Some(id) => format!("replaced by the critical check {id}"),
             None => "left out".into(),
         };
-        report.note(&format!("external node {}{part}: {result}: {e}", body["Node"]));
+        let note = format!("external node {}{part}: {result}: {e}", body["Node"]);
+        report.note_about(NoteTopic::ExternalNode, &note);
     }
     nodes.extras
 }

@@ -3,30 +3,34 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    sync::atomic::AtomicBool,
 };
 
 use hyper::body::Bytes;
+use quorate_agent::handle::AgentHandle;
 use quorate_host::thread;
 use serde_json::{Value, json};
 use store::{
     access::{Access, Caller, Kind},
     archive::{Extras, Joined},
     consul::{self, NoteTopic, Origin},
-    manage::ops::{MoveHost, MoveHostBack},
+    manage::ops::{MoveHost, MoveHostBack, ReadLosses},
     state::migration::{Fence, Phase},
 };
 use tokio::{sync::mpsc, time::Instant};
 
 use super::{
     consul::consul_extras,
-    overview,
+    overview, preflight,
     snapshot::{MAX_QUEUED_PARTS, feed},
 };
 use crate::{
     bridge::{Bridge, ask_leader, failed, token_for_consul},
     call::Call,
-    consul_api::{ConsulApi, MigrationError, REQUEST_TIMEOUT, RecordCache, text},
+    consul_api::{ConsulApi, MigrationError, REQUEST_TIMEOUT, RecordCache, items, text},
     error::ApiError,
+    permit::{Permission, Permit},
+    query::Query,
     reply::Reply,
     state::ServerState,
 };
@@ -39,22 +43,33 @@ fn consul<'a>(server: &'a ServerState, call: &Call<'a>) -> Result<ConsulApi<'a>,
     Ok(ConsulApi(bridge, token_for_consul(server, call.caller)))
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
 /// `GET`: the ports of this host, and what speaks against its move.
 pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     let consul @ ConsulApi(bridge, _) = consul(server, call)?;
     let mut shown = json!({"Redirect": bridge.redirect});
     // That is final, so it needs no leader.
     if bridge.phase() != Phase::Finished {
-        let (checked, progress) =
-            (check_agent(server, consul).await, bridge.progress(server).await?);
-        shown["Obstacle"] = json!(checked.as_ref().err().map(ToString::to_string));
-        let losses = "records are left out or changed; 'quorate migrate status' lists them";
-        let risks = [checked.unwrap_or(None), progress.has_losses.then_some(losses)];
+        let agent = consul.read::<Value>("agent/self").await.map_err(ApiError::from);
+        let checked = match &agent {
+            Ok(agent) => check_agent(server, consul, agent).await.map_err(|e| e.to_string()),
+            Err(e) => Err(e.to_string()),
+        };
+        let progress = bridge.progress(server).await?;
+        shown["Obstacle"] = json!(checked.as_ref().err());
+        let mut losses = BTreeMap::new();
+        let of_host = checked.unwrap_or(None);
+        losses.extend(of_host.map(|why| ("auto-encrypt".to_owned(), why)));
+        let of_records = "records are left out or changed; 'quorate migrate status' lists them";
+        if progress.has_losses {
+            losses.extend(loss_names(server).await.into_iter().map(|name| (name, of_records)));
+        }
+        let risks = [of_host, progress.has_losses.then_some(of_records)];
         shown["Risks"] = risks.into_iter().flatten().collect();
+        shown["Losses"] = json!(losses);
+        if let Ok(agent) = &agent {
+            let members = consul.read("agent/members").await.unwrap_or_default();
+            shown["Preflight"] = preflight::examine(server, agent, &members);
+        }
         shown["HasCopy"] = (progress.copied > 0 && !progress.is_stalled).into();
     }
     if bridge.phase() == Phase::Finished {
@@ -65,6 +80,12 @@ pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply,
     Ok(call.reply(&shown))
 }
 
+/// The names of the losses in the last snapshot. A leader of version 0.5.0 has none.
+async fn loss_names(handle: &AgentHandle) -> Vec<String> {
+    let names = ask_leader(handle, &Caller::Anybody, |node| ReadLosses { node }).await;
+    names.ok().filter(|names| !names.is_empty()).unwrap_or_else(|| vec!["other".into()])
+}
+
 /// `PUT` says that it has moved, and `DELETE` that it is about to go back.
 pub(crate) async fn host(
     server: &ServerState,
@@ -73,7 +94,7 @@ pub(crate) async fn host(
 ) -> Result<Reply, ApiError> {
     let done = if has_moved {
         let consul @ ConsulApi(bridge, _) = consul(server, call)?;
-        check_agent(server, consul).await?;
+        check_agent(server, consul, &consul.read("agent/self").await?).await?;
         if bridge.redirect.is_some() && bridge.leads_to_quorate(&bridge.url).await != Some(true) {
             let why = "is not redirected; run 'quorate migrate host' on this agent's host";
             return Err(failed(format!("{} {why}", bridge.url)));
@@ -99,8 +120,9 @@ async fn has_other_default_token(server: &ServerState, bridge: &Bridge) -> Resul
 async fn check_agent(
     server: &ServerState,
     consul: ConsulApi<'_>,
+    agent: &Value,
 ) -> Result<Option<&'static str>, ApiError> {
-    let (agent, bridge): (Value, _) = (consul.read("agent/self").await?, consul.0);
+    let bridge = consul.0;
     let has_other_default = has_other_default_token(server, bridge).await?;
     let (config, grpc) = (&agent["DebugConfig"], &server.info.grpc);
     let is_restricted = config["AllowWriteHTTPFrom"].get(0).is_some();
@@ -131,6 +153,9 @@ async fn check_agent(
         _ if bridge.redirect.is_some() && !others.is_empty() => {
             format!("also listens on {others:?}; give both the same client_addr and ports")
         }
+        _ if has_other_default && preflight::forgets_tokens(agent) => {
+            "has another acl.tokens.default, and does not persist tokens; give both the same".into()
+        }
         _ if has_other_default => "has another acl.tokens.default; give both the same".into(),
         _ if refuses_writes => "refuses writes from this host; see allow_write_http_from".into(),
         _ if has_other_protocol => "has gRPC without TLS; give quorate ports.grpc_tls = -1".into(),
@@ -144,10 +169,17 @@ async fn check_agent(
     Err(failed(format!("the Consul agent at {} {why}", bridge.url)))
 }
 
+/// The port that DNS shows. From Consul 1.22 on, a service can have named ones instead.
+fn default_port(service: &Value) -> u64 {
+    let named = items(&service["Ports"]).find(|port| port["Default"] == true);
+    named.unwrap_or(service)["Port"].as_u64().unwrap_or(0)
+}
+
 /// The nodes and instances that lookups find, with what they show of them.
-fn healthy(nodes: &Value) -> BTreeMap<String, Value> {
+fn healthy(nodes: &Value, is_wanted: impl Fn(&Value) -> bool) -> BTreeMap<String, Value> {
     let mut all = BTreeMap::new();
-    for node in items(nodes) {
+    // Consul also lists the nodes of its peers, which are a loss with a name of its own.
+    for node in items(nodes).filter(|node| text(&node["PeerName"]).is_empty() && is_wanted(node)) {
         let critical = items(&node["Checks"]).filter(|check| check["Status"] == "critical");
         let critical = BTreeSet::from_iter(critical.map(|check| text(&check["ServiceID"])));
         if critical.contains("") {
@@ -159,7 +191,7 @@ fn healthy(nodes: &Value) -> BTreeMap<String, Value> {
             // Each cluster lists its own servers.
             if id != "consul" && !critical.contains(id) {
                 let tags = BTreeSet::from_iter(items(&service["Tags"]).map(text));
-                let shown = json!([name, address, service["Port"].as_u64().unwrap_or(0), tags]);
+                let shown = json!([name, address, default_port(service), tags]);
                 all.insert(format!("service {id:?} on {}", node["Node"]), shown);
             }
         }
@@ -175,22 +207,55 @@ pub(crate) async fn differences(server: &ServerState, call: &Call<'_>) -> Result
         allowed
             .map_err(|_| failed(r#"the token must read node_prefix "" and service_prefix """#))?;
     }
-    let theirs: Value = consul(server, call)?.read("internal/ui/nodes").await?;
+    Ok(call.reply(&compare(server, consul(server, call)?, call, |_| true).await?))
+}
+
+/// The same for the leader. It leaves out external nodes, because the handover replaces them.
+pub(crate) async fn differences_of_hosts(
+    handle: &AgentHandle,
+    consul: ConsulApi<'_>,
+) -> Result<BTreeSet<String>, ApiError> {
+    let caller = &Caller::new(consul.1);
+    let call = Call {
+        path: "",
+        param: "",
+        query: &Query::default(),
+        body: &[],
+        upload: None,
+        accepted: "",
+        caller,
+        permit: &Permit::check(Permission::Filtered, handle, caller, "").await?,
+        past: handle.history(),
+        filter: None,
+        has_hidden: &AtomicBool::new(false),
+    };
+    let is_host = |node: &Value| handle.view().member_by_name(text(&node["Node"])).is_some();
+    compare(handle, consul, &call, is_host).await
+}
+
+/// A line for each difference between the wanted nodes of both catalogs.
+async fn compare(
+    handle: &AgentHandle,
+    consul: ConsulApi<'_>,
+    call: &Call<'_>,
+    is_wanted: impl Fn(&Value) -> bool,
+) -> Result<BTreeSet<String>, ApiError> {
+    let theirs: Value = consul.read("internal/ui/nodes").await?;
     if items(&theirs).next().is_none() {
         return Err(failed(
             "the token sees no nodes in Consul; it needs node:read and service:read",
         ));
     }
-    let ours = overview::nodes(&server.view(), &server.info, call).body;
-    let (theirs, ours) =
-        (healthy(&theirs), healthy(&serde_json::from_slice(&ours).map_err(failed)?));
+    let ours = overview::nodes(&handle.view(), &handle.info, call).body;
+    let ours = serde_json::from_slice(&ours).map_err(failed)?;
+    let (theirs, ours) = (healthy(&theirs, &is_wanted), healthy(&ours, &is_wanted));
     let names = BTreeSet::from_iter(theirs.keys().chain(ours.keys()));
     let lines = names.into_iter().filter_map(|name| match (theirs.get(name), ours.get(name)) {
         (Some(a), Some(b)) => (a != b).then(|| format!("{name}: {a} in Consul, {b} in quorate")),
         (Some(_), None) => Some(format!("{name}: missing or critical in quorate")),
         (None, _) => Some(format!("{name}: missing or critical in Consul")),
     });
-    Ok(call.reply(&Vec::from_iter(lines)))
+    Ok(lines.collect())
 }
 
 /// `GET preview`: what a migration would leave out. It changes nothing.
@@ -207,18 +272,19 @@ pub(crate) async fn preview(server: &ServerState, call: &Call<'_>) -> Result<Rep
 pub(crate) struct Inventory {
     pub(crate) hosts: BTreeSet<String>,
     pub(crate) has_tokens: bool,
-    pub(crate) has_losses: bool,
+    /// The names of what is lost.
+    pub(crate) losses: BTreeSet<&'static str>,
     pub(crate) extras: Extras,
     /// For `migrate status`.
     pub(crate) shown: Value,
 }
 
-/// Takes a snapshot, and converts it to `parts`. `notes`: those about auth methods.
+/// Takes a snapshot, and converts it to `parts`. `logins`: the notes about auth methods.
 pub(crate) async fn read_snapshot(
     consul: ConsulApi<'_>,
     fence: Option<Fence>,
     parts: mpsc::Sender<(Bytes, bool)>,
-    mut notes: Vec<String>,
+    logins: Vec<String>,
 ) -> Result<Inventory, MigrationError> {
     let began = Instant::now();
     let (response, _connection) = consul.get("snapshot").await?;
@@ -237,16 +303,23 @@ pub(crate) async fn read_snapshot(
     // An agent that has just restarted may not know all members yet.
     hosts.extend(report.agents.drain(..).map(|name| name.to_lowercase()));
     if consul.read::<Vec<String>>("catalog/datacenters").await?.len() > 1 {
-        notes.push("WAN federation: moved hosts do not reach Consul's other datacenters".into());
+        let note = "WAN federation: moved hosts do not reach Consul's other datacenters";
+        report.note_about(NoteTopic::Federation, note);
     }
-    let has_losses =
-        !notes.is_empty() || report.notes_about(|topic| topic == NoteTopic::Other).next().is_some();
-    notes.extend(report.notes_about(|topic| topic != NoteTopic::Login));
+    let mut notes = Vec::from_iter(logins.into_iter().map(|note| (NoteTopic::Login, note)));
+    notes.extend(report.notes_with_topics().filter(|(topic, _)| *topic != NoteTopic::Login));
+    // The harmless ones come last.
+    notes.sort();
+    let losses = BTreeSet::from_iter(notes.iter().filter_map(|(topic, _)| topic.loss()));
+    let line = |(topic, note): &(NoteTopic, String)| match topic.loss() {
+        Some(name) => format!("{note} [{name}]"),
+        None => note.clone(),
+    };
     let shown = json!({
         "Hosts": hosts, "Keys": report.keys, "Sessions": report.sessions,
         "Milliseconds": began.elapsed().as_millis(), "NoteCount": notes.len(),
-        "Notes": notes[..notes.len().min(MAX_NOTES)],
+        "Notes": Vec::from_iter(notes.iter().take(MAX_NOTES).map(line)), "Losses": losses,
     });
     let has_tokens = report.kinds.contains_key("token");
-    Ok(Inventory { hosts, has_losses, has_tokens, extras, shown })
+    Ok(Inventory { hosts, losses, has_tokens, extras, shown })
 }

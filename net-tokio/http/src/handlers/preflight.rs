@@ -1,112 +1,77 @@
-//! What the web UI asks before a write: whether the token may do it, and whether a text is valid.
-//!
-//! Both are `POST`, so a read-only client is refused, as it would be for the write itself.
+//! What an operator should know of a Consul agent before its host moves, but what stops no move.
+
+use std::collections::BTreeSet;
 
 use quorate_agent::handle::AgentHandle;
-use serde::Deserialize;
-use serde_json::json;
-use store::{
-    access::{Access, Kind, Rules, Who, Whole},
-    text::{
-        hcl,
-        json::{self, LastComma},
-    },
-};
+use serde_json::{Value, json};
 
-use crate::{call::Call, error::ApiError, reply::Reply};
+use crate::consul_api::{items, text};
 
-/// Maximum number of permissions in one request.
-const MAX_PERMISSIONS: usize = 256;
-/// Maximum size of a text. Its syntax tree takes many times as much memory.
-const MAX_TEXT_BYTES: usize = 512 << 10;
+/// The versions from which `scripts/try-migrate` has moved a cluster.
+const TRIED: [&str; 1] = ["1.8.7"];
+/// The oldest Envoy that can use the resources of quorate.
+#[doc(hidden)]
+pub const OLDEST_ENVOY: (u32, u32) = (1, 23);
+/// The first Consul whose sidecars use incremental xDS.
+const DELTA_XDS: (u32, u32) = (1, 10);
 
-#[derive(Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Resource {
-    Acl,
-    Intention,
-    Key,
-    Session,
+/// The first two numbers of a version such as `1.21.4+ent`.
+fn release(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Level {
-    Read,
-    Write,
+/// Whether it has ACLs, and does not write the tokens to disk that it gets over HTTP.
+pub(super) fn forgets_tokens(agent: &Value) -> bool {
+    let config = &agent["DebugConfig"];
+    // The second name is that of Consul 1.8 and older.
+    let persists =
+        [&config["ACLTokens"]["EnablePersistence"], &config["ACLEnableTokenPersistence"]];
+    config["ACLsEnabled"] == true && !persists.contains(&&Value::Bool(true))
 }
 
-/// A permission that the caller may have.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
-struct Wanted {
-    resource: Resource,
-    access: Level,
-    /// The KV key, the destination of an intention, or the node of a session.
-    #[serde(default)]
-    name: String,
-    /// Whether any name that begins with `name` is enough.
-    #[serde(default)]
-    prefix: bool,
-}
-
-impl Wanted {
-    fn is_granted(&self, who: &Who) -> bool {
-        let access = match self.access {
-            Level::Read => Access::Read,
-            Level::Write => Access::Write,
-        };
-        let kind = match self.resource {
-            Resource::Acl => return who.may_whole(Whole::Acl, access),
-            Resource::Intention => Kind::Intention,
-            Resource::Key => Kind::Key,
-            Resource::Session => Kind::Session,
-        };
-        match self.prefix {
-            true => who.may_some(kind, &self.name, access),
-            false => who.may(kind, &self.name, access),
-        }
+/// Consul refuses older Envoys than those that it lists, and Nomad starts the newest of them.
+fn envoy_warnings(agent: &Value) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let supported = items(&agent["xDS"]["SupportedProxies"]["envoy"]);
+    let oldest = supported.filter_map(|version| release(text(version))).min();
+    if oldest.is_none_or(|oldest| oldest < OLDEST_ENVOY) {
+        let (major, minor) = OLDEST_ENVOY;
+        warnings.push(format!(
+            "this Consul accepts an Envoy before {major}.{minor}, which quorate refuses; check the \
+             version of each sidecar, also in containers"
+        ));
     }
+    if release(text(&agent["Config"]["Version"])).is_some_and(|version| version < DELTA_XDS) {
+        let why = "an Envoy that this Consul has started uses no incremental xDS; restart it after \
+                   the move, with 'quorate connect envoy'";
+        warnings.push(why.into());
+    }
+    warnings
 }
 
-/// `POST /v1/quorate/permissions`.
-pub(crate) async fn permissions(_: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let all: Vec<Wanted> = serde_json::from_slice(call.body)
-        .map_err(|e| ApiError::Body(format!("Request decode failed: {e}")))?;
-    if all.len() > MAX_PERMISSIONS {
-        let what = format!("the request has more than {MAX_PERMISSIONS} permissions; split it");
-        return Err(ApiError::Body(what));
+/// `agent` and `members`: Consul's `/v1/agent/self` and `/v1/agent/members`.
+pub(super) fn examine(handle: &AgentHandle, agent: &Value, members: &Value) -> Value {
+    // A build is a version and a commit.
+    let builds =
+        items(members).filter_map(|member| text(&member["Tags"]["build"]).split(':').next());
+    let mut versions = BTreeSet::from_iter(builds.chain([text(&agent["Config"]["Version"])]));
+    versions.remove("");
+    let has_sidecars =
+        handle.local().registry().services().values().any(|service| {
+            service.record.extra("Kind").is_some_and(|kind| kind == "connect-proxy")
+        });
+    // Only Envoy uses the gRPC ports.
+    let ports = ["GRPCAddrs", "GRPCTLSAddrs"].map(|list| &agent["DebugConfig"][list]);
+    let may_have_envoy = has_sidecars && ports.iter().any(|list| items(list).next().is_some());
+    let mut warnings = if may_have_envoy { envoy_warnings(agent) } else { Vec::new() };
+    if forgets_tokens(agent) {
+        let why = "Consul does not persist tokens from 'consul acl set-agent-token', so quorate \
+                   lacks them; if you set the default or DNS token that way, repeat it at quorate";
+        warnings.push(why.into());
     }
-    // To ask is not to use, so `acl suggest` must not learn from it.
-    let who = call.who().clone().unobserved();
-    Ok(call.reply(&Vec::from_iter(all.iter().map(|wanted| wanted.is_granted(&who)))))
-}
-
-/// `POST /v1/quorate/syntax/{format}`. The caller has to be able to save such a text.
-pub(crate) async fn syntax(_: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let who = call.who().clone().unobserved();
-    if call.param == "rules" {
-        who.check_whole(Whole::Acl, Access::Write)?;
-    } else if !who.may_some(Kind::Key, "", Access::Write) {
-        who.check(Kind::Key, "", Access::Write)?;
-    }
-    if call.body.len() > MAX_TEXT_BYTES {
-        let what = format!("the text is too large to check; the limit is {MAX_TEXT_BYTES} bytes");
-        return Err(ApiError::Body(what));
-    }
-    let text = str::from_utf8(call.body)
-        .map_err(|e| ApiError::Body(format!("the text is not valid UTF-8: {e}")))?;
-    let error = match call.param {
-        "hcl" => hcl::parse(text).err(),
-        "json" => json::parse(text, LastComma::Refused).err(),
-        "rules" => Rules::parse(text).err(),
-        other => {
-            let what = format!("unknown format {other:?}; use hcl, json or rules");
-            return Err(ApiError::Parameter(what));
-        }
-    };
-    Ok(call.reply(&match error {
-        None => json!({ "Valid": true }),
-        Some(e) => json!({ "Valid": false, "Line": e.line(text), "Error": e.what }),
-    }))
+    json!({
+        "IsTried": !versions.is_empty() && versions.iter().all(|version| TRIED.contains(version)),
+        "Versions": versions, "Tried": TRIED, "MayHaveEnvoy": may_have_envoy, "Warnings": warnings,
+    })
 }

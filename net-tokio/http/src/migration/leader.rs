@@ -24,19 +24,20 @@ use store::{
     state::{
         Answer, Command, Entry, Found, Key, Op, Outcome, Query, Verb,
         migration::{
-            Fence, MOVED, Migration, OLD_SERVER, PREFIX, Phase, RECORD, REPORT, WANTED,
-            is_for_logins,
+            ACCEPTED, CATALOG, Fence, MOVED, Migration, OLD_SERVER, PREFIX, Phase, RECORD, REPORT,
+            WANTED, is_for_logins,
         },
     },
 };
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::tags;
 use crate::{
     bridge::{Bridge, failed},
     consul_api::{ConsulApi, Entries, MigrationError, RecordCache, text},
     error::ApiError,
     handlers::{
-        migration::{Inventory, read_snapshot},
+        migration::{Inventory, differences_of_hosts, read_snapshot},
         snapshot::MAX_QUEUED_PARTS,
     },
 };
@@ -50,6 +51,9 @@ const CATALOG_INTERVAL: Duration = Duration::from_secs(30);
 const CATALOG_PAUSE_FACTOR: u32 = 20;
 /// Time in which agents report unfinished writes, before the seal.
 const DRAIN_TIME: Duration = Duration::from_millis(300);
+/// A difference between the catalogs counts if this many comparisons show it.
+const COMPARISONS: usize = 4;
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of changed tokens above which a snapshot is taken instead.
 const MAX_TOKEN_READS: usize = 500;
@@ -90,6 +94,26 @@ struct LastCopy {
 
 /// Returns after the handover.
 pub(super) async fn run(bridge: &Bridge, handle: &AgentHandle) {
+    tokio::join!(biased; lead(bridge, handle), Box::pin(follow_tags(bridge, handle)));
+}
+
+/// It has a pace of its own, because neither a snapshot nor the handover may delay a failover.
+async fn follow_tags(bridge: &Bridge, handle: &AgentHandle) {
+    let mut copier = tags::Copier::default();
+    while handle.info.role.is_server() && bridge.phase() != Phase::Finished {
+        let _ = timeout(CONSUL_POLL_INTERVAL, bridge.until_finished()).await;
+        let Some(attempt) = Attempt::read(bridge, handle).await else {
+            copier = tags::Copier::default();
+            continue;
+        };
+        if let Err(e) = copier.copy(handle, attempt.consul()).await {
+            // The other copies report an outage, and the handover a difference.
+            tracing::debug!(error = %e, "migration: tags not copied: {e}");
+        }
+    }
+}
+
+async fn lead(bridge: &Bridge, handle: &AgentHandle) {
     let (mut memory, mut next_poll) = (Memory::default(), Instant::now());
     while handle.info.role.is_server() && bridge.phase() != Phase::Finished {
         sleep(LOG_POLL_INTERVAL).await;
@@ -128,25 +152,25 @@ async fn own_entries(
 }
 
 /// One copy or handover.
-struct Attempt<'a> {
+pub(super) struct Attempt<'a> {
     bridge: &'a Bridge,
     handle: &'a AgentHandle,
     entries: BTreeMap<Key, Entry>,
-    migration: Migration,
+    pub(super) migration: Migration,
     /// The last change of its record.
     index: u64,
 }
 
 impl<'a> Attempt<'a> {
     /// `None`: this server does not lead, or no migration runs.
-    async fn read(bridge: &'a Bridge, handle: &'a AgentHandle) -> Option<Self> {
+    pub(super) async fn read(bridge: &'a Bridge, handle: &'a AgentHandle) -> Option<Self> {
         let entries = own_entries(handle, PREFIX).await.ok()?;
         let record = entries.get(RECORD)?;
         let (migration, index) = (serde_json::from_slice(&record.value).ok()?, record.modify_index);
         Some(Self { bridge, handle, entries, migration, index })
     }
 
-    fn consul(&self) -> ConsulApi<'_> {
+    pub(super) fn consul(&self) -> ConsulApi<'_> {
         ConsulApi(self.bridge, &self.migration.token)
     }
 
@@ -155,7 +179,14 @@ impl<'a> Attempt<'a> {
         wanted.unwrap_or(1_u64) > self.migration.progress.copied
     }
 
-    fn has_moved(&self, host: &str) -> bool {
+    /// Whether the operator of the handover accepts a loss.
+    fn accepts(&self, name: &str) -> bool {
+        let names = self.entries.get(ACCEPTED).and_then(|e| serde_json::from_slice(&e.value).ok());
+        let names: Vec<String> = names.unwrap_or_default();
+        self.migration.accepts_losses || names.iter().any(|accepted| accepted == name)
+    }
+
+    pub(super) fn has_moved(&self, host: &str) -> bool {
         self.entries.contains_key(&*format!("{MOVED}{}", host.to_lowercase()))
     }
 
@@ -249,7 +280,7 @@ impl<'a> Attempt<'a> {
                 // Each snapshot has a fence of its own.
                 self.migration.begun += 1;
                 self.save().await?;
-                let commit = self.stage(false, &mut memory.records).await?;
+                let (commit, _) = self.stage(false, &mut memory.records).await?;
                 self.write(Caller::new(&self.migration.token), commit).await?;
                 must_save = true;
                 let pause = CATALOG_INTERVAL.max(began.elapsed() * CATALOG_PAUSE_FACTOR);
@@ -265,10 +296,11 @@ impl<'a> Attempt<'a> {
         self.save().await
     }
 
-    /// Whether it is time for a snapshot, because external nodes or hosts may have changed.
+    /// Whether it is time for a snapshot, because external nodes, hosts or losses may have changed.
     async fn needs_catalog(&self, last: &LastCopy) -> Result<bool, MigrationError> {
         Ok(Instant::now() >= last.catalog_due
-            && (!external::export(&self.handle.view()).is_empty()
+            && (self.migration.progress.has_losses
+                || !external::export(&self.handle.view()).is_empty()
                 || self.consul().last_index(&["catalog/nodes"]).await? != last.nodes))
     }
 
@@ -338,18 +370,24 @@ impl<'a> Attempt<'a> {
 
     async fn hand_over(&mut self, cache: &mut RecordCache) -> Result<(), ApiError> {
         self.check_hosts(&self.consul().hosts().await?)?;
+        // Writes do not wait for it, so a handover that begins anew does not repeat it.
+        if self.migration.progress.phase == Phase::Forwarding && !self.accepts(CATALOG) {
+            self.check_catalogs().await?;
+        }
         self.migration.progress.phase = Phase::Draining;
         self.save().await?;
         sleep(DRAIN_TIME).await;
         let seal = self.consul().last_index(&DATA).await?;
         self.migration.progress.phase = Phase::Sealed(seal);
         self.save().await?;
-        let commit = self.stage(true, cache).await?;
-        if self.migration.progress.has_losses && !self.migration.accepts_losses {
-            return Err(failed(
+        let (commit, mut losses) = self.stage(true, cache).await?;
+        losses.retain(|name| !self.accepts(name));
+        if !losses.is_empty() {
+            let flags = String::from_iter(losses.iter().flat_map(|name| ["-accept=", name, " "]));
+            return Err(failed(format!(
                 "records would be left out or changed; 'quorate migrate status' lists them, and \
-                 -force accepts that",
-            ));
+                 {flags}or -force accepts that"
+            )));
         }
         if self.consul().last_index(&DATA).await? != seal {
             return Err(failed(
@@ -380,6 +418,24 @@ impl<'a> Attempt<'a> {
         )))
     }
 
+    /// Fails if the catalogs differ for some seconds. Afterwards, Consul's is gone.
+    async fn check_catalogs(&self) -> Result<(), ApiError> {
+        let mut lasting = differences_of_hosts(self.handle, self.consul()).await?;
+        for _ in 1..COMPARISONS {
+            if !lasting.is_empty() {
+                sleep(COMPARISON_INTERVAL).await;
+                lasting = &lasting & &differences_of_hosts(self.handle, self.consul()).await?;
+            }
+        }
+        let Some(example) = lasting.first() else { return Ok(()) };
+        // No operator can accept that, so it comes first.
+        self.check_sessions(&self.consul().read::<Vec<_>>("session/list").await?)?;
+        Err(failed(format!(
+            "the catalogs differ, such as in {example:.300}; 'quorate migrate status' lists all, \
+             and -accept={CATALOG} or -force accepts that"
+        )))
+    }
+
     /// Fails if quorate would end a session, which its holder takes for valid.
     fn check_sessions(&self, sessions: &[Value]) -> Result<(), ApiError> {
         let view = self.handle.view();
@@ -407,13 +463,15 @@ impl<'a> Attempt<'a> {
     }
 
     /// Writes a new snapshot to the log. Returns the command with its last byte, without which it
-    /// has no effect.
+    /// has no effect, and the names of the losses.
     async fn stage(
         &mut self,
         is_handover: bool,
         cache: &mut RecordCache,
-    ) -> Result<Command, MigrationError> {
+    ) -> Result<(Command, BTreeSet<&'static str>), MigrationError> {
         let notes = self.copy_logins(cache).await?;
+        // During the handover, nobody writes.
+        let before = (!is_handover).then(|| external::export(&self.handle.view()));
         let fence = Some(Fence { index: self.index, is_handover });
         let (parts, unpacked) = thread::channel::<(Bytes, bool)>(MAX_QUEUED_PARTS);
         let writing = async {
@@ -436,12 +494,18 @@ impl<'a> Attempt<'a> {
             self.check_hosts(&found.hosts)?;
             self.check_sessions(&self.consul().read::<Vec<_>>("session/list").await?)?;
         }
-        self.migration.progress.has_losses = found.has_losses;
-        self.publish(found).await.map(|()| commit)
+        let losses = found.losses.clone();
+        self.migration.progress.has_losses = !losses.is_empty();
+        self.publish(found, before).await.map(|()| (commit, losses))
     }
 
-    /// Stores what `migrate status` shows, and replaces the external nodes.
-    async fn publish(&self, found: Inventory) -> Result<(), MigrationError> {
+    /// Stores what `migrate status` shows, and replaces the external nodes. Those that differ from
+    /// `before` the snapshot stay, because a moved host may have written them after it.
+    async fn publish(
+        &self,
+        found: Inventory,
+        before: Option<Vec<(u8, String, Bytes)>>,
+    ) -> Result<(), MigrationError> {
         let Inventory { has_tokens, extras, shown, .. } = found;
         if has_tokens && !self.handle.access().is_controlled() {
             let why = "Consul has ACL tokens; set acl.enabled on quorate's servers";
@@ -449,11 +513,20 @@ impl<'a> Attempt<'a> {
         }
         self.change(Vec::new(), [(REPORT.into(), shown.to_string().into())].into()).await?;
         let view = self.handle.view();
-        if BTreeSet::from_iter(&external::export(&view)) == BTreeSet::from_iter(&extras.external) {
+        let now = external::export(&view);
+        let now = BTreeSet::from_iter(&now);
+        if now == BTreeSet::from_iter(&extras.external) {
             return Ok(());
         }
         let changes = external::replacement(&view, &extras.external);
-        let changes = changes.ok_or_else(|| failed("a record of an external node is too long"))?;
+        let mut changes =
+            changes.ok_or_else(|| failed("a record of an external node is too long"))?;
+        if let Some(before) = &before {
+            let node = |id: &str| id.split('\0').next().unwrap_or(id).to_ascii_lowercase();
+            let written = &now ^ &BTreeSet::from_iter(before);
+            let written = BTreeSet::from_iter(written.iter().map(|(_, id, _)| node(id)));
+            changes.retain(|(key, _)| !written.contains(&node(key.id())));
+        }
         Ok(quorate_agent::external::replace(self.handle, changes).await.map_err(ApiError::from)?)
     }
 }

@@ -1,0 +1,129 @@
+//! The preflight check of a host, and the losses that an operator accepts by their names.
+
+use std::{collections::BTreeMap, fmt::Write as _, process::Stdio, time::Duration};
+
+use net_tokio::http::OLDEST_ENVOY;
+use quorate_host::process;
+use serde::Deserialize;
+use store::state::migration::{CATALOG, parse_losses};
+use tokio::time::timeout;
+
+use super::differences;
+use crate::{
+    cli::parse::Parsed,
+    client::{
+        error::{CommandResult, refuse},
+        http::Client,
+    },
+};
+
+/// Time for Envoy to print its version.
+const ENVOY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What an agent has found about its host.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Findings {
+    risks: Vec<String>,
+    /// The same by their names. An agent of version 0.5.0 has none.
+    losses: Option<BTreeMap<String, String>>,
+    preflight: Option<Preflight>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Preflight {
+    versions: Vec<String>,
+    is_tried: bool,
+    tried: Vec<String>,
+    may_have_envoy: bool,
+    warnings: Vec<String>,
+}
+
+/// The names in `-accept`.
+pub(super) fn accepted(p: &Parsed) -> CommandResult<Vec<&'static str>> {
+    parse_losses(&p.many("accept").join(",")).or_else(|e| refuse(e.to_string()))
+}
+
+fn flags<'a>(names: impl Iterator<Item = &'a String>) -> String {
+    Vec::from_iter(names.map(|name| format!("-accept={name}"))).join(" ")
+}
+
+/// The version of the Envoy in `PATH`, which `connect envoy` starts.
+async fn installed_envoy() -> Option<(u32, u32)> {
+    let mut command = process::command("envoy", &["--version"]);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true);
+    let child = process::spawn(&mut command).ok()?;
+    let output = timeout(ENVOY_TIMEOUT, child.wait_with_output()).await.ok()?.ok()?;
+    // It prints `envoy  version: COMMIT/1.27.0/Clean/RELEASE/BoringSSL`.
+    let text = String::from_utf8_lossy(&output.stdout);
+    let mut numbers = text.split_once("version:")?.1.split('/').nth(1)?.split('.').map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
+
+impl Findings {
+    async fn envoy(&self) -> Option<(u32, u32)> {
+        self.preflight.as_ref().filter(|found| found.may_have_envoy)?;
+        installed_envoy().await
+    }
+
+    /// Why clients may notice the move, by the names of the losses.
+    fn losses(&self, envoy: Option<(u32, u32)>) -> BTreeMap<String, String> {
+        let unnamed = (!self.risks.is_empty()).then(|| ("other".into(), self.risks.join("; ")));
+        let mut all = self.losses.clone().unwrap_or_else(|| BTreeMap::from_iter(unnamed));
+        if let Some((major, minor)) = envoy.filter(|version| *version < OLDEST_ENVOY) {
+            let needed = format!("{}.{}", OLDEST_ENVOY.0, OLDEST_ENVOY.1);
+            let why = format!("Envoy {major}.{minor} gets no configuration; upgrade to {needed}");
+            all.insert("envoy".into(), why + " or later");
+        }
+        all
+    }
+
+    /// The lines for `migrate status`.
+    pub(super) async fn describe(&self) -> String {
+        let (mut out, envoy) = (String::new(), self.envoy().await);
+        let losses = self.losses(envoy);
+        for why in self.risks.iter().chain(losses.get("envoy")) {
+            let _ = writeln!(out, "This host needs -force: {why}");
+        }
+        if !losses.is_empty() {
+            let _ = writeln!(out, "Instead of -force, use: {}", flags(losses.keys()));
+        }
+        let Some(found) = &self.preflight else { return out };
+        let versions =
+            if found.versions.is_empty() { "unknown".into() } else { found.versions.join(", ") };
+        let verdict = match found.is_tried {
+            true => "tried".into(),
+            false => {
+                format!("only {} was tried; rehearse in a test cluster", found.tried.join(", "))
+            }
+        };
+        let _ = writeln!(out, "Consul version: {versions} ({verdict})");
+        out.extend(envoy.map(|(major, minor)| format!("Envoy version: {major}.{minor}\n")));
+        out.extend(found.warnings.iter().map(|warning| format!("Warning: {warning}\n")));
+        out
+    }
+
+    /// Fails if clients may notice the move in a way that the operator has not accepted.
+    pub(super) async fn check(&self, client: &Client, accepted: &[&str]) -> CommandResult<()> {
+        let mut losses = self.losses(self.envoy().await);
+        losses.retain(|name, _| !accepted.contains(&name.as_str()));
+        let mut lines = String::new();
+        for (name, why) in &losses {
+            let _ = write!(lines, "\n  {name}: {why}");
+        }
+        if !accepted.contains(&CATALOG)
+            && let (1.., differences) = differences(client).await?
+        {
+            lines.insert_str(0, &differences);
+            losses.insert(CATALOG.into(), differences);
+        }
+        if losses.is_empty() {
+            return Ok(());
+        }
+        let flags = flags(losses.keys());
+        refuse(format!(
+            "clients may notice this; fix it, accept it with {flags}, or use -force:{lines}"
+        ))
+    }
+}

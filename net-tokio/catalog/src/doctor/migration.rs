@@ -1,0 +1,82 @@
+//! A live migration: the health of Consul, and the hosts that lag behind.
+//!
+//! The ID of a finding is the subject of its notice. That has the kind which version 0.5.0 skips.
+
+use super::{
+    finding::Finding,
+    report::{Notice, NoticeKind, Survey},
+};
+
+/// The Consul agent of a host does not answer, or has no leader. The detail says which.
+pub const CONSUL_DOWN: &str = "consul-down";
+/// The leader's word on Consul's servers.
+pub const CONSUL_UNHEALTHY: &str = "consul-unhealthy";
+/// The leader's last copy has failed, for the reason in the detail.
+pub const COPY_FAILED: &str = "migration-copy-failed";
+/// The detail is a member of Consul without an agent of quorate.
+pub const HOST_FORGOTTEN: &str = "host-forgotten";
+/// The detail lists hosts whose clients still use Consul.
+pub const HOSTS_NOT_MOVED: &str = "host-not-moved";
+/// After the handover, the clients of a host reach Consul.
+pub const CONSUL_IN_USE: &str = "consul-in-use";
+/// After the handover, Consul still runs on a host.
+pub const CONSUL_RUNS: &str = "consul-still-runs";
+/// The Envoy of the proxy in the detail was refused.
+pub const OLD_ENVOY: &str = "envoy-too-old";
+
+/// The notice for one of these IDs.
+pub fn notice(id: &str, detail: &str) -> Notice {
+    Notice::new(NoticeKind::Unknown, id, detail)
+}
+
+pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
+    let stop = "stop and disable Consul there, and run 'quorate migrate host -clean'";
+    for (m, Notice { subject: id, detail, .. }) in survey.notices(NoticeKind::Unknown) {
+        found.push(match id.as_str() {
+            CONSUL_DOWN => Finding::fault(
+                id,
+                format!("Consul has the KV store and the locks, and fails on this host: {detail}"),
+                "start Consul there and on its servers; it must run until 'quorate migrate finish'",
+            )
+            .on(m),
+            CONSUL_UNHEALTHY => Finding::fault(
+                id,
+                format!("Consul has the KV store and the locks, and is not healthy: {detail}"),
+                "start or repair Consul's servers; they must run until 'quorate migrate finish'",
+            ),
+            COPY_FAILED => Finding::fault(
+                id,
+                format!("changes of ACLs and intentions in Consul do not arrive: {detail}"),
+                "see 'quorate migrate status'; the leader tries every 2 s",
+            )
+            .on(m),
+            HOST_FORGOTTEN => Finding {
+                nodes: [detail.clone()].into(),
+                ..Finding::fault(
+                    id,
+                    "it is a member of Consul but not of quorate, so moved hosts miss its services",
+                    "start quorate there; if the host is gone for good, force-leave it in Consul",
+                )
+                .observable()
+            },
+            HOSTS_NOT_MOVED => Finding::advice(
+                id,
+                format!("the handover waits for hosts whose clients still use Consul: {detail}"),
+                "run 'quorate migrate host' there",
+            ),
+            CONSUL_IN_USE => {
+                let cause = "its clients reach Consul after the handover, so their writes are lost";
+                Finding::fault(id, cause, stop).on(m)
+            }
+            CONSUL_RUNS => Finding::advice(id, "Consul still runs after the handover", stop).on(m),
+            OLD_ENVOY => Finding::fault(
+                id,
+                format!("the Envoy of {detail} is too old, and gets no configuration"),
+                "restart it with Envoy 1.23 or later",
+            )
+            .on(m)
+            .about(detail),
+            _ => continue,
+        });
+    }
+}

@@ -1,0 +1,141 @@
+//! Watches Consul for `doctor` and the metrics. Monitoring reaches quorate on a moved host, while
+//! Consul still has the data.
+
+use std::time::Duration;
+
+use quorate_agent::handle::AgentHandle;
+use quorate_catalog::{
+    doctor::{
+        listed,
+        migration::{
+            CONSUL_DOWN, CONSUL_IN_USE, CONSUL_RUNS, CONSUL_UNHEALTHY, COPY_FAILED, HOST_FORGOTTEN,
+            HOSTS_NOT_MOVED, notice,
+        },
+        report::Notice,
+    },
+    view::Status,
+};
+use serde_json::Value;
+use store::state::migration::Phase;
+use tokio::time::{sleep, timeout};
+
+use super::leader::Attempt;
+use crate::{
+    bridge::Bridge,
+    consul_api::{ConsulApi, items, text},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// Time for an answer. Consul may restart within it.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// After the handover, Consul counts as gone after this many looks. At a boot, it starts later.
+const LOOKS_WITHOUT_CONSUL: usize = 20;
+/// Most forgotten hosts that are named.
+const MAX_FORGOTTEN: usize = 16;
+
+impl Bridge {
+    /// Keeps the notices about Consul up to date. Returns when it is gone after the handover.
+    #[doc(hidden)]
+    pub async fn watch_health(&self, handle: &AgentHandle) {
+        let mut held = Vec::new();
+        let mut show = |found: Vec<Notice>| {
+            let new = found.into_iter().map(|notice| handle.history().notices.hold(notice));
+            drop(std::mem::replace(&mut held, Vec::from_iter(new)));
+        };
+        let watching = async {
+            loop {
+                let (own, cluster) =
+                    tokio::join!(biased; self.examine_agent(), self.examine_cluster(handle));
+                // Whatever else the leader finds then follows from that.
+                show(own.map_or(cluster, |own| vec![own]));
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.until_finished() => {}
+            never = watching => never,
+        }
+        handle.store().stats.set_consul_health(None);
+        let mut looks = 0;
+        while looks < LOOKS_WITHOUT_CONSUL {
+            let found = self.examine_leftover().await;
+            looks = if found.is_some() { 0 } else { looks + 1 };
+            show(Vec::from_iter(found));
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether the Consul agent of this host fails. That needs no token.
+    async fn examine_agent(&self) -> Option<Notice> {
+        if self.phase() == Phase::NotStarted {
+            return None;
+        }
+        let asking = ConsulApi(self, "").read::<Value>("status/leader");
+        let why = match timeout(ANSWER_TIMEOUT, asking).await {
+            Ok(Ok(leader)) if leader != "" => return None,
+            Ok(Ok(_)) => "it has no leader".into(),
+            Ok(Err(e)) => e.to_string(),
+            Err(_) => format!("no answer from Consul at {}", self.url),
+        };
+        Some(notice(CONSUL_DOWN, &why))
+    }
+
+    /// What only the leader can find out, because it has the token.
+    async fn examine_cluster(&self, handle: &AgentHandle) -> Vec<Notice> {
+        let attempt = match handle.info.role.is_server() {
+            true => Attempt::read(self, handle).await,
+            false => None,
+        };
+        let Some(attempt) = attempt else {
+            handle.store().stats.set_consul_health(None);
+            return Vec::new();
+        };
+        let health = attempt.consul().health().await;
+        let tolerance = health["FailureTolerance"].as_u64().unwrap_or(0);
+        handle.store().stats.set_consul_health(Some((health["Healthy"] == true, tolerance)));
+        let mut found = Vec::from_iter(trouble(&health).map(|why| notice(CONSUL_UNHEALTHY, &why)));
+        let error = &attempt.migration.copy_error;
+        found.extend((!error.is_empty()).then(|| notice(COPY_FAILED, error)));
+        let Ok(Ok(hosts)) = timeout(ANSWER_TIMEOUT, attempt.consul().hosts()).await else {
+            return found;
+        };
+        let view = handle.view();
+        let is_member =
+            |host: &&String| view.member_by_name(host).is_some_and(|m| m.status != Status::Left);
+        let (mut members, forgotten): (Vec<_>, Vec<_>) = hosts.iter().partition(is_member);
+        found.extend(forgotten.iter().take(MAX_FORGOTTEN).map(|host| notice(HOST_FORGOTTEN, host)));
+        members.retain(|host| !attempt.has_moved(host));
+        found.extend((!members.is_empty()).then(|| notice(HOSTS_NOT_MOVED, &listed(members))));
+        found
+    }
+
+    /// After the handover: whether Consul still runs on this host.
+    async fn examine_leftover(&self) -> Option<Notice> {
+        let has_port = self.leads_to_quorate(&self.url).await == Some(false);
+        let id = match &self.redirect {
+            Some(_) if has_port => CONSUL_IN_USE,
+            Some(_) if self.leads_to_quorate(&self.private_url).await == Some(false) => CONSUL_RUNS,
+            None if has_port => CONSUL_RUNS,
+            _ => return None,
+        };
+        Some(notice(id, ""))
+    }
+}
+
+/// What is wrong with Consul's servers, if anything.
+fn trouble(health: &Value) -> Option<String> {
+    if let Some(error) = health["Error"].as_str() {
+        return Some(error.into());
+    }
+    let servers = Vec::from_iter(items(&health["Servers"]));
+    let failing = servers.iter().filter(|server| server["Healthy"] != true);
+    let failing = listed(failing.map(|server| text(&server["Name"])));
+    let tolerance = &health["FailureTolerance"];
+    match health["Healthy"] == true {
+        false => Some(format!("failing servers: {failing}; {tolerance} more may fail")),
+        // Autopilot has removed a dead one.
+        true if servers.len() == 2 => Some("only two servers are left; none may fail".into()),
+        true => None,
+    }
+}

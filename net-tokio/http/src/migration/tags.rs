@@ -1,0 +1,95 @@
+//! Copies overridden tags (`EnableTagOverride`). Consul has them only in its catalog, so no agent
+//! finds them in a data directory. A host that has not moved writes them only there.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_agent::{
+    external::{self, Draft},
+    handle::AgentHandle,
+};
+use quorate_catalog::view::{View, shared::ask_for_tags};
+use serde_json::Value;
+use store::access::Caller;
+
+use crate::{
+    consul_api::{ConsulApi, MigrationError, items, text},
+    error::ApiError,
+};
+
+/// The lower-case name of a node, and the ID of an instance on it.
+type InstanceId = (String, String);
+/// The name of each one's service, and its tags.
+type Instances = BTreeMap<InstanceId, (String, Vec<String>)>;
+/// An instance with its tags here and in Consul.
+type Difference = (InstanceId, Vec<String>, Vec<String>);
+
+#[derive(Default)]
+pub(super) struct Copier {
+    /// The index of Consul's services and the instances here, at the last comparison.
+    compared: (u64, Instances),
+    differences: BTreeSet<Difference>,
+}
+
+/// The instances of agents whose tags can be overridden.
+fn overridable(view: &View) -> Instances {
+    let mut all = Instances::new();
+    for m in view.members() {
+        for instance in view.services.of_node(m.record.id).iter().flat_map(|n| n.instances.iter()) {
+            let record = instance.record();
+            if record.enable_tag_override {
+                let id = (m.record.name.as_str().to_lowercase(), instance.id().to_owned());
+                all.insert(id, (record.name, record.tags));
+            }
+        }
+    }
+    all
+}
+
+impl Copier {
+    /// Copies what has differed in the same way the last time, too. A write reaches one catalog
+    /// before the other, and the copy must not undo it.
+    pub(super) async fn copy(
+        &mut self,
+        handle: &AgentHandle,
+        consul: ConsulApi<'_>,
+    ) -> Result<(), MigrationError> {
+        let ours = overridable(&handle.view());
+        let index =
+            if ours.is_empty() { 0 } else { consul.last_index(&["catalog/services"]).await? };
+        if self.differences.is_empty() && (index, &ours) == (self.compared.0, &self.compared.1) {
+            return Ok(());
+        }
+        let mut differences = BTreeSet::new();
+        for name in BTreeSet::from_iter(ours.values().map(|(name, _)| name)) {
+            let name = String::from_iter(name.bytes().map(|byte| format!("%{byte:02X}")));
+            for found in consul.read::<Vec<Value>>(&format!("catalog/service/{name}")).await? {
+                let id = (text(&found["Node"]).to_lowercase(), text(&found["ServiceID"]).into());
+                let theirs = Vec::from_iter(items(&found["ServiceTags"]).map(|t| text(t).into()));
+                if let Some((_, tags)) = ours.get(&id).filter(|(_, tags)| *tags != theirs) {
+                    differences.insert((id, tags.clone(), theirs));
+                }
+            }
+        }
+        for difference in &differences & &self.differences {
+            replace(handle, &difference).await?;
+        }
+        *self = Self { compared: (index, ours), differences };
+        Ok(())
+    }
+}
+
+/// It does nothing if the instance has got other tags meanwhile.
+async fn replace(
+    handle: &AgentHandle,
+    ((node, id), from, to): &Difference,
+) -> Result<(), ApiError> {
+    let request = |view: &View| {
+        let m = view.member_by_name(node)?;
+        let instance = view.services.of_node(m.record.id)?.instance(id);
+        let instance = instance.filter(|instance| instance.record().tags == *from)?;
+        ask_for_tags(view, m, instance, to.clone()).ok().map(|(key, body)| (key, Some(body)))
+    };
+    let decide =
+        |view: &View| (Draft { writes: Vec::from_iter(request(view)), ..Draft::default() }, ());
+    Ok(external::write(handle, &Caller::Anybody, &[], decide).await.map(drop)?)
+}

@@ -1,0 +1,421 @@
+//! A live migration from a mock of today's Consul: the preflight check, losses, health and copies.
+//! `scripts/try-migrate` has a real, older Consul.
+
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Read as _, Write as _},
+    net::{TcpListener, TcpStream},
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::{Arc, Mutex, MutexGuard},
+    thread,
+    time::Duration,
+};
+
+use serde_json::{Value, json};
+
+use crate::{
+    enrollment::Host,
+    support::{Agent, Lab, Output, binary, eventually, http, lab, process::Process, until},
+};
+
+const SOON: Duration = Duration::from_secs(60);
+const IP: &str = "127.0.0.11";
+const CLUSTER_ID: &str = "12345678-2222-3333-4444-555555555555";
+const P_224: &str = "-----BEGIN CERTIFICATE-----
+MIIBXDCCAQqgAwIBAgIUS2b+WY0+JMPQ8Lv5VwSYfTM80DwwCgYIKoZIzj0EAwIw
+DDEKMAgGA1UEAwwBYTAgFw0yNjEyMjkyMDA4MDdaGA8yMDU0MDUxNTIwMDgwN1ow
+DDEKMAgGA1UEAwwBYTBOMBAGByqGSM49AgEGBSuBBAAhAzoABF795ADPxBIuwAYI
+tROtaxRDwIunZN2WGlg6AuRX4LlC98WWHeE6binuf0yFAu4EsMtot8ZFhcpCo1Mw
+UTAdBgNVHQ4EFgQUy9seullO4nHV/nX3U8prAKYvd5swHwYDVR0jBBgwFoAUy9se
+ullO4nHV/nX3U8prAKYvd5swDwYDVR0TAQH/BAUwAwEB/zAKBggqhkjOPQQDAgNA
+ADA9Ahwm4ecFCyHiYCeNghbp6ItPrlil71b35Mcd6yNeAh0A8pjXNEpfKZkl/Lq2
+QD2R+RcRwzmKWD+gd+Am8g==
+-----END CERTIFICATE-----";
+
+fn with_length(marker: u8, length: usize, content: &[u8]) -> Vec<u8> {
+    [&[marker][..], &u32::try_from(length).unwrap().to_be_bytes(), content].concat()
+}
+
+fn pack(value: &Value) -> Vec<u8> {
+    match value {
+        Value::Null => vec![0xc0],
+        Value::Bool(flag) => vec![0xc2 + u8::from(*flag)],
+        Value::Number(n) => [&[0xcf][..], &n.as_u64().unwrap().to_be_bytes()].concat(),
+        Value::String(text) => with_length(0xdb, text.len(), text.as_bytes()),
+        Value::Array(all) => {
+            with_length(0xdd, all.len(), &Vec::from_iter(all.iter().flat_map(pack)))
+        }
+        Value::Object(all) => {
+            let fields = all.iter().flat_map(|(name, value)| [pack(&json!(name)), pack(value)]);
+            with_length(0xdf, all.len(), &Vec::from_iter(fields.flatten()))
+        }
+    }
+}
+
+/// A snapshot of Consul with these records, by their types.
+fn snapshot(records: &[(u8, Value)]) -> Vec<u8> {
+    let mut state = b"\x81\xa9LastIndex\x63".to_vec();
+    for (kind, record) in records {
+        let entry = [pack(&record["Kind"]), pack(&json!({ "Entry": record }))].concat();
+        state.push(*kind);
+        state.extend(if *kind == 22 {
+            with_length(0xdb, entry.len(), &entry)
+        } else {
+            pack(record)
+        });
+    }
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("meta.json"), r#"{"Index":99}"#).unwrap();
+    fs::write(dir.path().join("state.bin"), state).unwrap();
+    let line = "sha256sum meta.json state.bin > SHA256SUMS && \
+                tar --format=ustar -cz meta.json state.bin SHA256SUMS";
+    let packed = Command::new("sh").args(["-c", line]).current_dir(&dir).output().unwrap();
+    assert!(packed.status.success(), "{packed:?}");
+    packed.stdout
+}
+
+/// The records of the built-in CA, with a root from 2001.
+fn ca(root: &str, key: &str) -> [(u8, Value); 3] {
+    [
+        (13, json!({ "RootCert": root, "Active": true, "NotBefore": 1_000_000_000_000_u64 })),
+        (14, json!({ "RootCert": root, "PrivateKey": key })),
+        (15, json!({ "ClusterID": CLUSTER_ID, "Provider": "consul" })),
+    ]
+}
+
+#[derive(Default)]
+struct State {
+    index: u64,
+    records: Vec<(u8, Value)>,
+    /// Those of the host in the catalog.
+    services: Vec<Value>,
+    other_members: Vec<Value>,
+    has_failed_server: bool,
+    /// Whether a snapshot is being sent. It ends when that is cleared.
+    is_stuck: Option<bool>,
+}
+
+impl State {
+    fn read(&self, path: &str) -> Value {
+        let own = json!({ "Name": "one", "Tags": { "build": "1.22.3:abcdef" } });
+        let peer = json!({ "Node": "far", "Address": "192.0.2.7", "PeerName": "east" });
+        match path {
+            "agent/members" => [own].into_iter().chain(self.other_members.clone()).collect(),
+            "agent/self" => json!({
+                "Config": { "NodeName": "one", "Version": "1.22.3", "Server": true },
+                "DebugConfig": {
+                    "GRPCTLSAddrs": [format!("tcp://{IP}:8503")], "ACLsEnabled": true,
+                    "ACLTokens": { "EnablePersistence": false },
+                },
+                "xDS": { "SupportedProxies": { "envoy": ["1.35.3", "1.34.7"] } },
+            }),
+            "internal/ui/nodes" => {
+                json!([{ "Node": "one", "Address": IP, "Services": self.services }, peer])
+            }
+            "operator/autopilot/health" => json!({
+                "Healthy": !self.has_failed_server, "FailureTolerance": 0,
+                "Servers": [{ "Name": "s3", "Healthy": !self.has_failed_server }],
+            }),
+            _ if path.starts_with("catalog/service/") => {
+                let entry =
+                    |id, tags| json!({ "Node": "one", "ServiceID": id, "ServiceTags": tags });
+                self.services.iter().map(|s| entry(&s["ID"], &s["Tags"])).collect()
+            }
+            _ => json!([]),
+        }
+    }
+}
+
+/// A Consul server without ACLs, as far as a migration asks it.
+#[derive(Clone)]
+struct Consul(Arc<Mutex<State>>, PathBuf);
+
+impl Consul {
+    fn start(lab: &Lab) -> (Self, Agent) {
+        let consul = Self(Arc::default(), lab.path("consul"));
+        for dir in ["serf", "services"] {
+            fs::create_dir_all(consul.1.join(dir)).unwrap();
+        }
+        fs::write(consul.1.join("serf/local.snapshot"), "").unwrap();
+        let listener = TcpListener::bind((IP, 0)).unwrap();
+        let (addr, own) = (listener.local_addr().unwrap(), consul.clone());
+        thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let own = own.clone();
+                thread::spawn(move || own.answer(&stream));
+            }
+        });
+        let spec = lab.agent("one", IP).server().arg(format!("-consul-addr=http://{addr}"));
+        let agent = spec.arg(format!("-consul-data-dir={}", consul.1.display())).start();
+        (consul, agent)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap()
+    }
+
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.state();
+        change(&mut state);
+        state.index += 1;
+    }
+
+    /// Writes a service to the data directory and to the catalog.
+    fn register(&self, service: Value) {
+        let file = self.1.join("services").join(service["ID"].as_str().unwrap());
+        fs::write(file.with_extension("tmp"), json!({ "Service": service }).to_string()).unwrap();
+        fs::rename(file.with_extension("tmp"), file).unwrap();
+        self.change(|state| {
+            state.services.retain(|known| known["ID"] != service["ID"]);
+            state.services.push(service);
+        });
+    }
+
+    fn answer(&self, mut stream: &TcpStream) -> Option<()> {
+        let mut reader = BufReader::new(stream);
+        let lines = reader.by_ref().lines().map_while(Result::ok);
+        let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+        let length = head.iter().find_map(|l| l.strip_prefix("content-length: ")?.parse().ok());
+        reader.read_exact(&mut vec![0; length.unwrap_or(0)]).ok()?;
+        let path = head.first()?.split([' ', '?']).nth(1)?.strip_prefix("/v1/")?;
+        let mut state = self.state();
+        let (index, mut body) = (state.index, state.read(path).to_string().into_bytes());
+        let status = match path {
+            "operator/autopilot/health" if state.has_failed_server => 429,
+            _ if path.starts_with("acl/") => 401,
+            _ => 200,
+        };
+        if path == "snapshot" {
+            body = snapshot(&state.records);
+            state.is_stuck = state.is_stuck.and(Some(true));
+        }
+        drop(state);
+        while path == "snapshot" && self.state().is_stuck == Some(true) {
+            thread::sleep(Duration::from_millis(10));
+        }
+        let head = format!(
+            "HTTP/1.1 {status} -\r\nconnection: close\r\nx-consul-index: {index}\r\n\
+             content-length: {}\r\n\r\n",
+            body.len()
+        );
+        stream.write_all(&[head.into_bytes(), body].concat()).ok()
+    }
+}
+
+/// Runs `migrate`, and finds programs only in `programs`.
+fn migrate_with(agent: &Agent, programs: &Path, line: &str) -> Output {
+    let (path, program) = (programs.display(), binary::path().display());
+    let line = format!("PATH={path} {program} migrate {line} -http-addr={}", agent.http());
+    Process::start(Path::new("env"), &Vec::from_iter(line.split(' '))).finish(SOON)
+}
+
+fn succeeds(agent: &Agent, line: &str) -> String {
+    let output = migrate_with(agent, Path::new("/nonexistent"), line);
+    assert_eq!(output.code, Some(0), "{line}: {output:?}");
+    output.stdout
+}
+
+fn refusal(agent: &Agent, line: &str) -> String {
+    let output = migrate_with(agent, Path::new("/nonexistent"), line);
+    assert_eq!(output.code, Some(1), "{line}: {output:?}");
+    output.stderr
+}
+
+fn put(agent: &Agent, path: &str, body: &Value) {
+    let reply = http::request_with(agent.http(), "PUT", path, body.to_string().as_bytes()).unwrap();
+    assert_eq!(reply.status, 200, "{}", reply.body);
+}
+
+fn has_service(agent: &Agent, id: &str) {
+    eventually(id, SOON, || agent.get(&format!("/v1/agent/service/{id}")).status == 200);
+}
+
+#[test]
+fn an_ordinary_cluster_needs_no_force_and_keeps_its_root() {
+    let Some(lab) = lab!() else { return };
+    let (consul, agent) = Consul::start(&lab);
+    let (key, mut params) =
+        (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let root = params.self_signed(&key).unwrap().pem();
+    let rules = r#"operator = "write" mesh = "write" peering = "read""#;
+    let defaults = json!({
+        "Kind": "proxy-defaults", "Name": "global", "Config": { "protocol": "http" },
+        "Protocol": "http", "Hash": 7,
+    });
+    consul.change(|state| {
+        state.records = vec![(22, defaults), (22, json!({ "Kind": "mesh", "Hash": 7 }))];
+        state.records.push((19, json!({ "ID": "p", "Name": "admin", "Rules": rules })));
+        state.records.extend([32, 45, 128 + 45, 128 + 46].map(|kind| (kind, json!({}))));
+        state.records.extend(ca(&root, &key.serialize_pem()));
+    });
+    let ports = json!([{ "Name": "a", "Port": 1 }, { "Name": "b", "Port": 2, "Default": true }]);
+    consul.register(json!({ "ID": "web", "Service": "web", "Ports": ports, "AI": { "Role": "" } }));
+    has_service(&agent, "web");
+    let status = succeeds(&agent, "status");
+    for part in ["differences: 0", "Consul version: 1.22.3 (only 1.8.7 was", "not persist tokens"] {
+        assert!(status.contains(part), "{part}: {status}");
+    }
+    assert!(!status.contains("Losses") && !status.contains("Protocol"), "{status}");
+    succeeds(&agent, "start");
+    succeeds(&agent, "host");
+    assert_eq!(agent.get("/v1/agent/connect/ca/leaf/web").status, 200);
+    let roots = agent.get("/v1/agent/connect/ca/roots").json()["Roots"].clone();
+    assert_eq!((&roots[0]["RootCert"], &roots[1]), (&json!(root), &Value::Null));
+    succeeds(&agent, "finish");
+}
+
+#[test]
+fn accepting_one_loss_skips_no_other_check() {
+    let Some(lab) = lab!() else { return };
+    let (consul, agent) = Consul::start(&lab);
+    let node = json!({ "Node": "pod", "Address": "192.0.2.9" });
+    let with = |id: &str, kind: &str| {
+        let mut record = node.clone();
+        record["Service"] = json!({ "ID": id, "Service": id, "Kind": kind, "Port": 1 });
+        record["Service"]["Proxy"] = json!({ "DestinationServiceName": "web" });
+        (0, record)
+    };
+    consul.change(|state| {
+        state.records = vec![(0, node.clone()), with("sidecar", "connect-proxy")];
+        state.records.push((22, json!({ "Kind": "ingress-gateway", "Name": "edge" })));
+        state.records.extend(ca(P_224, "a key"));
+        state.services = vec![json!({ "ID": "lost", "Service": "lost" })];
+    });
+    let status = succeeds(&agent, "start");
+    assert!(status.contains("Losses: ca, dataplane, gateways\n"), "{status}");
+    assert_eq!(agent.get("/v1/agent/connect/ca/leaf/web").status, 200);
+    for step in ["host", "finish"] {
+        assert!(refusal(&agent, &format!("{step} -accept=all")).contains("accept one of acls, "));
+    }
+    let why = refusal(&agent, "host -accept=ca -accept=catalog");
+    assert!(why.contains("with -accept=dataplane -accept=gateways, or"), "{why}");
+    let records = "-accept=ca -accept=dataplane,gateways";
+    let why = refusal(&agent, &format!("host {records}"));
+    assert!(why.contains("with -accept=catalog, or") && why.contains("\"lost\""), "{why}");
+    succeeds(&agent, &format!("host {records} -accept=catalog"));
+    let why = refusal(&agent, &format!("finish {records}"));
+    assert!(why.contains("the catalogs differ, such as in service \"lost\""), "{why}");
+    let why = refusal(&agent, "finish -accept=catalog -accept=gateways");
+    assert!(why.contains("and -accept=ca -accept=dataplane or -force"), "{why}");
+    succeeds(&agent, &format!("finish {records} -accept=catalog"));
+}
+
+#[test]
+fn an_old_envoy_stops_the_move_of_its_host() {
+    let Some(lab) = lab!() else { return };
+    let (consul, agent) = Consul::start(&lab);
+    let proxy = json!({ "DestinationServiceName": "web" });
+    consul.register(
+        json!({ "ID": "p", "Service": "p", "Kind": "connect-proxy", "Port": 1, "Proxy": proxy }),
+    );
+    has_service(&agent, "p");
+    succeeds(&agent, "start");
+    for (version, flags, code) in [("22", "", 1), ("22", " -force", 0), ("23", "", 0)] {
+        let script = format!("#!/bin/sh\necho 'envoy  version: a/1.{version}.1/Clean/RELEASE'\n");
+        let envoy = lab.write("envoy", &script);
+        fs::set_permissions(&envoy, fs::Permissions::from_mode(0o755)).unwrap();
+        let output = migrate_with(&agent, envoy.parent().unwrap(), &format!("host{flags}"));
+        assert_eq!(output.code, Some(code), "{output:?}");
+        assert_eq!(output.stderr.contains("envoy: Envoy 1.22 gets no"), code == 1, "{output:?}");
+    }
+}
+
+#[test]
+fn the_health_of_consul_and_forgotten_hosts_are_visible() {
+    let Some(lab) = lab!() else { return };
+    let (consul, agent) = Consul::start(&lab);
+    let finds = |wanted: &[&str]| {
+        until("the findings", SOON, || {
+            let all = agent.get("/v1/quorate/doctor").json()["Findings"].clone();
+            let ids = all.as_array().into_iter().flatten().filter_map(|f| f["ID"].as_str());
+            let ids = ids.filter(|id| id.starts_with("consul-") || id.starts_with("host-"));
+            if ids.eq(wanted.iter().copied()) { Ok(()) } else { Err(all.to_string()) }
+        });
+    };
+    let health = || agent.get("/v1/operator/autopilot/health");
+    succeeds(&agent, "start");
+    eventually("Consul is healthy", SOON, || health().json()["Consul"]["Healthy"] == true);
+    consul.change(|state| {
+        (state.has_failed_server, state.other_members) = (true, vec![json!({ "Name": "two" })]);
+    });
+    finds(&["consul-unhealthy", "host-forgotten", "host-not-moved"]);
+    assert_eq!((health().status, &health().json()["Healthy"]), (429, &json!(false)));
+    eventually("the metrics show it", SOON, || {
+        let text = agent.get("/v1/agent/metrics?format=prometheus").body;
+        text.contains("\nconsul_autopilot_healthy 0") && text.contains("migration_consul_healthy 0")
+    });
+    consul.change(|state| state.other_members.clear());
+    succeeds(&agent, "host");
+    succeeds(&agent, "finish");
+    finds(&["consul-still-runs"]);
+    assert_eq!(health().status, 200);
+}
+
+#[test]
+fn no_copy_undoes_a_newer_change() {
+    let Some(lab) = lab!() else { return };
+    let (consul, agent) = Consul::start(&lab);
+    let db = |tag| json!({ "ID": "db", "Service": "db", "Tags": [tag], "EnableTagOverride": true });
+    let tag = || agent.get("/v1/agent/service/db").json()["Tags"][0].clone();
+    consul.register(db("replica"));
+    has_service(&agent, "db");
+    succeeds(&agent, "start");
+    // Through a host that has not moved, a failover reaches only Consul's catalog.
+    consul.change(|state| state.services = vec![db("primary")]);
+    eventually("the tag is copied", SOON, || tag() == "primary");
+    consul.register(json!({ "ID": "other", "Service": "other" }));
+    has_service(&agent, "other");
+    assert_eq!(tag(), "primary");
+    consul.register(db("new"));
+    eventually("a registration has other tags", SOON, || tag() == "new");
+
+    consul.change(|state| {
+        state.records = vec![(0, json!({ "Node": "early", "Address": "192.0.2.8" }))];
+        state.is_stuck = Some(false);
+    });
+    eventually("a snapshot is taken", SOON, || consul.state().is_stuck == Some(true));
+    put(&agent, "/v1/catalog/register", &json!({ "Node": "late", "Address": "192.0.2.9" }));
+    consul.state().is_stuck = None;
+    let nodes = || agent.get("/v1/catalog/nodes").body;
+    eventually("the snapshot is copied", SOON, || nodes().contains("early"));
+    assert!(nodes().contains("late"));
+}
+
+#[test]
+fn the_name_format_of_tokens_costs_no_auth_method() {
+    let Some(lab) = lab!() else { return };
+    let config = json!({ "JWKSURL": "https://192.0.2.1/keys" });
+    let rule = |of| json!({ "ID": of, "AuthMethod": of, "BindType": "service", "BindName": "a" });
+    let records = [
+        (25, rule("named")),
+        (25, rule("other")),
+        (
+            27,
+            json!({ "Name": "named", "Type": "jwt", "Config": config, "TokenNameFormat": "${a}" }),
+        ),
+        (27, json!({ "Name": "other", "Type": "jwt", "Config": config, "OnlyFrom": "10.0.0.0/8" })),
+    ];
+    let file = lab.path("consul.snap");
+    fs::write(&file, snapshot(&records)).unwrap();
+    let shown = crate::support::quorate(&["snapshot", "inspect", file.to_str().unwrap()]).stdout;
+    assert!(shown.contains("\"other\": left out: the method is left out"), "{shown}");
+    assert!(!shown.contains("\"named\""), "{shown}");
+}
+
+#[test]
+fn init_names_the_way_to_restore_a_snapshot_of_consul() {
+    let Some(lab) = lab!() else { return };
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/consul/1.8.7.snap");
+    let host = Host::new(&lab, "s1", 11);
+    host.fails(
+        &format!("init -restore={file} {}", host.flags()),
+        "then 'quorate snapshot restore'",
+    );
+    let _agent = host.set_up("init");
+    host.ok(&format!("snapshot restore {file}"));
+    assert!(host.ok("kv get -keys app/").contains("app/binary"));
+    host.ok("invite");
+}
