@@ -32,6 +32,8 @@ struct Envoy {
     to: h2::SendStream<Bytes>,
     from: h2::RecvStream,
     unread: Vec<u8>,
+    /// The version that it announces is 1 and this.
+    minor: Option<u8>,
     versions: BTreeMap<String, BTreeMap<String, String>>,
 }
 
@@ -62,12 +64,14 @@ impl Envoy {
             let from = timeout(SOON, answer).await??.into_body();
             Ok::<_, Box<dyn std::error::Error>>((to, from))
         })?;
-        Ok(Self { runtime, to, from, unread: Vec::new(), versions: BTreeMap::new() })
+        Ok(Self { runtime, to, from, unread: Vec::new(), minor: None, versions: BTreeMap::new() })
     }
 
     fn send(&mut self, request: Request) {
-        let body = Request { node: Some(Node { id: PROXY.into(), metadata: None }), ..request }
+        let mut body = Request { node: Some(Node { id: PROXY.into(), metadata: None }), ..request }
             .encode_to_vec();
+        // `node.user_agent_build_version.version`. Protocol Buffers merge both nodes.
+        body.extend(self.minor.iter().flat_map(|minor| [10, 8, 66, 6, 10, 4, 8, 1, 16, *minor]));
         let length = u32::try_from(body.len()).unwrap().to_be_bytes();
         self.to.send_data([&[0][..], &length, &body].concat().into(), false).unwrap();
         // The connection is served only inside the runtime.
@@ -128,6 +132,29 @@ fn register_web(agent: &Agent, query: &str) {
     let web = json!({ "Name": "web", "Port": 80, "Connect": connect });
     let reply = put(agent, &format!("/v1/agent/service/register{query}"), &web);
     assert_eq!(reply.status, 200, "{}", reply.body);
+}
+
+#[test]
+fn an_older_envoy_gets_a_listener_that_it_can_use_or_a_refusal() {
+    let Some(lab) = lab!() else { return };
+    let agent = lab.agent("one", "127.0.0.11").server().arg("-grpc-port=8502").start();
+    register_web(&agent, "");
+    let connect = |minor| Envoy { minor: Some(minor), ..Envoy::connect(&agent, "") };
+    for (minor, is_inline) in [(23, true), (27, true), (28, false)] {
+        let public = connect(minor).get::<Listener>(&[]).remove(0);
+        for rules in public.filter_chains.iter().map(|chain| &chain.filters[0]) {
+            let inline = rules.typed_config.as_ref().map(|any| &*any.type_url);
+            assert_eq!(inline, is_inline.then_some(RbacFilter::URL), "{minor}");
+            assert_eq!(rules.config_discovery.is_none(), is_inline, "{minor}");
+        }
+    }
+    let mut old = connect(22);
+    old.subscribe::<Listener>(&[]);
+    let end = old.runtime.block_on(async { timeout(SOON, old.from.trailers()).await });
+    let end = end.unwrap().unwrap().unwrap();
+    assert!(end["grpc-message"].to_str().unwrap().contains("1.23 or later"), "{end:?}");
+    agent.line("envoy refused: web-sidecar-proxy has version 1.22", SOON);
+    assert!(agent.get("/v1/quorate/doctor").body.contains("envoy-too-old"));
 }
 
 #[test]

@@ -8,6 +8,7 @@
 //!
 //! - `server` accepts connections, and passes those with HTTP/1 to the HTTP API.
 //! - `stream` follows what one Envoy needs, and `dataplane` answers consul-k8s.
+//! - `version` knows what older Envoys lack.
 //! - `grpc` reads and writes the messages of a stream.
 //! - `delta` knows what an Envoy has, and computes the answers.
 //! - `resources` translates what an agent tells a proxy.
@@ -22,6 +23,7 @@ pub mod message;
 mod resources;
 mod server;
 mod stream;
+mod version;
 
 use std::net::SocketAddr;
 

@@ -18,6 +18,7 @@ const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// Status codes of gRPC.
 const INVALID_ARGUMENT: u16 = 3;
 pub(super) const PERMISSION_DENIED: u16 = 7;
+pub(super) const FAILED_PRECONDITION: u16 = 9;
 pub(super) const UNIMPLEMENTED: u16 = 12;
 pub(super) const UNAVAILABLE: u16 = 14;
 pub(super) const UNAUTHENTICATED: u16 = 16;
@@ -62,8 +63,13 @@ impl GrpcCall {
 
     /// The next request. Cancel safe.
     pub(super) async fn read<M: Message + Default>(&mut self) -> Result<M, StreamEnd> {
+        decode(self.read_bytes().await?)
+    }
+
+    /// The same, for [`decode`].
+    pub(super) async fn read_bytes(&mut self) -> Result<Bytes, StreamEnd> {
         loop {
-            if let Some(message) = take(&mut self.unread)? {
+            if let Some(message) = take_bytes(&mut self.unread)? {
                 return Ok(message);
             }
             let data = self.from.data().await.ok_or(StreamEnd::Closed)??;
@@ -109,8 +115,18 @@ pub(super) fn framed(message: &impl Message) -> Bytes {
     bytes.freeze()
 }
 
-/// Removes the first message, if it is complete.
+pub(super) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, StreamEnd> {
+    M::decode(bytes).map_err(|_| StreamEnd::invalid("the request is not a DeltaDiscoveryRequest"))
+}
+
+/// Removes and decodes the first message, if it is complete.
+#[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn take<M: Message + Default>(unread: &mut BytesMut) -> Result<Option<M>, StreamEnd> {
+    take_bytes(unread)?.map(decode).transpose()
+}
+
+/// Removes the first message, if it is complete.
+fn take_bytes(unread: &mut BytesMut) -> Result<Option<Bytes>, StreamEnd> {
     let Some(&[is_compressed, a, b, c, d]) = unread.first_chunk::<PREFIX_BYTES>() else {
         return Ok(None);
     };
@@ -125,12 +141,12 @@ pub(super) fn take<M: Message + Default>(unread: &mut BytesMut) -> Result<Option
         return Ok(None);
     }
     unread.advance(PREFIX_BYTES);
-    let message = M::decode(unread.split_to(length));
+    let message = unread.split_to(length).freeze();
     if unread.is_empty() {
         // Frees the memory of a large request.
         *unread = BytesMut::new();
     }
-    message.map(Some).map_err(|_| StreamEnd::invalid("the request is not a DeltaDiscoveryRequest"))
+    Ok(Some(message))
 }
 
 #[cfg(test)]

@@ -99,6 +99,8 @@ pub(super) struct ProxySetup<'a> {
     service: &'a Service,
     /// See [`super::message::HAS_RTO_MAX`]. It stays the same while an Envoy runs.
     has_rto_max: bool,
+    /// Whether its listener must contain the intentions, so that a change of them drains it.
+    pub(super) needs_inline_filters: bool,
 }
 
 /// Why a proxy cannot get resources.
@@ -119,7 +121,7 @@ impl<'a> ProxySetup<'a> {
         let service = setup.services.get(&sidecar.service).ok_or(SetupError::NoCertificate)?;
         match missing_feature("", &sidecar.settings) {
             Some(why) => Err(SetupError::UnsupportedFeature(why)),
-            None => Ok(Self { setup, sidecar, service, has_rto_max }),
+            None => Ok(Self { setup, sidecar, service, has_rto_max, needs_inline_filters: false }),
         }
     }
 }
@@ -176,11 +178,11 @@ impl Resources {
 
         let source =
             ExtensionSource { config_source: ads(), type_urls: vec![RbacFilter::URL.into()] };
-        let rules = Filter {
-            name: INTENTIONS_FILTER.into(),
-            typed_config: None,
-            config_discovery: Some(source),
+        let (typed_config, config_discovery) = match own.needs_inline_filters {
+            true => (filter.typed_config, None),
+            false => (None, Some(source)),
         };
+        let rules = Filter { name: INTENTIONS_FILTER.into(), typed_config, config_discovery };
         let filters = vec![rules, tcp_proxy(LOCAL_CLUSTER, "public_listener")];
         let chain = |common_tls_context, filter_chain_match| FilterChain {
             filter_chain_match,

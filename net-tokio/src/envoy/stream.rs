@@ -17,15 +17,17 @@ use quorate_agent::{
     handle::AgentHandle,
     proxy_config::{self as feed, News, ProxyConfigError, Wanted},
 };
+use quorate_catalog::doctor::migration::{OLD_ENVOY, notice};
 use quorate_proxy::plan::{Destination, Endpoints, Problem, Setup};
 use store::access::Caller;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{
     delta::{Delta, TooManyNames},
-    grpc::{GrpcCall, StreamEnd},
+    grpc::{FAILED_PRECONDITION, GrpcCall, StreamEnd, decode},
     message::{HAS_RTO_MAX, Request},
     resources::{Kind, ProxySetup, Resources, SetupError},
+    version::{TOO_OLD, Version},
 };
 
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -53,6 +55,7 @@ struct XdsStream<'a> {
     id: String,
     /// See [`HAS_RTO_MAX`].
     has_rto_max: bool,
+    needs_inline_filters: bool,
     /// `None`: Envoy must get nothing now.
     setup: Option<Arc<Setup>>,
     followed: BTreeMap<Destination, UpstreamWatch>,
@@ -75,11 +78,16 @@ pub(super) async fn serve(
     caller: Caller,
     call: &mut GrpcCall,
 ) -> Result<(), StreamEnd> {
-    let first = timeout(FIRST_REQUEST_TIMEOUT, call.read::<Request>()).await;
+    let first = timeout(FIRST_REQUEST_TIMEOUT, call.read_bytes()).await;
     let first = first.map_err(|_| StreamEnd::invalid("no request within a minute"))??;
+    let (version, first) = (Version::of(first.clone()), decode::<Request>(first)?);
     let id = first.node.as_ref().map(|node| node.id.clone()).filter(|id| !id.is_empty());
     let id = id.ok_or(StreamEnd::invalid("node.id is missing; set it to the ID of the proxy"))?;
     tracing::debug!(service_id = %shown(&id), "envoy connected: {}", shown(&id));
+    if let Some(version) = version.filter(|version| version.is_too_old()) {
+        return Err(refuse_old(handle, &id, version));
+    }
+    let needs_inline_filters = version.is_some_and(Version::needs_inline_filters);
     let metadata = first.node.as_ref().and_then(|node| node.metadata.as_ref());
     let has_rto_max = metadata.is_some_and(|all| all.fields.contains_key(HAS_RTO_MAX));
     let mut setups = feed::setup(handle, &caller, Wanted::Sidecar(id.clone()));
@@ -87,7 +95,9 @@ pub(super) async fn serve(
         handle,
         caller,
         id,
-        has_rto_max,
+        // Older versions may not take socket options without a source address.
+        has_rto_max: has_rto_max && !needs_inline_filters,
+        needs_inline_filters,
         setup: None,
         followed: BTreeMap::new(),
         resources: Resources::default(),
@@ -118,6 +128,17 @@ pub(super) async fn serve(
             call.write(&answer).await?;
         }
     }
+}
+
+/// Tells both the operator and Envoy why it gets nothing. Envoy asks again within 30 seconds.
+fn refuse_old(handle: &AgentHandle, id: &str, Version { major, minor }: Version) -> StreamEnd {
+    // Nobody has checked the token of this client, so only a registered proxy is a finding.
+    if handle.local().registry().services().contains_key(id) {
+        handle.history().notices.add(notice(OLD_ENVOY, id));
+    }
+    let id = shown(id);
+    tracing::warn!(service_id = %id, "envoy refused: {id} has version {major}.{minor} ({TOO_OLD})");
+    StreamEnd::Refused(FAILED_PRECONDITION, TOO_OLD)
 }
 
 impl XdsStream<'_> {
@@ -158,7 +179,8 @@ impl XdsStream<'_> {
 
     /// Computes all resources again, and follows the destinations of the upstreams.
     fn rebuild(&mut self, setup: &Setup) -> Result<(), SetupError> {
-        let own = ProxySetup::new(setup, &self.id, self.has_rto_max)?;
+        let mut own = ProxySetup::new(setup, &self.id, self.has_rto_max)?;
+        own.needs_inline_filters = self.needs_inline_filters;
         self.resources = Resources::new(own);
         let mut old = std::mem::take(&mut self.followed);
         for to in own.sidecar.upstreams.iter().map(|upstream| &upstream.destination) {

@@ -1,0 +1,53 @@
+//! The version that an Envoy announces in its first request, and what follows from it.
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_http::OLDEST_ENVOY;
+
+/// The first version that loads a network filter with `config_discovery` (ECDS).
+const FILTER_DISCOVERY: (u32, u32) = (1, 28);
+/// For Envoy's own log.
+pub(super) const TOO_OLD: &str = "this Envoy is too old; quorate needs version 1.23 or later";
+
+/// The way to `node.user_agent_build_version.version` in a request.
+#[derive(Message)]
+struct Request {
+    #[prost(message, tag = "1")]
+    node: Option<Node>,
+}
+
+#[derive(Message)]
+struct Node {
+    #[prost(message, tag = "8")]
+    build: Option<Build>,
+}
+
+#[derive(Message)]
+struct Build {
+    #[prost(message, tag = "1")]
+    version: Option<Version>,
+}
+
+#[derive(Clone, Copy, Message)]
+pub(super) struct Version {
+    #[prost(uint32, tag = "1")]
+    pub(super) major: u32,
+    #[prost(uint32, tag = "2")]
+    pub(super) minor: u32,
+}
+
+impl Version {
+    /// `None`: the client names none, and counts as a current Envoy.
+    pub(super) fn of(request: Bytes) -> Option<Self> {
+        Request::decode(request).ok()?.node?.build?.version.filter(|version| version.major > 0)
+    }
+
+    /// Such an Envoy refuses the regular expressions, or ignores the names in certificates.
+    pub(super) fn is_too_old(self) -> bool {
+        (self.major, self.minor) < OLDEST_ENVOY
+    }
+
+    pub(super) fn needs_inline_filters(self) -> bool {
+        (self.major, self.minor) < FILTER_DISCOVERY
+    }
+}
