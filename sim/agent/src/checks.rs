@@ -182,6 +182,8 @@ pub(crate) struct Checks {
     pub(crate) is_allowed: Option<bool>,
     /// The hosts whose clients have moved from Consul.
     pub(crate) moved: BTreeSet<usize>,
+    /// Whether an operator has accepted that the model of Consul has another catalog.
+    pub(crate) accepts_catalog: bool,
     /// The new keys whose writes were acknowledged since the last restore.
     pub(crate) created: Vec<String>,
     /// Whether a token that expires was created.

@@ -182,6 +182,12 @@ impl Consul {
             ["agent", "members"] => {
                 (1..=self.hosts).map(|n| json!({"Name": format!("n{n}")})).collect()
             }
+            ["internal", "ui", "nodes"] => {
+                let node = |n| json!({"Node": format!("n{n}"), "Address": format!("10.0.0.{n}")});
+                (1..=self.hosts).map(node).collect()
+            }
+            ["status", "leader"] => json!("10.0.0.1:8300"),
+            ["operator", "autopilot", "health"] => json!({"Healthy": true, "FailureTolerance": 1}),
             ["agent", "self"] => json!({
                 "Config": {"NodeName": format!("n{}", host + 1)},
                 "DebugConfig": {"HTTPAddrs": ["private"]},

@@ -32,8 +32,16 @@ const BOOTSTRAPPED_MS: u64 = 6000;
 /// Lower seeds have neither Consul nor the operator.
 pub const FIRST_CONSUL_SEED: u64 = 1000;
 /// What only the other seeds reach.
-pub const CONSUL_GOALS: &[&str] =
-    &["import", "migrate", "finish", "kill-leader", "consul-down", "consul-slow"];
+pub const CONSUL_GOALS: &[&str] = &[
+    "import",
+    "migrate",
+    "finish",
+    "try-finish",
+    "start-again",
+    "kill-leader",
+    "consul-down",
+    "consul-slow",
+];
 
 /// The scenario of a seed. Each uses only a few kinds of steps, so that these meet each other.
 /// A dense one has more steps, more churn and shorter pauses: it finds races, but fewer timeouts.
@@ -127,7 +135,8 @@ const fn needed_feature(kind: Kind) -> Option<&'static str> {
 }
 
 /// Hosts move from Consul, one goes back, and the operator asks for the handover too early and in
-/// time. A fault follows each request for the handover, and some of the other steps.
+/// time. A fault follows each request for the handover, and some of the other steps. Every second
+/// operator has hesitated before.
 fn generate_migration(seed: u64) -> Scenario {
     let mut random = Random::new(seed, "migration");
     let (servers, clients) = (3, random.pick(&[1, 2]));
@@ -142,6 +151,11 @@ fn generate_migration(seed: u64) -> Scenario {
         at_ms += after_ms;
         steps.push(Step::new(at_ms, kind, host, number));
     };
+    if seed % 8 == 5 {
+        hesitate(Random::new(seed, "hesitation"), hosts, slow)
+            .into_iter()
+            .for_each(|s| add(s.0, s.1));
+    }
     for step in plan {
         add(0, (Kind::ConsulSlow, 0, slow));
         add(10 * random.between(50, 200), step);
@@ -155,6 +169,41 @@ fn generate_migration(seed: u64) -> Scenario {
         }
     }
     Scenario { servers, clients, seed, features, steps }
+}
+
+/// A step with its host and number, and the milliseconds since the one before it.
+type Timed = (u64, (Kind, usize, i64));
+
+/// All hosts move, the handover is refused, some go back and move again, and the operator
+/// interrupts a handover. Starts are repeated at any time, and agents crash in between.
+fn hesitate(mut random: Random, hosts: usize, slow: i64) -> Vec<Timed> {
+    let first = random.bits() as usize % hosts;
+    let order = Vec::from_iter((0..hosts).map(|n| (first + n) % hosts));
+    let back = &order[..random.between(1, hosts as u64) as usize];
+    let each = |hosts: &[usize], number| {
+        Vec::from_iter(hosts.iter().map(|host| (Kind::Migrate, *host, number)))
+    };
+    let mut plan = [each(&order, 1), vec![(Kind::TryFinish, 0, 0)], each(back, 0)].concat();
+    plan.extend(each(back, 1));
+    plan.insert(random.bits() as usize % plan.len(), (Kind::StartAgain, first, 0));
+    let mut steps = vec![(0, (Kind::ConsulSlow, 0, slow))];
+    for step in plan {
+        steps.push((10 * random.between(20, 100), step));
+        if step.0 == Kind::TryFinish {
+            // The comparison of the catalogs takes three seconds.
+            steps.push((10 * random.between(200, 500), (Kind::Up, 0, 0)));
+        }
+        if random.percent(20) {
+            let host = random.bits() as usize % hosts;
+            let kind = random.pick(&[Kind::Crash, Kind::Poweroff]);
+            steps.push((10 * random.between(0, 50), (kind, host, 0)));
+            steps.push((10 * random.between(10, 200), (Kind::Up, 0, 0)));
+        }
+    }
+    let finish = random.pick(&[(Kind::Finish, 0, 0), (Kind::TryFinish, 0, 1)]);
+    steps.push((10 * random.between(100, 300), finish));
+    steps.push((10 * random.between(1, 60), (Kind::StartAgain, first, 0)));
+    steps
 }
 
 /// An import shortly before one of the steps. A server restarts during it, or soon after.

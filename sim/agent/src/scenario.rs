@@ -99,6 +99,8 @@ steps! {
     Import "import" 0 None, "restore a snapshot of Consul, while the next steps happen";
     Migrate "migrate" 1 Some(0..=1), "HOST N: it moves from Consul (1), or goes back (0)";
     Finish "finish" 0 None, "ask for the handover from Consul";
+    TryFinish "try-finish" 0 Some(0..=1), "the same, but accept no loss (0), or wait for 1 s (1)";
+    StartAgain "start-again" 1 None, "HOST: repeat `migrate start` there, which aborts a handover";
     KillLeader "kill-leader" 0 Some(0..=1), "restart (0) or isolate (1) the Raft leader";
     ConsulDown "consul-down" 0 None, "Consul has no leader";
     ConsulSlow "consul-slow" 0 Some(1..=100), "PERCENT: of Consul's writes take seconds";

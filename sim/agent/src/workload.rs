@@ -227,7 +227,16 @@ impl User {
     async fn ask_store(&self, line: &str, body: impl Into<Bytes>) -> Result<Response, String> {
         let client = self.store();
         let response = client.ask(line, body).await;
-        let is_calm = |kind| matches!(kind, Kind::Migrate | Kind::Finish | Kind::ConsulSlow);
+        let is_calm = |kind| {
+            matches!(
+                kind,
+                Kind::Migrate
+                    | Kind::Finish
+                    | Kind::TryFinish
+                    | Kind::StartAgain
+                    | Kind::ConsulSlow
+            )
+        };
         if self.scenario.has("consul") && self.scenario.steps.iter().all(|step| is_calm(step.kind))
         {
             let is_drained = !response.as_ref().is_err_and(|why| why.contains("did not confirm"));

@@ -11,6 +11,9 @@ use crate::{cluster::CONSUL_PORT, consul::serve, lock, workload::User};
 /// Number of times that an operator asks for the handover of a healthy cluster.
 const MAX_HANDOVERS: usize = 20;
 const START: &str = "PUT /v1/quorate/migration/start";
+const FINISH: &str = "PUT /v1/quorate/migration/finish";
+/// Number of times that an operator looks for the result of a handover, a second apart.
+const MAX_LOOKS: usize = 10;
 
 impl World {
     pub(super) fn start_migration(&mut self) -> Option<()> {
@@ -49,7 +52,7 @@ impl World {
                 for user in &users {
                     user.migrate(true).await;
                 }
-                users[0].ask_for_handover().await;
+                users[0].ask_for_handover("").await;
                 sleep(Duration::from_secs(3)).await;
             }
             Some(())
@@ -91,8 +94,37 @@ impl User {
         }
     }
 
-    pub(super) async fn ask_for_handover(&self) {
-        let asked = self.client.ask("PUT /v1/quorate/migration/finish", "").await;
+    /// The model of Consul has no services, so the catalogs differ.
+    pub(super) async fn ask_for_handover(&self, parameters: &str) {
+        self.checks().accepts_catalog = true;
+        let asked = self.client.ask(&format!("{FINISH}?accept=catalog{parameters}"), "").await;
         self.see(asked.map_or_else(|why| why, |_| "the handover begins".into()));
+    }
+
+    /// Asks for a handover that has to be refused (0), or that has little time (1).
+    pub(super) async fn try_handover(&self, number: i64) {
+        if number == 1 {
+            return self.ask_for_handover("&timeout=1s").await;
+        }
+        // To accept one loss skips no other check.
+        let asked = self.client.ask(&format!("{FINISH}?accept=ca"), "").await;
+        self.see(asked.map_or_else(|why| why, |_| "the handover is tried".into()));
+        for _ in 0..MAX_LOOKS {
+            sleep(Duration::from_secs(1)).await;
+            let Ok(status) = self.client.ask("GET /v1/quorate/migration", "").await else {
+                continue;
+            };
+            let (status, may_finish) = (status.json(), self.checks().accepts_catalog);
+            let why = || "the handover has ignored that the catalogs differ".into();
+            self.checks().check("operator", may_finish || status["Phase"] != "finished", why);
+            if status["Phase"] != "finishing" {
+                return self.see(format!("the handover ends: {}", status["HandoverError"]));
+            }
+        }
+    }
+
+    pub(super) async fn start_again(&self) {
+        let asked = self.client.ask(START, "").await;
+        self.see(asked.map_or_else(|why| why, |_| "the migration starts again".into()));
     }
 }

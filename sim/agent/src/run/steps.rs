@@ -147,7 +147,9 @@ impl World {
             Kind::Restore => self.restore()?,
             Kind::Import => self.operate(|user| async move { user.import().await }),
             Kind::Migrate => self.operate(|_| async move { user.migrate(number == 1).await }),
-            Kind::Finish => self.operate(|user| async move { user.ask_for_handover().await }),
+            Kind::Finish => self.operate(|user| async move { user.ask_for_handover("").await }),
+            Kind::TryFinish => self.operate(|user| async move { user.try_handover(number).await }),
+            Kind::StartAgain => self.operate(|_| async move { user.start_again().await }),
             Kind::KillLeader => {
                 let kind = if number == 0 { Kind::Restart } else { Kind::Isolate };
                 if let Some(host) = self.leader()? {
