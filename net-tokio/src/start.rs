@@ -187,7 +187,7 @@ impl Agent {
         let local = start_services(&handle, local, &config, (tokens, has_run), &mut tasks).await;
         let mut ends = ShutdownHooks::default();
         ends.add(Some(local.map_err(StartError::Services)?), LocalTasks::finish);
-        adopt::services(consul, &handle, dir.as_deref()).await?;
+        adopt::services(consul, &handle, &config).await?;
         let store = server::start(&handle, &config, sockets.server, store).await?;
         tasks.extend(migration::tasks(&handle, &config).into_iter().flatten());
         tasks.extend(server::start_tasks(&handle, &config));

@@ -150,6 +150,12 @@ impl Client {
         self
     }
 
+    /// The same with one more header.
+    pub(super) fn with_header(mut self, name: &'static str, value: &str) -> Self {
+        self.headers.push((name, value.to_owned()));
+        self
+    }
+
     /// The token that it sends, or an empty text.
     pub(crate) fn token(&self) -> &str {
         let found = self.headers.iter().find(|(name, _)| *name == "x-consul-token");

@@ -165,7 +165,7 @@ async fn join(p: &Parsed, client: &Client) -> CommandResult {
 }
 
 async fn leave(client: &Client) -> CommandResult {
-    client.put("/v1/agent/leave", "").await.context("Error leaving")?;
+    client.leave().await.context("Error leaving")?;
     Ok(output::print("Graceful leave complete\n"))
 }
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use hyper::{Method, body::Bytes};
-use net_tokio::catalog::record::NamedPort;
+use net_tokio::{catalog::record::NamedPort, http::FOR_QUORATE};
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::http::{Client, HttpError};
@@ -42,6 +42,11 @@ impl Client {
 
     pub(super) async fn delete(&self, path: &str) -> Result<Bytes, HttpError> {
         self.send(Method::DELETE, path, CHANGE_TIMEOUT).await
+    }
+
+    /// Lets the agent leave. During a migration, it would otherwise take the request for Consul's.
+    pub(super) async fn leave(&self) -> Result<(), HttpError> {
+        self.clone().with_header(FOR_QUORATE, "1").put("/v1/agent/leave", "").await.map(drop)
     }
 
     /// Creates something with a PUT request. Returns its ID.

@@ -37,7 +37,6 @@ use crate::{
         leader, snapshot, ui,
     },
     memory::RequestMemory,
-    migration,
     permit::{self, Permit},
     query,
     reply::{ReadMeta, Reply},
@@ -186,7 +185,11 @@ impl Api {
             return Ok(if translates { forward::translated(self, &dc, reply) } else { reply });
         }
         let body = &route.decoded(body);
-        let bridge = self.config.bridge.as_deref().filter(|b| b.phase() != Phase::Finished);
+        let (bridge, request) = (self.config.bridge.as_deref(), (route, uri, caller, &**body));
+        if let Some(bridge) = bridge.filter(|b| b.is_consuls_leave(route, uri, headers)) {
+            return Box::pin(bridge.leave(self, request)).await;
+        }
+        let bridge = bridge.filter(|b| b.phase() != Phase::Finished);
         let (param, query, has_hidden) = (&*param, &query, &AtomicBool::new(false));
         let answer = || async move {
             let permit = &Permit::check(route.permission, self, caller, param).await?;
@@ -208,9 +211,7 @@ impl Api {
             self.handle_call(route, uri, call).await
         };
         let Some(bridge) = bridge else { return answer().await };
-        migration::check(route, query)?;
-        let request = (route, uri, caller, &**body);
-        self.unless_stopped(bridge.answer(self, request, Box::pin(answer()))).await?
+        self.unless_stopped(bridge.answer(self, request, query, Box::pin(answer()))).await?
     }
 
     /// Runs the handler, and again if the permissions have changed while it waited.

@@ -44,6 +44,8 @@ use crate::error::ApiError;
 
 /// Marks requests for Consul. quorate refuses them, because a redirect may lead to it.
 pub(crate) const FOR_CONSUL: &str = "x-quorate-for-consul";
+/// Marks a leave that is meant for quorate, at whichever port it arrives.
+pub const FOR_QUORATE: &str = "x-quorate-for-quorate";
 /// Time for which requests wait while the Consul agent restarts.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time between two attempts, and between two looks at the phase while a request waits.

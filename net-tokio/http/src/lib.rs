@@ -71,7 +71,7 @@ mod timed_filter;
 mod upload;
 
 pub use admission::READ_ONLY;
-pub use bridge::{Bridge, Redirect};
+pub use bridge::{Bridge, FOR_QUORATE, Redirect};
 pub use config::{HttpConfig, LogRequest, LogSource, MAX_CONNECTIONS, ReloadSender};
 pub use error::{ApiError, MomentError};
 #[cfg(feature = "fuzzing")]

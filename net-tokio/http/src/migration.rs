@@ -14,10 +14,12 @@
 //! - `leader` copies Consul's records, and carries out the handover.
 //! - `tags` copies the tags that were overridden in Consul's catalog.
 //! - `health` shows how Consul is doing.
+//! - `leave` keeps `consul leave` from stopping quorate.
 
 mod health;
 mod leader;
 mod tags;
+mod leave;
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -66,7 +68,7 @@ const TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_DELETED_TOKENS: usize = 1024;
 
 /// Refuses what has to wait for the handover.
-pub(crate) fn check(route: &Route, query: &Query) -> Result<(), ApiError> {
+fn check(route: &Route, query: &Query) -> Result<(), ApiError> {
     let own = ["ttl", "lock-index", "containing", "hold"].into_iter().find(|p| query.has(p));
     if let Some(name) =
         own.filter(|_| route.has(Flag::Extended) || route.forwarding == Forwarding::Both)
@@ -136,14 +138,26 @@ impl Bridge {
         self.progress(handle).await.is_ok_and(|now| now.phase != Phase::Finished)
     }
 
+    /// Asks the leader before a refusal: the handover may be younger than the last look.
+    async fn has_finished(&self, handle: &AgentHandle) -> bool {
+        if self.phase() != Phase::Finished {
+            let _ = timeout(PHASE_POLL_INTERVAL, self.progress(handle)).await;
+        }
+        self.phase() == Phase::Finished
+    }
+
     /// Answers a client. `own`: the ACL check and the handler of quorate.
     pub(crate) fn answer<'a>(
         &'a self,
         handle: &'a AgentHandle,
         request: Forwarded<'a>,
+        query: &'a Query,
         own: ReplyFuture<'a>,
     ) -> ReplyFuture<'a> {
         Box::pin(async move {
+            if let Err(e) = check(request.0, query) {
+                return if self.has_finished(handle).await { own.await } else { Err(e) };
+            }
             let how = request.0.forwarding;
             if !matches!(how, Forwarding::Stays | Forwarding::Start | Forwarding::Both) {
                 let Some(reply) = self.forward(handle, how, request).await? else {
@@ -155,14 +169,16 @@ impl Bridge {
                 }
                 return Ok(reply);
             }
-            self.check_token(handle, request).await?;
+            if let Err(e) = self.check_token(handle, request).await {
+                return if self.has_finished(handle).await { own.await } else { Err(e) };
+            }
             if how != Forwarding::Both {
                 return own.await;
             }
             let _unfinished = self.registrations.read().await;
             let relayed = self.relay(handle, request).await;
             let is_accepted = relayed.as_ref().is_ok_and(|reply| reply.status.is_success());
-            if is_accepted || self.phase() == Phase::Finished { own.await } else { relayed }
+            if is_accepted || self.has_finished(handle).await { own.await } else { relayed }
         })
     }
 

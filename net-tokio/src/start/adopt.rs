@@ -23,6 +23,10 @@ use super::{config::AgentConfig, error::StartError};
 
 /// Says that it is done, so that a deregistered service does not come back.
 const ADOPTED: &str = "consul-adopted";
+/// Its content if that was for a live migration. If none finishes, Consul has gone on alone.
+const FOR_MIGRATION: &[u8] = b"live";
+/// Says that the migration has finished, so that the agent knows it without a leader.
+pub(super) const FINISHED: &str = "consul-migrated";
 const TOKENS: &str = "acl-tokens.json";
 /// Every agent of Consul writes it, and no agent of quorate.
 const SERF_SNAPSHOT: &str = "serf/local.snapshot";
@@ -39,10 +43,19 @@ fn optional<T>(path: &Path, read: io::Result<T>) -> Result<Option<T>, StartError
     }
 }
 
+/// Whether the agent has adopted an earlier state, for a live migration that was given up.
+fn is_abandoned(config: &AgentConfig) -> bool {
+    let own = config.data_dir.as_ref().filter(|_| config.consul_addr.is_none());
+    own.is_some_and(|own| {
+        !fs::exists(own.join(FINISHED))
+            && fs::read(own.join(ADOPTED)).is_ok_and(|text| text == FOR_MIGRATION)
+    })
+}
+
 /// Copies the files that a start needs first. Returns Consul's directory, unless it is adopted.
 pub(super) fn identity(config: &AgentConfig) -> Result<Option<PathBuf>, StartError> {
     let own = config.data_dir.as_deref();
-    let is_done = || own.is_some_and(|own| fs::exists(own.join(ADOPTED)));
+    let is_done = || own.is_some_and(|own| fs::exists(own.join(ADOPTED))) && !is_abandoned(config);
     let Some(consul) = config.consul_data_dir.as_ref().filter(|_| !is_done()) else {
         return Ok(None);
     };
@@ -60,7 +73,8 @@ pub(super) fn identity(config: &AgentConfig) -> Result<Option<PathBuf>, StartErr
         (TOKENS, config.access.keeps_tokens),
         ("node-id", is_new),
     ];
-    for (name, _) in files.iter().filter(|(name, wanted)| *wanted && !fs::exists(own.join(name))) {
+    let is_missing = |name| !fs::exists(own.join(name)) || is_abandoned(config);
+    for (name, _) in files.iter().filter(|(name, wanted)| *wanted && is_missing(*name)) {
         let path = consul.join(name);
         let Some(bytes) = optional(&path, read_file(&path))? else { continue };
         // Before version 1.11, the recovery token had another name.
@@ -140,17 +154,25 @@ pub(super) fn read(consul: &Path) -> Result<Registrations, StartError> {
 pub(super) async fn services(
     consul: Option<PathBuf>,
     handle: &AgentHandle,
-    own: Option<&Path>,
+    config: &AgentConfig,
 ) -> Result<(), StartError> {
-    let Some((consul, own)) = consul.zip(own) else { return Ok(()) };
+    let Some((consul, own)) = consul.zip(config.data_dir.as_deref()) else { return Ok(()) };
     let Registrations { services, checks, reports, mut refused } = read(&consul)?;
+    if is_abandoned(config) {
+        handle.local().align(&services, &checks);
+    }
     let results = reports.iter().filter_map(result).collect();
     let adopted = handle.local().adopt(services, checks, results).await;
     refused.extend(adopted.map_err(StartError::Services)?);
     for error in refused {
         tracing::warn!(error, "not adopted from Consul: {error}");
     }
-    replace_file(own, ADOPTED, b"", false)?;
+    replace_file(
+        own,
+        ADOPTED,
+        if config.consul_addr.is_some() { FOR_MIGRATION } else { b"" },
+        false,
+    )?;
     let path = consul.display();
     tracing::info!(%path, "adopted the data directory of Consul: {path}");
     Ok(())

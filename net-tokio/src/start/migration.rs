@@ -30,14 +30,12 @@ use store::state::migration::Phase;
 use tokio::time::sleep;
 
 use super::{
-    adopt::{self, Registrations},
+    adopt::{self, FINISHED, Registrations},
     config::AgentConfig,
     error::StartError,
     tls::Tls,
 };
 
-/// Says that the migration has finished, so that the agent knows it without a leader.
-const FINISHED: &str = "consul-migrated";
 /// The address of `packaging/names`, which Consul does not have.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 86);
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,5 +1,7 @@
 //! The requests of operators and agents during a live migration from Consul.
 
+pub(super) mod abort;
+
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -138,6 +140,9 @@ pub(super) fn finish(cx: &PlanContext<'_>, request: &Manage) -> Planned {
 /// A host has moved, or is about to go back.
 pub(super) fn host(cx: &PlanContext<'_>, node: &str, has_moved: bool) -> Handled<bool> {
     cx.who.check(Kind::Agent, node, Access::Write)?;
+    if !has_moved && current(cx).phase == Phase::NotStarted {
+        return commit(Vec::new());
+    }
     let (migration, entry) = running(cx)?;
     let key = host_key(node);
     let change = match (has_moved, migration.handover_timeout_ms) {

@@ -384,6 +384,8 @@ routes! {
         |cx, _| migration::status(cx), "the state of a live migration from Consul";
     PUT "/v1/quorate/migration/start" Acl(Write), Changes, Start, Cluster, Here =>
         |cx, _| migration::start(cx), "start it";
+    PUT "/v1/quorate/migration/abort" Acl(Write), Changes, Stays, Cluster, Here =>
+        migration::abort::plan, "end it without a handover; `?force=true`";
     PUT "/v1/quorate/migration/finish" Acl(Write), Changes, Stays, Cluster, Here =>
         migration::finish, "begin the handover; `?timeout=`, `?accept=`, `?force=true`";
 }

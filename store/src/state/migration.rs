@@ -51,7 +51,7 @@ pub fn parse_losses(names: &str) -> Result<Vec<&'static str>, UnknownLoss> {
 
 /// Why the leader refuses a request for data that Consul owns.
 pub(crate) const IN_CONSUL: &str = "Consul has this data until 'quorate migrate finish'; ask \
-    Consul, or an agent with -consul-addr";
+    Consul, or an agent with -consul-addr. 'quorate migrate abort' ends an abandoned migration";
 
 /// Why nothing is copied while a server cannot read the log entries of a migration.
 pub const OLD_SERVER: &str = "a server has version 0.4 or older; upgrade it, or remove it with \

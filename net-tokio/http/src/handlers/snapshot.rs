@@ -26,11 +26,13 @@ use store::{
     access::{Caller, NOBODY},
     archive::{self, Extras, Joined},
     consul::{self, Origin},
-    state::{Answer, Command, KEEPS_ACLS, Outcome, Query, State},
+    manage::ops::ReadMigration,
+    state::{Answer, Command, KEEPS_ACLS, Outcome, Query, State, migration::Phase},
 };
 use tokio::{io::DuplexStream, sync::mpsc, time::timeout};
 
 use crate::{
+    bridge::ask_leader,
     call::Call,
     error::ApiError,
     forward::{self, TOKEN_HEADER},
@@ -161,7 +163,7 @@ async fn replace(
         (Outcome::Done, Err(e)) => {
             return fed.and(Err(ApiError::Body(format!("invalid snapshot: {e}"))));
         }
-        _ => return Err(ApiError::Restoring),
+        _ => return Err(refusal(&handle).await),
     }
     handle.access().catch_up().await;
     // A snapshot of version 0.4.0 or earlier says nothing about external nodes, so they stay.
@@ -173,6 +175,20 @@ async fn replace(
     let changes = external::replacement(&handle.view(), &extras.external);
     let changes = changes.ok_or_else(|| failed("one of their records is too long".into()))?;
     writer::replace(&handle, changes).await.map(|()| notes).map_err(|e| failed(e.to_string()))
+}
+
+/// Why the servers have refused an intact archive.
+async fn refusal(handle: &AgentHandle) -> ApiError {
+    match ask_leader(handle, &Caller::Anybody, |node| ReadMigration { node }).await {
+        Ok(now) if !matches!(now.phase, Phase::NotStarted | Phase::Finished) => {
+            ApiError::Parameter(
+                "the servers' data directories have a live migration from Consul; end it with \
+             'quorate migrate abort', and restore again"
+                    .into(),
+            )
+        }
+        _ => ApiError::Restoring,
+    }
 }
 
 /// Passes a body to the thread that reads the archive.

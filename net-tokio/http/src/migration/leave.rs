@@ -1,0 +1,49 @@
+//! `consul leave` at a port that was Consul's. Many units of Consul run it at each stop, also after
+//! Consul has exited and quorate has got the port. So it never stops this agent.
+
+use hyper::{HeaderMap, Uri, header::HOST, http::uri::Authority};
+use quorate_agent::handle::AgentHandle;
+
+use super::Forwarded;
+use crate::{
+    bridge::{Bridge, FOR_QUORATE, failed},
+    error::ApiError,
+    reply::Reply,
+    routes::Route,
+};
+
+/// Those that Consul had if the operator has given it other ones.
+const USUAL_PORTS: [u16; 2] = [8500, 8501];
+
+impl Bridge {
+    /// Only the request shows which port its client has dialled: the redirect changes the socket's.
+    pub(crate) fn is_consuls_leave(&self, route: &Route, uri: &Uri, headers: &HeaderMap) -> bool {
+        if route.pattern != "/v1/agent/leave" || headers.contains_key(FOR_QUORATE) {
+            return false;
+        }
+        let host = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+        let port = uri.authority().or(host.as_ref()).and_then(Authority::port_u16);
+        let is_dialled = |own: u16| port.map_or(matches!(own, 80 | 443), |port| port == own);
+        match &self.redirect {
+            Some(redirect) => redirect.api.iter().any(|addr| is_dialled(addr.port())),
+            None => USUAL_PORTS.into_iter().any(is_dialled),
+        }
+    }
+
+    /// Lets Consul leave, if it runs.
+    pub(crate) async fn leave(
+        &self,
+        handle: &AgentHandle,
+        request: Forwarded<'_>,
+    ) -> Result<Reply, ApiError> {
+        for url in [&self.url, &self.private_url] {
+            if self.leads_to_quorate(url).await == Some(false) {
+                return self.relay(handle, request).await;
+            }
+        }
+        Err(failed(
+            "Consul does not run here, and quorate stays until it has restarted without \
+             consul_addr; to stop quorate, run 'quorate leave'",
+        ))
+    }
+}

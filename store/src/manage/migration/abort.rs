@@ -1,0 +1,31 @@
+//! Ends a live migration without a handover.
+
+use super::{current, running, unchanged};
+use crate::{
+    manage::request::{Manage, Managed, PlanContext, Planned, answer, done},
+    state::{
+        Op, Verb,
+        migration::{MOVED, PREFIX, Phase},
+    },
+};
+
+const MAX_HOSTS_SHOWN: usize = 10;
+
+/// Deletes the record with its token, so a copy or a handover on its way has no effect. The copied
+/// ACLs stay until the next start or restore replaces them: without any, anybody could bootstrap.
+pub(in crate::manage) fn plan(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    if current(cx).phase == Phase::NotStarted {
+        return answer(&true.into());
+    }
+    let (_, entry) = running(cx)?;
+    let moved = cx.state.own().tree(MOVED).map(|(key, _)| &key[MOVED.len()..]);
+    let moved = Vec::from_iter(moved.take(MAX_HOSTS_SHOWN)).join(", ");
+    // Their clients would no longer get changes of ACLs and intentions.
+    if !moved.is_empty() && request.parameter("force") != Some("true") {
+        return Err(Managed::wrong(format!(
+            "hosts still use quorate, such as {moved}; run 'quorate migrate abort' there, and \
+             repeat it here, or add -force if they are gone"
+        )));
+    }
+    done(vec![unchanged(entry), Op { key: PREFIX.into(), verb: Verb::DeleteTree }])
+}
