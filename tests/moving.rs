@@ -1,7 +1,12 @@
 //! What comes from Consul: a snapshot, a data directory, and the requests of newer tools.
 //! `scripts/try-import` compares whole clusters, and has saved the snapshot.
 
-use std::{fs, time::Duration};
+use std::{
+    fs,
+    io::{self, Write as _},
+    net::TcpStream,
+    time::Duration,
+};
 
 use serde_json::{Value, json};
 
@@ -174,4 +179,70 @@ fn during_a_live_migration_nothing_is_stored_that_the_handover_would_replace() {
     refuses("PUT", "agent/migration", "-consul-addr");
     let status = agent.run(&["migrate", "status", &format!("-token={MANAGEMENT}")]);
     assert!(status.stdout.starts_with("Phase: starting\nCatalog differences: unknown"));
+}
+
+#[test]
+fn an_abandoned_migration_is_named_and_aborted() {
+    let Some(lab) = lab!() else { return };
+    let agent = server(&lab).start();
+    let token = format!("-token={MANAGEMENT}");
+    send(&agent, "PUT", "quorate/migration/start", "");
+    let refused = agent.run(&["snapshot", "restore", &token, SNAPSHOT]);
+    assert!(refused.stderr.contains("end it with 'quorate migrate abort'"), "{}", refused.stderr);
+    for _ in 0..2 {
+        let aborted = agent.run(&["migrate", "abort", &token]);
+        assert!(aborted.stdout.starts_with("No migration runs."), "{}", aborted.stderr);
+    }
+    assert_eq!(get(&agent, "quorate/migration")["Phase"], "not started");
+    assert_eq!(agent.run(&["snapshot", "restore", &token, SNAPSHOT]).code, Some(0));
+    assert_eq!(get(&agent, "kv/app/binary")[0]["Value"], "AP+A");
+}
+
+/// An agent with the data directory of a Consul that has this service, and does not run.
+fn beside_consul(lab: &Lab, service: &str) -> Spec {
+    for dir in ["consul/serf", "consul/services"] {
+        fs::create_dir_all(lab.path(dir)).unwrap();
+    }
+    lab.write("consul/serf/local.snapshot", "");
+    let file = json!({ "Service": { "ID": service, "Service": service } });
+    lab.write("consul/services/1", &file.to_string());
+    let dir = format!("-consul-data-dir={}", lab.path("consul").display());
+    lab.agent("one", "127.0.0.11").server().arg(dir)
+}
+
+#[test]
+fn after_an_abandoned_migration_the_data_directory_is_adopted_again() {
+    let Some(lab) = lab!() else { return };
+    beside_consul(&lab, "old").arg("-consul-addr=http://127.0.0.11:18500").start().kill();
+    let services = get(&beside_consul(&lab, "new").start(), "agent/services");
+    assert_eq!(Vec::from_iter(services.as_object().unwrap().keys()), ["new"]);
+}
+
+#[test]
+fn only_a_leave_that_is_meant_for_quorate_stops_it_during_a_migration() {
+    let Some(lab) = lab!() else { return };
+    let mut agent = beside_consul(&lab, "web").arg("-consul-addr=http://127.0.0.11:18500").start();
+    let mut consuls_cli = TcpStream::connect(agent.http()).unwrap();
+    let head = format!("Host: {}\r\nConnection: close", agent.http());
+    write!(consuls_cli, "PUT /v1/agent/leave HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
+    let refusal = io::read_to_string(consuls_cli).unwrap();
+    assert!(refusal.contains("to stop quorate, run 'quorate leave'"), "{refusal}");
+    assert_eq!(agent.run(&["leave"]).code, Some(0));
+    assert_eq!(agent.process.wait(SOON), Some(0));
+}
+
+#[test]
+fn an_interrupted_finish_says_that_the_handover_goes_on() {
+    let Some(lab) = lab!() else { return };
+    // Without consul_addr, this leader never ends the handover.
+    let spec = lab.agent("one", "127.0.0.11").server();
+    let agent = spec.start();
+    let ask = |method, path: &str| agent.request(method, &format!("/v1/quorate/migration{path}"));
+    eventually("it starts", SOON, || ask("PUT", "/start").status == 200);
+    let addr = format!("-http-addr={}", agent.http());
+    let mut finish = spec.spawn_words(&["migrate", "finish", &addr]);
+    eventually("it begins", SOON, || ask("GET", "").json()["Phase"] == "finishing");
+    finish.interrupt();
+    finish.line("Interrupted: the handover goes on", SOON);
+    assert_eq!(finish.process.wait(SOON), Some(1));
 }

@@ -48,9 +48,7 @@ use crate::{
     config::{
         addr::Host,
         error::ConfigError,
-        files::Format,
-        key::KeyBinding,
-        keys, layout,
+        layout,
         plan::{Mode, Plan, log::LogPlan},
         settings::Settings,
     },
@@ -152,25 +150,12 @@ fn read_all(p: &Parsed, host: &Host) -> Result<(Mode, Settings), ConfigError> {
 }
 
 fn read(p: &Parsed, host: &Host, mut settings: Settings) -> Result<(Mode, Settings), ConfigError> {
-    if !p.operands().is_empty() {
-        return Err(ConfigError::ExtraArguments(p.operands().join(" ")));
-    }
-    // As in Consul, the items of flags come first in a list, and other flags replace the files.
-    add_flags(&mut settings, p, |target| matches!(target, KeyBinding::List(_)))?;
+    p.add_lists(&mut settings)?;
     let image = Image::new(process::variable);
     image.add_files(&mut settings)?;
-    let format = Format::of_flag(p.one("config-format"))?;
-    for (name, path) in p.interleaved(&["config-file", "config-dir"]) {
-        if path.is_empty() {
-            return Err(ConfigError::Flag { name, value: String::new(), expected: "a path" });
-        }
-        settings.add_path(Path::new(path), format)?;
-    }
+    p.add_files(&mut settings)?;
     image.add_interfaces(&mut settings, host)?;
-    add_flags(&mut settings, p, |target| !matches!(target, KeyBinding::List(_)))?;
-    for text in p.many("hcl") {
-        settings.add_text(Path::new("-hcl"), Format::Hcl, text)?;
-    }
+    p.add_overrides(&mut settings)?;
     let mode = if p.is_on("dev") { Mode::Dev } else { Mode::Normal };
     if mode == Mode::Normal {
         settings.data_dir = settings.data_dir.take().or(image.data);
@@ -181,27 +166,13 @@ fn read(p: &Parsed, host: &Host, mut settings: Settings) -> Result<(Mode, Settin
     Ok((mode, settings))
 }
 
-fn add_flags(
-    settings: &mut Settings,
-    p: &Parsed,
-    wanted: fn(KeyBinding<Settings>) -> bool,
-) -> Result<(), ConfigError> {
-    for (key, flag) in keys::flags() {
-        let Some(key) = keys::find(key).filter(|key| wanted(key.target)) else { continue };
-        let switch = p.switch(flag.name).map(|on| if on { "true" } else { "false" });
-        for value in switch.into_iter().chain(p.many(flag.name)) {
-            settings.add_flag(flag.name, key.path, value)?;
-        }
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
         cli::{parse::parse, table::find},
         compatibility,
+        config::{key::KeyBinding, keys},
     };
     use net_tokio::pool::discover::MeetingPoint;
 

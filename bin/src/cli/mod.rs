@@ -5,6 +5,7 @@
 //! - `complete` and `man` are completions of shells, and the manual page.
 //! - `help` prints the help.
 //! - `topics` has the summaries and examples.
+//! - `settings` adds the flags of an agent to its settings.
 //! - `parse` reads what somebody has typed.
 //! - `table` lists the commands with their flags.
 
@@ -12,5 +13,6 @@ pub(crate) mod complete;
 pub(crate) mod help;
 pub(crate) mod man;
 pub(crate) mod parse;
+mod settings;
 pub(crate) mod table;
 pub(crate) mod topics;

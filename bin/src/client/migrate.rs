@@ -1,14 +1,26 @@
 //! `migrate`: the steps of a live migration from Consul.
+//!
+//! - `prepare` sets up a host, and `remove` has `cleanup` and `abort`.
+//! - `consul` finds the running agent, `units` writes units, and `record` keeps what was found.
+//! - `changes` shows and makes the changes to a host, and `redirect` has the nftables rules.
+//! - `interrupt` says what a signal has left behind.
 
 mod preflight;
+mod changes;
+mod consul;
+mod interrupt;
+mod prepare;
+mod record;
 mod redirect;
+mod remove;
+mod units;
 
 use std::{collections::BTreeSet, fmt::Write as _, time::Duration};
 
 use hyper::{Method, body::Bytes};
 use net_tokio::http::Redirect;
 use serde::{Deserialize, de::DeserializeOwned};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     error::{CommandError, CommandResult, Context as _, refuse},
@@ -21,6 +33,8 @@ use crate::{
     output,
     text::{self, query},
 };
+use changes::NOTHING_TO_DO;
+use record::Record;
 
 const PATH: &str = "/v1/quorate/migration";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,8 +43,12 @@ const HOST_PATH: &str = "/v1/agent/migration";
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(660);
 /// Time for which the first copy may fail, such as during an election in Consul.
 const START_PATIENCE: Duration = Duration::from_secs(15);
+/// Time for which `prepare` waits for a leader. Most hosts start before there is one.
+const LEADER_PATIENCE: Duration = Duration::from_secs(3);
 /// A difference counts if this many comparisons show it, a second apart.
 const COMPARISONS: usize = 4;
+const STOP_CONSUL: &str =
+    "Stop Consul's servers now.\nAfter 'migrate prepare', 'quorate migrate cleanup' does that.\n";
 const MAX_DIFFERENCES_SHOWN: usize = 50;
 
 #[derive(Default, Deserialize)]
@@ -68,10 +86,45 @@ struct LastSnapshot {
     losses: Vec<String>,
 }
 
-pub(super) async fn command(step: Step, p: &Parsed, client: &Client) -> CommandResult {
+pub(super) async fn command(step: Step, p: &Parsed, given: &Client) -> CommandResult {
+    let record = Record::read().context("Error")?;
+    let client = record.as_ref().and_then(|record| record.agent(p));
+    let client = client.unwrap_or_else(|| Ok(given.clone()));
+    let asked = client.as_ref().ok().cloned();
+    tokio::select! {
+        biased;
+        () = interrupt::signal() => {
+            refuse(format!("Interrupted: {}", interrupt::state(step, p, asked.as_ref()).await))
+        }
+        result = Box::pin(run(step, p, record, client)) => {
+            Ok(output::print(&result.context("Error")?))
+        }
+    }
+}
+
+async fn run(
+    step: Step,
+    p: &Parsed,
+    record: Option<Record>,
+    client: CommandResult<Client>,
+) -> CommandResult<String> {
     let [undoes, cleans, is_forced] = ["undo", "clean", "force"].map(|name| p.is_on(name));
-    let result = match step {
-        Step::Status => status(client).await,
+    if step != Step::Status && record.as_ref().is_some_and(|record| record.is_complete) {
+        return match step == Step::Abort || undoes {
+            true => refuse(remove::IS_FINISHED),
+            false => Ok(format!("The migration has finished. {NOTHING_TO_DO}")),
+        };
+    }
+    // These two also work if no agent can be asked.
+    let client = &match step {
+        Step::Prepare => return prepare(p, record).await,
+        Step::Abort => return remove::abort(p, record, client).await,
+        _ => client?,
+    };
+    match step {
+        Step::Prepare | Step::Abort => unreachable!("they have returned"),
+        Step::Cleanup => remove::cleanup(p, record, client).await,
+        Step::Status => status(client, true).await,
         Step::Start => change(client, step, &format!("{PATH}/start")).await,
         Step::Finish => {
             let time = p.one("timeout").map(|time| ("timeout", time));
@@ -84,8 +137,20 @@ pub(super) async fn command(step: Step, p: &Parsed, client: &Client) -> CommandR
         Step::Host if cleans => clean(client).await,
         Step::Host if undoes => undo(client, is_forced).await,
         Step::Host => move_host(client, p).await,
+    }
+}
+
+/// Ends with the status, but without a snapshot of Consul: every host runs this.
+async fn prepare(p: &Parsed, known: Option<Record>) -> CommandResult<String> {
+    let Some(record) = prepare::run(p, known).await? else { return Ok(String::new()) };
+    let client = record.client(p, Redirect::target(record.addr))?;
+    let shown = match timeout(LEADER_PATIENCE, get::<MigrationStatus>(&client, PATH)).await {
+        Ok(Ok(_)) => status(&client, false).await,
+        Ok(Err(e)) => Err(e),
+        Err(_) => refuse("no leader; all servers must run, and reach each other"),
     };
-    Ok(output::print(&result.context("Error")?))
+    let shown = shown.unwrap_or_else(|e| format!("'quorate migrate status' fails for now: {e}\n"));
+    Ok(format!("quorate runs beside Consul.\n{shown}"))
 }
 
 async fn send(client: &Client, method: Method, path: &str) -> CommandResult<Bytes> {
@@ -119,11 +184,13 @@ async fn differences(client: &Client) -> CommandResult<(usize, String)> {
     Ok((lasting.len(), lines.collect()))
 }
 
-async fn status(client: &Client) -> CommandResult<String> {
+async fn status(client: &Client, previews: bool) -> CommandResult<String> {
     let mut status: MigrationStatus = get(client, PATH).await?;
     match &*status.phase {
         "finished" => return Ok(describe(&status)),
-        "not started" => status.snapshot = get(client, &format!("{HOST_PATH}/preview")).await?,
+        "not started" if previews => {
+            status.snapshot = get(client, &format!("{HOST_PATH}/preview")).await?
+        }
         _ => {}
     }
     let mut out = describe(&status);
@@ -155,7 +222,7 @@ async fn move_host(client: &Client, p: &Parsed) -> CommandResult<String> {
     if !host.is_finished {
         check_move(client, &host, p).await?;
     } else if host.has_ports {
-        return refuse("the migration has finished; use -clean");
+        return Ok(format!("quorate has Consul's ports. {NOTHING_TO_DO}"));
     }
     let mut out = String::from("This host has moved.\n");
     if let Some(ports) = &mut host.redirect {
@@ -235,6 +302,11 @@ async fn clean(client: &Client) -> CommandResult<String> {
 /// Starts or finishes, and waits for the result.
 async fn change(client: &Client, step: Step, path: &str) -> CommandResult<String> {
     if step == Step::Start {
+        if let Ok(status) = get::<MigrationStatus>(client, PATH).await
+            && status.phase == "finished"
+        {
+            return Ok(describe(&status));
+        }
         // A cluster that cannot reach Consul would refuse KV requests from now on.
         match get::<Vec<String>>(client, &format!("{HOST_PATH}/differences")).await {
             // While copies stall, only a start makes a new token known.
@@ -250,7 +322,7 @@ async fn change(client: &Client, step: Step, path: &str) -> CommandResult<String
         let Ok(status) = get::<MigrationStatus>(client, PATH).await else { continue };
         return match (step, &*status.phase) {
             (Step::Start, "forwarding") => Ok(describe(&status)),
-            (_, "finished") => Ok(describe(&status) + "Stop Consul's servers now.\n"),
+            (_, "finished") => Ok(describe(&status) + STOP_CONSUL),
             (_, "finishing") => continue,
             (Step::Start, _)
                 if status.copy_error.is_empty() || began.elapsed() < START_PATIENCE =>

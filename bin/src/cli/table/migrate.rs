@@ -5,14 +5,23 @@ use crate::flag::{Flag, many, one, switch};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
+    Prepare,
     Start,
     Host,
     Status,
     Finish,
+    Cleanup,
+    Abort,
 }
 
 const ACCEPT: Flag =
     many("accept", "name", "Accept a loss that 'migrate status' names. May be repeated.");
+const DRY_RUN: Flag = switch("dry-run", "Show the changes to this host, and make none.");
+const UNIT: Flag =
+    one("unit", "name", "Consul's systemd unit. Default: that of the running agent.");
+const STOP_DEPENDENTS: Flag = switch("force", "Stop Consul although other units stop with it.");
+const ABORT_ALONE: Flag =
+    switch("force", "Abort although quorate has no leader, or other hosts have not gone back.");
 const ALLOW_FROM: Flag =
     many("allow-from", "cidr", "Of other hosts, redirect only these. May be repeated.");
 const UNDO: Flag = switch("undo", "Send this host's clients back to Consul.");
@@ -24,8 +33,11 @@ const TIMEOUT: Flag =
     one("timeout", "duration", "Abort if writes have waited this long. Default 20s.");
 
 pub(super) const ROWS: &[Spec] = &[
+    ask("migrate abort", Ask::Migrate(Step::Abort), &[&[DRY_RUN, ABORT_ALONE]]),
+    ask("migrate cleanup", Ask::Migrate(Step::Cleanup), &[&[DRY_RUN, STOP_DEPENDENTS]]),
     ask("migrate finish", Ask::Migrate(Step::Finish), &[&[ACCEPT, ACCEPT_LOSSES, TIMEOUT]]),
     ask("migrate host", Ask::Migrate(Step::Host), &[&[ACCEPT, ALLOW_FROM, CLEAN, FORCE, UNDO]]),
+    ask("migrate prepare", Ask::Migrate(Step::Prepare), &[&[DRY_RUN, UNIT]]),
     ask("migrate start", Ask::Migrate(Step::Start), &[]),
     ask("migrate status", Ask::Migrate(Step::Status), &[]),
 ];

@@ -109,7 +109,7 @@ fn unit() -> String {
     )
 }
 
-async fn run(program: &str, arguments: &[&str]) -> io::Result<String> {
+pub(super) async fn run(program: &str, arguments: &[&str]) -> io::Result<String> {
     let mut command = process::command(program, arguments);
     let child = process::spawn(command.stdout(Stdio::piped()).stderr(Stdio::piped()));
     let missing = |e| io::Error::other(format!("cannot run {program}: {e}; install it"));

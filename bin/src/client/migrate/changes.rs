@@ -1,0 +1,158 @@
+//! What `prepare`, `cleanup` and `abort` do to a host. Each change is shown before it is made, and
+//! can be repeated.
+
+use std::{
+    fmt, fs,
+    io::{self, ErrorKind, Write as _},
+    path::{Path, PathBuf},
+};
+
+use super::redirect::{self, run};
+use crate::{
+    client::error::{CommandResult, Context as _},
+    output,
+};
+
+pub(super) const NOTHING_TO_DO: &str = "Nothing to do.\n";
+
+pub(super) enum Change {
+    /// A file that everybody can read.
+    Write(PathBuf, String),
+    /// A file with a secret, which only root and this group can read.
+    WriteSecret {
+        path: PathBuf,
+        text: String,
+        secret: String,
+        group: u32,
+    },
+    /// The new text of somebody else's unit. It keeps the permissions of the `original`.
+    Repoint {
+        original: PathBuf,
+        path: PathBuf,
+        text: String,
+    },
+    /// A file, and its directory if that is ours and empty then.
+    Remove(PathBuf),
+    /// A directory with all that it has. A mount point stays.
+    RemoveTree(PathBuf),
+    RemoveRedirect,
+    /// The arguments of `systemctl`, separated by spaces.
+    Systemctl(String),
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Write(path, _) | Self::WriteSecret { path, .. } => {
+                write!(f, "write {}", path.display())
+            }
+            Self::Repoint { original, path, .. } => {
+                write!(f, "point {} to quorate.service", original.display())?;
+                if original == path { Ok(()) } else { write!(f, ", as {}", path.display()) }
+            }
+            Self::Remove(path) | Self::RemoveTree(path) => write!(f, "remove {}", path.display()),
+            Self::RemoveRedirect => f.write_str("remove the redirect"),
+            Self::Systemctl(arguments) => write!(f, "run 'systemctl {arguments}'"),
+        }
+    }
+}
+
+impl Change {
+    pub(super) fn systemctl(arguments: impl Into<String>) -> Self {
+        Self::Systemctl(arguments.into())
+    }
+
+    /// Whether its file differs from what it should be. Others always count as needed.
+    pub(super) fn is_needed(&self) -> bool {
+        match self {
+            Self::Write(path, text) | Self::WriteSecret { path, text, .. } => {
+                !fs::read(path).is_ok_and(|old| old == text.as_bytes())
+            }
+            Self::Remove(path) | Self::RemoveTree(path) => path.exists(),
+            Self::Repoint { .. } | Self::RemoveRedirect | Self::Systemctl(_) => true,
+        }
+    }
+
+    /// What a dry run shows of its file.
+    fn content(&self) -> String {
+        let text = match self {
+            Self::Write(_, text) => text.clone(),
+            Self::WriteSecret { text, secret, .. } => text.replace(secret, "<hidden>"),
+            _ => String::new(),
+        };
+        text.lines().flat_map(|line| ["    ", line, "\n"]).collect()
+    }
+
+    async fn make(&self) -> io::Result<()> {
+        use quorate_host::fs::{set_mode, set_owner};
+        match self {
+            Self::Write(path, text) => replace(path, text, |file| set_mode(file, 0o644)),
+            Self::WriteSecret { path, text, group, .. } => replace(path, text, |file| {
+                set_owner(file, None, Some(*group)).and_then(|()| set_mode(file, 0o640))
+            }),
+            Self::Repoint { original, path, text } => {
+                replace(path, text, |file| file.set_permissions(original.metadata()?.permissions()))
+            }
+            Self::Remove(path) => {
+                fs::remove_file(path)?;
+                let is_ours = |dir: &&Path| {
+                    dir.file_name().is_some_and(|name| name.to_string_lossy().contains("quorate"))
+                };
+                let _ = path.parent().filter(is_ours).map(fs::remove_dir);
+                Ok(())
+            }
+            Self::RemoveTree(dir) => remove_tree(dir),
+            Self::RemoveRedirect => redirect::remove(None).await,
+            Self::Systemctl(arguments) => {
+                let done = run("systemctl", &Vec::from_iter(arguments.split(' '))).await;
+                done.map(drop).map_err(|e| io::Error::other(format!("{e} (see 'journalctl -e')")))
+            }
+        }
+    }
+}
+
+/// Replaces a file as a whole, on stable storage. Its directory belongs to root.
+fn replace(path: &Path, text: &str, share: impl Fn(&fs::File) -> io::Result<()>) -> io::Result<()> {
+    let dir = path.parent().ok_or(ErrorKind::InvalidInput)?;
+    if !dir.is_dir() {
+        fs::create_dir(dir)?;
+        quorate_host::fs::set_mode(&fs::File::open(dir)?, 0o755)?;
+        fs::File::open(dir.join(".."))?.sync_all()?;
+    }
+    let temporary = path.with_added_extension("tmp");
+    let _ = fs::remove_file(&temporary);
+    let mut file = quorate_host::fs::create_new(&temporary, 0o600)?;
+    let written = file.write_all(text.as_bytes()).and_then(|()| share(&file));
+    let renamed =
+        written.and_then(|()| file.sync_all()).and_then(|()| fs::rename(&temporary, path));
+    renamed.inspect_err(|_| _ = fs::remove_file(&temporary))?;
+    fs::File::open(dir)?.sync_all()
+}
+
+/// It follows no link inside the directory, which belongs to the agent's user.
+fn remove_tree(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        match entry.file_type()?.is_dir() {
+            true => fs::remove_dir_all(entry.path())?,
+            false => fs::remove_file(entry.path())?,
+        }
+    }
+    let _ = fs::remove_dir(dir);
+    Ok(())
+}
+
+/// Makes the changes that are needed, or only shows them.
+pub(super) async fn apply(changes: &[Change], is_dry: bool) -> CommandResult<()> {
+    for change in changes.iter().filter(|change| change.is_needed()) {
+        if is_dry {
+            output::print(&format!("Would {change}\n{}", change.content()));
+            continue;
+        }
+        let what = change.to_string();
+        output::print(&format!("{}{}\n", what[..1].to_uppercase(), &what[1..]));
+        let advice = |e| format!("{e}; the steps before it are done, so repeat this command");
+        change.make().await.map_err(advice).context(format!("cannot {what}"))?;
+    }
+    Ok(())
+}

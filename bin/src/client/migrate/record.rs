@@ -1,0 +1,113 @@
+//! What `prepare` has found on this host. With it, the other commands need no address.
+
+use std::{
+    collections::BTreeMap,
+    io::ErrorKind,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
+
+use net_tokio::{http::Redirect, proxy::plan::join};
+use quorate_host::{fs, net::listening_sockets, process};
+use serde::{Deserialize, Serialize};
+
+use super::{changes::Change, redirect::RULES_FILE};
+use crate::{
+    cli::parse::Parsed,
+    client::{
+        error::{CommandResult, Context as _, refuse},
+        http::Client,
+        options,
+    },
+    config::layout::DATA_DIR,
+};
+
+pub(super) const FILE: &str = "/etc/quorate-migration.json";
+/// The agent reads it after Consul's files. It is not the directory of the packages: Consul's user
+/// cannot read that one, and its files would replace Consul's DNS addresses.
+pub(super) const SETTINGS_DIR: &str = "/etc/quorate-consul.d";
+/// The settings that stay, and those that `cleanup` removes. The operator's files come after them.
+pub(super) const SETTINGS: &str = "/etc/quorate-consul.d/00-agent.hcl";
+pub(super) const MIGRATION_SETTINGS: &str = "/etc/quorate-consul.d/00-migration.hcl";
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Record {
+    /// Consul's unit, and the ID of its user.
+    pub(super) unit: String,
+    pub(super) user: u32,
+    pub(super) is_server: bool,
+    /// Consul's HTTP API, and the host in its URL.
+    pub(super) addr: SocketAddr,
+    pub(super) host: String,
+    /// For HTTPS: defaults for variables such as `CONSUL_CACERT`.
+    pub(super) tls: Option<BTreeMap<String, PathBuf>>,
+    /// Whether `cleanup` has ended.
+    pub(super) is_complete: bool,
+}
+
+/// Whether clients may be redirected to quorate.
+pub(super) fn has_moved() -> bool {
+    fs::exists(RULES_FILE)
+}
+
+/// Whether the agent has seen the handover. It may be stopped.
+pub(super) fn has_finished() -> bool {
+    fs::exists(Path::new(DATA_DIR).join("consul-migrated"))
+}
+
+impl Record {
+    /// `None`: `prepare` has not run here.
+    pub(super) fn read() -> CommandResult<Option<Self>> {
+        let step = format!("cannot read {FILE}");
+        match fs::read(FILE) {
+            Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
+            read => serde_json::from_slice(&read.context(&step)?).context(step),
+        }
+    }
+
+    pub(super) fn write(&self) -> CommandResult<Change> {
+        Ok(Change::Write(FILE.into(), serde_json::to_string_pretty(self)? + "\n"))
+    }
+
+    pub(super) fn url(&self, port: u16) -> String {
+        format!(
+            "{}://{}",
+            if self.tls.is_some() { "https" } else { "http" },
+            join(&self.host, port)
+        )
+    }
+
+    /// A client for quorate's agent. `None`: the operator has named one. `CONSUL_HTTP_ADDR` does
+    /// not count, because it names Consul.
+    pub(super) fn agent(&self, p: &Parsed) -> Option<CommandResult<Client>> {
+        let variable = process::variable("QUORATE_HTTP_ADDR").filter(|addr| !addr.is_empty());
+        let addr = if self.is_complete { self.addr } else { Redirect::target(self.addr) };
+        (p.given("http-addr").is_none() && variable.is_none()).then(|| self.client(p, addr))
+    }
+
+    /// While an agent is down, any user can listen on its port, and would get the token.
+    pub(super) fn client(&self, p: &Parsed, addr: SocketAddr) -> CommandResult<Client> {
+        if let Some(user) = listeners(addr)?.into_iter().find(|user| ![0, self.user].contains(user))
+        {
+            return refuse(format!("uid={user} listens on {addr}, and gets no token; stop that"));
+        }
+        let variable = |name: &str| match name {
+            "QUORATE_HTTP_ADDR" => Some(self.url(addr.port())),
+            "QUORATE_HTTP_SSL" => Some(self.tls.is_some().to_string()),
+            _ => process::variable(name)
+                .filter(|value| !value.is_empty())
+                .or_else(|| Some(self.tls.as_ref()?.get(name)?.to_string_lossy().into_owned())),
+        };
+        options::client(p, variable).context("cannot connect to the agent")
+    }
+}
+
+/// The users who listen on a TCP address.
+pub(super) fn listeners(addr: SocketAddr) -> CommandResult<Vec<u32>> {
+    let overlaps = |at: SocketAddr| {
+        at.port() == addr.port()
+            && (at.ip() == addr.ip() || at.ip().is_unspecified() || addr.ip().is_unspecified())
+    };
+    Ok(listening_sockets(true)?.iter().filter(|l| overlaps(l.address)).map(|l| l.user).collect())
+}

@@ -1,0 +1,201 @@
+//! The two ends of a migration on a host: `cleanup` removes Consul, and `abort` removes quorate.
+
+use std::time::Duration;
+
+use hyper::Method;
+use quorate_host::fs;
+use tokio::time::{Instant, sleep};
+
+use super::{
+    HOST_PATH, HostStatus, MigrationStatus, PATH,
+    changes::{Change, NOTHING_TO_DO, apply},
+    get,
+    record::{self, MIGRATION_SETTINGS, Record, SETTINGS},
+    redirect, send,
+    units::{self, UNIT},
+};
+use crate::{
+    cli::parse::Parsed,
+    client::{
+        error::{CommandError, CommandResult, refuse},
+        http::{Client, HttpError, TransportError},
+        request::CHANGE_TIMEOUT,
+    },
+    config::layout::DATA_DIR,
+    output::print,
+};
+
+pub(super) const IS_FINISHED: &str = "the migration has finished, and cannot be undone";
+/// Time in which hosts go back that run `abort` at the same time.
+const OTHERS_TIMEOUT: Duration = Duration::from_secs(20);
+const OTHERS_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which their last connections to quorate still need a leader.
+const DRAIN_TIME: Duration = Duration::from_secs(5);
+
+pub(super) async fn cleanup(
+    p: &Parsed,
+    record: Option<Record>,
+    client: &Client,
+) -> CommandResult<String> {
+    let record = record.ok_or(
+        "'migrate prepare' has not set up this host; stop Consul, and run 'migrate host -clean'",
+    )?;
+    let (unit, is_dry) = (record.unit.clone(), p.is_on("dry-run"));
+    redirect::check().await?;
+    // Otherwise, this command was interrupted near its end.
+    let is_bridged = fs::exists(MIGRATION_SETTINGS);
+    if !is_dry && is_bridged && !get::<HostStatus>(client, HOST_PATH).await?.is_finished {
+        return refuse("Consul still has the data; run 'quorate migrate finish' first");
+    }
+    let names = units::show(&unit, "Names").await?;
+    let mut changes = units::move_dependents(&Vec::from_iter(names.split(' ').chain([&*unit])));
+    changes.extend([units::retire(&unit), Change::systemctl("daemon-reload")]);
+    // Its package may be gone already.
+    let is_there = !units::show(&unit, "FragmentPath").await?.is_empty();
+    changes.extend(is_there.then(|| Change::systemctl(format!("disable {unit}"))));
+    apply(&changes, is_dry).await?;
+    let bound = units::show(&unit, "RequiredBy,RequisiteOf,BoundBy,ConsistsOf").await?;
+    if !is_dry && !bound.is_empty() && !p.is_on("force") {
+        return refuse(format!(
+            "Consul still runs, because these units would stop with it: {bound}; point them to \
+             {UNIT}, and repeat this command, or add -force"
+        ));
+    }
+    if !["inactive", "failed"].contains(&&*units::show(&unit, "ActiveState").await?) {
+        apply(&[Change::systemctl(format!("stop {unit}"))], is_dry).await?;
+    }
+    if is_dry {
+        apply(&[Change::RemoveRedirect], true).await?;
+    } else if is_bridged {
+        // A server of Consul exits with 1.
+        let _ = redirect::run("systemctl", &["reset-failed", &unit]).await;
+        super::clean(client).await?;
+    }
+    let done = Record { is_complete: true, ..record }.write()?;
+    apply(
+        &[Change::Remove(MIGRATION_SETTINGS.into()), Change::systemctl("reload quorate")],
+        is_dry,
+    )
+    .await?;
+    if is_dry {
+        return Ok(String::new());
+    }
+    apply(&[done], false).await.map(|()| "quorate has replaced Consul on this host.\n".into())
+}
+
+const fn status_code(e: &CommandError) -> Option<u16> {
+    if let CommandError::Http(HttpError::Status { code, .. }) = e { Some(*code) } else { None }
+}
+
+/// Ends the migration in the cluster. That fails unless the other hosts go back in time.
+async fn end_migration(client: &Client, is_forced: bool) -> CommandResult<()> {
+    let end = Instant::now() + OTHERS_TIMEOUT;
+    let mut moved = get::<MigrationStatus>(client, PATH).await?.moved;
+    if !moved.is_empty() {
+        print(&format!("Waiting for other hosts to go back: {} left\n", moved.len()));
+    }
+    while !moved.is_empty() && Instant::now() < end {
+        sleep(OTHERS_POLL_INTERVAL).await;
+        moved = get::<MigrationStatus>(client, PATH).await?.moved;
+    }
+    send(client, Method::PUT, &format!("{PATH}/abort?force={is_forced}")).await.map(drop)
+}
+
+/// Sends the clients back to Consul. Returns when no other host has moved, because those need
+/// this agent for its services, and a server for the quorum.
+async fn release(
+    record: &Record,
+    client: CommandResult<Client>,
+    is_forced: bool,
+) -> CommandResult<()> {
+    let asked = async {
+        let client = client?;
+        get::<HostStatus>(&client, HOST_PATH).await.map(|host| (client, host))
+    };
+    let client = match asked.await {
+        Ok((_, host)) if host.is_finished => return refuse(IS_FINISHED),
+        Ok((client, _)) => client,
+        Err(e) if status_code(&e) == Some(403) && (!is_forced || record::has_moved()) => {
+            return Err(e);
+        }
+        Err(e) if record::has_moved() && !is_forced => {
+            return refuse(format!("{e} (if 'finish' has not succeeded, add -force)"));
+        }
+        // The servers may be gone. Without this host's redirect, there was no handover.
+        Err(_) => return Ok(()),
+    };
+    match record::has_moved() {
+        true => _ = print(&super::undo(&client, false).await?),
+        // The leader has not heard of an `-undo -force`.
+        false => _ = send(&client, Method::DELETE, HOST_PATH).await,
+    }
+    match end_migration(&client, is_forced).await {
+        Ok(()) if record.is_server => sleep(DRAIN_TIME).await,
+        Ok(()) => {}
+        // The servers have gone first.
+        Err(e) if status_code(&e) == Some(500) => {}
+        Err(e) => return refuse(format!("quorate still runs here: {e}")),
+    }
+    Ok(())
+}
+
+pub(super) async fn abort(
+    p: &Parsed,
+    record: Option<Record>,
+    client: CommandResult<Client>,
+) -> CommandResult<String> {
+    let Some(record) = record else { return abort_by_hand(p, &client?).await };
+    redirect::check().await?;
+    let is_dry = p.is_on("dry-run");
+    if record::has_finished() {
+        return refuse(IS_FINISHED);
+    } else if !is_dry {
+        release(&record, client, p.is_on("force")).await?;
+    }
+    if !units::show(UNIT, "FragmentPath").await?.is_empty() {
+        apply(&[Change::systemctl("disable --now quorate")], is_dry).await?;
+    }
+    if record::has_finished() {
+        return refuse(format!("{IS_FINISHED}; run 'systemctl enable --now quorate'"));
+    }
+    if !is_dry {
+        // Otherwise, systemd would remember a failed start.
+        let _ = redirect::run("systemctl", &["reset-failed", UNIT]).await;
+    }
+    let is_ours = fs::read_to_string(units::UNIT_FILE).is_ok_and(|text| text == units::BARE_UNIT);
+    let files = [units::DROP_IN, SETTINGS, MIGRATION_SETTINGS].into_iter();
+    let files = files.chain(is_ours.then_some(units::UNIT_FILE));
+    let mut changes = vec![Change::RemoveRedirect, Change::RemoveTree(DATA_DIR.into())];
+    changes.extend(files.map(|file| Change::Remove(file.into())));
+    changes.extend([Change::systemctl("daemon-reload"), Change::Remove(record::FILE.into())]);
+    apply(&changes, is_dry).await?;
+    Ok(if is_dry { String::new() } else { "This host is as before 'migrate prepare'.\n".into() })
+}
+
+/// The files of a host that was set up by hand are the operator's, so they stay.
+async fn abort_by_hand(p: &Parsed, client: &Client) -> CommandResult<String> {
+    let is_forced = p.is_on("force");
+    let host = match client.send(Method::GET, HOST_PATH, CHANGE_TIMEOUT).await {
+        Err(
+            HttpError::Status { code: 404, .. }
+            | HttpError::Transport { cause: TransportError::Refused(..), .. },
+        ) if !record::has_moved() => {
+            let url = client.url("");
+            return Ok(format!(
+                "This host is not prepared, and quorate is not at {url}. {NOTHING_TO_DO}"
+            ));
+        }
+        host => host,
+    };
+    if p.is_on("dry-run") {
+        return Ok("Would send this host's clients back to Consul, and end the migration\n".into());
+    }
+    // An agent without consul_addr may have the log of an abandoned migration.
+    if !matches!(host, Err(HttpError::Status { code: 400, .. })) {
+        print(&super::undo(client, is_forced).await?);
+    }
+    match end_migration(client, is_forced).await {
+        Ok(()) => Ok("No migration runs. This host's files stay as they are.\n".into()),
+        Err(e) => refuse(format!("the migration goes on in the cluster: {e}")),
+    }
+}

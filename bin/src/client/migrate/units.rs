@@ -1,0 +1,298 @@
+//! The systemd units: quorate's gets the settings of Consul's, and others follow it in the end.
+
+use std::{
+    collections::BTreeSet,
+    fmt::Write as _,
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use super::{changes::Change, record, redirect::run};
+
+pub(super) const UNIT: &str = "quorate.service";
+/// It is written only if no package has brought a unit.
+pub(super) const UNIT_FILE: &str = "/etc/systemd/system/quorate.service";
+pub(super) const BARE_UNIT: &str = "# Written by 'quorate migrate prepare'. The settings are in \
+    quorate.service.d.\n\n[Unit]\nDescription=quorate agent\n\n[Install]\n\
+    WantedBy=multi-user.target\n";
+/// All settings are in a drop-in, which an upgrade of quorate does not replace.
+pub(super) const DROP_IN: &str = "/etc/systemd/system/quorate.service.d/consul.conf";
+/// Where units are, by precedence. Only the first belongs to the operator.
+const DIRS: [&str; 4] = [
+    "/etc/systemd/system",
+    "/usr/local/lib/systemd/system",
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
+];
+
+/// What the unit of quorate's packages sets. Script checks and watches must run as under Consul,
+/// and the host's resolver must stay as it is.
+#[rustfmt::skip]
+const PACKAGED_LISTS: [&str; 9] = [
+    "AmbientCapabilities", "ExecReload", "ExecStart", "ExecStartPost", "ExecStartPre",
+    "ExecStopPost", "RestrictAddressFamilies", "SystemCallArchitectures", "SystemCallFilter",
+];
+#[rustfmt::skip]
+const PACKAGED_SWITCHES: [&str; 16] = [
+    "LockPersonality", "NoNewPrivileges", "PrivateDevices", "PrivateTmp", "ProtectClock",
+    "ProtectControlGroups", "ProtectHome", "ProtectHostname", "ProtectKernelLogs",
+    "ProtectKernelModules", "ProtectKernelTunables", "ProtectSystem", "RemoveIPC",
+    "RestrictNamespaces", "RestrictRealtime", "RestrictSUIDSGID",
+];
+/// The beginnings of the keys in `[Service]` that are about Consul's process and its files. The
+/// others, such as limits, variables and the sandbox, also apply to quorate.
+#[rustfmt::skip]
+const CONSULS_OWN: [&str; 24] = [
+    "BusName", "Exec", "FailureAction", "FinalKill", "Group", "GuessMainPID", "Kill",
+    "NotifyAccess", "PIDFile", "PermissionsStartOnly", "ReloadSignal", "RemainAfterExit", "Restart",
+    "Runtime", "SendSIG", "Sockets", "Standard", "StartLimit", "StateDirectory",
+    "SuccessExitStatus", "Syslog", "Timeout", "Type", "Watchdog",
+];
+/// The keys in `[Unit]` that quorate gets.
+const INHERITED: [&str; 5] = ["After", "Before", "Requires", "RequiresMountsFor", "Wants"];
+#[rustfmt::skip]
+const DEPENDENCIES: [&str; 14] = [
+    "After", "Before", "BindTo", "BindsTo", "PartOf", "ReloadPropagatedFrom", "RequiredBy",
+    "Requires", "Requisite", "StopPropagatedFrom", "UpheldBy", "Upholds", "WantedBy", "Wants",
+];
+
+/// The values of properties of a unit, which are separated by commas.
+pub(super) async fn show(unit: &str, properties: &str) -> io::Result<String> {
+    let shown = run("systemctl", &["show", &format!("--property={properties}"), unit]).await?;
+    let values = shown.lines().filter_map(|line| Some(line.split_once('=')?.1));
+    Ok(Vec::from_iter(values.filter(|value| !value.is_empty())).join(" "))
+}
+
+/// The section, the key and the value of each setting in the files of a unit.
+fn settings(text: &str) -> Vec<(String, String, String)> {
+    let lines = text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
+    let joined = Vec::from_iter(lines).join("\n").replace("\\\n", " ");
+    let (mut section, mut all) = ("", Vec::new());
+    for line in joined.lines() {
+        if line.starts_with('[') {
+            section = line;
+        } else if let Some((key, value)) = line.split_once('=') {
+            all.push((section.into(), key.trim().into(), value.trim().into()));
+        }
+    }
+    all
+}
+
+/// Fills in the specifiers that stand for the name of a unit, as in `/etc/default/%p`.
+fn with_name(value: &str, unit: &str) -> String {
+    let stem = unit.trim_end_matches(".service");
+    let (prefix, instance) = stem.split_once('@').unwrap_or((stem, ""));
+    let names = [("%n", unit), ("%N", stem), ("%p", prefix), ("%i", instance), ("%I", instance)];
+    let fill = |part: &str| names.iter().fold(part.to_owned(), |part, (a, b)| part.replace(a, b));
+    Vec::from_iter(value.split("%%").map(fill)).join("%%")
+}
+
+/// A word of a command line in a unit.
+fn quoted(word: &str) -> String {
+    let word = word.replace('%', "%%").replace('$', "$$");
+    if word.chars().all(|c| c.is_ascii_alphanumeric() || "-_=/.:,".contains(c)) {
+        return word;
+    }
+    let word = word.replace('\\', "\\\\").replace('"', "\\\"");
+    format!("\"{}\"", word.replace('\n', "\\n").replace('\r', "\\r"))
+}
+
+/// How quorate runs beside Consul.
+pub(super) struct Service<'a> {
+    /// The name of Consul's unit, and the text of its files.
+    pub(super) consul: (&'a str, &'a str),
+    pub(super) user: String,
+    pub(super) group: u32,
+    pub(super) command: Vec<String>,
+    pub(super) has_privileged_port: bool,
+}
+
+impl Service<'_> {
+    pub(super) fn drop_in(&self) -> String {
+        let Self { consul: (unit, text), user, group, .. } = self;
+        let [mut dependencies, mut inherited, mut neutral] = <[String; 3]>::default();
+        for (section, key, value) in settings(text) {
+            let mut value = with_name(&value, unit);
+            if key == "EnvironmentFile" && value.starts_with('/') {
+                // A command in Consul's unit may have written it.
+                value.insert(0, '-');
+            }
+            let is_consuls = key == "User" || CONSULS_OWN.iter().any(|own| key.starts_with(own));
+            let _ = match &*section {
+                "[Unit]" if INHERITED.contains(&&*key) => writeln!(dependencies, "{key}={value}"),
+                "[Service]" if !is_consuls => writeln!(inherited, "{key}={value}"),
+                _ => Ok(()),
+            };
+        }
+        // Unlike an empty one, this value means all capabilities. A later list would add to it.
+        if !inherited.contains("CapabilityBoundingSet=") {
+            neutral += "CapabilityBoundingSet=~\n";
+        }
+        neutral.extend(PACKAGED_LISTS.iter().flat_map(|key| [key, "=\n"]));
+        neutral.extend(PACKAGED_SWITCHES.iter().flat_map(|key| [key, "=no\n"]));
+        if self.has_privileged_port {
+            inherited += "AmbientCapabilities=CAP_NET_BIND_SERVICE\n";
+        }
+        let command = Vec::from_iter(self.command.iter().map(|word| quoted(word))).join(" ");
+        format!(
+            "# Written by 'quorate migrate prepare'. Change it with 'systemctl edit quorate'.\n\n\
+             [Unit]\nWants=network-online.target\nAfter=network-online.target\nBefore={unit}\n\
+             ReloadPropagatedFrom={unit}\n# From {unit}:\n{dependencies}\n\
+             [Service]\n# Not as in quorate's packages:\n{neutral}\n# From {unit}:\n{inherited}\
+             User={user}\nGroup={group}\n\n\
+             Type=notify\nExecStart={command}\nExecReload=/bin/sh -c 'kill -HUP $MAINPID'\n\
+             StateDirectory=quorate\nStateDirectoryMode=0700\nKillMode=mixed\nRestart=always\n\
+             RestartSec=2\nRestartPreventExitStatus=0\nSuccessExitStatus=1\n"
+        )
+    }
+
+    /// The commands around Consul's start. Nobody runs them after `cleanup`.
+    pub(super) fn left_out(&self) -> Vec<String> {
+        let mut all = Vec::<(String, String)>::new();
+        for (_, key, value) in settings(self.consul.1) {
+            if value.is_empty() {
+                all.retain(|(earlier, _)| *earlier != key);
+            } else if ["ExecStartPre", "ExecStartPost"].contains(&&*key) {
+                all.push((key, value));
+            }
+        }
+        all.iter().map(|(key, value)| format!("{key}={value}")).collect()
+    }
+}
+
+/// Keeps Consul from starting again, and from running commands such as `consul leave` at its stop.
+/// Unlike a mask, it works wherever the unit is, and fails no unit that still requires it.
+pub(super) fn retire(unit: &str) -> Change {
+    let text = format!(
+        "# Written by 'quorate migrate cleanup': quorate has replaced Consul.\n\n[Unit]\n\
+         ConditionPathExists=!{}\n\n[Service]\nExecStop=\nExecStopPost=\n",
+        record::FILE
+    );
+    Change::Write(Path::new(DIRS[0]).join(format!("{unit}.d/zz-quorate.conf")), text)
+}
+
+/// The text of a unit, with quorate in the place of each dependency on one of these names.
+fn repointed(text: &str, names: &[&str]) -> String {
+    let ends_word = |c: char| c.is_whitespace() || "=\\\"'".contains(c);
+    let (mut out, mut is_continued, mut is_dependency) = (String::new(), false, false);
+    for line in text.split_inclusive('\n') {
+        let is_comment = line.trim_start().starts_with(['#', ';']);
+        if !is_comment && !std::mem::replace(&mut is_continued, line.trim_end().ends_with('\\')) {
+            is_dependency =
+                line.split_once('=').is_some_and(|s| DEPENDENCIES.contains(&s.0.trim()));
+        }
+        for piece in line.split_inclusive(ends_word) {
+            let word = piece.trim_end_matches(ends_word);
+            let is_consul = is_dependency && !is_comment && names.contains(&word);
+            out.extend([if is_consul { UNIT } else { word }, &piece[word.len()..]]);
+        }
+    }
+    out
+}
+
+fn entries(dir: &Path) -> Vec<(String, PathBuf)> {
+    let all = fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut all =
+        Vec::from_iter(all.filter_map(|e| Some((e.file_name().into_string().ok()?, e.path()))));
+    all.sort();
+    all
+}
+
+/// Moves all dependencies on Consul's unit, which has these names. A drop-in cannot remove one, so
+/// the operator's files change, and those of packages get a copy, as with `systemctl edit --full`.
+pub(super) fn move_dependents(names: &[&str]) -> Vec<Change> {
+    let (own, mut files, mut links) = (Path::new(DIRS[0]), Vec::new(), BTreeSet::new());
+    for (name, path) in DIRS.iter().flat_map(|dir| entries(Path::new(dir))) {
+        let Some((unit, kind)) = name.rsplit_once('.').filter(|_| !name.starts_with("quorate"))
+        else {
+            continue;
+        };
+        let (inner, is_consul) = (entries(&path), names.contains(&unit));
+        match kind {
+            "d" if !is_consul => {
+                let inner = inner.into_iter().filter(|(file, _)| file.ends_with(".conf"));
+                files.extend(inner.map(|(file, path)| (own.join(&name).join(file), path)));
+            }
+            // `systemctl enable` makes these links.
+            "wants" | "requires" => {
+                let pairs = inner.iter().filter_map(|(other, _)| match is_consul {
+                    true => Some((UNIT, &**other)),
+                    false => names.contains(&&**other).then_some((unit, UNIT)),
+                });
+                let is_missing =
+                    |(a, b): &(&str, &str)| !own.join(format!("{a}.{kind}/{b}")).exists();
+                links.extend(pairs.filter(is_missing).map(|(a, b)| format!("add-{kind} {a} {b}")));
+            }
+            "automount" | "mount" | "path" | "service" | "socket" | "target" | "timer"
+                if !names.contains(&&*name) =>
+            {
+                files.push((own.join(&name), path));
+            }
+            _ => {}
+        }
+    }
+    let mut seen = BTreeSet::new();
+    files.retain(|(path, _)| seen.insert(path.clone()));
+    let edits = files.into_iter().filter_map(|(path, original)| {
+        // A link to a file with another name is an alias, or a mask.
+        original.canonicalize().ok().filter(|real| real.file_name() == original.file_name())?;
+        let old = fs::read_to_string(&original).ok()?;
+        let text = repointed(&old, names);
+        (text != old).then_some(Change::Repoint { original, path, text })
+    });
+    edits.chain(links.into_iter().map(Change::Systemctl)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn service(text: &str) -> Service<'_> {
+        let command = ["/bin/q", "-bind={{ A \"b\" }}", "-node=5%$x"].map(String::from).to_vec();
+        let consul = ("consul@a.service", text);
+        Service { consul, user: "c".into(), group: 7, command, has_privileged_port: false }
+    }
+
+    #[test]
+    fn quorate_gets_the_environment_and_the_limits_but_no_command_of_consul() {
+        let service = service(
+            "[Unit]\nAfter=a.service \\\n# b\n  c.service\nConditionPathExists=/x\n[Service]\r\n\
+             EnvironmentFile=/etc/%p/%i%%p\nExecStartPre=/gone\nExecStop=consul leave\n\
+             KillSignal=SIGINT\nLimitNOFILE = 9\nProtectHome=yes\n[Service]\nExecStartPre=\n\
+             ExecStartPre=/bin/first\n",
+        );
+        let text = service.drop_in();
+        for part in [
+            "\nAfter=a.service  c.service\n",
+            "\nEnvironmentFile=-/etc/consul/a%%p\nLimitNOFILE=9\nProtectHome=yes\nUser=c\n",
+            "\nExecStart=/bin/q \"-bind={{ A \\\"b\\\" }}\" \"-node=5%%$$x\"\n",
+        ] {
+            assert!(text.contains(part), "{part} in {text}");
+        }
+        assert!(!["leave", "SIGINT", "Condition", "first"].iter().any(|word| text.contains(word)));
+        assert_eq!(service.left_out(), ["ExecStartPre=/bin/first"]);
+    }
+
+    #[test]
+    fn no_setting_of_the_packaged_unit_restricts_a_migrated_agent() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/debian/quorate.service");
+        let ours = service("").drop_in();
+        for (section, key, _) in settings(&fs::read_to_string(path).unwrap()) {
+            let is_harmless = ["WatchdogSec", "LogsDirectory", "RuntimeDirectory"].contains(&&*key);
+            let is_set = ours.contains(&format!("\n{key}="));
+            assert!(section != "[Service]" || is_harmless || is_set, "{key}");
+        }
+    }
+
+    #[test]
+    fn only_dependencies_are_repointed() {
+        let unit = |name: &str| {
+            format!(
+                "Description=consul.service\n#Wants=consul.service\nRequires = {name}\r\n\
+                 After=my-consul.service \\\n; x\n\t\"{name}\"\nExecStart=a \\\n\
+                 After=consul.service\nWantedBy={name}"
+            )
+        };
+        assert_eq!(repointed(&unit("consul.service"), &["consul.service"]), unit(UNIT));
+    }
+}
