@@ -1,14 +1,15 @@
 //! `migrate`: the steps of a live migration from Consul.
 //!
 //! - `prepare` sets up a host, and `remove` has `cleanup` and `abort`.
+//! - `preflight` says what will not work, and checks that each loss is accepted.
 //! - `consul` finds the running agent, `units` writes units, and `record` keeps what was found.
 //! - `changes` shows and makes the changes to a host, and `redirect` has the nftables rules.
 //! - `interrupt` says what a signal has left behind.
 
-mod preflight;
 mod changes;
 mod consul;
 mod interrupt;
+mod preflight;
 mod prepare;
 mod record;
 mod redirect;
