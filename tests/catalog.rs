@@ -372,8 +372,11 @@ fn a_short_deregister_critical_service_after_is_extended() {
 #[test]
 fn a_check_of_the_type_session_follows_its_session() {
     let Some(lab) = lab!() else { return };
-    let one = lab.agent("one", "127.0.0.10").server().start();
-    let send = |path: &str, body: &str| ask(&one, "", "PUT", &format!("/v1/{path}"), body);
+    // The anonymous token sees no session.
+    let tokens = format!(r#"tokens {{ master = "{MANAGEMENT}", dns = "{MANAGEMENT}" }}"#);
+    let acl = format!(r#"-hcl=acl {{ enabled = true, default_policy = "deny", {tokens} }}"#);
+    let one = lab.agent("one", "127.0.0.10").server().arg(acl).start();
+    let send = |path: &str, body: &str| ask(&one, MANAGEMENT, "PUT", &format!("/v1/{path}"), body);
     let node = r#"{"Node": "far", "Address": "192.0.2.9", "Service": {"Service": "web"},
         "Check": {"Name": "alive", "Type": "session", "Definition": {"SessionName": "monitor"}}}"#;
     eventually("it is registered", SOON, || send("catalog/register", node).0 == 200);
@@ -391,7 +394,7 @@ fn a_check_of_the_type_session_follows_its_session() {
             200
         );
         finds(&one, false);
-        one.says("/v1/session/list", "[]", SOON);
+        one.says(&format!("/v1/session/list?token={MANAGEMENT}"), "[]", SOON);
     }
 }
 

@@ -27,7 +27,7 @@ use store::{
     client::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT},
     manage::ops::{Binary, ListExternal, Refusal, WriteExternal},
     state::{
-        Answer, Command, Found, Op, Outcome, Query, Refused, Session,
+        Command, Found, Op, Outcome, Refused, Session,
         external::{Change, GUARDS, PAGE_BYTES, Verdict},
     },
     versions::FORWARDING,
@@ -37,7 +37,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::{
     handle::AgentHandle,
     pool::node::RequestError,
-    servers::{ReadOptions, StoreError, followed_session},
+    servers::{StoreError, followed_session},
 };
 
 /// The kinds of records that the log owns, in the order in which they depend on each other.
@@ -432,16 +432,15 @@ async fn follow_sessions(
     handle: &AgentHandle,
     checks: &BTreeSet<RecordKey>,
 ) -> Result<Duration, WriteError> {
-    let (all, caller) = (Query::Sessions(None), &Caller::Anybody);
-    let (_, answer, _) = handle.store().query(caller, all, ReadOptions::default()).await?;
-    let Answer::Sessions(sessions) = answer else { return Err(StoreError::Unknown.into()) };
+    // A query would get only the sessions that the anonymous token may read.
+    let Some(sessions) = handle.store().own_sessions().await else { return Ok(Duration::ZERO) };
     for key in checks {
         if correction(&handle.view(), key, &sessions).is_some() {
             let decide = |view: &View| {
                 let writes = Vec::from_iter(correction(view, key, &sessions));
                 (Draft { writes, needs_order: true, ..Draft::default() }, ())
             };
-            write(handle, caller, &[], decide).await.map(drop)?;
+            write(handle, &Caller::Anybody, &[], decide).await.map(drop)?;
         }
     }
     Ok(PAUSE_PER_RECORD * u32::try_from(sessions.len() + checks.len()).unwrap_or(u32::MAX))

@@ -66,7 +66,7 @@ use store::{
     },
     replica::{Ack, Position},
     server::{Attempt, Call, Request, Response},
-    state::{Answer, Command, Entry, Key, Outcome, Query, SessionId, State},
+    state::{Answer, Command, Entry, Key, Outcome, Query, Session, SessionId, State},
 };
 use tokio::{
     sync::{mpsc, oneshot},
@@ -153,6 +153,8 @@ pub struct Store {
     raft_leader: Mutex<Option<(NodeId, u64)>>,
     /// Who waits for a copy of that server's replica.
     copy_request: Mutex<Option<oneshot::Sender<ReplicaCopy>>>,
+    /// Who waits for its sessions.
+    sessions_request: Mutex<Option<oneshot::Sender<Vec<Session>>>>,
     links: Links,
     detour: Mutex<Option<detour::Detour>>,
     /// The servers of all datacenters, if this agent is one of them.
@@ -194,6 +196,7 @@ impl Store {
             ack: Mutex::default(),
             raft_leader: Mutex::default(),
             copy_request: Mutex::default(),
+            sessions_request: Mutex::default(),
             logins: Logins::default(),
             host: enroll::OwnHost::default(),
             keeper: Mutex::default(),
@@ -214,6 +217,14 @@ impl Store {
         let (request, copy) = oneshot::channel();
         *self.copy_request.locked() = Some(request);
         copy.await.ok()
+    }
+
+    /// All sessions, from the server in this process. No ACL applies here either. `None`: that
+    /// server does not lead, or Consul has the sessions.
+    pub(crate) async fn own_sessions(&self) -> Option<Vec<Session>> {
+        let (request, sessions) = oneshot::channel();
+        *self.sessions_request.locked() = Some(request);
+        timeout(REQUEST_TIMEOUT, sessions).await.ok()?.ok()
     }
 
     /// Why this agent reaches no other one, or not the leader, if it knows.

@@ -27,6 +27,7 @@ use store::{
     manage::ops::BootstrapAcls,
     replica::{Autopilot, Image, Packet, Replica, Settings, TICK, Why},
     server::{Control, Event, Lead, Output, Request, Response, Server},
+    state::{Answer, Query},
 };
 use tokio::{
     sync::{mpsc, oneshot},
@@ -318,6 +319,7 @@ impl Driver {
         let replica = self.server.replica();
         *self.store.raft_leader.locked() = replica.and_then(|r| Some((r.leader()?, r.term())));
         self.answer_copy_request(&view);
+        self.answer_sessions_request();
         let is_skipped = self.server.replica().is_some_and(Replica::has_skipped_rebase);
         if !std::mem::replace(&mut self.has_skipped_rebase, is_skipped) && is_skipped {
             tracing::warn!(
@@ -354,6 +356,17 @@ impl Driver {
             let (cluster, last_index) = (replica.identity().log_id.cluster, replica.last().index);
             // Sending fails if nobody waits any more.
             let _ = to.send(ReplicaCopy { cluster, last_index, state });
+        }
+    }
+
+    fn answer_sessions_request(&self) {
+        let Some(to) = self.store.sessions_request.locked().take() else { return };
+        let state = self.server.replica().filter(|r| r.is_serving()).map(Replica::state);
+        if let Some(state) = state.filter(|state| !state.is_migrating())
+            && let Answer::Sessions(all) = state.answer(&Query::Sessions(None))
+        {
+            // Sending fails if nobody waits any more.
+            let _ = to.send(all);
         }
     }
 
