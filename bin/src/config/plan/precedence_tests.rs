@@ -56,6 +56,10 @@ fn only_a_section_makes_an_exception_from_verify_incoming() {
 fn a_section_does_not_hide_a_stricter_setting() {
     let off = "tls { internal_rpc { verify_server_hostname = false } }";
     assert!(plan(&[off, "verify_server_hostname = true"]).agent.tls.servers.verify_server_hostname);
+    let on = "tls { defaults { verify_server_hostname = true } }";
+    let Plan { agent, warnings, .. } = plan(&["verify_server_hostname = false", on]);
+    assert!(agent.tls.servers.verify_server_hostname && agent.tls.servers.verify_outgoing);
+    assert!(warnings[0].contains("verify_server_hostname has no effect"), "{warnings:?}");
     let tls = plan(&[r#"ca_file = "/wide", tls { https { ca_file = "", ca_path = "/own" } }"#]);
     assert_eq!(tls.agent.tls.https.ca_file, None);
     let client = plan(&[r#"ca_file = "/c", auto_encrypt { tls = true }"#]);

@@ -84,6 +84,19 @@ fn overlaps(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) {
             ));
         }
     }
+    // The old key belongs to `internal_rpc`, but makes no exception from the newer one for all.
+    let setting = "tls.internal_rpc.verify_server_hostname";
+    let is_wanted = s.tls.verify_server_hostname == Some(true);
+    if let Some(off) = given(setting).filter(|_| is_wanted && is_old(setting))
+        && !std::mem::replace(&mut agent.tls.servers.verify_server_hostname, true)
+    {
+        agent.tls.servers.verify_outgoing = true;
+        cx.warn(format!(
+            "{}: {} has no effect: tls.defaults.verify_server_hostname overrides it (to make an \
+             exception, set {setting} instead)",
+            off.place, off.name
+        ));
+    }
 }
 
 /// Lets the cluster issue certificates.
