@@ -424,8 +424,11 @@ pub(crate) async fn deregister(handle: &AgentHandle, call: &Call<'_>) -> Result<
     let r = read(handle, call)?;
     let decide = |view: &View, _: &mut Draft| {
         // As in Consul, the node's token may remove all that is on it, except in a transaction.
-        if call.who().check(Kind::Node, &r.node.name, Access::Write).is_err() {
-            permit_removal(call, view, &r)?;
+        // That comes second, so that `acl suggest` proposes the narrower permission.
+        if let Err(denied) = permit_removal(call, view, &r)
+            && !call.who().may(Kind::Node, &r.node.name, Access::Write)
+        {
+            return Err(denied.into());
         }
         let (writes, failed) = deletions(view, &r)?;
         Ok((writes, failed.map(|m| m.record.name.clone())))
