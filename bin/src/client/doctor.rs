@@ -218,10 +218,12 @@ fn last_run(journal: &str) -> Option<Finding> {
 /// [`ConfigError::without_values`] for an error of which only the text is left.
 fn without_values(why: &str) -> Option<String> {
     let place = Regex::new(r"[^\s(]+: line \d+, column \d+").ok()?;
-    let of_flag = Regex::new(r"(?i)((secret|token|password)\w*=)[^\s']+").ok()?;
+    // The value of such a key, the user of a URL, or a stray argument.
+    let of_flag = r"(?i)((secret|token|password)\w*=)[^\s']+|(://)[^\s/]+@|(arguments: ).+";
+    let of_flag = Regex::new(of_flag).ok()?;
     Some(match place.find(why) {
         Some(place) => format!("its configuration is not valid at {}", place.as_str()),
-        None => of_flag.replace_all(why, "$1...").into_owned(),
+        None => of_flag.replace_all(why, "$1$3$4...").into_owned(),
     })
 }
 
@@ -244,6 +246,8 @@ mod tests {
             ),
             ("==> /a.hcl: line 3, column 9: unknown key 'hush'", "at /a.hcl: line 3, column 9"),
             ("==> retry_join: 'provider=x secret_key=hush' is not", "secret_key=...' is not"),
+            ("==> retry_join: 'https://me:hush@a' is not", "'https://...a' is not"),
+            ("==> unexpected arguments: hush", "arguments: ..."),
         ] {
             let found = last_run(journal).map(|f| format!("{} {}", f.id, f.cause));
             let found = found.unwrap_or_default();

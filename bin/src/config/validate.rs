@@ -203,7 +203,8 @@ fn unreadable(plan: &Plan, has_any_name: bool) -> Vec<Warning> {
             path.display()
         ))
     };
-    closed.iter().map(warning).collect()
+    // What lies in root's home is a draft, and that directory must stay closed.
+    closed.iter().filter(|path| *path != Path::new("/root")).map(warning).collect()
 }
 
 /// The path, or the directory in which it would be created, if this user cannot write to it.

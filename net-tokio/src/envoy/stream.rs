@@ -8,7 +8,7 @@
 use std::{
     collections::BTreeMap,
     future::poll_fn,
-    sync::Arc,
+    sync::{Arc, LazyLock, Mutex},
     task::{Context, Poll},
     time::Duration,
 };
@@ -17,7 +17,9 @@ use quorate_agent::{
     handle::AgentHandle,
     proxy_config::{self as feed, News, ProxyConfigError, Wanted},
 };
+use quorate_base::limit::LogLimit;
 use quorate_catalog::doctor::migration::{OLD_ENVOY, notice};
+use quorate_host::sync::Lock as _;
 use quorate_proxy::plan::{Destination, Endpoints, Problem, Setup};
 use store::access::Caller;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -132,12 +134,18 @@ pub(super) async fn serve(
 
 /// Tells both the operator and Envoy why it gets nothing. Envoy asks again within 30 seconds.
 fn refuse_old(handle: &AgentHandle, id: &str, Version { major, minor }: Version) -> StreamEnd {
+    static LOG: LazyLock<Mutex<LogLimit>> = LazyLock::new(Mutex::default);
     // Nobody has checked the token of this client, so only a registered proxy is a finding.
     if handle.local().registry().services().contains_key(id) {
         handle.history().notices.add(notice(OLD_ENVOY, id));
     }
-    let id = shown(id);
-    tracing::warn!(service_id = %id, "envoy refused: {id} has version {major}.{minor} ({TOO_OLD})");
+    if LOG.locked().admits() {
+        let id = shown(id);
+        tracing::warn!(
+            service_id = %id,
+            "envoy refused: {id} has version {major}.{minor} ({TOO_OLD})"
+        );
+    }
     StreamEnd::Refused(FAILED_PRECONDITION, TOO_OLD)
 }
 

@@ -6,7 +6,7 @@ use std::{
     sync::atomic::AtomicBool,
 };
 
-use hyper::body::Bytes;
+use hyper::{HeaderMap, body::Bytes};
 use quorate_agent::handle::AgentHandle;
 use quorate_host::thread;
 use serde_json::{Value, json};
@@ -223,6 +223,7 @@ pub(crate) async fn differences_of_hosts(
         body: &[],
         upload: None,
         accepted: "",
+        headers: &HeaderMap::new(),
         caller,
         permit: &Permit::check(Permission::Filtered, handle, caller, "").await?,
         past: handle.history(),
