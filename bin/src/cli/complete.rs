@@ -150,7 +150,7 @@ mod tests {
     fn commands_and_flags_are_completed() {
         assert_eq!(words("mem"), ["members"]);
         assert_eq!(words("k"), ["keygen", "keyring", "kv"]);
-        assert_eq!(words("kv "), ["delete", "export", "get", "import", "put"]);
+        assert_eq!(words("kv "), ["delete", "export", "get", "import", "put", "revert"]);
         assert_eq!(words("operator raft r"), ["recover", "remove-peer"]);
         assert_eq!(words("agent -dev -config-d"), ["-config-dir"]);
         assert_eq!(words("agent --config-d"), ["--config-dir"]);
