@@ -75,6 +75,24 @@ fn a_snapshot_without_tokens_leaves_the_bootstrap_to_nobody_else() {
 }
 
 #[test]
+fn a_restore_makes_a_snapshot_due() {
+    let Some(lab) = lab!() else { return };
+    let spec = lab.agent("s1", "127.0.0.11").server().arg("-hcl=snapshots {}");
+    let (server, dir) = (spec.start(), spec.data().join("snapshots"));
+    server.line("snapshot saved and verified", SOON);
+    let (empty, backup) = (files(&dir), lab.path("backup.snap").display().to_string());
+    let addr = format!("-http-addr={}", server.http());
+    assert_eq!(quorate(&["kv", "put", &addr, "k", "saved"]).code, Some(0));
+    for verb in ["save", "restore"] {
+        assert_eq!(server.run(&["snapshot", verb, &backup]).code, Some(0));
+    }
+    eventually("another one comes", SOON, || files(&dir).len() == 2);
+    let new = files(&dir).into_iter().find(|file| !empty.contains(file)).unwrap();
+    let read = quorate(&["kv", "get", &format!("-snapshot={}", new.display()), "k"]);
+    assert_eq!(read.stdout.trim(), "saved");
+}
+
+#[test]
 fn a_client_drops_the_tokens_of_a_lost_log_when_it_takes_a_new_one() {
     let Some(lab) = lab!() else { return };
     let spec = lab.agent("s1", "127.0.0.11").server().arg(ACLS);

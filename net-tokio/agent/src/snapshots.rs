@@ -24,7 +24,7 @@ use store::{
     archive::{ArchiveError, Extras},
     state::{Servers, State},
 };
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{handle::AgentHandle, servers::ReplicaCopy, services::run_program};
 use directory::Series;
@@ -40,6 +40,8 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(60);
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The command may run for an interval, but at least for this long.
 const MIN_COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time from a restore to its snapshot. External nodes and the first server's tokens follow it.
+const RESTORE_DELAY: Duration = Duration::from_secs(3);
 /// For this long, a new server need not copy its snapshots elsewhere.
 const SETUP_TIME: Duration = Duration::from_hours(24);
 
@@ -107,15 +109,22 @@ pub async fn run(handle: AgentHandle, config: SnapshotConfig, dir: PathBuf) {
     let stats = &handle.store().stats;
     stats.update_snapshots(|_| {});
     let backoff = config.interval.min(RETRY_BACKOFF);
-    let mut schedule =
-        Schedule { handle: &handle, config, dir, cluster: None, due: None, pending: None };
+    let mut schedule = Schedule {
+        handle: &handle,
+        config,
+        dir,
+        cluster: None,
+        due: None,
+        index: 0,
+        pending: None,
+    };
     let mut _held;
     loop {
         let result = schedule.advance().await;
         let notice = result.as_ref().err().and_then(SnapshotError::notice);
         _held = notice.map(|notice| handle.history().notices.hold(notice));
         match result {
-            Ok(due) => sleep_until(due).await,
+            Ok(due) => schedule.wait(due).await,
             Err(error) => {
                 tracing::error!(%error, "scheduled snapshot failed: {error}");
                 stats.update_snapshots(|s| s.failures += 1);
@@ -159,6 +168,8 @@ struct Schedule<'a> {
     cluster: Option<(ClusterId, u32, Servers)>,
     /// When to save the next one. `None`: the directory was not read yet.
     due: Option<Instant>,
+    /// The Raft index of the newest snapshot.
+    index: u64,
     /// The newest snapshot and its time since 1970, until the command has succeeded for it.
     pending: Option<(PathBuf, Duration)>,
 }
@@ -182,11 +193,22 @@ impl Schedule<'_> {
         Ok(due)
     }
 
+    /// Waits until the next one is due. A restore brings that forward: no snapshot has its data.
+    async fn wait(&mut self, due: Instant) {
+        let (mut restored, saved) = (self.handle.store().stats.restored.subscribe(), self.index);
+        if timeout_at(due, restored.wait_for(|index| *index > saved)).await.is_ok() {
+            sleep(RESTORE_DELAY.min(due.saturating_duration_since(Instant::now()))).await;
+            self.due = Some(Instant::now());
+        }
+    }
+
     /// Continues the schedule of an earlier run, so that restarts push no snapshot out. That run
     /// may have ended before the command did, so the command gets the newest file again.
     async fn resume(&mut self) -> Result<Instant, SnapshotError> {
         let (series, ..) = self.copy().await?;
         self.pending = spawn_blocking(move || series.newest()).await??;
+        let name = self.pending.as_ref().and_then(|(file, _)| SnapshotName::parse(file));
+        self.index = name.map_or(0, |name| name.index);
         let age = self.pending.as_ref().and_then(|(_, at)| clock::since_epoch().checked_sub(*at));
         let wait = age.map_or(Duration::ZERO, |age| self.config.interval.saturating_sub(age));
         Ok(Instant::now() + wait)
@@ -238,7 +260,7 @@ impl Schedule<'_> {
         let file = saving.await??;
         let path = file.display();
         tracing::info!(%path, %index, "snapshot saved and verified: {path} index={index}");
-        self.pending = Some((file, time));
+        (self.index, self.pending) = (index, Some((file, time)));
         Ok(began + self.config.interval)
     }
 

@@ -168,6 +168,12 @@ impl State {
         &self.named
     }
 
+    /// The index of the last restore that this process has applied. 0: none.
+    #[doc(hidden)]
+    pub const fn restored(&self) -> u64 {
+        self.named.restored
+    }
+
     /// What has become of a part of a snapshot: its offset, its length, and whether it is the last
     /// one. An agent has first sent it when it knew this index.
     pub fn find_part(&self, part: (u64, u64, bool), known: u64) -> WriteStatus {

@@ -13,7 +13,7 @@ use std::{
 
 use quorate_host::{fs, sync::Lock as _};
 use store::replica::{Progress, Replica, Role, TICK};
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 
 /// Time after which a value no longer counts for the quantiles.
 const SAMPLE_TTL: Duration = Duration::from_secs(60);
@@ -97,6 +97,8 @@ pub struct StoreStats {
     progress: Mutex<Option<Progress>>,
     /// `None`: no snapshots are scheduled.
     snapshots: Mutex<Option<SnapshotStats>>,
+    /// The Raft index of the last restore. The copies of a live migration do not count.
+    pub(crate) restored: watch::Sender<u64>,
     /// While Consul has the data: whether its servers are healthy, and how many may fail.
     consul: Mutex<Option<(bool, u64)>>,
 }
@@ -133,6 +135,8 @@ impl StoreStats {
             ("consul.server.isLeader", "whether this server leads", Value::Gauge(leads.into())),
         ];
         let Some(replica) = replica else { return };
+        let restored = if replica.state().is_migrating() { 0 } else { replica.state().restored() };
+        self.restored.send_if_modified(|last| std::mem::replace(last, restored) != restored);
         let mut gauge = |name, help, value| now.gauges.push((name, help, Value::Gauge(value)));
         gauge("quorate.store_behind", "entries that this server still needs", replica.behind());
         gauge("quorate.store_term", "number of the latest election", replica.term());
