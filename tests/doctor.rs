@@ -191,6 +191,18 @@ fn the_web_ui_shows_the_findings() {
     assert_eq!(browser.value("document.body.innerText.includes('are healthy')"), false);
 }
 
+#[test]
+#[ignore = "needs namespaces and Chromium"]
+fn the_web_ui_shows_reminders() {
+    let Some(lab) = lab!(private) else { return };
+    run("ip", &["address", "add", "10.9.0.1/32", "dev", "lo"]);
+    let agent = lab.agent("one", "10.9.0.1").server().arg("-hcl=snapshots {}").arg("-ui").start();
+    prints(&agent, &["doctor"], "reminder snapshots-not-copied");
+    let mut browser = Browser::start();
+    browser.open(&format!("http://{}/ui/#/", agent.http()));
+    browser.shows(&["Reminders", "snapshots-not-copied"]);
+}
+
 fn run(program: &str, args: &[&str]) {
     assert!(std::process::Command::new(program).args(args).status().unwrap().success());
 }

@@ -69,6 +69,17 @@ await scenario(setup, {
     assert.deepEqual(content({ ...rest, Policies: before.Policies }), content(before));
   },
 
+  async 'a token for metrics gets a policy only after a warning'(tab, one) {
+    const { AccessorID: id } = await one.api('PUT', 'acl/token',
+      { TemplatedPolicies: [{ TemplateName: 'builtin/metrics' }] });
+    await tab.open(one, `tokens/${id}/edit`);
+    await tab.shows('works only if it has nothing else');
+    await tab.click('audit');
+    await tab.click('Save');
+    await tab.shows('Saved the token');
+    assert.match(tab.question, /Prometheus gets no metrics/);
+  },
+
   async 'a legacy token, whose rules an update deletes, has no form'(tab, one) {
     await one.api('PUT', 'acl/create', { Name: 'old', Rules: 'key "" { policy = "read" }' });
     const { AccessorID: id } = (await one.api('GET', 'acl/tokens')).find(t => t.Legacy);

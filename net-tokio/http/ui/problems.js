@@ -72,14 +72,16 @@ let examined;
 
 export const followFindings = (_, renderSoon) => {
   examined = undefined;
-  const show = (all, gap) => {
-    examined = { all, gap };
+  const show = (all, gap, reminders = []) => {
+    examined = { all, gap, reminders };
     renderSoon();
   };
-  return poll(get => get('/v1/quorate/doctor?cached'), ({ data: { Findings: all } }) => {
+  return poll(get => get('/v1/quorate/doctor?cached'), ({ data }) => {
+    const { Findings: all, Reminders: reminders } = data;
     const denied = all.find(f => f.ID === 'permission-denied');
     // Health checks have rows of their own.
-    show(all.filter(f => f !== denied && f.ID !== 'check-failing'), denied && `${denied.Fix}.`);
+    show(all.filter(f => f !== denied && f.ID !== 'check-failing'), denied && `${denied.Fix}.`,
+      reminders);
   }, error => show([], error.status === 403 ? 'this needs an operator’s ACL token.' : describe(error)));
 };
 
@@ -95,6 +97,11 @@ const findings = severity => examined?.all.filter(f => f.Severity === severity) 
 export const adviceCard = () => findings('advice').length > 0 &&
   h('section', { class: 'card', 'data-key': 'advice' }, h('h2', {}, 'Advice'),
     list('advice', findings('advice'), findingRow, '', ROWS));
+
+// Advice that counts only after the first day of the cluster.
+export const remindersCard = () => examined?.reminders.length > 0 &&
+  h('section', { class: 'card', 'data-key': 'reminders' }, h('h2', {}, 'Reminders'),
+    list('reminders', examined.reminders, findingRow, '', ROWS));
 
 export const problems = ({ data: all, error }) => {
   const known = [...all?.filter(p => !isHidden(p)) ?? [], ...findings('fault')];

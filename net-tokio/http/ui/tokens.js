@@ -34,6 +34,8 @@ const PATH = '/v1/acl/token';
 const HOSTS_NOTE = '“quorate init” and “join” create these tokens, and a host stops working ' +
   'without its own. To replace them, run “quorate join -rotate” on the host. To revoke them, run ' +
   '“quorate force-leave -evict NODE”.';
+const METRICS_NOTE = 'A token with builtin/metrics works only if it has nothing else. With a ' +
+  'policy, a role or an identity, Prometheus gets no metrics from any agent.';
 // An update would delete its rules.
 const LEGACY_NOTE = 'This legacy token has rules of its own. Replace them with policies first: ' +
   '“quorate acl token update -upgrade-legacy”.';
@@ -75,6 +77,13 @@ const nameOf = t =>
 /** @param {Token} t */
 const isOwn = t => t.AccessorID === ownToken?.AccessorID;
 
+/** @param {Grants} g */
+const readsMetrics = g => g.TemplatedPolicies?.some(t => t.TemplateName === 'builtin/metrics');
+
+/** @param {Grants} g */
+const hasGrants = g =>
+  [g.Policies, g.Roles, g.ServiceIdentities, g.NodeIdentities].some(all => all?.length);
+
 /** @param {Token} t */
 const traits = t => [
   t.AuthMethod ? `auth method ${t.AuthMethod}` : '',
@@ -111,6 +120,7 @@ const secret = t => h('section',
 /** @type {(data: Data | undefined, t?: Partial<Token>) => unknown[]} */
 const fields = (data, t = {}) => [
   field('description', 'Description', { value: t.Description }),
+  readsMetrics(t) && h('p', { class: 'warning', 'data-key': 'metrics' }, METRICS_NOTE),
   linkChoices('Policies', data?.policies ?? [], t.Policies),
   linkChoices('Roles', data?.roles ?? [], t.Roles),
   identityFields(t),
@@ -127,8 +137,11 @@ const kind = {
     Description: textIn(form, 'description'), Roles: linksIn(form, 'Roles'), ...grantsIn(form, old),
   }),
   facts: t => ({ Description: t.Description, ...grantFacts(t) }),
-  approves: (_, t) => !isOwn(t) ||
-    confirm('You are logged in with this token, and may lose access. Save it anyway?'),
+  approves: (form, t) => {
+    const stopsMetrics = readsMetrics(t) && hasGrants(kind.values(form, t));
+    return (!stopsMetrics || confirm(`${METRICS_NOTE} Save it anyway?`)) && (!isOwn(t) ||
+      confirm('You are logged in with this token, and may lose access. Save it anyway?'));
+  },
 };
 
 /** @type {(id: string, page: TokensPage) => View} */

@@ -9,7 +9,7 @@ import { result } from './forms.js';
 import {
   badge, bar, checkRow, dot, heading, instanceRow, link, linkTo, list, matcher, none, reasons, tags,
 } from './parts.js';
-import { adviceCard, problems } from './problems.js';
+import { adviceCard, problems, remindersCard } from './problems.js';
 import { sessions } from './sessions.js';
 import { store } from './store.js';
 import { chart } from './timeline.js';
@@ -111,6 +111,7 @@ export const overview = (_, page) => ['Overview', [
     h('section', { class: 'card' }, h('h2', {}, 'Latest changes'), changes('latest'),
       h('p', {}, link('#/events', 'All changes and events')))),
   adviceCard(),
+  remindersCard(),
 ]];
 
 // An instance with links to its service and node.
