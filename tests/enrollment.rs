@@ -242,7 +242,10 @@ fn the_first_server_returns_after_a_rotation_and_after_the_loss_of_its_data() {
 
     fs::remove_dir_all(s1.dir.join("data")).unwrap();
     s1.fails("init", "this host has lost its data directory");
+    let token = || fs::read_to_string(s1.file("cluster/host-token")).unwrap();
+    let before = token();
     s1.ok(&s2.invite("-server"));
+    assert_eq!(token(), before);
     let first = s1.start();
     first.line("bootstrap_expect has no effect", SOON);
     assert_eq!(s1.ok("kv get a"), "1");

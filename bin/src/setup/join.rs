@@ -6,7 +6,8 @@ use net_tokio::{
     base::{input::read_limited, persist::peek_state, text::decode},
     certificates::tls::{ISSUED, pem},
     enrollment::{
-        Contact, EnrollError, Grant, Installation, Invitation, MistypedInvitation, Rejection,
+        Admission, Contact, EnrollError, Grant, Installation, Invitation, MistypedInvitation,
+        Rejection,
     },
     start::AgentConfig,
 };
@@ -56,9 +57,12 @@ pub(super) async fn run(p: &Parsed) -> Result {
         if is_unset && site.plan().is_err() {
             site.set("advertise_addr", &contact.local.to_canonical().to_string())?;
         }
-        let node = enroll(&mut site, &invitation, &contact).await?;
+        let (node, replaces) = enroll(&mut site, &invitation, &contact).await?;
         let settings = site.dir.join(SETTINGS);
         print(&format!("Enrolled {node} as a {role}.\n  Settings:  {}\n", settings.display()));
+        if replaces {
+            warn_of_replacement(&node);
+        }
     }
     site.share()?;
     let pending = site.dir.join(RESTART_PENDING);
@@ -74,6 +78,14 @@ pub(super) async fn run(p: &Parsed) -> Result {
         Some(service) => service.finish().await,
         None => Ok(()),
     }
+}
+
+fn warn_of_replacement(node: &str) {
+    print(&format!(
+        "Warning: this host has replaced another one named {node}, whose tokens are revoked now. \
+         If that one is still needed, run 'quorate join' there with a new invitation, after you \
+         have stopped this one.\n"
+    ));
 }
 
 /// The invitation in the arguments, in the file `@FILE`, or on standard input.
@@ -92,8 +104,13 @@ fn read_invitation(p: &Parsed) -> Result<Invitation> {
     Ok(decode(&bytes.map_err(file_error(path))?).map_err(|_| MistypedInvitation)?.parse()?)
 }
 
-/// Redeems an invitation, and writes the files. Returns the node name.
-async fn enroll(site: &mut Site, invitation: &Invitation, contact: &Contact) -> Result<String> {
+/// Redeems an invitation, and writes the files. Returns the node name, and whether it has taken
+/// that from another host.
+async fn enroll(
+    site: &mut Site,
+    invitation: &Invitation,
+    contact: &Contact,
+) -> Result<(String, bool)> {
     site.set("datacenter", &contact.info.datacenter)?;
     let agent = site.plan()?.agent;
     if agent.domain != contact.info.domain {
@@ -108,7 +125,8 @@ async fn enroll(site: &mut Site, invitation: &Invitation, contact: &Contact) -> 
         invitation: Some(invitation.secret()),
         is_returning: false,
     };
-    let grant = contact.enroll(&host).await.inspect_err(|e| {
+    let answer = contact.request(&contact.info.cas, &host, None).await;
+    let Admission { grant, replaces } = answer.map_err(EnrollError::from).inspect_err(|e| {
         if !matches!(e, EnrollError::Unfinished(..)) {
             site.clean_up();
         }
@@ -127,7 +145,7 @@ async fn enroll(site: &mut Site, invitation: &Invitation, contact: &Contact) -> 
         ca: grant.ca.as_deref(),
         management: None,
     });
-    site.write(SETTINGS, &settings).map(|()| host.node)
+    site.write(SETTINGS, &settings).map(|()| (host.node, replaces))
 }
 
 /// The gossip and server addresses for the configuration. Host names in an invitation outlast the
@@ -210,7 +228,7 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
     if !rotates && !fs::exists(&pending) {
         // The old secrets go only to servers of the CAs that this host has trusted before.
         match contact.request(&trusted, &old, Some(&installation)).await {
-            Ok(grant) => {
+            Ok(Admission { grant, .. }) => {
                 site.write(HOST_TOKEN, &format!("{}\n", old.token))?;
                 let _ = fs::remove_guarded(&site.data_dir().join(REMOVED));
                 return follow_servers(site, (invitation, &contact), &grant);
@@ -278,7 +296,7 @@ async fn renew(
         invitation: Some(invitation.secret()),
         ..old.clone()
     };
-    let grant =
+    let Admission { grant, replaces } =
         contact.request(&contact.info.cas, &new, Some(installation)).await.map_err(|e| {
             match e {
                 Rejection::Other(EnrollError::Unfinished(..)) => {}
@@ -293,6 +311,9 @@ async fn renew(
                 e => rejected(site, e),
             }
         })?;
+    if replaces {
+        warn_of_replacement(&new.node);
+    }
     follow_servers(site, (invitation, contact), &grant)?;
     site.write(RESTART_PENDING, "")?;
     let mut settings = settings.replace(&quoted(&old.token), &quoted(&new.token));

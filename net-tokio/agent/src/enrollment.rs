@@ -20,6 +20,7 @@ use quorate_catalog::{
         HOST_TOKEN,
         report::{Notice, NoticeKind},
     },
+    lead,
     view::View,
 };
 use quorate_certificates::tls::Certificates;
@@ -35,10 +36,13 @@ use store::{
 use tokio::{sync::watch, time::sleep};
 
 use crate::{
-    handle::AgentHandle, pool::node::NodeHandle, rpc::keys::Keys, servers::access::AccessConfig,
+    handle::AgentHandle,
+    pool::node::NodeHandle,
+    rpc::{enroll::Candidate, keys::Keys},
+    servers::access::AccessConfig,
 };
 pub use crate::{
-    rpc::enroll::{ClusterInfo, Grant, Installation},
+    rpc::enroll::{Admission, ClusterInfo, Grant, Installation},
     servers::enroll::Standing,
 };
 pub use client::{Contact, EnrollError, Rejection};
@@ -155,7 +159,8 @@ async fn enroll_self(handle: AgentHandle, mut host: HostRequest, management: Str
 }
 
 /// Asks the servers whenever the agent lacks a leader or its token, or gets packets that it cannot
-/// decrypt. It may have missed a rotation of the gossip key.
+/// decrypt. It may have missed a rotation of the gossip key. Only a client without a leader
+/// listens to the servers of another Raft cluster.
 async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<String>) {
     let Some(tls) = handle.store().keys().tls() else { return };
     let name = tls.server_name(handle.info.label.as_str());
@@ -190,11 +195,13 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         let known = view.servers().filter_map(View::server_addr).take(16).map(|a| a.to_string());
         let mut servers = configured.clone();
         servers.extend(known.filter(|addr| !configured.contains(addr)));
+        let cluster = lead::cluster(&view);
         drop(view);
-        let answer = client::request_grant((&tls.certificates, &name), &servers, &host, None).await;
+        let candidate = Candidate { host: host.clone(), installation: None, cluster };
+        let answer = client::request_grant((&tls.certificates, &name), &servers, candidate).await;
         let is_removed = matches!(answer, Err(Rejection::Removed(_)));
         match answer.map_err(EnrollError::from) {
-            Ok(grant) => {
+            Ok(Admission { grant, .. }) => {
                 set_standing(Standing::Enrolled);
                 if adopt_keys(&handle, &grant).await || handle.view().lead().is_none() {
                     rejoin(&handle, &grant).await;

@@ -383,7 +383,10 @@ impl Store {
                             return Some(Response::Denied(why));
                         }
                     }
-                    response => return Some(response),
+                    response => {
+                        enroll::log_replacement(&asked, &response);
+                        return Some(response);
+                    }
                 }
             }
             Some(Response::Busy)

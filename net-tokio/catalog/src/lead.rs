@@ -2,7 +2,7 @@
 //! without asking a server.
 
 use quorate_core::{
-    NodeId, QuorumVoter, TooLong,
+    ClusterId, NodeId, QuorumVoter, TooLong,
     catalog::{Body, RecordKey, RecordKind},
 };
 use store::{
@@ -49,6 +49,17 @@ pub fn members(view: &View) -> Members {
         all: all.map(|m| (m.record.id, member(m))).collect(),
         leads: leads.clone(),
     }
+}
+
+/// The Raft cluster of a server's data, or that of the leader which a client follows.
+#[doc(hidden)]
+pub fn cluster(view: &View) -> Option<ClusterId> {
+    if view.local()?.record.role.is_server() {
+        return view.bootstrap().quorum.as_ref().map(|quorum| quorum.cluster);
+    }
+    // A client learns the quorum of new servers up to a minute after their leader.
+    let any = || view.leads().iter().find(|(id, lead)| lead.is_serving && view.is_alive(**id));
+    view.lead().map(|(_, lead)| lead).or_else(|| any().map(|(_, lead)| lead))?.cluster
 }
 
 /// Why no leader can be elected, or `None` if it is only a matter of time.

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     access::{
-        Access, Whole, initial,
+        Access, Kind, Whole, initial,
         records::{Grants, MANAGEMENT, Policy, Token, hash, is_uuid},
         revocations::Reason,
     },
@@ -63,6 +63,22 @@ impl EnrolledHost {
     }
 }
 
+fn with_sidecars(services: &[String]) -> impl Iterator<Item = String> {
+    services.iter().flat_map(|name| [name.clone(), format!("{name}-sidecar-proxy")])
+}
+
+/// Whether a host may write a service that a limited invitation does not allow. Autoscaling groups
+/// reuse each other's names, so their hosts are exempt among themselves.
+fn outranks(cx: &PlanContext<'_>, host: &EnrolledHost, terms: &InvitationTerms) -> bool {
+    if terms.services.is_empty() || terms.is_server || host.is_ephemeral && terms.uses.is_none() {
+        return false;
+    }
+    let is_allowed =
+        |name: &String| with_sidecars(&terms.services).any(|own| own.eq_ignore_ascii_case(name));
+    let rules = cx.acls.rules_of(&host.accessor);
+    rules.is_some_and(|rules| !rules.writable(Kind::Service).iter().all(is_allowed))
+}
+
 /// A host reads the catalog for DNS and its proxy, and writes what is its own.
 fn rules(node: &str, services: &[String]) -> String {
     let all_services = if services.is_empty() { "write" } else { "read" };
@@ -71,7 +87,7 @@ fn rules(node: &str, services: &[String]) -> String {
          service_prefix \"\" {{ policy = \"{all_services}\" }}\n"
     );
     let own = ["agent", "node", "session"].map(|kind| (kind, node.to_owned()));
-    let named = services.iter().flat_map(|name| [name.clone(), format!("{name}-sidecar-proxy")]);
+    let named = with_sidecars(services);
     for (kind, name) in own.into_iter().chain(named.map(|name| ("service", name))) {
         let _ = writeln!(rules, "{kind} {name:?} {{ policy = \"write\" }}");
     }
@@ -111,13 +127,20 @@ fn admit(
     let is_itself = is_same || is_member && terms.is_server;
     let is_starting = |token: &Token| token.created.abs_diff(cx.now) < STARTUP_MS;
     let why = if is_alive == Some(true) && !wanted.is_returning {
-        "a live member; choose another one with -node".to_owned()
+        "a live member; choose another one with -node, or repeat this in some seconds if that \
+         agent has just stopped"
+            .to_owned()
     } else if is_alive == Some(true) && holder.is_some() && !is_itself {
         "another host now; to take it back, stop the agents with that name, and repeat".to_owned()
     } else if is_alive.is_none() && holder.as_ref().is_some_and(is_starting) && !is_same {
         "a host that has just enrolled; choose another one with -node".to_owned()
     } else if old.management.is_some() && !terms.is_server {
         format!("a server; choose another one with -node, or 'quorate force-leave -evict {node}'")
+    } else if !is_same && outranks(cx, old, &terms) {
+        format!(
+            "a host that may announce other services than this invitation allows; choose another \
+             one with -node, or 'quorate force-leave -evict {node}'"
+        )
     } else {
         return Ok((terms, Some(op)));
     };
@@ -141,7 +164,8 @@ fn accessor(
     }
 }
 
-/// Enrolls a host. It replaces one with the same name that is no longer alive.
+/// Enrolls a host. It replaces one with the same name that is no longer alive, and then answers
+/// `false`.
 pub(super) fn enroll(
     cx: &PlanContext<'_>,
     request: &Manage,
@@ -183,6 +207,7 @@ pub(super) fn enroll(
         accessor: accessor(cx, &wanted.token, &[&old.accessor], request.id(0))?,
         management: management.transpose()?,
         node_id: old.node_id.clone().filter(|_| is_same),
+        cluster: old.cluster.clone().filter(|_| is_same),
     };
     let mut ops = credentials(cx, &wanted, &host, &terms.services);
     ops.push(cx.put(KIND, &host.node, &host));
@@ -192,7 +217,8 @@ pub(super) fn enroll(
         if is_same && old.management.is_some() { Reason::Renewed } else { Reason::Removed };
     let ended = old.tokens().filter(|id| entry.is_some() && host.tokens().all(|kept| kept != *id));
     replaced.extend(ended.flat_map(|id| old.revoke(cx, id, reason)));
-    commit(ops.into_iter().chain(replaced).chain(used).collect())
+    let replaces = entry.is_some() && !is_same && host.accessor != old.accessor;
+    Ok(Step::Done(ops.into_iter().chain(replaced).chain(used).collect(), !replaces))
 }
 
 /// What writes the tokens and the policy of a host.
@@ -235,6 +261,9 @@ fn token(cx: &PlanContext<'_>, node: &str, (accessor, secret): (&str, &str), pol
 pub struct ServerReport {
     /// Its node ID.
     pub node_id: String,
+    /// The Raft cluster of its data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
     /// The [`proof_of`] the agent CA with its private key. A leaked host token is not enough.
     pub ca: String,
     /// The secret in its `acl.tokens.initial_management`.
@@ -256,6 +285,8 @@ pub(super) fn confirm_server(
     };
     let (before, mut ops) =
         ((host.node_id.replace(report.node_id), host.management.clone()), Vec::new());
+    let has_moved = report.cluster.is_some() && report.cluster != host.cluster;
+    host.cluster = report.cluster.or(host.cluster);
     if let Some(secret) = report.initial.filter(|s| cx.acls.revoked().reason(s).is_none()) {
         let mut id = cx.acls.accessor(&secret).map(str::to_owned);
         if let Some(used) = initial::record_use(cx.state, &secret).filter(|_| id.is_none()) {
@@ -268,7 +299,7 @@ pub(super) fn confirm_server(
             host.management = free.or(host.management);
         }
     }
-    if (&before.0, &before.1) != (&host.node_id, &host.management) {
+    if has_moved || (&before.0, &before.1) != (&host.node_id, &host.management) {
         ops.push(cx.put(KIND, &host.node, &host));
     }
     commit(ops)

@@ -35,6 +35,9 @@ pub struct EnrolledHost {
     /// The node ID of a server, once it has reported it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) node_id: Option<String>,
+    /// The Raft cluster that it has reported with it. `init -restore` begins another one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) cluster: Option<String>,
 }
 
 impl EnrolledHost {
@@ -157,6 +160,9 @@ pub struct HostSummary {
     /// The node ID with which a server votes.
     #[serde(rename = "NodeID")]
     pub node_id: Option<String>,
+    /// The Raft cluster whose data a server has.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
     /// Whether it is a server.
     pub server: bool,
     /// Whether it is forgotten once the gossip pool has reaped it.
@@ -198,6 +204,7 @@ pub(super) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummar
             id: host.accessor,
             node: host.node,
             node_id: host.node_id,
+            cluster: host.cluster,
             services,
         }
     };

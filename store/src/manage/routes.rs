@@ -415,6 +415,18 @@ impl SignLeaf {
     }
 }
 
+impl EnrollHost {
+    /// The name of the host that such a request has replaced, if it has got this answer. That is
+    /// `false` then. Version 0.5.0 always answers `true`.
+    pub fn replaced(request: &Manage, answer: &Managed) -> Option<String> {
+        if !Self::ROUTE.is_for(request) || answer.clone().decode::<Self>() != Ok(false) {
+            return None;
+        }
+        let (host, _): (HostRequest, Option<bool>) = serde_json::from_slice(&request.body).ok()?;
+        Some(host.node)
+    }
+}
+
 impl CreateInvitation {
     /// For the invitation with this secret.
     pub fn new(secret: &str, terms: InvitationTerms) -> Self {

@@ -13,8 +13,8 @@ use tokio::time::timeout;
 
 use super::token::Invitation;
 use crate::rpc::enroll::{
-    Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant, Installation, Introduction,
-    receive, send,
+    Admission, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant, Installation,
+    Introduction, receive, send,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -112,15 +112,13 @@ async fn call(
 pub(super) async fn request_grant(
     trusted: (&Certificates, &str),
     servers: &[String],
-    host: &HostRequest,
-    installation: Option<&Installation>,
-) -> Result<Grant, Rejection> {
-    let candidate = Candidate { host: host.clone(), installation: installation.cloned() };
+    candidate: Candidate,
+) -> Result<Admission, Rejection> {
     let (request, mut worst) = (EnrollRequest::Enroll(Box::new(candidate)), None);
     for server in servers {
         let unfinished = |why| EnrollError::Unfinished(server.clone(), why);
         let e = match call(trusted, server, &request).await.map(|(r, _)| r) {
-            Ok(EnrollResponse::Granted(grant)) if !grant.keys.is_empty() => return Ok(grant),
+            Ok(EnrollResponse::Granted(given)) if !given.grant.keys.is_empty() => return Ok(given),
             // These come from the leader, so other servers would say the same.
             Ok(EnrollResponse::Failed(410, why)) => return Err(Rejection::Removed(why)),
             Ok(EnrollResponse::Failed(412, why)) => return Err(Rejection::Unfit(why)),
@@ -202,7 +200,7 @@ impl Contact {
     /// # Errors
     /// No server has granted it.
     pub async fn enroll(&self, host: &HostRequest) -> Result<Grant, EnrollError> {
-        Ok(self.request(&self.info.cas, host, None).await?)
+        Ok(self.request(&self.info.cas, host, None).await?.grant)
     }
 
     /// The same, only at servers with a certificate from `cas`.
@@ -212,7 +210,7 @@ impl Contact {
         cas: &str,
         host: &HostRequest,
         installation: Option<&Installation>,
-    ) -> Result<Grant, Rejection> {
+    ) -> Result<Admission, Rejection> {
         let ClusterInfo { datacenter, domain, .. } = &self.info;
         let trusted = Certificates::new(TlsSettings {
             ca_text: Some(cas.to_owned()),
@@ -222,6 +220,8 @@ impl Contact {
         });
         let trusted = trusted.map_err(|e| Rejection::Other(EnrollError::Refused(e.to_string())))?;
         let name = format!("server.{datacenter}.{domain}");
-        request_grant((&trusted, &name), &self.servers, host, installation).await
+        let (host, installation) = (host.clone(), installation.cloned());
+        let candidate = Candidate { host, installation, cluster: None };
+        request_grant((&trusted, &name), &self.servers, candidate).await
     }
 }

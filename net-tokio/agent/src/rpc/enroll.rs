@@ -33,6 +33,9 @@ pub(crate) struct Candidate {
     pub(crate) host: HostRequest,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) installation: Option<Installation>,
+    /// A running agent asks only the servers of this Raft cluster. Version 0.5.0 ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) cluster: Option<ClusterId>,
 }
 
 /// What `join` finds on a host that is set up.
@@ -53,7 +56,7 @@ store::shows!(Installation { node_id });
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum EnrollResponse {
     Info(Introduction),
-    Granted(Grant),
+    Granted(Admission),
     /// The oldest one first.
     Successors(Vec<Endorsement>),
     /// An HTTP status, and the reason.
@@ -67,6 +70,17 @@ pub(crate) struct Introduction {
     /// Whether all live servers know an [`Installation`] and revocations, unlike version 0.5.0.
     #[serde(default)]
     pub(crate) revokes: bool,
+}
+
+/// A [`Grant`], and what the enrollment has done.
+#[doc(hidden)]
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Admission {
+    #[serde(flatten)]
+    pub grant: Grant,
+    /// Whether another host had the name, and is revoked now.
+    #[serde(default)]
+    pub replaces: bool,
 }
 
 /// What a server tells anybody.

@@ -10,15 +10,18 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_base::transport::Duplex;
-use quorate_catalog::view::{Status, View};
+use quorate_catalog::{
+    lead,
+    view::{Status, View},
+};
 use quorate_certificates::{issuer::Application, succession::Endorsement, tls::Authority};
 use store::{
     access::Caller,
     manage::{
-        EnrolledHost, HOSTS, HostRequest,
+        EnrolledHost, HOSTS, HostRequest, Manage,
         ops::{ConfirmServer, EnrollHost, Refusal, ServerReport, proof_of},
     },
-    server::Request,
+    server::{Request, Response},
     state::Command,
     versions::FORWARDING,
 };
@@ -29,8 +32,8 @@ use tokio::{
 
 use super::{REQUEST_TIMEOUT, Store};
 use crate::rpc::enroll::{
-    Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant, Installation, Introduction,
-    receive, send,
+    Admission, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant, Installation,
+    Introduction, receive, send,
 };
 
 /// Time for a host to send its request, or to take the response.
@@ -82,6 +85,19 @@ fn obstacle(view: &View, node: &str, (host, from): (&Installation, IpAddr)) -> O
     ))
 }
 
+/// Logs on the leader that an enrollment has replaced a host.
+pub(super) fn log_replacement(request: &Manage, response: &Response) {
+    if let Response::Managed(_, answer) = response
+        && let Some(node) = EnrollHost::replaced(request, answer)
+    {
+        tracing::warn!(
+            %node,
+            "host replaced: {node} (another host has enrolled with its name, so its tokens are \
+             revoked)"
+        );
+    }
+}
+
 impl Store {
     /// Whether this agent belongs to a cluster that admits hosts by invitation.
     pub fn is_enrolled(&self) -> bool {
@@ -114,38 +130,47 @@ impl Store {
         pairs.filter_map(|pair| Endorsement::new(&pair[0].1, &pair[1].1, &name)).collect()
     }
 
-    /// Lets the leader enroll a host, or confirm it.
+    /// Lets the leader enroll a host, or confirm it. Returns whether it has replaced another one.
     pub(crate) async fn enroll(
         &self,
         caller: &Caller,
         host: &HostRequest,
         installation: Option<(&Installation, IpAddr)>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<bool, Refusal> {
         let former = installation.map(|(known, _)| known.proof.clone());
         let obstacle =
             installation.and_then(|known| obstacle(&self.view.load(), &host.node, known));
         let is_alive = self.view.load().by_name(&host.node).map(|m| m.status == Status::Alive);
         let answer =
             self.run(caller, EnrollHost { host: (host.clone(), is_alive), former, obstacle }).await;
-        answer.map_err(|e| Refusal::Failed(e.to_string()))?.map(drop)
+        answer.map_err(|e| Refusal::Failed(e.to_string()))?.map(|is_alone| !is_alone)
     }
 
     /// Brings the record of this server up to date. Returns whether the leader has done that.
     pub(crate) async fn confirm_server(&self, caller: &Caller, initial: Option<String>) -> bool {
         let Some(ca) = self.enrollment_ca().map(|ca| proof_of(&ca.to_pem())) else { return false };
-        let report = ServerReport { node_id: self.view.load().local_id.to_string(), ca, initial };
+        let cluster = lead::cluster(&self.view.load()).map(|cluster| cluster.to_string());
+        let report =
+            ServerReport { node_id: self.view.load().local_id.to_string(), cluster, ca, initial };
         matches!(self.run(caller, ConfirmServer { report }).await, Ok(Ok(_)))
     }
 
     async fn admit(
         &self,
-        Candidate { host, installation }: Candidate,
+        Candidate { host, installation, cluster }: Candidate,
         from: SocketAddr,
     ) -> EnrollResponse {
-        let installation = installation.as_ref().map(|known| (known, from.ip()));
-        if let Err(e) = self.enroll(&Caller::Anybody, &host, installation).await {
-            return EnrollResponse::Failed(e.status(), e.to_string());
+        // The servers from before and after `init -restore` share the CA and the tokens. Only
+        // their gossip keys keep them apart.
+        let own = lead::cluster(&self.view.load());
+        if cluster.zip(own).is_some_and(|(theirs, own)| theirs != own) {
+            return EnrollResponse::Failed(503, "it belongs to another Raft cluster".into());
         }
+        let installation = installation.as_ref().map(|known| (known, from.ip()));
+        let replaces = match self.enroll(&Caller::Anybody, &host, installation).await {
+            Ok(replaces) => replaces,
+            Err(e) => return EnrollResponse::Failed(e.status(), e.to_string()),
+        };
         let (node, server) = (&host.node, host.management.is_some());
         if !host.is_returning || installation.is_some() && host.invitation.is_some() {
             tracing::info!(
@@ -153,7 +178,7 @@ impl Store {
                 "host enrolled: {node} from={from} server={server}"
             );
         }
-        EnrollResponse::Granted(self.grant(server))
+        EnrollResponse::Granted(Admission { grant: self.grant(server), replaces })
     }
 
     fn grant(&self, is_server: bool) -> Grant {

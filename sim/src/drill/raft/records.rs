@@ -65,7 +65,7 @@ fn confirm(c: &mut Cluster, host: &HostRequest) -> Checked {
     let (id, initial, is_server) = (secret(c), secret(c), host.management.is_some());
     let report = |c: &mut Cluster, ca: &str| {
         let (node_id, initial) = (id.clone(), Some(initial.clone()));
-        let report = ServerReport { node_id, ca: proof_of(ca), initial };
+        let report = ServerReport { node_id, cluster: None, ca: proof_of(ca), initial };
         Checked::Ok(c.run(&host.token, ConfirmServer { report })?.is_ok())
     };
     ensure_eq!([report(c, "another")?, report(c, CA)?], [false, is_server], "its reports");
