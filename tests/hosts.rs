@@ -12,7 +12,7 @@ use std::{
 
 use crate::{
     enrollment::Host,
-    support::{eventually, lab, until},
+    support::{Agent, eventually, lab, until},
 };
 
 const SOON: Duration = Duration::from_secs(60);
@@ -211,6 +211,70 @@ fn revocations_outlast_the_loss_of_all_servers() {
     c1.start().line("c1 was removed or replaced, so its agent waits", SOON);
     s1.ok(&format!("snapshot restore {older}"));
     is_revoked(&s1, &secret(&c1, "host"));
+}
+
+#[test]
+fn the_servers_from_before_init_restore_get_no_client_back() {
+    let Some(lab) = lab!() else { return };
+    let [s1, s2, s3, c1] =
+        [("s1", 11), ("s2", 12), ("s3", 13), ("c1", 14)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let (first, join) = (s1.set_up("init"), s1.invite("-server -uses=2"));
+    let mut servers = [first, s2.set_up(&join), s3.set_up(&join)];
+    let _client = c1.set_up(&s1.invite(""));
+    let has_ids = || s1.ok("hosts -format=json").matches(r#""Cluster""#).count() == 3;
+    eventually("all vote", SOON, || has_voters(&s1, 3) && has_ids());
+    let snapshot = lab.path("backup.snap").display().to_string();
+    s1.ok(&format!("snapshot save {snapshot}"));
+    let token = format!("-token={}", secret(&s2, "management"));
+    servers.iter_mut().for_each(Agent::kill);
+    fs::remove_dir_all(&s1.dir).unwrap();
+    let _server = s1.set_up(&format!("init -restore={snapshot}"));
+    let shows = |host: &Host<'_>, text: &str| {
+        let found = until(text, SOON, || match host.run("doctor").stdout {
+            shown if shown.contains(text) => Ok(shown),
+            shown => Err(shown),
+        });
+        found.0
+    };
+    shows(&c1, "fix: after 'init -restore', keep the other servers off");
+    s1.ok(&format!("snapshot restore {snapshot}"));
+    c1.ok(&format!("kv put {token} a new"));
+    for (host, text) in [(&s1, "fault former-server on s2, s3: "), (&c1, "Examined")] {
+        let shown = shows(host, text);
+        assert!(!shown.contains("systemctl start") && !shown.contains("start the host"), "{shown}");
+    }
+    let keys = || c1.run(&format!("keyring -list -local-only {token}")).stdout;
+    eventually("the old gossip key is gone", SOON, || keys().matches("= [").count() == 1);
+
+    let _former = [s2.start(), s3.start()];
+    s2.ok("kv put a former");
+    // Each agent asks the servers within 20 s of a packet that it cannot decrypt, most within 3 s.
+    for _ in 0..12 {
+        assert_eq!(c1.ok(&format!("kv get {token} a")), "new");
+        thread::sleep(Duration::from_millis(500));
+    }
+    assert!(!shows(&s1, "fault former-server on s2, s3: ").contains("split-cluster"));
+}
+
+#[test]
+fn a_replacement_is_announced_and_needs_the_services_of_the_old_host() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1, twin] = [("s1", 11), ("c1", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let server = s1.set_up("init");
+    let mut client = c1.set_up(&s1.invite(""));
+    twin.is_refused(&s1.invite(""), "repeat this in some seconds if that agent has just stopped");
+    // With its own token, a host may narrow its services.
+    let said = c1.ok(&format!("{} -rotate", s1.invite("-service=db")));
+    assert!(!said.contains("replaced") && !server.tail().contains("host replaced"), "{said}");
+    client.kill();
+    s1.sees("c1", "failed");
+    twin.is_refused(&s1.invite("-service=shop"), "or 'quorate force-leave -evict c1'");
+    let old = secret(&c1, "host");
+    s1.ok(&format!("acl token read -self -token={old}"));
+    let said = twin.ok(&format!("{} {}", s1.invite("-service=shop -service=db"), twin.flags()));
+    assert!(said.contains("this host has replaced another one named c1"), "{said}");
+    server.line("host replaced: c1", SOON);
+    is_revoked(&s1, &old);
 }
 
 #[test]

@@ -111,6 +111,23 @@ fn findings(second: &Value) -> String {
     found.flat_map(|f| [f.id].into_iter().chain(f.nodes)).collect::<Vec<_>>().join(" ")
 }
 
+#[test]
+fn a_wrong_clock_is_the_repair_of_connections_that_no_proxy_takes() {
+    let all = [1, 2, 3].map(|n| member(n, Role::Client, Status::Alive));
+    let failing = json!({"notices": [{"kind": "OutboundFails", "subject": "db", "detail": "web"}]});
+    for (ahead, want) in [(0, "run 'quorate connect proxy'"), (3_600_000, "timedatectl")] {
+        let reports = [(json!({}), 0), (json!({}), 0), (failing.clone(), ahead)];
+        let reports = reports.map(|(r, ms)| {
+            Response::Report(Arc::new(serde_json::from_value(r).unwrap()), (ms, ms))
+        });
+        let responses = all.iter().map(|m| m.record.id).zip(reports).collect();
+        let survey = Survey { view: Arc::new(view(&all)), responses, refuting: BTreeSet::new() };
+        let found = diagnose(&survey, &|_| true).findings;
+        let mesh = found.iter().find(|f| f.id == "mesh-failing").unwrap();
+        assert!(mesh.fix.starts_with(want) && mesh.nodes.contains("n3"), "{mesh:?}");
+    }
+}
+
 fn tested(port: &str, reach: &str) -> Value {
     let to = NodeId::from_bytes(3_u128.to_be_bytes());
     json!({"tests": [{"to": to, "port": port, "addr": "127.1.0.3:1", "reach": reach, "error": ""}]})
@@ -140,6 +157,7 @@ fn reports_and_their_findings() {
         (tested("Proxy", "Unreachable"), "port-blocked n3"),
         (tested("Gossip", "NoDatagrams"), "port-blocked n2"),
         (tested("Server", "Rejected"), "handshake-failed n2"),
+        (with(tested("Server", "Rejected"), "starting"), ""),
         (one_refuses, "handshake-failed n3"),
         (expired, "certificate-expired n2"),
         (

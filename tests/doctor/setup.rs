@@ -122,6 +122,77 @@ fn failing_connections_are_the_fault_of_a_destination_without_a_proxy() {
         let shown = one.run(&["doctor"]).stdout;
         if shown.contains("fault mesh-failing on two: ") { Ok(()) } else { Err(shown) }
     });
+    let own = "fault mesh-failing on one: connections of shop to db fail: no proxy runs on two";
+    prints(&one, &["doctor", "-local"], own);
+}
+
+#[test]
+fn a_service_that_takes_no_connections_is_reported_with_its_user() {
+    let Some(lab) = lab!() else { return };
+    let db = r#"-hcl=service { name = "db", port = 7000, connect { user = "root" } }"#;
+    let one = lab.agent("one", "127.0.0.11").server().arg(db).start();
+    let inbound = "-service=db -service-addr=127.0.0.1:7000 -listen=127.0.0.11:21000 -register";
+    let _proxies = [inbound, "-service=shop -upstream=db:5000"].map(|flags| {
+        let words = format!("connect proxy -http-addr=127.0.0.11:8500 {flags}");
+        Process::start(binary::path(), &Vec::from_iter(words.split(' ')))
+    });
+    until("the user is named", SOON, || {
+        let _ = TcpStream::connect("127.0.0.1:5000");
+        let shown = one.run(&["doctor"]).stdout;
+        if shown.contains("another user than root holds its port") { Ok(()) } else { Err(shown) }
+    });
+}
+
+#[test]
+fn a_watch_with_a_deleted_token_or_without_its_handler_is_found() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    let _server = s1.set_up("init");
+    let watches = format!(
+        r#"watches = [{{ type = "key", key = "a", token = "{SECRET}", args = ["true"] }},
+            {{ type = "nodes", args = ["/no/such", "{SECRET}"] }}]"#
+    );
+    fs::write(s1.file("watches.hcl"), watches).unwrap();
+    s1.ok("reload");
+    let causes = ["/v1/kv/a fails: its ACL token", "/v1/catalog/nodes fails: the last run"];
+    let (shown, _) = until("both are named", SOON, || match s1.run("doctor").stdout {
+        shown if causes.iter().all(|cause| shown.contains(cause)) => Ok(shown),
+        shown => Err(shown),
+    });
+    assert!(shown.contains("fault watch-failed on s1: ") && !shown.contains("f1e2"), "{shown}");
+    fs::remove_file(s1.file("watches.hcl")).unwrap();
+    s1.ok("reload");
+    s1.ok("doctor");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_host_token_that_the_proxy_cannot_read_is_found() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    s1.ok(&format!("init {}", s1.flags()));
+    let [dir, etc] = [&s1.dir, &s1.dir.join("etc")].map(|path| path.display().to_string());
+    // The user may not be able to enter the directory of the build.
+    let program = format!("{dir}/quorate");
+    fs::copy(binary::path(), &program).unwrap();
+    run("chmod", &["755", lab.path("").to_str().unwrap()]);
+    run("chown", &["-R", "65534:65534", &dir]);
+    let start = |line: &str| {
+        let user = "--reuid=65534 --regid=65534 --clear-groups";
+        let line = format!("{user} env QUORATE_CONFIG_DIR={etc} {program} {line}");
+        Process::start(Path::new("setpriv"), &Vec::from_iter(line.split(' ')))
+    };
+    let _agent = start(&format!("agent -config-dir={etc} -client=127.0.0.11 -until-stdin-ends"));
+    let doctor = || s1.spawn("QUORATE_AGENT_USER=65534", "doctor").finish(SOON).stdout;
+    eventually("nothing is wrong", SOON, || doctor().contains("Nothing found"));
+    let token = s1.file("cluster/host-token");
+    chown(&token, Some(0), Some(0)).unwrap();
+    fs::set_permissions(&token, fs::Permissions::from_mode(0o600)).unwrap();
+    let cause = format!("cannot read {}", token.display());
+    assert!(s1.run(&format!("validate {etc}")).stderr.contains(&cause));
+    let shown = doctor();
+    assert!(shown.contains("fault token-unreadable on s1: ") && shown.contains(&cause), "{shown}");
+    start("connect proxy -http-addr=127.0.0.11:8500").line(&cause, SOON);
 }
 
 #[test]

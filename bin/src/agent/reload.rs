@@ -3,12 +3,12 @@
 //! Settings that change at once are marked in their table (`config/table.rs`). All others need a
 //! restart.
 
-use std::sync::Arc;
+use std::{io::ErrorKind::PermissionDenied, path::PathBuf, sync::Arc};
 
 use net_tokio::{
     catalog::doctor::report::{
         Notice,
-        subject::{CONFIG_INVALID, RELOAD_FAILED},
+        subject::{CONFIG_INVALID, RELOAD_FAILED, TOKEN_UNREADABLE},
     },
     certificates::tls::reread,
     handle::AgentHandle,
@@ -18,7 +18,11 @@ use quorate_host::{fs, thread::spawn_blocking};
 use tracing::{Level, info, warn};
 
 use super::{log::Sink, watches::Watches};
-use crate::config::{error::ConfigError, plan::Plan, validate::check_certificates};
+use crate::config::{
+    error::ConfigError,
+    plan::Plan,
+    validate::{check_certificates, host_token_files},
+};
 
 /// Reads files and flags again.
 pub(super) type Replan = Arc<dyn Fn() -> Result<Plan, ConfigError> + Send + Sync>;
@@ -55,7 +59,9 @@ impl Reloader {
         if self.plan.paths.iter().all(|given| fs::is_file(&given.path) || fs::is_dir(&given.path)) {
             let replan = Arc::clone(&self.replan);
             let notice = |e: ConfigError| Notice::about(CONFIG_INVALID, &e.without_values());
-            handle.history().notices.inspect_with(move || obstacle(&replan).map(notice));
+            let tokens = host_token_files(&self.plan);
+            let look = move || obstacle(&replan).map(notice).or_else(|| unreadable(&tokens));
+            handle.history().notices.inspect_with(look);
         }
     }
 
@@ -172,6 +178,13 @@ fn obstacle(replan: &Replan) -> Option<ConfigError> {
     // An application may have registered that service.
     let is_sure = |e: &LocalError| !matches!(e, LocalError::CheckOfNothing(..));
     mistakes.into_iter().find(is_sure).map(ConfigError::Local)
+}
+
+/// The proxy reads the host's token from a file, as the same user.
+fn unreadable(tokens: &[PathBuf]) -> Option<Notice> {
+    let is_closed =
+        |path: &&PathBuf| fs::File::open(path).is_err_and(|e| e.kind() == PermissionDenied);
+    Some(Notice::about(TOKEN_UNREADABLE, &tokens.iter().find(is_closed)?.to_string_lossy()))
 }
 
 /// Logs why a reload has changed nothing.

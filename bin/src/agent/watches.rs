@@ -5,7 +5,7 @@ use std::{fmt, future, io, process::Stdio, slice, sync::Arc, time::Duration};
 use hyper::body::Bytes;
 use net_tokio::{
     catalog::{
-        doctor::report::{Notice, NoticeKind},
+        doctor::report::{Notice, NoticeKind, subject::WATCH_FAILED},
         record::CheckStatus,
     },
     handle::AgentHandle,
@@ -38,6 +38,8 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 const ORPHAN_GRACE: Duration = Duration::from_secs(2);
 /// Time for a program to finish its work after its watch has ended. After it, it gets SIGTERM.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
+/// Time for which `doctor` shows a refused request. The watch repeats it at least every 30 s.
+const REFUSAL_TTL: Duration = Duration::from_secs(40);
 /// Size of the output that the log shows of a failed program.
 const OUTPUT_BYTES: usize = 400;
 
@@ -109,7 +111,12 @@ async fn run(
         Handler::Certificate(files) => format!("no new certificate, trying again: {files}"),
         handler => format!("watch failed, trying again: {handler}"),
     };
+    let (refused, refusals) = watch::channel(());
     let mut failed = |e: &HttpError| {
+        // Other errors have findings of their own, such as the lack of a leader.
+        if matches!(e, HttpError::Status { code: 403, .. }) {
+            refused.send_replace(());
+        }
         let text = Some(e.to_string());
         if text == last && text != reported {
             warn!(subject = %what, error = %e, "{what}: {e}");
@@ -119,6 +126,7 @@ async fn run(
         true
     };
     let (client, path, handler) = (&client, &watch.path, &watch.handler);
+    let report = report_refusals(&handle, path, refusals);
     // Dropping `latest` at its end tells the handler that no state follows.
     let follow = async move {
         let mut seen = States::new(client, path, WAIT).when_filtered(move || {
@@ -136,21 +144,40 @@ async fn run(
         };
         tokio::select! {
             () = follow => {}
+            () = report => {}
             _ = ended => {}
         }
     };
-    tokio::join!(follow, serve(&handle, handler, client, news, states));
+    tokio::join!(follow, serve(&handle, &watch, client, news, states));
+}
+
+/// Tells `doctor` that a watch fails. Its handler's arguments and output may have secrets.
+fn hold_failure(handle: &AgentHandle, path: &str, why: &str) -> Arc<Notice> {
+    let path = path.split('?').next().unwrap_or_default();
+    handle.history().notices.hold(Notice::about(WATCH_FAILED, &format!("{path:.128}\n{why}")))
+}
+
+/// Reports refused requests for as long as they repeat. One that is accepted blocks for minutes.
+async fn report_refusals(handle: &AgentHandle, path: &str, mut refusals: watch::Receiver<()>) {
+    while refusals.changed().await.is_ok() {
+        // The first one may be that of an agent that has just started.
+        let mut _held = None;
+        while let Ok(Ok(())) = timeout(REFUSAL_TTL, refusals.changed()).await {
+            let why = "its ACL token does not exist, or may not read that";
+            _held = Some(hold_failure(handle, path, why));
+        }
+    }
 }
 
 /// Runs the handler for each state. What changes while it runs comes next, in one step.
 async fn serve(
     handle: &AgentHandle,
-    handler: &Handler,
+    Watch { handler, path, .. }: &Watch,
     client: &Client,
     mut news: SeenEvents,
     mut states: watch::Receiver<Option<(u64, Bytes)>>,
 ) {
-    let mut unwritten = None;
+    let (mut unwritten, mut _failure) = (None, None);
     // An error means that the watch has ended. A state that has just come does not count then.
     while states.changed().await.is_ok() && states.has_changed().is_ok() {
         let Some((index, state)) = states.borrow_and_update().clone() else { continue };
@@ -176,6 +203,8 @@ async fn serve(
                     .await
             }
         };
+        let why = "the last run of its handler has failed";
+        _failure = done.is_err().then(|| hold_failure(handle, path, why));
         match done {
             Ok(()) => info!(%handler, %index, "watch handler done: {handler} index={index}"),
             Err(e) => warn!(%handler, error = %e, "watch handler failed: {handler}: {e}"),

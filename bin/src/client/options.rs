@@ -1,7 +1,7 @@
 //! How to reach the agent: flags and environment variables. Flags win. `QUORATE_X` wins over
 //! `CONSUL_X`.
 
-use std::{net::IpAddr, path::PathBuf, sync::Arc};
+use std::{io, net::IpAddr, path::PathBuf, sync::Arc};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use net_tokio::certificates::tls::{Certificates, TlsError, TlsSettings};
@@ -18,6 +18,7 @@ use crate::{
         table::{Action, Ask},
     },
     config::layout,
+    output,
 };
 
 /// Has the token of a proxy that `connect envoy` starts.
@@ -115,7 +116,17 @@ fn token_of_host(
         _ => &[layout::MANAGEMENT_TOKEN, layout::HOST_TOKEN],
     };
     let dir = dirs.into_iter().find(|dir| quorate_host::fs::exists(dir.join(layout::SETTINGS)))?;
-    files.iter().find_map(|file| layout::read_own(&dir.join(file)).ok())
+    let read = |file: &&str| {
+        let path = dir.join(file);
+        let warn = |e: &io::Error| {
+            if matches!(p.spec.action, Action::Proxy) {
+                let path = path.display();
+                output::fail(&format!("Warning: the proxy has no token: cannot read {path}: {e}"));
+            }
+        };
+        layout::read_own(&path).inspect_err(warn).ok()
+    };
+    files.iter().find_map(read)
 }
 
 /// The value of `QUORATE_NAME` or `CONSUL_NAME`, unless it is empty.

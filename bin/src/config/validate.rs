@@ -18,7 +18,7 @@ use super::{
     addr::{AddrError, Host},
     error::ConfigError,
     files::Format,
-    layout::{AGENT_USER, CONFIG_DIR},
+    layout::{AGENT_USER, CONFIG_DIR, HOST_TOKEN, SETTINGS},
     plan::{Mode, Plan},
     settings::{Settings, Watch},
 };
@@ -176,6 +176,12 @@ fn agent_user(plan: &Plan) -> Option<User> {
     found.filter(|found| found.id != 0 && user::is_privileged())
 }
 
+/// Where the proxy of an enrolled host finds its token.
+pub(crate) fn host_token_files(plan: &Plan) -> Vec<PathBuf> {
+    let dirs = plan.paths.iter().filter(|given| fs::is_file(given.path.join(SETTINGS)));
+    dirs.filter(|_| plan.agent.enrollment.is_on()).map(|dir| dir.path.join(HOST_TOKEN)).collect()
+}
+
 /// The files that root has just read, and the agent cannot. `has_any_name`: their names do not
 /// matter.
 fn unreadable(plan: &Plan, has_any_name: bool) -> Vec<Warning> {
@@ -196,15 +202,20 @@ fn unreadable(plan: &Plan, has_any_name: bool) -> Vec<Warning> {
     let closed: BTreeSet<_> = paths.iter().filter_map(|p| user::closed_to(agent, p)).collect();
     let name = user::name_of(agent.id).unwrap_or_else(|| agent.id.to_string());
     let group = user::find(&name).map_or(agent.group, |account| account.group);
-    let warning = |path: &PathBuf| {
-        Warning::Obstacle(format!(
-            "the agent's user {name} cannot read {}, so a reload or a start will fail; run 'chgrp \
-             {group} {path:?} && chmod g+rX {path:?}'",
+    let warning = |path: &PathBuf, effect: &str| {
+        format!(
+            "the agent's user {name} cannot read {}, so {effect}; run 'chgrp {group} {path:?} && \
+             chmod g+rX {path:?}'",
             path.display()
-        ))
+        )
     };
+    let tokens = host_token_files(plan).into_iter().filter_map(|p| user::closed_to(agent, &p));
+    let tokens = tokens.filter(|path| !closed.contains(path));
+    let tokens = tokens.map(|p| Warning::Other(warning(&p, "the proxy starts without a token")));
     // What lies in root's home is a draft, and that directory must stay closed.
-    closed.iter().filter(|path| *path != Path::new("/root")).map(warning).collect()
+    let files = closed.iter().filter(|path| *path != Path::new("/root"));
+    let files = files.map(|path| Warning::Obstacle(warning(path, "a reload or a start will fail")));
+    files.chain(tokens).collect()
 }
 
 /// The path, or the directory in which it would be created, if this user cannot write to it.

@@ -4,6 +4,7 @@
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `rebuild` corrects the findings of the others after `init -restore`.
 //! - `network`, `hosts`, `servers`, `services`, `setup` and `migration` have the rules.
 //! - `records` compares the records of enrolled hosts with the members and voters.
 //! - `finding` is their result.
@@ -14,6 +15,7 @@ mod hosts;
 #[doc(hidden)]
 pub mod migration;
 mod network;
+mod rebuild;
 mod records;
 pub mod report;
 mod servers;
@@ -27,6 +29,7 @@ use store::manage::ops::HostSummary;
 pub use finding::{CHECK_FAILING, DNS_DENIED, Diagnosis, Examination, Finding, Severity, listed};
 pub use records::{HOST_TOKEN, SERVICE_WITHHELD};
 use report::{Survey, is_expected};
+pub use services::own_connections;
 pub use setup::reminders;
 
 /// All findings that the caller may read, faults first. Equal ones of several nodes become one.
@@ -52,6 +55,7 @@ pub fn diagnose_hosts(
         migration::examine(survey, &mut found);
         enrolled.inspect(|hosts| records::examine(survey, hosts, &mut found));
     }
+    rebuild::examine(survey, enrolled.unwrap_or_default(), &mut found);
     hosts::configuration(survey, &mut found);
     setup::examine(survey, &mut found);
     let mut merged = BTreeMap::<_, Finding>::new();

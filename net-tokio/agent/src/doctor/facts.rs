@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::Ipv4Addr, path::PathBuf, sync::Arc, time::
 use quorate_catalog::{
     doctor::report::{
         Notice, NoticeKind, Report, Snapshots, shortened,
-        subject::{CERTIFICATE_EARLY, CONFIG_INVALID, USER_UNKNOWN},
+        subject::{CERTIFICATE_EARLY, CONFIG_INVALID, STARTING, TOKEN_UNREADABLE, USER_UNKNOWN},
     },
     record::HOST_PROXY,
     view::{SERVER_SERVICE, ServiceListing},
@@ -29,6 +29,9 @@ use crate::{
     pool::{discover::without_output, gossip::TestSockets},
     rpc::keys::ServerTls,
 };
+
+/// Time for an enrolled agent to get its certificate.
+const STARTUP_TIME: Duration = Duration::from_secs(10);
 
 /// What the doctor needs of an agent's configuration.
 #[derive(Clone, Debug, Default)]
@@ -71,9 +74,13 @@ pub(super) fn read(
     let mut notices = history.notices.all();
     // `measured` may be an earlier report.
     let is_measured = |n: &&Notice| {
-        n.kind == NoticeKind::Unknown && [CONFIG_INVALID, USER_UNKNOWN].contains(&&*n.subject)
+        n.kind == NoticeKind::Unknown
+            && [CONFIG_INVALID, TOKEN_UNREADABLE, USER_UNKNOWN].contains(&&*n.subject)
     };
     notices.extend(measured.notices.iter().filter(is_measured).cloned());
+    if handle.store().is_enrolled() && started.elapsed() < STARTUP_TIME {
+        notices.insert(Notice::about(STARTING, ""));
+    }
     let early = config.certificates.iter().filter_map(|tls| tls.not_valid_yet());
     notices.extend(early.map(|file| Notice::about(CERTIFICATE_EARLY, &file.to_string_lossy())));
     for (service, found) in history.expiring() {

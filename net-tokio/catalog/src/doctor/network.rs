@@ -11,7 +11,7 @@ use super::{
     records::removal,
     report::{
         NoticeKind, Port, PortTest, Reach, Report, Response, Survey,
-        subject::{CATALOG_MISSING, CERTIFICATE_EARLY},
+        subject::{CATALOG_MISSING, CERTIFICATE_EARLY, STARTING},
     },
 };
 use crate::view::{Member, Status};
@@ -180,9 +180,10 @@ fn ports(
             |f: &Finding| f.id == CLOCK_SKEW && f.nodes.contains(m.record.name.as_str());
         matches!(r.certificate, Some((0, _)))
             || r.notes(CERTIFICATE_EARLY)
+            || r.notes(STARTING)
             || found.iter().any(is_skewed)
     };
-    // Hosts whose certificate or clock explains a failed handshake.
+    // Hosts whose certificate, clock or recent start explains a failed handshake.
     let invalid = survey.reports().filter(|(m, report)| is_invalid(m, report));
     let invalid: BTreeSet<_> = invalid.map(|(m, _)| m.record.id).collect();
     // Whoever gets through to one host is not why nobody gets through to another.

@@ -130,6 +130,12 @@ pub mod subject {
     pub const CATALOG_MISSING: &str = "catalog-missing";
     /// Nothing copies the scheduled snapshots. The detail is [`FIRST_DAY`], or empty.
     pub const SNAPSHOTS_LOCAL: &str = "snapshots-not-copied";
+    /// The agent's user, who also runs the proxy, cannot read the file in the detail.
+    pub const TOKEN_UNREADABLE: &str = "token-unreadable";
+    /// A watch or its handler fails. The detail has a line with its path, and one with the reason.
+    pub const WATCH_FAILED: &str = "watch-failed";
+    /// An enrolled agent has just started, and may still lack its certificate. This is no finding.
+    pub const STARTING: &str = "starting";
     /// The detail of a server that is less than a day old.
     pub const FIRST_DAY: &str = "first day";
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    finding::{CHECK_FAILING, DNS_DENIED, Finding},
+    finding::{CHECK_FAILING, CLOCK_SKEW, DNS_DENIED, Finding, listed},
     records::{HOST_TOKEN, SERVICE_WITHHELD, lacks, withheld},
     report::{Notice, NoticeKind, Survey},
 };
@@ -14,6 +14,10 @@ use crate::{
 
 /// Services that a sentence names. Reports are cut, so the number of the others is unknown.
 const MAX_NAMED: usize = 5;
+const MESH_FAILING: &str = "mesh-failing";
+const START_PROXY: &str = "run 'quorate connect proxy' (the unit quorate-proxy) at the \
+                           destination, and open its port; this log has the address: journalctl \
+                           -u quorate-proxy";
 
 pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     let has_leader = survey.reaches_leader();
@@ -39,7 +43,8 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
                     "the ACL token of a proxy was deleted, has expired or is mistyped",
                     match report.is_enrolled {
                         true => {
-                            "if it is the host's token, run 'quorate join' with a new invitation"
+                            "restart the proxy, as after 'join -rotate'; if the host's present \
+                             token is refused, too, run 'quorate join' with a new invitation"
                         }
                         false => "restart the proxy with a token from 'quorate acl token create'",
                     },
@@ -103,33 +108,92 @@ fn checks(view: &View, found: &mut Vec<Finding>) {
 /// Both proxies count a failed connection. That of the destination is nearer to the cause.
 fn mesh(survey: &Survey, found: &mut Vec<Finding>) {
     let (view, mut explained) = (&survey.view, BTreeSet::new());
+    let skewed = found.iter().filter(|f| f.id == CLOCK_SKEW).flat_map(|f| f.nodes.clone());
+    let skewed: BTreeSet<_> = skewed.collect();
     let kinds = [NoticeKind::InboundFails, NoticeKind::OutboundFails];
     for (m, notice) in kinds.into_iter().flat_map(|kind| survey.notices(kind)) {
-        let Notice { kind, subject: to, detail: from } = notice;
-        let is_down = view.services.get(to).is_some_and(|service| {
-            service.instances().iter().all(|i| view.health(i) == CheckStatus::Critical)
-        });
-        let (why, fix) = match kind {
-            _ if is_down => continue,
-            NoticeKind::InboundFails => {
-                explained.insert(to);
-                let fix = "start it, or register the port on which it listens: ss -ltnp; a \
-                           firewall must accept everything on lo";
-                (format!("{to} does not accept them from its proxy"), fix)
+        let (to, is_inbound) = (&notice.subject, notice.kind == NoticeKind::InboundFails);
+        if is_down(view, to) {
+            continue;
+        } else if is_inbound {
+            explained.insert(to);
+            found.push(not_accepted(view, m, notice).on(m));
+            continue;
+        } else if explained.contains(to) {
+            continue;
+        }
+        let instances = view.services.get(to).into_iter().flat_map(|s| s.instances().iter());
+        let ends = instances.filter_map(|i| view.member(i.node)).chain([m]);
+        let clocks: Vec<_> = ends.filter(|end| skewed.contains(end.record.name.as_str())).collect();
+        let untaken = failing(notice, "no proxy takes them", START_PROXY);
+        let (finding, blamed) = match without_proxy(view, to) {
+            lacking if !lacking.is_empty() => (untaken, lacking),
+            _ if clocks.is_empty() => (untaken, vec![m]),
+            _ => {
+                let why = "the clock of this host is wrong, so a certificate may count as invalid";
+                let fix = "timedatectl set-ntp true; if they still fail, the source's log has the \
+                           reason: journalctl -u quorate-proxy";
+                (failing(notice, why, fix), clocks)
             }
-            _ if explained.contains(to) => continue,
-            _ => (
-                "no proxy takes them".into(),
-                "run 'quorate connect proxy' (the unit quorate-proxy) at the destination, and open \
-                 its port; this log has the address: journalctl -u quorate-proxy",
-            ),
         };
-        let cause = format!("connections of {from} to {to} fail: {why}");
-        let finding = Finding::fault("mesh-failing", cause, fix).about(to).about(from);
-        let lacking = (*kind == NoticeKind::OutboundFails).then(|| without_proxy(view, to));
-        let blamed = lacking.filter(|hosts| !hosts.is_empty()).unwrap_or_else(|| vec![m]);
         found.extend(blamed.into_iter().map(|host| finding.clone().on(host)));
     }
+}
+
+fn failing(Notice { subject: to, detail: from, .. }: &Notice, why: &str, fix: &str) -> Finding {
+    let cause = format!("connections of {from} to {to} fail: {why}");
+    Finding::fault(MESH_FAILING, cause, fix).about(to).about(from)
+}
+
+fn is_down(view: &View, name: &str) -> bool {
+    view.services.get(name).is_some_and(|service| {
+        service.instances().iter().all(|i| view.health(i) == CheckStatus::Critical)
+    })
+}
+
+/// A proxy reaches no local instance. It also leaves out one whose port another user holds.
+fn not_accepted(view: &View, m: &Member, notice: &Notice) -> Finding {
+    let to = &notice.subject;
+    let instances = view.services.get(to).into_iter().flat_map(|s| s.instances().iter());
+    let user = instances.filter(|i| i.node == m.record.id).find_map(|i| {
+        let connect = i.record().extra("Connect")?;
+        connect["User"].as_str().filter(|user| !user.is_empty()).map(str::to_owned)
+    });
+    let why = format!("{to} does not accept them from its proxy");
+    let start = "start it, or register the port on which it listens: ss -ltnp; a firewall must \
+                 accept everything on lo; the reason is in journalctl -u quorate-proxy";
+    let Some(user) = user else { return failing(notice, &why, start) };
+    let fix = format!(
+        "if another user listens there (ss -ltnpe), run {to} as {user}, or change its \
+         connect.user; otherwise, {start}"
+    );
+    failing(notice, &format!("{why}, or another user than {user} holds its port"), &fix)
+}
+
+/// The failing connections of the asker's own host that are not among the `shown` findings. Their
+/// cause is on another host, so these say only what the catalog has about that.
+#[doc(hidden)]
+pub fn own_connections(survey: &Survey, shown: &[Finding]) -> Vec<Finding> {
+    let view = &survey.view;
+    let describe = |notice: &Notice| match without_proxy(view, &notice.subject) {
+        _ if is_down(view, &notice.subject) => {
+            failing(notice, "no instance is healthy", "'quorate why' shows the reason")
+        }
+        hosts if hosts.is_empty() => {
+            let fix = "'quorate doctor' on a server names the cause, and so does this log: \
+                       journalctl -u quorate-proxy";
+            failing(notice, "no instance takes them", fix)
+        }
+        hosts => {
+            let names = listed(hosts.iter().map(|m| &m.record.name));
+            failing(notice, &format!("no proxy runs on {names}"), START_PROXY)
+        }
+    };
+    let all = survey.notices(NoticeKind::OutboundFails);
+    let own = all.filter(|(m, _)| m.record.id == view.local_id);
+    let is_new =
+        |new: &Finding| !shown.iter().any(|f| f.id == new.id && f.services == new.services);
+    own.map(|(m, notice)| describe(notice).on(m)).filter(is_new).collect()
 }
 
 /// The hosts of a service, if none of them runs a proxy for it.

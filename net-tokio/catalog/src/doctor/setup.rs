@@ -1,4 +1,4 @@
-//! What a host lacks although its agent runs: valid files, users, the catalog, and backups.
+//! What a host lacks although its agent runs: valid files, users, watches, the catalog, backups.
 //!
 //! These findings explain no other ones, so they come last.
 
@@ -8,7 +8,7 @@ use super::{
         Report, Survey, is_networked,
         subject::{
             CATALOG_MISSING, CONFIG_INVALID, FIRST_DAY, RELOAD_FAILED, SNAPSHOTS_LOCAL,
-            USER_UNKNOWN,
+            TOKEN_UNREADABLE, USER_UNKNOWN, WATCH_FAILED,
         },
     },
 };
@@ -21,7 +21,8 @@ const CORRECT: &str = "correct that, and run 'quorate reload' there; 'quorate va
 
 pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     for (m, report) in survey.reports() {
-        found.extend(files(report).into_iter().chain(users(report)).map(|finding| finding.on(m)));
+        let all = files(report).into_iter().chain(token(report)).chain(users(report));
+        found.extend(all.chain(watches(report)).map(|finding| finding.on(m)));
     }
     catalogs(survey, found);
     found.extend(local_snapshots(survey).filter(|(_, is_new)| !is_new).map(|(advice, _)| advice));
@@ -49,6 +50,23 @@ fn files(report: &Report) -> Option<Finding> {
         }
     };
     Some(Finding::fault(id, cause, CORRECT))
+}
+
+fn token(report: &Report) -> Option<Finding> {
+    let file = report.details(TOKEN_UNREADABLE).next()?;
+    let cause = format!("the agent's user cannot read {file}, so the proxy starts without a token");
+    let fix = "let that user read it, as with 'chgrp quorate FILE && chmod g+r FILE'; restart the \
+               proxy if it has started since";
+    Some(Finding::fault(TOKEN_UNREADABLE, cause, fix))
+}
+
+fn watches(report: &Report) -> impl Iterator<Item = Finding> {
+    report.details(WATCH_FAILED).filter_map(|detail| {
+        let (path, why) = detail.split_once('\n')?;
+        let fix = "correct its token or its handler, and run 'quorate reload'; an unchanged watch \
+                   runs at the next change. The log has the error: journalctl -u quorate -g watch";
+        Some(Finding::fault(WATCH_FAILED, format!("the watch of {path} fails: {why}"), fix))
+    })
 }
 
 fn users(report: &Report) -> impl Iterator<Item = Finding> {

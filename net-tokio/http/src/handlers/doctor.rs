@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use quorate_agent::servers::StoreError;
 use quorate_catalog::{
-    doctor::{CHECK_FAILING, Examination, Finding, Severity, diagnose_hosts, reminders},
+    doctor::{
+        CHECK_FAILING, Examination, Finding, Severity, diagnose_hosts, own_connections, reminders,
+    },
     view::View,
 };
 use store::{
@@ -84,6 +86,10 @@ pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Rep
         may
     };
     let mut diagnosis = diagnose_hosts(&survey, hosts.as_deref(), &may_read);
+    if is_local {
+        let own = own_connections(&survey, &diagnosis.findings);
+        diagnosis.findings.splice(..0, own.into_iter().filter(may_read));
+    }
     let reminders = reminders(&survey).into_iter().filter(may_read).collect();
     let mut names = view.members().map(|m| m.record.name.as_str());
     let sees_all = (if is_local { sees_inside(own) } else { names.all(sees_inside) })

@@ -1,0 +1,87 @@
+//! After `init -restore`, the usual repairs of other findings do harm. These rules replace them.
+
+use std::collections::BTreeSet;
+
+use store::manage::ops::HostSummary;
+
+use super::{
+    finding::Finding,
+    records::{HOST_TOKEN, removal},
+    report::{NoticeKind, Response, Survey},
+};
+use crate::{lead, view::Status};
+
+/// The findings whose repair starts a host, or enrolls it again.
+const ABSENCES: [&str; 11] = [
+    "address-reused",
+    "address-unreachable",
+    "agent-down",
+    "gossip-key-mismatch",
+    "handshake-failed",
+    "host-missing",
+    "host-unreachable",
+    "join-failed",
+    "no-answer",
+    "quorum-lost",
+    HOST_TOKEN,
+];
+const RESTORE_FIRST: &str = "after 'init -restore', keep the other servers off, and run 'quorate \
+                             snapshot restore FILE' on the new one; otherwise, ";
+
+pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Finding>) {
+    if !survey.is_enrolled() {
+        return;
+    }
+    if awaits_restore(survey) {
+        let absences = found.iter_mut().filter(|f| ABSENCES.contains(&&*f.id));
+        absences.for_each(|f| f.fix.insert_str(0, RESTORE_FIRST));
+    }
+    let (nodes, cause) = (
+        former_servers(survey, hosts),
+        "it has the data of another Raft cluster, as from before 'init -restore'",
+    );
+    if nodes.is_empty() {
+        return;
+    }
+    let is_former = |name: &String| nodes.iter().any(|node| node.eq_ignore_ascii_case(name));
+    found.retain_mut(|f| {
+        let is_replaced = ABSENCES.contains(&&*f.id) && f.nodes.iter().any(is_former);
+        f.nodes.retain(|name| !(is_replaced && is_former(name)));
+        !is_replaced || !f.nodes.is_empty()
+    });
+    let fix = format!(
+        "keep it off: such servers elect a second leader if you start them. To use it again, move \
+         /etc/quorate.d/cluster* and its data_dir away, and run 'quorate join' there with a new \
+         invitation for a server; {}",
+        removal(survey)
+    );
+    found.push(Finding { nodes, ..Finding::fault("former-server", cause, fix).observable() });
+}
+
+/// Whether servers with the CA refuse the asker's token, and it has no leader. Those from
+/// `init -restore` do that until they have their snapshot.
+fn awaits_restore(survey: &Survey) -> bool {
+    let mut refused = survey.notices(NoticeKind::ProxyToken);
+    refused.any(|(m, notice)| m.record.id == survey.view.local_id && notice.subject == HOST_TOKEN)
+        && lead::cluster(&survey.view).is_none()
+}
+
+/// The silent servers of another Raft cluster. Those that answer are a split cluster.
+fn former_servers(survey: &Survey, hosts: &[HostSummary]) -> BTreeSet<String> {
+    let view = &survey.view;
+    let Some(own) = lead::cluster(view) else { return BTreeSet::new() };
+    let is_recorded = |host: &&HostSummary| {
+        host.cluster.as_ref().is_some_and(|cluster| *cluster != own.to_string())
+    };
+    let recorded: Vec<_> = hosts.iter().filter(is_recorded).collect();
+    let is_former = |id| match view.leads().get(&id).and_then(|lead| lead.cluster) {
+        Some(cluster) => cluster != own,
+        None => recorded.iter().any(|host| host.voter() == Some(id)),
+    };
+    let silent = survey.agents().filter(|(_, response)| matches!(response, Response::Missing(_)));
+    let members = silent.filter(|(m, _)| is_former(m.record.id));
+    let is_gone = |name: &str| view.member_by_name(name).is_none_or(|m| m.status == Status::Left);
+    let others = recorded.iter().filter(|host| is_gone(&host.node));
+    let names = members.map(|(m, _)| m.record.name.to_string());
+    names.chain(others.map(|host| host.node.clone())).collect()
+}
