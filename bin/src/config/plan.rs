@@ -28,7 +28,7 @@ use net_tokio::{
     start::AgentConfig,
 };
 use quorate_core::{
-    Label, Name, Pairs, Role,
+    Label, Name, NodeId, Pairs, Role,
     wire::{Key, Keyring},
 };
 use quorate_host::system::{Feature, lacks};
@@ -98,18 +98,15 @@ impl Plan {
         check_protections(&s)?;
         check_platform(&s, mode)?;
         let late = keys::values_until_restart(&mut s);
-        let mut cx =
-            Context { mode, host, warnings: [&s.warnings[..], &s.defined.warnings].concat() };
+        let warnings = [&s.warnings[..], &s.defined.warnings].concat();
+        let mut cx = Context { mode, host, warnings };
         let mut agent = s.agent.clone();
         let log = LogPlan::new(&s)?;
         agent.role = server::role(&s, &mut cx)?;
         agent.keys = encrypt(s.encrypt.as_deref())?;
         agent.data_dir = data_dir(&s, &mut cx)?;
         agent.name = node_name(&s, &mut cx)?;
-        let node_id = |id: &String| {
-            id.to_ascii_lowercase().parse().map_err(|_| ConfigError::NodeId(id.clone()))
-        };
-        agent.node_id = s.node_id.as_ref().map(node_id).transpose()?;
+        agent.node_id = s.node_id.as_deref().map(node_id).transpose()?;
         check_settings(&s, &mut agent.services.settings)?;
         registration::check(&agent)?;
         server::check_limits(&agent)?;
@@ -303,6 +300,10 @@ fn check_ports(agent: &AgentConfig) -> Result<Vec<(&'static str, SocketAddr)>> {
         }
     }
     Ok(used)
+}
+
+fn node_id(text: &str) -> Result<NodeId> {
+    text.to_ascii_lowercase().parse().map_err(|_| ConfigError::NodeId(text.to_owned()))
 }
 
 #[cfg(test)]
