@@ -48,6 +48,7 @@ mod permissions;
 mod picture;
 mod ports;
 mod preflight;
+mod prepared_host;
 mod protocol;
 mod proxies;
 mod queries;

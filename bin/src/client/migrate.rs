@@ -269,6 +269,9 @@ async fn undo(client: &Client, is_forced: bool) -> CommandResult<String> {
         Err(CommandError::Http(HttpError::Transport { cause, .. }))
             if is_forced && matches!(cause, TransportError::Refused(..)) =>
         {
+            if record::has_finished() {
+                return refuse(format!("{}; start quorate", remove::IS_FINISHED));
+            }
             redirect::check().await?;
             redirect::remove(None).await?;
         }

@@ -7,22 +7,27 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::redirect::{self, run};
+use super::{
+    record,
+    redirect::{self, run},
+};
 use crate::{
     client::error::{CommandResult, Context as _},
+    config::layout::DATA_DIR,
     output,
 };
 
 pub(super) const NOTHING_TO_DO: &str = "Nothing to do.\n";
+pub(super) const HIDDEN: &str = "<hidden>";
 
 pub(super) enum Change {
     /// A file that everybody can read.
     Write(PathBuf, String),
-    /// A file with a secret, which only root and this group can read.
+    /// A file with secrets, which only root and this group can read. `shown` has none.
     WriteSecret {
         path: PathBuf,
         text: String,
-        secret: String,
+        shown: String,
         group: u32,
     },
     /// The new text of somebody else's unit. It keeps the permissions of the `original`.
@@ -33,8 +38,8 @@ pub(super) enum Change {
     },
     /// A file, and its directory if that is ours and empty then.
     Remove(PathBuf),
-    /// A directory with all that it has. A mount point stays.
-    RemoveTree(PathBuf),
+    /// The agent's files, and their directory if that is empty then. A mount point stays.
+    RemoveData,
     RemoveRedirect,
     /// The arguments of `systemctl`, separated by spaces.
     Systemctl(String),
@@ -50,7 +55,8 @@ impl fmt::Display for Change {
                 write!(f, "point {} to quorate.service", original.display())?;
                 if original == path { Ok(()) } else { write!(f, ", as {}", path.display()) }
             }
-            Self::Remove(path) | Self::RemoveTree(path) => write!(f, "remove {}", path.display()),
+            Self::Remove(path) => write!(f, "remove {}", path.display()),
+            Self::RemoveData => write!(f, "remove {DATA_DIR}"),
             Self::RemoveRedirect => f.write_str("remove the redirect"),
             Self::Systemctl(arguments) => write!(f, "run 'systemctl {arguments}'"),
         }
@@ -68,7 +74,8 @@ impl Change {
             Self::Write(path, text) | Self::WriteSecret { path, text, .. } => {
                 !fs::read(path).is_ok_and(|old| old == text.as_bytes())
             }
-            Self::Remove(path) | Self::RemoveTree(path) => path.exists(),
+            Self::Remove(path) => path.exists(),
+            Self::RemoveData => Path::new(DATA_DIR).exists(),
             Self::Repoint { .. } | Self::RemoveRedirect | Self::Systemctl(_) => true,
         }
     }
@@ -76,9 +83,8 @@ impl Change {
     /// What a dry run shows of its file.
     fn content(&self) -> String {
         let text = match self {
-            Self::Write(_, text) => text.clone(),
-            Self::WriteSecret { text, secret, .. } => text.replace(secret, "<hidden>"),
-            _ => String::new(),
+            Self::Write(_, shown) | Self::WriteSecret { shown, .. } => shown.as_str(),
+            _ => "",
         };
         text.lines().flat_map(|line| ["    ", line, "\n"]).collect()
     }
@@ -101,7 +107,7 @@ impl Change {
                 let _ = path.parent().filter(is_ours).map(fs::remove_dir);
                 Ok(())
             }
-            Self::RemoveTree(dir) => remove_tree(dir),
+            Self::RemoveData => remove_data(),
             Self::RemoveRedirect => redirect::remove(None).await,
             Self::Systemctl(arguments) => {
                 let done = run("systemctl", &Vec::from_iter(arguments.split(' '))).await;
@@ -130,15 +136,14 @@ fn replace(path: &Path, text: &str, share: impl Fn(&fs::File) -> io::Result<()>)
 }
 
 /// It follows no link inside the directory, which belongs to the agent's user.
-fn remove_tree(dir: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        match entry.file_type()?.is_dir() {
-            true => fs::remove_dir_all(entry.path())?,
-            false => fs::remove_file(entry.path())?,
+fn remove_data() -> io::Result<()> {
+    for path in record::agents_files()? {
+        match path.symlink_metadata()?.is_dir() {
+            true => fs::remove_dir_all(path)?,
+            false => fs::remove_file(path)?,
         }
     }
-    let _ = fs::remove_dir(dir);
+    let _ = fs::remove_dir(DATA_DIR);
     Ok(())
 }
 

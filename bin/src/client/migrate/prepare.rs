@@ -17,7 +17,7 @@ use quorate_host::{net::lookup_host_blocking, user};
 use serde_json::{Value, json};
 
 use super::{
-    changes::{Change, NOTHING_TO_DO, apply},
+    changes::{Change, HIDDEN, NOTHING_TO_DO, apply},
     consul::{self, BY_HAND, Consul},
     record::{self, MIGRATION_SETTINGS, Record, SETTINGS, SETTINGS_DIR},
     redirect,
@@ -199,10 +199,9 @@ fn program() -> CommandResult<String> {
 
 /// Refuses a host on which another agent of quorate runs, or has run: `abort` removes its data.
 fn check_unused(is_active: bool) -> CommandResult<()> {
-    let mut names = fs::read_dir(DATA_DIR).into_iter().flatten().flatten().map(|e| e.file_name());
     if is_active || record::has_moved() {
         refuse("quorate runs here already; a host that was set up by hand needs no 'prepare'")
-    } else if names.any(|name| name != "lost+found" && name != "names-removed") {
+    } else if !record::agents_files()?.is_empty() {
         refuse(format!("an agent of quorate has run here before; move {DATA_DIR} away"))
     } else {
         Ok(())
@@ -280,13 +279,16 @@ async fn files(
     let (path, group) = (MIGRATION_SETTINGS.into(), consul.group);
     let mut changes = vec![record.write()?, Change::Write(SETTINGS.into(), lasting)];
     changes.push(match secret {
-        Some(secret) => Change::WriteSecret { path, text: migration, secret, group },
+        Some(secret) => {
+            let shown = migration.replace(&secret, HIDDEN);
+            Change::WriteSecret { path, text: migration, shown, group }
+        }
         None => Change::Write(path, migration),
     });
     if units::show(UNIT, "FragmentPath").await?.is_empty() {
         changes.push(Change::Write(units::UNIT_FILE.into(), units::BARE_UNIT.into()));
     }
-    changes.push(Change::Write(units::DROP_IN.into(), service.drop_in()));
+    changes.push(service.write());
     Ok((record, changes))
 }
 

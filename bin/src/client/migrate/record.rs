@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    io::ErrorKind,
+    io::{self, ErrorKind},
     net::SocketAddr,
     path::{Path, PathBuf},
 };
@@ -54,6 +54,24 @@ pub(super) fn has_moved() -> bool {
 /// Whether the agent has seen the handover. It may be stopped.
 pub(super) fn has_finished() -> bool {
     fs::exists(Path::new(DATA_DIR).join("consul-migrated"))
+}
+
+/// What is in the data directory, apart from the files of its file system and of the packages.
+pub(super) fn agents_files() -> io::Result<Vec<PathBuf>> {
+    let is_others = |path: &Path| ["lost+found", "names-removed"].iter().any(|n| path.ends_with(n));
+    match fs::read_dir(DATA_DIR) {
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        all => Ok(all?.into_iter().filter(|path| !is_others(path)).collect()),
+    }
+}
+
+/// Whether an agent has used the data directory without `consul_addr`, such as after a move by
+/// snapshot. Then Consul lacks what it has.
+pub(super) fn has_own_data() -> io::Result<bool> {
+    // For a live migration, this file has content.
+    let adopted = Path::new(DATA_DIR).join("consul-adopted").symlink_metadata();
+    let is_alone = adopted.is_ok_and(|file| file.len() == 0) || !fs::exists(MIGRATION_SETTINGS);
+    Ok(is_alone && !agents_files()?.is_empty())
 }
 
 impl Record {

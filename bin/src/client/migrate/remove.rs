@@ -46,6 +46,11 @@ pub(super) async fn cleanup(
     let is_bridged = fs::exists(MIGRATION_SETTINGS);
     if !is_dry && is_bridged && !get::<HostStatus>(client, HOST_PATH).await?.is_finished {
         return refuse("Consul still has the data; run 'quorate migrate finish' first");
+    } else if !is_bridged && !record::has_finished() {
+        return refuse(format!(
+            "{MIGRATION_SETTINGS} is gone, but this host has seen no handover; put it back, or \
+             stop Consul yourself if you have moved with a snapshot"
+        ));
     }
     let names = units::show(&unit, "Names").await?;
     let mut changes = units::move_dependents(&Vec::from_iter(names.split(' ').chain([&*unit])));
@@ -149,6 +154,11 @@ pub(super) async fn abort(
     let is_dry = p.is_on("dry-run");
     if record::has_finished() {
         return refuse(IS_FINISHED);
+    } else if record::has_own_data()? {
+        return refuse(format!(
+            "{DATA_DIR} may have data that Consul lacks, because quorate was set up without \
+             consul_addr; if you do not need it, stop quorate, move it away, and try again"
+        ));
     } else if !is_dry {
         release(&record, client, p.is_on("force")).await?;
     }
@@ -165,7 +175,7 @@ pub(super) async fn abort(
     let is_ours = fs::read_to_string(units::UNIT_FILE).is_ok_and(|text| text == units::BARE_UNIT);
     let files = [units::DROP_IN, SETTINGS, MIGRATION_SETTINGS].into_iter();
     let files = files.chain(is_ours.then_some(units::UNIT_FILE));
-    let mut changes = vec![Change::RemoveRedirect, Change::RemoveTree(DATA_DIR.into())];
+    let mut changes = vec![Change::RemoveRedirect, Change::RemoveData];
     changes.extend(files.map(|file| Change::Remove(file.into())));
     changes.extend([Change::systemctl("daemon-reload"), Change::Remove(record::FILE.into())]);
     apply(&changes, is_dry).await?;

@@ -7,7 +7,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{changes::Change, record, redirect::run};
+use super::{
+    changes::{Change, HIDDEN},
+    record,
+    redirect::run,
+};
 
 pub(super) const UNIT: &str = "quorate.service";
 /// It is written only if no package has brought a unit.
@@ -48,6 +52,8 @@ const CONSULS_OWN: [&str; 24] = [
     "Runtime", "SendSIG", "Sockets", "Standard", "StartLimit", "StateDirectory",
     "SuccessExitStatus", "Syslog", "Timeout", "Type", "Watchdog",
 ];
+/// The keys whose values may be secrets.
+const SECRET_KEYS: [&str; 3] = ["Environment", "SetCredential", "SetCredentialEncrypted"];
 /// The keys in `[Unit]` that quorate gets.
 const INHERITED: [&str; 5] = ["After", "Before", "Requires", "RequiresMountsFor", "Wants"];
 #[rustfmt::skip]
@@ -97,6 +103,18 @@ fn quoted(word: &str) -> String {
     format!("\"{}\"", word.replace('\n', "\\n").replace('\r', "\\r"))
 }
 
+/// A flag without what may be a secret: the gossip key, tokens, or credentials for auto-join.
+fn without_secret(flag: &str) -> String {
+    match flag.split_once('=') {
+        Some((name, value))
+            if matches!(name, "-encrypt" | "-hcl") || value.contains("provider=") =>
+        {
+            format!("{name}={HIDDEN}")
+        }
+        _ => flag.into(),
+    }
+}
+
 /// How quorate runs beside Consul.
 pub(super) struct Service<'a> {
     /// The name of Consul's unit, and the text of its files.
@@ -108,7 +126,16 @@ pub(super) struct Service<'a> {
 }
 
 impl Service<'_> {
-    pub(super) fn drop_in(&self) -> String {
+    /// Consul's unit may have its secrets from files that others cannot read.
+    pub(super) fn write(&self) -> Change {
+        let (path, text, shown) = (DROP_IN.into(), self.drop_in(false), self.drop_in(true));
+        match text == shown {
+            true => Change::Write(path, text),
+            false => Change::WriteSecret { path, text, shown, group: self.group },
+        }
+    }
+
+    fn drop_in(&self, hides_secrets: bool) -> String {
         let Self { consul: (unit, text), user, group, .. } = self;
         let [mut dependencies, mut inherited, mut neutral] = <[String; 3]>::default();
         for (section, key, value) in settings(text) {
@@ -116,6 +143,8 @@ impl Service<'_> {
             if key == "EnvironmentFile" && value.starts_with('/') {
                 // A command in Consul's unit may have written it.
                 value.insert(0, '-');
+            } else if hides_secrets && SECRET_KEYS.contains(&&*key) {
+                value = HIDDEN.into();
             }
             let is_consuls = key == "User" || CONSULS_OWN.iter().any(|own| key.starts_with(own));
             let _ = match &*section {
@@ -133,7 +162,8 @@ impl Service<'_> {
         if self.has_privileged_port {
             inherited += "AmbientCapabilities=CAP_NET_BIND_SERVICE\n";
         }
-        let command = Vec::from_iter(self.command.iter().map(|word| quoted(word))).join(" ");
+        let word = |w: &String| quoted(&if hides_secrets { without_secret(w) } else { w.clone() });
+        let command = Vec::from_iter(self.command.iter().map(word)).join(" ");
         format!(
             "# Written by 'quorate migrate prepare'. Change it with 'systemctl edit quorate'.\n\n\
              [Unit]\nWants=network-online.target\nAfter=network-online.target\nBefore={unit}\n\
@@ -146,7 +176,8 @@ impl Service<'_> {
         )
     }
 
-    /// The commands around Consul's start. Nobody runs them after `cleanup`.
+    /// The programs around Consul's start, which nobody runs after `cleanup`. Their arguments may
+    /// be secrets.
     pub(super) fn left_out(&self) -> Vec<String> {
         let mut all = Vec::<(String, String)>::new();
         for (_, key, value) in settings(self.consul.1) {
@@ -156,7 +187,8 @@ impl Service<'_> {
                 all.push((key, value));
             }
         }
-        all.iter().map(|(key, value)| format!("{key}={value}")).collect()
+        let program = |line: &str| line.split_whitespace().next().unwrap_or_default().to_owned();
+        all.iter().map(|(key, value)| format!("{key}={}", program(value))).collect()
     }
 }
 
@@ -259,9 +291,9 @@ mod tests {
             "[Unit]\nAfter=a.service \\\n# b\n  c.service\nConditionPathExists=/x\n[Service]\r\n\
              EnvironmentFile=/etc/%p/%i%%p\nExecStartPre=/gone\nExecStop=consul leave\n\
              KillSignal=SIGINT\nLimitNOFILE = 9\nProtectHome=yes\n[Service]\nExecStartPre=\n\
-             ExecStartPre=/bin/first\n",
+             ExecStartPre=/bin/first -token=t\n",
         );
-        let text = service.drop_in();
+        let text = service.drop_in(false);
         for part in [
             "\nAfter=a.service  c.service\n",
             "\nEnvironmentFile=-/etc/consul/a%%p\nLimitNOFILE=9\nProtectHome=yes\nUser=c\n",
@@ -274,9 +306,25 @@ mod tests {
     }
 
     #[test]
+    fn secrets_are_neither_shown_nor_readable_for_others() {
+        assert!(matches!(service("").write(), Change::Write(..)));
+        for (unit, flag) in [
+            ("[Service]\nEnvironment=CONSUL_HTTP_TOKEN=s3cret", "-ui"),
+            ("[Service]\nSetCredential=token:s3cret", "-ui"),
+            ("", "-encrypt=s3cret"),
+            ("", "-hcl=acl { tokens { agent = \"s3cret\" } }"),
+            ("", "-retry-join=provider=aws secret_access_key=s3cret"),
+        ] {
+            let service = Service { command: vec![flag.into()], ..service(unit) };
+            let Change::WriteSecret { text, shown, .. } = service.write() else { panic!("{flag}") };
+            assert!(text.contains("s3cret") && !shown.contains("s3cret"), "{shown}");
+        }
+    }
+
+    #[test]
     fn no_setting_of_the_packaged_unit_restricts_a_migrated_agent() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/debian/quorate.service");
-        let ours = service("").drop_in();
+        let ours = service("").drop_in(false);
         for (section, key, _) in settings(&fs::read_to_string(path).unwrap()) {
             let is_harmless = ["WatchdogSec", "LogsDirectory", "RuntimeDirectory"].contains(&&*key);
             let is_set = ours.contains(&format!("\n{key}="));

@@ -1,0 +1,89 @@
+//! What `migrate` refuses on a host that `prepare` has set up. Its `/etc` and `/var/lib` are
+//! directories of the test, and its `systemctl` and `nft` only record their arguments.
+//! `scripts/try-migrate-systemd` has the real ones.
+
+use std::{
+    fs,
+    os::unix::fs::{PermissionsExt as _, symlink},
+    path::Path,
+    time::Duration,
+};
+
+use serde_json::json;
+
+use crate::support::{Lab, Output, binary, lab, process::Process};
+
+const SETTINGS: &str = "etc/quorate-consul.d/00-migration.hcl";
+const ADOPTED: &str = "lib/quorate/consul-adopted";
+const STORE: &str = "lib/quorate/store.redb";
+
+/// Its agent is stopped.
+fn prepare(lab: &Lab) {
+    for dir in ["bin", "etc/quorate-consul.d", "etc/systemd/system", "lib/quorate/lost+found"] {
+        fs::create_dir_all(lab.path(dir)).unwrap();
+    }
+    for name in ["bin/systemctl", "bin/nft"] {
+        let script = format!("#!/bin/sh\necho \"$@\" >> {}\n", lab.path("calls").display());
+        fs::set_permissions(lab.write(name, &script), fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    let record = json!({
+        "Unit": "consul.service", "User": 0, "IsServer": false, "Addr": "127.0.0.11:18500",
+        "Host": "127.0.0.11", "IsComplete": false,
+    });
+    lab.write("etc/quorate-migration.json", &record.to_string());
+    for (name, text) in [(SETTINGS, ""), (ADOPTED, "live"), (STORE, "data"), ("calls", "")] {
+        lab.write(name, text);
+    }
+}
+
+fn migrate(lab: &Lab, line: &str) -> Output {
+    let [etc, lib, bin] = ["etc", "lib", "bin"].map(|dir| lab.path(dir).display().to_string());
+    let script = format!(
+        "mount --bind {lib} /var/lib; mount --bind {etc} /etc; \
+         PATH={bin}:$PATH exec {} migrate {line}",
+        binary::path().display()
+    );
+    Process::start(Path::new("unshare"), &["--mount", "sh", "-ec", &script])
+        .finish(Duration::from_secs(60))
+}
+
+fn is_refused(lab: &Lab, line: &str, why: &str) {
+    let output = migrate(lab, line);
+    assert!(output.code == Some(1) && output.stderr.contains(why), "{line}: {output:?}");
+    let calls = fs::read_to_string(lab.path("calls")).unwrap();
+    assert!(calls.lines().all(|call| call == "list tables"), "{line}: {calls}");
+    assert!(lab.path(STORE).exists());
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn abort_removes_only_the_data_of_the_migration() {
+    let Some(lab) = lab!(private) else { return };
+    prepare(&lab);
+    // The operator has moved with a snapshot instead.
+    lab.write(ADOPTED, "");
+    is_refused(&lab, "abort -force", "may have data that Consul lacks");
+    lab.write(ADOPTED, "live");
+    fs::remove_file(lab.path(SETTINGS)).unwrap();
+    is_refused(&lab, "abort -force", "may have data that Consul lacks");
+    lab.write(SETTINGS, "");
+    symlink(lab.path("bin"), lab.path("lib/quorate/link")).unwrap();
+    let output = migrate(&lab, "abort");
+    assert_eq!(output.code, Some(0), "{output:?}");
+    let left = fs::read_dir(lab.path("lib/quorate")).unwrap().map(|e| e.unwrap().file_name());
+    assert_eq!(Vec::from_iter(left), ["lost+found"]);
+    assert!(lab.path("bin/nft").exists() && !lab.path(SETTINGS).exists());
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn consul_is_not_stopped_before_the_handover_and_gets_no_clients_after_it() {
+    let Some(lab) = lab!(private) else { return };
+    prepare(&lab);
+    fs::remove_file(lab.path(SETTINGS)).unwrap();
+    is_refused(&lab, "cleanup", "has seen no handover");
+    lab.write("lib/quorate/consul-migrated", "");
+    for line in ["host -undo -force", "abort -force"] {
+        is_refused(&lab, line, "cannot be undone");
+    }
+}
