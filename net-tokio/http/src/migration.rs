@@ -18,8 +18,8 @@
 
 mod health;
 mod leader;
-mod tags;
 mod leave;
+mod tags;
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -346,7 +346,8 @@ impl Bridge {
 
     async fn until_copied(&self, handle: &AgentHandle) -> Result<(), ApiError> {
         let wanted = ask_leader(handle, &Caller::Anybody, |node| RequestCopy { node }).await?;
-        while self.progress(handle).await?.copied < wanted && self.phase() != Phase::Finished {
+        let is_running = || !matches!(self.phase(), Phase::NotStarted | Phase::Finished);
+        while self.progress(handle).await?.copied < wanted && is_running() {
             sleep(RETRY_INTERVAL).await;
         }
         Ok(())

@@ -38,6 +38,7 @@ pub const CONSUL_GOALS: &[&str] = &[
     "finish",
     "try-finish",
     "start-again",
+    "abort",
     "kill-leader",
     "consul-down",
     "consul-slow",
@@ -136,7 +137,7 @@ const fn needed_feature(kind: Kind) -> Option<&'static str> {
 
 /// Hosts move from Consul, one goes back, and the operator asks for the handover too early and in
 /// time. A fault follows each request for the handover, and some of the other steps. Every second
-/// operator has hesitated before.
+/// operator has hesitated before, and every fourth has given up.
 fn generate_migration(seed: u64) -> Scenario {
     let mut random = Random::new(seed, "migration");
     let (servers, clients) = (3, random.pick(&[1, 2]));
@@ -155,6 +156,8 @@ fn generate_migration(seed: u64) -> Scenario {
         hesitate(Random::new(seed, "hesitation"), hosts, slow)
             .into_iter()
             .for_each(|s| add(s.0, s.1));
+    } else if seed % 16 == 9 {
+        give_up(Random::new(seed, "abort"), hosts, slow).into_iter().for_each(|s| add(s.0, s.1));
     }
     for step in plan {
         add(0, (Kind::ConsulSlow, 0, slow));
@@ -203,6 +206,30 @@ fn hesitate(mut random: Random, hosts: usize, slow: i64) -> Vec<Timed> {
     let finish = random.pick(&[(Kind::Finish, 0, 0), (Kind::TryFinish, 0, 1)]);
     steps.push((10 * random.between(100, 300), finish));
     steps.push((10 * random.between(1, 60), (Kind::StartAgain, first, 0)));
+    steps
+}
+
+/// An abort is refused, and succeeds after all hosts have gone back. In a second migration, a
+/// forced one races the handover, and leaves the clients at quorate. Then a third one starts.
+fn give_up(mut random: Random, hosts: usize, slow: i64) -> Vec<Timed> {
+    let first = random.bits() as usize % hosts;
+    let each = |number| (0..hosts).map(move |n| (Kind::Migrate, (first + n) % hosts, number));
+    let (abort, start) = ((Kind::Abort, 0, 0), (Kind::StartAgain, first, 0));
+    let mut plan = Vec::from_iter(each(1).chain(each(0)));
+    plan.insert(random.between(1, 2 * hosts as u64 - 1) as usize, abort);
+    plan.push(abort);
+    let mut steps = vec![(0, (Kind::ConsulSlow, 0, slow))];
+    steps.extend(plan.into_iter().map(|step| (10 * random.between(20, 100), step)));
+    steps.push((10 * random.between(100, 400), start));
+    steps.extend(each(1).map(|step| (10 * random.between(20, 100), step)));
+    steps.push((10 * random.between(100, 300), (Kind::Finish, 0, 0)));
+    steps.push((10 * random.between(0, 10), abort));
+    steps.push((10 * random.between(0, 60), (Kind::Abort, 0, 1)));
+    if random.percent(50) {
+        steps.push((10 * random.between(0, 10), (Kind::KillLeader, 0, random.pick(&[0, 1]))));
+        steps.push((10 * random.between(100, 400), (Kind::Heal, 0, 0)));
+    }
+    steps.push((10 * random.between(400, 800), start));
     steps
 }
 

@@ -101,6 +101,7 @@ steps! {
     Finish "finish" 0 None, "ask for the handover from Consul";
     TryFinish "try-finish" 0 Some(0..=1), "the same, but accept no loss (0), or wait for 1 s (1)";
     StartAgain "start-again" 1 None, "HOST: repeat `migrate start` there, which aborts a handover";
+    Abort "abort" 0 Some(0..=1), "end the migration, with `force` (1) or without (0)";
     KillLeader "kill-leader" 0 Some(0..=1), "restart (0) or isolate (1) the Raft leader";
     ConsulDown "consul-down" 0 None, "Consul has no leader";
     ConsulSlow "consul-slow" 0 Some(1..=100), "PERCENT: of Consul's writes take seconds";

@@ -234,6 +234,7 @@ impl User {
                     | Kind::Finish
                     | Kind::TryFinish
                     | Kind::StartAgain
+                    | Kind::Abort
                     | Kind::ConsulSlow
             )
         };

@@ -18,6 +18,7 @@ use crate::{
             ACCEPTED, FINISHED, MOVED, Migration, OLD_SERVER, Phase, Progress, RECORD, REPORT,
             WANTED, parse_losses,
         },
+        own::FIRST,
         set,
     },
     text::duration::parse_duration,
@@ -41,6 +42,12 @@ fn running<'a>(cx: &PlanContext<'a>) -> Result<(Migration, &'a Entry), Managed> 
     }
 }
 
+/// Whether the ACLs are still those that an aborted migration has copied from Consul.
+fn has_abandoned_copy(cx: &PlanContext<'_>) -> bool {
+    let is_consuls = |entry| content::<String>(entry) == "consul";
+    current(cx).phase == Phase::NotStarted && cx.state.own().get(FIRST).is_some_and(is_consuls)
+}
+
 fn unchanged(record: &Entry) -> Op {
     Op { key: RECORD.into(), verb: Verb::CheckIndex(record.modify_index) }
 }
@@ -53,7 +60,10 @@ pub(super) fn progress(cx: &PlanContext<'_>, node: &str) -> Handled<Progress> {
     let has_moved = cx.state.own().get(&host_key(node)).is_some();
     let is_stalled = current(cx).is_stalled || cx.has_old_server;
     let is_late = |m: Migration| m.begun > m.progress.copied || !m.copy_error.is_empty();
-    let is_behind = is_stalled || cx.state.own().get(RECORD).map(content).is_some_and(is_late);
+    // After an abort, a host may still have its redirect.
+    let is_behind = is_stalled
+        || has_abandoned_copy(cx)
+        || cx.state.own().get(RECORD).map(content).is_some_and(is_late);
     Ok(Step::Done(Vec::new(), Progress { has_moved, is_stalled, is_behind, ..current(cx) }))
 }
 
@@ -85,6 +95,10 @@ pub(super) fn status(cx: &PlanContext<'_>) -> Planned {
 
 /// A second start replaces the token, and aborts a handover.
 pub(super) fn start(cx: &PlanContext<'_>) -> Planned {
+    done(begin(cx, cx.secret, current(cx).is_stalled)?)
+}
+
+fn begin(cx: &PlanContext<'_>, token: &str, is_stalled: bool) -> Result<Vec<Op>, Managed> {
     let (state, known) = (cx.state, cx.state.own().get(RECORD));
     if current(cx).phase == Phase::Finished {
         return Err(Managed::wrong(IS_FINISHED));
@@ -97,22 +111,25 @@ pub(super) fn start(cx: &PlanContext<'_>) -> Planned {
             "quorate has KV keys or sessions, which Consul's would replace; use a new cluster",
         ));
     }
-    let is_stalled = current(cx).is_stalled;
     let migration = Migration {
         progress: Progress { phase: Phase::Forwarding, is_stalled, ..Progress::default() },
-        token: cx.secret.into(),
+        token: token.into(),
         begun: known.map_or(0, |entry| content::<Migration>(entry).begun),
         ..Migration::default()
     };
     let is_open = Op { key: FINISHED.into(), verb: Verb::CheckNotExists };
-    done(vec![is_open, put(RECORD.into(), &migration, known)])
+    Ok(vec![is_open, put(RECORD.into(), &migration, known)])
 }
 
 /// An agent has got a start with a management token of Consul that no copy has brought. The old
 /// token may be deleted, so the leader copies with the new one.
 pub(super) fn replace_token(cx: &PlanContext<'_>, secret: &[u8]) -> Handled<bool> {
+    let token = String::from_utf8_lossy(secret);
+    if has_abandoned_copy(cx) {
+        return commit(begin(cx, &token, true)?);
+    }
     let (mut migration, entry) = running(cx)?;
-    migration.token = String::from_utf8_lossy(secret).into();
+    migration.token = token.into();
     migration.progress.is_stalled = true;
     commit(vec![put(RECORD.into(), &migration, Some(entry))])
 }

@@ -6,12 +6,14 @@ use quorate_host::net::TcpListener;
 use tokio::time::sleep;
 
 use super::{CONVERGENCE, LAST_STEP, World};
-use crate::{cluster::CONSUL_PORT, consul::serve, lock, workload::User};
+use crate::{cluster::CONSUL_PORT, consul::serve, lock, scenario::Kind, workload::User};
 
 /// Number of times that an operator asks for the handover of a healthy cluster.
 const MAX_HANDOVERS: usize = 20;
 const START: &str = "PUT /v1/quorate/migration/start";
 const FINISH: &str = "PUT /v1/quorate/migration/finish";
+const ABORT: &str = "PUT /v1/quorate/migration/abort";
+const STATUS: &str = "GET /v1/quorate/migration";
 /// Number of times that an operator looks for the result of a handover, a second apart.
 const MAX_LOOKS: usize = 10;
 
@@ -27,15 +29,23 @@ impl World {
         if self.scenario.has("acl") { self.rotate_token() } else { Some(()) }
     }
 
-    /// The token of the migration is deleted in Consul before its successor has been copied.
+    /// The token of the migration is deleted in Consul before its successor has been copied, and
+    /// once more after an abort.
     fn rotate_token(&mut self) -> Option<()> {
         let (user, consul) = (self.users.last()?.clone(), Arc::clone(&self.consul));
+        let aborts = self.scenario.has_step(Kind::Abort);
         self.wait_for(async move {
             lock(&consul).replace_token("", "old");
             user.expect_status(START, "old", 200).await;
             lock(&consul).replace_token("old", "new");
             user.expect_status("GET /v1/agent/self", "old", 403).await;
             user.expect_status(START, "new", 200).await;
+            if aborts {
+                user.expect_status(ABORT, "new", 200).await;
+                lock(&consul).replace_token("new", "last");
+                user.expect_status("GET /v1/agent/self", "new", 403).await;
+                user.expect_status(START, "last", 200).await;
+            }
         })
     }
 
@@ -44,9 +54,12 @@ impl World {
         let users = self.users.clone();
         self.wait_for(async move {
             for attempt in 0.. {
-                let status = users[0].insist("GET /v1/quorate/migration", "").await?;
+                let status = users[0].insist(STATUS, "").await?;
                 if status.json()["Phase"] == "finished" {
                     break;
+                } else if status.json()["Phase"] == "not started" {
+                    // This fails if quorate has stored a key or a session since the abort.
+                    users[0].insist(START, "").await?;
                 }
                 users[0].checks().check("operator", attempt < MAX_HANDOVERS, || status.text());
                 for user in &users {
@@ -111,7 +124,7 @@ impl User {
         self.see(asked.map_or_else(|why| why, |_| "the handover is tried".into()));
         for _ in 0..MAX_LOOKS {
             sleep(Duration::from_secs(1)).await;
-            let Ok(status) = self.client.ask("GET /v1/quorate/migration", "").await else {
+            let Ok(status) = self.client.ask(STATUS, "").await else {
                 continue;
             };
             let (status, may_finish) = (status.json(), self.checks().accepts_catalog);
@@ -121,6 +134,23 @@ impl User {
                 return self.see(format!("the handover ends: {}", status["HandoverError"]));
             }
         }
+    }
+
+    /// Only a host that has moved or the end of the handover keeps it from ending the migration.
+    pub(super) async fn abort(&self, is_forced: bool) {
+        let status = async || self.client.ask(STATUS, "").await.ok().map(|status| status.json());
+        let Some(before) = status().await else { return };
+        let asked = self.client.ask(&format!("{ABORT}?force={is_forced}"), "").await.map(drop);
+        self.see(asked.clone().err().unwrap_or_else(|| "the migration is aborted".into()));
+        let Some(after) = status().await else { return };
+        let is_blocked = !is_forced && !before["Moved"][0].is_null();
+        let holds = match &asked {
+            Ok(()) => !is_blocked && after["Phase"] == "not started",
+            Err(why) if why.contains(": 400 ") => is_blocked || after["Phase"] == "finished",
+            Err(_) => true,
+        };
+        let why = || format!("the abort ends with {asked:?}, between {before} and {after}");
+        self.checks().check("operator", holds, why);
     }
 
     pub(super) async fn start_again(&self) {

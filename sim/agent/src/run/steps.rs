@@ -150,6 +150,7 @@ impl World {
             Kind::Finish => self.operate(|user| async move { user.ask_for_handover("").await }),
             Kind::TryFinish => self.operate(|user| async move { user.try_handover(number).await }),
             Kind::StartAgain => self.operate(|_| async move { user.start_again().await }),
+            Kind::Abort => self.operate(|user| async move { user.abort(number == 1).await }),
             Kind::KillLeader => {
                 let kind = if number == 0 { Kind::Restart } else { Kind::Isolate };
                 if let Some(host) = self.leader()? {
