@@ -16,6 +16,7 @@ use std::{
 use serde_json::{Value, json};
 
 use crate::{
+    access::{MANAGEMENT, ask},
     enrollment::Host,
     support::{Agent, Lab, Output, binary, eventually, http, lab, process::Process, until},
 };
@@ -82,6 +83,59 @@ fn ca(root: &str, key: &str) -> [(u8, Value); 3] {
         (13, json!({ "RootCert": root, "Active": true, "NotBefore": 1_000_000_000_000_u64 })),
         (14, json!({ "RootCert": root, "PrivateKey": key })),
         (15, json!({ "ClusterID": CLUSTER_ID, "Provider": "consul" })),
+    ]
+}
+
+/// A record of the resource API, in protobuf.
+fn resource(group: &str, kind: &str) -> (u8, Value) {
+    let field = |tag: char, text: &str| {
+        format!("{tag}{}{text}", char::from(u8::try_from(text.len()).unwrap()))
+    };
+    let of_type = [field('\x0a', group), field('\x12', "v2"), field('\x1a', kind)].concat();
+    let id = [field('\x12', "global"), field('\x1a', &of_type)].concat();
+    (42, (field('\x0a', &id) + &field('\x1a', "7")).into())
+}
+
+/// What Nomad, Vault and operators have written, with the fields that Consul adds.
+fn usual_records() -> Vec<(u8, Value)> {
+    let policy = |name: &str, rules: &str| {
+        (19, json!({ "ID": name, "Name": name, "Rules": rules, "Hash": "h", "CreateIndex": 3 }))
+    };
+    let nomad = r#"agent_prefix "" { policy = "read" } service_prefix "" { policy = "write" }
+        acl = "write" mesh = "write""#;
+    let vault = r#"{"key_prefix": {"vault/": {"policy": "write"}},
+        "service": {"vault": {"policy": "write"}}, "session_prefix": {"": {"policy": "write"}}}"#;
+    let template = json!({ "TemplateID": "3", "TemplateName": "builtin/service",
+        "TemplateVariables": { "Name": "web" }, "Datacenters": null });
+    let method = json!({ "Name": "nomad", "Type": "jwt", "MaxTokenTTL": 3_600_000_000_000_u64,
+        "TokenLocality": "local", "TokenNameFormat": "", "NamespaceRules": null, "Config": {
+        "JWKSURL": format!("http://{IP}:4646/keys"), "JWTSupportedAlgs": ["RS256"],
+        "BoundAudiences": ["consul.io"], "ClaimMappings": { "nomad_service": "nomad_service" } } });
+    let rule = |kind: &str, name: &str, test: &str| {
+        let selector = format!("\"nomad_service\" {test} value");
+        (
+            25,
+            json!({ "ID": kind, "AuthMethod": "nomad", "BindType": kind, "BindName": name,
+            "Selector": selector, "BindVars": null }),
+        )
+    };
+    let service = json!({ "Service": "web", "SamenessGroup": "", "Peer": "",
+        "Failover": { "NearestN": 0, "Targets": [{ "Peer": "", "Datacenter": "dc2" }] } });
+    let source = json!({ "Name": "a", "Action": "allow", "Precedence": 9, "Type": "consul",
+        "LegacyID": "", "LegacyCreateTime": null, "Peer": "", "SamenessGroup": "" });
+    vec![
+        policy("nomad", nomad),
+        policy("vault", vault),
+        policy("reader", r#"operator = "read" mesh = "read" peering = "read""#),
+        (23, json!({ "ID": "r", "Name": "web", "TemplatedPolicies": [template], "Hash": "h" })),
+        rule("service", "${value.nomad_service}", "in"),
+        rule("role", "tasks", "not in"),
+        (27, method),
+        (7, json!({ "ID": CLUSTER_ID, "Name": "near", "Service": service, "ModifyIndex": 4 })),
+        (22, json!({ "Kind": "service-intentions", "Name": "b", "Sources": [source], "Hash": 7 })),
+        (31, json!({ "Key": "virtual-ips", "Value": "true" })),
+        resource("hcp", "TelemetryState"),
+        resource("multicluster", "ComputedExportedServices"),
     ]
 }
 
@@ -240,14 +294,13 @@ fn an_ordinary_cluster_needs_no_force_and_keeps_its_root() {
         (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let root = params.self_signed(&key).unwrap().pem();
-    let rules = r#"operator = "write" mesh = "write" peering = "read""#;
     let defaults = json!({
         "Kind": "proxy-defaults", "Name": "global", "Config": { "protocol": "http" },
         "Protocol": "http", "Hash": 7,
     });
     consul.change(|state| {
         state.records = vec![(22, defaults), (22, json!({ "Kind": "mesh", "Hash": 7 }))];
-        state.records.push((19, json!({ "ID": "p", "Name": "admin", "Rules": rules })));
+        state.records.extend(usual_records());
         state.records.extend([32, 45, 128 + 45, 128 + 46].map(|kind| (kind, json!({}))));
         state.records.extend(ca(&root, &key.serialize_pem()));
     });
@@ -282,23 +335,24 @@ fn accepting_one_loss_skips_no_other_check() {
         state.records = vec![(0, node.clone()), with("sidecar", "connect-proxy")];
         state.records.push((22, json!({ "Kind": "ingress-gateway", "Name": "edge" })));
         state.records.extend(ca(P_224, "a key"));
+        state.records.push(resource("mesh", "TCPRoute"));
         state.services = vec![json!({ "ID": "lost", "Service": "lost" })];
     });
     let status = succeeds(&agent, "start");
-    assert!(status.contains("Losses: ca, dataplane, gateways\n"), "{status}");
+    assert!(status.contains("Losses: ca, dataplane, gateways, other\n"), "{status}");
     assert_eq!(agent.get("/v1/agent/connect/ca/leaf/web").status, 200);
     for step in ["host", "finish"] {
         assert!(refusal(&agent, &format!("{step} -accept=all")).contains("accept one of acls, "));
     }
-    let why = refusal(&agent, "host -accept=ca -accept=catalog");
+    let why = refusal(&agent, "host -accept=ca -accept=catalog,other");
     assert!(why.contains("with -accept=dataplane -accept=gateways, or"), "{why}");
-    let records = "-accept=ca -accept=dataplane,gateways";
+    let records = "-accept=ca -accept=dataplane,gateways,other";
     let why = refusal(&agent, &format!("host {records}"));
     assert!(why.contains("with -accept=catalog, or") && why.contains("\"lost\""), "{why}");
     succeeds(&agent, &format!("host {records} -accept=catalog"));
     let why = refusal(&agent, &format!("finish {records}"));
     assert!(why.contains("the catalogs differ, such as in service \"lost\""), "{why}");
-    let why = refusal(&agent, "finish -accept=catalog -accept=gateways");
+    let why = refusal(&agent, "finish -accept=catalog -accept=gateways,other");
     assert!(why.contains("and -accept=ca -accept=dataplane or -force"), "{why}");
     succeeds(&agent, &format!("finish {records} -accept=catalog"));
 }
@@ -403,6 +457,69 @@ fn the_name_format_of_tokens_costs_no_auth_method() {
     let shown = crate::support::quorate(&["snapshot", "inspect", file.to_str().unwrap()]).stdout;
     assert!(shown.contains("\"other\": left out: the method is left out"), "{shown}");
     assert!(!shown.contains("\"named\""), "{shown}");
+}
+
+#[test]
+fn todays_records_are_imported_and_a_mesh_rule_counts() {
+    let Some(lab) = lab!() else { return };
+    let node = json!({ "Node": "db1", "Address": "192.0.2.9", "PeerName": "", "Locality": null,
+        "Datacenter": "dc1", "SkipNodeUpdate": false, "Token": "", "CreateIndex": 5 });
+    let (mut service, mut check, mut records) = (node.clone(), node.clone(), usual_records());
+    service["Service"] = json!({ "ID": "db", "Service": "db", "Port": 1, "Ports": null, "Kind": "",
+        "SocketPath": "", "Weights": { "Passing": 1, "Warning": 1 }, "PeerName": "",
+        "Locality": { "Region": "eu", "Zone": "a" }, "LocallyRegisteredAsSidecar": false,
+        "Proxy": { "Mode": "", "AccessLogs": { "Enabled": false } }, "ModifyIndex": 6 });
+    check["Check"] = json!({ "Node": "db1", "CheckID": "c", "Name": "c", "Status": "passing",
+        "ServiceID": "db", "ServiceName": "db", "Type": "tcp", "Interval": "10s", "ExposedPort": 0,
+        "Definition": { "TCP": "192.0.2.9:1", "TCPUseTLS": false, "SessionName": "" } });
+    records.extend([(0, node), (0, service), (0, check), resource("auth", "TrafficPermissions")]);
+    for (secret, policy) in [("n", "nomad"), ("r", "reader"), ("v", "vault"), ("m", "management")] {
+        let id = if secret == "m" { "00000000-0000-0000-0000-000000000001" } else { policy };
+        let links = json!([{ "ID": id }]);
+        records.push((17, json!({ "AccessorID": policy, "SecretID": secret, "Policies": links })));
+    }
+    records.push((19, json!({ "ID": "00000000-0000-0000-0000-000000000001", "Name": "all" })));
+    records.push((19, json!({ "ID": "closed", "Name": "closed", "Rules": "mesh = \"deny\"" })));
+    // Here, the default does not count.
+    let two = json!([{ "ID": "nomad" }, { "ID": "reader" }]);
+    records.push((17, json!({ "AccessorID": "two", "SecretID": "t", "Policies": two })));
+    records.push((17, json!({ "SecretID": "anonymous" })));
+    let both = json!([{ "ID": "nomad" }, { "ID": "closed" }]);
+    records.push((17, json!({ "AccessorID": "both", "SecretID": "b", "Policies": both })));
+    let file = lab.path("consul.snap");
+    fs::write(&file, snapshot(&records)).unwrap();
+    let shown = crate::support::quorate(&["snapshot", "inspect", file.to_str().unwrap()]).stdout;
+    let mut notes = shown.lines().filter(|line| line.contains(": left out"));
+    assert!(notes.all(|line| line.contains("resource")), "{shown}");
+    assert!(shown.contains("\"TrafficPermissions\" of the group \"auth\""), "{shown}");
+
+    let tokens = format!("tokens {{ initial_management = \"{MANAGEMENT}\" }}");
+    let acl = format!("-hcl=acl {{ enabled = true default_policy = \"allow\" {tokens} }}");
+    let agent = lab.agent("one", IP).server().arg(acl).start();
+    let restore = ["snapshot", "restore", &format!("-token={MANAGEMENT}"), file.to_str().unwrap()];
+    eventually("it is restored", SOON, || agent.run(&restore).code == Some(0));
+    let entry = r#"{"Kind": "proxy-defaults", "Name": "global"}"#;
+    for (secret, status) in [("n", 200), ("t", 200), ("m", 200), ("v", 200), ("r", 403), ("b", 403)]
+    {
+        eventually(secret, SOON, || ask(&agent, secret, "PUT", "/v1/config", entry).0 == status);
+    }
+}
+
+#[test]
+fn after_a_forced_abort_writes_still_go_to_consul() {
+    let Some(lab) = lab!() else { return };
+    let (_consul, agent) = Consul::start(&lab);
+    let abort = |force| agent.request("PUT", &format!("/v1/quorate/migration/abort?force={force}"));
+    succeeds(&agent, "start");
+    succeeds(&agent, "host");
+    assert_eq!((abort(false).status, abort(true).status), (400, 200));
+    // quorate would answer `true`, and with an ID.
+    for path in ["/v1/kv/a", "/v1/session/create"] {
+        assert_eq!(agent.request("PUT", path).body, "[]");
+    }
+    assert!(refusal(&agent, "finish").contains("no migration runs"));
+    succeeds(&agent, "start");
+    assert!(refusal(&agent, "finish").contains("have not moved"));
 }
 
 #[test]

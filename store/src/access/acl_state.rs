@@ -537,6 +537,19 @@ impl Who {
         let rule = format!("{what} = \"{access}\"");
         Err(self.denied(format!("permission '{what}:{access}'"), rule))
     }
+
+    /// Whether it may change the settings of all proxies. `operator = "write"` always allows that,
+    /// because the policy for management has no `mesh` rule.
+    pub(crate) fn check_mesh_write(&self) -> Result<(), Denied> {
+        let rules = &self.rights.rules;
+        match (rules.mesh, rules.of_whole(Whole::Operator)) {
+            (Some(Access::Write), _) => Ok(()),
+            (Some(_), None) if self.is_controlled() => {
+                Err(self.denied("permission 'mesh:write'".into(), "mesh = \"write\"".into()))
+            }
+            _ => self.check_whole(Whole::Operator, Access::Write),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -129,8 +129,8 @@ pub(super) const WHOLES: [(&str, Whole); 3] =
     [("acl", Whole::Acl), ("keyring", Whole::Keyring), ("operator", Whole::Operator)];
 
 /// Consul accepts these rules. They are for features that do not exist here, or for none at all.
-const IGNORED_RESOURCES: [&str; 6] =
-    ["coordinate", "coordinate_prefix", "identity", "identity_prefix", "mesh", "peering"];
+const IGNORED_RESOURCES: [&str; 5] =
+    ["coordinate", "coordinate_prefix", "identity", "identity_prefix", "peering"];
 
 /// The rules of one policy, or of several.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -138,6 +138,8 @@ pub struct Rules {
     /// By name. `true`: for all names that begin with this one.
     items: BTreeMap<(Kind, bool), BTreeMap<String, Access>>,
     wholes: BTreeMap<Whole, Access>,
+    /// For `proxy-defaults`.
+    pub(super) mesh: Option<Access>,
 }
 
 impl Rules {
@@ -153,6 +155,10 @@ impl Rules {
         for Entry { key, at, value } in entries {
             let key = key.to_ascii_lowercase();
             if IGNORED_RESOURCES.contains(&key.as_str()) {
+                continue;
+            } else if key == "mesh" {
+                // Version 0.5.0 has stored policies with any value here.
+                rules.mesh = rules.mesh.max(access(&key, at, value.single()).ok());
                 continue;
             }
             if let Some((_, whole)) = WHOLES.iter().find(|(name, _)| *name == key) {
@@ -201,6 +207,7 @@ impl Rules {
             names.iter().for_each(|(name, access)| strengthen(own, name.clone(), *access));
         }
         other.wholes.iter().for_each(|(what, access)| strengthen(&mut self.wholes, *what, *access));
+        self.mesh = self.mesh.max(other.mesh);
     }
 
     /// What the rules say about an item. `None`: nothing, so the default of the cluster counts.
@@ -420,7 +427,7 @@ mod tests {
         let text = r#"KEY "a" { Policy = "READ" } mesh = "write" acl = ""
             coordinate "" { policy = "write" }
             service_prefix "" { policy = "write" intention = "write" }"#;
-        let same = r#"key "a" { policy = "read" }
+        let same = r#"key "a" { policy = "read" } mesh = "write"
             service_prefix "" { policy = "write" intentions = "write" }"#;
         assert_eq!(rules(text), rules(same));
     }

@@ -38,7 +38,6 @@ pub enum NoteTopic {
     Gateway,
     Intention,
     Key,
-    MeshRule,
     Peering,
     /// A sidecar that needs a feature which quorate lacks.
     Proxy,
@@ -64,7 +63,6 @@ impl NoteTopic {
             Self::Gateway => "gateways",
             Self::Intention => "intentions",
             Self::Key => "keys",
-            Self::MeshRule => "mesh-rules",
             Self::Peering => "peering",
             Self::Proxy => "proxy-features",
             Self::Query => "queries",

@@ -51,6 +51,7 @@ const BINDING_RULE: u8 = 25;
 const AUTH_METHOD: u8 = 27;
 const VIRTUAL_IP: u8 = 32;
 const PEERING: u8 = 35;
+const RESOURCE: u8 = 42;
 /// Consul's bookkeeping: tombstones, coordinates, the old ACL bootstrap, unfinished writes,
 /// federation states, system metadata, free virtual IPs, the names of services by kind, the CAs
 /// and secrets of peerings, the census for licenses, and feature gates.
@@ -277,6 +278,7 @@ fn skip(kind: u8, record: Packed, out: &mut Output<'_>) {
             let note = format!("cluster peering {:?}: left out", text(&record.json(), "Name"));
             (NoteTopic::Peering, note)
         }
+        RESOURCE => resource(&record.into_bytes().unwrap_or_default()),
         64..IGNORABLE => {
             (NoteTopic::Other, format!("record of Consul Enterprise, type {kind}: left out"))
         }
@@ -286,6 +288,35 @@ fn skip(kind: u8, record: Packed, out: &mut Output<'_>) {
         }
     };
     out.note(topic, note);
+}
+
+/// A field of a protobuf message that has only strings and messages.
+fn member(mut message: &[u8], number: u8) -> Option<&[u8]> {
+    loop {
+        let (tag, rest) = message.split_first().filter(|(tag, _)| **tag & 0x87 == 2)?;
+        let (digits, rest) = rest.split_at(rest.iter().take(4).position(|b| *b < 0x80)? + 1);
+        let length = digits.iter().rev().fold(0, |n, digit| n << 7 | usize::from(digit & 0x7f));
+        let value;
+        (value, message) = rest.split_at_checked(length)?;
+        if tag >> 3 == number {
+            return Some(value);
+        }
+    }
+}
+
+/// The note for a record of Consul's resource API. Its ID has a type, with a group and a kind.
+fn resource(message: &[u8]) -> (NoteTopic, String) {
+    let of_type = member(message, 1).and_then(|id| member(id, 3)).unwrap_or_default();
+    let [group, kind] =
+        [1, 3].map(|number| String::from_utf8_lossy(member(of_type, number).unwrap_or_default()));
+    let topic = match &*group {
+        // Consul writes these by itself. What is in another namespace has a note of its own.
+        "hcp" | "internal" | "tenancy" => NoteTopic::Harmless,
+        _ if kind.starts_with("Computed") => NoteTopic::Harmless,
+        "multicluster" => NoteTopic::Peering,
+        _ => NoteTopic::Other,
+    };
+    (topic, format!("resource {kind:?} of the group {group:?}: left out"))
 }
 
 fn prepared_query(mut record: Value, out: &mut Output<'_>) -> io::Result<()> {

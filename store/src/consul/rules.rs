@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::output::NoteTopic;
 use crate::{
-    access::{Access, NAMED, Rules, Whole},
+    access::{Access, NAMED, Rules},
     text::{Entry, Tree, hcl},
 };
 
@@ -28,18 +28,13 @@ pub(super) fn convert(text: &str, is_legacy: bool) -> Option<(String, Changes)> 
     let lines = text.split("\r\n").map(|line| line.replace('\r', " "));
     let text = lines.collect::<Vec<_>>().join("\r\n");
     let tree = hcl::parse(&text).ok()?;
-    let limits_mesh = mesh(&text).is_some_and(|access| access != Access::Write);
+    let of_mesh = mesh(&text).filter(|_| !is_legacy);
+    let limits_mesh = of_mesh.is_some_and(|access| access != Access::Write);
     let mut rewriter = Rewriter { is_legacy, limits_mesh, ..Rewriter::default() };
     rewriter.block(&tree, false)?;
+    rewriter.lines.extend(of_mesh.map(|access| format!("mesh = {:?}", access.name())));
     let rewritten = rewriter.lines.join("\n");
     let rules = Rules::parse(&rewritten).ok()?;
-    if let Some(access) = mesh(&text) {
-        // Reads of config entries need no such rule.
-        let is_lost =
-            access == Access::Write && rules.of_whole(Whole::Operator) != Some(Access::Write);
-        let topic = if is_lost { NoteTopic::MeshRule } else { NoteTopic::Harmless };
-        rewriter.changes.insert((topic, "mesh has no effect; operator decides".into()));
-    }
     let is_same = Rules::parse(&text).is_ok_and(|original| original == rules);
     Some((if is_same { text } else { rewritten }, rewriter.changes))
 }
@@ -108,6 +103,8 @@ impl Rewriter {
             }
             // The default for a whole namespace.
             "policy" if denies => return None,
+            "mesh" if denies => self.lines.push("mesh = \"deny\"".into()),
+            // Only the last one counts.
             "mesh" => {}
             _ => {
                 // What these rules are about does not exist here.

@@ -227,7 +227,8 @@ fn rules_never_allow_more() {
             false,
             r#"service "a" { policy = "read" }"#,
         ),
-        (r#"operator = "write" mesh = "read""#, false, r#"operator = "read""#),
+        (r#"operator = "write" mesh = "read""#, false, "operator = \"read\"\nmesh = \"read\""),
+        (r#"mesh = "write" mesh = "read""#, false, r#"mesh = "read""#),
         (r#"namespace "team" { acl = "write" }"#, false, ""),
         ("# a\racl = \"write\"", false, "# a acl = \"write\""),
         (open, true, ""),
@@ -333,7 +334,7 @@ fn only_nodes_with_the_check_of_an_agent_are_left_out() {
 #[test]
 fn each_loss_can_be_accepted() {
     use NoteTopic::*;
-    let records = [Acl, Login, Ca, ConfigEntry, ExternalNode, Intention, Key, MeshRule, Query];
+    let records = [Acl, Login, Ca, ConfigEntry, ExternalNode, Intention, Key, Query];
     let features = [Dataplane, Federation, Gateway, Peering, Proxy, Tenant, Other];
     for name in records.into_iter().chain(features).map(|topic| topic.loss().unwrap()) {
         assert_eq!(crate::state::migration::parse_losses(name).unwrap(), [name]);

@@ -14,7 +14,7 @@ use super::{
     },
 };
 use crate::{
-    access::{Access, AclState, Denied, Kind, Who, Whole},
+    access::{Access, AclState, Denied, Kind, Who},
     intentions::{ALL, Intention},
     mesh::{self, Settings},
     shape,
@@ -83,7 +83,7 @@ fn permit(cx: &PlanContext<'_>, kind: &str, name: &str, access: Access) -> Resul
     match kind {
         INTENTIONS => cx.who.check(Kind::Intention, name, access),
         SERVICE => cx.who.check(Kind::Service, name, access),
-        _ if access == Access::Write => cx.who.check_whole(Whole::Operator, access),
+        _ if access == Access::Write => cx.who.check_mesh_write(),
         _ => Ok(()),
     }
 }

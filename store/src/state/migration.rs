@@ -27,10 +27,10 @@ pub const CATALOG: &str = "catalog";
 /// All that an operator can accept: the topics of notes, and what the check of a host finds.
 #[doc(hidden)]
 #[rustfmt::skip]
-pub const LOSSES: [&str; 19] = [
+pub const LOSSES: [&str; 18] = [
     "acls", "auth-methods", "auto-encrypt", "ca", CATALOG, "config-entries", "dataplane", "envoy",
-    "external-nodes", "gateways", "intentions", "keys", "mesh-rules", "other", "peering",
-    "proxy-features", "queries", "tenancy", "wan-federation",
+    "external-nodes", "gateways", "intentions", "keys", "other", "peering", "proxy-features",
+    "queries", "tenancy", "wan-federation",
 ];
 
 /// A name that is not among [`LOSSES`].
@@ -109,7 +109,7 @@ pub struct Progress {
     pub has_losses: bool,
     /// Whether copies have stopped until an operator acts.
     pub is_stalled: bool,
-    /// Whether a copy is unfinished or has failed. The last one may have deleted tokens.
+    /// Whether a copy is unfinished, failed or abandoned. The last one may have deleted tokens.
     pub is_behind: bool,
 }
 
