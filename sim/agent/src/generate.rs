@@ -224,7 +224,7 @@ fn give_up(mut random: Random, hosts: usize, slow: i64) -> Vec<Timed> {
     steps.extend(each(1).map(|step| (10 * random.between(20, 100), step)));
     steps.push((10 * random.between(100, 300), (Kind::Finish, 0, 0)));
     steps.push((10 * random.between(0, 10), abort));
-    steps.push((10 * random.between(0, 60), (Kind::Abort, 0, 1)));
+    steps.push((10 * random.between(0, 100), (Kind::Abort, 0, 1)));
     if random.percent(50) {
         steps.push((10 * random.between(0, 10), (Kind::KillLeader, 0, random.pick(&[0, 1]))));
         steps.push((10 * random.between(100, 400), (Kind::Heal, 0, 0)));
