@@ -145,6 +145,7 @@ struct State {
     records: Vec<(u8, Value)>,
     /// Those of the host in the catalog.
     services: Vec<Value>,
+    checks: Vec<Value>,
     other_members: Vec<Value>,
     has_failed_server: bool,
     /// Whether a snapshot is being sent. It ends when that is cleared.
@@ -166,7 +167,10 @@ impl State {
                 "xDS": { "SupportedProxies": { "envoy": ["1.35.3", "1.34.7"] } },
             }),
             "internal/ui/nodes" => {
-                json!([{ "Node": "one", "Address": IP, "Services": self.services }, peer])
+                let (services, checks) = (&self.services, &self.checks);
+                let own =
+                    json!({ "Node": "one", "Address": IP, "Services": services, "Checks": checks });
+                json!([own, peer])
             }
             "operator/autopilot/health" => json!({
                 "Healthy": !self.has_failed_server, "FailureTolerance": 0,
@@ -355,6 +359,21 @@ fn accepting_one_loss_skips_no_other_check() {
     let why = refusal(&agent, "finish -accept=catalog -accept=gateways,other");
     assert!(why.contains("and -accept=ca -accept=dataplane or -force"), "{why}");
     succeeds(&agent, &format!("finish {records} -accept=catalog"));
+}
+
+#[test]
+fn a_warning_on_one_side_stops_the_move() {
+    let Some(lab) = lab!() else { return };
+    let (consul, agent) = Consul::start(&lab);
+    consul.register(json!({ "ID": "db", "Service": "db" }));
+    has_service(&agent, "db");
+    succeeds(&agent, "start");
+    let warning = |id| json!({ "ServiceID": id, "Status": "warning" });
+    consul.change(|state| state.checks = vec![warning("db"), warning("")]);
+    let why = refusal(&agent, "host");
+    for name in ["node \"one\"", "service \"db\" on \"one\""] {
+        assert!(why.contains(&format!("{name}: warning in Consul, passing in quorate")), "{why}");
+    }
 }
 
 #[test]

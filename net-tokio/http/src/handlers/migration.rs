@@ -175,24 +175,31 @@ fn default_port(service: &Value) -> u64 {
     named.unwrap_or(service)["Port"].as_u64().unwrap_or(0)
 }
 
-/// The nodes and instances that lookups find, with what they show of them.
-fn healthy(nodes: &Value, is_wanted: impl Fn(&Value) -> bool) -> BTreeMap<String, Value> {
+/// The nodes and instances that lookups find, with what they show of them, and the status of their
+/// own health checks: `?passing` omits those with a warning.
+fn healthy(
+    nodes: &Value,
+    is_wanted: impl Fn(&Value) -> bool,
+) -> BTreeMap<String, (Value, &'static str)> {
     let mut all = BTreeMap::new();
     // Consul also lists the nodes of its peers, which are a loss with a name of its own.
     for node in items(nodes).filter(|node| text(&node["PeerName"]).is_empty() && is_wanted(node)) {
-        let critical = items(&node["Checks"]).filter(|check| check["Status"] == "critical");
-        let critical = BTreeSet::from_iter(critical.map(|check| text(&check["ServiceID"])));
+        let [critical, warning] = ["critical", "warning"].map(|status| {
+            let checks = items(&node["Checks"]).filter(|check| check["Status"] == status);
+            BTreeSet::from_iter(checks.map(|check| text(&check["ServiceID"])))
+        });
+        let status = |id: &str| if warning.contains(id) { "warning" } else { "passing" };
         if critical.contains("") {
             continue;
         }
-        all.insert(format!("node {}", node["Node"]), node["Address"].clone());
+        all.insert(format!("node {}", node["Node"]), (node["Address"].clone(), status("")));
         for service in items(&node["Services"]) {
             let [id, name, address] = ["ID", "Service", "Address"].map(|f| text(&service[f]));
             // Each cluster lists its own servers.
             if id != "consul" && !critical.contains(id) {
                 let tags = BTreeSet::from_iter(items(&service["Tags"]).map(text));
                 let shown = json!([name, address, default_port(service), tags]);
-                all.insert(format!("service {id:?} on {}", node["Node"]), shown);
+                all.insert(format!("service {id:?} on {}", node["Node"]), (shown, status(id)));
             }
         }
     }
@@ -252,7 +259,12 @@ async fn compare(
     let (theirs, ours) = (healthy(&theirs, &is_wanted), healthy(&ours, &is_wanted));
     let names = BTreeSet::from_iter(theirs.keys().chain(ours.keys()));
     let lines = names.into_iter().filter_map(|name| match (theirs.get(name), ours.get(name)) {
-        (Some(a), Some(b)) => (a != b).then(|| format!("{name}: {a} in Consul, {b} in quorate")),
+        (Some((a, _)), Some((b, _))) if a != b => {
+            Some(format!("{name}: {a} in Consul, {b} in quorate"))
+        }
+        (Some((_, a)), Some((_, b))) => {
+            (a != b).then(|| format!("{name}: {a} in Consul, {b} in quorate"))
+        }
         (Some(_), None) => Some(format!("{name}: missing or critical in quorate")),
         (None, _) => Some(format!("{name}: missing or critical in Consul")),
     });
