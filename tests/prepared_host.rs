@@ -26,6 +26,9 @@ fn prepare(lab: &Lab) {
         let script = format!("#!/bin/sh\necho \"$@\" >> {}\n", lab.path("calls").display());
         fs::set_permissions(lab.write(name, &script), fs::Permissions::from_mode(0o755)).unwrap();
     }
+    // The host has no connections.
+    let ss = lab.write("bin/ss", "#!/bin/sh\n");
+    fs::set_permissions(ss, fs::Permissions::from_mode(0o755)).unwrap();
     let record = json!({
         "Unit": "consul.service", "User": 0, "IsServer": false, "Addr": "127.0.0.11:18500",
         "Host": "127.0.0.11", "IsComplete": false,
@@ -86,4 +89,56 @@ fn consul_is_not_stopped_before_the_handover_and_gets_no_clients_after_it() {
     for line in ["host -undo -force", "abort -force"] {
         is_refused(&lab, line, "cannot be undone");
     }
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn the_advice_fits_how_the_host_was_set_up() {
+    let Some(lab) = lab!(private) else { return };
+    prepare(&lab);
+    is_refused(&lab, "host -clean", "run 'quorate migrate cleanup'");
+    fs::remove_file(lab.path("etc/quorate-migration.json")).unwrap();
+    is_refused(&lab, "cleanup -http-addr=127.0.0.11:18500", "keep Consul running");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn cleanup_follows_templates_and_links_and_refuses_before_any_change() {
+    let Some(lab) = lab!(private) else { return };
+    prepare(&lab);
+    fs::remove_file(lab.path(SETTINGS)).unwrap();
+    lab.write("lib/quorate/consul-migrated", "");
+    let record = fs::read_to_string(lab.path("etc/quorate-migration.json")).unwrap();
+    lab.write("etc/quorate-migration.json", &record.replace("consul.", "consul@a."));
+    let app = lab.write("etc/systemd/system/app@.service", "[Unit]\nRequires=consul@%i.service\n");
+    let shop = lab.write("shop.service", "[Unit]\nBindsTo=consul@a.service\n");
+    let link = lab.path("etc/systemd/system/shop.service");
+    symlink(&shop, &link).unwrap();
+    let systemctl = |instances: &str| {
+        let script = format!(
+            r#"#!/bin/sh
+            case "$*" in
+            list-units*) printf 'consul@%s.service loaded\n' {instances} ;;
+            *BoundBy*consul*) [ -d /etc/systemd/system/consul@a.service.d ] ||
+                echo RequiredBy=app@a.service ;;
+            *BoundBy*quorate*) echo BoundBy=shop.service ;;
+            *DropInPaths*app@a*) echo FragmentPath=/etc/systemd/system/app@.service ;;
+            *ActiveState*shop*) echo ActiveState=inactive; echo UnitFileState=enabled ;;
+            esac"#
+        );
+        lab.write("bin/systemctl", &script);
+    };
+    // The template may also mean the other instance.
+    systemctl("a b");
+    for line in ["cleanup -dry-run", "cleanup"] {
+        is_refused(&lab, line, "would stop with it: app@a.service");
+    }
+    assert!(!lab.path("etc/systemd/system/consul@a.service.d").exists());
+    systemctl("a");
+    let output = migrate(&lab, "cleanup");
+    assert!(output.stdout.contains("run 'systemctl start shop.service'"), "{output:?}");
+    for file in [app, shop] {
+        assert!(fs::read_to_string(file).unwrap().ends_with("=quorate.service\n"));
+    }
+    assert!(link.is_symlink());
 }

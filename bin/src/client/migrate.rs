@@ -3,11 +3,13 @@
 //! - `prepare` sets up a host, and `remove` has `cleanup` and `abort`.
 //! - `preflight` says what will not work, and checks that each loss is accepted.
 //! - `consul` finds the running agent, `units` writes units, and `record` keeps what was found.
+//! - `environment` has the variables of that agent.
 //! - `changes` shows and makes the changes to a host, and `redirect` has the nftables rules.
 //! - `interrupt` says what a signal has left behind.
 
 mod changes;
 mod consul;
+mod environment;
 mod interrupt;
 mod preflight;
 mod prepare;
@@ -135,6 +137,10 @@ async fn run(
             change(client, step, &query(&format!("{PATH}/finish"), parameters)).await
         }
         Step::Host if cleans && (undoes || is_forced) => refuse("-clean takes no -undo or -force"),
+        Step::Host if cleans && record.is_some() => refuse(
+            "'migrate prepare' has set up this host; run 'quorate migrate cleanup', which also \
+             moves Consul's watches and the units that depend on it",
+        ),
         Step::Host if cleans => clean(client).await,
         Step::Host if undoes => undo(client, is_forced).await,
         Step::Host => move_host(client, p).await,
@@ -146,19 +152,24 @@ async fn prepare(p: &Parsed, known: Option<Record>) -> CommandResult<String> {
     let Some(record) = prepare::run(p, known).await? else { return Ok(String::new()) };
     let client = record.client(p, Redirect::target(record.addr))?;
     let shown = match timeout(LEADER_PATIENCE, get::<MigrationStatus>(&client, PATH)).await {
-        Ok(Ok(_)) => status(&client, false).await,
-        Ok(Err(e)) => Err(e),
+        Ok(Err(e)) if status_code(&e) != Some(403) => Err(e),
+        Ok(_) => status(&client, false).await,
         Err(_) => refuse("no leader; all servers must run, and reach each other"),
     };
     let shown = shown.unwrap_or_else(|e| format!("'quorate migrate status' fails for now: {e}\n"));
     Ok(format!("quorate runs beside Consul.\n{shown}"))
 }
 
+const fn status_code(e: &CommandError) -> Option<u16> {
+    if let CommandError::Http(HttpError::Status { code, .. }) = e { Some(*code) } else { None }
+}
+
 async fn send(client: &Client, method: Method, path: &str) -> CommandResult<Bytes> {
     let time = if path.ends_with("/preview") { SNAPSHOT_TIMEOUT } else { CHANGE_TIMEOUT };
     match client.send(method, path, time).await {
         Err(HttpError::Status { code: 404, .. }) => refuse(
-            "this is Consul, or quorate 0.4 or older; add 1000 to Consul's port, as in \
+            "this is Consul, or quorate 0.4 or older; run 'quorate migrate prepare' first, or on a \
+             host that was set up by hand, add 1000 to Consul's port, as in \
              -http-addr=127.0.0.1:9500",
         ),
         answer => Ok(answer?),
@@ -186,7 +197,10 @@ async fn differences(client: &Client) -> CommandResult<(usize, String)> {
 }
 
 async fn status(client: &Client, previews: bool) -> CommandResult<String> {
-    let mut status: MigrationStatus = get(client, PATH).await?;
+    let mut status: MigrationStatus = match get(client, PATH).await {
+        Err(e) if status_code(&e) == Some(403) => return status_without_cluster(client).await,
+        status => status?,
+    };
     match &*status.phase {
         "finished" => return Ok(describe(&status)),
         "not started" if previews => {
@@ -194,7 +208,26 @@ async fn status(client: &Client, previews: bool) -> CommandResult<String> {
         }
         _ => {}
     }
-    let mut out = describe(&status);
+    add_host(client, describe(&status)).await
+}
+
+/// For the token of a client, which lacks `acl:write`.
+async fn status_without_cluster(client: &Client) -> CommandResult<String> {
+    match get::<HostStatus>(client, HOST_PATH).await {
+        Ok(host) if host.is_finished => Ok("Phase: finished\n".into()),
+        Ok(_) => {
+            let note = "This host only: the phase and the records need a management token.\n";
+            add_host(client, note.into()).await
+        }
+        Err(CommandError::Http(e)) if Refusal::of(&e) == Refusal::UnknownToken => {
+            refuse(format!("{e}; quorate has Consul's tokens only after 'quorate migrate start'"))
+        }
+        Err(e) => Err(e),
+    }
+}
+
+/// Adds this host's part of the status.
+async fn add_host(client: &Client, mut out: String) -> CommandResult<String> {
     let _ = match differences(client).await {
         Ok((count, lines)) => writeln!(out, "Catalog differences: {count}{lines}"),
         Err(e) => return Ok(format!("{out}Catalog differences: unknown: {e}\n")),
@@ -224,6 +257,10 @@ async fn move_host(client: &Client, p: &Parsed) -> CommandResult<String> {
         check_move(client, &host, p).await?;
     } else if host.has_ports {
         return Ok(format!("quorate has Consul's ports. {NOTHING_TO_DO}"));
+    } else if record::awaits_cleanup_without_consul(host.redirect.as_ref())? {
+        redirect::check().await?;
+        redirect::run("nft", &["-f", redirect::RULES_FILE]).await?;
+        return Ok("This host has moved. Consul is down; run 'quorate migrate cleanup'.\n".into());
     }
     let mut out = String::from("This host has moved.\n");
     if let Some(ports) = &mut host.redirect {

@@ -31,6 +31,7 @@ use quorate_agent::{
     handle::AgentHandle,
     servers::{StoreError, access::AccessError},
 };
+use quorate_base::sockets::reserved;
 use quorate_host::sync::Lock as _;
 use store::{
     access::Caller,
@@ -122,7 +123,9 @@ impl Bridge {
         let mut was_lost = false;
         while self.redirect.is_some() {
             let public = self.leads_to_quorate(&self.url).await;
-            if public == Some(true) && self.leads_to_quorate(&self.private_url).await != Some(false)
+            if public == Some(true)
+                && reserved().is_empty()
+                && self.leads_to_quorate(&self.private_url).await != Some(false)
             {
                 return;
             }

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeSet,
     io,
     net::{Ipv4Addr, SocketAddr},
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
@@ -39,6 +39,10 @@ use super::{
 /// The address of `packaging/names`, which Consul does not have.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 86);
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+/// While the data directory has this file, Consul's ports stay free for it after the handover, too.
+/// Otherwise, Consul would fail at its next start, and so would the units that require it.
+const KEEPS_PORTS: &str = "consul-keeps-ports";
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The way to Consul, if this agent takes part in a migration.
 pub(super) fn bridge(
@@ -58,10 +62,12 @@ pub(super) fn bridge(
     };
     let consul_user = fs::owner(consul_dir).ok().map(|(user, _)| user);
     let phase = if fs::exists(dir.join(FINISHED)) { Phase::Finished } else { Phase::NotStarted };
+    let keeps_ports = phase != Phase::Finished || fs::exists(dir.join(KEEPS_PORTS));
     let mut own = config.http.addrs.iter().chain(&config.http.https_addrs);
     let redirect = own.any(|own| own.port() == port).then(|| add_ports(config, port));
-    if let Some(redirect) = redirect.as_ref().filter(|_| phase != Phase::Finished) {
-        if !config.http.sockets.is_empty() || !config.grpc.sockets.is_empty() {
+    if let Some(redirect) = redirect.as_ref().filter(|_| keeps_ports) {
+        let has_sockets = !config.http.sockets.is_empty() || !config.grpc.sockets.is_empty();
+        if has_sockets && phase != Phase::Finished {
             return Err(refused(
                 "Unix sockets cannot be redirected; give Consul only TCP addresses",
             ));
@@ -89,16 +95,29 @@ fn start(handle: &AgentHandle, config: &AgentConfig) -> Option<Task> {
     let (consul, own) = config.consul_data_dir.clone().zip(config.data_dir.clone())?;
     let handle = handle.clone();
     Some(Task::start(async move {
-        if bridge.phase() == Phase::Finished {
-            return bridge.watch_redirect().await;
+        let release = release_ports(own.join(KEEPS_PORTS));
+        let is_new = bridge.phase() != Phase::Finished;
+        if is_new {
+            tokio::join!(bridge.run(&handle), follow(&bridge, &handle, &consul));
+            tracing::info!("migration: finished; Consul can be stopped on this host");
         }
-        tokio::join!(bridge.run(&handle), follow(&bridge, &handle, &consul));
-        reserve(Vec::new());
-        tracing::info!("migration: finished; Consul can be stopped on this host");
         let report = |e| tracing::warn!(error = %e, "migration: end not saved: {e} (trying again)");
-        write_until_saved(move || replace_file(&own, FINISHED, b"", false), report).await;
-        bridge.watch_redirect().await;
+        let end = async move {
+            if is_new {
+                write_until_saved(move || replace_file(&own, FINISHED, b"", false), report).await;
+            }
+            bridge.watch_redirect().await;
+        };
+        tokio::join!(biased; release, end);
     }))
+}
+
+/// Lets the listeners take Consul's ports, as soon as this file is gone.
+async fn release_ports(marker: PathBuf) {
+    while fs::exists(&marker) {
+        sleep(RELEASE_POLL_INTERVAL).await;
+    }
+    reserve(Vec::new());
 }
 
 pub(super) fn tasks(handle: &AgentHandle, config: &AgentConfig) -> [Option<Task>; 2] {

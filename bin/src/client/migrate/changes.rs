@@ -23,12 +23,12 @@ pub(super) const HIDDEN: &str = "<hidden>";
 pub(super) enum Change {
     /// A file that everybody can read.
     Write(PathBuf, String),
-    /// A file with secrets, which only root and this group can read. `shown` has none.
+    /// A file with secrets, which only root and this user can read. `shown` has none.
     WriteSecret {
         path: PathBuf,
         text: String,
         shown: String,
-        group: u32,
+        user: u32,
     },
     /// The new text of somebody else's unit. It keeps the permissions of the `original`.
     Repoint {
@@ -53,7 +53,11 @@ impl fmt::Display for Change {
             }
             Self::Repoint { original, path, .. } => {
                 write!(f, "point {} to quorate.service", original.display())?;
-                if original == path { Ok(()) } else { write!(f, ", as {}", path.display()) }
+                match (original == path, path.is_symlink()) {
+                    (true, _) => Ok(()),
+                    (_, true) => write!(f, ", as a copy in place of the link {}", path.display()),
+                    _ => write!(f, ", as {}", path.display()),
+                }
             }
             Self::Remove(path) => write!(f, "remove {}", path.display()),
             Self::RemoveData => write!(f, "remove {DATA_DIR}"),
@@ -93,12 +97,16 @@ impl Change {
         use quorate_host::fs::{set_mode, set_owner};
         match self {
             Self::Write(path, text) => replace(path, text, |file| set_mode(file, 0o644)),
-            Self::WriteSecret { path, text, group, .. } => replace(path, text, |file| {
-                set_owner(file, None, Some(*group)).and_then(|()| set_mode(file, 0o640))
+            Self::WriteSecret { path, text, user, .. } => replace(path, text, |file| {
+                set_owner(file, Some(*user), None).and_then(|()| set_mode(file, 0o600))
             }),
-            Self::Repoint { original, path, text } => {
-                replace(path, text, |file| file.set_permissions(original.metadata()?.permissions()))
-            }
+            Self::Repoint { original, path, text } => replace(path, text, |file| {
+                if original == path {
+                    let (user, group) = quorate_host::fs::owner(original)?;
+                    set_owner(file, Some(user), Some(group))?;
+                }
+                file.set_permissions(original.metadata()?.permissions())
+            }),
             Self::Remove(path) => {
                 fs::remove_file(path)?;
                 let is_ours = |dir: &&Path| {
@@ -117,7 +125,7 @@ impl Change {
     }
 }
 
-/// Replaces a file as a whole, on stable storage. Its directory belongs to root.
+/// Replaces a file as a whole, on stable storage. A new directory belongs to root.
 fn replace(path: &Path, text: &str, share: impl Fn(&fs::File) -> io::Result<()>) -> io::Result<()> {
     let dir = path.parent().ok_or(ErrorKind::InvalidInput)?;
     if !dir.is_dir() {

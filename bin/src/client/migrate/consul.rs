@@ -12,6 +12,7 @@ use crate::{
         table,
     },
     client::error::{CommandResult, Context as _, refuse},
+    config::files::Format,
     flag::Takes,
 };
 
@@ -25,6 +26,8 @@ pub(super) struct Consul {
     pub(super) dir: PathBuf,
     /// What follows `agent`, each as `-name` or `-name=value`.
     pub(super) flags: Vec<String>,
+    /// Its variables, as in `/proc/PID/environ`.
+    pub(super) environ: Vec<u8>,
 }
 
 /// Parses flags of `agent`.
@@ -52,6 +55,25 @@ fn normalise(words: &[&str], dir: &Path) -> CommandResult<Vec<String>> {
                 None => format!("-{bare}"),
             },
         );
+    }
+    Ok(flags)
+}
+
+/// Removes `-config-format=json`, under which the agent could not read its own HCL files. The names
+/// of Consul's files must then show their format.
+fn without_format(mut flags: Vec<String>) -> CommandResult<Vec<String>> {
+    let count = flags.len();
+    flags.retain(|flag| !flag.eq_ignore_ascii_case("-config-format=json"));
+    for flag in flags.iter().filter(|_| flags.len() < count) {
+        let Some(("-config-dir" | "-config-file", path)) = flag.split_once('=') else { continue };
+        let files = quorate_host::fs::read_dir(path).unwrap_or_else(|_| vec![path.into()]);
+        let is_other = |f: &&PathBuf| f.is_file() && Format::of_file(f) != Some(Format::Json);
+        if let Some(file) = files.iter().find(is_other) {
+            return refuse(format!(
+                "with -config-format=json, the names of all files must end in .json; rename {}",
+                file.display()
+            ));
+        }
     }
     Ok(flags)
 }
@@ -85,7 +107,9 @@ fn read(process: &Path) -> Option<(Consul, Vec<String>)> {
         || link("ns/net") != fs::read_link("/proc/self/ns/net").ok();
     let id = |name| field(name).get(1)?.parse().ok();
     let (unit, dir) = (service(&text("cgroup")?)?.to_owned(), link("cwd")?);
-    let consul = Consul { unit, user: id("Uid:")?, group: id("Gid:")?, dir, flags: Vec::new() };
+    let (user, group, environ) =
+        (id("Uid:")?, id("Gid:")?, fs::read(process.join("environ")).ok()?);
+    let consul = Consul { unit, user, group, dir, flags: Vec::new(), environ };
     (!is_other).then(|| (consul, words[2..].to_vec()))
 }
 
@@ -107,7 +131,7 @@ pub(super) async fn find(wanted: Option<&str>) -> CommandResult<Consul> {
         };
         if is_own {
             let flags = normalise(&Vec::from_iter(words.iter().map(String::as_str)), &consul.dir)?;
-            found.push(Consul { flags, ..consul });
+            found.push(Consul { flags: without_format(flags)?, ..consul });
         }
     }
     let names = Vec::from_iter(found.iter().map(|consul| &*consul.unit)).join(", ");
@@ -132,6 +156,17 @@ mod tests {
         let flags = normalise(&words, Path::new("/srv")).unwrap();
         let dir = format!("-config-dir={}", Path::new("/srv").join("conf").display());
         assert_eq!(flags, ["-server", &dir, "-node=-x", "-config-file=/a", "-ui=0"]);
+    }
+
+    #[test]
+    fn the_format_is_dropped_if_the_names_show_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let flag = format!("-config-dir={}", dir.path().display());
+        let flags = vec![flag.clone(), "-config-format=json".into()];
+        fs::write(dir.path().join("a.json"), "{}").unwrap();
+        assert_eq!(without_format(flags.clone()).unwrap(), [flag]);
+        fs::write(dir.path().join("b.conf"), "{}").unwrap();
+        assert!(without_format(flags).unwrap_err().to_string().ends_with("b.conf"));
     }
 
     #[test]

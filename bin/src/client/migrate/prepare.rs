@@ -19,7 +19,8 @@ use serde_json::{Value, json};
 use super::{
     changes::{Change, HIDDEN, NOTHING_TO_DO, apply},
     consul::{self, BY_HAND, Consul},
-    record::{self, MIGRATION_SETTINGS, Record, SETTINGS, SETTINGS_DIR},
+    environment,
+    record::{self, KEEPS_PORTS, MIGRATION_SETTINGS, Record, SETTINGS, SETTINGS_DIR},
     redirect,
     units::{self, Service, UNIT},
 };
@@ -53,8 +54,8 @@ const HEAD: &str = "# Written by 'quorate migrate prepare'.";
 /// Reads settings as the agent will. `own`: the texts that this command is about to write.
 fn read(flags: &[String], own: &[&str]) -> CommandResult<(Settings, Plan)> {
     let (p, mut s) = (consul::parse_flags(flags)?, Settings::default());
-    if p.is_on("dev") || p.one("config-format").is_some_and(|f| f.eq_ignore_ascii_case("json")) {
-        return refuse(format!("Consul runs with -dev or -config-format=json; {BY_HAND}"));
+    if p.is_on("dev") {
+        return refuse(format!("Consul runs with -dev; {BY_HAND}"));
     }
     let others = fs::read_dir(SETTINGS_DIR).into_iter().flatten().flatten().map(|e| e.path());
     let is_own = |path: &PathBuf| [SETTINGS, MIGRATION_SETTINGS].map(Path::new).contains(&&**path);
@@ -235,6 +236,42 @@ fn check_start(agent: &AgentConfig, is_active: bool) -> CommandResult<()> {
     Ok(())
 }
 
+fn warn(text: &str) {
+    let _ = output::fail(&format!("Warning: {text}"));
+}
+
+/// The files of quorate's service. Warns of all that it does not get from Consul's.
+async fn service(
+    consul: &Consul,
+    flags: Vec<String>,
+    has_privileged_port: bool,
+) -> CommandResult<[Change; 2]> {
+    let text = redirect::run("systemctl", &["cat", &consul.unit]).await?;
+    let defaults = redirect::run("systemctl", &["show-environment"]).await?;
+    let given = environment::given(&defaults, &units::service_settings(&consul.unit, &text));
+    let (variables, impossible) = environment::added(&consul.environ, &given);
+    let own_dir = format!("-config-dir={SETTINGS_DIR}");
+    let service = Service {
+        consul: (&consul.unit, &text),
+        user: user::name_of(consul.user).unwrap_or_else(|| consul.user.to_string()),
+        group: consul.group,
+        dir: &consul.dir,
+        variables,
+        command: [vec![program()?, "agent".into()], flags, vec![own_dir]].concat(),
+        has_privileged_port,
+    };
+    for line in service.left_out() {
+        warn(&format!(
+            "quorate does not get {line} from {}; if it is needed, run 'systemctl edit quorate'",
+            consul.unit
+        ));
+    }
+    for name in impossible {
+        warn(&format!("quorate does not get the variable {name}, which systemd cannot set"));
+    }
+    Ok(service.write())
+}
+
 /// The files of this host. The record comes first, so that `abort` removes whatever follows.
 async fn files(
     p: &Parsed,
@@ -260,35 +297,23 @@ async fn files(
     let flags = Vec::from_iter(consul.flags.iter().filter(is_kept).cloned());
     let (_, plan) = read(&flags, &[&lasting, &migration])?;
     check_start(&plan.agent, is_active)?;
-    let text = redirect::run("systemctl", &["cat", &consul.unit]).await?;
-    let own_dir = format!("-config-dir={SETTINGS_DIR}");
-    let service = Service {
-        consul: (&consul.unit, &text),
-        user: user::name_of(consul.user).unwrap_or_else(|| consul.user.to_string()),
-        group: consul.group,
-        command: [vec![program()?, "agent".into()], flags, vec![own_dir]].concat(),
-        has_privileged_port: client_addrs(&agent).any(|addr| addr.port() < 1024),
-    };
-    let left_out = service.left_out().into_iter().map(|line| {
-        format!("quorate does not get {line}; if it is needed, run 'systemctl edit quorate'")
-    });
-    plan.warnings
-        .into_iter()
-        .chain(left_out)
-        .for_each(|w| _ = output::fail(&format!("Warning: {w}")));
-    let (path, group) = (MIGRATION_SETTINGS.into(), consul.group);
+    plan.warnings.iter().for_each(|warning| warn(warning));
+    let has_privileged_port = client_addrs(&agent).any(|addr| addr.port() < 1024);
+    let service = service(consul, flags, has_privileged_port).await?;
+    let (path, user) = (MIGRATION_SETTINGS.into(), consul.user);
     let mut changes = vec![record.write()?, Change::Write(SETTINGS.into(), lasting)];
     changes.push(match secret {
         Some(secret) => {
             let shown = migration.replace(&secret, HIDDEN);
-            Change::WriteSecret { path, text: migration, shown, group }
+            Change::WriteSecret { path, text: migration, shown, user }
         }
         None => Change::Write(path, migration),
     });
     if units::show(UNIT, "FragmentPath").await?.is_empty() {
         changes.push(Change::Write(units::UNIT_FILE.into(), units::BARE_UNIT.into()));
     }
-    changes.push(service.write());
+    changes.extend(service);
+    changes.push(Change::Write(KEEPS_PORTS.into(), String::new()));
     Ok((record, changes))
 }
 

@@ -29,6 +29,8 @@ pub(super) const SETTINGS_DIR: &str = "/etc/quorate-consul.d";
 /// The settings that stay, and those that `cleanup` removes. The operator's files come after them.
 pub(super) const SETTINGS: &str = "/etc/quorate-consul.d/00-agent.hcl";
 pub(super) const MIGRATION_SETTINGS: &str = "/etc/quorate-consul.d/00-migration.hcl";
+/// Until `cleanup` removes it, the agent leaves Consul's ports free, so that Consul can restart.
+pub(super) const KEEPS_PORTS: &str = "/var/lib/quorate/consul-keeps-ports";
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -54,6 +56,14 @@ pub(super) fn has_moved() -> bool {
 /// Whether the agent has seen the handover. It may be stopped.
 pub(super) fn has_finished() -> bool {
     fs::exists(Path::new(DATA_DIR).join("consul-migrated"))
+}
+
+/// Whether only the saved redirect can serve Consul's ports, because neither agent listens there.
+pub(super) fn awaits_cleanup_without_consul(ports: Option<&Redirect>) -> CommandResult<bool> {
+    match ports.and_then(|ports| ports.api.first()) {
+        Some(addr) if fs::exists(KEEPS_PORTS) && has_moved() => Ok(listeners(*addr)?.is_empty()),
+        _ => Ok(false),
+    }
 }
 
 /// What is in the data directory, apart from the files of its file system and of the packages.

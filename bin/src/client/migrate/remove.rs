@@ -9,15 +9,15 @@ use tokio::time::{Instant, sleep};
 use super::{
     HOST_PATH, HostStatus, MigrationStatus, PATH,
     changes::{Change, NOTHING_TO_DO, apply},
-    get,
-    record::{self, MIGRATION_SETTINGS, Record, SETTINGS},
-    redirect, send,
+    environment, get,
+    record::{self, KEEPS_PORTS, MIGRATION_SETTINGS, Record, SETTINGS},
+    redirect, send, status_code,
     units::{self, UNIT},
 };
 use crate::{
     cli::parse::Parsed,
     client::{
-        error::{CommandError, CommandResult, refuse},
+        error::{CommandResult, refuse},
         http::{Client, HttpError, TransportError},
         request::CHANGE_TIMEOUT,
     },
@@ -37,9 +37,14 @@ pub(super) async fn cleanup(
     record: Option<Record>,
     client: &Client,
 ) -> CommandResult<String> {
-    let record = record.ok_or(
-        "'migrate prepare' has not set up this host; stop Consul, and run 'migrate host -clean'",
-    )?;
+    let Some(record) = record else {
+        let host = get::<HostStatus>(client, HOST_PATH).await;
+        let advice = match host.is_ok_and(|host| host.is_finished) {
+            true => "stop Consul, and run 'migrate host -clean'",
+            false => "keep Consul running until 'quorate migrate finish' has succeeded",
+        };
+        return refuse(format!("'migrate prepare' has not set up this host; {advice}"));
+    };
     let (unit, is_dry) = (record.unit.clone(), p.is_on("dry-run"));
     redirect::check().await?;
     // Otherwise, this command was interrupted near its end.
@@ -52,20 +57,8 @@ pub(super) async fn cleanup(
              stop Consul yourself if you have moved with a snapshot"
         ));
     }
-    let names = units::show(&unit, "Names").await?;
-    let mut changes = units::move_dependents(&Vec::from_iter(names.split(' ').chain([&*unit])));
-    changes.extend([units::retire(&unit), Change::systemctl("daemon-reload")]);
-    // Its package may be gone already.
-    let is_there = !units::show(&unit, "FragmentPath").await?.is_empty();
-    changes.extend(is_there.then(|| Change::systemctl(format!("disable {unit}"))));
-    apply(&changes, is_dry).await?;
-    let bound = units::show(&unit, "RequiredBy,RequisiteOf,BoundBy,ConsistsOf").await?;
-    if !is_dry && !bound.is_empty() && !p.is_on("force") {
-        return refuse(format!(
-            "Consul still runs, because these units would stop with it: {bound}; point them to \
-             {UNIT}, and repeat this command, or add -force"
-        ));
-    }
+    retire(&unit, is_dry, p.is_on("force")).await?;
+    apply(&[Change::Remove(KEEPS_PORTS.into())], is_dry).await?;
     if !["inactive", "failed"].contains(&&*units::show(&unit, "ActiveState").await?) {
         apply(&[Change::systemctl(format!("stop {unit}"))], is_dry).await?;
     }
@@ -82,14 +75,42 @@ pub(super) async fn cleanup(
         is_dry,
     )
     .await?;
+    let stopped = units::stopped_dependents(&unit).await?.join(" ");
+    let warning = match stopped.is_empty() {
+        true => String::new(),
+        false => format!(
+            "Warning: enabled units that have depended on Consul are down; if that is not on \
+             purpose, run 'systemctl start {stopped}'\n"
+        ),
+    };
     if is_dry {
-        return Ok(String::new());
+        return Ok(warning);
     }
-    apply(&[done], false).await.map(|()| "quorate has replaced Consul on this host.\n".into())
+    apply(&[done], false).await?;
+    Ok(format!("quorate has replaced Consul on this host.\n{warning}"))
 }
 
-const fn status_code(e: &CommandError) -> Option<u16> {
-    if let CommandError::Http(HttpError::Status { code, .. }) = e { Some(*code) } else { None }
+/// Points the units that depend on Consul to quorate, and keeps Consul from starting again.
+async fn retire(unit: &str, is_dry: bool, is_forced: bool) -> CommandResult<()> {
+    let check = |bound: String| match bound.is_empty() || is_forced {
+        true => Ok(()),
+        false => refuse(format!(
+            "Consul still runs, because these units would stop with it: {bound}; point them to \
+             {UNIT}, and repeat this command, or add -force"
+        )),
+    };
+    let (names, patterns) = (units::show(unit, "Names").await?, units::patterns(unit).await?);
+    let others = patterns.iter().map(String::as_str).chain([unit]);
+    let names = Vec::from_iter(names.split_whitespace().chain(others));
+    let mut changes = units::move_dependents(&names);
+    check(units::staying(unit, &names, &changes).await?.join(" "))?;
+    changes.extend([units::retire(unit), Change::systemctl("daemon-reload")]);
+    // Its package may be gone already.
+    let is_there = !units::show(unit, "FragmentPath").await?.is_empty();
+    changes.extend(is_there.then(|| Change::systemctl(format!("disable {unit}"))));
+    apply(&changes, is_dry).await?;
+    // Only systemd knows all sources of dependencies.
+    if is_dry { Ok(()) } else { check(units::show(unit, units::BOUND).await?) }
 }
 
 /// Ends the migration in the cluster. That fails unless the other hosts go back in time.
@@ -173,7 +194,7 @@ pub(super) async fn abort(
         let _ = redirect::run("systemctl", &["reset-failed", UNIT]).await;
     }
     let is_ours = fs::read_to_string(units::UNIT_FILE).is_ok_and(|text| text == units::BARE_UNIT);
-    let files = [units::DROP_IN, SETTINGS, MIGRATION_SETTINGS].into_iter();
+    let files = [units::DROP_IN, environment::FILE, SETTINGS, MIGRATION_SETTINGS].into_iter();
     let files = files.chain(is_ours.then_some(units::UNIT_FILE));
     let mut changes = vec![Change::RemoveRedirect, Change::RemoveData];
     changes.extend(files.map(|file| Change::Remove(file.into())));

@@ -9,6 +9,7 @@ use std::{
 
 use super::{
     changes::{Change, HIDDEN},
+    environment::{self, Variables},
     record,
     redirect::run,
 };
@@ -46,11 +47,17 @@ const PACKAGED_SWITCHES: [&str; 16] = [
 /// The beginnings of the keys in `[Service]` that are about Consul's process and its files. The
 /// others, such as limits, variables and the sandbox, also apply to quorate.
 #[rustfmt::skip]
-const CONSULS_OWN: [&str; 24] = [
+const CONSULS_OWN: [&str; 26] = [
     "BusName", "Exec", "FailureAction", "FinalKill", "Group", "GuessMainPID", "Kill",
     "NotifyAccess", "PIDFile", "PermissionsStartOnly", "ReloadSignal", "RemainAfterExit", "Restart",
-    "Runtime", "SendSIG", "Sockets", "Standard", "StartLimit", "StateDirectory",
-    "SuccessExitStatus", "Syslog", "Timeout", "Type", "Watchdog",
+    "RuntimeDirectoryPreserve", "RuntimeMax", "RuntimeRandom", "SendSIG", "Sockets", "Standard",
+    "StartLimit", "StateDirectory", "SuccessExitStatus", "Syslog", "Timeout", "Type", "Watchdog",
+];
+/// The keys that reach quorate in another way, or have no effect.
+#[rustfmt::skip]
+const REPLACED: [&str; 8] = [
+    "Description", "Documentation", "ExecStart", "Group", "RequiredBy", "StateDirectory", "User",
+    "WantedBy",
 ];
 /// The keys whose values may be secrets.
 const SECRET_KEYS: [&str; 3] = ["Environment", "SetCredential", "SetCredentialEncrypted"];
@@ -62,11 +69,39 @@ const DEPENDENCIES: [&str; 14] = [
     "Requires", "Requisite", "StopPropagatedFrom", "UpheldBy", "Upholds", "WantedBy", "Wants",
 ];
 
+/// The dependencies with which a unit stops when another one does, and the properties that list
+/// such units.
+const BINDINGS: [&str; 5] = ["BindTo", "BindsTo", "PartOf", "Requires", "Requisite"];
+pub(super) const BOUND: &str = "RequiredBy,RequisiteOf,BoundBy,ConsistsOf";
+/// Where files belong to a package, or do not last.
+const FOREIGN_DIRS: [&str; 4] = ["/lib", "/nix", "/run", "/usr"];
+
 /// The values of properties of a unit, which are separated by commas.
 pub(super) async fn show(unit: &str, properties: &str) -> io::Result<String> {
     let shown = run("systemctl", &["show", &format!("--property={properties}"), unit]).await?;
     let values = shown.lines().filter_map(|line| Some(line.split_once('=')?.1));
     Ok(Vec::from_iter(values.filter(|value| !value.is_empty())).join(" "))
+}
+
+/// The same for lists of names or paths, in which `systemctl` quotes those with a backslash.
+async fn list(unit: &str, properties: &str) -> io::Result<BTreeSet<String>> {
+    let shown = show(unit, properties).await?;
+    Ok(shown.split_whitespace().map(|name| name.trim_matches('"').replace("\\\\", "\\")).collect())
+}
+
+/// The keys and values in `[Service]`.
+pub(super) fn service_settings(unit: &str, text: &str) -> Vec<(String, String)> {
+    let all = settings(text).into_iter().filter(|(section, ..)| section == "[Service]");
+    all.map(|(_, key, value)| (key, with_name(&value, unit))).collect()
+}
+
+/// Whether quorate's unit gets a setting of Consul's as it is.
+fn is_inherited(section: &str, key: &str) -> bool {
+    match section {
+        "[Unit]" => INHERITED.contains(&key),
+        "[Service]" => key != "User" && !CONSULS_OWN.iter().any(|own| key.starts_with(own)),
+        _ => false,
+    }
 }
 
 /// The section, the key and the value of each setting in the files of a unit.
@@ -103,16 +138,17 @@ fn quoted(word: &str) -> String {
     format!("\"{}\"", word.replace('\n', "\\n").replace('\r', "\\r"))
 }
 
-/// A flag without what may be a secret: the gossip key, tokens, or credentials for auto-join.
-fn without_secret(flag: &str) -> String {
-    match flag.split_once('=') {
-        Some((name, value))
-            if matches!(name, "-encrypt" | "-hcl") || value.contains("provider=") =>
-        {
-            format!("{name}={HIDDEN}")
-        }
-        _ => flag.into(),
-    }
+/// Whether a flag may have a secret: the gossip key, tokens, or credentials for auto-join.
+fn is_secret(flag: &str) -> bool {
+    flag.split_once('=').is_some_and(|(name, value)| {
+        matches!(name, "-encrypt" | "-hcl") || name.contains("token") || value.contains("provider=")
+    })
+}
+
+/// The variable for a word of the command that may have a secret. `systemctl show` shows the
+/// command to every user.
+fn flag_variable(position: usize) -> String {
+    format!("QUORATE_FLAG_{position}")
 }
 
 /// How quorate runs beside Consul.
@@ -121,18 +157,25 @@ pub(super) struct Service<'a> {
     pub(super) consul: (&'a str, &'a str),
     pub(super) user: String,
     pub(super) group: u32,
+    /// Consul's working directory, and the variables that its unit does not give it.
+    pub(super) dir: &'a Path,
+    pub(super) variables: Variables,
     pub(super) command: Vec<String>,
     pub(super) has_privileged_port: bool,
 }
 
 impl Service<'_> {
     /// Consul's unit may have its secrets from files that others cannot read.
-    pub(super) fn write(&self) -> Change {
+    pub(super) fn write(&self) -> [Change; 2] {
+        let mut variables = self.variables.clone();
+        let secrets = self.command.iter().enumerate().filter(|(_, word)| is_secret(word));
+        variables.extend(secrets.map(|(at, word)| (flag_variable(at), word.clone())));
         let (path, text, shown) = (DROP_IN.into(), self.drop_in(false), self.drop_in(true));
-        match text == shown {
+        let drop_in = match text == shown {
             true => Change::Write(path, text),
-            false => Change::WriteSecret { path, text, shown, group: self.group },
-        }
+            false => Change::WriteSecret { path, text, shown, user: 0 },
+        };
+        [environment::write(&variables), drop_in]
     }
 
     fn drop_in(&self, hides_secrets: bool) -> String {
@@ -146,12 +189,25 @@ impl Service<'_> {
             } else if hides_secrets && SECRET_KEYS.contains(&&*key) {
                 value = HIDDEN.into();
             }
-            let is_consuls = key == "User" || CONSULS_OWN.iter().any(|own| key.starts_with(own));
-            let _ = match &*section {
-                "[Unit]" if INHERITED.contains(&&*key) => writeln!(dependencies, "{key}={value}"),
-                "[Service]" if !is_consuls => writeln!(inherited, "{key}={value}"),
-                _ => Ok(()),
-            };
+            if is_inherited(&section, &key) {
+                let to = if section == "[Unit]" { &mut dependencies } else { &mut inherited };
+                let _ = writeln!(to, "{key}={value}");
+            } else if key == "StateDirectory" {
+                // As a state directory of quorate, it would get another mode.
+                for name in value.split_whitespace().filter_map(|dir| dir.split(':').next()) {
+                    let _ = writeln!(inherited, "ReadWritePaths=-/var/lib/{name}");
+                }
+            }
+        }
+        // Both units have it, so the stop of one must not remove it.
+        if inherited.contains("RuntimeDirectory=") {
+            inherited += "RuntimeDirectoryPreserve=yes\n";
+        }
+        // A wrapper has chosen it.
+        let has_dir = ["WorkingDirectory=", "RootDirectory=", "RootImage="];
+        if self.dir != Path::new("/") && !has_dir.iter().any(|key| inherited.contains(key)) {
+            let dir = self.dir.to_string_lossy().replace('%', "%%").replace(char::is_control, "");
+            let _ = writeln!(inherited, "WorkingDirectory=-{dir}");
         }
         // Unlike an empty one, this value means all capabilities. A later list would add to it.
         if !inherited.contains("CapabilityBoundingSet=") {
@@ -162,33 +218,46 @@ impl Service<'_> {
         if self.has_privileged_port {
             inherited += "AmbientCapabilities=CAP_NET_BIND_SERVICE\n";
         }
-        let word = |w: &String| quoted(&if hides_secrets { without_secret(w) } else { w.clone() });
-        let command = Vec::from_iter(self.command.iter().map(word)).join(" ");
+        let word = |(at, word): (usize, &String)| match is_secret(word) {
+            true => format!("${{{}}}", flag_variable(at)),
+            false => quoted(word),
+        };
+        let command = Vec::from_iter(self.command.iter().enumerate().map(word)).join(" ");
+        let variables = environment::FILE;
         format!(
             "# Written by 'quorate migrate prepare'. Change it with 'systemctl edit quorate'.\n\n\
              [Unit]\nWants=network-online.target\nAfter=network-online.target\nBefore={unit}\n\
              ReloadPropagatedFrom={unit}\n# From {unit}:\n{dependencies}\n\
              [Service]\n# Not as in quorate's packages:\n{neutral}\n# From {unit}:\n{inherited}\
-             User={user}\nGroup={group}\n\n\
+             User={user}\nGroup={group}\nEnvironmentFile={variables}\n\n\
              Type=notify\nExecStart={command}\nExecReload=/bin/sh -c 'kill -HUP $MAINPID'\n\
              StateDirectory=quorate\nStateDirectoryMode=0700\nKillMode=mixed\nRestart=always\n\
              RestartSec=2\nRestartPreventExitStatus=0\nSuccessExitStatus=1\n"
         )
     }
 
-    /// The programs around Consul's start, which nobody runs after `cleanup`. Their arguments may
-    /// be secrets.
+    /// What quorate does not get of Consul's unit: each program around Consul's start, which nobody
+    /// runs after `cleanup`, and then a list of the other keys. Values may be secrets.
     pub(super) fn left_out(&self) -> Vec<String> {
         let mut all = Vec::<(String, String)>::new();
-        for (_, key, value) in settings(self.consul.1) {
-            if value.is_empty() {
-                all.retain(|(earlier, _)| *earlier != key);
-            } else if ["ExecStartPre", "ExecStartPost"].contains(&&*key) {
-                all.push((key, value));
+        for (section, key, value) in settings(self.consul.1) {
+            match value.split_whitespace().next() {
+                None => all.retain(|(earlier, _)| *earlier != key),
+                Some(first) if !is_inherited(&section, &key) => all.push((key, first.into())),
+                Some(_) => {}
             }
         }
-        let program = |line: &str| line.split_whitespace().next().unwrap_or_default().to_owned();
-        all.iter().map(|(key, value)| format!("{key}={}", program(value))).collect()
+        let (mut lines, mut keys) = (Vec::new(), BTreeSet::new());
+        for (key, program) in &all {
+            let is_wrapper = key == "ExecStart" && !Path::new(program).ends_with("consul");
+            if is_wrapper || ["ExecStartPre", "ExecStartPost"].contains(&&**key) {
+                lines.push(format!("{key}={program}"));
+            } else if !REPLACED.contains(&&**key) {
+                keys.insert(format!("{key}="));
+            }
+        }
+        lines.extend((!keys.is_empty()).then(|| Vec::from_iter(keys).join(", ")));
+        lines
     }
 }
 
@@ -197,7 +266,8 @@ impl Service<'_> {
 pub(super) fn retire(unit: &str) -> Change {
     let text = format!(
         "# Written by 'quorate migrate cleanup': quorate has replaced Consul.\n\n[Unit]\n\
-         ConditionPathExists=!{}\n\n[Service]\nExecStop=\nExecStopPost=\n",
+         ConditionPathExists=!{}\n\n[Service]\nExecStop=\nExecStopPost=\n\
+         RuntimeDirectoryPreserve=yes\n",
         record::FILE
     );
     Change::Write(Path::new(DIRS[0]).join(format!("{unit}.d/zz-quorate.conf")), text)
@@ -267,12 +337,78 @@ pub(super) fn move_dependents(names: &[&str]) -> Vec<Change> {
     files.retain(|(path, _)| seen.insert(path.clone()));
     let edits = files.into_iter().filter_map(|(path, original)| {
         // A link to a file with another name is an alias, or a mask.
-        original.canonicalize().ok().filter(|real| real.file_name() == original.file_name())?;
+        let real =
+            original.canonicalize().ok().filter(|f| f.file_name() == original.file_name())?;
+        // `systemctl enable` links a unit that is elsewhere. A copy would hide its later changes.
+        let (path, original) = match path.is_symlink() {
+            true if FOREIGN_DIRS.iter().any(|dir| real.starts_with(dir)) => (path, real),
+            true => (real.clone(), real),
+            false => (path, original),
+        };
         let old = fs::read_to_string(&original).ok()?;
         let text = repointed(&old, names);
         (text != old).then_some(Change::Repoint { original, path, text })
     });
     edits.chain(links.into_iter().map(Change::Systemctl)).collect()
+}
+
+/// How templates name Consul's unit, such as `consul@%i.service`. Nothing if that can also mean
+/// another instance.
+pub(super) async fn patterns(unit: &str) -> io::Result<Vec<String>> {
+    let Some((prefix, _)) = unit.split_once('@') else { return Ok(Vec::new()) };
+    let all = format!("{prefix}@*.service");
+    let listed = run("systemctl", &["list-units", "--all", "--plain", "--no-legend", &all]).await?;
+    let is_alone = listed.lines().all(|line| line.split_whitespace().any(|word| word == unit));
+    let specifiers = ["%i", "%I"].into_iter().filter(|_| is_alone);
+    Ok(specifiers.map(|instance| format!("{prefix}@{instance}.service")).collect())
+}
+
+/// The units whose files would still bind them to Consul's `unit` after these changes.
+pub(super) async fn staying(
+    unit: &str,
+    names: &[&str],
+    changes: &[Change],
+) -> io::Result<Vec<String>> {
+    let new_text = |file: &String| {
+        let real = Path::new(file).canonicalize().ok();
+        let changed = changes.iter().find_map(|change| match change {
+            Change::Repoint { original, text, .. } if original.canonicalize().ok() == real => {
+                Some(text.clone())
+            }
+            _ => None,
+        });
+        changed.or_else(|| fs::read_to_string(file).ok()).unwrap_or_default()
+    };
+    let mut found = Vec::new();
+    for other in list(unit, BOUND).await? {
+        let files = list(&other, "FragmentPath,DropInPaths").await?;
+        let binds = |(_, key, value): (String, String, String)| {
+            let value = with_name(&value, &other).replace(['"', '\''], "");
+            BINDINGS.contains(&&*key) && value.split_whitespace().any(|name| names.contains(&name))
+        };
+        if files.iter().flat_map(|file| settings(&new_text(file))).any(binds) {
+            found.push(other);
+        }
+    }
+    Ok(found)
+}
+
+/// The enabled units that need Consul's `unit` or quorate, and are down. They may have stopped with
+/// Consul, or on purpose.
+pub(super) async fn stopped_dependents(unit: &str) -> io::Result<Vec<String>> {
+    let properties = "--property=ActiveState,UnitFileState,Type,InactiveExitTimestampMonotonic";
+    let (mut all, mut found) = (list(unit, BOUND).await?, Vec::new());
+    all.extend(list(UNIT, BOUND).await?);
+    for other in all {
+        let shown = run("systemctl", &["show", properties, &other]).await?;
+        let has = |wanted: &str| shown.lines().any(|line| line == wanted);
+        let is_done = has("Type=oneshot") && !has("InactiveExitTimestampMonotonic=0");
+        let is_down = has("ActiveState=failed") || (has("ActiveState=inactive") && !is_done);
+        if is_down && has("UnitFileState=enabled") {
+            found.push(other);
+        }
+    }
+    Ok(found)
 }
 
 #[cfg(test)]
@@ -282,7 +418,8 @@ mod tests {
     fn service(text: &str) -> Service<'_> {
         let command = ["/bin/q", "-bind={{ A \"b\" }}", "-node=5%$x"].map(String::from).to_vec();
         let consul = ("consul@a.service", text);
-        Service { consul, user: "c".into(), group: 7, command, has_privileged_port: false }
+        let (user, dir, variables) = ("c".into(), Path::new("/"), Variables::new());
+        Service { consul, user, group: 7, dir, variables, command, has_privileged_port: false }
     }
 
     #[test]
@@ -302,12 +439,23 @@ mod tests {
             assert!(text.contains(part), "{part} in {text}");
         }
         assert!(!["leave", "SIGINT", "Condition", "first"].iter().any(|word| text.contains(word)));
-        assert_eq!(service.left_out(), ["ExecStartPre=/bin/first"]);
+        let keys = "ConditionPathExists=, ExecStop=, KillSignal=";
+        assert_eq!(service.left_out(), ["ExecStartPre=/bin/first", keys]);
+    }
+
+    #[test]
+    fn the_directories_of_consul_stay_usable_and_a_wrapper_is_named() {
+        let unit = "[Service]\nExecStart=/run-consul a\nRuntimeDirectory=c-%i\nStateDirectory=c-%i";
+        let service = Service { dir: Path::new("/srv"), ..service(unit) };
+        let lines = "\nRuntimeDirectory=c-a\nReadWritePaths=-/var/lib/c-a\n\
+                     RuntimeDirectoryPreserve=yes\nWorkingDirectory=-/srv\n";
+        assert!(service.drop_in(false).contains(lines));
+        assert_eq!(service.left_out(), ["ExecStart=/run-consul"]);
     }
 
     #[test]
     fn secrets_are_neither_shown_nor_readable_for_others() {
-        assert!(matches!(service("").write(), Change::Write(..)));
+        assert!(matches!(service("").write(), [_, Change::Write(..)]));
         for (unit, flag) in [
             ("[Service]\nEnvironment=CONSUL_HTTP_TOKEN=s3cret", "-ui"),
             ("[Service]\nSetCredential=token:s3cret", "-ui"),
@@ -316,8 +464,11 @@ mod tests {
             ("", "-retry-join=provider=aws secret_access_key=s3cret"),
         ] {
             let service = Service { command: vec![flag.into()], ..service(unit) };
-            let Change::WriteSecret { text, shown, .. } = service.write() else { panic!("{flag}") };
+            let [variables, drop_in] = service.write();
+            let file = if unit.is_empty() { variables } else { drop_in };
+            let Change::WriteSecret { text, shown, user: 0, .. } = file else { panic!("{flag}") };
             assert!(text.contains("s3cret") && !shown.contains("s3cret"), "{shown}");
+            assert_eq!(service.drop_in(false).contains("s3cret"), !unit.is_empty());
         }
     }
 

@@ -21,6 +21,8 @@ pub const HOSTS_NOT_MOVED: &str = "host-not-moved";
 pub const CONSUL_IN_USE: &str = "consul-in-use";
 /// After the handover, Consul still runs on a host.
 pub const CONSUL_RUNS: &str = "consul-still-runs";
+/// After the handover, Consul is down on a host that waits for `migrate cleanup`.
+pub const CLEANUP_PENDING: &str = "cleanup-pending";
 /// The Envoy of the proxy in the detail was refused.
 pub const OLD_ENVOY: &str = "envoy-too-old";
 
@@ -30,7 +32,8 @@ pub fn notice(id: &str, detail: &str) -> Notice {
 }
 
 pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
-    let stop = "stop and disable Consul there, and run 'quorate migrate host -clean'";
+    let stop = "run 'quorate migrate cleanup' there; on a host that was set up by hand, stop and \
+                disable Consul, and run 'quorate migrate host -clean'";
     for (m, Notice { subject: id, detail, .. }) in survey.notices(NoticeKind::Unknown) {
         found.push(match id.as_str() {
             CONSUL_DOWN => Finding::fault(
@@ -69,6 +72,12 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
                 Finding::fault(id, cause, stop).on(m)
             }
             CONSUL_RUNS => Finding::advice(id, "Consul still runs after the handover", stop).on(m),
+            CLEANUP_PENDING => Finding::fault(
+                id,
+                "Consul is down, so no watch runs here, and units that require it may be down",
+                "run 'quorate migrate cleanup' there",
+            )
+            .on(m),
             OLD_ENVOY => Finding::fault(
                 id,
                 format!("the Envoy of {detail} is too old, and gets no configuration"),

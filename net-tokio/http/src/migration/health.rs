@@ -4,12 +4,13 @@
 use std::time::Duration;
 
 use quorate_agent::handle::AgentHandle;
+use quorate_base::sockets::reserved;
 use quorate_catalog::{
     doctor::{
         listed,
         migration::{
-            CONSUL_DOWN, CONSUL_IN_USE, CONSUL_RUNS, CONSUL_UNHEALTHY, COPY_FAILED, HOST_FORGOTTEN,
-            HOSTS_NOT_MOVED, notice,
+            CLEANUP_PENDING, CONSUL_DOWN, CONSUL_IN_USE, CONSUL_RUNS, CONSUL_UNHEALTHY,
+            COPY_FAILED, HOST_FORGOTTEN, HOSTS_NOT_MOVED, notice,
         },
         report::Notice,
     },
@@ -110,12 +111,13 @@ impl Bridge {
         found
     }
 
-    /// After the handover: whether Consul still runs on this host.
+    /// After the handover: whether Consul still runs on this host, or its ports are kept for it.
     async fn examine_leftover(&self) -> Option<Notice> {
         let has_port = self.leads_to_quorate(&self.url).await == Some(false);
         let id = match &self.redirect {
             Some(_) if has_port => CONSUL_IN_USE,
             Some(_) if self.leads_to_quorate(&self.private_url).await == Some(false) => CONSUL_RUNS,
+            Some(_) if !reserved().is_empty() => CLEANUP_PENDING,
             None if has_port => CONSUL_RUNS,
             _ => return None,
         };
