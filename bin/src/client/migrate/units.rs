@@ -206,7 +206,9 @@ impl Service<'_> {
         // A wrapper has chosen it.
         let has_dir = ["WorkingDirectory=", "RootDirectory=", "RootImage="];
         if self.dir != Path::new("/") && !has_dir.iter().any(|key| inherited.contains(key)) {
-            let dir = self.dir.to_string_lossy().replace('%', "%%").replace(char::is_control, "");
+            // Consul's user chooses the name. A backslash at its end would swallow `User=`.
+            let is_unsafe = |c: char| c.is_control() || c == '\\';
+            let dir = self.dir.to_string_lossy().replace('%', "%%").replace(is_unsafe, "");
             let _ = writeln!(inherited, "WorkingDirectory=-{dir}");
         }
         // Unlike an empty one, this value means all capabilities. A later list would add to it.
@@ -451,6 +453,12 @@ mod tests {
                      RuntimeDirectoryPreserve=yes\nWorkingDirectory=-/srv\n";
         assert!(service.drop_in(false).contains(lines));
         assert_eq!(service.left_out(), ["ExecStart=/run-consul"]);
+    }
+
+    #[test]
+    fn the_working_directory_cannot_continue_its_line() {
+        let service = Service { dir: Path::new("/srv\\"), ..service("") };
+        assert!(service.drop_in(false).contains("\nWorkingDirectory=-/srv\nUser=c\n"));
     }
 
     #[test]
