@@ -75,6 +75,10 @@ impl Change {
     /// Whether its file differs from what it should be. Others always count as needed.
     pub(super) fn is_needed(&self) -> bool {
         match self {
+            // A marker is in a directory of Consul's user, who could make it a link to a device.
+            Self::Write(path, text) if text.is_empty() => {
+                !path.symlink_metadata().is_ok_and(|file| file.is_file())
+            }
             Self::Write(path, text) | Self::WriteSecret { path, text, .. } => {
                 !fs::read(path).is_ok_and(|old| old == text.as_bytes())
             }
