@@ -372,7 +372,10 @@ impl Replica {
         let in_log = self.state.servers().iter().map(|(_, s)| s.node);
         let alive = self.presence.iter().filter(|(_, p)| **p == Presence::Alive);
         let all: BTreeSet<NodeId> = in_log.chain(alive.map(|(id, _)| *id)).collect();
-        let is_outdated = |id: &NodeId| self.versions.get(id).is_none_or(|v| *v < since);
+        // A new server has never met its predecessor. It may still write what the log has already.
+        let needed = || crate::state::own::needed_version(self.state.own());
+        let is_outdated =
+            |id: &NodeId| self.versions.get(id).copied().unwrap_or_else(needed) < since;
         all.into_iter().filter(is_outdated).collect()
     }
 

@@ -328,6 +328,20 @@ fn a_new_kind_of_command_needs_servers_that_know_it() {
     assert_eq!(replica.outdated(new), []);
 }
 
+#[test]
+fn a_server_of_unknown_version_blocks_only_what_the_log_lacks() {
+    let mut cluster = Cluster::of(3);
+    cluster.know(&alive(3));
+    cluster.run(40);
+    let op = Op { key: "acl/token/a".into(), verb: Verb::Set("{}".into(), 0) };
+    cluster.leader().propose(Ticket(1), &Command::Own(vec![op]));
+    cluster.run(5);
+    let leader = cluster.leader();
+    leader.versions.remove(&node(3));
+    assert_eq!(leader.outdated(RELEASED + 1), []);
+    assert_eq!(leader.outdated(RELEASED + 2), [node(3)]);
+}
+
 /// It would block new kinds of commands.
 #[test]
 fn a_server_that_dies_before_it_votes_is_removed() {

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::versions::{FORWARDING, IMPORTS, NAMES, OWN};
+use super::keys::Table;
+use crate::versions::{FORWARDING, IMPORTS, NAMES, OWN, RELEASED};
 
 /// The name of a value. Slashes have no meaning here.
 pub type Key = Arc<str>;
@@ -39,6 +40,13 @@ pub(super) fn since(key: &str) -> u8 {
     }
     let is_new = CONNECTIONS.iter().any(|start| key.starts_with(start)) || key.starts_with(PAIRS);
     if is_new { NAMES } else { OWN }
+}
+
+/// A protocol version that every server needs for these entries. An older one has stopped at them.
+pub(crate) fn needed_version(own: &Table) -> u8 {
+    let starts = CONNECTIONS.into_iter().chain(["", PAIRS, LOCK_FLOOR]);
+    let firsts = starts.filter_map(|start| own.tree(start).next());
+    firsts.map(|(key, _)| since(key)).max().unwrap_or(RELEASED)
 }
 
 /// The ID of the policy `builtin/global-read-only`.
