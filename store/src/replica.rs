@@ -373,7 +373,8 @@ impl Replica {
         let alive = self.presence.iter().filter(|(_, p)| **p == Presence::Alive);
         let all: BTreeSet<NodeId> = in_log.chain(alive.map(|(id, _)| *id)).collect();
         // A new server has never met its predecessor. It may still write what the log has already.
-        let needed = || crate::state::own::needed_version(self.state.own());
+        let has = |start: &str| self.state.own().tree(start).next().is_some();
+        let needed = || crate::state::own::needed_version(has);
         let is_outdated =
             |id: &NodeId| self.versions.get(id).copied().unwrap_or_else(needed) < since;
         all.into_iter().filter(is_outdated).collect()

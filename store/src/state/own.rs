@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use super::keys::Table;
 use crate::versions::{FORWARDING, IMPORTS, NAMES, OWN, RELEASED};
 
 /// The name of a value. Slashes have no meaning here.
@@ -42,11 +41,11 @@ pub(super) fn since(key: &str) -> u8 {
     if is_new { NAMES } else { OWN }
 }
 
-/// A protocol version that every server needs for these entries. An older one has stopped at them.
-pub(crate) fn needed_version(own: &Table) -> u8 {
+/// A protocol version that every server needs for the entries. An older one has stopped at them.
+/// `has`: whether the key of an entry begins like this.
+pub(crate) fn needed_version(has: impl Fn(&str) -> bool) -> u8 {
     let starts = CONNECTIONS.into_iter().chain(["", PAIRS, LOCK_FLOOR]);
-    let firsts = starts.filter_map(|start| own.tree(start).next());
-    firsts.map(|(key, _)| since(key)).max().unwrap_or(RELEASED)
+    starts.filter(|start| has(start)).map(since).max().unwrap_or(RELEASED)
 }
 
 /// The ID of the policy `builtin/global-read-only`.
