@@ -141,7 +141,9 @@ impl Responder {
             // Serial numbers wrap by definition (RFC 1982).
             now_unix_s: now.as_secs() as u32,
             is_outside: other.is_some_and(|other| other.is_outside),
-            seed: self.seed.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed),
+            // The queries of a batch count up from it. With the step of the generator, each
+            // answer would repeat the draws of the one before.
+            seed: self.seed.fetch_add(1 << 32, Ordering::Relaxed),
         }
     }
 

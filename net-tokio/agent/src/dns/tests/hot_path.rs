@@ -160,6 +160,6 @@ async fn each_query_of_a_burst_is_answered_from_the_address_that_it_asked() {
         assert_eq!((buf[1], answers.len()), (n, 3));
         samples.insert(lines(&answers));
     }
-    assert!(samples.len() > 40, "queries of one batch get the same instances");
+    assert!(samples.len() > 55, "queries get the same instances");
     server.shutdown().await;
 }
