@@ -25,7 +25,10 @@ fn an_agent_that_restarts_without_servers_has_its_certificates() {
     eventually("the cluster signs", SOON, || get(&client, LEAF).0 == 200);
     let leaf = get(&client, LEAF);
     let file = spec.data().join("service-certificates");
-    eventually("it is on disk", SOON, || file.exists());
+    let access = || fs::read_to_string(spec.data().join("access.json")).unwrap_or_default();
+    eventually("it is on disk with its CA", SOON, || {
+        file.exists() && access().contains("BEGIN CERTIFICATE")
+    });
     let saved = fs::metadata(&file).unwrap();
     for _ in 0..10 {
         assert_eq!(get(&client, LEAF), leaf);
