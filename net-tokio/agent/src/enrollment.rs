@@ -158,6 +158,15 @@ async fn enroll_self(handle: AgentHandle, mut host: HostRequest, management: Str
     }
 }
 
+/// A lost server stays a suspect for long if its successor accepts connections at its address.
+fn hears_server(view: &View) -> bool {
+    view.live_servers().any(|server| !server.suspect)
+}
+
+fn has_leader(view: &View) -> bool {
+    view.lead().is_some() && hears_server(view)
+}
+
 /// Asks the servers whenever the agent lacks a leader or its token, or gets packets that it cannot
 /// decrypt. It may have missed a rotation of the gossip key. Only a client without a leader
 /// listens to the servers of another Raft cluster.
@@ -179,7 +188,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         sleep(POLL_INTERVAL).await;
         let dropped = handle.stats().await.map_or(0, |stats| stats.get(Counter::DropKey));
         let view = handle.view();
-        let is_served = view.lead().is_some() && !handle.store().meets_unknown_ca();
+        let is_served = has_leader(&view) && !handle.store().meets_unknown_ca();
         if is_served && is_token(&handle, &host.token) && dropped == explained {
             (polls_left, reported) = (FIRST_REQUEST_POLLS, None);
             set_standing(Standing::Enrolled);
@@ -195,7 +204,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         let known = view.servers().filter_map(View::server_addr).take(16).map(|a| a.to_string());
         let mut servers = configured.clone();
         servers.extend(known.filter(|addr| !configured.contains(addr)));
-        let cluster = lead::cluster(&view);
+        let cluster = lead::cluster(&view).filter(|_| hears_server(&view));
         drop(view);
         let candidate = Candidate { host: host.clone(), installation: None, cluster };
         let answer = client::request_grant((&tls.certificates, &name), &servers, candidate).await;
@@ -203,7 +212,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         match answer.map_err(EnrollError::from) {
             Ok(Admission { grant, .. }) => {
                 set_standing(Standing::Enrolled);
-                if adopt_keys(&handle, &grant).await || handle.view().lead().is_none() {
+                if adopt_keys(&handle, &grant).await || !has_leader(&handle.view()) {
                     rejoin(&handle, &grant).await;
                 }
             }
