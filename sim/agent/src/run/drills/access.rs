@@ -31,7 +31,7 @@ enum Need {
     WriteNode,
 }
 
-/// The rows of the table in docs/access.md, each also with a harmless neighbor.
+/// The cases of registration in docs/acl-rules.md, each also with a harmless neighbor.
 fn registrations(node: &str, neighbor: &str) -> Vec<(Value, Need)> {
     let check = |id: &str| json!({"Check": {"CheckID": id, "TTL": "1h"}});
     let sidecar = |proxy| json!({"Port": 6100, "Connect": {"SidecarService": {"Proxy": proxy}}});
