@@ -128,6 +128,33 @@ fn a_wrong_clock_is_the_repair_of_connections_that_no_proxy_takes() {
     }
 }
 
+/// The repairs of `host-token` that the first member names, if each sends one of these reports.
+fn token_repairs(role: Role, notices: &[Value]) -> Vec<String> {
+    let all = Vec::from_iter((1..).zip(notices).map(|(n, _)| member(n, role, Status::Alive)));
+    let reports = notices.iter().map(|notices| {
+        let report = serde_json::from_value(json!({"is_enrolled": true, "notices": notices}));
+        Response::Report(Arc::new(report.unwrap()), (0, 0))
+    });
+    let responses = all.iter().map(|m| m.record.id).zip(reports).collect();
+    let survey = Survey { view: Arc::new(view(&all)), responses, refuting: BTreeSet::new() };
+    let found = diagnose(&survey, &|_| true).findings.into_iter();
+    found.filter(|f| f.id == "host-token").map(|f| f.fix).collect()
+}
+
+#[test]
+fn a_restore_comes_before_join() {
+    let refused = json!({"kind": "ProxyToken", "subject": "host-token", "detail": ""});
+    let starting = json!({"kind": "Unknown", "subject": "starting", "detail": ""});
+    // Another client has asked the new server first.
+    let repairs = token_repairs(Role::Client, &[json!([]), json!([refused])]);
+    assert!(repairs[0].starts_with("after 'init -restore'"), "{repairs:?}");
+    // The new server creates its own token, unless that keeps failing.
+    let server = Role::Server { port: 8300, expect: 1, bootstrap: false };
+    assert_eq!(token_repairs(server, &[json!([refused, starting])]), [""; 0]);
+    assert_eq!(token_repairs(server, &[json!([refused])]).len(), 1);
+    assert_eq!(token_repairs(server, &[json!([refused, starting]), json!([])]).len(), 1);
+}
+
 fn tested(port: &str, reach: &str) -> Value {
     let to = NodeId::from_bytes(3_u128.to_be_bytes());
     json!({"tests": [{"to": to, "port": port, "addr": "127.1.0.3:1", "reach": reach, "error": ""}]})
@@ -150,7 +177,21 @@ fn reports_and_their_findings() {
     let mut works = tested("Server", "Works")["tests"][0].take();
     works["to"] = json!(NodeId::from_bytes(1_u128.to_be_bytes()));
     one_refuses["tests"].as_array_mut().unwrap().push(works);
+    let failing = |mut report: Value| {
+        report["notices"] = json!([{"kind": "SnapshotFails", "subject": "", "detail": "why"}]);
+        report["snapshots"] = json!({"interval": 60, "age": 900});
+        report
+    };
+    let mut behind = tested("Server", "Unreachable");
+    behind["lag"] = json!(101);
+    let mut cut_off = behind.clone();
+    cut_off["tests"][0]["to"] = json!(NodeId::from_bytes(1_u128.to_be_bytes()));
     for (report, want) in [
+        (failing(tested("Server", "Unreachable")), "port-blocked n3 snapshot-failed n2"),
+        (failing(tested("Gossip", "NoDatagrams")), "port-blocked n2 snapshot-failed n2"),
+        (failing(json!({"disk": [0, 1 << 30]})), "disk-full n2"),
+        (behind, "port-blocked n3 server-lagging n2"),
+        (cut_off, "port-blocked n1"),
         (json!({"of_a_newer_version": 1, "lag": 100, "acl_age": 120}), ""),
         (tested("Newer", "Unreachable"), ""),
         (tested("Server", "Newer"), ""),

@@ -57,6 +57,7 @@ pub fn diagnose_hosts(
     }
     rebuild::examine(survey, enrolled.unwrap_or_default(), &mut found);
     hosts::configuration(survey, &mut found);
+    servers::failed_snapshots(survey, &mut found);
     setup::examine(survey, &mut found);
     let mut merged = BTreeMap::<_, Finding>::new();
     for one in found.into_iter().filter(may_read) {

@@ -7,7 +7,7 @@ use store::manage::ops::HostSummary;
 use super::{
     finding::Finding,
     records::{HOST_TOKEN, removal},
-    report::{NoticeKind, Response, Survey},
+    report::{NoticeKind, Response, Survey, subject::STARTING},
 };
 use crate::{lead, view::Status};
 
@@ -31,6 +31,10 @@ const RESTORE_FIRST: &str = "after 'init -restore', keep the other servers off, 
 pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Finding>) {
     if !survey.is_enrolled() {
         return;
+    }
+    if is_founding(survey) {
+        let own = survey.view.local().map_or("", |m| m.record.name.as_str());
+        found.retain(|f| f.id != HOST_TOKEN || !f.nodes.contains(own));
     }
     if awaits_restore(survey) {
         let absences = found.iter_mut().filter(|f| ABSENCES.contains(&&*f.id));
@@ -58,11 +62,18 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
     found.push(Finding { nodes, ..Finding::fault("former-server", cause, fix).observable() });
 }
 
-/// Whether servers with the CA refuse the asker's token, and it has no leader. Those from
-/// `init -restore` do that until they have their snapshot.
+/// Whether the asker is the only server, and has just started. After `init`, with or without
+/// `-restore`, it is about to create its own token.
+fn is_founding(survey: &Survey) -> bool {
+    let own = survey.view.local_id;
+    survey.view.servers().map(|m| m.record.id).eq([own])
+        && survey.reports().any(|(m, report)| m.record.id == own && report.notes(STARTING))
+}
+
+/// Whether servers with the CA refuse the token of a host, and the asker has no leader. Those from
+/// `init -restore` do that until they have their snapshot. Hosts notice it at different times.
 fn awaits_restore(survey: &Survey) -> bool {
-    let mut refused = survey.notices(NoticeKind::ProxyToken);
-    refused.any(|(m, notice)| m.record.id == survey.view.local_id && notice.subject == HOST_TOKEN)
+    survey.notices(NoticeKind::ProxyToken).any(|(_, notice)| notice.subject == HOST_TOKEN)
         && lead::cluster(&survey.view).is_none()
 }
 

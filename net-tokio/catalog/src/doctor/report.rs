@@ -279,7 +279,11 @@ impl Survey {
     }
 
     pub(super) fn has_failed_test(&self, port: Port) -> bool {
-        let mut all = self.reports().flat_map(|(_, report)| &report.tests);
-        all.any(|test| test.port == port && !matches!(test.reach, Reach::Works | Reach::Unknown))
+        self.failed_tests(port).next().is_some()
+    }
+
+    pub(super) fn failed_tests(&self, port: Port) -> impl Iterator<Item = &PortTest> {
+        let all = self.reports().flat_map(|(_, report)| &report.tests);
+        all.filter(move |t| t.port == port && !matches!(t.reach, Reach::Works | Reach::Unknown))
     }
 }

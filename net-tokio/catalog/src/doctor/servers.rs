@@ -18,17 +18,18 @@ use crate::{
 const MAX_LAG: u64 = 100;
 /// Seconds that a snapshot and its command may take.
 const SNAPSHOT_SECONDS: u64 = 660;
+const CORRECT_SNAPSHOTS: &str =
+    "correct snapshots.dir or snapshots.command: journalctl -u quorate -g snapshot";
 
 pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     let view = &*survey.view;
     found.extend(split(view).map(Finding::observable));
-    let is_explained = survey.has_failed_test(Port::Server);
     if let Some(finding) = bootstrap(view).or_else(|| quorum(view)).or_else(|| reaped_quorum(view))
     {
         return found.push(finding.observable());
     }
     if view.leader().is_none() {
-        if !is_explained && !view.live_servers().any(|m| blames(found, m)) {
+        if !survey.has_failed_test(Port::Server) && !view.live_servers().any(|m| blames(found, m)) {
             let cause = "the servers have elected no leader, so keys cannot be changed";
             let fix = "run 'quorate operator bootstrap status' and 'quorate monitor' on a server";
             found.push(Finding::fault("no-leader", cause, fix).observable());
@@ -47,14 +48,14 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     }
     let servers: Vec<_> = survey.reports().filter(|(m, _)| m.record.role.is_server()).collect();
     for (m, report) in &servers {
-        if is_explained || blames(found, m) {
+        if is_cut_off(survey, m) || blames(found, m) {
             continue;
         } else if report.lag > MAX_LAG {
             let cause = format!("it is {} Raft entries behind the leader", report.lag);
             let fix = "wait if it is new; otherwise check its disk and load: iostat -x 1";
             found.push(Finding::fault("server-lagging", cause, fix).on(m));
         }
-        found.extend(snapshots(report).map(|finding| finding.on(m)));
+        found.extend(overdue_snapshot(report).map(|finding| finding.on(m)));
     }
     let expected = survey.agents().filter(|(m, _)| m.record.role.is_server()).count();
     let is_known = is_networked && expected > 0 && servers.len() == expected;
@@ -65,16 +66,32 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     }
 }
 
-fn snapshots(report: &Report) -> Option<Finding> {
-    let fix = "correct snapshots.dir or snapshots.command: journalctl -u quorate -g snapshot";
-    if let Some(notice) = report.notices.iter().find(|n| n.kind == NoticeKind::SnapshotFails) {
-        let cause = format!("scheduled snapshots fail: {}", notice.detail);
-        return Some(Finding::fault("snapshot-failed", cause, fix));
+/// Whether a failed test may keep a server from the leader. That of a third server does not.
+fn is_cut_off(survey: &Survey, m: &Member) -> bool {
+    let is_end = |id| id == m.record.id || survey.view.lead().is_none_or(|(to, _)| to == id);
+    survey.failed_tests(Port::Server).any(|test| is_end(test.to))
+}
+
+/// The failure of a snapshot needs no leader and no other host, so only its own disk explains it.
+pub(super) fn failed_snapshots(survey: &Survey, found: &mut Vec<Finding>) {
+    for (m, notice) in survey.notices(NoticeKind::SnapshotFails) {
+        let is_cause = |f: &Finding| {
+            ["disk-full", "disk-failed"].contains(&&*f.id)
+                && f.nodes.contains(m.record.name.as_str())
+        };
+        if !found.iter().any(is_cause) {
+            let cause = format!("scheduled snapshots fail: {}", notice.detail);
+            found.push(Finding::fault("snapshot-failed", cause, CORRECT_SNAPSHOTS).on(m));
+        }
     }
-    let Snapshots { interval, age } = report.snapshots?;
+}
+
+fn overdue_snapshot(report: &Report) -> Option<Finding> {
+    let has_failed = report.notices.iter().any(|n| n.kind == NoticeKind::SnapshotFails);
+    let Snapshots { interval, age } = report.snapshots.filter(|_| !has_failed)?;
     let cause = format!("no scheduled snapshot has succeeded for {age} s");
     let is_late = age > interval.saturating_mul(2).saturating_add(SNAPSHOT_SECONDS);
-    is_late.then(|| Finding::fault("snapshot-overdue", cause, fix))
+    is_late.then(|| Finding::fault("snapshot-overdue", cause, CORRECT_SNAPSHOTS))
 }
 
 /// Servers that have bootstrapped separately, and have joined each other later.
