@@ -242,16 +242,21 @@ impl Jwt {
             0 => issued.max(start).saturating_add(or(self.leeway_end, LEEWAY)),
             end => end,
         };
-        let start = match start {
-            0 if issued != 0 => issued,
-            0 => end.saturating_sub(or(self.leeway_start, LEEWAY)),
-            start => start,
-        };
         let skew = or(self.skew, SKEW);
+        // As in Consul, only `nbf` delays a token of an OIDC provider.
+        let is_oidc = !self.keys.provider.is_empty();
+        let is_ahead = |time: i64| time.saturating_sub(skew) > now;
+        let assumed_start = end.saturating_sub(or(self.leeway_start, LEEWAY));
         let problem = match () {
-            () if start.saturating_sub(skew) > now => "token not valid yet (nbf)",
+            () if is_ahead(start) => "token not valid yet (nbf)",
             () if end.saturating_add(skew) < now => "token is expired (exp)",
-            () if issued.saturating_sub(skew) > now => "token issued in the future (iat)",
+            () if is_oidc => return Ok(()),
+            () if is_ahead(issued) && start == 0 => "token not valid yet (nbf)",
+            () if is_ahead(issued) => "token issued in the future (iat)",
+            () if issued == 0 && start == 0 && is_ahead(assumed_start) => {
+                "token not valid yet (nbf): without nbf and iat, it is valid only shortly before \
+                 exp; add one of them, or set the auth method's NotBeforeLeeway to its lifetime"
+            }
             () => return Ok(()),
         };
         Err(ClaimError::Invalid(problem))
@@ -298,7 +303,8 @@ mod tests {
             (json!({ "ClockSkewLeeway": -1 }), json!({ "exp": NOW - 1 }), "token is expired"),
             (json!({ "ClockSkewLeeway": "5m" }), json!({ "exp": NOW - 299 }), ""),
             (json!({}), json!({ "exp": NOW + 9000, "nbf": NOW + 61 }), "token not valid yet"),
-            (json!({}), json!({ "exp": NOW + 9000 }), "token not valid yet"),
+            (json!({}), json!({ "exp": NOW + 9000 }), "token not valid yet (nbf): without nbf"),
+            (json!({}), json!({ "exp": NOW + 9000, "iat": NOW + 61 }), "token not valid yet"),
             (json!({ "NotBeforeLeeway": "3h" }), json!({ "exp": NOW + 9000 }), ""),
             (json!({}), json!({ "iat": NOW - 209 }), ""),
             (json!({}), json!({ "iat": NOW - 211 }), "token is expired"),
@@ -314,6 +320,21 @@ mod tests {
                     assert!(!want.is_empty() && e.contains(want), "{config} {claims}: {e}");
                 }
             }
+        }
+    }
+
+    #[test]
+    fn only_nbf_delays_a_token_of_an_oidc_provider() {
+        let url = "https://example.com";
+        let jwt = method(json!({ "JWTValidationPubKeys": [], "OIDCDiscoveryURL": url })).unwrap();
+        for (mut claims, is_valid) in [
+            (json!({ "exp": NOW + 3600 }), true),
+            (json!({ "exp": NOW + 3600, "iat": NOW + 200 }), true),
+            (json!({ "exp": NOW + 3600, "nbf": NOW + 200 }), false),
+            (json!({ "exp": NOW - 61 }), false),
+        ] {
+            claims["iss"] = url.into();
+            assert_eq!(jwt.identity(&claims, NOW).is_ok(), is_valid, "{claims}");
         }
     }
 
