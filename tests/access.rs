@@ -228,6 +228,28 @@ fn an_open_cluster_is_closed_step_by_step() {
     assert_eq!(status(&agent, secret, "/v1/agent/self"), 200);
 }
 
+#[test]
+fn a_refusal_names_the_rule_that_is_in_the_way() {
+    let Some(lab) = lab!() else { return };
+    let tokens = format!("tokens {{ initial_management = \"{MANAGEMENT}\" }}");
+    let acl = format!("-hcl=acl {{ enabled = true default_policy = \"deny\" {tokens} }}");
+    let agent = lab.agent("one", "127.0.0.11").server().arg(acl).start();
+    let rules = r#"key_prefix "a/" { policy = "write" } key_prefix "a/b/c/" { policy = "deny" }
+        key "a/read/x" { policy = "read" } key "x/hidden" { policy = "deny" }"#;
+    let secret = format!("-token={}", token(&agent, "narrow", rules).0);
+    let replace = "; in place of its deny rule, this rule gives it:";
+    for (recurse, key, hint) in [
+        ("true", "a/b/", format!(r#"{replace} key_prefix "a/b/c/""#)),
+        ("true", "a/b/c/", format!(r#"{replace} key_prefix "a/b/c/""#)),
+        ("true", "a/read/", r#"; this rule gives it: key "a/read/x""#.into()),
+        ("true", "x/", r#"; this rule gives it: key_prefix "x/""#.into()),
+        ("false", "x/hidden", format!(r#"{replace} key "x/hidden""#)),
+    ] {
+        let out = agent.run(&["kv", "delete", &secret, &format!("-recurse={recurse}"), key]);
+        assert!(out.stderr.contains(&format!("{hint} {{ policy = \"write\" }})")), "{out:?}");
+    }
+}
+
 /// The public key of another system, and a token for the service `web` that ends in the year 2100.
 pub(crate) const KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
     MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEyn/pE5sAkXJ1YYJNKMDZhEHg1Ons\n\

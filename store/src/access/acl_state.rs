@@ -99,10 +99,12 @@ shows!(Who { accessor });
 
 /// Why somebody may not do something.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("Permission denied: {who} lacks {right}; this rule gives it: {rule}")]
+#[error("Permission denied: {who} lacks {right}; {instead}this rule gives it: {rule}")]
 pub struct Denied {
     who: String,
     right: String,
+    /// Says if the rule has to replace another one.
+    instead: &'static str,
     rule: String,
 }
 
@@ -496,13 +498,14 @@ impl Who {
         self.rights.rules.of_whole(what).map_or_else(by_default, |rule| rule.allows(access))
     }
 
-    fn denied(&self, right: String, rule: String) -> Denied {
+    fn denied(&self, right: String, rule: String, has_deny: bool) -> Denied {
         let who = match (self.accessor.as_str(), self.description.as_str()) {
             (ANONYMOUS, _) => "a request without a token".to_owned(),
             (accessor, "") => format!("token with AccessorID '{accessor}'"),
             (accessor, about) => format!("token with AccessorID '{accessor}' ({about})"),
         };
-        Denied { who, right, rule }
+        let instead = if has_deny { "in place of its deny rule, " } else { "" };
+        Denied { who, right, instead, rule }
     }
 
     /// The same as [`Who::may`], and the rule that is missing.
@@ -510,13 +513,14 @@ impl Who {
         if self.may(kind, name, access) {
             return Ok(());
         }
+        let has_deny = self.rights.rules.denies(kind, false, name);
         let (kind, access) = (kind.name(), access.name());
         let (block, field) = match kind {
             "intention" => ("service", "policy = \"read\" intentions"),
             _ => (kind, "policy"),
         };
         let rule = format!("{block} {name:?} {{ {field} = \"{access}\" }}");
-        Err(self.denied(format!("permission '{kind}:{access}' on {name:?}"), rule))
+        Err(self.denied(format!("permission '{kind}:{access}' on {name:?}"), rule, has_deny))
     }
 
     /// The same as [`Who::may_change_tree`], and the rule that is missing.
@@ -524,8 +528,15 @@ impl Who {
         if self.may_change_tree(start) {
             return Ok(());
         }
-        let rule = format!("key_prefix {start:?} {{ policy = \"write\" }}");
-        Err(self.denied(format!("permission 'key:write' on all keys below {start:?}"), rule))
+        let rules = &self.rights.rules;
+        let lacking = rules.lacking(start, self.by_default());
+        let has_deny = lacking.iter().any(|(prefix, name)| rules.denies(Kind::Key, *prefix, name));
+        let rule = |(is_prefix, name): (bool, &str)| {
+            let block = if is_prefix { "key_prefix" } else { "key" };
+            format!("{block} {name:?} {{ policy = \"write\" }}")
+        };
+        let right = format!("permission 'key:write' on all keys below {start:?}");
+        Err(self.denied(right, Vec::from_iter(lacking.into_iter().map(rule)).join(" "), has_deny))
     }
 
     /// The same as [`Who::may_whole`], and the rule that is missing.
@@ -533,9 +544,10 @@ impl Who {
         if self.may_whole(what, access) {
             return Ok(());
         }
+        let has_deny = self.rights.rules.of_whole(what) == Some(Access::Deny);
         let (what, access) = (what.name(), access.name());
         let rule = format!("{what} = \"{access}\"");
-        Err(self.denied(format!("permission '{what}:{access}'"), rule))
+        Err(self.denied(format!("permission '{what}:{access}'"), rule, has_deny))
     }
 
     /// Whether it may change the settings of all proxies. `operator = "write"` always allows that,
@@ -544,8 +556,9 @@ impl Who {
         let rules = &self.rights.rules;
         match (rules.mesh, rules.of_whole(Whole::Operator)) {
             (Some(Access::Write), _) => Ok(()),
-            (Some(_), None) if self.is_controlled() => {
-                Err(self.denied("permission 'mesh:write'".into(), "mesh = \"write\"".into()))
+            (Some(own), None) if self.is_controlled() => {
+                let (right, rule) = ("permission 'mesh:write'", "mesh = \"write\"");
+                Err(self.denied(right.into(), rule.into(), own == Access::Deny))
             }
             _ => self.check_whole(Whole::Operator, Access::Write),
         }

@@ -132,6 +132,9 @@ pub(super) const WHOLES: [(&str, Whole); 3] =
 const IGNORED_RESOURCES: [&str; 5] =
     ["coordinate", "coordinate_prefix", "identity", "identity_prefix", "peering"];
 
+/// Most rules that a refusal names.
+const MAX_LACKING: usize = 8;
+
 /// The rules of one policy, or of several.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
@@ -228,6 +231,26 @@ impl Rules {
         let base = self.of_beginning(kind, start).map(|access| access == Access::Write);
         let has_other = self.within(kind, start).any(|access| access != Access::Write);
         if has_other { Some(false) } else { base }
+    }
+
+    /// Whether a rule with exactly this name denies. It wins over every rule that is added.
+    pub(super) fn denies(&self, kind: Kind, is_prefix: bool, name: &str) -> bool {
+        let names = self.items.get(&(kind, is_prefix));
+        names.and_then(|names| names.get(&*kind.spelling(name))) == Some(&Access::Deny)
+    }
+
+    /// The rules that have to say `write` before all keys below `start` may be changed, each with
+    /// whether it is for a prefix. Only those who may write the rest learn of narrower rules.
+    pub(super) fn lacking<'a>(&'a self, start: &'a str, by_default: bool) -> Vec<(bool, &'a str)> {
+        if !self.of_beginning(Kind::Key, start).map_or(by_default, |rule| rule == Access::Write) {
+            return vec![(true, start)];
+        }
+        let narrower = |is_prefix: bool| {
+            let all = self.items.get(&(Kind::Key, is_prefix)).into_iter().flatten();
+            all.filter(move |(name, rule)| name.starts_with(start) && **rule != Access::Write)
+                .map(move |(name, _)| (is_prefix, name.as_str()))
+        };
+        narrower(true).chain(narrower(false)).take(MAX_LACKING).collect()
     }
 
     /// Whether this is allowed for some name that begins with `start`. `None`: the default counts.
