@@ -4,8 +4,11 @@
 
 use std::{
     fs,
+    io::{BufRead as _, BufReader, Write as _},
+    net::TcpListener,
     os::unix::fs::{PermissionsExt as _, symlink},
     path::Path,
+    thread,
     time::Duration,
 };
 
@@ -39,11 +42,27 @@ fn prepare(lab: &Lab) {
     }
 }
 
+/// An agent that gives this answer to every request.
+fn answer(addr: &str, status: u16, body: &'static str) {
+    let listener = TcpListener::bind(addr).unwrap();
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            let head = format!("connection: close\r\ncontent-length: {}", body.len());
+            let _ = write!(stream, "HTTP/1.1 {status} \r\n{head}\r\n\r\n{body}");
+        }
+    });
+}
+
 fn migrate(lab: &Lab, line: &str) -> Output {
+    run(lab, &format!("migrate {line}"))
+}
+
+fn run(lab: &Lab, line: &str) -> Output {
     let [etc, lib, bin] = ["etc", "lib", "bin"].map(|dir| lab.path(dir).display().to_string());
     let script = format!(
         "mount --bind {lib} /var/lib; mount --bind {etc} /etc; \
-         PATH={bin}:$PATH exec {} migrate {line}",
+         CONSUL_HTTP_ADDR=127.0.0.11:18500 PATH={bin}:$PATH exec {} {line}",
         binary::path().display()
     );
     Process::start(Path::new("unshare"), &["--mount", "sh", "-ec", &script])
@@ -89,6 +108,35 @@ fn consul_is_not_stopped_before_the_handover_and_gets_no_clients_after_it() {
     for line in ["host -undo -force", "abort -force"] {
         is_refused(&lab, line, "cannot be undone");
     }
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn a_dry_run_ends_with_the_refusal_of_its_command() {
+    let Some(lab) = lab!(private) else { return };
+    prepare(&lab);
+    answer("127.0.0.11:19500", 200, r#"{"IsFinished": false}"#);
+    is_refused(&lab, "cleanup", "run 'quorate migrate finish' first");
+    let output = migrate(&lab, "cleanup -dry-run");
+    assert!(output.code == Some(1) && output.stderr.contains("finish' first"), "{output:?}");
+    assert!(output.stdout.contains("00-migration.hcl") && lab.path(SETTINGS).exists());
+    answer("127.0.0.11:18500", 200, r#"{"IsFinished": true}"#);
+    assert_eq!(migrate(&lab, "cleanup -dry-run -http-addr=127.0.0.11:18500").code, Some(0));
+    fs::remove_file(lab.path("etc/quorate-migration.json")).unwrap();
+    assert!(migrate(&lab, "abort -dry-run").stderr.contains("cannot be undone"));
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn doctor_finds_quorate_while_consul_has_its_port() {
+    let Some(lab) = lab!(private) else { return };
+    prepare(&lab);
+    answer("127.0.0.11:18500", 404, "");
+    let found = r#"{"Node": "a", "Agents": 2, "Answered": 2, "Partial": false, "Findings": []}"#;
+    answer("127.0.0.11:19500", 200, found);
+    assert_eq!(run(&lab, "doctor").stdout, "Examined 2 of 2 agents. Nothing found.\n");
+    let named = run(&lab, "doctor -http-addr=127.0.0.11:18500").stdout;
+    assert!(named.starts_with("fault not-examined: Consul answers"), "{named}");
 }
 
 #[test]

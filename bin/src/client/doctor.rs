@@ -10,12 +10,14 @@ use std::{
 use net_tokio::catalog::doctor::{Diagnosis, Examination, Finding, Severity, listed};
 use quorate_host::{fs, simulated::require_os};
 use regex::Regex;
+use serde::de::IgnoredAny;
 use store::access::revocations::host_tag;
 use tokio::{process::Command, time::timeout};
 
 use super::{
-    error::CommandResult,
+    error::{CommandResult, Context as _},
     http::{Client, HttpError, TransportError},
+    migrate::agent_beside_consul,
     refusal::Refusal,
     request::Parameters,
 };
@@ -71,10 +73,18 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         || read_own(&own_dir().join(HOST_TOKEN)).is_ok_and(|t| t == client.token());
     let is_local = p.switch("local").unwrap_or_else(|| !is_elsewhere && has_host_token());
     let path = p.with_query("/v1/quorate/doctor", &[("local", is_local.then_some("1"))]);
-    let examined = match client.get_raw(&path).await {
+    let (mut client, mut answer) = (client.clone(), client.get_raw(&path).await);
+    // Until a host has moved, and after it has gone back, Consul has the usual port.
+    if matches!(answer, Err(HttpError::Status { code: 404, .. }))
+        && let Some(beside) = agent_beside_consul(p)
+    {
+        client = beside.context("Error")?;
+        answer = client.get_raw(&path).await;
+    }
+    let examined = match answer {
         Ok(examined) => examined,
         Err(e) => {
-            let findings = vec![not_examined(p, e).await];
+            let findings = vec![not_examined(p, &client, e).await];
             let diagnosis = Diagnosis { findings, ..Diagnosis::default() };
             Examination { diagnosis, ..Examination::default() }
         }
@@ -112,7 +122,13 @@ fn summary(examined: &Examination) -> String {
     }
 }
 
-async fn not_examined(p: &Parsed, e: HttpError) -> Finding {
+/// Whether the agent lacks even a route that older versions of quorate have.
+async fn is_consul(client: &Client) -> bool {
+    let answer = client.get_raw::<IgnoredAny>("/v1/quorate/problems").await;
+    matches!(answer, Err(HttpError::Status { code: 404, .. }))
+}
+
+async fn not_examined(p: &Parsed, client: &Client, e: HttpError) -> Finding {
     let is_unknown = Refusal::of(&e) == Refusal::UnknownToken;
     match e {
         HttpError::Transport { url, cause: cause @ TransportError::Refused(..), .. } => {
@@ -124,6 +140,12 @@ async fn not_examined(p: &Parsed, e: HttpError) -> Finding {
             if matches!(why.kind(), ConnectionRefused | NotFound) =>
         {
             not_running(p.given("config-dir"), true, cause.to_string()).await
+        }
+        HttpError::Status { code: 404, .. } if is_consul(client).await => {
+            let cause = "Consul answers at this address, or quorate 0.2 or older";
+            let fix = "name quorate's agent; beside Consul, add 1000 to the port, as in \
+                       -http-addr=127.0.0.1:9500";
+            Finding::fault("not-examined", cause, fix)
         }
         HttpError::Status { code: 404, .. } => {
             let fix = "upgrade it, or name a newer one with -http-addr";

@@ -89,6 +89,11 @@ struct LastSnapshot {
     losses: Vec<String>,
 }
 
+/// A client for the agent that `prepare` has started beside Consul, unless the operator names one.
+pub(super) fn agent_beside_consul(p: &Parsed) -> Option<CommandResult<Client>> {
+    Record::read().ok()?.filter(|record| !record.is_complete)?.agent(p)
+}
+
 pub(super) async fn command(step: Step, p: &Parsed, given: &Client) -> CommandResult {
     let record = Record::read().context("Error")?;
     let client = record.as_ref().and_then(|record| record.agent(p));

@@ -5,9 +5,10 @@
 //!
 //! - `revert` gets keys back from snapshots.
 //! - `acl`, `hosts`, `import`, `raft`, `saved`, `why`
+//! - `doctor` names faults.
 //! - `ca`, `autopilot`, `bootstrap`, `catalog`, `certificate`, `entries`, `envoy`, `event`,
 //!   `history`, `intention`, `invite`, `keyring`, `kv`, `lock`, `maint`, `members`, `monitor`,
-//!   `migrate`, `rtt`, `services`, `snapshot`, `suggest` and `doctor` are commands, too.
+//!   `migrate`, `rtt`, `services`, `snapshot` and `suggest` are commands, too.
 //! - `live` shows a table that changes, and `keys` reads and writes keys.
 //! - `ca_files` reads the files of a CA.
 //! - `watch` waits for changes.

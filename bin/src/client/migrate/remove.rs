@@ -26,6 +26,7 @@ use crate::{
 };
 
 pub(super) const IS_FINISHED: &str = "the migration has finished, and cannot be undone";
+const IS_UNFINISHED: &str = "Consul still has the data; run 'quorate migrate finish' first";
 /// Time in which hosts go back that run `abort` at the same time.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(20);
 const OTHERS_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,8 +50,9 @@ pub(super) async fn cleanup(
     redirect::check().await?;
     // Otherwise, this command was interrupted near its end.
     let is_bridged = fs::exists(MIGRATION_SETTINGS);
-    if !is_dry && is_bridged && !get::<HostStatus>(client, HOST_PATH).await?.is_finished {
-        return refuse("Consul still has the data; run 'quorate migrate finish' first");
+    let is_early = is_bridged && !get::<HostStatus>(client, HOST_PATH).await?.is_finished;
+    if is_early && !is_dry {
+        return refuse(IS_UNFINISHED);
     } else if !is_bridged && !record::has_finished() {
         return refuse(format!(
             "{MIGRATION_SETTINGS} is gone, but this host has seen no handover; put it back, or \
@@ -83,7 +85,11 @@ pub(super) async fn cleanup(
              purpose, run 'systemctl start {stopped}'\n"
         ),
     };
-    if is_dry {
+    if is_early {
+        // The changes are of use before the handover, which cannot be undone.
+        print(&warning);
+        return refuse(IS_UNFINISHED);
+    } else if is_dry {
         return Ok(warning);
     }
     apply(&[done], false).await?;
@@ -219,6 +225,9 @@ async fn abort_by_hand(p: &Parsed, client: &Client) -> CommandResult<String> {
         host => host,
     };
     if p.is_on("dry-run") {
+        if get::<HostStatus>(client, HOST_PATH).await.is_ok_and(|host| host.is_finished) {
+            return refuse(IS_FINISHED);
+        }
         return Ok("Would send this host's clients back to Consul, and end the migration\n".into());
     }
     // An agent without consul_addr may have the log of an abandoned migration.
