@@ -141,42 +141,33 @@ pub(super) fn configuration(survey: &Survey, found: &mut Vec<Finding>) {
 }
 
 fn security(m: &Member, report: &Report, found: &mut Vec<Finding>) {
-    let mut advise = |applies: bool, id, cause: &str, fix: &str| {
-        found.extend(applies.then(|| Finding::advice(id, cause, fix).on(m)));
-    };
+    let mut add = |applies: bool, finding: Finding| found.extend(applies.then(|| finding.on(m)));
     let is_networked = is_networked(m);
-    advise(
-        report.lacks_gossip_key && is_networked,
-        "no-gossip-key",
-        "gossip is not encrypted, so every host that reaches it can join",
-        "run 'quorate keygen', put the key into encrypt on all hosts, and restart them together",
-    );
-    advise(
-        report.has_old_key,
-        "old-gossip-key",
-        "the key in encrypt was removed from the keyring, so a new host cannot join with it",
-        "put the key of 'quorate keyring -list-primary' into encrypt, and run 'quorate reload'",
-    );
-    advise(
-        report.lacks_tls && is_networked,
-        "no-tls",
-        "RPC does not require TLS",
-        "set auto_encrypt and verify_server_hostname on all hosts, and verify_incoming_rpc on \
-         servers (docs/tls.md)",
-    );
+    let cause = "gossip is not encrypted, so every host that reaches it can join";
+    let fix =
+        "run 'quorate keygen', put the key into encrypt on all hosts, and restart them together";
+    add(report.lacks_gossip_key && is_networked, Finding::advice("no-gossip-key", cause, fix));
+    let cause =
+        "the key in encrypt was removed from the keyring, so a new host cannot join with it";
+    let fix =
+        "put the key of 'quorate keyring -list-primary' into encrypt, and run 'quorate reload'";
+    add(report.has_old_key, Finding::advice("old-gossip-key", cause, fix));
+    let cause = "RPC does not require TLS";
+    let fix = "set auto_encrypt and verify_server_hostname on all hosts, and verify_incoming_rpc \
+               on servers (docs/tls.md)";
+    add(report.lacks_tls && is_networked, Finding::advice("no-tls", cause, fix));
     if !report.allows_by_default {
         return;
     }
     let cause = "a request without an ACL token may change all services and keys";
-    advise(is_networked, "default-allow", cause, &format!("{DENY} (docs/access.md)"));
+    add(is_networked, Finding::advice("default-allow", cause, format!("{DENY} (docs/access.md)")));
     let close = format!("set http_config.allow_write_http_from, or {DENY}");
-    advise(report.has_open_http, "http-open", "other hosts may write over HTTP", &close);
+    let cause = "other hosts may write over HTTP";
+    add(report.has_open_http, Finding::advice("http-open", cause, &close));
     let cause = "other hosts get the private key of any service over gRPC";
-    advise(report.has_open_grpc, "grpc-open", cause, &close);
-    advise(
-        report.has_open_http && report.has_remote_scripts,
-        "scripts-open",
-        "other hosts can run programs on this one, as script checks",
-        "replace enable_script_checks by enable_local_script_checks",
-    );
+    add(report.has_open_grpc, Finding::advice("grpc-open", cause, &close));
+    let cause = "other hosts can run programs on this one, as script checks";
+    let fix = "replace enable_script_checks by enable_local_script_checks";
+    let is_open = report.has_open_http && report.has_remote_scripts;
+    add(is_open, Finding::advice("scripts-open", cause, fix));
 }

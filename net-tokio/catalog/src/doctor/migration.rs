@@ -37,18 +37,18 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     for (m, Notice { subject: id, detail, .. }) in survey.notices(NoticeKind::Unknown) {
         found.push(match id.as_str() {
             CONSUL_DOWN => Finding::fault(
-                id,
+                CONSUL_DOWN,
                 format!("Consul has the KV store and the locks, and fails on this host: {detail}"),
                 "start Consul there and on its servers; it must run until 'quorate migrate finish'",
             )
             .on(m),
             CONSUL_UNHEALTHY => Finding::fault(
-                id,
+                CONSUL_UNHEALTHY,
                 format!("Consul has the KV store and the locks, and is not healthy: {detail}"),
                 "start or repair Consul's servers; they must run until 'quorate migrate finish'",
             ),
             COPY_FAILED => Finding::fault(
-                id,
+                COPY_FAILED,
                 format!("changes of ACLs and intentions in Consul do not arrive: {detail}"),
                 "see 'quorate migrate status'; the leader tries every 2 s",
             )
@@ -56,30 +56,32 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
             HOST_FORGOTTEN => Finding {
                 nodes: [detail.clone()].into(),
                 ..Finding::fault(
-                    id,
+                    HOST_FORGOTTEN,
                     "it is a member of Consul but not of quorate, so moved hosts miss its services",
                     "start quorate there; if the host is gone for good, force-leave it in Consul",
                 )
                 .observable()
             },
             HOSTS_NOT_MOVED => Finding::advice(
-                id,
+                HOSTS_NOT_MOVED,
                 format!("the handover waits for hosts whose clients still use Consul: {detail}"),
                 "run 'quorate migrate host' there",
             ),
             CONSUL_IN_USE => {
                 let cause = "its clients reach Consul after the handover, so their writes are lost";
-                Finding::fault(id, cause, stop).on(m)
+                Finding::fault(CONSUL_IN_USE, cause, stop).on(m)
             }
-            CONSUL_RUNS => Finding::advice(id, "Consul still runs after the handover", stop).on(m),
+            CONSUL_RUNS => {
+                Finding::advice(CONSUL_RUNS, "Consul still runs after the handover", stop).on(m)
+            }
             CLEANUP_PENDING => Finding::fault(
-                id,
+                CLEANUP_PENDING,
                 "Consul is down, so no watch runs here, and units that require it may be down",
                 "run 'quorate migrate cleanup' there",
             )
             .on(m),
             OLD_ENVOY => Finding::fault(
-                id,
+                OLD_ENVOY,
                 format!("the Envoy of {detail} is too old, and gets no configuration"),
                 "restart it with Envoy 1.23 or later",
             )

@@ -218,41 +218,45 @@ fn ports(
 /// Describes a failed test. `end`: the words for the host that is not blamed.
 fn blocked(survey: &Survey, test: &PortTest, end: &str) -> Finding {
     let port = test.addr.port();
-    let (id, mut cause, fix) = match test.reach {
+    let mut finding = match test.reach {
         Reach::NoDatagrams => {
             let cause = format!("UDP to port {port} {end} does not arrive");
-            ("port-blocked", cause, allow(port, "udp"))
+            Finding::fault("port-blocked", cause, allow(port, "udp"))
         }
-        Reach::NoLargeDatagrams => (
+        Reach::NoLargeDatagrams => Finding::fault(
             "mtu",
             format!("datagrams of 1,400 bytes to port {port} {end} are dropped; small ones arrive"),
-            "allow IP fragments, and set the MTU of the path: ip link set DEVICE mtu BYTES".into(),
+            "allow IP fragments, and set the MTU of the path: ip link set DEVICE mtu BYTES",
         ),
-        Reach::Lossy => (
+        Reach::Lossy => Finding::fault(
             "packet-loss",
             format!("at least 25% of the datagrams to port {port} {end} are lost"),
-            "look for errors and overload on the path: ip -s link; mtr ADDRESS".into(),
+            "look for errors and overload on the path: ip -s link; mtr ADDRESS",
         ),
-        Reach::Rejected | Reach::Stranger => (
+        Reach::Rejected | Reach::Stranger => Finding::fault(
             "handshake-failed",
             format!("connections to port {port} {end} fail: {}", test.error),
-            "make the settings tls, auto_encrypt and encrypt of both ends match".into(),
+            "make the settings tls, auto_encrypt and encrypt of both ends match",
         ),
-        Reach::Stalled => (
+        Reach::Stalled => Finding::fault(
             "no-answer",
             format!("connections to port {port} {end} open, but get no answer"),
-            READ_LOG.into(),
+            READ_LOG,
         ),
         reach => {
             let what = if reach == Reach::Refused { "is refused" } else { "does not arrive" };
-            ("port-blocked", format!("TCP to port {port} {end} {what}"), allow(port, "tcp"))
+            Finding::fault(
+                "port-blocked",
+                format!("TCP to port {port} {end} {what}"),
+                allow(port, "tcp"),
+            )
         }
     };
     if test.port == Port::Server && survey.view.leader().is_none() {
-        cause += "; there is no leader, so keys cannot be changed";
+        finding.cause += "; there is no leader, so keys cannot be changed";
     }
     let is_observable = test.port != Port::Proxy;
-    Finding { is_observable, ..Finding::fault(id, cause, fix) }
+    Finding { is_observable, ..finding }
 }
 
 /// Nobody asks the servers of other datacenters, so a firewall looks like an outage.

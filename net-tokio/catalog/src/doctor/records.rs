@@ -52,8 +52,11 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
             }
             None if !host.ephemeral => {
                 let cause = "it is no member, but is enrolled, so its secrets are not revoked";
-                let new = if host.server { Finding::fault } else { Finding::advice };
-                let finding = new("host-missing", cause, format!("start the host; {removal}"));
+                let fix = format!("start the host; {removal}");
+                let finding = match host.server {
+                    true => Finding::fault("host-missing", cause, fix),
+                    false => Finding::advice("host-missing", cause, fix),
+                };
                 found.push(Finding { nodes: [host.node.clone()].into(), ..finding });
             }
             _ => {}

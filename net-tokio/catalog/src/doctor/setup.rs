@@ -37,19 +37,20 @@ pub fn reminders(survey: &Survey) -> Vec<Finding> {
 /// The present state of the files counts. Those that a reload has refused may have changed since.
 fn files(report: &Report) -> Option<Finding> {
     let [refused, invalid] = [RELOAD_FAILED, CONFIG_INVALID].map(|id| report.details(id).next());
-    let (id, cause) = match (refused, invalid) {
+    let cause = match (refused, invalid) {
         (None, None) => return None,
-        (None, Some(why)) => (CONFIG_INVALID, format!("its next reload or start will fail: {why}")),
-        (Some(_), Some(why)) => (
-            RELOAD_FAILED,
-            format!("its last reload has failed, and so will its next start: {why}"),
-        ),
+        (None, Some(why)) => {
+            let cause = format!("its next reload or start will fail: {why}");
+            return Some(Finding::fault(CONFIG_INVALID, cause, CORRECT));
+        }
+        (Some(_), Some(why)) => {
+            format!("its last reload has failed, and so will its next start: {why}")
+        }
         (Some(why), None) => {
-            let cause = "its last reload has failed, so it runs with an older configuration";
-            (RELOAD_FAILED, format!("{cause}: {why}"))
+            format!("its last reload has failed, so it runs with an older configuration: {why}")
         }
     };
-    Some(Finding::fault(id, cause, CORRECT))
+    Some(Finding::fault(RELOAD_FAILED, cause, CORRECT))
 }
 
 fn token(report: &Report) -> Option<Finding> {
