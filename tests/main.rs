@@ -53,6 +53,7 @@ mod protocol;
 mod proxies;
 mod queries;
 mod recovery;
+mod reference;
 mod registration;
 mod reload;
 mod renewal;

@@ -112,24 +112,31 @@ fn requests() -> Vec<(String, String)> {
     all
 }
 
-#[test]
-fn each_route_has_a_request() {
+/// All routes, such as `GET /v1/kv/{*key}`, with the permissions that their requests need.
+pub(crate) fn permissions() -> BTreeMap<String, BTreeSet<String>> {
     let table = net_tokio::http::routes_as_markdown();
     let route = |row: &str| row[2..].replacen("| `", "", 1).split('`').next().unwrap().to_owned();
-    let all = BTreeSet::from_iter(table.lines().skip(2).map(route));
-    let mut missing = all.clone();
-    for (_, line) in requests() {
+    let mut all = BTreeMap::from_iter(table.lines().skip(2).map(|r| (route(r), BTreeSet::new())));
+    for (needs, line) in requests() {
         let request = line.split(['|', '?']).next().unwrap().trim();
-        let fixed = |route: &&String| match route.split(['{', '}']).collect::<Vec<_>>()[..] {
+        let fixed = |route: &str| match route.split(['{', '}']).collect::<Vec<_>>()[..] {
             [head, _, tail] if request.starts_with(head) && request.ends_with(tail) => {
                 head.len() + tail.len()
             }
             [whole] if whole == request => usize::MAX,
             _ => 0,
         };
-        missing.remove(all.iter().filter(|r| fixed(r) > 0).max_by_key(fixed).expect(request));
+        let found = all.iter_mut().filter(|(r, _)| fixed(r) > 0).max_by_key(|(r, _)| fixed(r));
+        found.expect(request).1.insert(needs);
     }
-    assert!(missing.is_empty(), "add to tests/routes.txt: {missing:?}");
+    all
+}
+
+#[test]
+fn each_route_has_a_request() {
+    let mut missing = permissions();
+    missing.retain(|_, needs| needs.is_empty());
+    assert!(missing.is_empty(), "add to tests/routes.txt: {:?}", missing.keys());
 }
 
 #[test]

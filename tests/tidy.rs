@@ -41,9 +41,9 @@ const OUTSIDE_WORLD: [&str; 10] = [
 ];
 
 /// A source file.
-struct Source {
+pub(crate) struct Source {
     /// The path in the repository, with `/`.
-    path: String,
+    pub(crate) path: String,
     lines: Vec<String>,
 }
 
@@ -53,13 +53,13 @@ impl Source {
     }
 
     /// Whether the file contains only tests.
-    fn is_test(&self) -> bool {
+    pub(crate) fn is_test(&self) -> bool {
         self.path.contains("/tests/") || self.path.ends_with("tests.rs")
     }
 
     /// The lines of code with their numbers, without comments and without the unit tests at the
     /// end.
-    fn code(&self) -> impl Iterator<Item = (usize, &str)> {
+    pub(crate) fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         let tests = self.lines.windows(2).position(|w| {
             w[0] == "#[cfg(test)]" && w[1].starts_with("mod ") && w[1].ends_with('{')
         });
@@ -86,7 +86,7 @@ impl Findings {
     }
 }
 
-fn root() -> PathBuf {
+pub(crate) fn root() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     here.parent().expect("the repository is above this package").to_owned()
 }
@@ -106,7 +106,7 @@ fn collect(dir: &Path, out: &mut Vec<PathBuf>) {
     }
 }
 
-fn sources() -> Vec<Source> {
+pub(crate) fn sources() -> Vec<Source> {
     let root = root();
     let mut paths = Vec::new();
     collect(&root, &mut paths);

@@ -2,6 +2,7 @@
 //!
 //! A module uses only those below it in this list:
 //!
+//! - `reference` has the rows of the manual's tables.
 //! - `run` runs the command that the arguments name.
 //! - `demo` starts three agents on this machine.
 //! - `proxy` connects services with certificates.
@@ -15,7 +16,7 @@
 //! - `flag` is the type of flags, which the tables of commands and settings share.
 //! - `text` has helpers for text.
 //!
-//! The binary and the simulator use this library. It is not meant for other programs.
+//! The binary, its tests and the simulator use this library. It is not meant for other programs.
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
@@ -26,9 +27,6 @@ mod certificates;
 mod cli;
 #[expect(clippy::disallowed_methods, reason = "only some commands run in the simulator")]
 mod client;
-#[cfg(test)]
-#[path = "../../tests/support/compatibility.rs"]
-mod compatibility;
 mod config;
 #[expect(clippy::disallowed_methods, reason = "commands do not run in the simulator")]
 mod demo;
@@ -37,6 +35,8 @@ mod output;
 mod pem;
 mod program;
 mod proxy;
+#[doc(hidden)]
+pub mod reference;
 mod run;
 mod setup;
 mod text;

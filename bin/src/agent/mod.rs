@@ -171,8 +171,7 @@ mod tests {
     use super::*;
     use crate::{
         cli::{parse::parse, table::find},
-        compatibility,
-        config::{key::KeyBinding, keys},
+        config::keys,
     };
     use net_tokio::pool::discover::MeetingPoint;
 
@@ -276,44 +275,31 @@ mod tests {
         assert!(e.starts_with("-hcl: line 1, column 1: unknown key 'x'"), "{e}");
     }
 
-    /// The documentation lists all flags. The example of a flag that works changes the
-    /// configuration.
+    /// Each flag that works has an example in `tests/settings.txt`, which changes the plan.
     #[test]
-    fn the_documented_flags() {
+    fn each_flag_takes_effect() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("quorate.d")).unwrap();
         for name in ["quorate.d/agent.hcl", "quorate.conf"] {
             std::fs::write(dir.path().join(name), "domain = \"example\"").unwrap();
         }
         let mut listed = Vec::new();
-        for row in compatibility::rows("Agent command-line flags") {
-            for name in row.names.iter().map(|name| name.trim_start_matches('-')) {
-                let flag = find("agent").unwrap().flag(name);
-                let flag = flag.unwrap_or_else(|| panic!("there is no flag -{name}"));
-                let key = keys::flags().find(|(_, known)| known.name == name);
-                let target = key.and_then(|(key, _)| keys::find(key)).map(|key| key.target);
-                let is_idle = matches!(target, Some(KeyBinding::Protection | KeyBinding::Idle(_)));
-                assert_eq!(row.works, !is_idle, "-{name}");
-                if row.works {
-                    let line = row.example.replace("/etc/", &format!("{}/", dir.path().display()));
-                    let base = if name == "dev" { "" } else { "-data-dir=/d " };
-                    let with = planned(&format!("{base}{line}")).unwrap();
-                    assert!(with.warnings.is_empty(), "{line}: {:?}", with.warnings);
-                    let this = format!("-{name}");
-                    let others =
-                        line.split(' ').filter(|word| word.split('=').next() != Some(&this));
-                    let without =
-                        planned(&format!("{base}{}", others.collect::<Vec<_>>().join(" ")));
-                    assert!(!without.is_ok_and(|without| with.is_same(&without)), "{line}");
-                }
-                listed.push(flag.name);
-            }
+        for (name, example) in keys::examples() {
+            let Some(flag) = name.strip_prefix('-') else { continue };
+            let line = example.replace("/etc/", &format!("{}/", dir.path().display()));
+            let base = if flag == "dev" { "" } else { "-data-dir=/d " };
+            let with = planned(&format!("{base}{line}")).unwrap();
+            assert!(with.warnings.is_empty(), "{line}: {:?}", with.warnings);
+            let others = line.split(' ').filter(|word| word.split('=').next() != Some(name));
+            let without = planned(&format!("{base}{}", others.collect::<Vec<_>>().join(" ")));
+            assert!(!without.is_ok_and(|without| with.is_same(&without)), "{line}");
+            listed.push(flag);
         }
         listed.sort_unstable();
-        let mut all: Vec<_> = find("agent").unwrap().flags().map(|flag| flag.name).collect();
-        all.retain(|name| *name != UNTIL_STDIN_ENDS);
+        let works = find("agent").unwrap().flags().filter(|flag| !flag.help.is_empty());
+        let mut all: Vec<_> = works.map(|flag| flag.name).collect();
         all.sort_unstable();
-        assert_eq!(listed, all);
+        assert_eq!(listed, all, "each flag needs one line in tests/settings.txt");
     }
 
     #[test]

@@ -168,7 +168,7 @@ pub(crate) const UNTIL_STDIN_ENDS: &str = "until-stdin-ends";
 pub(crate) const VIRTUAL_STATUS_FILE: &str = "virtual-status-file";
 
 /// The flags of `agent` that are no settings.
-const AGENT: &[Flag] = &[
+pub(crate) const AGENT: &[Flag] = &[
     switch("dev", "Development mode: a single in-memory server on the loopback address."),
     many("config-file", "file", "Configuration file: *.json or *.hcl. May be repeated."),
     many(
@@ -181,6 +181,9 @@ const AGENT: &[Flag] = &[
     many("hcl", "text", "Configuration in HCL. It overrides files and flags. May be repeated."),
     switch(UNTIL_STDIN_ENDS, ""),
 ];
+
+/// The flags that the commands for the HTTP API share.
+pub(crate) const SHARED: [&[Flag]; 2] = [CLIENT, READ];
 
 /// All commands, in alphabetical order.
 pub(crate) static COMMANDS: LazyLock<Vec<Spec>> = LazyLock::new(|| {

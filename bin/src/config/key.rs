@@ -78,7 +78,7 @@ pub(crate) struct Key<S: 'static> {
     /// The flag of `agent` that sets it.
     pub(super) flag: Option<Flag>,
     /// Whether a reload changes it. If not, the agent needs a restart.
-    pub(super) is_at_once: bool,
+    pub(crate) is_at_once: bool,
 }
 
 impl<S> Clone for Key<S> {

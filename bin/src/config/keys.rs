@@ -14,7 +14,7 @@ use super::{
 use crate::{flag::Flag, text};
 
 /// The settings that quorate uses.
-fn settings() -> impl Iterator<Item = &'static Key<Settings>> {
+pub(crate) fn settings() -> impl Iterator<Item = &'static Key<Settings>> {
     const CERTIFICATES: &[[Key<Settings>; 9]] = &TLS;
     SETTINGS.iter().chain(CERTIFICATES.iter().flatten())
 }
@@ -35,16 +35,31 @@ pub(crate) fn find(path: &str) -> Option<Key<Settings>> {
 }
 
 /// The full names of all keys.
-pub(super) fn all() -> impl Iterator<Item = &'static str> {
+pub(crate) fn all() -> impl Iterator<Item = &'static str> {
     let used = settings().map(|k| k.path).chain(OTHER_NAMES.iter().map(|(other, _)| *other));
     let idle = IGNORED.iter().flat_map(|idle| idle.keys);
     used.chain(SECTIONS.iter().chain(PROTECTION).chain(idle).copied())
+}
+
+/// The names that a setting has in older or newer versions of Consul.
+pub(crate) fn other_names(path: &str) -> impl Iterator<Item = &'static str> {
+    OTHER_NAMES.iter().filter(move |(_, setting)| *setting == path).map(|(other, _)| *other)
 }
 
 /// The flags of `agent` that set a key, with its full name.
 pub(crate) fn flags() -> impl Iterator<Item = (&'static str, &'static Flag)> {
     let used = settings().filter_map(|key| Some((key.path, key.flag.as_ref()?)));
     used.chain(OTHER_FLAGS.iter().map(|(path, flag)| (*path, flag)))
+}
+
+/// The keys and flags in `tests/settings.txt`, each with its example.
+#[cfg(test)]
+pub(crate) fn examples() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let lines = include_str!("../../../tests/settings.txt").lines();
+    lines.filter(|line| !line.is_empty() && !line.starts_with('#')).flat_map(|line| {
+        let (names, example) = line.split_once(" | ").expect(line);
+        names.split(' ').map(move |name| (name, example))
+    })
 }
 
 /// The known key that was probably meant: a similar one in the same section, or one with the same

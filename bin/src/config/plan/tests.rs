@@ -4,7 +4,6 @@ use super::{
     super::{addr, files::Format, key::KeyBinding, keys},
     *,
 };
-use crate::compatibility;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_core::PROTOCOL_VERSIONS;
 use store::{access::Switch, replica::Autopilot};
@@ -498,54 +497,36 @@ fn other_datacenters_reach_a_server_at_its_bind_address() {
     }
 }
 
-/// The documentation lists all keys. The example of a key that works changes the configuration.
+/// Each key that works has an example in `tests/settings.txt`, which changes the configuration.
 #[test]
-fn the_documented_keys() {
+fn each_key_takes_effect() {
     let mut listed = Vec::new();
-    for row in compatibility::rows("Agent configuration reference") {
-        for name in &row.names {
-            let key = keys::find(name).unwrap_or_else(|| panic!("there is no key {name}"));
-            let is_used = !matches!(
-                key.target,
-                KeyBinding::Protection | KeyBinding::Idle(_) | KeyBinding::Section
-            );
-            assert_eq!(row.works, is_used, "{name}");
-            if is_used {
-                let mut with = settings("{}");
-                let text = &row.example;
-                with.add_text("example".as_ref(), Format::Hcl, text).unwrap();
-                let mut without = with.clone();
-                match key.target {
-                    KeyBinding::List(field) => field(&mut without).clear(),
-                    KeyBinding::Map(field) => field(&mut without).clear(),
-                    KeyBinding::Durations(field) => field(&mut without).clear(),
-                    KeyBinding::Objects(_) => {
-                        (without.services, without.checks) = (Vec::new(), Vec::new());
-                        without.watches.clear();
-                        without.agent.server.entries.clear();
-                        without.ca = Default::default();
-                    }
-                    target => target.unset(&mut without),
-                }
-                let with = Plan::new(Mode::Normal, with, &host()).unwrap();
-                assert!(with.warnings.is_empty(), "{text}: {:?}", with.warnings);
-                let without = Plan::new(Mode::Normal, without, &host());
-                assert!(!without.is_ok_and(|without| with.is_same(&without)), "{text}");
+    for (name, text) in keys::examples().filter(|(name, _)| !name.starts_with('-')) {
+        let key = keys::find(name).unwrap_or_else(|| panic!("there is no key {name}"));
+        let mut with = settings("{}");
+        with.add_text("example".as_ref(), Format::Hcl, text).unwrap();
+        let mut without = with.clone();
+        match key.target {
+            KeyBinding::List(field) => field(&mut without).clear(),
+            KeyBinding::Map(field) => field(&mut without).clear(),
+            KeyBinding::Durations(field) => field(&mut without).clear(),
+            KeyBinding::Objects(_) => {
+                (without.services, without.checks) = (Vec::new(), Vec::new());
+                without.watches.clear();
+                without.agent.server.entries.clear();
+                without.ca = Default::default();
             }
-            listed.push(key.path);
+            target => target.unset(&mut without),
         }
+        let with = Plan::new(Mode::Normal, with, &host()).unwrap();
+        assert!(with.warnings.is_empty(), "{text}: {:?}", with.warnings);
+        let without = Plan::new(Mode::Normal, without, &host());
+        assert!(!without.is_ok_and(|without| with.is_same(&without)), "{text}");
+        listed.push(key.path);
     }
-    let target = |path: &str| keys::find(path).unwrap().target;
-    let is_section = |path: &&str| matches!(target(path), KeyBinding::Section);
-    // The row of an object stands for the keys in it. None of them works.
-    let (objects, mut listed): (Vec<_>, Vec<_>) = listed.into_iter().partition(is_section);
-    let inside = |path: &&str| objects.iter().any(|o| path.starts_with(&format!("{o}.")));
-    let (hidden, mut all): (Vec<_>, Vec<_>) =
-        keys::all().filter(|path| !is_section(path)).partition(inside);
-    assert!(
-        hidden.iter().all(|p| matches!(target(p), KeyBinding::Protection | KeyBinding::Idle(_)))
-    );
+    let names = keys::settings().flat_map(|key| keys::other_names(key.path).chain([key.path]));
+    let mut all = Vec::from_iter(names);
     listed.sort_unstable();
     all.sort_unstable();
-    assert_eq!(listed, all);
+    assert_eq!(listed, all, "each key needs one line in tests/settings.txt");
 }
