@@ -2,6 +2,7 @@
 //! the deterministic crates.
 
 mod ci;
+mod features;
 mod guarantees;
 mod platforms;
 

@@ -1,0 +1,34 @@
+//! Checks that README's second command compiles nothing again that the first one has compiled.
+
+use std::{collections::BTreeSet, process::Command};
+
+use super::root;
+
+/// Each package that such a build compiles, with its features.
+fn builds(arguments: &[&str]) -> BTreeSet<String> {
+    let output = Command::new(env!("CARGO"))
+        .args(["tree", "--offline", "--prefix=none", "--format={p} {f}"])
+        .args(arguments)
+        .current_dir(root())
+        .output()
+        .expect("cargo runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let text = String::from_utf8_lossy(&output.stdout);
+    text.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
+#[test]
+fn the_demo_and_the_tests_share_their_dependencies() {
+    let (demo, tests) = (builds(&["--edges=no-dev"]), builds(&["--workspace"]));
+    assert!(demo.iter().any(|package| package.starts_with("tokio ")), "{demo:?}");
+    let again = Vec::from_iter(demo.difference(&tests));
+    assert!(again.is_empty(), "give these more features in bin/features/Cargo.toml: {again:#?}");
+}
+
+#[test]
+fn the_packaged_binary_has_no_features_for_tests() {
+    let is_for_tests =
+        |package: &&String| package.contains("test-util") || package.contains("testing");
+    let packaged = builds(&["--edges=no-dev", "--package=quorate"]);
+    assert_eq!(packaged.iter().find(is_for_tests), None);
+}
