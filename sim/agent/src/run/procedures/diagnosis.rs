@@ -153,14 +153,18 @@ impl Operator {
     /// The fault that `doctor` has to name. `None`: the manual does not say that it can see it.
     fn visible_fault(&self, host: &Host, defect: Defect) -> Option<String> {
         let is_reaped = host.hours_down >= REAP_HOURS;
-        let may_be_pruned = !self.model.state.records.contains(&host.name)
-            && self.model.revoked.iter().any(|revoked| revoked.grant.node == host.name);
+        let has_record = self.model.state.records.contains(&host.name);
+        let may_be_pruned =
+            !has_record && self.model.revoked.iter().any(|revoked| revoked.grant.node == host.name);
+        let is_replaced = host.terms.is_server && !self.model.voters.contains(&host.name);
         Some(match defect {
             Defect::Down | Defect::NoToken if may_be_pruned && !host.is_confirmed => return None,
+            // A restore has taken its record and tokens, and autopilot its vote: nothing is left.
+            Defect::Down if is_replaced && !has_record => return None,
             Defect::Down if host.terms.is_server && is_reaped => {
                 "a server that has been down for three days".into()
             }
-            Defect::Down if host.terms.is_server && !self.model.voters.contains(&host.name) => {
+            Defect::Down if is_replaced => {
                 "a dead server that autopilot has replaced, and whose tokens work".into()
             }
             Defect::Down if is_reaped || host.is_adrift || host.is_unseen => return None,
