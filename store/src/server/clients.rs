@@ -296,7 +296,7 @@ impl<C> Server<C> {
             self.answer(waiting);
         }
         if !is_serving {
-            for waiting in self.waiting.take_all(|w| !w.is_stale) {
+            for waiting in self.waiting.take_consistent() {
                 self.reply(waiting.client, Response::NotLeader);
             }
         }

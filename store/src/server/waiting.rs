@@ -23,11 +23,13 @@ pub(super) struct WaitingQueries<C> {
     by_topic: BTreeMap<Topic, Vec<Waiting<C>>>,
     /// Number of topics with a prefix of each length.
     lengths: BTreeMap<usize, usize>,
+    /// Number of queries that only a leader may answer.
+    consistent: usize,
 }
 
 impl<C> Default for WaitingQueries<C> {
     fn default() -> Self {
-        Self { by_topic: BTreeMap::new(), lengths: BTreeMap::new() }
+        Self { by_topic: BTreeMap::new(), lengths: BTreeMap::new(), consistent: 0 }
     }
 }
 
@@ -39,11 +41,13 @@ impl<C> WaitingQueries<C> {
         if let (true, Some(length)) = (all.is_empty(), length) {
             *self.lengths.entry(length).or_default() += 1;
         }
+        self.consistent += usize::from(!waiting.is_stale);
         all.push(waiting);
     }
 
     fn take(&mut self, topic: &Topic) -> Vec<Waiting<C>> {
         let Some(taken) = self.by_topic.remove(topic) else { return Vec::new() };
+        self.consistent -= taken.iter().filter(|waiting| !waiting.is_stale).count();
         if let Some(length) = length(topic)
             && let Some(count) = self.lengths.get_mut(&length)
         {
@@ -78,6 +82,12 @@ impl<C> WaitingQueries<C> {
             }
         }
         woken
+    }
+
+    /// Removes the queries that only a leader may answer. A follower asks for them after each
+    /// input, so its stale queries must cost nothing here.
+    pub(super) fn take_consistent(&mut self) -> Vec<Waiting<C>> {
+        if self.consistent == 0 { Vec::new() } else { self.take_all(|waiting| !waiting.is_stale) }
     }
 
     pub(super) fn take_all(&mut self, matches: impl Fn(&Waiting<C>) -> bool) -> Vec<Waiting<C>> {
@@ -124,5 +134,18 @@ mod tests {
         assert_eq!(all.wake(&Changes { sessions: true, ..Changes::default() }).len(), 1);
         all.take_all(|_| true);
         assert!(all.by_topic.is_empty() && all.lengths.is_empty());
+    }
+
+    #[test]
+    fn a_follower_looks_at_its_stale_queries_only_after_it_has_led() {
+        let mut all = WaitingQueries::default();
+        for (key, is_stale, client) in [("a", true, 0), ("a", false, 1), ("b", false, 2)] {
+            let query = Query::Key(key.into());
+            all.add(Waiting { query, is_stale, after: 1, caller: Caller::Anybody, client });
+        }
+        assert_eq!(all.wake(&Changes { keys: vec!["b".into()], ..Changes::default() }).len(), 1);
+        assert_eq!(all.consistent, 1);
+        assert_eq!(Vec::from_iter(all.take_consistent().iter().map(|w| w.client)), [1]);
+        assert_eq!((all.consistent, all.by_topic.len()), (0, 1));
     }
 }
