@@ -5,6 +5,7 @@
 //!
 //! - `leader_client` sends requests to the leader, by the rules of [`store::client`].
 //! - `detour` lets another server forward them.
+//! - `reconnect` keeps the agents of a large cluster from connecting to a new leader at once.
 //! - `leader_transfer` lets another server lead, before this one stops and during an upgrade.
 //! - `server` runs the server of this agent, which is in [`store::server`].
 //! - `sessions` says whether a session may go on.
@@ -33,6 +34,7 @@ mod leader_transfer;
 pub mod leaves;
 mod listener;
 pub mod login;
+mod reconnect;
 mod replication;
 mod server;
 mod sessions;

@@ -71,7 +71,8 @@ impl Keys {
     }
 
     /// Sets the keys, if they have changed.
-    pub(crate) fn set(&self, keys: Option<&Keyring>) {
+    #[doc(hidden)]
+    pub fn set(&self, keys: Option<&Keyring>) {
         if self.ring.read().unwrap_or_else(PoisonError::into_inner).as_ref() != keys {
             *self.ring.write().unwrap_or_else(PoisonError::into_inner) = keys.cloned();
         }

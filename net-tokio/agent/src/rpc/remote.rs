@@ -20,7 +20,7 @@ use store::{
     server,
 };
 use tokio::{
-    sync::{mpsc, oneshot},
+    sync::{OnceCell, mpsc, oneshot},
     time::{Instant, sleep, timeout},
 };
 
@@ -32,6 +32,9 @@ use crate::rpc::{
 
 /// Timeout for opening a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Requests within this time wait for the same new connection. An older attempt may have lost its
+/// first packet, which the system repeats only after a second.
+const SHARED_ATTEMPT_TIME: Duration = Duration::from_millis(100);
 /// Time between two looks at the addresses of a connection.
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -92,17 +95,21 @@ struct Link {
     close: oneshot::Sender<()>,
 }
 
+/// When an attempt to open a connection began, and whether it has succeeded.
+type Attempt = (Instant, Arc<OnceCell<bool>>);
+
 /// The connections for requests to other servers.
 #[derive(Clone)]
 pub(crate) struct Links {
     pub(crate) view: Arc<ArcSwap<View>>,
     pub(crate) keys: Keys,
     open: Arc<Mutex<BTreeMap<NodeId, Link>>>,
+    opening: Arc<Mutex<BTreeMap<NodeId, Attempt>>>,
 }
 
 impl Links {
     pub(crate) fn new(view: Arc<ArcSwap<View>>, keys: Keys) -> Self {
-        Self { view, keys, open: Arc::default() }
+        Self { view, keys, open: Arc::default(), opening: Arc::default() }
     }
 
     /// Whether a server speaks this protocol version.
@@ -193,13 +200,27 @@ impl Links {
         Ok(decode_response(&answer).map_or(unknown, |(_, response)| response))
     }
 
+    /// Opens the connection for requests. All blocking queries of an agent need a new one at the
+    /// same moment, so they share the attempt.
     pub(crate) async fn open(&self, server: NodeId) -> Option<mpsc::Sender<PendingResponses>> {
-        let route = Route::of(&self.view.load(), server)?;
-        let (rd, wr) = self.connect(route, Purpose::Everything).await.ok()?;
+        let attempt = {
+            let mut all = self.opening.locked();
+            all.retain(|_, (began, end)| {
+                !end.initialized() && began.elapsed() < SHARED_ATTEMPT_TIME
+            });
+            Arc::clone(&all.entry(server).or_insert_with(|| (Instant::now(), Arc::default())).1)
+        };
+        attempt.get_or_init(|| self.add(server)).await.then(|| self.existing(server))?
+    }
+
+    /// Returns whether there is a connection now.
+    async fn add(&self, server: NodeId) -> bool {
+        let Some(route) = Route::of(&self.view.load(), server) else { return false };
+        let Ok((rd, wr)) = self.connect(route, Purpose::Everything).await else { return false };
         let mut open = self.open.locked();
         open.retain(|_, link| !link.requests.is_closed());
         // Another request may have opened one in the meantime.
-        let link = open.entry(server).or_insert_with(|| {
+        open.entry(server).or_insert_with(|| {
             let ((requests, rx), (close, closed)) =
                 (mpsc::channel(MAX_QUEUED_REQUESTS), oneshot::channel());
             let view = Arc::clone(&self.view);
@@ -212,7 +233,7 @@ impl Links {
             task::spawn(run(rd, wr, rx, outdated));
             Link { requests, opened: Instant::now(), close }
         });
-        Some(link.requests.clone())
+        true
     }
 }
 

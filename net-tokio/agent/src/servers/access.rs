@@ -43,7 +43,7 @@ use tokio::{
 
 use crate::{
     catalog::published::Published,
-    servers::{ReadOptions, Store},
+    servers::{ReadOptions, Store, reconnect::jitter},
 };
 use deletions::Deletions;
 use traffic::Traffic;
@@ -172,7 +172,8 @@ impl AclResolver {
     }
 
     /// Whether the leader has confirmed the copy in this run. A saved one may lack new tokens.
-    pub(crate) fn is_confirmed(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_confirmed(&self) -> bool {
         self.is_confirmed.load(Ordering::Acquire)
     }
 
@@ -463,7 +464,9 @@ impl AclResolver {
         loop {
             // Also without ACLs: intentions and prepared queries must be here before an outage.
             if self.store.known_leader().is_some() {
-                let (query, reading) = next_acl_query(&self.copy(), self.is_confirmed());
+                let (query, mut reading) = next_acl_query(&self.copy(), self.is_confirmed());
+                // After a change, all agents ask at once. They should not time out together, too.
+                reading.blocking.iter_mut().for_each(|(_, wait)| *wait -= jitter(*wait / 3));
                 let asked = self.store.query(&Caller::Anybody, query, reading).await;
                 if let Ok((index, Answer::Access { is_whole, records }, _)) = asked {
                     let deleted = self.copy().deleted_tokens(is_whole, &records);
@@ -509,7 +512,9 @@ impl AclResolver {
         }
     }
 
-    fn update(&self, index: u64, is_whole: bool, records: Vec<(Key, Bytes)>) {
+    /// Takes over an answer of the leader.
+    #[doc(hidden)]
+    pub fn update(&self, index: u64, is_whole: bool, records: Vec<(Key, Bytes)>) {
         let is_about_connections =
             is_whole || records.iter().any(|(key, _)| AclState::is_about_connections(key));
         let has_pairs = records.iter().any(|(key, _)| AclState::is_pair(key));

@@ -7,12 +7,11 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_core::NodeId;
-use quorate_host::random;
 use serde::{Deserialize, Serialize};
 use store::server;
 use tokio::time::sleep;
 
-use super::{Delivery, REQUEST_TIMEOUT, Store};
+use super::{Delivery, REQUEST_TIMEOUT, Store, reconnect::jitter};
 use crate::{
     catalog::history::{Change, History, Key, STEP, Span, What, now},
     rpc::message::{Request, Response},
@@ -78,8 +77,7 @@ impl Store {
     pub async fn follow_history(self: Arc<Self>) {
         let (mut since, mut pause) = (0, INITIAL_BACKOFF);
         loop {
-            let more = random::u32().unwrap_or_default() % 1000;
-            sleep(pause + pause * more / 1000).await;
+            sleep(pause + jitter(pause)).await;
             let view = self.view.load();
             let leads = view.lead().is_none_or(|(leader, _)| leader == view.local_id);
             let (own, is_ready) = (view.local_id, self.history.is_ready(view.is_synced));

@@ -19,7 +19,7 @@ use store::{
 };
 use tokio::time::{Duration, Instant, sleep, timeout};
 
-use super::{NodeId, Store, StoreError};
+use super::{NodeId, Store, StoreError, reconnect};
 use crate::{
     catalog::history::now,
     rpc::{failures::LinkError, keys::ServerTls, message},
@@ -54,9 +54,13 @@ impl Store {
         request: Request,
         time: Duration,
     ) -> Result<Response, StoreError> {
+        let can_wait = reconnect::can_wait(&request);
         let mut request = LeaderRequest::new(&self.write_ids, caller.clone(), request, time);
         let began = Instant::now();
         loop {
+            if can_wait {
+                self.await_turn().await;
+            }
             let leader = self.known_leader();
             let delivery = match request.next_attempt(began.elapsed(), leader) {
                 Some(Transmit { to, call, timeout, reconnects_if_lost }) => {

@@ -30,6 +30,7 @@ use store::{
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
     sync::mpsc,
+    task::yield_now,
     time::{Instant, sleep, timeout},
 };
 
@@ -47,6 +48,9 @@ use crate::{
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which an agent has to know who connects to it.
 const UNKNOWN_PEER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of connections that are accepted before other tasks run. Raft and gossip share the
+/// thread, and each of their messages waits for the TLS handshakes that have begun.
+const ACCEPT_BATCH: u64 = 4;
 
 /// What answers on the server port.
 pub(super) struct ServerPort {
@@ -68,7 +72,10 @@ pub(super) async fn listen(port: ServerPort, mut listener: TcpListener, most: us
     // Connections end with this task: the process may start another agent.
     let running = tokio::sync::watch::Sender::new(());
     let mut log = LogLimit::default();
-    loop {
+    for round in 1_u64.. {
+        if round.is_multiple_of(ACCEPT_BATCH) {
+            yield_now().await;
+        }
         let (stream, from) = match timeout(ADDRESS_POLL_INTERVAL, listener.accept()).await {
             Ok(Ok(accepted)) => accepted,
             Ok(Err(e)) => {

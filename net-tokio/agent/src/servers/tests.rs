@@ -3,6 +3,7 @@
 use std::{
     net::SocketAddr,
     sync::{Arc, atomic::Ordering},
+    task::{Context, Waker},
     time::Duration,
 };
 
@@ -21,10 +22,11 @@ use store::{
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::mpsc,
+    task::JoinSet,
     time::{Instant, sleep, timeout},
 };
 
-use super::{LocalRequest, Store, StoreError, listener::ask_store};
+use super::{LocalRequest, ReadOptions, Store, StoreError, listener::ask_store};
 use crate::rpc::{
     keys::Keys,
     link::{Connection, PoolCredentials, Purpose, Reader, Writer, answer, begin},
@@ -167,6 +169,57 @@ async fn connections_are_opened_again_when_a_server_has_another_address() {
     };
     let fourth = tokio::select! { m = next(&new) => m, () = fourth => unreachable!() };
     assert!(matches!(fourth.0, Received::Packet(_)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_at_the_same_moment_share_one_new_connection() {
+    let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
+    let view = view(listener.local_addr().unwrap().port());
+    let links = Links::new(Arc::new(ArcSwap::from_pointee(view)), Keys::default());
+    let mut sent = JoinSet::new();
+    for _ in 0..50 {
+        let links = links.clone();
+        let mut send = Box::pin(async move { links.send(PEER, request(Request::LogEnd)).await });
+        assert!(send.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        sent.spawn(send);
+    }
+    tokio::time::resume();
+    // No other connection gets an answer to its head.
+    let _only = next(&listener).await;
+    assert_eq!(sent.join_all().await.iter().flatten().count(), 50);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_agents_of_a_large_cluster_do_not_connect_to_a_new_leader_at_once() {
+    let mut view = view(1);
+    for n in 1..2000_u128 {
+        let (id, name) = (NodeId::from_bytes(n.to_be_bytes()), Name::new(format!("n{n}")).unwrap());
+        let record = Record::of_client(id, name, ([127, 0, 0, 2], 8301).into());
+        view.set_member(id, Some(Member::new(Arc::new(record), Status::Alive)));
+    }
+    view.set_lead(PEER, Some(Lead { term: 1, is_serving: true, ..Lead::default() }));
+    let history = Arc::new(crate::catalog::history::History::new(view.local_id));
+    let links = Links::new(Arc::new(ArcSwap::from_pointee(view)), Keys::default());
+    let store = Arc::new(Store::new(links, history, None, None, "consul".into()));
+    let (began, mut turns) = (Instant::now(), JoinSet::new());
+    for _ in 0..1000 {
+        let store = Arc::clone(&store);
+        turns.spawn(async move {
+            store.await_turn().await;
+            began.elapsed().as_millis() / 101
+        });
+    }
+    // In virtual time, 100 are expected in each tenth of a second.
+    let mut counts = [0; 10];
+    turns.join_all().await.into_iter().for_each(|tenth| counts[tenth as usize] += 1);
+    assert!(counts.iter().all(|count| (1..300).contains(count)), "{counts:?}");
+
+    let can_wait = |query, blocking| {
+        super::reconnect::can_wait(&ReadOptions { is_stale: false, blocking }.request(query).0)
+    };
+    let blocking = Some((1, Duration::from_secs(30)));
+    assert!(can_wait(Query::Access(1), blocking));
+    assert!(!can_wait(Query::Access(1), None) && !can_wait(Query::Key("a".into()), blocking));
 }
 
 /// Such as the keys of CAs for certificates.

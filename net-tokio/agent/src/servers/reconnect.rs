@@ -1,0 +1,56 @@
+//! Spreads the connections to a new leader over time.
+//!
+//! Every agent keeps a blocking query for its replica of the ACLs at the leader. If all of them
+//! connected at once, the requests of clients would wait behind thousands of TLS handshakes. So
+//! that query waits for a random time, unless another request opens the connection first.
+
+use quorate_catalog::view::Status;
+use quorate_core::NodeId;
+use quorate_host::random;
+use store::{server::Request, state::Query};
+use tokio::time::{Duration, Instant, sleep_until};
+
+use super::Store;
+
+/// The connections are spread over this time for each live member. It is about twice the CPU time
+/// that a server needs for one.
+const SPREAD_PER_MEMBER: Duration = Duration::from_micros(500);
+/// Time between two looks at the leader and at the connection.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A random time below `max`.
+pub(super) fn jitter(max: Duration) -> Duration {
+    max * (random::u32().unwrap_or_default() % 1000) / 1000
+}
+
+/// Whether a request only follows the ACLs. The first one of an agent does not block.
+pub(super) const fn can_wait(request: &Request) -> bool {
+    matches!(request, Request::Query { query: Query::Access(_), after: Some(_), .. })
+}
+
+impl Store {
+    /// Returns when a request that [`can_wait`] may be sent.
+    pub(super) async fn await_turn(&self) {
+        let mut turn: Option<(NodeId, Instant)> = None;
+        while let Some(leader) = self.unconnected_leader() {
+            let now = Instant::now();
+            turn.take_if(|(former, _)| *former != leader);
+            let (_, end) = *turn.get_or_insert_with(|| (leader, now + jitter(self.spread())));
+            if end <= now {
+                return;
+            }
+            sleep_until(end.min(now + POLL_INTERVAL)).await;
+        }
+    }
+
+    fn spread(&self) -> Duration {
+        let members = self.view.load().count(Status::Alive);
+        SPREAD_PER_MEMBER * u32::try_from(members).unwrap_or(u32::MAX)
+    }
+
+    /// The leader, if this agent is a client that needs a new connection to reach it.
+    fn unconnected_leader(&self) -> Option<NodeId> {
+        let leader = self.known_leader().filter(|_| self.server.is_none())?.id;
+        (!self.links.is_open(self.via(leader).unwrap_or(leader))).then_some(leader)
+    }
+}
