@@ -113,7 +113,7 @@ fn all_injected_bugs_apply() {
 }
 
 /// Scripts that only measure.
-const BENCHMARKS: [&str; 13] = [
+const BENCHMARKS: [&str; 15] = [
     "access-cost",
     "agent-memory",
     "compare-dns",
@@ -122,11 +122,13 @@ const BENCHMARKS: [&str; 13] = [
     "compare-writes",
     "enroll-many",
     "large-cluster",
+    "many-clients",
     "mutation-score",
     "new-agent",
     "register-many",
     "request-cost",
     "tls-cost",
+    "write-stalls",
 ];
 
 /// Scripts that are used in a way that [`started_by`] does not see, and the file that uses each.

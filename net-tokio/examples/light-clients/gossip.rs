@@ -1,0 +1,308 @@
+//! As much gossip as the real agents need. The light members answer probes, observe the real
+//! agents, and pass each update on to all of them. One real node has the view for all clients.
+
+use std::{
+    collections::HashSet,
+    hash::{DefaultHasher, Hash, Hasher},
+    io,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    ops::Range,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use net_tokio::pool::{
+    driver::{Disk, Driver, Parts, Publisher},
+    gossip::{Allowed, Gossip, GossipStreams},
+    node::NodeHandle,
+};
+use quorate_agent::catalog::published::Published;
+use quorate_base::clock::{Clock as _, TokioClock};
+use quorate_catalog::view::{AgentInfo, Member, Status, View};
+use quorate_core::{
+    Claim, Config, Durable, Evidence, Label, Name, Node, NodeId, PROTOCOL_VERSIONS, Record,
+    Statement, Version,
+    wire::{
+        self, Ack, Encryptor, Envelope, FrameReader, Hello, Key, Keyring, Message, Purpose, Sender,
+        StreamCipher,
+    },
+};
+use quorate_host::{clock::since_epoch, net::DatagramSocket, sync::Lock as _, thread::event_loop};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    sync::oneshot,
+    time::sleep,
+};
+
+use crate::{Result, Settings, until};
+
+/// The names of light members begin with this.
+pub(crate) const PREFIX: &str = "light-";
+const FIRST_HOST: u32 = Ipv4Addr::new(10, 1, 0, 0).to_bits();
+/// The gossip port of the light members of the first process.
+const FIRST_PORT: u16 = 9301;
+const VERSION: Version = Version { generation: 1, incarnation: 0 };
+/// Time in which an update reaches all of 10,000 members in the simulator.
+const DISSEMINATION: Duration = Duration::from_millis(20);
+const CLAIMS_PER_DATAGRAM: usize = 16;
+
+pub(crate) fn hash(of: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    of.hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Bytes that look random, and are the same for the same input.
+pub(crate) fn bytes(of: impl Hash + Copy) -> [u8; 16] {
+    (u128::from(hash((of, 0))) << 64 | u128::from(hash((of, 1)))).to_be_bytes()
+}
+
+pub(crate) fn id(host: u32) -> NodeId {
+    NodeId::from_random(bytes(host))
+}
+
+pub(crate) fn name(host: u32) -> String {
+    format!("{PREFIX}{host}")
+}
+
+pub(crate) fn is_light(member: &Member) -> bool {
+    member.record.name.as_str().starts_with(PREFIX)
+}
+
+pub(crate) fn info(record: &Record) -> AgentInfo {
+    let (name, id, role) = (record.name.clone(), record.id, record.role);
+    let advertise = record.addr;
+    AgentInfo { name, id, role, advertise, encrypted: true, ..quorate_catalog::testing::info() }
+}
+
+pub(crate) struct Members {
+    /// The real node, and what it knows.
+    pub(crate) node: NodeHandle,
+    pub(crate) published: Published,
+    hosts: Range<u32>,
+    port: u16,
+    key: Key,
+    socket: DatagramSocket,
+    envelope: Mutex<Envelope>,
+    /// The gossip addresses of the real agents.
+    agents: Mutex<Vec<SocketAddr>>,
+    /// The updates that were passed on.
+    known: Mutex<HashSet<Vec<u8>>>,
+}
+
+/// Starts the real node.
+fn start_node(process: u8, keys: Keyring) -> Result<(NodeHandle, Published)> {
+    let (addr, name) = (([10, 0, 1, process], 8301).into(), Name::new(format!("view-{process}"))?);
+    let own = Record::of_client(NodeId::from_random(bytes(("view", process))), name, addr);
+    let (info, clock, label) = (info(&own), TokioClock::new(), Label::new("dc1")?);
+    let config = Config {
+        name: own.name,
+        addr,
+        label: label.clone(),
+        keys: Some(keys),
+        role: own.role,
+        tags: own.tags,
+        meta: own.meta,
+        durable: Durable::new(own.id),
+        rejoin_after_leave: false,
+        tuning: Arc::default(),
+        limits: Arc::default(),
+    };
+    let mut node = Node::new(config, [process; 32], clock.now())?;
+    let publisher = Publisher::new(&mut node, label, since_epoch());
+    let published = publisher.published().clone();
+    let (handle, requests) = NodeHandle::new(info, published.clone());
+    let sockets = Gossip::bind(addr, addr.ip(), Allowed::default()).map_err(|(_, e)| e)?;
+    let driver = Driver::new(Parts {
+        node,
+        clock,
+        net: GossipStreams(sockets.clone()),
+        udp: sockets.clone(),
+        listener: GossipStreams(sockets),
+        accepted_max: 128,
+        disk: Disk::None,
+        publisher,
+        requests,
+        io: Arc::default(),
+        events: Arc::clone(handle.events()),
+    });
+    tokio::spawn(async {
+        let (_stop, stopped) = oneshot::channel();
+        driver.run(stopped).await
+    });
+    Ok((handle, published))
+}
+
+impl Members {
+    pub(crate) async fn join(settings: &Settings) -> Result<Arc<Self>> {
+        let (process, hosts, key) =
+            (settings.process, settings.hosts.clone(), settings.key.clone());
+        let start = async move {
+            let (ring, port) = (Keyring::new(key.clone()), FIRST_PORT + u16::from(process));
+            let (node, published) = start_node(process, ring.clone())?;
+            let encryptor = Encryptor::new(ring, bytes(("salt", process)), 1);
+            let envelope = Envelope::new(node.info.label.clone(), Some(encryptor)).into();
+            let any = SocketAddr::from(([0; 4], port));
+            let (socket, listener) = (DatagramSocket::bind(any)?, TcpListener::bind(any).await?);
+            let (agents, known) = Default::default();
+            let all = Self { node, published, hosts, port, key, socket, envelope, agents, known };
+            let all = Arc::new(all);
+            tokio::spawn(Arc::clone(&all).receive());
+            tokio::spawn(Arc::clone(&all).accept(listener));
+            Result::Ok(all)
+        };
+        let members = event_loop("gossip")?.spawn(start).await??;
+        members.node.join(settings.join).await?;
+        until(|| members.node.view().lead().is_some()).await;
+        Ok(members)
+    }
+
+    pub(crate) fn record(&self, host: u32) -> Record {
+        let addr = (Ipv4Addr::from_bits(FIRST_HOST + host), self.port).into();
+        let record = Record::of_client(id(host), Name::new(name(host)).expect("a name"), addr);
+        Record { version: VERSION, protocol: PROTOCOL_VERSIONS, ..record }
+    }
+
+    /// Tells all real agents about the light members.
+    pub(crate) async fn announce(&self) {
+        let view = self.node.view();
+        let real = view.members().filter(|m| !is_light(m)).map(|m| m.record.addr);
+        *self.agents.locked() = real.collect();
+        let alive = |host| {
+            Message::Claim(Claim { record: self.record(host).into(), statement: Statement::Alive })
+        };
+        let claims: Vec<_> = self.hosts.clone().map(alive).collect();
+        for some in claims.chunks(CLAIMS_PER_DATAGRAM) {
+            self.broadcast(some).await;
+            sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    async fn send(&self, from: IpAddr, to: SocketAddr, messages: &[Message]) {
+        let mut bytes = Vec::new();
+        {
+            let mut envelope = self.envelope.locked();
+            envelope.begin(&mut bytes);
+            messages.iter().for_each(|message| wire::append_message(message, &mut bytes));
+            envelope.finish(&mut bytes);
+        }
+        // A datagram may be lost.
+        let _ = self.socket.send(&bytes, to, Some(from)).await;
+    }
+
+    async fn broadcast(&self, messages: &[Message]) {
+        let (from, agents) = (self.record(self.hosts.start).addr, self.agents.locked().clone());
+        for agent in agents {
+            self.send(from.ip(), agent, messages).await;
+        }
+    }
+
+    async fn receive(self: Arc<Self>) {
+        let (ring, mut buffer) = (Keyring::new(self.key.clone()), [0; 2048]);
+        loop {
+            let Ok(got) = self.socket.recv(&mut buffer).await else { continue };
+            let body = wire::peek_datagram(Some(&ring), &buffer[..got.len]).unwrap_or_default();
+            let messages: Vec<_> = wire::messages(&body).flatten().flatten().collect();
+            for message in messages {
+                match (&message, got.to) {
+                    // With the sender's own digest, it begins no anti-entropy.
+                    (Message::Ping(ping), Some(to)) => {
+                        let ack = Ack { cookie: ping.cookie, version: VERSION, root: ping.root };
+                        self.send(to, got.from, &[Message::Ack(ack)]).await;
+                    }
+                    (Message::Claim(claim), _)
+                        if claim.record.name.as_str().starts_with(PREFIX) => {}
+                    (Message::Claim(_) | Message::Records(_), _) => self.pass_on(message),
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    fn pass_on(self: &Arc<Self>, update: Message) {
+        let (members, mut bytes) = (Arc::clone(self), Vec::new());
+        wire::append_message(&update, &mut bytes);
+        if self.known.locked().insert(bytes) {
+            tokio::spawn(async move {
+                sleep(DISSEMINATION).await;
+                members.broadcast(&[update]).await;
+            });
+        }
+    }
+
+    async fn accept(self: Arc<Self>, listener: TcpListener) {
+        loop {
+            let Ok((socket, _)) = listener.accept().await else { continue };
+            let members = Arc::clone(&self);
+            tokio::spawn(async move {
+                let mut observed = None;
+                // The agent may end a stream at any time.
+                drop(members.serve(socket, &mut observed).await);
+                if let Some((observer, agent)) = observed {
+                    members.probe(observer, agent).await;
+                }
+            });
+        }
+    }
+
+    /// Answers probes and liveness connections. `observed` gets the two ends of the latter.
+    async fn serve(
+        &self,
+        mut socket: TcpStream,
+        observed: &mut Option<(NodeId, NodeId)>,
+    ) -> Result {
+        let (mut reader, salt) = (FrameReader::default(), [0; wire::SALT_BYTES]);
+        let head = wire::encrypted_stream_head(&self.node.info.label, self.key.id(), &salt);
+        socket.write_all(&head).await?;
+        while reader.label()?.is_none() {
+            fill(&mut socket, &mut reader).await?;
+        }
+        let (_, theirs) = reader.key().ok_or("the agent does not encrypt")?;
+        let (incoming, mut cipher) = StreamCipher::pair(&self.key, &theirs, &salt);
+        reader.decrypt_with(incoming);
+        loop {
+            let answer = match reader.next_message()? {
+                Some(Message::Hello(Hello { purpose: Purpose::Liveness { target }, record })) => {
+                    *observed = Some((target, record.id));
+                    Message::Watching(Sender { id: target, version: VERSION })
+                }
+                Some(Message::Hello(Hello { purpose: Purpose::Probe { cookie, .. }, .. })) => {
+                    Message::StreamAck(Ack { cookie, version: VERSION, root: 0 })
+                }
+                Some(Message::Hello(_) | Message::Done(())) => return Ok(()),
+                Some(_) => continue,
+                None => {
+                    fill(&mut socket, &mut reader).await?;
+                    continue;
+                }
+            };
+            let mut bytes = Vec::new();
+            wire::append_encrypted_frame(&answer, &mut cipher, &mut bytes);
+            socket.write_all(&bytes).await?;
+        }
+    }
+
+    /// What an observer does when a liveness connection has ended.
+    async fn probe(self: Arc<Self>, by: NodeId, agent: NodeId) {
+        let alive = |view: &View| view.member(agent).filter(|m| m.status == Status::Alive).cloned();
+        let Some(Member { record, .. }) = alive(&self.node.view()) else { return };
+        // A process that ends closes its listener at about the same time.
+        sleep(DISSEMINATION).await;
+        let refused = TcpStream::connect(record.addr).await.err();
+        if refused.is_some_and(|e| e.kind() == io::ErrorKind::ConnectionRefused) {
+            let statement =
+                Statement::Suspect { by, evidence: Evidence::Refused, confirmations: 1 };
+            self.broadcast(&[Message::Claim(Claim { record, statement })]).await;
+        }
+    }
+}
+
+async fn fill(socket: &mut TcpStream, reader: &mut FrameReader) -> Result {
+    let mut buffer = [0; 2048];
+    match socket.read(&mut buffer).await? {
+        0 => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+        len => reader.push(&buffer[..len]),
+    }
+    Ok(())
+}
