@@ -35,6 +35,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Requests within this time wait for the same new connection. An older attempt may have lost its
 /// first packet, which the system repeats only after a second.
 const SHARED_ATTEMPT_TIME: Duration = Duration::from_millis(100);
+/// About twice the CPU time that a server needs for a new connection.
+const HANDSHAKE_TIME_PER_MEMBER: Duration = Duration::from_micros(500);
 /// Time between two looks at the addresses of a connection.
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -204,13 +206,23 @@ impl Links {
     /// same moment, so they share the attempt.
     pub(crate) async fn open(&self, server: NodeId) -> Option<mpsc::Sender<PendingResponses>> {
         let attempt = {
-            let mut all = self.opening.locked();
-            all.retain(|_, (began, end)| {
-                !end.initialized() && began.elapsed() < SHARED_ATTEMPT_TIME
-            });
+            let (time, mut all) = (self.patience().max(SHARED_ATTEMPT_TIME), self.opening.locked());
+            all.retain(|_, (began, end)| !end.initialized() && began.elapsed() < time);
             Arc::clone(&all.entry(server).or_insert_with(|| (Instant::now(), Arc::default())).1)
         };
         attempt.get_or_init(|| self.add(server)).await.then(|| self.existing(server))?
+    }
+
+    /// The time in which a new leader can accept a connection from every member.
+    pub(crate) fn handshake_time(&self) -> Duration {
+        let members = self.view.load().count(Status::Alive);
+        HANDSHAKE_TIME_PER_MEMBER * u32::try_from(members).unwrap_or(u32::MAX)
+    }
+
+    /// While a connection is this young, a slow server may just be busy with the handshakes of
+    /// other agents. Another connection would add one.
+    pub(crate) fn patience(&self) -> Duration {
+        4 * self.handshake_time()
     }
 
     /// Returns whether there is a connection now.

@@ -66,9 +66,10 @@ impl Store {
                 Some(Transmit { to, call, timeout, reconnects_if_lost }) => {
                     let delivery = self.deliver(to, call, timeout).await;
                     if reconnects_if_lost && matches!(delivery, Delivery::Lost) {
-                        self.links.replace(to, timeout);
+                        let age = timeout.max(self.links.patience());
+                        self.links.replace(to, age);
                         // A firewall that has forgotten one connection may have forgotten all.
-                        self.via(to).into_iter().for_each(|via| self.links.replace(via, timeout));
+                        self.via(to).into_iter().for_each(|via| self.links.replace(via, age));
                     }
                     delivery
                 }

@@ -4,7 +4,6 @@
 //! connected at once, the requests of clients would wait behind thousands of TLS handshakes. So
 //! that query waits for a random time, unless another request opens the connection first.
 
-use quorate_catalog::view::Status;
 use quorate_core::NodeId;
 use quorate_host::random;
 use store::{server::Request, state::Query};
@@ -12,9 +11,6 @@ use tokio::time::{Duration, Instant, sleep_until};
 
 use super::Store;
 
-/// The connections are spread over this time for each live member. It is about twice the CPU time
-/// that a server needs for one.
-const SPREAD_PER_MEMBER: Duration = Duration::from_micros(500);
 /// Time between two looks at the leader and at the connection.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -35,17 +31,13 @@ impl Store {
         while let Some(leader) = self.unconnected_leader() {
             let now = Instant::now();
             turn.take_if(|(former, _)| *former != leader);
-            let (_, end) = *turn.get_or_insert_with(|| (leader, now + jitter(self.spread())));
+            let (_, end) =
+                *turn.get_or_insert_with(|| (leader, now + jitter(self.links.handshake_time())));
             if end <= now {
                 return;
             }
             sleep_until(end.min(now + POLL_INTERVAL)).await;
         }
-    }
-
-    fn spread(&self) -> Duration {
-        let members = self.view.load().count(Status::Alive);
-        SPREAD_PER_MEMBER * u32::try_from(members).unwrap_or(u32::MAX)
     }
 
     /// The leader, if this agent is a client that needs a new connection to reach it.
