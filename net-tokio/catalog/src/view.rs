@@ -16,6 +16,7 @@ pub mod steps;
 mod tree;
 
 use std::{
+    collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     path::PathBuf,
     sync::{Arc, Weak},
@@ -23,6 +24,7 @@ use std::{
 
 use quorate_core::{BootstrapStatus, ClusterId, Label, Name, NodeId, QuorumVoter, Role};
 use store::{
+    names::{canonical, key},
     replica::Presence,
     server::{Lead, Leads, current_voters, is_counted, leader},
 };
@@ -33,7 +35,8 @@ use members::{Members, Sorted};
 use shared::{Located, Removals, Tags, Temporary};
 
 pub use services::{
-    Address, BulkLoad, Check, Instance, Instances, OfNode, Service, ServiceListing, Services,
+    Address, BulkLoad, Check, CheckOutline, Instance, InstanceOutline, Instances, NodeRecords,
+    NodeTotals, OfNode, Outline, Service, ServiceListing, Services,
 };
 
 pub use member::{Member, OUTSIDE_TAG, Status, version_tag};
@@ -160,6 +163,22 @@ impl View {
         sorted.chain(usual).map(|m| &**m)
     }
 
+    /// All members by ID, and then all nodes without an agent. In this order, a lookup for each
+    /// of them is several times faster.
+    pub fn nodes_by_id(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter_by_id().chain(self.hosts.iter())
+    }
+
+    /// Number of members.
+    pub fn member_count(&self) -> usize {
+        self.members.len()
+    }
+
+    /// Number of members and of nodes without an agent.
+    pub fn node_count(&self) -> usize {
+        self.members.len() + self.hosts.len()
+    }
+
     /// Number of members with a status.
     pub fn count(&self, status: Status) -> usize {
         self.members.count(status)
@@ -231,6 +250,33 @@ impl View {
             return CheckStatus::Critical;
         }
         self.services.node_status(id)
+    }
+
+    /// How many instances of each service pass, warn and fail, by its name in lower case. Only
+    /// those count whose node the caller `sees`. It reads only the records of the other nodes, and
+    /// of those with a problem.
+    pub fn health_counts(
+        &self,
+        sees: &dyn Fn(Option<&Member>) -> bool,
+    ) -> BTreeMap<String, [usize; 3]> {
+        let all = self.services.listings().map(|s| (key(s.name()), [s.instance_count(), 0, 0]));
+        let mut all: BTreeMap<_, _> = all.collect();
+        for (id, totals) in self.services.all_totals().filter(|(_, totals)| totals.instances > 0) {
+            let node = self.by_id(id);
+            let (is_seen, is_up) = (sees(node), node.is_some_and(Member::is_passing));
+            if is_seen && is_up && !totals.has_failing {
+                continue;
+            }
+            for (instance, health) in self.services.records_on(id).outline().health(is_up) {
+                if (!is_seen || health != CheckStatus::Passing)
+                    && let Some(counts) = all.get_mut(&*canonical(instance.service()))
+                {
+                    counts[CheckStatus::Passing as usize] -= 1;
+                    counts[health as usize] += usize::from(is_seen);
+                }
+            }
+        }
+        all
     }
 
     /// Servers that are alive.

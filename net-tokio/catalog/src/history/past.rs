@@ -85,7 +85,7 @@ pub fn restore(now: &View, states: PastStates) -> View {
 }
 
 /// The node with this state.
-fn restored(body: &Body, index: u64) -> Option<Member> {
+pub(super) fn restored(body: &Body, index: u64) -> Option<Member> {
     let NodeState { record, has_failed, host } = NodeState::decode(body)?;
     let status = if has_failed { Status::Failed } else { Status::Alive };
     Some(Member {

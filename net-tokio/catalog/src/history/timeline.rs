@@ -1,11 +1,12 @@
 //! How many instances of each service were healthy, over a span of time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use quorate_core::NodeId;
+use quorate_core::{NodeId, catalog::RecordKind};
+use store::names::{canonical, key};
 
-use super::{Change, Key, Log, Span, What, past::restore};
-use crate::{record::CheckStatus, view::View};
+use super::{Change, Key, Log, Span, What, past::restored};
+use crate::view::{Member, SERVER_SERVICE, View, server_service};
 
 /// Number of changes that are looked at: the latest ones.
 const MAX_CHANGES: usize = 20_000;
@@ -19,17 +20,58 @@ pub type Row = (String, Vec<(u64, Counts)>);
 /// Whether the caller may see the node with this name.
 pub type SeesNode<'a> = &'a dyn Fn(&str) -> bool;
 
-fn count(view: &View, service: &str, sees: SeesNode<'_>) -> Counts {
-    let mut counts = Counts::default();
-    let Some(service) = view.services.listing(service) else { return counts };
-    let column = |status: CheckStatus| status as usize;
-    let sees = |node: &NodeId| sees(view.by_id(*node).map_or("", |m| m.record.name.as_str()));
-    service.nodes().filter(sees).for_each(|node| counts[column(view.node_health(node))] += 1);
-    for instance in view.services.failing(service).into_iter().filter(|i| sees(&i.node)) {
-        counts[column(view.node_health(instance.node))] -= 1;
-        counts[column(view.health(instance))] += 1;
+/// By how much each second has changed the [`Counts`] of each service.
+type Deltas = BTreeMap<String, BTreeMap<u64, [isize; 3]>>;
+
+fn name_of(node: Option<&Member>) -> &str {
+    node.map_or("", |m| m.record.name.as_str())
+}
+
+/// Undoes the changes of one node, the latest first. So only one node is in memory at a time.
+fn undo(now: &View, id: NodeId, changes: &[&(Key, Change)], sees: SeesNode<'_>, all: &mut Deltas) {
+    let earlier = |(key, change): &&(Key, Change)| {
+        let body = change.before.as_ref().filter(|_| key.what == What::Node);
+        let node = body.and_then(|body| restored(body, 0));
+        let offer = server_service(id, node.as_ref().filter(|m| m.external.is_none()));
+        (node, offer.and_then(|offer| offer.body))
+    };
+    let earlier: Vec<_> = changes.iter().map(earlier).collect();
+    let records = now.services.records_on(id);
+    let (mut node, mut outline) = (now.by_id(id), records.outline());
+    let (mut was_seen, mut after) =
+        (sees(name_of(node)), outline.health(node.is_some_and(Member::is_passing)));
+    let mut steps = changes.iter().zip(&earlier).peekable();
+    while let Some(((Key { at, what, .. }, change), (member, offer))) = steps.next() {
+        match what {
+            What::Record(record) => {
+                outline.write(record.kind, record.id(), change.before.as_deref())
+            }
+            What::Node => {
+                node = member.as_ref();
+                outline.write(RecordKind::SERVICE, SERVER_SERVICE, offer.as_deref());
+            }
+            What::Event(_) | What::Leader => {}
+        }
+        if steps.peek().is_some_and(|((next, _), _)| next.at == *at) {
+            continue;
+        }
+        let is_seen = sees(name_of(node));
+        let before = outline.health(node.is_some_and(Member::is_passing));
+        for (own, other, sign) in
+            [(&after, &before, isize::from(was_seen)), (&before, &after, -isize::from(is_seen))]
+        {
+            let differs = |n: usize| was_seen != is_seen || other.get(n) != own.get(n);
+            for (_, (instance, health)) in own.iter().enumerate().filter(|(n, _)| differs(*n)) {
+                let name = instance.service();
+                let seconds = match all.get_mut(&*canonical(name)) {
+                    Some(seconds) => seconds,
+                    None => all.entry(key(name)).or_default(),
+                };
+                seconds.entry(*at).or_default()[*health as usize] += sign;
+            }
+        }
+        (was_seen, after) = (is_seen, before);
     }
-    counts
 }
 
 impl Log {
@@ -57,31 +99,21 @@ pub fn rows(
     changes: &[(Key, Change)],
     sees: SeesNode<'_>,
 ) -> Vec<Row> {
-    let names = now.services.listings().map(|s| s.name().to_ascii_lowercase());
-    let mut counts: BTreeMap<_, _> =
-        names.map(|name| (name.clone(), count(now, &name, sees))).collect();
-    // The states of each service, the latest first.
-    let (mut rows, mut view) = (BTreeMap::<_, Vec<_>>::new(), now.clone());
-    for second in changes.chunk_by(|(a, _), (b, _)| a.at == b.at) {
-        let at = second[0].0.at;
-        let undo = |(key, change): (Key, Change)| (key.what, key.node, change.before, view.index);
-        let earlier = restore(&view, second.iter().cloned().map(undo).collect());
-        let nodes: BTreeSet<_> = second.iter().map(|(key, _)| key.node).collect();
-        let names_on = |node| [&view, &earlier].map(|view| view.services.names_on(node).0);
-        for name in BTreeSet::from_iter(nodes.into_iter().flat_map(names_on).flatten()) {
-            let before = count(&earlier, &name, sees);
-            let after = counts.insert(name.clone(), before).unwrap_or_default();
-            if before != after && at < to {
-                rows.entry(name).or_default().push((at, after));
-            }
+    let mut by_node = BTreeMap::<_, Vec<_>>::new();
+    changes.iter().for_each(|change| by_node.entry(change.0.node).or_default().push(change));
+    let mut deltas = Deltas::new();
+    by_node.into_iter().for_each(|(id, changes)| undo(now, id, &changes, sees, &mut deltas));
+    let mut all = now.health_counts(&|node| sees(name_of(node)));
+    deltas.keys().for_each(|name| _ = all.entry(name.clone()).or_default());
+    let row = |(name, mut counts): (String, Counts)| {
+        let mut states = Vec::new();
+        for (at, delta) in deltas.remove(&name).unwrap_or_default().into_iter().rev() {
+            states.extend((delta != [0; 3] && at < to).then_some((at, counts)));
+            counts = std::array::from_fn(|n| counts[n].saturating_add_signed(-delta[n]));
         }
-        view = earlier;
-    }
-    let row = |(name, first): (String, Counts)| {
-        let mut states = rows.remove(&name).unwrap_or_default();
-        states.push((from, first));
+        states.push((from, counts));
         states.reverse();
         (name, states)
     };
-    counts.into_iter().map(row).collect()
+    all.into_iter().map(row).collect()
 }

@@ -33,6 +33,10 @@ impl Hosts {
         counted(self.by_id.values())
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.by_id.size()
+    }
+
     pub fn get(&self, id: NodeId) -> Option<&Member> {
         self.by_id.get(&id)
     }

@@ -108,6 +108,14 @@ impl Members {
         counted(self.list.iter().map(|(listed, ())| &listed.0))
     }
 
+    pub(super) fn iter_by_id(&self) -> impl Iterator<Item = &Member> {
+        counted(self.by_id.iter().map(|(_, m)| &**m))
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.counts.iter().sum()
+    }
+
     pub(super) fn get(&self, id: NodeId) -> Option<&Arc<Member>> {
         self.by_id.get(&id)
     }

@@ -7,8 +7,10 @@
 mod bulk;
 mod instance;
 mod of_node;
+mod outline;
 mod packed_node;
 mod packing;
+mod peek;
 mod service;
 mod unpacked;
 
@@ -33,7 +35,9 @@ use crate::{
 pub use bulk::BulkLoad;
 pub use instance::{Address, Instance};
 pub use of_node::OfNode;
+pub use outline::{CheckOutline, InstanceOutline, NodeRecords, Outline};
 pub use packing::ServiceListing;
+pub use peek::NodeTotals;
 pub use service::{Instances, Service};
 
 impl HasId for Check {
@@ -133,6 +137,8 @@ pub struct Services {
     by_suffix: Tree<(u32, String), u32>,
     /// Number of instances by the hash of their own address, and by node.
     addresses: Tree<(u32, NodeId), u32>,
+    /// The sum over `services`.
+    instance_count: usize,
 }
 
 impl Services {
@@ -323,7 +329,11 @@ impl Services {
             Some(service) => Arc::make_mut(service),
             None => new.insert(Service::new(name.to_owned())),
         };
+        let before = service.len();
         let result = edit(service);
+        if !is_secure {
+            self.instance_count = self.instance_count + service.len() - before;
+        }
         let is_empty = service.is_empty();
         if !is_secure && is_empty != new.is_some() {
             suffix_keys(name)

@@ -67,6 +67,7 @@ impl BulkLoad {
             services.edit(is_secure, name, |service| {
                 let packed = service.packed.get_or_insert_default();
                 packed.complete.value.take();
+                packed.len += nodes.len();
                 nodes.into_iter().for_each(|at| packed.nodes.count(id(at), true));
                 for (_, tags, nodes) in same {
                     tags.iter().for_each(|tag| packed.tags.add((*tag).into(), nodes.len() as u32));

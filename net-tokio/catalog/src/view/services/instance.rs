@@ -6,6 +6,7 @@ use quorate_core::{
     NodeId,
     catalog::{Body, RecordKey},
 };
+use store::names::same;
 
 use super::Check;
 use crate::{
@@ -17,6 +18,11 @@ impl HasId for Instance {
     fn id(&self) -> &str {
         self.key.id()
     }
+}
+
+/// The first field of an encoded [`ServiceRecord`].
+pub(super) fn service_name(body: &[u8]) -> &str {
+    postcard::from_bytes(body).unwrap_or_default()
 }
 
 /// The address of an instance.
@@ -122,6 +128,24 @@ impl Instance {
     /// All fields.
     pub fn record(&self) -> ServiceRecord {
         ServiceRecord::decode(&self.body).unwrap_or_default()
+    }
+
+    /// The name of its service, without reading the other fields.
+    pub fn service(&self) -> &str {
+        service_name(&self.body)
+    }
+
+    /// Whether it is in the service with this name. `is_secure`: see [`super::Services::secure`].
+    pub fn is_in(&self, service: &str, is_secure: bool) -> bool {
+        match is_secure {
+            true => self.offers().is_some_and(|offered| same(&offered, service)),
+            false => same(self.service(), service),
+        }
+    }
+
+    /// Whether it has a tag. Its case does not matter.
+    pub fn has_tag(&self, tag: &str) -> bool {
+        self.name_and_tags().1.iter().any(|own| own.eq_ignore_ascii_case(tag))
     }
 
     /// The name of its service and its tags, without reading the other fields.

@@ -10,9 +10,9 @@ use quorate_core::{
     catalog::{PackedRecords, RecordChange, RecordKey, RecordKind, RecordRef, UnpackedRecords},
 };
 
-use super::{Check, Instance, OfNode, unpacked::Unpacked};
+use super::{Check, Instance, OfNode, instance::service_name, unpacked::Unpacked};
 use crate::{
-    record::{CheckRef, CheckStatus},
+    record::{CheckRef, CheckStatus, ServiceRef},
     topics::index_at,
 };
 
@@ -25,6 +25,19 @@ pub(super) struct Row<'a> {
     pub(super) group: &'a str,
     status: CheckStatus,
     indexes: Indexes,
+}
+
+impl Row<'_> {
+    /// Whether it is an instance in a `wanted` service. See [`Instance::is_in`].
+    pub(super) fn is_instance(&self, is_secure: bool, wanted: &dyn Fn(&str) -> bool) -> bool {
+        let RecordRef { kind, body, .. } = self.record;
+        let offered = || ServiceRef::decode(body)?.offers();
+        kind == RecordKind::SERVICE
+            && match is_secure {
+                true => offered().is_some_and(|name| wanted(&name)),
+                false => wanted(service_name(body)),
+            }
+    }
 }
 
 /// The services and checks, as if they had appeared at this index. Unreadable checks are left out.
@@ -55,6 +68,10 @@ pub(super) struct PackedNode {
     pub(super) status: Option<CheckStatus>,
     /// Whether all checks pass.
     pub(super) is_passing: bool,
+    /// Number of instances.
+    pub(super) instances: u32,
+    /// Number of checks.
+    pub(super) checks: u32,
     pub(super) whole: Unpacked<OfNode>,
     /// See [`super::Services::notable_of`].
     pub(super) notable: Unpacked<OfNode>,
@@ -69,7 +86,10 @@ impl PackedNode {
 
     fn of_rows(records: &PackedRecords, rows: &[Row<'_>], index: u64) -> Option<Self> {
         let own = rows.iter().filter(|row| row.group.is_empty());
+        let instances = rows.partition_point(|row| row.record.kind == RecordKind::SERVICE);
         (!rows.is_empty()).then(|| Self {
+            instances: instances as u32,
+            checks: (rows.len() - instances) as u32,
             records: records.clone(),
             index,
             status: own.map(|row| row.status).max(),
@@ -136,13 +156,24 @@ impl PackedNode {
         unpack(id, rows.iter().filter(|row| groups.contains(row.group)))
     }
 
+    pub(super) fn unpack_all(&self, id: NodeId) -> OfNode {
+        unpack(id, self.rows(&self.records.unpack()).iter())
+    }
+
+    pub(super) const fn has_notable(&self) -> bool {
+        self.status.is_some() || !self.is_passing
+    }
+
+    pub(super) fn unpack_notable(&self, id: NodeId) -> OfNode {
+        self.unpack(id, |row| row.group.is_empty() || row.status != CheckStatus::Passing)
+    }
+
     pub(super) fn whole(&self, id: NodeId) -> &OfNode {
-        self.whole.get_or(|| unpack(id, self.rows(&self.records.unpack()).iter()))
+        self.whole.get_or(|| self.unpack_all(id))
     }
 
     pub(super) fn notable(&self, id: NodeId) -> &OfNode {
-        let is_notable = |row: &Row<'_>| row.group.is_empty() || row.status != CheckStatus::Passing;
-        self.notable.get_or(|| self.unpack(id, is_notable))
+        self.notable.get_or(|| self.unpack_notable(id))
     }
 
     /// Applies changes to the groups that they concern. `None`: the result is not `records`.

@@ -24,7 +24,7 @@ use crate::{
 
 /// What is known of a service without unpacking it.
 #[derive(Clone, Copy, Debug)]
-pub struct ServiceListing<'a>(&'a Service);
+pub struct ServiceListing<'a>(pub(super) &'a Service);
 
 impl<'a> ServiceListing<'a> {
     /// As [`Service::name`].
@@ -97,7 +97,7 @@ impl Services {
     /// As [`Services::of_node`], but it may lack instances whose checks all pass, and those checks.
     pub fn notable_of(&self, node: NodeId) -> Option<&OfNode> {
         match self.packed.get(&node) {
-            Some(p) => (p.status.is_some() || !p.is_passing).then(|| p.notable(node)),
+            Some(p) => p.has_notable().then(|| p.notable(node)),
             None => self.of_node(node),
         }
     }
@@ -140,11 +140,7 @@ impl Services {
     pub(super) fn complete<'a>(&self, service: &'a Service, is_secure: bool) -> &'a Service {
         let Some(packed) = &service.packed else { return service };
         let is_meant = |name: &str| same(name, service.name());
-        let belongs = |body: &[u8]| match is_secure {
-            true => ServiceRef::decode(body).and_then(|s| s.offers()).is_some_and(|n| is_meant(&n)),
-            false => postcard::from_bytes(body).is_ok_and(is_meant),
-        };
-        let wanted = |r: &Row<'_>| r.record.kind == RecordKind::SERVICE && belongs(r.record.body);
+        let wanted = |row: &Row<'_>| row.is_instance(is_secure, &is_meant);
         packed.complete.get_or(|| {
             let mut all = service.clone();
             all.packed = None;
@@ -152,7 +148,8 @@ impl Services {
                 let Some(node) = self.packed.get(id) else { continue };
                 let part = node.whole.value.get().cloned();
                 let part = part.unwrap_or_else(|| Arc::new(node.unpack(*id, wanted)));
-                part.instances.iter().filter(|i| belongs(&i.body)).for_each(|i| all.add(i));
+                let own = part.instances.iter().filter(|i| i.is_in(service.name(), is_secure));
+                own.for_each(|i| all.add(i));
             }
             all
         })

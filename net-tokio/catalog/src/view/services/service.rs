@@ -41,6 +41,8 @@ pub(super) struct PackedInstances {
     /// Their number by node and by tag.
     pub(super) nodes: Tree<NodeId, u32>,
     pub(super) tags: Tree<Arc<str>, u32>,
+    /// The sum over `nodes`.
+    pub(super) len: usize,
     /// The service with all instances.
     pub(super) complete: Unpacked<Service>,
 }
@@ -58,6 +60,11 @@ impl Service {
     /// All instances, sorted by node and ID.
     pub fn instances(&self) -> &Instances {
         &self.instances
+    }
+
+    /// Number of instances, packed or not.
+    pub(super) fn len(&self) -> usize {
+        self.instances.len() + self.packed.as_ref().map_or(0, |packed| packed.len)
     }
 
     pub(super) const fn is_empty(&self) -> bool {
@@ -108,6 +115,7 @@ impl Service {
         if is_packed {
             let packed = self.packed.get_or_insert_default();
             packed.nodes.count(instance.node, is_added);
+            packed.len = packed.len.saturating_add_signed(if is_added { 1 } else { -1 });
             for tag in instance.name_and_tags().1 {
                 packed.tags.count(tag.into(), is_added);
             }

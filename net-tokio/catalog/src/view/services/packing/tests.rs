@@ -69,6 +69,13 @@ fn read(all: &Services, kind: u8) -> String {
             "{:?}",
             Vec::from_iter(all.listings().map(|s| (all.failing(s), s.nodes().count())))
         ),
+        8 => {
+            let records = nodes.map(|id| all.records_on(id));
+            let peeked = nodes.map(|id| (all.peek(id), all.peek_own_checks(id), all.totals(id)));
+            let counts = Vec::from_iter(all.listings().map(ServiceListing::instance_count));
+            assert_eq!(all.instance_count(), counts.iter().sum::<usize>());
+            format!("{peeked:?} {counts:?} {:?}", records.each_ref().map(|r| r.outline()))
+        }
         _ => format!("{:?}", nodes.map(|n| (all.node_status(n), all.has_node(n), all.names_on(n)))),
     }
 }
@@ -111,7 +118,7 @@ proptest! {
             }
             prop_assert_eq!(read(&packed, reader), read(&plain, reader));
         }
-        for reader in 0..9 {
+        for reader in 0..10 {
             prop_assert_eq!(read(&packed, reader), read(&plain, reader));
         }
         packed.release_idle();

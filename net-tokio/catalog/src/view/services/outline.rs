@@ -1,0 +1,137 @@
+//! The names and states of a node's instances and checks. An outline copies no record, so it is
+//! several times cheaper than unpacking. It serves to count and to search.
+
+use quorate_core::catalog::{RecordKind, UnpackedRecords};
+
+use super::{OfNode, instance::service_name};
+use crate::record::{CheckRef, CheckStatus, ServiceRef};
+
+/// What an [`Outline`] borrows from.
+#[derive(Debug)]
+pub struct NodeRecords<'a> {
+    pub(super) packed: Option<UnpackedRecords>,
+    pub(super) plain: Option<&'a OfNode>,
+}
+
+impl NodeRecords<'_> {
+    /// Reads them.
+    pub fn outline(&self) -> Outline<'_> {
+        let mut all = Outline::default();
+        for record in self.packed.iter().flat_map(UnpackedRecords::iter) {
+            let (id, body) = (record.id, record.body);
+            match record.kind {
+                RecordKind::SERVICE => all.instances.push(InstanceOutline { id, body }),
+                RecordKind::CHECK => all.checks.extend(CheckOutline::new(id, body)),
+                _ => {}
+            }
+        }
+        if let Some(node) = self.plain {
+            let instances = node.instances.iter();
+            all.instances.extend(instances.map(|i| InstanceOutline { id: i.id(), body: &i.body }));
+            all.checks
+                .extend(node.checks.iter().filter_map(|c| CheckOutline::new(c.id(), &c.body)));
+        }
+        all
+    }
+}
+
+/// An instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct InstanceOutline<'a> {
+    /// Its ID.
+    pub id: &'a str,
+    /// Its encoded [`ServiceRecord`](crate::record::ServiceRecord).
+    pub body: &'a [u8],
+}
+
+impl<'a> InstanceOutline<'a> {
+    /// The name of its service.
+    pub fn service(self) -> &'a str {
+        service_name(self.body)
+    }
+}
+
+/// A check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckOutline<'a> {
+    /// Its ID.
+    pub id: &'a str,
+    /// Empty for a check of the node.
+    pub service_id: &'a str,
+    /// The latest result.
+    pub status: CheckStatus,
+    body: &'a [u8],
+}
+
+impl<'a> CheckOutline<'a> {
+    fn new(id: &'a str, body: &'a [u8]) -> Option<Self> {
+        let CheckRef { service_id, status, .. } = CheckRef::decode(body)?;
+        Some(Self { id, service_id, status, body })
+    }
+
+    /// Its name, notes and output.
+    pub fn texts(self) -> [&'a str; 3] {
+        let (name, _, _, notes, output): (_, &[u8], u8, _, _) =
+            postcard::from_bytes(self.body).unwrap_or_default();
+        [name, notes, output]
+    }
+}
+
+/// See the module documentation.
+#[derive(Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Outline<'a> {
+    /// Sorted by ID.
+    pub instances: Vec<InstanceOutline<'a>>,
+    /// Sorted by ID.
+    pub checks: Vec<CheckOutline<'a>>,
+}
+
+fn write_at<T>(all: &mut Vec<T>, place: Result<usize, usize>, new: Option<T>) {
+    match (place, new) {
+        (Ok(at), Some(new)) => all[at] = new,
+        (Ok(at), None) => drop(all.remove(at)),
+        (Err(at), Some(new)) => all.insert(at, new),
+        (Err(_), None) => {}
+    }
+}
+
+impl<'a> Outline<'a> {
+    fn find(&self, id: &str) -> Result<usize, usize> {
+        self.instances.binary_search_by(|i| i.id.cmp(id))
+    }
+
+    /// The name of the service that a check belongs to, or nothing.
+    pub fn service_of(&self, check: &CheckOutline<'_>) -> &'a str {
+        self.find(check.service_id).map_or("", |at| self.instances[at].service())
+    }
+
+    /// Each instance with its [health](crate::view::View::health). `is_up`: whether the node is.
+    pub fn health(&self, is_up: bool) -> Vec<(InstanceOutline<'a>, CheckStatus)> {
+        let failing = || self.checks.iter().filter(|check| check.status != CheckStatus::Passing);
+        let own = failing().filter(|check| check.service_id.is_empty()).map(|check| check.status);
+        let node = own.chain((!is_up).then_some(CheckStatus::Critical)).max();
+        let node = node.unwrap_or(CheckStatus::Passing);
+        let mut all: Vec<_> = self.instances.iter().map(|i| (*i, node)).collect();
+        for check in failing() {
+            if let Ok(at) = self.find(check.service_id) {
+                all[at].1 = all[at].1.max(check.status);
+            }
+        }
+        all
+    }
+
+    /// Replaces or removes a record.
+    pub(crate) fn write(&mut self, kind: RecordKind, id: &'a str, body: Option<&'a [u8]>) {
+        if kind == RecordKind::SERVICE {
+            let body = body.filter(|body| ServiceRef::decode(body).is_some());
+            let place = self.find(id);
+            write_at(&mut self.instances, place, body.map(|body| InstanceOutline { id, body }));
+        } else if kind == RecordKind::CHECK {
+            let place = self.checks.binary_search_by(|check| check.id.cmp(id));
+            write_at(&mut self.checks, place, body.and_then(|body| CheckOutline::new(id, body)));
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Reads that leave nothing unpacked, for readers that may visit the whole catalog.
+
+use std::sync::Arc;
+
+use quorate_core::NodeId;
+
+use super::{
+    Check, Instance, OfNode, ServiceListing, Services, find, outline::NodeRecords,
+    packed_node::PackedNode,
+};
+use crate::record::CheckStatus;
+
+/// What is known of a node without unpacking it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeTotals {
+    /// Number of its instances.
+    pub instances: usize,
+    /// Number of its checks, those of its instances included.
+    pub checks: usize,
+    /// Whether one of those does not pass.
+    pub has_failing: bool,
+}
+
+impl NodeTotals {
+    fn of_plain(node: &OfNode) -> Self {
+        let has_failing = node.checks.iter().any(|check| check.status != CheckStatus::Passing);
+        Self { instances: node.instances.len(), checks: node.checks.len(), has_failing }
+    }
+
+    const fn of_packed(node: &PackedNode) -> Self {
+        let (instances, checks) = (node.instances as usize, node.checks as usize);
+        Self { instances, checks, has_failing: !node.is_passing }
+    }
+}
+
+impl<'a> ServiceListing<'a> {
+    /// Number of its instances.
+    pub fn instance_count(self) -> usize {
+        self.0.len()
+    }
+
+    /// Where its instances are, sorted by node and ID. `None` stands for all on a packed node,
+    /// which [`Services::peek_services`] reads.
+    pub fn places(self) -> Vec<(NodeId, Option<&'a Arc<Instance>>)> {
+        let plain = self.0.instances().iter().map(|i| (i.node, Some(i)));
+        let packed = self.0.packed.iter().flat_map(|p| p.nodes.iter()).map(|(id, _)| (*id, None));
+        let mut all: Vec<_> = plain.chain(packed).collect();
+        all.sort_by_key(|(node, _)| *node);
+        all
+    }
+}
+
+impl Services {
+    /// Number of all instances.
+    pub const fn instance_count(&self) -> usize {
+        self.instance_count
+    }
+
+    /// As [`Services::listing`], for [`Services::secure`].
+    pub fn secure_listing(&self, name: &str) -> Option<ServiceListing<'_>> {
+        find(&self.secure, name).map(ServiceListing)
+    }
+
+    /// The totals of a node.
+    pub fn totals(&self, node: NodeId) -> NodeTotals {
+        let packed = self.packed.get(&node).map(|packed| NodeTotals::of_packed(packed));
+        packed.or_else(|| Some(NodeTotals::of_plain(self.nodes.get(&node)?))).unwrap_or_default()
+    }
+
+    /// Those of all nodes that have registered something.
+    pub fn all_totals(&self) -> impl Iterator<Item = (NodeId, NodeTotals)> {
+        let plain = self.nodes.iter().map(|(id, node)| (*id, NodeTotals::of_plain(node)));
+        plain.chain(self.packed.iter().map(|(id, node)| (*id, NodeTotals::of_packed(node))))
+    }
+
+    fn peek_with(
+        &self,
+        node: NodeId,
+        unpack: impl FnOnce(&PackedNode) -> Option<OfNode>,
+    ) -> Option<Arc<OfNode>> {
+        let Some(packed) = self.packed.get(&node) else { return self.nodes.get(&node).cloned() };
+        packed.whole.value.get().cloned().or_else(|| unpack(packed).map(Arc::new))
+    }
+
+    /// As [`Services::of_node`].
+    pub fn peek(&self, node: NodeId) -> Option<Arc<OfNode>> {
+        self.peek_with(node, |packed| Some(packed.unpack_all(node)))
+    }
+
+    /// As [`Services::notable_of`].
+    pub fn peek_notable(&self, node: NodeId) -> Option<Arc<OfNode>> {
+        self.peek_with(node, |p| p.has_notable().then(|| p.unpack_notable(node)))
+    }
+
+    /// As [`Services::own_checks`].
+    pub fn peek_own_checks(&self, node: NodeId) -> Vec<Arc<Check>> {
+        let own = |p: &PackedNode| p.status.map(|_| p.unpack(node, |row| row.group.is_empty()));
+        self.peek_with(node, own).map_or_else(Vec::new, |n| n.own_checks().cloned().collect())
+    }
+
+    /// A node's own checks, and at least its instances of the `wanted` services.
+    pub fn peek_services(
+        &self,
+        node: NodeId,
+        is_secure: bool,
+        wanted: &dyn Fn(&str) -> bool,
+    ) -> Option<Arc<OfNode>> {
+        self.peek_with(node, |packed| {
+            Some(packed.unpack(node, |r| r.group.is_empty() || r.is_instance(is_secure, wanted)))
+        })
+    }
+
+    /// The records of a node, for an [`Outline`](super::Outline).
+    pub fn records_on(&self, node: NodeId) -> NodeRecords<'_> {
+        let packed = self.packed.get(&node).map(|packed| packed.records.unpack());
+        NodeRecords { packed, plain: self.nodes.get(&node).map(|plain| &**plain) }
+    }
+}
