@@ -29,8 +29,7 @@ use quorate_catalog::{
 };
 use quorate_core::NodeId;
 use tokio::{
-    sync::Semaphore,
-    task::JoinSet,
+    task::{JoinSet, yield_now},
     time::{Instant, sleep, timeout, timeout_at},
 };
 
@@ -56,6 +55,8 @@ const QUICK_TIMEOUT: Duration = Duration::from_millis(250);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Agents that are asked at the same time.
 const MAX_ASKED: usize = 2048;
+/// Agents that are asked before other tasks, such as gossip, get their turn.
+const ASKED_IN_A_ROW: usize = 32;
 /// Authenticated connections that are answered at the same time.
 const MAX_ANSWERED: usize = 256;
 /// Most notices, and most services, in a report that is sent.
@@ -163,17 +164,20 @@ impl Doctor {
     }
 
     fn reuse_time(&self) -> Duration {
-        let others = self.dialer.handle.view().members().skip(1).count();
+        let others = self.dialer.handle.view().member_count().saturating_sub(1);
         MAX_REUSE.min(REUSE_PER_MEMBER * u32::try_from(others).unwrap_or(u32::MAX))
     }
 
     async fn ask_all(self: Arc<Self>) -> Survey {
         let (handle, began) = (&self.dialer.handle, Instant::now());
-        let (before, turns) = (handle.view(), Arc::new(Semaphore::new(MAX_ASKED)));
+        let (before, end) = (handle.view(), began + SURVEY_TIMEOUT);
         let (mut responses, mut asked) = (BTreeMap::new(), JoinSet::new());
         let mut members: Vec<_> = before.members().filter(|m| is_expected(&before, m)).collect();
-        members.sort_by_key(|m| (m.record.id != before.local_id, m.status));
-        for m in members {
+        members.sort_by_cached_key(|m| (m.record.id != before.local_id, m.status));
+        for (n, m) in (1_usize..).zip(members) {
+            if n.is_multiple_of(ASKED_IN_A_ROW) {
+                yield_now().await;
+            }
             let (id, addr) = (m.record.id, m.record.addr);
             let is_old = m.record.protocol.1 < REPORTS_SINCE && id != before.local_id;
             if is_old && m.status == Status::Alive {
@@ -181,13 +185,18 @@ impl Doctor {
                 continue;
             }
             responses.insert(id, Response::Missing(Reach::Unknown));
-            let (doctor, turns) = (Arc::clone(&self), Arc::clone(&turns));
+            if Instant::now() >= end {
+                continue;
+            } else if asked.len() >= MAX_ASKED {
+                let Ok(Some(done)) = timeout_at(end, asked.join_next()).await else { continue };
+                responses.extend(done);
+            }
+            let doctor = Arc::clone(&self);
             asked.spawn(async move {
-                let _turn = turns.acquire().await;
                 (id, doctor.ask(id, addr, is_old).await.unwrap_or_else(Response::Missing))
             });
         }
-        while let Ok(Some(done)) = timeout_at(began + SURVEY_TIMEOUT, asked.join_next()).await {
+        while let Ok(Some(done)) = timeout_at(end, asked.join_next()).await {
             responses.extend(done);
         }
         let has_refuted = |m: &&Member| {
@@ -203,7 +212,8 @@ impl Doctor {
             let is_electing = view.leader().is_none() && obstacle(&view).is_none();
             if began.elapsed() >= SETTLE_TIMEOUT || !is_electing && !view.members().any(is_doubtful)
             {
-                let refuting = view.members().filter(has_refuted).map(|m| m.record.id).collect();
+                let refuting =
+                    view.nodes_by_id().filter(has_refuted).map(|m| m.record.id).collect();
                 return Survey { view, responses, refuting };
             }
             sleep(SETTLE_TIMEOUT / 30).await;

@@ -36,7 +36,7 @@ const LATE_ROUNDS: usize = 30;
 fn ring(view: &View) -> Vec<&Member> {
     let others = view.members().filter(|m| m.record.id != view.local_id && is_expected(view, m));
     let mut all: Vec<_> = others.collect();
-    all.sort_by_key(|m| (m.record.id < view.local_id, m.record.id));
+    all.sort_by_cached_key(|m| (m.record.id < view.local_id, m.record.id));
     all
 }
 
@@ -55,7 +55,11 @@ fn targets(view: &View, wan: Option<&View>) -> BTreeSet<(NodeId, Port, SocketAdd
         (view.health(instance) != CheckStatus::Critical).then_some((m.record.id, Port::Proxy, addr))
     };
     if view.local().and_then(proxy).is_some() {
-        all.extend(others.iter().filter_map(|m| proxy(m)).take(NEIGHBOURS));
+        // To look for the instance on each node would unpack a large catalog.
+        let hosts = view.services.listing(HOST_PROXY).into_iter().flat_map(|s| s.nodes());
+        let hosts: BTreeSet<_> = hosts.collect();
+        let hosts = others.iter().filter(|m| hosts.contains(&m.record.id));
+        all.extend(hosts.filter_map(|m| proxy(m)).take(NEIGHBOURS));
     }
     // A single datacenter does not need the WAN port.
     let Some((wan, servers)) = wan.map(|wan| (wan, ring(wan))) else { return all };
