@@ -1,6 +1,6 @@
 //! `quorate doctor`, and its findings in `why`. The simulator tests faults of the network.
 
-mod large;
+pub(crate) mod large;
 mod reports;
 mod setup;
 

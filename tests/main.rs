@@ -37,6 +37,7 @@ mod hosts;
 mod identity;
 mod keyring;
 mod keys;
+mod large_responses;
 mod limits;
 mod live;
 mod locks;

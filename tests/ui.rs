@@ -510,12 +510,14 @@ fn a_token_for_nodes_and_services_is_enough_for_the_page() {
     is_clean(&browser, &one);
 }
 
+/// An agent of version 0.5 lacks the route for the page, too.
 #[test]
 #[ignore = "needs Chromium"]
-fn a_thousand_nodes_do_not_make_the_page_large() {
+fn without_its_route_the_page_counts_a_thousand_nodes_itself() {
     let Some(lab) = lab!() else { return };
     let mut browser = Browser::start();
-    let one = lab.agent("one", "127.0.0.10").arg("-ui").start();
+    let block = r#"-hcl=http_config { block_endpoints = ["/v1/internal"] }"#;
+    let one = lab.agent("one", "127.0.0.10").arg("-ui").arg(block).start();
     for n in 0..10 {
         register(&one, &format!("service-{n}"), &format!("id-{n}"));
     }

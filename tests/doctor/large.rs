@@ -36,10 +36,10 @@ fn view(members: &[Member]) -> View {
     View::new(1, members[0].record.id, "dc1".parse().unwrap(), members.to_vec())
 }
 
-/// The doctor of the first member, on its real port, but without gossip.
-fn doctor(members: &[Member]) -> Arc<Doctor> {
-    let Record { id, name, addr, role, .. } = Record::clone(&members[0].record);
-    let info = AgentInfo {
+/// What the agent of a member says about itself.
+pub(crate) fn info(record: &Record) -> AgentInfo {
+    let Record { id, name, addr, role, .. } = record.clone();
+    AgentInfo {
         version: String::new(),
         revision: String::new(),
         name,
@@ -56,7 +56,12 @@ fn doctor(members: &[Member]) -> Arc<Doctor> {
         https_addrs: Vec::new(),
         http_sockets: Vec::new(),
         grpc: Default::default(),
-    };
+    }
+}
+
+/// The doctor of the first member, on its real port, but without gossip.
+fn doctor(members: &[Member]) -> Arc<Doctor> {
+    let (info, addr) = (info(&members[0].record), members[0].record.addr);
     let (handle, _) = AgentHandle::new(info, view(members), Default::default());
     let mut port = GossipStreams(Gossip::bind(addr, addr.ip(), Default::default()).unwrap());
     let (doctor, serve) = Doctor::new(handle, port.0.for_doctor(), Default::default());

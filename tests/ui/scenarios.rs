@@ -35,6 +35,13 @@ fn keys_keep_their_ttl_and_acls_hide_none_silently() {
 
 #[test]
 #[ignore = "needs Chromium and Node.js"]
+fn the_page_asks_only_for_what_it_shows() {
+    let Some(_lab) = lab!() else { return };
+    run("paging.mjs");
+}
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
 fn the_topology_is_drawn() {
     let Some(_lab) = lab!() else { return };
     run("topology.mjs");

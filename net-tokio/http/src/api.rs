@@ -9,7 +9,7 @@ use std::{
 };
 
 use hyper::{HeaderMap, Method, StatusCode, Uri, header::ACCEPT, http::request::Parts};
-use quorate_agent::{catalog::history::History, handle::AgentHandle};
+use quorate_agent::{catalog::history::History, handle::AgentHandle, pool::near};
 use quorate_base::{
     counters::{HttpCounters, count},
     task::BoxFuture,
@@ -18,15 +18,17 @@ use quorate_catalog::{topics::Topic, view::View};
 use store::{
     access::Caller,
     state::migration::Phase,
-    text::{filter::Filter, pattern::Budget},
+    text::{filter::Filter, pattern},
 };
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
     blocking::{self, check_member},
     bridge::FOR_CONSUL,
-    cache::{Cache, Version},
+    budget::{Budget, ELEMENT},
+    cache::{Cache, Cached, Version},
     call::Call,
+    compute::{Work, compute},
     config::HttpConfig,
     error::{ApiError, MomentError},
     forward,
@@ -39,6 +41,7 @@ use crate::{
     memory::RequestMemory,
     permit::{self, Permit},
     query,
+    readers::Readers,
     reply::{ReadMeta, Reply},
     router::{self, RouteMatch, find, plain, plain_uri},
     routes::{self, Flag, Handler, Route, ViewHandler},
@@ -49,14 +52,21 @@ use crate::{
 };
 
 /// Parameters that do not change the reply of a handler.
-const NEUTRAL_PARAMETERS: [&str; 7] =
-    ["index", "wait", "dc", "stale", "consistent", "token", "filter"];
+const NEUTRAL_PARAMETERS: [&str; 6] = ["index", "wait", "dc", "stale", "consistent", "token"];
+
+/// Applies the filter to the elements at this place of a finished reply.
+fn filtering(reply: Reply, place: &'static str) -> Work {
+    Arc::new(move |_, _, call| {
+        let filter = call.filter.filter(|_| call.spend(reply.body.len() / 8));
+        Ok(filter.map_or_else(Reply::default, |f| reply.clone().filtered(f, place, call.layout())))
+    })
+}
 
 /// Answers HTTP requests.
 pub(crate) struct Api {
     state: ServerState,
     pub(crate) counters: Arc<HttpCounters>,
-    cache: Cache,
+    cache: Arc<Cache>,
     pub(super) memory: RequestMemory,
     /// What ACME clients have ordered.
     orders: Orders,
@@ -80,8 +90,9 @@ impl Api {
         stop: watch::Receiver<bool>,
     ) -> Self {
         let counters = Arc::clone(&config.metrics.http);
-        let (cache, memory) = (Cache::default(), RequestMemory::new());
-        let state = ServerState { handle, config, started: Instant::now(), stop };
+        let (cache, memory) = (Arc::default(), RequestMemory::new());
+        let (started, readers) = (Instant::now(), Readers::new());
+        let state = ServerState { handle, config, started, readers, stop };
         Self { state, counters, cache, memory, orders: Orders::default(), is_for_watches: false }
     }
 
@@ -181,8 +192,10 @@ impl Api {
         if let Some(dc) = router::datacenter(self.info.label.as_str(), route, &query, body) {
             let request = (method, &plain_uri(uri), headers, body);
             let reply = Box::pin(snapshot::pass(self, caller, &dc, request, upload)).await?;
-            let translates = route.has(Flag::Addresses);
-            return Ok(if translates { forward::translated(self, &dc, reply) } else { reply });
+            return match route.has(Flag::Addresses) {
+                true => Box::pin(forward::translated(self, &dc, reply)).await,
+                false => Ok(reply),
+            };
         }
         let body = &route.decoded(body);
         let (bridge, request) = (self.config.bridge.as_deref(), (route, uri, caller, &**body));
@@ -193,7 +206,7 @@ impl Api {
         let (param, query, has_hidden) = (&*param, &query, &AtomicBool::new(false));
         let answer = || async move {
             let permit = &Permit::check(route.permission, self, caller, param).await?;
-            let (past, filter) = (&**self.history(), None);
+            let (past, filter, budget) = (&**self.history(), None, &Budget::single());
             let call = Call {
                 path,
                 param,
@@ -207,6 +220,7 @@ impl Api {
                 past,
                 filter,
                 has_hidden,
+                budget,
             };
             self.handle_call(route, uri, call).await
         };
@@ -244,13 +258,12 @@ impl Api {
     async fn follow(&self, route: &Route, call: &Call<'_>) -> Result<Reply, ApiError> {
         let at = route.filterable;
         let text = call.query.get("filter").zip(at);
-        let parsed = text.map(|(text, at)| Filter::parse_within(text, at.fields, Budget::NEW));
+        let parsed =
+            text.map(|(text, at)| Filter::parse_within(text, at.fields, pattern::Budget::NEW));
         let timed = parsed.transpose()?.map(|(f, bytes)| (TimedFilter::new(f, bytes), bytes));
         let (filter, bytes) = timed.unzip();
         let _memory = self.memory.reserve(bytes.unwrap_or(0))?;
-        let place = at.and_then(|at| at.place);
-        let call = &Call { filter: filter.as_ref().filter(|_| place.is_none()), ..*call };
-        let filter = filter.as_ref().zip(place);
+        let call = &Call { filter: filter.as_ref(), ..*call };
         if call.query.has("at") && !matches!(route.handler, Handler::Blocking(..)) {
             return Err(MomentError::OnlyNow.into());
         }
@@ -258,15 +271,10 @@ impl Api {
             self.check_datacenter(call.query)?;
         }
         match route.handler {
-            Handler::Plain(read) => Ok(self.read(read, &self.view(), 0, call)),
-            Handler::Status(read) => {
-                let view = self.view();
-                Ok(self.read(read, &view, view.index, call))
+            Handler::Plain(read) | Handler::Status(read) => {
+                Ok(read(&self.view(), &self.info, call))
             }
-            Handler::Members(read) => {
-                let reply = Box::pin(self.members(read, call)).await?;
-                Ok(reply.filtered(filter, call.layout()))
-            }
+            Handler::Members(read) => Box::pin(self.members(read, call)).await,
             Handler::Blocking(read, topic) => {
                 let view = self.view();
                 check_member(&view)?;
@@ -275,37 +283,61 @@ impl Api {
                 }
                 // It would keep everything in memory that changes during the wait.
                 drop(view);
-                let index = blocking::wait_for_change(self, call.query, &topic(call.param)).await?;
+                let topic = topic(call.param);
+                let index = blocking::wait_for_change(self, call.query, &topic).await?;
                 let permit = match call.query.has("index") {
                     true => &call.check_again(self).await?,
                     false => call.permit,
                 };
                 let call = &Call { permit, ..*call };
-                let view = self.view();
-                check_member(&view)?;
-                let view = match call.query.get("near") {
-                    Some(near) => Box::pin(self.nearest_first(view, near)).await,
-                    None => view,
-                };
-                let nothing = History::new(view.local_id);
-                let (view, past) = match call.query.moment("at")? {
-                    Some(at) => (Arc::new(history::view_at(self, &view, at)?), &nothing),
-                    None => (view, call.past),
-                };
-                let call = &Call { past, ..*call };
-                let reply = self.read(read, &view, index, call);
-                let reply = reply.filtered(filter, call.layout()).with_index(index, &view);
+                let reply = Box::pin(self.catalog(read, topic, index, call)).await?;
                 // Every answer comes from the agent's own copy. Consul has one of services only.
                 let is_cached = route.has(Flag::Cached) && call.query.has("cached");
                 Ok(if is_cached { reply.with_header("x-cache", "HIT".to_owned()) } else { reply })
             }
             Handler::Run(run) | Handler::Shared(run) => {
-                let reply = run(self, call).await?;
-                let is_filtered = call.has_hidden.load(Ordering::Relaxed);
-                Ok(Reply { is_filtered, ..reply }.filtered(filter, call.layout()))
+                let place = at.and_then(|at| at.place).filter(|_| filter.is_some());
+                let own = &Call { filter: call.filter.filter(|_| place.is_none()), ..*call };
+                let mut reply = run(self, own).await?;
+                reply.is_filtered |= call.has_hidden.load(Ordering::Relaxed);
+                let Some(place) = place else { return Ok(reply) };
+                compute(self, call, filtering(reply, place)).await
             }
             Handler::Manage(route) => Box::pin(leader::answer(self, route, call)).await,
         }
+    }
+
+    /// Reads the catalog, as it is or was, and in the requested order.
+    async fn catalog(
+        &self,
+        read: ViewHandler,
+        topic: Topic,
+        index: u64,
+        call: &Call<'_>,
+    ) -> Result<Reply, ApiError> {
+        check_member(&self.view())?;
+        let (at, meta) = (call.query.moment("at")?, ReadMeta::new(index, &self.view()));
+        let distances = match call.query.get("near") {
+            Some(_) => self.distances().await.ok(),
+            None => None,
+        };
+        let work = move |handle: &AgentHandle, view: &Arc<View>, call: &Call<'_>| {
+            check_member(view)?;
+            let view = &match distances.as_ref().zip(call.query.get("near")) {
+                Some(_) if !call.spend(view.node_count() * ELEMENT) => return Ok(Reply::default()),
+                Some((known, near)) => near::sorted(&known.1, Arc::clone(view), near),
+                None => Arc::clone(view),
+            };
+            let Some(at) = at else { return Ok(read(view, &handle.info, call)) };
+            let view = history::view_at(call, view, &topic, at)?;
+            Ok(read(&view, &handle.info, &Call { past: &History::new(view.local_id), ..*call }))
+        };
+        // Distances change all the time, and nobody asks twice about the past.
+        let reply = match call.query.has("near") || call.query.has("at") {
+            true => compute(self, call, Arc::new(work)).await?,
+            false => self.cached(index, call, Arc::new(work)).await?,
+        };
+        Ok(Reply { meta: Some(meta), ..reply })
     }
 
     async fn members(&self, read: ViewHandler, call: &Call<'_>) -> Result<Reply, ApiError> {
@@ -313,14 +345,21 @@ impl Api {
             true => Some(blocking::wait_for_change(self, call.query, &Topic::Members).await?),
             false => None,
         };
-        let view = match (is_wan(call.query), self.datacenters()) {
-            (false, _) => self.view(),
-            (true, Some(all)) => all.node().view(),
+        let (pool, reply) = match (is_wan(call.query), self.datacenters()) {
+            (false, _) => {
+                let work: Work = Arc::new(move |own, view, call| Ok(read(view, &own.info, call)));
+                (None, self.cached(0, call, work).await?)
+            }
+            (true, Some(all)) => {
+                let pool = all.node().view();
+                let work: Work = Arc::new(move |own, _, call| Ok(read(&pool, &own.info, call)));
+                (Some(all.node()), compute(self, call, work).await?)
+            }
             // As in Consul, a client knows no server of other datacenters.
             (true, None) => return Ok(call.reply(&())),
         };
-        let meta = index.map(|index| ReadMeta::new(index, &view));
-        Ok(Reply { meta, ..self.read(read, &view, 0, call) })
+        let view = pool.map_or_else(|| self.view(), |pool| pool.view());
+        Ok(Reply { meta: index.map(|index| ReadMeta::new(index, &view)), ..reply })
     }
 
     fn check_datacenter(&self, query: &query::Query) -> Result<(), ApiError> {
@@ -337,24 +376,37 @@ impl Api {
     }
 
     /// Computes a reply, unless one with the same index is cached.
-    fn read(&self, read: ViewHandler, view: &View, index: u64, call: &Call<'_>) -> Reply {
-        let make = || {
-            call.has_hidden.store(false, Ordering::Relaxed);
-            let reply = read(view, &self.info, call);
-            if let Some(Err(e)) = call.filter.map(TimedFilter::check) {
-                return e.into();
-            }
-            Reply { is_filtered: call.has_hidden.load(Ordering::Relaxed), ..reply }
-        };
-        // Distances change all the time, and nobody asks twice about the past.
-        if call.query.has("near") || call.query.has("at") {
-            return make();
-        }
+    async fn cached(&self, index: u64, call: &Call<'_>, work: Work) -> Result<Reply, ApiError> {
         let mut key = call.path.to_owned() + &call.query.without(&NEUTRAL_PARAMETERS);
-        key.extend(call.filter.and(call.query.get("filter")));
         key += &format!("#{}", call.past.lessons());
-        let version = Version { members: view.members_version(), index };
-        self.cache.reply((call.permit.cache_key(), key), version, make)
+        let (key, wanted) = ((call.permit.cache_key(), key), Version::new(&self.view(), index));
+        let is_large = match self.cache.get(&key, &wanted) {
+            Some(Cached::Reply(reply)) => return Ok(*reply),
+            known => known.is_some(),
+        };
+        let cache = Arc::clone(&self.cache);
+        let caching = move |handle: &AgentHandle, view: &Arc<View>, call: &Call<'_>| {
+            let is_first = call.budget.is_on_event_loop();
+            if is_first && is_large {
+                call.budget.give_up();
+                return Ok(Reply::default());
+            }
+            // Another request may have computed it while this one waited for a thread.
+            if !is_first && let Some(Cached::Reply(reply)) = cache.get(&key, &wanted) {
+                return Ok(*reply);
+            }
+            let mut reply = work(handle, view, call)?;
+            reply.is_filtered = call.has_hidden.load(Ordering::Relaxed);
+            let cached = match call.goes_on() && call.budget.has_sufficed() {
+                true => reply.status.is_success().then(|| Cached::Reply(Box::new(reply.clone()))),
+                false => is_first.then_some(Cached::TooLarge),
+            };
+            if let Some(cached) = cached {
+                cache.insert(key.clone(), Version::new(view, index), cached);
+            }
+            Ok(reply)
+        };
+        compute(self, call, Arc::new(caching)).await
     }
 
     /// Waits for an answer. Fails if the server stops first, so that clients keep what they have.

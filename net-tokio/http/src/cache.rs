@@ -1,11 +1,11 @@
 //! Caches replies until the data in them changes.
 //!
-//! Invariant: a cached reply is used only while its [`Version`] is the current one.
+//! Invariant: a request gets a cached reply only if that is at least as new as its [`Version`].
 
 use std::{sync::Mutex, time::Duration};
 
 use quorate_base::cache::{BoundedCache, Capacity};
-use quorate_catalog::view::MembersVersion;
+use quorate_catalog::view::{MembersVersion, View};
 use quorate_host::sync::Lock as _;
 
 use crate::reply::Reply;
@@ -21,17 +21,38 @@ const CAPACITY: Capacity = Capacity {
 
 /// What a reply was computed from: the member list, and the index of the last change that concerned
 /// the reply. Changes of other services do not matter.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug)]
 pub(crate) struct Version {
-    pub(crate) members: MembersVersion,
-    pub(crate) index: u64,
+    members: MembersVersion,
+    index: u64,
+    view_index: u64,
+}
+
+impl Version {
+    pub(crate) fn new(view: &View, index: u64) -> Self {
+        Self { members: view.members_version(), index, view_index: view.index }
+    }
+
+    /// Requests that wait for a thread can share a reply, although members change meanwhile.
+    fn serves(&self, wanted: &Self) -> bool {
+        self.index == wanted.index
+            && (self.members == wanted.members || self.view_index > wanted.view_index)
+    }
+}
+
+/// What is known of a request.
+#[derive(Clone, Debug)]
+pub(crate) enum Cached {
+    Reply(Box<Reply>),
+    /// The event loop has tried it in vain.
+    TooLarge,
 }
 
 /// The rights of the one who has asked, and the path with its parameters.
 pub(crate) type Key = ((u64, u64), String);
 
 #[derive(Debug)]
-pub(crate) struct Cache(Mutex<BoundedCache<Key, (Version, Reply)>>);
+pub(crate) struct Cache(Mutex<BoundedCache<Key, (Version, Cached)>>);
 
 impl Default for Cache {
     fn default() -> Self {
@@ -40,25 +61,16 @@ impl Default for Cache {
 }
 
 impl Cache {
-    /// Returns the cached reply, or computes it with `make`.
-    pub(crate) fn reply(&self, key: Key, version: Version, make: impl FnOnce() -> Reply) -> Reply {
-        if let Some(reply) = self.get(&key, &version) {
-            return reply;
-        }
-        // Computed without the lock, so that other requests do not wait. Two requests may compute
-        // the same reply.
-        let reply = make();
-        if reply.status.is_success() {
-            let bytes = key.1.len() + reply.body.len();
-            self.0.locked().insert(key, (version, reply.clone()), bytes);
-        }
-        reply
+    pub(crate) fn get(&self, key: &Key, wanted: &Version) -> Option<Cached> {
+        let mut replies = self.0.locked();
+        let (at, cached) = replies.get(key)?;
+        at.serves(wanted).then(|| cached.clone())
     }
 
-    fn get(&self, key: &Key, version: &Version) -> Option<Reply> {
-        let mut replies = self.0.locked();
-        let (at, reply) = replies.get(key)?;
-        (at == version).then(|| reply.clone())
+    pub(crate) fn insert(&self, key: Key, version: Version, cached: Cached) {
+        let body = if let Cached::Reply(reply) = &cached { reply.body.len() } else { 0 };
+        let bytes = key.1.len() + body;
+        self.0.locked().insert(key, (version, cached), bytes);
     }
 }
 
@@ -66,43 +78,38 @@ impl Cache {
 mod tests {
     use super::*;
     use crate::reply::Content;
-    use quorate_catalog::view::View;
     use quorate_core::{Label, NodeId};
 
-    fn view() -> View {
-        View::new(1, NodeId::from_bytes([1; 16]), Label::new("dc1").unwrap(), Vec::new())
+    fn view(index: u64) -> View {
+        View::new(index, NodeId::from_bytes([1; 16]), Label::new("dc1").unwrap(), Vec::new())
     }
 
     fn key(path: &str) -> Key {
         ((0, 0), path.to_owned())
     }
 
-    fn text(s: &str) -> Reply {
-        Reply::text(Content::Text, s.to_owned())
+    fn text(s: &str) -> Cached {
+        Cached::Reply(Box::new(Reply::text(Content::Text, s.to_owned())))
     }
 
     #[test]
     fn a_reply_is_cached_until_its_index_or_the_members_change() {
         let cache = Cache::default();
-        let (one, two) = (view(), view());
-        let ask = |view: &View, index, s: &str| {
-            let version = Version { members: view.members_version(), index };
-            cache.reply(key("/a"), version, || text(s)).body
-        };
-        assert_eq!(ask(&one, 1, "1"), "1");
-        assert_eq!(ask(&one.clone(), 1, "other"), "1");
-        assert_eq!(ask(&one, 2, "2"), "2");
-        assert_eq!(ask(&two, 2, "3"), "3");
-        assert_eq!(ask(&two, 2, "other"), "3");
+        let (earlier, one, two) = (view(4), view(5), view(5));
+        cache.insert(key("/a"), Version::new(&one, 1), text("1"));
+        let is_cached = |view, index| cache.get(&key("/a"), &Version::new(view, index)).is_some();
+        let same = one.clone();
+        assert!(is_cached(&same, 1) && is_cached(&earlier, 1));
+        assert!(!is_cached(&one, 2) && !is_cached(&two, 1));
     }
 
     #[test]
     fn the_size_is_limited() {
         let cache = Cache::default();
-        let version = Version { members: view().members_version(), index: 1 };
+        let version = Version::new(&view(1), 1);
         let big = "x".repeat(CAPACITY.bytes / 3);
         let is_cached = |path| {
-            cache.reply(key(path), version.clone(), || text(&big));
+            cache.insert(key(path), version.clone(), text(&big));
             cache.get(&key(path), &version).is_some()
         };
         assert_eq!(["/a", "/b", "/c", "/a"].map(is_cached), [true, true, false, true]);

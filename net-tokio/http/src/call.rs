@@ -8,10 +8,11 @@ use serde::Serialize;
 use store::access::{Access, Caller, Kind, Who};
 
 use crate::{
+    budget::{Budget, ELEMENT},
     error::ApiError,
     permit::Permit,
     query::Query,
-    reply::{Layout, Reply},
+    reply::{Layout, Reply, write_json},
     timed_filter::TimedFilter,
     upload::Upload,
 };
@@ -42,6 +43,8 @@ pub(crate) struct Call<'a> {
     pub(crate) filter: Option<&'a TimedFilter>,
     /// Becomes true when something is left out because of the caller's permissions.
     pub(crate) has_hidden: &'a AtomicBool,
+    /// What the handler may still do.
+    pub(crate) budget: &'a Budget,
 }
 
 impl<'a> Call<'a> {
@@ -63,7 +66,9 @@ impl<'a> Call<'a> {
     /// Whether the caller may read something that would be in the answer.
     pub(crate) fn sees(&self, kind: Kind, name: &str) -> bool {
         let sees = self.who().may(kind, name, Access::Read);
-        self.has_hidden.fetch_or(!sees, Ordering::Relaxed);
+        if !sees {
+            self.has_hidden.store(true, Ordering::Relaxed);
+        }
         sees
     }
 
@@ -80,6 +85,26 @@ impl<'a> Call<'a> {
         }
     }
 
+    /// Announces work. `false`: the handler has to stop, and its reply does not count.
+    pub(crate) fn spend(&self, steps: usize) -> bool {
+        self.budget.spend(steps) && self.filter.is_none_or(TimedFilter::has_time)
+    }
+
+    /// The same for an estimate of what the handler will spend, so that it need not begin in vain.
+    pub(crate) fn affords(&self, steps: usize) -> bool {
+        self.budget.affords(steps)
+    }
+
+    /// Whether the handler may go on.
+    pub(crate) fn goes_on(&self) -> bool {
+        self.spend(0)
+    }
+
+    /// Whether an element matches the filter.
+    pub(crate) fn accepts(&self, element: &impl Serialize) -> bool {
+        self.filter.is_none_or(|filter| self.spend(2 * ELEMENT) && filter.accepts(element))
+    }
+
     /// The requested layout of JSON.
     pub(crate) fn layout(&self) -> Layout {
         if self.query.has("pretty") { Layout::Pretty } else { Layout::Compact }
@@ -87,6 +112,8 @@ impl<'a> Call<'a> {
 
     /// A reply with status 200, and JSON in that layout.
     pub(crate) fn reply(&self, value: &impl Serialize) -> Reply {
-        Reply::json(value, self.layout())
+        let mut out = self.budget.buffer();
+        let written = write_json(&mut out, value, self.layout());
+        self.budget.reply(out, written)
     }
 }

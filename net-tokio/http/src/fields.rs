@@ -9,7 +9,7 @@ use store::text::filter::{
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Filterable {
     /// The place of the list or object whose elements are filtered, as a JSON pointer. `None`: the
-    /// handler filters, because the reply does not contain the elements.
+    /// reply does not contain the elements. Handlers that read the view always filter themselves.
     pub(crate) place: Option<&'static str>,
     /// The fields of an element.
     pub(crate) fields: &'static [Field],

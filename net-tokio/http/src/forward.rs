@@ -22,7 +22,7 @@ use store::{
 
 use crate::{
     blocking::FALLBACK_PARAMETER, call::Call, error::ApiError, path, query::percent_decode,
-    reply::Reply,
+    reply::Reply, state::ServerState,
 };
 
 pub(super) const TOKEN_HEADER: &str = "x-consul-token";
@@ -83,7 +83,7 @@ fn without(query: &str, names: &[&str]) -> String {
 /// If no instance in the answer to `health/service` is healthy, the answer of the nearest
 /// datacenter in the parameter that has one.
 pub(super) async fn fall_back(
-    handle: &AgentHandle,
+    server: &ServerState,
     uri: &Uri,
     call: &Call<'_>,
     reply: Reply,
@@ -92,32 +92,41 @@ pub(super) async fn fall_back(
     let named: Vec<String> = named.map(str::to_owned).collect();
     check_failover(FALLBACK_PARAMETER, named.len())
         .map_err(|e| ApiError::Parameter(e.to_string()))?;
-    if named.is_empty() || !reply.status.is_success() || has_healthy(&reply.body) {
+    if named.is_empty() || !reply.status.is_success() || reply.has_healthy {
         return Ok(reply);
     }
     // With the list, two datacenters would ask each other without end.
     let neutral = ["dc", "datacenter", "index", "wait", "token", FALLBACK_PARAMETER];
     let uri = format!("{}?{}", uri.path(), without(uri.query().unwrap_or_default(), &neutral));
     let Ok(uri) = uri.parse::<Uri>() else { return Ok(reply) };
-    for datacenter in handle.store().nearest_first(&named).await {
+    for datacenter in server.store().nearest_first(&named).await {
         let request = (&Method::GET, &uri, &HeaderMap::new(), &[][..]);
         // One that cannot be reached is like one without an instance.
-        if let Ok(other) = pass(handle, call.caller, &datacenter, request).await
-            && other.status.is_success()
-            && has_healthy(&other.body)
-        {
+        let other = pass(server, call.caller, &datacenter, request).await;
+        let Some(other) = other.ok().filter(|other| other.status.is_success()) else { continue };
+        let body = other.body.clone();
+        if server.readers.convert(body.len(), move || has_healthy(&body)).await? {
             // The index belongs to this datacenter, where the client waits for a change.
-            return Ok(Reply { body: translated(handle, &datacenter, other).body, ..reply });
+            let Reply { body, .. } = translated(server, &datacenter, other).await?;
+            return Ok(Reply { body, stream: None, ..reply });
         }
     }
     Ok(reply)
 }
 
 /// The answer of another datacenter with the addresses for hosts outside, if this agent wants them.
-pub(super) fn translated(handle: &AgentHandle, datacenter: &str, reply: Reply) -> Reply {
-    if !handle.info.translates || datacenter.eq_ignore_ascii_case(handle.info.label.as_str()) {
-        return reply;
+pub(super) async fn translated(
+    server: &ServerState,
+    datacenter: &str,
+    reply: Reply,
+) -> Result<Reply, ApiError> {
+    if !server.info.translates || datacenter.eq_ignore_ascii_case(server.info.label.as_str()) {
+        return Ok(reply);
     }
+    server.readers.convert(reply.body.len(), move || with_outside_addresses(reply)).await
+}
+
+fn with_outside_addresses(reply: Reply) -> Reply {
     match serde_json::from_slice::<Value>(&reply.body) {
         Ok(mut body) if reply.status.is_success() => {
             translate(&mut body);

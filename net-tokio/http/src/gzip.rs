@@ -14,7 +14,7 @@ use hyper::{
 const MIN_BYTES: usize = 4096;
 
 /// Whether a client takes compressed replies (RFC 9110 §12.5.3).
-fn is_wanted(headers: &HeaderMap) -> bool {
+pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
     let all = headers.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     all.flat_map(|value| value.split(',')).any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, ""));
@@ -23,30 +23,37 @@ fn is_wanted(headers: &HeaderMap) -> bool {
     })
 }
 
-/// The compressed body for a request with these headers, if that helps and is wanted. The response
-/// gets the headers for it.
-pub(super) fn compressed<B>(
+/// Whether the body is compressed for a request with these headers: if that helps and is wanted.
+/// The response gets the headers for it. `bytes`: the size of the body, if it is known.
+pub(super) fn negotiate<B>(
     response: &mut Response<B>,
-    body: &Bytes,
+    bytes: Option<usize>,
     request: &HeaderMap,
-) -> Option<Bytes> {
+) -> bool {
     let kind = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
     let is_text = kind.is_some_and(|kind| {
         let known = ["text/", "application/json", "application/openmetrics-text", "image/svg"];
         known.iter().any(|start| kind.starts_with(start))
     });
-    if body.len() < MIN_BYTES || !is_text {
-        return None;
+    if bytes.is_some_and(|bytes| bytes < MIN_BYTES) || !is_text {
+        return false;
     }
     response.headers_mut().append(VARY, HeaderValue::from_static("Accept-Encoding"));
-    if !is_wanted(request) {
-        return None;
+    let is_wanted = is_wanted(request);
+    if is_wanted {
+        response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
-    let mut encoder = GzEncoder::new(Vec::with_capacity(body.len() / 8), Compression::fast());
+    is_wanted
+}
+
+pub(super) fn encoder(capacity: usize) -> GzEncoder<Vec<u8>> {
+    GzEncoder::new(Vec::with_capacity(capacity), Compression::fast())
+}
+
+pub(super) fn compress(body: &[u8]) -> Option<Bytes> {
+    let mut encoder = encoder(body.len() / 8);
     encoder.write_all(body).ok()?;
-    let small = encoder.finish().ok()?;
-    response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    Some(small.into())
+    encoder.finish().ok().map(Bytes::from)
 }
 
 #[cfg(test)]
@@ -65,9 +72,9 @@ mod tests {
         let reply = Reply::text(content, text.to_owned());
         let body = reply.body.clone();
         let mut response = Response::from(reply);
-        match compressed(&mut response, &body, &headers) {
-            Some(small) => response.map(|_| Full::new(small)),
-            None => response,
+        match negotiate(&mut response, Some(body.len()), &headers) {
+            true => response.map(|_| Full::new(compress(&body).unwrap())),
+            false => response,
         }
     }
 

@@ -15,17 +15,20 @@
 //! - `txn`, `session`, `snapshot`, `raft` and `autopilot` ask the servers.
 //! - `kv` is the KV store, and `connections` shows which services connect to each other.
 //! - `intentions`, `history`, `coordinate` and `bootstrap` answer from this agent's copy.
+//! - `browse` has the lists of the web UI.
 //! - `consul` converts Consul's registrations, and `overview` sums up the catalog.
 //! - `catalog`, `prepared` and `prometheus` read the catalog, and `register` writes it.
 //! - `service` lists instances.
 //! - `health` lists health checks.
-//! - `nodes` selects nodes, and `incremental` only what has changed.
+//! - `instances` visits the instances of services.
+//! - `nodes` selects nodes.
 //! - `definition` parses services and checks, and `content_hash` hashes them.
 
 pub(crate) mod acme;
 pub(crate) mod agent;
 pub(crate) mod autopilot;
 pub(crate) mod bootstrap;
+pub(crate) mod browse;
 pub(crate) mod ca;
 pub(crate) mod catalog;
 pub(crate) mod connections;
@@ -40,7 +43,7 @@ pub(crate) mod event;
 pub(crate) mod health;
 pub(crate) mod history;
 pub(crate) mod host;
-mod incremental;
+mod instances;
 pub(crate) mod intentions;
 pub(crate) mod invitation;
 pub(crate) mod join;

@@ -14,7 +14,9 @@
 //! - `handlers` compute the replies.
 //! - `consul_api` reads Consul's records during a live migration.
 //! - `forward` passes requests to other datacenters.
+//! - `compute` moves large responses to threads, and `list` writes their elements.
 //! - `call` is a request as a handler gets it.
+//! - `budget` limits the work and the bytes of one attempt at a response.
 //! - `permit` is the ACL check, without which no handler runs.
 //! - `ownership` has the permissions that a registration needs.
 //! - `blocking` waits for changes, and `cache` keeps replies until then.
@@ -25,7 +27,7 @@
 //! - `config` has its settings.
 //! - `bridge` connects to Consul.
 //! - `socket` and `io` are its listeners and connections.
-//! - `memory` limits what open requests hold.
+//! - `memory` limits what open requests hold, and `readers` what large responses do.
 //! - `error` has the errors, with their status codes.
 //! - `responses` has the JSON that the CLI reads, too.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
@@ -37,8 +39,10 @@ mod blocking;
 mod body;
 mod bridge;
 mod browser;
+mod budget;
 mod cache;
 mod call;
+mod compute;
 mod config;
 mod consul_api;
 mod error;
@@ -47,12 +51,14 @@ mod forward;
 mod gzip;
 mod handlers;
 mod io;
+mod list;
 mod memory;
 mod migration;
 mod ownership;
 mod path;
 mod permit;
 mod query;
+mod readers;
 mod reply;
 #[doc(hidden)]
 pub mod responses;

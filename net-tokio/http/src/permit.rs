@@ -83,7 +83,7 @@ impl Permission {
 
 /// Proof that a request has passed the ACL check of its route. Every handler needs one, and only
 /// [`Permit::check`] makes one.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Permit {
     /// What was checked.
     pub(crate) permission: Permission,
@@ -114,6 +114,12 @@ impl Permit {
         // Such a route has no caller, and would fail every check.
         debug_assert!(self.permission.resolves_token(), "this route does not resolve its token");
         &self.who
+    }
+
+    /// The caller, for questions that `acl suggest` should not see. Without a resolved token, it
+    /// may do nothing.
+    pub(crate) fn unobserved(&self) -> Who {
+        self.who.clone().unobserved()
     }
 
     /// Callers with the same key see the same.

@@ -63,6 +63,13 @@ impl Query {
         Some(value.as_str()).filter(|v| !v.is_empty())
     }
 
+    /// A number of elements.
+    pub(crate) fn count(&self, key: &str, max: usize) -> Result<Option<usize>, ApiError> {
+        let Some(text) = self.get(key) else { return Ok(None) };
+        let wrong = || ApiError::Parameter(format!("Bad {key}: '{text}'; use 0 to {max}"));
+        text.parse().ok().filter(|count| *count <= max).map(Some).ok_or_else(wrong)
+    }
+
     /// All values of a key.
     pub(crate) fn all<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a str> {
         self.pairs.iter().filter(move |(k, _)| k == key).map(|(_, v)| v.as_str())

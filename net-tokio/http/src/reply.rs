@@ -23,9 +23,8 @@ use tokio::sync::mpsc;
 
 use crate::{error::ApiError, timed_filter::TimedFilter};
 
-/// Maximum size of JSON in a reply, in bytes. Replies about health repeat the checks of a node for
-/// each instance, and the tags of an instance for each check, so they can outgrow the catalog.
-const MAX_JSON_BYTES: usize = 256 << 20;
+/// Maximum size of JSON in a reply that is not streamed, in bytes.
+pub(crate) const MAX_JSON_BYTES: usize = 256 << 20;
 
 /// The layout of JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -79,6 +78,8 @@ pub(crate) struct Reply {
     pub(crate) headers: Option<Arc<HeaderMap>>,
     /// Whether something is left out because of the caller's rights.
     pub(crate) is_filtered: bool,
+    /// Whether the reply lists an instance that is not critical.
+    pub(crate) has_healthy: bool,
     /// Whether to close the connection after the reply.
     pub(crate) close: bool,
     /// The body, if its end is not known yet.
@@ -121,9 +122,18 @@ impl Reply {
 
     /// An archive whose parts follow over time. An empty one marks its end.
     pub(crate) fn archive(parts: mpsc::Receiver<Bytes>) -> Self {
+        Self::text(Content::Other("application/x-gzip"), "").with_parts(parts)
+    }
+
+    /// Replaces the body by parts that follow over time. An empty one marks its end.
+    pub(crate) fn with_parts(self, parts: mpsc::Receiver<Bytes>) -> Self {
         let parts = Arc::new(Mutex::new(Some(parts)));
-        let stream = Some(Stream { parts, is_file: true });
-        Self { stream, ..Self::text(Content::Other("application/x-gzip"), "") }
+        Self { stream: Some(Stream { parts, is_file: true }), body: Bytes::new(), ..self }
+    }
+
+    /// Whether the body is JSON that follows in parts.
+    pub(crate) fn is_streamed_json(&self) -> bool {
+        self.stream.is_some() && self.content == Content::Json
     }
 
     /// A reply with status 200 and a text.
@@ -143,8 +153,10 @@ impl Reply {
     }
 
     /// Keeps only the elements that match the filter, in the list or object at a JSON pointer.
-    pub(crate) fn filtered(self, filter: Option<(&TimedFilter, &str)>, layout: Layout) -> Self {
-        let (Some((filter, place)), Content::Json) = (filter, self.content) else { return self };
+    pub(crate) fn filtered(self, filter: &TimedFilter, place: &str, layout: Layout) -> Self {
+        if self.content != Content::Json {
+            return self;
+        }
         let mut all = match serde_json::from_slice::<Value>(&self.body) {
             Ok(all) => all,
             Err(e) => return ApiError::internal(e).into(),
@@ -195,13 +207,52 @@ impl<I: Iterator<Item: Serialize> + Clone> Serialize for LazyList<I> {
     }
 }
 
-/// A buffer that refuses to grow beyond a limit.
-struct LimitedBuffer {
-    bytes: Vec<u8>,
-    limit: usize,
+/// Takes the content of a full buffer.
+pub(super) trait Spill {
+    /// Returns whether more may follow.
+    fn spill(&self, bytes: &[u8]) -> bool;
 }
 
-impl io::Write for LimitedBuffer {
+/// A buffer that refuses to grow beyond a limit.
+pub(super) struct LimitedBuffer<'a> {
+    bytes: Vec<u8>,
+    limit: usize,
+    spill: Option<&'a dyn Spill>,
+}
+
+impl<'a> LimitedBuffer<'a> {
+    pub(super) fn new(limit: usize, spill: Option<&'a dyn Spill>) -> Self {
+        Self { bytes: Vec::with_capacity(128), limit, spill }
+    }
+
+    #[cold]
+    fn make_room(&mut self) -> io::Result<()> {
+        if !self.spill.is_some_and(|to| to.spill(&self.bytes)) {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.bytes.clear();
+        Ok(())
+    }
+
+    /// Its content, unless writing has failed.
+    pub(super) fn finish(self, written: serde_json::Result<()>) -> Result<Vec<u8>, ApiError> {
+        match written {
+            Ok(()) => Ok(self.bytes),
+            Err(e) if e.is_io() => Err(too_large(self.limit)),
+            Err(e) => Err(ApiError::internal(e)),
+        }
+    }
+}
+
+/// The error for JSON of more than `limit` bytes.
+pub(super) fn too_large(limit: usize) -> ApiError {
+    ApiError::Parameter(format!(
+        "the answer is too large; the limit is {} MiB, so ask for a part of it",
+        limit >> 20
+    ))
+}
+
+impl io::Write for LimitedBuffer<'_> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         self.write_all(data).map(|()| data.len())
     }
@@ -209,7 +260,7 @@ impl io::Write for LimitedBuffer {
     #[inline]
     fn write_all(&mut self, data: &[u8]) -> io::Result<()> {
         if self.bytes.len() + data.len() > self.limit {
-            return Err(io::ErrorKind::FileTooLarge.into());
+            self.make_room()?;
         }
         self.bytes.extend_from_slice(data);
         Ok(())
@@ -226,24 +277,27 @@ pub(super) fn to_json<T: Serialize>(
     layout: Layout,
     limit: usize,
 ) -> Result<Vec<u8>, ApiError> {
-    let mut out = LimitedBuffer { bytes: Vec::with_capacity(128), limit };
-    let written = match layout {
-        Layout::Compact => serde_json::to_writer(&mut out, value),
-        Layout::Pretty => {
-            let format = PrettyFormatter::with_indent(b"    ");
-            let written =
-                value.serialize(&mut serde_json::Serializer::with_formatter(&mut out, format));
-            written.and_then(|()| out.write_all(b"\n").map_err(serde_json::Error::io))
-        }
-    };
-    match written {
-        Ok(()) => Ok(out.bytes),
-        Err(e) if e.is_io() => Err(ApiError::Parameter(format!(
-            "the answer is too large; the limit is {} MiB, so ask for a part of it",
-            limit >> 20
-        ))),
-        Err(e) => Err(ApiError::internal(e)),
+    let mut out = LimitedBuffer::new(limit, None);
+    let written = write_json(&mut out, value, layout);
+    out.finish(written)
+}
+
+/// The formatter of [`Layout::Pretty`].
+pub(super) fn pretty() -> PrettyFormatter<'static> {
+    PrettyFormatter::with_indent(b"    ")
+}
+
+/// Writes a whole body.
+pub(super) fn write_json<T: Serialize>(
+    out: &mut LimitedBuffer<'_>,
+    value: &T,
+    layout: Layout,
+) -> serde_json::Result<()> {
+    if layout == Layout::Compact {
+        return serde_json::to_writer(out, value);
     }
+    value.serialize(&mut serde_json::Serializer::with_formatter(&mut *out, pretty()))?;
+    out.write_all(b"\n").map_err(serde_json::Error::io)
 }
 
 const INDEX: HeaderName = HeaderName::from_static("x-consul-index");

@@ -27,8 +27,8 @@ use crate::{
     error::ApiError,
     fields::{self, Filterable, by_handler, list, within},
     handlers::{
-        acme, agent, autopilot, bootstrap, ca, catalog, connections, coordinate, datacenters,
-        doctor, dry_run, event, health, history, host, intentions, invitation, join,
+        acme, agent, autopilot, bootstrap, browse, ca, catalog, connections, coordinate,
+        datacenters, doctor, dry_run, event, health, history, host, intentions, invitation, join,
         keyring::{self, Verb},
         kv, leave, local, metrics, migration, monitor, overview, prepared, problems, prometheus,
         proxy, raft, register, rotation, service, session, snapshot, txn,
@@ -38,7 +38,8 @@ use crate::{
     state::ServerState,
 };
 
-/// Computes a reply from the view. It must be a pure function, because replies are cached.
+/// Computes a reply from the view. It must be a pure function, because replies are cached. Work
+/// that grows with the cluster has to [spend](Call::spend) its budget.
 pub(crate) type ViewHandler = fn(&View, &AgentInfo, &Call<'_>) -> Reply;
 
 /// The answer of a request that needs more than the view.
@@ -330,6 +331,9 @@ routes! {
     GET "/v1/internal/ui/services" Filtered, Shows, Stays, Dc =>
         Handler::Blocking(overview::services, |_| Topic::AllInstances),
         "all services with the numbers of their instances and checks";
+    GET "/v1/internal/ui/catalog" Filtered, Shows, Stays, Dc =>
+        Handler::Blocking(browse::page, |_| Topic::AllInstances),
+        "for the web UI: the first rows of its lists, and counts; it can change in any version";
     GET "/v1/kv/{*key}" LeaderChecks, Shows, Repeatable, Dc [Extended] => shared!(kv::get),
         "the value of a key; `?raw`, `?ttl`, `?recurse`, `?keys&separator=&containing=`; blocking";
     PUT "/v1/kv/{*key}" LeaderChecks, Changes, Once, Dc [RawBody, Extended] => shared!(kv::put),
@@ -394,7 +398,7 @@ routes! {
         "what has changed; `?since=`, `?until=`, `?service=`, `?node=`, `?limit=`";
     GET "/v1/quorate/problems" Filtered, Shows, Stays, Dc =>
         Handler::Blocking(problems::list, |_| Topic::AllInstances),
-        "what is wrong now, the worst first; blocking";
+        "what is wrong now, the worst first; `?limit=`; blocking";
     GET "/v1/quorate/doctor" HandlerChecks, Shows, Stays, Dc => run!(doctor::examine),
         "asks all agents, and lists faults and unsafe settings with their repairs";
     POST "/v1/quorate/permissions" HandlerChecks, Changes, Stays, Dc =>
@@ -412,7 +416,7 @@ routes! {
     GET "/v1/quorate/suggestions" Filtered, Shows, Stays, Dc => run!(connections::suggest),
         "intentions that allow what was seen, and forbid the rest";
     GET "/v1/quorate/timeline" Filtered, Shows, Stays, Dc => run!(history::timeline),
-        "how many instances of each service were healthy; `?since=`, `?until=`";
+        "how many instances of each service were healthy; `?since=`, `?until=`, `?limit=`";
     GET "/v1/operator/bootstrap" Whole(Operator, Read), Shows, Stays, Dc [NoNamespaces] =>
         Handler::Plain(bootstrap::status), "the state of the bootstrap quorum";
     GET "/v1/operator/keyring" Whole(Keyring, Read), ShowsSecret, Stays, Dc [NoNamespaces] =>

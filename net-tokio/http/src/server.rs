@@ -6,6 +6,7 @@ use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::{
     Request, Response, Uri,
     body::{Body, Bytes, Incoming},
+    header::CONTENT_ENCODING,
     http::request::Parts,
     server::conn::http1,
     service::service_fn,
@@ -32,13 +33,12 @@ use crate::{
     api::Api,
     config::HttpConfig,
     error::ApiError,
-    forward,
-    gzip::compressed,
+    forward, gzip,
     handlers::acme,
     io::ClientIo,
     memory::{self, HeadMemory},
     path::without_empty_parts,
-    reply::Reply,
+    reply::{MAX_JSON_BYTES, Reply, too_large},
     router::{may_be_passed, route_of, without_secrets},
     routes::Scope,
     socket::{Accepted, Acceptor, Listener},
@@ -147,11 +147,16 @@ impl HttpStreams {
             }
             _ => ApiError::BodyBroken.into(),
         };
+        // One message has the whole body.
+        let (limit, failure) = match reply.is_streamed_json() {
+            true => (MAX_JSON_BYTES, too_large(MAX_JSON_BYTES)),
+            false => (MAX_BUFFERED_SNAPSHOT_BYTES, ApiError::internal(SNAPSHOT_TOO_LARGE)),
+        };
         let (head, body) = response(&self.api, reply).into_parts();
-        let (head, body) = match Limited::new(body, MAX_BUFFERED_SNAPSHOT_BYTES).collect().await {
+        let (head, body) = match Limited::new(body, limit).collect().await {
             Ok(body) => (head, body.to_bytes()),
             Err(_) => {
-                let reply = Reply::from(ApiError::internal(SNAPSHOT_TOO_LARGE));
+                let reply = Reply::from(failure);
                 (Response::from(reply.clone()).into_parts().0, reply.body)
             }
         };
@@ -361,13 +366,19 @@ async fn respond(
         },
         start.elapsed()
     );
-    let whole = reply.body.clone();
+    // The thread that streams a body also compresses it.
+    let whole = (!reply.is_streamed_json()).then(|| reply.body.clone());
     let mut response = response(api, reply);
     for (name, value) in &api.config.headers {
         response.headers_mut().entry(name).or_insert_with(|| value.clone());
     }
-    if let Some(small) = compressed(&mut response, &whole, &head.headers) {
-        *response.body_mut() = Either::Left(Full::new(small));
+    if gzip::negotiate(&mut response, whole.as_ref().map(Bytes::len), &head.headers)
+        && let Some(whole) = whole
+    {
+        match api.readers.convert(whole.len(), move || gzip::compress(&whole)).await {
+            Ok(Some(small)) => *response.body_mut() = Either::Left(Full::new(small)),
+            _ => drop(response.headers_mut().remove(CONTENT_ENCODING)),
+        }
     }
     head_memory.set_complete(false);
     Ok(response)

@@ -9,7 +9,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::{config::HttpConfig, error::ApiError};
+use crate::{config::HttpConfig, error::ApiError, readers::Readers};
 
 /// Timeout for reading the node's counters.
 const STATS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -19,6 +19,7 @@ pub(crate) struct ServerState {
     pub(crate) handle: AgentHandle,
     pub(crate) config: HttpConfig,
     pub(crate) started: Instant,
+    pub(crate) readers: Readers,
     /// Becomes true when the server stops.
     pub(crate) stop: watch::Receiver<bool>,
 }

@@ -2,6 +2,7 @@
 
 mod blocking;
 mod filters;
+mod large;
 mod routing;
 mod services;
 

@@ -10,6 +10,8 @@ const POLL_MS = 5000;
 const RETRY_MS = [500, 1000, 2000, 5000];
 // After a large answer, the next query waits one second for each of these characters.
 const CHARS_PER_S = 500_000;
+// After an answer that takes the agent long, the next query waits so many times as long.
+const [PAUSE_FACTOR, MAX_PAUSE_MS] = [10, 20_000];
 // Lists without a blocking query are loaded again after one second for each of these characters.
 const LIST_CHARS_PER_S = 100_000;
 
@@ -172,7 +174,7 @@ export const follow = (path, onData, onError, isVolatile = () => false) => {
   document.addEventListener('visibilitychange', hide);
   const run = async () => {
     let index, text;
-    let failures = 0;
+    let [failures, quickestMs] = [0, Infinity];
     while (!isOver) {
       await visible();
       request = new AbortController();
@@ -181,14 +183,17 @@ export const follow = (path, onData, onError, isVolatile = () => false) => {
       const url = index ? withParameters(now, `index=${index}&wait=${wait}s`) : now;
       const limit = WAIT_S * 1100 + SPARE_MS;
       try {
+        const began = performance.now();
         const answer = await send(url, { signal: request.signal, limit });
         if (isOver) return;
+        quickestMs = Math.min(quickestMs, performance.now() - began);
         failures = 0;
         const isSame = answer.index === index && answer.text === text;
         text = answer.text;
         const isDone = isSame || onData(answer.data, answer) !== false;
         index = isDone ? answer.index : undefined;
-        await sleep(Math.max(200, answer.size / CHARS_PER_S * 1000));
+        const spareMs = Math.min(quickestMs * PAUSE_FACTOR, MAX_PAUSE_MS);
+        await sleep(Math.max(200, answer.size / CHARS_PER_S * 1000, spareMs));
       } catch (error) {
         if (isOver) return;
         if (request.signal.aborted) continue;

@@ -5,7 +5,7 @@ import {
   access, advice, datacenter, describe, follow, hasNoAnswer, poll, send, withParameters,
 } from './api.js';
 import * as changes from './changes.js';
-import { distances } from './distances.js';
+import { distances, ZONES } from './distances.js';
 import { h, update } from './dom.js';
 import { intentions } from './intentions.js';
 import * as keys from './keys.js';
@@ -13,10 +13,10 @@ import { showLogin, startLogin, whoText } from './login.js';
 import { copy, forgetMore, heading, link, showMore } from './parts.js';
 import { isAsking, maySome, watchPermissions } from './permissions.js';
 import { policies } from './policies.js';
-import { followFindings } from './problems.js';
+import { followFindings, problemsQuery } from './problems.js';
 import { roles } from './roles.js';
 import * as sessions from './sessions.js';
-import { followChecks, store, watch } from './store.js';
+import { forgetCatalog, store, want, watch } from './store.js';
 import { checkSoon } from './syntax.js';
 import * as time from './timeline.js';
 import { tokens } from './tokens.js';
@@ -37,23 +37,26 @@ const both = (a, b) => (...where) => {
 // A view gets its data from a blocking `query`, from `poll`, or `once`. `actions` has a function for
 // each `data-do`. `isStandalone`: it works without nodes and services. `menu`: its entry there.
 // `formatOf` says how to check the text area of a form. `isOffered`: whether the menu has it.
+// `catalog` returns the parameters for the nodes and services that it shows.
 const VIEWS = {
-  '': { show: views.overview, open: both(both(time.open, latest), followFindings),
-    query: () => '/v1/quorate/problems' },
+  '': { show: views.overview, open: both(both(time.openExcerpt, latest), followFindings),
+    query: problemsQuery, catalog: () => ({ summary: '' }) },
   services: { show: (name, page) => name ? views.service(name, page) : views.services(),
     query: name => name && `/v1/quorate/connections/${encodeURIComponent(name)}`,
-    open: changes.open(of('service')) },
+    open: changes.open(of('service')), catalog: views.wants.services },
   nodes: { show: (name, page) => name ? views.node(name, page) : views.nodes(),
-    query: sessions.query, actions: sessions.actions, open: changes.open(of('node')) },
-  checks: { show: views.checks },
+    query: sessions.query, actions: sessions.actions, open: changes.open(of('node')),
+    catalog: views.wants.nodes },
+  checks: { show: views.checks, catalog: views.wants.checks },
   keys: { show: keys.keys, query: keys.query, open: keys.open, actions: keys.actions,
     isVolatile: keys.isVolatile, formatOf: keys.formatOf, isStandalone: true,
     isOffered: () => maySome('key', 'read') },
   events: { show: views.events, open: changes.open(() => 'limit=500') },
-  distances: { show: distances, query: () => '/v1/coordinate/nodes' },
+  distances: { show: distances, query: () => '/v1/coordinate/nodes',
+    catalog: () => ({ meta: ZONES.join() }) },
   timeline: { show: time.timeline, open: time.open },
   access: { show: rules, once: () => '/v1/acl/suggestions', isStandalone: true, menu: 'tokens' },
-  search: { show: views.search, once: searchQuery },
+  search: { show: views.search, once: searchQuery, catalog: views.wants.search },
   intentions, policies, roles, tokens, topology,
 };
 
@@ -124,7 +127,7 @@ const stateText = () => {
   return store.self?.warning ? `${store.self.name}: ${store.self.warning}` : '';
 };
 
-const render = () => {
+const draw = () => {
   const state = stateText();
   if ($('state').textContent !== state) $('state').textContent = state;
   showLogin();
@@ -150,10 +153,18 @@ const render = () => {
   }
   if (!focused.isConnected) content.querySelector('h1')?.focus({ preventScroll: true });
   keys.showSaved(page.rest, $('value'));
-  if (page.top !== undefined && (!page.query || page.data !== undefined)) {
+  const hasRows = !VIEWS[page.name].catalog || store.catalog;
+  if (page.top !== undefined && hasRows && (!page.query || page.data !== undefined)) {
     scrollTo(0, page.top);
     page.top = undefined;
   }
+};
+
+const render = () => {
+  draw();
+  const { catalog, isStandalone } = VIEWS[page.name];
+  // A standalone view leaves connections to the agent for other windows.
+  want(catalog?.(page.rest) ?? {}, !isStandalone);
 };
 
 // Which datacenter the page shows, and which agent answers.
@@ -196,11 +207,12 @@ const markMenu = () => {
 
 // Loads and follows what a view needs in addition to the store. Returns a function that ends it.
 const load = (view, path) => {
-  return follow(path, (data, { isFiltered }) => {
+  return follow(path, (data, { isFiltered, total }) => {
     // The message is about another value.
     const isOther = view.data?.[0]?.ModifyIndex !== data?.[0]?.ModifyIndex;
     if (view.name === 'keys' && isOther) view.result = '';
     view.isFiltered = isFiltered;
+    view.total = total;
     view.data = data;
     view.error = undefined;
     renderSoon();
@@ -213,6 +225,13 @@ const load = (view, path) => {
     view.data ??= answer?.data;
     renderSoon();
   }, () => VIEWS[view.name].isVolatile?.(view.data));
+};
+
+// Follows the query of a view. It changes when the reader asks for more rows.
+const startQuery = view => {
+  view.stopQuery?.();
+  view.query = VIEWS[view.name].query?.(view.rest);
+  view.stopQuery = view.query ? load(view, view.query) : undefined;
 };
 
 // Loads a view now, and every few seconds. An answer that is still on its way is dropped.
@@ -245,15 +264,14 @@ const open = () => {
   }
   page.stop();
   page.stopPolling?.();
-  const { query, once, open: begin } = VIEWS[name];
-  const next = { name, rest, query: query?.(rest), stop: () => {}, hash: location.hash,
-    result: page.farewell };
+  page.stopQuery?.();
+  forgetCatalog();
+  const { once, open: begin } = VIEWS[name];
+  const next = { name, rest, hash: location.hash, result: page.farewell };
   page = next;
-  // That leaves connections to the agent for other windows.
-  followChecks(!VIEWS[name].isStandalone);
   if (VIEWS[name].poll) startPolling(next);
-  const ends = [next.query && load(next, next.query), begin?.(rest, renderSoon)].filter(Boolean);
-  next.stop = () => ends.forEach(end => end());
+  startQuery(next);
+  next.stop = begin?.(rest, renderSoon) ?? (() => {});
   if (once) loadOnce(next, once(rest));
   markMenu();
   render();
@@ -343,6 +361,7 @@ document.addEventListener('click', event => {
     positions.set(location.hash, scrollY);
   } else if (target?.dataset.do === 'more') {
     showMore(target.dataset);
+    if (VIEWS[page.name].query?.(page.rest) !== page.query) startQuery(page);
     render();
   } else if (target?.dataset.do === 'copy') {
     copy(target);

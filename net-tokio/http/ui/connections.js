@@ -2,7 +2,7 @@
 
 import { h } from './dom.js';
 import { dot, link, linkTo, list } from './parts.js';
-import { store } from './store.js';
+import { named } from './store.js';
 
 const ROWS = 10;
 const DAY_S = 86_400;
@@ -19,7 +19,7 @@ const when = second => {
 const end = name => {
   const isHost = HOST.test(name);
   const plain = name.replace(HOST, '');
-  const known = (isHost ? store.nodes : store.services).find(o => o.name.toLowerCase() === plain);
+  const known = named(name);
   const shown = known?.name ?? plain;
   return [dot(known?.status ?? 'gone'), isHost && h('span', {}, 'programs on'),
     link((isHost ? linkTo.node : linkTo.service)(shown), shown)];

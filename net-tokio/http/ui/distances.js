@@ -8,7 +8,7 @@ import { store } from './store.js';
 import { count } from './words.js';
 
 // The names under which people keep the zone of a node in its metadata.
-const ZONES = ['zone', 'availability_zone', 'availability-zone', 'az', 'failure_domain', 'rack'];
+export const ZONES = ['zone', 'availability_zone', 'availability-zone', 'az', 'failure_domain', 'rack'];
 // An estimate with a larger error says nothing yet.
 const ERROR = 1;
 // Number of nodes that are compared for a median, and of those that are drawn.
@@ -39,7 +39,7 @@ const ms = d => d === undefined ? '–' : `${d.toFixed(d < 10 ? 1 : 0)} ms`;
 
 // The nodes by their zone, and the name of the field that has it.
 const zonesOf = nodes => {
-  const metaOf = new Map(store.nodes.map(n => [n.name, n.meta ?? {}]));
+  const metaOf = new Map(Object.entries(store.catalog.meta));
   const field = ZONES.find(name => nodes.some(n => metaOf.get(n.Node)?.[name]));
   const zones = Map.groupBy(nodes, n => metaOf.get(n.Node)?.[field] ?? '');
   return [field, new Map([...zones].sort(([a], [b]) => a.localeCompare(b)))];
@@ -123,7 +123,7 @@ const content = all => {
 export const distances = (_, page) => ['Round-trip times', [
   link('#/nodes', 'Nodes', { class: 'back' }),
   h('h1', { tabindex: -1 }, 'Round-trip times'),
-  page.data ? [h('p', { class: 'quiet' }, 'Estimated from the network coordinates of ',
+  page.data && store.catalog ? [h('p', { class: 'quiet' }, 'Estimated from the network coordinates of ',
     `${count(page.data.length, 'node')}. The table has the median.`), content(page.data)]
     : h('p', { class: 'quiet' }, page.error ?? 'Loading …'),
 ]];

@@ -9,7 +9,7 @@ import {
 } from './forms.js';
 import { dot, heading, link, linkTo, none, tags } from './parts.js';
 import { may, maySome } from './permissions.js';
-import { store } from './store.js';
+import { listedServices } from './store.js';
 
 /** @import { Kind } from './editor.js' */
 /** @import { Outcome, Page, View } from './forms.js' */
@@ -50,7 +50,7 @@ const suggestions = (id, names) =>
 
 /** @type {(i?: Partial<Intention>) => unknown[]} */
 const fields = (i = {}) => {
-  const names = ['*', ...store.services.slice(0, MAX_SUGGESTIONS).map(({ name }) => name).sort()];
+  const names = ['*', ...listedServices().map(({ name }) => name).sort()];
   const mayAll = may('intention', 'write', '*');
   const end = { required: true, hint: 'A service, or * for all.' };
   const limit = !mayAll && { hint: 'A service whose intentions your ACL token may write.' };
@@ -125,5 +125,6 @@ const remove = deletion('intention', PATH,
   'The next matching intention or the default policy then decides about these connections.');
 
 export const intentions = { show, query: () => PATH, isStandalone: true,
+  catalog: () => ({ services: MAX_SUGGESTIONS }),
   isOffered: () => maySome('intention', 'read'),
   actions: { create, update: saving(kind), delete: remove } };

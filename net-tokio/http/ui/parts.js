@@ -5,6 +5,8 @@ import { h } from './dom.js';
 import { age, date, duration, gist, timeOf } from './words.js';
 
 const PAGE = 50;
+// The agent sends at most so many rows of a list.
+export const MAX_ROWS = 10_000;
 const COPIED_MS = 2000;
 // How many rows of a list are shown, if the reader asked for more.
 const shown = new Map();
@@ -59,17 +61,27 @@ export const tags = (list, limit = 8) => list.length > 0 && h('span', { class: '
   list.slice(0, limit).map(t => h('span', { class: 'tag' }, t)),
   list.length > limit && h('span', { class: 'quiet' }, `and ${list.length - limit} more`));
 
-// A list that shows its first rows, and more if asked. `row` makes an <li> with a `data-key`.
-export const list = (id, items, row, empty, size = PAGE) => {
-  if (items.length === 0) return h('p', { class: 'quiet' }, empty);
-  const limit = shown.get(id) ?? size;
-  const rest = items.length - limit;
+// How many rows a list shows.
+export const rowsOf = (id, size = PAGE) => shown.get(id) ?? size;
+// The same for a request.
+export const wantedRows = (id, size) => Math.min(rowsOf(id, size), MAX_ROWS);
+
+// A list that shows its first rows, and more if asked. `all` is an array, or has the first `items`
+// and their `total`. `row` makes an <li> with a `data-key`.
+export const list = (id, all, row, empty, size = PAGE) => {
+  const { items, total } = Array.isArray(all) ? { items: all, total: all.length } : all;
+  if (total === 0) return h('p', { class: 'quiet' }, empty);
+  const limit = rowsOf(id, size);
+  const rest = total - Math.min(limit, items.length);
+  const hasAll = items.length < total && items.length >= MAX_ROWS && limit >= items.length;
   return [
     h('ul', { class: 'list', 'data-key': `list ${id}` }, items.slice(0, limit).map(row)),
-    rest > 0 && h('button', { type: 'button', 'data-do': 'more', 'data-list': id,
-      'data-size': size, 'data-key': `more ${id}` },
-    `Show ${Math.min(rest, size * 2)} more`,
-    rest > size * 2 && ` of ${rest.toLocaleString('en')}`),
+    rest > 0 && (hasAll
+      ? h('p', { class: 'quiet' }, `Search for the other ${rest.toLocaleString('en')}.`)
+      : h('button', { type: 'button', 'data-do': 'more', 'data-list': id,
+        'data-size': size, 'data-key': `more ${id}` },
+      `Show ${Math.min(rest, size * 2)} more`,
+      rest > size * 2 && ` of ${rest.toLocaleString('en')}`)),
   ];
 };
 

@@ -1,14 +1,19 @@
 // What is wrong now, as the agent sorts it: services without any healthy instance come first, and
 // what somebody has done on purpose last.
 
-import { datacenter, describe, poll } from './api.js';
+import { datacenter, describe, poll, sleep } from './api.js';
 import { h } from './dom.js';
-import { copyButton, dot, link, linkTo, list, since } from './parts.js';
-import { clock, duration, instanceName } from './words.js';
+import { copyButton, dot, link, linkTo, list, since, wantedRows } from './parts.js';
+import { store } from './store.js';
+import { clock, count, duration, instanceName } from './words.js';
 
 const ROWS = 10;
 // Number of services of a node that are named.
 const NAMES = 5;
+// An examination contacts every agent. An open page must not do that in a large cluster.
+const MAX_EXAMINED_NODES = 1000;
+
+export const problemsQuery = () => `/v1/quorate/problems?limit=${wantedRows('problems', ROWS)}`;
 
 // What DNS says about it.
 const state = p => {
@@ -76,13 +81,26 @@ export const followFindings = (_, renderSoon) => {
     examined = { all, gap, reminders };
     renderSoon();
   };
-  return poll(get => get('/v1/quorate/doctor?cached'), ({ data }) => {
+  let isOver = false;
+  const examine = async get => {
+    while (!store.catalog?.summary && !isOver) await sleep(20);
+    const { passing, warning, critical } = store.catalog.summary.nodes;
+    return passing + warning + critical > MAX_EXAMINED_NODES ? {} : get('/v1/quorate/doctor?cached');
+  };
+  const stop = poll(examine, ({ data }) => {
+    if (!data) {
+      return show([], `it has more than ${count(MAX_EXAMINED_NODES, 'node')}; run “quorate doctor”.`);
+    }
     const { Findings: all, Reminders: reminders } = data;
     const denied = all.find(f => f.ID === 'permission-denied');
     // Health checks have rows of their own.
     show(all.filter(f => f !== denied && f.ID !== 'check-failing'), denied && `${denied.Fix}.`,
       reminders);
   }, error => show([], error.status === 403 ? 'this needs an operator’s ACL token.' : describe(error)));
+  return () => {
+    isOver = true;
+    stop();
+  };
 };
 
 const findingRow = f => h('li', { 'data-key': `${f.ID} ${f.Cause}` },
@@ -103,18 +121,22 @@ export const remindersCard = () => examined?.reminders.length > 0 &&
   h('section', { class: 'card', 'data-key': 'reminders' }, h('h2', {}, 'Reminders'),
     list('reminders', examined.reminders, findingRow, '', ROWS));
 
-export const problems = ({ data: all, error }) => {
-  const known = [...all?.filter(p => !isHidden(p)) ?? [], ...findings('fault')];
+export const problems = ({ data: all, error, total: listed }) => {
+  const first = all?.filter(p => !isHidden(p)) ?? [];
+  // An older agent sends all of them.
+  const missing = listed ? Number(listed) - first.length : 0;
+  const items = missing > 0 ? first : [...first, ...findings('fault')];
+  const total = first.length + missing + findings('fault').length;
   const hidden = all?.find(isHidden);
   const fine = hidden ? `No known problems, but ${hidden.Reasons[0].Text}.`
     : findings('advice').length > 0 ? 'No faults, but there is advice below.'
       : 'All nodes and instances are healthy.';
   return h('section', { class: 'card' },
-    h('h2', {}, 'Problems', known.length > 0 && ` (${known.length.toLocaleString('en')})`),
-    all && examined || known.length > 0
-      ? list('problems', known, p => p.ID ? findingRow(p) : row(p), fine, ROWS)
+    h('h2', {}, 'Problems', total > 0 && ` (${total.toLocaleString('en')})`),
+    all && examined || total > 0
+      ? list('problems', { items, total }, p => p.ID ? findingRow(p) : row(p), fine, ROWS)
       : h('p', { class: 'quiet' }, error ?? 'Loading …'),
     examined?.gap && h('p', { class: 'quiet' }, `The cluster was not fully examined: ${examined.gap}`),
-    hidden && known.length > 0 &&
+    hidden && total > 0 &&
       h('p', { class: 'quiet' }, `There may be more problems: ${hidden.Reasons[0].Text}.`));
 };

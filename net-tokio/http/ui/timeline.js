@@ -8,6 +8,8 @@ import { clock, count, duration, gist, time } from './words.js';
 const SPANS = { '15m': '15 min', '1h': 'hour', '6h': '6 h', '24h': 'day' };
 const USUAL = '1h';
 const REFRESH_MS = 10_000;
+// Most services in the overview, and in the view of the timeline.
+const [EXCERPT_ROWS, ALL_ROWS] = [8, 200];
 // The size of a band. The browser stretches it.
 const [WIDTH, HEIGHT] = [1000, 20];
 // Short outages must be visible.
@@ -42,14 +44,15 @@ const loadMoment = async (at, name) => {
 };
 
 // Loads what a view needs, and keeps it up to date. Returns a function that ends it.
-export const open = (rest, renderSoon) => {
+export const open = (rest, renderSoon, limit = ALL_ROWS) => {
   const { span, at, name } = read(rest);
   let isOver = false;
   const run = async () => {
     while (!isOver) {
       await visible();
       try {
-        loaded = { span, error: '', data: (await send(`/v1/quorate/timeline?since=${span}`)).data };
+        const { data } = await send(`/v1/quorate/timeline?since=${span}&limit=${limit}`);
+        if (!isOver) loaded = { span, error: '', data };
       } catch (error) {
         const data = loaded.span === span ? loaded.data : null;
         loaded = { span, error: describe(error), data };
@@ -62,6 +65,8 @@ export const open = (rest, renderSoon) => {
   if (name) loadMoment(at, name).then(renderSoon);
   return () => { isOver = true; };
 };
+
+export const openExcerpt = (rest, renderSoon) => open(rest, renderSoon, EXCERPT_ROWS);
 
 // The states of a service, each with its end.
 const statesOf = (steps, until) => steps.map(([at, [passing, warning, critical]], i) => {
@@ -135,20 +140,25 @@ const axis = data => {
 
 // The rows of all services that have changed or have problems, those without any healthy instance
 // for the longest time first.
-export const chart = limit => {
+export const chart = (limit = EXCERPT_ROWS) => {
   const { span, data, error } = loaded;
   if (!data) return h('p', { class: 'quiet' }, error || 'Loading …');
   const all = data.Services.map(s => rowOf(s, data));
   const rows = all.filter(r => !r.isQuiet).sort((a, b) => b.down - a.down || b.changes - a.changes);
   const quiet = all.filter(r => r.isQuiet).map(r => r.name);
   const shown = quiet.slice(0, 30).join(', ');
+  // An older agent sends all services.
+  const [changed, unchanged] = data.Totals ?? [rows.length, quiet.length];
   return [
     rows.length > 0 && h('ul', { class: 'timeline', 'data-key': 'timeline' }, axis(data),
       rows.slice(0, limit).map(r => h('li', { 'data-key': r.name, 'data-service': r.name },
         link(linkTo.service(r.name), r.name), band(r, data), summary(r, span)))),
-    rows.length > limit && h('p', {}, link(`#/timeline/${span}`, `All ${rows.length} services`)),
+    changed > limit && (limit < ALL_ROWS
+      ? h('p', {}, link(`#/timeline/${span}`, `All ${count(changed, 'service')}`))
+      : h('p', { class: 'quiet' }, `${count(changed - limit, 'more service')} had shorter outages `,
+        'or fewer changes.')),
     quiet.length > 0 && h('p', { class: 'quiet' }, `No change: ${shown}`,
-      quiet.length > 30 && ` and ${quiet.length - 30} more`),
+      unchanged > 30 && ` and ${(unchanged - 30).toLocaleString('en')} more`),
   ];
 };
 
@@ -191,7 +201,7 @@ export const timeline = rest => {
     h('h1', { tabindex: -1 }, 'Timeline'),
     h('p', { class: 'spans' }, 'The last', Object.entries(SPANS).map(([span, text]) =>
       link(`#/timeline/${span}`, text, { 'aria-current': span === chosen.span && 'true' }))),
-    h('section', { class: 'card' }, chart(Infinity)),
+    h('section', { class: 'card' }, chart(ALL_ROWS)),
     chosen.name ? details(chosen)
       : h('p', { class: 'quiet' }, 'Click a moment to see the instances as they were then.'),
   ]];

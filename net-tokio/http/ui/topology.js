@@ -5,8 +5,8 @@ import { connections, dependents } from './connections.js';
 import { h } from './dom.js';
 import { filteredList, loading } from './forms.js';
 import { graph } from './graph.js';
-import { dot, heading, link, linkTo, none } from './parts.js';
-import { store } from './store.js';
+import { dot, heading, link, linkTo, MAX_ROWS, none } from './parts.js';
+import { listedServices, named, store } from './store.js';
 import { count } from './words.js';
 
 /** @import { Get, Page, View } from './forms.js' */
@@ -69,11 +69,12 @@ const poll = async (get, name, previous) => {
 
 /** @returns {Lookup} */
 const catalog = () => {
-  /** @type {Vertex[]} */
-  const all = [...store.services,
-    ...store.nodes.map(({ name, status }) => ({ name: `${name}.node`, status }))];
-  const byId = new Map(all.map(vertex => [vertex.name.toLowerCase(), vertex]));
-  return id => byId.get(id) ?? { name: id, status: 'gone' };
+  const byId = new Map(listedServices().map(vertex => [vertex.name.toLowerCase(), vertex]));
+  return id => {
+    const found = byId.get(id) ?? named(id);
+    const name = found && (HOST.test(id) ? `${found.name}.node` : found.name);
+    return found ? { name, status: found.status } : { name: id, status: 'gone' };
+  };
 };
 
 /** @param {Vertex} vertex */
@@ -137,7 +138,7 @@ const summaries = (edges, lookup) => {
     all.set(id, summary);
     return summary;
   };
-  for (const { name } of store.services) of(String(name).toLowerCase());
+  for (const { name } of listedServices()) of(name.toLowerCase());
   for (const { from, to, isDenied } of edges) {
     of(from).outbound++;
     of(to).inbound++;
@@ -167,10 +168,11 @@ const overview = (page, { edges, isPartial }, lookup) => [
 /** @type {(name: string, page: Page<Data>) => View} */
 const show = (name, page) => {
   const title = name ? `Topology of ${name}` : 'Topology';
-  const content = page.data &&
+  const content = page.data && store.catalog &&
     (name ? focused(name, page.data, catalog()) : overview(page, page.data, catalog()));
   return [title,
     [name !== '' && link('#/topology', 'Topology'), heading(title), content ?? loading(page)]];
 };
 
-export const topology = { show, poll };
+// The page filters and sorts the services by their connections, so it needs all their states.
+export const topology = { show, poll, catalog: () => ({ services: MAX_ROWS }) };

@@ -7,14 +7,16 @@ import { connections, dependents } from './connections.js';
 import { h } from './dom.js';
 import { result } from './forms.js';
 import {
-  badge, bar, checkRow, dot, heading, instanceRow, link, linkTo, list, matcher, none, reasons, tags,
+  badge, bar, checkRow, dot, heading, instanceRow, link, linkTo, list, none, reasons, tags,
+  wantedRows,
 } from './parts.js';
 import { adviceCard, problems, remindersCard } from './problems.js';
 import { sessions } from './sessions.js';
-import { store } from './store.js';
+import { store, waitingText } from './store.js';
 import { chart } from './timeline.js';
 import { count } from './words.js';
 
+const SEARCH_ROWS = 10;
 const STATES = { critical: 'critical', warning: 'warning', passing: 'passing' };
 const OF_SERVICES = { critical: 'not in DNS', warning: 'degraded', passing: 'healthy' };
 
@@ -24,17 +26,19 @@ const inWords = parts => h('span', { class: 'end tally' }, parts.filter(([, n]) 
 const tally = (counts, words = STATES) =>
   inWords(Object.keys(words).map(status => [status, counts[status], words[status]]));
 
-// How many nodes are in each state. Those with problems come first.
-const tallyNodes = all => {
-  const states = new Map(all.map(n => [n.state, [n.status, 0, n.state]]));
-  for (const n of all) states.get(n.state)[1]++;
-  return inWords([...states.values()]);
-};
+const sum = ({ passing, warning, critical }) => passing + warning + critical;
+const waiting = () => h('p', { class: 'quiet' }, waitingText());
 
-const countStatus = items => {
-  const counts = { passing: 0, warning: 0, critical: 0 };
-  for (const item of items) counts[item.status]++;
-  return counts;
+// The parameters with which the views get their rows from the agent.
+export const wants = {
+  services: name => name ? { service: name, services: 1, instances: wantedRows(`service ${name}`) }
+    : { services: wantedRows('services'), summary: '' },
+  nodes: name => name
+    ? { node: name, nodes: 1, instances: wantedRows(`node ${name}`), checks: wantedRows(`checks ${name}`) }
+    : { nodes: wantedRows('nodes') },
+  checks: () => ({ checks: wantedRows('checks') }),
+  search: text => ({ search: text, ...Object.fromEntries(['services', 'nodes', 'instances', 'checks']
+    .map(kind => [kind, wantedRows(`search ${kind}`, SEARCH_ROWS)])) }),
 };
 
 const serviceRow = s => h('li', { 'data-key': s.name },
@@ -45,11 +49,13 @@ const nodeRow = n => h('li', { 'data-key': n.name },
   h('div', { class: 'line' }, dot(n.status), link(linkTo.node(n.name), n.name),
     h('code', {}, n.address), n.role !== 'client' && h('span', { class: 'tag' }, n.role),
     h('span', { class: n.status === 'critical' ? 'end badge critical' : 'end quiet' },
-      count(n.instances.length, 'instance'), n.status === 'critical' && ' not in DNS')),
+      count(n.instanceCount, 'instance'), n.status === 'critical' && ' not in DNS')),
   reasons(n.checks));
 
+const serverNode = s => store.catalog.summary.servers.find(n => n.name === s.Node);
+
 const serverRow = s => {
-  const node = store.nodes.find(n => n.name === s.Node);
+  const node = serverNode(s);
   const state = node?.state ?? 'failed';
   const [role, style] = state === 'failed' ? [state, 'badge critical']
     : s.Leader ? ['leader', 'badge passing']
@@ -74,7 +80,7 @@ const serverState = () => {
   const voters = store.servers.filter(s => s.Voter);
   if (voters.length < 2) return ['One voter: writes fail if this server fails.', 'quiet'];
   const needed = Math.floor(voters.length / 2) + 1;
-  const works = s => store.nodes.some(n => n.name === s.Node && n.state !== 'failed');
+  const works = s => (serverNode(s)?.state ?? 'failed') !== 'failed';
   const alive = voters.filter(works).length;
   return alive > needed
     ? [`Writes need a quorum: ${needed} of ${voters.length} servers.`, 'quiet']
@@ -85,29 +91,27 @@ const serverState = () => {
 const servers = () => {
   // Without a leader, the agent knows only which members are servers.
   const known = store.servers.length > 0 ? store.servers
-    : store.nodes.filter(n => n.role === 'server')
-      .map(n => ({ ID: n.id, Node: n.name, Address: n.address }));
+    : store.catalog.summary.servers.map(n => ({ ID: n.id, Node: n.name, Address: n.address }));
   const [text, style] = serverState();
   return h('section', { class: 'card' }, h('h2', {}, 'Servers'),
     h('p', { class: style }, text),
     known.length > 0 && list('servers', known, serverRow));
 };
 
-const card = (href, name, items, summary = tally) => {
-  const counts = countStatus(items);
-  return h('a', { class: 'card number', href }, h('span', {}, name),
-    h('strong', {}, items.length.toLocaleString('en')), bar(counts), summary(counts));
-};
+const card = (href, name, counts, words) => h('a', { class: 'card number', href },
+  h('span', {}, name), h('strong', {}, sum(counts).toLocaleString('en')), bar(counts), words);
+
+const numbers = ({ services, nodes, states, checks }) => h('div', { class: 'numbers' },
+  card('#/services', 'Services', services, tally(services, OF_SERVICES)),
+  card('#/nodes', 'Nodes', nodes, inWords(states)),
+  card('#/checks', 'Health checks', checks, tally(checks)));
 
 export const overview = (_, page) => ['Overview', [
   heading('Overview'),
   problems(page),
-  h('section', { class: 'card' }, h('h2', {}, link('#/timeline', 'The last hour')), chart(8)),
-  h('div', { class: 'numbers' },
-    card('#/services', 'Services', store.services, counts => tally(counts, OF_SERVICES)),
-    card('#/nodes', 'Nodes', store.nodes, () => tallyNodes(store.nodes)),
-    card('#/checks', 'Health checks', store.checks.filter(c => !c.isOld))),
-  h('div', { class: 'columns' }, servers(),
+  h('section', { class: 'card' }, h('h2', {}, link('#/timeline', 'The last hour')), chart()),
+  store.catalog ? numbers(store.catalog.summary) : h('div', {}, waiting()),
+  h('div', { class: 'columns' }, store.catalog ? servers() : h('section', {}),
     h('section', { class: 'card' }, h('h2', {}, 'Latest changes'), changes('latest'),
       h('p', {}, link('#/events', 'All changes and events')))),
   adviceCard(),
@@ -121,45 +125,44 @@ const linkedRow = i => h('li', { 'data-key': `${i.node} ${i.id}` },
     h('span', { class: 'end' }, badge(i.status))),
   reasons(i.checks));
 
-export const services = () => ['Services', [
-  heading('Services'),
-  h('p', { class: 'quiet' }, `${count(store.services.length, 'service')} with `,
-    `${count(store.instances.length, 'instance')}, those with problems first`),
-  list('services', store.services, serviceRow, none('services', 'There are no services yet.')),
-]];
+export const services = () => ['Services', [heading('Services'), !store.catalog ? waiting() : [
+  h('p', { class: 'quiet' }, `${count(store.catalog.services.total, 'service')} with `,
+    `${count(store.catalog.summary.instances, 'instance')}, those with problems first`),
+  list('services', store.catalog.services, serviceRow, none('services', 'There are no services yet.')),
+]]];
 
 const latest = name => [h('h2', {}, 'Latest changes'), changes(`changes of ${name}`)];
 
 export const service = (name, page) => {
-  const s = store.services.find(other => other.name === name);
-  const content = s
+  const [s] = store.catalog?.services.items ?? [];
+  const content = !store.catalog ? waiting() : s
     ? [
-      h('div', { class: 'line head' }, h('h2', {}, count(s.instances.length, 'instance')),
+      h('div', { class: 'line head' }, h('h2', {}, count(sum(s.counts), 'instance')),
         tags(s.tags, Infinity), tally(s.counts), bar(s.counts)),
-      list(`service ${name}`, s.instances, i => instanceRow(i, false), ''),
+      list(`service ${name}`, store.catalog.instances, i => instanceRow(i, false), ''),
     ]
     : h('p', { class: 'quiet' }, none('instances', 'This service has no instances.'),
       ' To register one, run “quorate services register” on its host.');
   return [name, [link('#/services', 'Services', { class: 'back' }), heading(name),
     h('p', {}, link(linkTo.topology(name), 'Show in the topology')), content,
-    page.data && [(!s || s.status === 'critical') && dependents(name, page.data),
+    page.data && store.catalog && [(!s || s.status === 'critical') && dependents(name, page.data),
       connections(name, page.data)],
     latest(name)]];
 };
 
-export const nodes = () => ['Nodes', [
-  heading('Nodes'),
-  h('p', { class: 'quiet' }, `${count(store.nodes.length, 'node')}, those with problems first. `,
+export const nodes = () => ['Nodes', [heading('Nodes'), !store.catalog ? waiting() : [
+  h('p', { class: 'quiet' }, `${count(store.catalog.nodes.total, 'node')}, those with problems first. `,
     link('#/distances', 'Round-trip times')),
-  list('nodes', store.nodes, nodeRow, none('nodes', 'There are no nodes yet.')),
-]];
+  list('nodes', store.catalog.nodes, nodeRow, none('nodes', 'There are no nodes yet.')),
+]]];
 
 const facts = pairs => h('dl', {}, pairs.filter(([, value]) => value).map(([name, value]) =>
   h('div', {}, h('dt', {}, name), h('dd', {}, value))));
 
 export const node = (name, page) => {
-  const n = store.nodes.find(other => other.name === name);
   const back = link('#/nodes', 'Nodes', { class: 'back' });
+  if (!store.catalog) return [name, [back, heading(name), waiting()]];
+  const [n] = store.catalog.nodes.items;
   if (!n) {
     return [name, [back, heading(name), h('p', { class: 'quiet' }, 'This node is not in the ' +
       'cluster now. It may have left.', access.isOn && ' Or ACLs hide it.'), latest(name)]];
@@ -169,10 +172,10 @@ export const node = (name, page) => {
     facts([['Address', n.address], ['Role', n.role], ['Version', n.version], ['ID', n.id],
       ...Object.entries(n.meta ?? {})]),
     h('h2', {}, 'Service instances'),
-    list(`node ${name}`, n.instances, i => instanceRow(i, true),
+    list(`node ${name}`, store.catalog.instances, i => instanceRow(i, true),
       none('services', 'No services on this node.')),
     h('h2', {}, 'Health checks'),
-    list(`checks ${name}`, store.checks.filter(c => c.Node === name),
+    list(`checks ${name}`, store.catalog.checks,
       c => checkRow(c, c.ServiceID && h('span', {}, 'of ', c.ServiceID)), 'No health checks.'),
     sessions(name, page),
     latest(name),
@@ -183,37 +186,35 @@ const placed = c => checkRow(c, h('span', {},
   c.ServiceID && ['of ', link(linkTo.service(c.ServiceName), c.ServiceID), ' '],
   'on ', link(linkTo.node(c.Node), c.Node)));
 
-export const checks = () => ['Health checks', [
-  heading('Health checks'),
+export const checks = () => ['Health checks', [heading('Health checks'), !store.catalog ? waiting() : [
   h('p', { class: 'quiet' },
-    `${count(store.checks.length, 'health check')}, those with problems first`),
-  list('checks', store.checks, placed, none('health checks', 'There are no health checks yet.')),
-]];
+    `${count(store.catalog.checks.total, 'health check')}, those with problems first`),
+  list('checks', store.catalog.checks, placed, none('health checks', 'There are no health checks yet.')),
+]]];
 
 export const events = () => ['Events', [heading('Changes and events'), changes('events')]];
 
 const keySearch = page => page.error ? 'KV search is unavailable.' : 'Searching the KV store …';
 
 export const search = (text, page) => {
-  const has = matcher(text);
+  const keys = page.data ?? [];
   const found = [
-    ['Services', store.services.filter(s => has(s.name, ...s.tags)), serviceRow],
-    ['Nodes', store.nodes.filter(n => has(n.name, n.address, n.id, ...Object.values(n.meta ?? {}))),
-      nodeRow],
-    ['Instances', store.instances.filter(i => has(i.name, i.node, i.address, ...i.tags, ...i.meta)),
-      linkedRow],
-    ['Health checks', store.checks.filter(c => has(c.Name, c.Output, c.Notes, c.Status)),
-      placed],
-    ['KV keys', page.data ?? [], key => h('li', { 'data-key': key },
-      link(linkTo.key(key), key))],
-  ].filter(([, items]) => items.length > 0);
+    ['Services', 'services', serviceRow],
+    ['Nodes', 'nodes', nodeRow],
+    ['Instances', 'instances', linkedRow],
+    ['Health checks', 'checks', placed],
+  ].map(([name, kind, row]) => [name, kind, store.catalog?.[kind], row]).concat([
+    ['KV keys', 'keys', { items: keys, total: keys.length },
+      key => h('li', { 'data-key': key }, link(linkTo.key(key), key))],
+  ]).filter(([, , rows]) => rows?.total > 0);
   return [`Search: ${text}`, [
     heading(`Search: ${text}`),
-    found.length === 0 && h('p', { class: 'quiet' }, none('matches', 'Nothing found.'),
+    !store.catalog && waiting(),
+    store.catalog && found.length === 0 && h('p', { class: 'quiet' }, none('matches', 'Nothing found.'),
       ' All words must occur.'),
     page.data === undefined && h('p', { class: 'quiet' }, keySearch(page)),
-    found.map(([name, items, row]) => h('section', { 'data-key': name },
-      h('h2', {}, `${name} (${items.length.toLocaleString('en')})`),
-      list(`search ${name}`, items, row, '', 10))),
+    found.map(([name, kind, rows, row]) => h('section', { 'data-key': name },
+      h('h2', {}, `${name} (${rows.total.toLocaleString('en')})`),
+      list(`search ${kind}`, rows, row, '', SEARCH_ROWS))),
   ]];
 };

@@ -62,21 +62,26 @@ impl Distances {
     /// that of `near` is not known, the order stays the same.
     pub(crate) async fn sort(&self, node: &NodeHandle, view: Arc<View>, near: &str) -> Arc<View> {
         let Ok(known) = self.get(node).await else { return view };
-        let from = match near {
-            // Clients usually ask the agent of their own host.
-            AGENT | CLIENT => Some(node.info.id),
-            name => view.by_name(name).map(|m| m.record.id),
-        };
-        let Some((from, at)) = from.and_then(|from| Some((from, known.1.of(from)?))) else {
-            return view;
-        };
-        // A node's distance to itself is 0, although the formula adds its height twice.
-        let far = |m: &Member| match m.record.id {
-            id if id == from => Some(Duration::ZERO),
-            id => known.1.of(id).map(|c| at.distance(c)),
-        };
-        Arc::new(view.sorted_by(|a, b| compare(far(a), far(b))))
+        sorted(&known.1, view, near)
     }
+}
+
+/// The view with its members sorted by their distance from `near`, if that has a coordinate.
+pub fn sorted(known: &Coordinates, view: Arc<View>, near: &str) -> Arc<View> {
+    let from = match near {
+        // Clients usually ask the agent of their own host.
+        AGENT | CLIENT => Some(view.local_id),
+        name => view.by_name(name).map(|m| m.record.id),
+    };
+    let Some((from, at)) = from.and_then(|from| Some((from, known.of(from)?))) else {
+        return view;
+    };
+    // A node's distance to itself is 0, although the formula adds its height twice.
+    let far = |m: &Member| match m.record.id {
+        id if id == from => Some(Duration::ZERO),
+        id => known.of(id).map(|c| at.distance(c)),
+    };
+    Arc::new(view.sorted_by(|a, b| compare(far(a), far(b))))
 }
 
 /// Compares two distances. An unknown distance counts as the largest.

@@ -15,9 +15,11 @@ use tokio::sync::oneshot;
 
 use crate::{
     body,
+    budget::ELEMENT,
     call::Call,
     error::ApiError,
-    handlers::{bootstrap, incremental::changed, nodes::MetaJson, raft},
+    handlers::{bootstrap, nodes::MetaJson, raft},
+    list::List,
     reply::{Content, Reply},
     responses::CoordinateJson,
     state::ServerState,
@@ -40,13 +42,18 @@ pub(crate) fn members(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
         let json = MemberJson::new(view, m);
         if with_degraded { json.with_degraded_tag(m) } else { json }
     };
-    let members = view.members().filter(|m| call.sees_node(m.record.name.as_str()));
-    let members: Vec<_> = members.map(member).collect();
     // The index says nothing about changes of these answers.
-    if with_degraded || ["filter", "wan"].iter().any(|name| call.query.has(name)) {
-        return call.reply(&members);
+    let is_whole = with_degraded || ["filter", "wan"].iter().any(|name| call.query.has(name));
+    let mut list = match if is_whole { Ok(List::new(call)) } else { List::of_changes(view, call) } {
+        Ok(list) => list,
+        Err(e) => return e.into(),
+    };
+    call.affords(view.member_count() * ELEMENT);
+    let members = view.members().take_while(|_| call.goes_on());
+    for json in members.filter(|m| call.sees_node(m.record.name.as_str())).map(member) {
+        list.push_changed(json.changed, &json);
     }
-    changed(view, call, members, |member| member.changed)
+    list.end()
 }
 
 /// `GET /v1/status/leader`.
@@ -276,7 +283,7 @@ fn serf_section(view: &View, info: &AgentInfo, stats: &Stats) -> Section {
         ("intent_queue", stats.queued_claims.to_string()),
         ("left", view.count(Status::Left).to_string()),
         ("member_time", view.index.to_string()),
-        ("members", view.members().count().to_string()),
+        ("members", view.member_count().to_string()),
         ("protocol_max", newest.to_string()),
         ("protocol_min", oldest.to_string()),
     ])

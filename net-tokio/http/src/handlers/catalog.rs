@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use quorate_catalog::view::{AgentInfo, Instance, Member, View};
+use quorate_catalog::view::{AgentInfo, Instance, OfNode, View};
 use serde::Serialize;
 
 use crate::{
+    budget::ELEMENT,
     call::Call,
     handlers::{
-        incremental::changed,
         nodes::{NodeJson, NodeSelector, requested},
         service::ServiceJson,
     },
+    list::List,
     reply::Reply,
 };
 
@@ -24,38 +25,39 @@ struct NodeServices<'a, S> {
 
 /// `GET /v1/catalog/nodes`.
 pub(crate) fn nodes(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    let members = NodeSelector::new(call).list(view);
-    let nodes: Vec<_> = members.into_iter().map(|m| NodeJson::new(view, m)).collect();
-    changed(view, call, nodes, |node| node.modify_index)
+    let mut list = match List::of_changes(view, call) {
+        Ok(list) => list,
+        Err(e) => return e.into(),
+    };
+    call.affords(view.node_count() * ELEMENT);
+    for m in NodeSelector::new(call).list(view) {
+        list.push_changed(m.modify_index, &NodeJson::new(view, m));
+    }
+    list.end()
 }
 
 /// The services on a node that the caller may see.
-pub(crate) fn services<'a>(view: &'a View, m: &Member, call: &Call<'_>) -> Vec<&'a Instance> {
-    let services = view.services.of_node(m.record.id);
-    let all = services.into_iter().flat_map(|s| s.instances.iter()).map(|i| &**i);
-    let is_seen =
-        |i: &&Instance| !call.who().is_controlled() || call.sees_service(&i.record().name);
-    all.filter(is_seen).collect()
+pub(crate) fn services<'a>(node: &'a OfNode, call: &Call<'_>) -> Vec<&'a Instance> {
+    let all = node.instances.iter().map(|i| &**i).take_while(|_| call.spend(ELEMENT));
+    all.filter(|i| call.sees_service(i.service())).collect()
 }
 
 /// `GET /v1/catalog/node/NAME`.
 pub(crate) fn node(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    let found = requested(view, call).map(|m| {
-        let all = services(view, m, call).into_iter().map(|i| (i.id(), ServiceJson::new(i)));
-        let services = Some(all.collect::<BTreeMap<_, _>>());
-        NodeServices { node: Some(NodeJson::new(view, m)), services }
-    });
-    call.reply(&found)
+    let Some(m) = requested(view, call) else { return call.reply(&()) };
+    let node = view.services.peek(m.record.id).unwrap_or_default();
+    let all = services(&node, call).into_iter().map(|i| (i.id(), ServiceJson::new(i)));
+    let all: BTreeMap<_, _> = all.filter(|(_, json)| call.accepts(json)).collect();
+    call.reply(&NodeServices { node: Some(NodeJson::new(view, m)), services: Some(all) })
 }
 
 /// `GET /v1/catalog/node-services/NAME`: the same with a list of services.
 pub(crate) fn node_services(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let found = requested(view, call);
-    let all = |m| {
-        let mut all = services(view, m, call);
-        all.sort_by_cached_key(|i| i.id().to_lowercase());
-        all.into_iter().map(ServiceJson::new).collect::<Vec<_>>()
-    };
-    let node = found.map(|m| NodeJson::new(view, m));
-    call.reply(&NodeServices { node, services: found.map(all) })
+    let node = found.and_then(|m| view.services.peek(m.record.id)).unwrap_or_default();
+    let mut all = services(&node, call);
+    all.sort_by_cached_key(|i| i.id().to_lowercase());
+    let all = all.into_iter().map(ServiceJson::new).filter(|json| call.accepts(json));
+    let services = found.map(|_| Vec::from_iter(all));
+    call.reply(&NodeServices { node: found.map(|m| NodeJson::new(view, m)), services })
 }

@@ -2,12 +2,14 @@
 //!
 //! The node stores coordinates as integer nanoseconds. Consul's clients expect seconds as floats.
 
+use std::sync::Arc;
+
 use hyper::StatusCode;
 use quorate_agent::{handle::AgentHandle, pool::node::Coordinates};
 use quorate_catalog::{
     topics::Topic,
     view::{
-        Member, Status, View,
+        Member, Status,
         shared::{coordinate_body, coordinate_key},
     },
 };
@@ -18,10 +20,14 @@ use store::access::{Access, Kind};
 use crate::{
     blocking,
     body::{self, each},
+    budget::{ELEMENT, LOOKUP},
     call::Call,
+    compute::{Work, compute},
     error::ApiError,
+    list::List,
     reply::Reply,
     responses::{CoordinateJson, NodeCoordinate},
+    state::ServerState,
 };
 
 impl From<&Coordinate> for CoordinateJson {
@@ -42,34 +48,44 @@ impl NodeCoordinate {
     }
 }
 
-/// The known coordinates, sorted by name. Members that have left are not included. `name` limits
-/// the list to one member.
-pub(crate) fn listed(view: &View, known: &Coordinates, name: Option<&str>) -> Vec<NodeCoordinate> {
-    let wanted = |m: &Member| name.is_none_or(|n| m.record.name.as_str().eq_ignore_ascii_case(n));
-    let mut members =
-        Vec::from_iter(view.nodes().filter(|m| m.status != Status::Left && wanted(m)));
-    members.sort_by(|a, b| a.record.name.cmp(&b.record.name));
-    let json =
-        |m: &Member| Some(NodeCoordinate::new(m.record.name.as_str(), known.of(m.record.id)?));
-    members.into_iter().filter_map(json).collect()
+/// The known coordinates of these nodes, sorted by name. Members that have left are not included.
+pub(crate) fn listed<'a>(
+    nodes: impl Iterator<Item = &'a Member>,
+    known: &Coordinates,
+) -> Vec<NodeCoordinate> {
+    let members = nodes.filter(|m| m.status != Status::Left);
+    let placed = members.filter_map(|m| Some((m.record.name.as_str(), known.of(m.record.id)?)));
+    let mut all = Vec::from_iter(placed);
+    all.sort_by_key(|(name, _)| *name);
+    all.into_iter().map(|(name, at)| NodeCoordinate::new(name, at)).collect()
 }
 
 /// `GET /v1/coordinate/nodes` and `/v1/coordinate/node/NAME`. The latter returns 404 if the
 /// coordinate is not known.
-pub(crate) async fn nodes(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let index = blocking::wait_for_change(handle, call.query, &Topic::Coordinates).await?;
-    let known = handle.latest_distances().await?;
-    let view = handle.view();
-    let name = Some(call.param).filter(|n| !n.is_empty());
-    let mut nodes = listed(&view, &known.1, name);
-    nodes.retain(|n| call.sees_node(&n.node));
-    // All nodes are in the segment without a name.
-    if call.query.get("segment").is_some() {
-        nodes.clear();
-    }
-    let is_unknown = name.is_some() && nodes.is_empty();
-    let reply = if is_unknown { Reply::empty(StatusCode::NOT_FOUND) } else { call.reply(&nodes) };
-    Ok(reply.with_index(index, &view))
+pub(crate) async fn nodes(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let index = blocking::wait_for_change(server, call.query, &Topic::Coordinates).await?;
+    let known = server.latest_distances().await?;
+    let work: Work = Arc::new(move |_, view, call| {
+        if !call.spend(view.node_count() * LOOKUP) {
+            return Ok(Reply::default());
+        }
+        let name = Some(call.param).filter(|n| !n.is_empty());
+        let wanted =
+            |m: &&Member| name.is_none_or(|n| m.record.name.as_str().eq_ignore_ascii_case(n));
+        let mut nodes = listed(view.nodes().filter(wanted), &known.1);
+        nodes.retain(|n| call.sees_node(&n.node));
+        // All nodes are in the segment without a name.
+        if call.query.get("segment").is_some() {
+            nodes.clear();
+        }
+        call.affords(nodes.len() * ELEMENT);
+        let reply = match name.is_some() && nodes.is_empty() {
+            true => Reply::empty(StatusCode::NOT_FOUND),
+            false => List::of(call, nodes.iter()),
+        };
+        Ok(reply.with_index(index, view))
+    });
+    compute(server, call, work).await
 }
 
 /// Reads a coordinate in seconds.

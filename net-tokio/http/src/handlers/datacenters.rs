@@ -57,7 +57,6 @@ pub(crate) async fn coordinates(handle: &AgentHandle, call: &Call<'_>) -> Result
         return Ok(call.reply(&Vec::from_iter(all)));
     }
     let view = handle.view();
-    let mut coordinates = coordinate::listed(&view, &own.1, None);
-    coordinates.retain(|n| view.by_name(&n.node).is_some_and(|m| m.record.role.is_server()));
+    let coordinates = coordinate::listed(view.servers(), &own.1);
     Ok(call.reply(&[datacenter_json(handle.info.label.as_str(), &coordinates)]))
 }

@@ -1,11 +1,12 @@
 //! `/v1/quorate/doctor`: asks all agents, and returns the findings that the caller may read.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use quorate_agent::servers::StoreError;
 use quorate_catalog::{
     doctor::{
         CHECK_FAILING, Examination, Finding, Severity, diagnose_hosts, own_connections, reminders,
+        report::Survey,
     },
     view::View,
 };
@@ -15,7 +16,14 @@ use store::{
 };
 use tokio::time::timeout;
 
-use crate::{call::Call, error::ApiError, reply::Reply, state::ServerState};
+use crate::{
+    budget::{ELEMENT, LOOKUP},
+    call::Call,
+    compute::{Work, compute},
+    error::ApiError,
+    reply::Reply,
+    state::ServerState,
+};
 
 /// Time for the leader to list the hosts. `?quick` waits for an eighth of it.
 const HOSTS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,8 +37,8 @@ fn check(who: &Who, view: &View, own: &str, is_local: bool) -> Result<(), ApiErr
     let is_owner =
         (is_local || who.accessor().is_empty()) && who.may(Kind::Agent, own, Access::Write);
     let is_operator = is_owner || who.may_whole(Whole::Operator, Access::Read);
-    let sees_all =
-        view.members().all(|m| who.may(Kind::Node, m.record.name.as_str(), Access::Read));
+    let sees_all = !who.is_controlled()
+        || view.members().all(|m| who.may(Kind::Node, m.record.name.as_str(), Access::Read));
     match is_operator && sees_all {
         true => Ok(()),
         false => Err(StoreError::Denied(format!("Permission denied: {ALL_RULES}")).into()),
@@ -69,6 +77,25 @@ pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Rep
     };
     let (survey, hosts) = tokio::join!(biased; survey, hosts(server, call));
     let survey = survey.ok_or(ApiError::Stopped)?;
+    let work: Work = Arc::new(move |handle, _, call| {
+        let view = &survey.view;
+        match call.spend(view.node_count() * ELEMENT / 2 + view.services.instance_count() / LOOKUP)
+        {
+            true => diagnose(&survey, hosts.as_deref(), handle.info.name.as_str(), call),
+            false => Ok(Reply::default()),
+        }
+    });
+    compute(server, call, work).await
+}
+
+/// The findings of a survey that the caller may read. `own`: the name of this agent.
+fn diagnose(
+    survey: &Survey,
+    hosts: Option<&[HostSummary]>,
+    own: &str,
+    call: &Call<'_>,
+) -> Result<Reply, ApiError> {
+    let (who, is_local) = (call.permit.unobserved(), call.query.has("local"));
     let view = &survey.view;
     check(&who, view, own, is_local)?;
     let reads = |kind, name: &str| who.may(kind, name, Access::Read);
@@ -85,12 +112,12 @@ pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Rep
         has_hidden.set(has_hidden.get() || !may);
         may
     };
-    let mut diagnosis = diagnose_hosts(&survey, hosts.as_deref(), &may_read);
+    let mut diagnosis = diagnose_hosts(survey, hosts, &may_read);
     if is_local {
-        let own = own_connections(&survey, &diagnosis.findings);
+        let own = own_connections(survey, &diagnosis.findings);
         diagnosis.findings.splice(..0, own.into_iter().filter(may_read));
     }
-    let reminders = reminders(&survey).into_iter().filter(may_read).collect();
+    let reminders = reminders(survey).into_iter().filter(may_read).collect();
     let mut names = view.members().map(|m| m.record.name.as_str());
     let sees_all = (if is_local { sees_inside(own) } else { names.all(sees_inside) })
         && view.hosts.iter().all(|m| reads(Kind::Node, m.record.name.as_str()))

@@ -1,12 +1,12 @@
 //! `/v1/health`: checks. The check `serfHealth` shows whether a member is alive. It is not a
 //! record: each agent derives it from its own member list.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, sync::Arc};
 
 use quorate_agent::services::{Check as OwnCheck, Registry};
 use quorate_catalog::{
     record::{CheckRecord, CheckStatus, ServiceRecord},
-    view::{AgentInfo, Check, Instance, Member, View},
+    view::{AgentInfo, Check, Instance, Member, OfNode, View},
 };
 use quorate_core::catalog::Body;
 use serde::{Serialize, Serializer};
@@ -18,12 +18,14 @@ use store::{
 };
 
 use crate::{
+    budget::ELEMENT,
     call::Call,
     error::ApiError,
     handlers::{
-        incremental::changed,
+        instances::Found,
         nodes::{NodeSelector, requested},
     },
+    list::List,
     reply::Reply,
 };
 
@@ -31,6 +33,18 @@ use crate::{
 const STATES: [&str; 3] = ["passing", "warning", "critical"];
 /// Stands for all states.
 const ANY: &str = "any";
+/// The ID of the check that says whether a member is alive.
+pub(crate) const SERF_HEALTH: &str = "serfHealth";
+/// Its name.
+pub(crate) const SERF_HEALTH_NAME: &str = "Serf Health Status";
+
+/// Its status and output.
+pub(crate) const fn serf_result(m: &Member) -> (CheckStatus, &'static str) {
+    match m.is_passing() {
+        true => (CheckStatus::Passing, "Agent alive and reachable"),
+        false => (CheckStatus::Critical, "Agent not live or unreachable"),
+    }
+}
 
 /// The tags of a service. Each of its checks shows them, so they are not copied.
 #[derive(Debug)]
@@ -145,20 +159,16 @@ impl<'a> CheckJson<'a> {
     }
 
     /// Whether the member is alive. If not, the notes say who has noticed that.
-    fn serf_health(view: &View, call: &Call<'_>, m: &'a Member) -> Self {
+    pub(crate) fn serf_health(view: &View, call: &Call<'_>, m: &'a Member) -> Self {
         let reporter = view.failed_by(m).filter(|by| {
             !m.is_passing() && call.who().may(Kind::Node, by.record.name.as_str(), Access::Read)
         });
-        let (status, output) = if m.is_passing() {
-            (CheckStatus::Passing, "Agent alive and reachable")
-        } else {
-            (CheckStatus::Critical, "Agent not live or unreachable")
-        };
+        let (status, output) = serf_result(m);
         let notes = reporter.map(|by| format!("noticed by {}", by.record.name));
         Self {
             node: m.record.name.as_str(),
-            id: "serfHealth",
-            name: "Serf Health Status".into(),
+            id: SERF_HEALTH,
+            name: SERF_HEALTH_NAME.into(),
             status: status.as_str(),
             notes: notes.unwrap_or_default().into(),
             output: output.into(),
@@ -171,57 +181,52 @@ impl<'a> CheckJson<'a> {
     }
 }
 
-/// The checks that count for an instance: first those of its node, then its own.
-pub(crate) fn checks_of<'a>(
-    view: &'a View,
+/// A node's `own` checks and `serfHealth`, sorted by ID.
+pub(crate) fn node_checks<'a>(
+    view: &View,
     call: &Call<'_>,
     m: &'a Member,
-    instance: &'a Instance,
+    own: impl Iterator<Item = &'a Arc<Check>>,
 ) -> Vec<CheckJson<'a>> {
-    let node = view.services.own_checks(m.record.id);
-    let mut all: Vec<_> = node.map(|c| CheckJson::new(m, c, None)).collect();
+    let mut all: Vec<_> = own.map(|c| CheckJson::new(m, c, None)).collect();
     all.extend(m.external.is_none().then(|| CheckJson::serf_health(view, call, m)));
     all.sort_by_key(|c| c.id);
-    all.extend(instance.checks().iter().map(|c| CheckJson::new(m, c, Some(instance))));
     all
 }
 
-/// The checks of a member, sorted by ID: at least those in this state.
-fn all_checks<'a>(
-    view: &'a View,
-    call: &Call<'_>,
-    m: &'a Member,
-    state: &str,
-) -> Vec<CheckJson<'a>> {
-    let mut all =
-        Vec::from_iter(m.external.is_none().then(|| CheckJson::serf_health(view, call, m)));
-    let node = match state {
-        ANY | "passing" => view.services.of_node(m.record.id),
-        _ => view.services.notable_of(m.record.id),
-    };
-    if let Some(node) = node {
-        let service = |c: &Check| node.instance(c.service_id()).map(|i| &**i);
-        all.extend(node.checks.iter().map(|c| CheckJson::new(m, c, service(c))));
-        all.sort_by_key(|c| c.id);
-    }
+/// The checks that count for an instance: first those of its node, then its own.
+pub(crate) fn checks_of<'a>(view: &View, call: &Call<'_>, found: Found<'a>) -> Vec<CheckJson<'a>> {
+    let Found { member, instance, node_checks: own } = found;
+    let mut all = node_checks(view, call, member, own.iter());
+    all.extend(instance.checks().iter().map(|c| CheckJson::new(member, c, Some(instance))));
     all
 }
 
-/// Those that the caller may see.
+/// The checks of a member that are in a state and that the caller may see, sorted by ID.
 pub(crate) fn visible_checks<'a>(
     view: &'a View,
-    call: &Call<'_>,
-    m: &'a Member,
-) -> Vec<CheckJson<'a>> {
-    let mut checks = all_checks(view, call, m, ANY);
-    checks.retain(|c| call.sees_service(&c.service_name));
-    checks
+    call: &'a Call<'a>,
+    (m, node): (&'a Member, &'a OfNode),
+    state: Option<CheckStatus>,
+) -> impl Iterator<Item = CheckJson<'a>> {
+    let is_wanted = move |status| state.is_none_or(|state| state == status);
+    let json = move |check: &'a Arc<Check>| {
+        let instance = node.instance(check.service_id()).map(|i| &**i);
+        let is_seen = || call.sees_service(instance.map_or("", Instance::service));
+        (is_wanted(check.status) && is_seen()).then(|| CheckJson::new(m, check, instance))
+    };
+    let before = node.checks.iter().take_while(|check| check.id() < SERF_HEALTH);
+    let after = node.checks.iter().skip_while(|check| check.id() < SERF_HEALTH);
+    let has_serf = m.external.is_none() && is_wanted(serf_result(m).0);
+    let serf = has_serf.then(|| CheckJson::serf_health(view, call, m));
+    before.filter_map(json).chain(serf).chain(after.filter_map(json)).take_while(|_| call.goes_on())
 }
 
 /// `GET /v1/health/node/NAME`. Returns `[]` for an unknown node.
 pub(crate) fn node(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    let checks = requested(view, call).map(|m| visible_checks(view, call, m)).unwrap_or_default();
-    call.reply(&checks)
+    let Some(m) = requested(view, call) else { return List::new(call).end() };
+    let node = view.services.peek(m.record.id).unwrap_or_default();
+    List::of(call, visible_checks(view, call, (m, &node), None))
 }
 
 /// `GET /v1/health/state/STATE`.
@@ -231,9 +236,27 @@ pub(crate) fn state(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
         let known = format!("{ANY}, {}", STATES.join(", "));
         return ApiError::HealthState { given: wanted.to_owned(), known }.into();
     }
-    let members = NodeSelector::new(call).list(view);
-    let checks = members.into_iter().flat_map(|m| all_checks(view, call, m, wanted));
-    let checks = checks.filter(|c| wanted == ANY || c.status == wanted);
-    let checks: Vec<_> = checks.filter(|c| call.sees_service(&c.service_name)).collect();
-    changed(view, call, checks, |check| check.written)
+    let mut list = match List::of_changes(view, call) {
+        Ok(list) => list,
+        Err(e) => return e.into(),
+    };
+    let state = CheckStatus::named(wanted);
+    let has_passing = state.is_none_or(|state| state == CheckStatus::Passing);
+    let elements = view.node_count() + view.services.instance_count();
+    call.affords(if has_passing { elements * ELEMENT } else { 0 });
+    for m in NodeSelector::new(call).list(view) {
+        let (id, totals) = (m.record.id, view.services.totals(m.record.id));
+        let is_needed = has_passing || totals.has_failing;
+        let node = match is_needed && call.spend(totals.instances + totals.checks) {
+            true if has_passing => view.services.peek(id),
+            true => view.services.peek_notable(id),
+            false => None,
+        };
+        for check in
+            visible_checks(view, call, (m, node.as_deref().unwrap_or(&OfNode::default())), state)
+        {
+            list.push_changed(check.written, &check);
+        }
+    }
+    list.end()
 }

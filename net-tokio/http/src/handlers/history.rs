@@ -1,34 +1,39 @@
 //! `/v1/quorate/history`: what has changed.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
-use quorate_agent::{
-    catalog::history::{Change, Counts, EventState, Key, Log, NodeState, What, now},
-    handle::AgentHandle,
-};
+use quorate_agent::catalog::history::{Change, Counts, EventState, Key, NodeState, What, now};
 use quorate_base::{clock::timestamp, text::gist};
 use quorate_catalog::{
+    history::past::restore,
     record::{CheckRecord, CheckStatus, ServiceRecord},
     services::means_maintenance,
-    view::View,
+    topics::Topic,
+    view::{SERVER_SERVICE, ServiceListing, View},
 };
 use quorate_core::{
     NodeId, Role,
     catalog::{Body, RecordKey, RecordKind},
 };
-use quorate_host::thread::spawn_blocking;
 use serde::Serialize;
-use store::access::{Access, Kind};
+use store::{
+    access::{Access, Kind},
+    names::same,
+};
 
 use crate::{
+    budget::{ELEMENT, LOOKUP},
     call::Call,
+    compute::compute,
     error::{ApiError, MomentError},
     reply::Reply,
     responses::ChangeJson,
+    state::ServerState,
 };
 
 /// Number of changes in an answer at most: the latest ones.
@@ -37,18 +42,27 @@ const MAX_CHANGES: usize = 10_000;
 const TRUNCATED_HEADER: HeaderName = HeaderName::from_static("x-quorate-history-truncated");
 /// The usual length of a timeline, in seconds.
 const DEFAULT_TIMELINE_SECONDS: u64 = 3600;
+/// A timeline with `?limit=` has so many of the services that were healthy all the time.
+const QUIET_ROWS: usize = 30;
+/// To read so many bytes of the history is one step of a budget.
+const LOG_BYTES_PER_STEP: usize = 32;
+
+/// The first field of a [`ServiceRecord`].
+fn service_name(body: &[u8]) -> Option<&str> {
+    postcard::from_bytes(body).ok()
+}
 
 /// The names of nodes and services, also of those that are gone.
 struct Names<'a> {
     view: &'a View,
     nodes: BTreeMap<NodeId, String>,
-    services: BTreeMap<(NodeId, &'a str), String>,
+    services: BTreeMap<(NodeId, &'a str), &'a str>,
 }
 
 impl<'a> Names<'a> {
-    fn new(view: &'a View, log: &'a Log) -> Self {
+    fn new(view: &'a View, log: &'a [(Key, Change)]) -> Self {
         let mut names = Self { view, nodes: BTreeMap::new(), services: BTreeMap::new() };
-        for (key, change) in log.within((0, u64::MAX)) {
+        for (key, change) in log {
             let body = || change.after.as_ref().or(change.before.as_ref());
             match &key.what {
                 What::Node if view.by_id(key.node).is_none() => {
@@ -57,7 +71,7 @@ impl<'a> Names<'a> {
                     names.nodes.extend(name.map(|name| (key.node, name)));
                 }
                 What::Record(record) if record.kind == RecordKind::SERVICE => {
-                    let name = body().and_then(|b| ServiceRecord::decode(b)).map(|s| s.name);
+                    let name = body().and_then(|body| service_name(body));
                     names.services.extend(name.map(|name| ((key.node, record.id()), name)));
                 }
                 _ => {}
@@ -74,15 +88,16 @@ impl<'a> Names<'a> {
     /// The names of the nodes that offer a service, or did so.
     fn nodes_of(&self, service: &str) -> BTreeSet<String> {
         let now = self.view.services.listing(service).into_iter();
-        let now = now.flat_map(quorate_catalog::view::ServiceListing::nodes);
+        let now = now.flat_map(ServiceListing::nodes);
         let earlier = self.services.iter().filter(|(_, name)| name.eq_ignore_ascii_case(service));
         now.chain(earlier.map(|((node, _), _)| *node)).map(|node| self.node(node)).collect()
     }
 
     fn service(&self, node: NodeId, id: &str) -> String {
-        let now = self.view.services.of_node(node).and_then(|n| n.instance(id));
-        let earlier = || self.services.get(&(node, id)).cloned();
-        now.map(|i| i.record().name).or_else(earlier).unwrap_or_default()
+        let key = RecordKey::service(id).ok();
+        let now = key.and_then(|key| self.view.services.bodies_on(node)(&key));
+        let earlier = || self.services.get(&(node, id)).copied();
+        now.as_deref().and_then(service_name).or_else(earlier).unwrap_or_default().to_owned()
     }
 }
 
@@ -227,12 +242,25 @@ fn of_check(
 }
 
 /// `GET /v1/quorate/history`: the changes of a span, the oldest first.
-pub(crate) async fn list(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(crate) async fn list(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    compute(server, call, Arc::new(|_, view, call| changes(view, call))).await
+}
+
+fn changes(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
     let from = call.query.moment("since")?.unwrap_or(0);
     let to = call.query.moment("until")?.map_or(u64::MAX, |until| until + 1);
+    let service = call.query.get("service").and_then(|name| view.services.listing(name));
+    let instances = service.map_or(0, ServiceListing::instance_count);
+    if !call.spend(call.past.log().bytes() / LOG_BYTES_PER_STEP + instances * LOOKUP) {
+        return Ok(Reply::default());
+    }
     // A copy, because changes of the cluster do not wait for readers.
-    let (view, log) = (handle.view(), Log::clone(&handle.history().log()));
-    let names = Names::new(&view, &log);
+    let (since, log) = {
+        let log = call.past.log();
+        let all = log.within((0, u64::MAX)).map(|(key, change)| (key.clone(), change.clone()));
+        (log.since, Vec::from_iter(all))
+    };
+    let names = Names::new(view, &log);
     let is_wanted = |name: &str, value: &str| {
         call.query.get(name).is_none_or(|wanted| wanted.eq_ignore_ascii_case(value))
     };
@@ -249,7 +277,14 @@ pub(crate) async fn list(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
             || (is_wanted("service", &shown.service) || is_of_node)
                 && is_wanted("node", &shown.node)
     };
-    let changes = log.within((from, to)).rev();
+    // The change of a record is about its node, which is quicker to compare than the whole.
+    let may_fit = |key: &Key| {
+        let What::Record(record) = &key.what else { return true };
+        let (node, is_check) = (names.node(key.node), record.kind == RecordKind::CHECK);
+        is_wanted("node", &node) && (!is_check || nodes.as_ref().is_none_or(|n| n.contains(&node)))
+    };
+    let changes = log.iter().rev().filter(|(key, _)| (from..to).contains(&key.at) && may_fit(key));
+    let changes = changes.take_while(|_| call.spend(ELEMENT));
     let shown = changes.filter_map(|(key, change)| ChangeJson::new(key, change, &names));
     let limit = call.query.get("limit").and_then(|text| text.parse().ok()).unwrap_or(MAX_CHANGES);
     let mut shown = shown.filter(|s| fits(s) && sees(s));
@@ -258,7 +293,7 @@ pub(crate) async fn list(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     all.reverse();
     all.sort_by(|a, b| (&a.time, a.rank()).cmp(&(&b.time, b.rank())));
     // At first, it does not even know that.
-    let since = timestamp(if log.since == 0 { now() } else { log.since });
+    let since = timestamp(if since == 0 { now() } else { since });
     let reply = call.reply(&all).with_header("x-quorate-history-since", since);
     let flag = || HeaderMap::from_iter([(TRUNCATED_HEADER, HeaderValue::from_static("true"))]);
     Ok(Reply { headers: is_truncated.then(|| Arc::new(flag())), ..reply })
@@ -272,6 +307,20 @@ struct RowJson {
     steps: Vec<(u64, Counts)>,
 }
 
+impl RowJson {
+    /// Whether the service was healthy all the time.
+    fn is_quiet(&self) -> bool {
+        matches!(self.steps[..], [(_, [_, 0, 0])])
+    }
+
+    /// For how many seconds it had instances, but no healthy one.
+    fn downtime(&self, until: u64) -> u64 {
+        let ends = self.steps.iter().skip(1).map(|(at, _)| *at).chain([until]);
+        let down = self.steps.iter().zip(ends).filter(|((_, n), _)| matches!(n, [0, 0, (1..)]));
+        down.map(|((at, _), end)| end.saturating_sub(*at)).sum()
+    }
+}
+
 /// The health of all services over a span. All times are in seconds since 1970.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -281,37 +330,80 @@ struct TimelineJson {
     services: Vec<RowJson>,
     /// Times, names and payloads.
     events: Vec<(u64, String, String)>,
+    /// With `?limit=`: how many services had changes or problems, and how many had none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    totals: Option<[usize; 2]>,
 }
 
-/// `GET /v1/quorate/timeline`.
-pub(crate) async fn timeline(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+/// `GET /v1/quorate/timeline`. `?limit=` keeps the services with the longest outages.
+pub(crate) async fn timeline(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    compute(server, call, Arc::new(|_, view, call| health_over_time(view, call))).await
+}
+
+fn health_over_time(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
     let until = call.query.moment("until")?.unwrap_or_else(now);
     let usual = until.saturating_sub(DEFAULT_TIMELINE_SECONDS);
     let since = call.query.moment("since")?.unwrap_or(usual);
-    let (history, view) = (Arc::clone(handle.history()), handle.view());
-    let (same, who) = (Arc::clone(&view), call.who().clone());
-    let sees = move |node: &str| who.may(Kind::Node, node, Access::Read);
-    let compute = move || history.timeline(&same, (since, until + 1), &sees);
-    let (since, rows) = spawn_blocking(compute).await.map_err(ApiError::internal)?;
+    let limit = call.query.count("limit", MAX_CHANGES)?;
+    let steps = view.node_count() * LOOKUP + view.services.instance_count();
+    if !call.spend(steps + call.past.log().bytes() / LOG_BYTES_PER_STEP) {
+        return Ok(Reply::default());
+    }
+    let sees = |node: &str| call.who().may(Kind::Node, node, Access::Read);
+    let (since, rows) = call.past.timeline(view, (since, until + 1), &sees);
     let rows = rows.into_iter().filter_map(|(key, steps)| {
         let name = view.services.listing(&key).map_or(key, |s| s.name().to_owned());
         call.sees_service(&name).then_some(RowJson { name, steps })
     });
-    let log = handle.history().log();
+    let (mut services, mut totals) = (Vec::from_iter(rows), None);
+    if let Some(limit) = limit {
+        let quiet = Vec::from_iter(services.extract_if(.., |row| row.is_quiet()));
+        totals = Some([services.len(), quiet.len()]);
+        services.sort_by_cached_key(|row| Reverse((row.downtime(until), row.steps.len())));
+        services.truncate(limit);
+        services.extend(quiet.into_iter().take(QUIET_ROWS));
+    }
+    let log = call.past.log();
     let changes =
         log.within((since, until + 1)).filter(|(key, _)| matches!(key.what, What::Event(_)));
     let events = changes.filter_map(|(key, change)| {
         let ChangeJson { service: name, output, .. } = event(change.after.as_ref()?)?;
         call.who().may(Kind::Event, &name, Access::Read).then_some((key.at, name, output))
     });
-    let json = TimelineJson { since, until, services: rows.collect(), events: events.collect() };
-    Ok(call.reply(&json))
+    let events = events.collect();
+    // A stream waits for its client, and changes of the cluster must not.
+    drop(log);
+    Ok(call.reply(&TimelineJson { since, until, services, events, totals }))
 }
 
-/// What the agent knew at some time, in seconds since 1970.
-pub(crate) fn view_at(handle: &AgentHandle, now: &View, at: u64) -> Result<View, ApiError> {
-    let forgotten = |since| MomentError::Forgotten(timestamp(since)).into();
-    handle.history().view_at(now, at).map_err(forgotten)
+/// What the agent knew of a topic at some time, in seconds since 1970. To restore a node unpacks
+/// it, so nodes stay as they are now if the topic does not concern them.
+pub(crate) fn view_at(
+    call: &Call<'_>,
+    now: &View,
+    topic: &Topic,
+    at: u64,
+) -> Result<View, ApiError> {
+    if !call.spend(call.past.log().bytes() / LOG_BYTES_PER_STEP) {
+        return Ok(now.clone());
+    }
+    let states = call.past.log().states_at(now, at);
+    let mut states = states.map_err(|since| MomentError::Forgotten(timestamp(since)))?;
+    if let Topic::Service(name) | Topic::Instances(name) = topic
+        && name != SERVER_SERVICE
+    {
+        let had_it = states.iter().filter(|(what, _, body, _)| {
+            matches!(what, What::Record(key) if key.kind == RecordKind::SERVICE)
+                && body.as_deref().and_then(service_name).is_some_and(|own| same(own, name))
+        });
+        let service = now.services.listing(name).filter(|s| call.spend(s.instance_count()));
+        let has_it = service.into_iter().flat_map(ServiceListing::nodes);
+        let nodes: BTreeSet<_> = had_it.map(|(_, node, ..)| *node).chain(has_it).collect();
+        states.retain(|(_, node, ..)| nodes.contains(node));
+    }
+    let unpacked = states.iter().map(|(_, node, ..)| 1 + now.services.totals(*node).instances);
+    let goes_on = call.spend(unpacked.sum::<usize>() * ELEMENT);
+    Ok(if goes_on { restore(now, states) } else { now.clone() })
 }
 
 #[cfg(test)]
@@ -321,7 +413,7 @@ mod tests {
 
     use super::*;
     use crate::{HttpConfig, api::Api};
-    use quorate_agent::servers::access::AccessConfig;
+    use quorate_agent::{handle::AgentHandle, servers::access::AccessConfig};
     use quorate_catalog::testing::{info, view};
 
     #[tokio::test]

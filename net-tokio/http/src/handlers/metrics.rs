@@ -1,18 +1,23 @@
 //! `/v1/agent/metrics`: the metrics as Consul's JSON, or as text for Prometheus. With
 //! `/v1/prometheus/agents` and `/v1/prometheus/metrics`, it scrapes all agents through this one.
 
+use std::sync::Arc;
+
 use hyper::{StatusCode, header::HOST};
 use quorate_agent::{
     doctor::ScrapeError,
     metrics::{snapshot::Snapshot, text::Format},
 };
-use quorate_catalog::view::Status;
+use quorate_catalog::view::{Status, View};
 use quorate_host::clock::since_epoch;
 use serde_json::json;
 
 use crate::{
+    budget::ELEMENT,
     call::Call,
+    compute::compute,
     error::ApiError,
+    list::List,
     permit,
     reply::{Content, Reply},
     state::ServerState,
@@ -57,11 +62,16 @@ pub(crate) async fn agents(server: &ServerState, call: &Call<'_>) -> Result<Repl
     check_scraper(call)?;
     let host = call.headers.get(HOST).and_then(|host| host.to_str().ok());
     let host = host.ok_or_else(|| ApiError::Parameter("the header Host is missing".into()))?;
-    let view = server.view();
-    if !server.is_complete(&view) {
+    if !server.is_complete(&server.view()) {
         // Prometheus then keeps the targets that it has.
         return Err(ApiError::no_cluster(server));
     }
+    let host = host.to_owned();
+    compute(server, call, Arc::new(move |_, view, call| Ok(targets(view, call, &host)))).await
+}
+
+fn targets(view: &View, call: &Call<'_>, host: &str) -> Reply {
+    call.affords(view.member_count() * ELEMENT);
     let members = view.members().filter(|m| matches!(m.status, Status::Alive | Status::Failed));
     let targets = members.map(|m| {
         let node = m.record.name.as_str();
@@ -72,7 +82,7 @@ pub(crate) async fn agents(server: &ServerState, call: &Call<'_>) -> Result<Repl
         });
         json!({ "targets": [host], "labels": labels })
     });
-    Ok(call.reply(&Vec::from_iter(targets)))
+    List::of(call, targets)
 }
 
 /// `GET /v1/prometheus/metrics`. Each failure has its own status: Prometheus shows no more.

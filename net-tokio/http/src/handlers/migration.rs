@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     bridge::{Bridge, ask_leader, failed, token_for_consul},
+    budget::Budget,
     call::Call,
     consul_api::{ConsulApi, MigrationError, REQUEST_TIMEOUT, RecordCache, items, text},
     error::ApiError,
@@ -236,6 +237,7 @@ pub(crate) async fn differences_of_hosts(
         past: handle.history(),
         filter: None,
         has_hidden: &AtomicBool::new(false),
+        budget: &Budget::single(),
     };
     let is_host = |node: &Value| handle.view().member_by_name(text(&node["Node"])).is_some();
     compare(handle, consul, &call, is_host).await

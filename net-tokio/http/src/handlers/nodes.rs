@@ -2,10 +2,11 @@
 
 use std::{borrow::Cow, collections::BTreeMap};
 
-use quorate_catalog::view::{Member, Place, Status, View};
+use quorate_catalog::view::{Member, Status, View};
 use serde::{Serialize, Serializer};
+use store::names::order;
 
-use crate::{call::Call, ownership::registered_by_name};
+use crate::{budget::LOOKUP, call::Call, ownership::registered_by_name};
 
 /// The metadata of a member as a JSON object.
 #[derive(Debug)]
@@ -73,7 +74,12 @@ impl<'a> NodeJson<'a> {
 
 /// The member whose name is in the path, if the caller may see it.
 pub(crate) fn requested<'a>(view: &'a View, call: &Call<'_>) -> Option<&'a Member> {
-    let found = registered_by_name(view, call.param);
+    requested_by(view, call, call.param)
+}
+
+/// The same for any name.
+pub(crate) fn requested_by<'a>(view: &'a View, call: &Call<'_>, name: &str) -> Option<&'a Member> {
+    let found = registered_by_name(view, name);
     found.filter(|m| call.sees_node(m.record.name.as_str()))
 }
 
@@ -91,12 +97,10 @@ impl<'a> NodeSelector<'a> {
         Self { call: *call, meta, is_near: call.query.get("near").is_some() }
     }
 
-    /// Whether a member is in the catalog, matches every parameter `?node-meta=key:value`, and the
-    /// caller may see it.
-    pub(crate) fn contain(&self, m: &Member) -> bool {
+    /// Whether a member is in the catalog, and matches every parameter `?node-meta=key:value`.
+    pub(crate) fn matches(&self, m: &Member) -> bool {
         m.status != Status::Left
             && self.meta.iter().all(|(key, value)| m.meta().any(|known| known == (*key, *value)))
-            && self.call.sees_node(m.record.name.as_str())
     }
 
     /// Whether all nodes are selected.
@@ -104,17 +108,24 @@ impl<'a> NodeSelector<'a> {
         self.meta.is_empty()
     }
 
-    /// The place of a node in a list, which is sorted by name. With `?near`, the view is sorted by
-    /// distance already.
-    pub(crate) fn place(&self, view: &View, m: &Member) -> (Option<Place>, String) {
-        let place = self.is_near.then(|| view.place(m.record.id));
-        (place, m.record.name.as_str().to_ascii_lowercase())
+    /// Puts things in the order of their nodes: by name, or with `?near` as in the view, which is
+    /// sorted by distance then. The sort is stable.
+    pub(crate) fn sort<T>(&self, view: &View, all: &mut [(&Member, T)]) {
+        all.sort_by(|(a, _), (b, _)| order(a.record.name.as_str(), b.record.name.as_str()));
+        if self.is_near {
+            all.sort_by_cached_key(|(m, _)| view.place(m.record.id));
+        }
     }
 
-    /// The selected members, in the order of a list.
-    pub(crate) fn list<'v>(&self, view: &'v View) -> Vec<&'v Member> {
-        let mut all: Vec<_> = view.nodes().filter(|m| self.contain(m)).collect();
-        all.sort_by_cached_key(|m| self.place(view, m));
-        all
+    /// The selected members that the caller may see, in the order of a list. They end early if the
+    /// budget does.
+    pub(crate) fn list<'v>(self, view: &'v View) -> impl Iterator<Item = &'v Member> {
+        let mut all = Vec::new();
+        if self.call.spend(view.node_count() * LOOKUP) {
+            let sees = |m: &&Member| self.matches(m) && self.call.sees_node(m.record.name.as_str());
+            all.extend(view.nodes().filter(sees).map(|m| (m, ())));
+            self.sort(view, &mut all);
+        }
+        all.into_iter().map(|(m, ())| m).take_while(move |_| self.call.goes_on())
     }
 }

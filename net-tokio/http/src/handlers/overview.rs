@@ -2,19 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_catalog::view::{AgentInfo, View};
+use quorate_catalog::{
+    record::CheckStatus,
+    view::{AgentInfo, View},
+};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
 use crate::{
+    budget::ELEMENT,
     call::Call,
     error::ApiError,
     handlers::{
         catalog,
-        health::{CheckJson, checks_of, visible_checks},
+        health::{CheckJson, serf_result, visible_checks},
         nodes::{NodeJson, NodeSelector},
         service::ServiceJson,
     },
+    list::List,
     reply::Reply,
 };
 
@@ -46,28 +51,45 @@ struct ServiceOverview<'a> {
     gateway_config: Map<String, Value>,
 }
 
-fn reply(all: &impl Serialize, call: &Call<'_>) -> Reply {
+/// The reply for a request with a filter. Otherwise, it announces the work for the whole catalog.
+fn refusal(view: &View, call: &Call<'_>) -> Option<Reply> {
     if call.query.get("filter").is_some() {
-        return ApiError::Parameter("this list cannot be filtered; omit 'filter'".into()).into();
+        return Some(
+            ApiError::Parameter("this list cannot be filtered; omit 'filter'".into()).into(),
+        );
     }
-    call.reply(all)
+    call.affords((view.node_count() + view.services.instance_count()) * ELEMENT);
+    None
 }
 
 /// `GET /v1/internal/ui/nodes`.
 pub(crate) fn nodes(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    let all = NodeSelector::new(call).list(view).into_iter().map(|m| NodeOverview {
-        node: NodeJson::new(view, m),
-        services: catalog::services(view, m, call).into_iter().map(ServiceJson::new).collect(),
-        checks: visible_checks(view, call, m),
-    });
-    reply(&Vec::from_iter(all), call)
+    if let Some(refusal) = refusal(view, call) {
+        return refusal;
+    }
+    let mut list = List::new(call);
+    for m in NodeSelector::new(call).list(view) {
+        let node = view.services.peek(m.record.id).unwrap_or_default();
+        let checks = visible_checks(view, call, (m, &node), None);
+        list.push(&NodeOverview {
+            node: NodeJson::new(view, m),
+            services: catalog::services(&node, call).into_iter().map(ServiceJson::new).collect(),
+            checks: checks.take_while(|_| call.spend(ELEMENT)).collect(),
+        });
+    }
+    list.end()
 }
 
 /// `GET /v1/internal/ui/services`.
 pub(crate) fn services(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
+    if let Some(refusal) = refusal(view, call) {
+        return refusal;
+    }
     let mut all = BTreeMap::<String, ServiceOverview<'_>>::new();
     for m in NodeSelector::new(call).list(view) {
-        for instance in catalog::services(view, m, call) {
+        let node = view.services.peek(m.record.id).unwrap_or_default();
+        let serf = m.external.is_none().then(|| serf_result(m).0);
+        for instance in catalog::services(&node, call) {
             let record = instance.record();
             let sum = all.entry(record.name.clone()).or_default();
             let proxy = record.extra("Proxy").unwrap_or_default();
@@ -82,14 +104,15 @@ pub(crate) fn services(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
             for (_, source) in record.meta.into_iter().filter(|(key, _)| key == "external-source") {
                 sum.external_sources.get_or_insert_default().insert(source);
             }
-            for check in checks_of(view, call, m, instance) {
-                match check.status {
-                    "passing" => sum.checks_passing += 1,
-                    "warning" => sum.checks_warning += 1,
-                    _ => sum.checks_critical += 1,
+            let checks = node.own_checks().chain(instance.checks()).take_while(|_| call.spend(1));
+            for status in checks.map(|check| check.status).chain(serf) {
+                match status {
+                    CheckStatus::Passing => sum.checks_passing += 1,
+                    CheckStatus::Warning => sum.checks_warning += 1,
+                    CheckStatus::Critical => sum.checks_critical += 1,
                 }
             }
         }
     }
-    reply(&Vec::from_iter(all.values()), call)
+    List::of(call, all.values())
 }

@@ -1,21 +1,28 @@
 //! `GET /v1/query/NAME/execute`: what a prepared query finds.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, sync::Arc};
 
 use hyper::{HeaderMap, Method, Uri};
-use quorate_agent::{handle::AgentHandle, servers::StoreError};
-use quorate_catalog::prepared::instances;
+use quorate_agent::{handle::AgentHandle, pool::near, servers::StoreError};
+use quorate_catalog::{
+    prepared::instances,
+    view::{ServiceListing, View},
+};
 use quorate_host::random;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 use store::{access::Who, prepared::Prepared};
 
 use crate::{
     blocking::check_member,
+    budget::ELEMENT,
     call::Call,
+    compute::{Work, compute},
     error::ApiError,
     forward,
-    handlers::service::ServiceEntry,
+    handlers::{instances::Found, service::ServiceEntry},
     reply::{Layout, LazyList, Reply, to_json},
+    state::ServerState,
 };
 
 /// Where other datacenters answer for a query of this one.
@@ -47,50 +54,91 @@ fn limit(call: &Call<'_>) -> Result<usize, ApiError> {
     Ok(if limit == 0 { usize::MAX } else { limit })
 }
 
-pub(crate) async fn execute(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    check_member(&handle.view())?;
-    let limit = limit(call)?;
-    let (mut query, who) = asked(handle, call).await?;
-    let mut view = handle.view();
-    if !handle.is_complete(&view) {
-        return Err(ApiError::no_cluster(handle));
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Answer<'a, N, D> {
+    service: &'a str,
+    nodes: N,
+    #[serde(rename = "DNS")]
+    dns: &'a D,
+    datacenter: &'a str,
+    failovers: u8,
+    index: u8,
+    last_contact: u8,
+    known_leader: bool,
+    consistency_level: &'static str,
+}
+
+pub(crate) async fn execute(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    check_member(&server.view())?;
+    limit(call)?;
+    let (mut query, who) = asked(server, call).await?;
+    if !server.is_complete(&server.view()) {
+        return Err(ApiError::no_cluster(server));
     }
     query.service.connect |= call.query.get("connect").is_some_and(|text| text != "false");
     if let Some(near) = call.query.get("near") {
         near.clone_into(&mut query.service.near);
     }
-    let is_near = !query.service.near.is_empty();
-    if is_near {
-        view = handle.nearest_first(view, &query.service.near).await;
+    let distances = match query.service.near.is_empty() {
+        true => None,
+        false => server.distances().await.ok(),
+    };
+    let same = query.clone();
+    let work: Work = Arc::new(move |_, view, call| {
+        let view = match &distances {
+            Some(_) if !call.spend(view.node_count() * ELEMENT) => return Ok(Reply::default()),
+            Some(known) => near::sorted(&known.1, Arc::clone(view), &same.service.near),
+            None => Arc::clone(view),
+        };
+        find(&view, call, &same, &who)
+    });
+    let reply = compute(server, call, work).await?;
+    if reply.has_healthy || call.param.is_empty() {
+        return Ok(reply);
     }
-    let mut found = instances(&view, &who, &query.service);
-    if !is_near {
+    let mut answer = serde_json::from_slice(&reply.body).map_err(ApiError::internal)?;
+    fall_back(server, call, &query, &mut answer).await;
+    Ok(Reply { meta: reply.meta, ..call.reply(&answer) })
+}
+
+/// What this datacenter has.
+fn find(view: &View, call: &Call<'_>, query: &Prepared, who: &Who) -> Result<Reply, ApiError> {
+    let (all, name) = (&view.services, query.service.service.as_str());
+    let service = if query.service.connect { all.secure_listing(name) } else { all.listing(name) };
+    if !call.spend(service.map_or(0, ServiceListing::instance_count) * ELEMENT) {
+        return Ok(Reply::default());
+    }
+    let mut found = instances(view, who, &query.service);
+    if query.service.near.is_empty() {
         // Most clients take the first one.
         found.sort_by_cached_key(|_| Reverse(random::u64().unwrap_or_default()));
     }
-    found.truncate(limit);
-    let nodes = LazyList(found.iter().map(|(m, i)| ServiceEntry::new(&view, call, m, i)));
-    let nodes: Value = serde_json::from_slice(&to_json(&nodes, Layout::Compact, MAX_NODES_BYTES)?)
-        .map_err(ApiError::internal)?;
-    let mut answer = json!({
-        "Service": query.service.service,
-        "Nodes": nodes,
-        "DNS": query.dns,
-        "Datacenter": view.label.as_str(),
-        "Failovers": 0,
-        "Index": 0,
-        "LastContact": 0,
-        "KnownLeader": view.leader().is_some(),
-        "ConsistencyLevel": "leader",
-    });
-    if found.is_empty() && !call.param.is_empty() {
-        fall_back(handle, call, &query, &mut answer).await;
+    found.truncate(limit(call)?);
+    let own: Vec<_> = found.iter().map(|(m, _)| all.peek_own_checks(m.record.id)).collect();
+    let nodes = LazyList(found.iter().zip(&own).map(|((member, instance), node_checks)| {
+        ServiceEntry::new(view, call, Found { member, instance, node_checks })
+    }));
+    // On the event loop, the budget is far below this limit.
+    if !call.budget.is_on_event_loop() {
+        to_json(&nodes, Layout::Compact, MAX_NODES_BYTES)?;
     }
-    Ok(call.reply(&answer).with_index(view.index, &view))
+    let reply = call.reply(&Answer {
+        service: name,
+        nodes,
+        dns: &query.dns,
+        datacenter: view.label.as_str(),
+        failovers: 0,
+        index: 0,
+        last_contact: 0,
+        known_leader: view.leader().is_some(),
+        consistency_level: "leader",
+    });
+    Ok(Reply { has_healthy: !found.is_empty(), ..reply.with_index(view.index, view) })
 }
 
 /// Lets other datacenters answer, one after the other, until one finds something.
-async fn fall_back(handle: &AgentHandle, call: &Call<'_>, query: &Prepared, answer: &mut Value) {
+async fn fall_back(handle: &ServerState, call: &Call<'_>, query: &Prepared, answer: &mut Value) {
     let limit = limit(call).unwrap_or(usize::MAX);
     let uri = format!("{EXECUTE_PATH}?limit={limit}");
     let (Ok(uri), Ok(body)) = (uri.parse::<Uri>(), serde_json::to_vec(query)) else { return };
@@ -101,7 +149,10 @@ async fn fall_back(handle: &AgentHandle, call: &Call<'_>, query: &Prepared, answ
         // As in Consul, one that is known counts, also if it does not answer.
         let is_known = !matches!(reply, Err(ApiError::Store(StoreError::NoDatacenter)));
         failovers += u32::from(is_known);
-        let reply = reply.map(|reply| forward::translated(handle, &datacenter, reply));
+        let reply = match reply {
+            Ok(reply) => forward::translated(handle, &datacenter, reply).await,
+            failure => failure,
+        };
         let reply = reply.ok().filter(|reply| reply.status.is_success());
         if let Some(other) = reply.and_then(|reply| serde_json::from_slice(&reply.body).ok()) {
             *answer = other;

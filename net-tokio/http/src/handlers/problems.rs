@@ -6,6 +6,7 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
 };
 
 use quorate_agent::catalog::history::{Expiring, History, now};
@@ -15,13 +16,18 @@ use quorate_catalog::{
     record::{CheckRecord, CheckStatus},
     services::means_maintenance,
     topics::changed_at,
-    view::{AgentInfo, Check, Instance, Member, Status, View},
+    view::{AgentInfo, Check, Instance, Member, ServiceListing, Status, View},
 };
 use quorate_core::NodeId;
-use store::access::{self, Access};
+use store::{
+    access::{self, Access},
+    names::{key, same},
+};
 
 use crate::{
+    budget::{ELEMENT, LOOKUP},
     call::Call,
+    list::{List, TOTAL_HEADER},
     reply::Reply,
     responses::{Event, Kind, Problem, Reason},
 };
@@ -30,6 +36,8 @@ use crate::{
 const MAX_REASON_CHARS: usize = 100;
 /// Seconds for which a service counts that is gone with its host. That may be on purpose.
 const RECENT_SECONDS: u64 = 3600;
+/// Highest value of `?limit=`.
+const MAX_LIMIT: usize = 10_000;
 /// Checks whose output ends with the reason, after a colon.
 const NETWORK_CHECK_TYPES: [&str; 5] = ["grpc", "h2ping", "http", "tcp", "udp"];
 
@@ -59,9 +67,11 @@ impl Cause {
     }
 
     fn of_node(view: &View, past: &History, m: &Member) -> Vec<Self> {
-        let node = view.services.notable_of(m.record.id).into_iter();
-        let own: Vec<_> =
-            node.flat_map(|n| n.own_checks()).filter_map(|c| Self::of_check(c)).collect();
+        let own = match view.services.node_status(m.record.id) {
+            CheckStatus::Passing => Vec::new(),
+            _ => view.services.peek_own_checks(m.record.id),
+        };
+        let own: Vec<_> = own.iter().filter_map(|check| Self::of_check(check)).collect();
         if !m.is_passing() {
             let since = changed_at(past.health_index(m)).as_secs();
             let text = "the node has failed";
@@ -185,6 +195,7 @@ fn event(view: &View, call: &Call<'_>, since: u64, service: &str) -> Option<Even
 }
 
 /// What the caller may see.
+#[derive(Clone, Copy)]
 struct VisibleCatalog<'a> {
     view: &'a View,
     info: &'a AgentInfo,
@@ -196,32 +207,54 @@ impl VisibleCatalog<'_> {
         self.call.sees_node(m.record.name.as_str())
     }
 
+    /// The instances on live nodes whose own checks do not pass, by service and node.
+    fn failing(&self) -> BTreeMap<String, Vec<Arc<Instance>>> {
+        let (Self { view, call, .. }, mut all) = (*self, BTreeMap::<_, Vec<_>>::new());
+        for (id, totals) in view.services.all_totals().filter(|(_, totals)| totals.has_failing) {
+            if view.by_id(id).is_some_and(|m| m.is_passing() && self.has(m))
+                && call.spend(ELEMENT + totals.instances + totals.checks)
+                && let Some(node) = view.services.peek_notable(id)
+            {
+                let failing = node.instances.iter().filter(|i| i.status != CheckStatus::Passing);
+                failing.for_each(|i| all.entry(key(i.service())).or_default().push(Arc::clone(i)));
+            }
+        }
+        all.values_mut().for_each(|instances| instances.sort_by_key(|i| i.node));
+        all
+    }
+
+    /// Why each instance of a service is not healthy.
+    fn causes(&self, service: ServiceListing<'_>) -> Vec<Vec<Cause>> {
+        let (Self { view, call, .. }, mut all) = (*self, Vec::new());
+        let places = service.places().into_iter().take_while(|_| call.spend(ELEMENT));
+        for (id, plain) in places.filter(|(id, _)| view.by_id(*id).is_some_and(|m| self.has(m))) {
+            let is_meant = |name: &str| same(name, service.name());
+            let node = plain.is_none().then(|| view.services.peek_services(id, false, &is_meant));
+            let packed = node.iter().flatten().flat_map(|node| node.instances.iter());
+            let own = plain.into_iter().chain(packed.filter(|i| is_meant(i.service())));
+            all.extend(own.map(|i| Cause::of_instance(view, call.past, i)));
+        }
+        all
+    }
+
     fn services(&self) -> Vec<Problem> {
         let Self { view, info, call } = *self;
-        let mut all = Vec::new();
-        let sees = |node: &NodeId| view.by_id(*node).is_some_and(|m| self.has(m));
-        let is_up = |node: &NodeId| view.node_health(*node) != CheckStatus::Critical;
-        for service in view.services.listings().filter(|s| call.sees_service(s.name())) {
-            let mut failing = view.services.failing(service);
-            failing.retain(|i| sees(&i.node));
-            let critical =
-                failing.iter().filter(|i| i.status == CheckStatus::Critical && is_up(&i.node));
-            // In a large catalog, only a service that is down is unpacked.
-            let has_healthy =
-                service.nodes().filter(sees).filter(is_up).nth(critical.count()).is_some();
+        let (mut all, mut failing) = (Vec::new(), self.failing());
+        let counts = view.health_counts(&|m| m.is_some_and(|m| self.has(m)));
+        let services = view.services.listings().take_while(|_| call.spend(LOOKUP));
+        for service in services.filter(|s| call.sees_service(s.name())) {
+            let failing = failing.remove(&key(service.name())).unwrap_or_default();
             let name = format!("{}.service.{}", service.name(), info.domain);
-            if !has_healthy && service.nodes().any(|node| sees(&node)) {
-                let whole = view.services.get(service.name()).into_iter();
-                let seen = whole.flat_map(|s| s.instances().iter()).filter(|i| sees(&i.node));
-                let causes = Vec::from_iter(seen.map(|i| Cause::of_instance(view, call.past, i)));
+            if let Some([0, 0, (1..)]) = counts.get(&key(service.name())) {
+                let causes = self.causes(service);
                 let problem = problem(Kind::Service, name, &causes);
                 let event = event(view, call, problem.since, service.name());
                 all.push(Problem { service: service.name().into(), event, ..problem });
                 continue;
             }
             // The problems of its node are shown once, and not for each instance.
-            for i in failing {
-                let Some(m) = view.by_id(i.node).filter(|m| m.is_passing()) else { continue };
+            for i in failing.iter().take_while(|_| call.spend(ELEMENT)) {
+                let Some(m) = view.by_id(i.node) else { continue };
                 let problem = problem(Kind::Instance, name.clone(), &[Cause::of_own(call.past, i)]);
                 let (service, service_id) = (service.name().into(), i.id().into());
                 let node = m.record.name.to_string();
@@ -264,19 +297,30 @@ impl VisibleCatalog<'_> {
     fn nodes(&self) -> Vec<Problem> {
         let Self { view, info, call } = *self;
         let mut all = Vec::new();
-        for m in view.nodes().filter(|m| m.status != Status::Left && self.has(m)) {
+        let has_failed_disk = |id| view.leads().get(&id).is_some_and(|lead| lead.disk_failed);
+        let is_notable = |m: &&Member| {
+            let id = m.record.id;
+            !m.is_passing()
+                || view.services.node_status(id) != CheckStatus::Passing
+                || has_failed_disk(id)
+        };
+        let nodes = view.nodes_by_id().filter(|m| m.status != Status::Left && self.has(m));
+        let mut nodes: Vec<_> = nodes.filter(is_notable).collect();
+        nodes.sort_by_cached_key(|m| view.place(m.record.id));
+        for m in nodes.into_iter().take_while(|_| call.spend(ELEMENT)) {
             let node = m.record.name.to_string();
             let name = format!("{node}.node.{}", info.domain);
             let causes = Cause::of_node(view, call.past, m);
             if !causes.is_empty() {
                 let problem = problem(Kind::Node, name, &[causes]);
-                let offered = view.services.of_node(m.record.id).into_iter();
-                let offered: Vec<String> =
-                    offered.flat_map(|n| n.instances.iter()).map(|i| i.record().name).collect();
-                let instances = offered.len();
-                let services = offered.into_iter().filter(|name| call.sees_service(name)).collect();
+                let records = view.services.records_on(m.record.id);
+                let offered = records.outline().instances;
+                let (instances, names) = (offered.len(), offered.iter().map(|i| i.service()));
+                call.spend(instances * LOOKUP);
+                let services =
+                    names.filter(|name| call.sees_service(name)).map(String::from).collect();
                 all.push(Problem { node, instances, services, ..problem });
-            } else if view.leads().get(&m.record.id).is_some_and(|lead| lead.disk_failed) {
+            } else if has_failed_disk(m.record.id) {
                 let text = "this server cannot write to its disk; see its log".to_owned();
                 let status = CheckStatus::Warning;
                 let cause = Cause { status, ..Cause::critical(0, text) };
@@ -306,6 +350,9 @@ impl VisibleCatalog<'_> {
     /// Says how much the caller may see, if that is not everything.
     fn hidden(&self) -> Option<Problem> {
         let Self { view, call, .. } = *self;
+        if !call.who().is_controlled() {
+            return None;
+        }
         let services = view.services.listings();
         let services: Vec<bool> = services.map(|s| call.sees_service(s.name())).collect();
         let nodes: Vec<bool> = view.nodes().map(|m| self.has(m)).collect();
@@ -330,10 +377,9 @@ impl VisibleCatalog<'_> {
 /// Why this agent does not know what happens elsewhere. `None`: others answer, or it is alone.
 fn lonely(view: &View, past: &History) -> Option<Cause> {
     let others = view.members().filter(|m| m.record.id != view.local_id);
-    let others: Vec<&Member> = others.filter(|m| m.status != Status::Left).collect();
-    if others.iter().any(|m| m.status == Status::Alive) {
-        return None;
-    }
+    let others = others.filter(|m| m.status != Status::Left);
+    let others: Vec<&Member> =
+        others.map(|m| (m.status != Status::Alive).then_some(m)).collect::<Option<_>>()?;
     if let Some((since, text)) = past.cut_off() {
         return Some(Cause::critical(since, text));
     }
@@ -344,14 +390,23 @@ fn lonely(view: &View, past: &History) -> Option<Cause> {
     Some(Cause::critical(last, why.into()))
 }
 
-/// `GET /v1/quorate/problems`.
+/// `GET /v1/quorate/problems`. `?limit=` does not count the entry about what is hidden.
 pub(crate) fn list(view: &View, info: &AgentInfo, call: &Call<'_>) -> Reply {
+    let limit = match call.query.count("limit", MAX_LIMIT) {
+        Ok(limit) => limit,
+        Err(e) => return e.into(),
+    };
+    if !call.spend(view.node_count() * LOOKUP + view.services.instance_count()) {
+        return Reply::default();
+    }
     let seen = VisibleCatalog { view, info, call };
     let left = call.past.left(now().saturating_sub(RECENT_SECONDS));
     let expiring = call.past.expiring();
     let lists = [seen.services(), seen.gone(&left), seen.cluster(), seen.nodes()];
     let lists = lists.into_iter().chain([seen.certificates(&expiring)]);
-    let mut all: Vec<Problem> = lists.flatten().chain(seen.hidden()).collect();
+    let mut all: Vec<Problem> = lists.flatten().collect();
     all.sort_by_key(|p| (p.kind, p.status != "critical", Reverse(p.since)));
-    call.reply(&all)
+    let header = limit.map(|_| (TOTAL_HEADER, all.len().to_string()));
+    all.truncate(limit.unwrap_or(usize::MAX));
+    Reply { header, ..List::of(call, all.into_iter().chain(seen.hidden())) }
 }

@@ -1,90 +1,103 @@
 //! `/v1/prometheus/sd`: the instances of services as targets for `http_sd_configs` of Prometheus.
 //! The labels are those of `consul_sd_configs`, so that existing relabeling rules work.
 
-use std::collections::BTreeMap;
+use std::{borrow::Cow, collections::BTreeMap};
 
 use quorate_agent::services::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
-use quorate_catalog::view::{AgentInfo, Instance, Member, Service, View};
+use quorate_catalog::{
+    record::ServiceRecord,
+    view::{AgentInfo, View},
+};
 use serde::Serialize;
 
 use crate::{
+    budget::{ELEMENT, LOOKUP},
     call::Call,
     handlers::{
-        incremental::changed,
+        instances::{Found, Instances},
         nodes::NodeJson,
-        service::{self, ServiceEntry},
+        service::{ServiceEntry, host_and_port},
     },
+    list::List,
     reply::Reply,
 };
 
-#[derive(Debug, Serialize)]
-struct ScrapeTarget {
-    targets: [String; 1],
-    labels: BTreeMap<String, String>,
-    /// The index of its last change, except for its health.
-    #[serde(skip)]
-    written: u64,
+macro_rules! label {
+    ($name:literal) => {
+        concat!("__meta_consul_", $name)
+    };
 }
 
-impl ScrapeTarget {
-    fn new(view: &View, m: &Member, i: &Instance) -> Self {
-        let record = i.record();
-        let node = m.address();
-        let host = if record.address.is_empty() { &node } else { &record.address };
-        let is_ipv6 = host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_ipv6());
-        let host = if is_ipv6 { format!("[{host}]") } else { host.clone() };
-        let mut labels = BTreeMap::new();
-        let mut add = |name: &str, value: &str| {
-            let name = name.replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "_");
-            labels.insert(format!("__meta_consul_{name}"), value.to_owned());
+#[derive(Debug, Serialize)]
+struct ScrapeTarget<'a> {
+    targets: [String; 1],
+    labels: BTreeMap<Cow<'static, str>, Cow<'a, str>>,
+}
+
+impl<'a> ScrapeTarget<'a> {
+    fn new(view: &'a View, found: Found<'a>, record: &'a ServiceRecord) -> Self {
+        let (m, node) = (found.member, NodeJson::new(view, found.member));
+        let fixed: [(_, Cow<'a, str>); 11] = [
+            (label!("address"), node.address.into()),
+            (label!("dc"), view.label.as_str().into()),
+            (label!("health"), health(found).into()),
+            // There are none, so these are empty as in Consul's free edition.
+            (label!("namespace"), "".into()),
+            (label!("node"), node.node.into()),
+            (label!("partition"), "".into()),
+            (label!("service"), (&record.name).into()),
+            (label!("service_address"), (&record.address).into()),
+            (label!("service_id"), found.instance.id().into()),
+            (label!("service_port"), record.port.to_string().into()),
+            // There is a comma on both sides of each tag, so that a rule can search for `,TAG,`.
+            (label!("tags"), format!(",{},", record.tags.join(",")).into()),
+        ];
+        let mut labels = BTreeMap::from(fixed.map(|(name, value)| (name.into(), value)));
+        let mut add = |start: &str, key: &str, value| {
+            let mut name = String::with_capacity(start.len() + key.len());
+            name.push_str(start);
+            name.extend(key.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }));
+            labels.insert(name.into(), value);
         };
-        add("address", &node);
-        add("dc", view.label.as_str());
-        add("health", health(view, i));
-        // There are none, so these are empty as in Consul's free edition.
-        add("namespace", "");
-        add("partition", "");
-        add("node", m.record.name.as_str());
-        add("service", &record.name);
-        add("service_address", &record.address);
-        add("service_id", i.id());
-        add("service_port", &record.port.to_string());
-        // There is a comma on both sides of each tag, so that a rule can search for `,TAG,`.
-        add("tags", &format!(",{},", record.tags.join(",")));
-        for (k, v) in NodeJson::new(view, m).tagged_addresses.iter().flatten() {
-            add(&format!("tagged_address_{k}"), v);
-        }
-        m.record.meta.iter().for_each(|(k, v)| add(&format!("metadata_{k}"), v));
-        record.meta.iter().for_each(|(k, v)| add(&format!("service_metadata_{k}"), v));
-        let written = i.modify_index.max(m.modify_index);
-        Self { targets: [format!("{host}:{}", record.port)], labels, written }
+        let addresses = node.tagged_addresses.into_iter().flatten();
+        addresses.for_each(|(k, v)| add(label!("tagged_address_"), k, v));
+        m.record.meta.iter().for_each(|(k, v)| add(label!("metadata_"), k, v.into()));
+        record.meta.iter().for_each(|(k, v)| add(label!("service_metadata_"), k, v.into()));
+        Self { targets: [host_and_port(m, record)], labels }
     }
 }
 
 /// The health of an instance, or `maintenance`.
-fn health(view: &View, i: &Instance) -> &'static str {
-    let node = view.services.own_checks(i.node);
-    let mut checks = i.checks().iter().chain(node);
+fn health(found: Found<'_>) -> &'static str {
+    let mut checks = found.instance.checks().iter().chain(found.node_checks);
     let modes = [NODE_MAINTENANCE, SERVICE_MAINTENANCE];
     match checks.any(|c| modes.iter().any(|mode| c.id().starts_with(mode))) {
         true => "maintenance",
-        false => view.health(i).as_str(),
+        false => found.health().as_str(),
     }
 }
 
 /// `GET /v1/prometheus/sd`. Returns all instances, or those of the services in `?service=`.
 pub(crate) fn targets(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    let mut names: Vec<&str> = call.query.all("service").collect();
-    if names.is_empty() {
-        names = view.services.matching(|name| call.sees_service(name)).map(Service::name).collect();
-    }
-    let mut all = Vec::new();
-    for param in names {
-        let mut found = service::instances(view, &Call { param, ..*call });
-        found.retain(|(m, i)| {
-            call.filter.is_none_or(|f| f.accepts(&ServiceEntry::new(view, call, m, i)))
-        });
-        all.extend(found.iter().map(|(m, i)| ScrapeTarget::new(view, m, i)));
-    }
-    changed(view, call, all, |target| target.written)
+    // The filter is for an entry of `/v1/health/service`, not for the target.
+    let mut list = match List::of_changes(view, &Call { filter: None, ..*call }) {
+        Ok(list) => list,
+        Err(e) => return e.into(),
+    };
+    let wanted = Instances { view, call, is_secure: false };
+    let services: Vec<_> = if call.query.has("service") {
+        call.query.all("service").filter_map(|name| wanted.service(name)).collect()
+    } else {
+        call.affords(view.services.instance_count() * ELEMENT);
+        let all = view.services.listings().take_while(|_| call.spend(LOOKUP));
+        all.filter(|service| call.sees_service(service.name())).collect()
+    };
+    wanted.visit(&services, &mut |found| {
+        if call.filter.is_none() || call.accepts(&ServiceEntry::new(view, call, found)) {
+            // A change of its health does not count.
+            let changed = found.instance.modify_index.max(found.member.modify_index);
+            list.push_changed(changed, &ScrapeTarget::new(view, found, &found.instance.record()));
+        }
+    });
+    list.end()
 }

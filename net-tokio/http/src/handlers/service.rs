@@ -1,6 +1,9 @@
 //! The services in `/v1/catalog` and `/v1/health`.
 
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use quorate_catalog::{
     record::{CheckStatus, NamedPort, ServiceRecord},
@@ -11,13 +14,16 @@ use serde_json::{Value, json};
 use store::{shape, text::filter::parse_bool};
 
 use crate::{
+    budget::{ELEMENT, LOOKUP},
     call::Call,
     error::ApiError,
     handlers::{
         health::{CheckJson, checks_of},
+        instances::{Found, Instances},
         nodes::{NodeJson, NodeSelector},
     },
-    reply::{LazyList, Reply},
+    list::List,
+    reply::Reply,
 };
 
 #[derive(Debug, Serialize)]
@@ -187,116 +193,104 @@ pub(crate) struct ServiceEntry<'a> {
 }
 
 impl<'a> ServiceEntry<'a> {
-    pub(crate) fn new(view: &'a View, call: &Call<'_>, m: &'a Member, i: &'a Instance) -> Self {
-        let (node, service) = (NodeJson::new(view, m), ServiceJson::new(i));
-        Self { node, service, checks: checks_of(view, call, m, i) }
+    pub(crate) fn new(view: &'a View, call: &Call<'_>, found: Found<'a>) -> Self {
+        let (node, service) = (NodeJson::new(view, found.member), ServiceJson::new(found.instance));
+        call.spend((found.node_checks.len() + found.instance.checks().len()) * LOOKUP);
+        Self { node, service, checks: checks_of(view, call, found) }
     }
 }
 
-/// The instances of the requested service that have all requested tags, with their nodes.
-pub(crate) fn instances<'a>(view: &'a View, call: &Call<'_>) -> Found<'a> {
-    let service = view.services.get_if(call.param, false, |name| call.sees_service(name));
-    let Some(service) = service else { return Vec::new() };
-    on_nodes(view, call, service.with_tags(call.query.all("tag")).iter())
-}
-
-/// Those to which its clients connect with certificates. As in Consul, tags do not matter.
-fn secure<'a>(view: &'a View, call: &Call<'_>) -> Found<'a> {
-    let service = view.services.get_if(call.param, true, |name| call.sees_service(name));
-    let Some(service) = service else { return Vec::new() };
-    let mut found = on_nodes(view, call, service.instances().iter());
-    found.retain(|(_, i)| call.sees_service(&i.record().name));
-    found
-}
-
-type Found<'a> = Vec<(&'a Member, Arc<Instance>)>;
-
-/// Those on the requested nodes.
-fn on_nodes<'a, 'i>(
-    view: &'a View,
-    call: &Call<'_>,
-    all: impl Iterator<Item = &'i Arc<Instance>>,
-) -> Found<'a> {
-    let nodes = NodeSelector::new(call);
-    let with_node = |i: &Arc<Instance>| Some((view.by_id(i.node)?, Arc::clone(i)));
-    let mut all: Vec<_> = all.filter_map(with_node).filter(|(m, _)| nodes.contain(m)).collect();
-    // Instances on the same node are sorted by ID already.
-    all.sort_by_cached_key(|(m, _)| nodes.place(view, m));
-    all
+/// Where an instance is reached.
+pub(crate) fn host_and_port(m: &Member, record: &ServiceRecord) -> String {
+    let node = record.address.is_empty().then(|| m.address());
+    let host = node.as_deref().unwrap_or(&record.address);
+    match host.parse::<std::net::Ipv6Addr>() {
+        Ok(_) => format!("[{host}]:{}", record.port),
+        Err(_) => format!("{host}:{}", record.port),
+    }
 }
 
 /// `GET /v1/catalog/services`. Returns the names with their tags. A filter selects instances.
 pub(crate) fn names(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    let nodes = NodeSelector::new(call);
+    let (nodes, instances) = (NodeSelector::new(call), view.services.instance_count());
     if nodes.are_all() && call.filter.is_none() {
-        let all = view.services.listings().filter(|s| call.sees_service(s.name()));
+        // Each instance can have a tag of its own.
+        call.affords(instances / LOOKUP);
+        let all = view.services.listings().take_while(|_| call.spend(2 * LOOKUP));
+        let all = all.filter(|s| call.sees_service(s.name()));
         let all: BTreeMap<&str, Vec<&str>> = all.map(|s| (s.name(), s.tags())).collect();
         return call.reply(&all);
     }
-    let mut all: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    call.affords(if nodes.are_all() { instances * ELEMENT } else { 0 });
+    let mut all: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for m in nodes.list(view) {
-        let services = view.services.of_node(m.record.id);
-        for instance in services.into_iter().flat_map(|s| s.instances.iter()) {
+        let node = view.services.peek(m.record.id).unwrap_or_default();
+        for instance in node.instances.iter().take_while(|_| call.spend(ELEMENT / 2)) {
             let json = || CatalogService(NodeJson::new(view, m), ServiceJson::new(instance));
-            if call.filter.is_some_and(|f| !f.accepts(&json())) {
-                continue;
+            if (call.filter.is_none() || call.accepts(&json()))
+                && call.sees_service(instance.service())
+                && let Some(service) = view.services.listing(instance.service())
+            {
+                all.entry(service.name()).or_default().extend(instance.record().tags);
             }
-            let ServiceRecord { name, tags, .. } = instance.record();
-            if !call.sees_service(&name) {
-                continue;
-            }
-            let name = view.services.listing(&name).map_or(name.as_str(), |s| s.name()).to_owned();
-            all.entry(name).or_default().extend(tags);
         }
-    }
-    for tags in all.values_mut() {
-        tags.sort();
-        tags.dedup();
     }
     call.reply(&all)
 }
 
 /// `GET /v1/catalog/service/NAME`. Returns `[]` for an unknown service.
 pub(crate) fn nodes(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    catalog_reply(view, call, &instances(view, call))
+    catalog_reply(Instances { view, call, is_secure: false })
 }
 
 /// `GET /v1/catalog/connect/NAME`.
 pub(crate) fn secure_nodes(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    catalog_reply(view, call, &secure(view, call))
+    catalog_reply(Instances { view, call, is_secure: true })
 }
 
-fn catalog_reply(view: &View, call: &Call<'_>, found: &Found<'_>) -> Reply {
-    let json =
-        found.iter().map(|(m, i)| CatalogService(NodeJson::new(view, m), ServiceJson::new(i)));
-    call.reply(&LazyList(json))
+fn catalog_reply(wanted: Instances<'_>) -> Reply {
+    let mut list = List::new(wanted.call);
+    wanted.visit_requested(&mut |Found { member, instance, .. }| {
+        list.push(&CatalogService(NodeJson::new(wanted.view, member), ServiceJson::new(instance)));
+    });
+    list.end()
 }
 
 /// `GET /v1/health/service/NAME`. With `?passing`, only healthy instances are returned.
 pub(crate) fn health(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    health_reply(view, call, instances(view, call))
+    health_reply(Instances { view, call, is_secure: false })
 }
 
 /// `GET /v1/health/connect/NAME`.
 pub(crate) fn secure_health(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    health_reply(view, call, secure(view, call))
+    health_reply(Instances { view, call, is_secure: true })
 }
 
-fn health_reply(view: &View, call: &Call<'_>, mut found: Found<'_>) -> Reply {
+fn health_reply(wanted: Instances<'_>) -> Reply {
+    let Instances { view, call, .. } = wanted;
     let passing = match call.query.get("passing").map(|text| (text, parse_bool(text))) {
         None => call.query.has("passing"),
         Some((_, Some(passing))) => passing,
         Some((other, None)) => return ApiError::Passing(other.to_owned()).into(),
     };
-    found.retain(|(_, i)| !passing || view.health(i) == CheckStatus::Passing);
-    let entries = found.iter().map(|(m, i)| ServiceEntry::new(view, call, m, i));
-    call.reply(&LazyList(entries))
+    let (mut list, mut has_healthy) = (List::new(call), false);
+    wanted.visit_requested(&mut |found| {
+        let health = found.health();
+        if !passing || health == CheckStatus::Passing {
+            let is_listed = list.push(&ServiceEntry::new(view, call, found));
+            has_healthy |= is_listed && health != CheckStatus::Critical;
+        }
+    });
+    Reply { has_healthy, ..list.end() }
 }
 
 /// `GET /v1/health/checks/NAME`: the checks of all instances, without those of their nodes.
 pub(crate) fn checks(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    let found = instances(view, call);
-    let checks =
-        found.iter().flat_map(|(m, i)| i.checks().iter().map(|c| CheckJson::new(m, c, Some(&**i))));
-    call.reply(&checks.collect::<Vec<_>>())
+    let mut list = List::new(call);
+    Instances { view, call, is_secure: false }.visit_requested(&mut |found| {
+        for check in found.instance.checks().iter().take_while(|_| call.goes_on()) {
+            list.push(&CheckJson::new(found.member, check, Some(found.instance)));
+        }
+    });
+    list.end()
 }

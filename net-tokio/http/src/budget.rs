@@ -1,0 +1,195 @@
+//! What one attempt at a response may spend: steps of work, and bytes. A handler announces its
+//! work, and stops when the budget refuses it. `compute` then repeats it with a larger budget.
+
+use std::{
+    io::Write as _,
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+use flate2::write::GzEncoder;
+use hyper::body::Bytes;
+use quorate_host::{sync::Lock as _, thread};
+use tokio::sync::mpsc;
+
+use crate::{
+    gzip,
+    readers::{BodyMemory, SMALL_BYTES},
+    reply::{Content, LimitedBuffer, MAX_JSON_BYTES, Reply, Spill},
+};
+
+/// Steps to look up a node or a service. A step is to decode one record: about 0.15 µs.
+pub(crate) const LOOKUP: usize = 4;
+/// Steps to make one element of a list.
+pub(crate) const ELEMENT: usize = 32;
+
+/// Steps of an attempt on the event loop: about 1 ms.
+const LOOP_STEPS: usize = 8000;
+/// Steps of a short attempt: about 0.5 s.
+const SHORT_STEPS: usize = 3_000_000;
+/// The largest body that is sent as a whole, and so can be cached.
+const WHOLE_BYTES: usize = 8 << 20;
+/// The size of a part of a stream, before compression.
+const PART_BYTES: usize = 128 << 10;
+
+/// The connection of a thread to its request.
+#[derive(Clone, Debug)]
+pub(crate) struct Client {
+    /// It closes when nobody waits for the response any more.
+    pub(crate) parts: mpsc::Sender<Bytes>,
+    pub(crate) memory: BodyMemory,
+}
+
+/// What happens when the buffer is full.
+#[derive(Debug)]
+enum Overflow {
+    /// The request fails.
+    Refuse,
+    /// The attempt ends.
+    GiveUp,
+    /// The handler goes on without a body, because its headers depend on all elements.
+    Discard,
+    /// The client gets the buffer, maybe compressed.
+    Send(Option<Box<Mutex<GzEncoder<Vec<u8>>>>>),
+}
+
+/// See the module documentation.
+#[derive(Debug)]
+pub(crate) struct Budget {
+    steps_left: AtomicUsize,
+    max_bytes: usize,
+    overflow: Overflow,
+    /// `None`: the attempt runs on the event loop.
+    client: Option<Client>,
+    is_spent: AtomicBool,
+    lacks_body: AtomicBool,
+}
+
+impl Budget {
+    fn new(steps: usize, max_bytes: usize, overflow: Overflow, client: Option<Client>) -> Self {
+        let (is_spent, lacks_body) = Default::default();
+        Self { steps_left: steps.into(), max_bytes, overflow, client, is_spent, lacks_body }
+    }
+
+    /// For a handler that runs only once.
+    pub(crate) fn single() -> Self {
+        Self::new(usize::MAX, MAX_JSON_BYTES, Overflow::Refuse, None)
+    }
+
+    /// For the first attempt.
+    pub(crate) fn on_event_loop() -> Self {
+        Self::new(LOOP_STEPS, SMALL_BYTES, Overflow::GiveUp, None)
+    }
+
+    /// For the second one.
+    pub(crate) fn short(client: Client) -> Self {
+        Self::new(SHORT_STEPS, WHOLE_BYTES, Overflow::GiveUp, Some(client))
+    }
+
+    /// For the attempt that finds the headers of a stream, or a small body after long work.
+    pub(crate) fn long(client: Client, needs_all_elements: bool) -> Self {
+        let overflow = if needs_all_elements { Overflow::Discard } else { Overflow::GiveUp };
+        Self::new(usize::MAX, SMALL_BYTES, overflow, Some(client))
+    }
+
+    /// For the body of a stream.
+    pub(crate) fn streamed(client: Client, is_compressed: bool) -> Self {
+        let encoder = is_compressed.then(|| Box::new(Mutex::new(gzip::encoder(0))));
+        Self::new(usize::MAX, PART_BYTES, Overflow::Send(encoder), Some(client))
+    }
+
+    pub(crate) const fn is_on_event_loop(&self) -> bool {
+        self.client.is_none()
+    }
+
+    /// Ends the attempt.
+    pub(crate) fn give_up(&self) {
+        self.is_spent.store(true, Relaxed);
+    }
+
+    /// Ends the attempt unless so many steps are left. Returns whether it goes on.
+    pub(crate) fn affords(&self, steps: usize) -> bool {
+        let is_gone = self.client.as_ref().is_some_and(|client| client.parts.is_closed());
+        if is_gone || steps > self.steps_left.load(Relaxed) {
+            self.give_up();
+        }
+        !self.is_spent.load(Relaxed)
+    }
+
+    /// The same, and takes them.
+    pub(crate) fn spend(&self, steps: usize) -> bool {
+        let goes_on = self.affords(steps);
+        self.steps_left.store(self.steps_left.load(Relaxed).saturating_sub(steps), Relaxed);
+        goes_on
+    }
+
+    /// Whether the body has not fitted.
+    pub(crate) fn lacks_body(&self) -> bool {
+        self.lacks_body.load(Relaxed)
+    }
+
+    /// Whether the handler's reply is the whole response.
+    pub(crate) fn has_sufficed(&self) -> bool {
+        !self.is_spent.load(Relaxed)
+            && !self.lacks_body()
+            && !matches!(self.overflow, Overflow::Send(_))
+    }
+
+    /// Where the handler writes its JSON.
+    pub(crate) fn buffer(&self) -> LimitedBuffer<'_> {
+        LimitedBuffer::new(self.max_bytes, Some(self))
+    }
+
+    /// The reply with what is left in the buffer.
+    pub(crate) fn reply(&self, out: LimitedBuffer<'_>, written: serde_json::Result<()>) -> Reply {
+        let body = match (out.finish(written), &self.client) {
+            _ if self.lacks_body() => None,
+            (Err(e), _) => return e.into(),
+            (Ok(bytes), Some(client)) if self.has_sufficed() => client.memory.hold(bytes),
+            (Ok(bytes), _) => Some(bytes.into()),
+        };
+        self.lacks_body.store(body.is_none(), Relaxed);
+        Reply::text(Content::Json, body.unwrap_or_default())
+    }
+
+    /// Waits until the client takes a part of a stream. Returns whether it has.
+    fn send(&self, plain: &[u8], is_last: bool) -> bool {
+        let (Overflow::Send(encoder), Some(client)) = (&self.overflow, &self.client) else {
+            return false;
+        };
+        let part = match encoder.as_ref().map(|encoder| encoder.locked()) {
+            Some(mut encoder) => {
+                if encoder.write_all(plain).is_err() || is_last && encoder.try_finish().is_err() {
+                    return false;
+                }
+                std::mem::take(encoder.get_mut())
+            }
+            None => plain.to_vec(),
+        };
+        // An empty part marks the end.
+        (part.is_empty() || thread::send(&client.parts, part.into()))
+            && (!is_last || thread::send(&client.parts, Bytes::new()))
+    }
+
+    /// Ends a stream with the handler's reply. After a failure, the client misses the end.
+    pub(crate) fn end_stream(&self, reply: &Reply) {
+        if reply.status.is_success() && self.affords(0) {
+            self.send(&reply.body, true);
+        }
+    }
+}
+
+impl Spill for Budget {
+    fn spill(&self, bytes: &[u8]) -> bool {
+        match self.overflow {
+            Overflow::Refuse => return false,
+            Overflow::Send(_) if self.send(bytes, false) => return true,
+            Overflow::Send(_) | Overflow::GiveUp => self.give_up(),
+            Overflow::Discard => {}
+        }
+        self.lacks_body.store(true, Relaxed);
+        false
+    }
+}

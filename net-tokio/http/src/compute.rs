@@ -1,0 +1,216 @@
+//! Runs a handler whose work can grow with the cluster, without stalling the event loop.
+//!
+//! The handler is a function of a view and a request, so it can be repeated. Each attempt has a
+//! larger [`Budget`] than the one before:
+//!
+//! 1. On the event loop. Most requests end here.
+//! 2. On a thread, for a body that is sent as a whole.
+//! 3. On a thread that may wait for the client. It runs the handler for the headers, and again with
+//!    the same view for the body, which it streams.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use hyper::{HeaderMap, StatusCode, body::Bytes};
+use quorate_agent::handle::AgentHandle;
+use quorate_base::task::{self, BoxFuture};
+use quorate_catalog::view::View;
+use quorate_host::thread;
+use store::access::{Access, Caller, Kind};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::timeout,
+};
+
+use crate::{
+    blocking::FALLBACK_PARAMETER,
+    budget::{Budget, Client},
+    call::Call,
+    error::ApiError,
+    gzip,
+    permit::Permit,
+    query::Query,
+    readers::Lane,
+    reply::{Content, Reply},
+    state::ServerState,
+    timed_filter::TimedFilter,
+};
+
+/// Parts that a thread may be ahead of the event loop.
+const MAX_QUEUED_PARTS: usize = 2;
+/// Time for which a request waits while all threads for streams are in use.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
+const TOO_MANY: &str =
+    "too many large responses are being sent; try again later, or ask for a part of the catalog";
+/// A stream is cut off if its client reads nothing for this time.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same after this time in any case, because its view keeps replaced records in memory.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
+
+type Outcome = Result<Reply, ApiError>;
+
+/// A handler. It gets the current view, and no request body.
+pub(crate) type Work = Arc<dyn Fn(&AgentHandle, &Arc<View>, &Call<'_>) -> Outcome + Send + Sync>;
+
+/// See the module documentation.
+pub(crate) fn compute<'a>(
+    server: &'a ServerState,
+    call: &'a Call<'a>,
+    work: Work,
+) -> BoxFuture<'a, Outcome> {
+    Box::pin(async move {
+        let budget = &Budget::on_event_loop();
+        let outcome = attempt(&work, server, &server.view(), &Call { budget, body: &[], ..*call });
+        if budget.has_sufficed() {
+            return outcome;
+        }
+        drop(outcome);
+        let job = Arc::new(Job::new(server, call, work));
+        let short = if call.param.is_empty() { Lane::Catalog } else { Lane::Item };
+        for lane in [short, Lane::Stream] {
+            let turn = match lane {
+                Lane::Stream => timeout(QUEUE_TIMEOUT, server.readers.turn(lane)).await,
+                Lane::Item | Lane::Catalog => Ok(server.readers.turn(lane).await),
+            };
+            let Ok(turn) = turn else {
+                let status = StatusCode::TOO_MANY_REQUESTS;
+                return Ok(Reply { status, ..Reply::text(Content::Text, TOO_MANY) });
+            };
+            let ((parts, body), (done, head)) =
+                (thread::channel(MAX_QUEUED_PARTS), oneshot::channel());
+            let (job, view) = (Arc::clone(&job), server.view());
+            let client = Client { parts, memory: server.readers.memory.clone() };
+            turn?.start(Box::new(move || job.run(lane, &view, client, done)))?;
+            match head.await.map_err(ApiError::internal)? {
+                Head::Whole(outcome) => return outcome,
+                Head::OfStream(reply) => return Ok(reply.with_parts(relay(body))),
+                Head::Unfinished => {}
+            }
+        }
+        Err(ApiError::Stopped)
+    })
+}
+
+fn attempt(work: &Work, handle: &AgentHandle, view: &Arc<View>, call: &Call<'_>) -> Outcome {
+    let filter = call.filter.map(|filter| filter.renewed(call.budget.is_on_event_loop()));
+    let has_hidden = &AtomicBool::new(false);
+    let outcome = work(handle, view, &Call { filter: filter.as_ref(), has_hidden, ..*call });
+    if let Some(Err(too_slow)) = filter.as_ref().map(TimedFilter::check) {
+        if call.budget.is_on_event_loop() {
+            call.budget.give_up();
+        }
+        return Err(too_slow);
+    }
+    outcome.map(|r| Reply { is_filtered: r.is_filtered || has_hidden.load(Relaxed), ..r })
+}
+
+/// What a thread has found.
+enum Head {
+    Whole(Outcome),
+    /// The body follows in parts.
+    OfStream(Reply),
+    Unfinished,
+}
+
+/// A handler with a copy of its request, for another thread.
+struct Job {
+    work: Work,
+    handle: AgentHandle,
+    path: String,
+    param: String,
+    query: Query,
+    accepted: String,
+    headers: HeaderMap,
+    caller: Caller,
+    permit: Permit,
+    filter: Option<TimedFilter>,
+}
+
+impl Job {
+    fn new(handle: &AgentHandle, call: &Call<'_>, work: Work) -> Self {
+        Self {
+            work,
+            handle: handle.clone(),
+            path: call.path.to_owned(),
+            param: call.param.to_owned(),
+            query: call.query.clone(),
+            accepted: call.accepted.to_owned(),
+            headers: call.headers.clone(),
+            caller: call.caller.clone(),
+            permit: call.permit.clone(),
+            filter: call.filter.map(|filter| filter.renewed(false)),
+        }
+    }
+
+    fn attempt(&self, view: &Arc<View>, budget: &Budget) -> Outcome {
+        let call = Call {
+            path: &self.path,
+            param: &self.param,
+            query: &self.query,
+            body: &[],
+            upload: None,
+            accepted: &self.accepted,
+            headers: &self.headers,
+            caller: &self.caller,
+            permit: &self.permit,
+            past: self.handle.history(),
+            filter: self.filter.as_ref(),
+            has_hidden: &AtomicBool::new(false),
+            budget,
+        };
+        attempt(&self.work, &self.handle, view, &call)
+    }
+
+    /// Whether the headers can depend on the last element of a list.
+    fn needs_all_elements(&self, view: &View) -> bool {
+        let hides = || {
+            let who = self.permit.unobserved();
+            let hides = |kind, name: &str| !who.may(kind, name, Access::Read);
+            view.services.listings().any(|service| hides(Kind::Service, service.name()))
+                || view.nodes_by_id().any(|m| hides(Kind::Node, m.record.name.as_str()))
+        };
+        self.query.has("after") || self.query.has(FALLBACK_PARAMETER) || hides()
+    }
+
+    /// Sending the head fails if the client has gone.
+    fn run(&self, lane: Lane, view: &Arc<View>, client: Client, done: oneshot::Sender<Head>) {
+        let budget = match lane {
+            Lane::Item | Lane::Catalog => Budget::short(client.clone()),
+            Lane::Stream => Budget::long(client.clone(), self.needs_all_elements(view)),
+        };
+        let head = match self.attempt(view, &budget) {
+            outcome if budget.has_sufficed() => Head::Whole(outcome),
+            _ if lane != Lane::Stream => Head::Unfinished,
+            Ok(reply) if reply.status.is_success() => Head::OfStream(reply),
+            failure => Head::Whole(failure),
+        };
+        let has_body = matches!(head, Head::OfStream(_));
+        if done.send(head).is_ok() && has_body {
+            let budget = Budget::streamed(client, gzip::is_wanted(&self.headers));
+            budget.end_stream(&self.attempt(view, &budget).unwrap_or_else(Reply::from));
+        }
+    }
+}
+
+/// Passes parts on while the client reads them in time. Then their thread finds its channel closed.
+fn relay(mut parts: mpsc::Receiver<Bytes>) -> mpsc::Receiver<Bytes> {
+    let (client, body) = mpsc::channel(1);
+    task::spawn(async move {
+        let pass_on = async {
+            while let Some(part) = parts.recv().await
+                && client.send_timeout(part, STALL_TIMEOUT).await.is_ok()
+            {}
+        };
+        tokio::select! {
+            biased;
+            () = client.closed() => {}
+            _ = timeout(STREAM_TIMEOUT, pass_on) => {}
+        }
+    });
+    body
+}

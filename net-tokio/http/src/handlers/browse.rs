@@ -1,0 +1,310 @@
+//! `/v1/internal/ui/catalog`: what one view of the web UI shows of the catalog. The agent counts,
+//! searches and sorts, so the response does not grow with the cluster.
+//!
+//! | Parameter | Adds |
+//! |---|---|
+//! | `services`, `nodes`, `instances`, `checks` | so many rows, problems first, and their total |
+//! | `summary` | the counts by state, and the servers |
+//! | `names` | the states of these services and `NODE.node`s, one on each line |
+//! | `meta` | the nodes that have one of these metadata keys |
+//!
+//! `search`, `service` and `node` select the rows.
+
+mod ranking;
+mod rows;
+
+use std::{collections::BTreeMap, fmt::Write as _};
+
+use quorate_catalog::{
+    record::{CheckStatus, ServiceRecord},
+    view::{AgentInfo, Member, ServiceListing, Status, View},
+};
+use serde::Serialize;
+use serde_json::{Map, Value, json};
+use store::names::{canonical, host_of, same};
+
+use crate::{
+    budget::{ELEMENT, LOOKUP},
+    call::Call,
+    error::ApiError,
+    handlers::nodes::requested_by,
+    reply::Reply,
+};
+use ranking::{Ranking, Search};
+use rows::{Counts, Row, Rows, address, instance_name, node_state, service_status};
+
+/// Most rows of a list.
+const MAX_ROWS: usize = 10_000;
+
+/// Makes the row of what has this ID on a node.
+type RowOf<'a> = &'a dyn Fn(&Member, &str) -> Option<Row>;
+
+#[derive(Serialize)]
+struct Listed {
+    total: usize,
+    items: Vec<Row>,
+}
+
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Page<'a> {
+    /// Whether the caller sees no node.
+    is_empty: bool,
+    has_servers: bool,
+    /// Whether all other members have failed.
+    is_alone: bool,
+    #[serde(flatten)]
+    lists: BTreeMap<&'static str, Listed>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    summary: Option<Value>,
+    named: Map<String, Value>,
+    meta: BTreeMap<&'a str, BTreeMap<&'a str, &'a str>>,
+}
+
+/// A request, with what the caller may see.
+struct Browser<'a> {
+    view: &'a View,
+    call: &'a Call<'a>,
+    nodes: Vec<&'a Member>,
+    /// Those with an instance, if the request needs them.
+    services: Vec<(ServiceListing<'a>, Counts)>,
+    hides_services: bool,
+    search: Search,
+}
+
+/// `GET /v1/internal/ui/catalog`.
+pub(crate) fn page(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
+    compute(view, call).unwrap_or_else(Reply::from)
+}
+
+fn compute(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let ranking = |name| call.query.count(name, MAX_ROWS).map(|limit| limit.map(Ranking::new));
+    let (services, nodes) = (ranking("services")?, ranking("nodes")?);
+    let (mut instances, mut checks) = (ranking("instances")?, ranking("checks")?);
+    if !call.spend(view.node_count() * LOOKUP + view.services.instance_count()) {
+        return Ok(Reply::default());
+    }
+    let (mut page, rows) = (Page::default(), Rows { view, call });
+    let mut browser = Browser::new(view, call, &mut page);
+    browser.rank_records(&mut instances, &mut checks);
+    page.lists.extend(services.map(|ranking| ("services", browser.list_services(ranking))));
+    let nodes = nodes.map(|ranking| browser.rank_nodes(ranking));
+    let kinds: [(_, _, RowOf<'_>); 3] = [
+        ("nodes", nodes, &|m, _| rows.node(m)),
+        ("instances", instances, &|m, id| rows.instance(m, id)),
+        ("checks", checks, &|m, id| rows.check(m, id)),
+    ];
+    for (name, ranking, row) in kinds {
+        let Some((total, first)) = ranking.map(Ranking::finish) else { continue };
+        let first = first.into_iter().take_while(|_| call.spend(ELEMENT));
+        let items = first.filter_map(|(node, id)| row(node?, &id)).collect();
+        page.lists.insert(name, Listed { total, items });
+    }
+    page.summary = call.query.has("summary").then(|| browser.summary());
+    page.named = browser.named();
+    let keys = Vec::from_iter(call.query.all("meta").flat_map(|keys| keys.split(',')));
+    for m in browser.nodes.iter().take_while(|_| !keys.is_empty() && call.spend(LOOKUP)) {
+        let found: BTreeMap<_, _> = m.meta().filter(|(key, _)| keys.contains(key)).collect();
+        page.meta.extend((!found.is_empty()).then(|| (m.record.name.as_str(), found)));
+    }
+    Ok(call.reply(&page))
+}
+
+impl<'a> Browser<'a> {
+    fn new(view: &'a View, call: &'a Call<'a>, page: &mut Page<'_>) -> Self {
+        let sees = |m: &Member| m.status != Status::Left && call.sees_node(m.record.name.as_str());
+        let (mut nodes, mut members, mut running) = (Vec::new(), 0, 0);
+        for m in view.nodes_by_id().filter(|m| sees(m)) {
+            nodes.push(m);
+            members += usize::from(m.external.is_none());
+            running += usize::from(m.external.is_none() && m.status != Status::Failed);
+        }
+        (page.is_empty, page.is_alone) = (nodes.is_empty(), members > 1 && running == 1);
+        page.has_servers = view.servers().any(sees);
+        let needs_counts = ["services", "summary", "names"].iter().any(|name| call.query.has(name));
+        let counts = needs_counts.then(|| view.health_counts(&|m| m.is_some_and(sees)));
+        let (mut services, mut hides_services) = (Vec::new(), false);
+        for service in view.services.listings().take_while(|_| call.spend(LOOKUP)) {
+            let is_seen = call.sees_service(service.name());
+            hides_services |= !is_seen;
+            let own = counts.as_ref().and_then(|all| all.get(&*canonical(service.name())));
+            services.extend(
+                own.filter(|own| is_seen && **own != [0; 3]).map(|n| (service, (*n).into())),
+            );
+        }
+        let search = Search::new(call.query.get("search").unwrap_or_default());
+        Self { view, call, nodes, services, hides_services, search }
+    }
+
+    fn service(&self, name: &str) -> Option<(ServiceListing<'a>, Counts)> {
+        let at = self.services.binary_search_by(|(s, _)| store::names::order(s.name(), name));
+        Some(self.services[at.ok()?])
+    }
+
+    /// The nodes that `?node=` or `?service=` selects.
+    fn selected_nodes(&self) -> Vec<&'a Member> {
+        let Self { view, call, .. } = *self;
+        if let Some(name) = call.query.get("node") {
+            return Vec::from_iter(requested_by(view, call, name));
+        }
+        let Some(name) = call.query.get("service") else { return self.nodes.clone() };
+        let mut places =
+            view.services.listing(name).map(ServiceListing::places).unwrap_or_default();
+        places.dedup_by_key(|(node, _)| *node);
+        let nodes = places.into_iter().filter_map(|(node, _)| view.by_id(node));
+        nodes
+            .filter(|m| m.status != Status::Left && call.sees_node(m.record.name.as_str()))
+            .collect()
+    }
+
+    fn list_services(&mut self, mut ranking: Ranking<'a>) -> Listed {
+        let wanted = self.call.query.get("service");
+        for (service, counts) in self.services.iter().take_while(|_| self.call.spend(LOOKUP)) {
+            let name = service.name();
+            if wanted.is_none_or(|wanted| same(wanted, name))
+                && self.search.finds(|text| text.extend([name].into_iter().chain(service.tags())))
+            {
+                ranking.add(service_status(*counts), name, None, name);
+            }
+        }
+        let (total, first) = ranking.finish();
+        let first = first.into_iter().take_while(|_| self.call.spend(ELEMENT));
+        let first = first.filter_map(|(_, name)| self.service(&name));
+        Listed { total, items: first.filter_map(|(s, counts)| rows::service(s, counts)).collect() }
+    }
+
+    fn rank_nodes(&mut self, mut ranking: Ranking<'a>) -> Ranking<'a> {
+        let steps = if self.search.is_empty() { LOOKUP } else { 2 * LOOKUP };
+        for m in self.selected_nodes().into_iter().take_while(|_| self.call.spend(steps)) {
+            let name = m.record.name.as_str();
+            let is_found = self.search.finds(|text| {
+                text.extend([name, &m.address()].into_iter().chain(m.meta().map(|(_, v)| v)));
+                match &m.external {
+                    Some(node) => text.extend([node.id.as_str()]),
+                    None => _ = write!(text.0, "{}", m.record.id),
+                }
+            });
+            if is_found {
+                ranking.add(self.view.node_health(m.record.id), name, Some(m), "");
+            }
+        }
+        ranking
+    }
+
+    /// Finds instances and checks, with one pass over the records of the selected nodes.
+    fn rank_records(
+        &mut self,
+        instances: &mut Option<Ranking<'a>>,
+        checks: &mut Option<Ranking<'a>>,
+    ) {
+        if instances.is_none() && checks.is_none() {
+            return;
+        }
+        let Self { view, call, hides_services, .. } = *self;
+        let (wanted, nodes) = (call.query.get("service"), self.selected_nodes());
+        let steps = if self.search.is_empty() { 1 } else { LOOKUP };
+        let is_all = wanted.is_none() && call.query.get("node").is_none();
+        call.affords(usize::from(is_all) * view.services.instance_count() * 2 * steps);
+        let is_listed = |service: &str| {
+            wanted.is_none_or(|wanted| same(wanted, service))
+                && (!hides_services || call.sees_service(service))
+        };
+        for m in nodes {
+            let totals = view.services.totals(m.record.id);
+            if !call.spend(LOOKUP + (totals.instances + totals.checks) * steps) {
+                return;
+            }
+            let records = view.services.records_on(m.record.id);
+            let (outline, node) = (records.outline(), m.record.name.as_str());
+            if let Some(ranking) = instances {
+                let all = outline.health(m.is_passing()).into_iter();
+                for (i, health) in all.filter(|(i, _)| is_listed(i.service())) {
+                    let name = instance_name(i.service(), i.id);
+                    let is_found = self.search.finds(|text| {
+                        let record = ServiceRecord::decode(i.body).unwrap_or_default();
+                        text.extend([&name, node, &address(m, &record)]);
+                        text.extend(record.tags.iter().map(String::as_str));
+                        record.meta.iter().for_each(|(k, v)| _ = writeln!(text.0, "{k}={v}"));
+                    });
+                    if is_found {
+                        ranking.add(health, &name, Some(m), i.id);
+                    }
+                }
+            }
+            let Some(ranking) = checks else { continue };
+            let selects = wanted.is_some() || hides_services;
+            let own =
+                outline.checks.iter().filter(|c| !selects || is_listed(outline.service_of(c)));
+            let own = own.map(|check| (check.id, check.status, check.texts()));
+            let alive = rows::serf_health(m).filter(|_| wanted.is_none());
+            for (id, status, texts) in own.chain(alive) {
+                if self.search.finds(|text| text.extend(texts.into_iter().chain([status.as_str()])))
+                {
+                    ranking.add(status, texts[0], Some(m), id);
+                }
+            }
+        }
+    }
+
+    fn summary(&self) -> Value {
+        let Self { view, call, .. } = *self;
+        let (mut services, mut nodes, mut checks) = ([0; 3], [0; 3], [0; 3]);
+        let mut states = BTreeMap::<_, usize>::new();
+        self.services
+            .iter()
+            .for_each(|(_, counts)| services[service_status(*counts) as usize] += 1);
+        for m in self.nodes.iter().take_while(|_| call.spend(LOOKUP)) {
+            let (status, state) = node_state(view, m);
+            nodes[status as usize] += 1;
+            *states.entry((std::cmp::Reverse(status), state)).or_default() += 1;
+            rows::serf_health(m)
+                .into_iter()
+                .for_each(|(_, status, _)| checks[status as usize] += 1);
+            // Nobody knows what the checks of a failed node would say now.
+            let totals = m.is_passing().then(|| view.services.totals(m.record.id));
+            let Some(totals) = totals else { continue };
+            if !totals.has_failing && !self.hides_services {
+                checks[CheckStatus::Passing as usize] += totals.checks;
+            } else if call.spend(totals.instances + totals.checks) {
+                let records = view.services.records_on(m.record.id);
+                let outline = records.outline();
+                let sees =
+                    |check| !self.hides_services || call.sees_service(outline.service_of(check));
+                outline
+                    .checks
+                    .iter()
+                    .filter(|c| sees(c))
+                    .for_each(|c| checks[c.status as usize] += 1);
+            }
+        }
+        let states = states.into_iter().map(|((status, state), n)| json!([status.0, n, state]));
+        let servers = view.servers().filter(|m| m.status != Status::Left);
+        let servers = servers.filter(|m| call.sees_node(m.record.name.as_str()));
+        json!({
+            "services": Counts::from(services),
+            "nodes": Counts::from(nodes),
+            "checks": Counts::from(checks),
+            "instances": self.services.iter().map(|(_, counts)| counts.sum()).sum::<usize>(),
+            "states": Vec::from_iter(states),
+            "servers": Vec::from_iter(servers.filter_map(|m| Rows { view, call }.node(m))),
+        })
+    }
+
+    /// The spelling and the status of each name that exists.
+    fn named(&self) -> Map<String, Value> {
+        let Self { view, call, .. } = *self;
+        let find = |name: &str| match host_of(name) {
+            Some(node) => requested_by(view, call, node)
+                .map(|m| (m.record.name.as_str(), view.node_health(m.record.id))),
+            None => self.service(name).map(|(s, counts)| (s.name(), service_status(counts))),
+        };
+        let names =
+            call.query.all("names").flat_map(str::lines).take_while(|_| call.spend(ELEMENT));
+        let found = names.filter_map(|asked| Some((asked, find(asked)?)));
+        found
+            .map(|(asked, (name, status))| {
+                (asked.into(), json!({ "name": name, "status": status }))
+            })
+            .collect()
+    }
+}

@@ -1,0 +1,165 @@
+//! The rows of the web UI's lists. `store.js` makes the same of an older agent's responses.
+
+use std::{borrow::Cow, sync::Arc};
+
+use quorate_agent::services::NODE_MAINTENANCE;
+use quorate_catalog::{
+    record::{CheckStatus, ServiceRecord},
+    view::{Member, OfNode, ServiceListing, View},
+};
+use quorate_core::BUILD_TAG;
+use serde::Serialize;
+use serde_json::{
+    Value, json,
+    value::{RawValue, to_raw_value},
+};
+
+use crate::{
+    budget::{ELEMENT, LOOKUP},
+    call::Call,
+    handlers::{
+        health::{CheckJson, SERF_HEALTH, SERF_HEALTH_NAME, checks_of, node_checks, serf_result},
+        instances::Found,
+        nodes::NodeJson,
+        service::host_and_port,
+    },
+};
+
+/// A row as JSON.
+pub(super) type Row = Box<RawValue>;
+
+#[derive(Clone, Copy, Serialize)]
+pub(super) struct Counts {
+    passing: usize,
+    warning: usize,
+    critical: usize,
+}
+
+impl From<[usize; 3]> for Counts {
+    fn from([passing, warning, critical]: [usize; 3]) -> Self {
+        Self { passing, warning, critical }
+    }
+}
+
+impl Counts {
+    pub(super) const fn sum(self) -> usize {
+        self.passing + self.warning + self.critical
+    }
+}
+
+/// A service is critical if DNS has none of its instances.
+pub(super) const fn service_status(counts: Counts) -> CheckStatus {
+    match counts {
+        Counts { passing: 0, warning: 0, .. } => CheckStatus::Critical,
+        Counts { warning: 0, critical: 0, .. } => CheckStatus::Passing,
+        _ => CheckStatus::Warning,
+    }
+}
+
+/// The health of a node, and in one word what is wrong with it.
+pub(super) fn node_state(view: &View, m: &Member) -> (CheckStatus, &'static str) {
+    if !m.is_passing() {
+        return (CheckStatus::Critical, "failed");
+    }
+    let is_planned = || {
+        let own = view.services.peek_own_checks(m.record.id);
+        own.iter().any(|c| c.id() == NODE_MAINTENANCE && c.status == CheckStatus::Critical)
+    };
+    match view.services.node_status(m.record.id) {
+        CheckStatus::Passing => (CheckStatus::Passing, "alive"),
+        CheckStatus::Critical if is_planned() => (CheckStatus::Critical, "in maintenance"),
+        status => (status, status.as_str()),
+    }
+}
+
+/// ID, status and texts of the check that says whether a member is alive.
+pub(super) fn serf_health(m: &Member) -> Option<(&'static str, CheckStatus, [&'static str; 3])> {
+    let (status, output) = serf_result(m);
+    m.external.is_none().then_some((SERF_HEALTH, status, [SERF_HEALTH_NAME, "", output]))
+}
+
+/// The ID of an instance, with its service if the ID does not contain that.
+pub(super) fn instance_name<'a>(service: &str, id: &'a str) -> Cow<'a, str> {
+    let has_service = id.starts_with(service) || id.contains(service);
+    if has_service { id.into() } else { format!("{service} ({id})").into() }
+}
+
+/// Without a port, only the host is known.
+pub(super) fn address(m: &Member, record: &ServiceRecord) -> String {
+    let mut text = host_and_port(m, record);
+    if record.port == 0 {
+        text.truncate(text.len() - ":0".len());
+    }
+    text
+}
+
+pub(super) fn service(service: ServiceListing<'_>, counts: Counts) -> Option<Row> {
+    let (name, tags, status) = (service.name(), service.tags(), service_status(counts));
+    to_raw_value(&json!({ "name": name, "tags": tags, "counts": counts, "status": status })).ok()
+}
+
+/// Makes the rows that need a node.
+#[derive(Clone, Copy)]
+pub(super) struct Rows<'a> {
+    pub(super) view: &'a View,
+    pub(super) call: &'a Call<'a>,
+}
+
+impl Rows<'_> {
+    fn unpack(self, m: &Member) -> Option<Arc<OfNode>> {
+        let totals = self.view.services.totals(m.record.id);
+        let goes_on = self.call.spend((totals.instances + totals.checks) * LOOKUP);
+        goes_on.then(|| self.view.services.peek(m.record.id))?
+    }
+
+    fn finish(self, row: &Value, checks: usize) -> Option<Row> {
+        self.call.spend(checks * ELEMENT);
+        to_raw_value(row).ok()
+    }
+
+    pub(super) fn node(self, m: &Member) -> Option<Row> {
+        let Self { view, call } = self;
+        let (node, (status, state)) = (NodeJson::new(view, m), node_state(view, m));
+        let role = match &m.external {
+            Some(_) => "external",
+            None if m.record.role.is_server() => "server",
+            None => "client",
+        };
+        let all = self.unpack(m).unwrap_or_default();
+        let instances = all.instances.iter().filter(|i| call.sees_service(i.service())).count();
+        let checks = node_checks(view, call, m, all.own_checks());
+        let row = json!({
+            "name": node.node, "id": node.id, "address": node.address, "meta": node.meta,
+            "role": role, "version": m.record.tags.get(BUILD_TAG), "state": state, "status": status,
+            "checks": checks, "instanceCount": instances,
+        });
+        self.finish(&row, checks.len())
+    }
+
+    pub(super) fn instance(self, member: &Member, id: &str) -> Option<Row> {
+        let node = self.unpack(member)?;
+        let (instance, own) = (node.instance(id)?, Vec::from_iter(node.own_checks().cloned()));
+        let (found, record) = (Found { member, instance, node_checks: &own }, instance.record());
+        let meta = Vec::from_iter(record.meta.iter().map(|(k, v)| format!("{k}={v}")));
+        let checks = checks_of(self.view, self.call, found);
+        let row = json!({
+            "node": member.record.name.as_str(), "id": id, "name": instance_name(&record.name, id),
+            "service": record.name, "address": address(member, &record), "meta": meta,
+            "tags": record.tags, "status": found.health(), "checks": checks,
+        });
+        self.finish(&row, checks.len())
+    }
+
+    pub(super) fn check(self, m: &Member, id: &str) -> Option<Row> {
+        if id == SERF_HEALTH && m.external.is_none() {
+            return self.finish(&json!(CheckJson::serf_health(self.view, self.call, m)), 1);
+        }
+        let node = self.unpack(m)?;
+        let check = node.checks.get(id)?;
+        let instance = node.instance(check.service_id()).map(|i| &**i);
+        let mut row = json!(CheckJson::new(m, check, instance));
+        // What a node has said before it failed.
+        row["isOld"] = (!m.is_passing()).into();
+        self.finish(&row, 1)
+    }
+}
