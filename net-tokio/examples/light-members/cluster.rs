@@ -9,8 +9,8 @@ use std::{
 };
 
 use quorate_core::{
-    BoundedVec, Claim, Config, Durable, Evidence, Instant, Label, Limits, Node, Place, Statement,
-    StreamAction, StreamEvent, StreamId, Tuning,
+    BoundedVec, Claim, Config, Durable, Evidence, Instant, Label, Limits, Node, NodeId, Place,
+    Statement, StreamAction, StreamEvent, StreamId, Tuning,
     catalog::{Records, Top},
     wire::{self, Encryptor, Envelope, Key, Keyring, Message, Purpose},
 };
@@ -29,6 +29,8 @@ const MISSED_ONE_IN: u32 = 400;
 const ANNOUNCED_BYTES: usize = 1200;
 /// Number of checks that fail at the same time.
 const MAX_FAILING: usize = 1000;
+/// The cookie of the pings that measure pauses.
+const PAUSE_COOKIE: u64 = 1;
 
 pub(crate) struct Cluster {
     pub(crate) label: Label,
@@ -49,6 +51,10 @@ pub(crate) struct Cluster {
     /// The instances that fail, by host and slot, in the order in which they began to.
     failing: VecDeque<(u32, u32)>,
     counter: u64,
+    /// The agent's node ID.
+    agent_id: Option<NodeId>,
+    /// When it has last answered such a ping, and the longest time between two answers.
+    pause: (tokio::time::Instant, Duration),
 }
 
 impl Cluster {
@@ -87,6 +93,8 @@ impl Cluster {
             instances,
             failing: VecDeque::new(),
             counter: 0,
+            agent_id: None,
+            pause: (tokio::time::Instant::now(), Duration::ZERO),
         };
         cluster.drain(None);
         // A node that knows nobody ignores gossip.
@@ -214,6 +222,7 @@ impl Cluster {
             match message {
                 Message::Ping(ping) => {
                     (self.agent, self.digests.0) = (Some(agent), ping.root);
+                    self.agent_id = Some(ping.from.id);
                     let (ack, place) =
                         (self.ack(to, ping.cookie), Place::from(&self.node.coordinate()));
                     let answer = Message::PlacedAck(wire::PlacedAck { ack, place });
@@ -232,6 +241,11 @@ impl Cluster {
                     };
                     self.send(to, 5, &[Message::Heartbeat(beat), self.catalog_digest(to)], false);
                 }
+                Message::Ack(ack) | Message::PlacedAck(wire::PlacedAck { ack, .. })
+                    if ack.cookie == PAUSE_COOKIE =>
+                {
+                    self.pause.1 = self.take_pause();
+                }
                 Message::CatalogDigest(digest) => self.digests.1 = digest.root,
                 Message::Claim(_) | Message::Records(_) => {
                     self.learn(&message);
@@ -243,6 +257,22 @@ impl Cluster {
         if !updates.is_empty() {
             self.gossip(0, &updates);
         }
+    }
+
+    /// Sends a ping whose ack shows that the agent gossips.
+    pub(crate) fn ping(&mut self) {
+        let Some(target) = self.agent_id.map(|id| wire::Mark::new(PAUSE_COOKIE, id)) else {
+            return;
+        };
+        let (cookie, from, root) = (PAUSE_COOKIE, host::sender(1), self.node.digest());
+        self.send(1, 0, &[Message::Ping(wire::Ping { cookie, from, target, root })], true);
+    }
+
+    /// The longest time without such an ack since the last call.
+    pub(crate) fn take_pause(&mut self) -> Duration {
+        let now = tokio::time::Instant::now();
+        let (last, longest) = std::mem::replace(&mut self.pause, (now, Duration::ZERO));
+        longest.max(now - last)
     }
 
     // ---- churn ----

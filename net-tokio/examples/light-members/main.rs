@@ -8,6 +8,8 @@
 //!
 //! It prints a line with node names and one with service names. Then it answers each line of its
 //! input: `rest`, `hosts` and `checks` choose the churn, and `agrees` compares the agent's digests.
+//! After `pause`, a member pings the agent every 5 ms. Each further `pause` returns the longest
+//! time without an ack since the one before, in milliseconds.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "measures real processes")]
 
 mod cluster;
@@ -20,7 +22,7 @@ use quorate_host::net::DatagramSocket;
 use tokio::{
     net::TcpListener,
     task::{LocalSet, spawn_blocking, spawn_local},
-    time::{Instant, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 
 use cluster::{Cluster, STABLE_HOSTS};
@@ -30,6 +32,9 @@ type Shared = Rc<RefCell<Cluster>>;
 
 /// The time in which everything changes once: 1% per minute.
 const TURNOVER: Duration = Duration::from_secs(6000);
+
+/// Time between two pings that measure pauses.
+const PING_INTERVAL: Duration = Duration::from_millis(5);
 
 fn main() -> Result {
     let numbers: Vec<u32> = std::env::args().skip(1).filter_map(|a| a.parse().ok()).collect();
@@ -52,13 +57,18 @@ async fn run(members: u32, instances: u32) -> Result {
     println!("{}", names.collect::<Vec<_>>().join(" "));
     let services = (1..STABLE_HOSTS).filter(|_| instances > 0).map(|n| host::service_on(n, 0));
     println!("{}", services.map(host::service_name).collect::<Vec<_>>().join(" "));
-    let mut churning = None;
+    let (mut churning, mut pinging) = (None, None);
     while let Some(line) = spawn_blocking(|| std::io::stdin().lines().next()).await? {
         let start = |count, change| Some(spawn_local(churn(Rc::clone(&cluster), count, change)));
         let next = match line?.as_str() {
             "hosts" => start(members, Cluster::replace_host),
             "checks" if instances > 0 => start(members * instances, Cluster::flip_check),
             "rest" | "agrees" => None,
+            "pause" => {
+                pinging.get_or_insert_with(|| spawn_local(ping(Rc::clone(&cluster))));
+                println!("{}", cluster.borrow_mut().take_pause().as_millis());
+                continue;
+            }
             other => return Err(format!("unknown command: {other}").into()),
         };
         cluster.borrow_mut().is_churning = next.is_some();
@@ -76,6 +86,13 @@ async fn receive(cluster: Shared, socket: Rc<DatagramSocket>) {
         {
             cluster.borrow_mut().on_datagram(got.from, host::at(to), &buffer[..got.len]);
         }
+    }
+}
+
+async fn ping(cluster: Shared) {
+    loop {
+        cluster.borrow_mut().ping();
+        sleep(PING_INTERVAL).await;
     }
 }
 
