@@ -119,7 +119,7 @@ impl<'a> NodeSelector<'a> {
 
     /// The selected members that the caller may see, in the order of a list. They end early if the
     /// budget does.
-    pub(crate) fn list<'v>(self, view: &'v View) -> impl Iterator<Item = &'v Member> {
+    pub(crate) fn list(self, view: &View) -> impl Iterator<Item = &Member> {
         let mut all = Vec::new();
         if self.call.spend(view.node_count() * LOOKUP) {
             let sees = |m: &&Member| self.matches(m) && self.call.sees_node(m.record.name.as_str());
