@@ -401,9 +401,11 @@ impl Replica {
                 let is_active = is_heard && p.matched > 0;
                 is_active && p.matched + MAX_TRAILING_ENTRIES >= raft.raft.raft_log.committed
             });
+            // With two votes on one host, the loss of that host would cost the quorum.
+            let has_vote = servers.iter().any(|(_, s)| s.is_voter && s.node == server.node);
             if !is_close {
                 leader.ready.remove(&id);
-            } else if !server.is_voter {
+            } else if !has_vote {
                 let since = *leader.ready.entry(id).or_insert(now);
                 if now >= since + ticks(wanted.server_stabilization_time.as_nanos()) {
                     return Some(ServerChange::Promote(id));
