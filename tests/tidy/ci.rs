@@ -113,9 +113,10 @@ fn all_injected_bugs_apply() {
 }
 
 /// Scripts that only measure.
-const BENCHMARKS: [&str; 15] = [
+const BENCHMARKS: [&str; 16] = [
     "access-cost",
     "agent-memory",
+    "build-cost",
     "compare-dns",
     "compare-proxies",
     "compare-speed",
