@@ -436,6 +436,30 @@ fn lists_of_keys_and_sessions_say_that_something_is_missing() {
 }
 
 #[test]
+fn parameters_reveal_nothing_of_a_hidden_service() {
+    let Some(lab) = lab!() else { return };
+    let tokens = format!("tokens {{ initial_management = \"{MANAGEMENT}\" }}");
+    let acl = format!("enabled = true default_policy = \"deny\" {tokens}");
+    let agent =
+        lab.agent("n11", "127.0.0.11").server().arg(format!("-hcl=acl {{ {acl} }}")).start();
+    let (reader, _) = token(&agent, "reader", r#"node_prefix "" { policy = "read" }"#);
+    let db = r#"{"Name": "db", "Port": 5432}"#;
+    assert_eq!(ask(&agent, MANAGEMENT, "PUT", "/v1/agent/service/register", db).0, 200);
+    let has_node = |token: &str, query: &str| {
+        let path = format!("/v1/internal/ui/catalog?nodes=1{query}");
+        ask(&agent, token, "GET", &path, "").1.contains("n11")
+    };
+    let is_ready = || has_node(MANAGEMENT, "&service=db") && has_node(&reader, "");
+    eventually("the node is listed", SOON, is_ready);
+    assert!(!has_node(&reader, "&service=db"));
+    for port in [5432, 1] {
+        let path = format!("/v1/catalog/services?filter=ServicePort=={port}&token={reader}");
+        let reply = http::request(agent.http(), "GET", &path).unwrap();
+        assert_eq!(reply.header("x-consul-results-filtered-by-acls"), Some("true"), "{reply:?}");
+    }
+}
+
+#[test]
 fn a_token_that_gets_another_policy_keeps_its_roles() {
     let Some(lab) = lab!() else { return };
     let tokens = format!("tokens {{ initial_management = \"{MANAGEMENT}\" }}");

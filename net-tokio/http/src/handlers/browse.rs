@@ -13,7 +13,10 @@
 mod ranking;
 mod rows;
 
-use std::{collections::BTreeMap, fmt::Write as _};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+};
 
 use quorate_catalog::{
     record::{CheckStatus, ServiceRecord},
@@ -102,9 +105,9 @@ fn compute(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
     }
     page.summary = call.query.has("summary").then(|| browser.summary());
     page.named = browser.named();
-    let keys = Vec::from_iter(call.query.all("meta").flat_map(|keys| keys.split(',')));
+    let keys = BTreeSet::from_iter(call.query.all("meta").flat_map(|keys| keys.split(',')));
     for m in browser.nodes.iter().take_while(|_| !keys.is_empty() && call.spend(LOOKUP)) {
-        let found: BTreeMap<_, _> = m.meta().filter(|(key, _)| keys.contains(key)).collect();
+        let found: BTreeMap<_, _> = m.meta().filter(|(key, _)| keys.contains(*key)).collect();
         page.meta.extend((!found.is_empty()).then(|| (m.record.name.as_str(), found)));
     }
     Ok(call.reply(&page))
@@ -148,8 +151,8 @@ impl<'a> Browser<'a> {
             return Vec::from_iter(requested_by(view, call, name));
         }
         let Some(name) = call.query.get("service") else { return self.nodes.clone() };
-        let mut places =
-            view.services.listing(name).map(ServiceListing::places).unwrap_or_default();
+        let service = view.services.listing(name).filter(|s| call.sees_service(s.name()));
+        let mut places = service.map(ServiceListing::places).unwrap_or_default();
         places.dedup_by_key(|(node, _)| *node);
         let nodes = places.into_iter().filter_map(|(node, _)| view.by_id(node));
         nodes

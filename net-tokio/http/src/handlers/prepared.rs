@@ -94,7 +94,7 @@ pub(crate) async fn execute(server: &ServerState, call: &Call<'_>) -> Result<Rep
         find(&view, call, &same, &who)
     });
     let reply = compute(server, call, work).await?;
-    if reply.has_healthy || call.param.is_empty() {
+    if reply.has_healthy || call.param.is_empty() || !reply.status.is_success() {
         return Ok(reply);
     }
     let mut answer = serde_json::from_slice(&reply.body).map_err(ApiError::internal)?;

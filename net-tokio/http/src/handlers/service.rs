@@ -227,8 +227,9 @@ pub(crate) fn names(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
         let node = view.services.peek(m.record.id).unwrap_or_default();
         for instance in node.instances.iter().take_while(|_| call.spend(ELEMENT / 2)) {
             let json = || CatalogService(NodeJson::new(view, m), ServiceJson::new(instance));
-            if (call.filter.is_none() || call.accepts(&json()))
-                && call.sees_service(instance.service())
+            // ACLs come first, or their header would say whether a hidden instance matches.
+            if call.sees_service(instance.service())
+                && (call.filter.is_none() || call.accepts(&json()))
                 && let Some(service) = view.services.listing(instance.service())
             {
                 all.entry(service.name()).or_default().extend(instance.record().tags);
