@@ -234,10 +234,11 @@ fn the_next_datacenter_helps_if_the_first_one_is_gone() {
     let one = spec(&lab, "dc1", 11).arg(dns).start();
     let (mut two, three) = (spec(&lab, "dc2", 21).start(), spec(&lab, "dc3", 31).start());
     assert_eq!(one.run(&["join", "-wan", "127.0.0.21", "127.0.0.31"]).code, Some(0));
-    for (agent, n) in [(&two, 2), (&three, 3)] {
+    let register = |agent: &Agent, n: usize| {
         let web = format!(r#"{{"Name": "web", "Address": "10.0.0.{n}"}}"#);
         assert_eq!(ask(agent, "PUT", "/v1/agent/service/register", &web).0, 200);
-    }
+    };
+    register(&two, 2);
     let service = r#"{"Service": "web", "Failover": {"Datacenters": ["dc2", "dc3"]}}"#;
     let query = format!(r#"{{"Name": "any", "Service": {service}}}"#);
     eventually("the query", SOON, || ask(&one, "POST", "/v1/query", &query).0 == 200);
@@ -249,6 +250,10 @@ fn the_next_datacenter_helps_if_the_first_one_is_gone() {
         })
     };
     eventually("the first one answers", SOON, || come_from(2));
+    // Not earlier: DNS prefers the nearer datacenter, which on one host is either.
+    register(&three, 3);
+    let (_, found) = ask(&one, "GET", "/v1/query/any/execute", "");
+    assert!(found.contains(r#""Failovers":1"#), "{found}");
     two.kill();
     eventually("the next one answers", SOON, || come_from(3));
     let (_, found) = ask(&one, "GET", "/v1/query/any/execute", "");
