@@ -457,6 +457,11 @@ fn parameters_reveal_nothing_of_a_hidden_service() {
         let reply = http::request(agent.http(), "GET", &path).unwrap();
         assert_eq!(reply.header("x-consul-results-filtered-by-acls"), Some("true"), "{reply:?}");
     }
+    assert_eq!(ask(&agent, MANAGEMENT, "PUT", "/v1/agent/maintenance?enable=true", "").0, 200);
+    let problems = |token: &str| ask(&agent, token, "GET", "/v1/quorate/problems", "").1;
+    eventually("the node is a problem", SOON, || problems(&reader).contains("n11"));
+    assert!(problems(&reader).contains(r#""Instances":0"#), "{}", problems(&reader));
+    assert!(!problems(MANAGEMENT).contains(r#""Instances":0"#), "{}", problems(MANAGEMENT));
 }
 
 #[test]

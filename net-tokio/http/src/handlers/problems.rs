@@ -315,10 +315,11 @@ impl VisibleCatalog<'_> {
                 let problem = problem(Kind::Node, name, &[causes]);
                 let records = view.services.records_on(m.record.id);
                 let offered = records.outline().instances;
-                let (instances, names) = (offered.len(), offered.iter().map(|i| i.service()));
-                call.spend(instances * LOOKUP);
-                let services =
-                    names.filter(|name| call.sees_service(name)).map(String::from).collect();
+                call.spend(offered.len() * LOOKUP);
+                let names = offered.iter().map(|i| i.service());
+                let seen = Vec::from_iter(names.filter(|name| call.sees_service(name)));
+                let (instances, services) =
+                    (seen.len(), seen.into_iter().map(String::from).collect());
                 all.push(Problem { node, instances, services, ..problem });
             } else if has_failed_disk(m.record.id) {
                 let text = "this server cannot write to its disk; see its log".to_owned();
