@@ -124,23 +124,31 @@ fn revocation(handle: &AgentHandle, secret: &str) -> Option<Reason> {
 
 /// Keeps the record of this server up to date.
 async fn report_server(handle: AgentHandle, token: String, initial: Option<String>) {
-    let (mut polls_left, mut had_initial) = (0_u32, true);
+    let (mut polls_left, mut reported) = (0_u32, None);
     loop {
         sleep(POLL_INTERVAL).await;
         polls_left = polls_left.saturating_sub(1);
-        let has_initial = initial.iter().all(|secret| is_token(&handle, secret));
-        let is_due = polls_left == 0 || has_initial != had_initial;
+        // After a restore, the leader creates it again, with another accessor.
+        let token_of_initial = initial.as_ref().and_then(|secret| accessor(&handle, secret));
+        let is_due = polls_left == 0 || token_of_initial != reported;
         if is_due && handle.view().lead().is_some() && is_token(&handle, &token) {
             let is_done =
                 handle.store().confirm_server(&Caller::new(&token), initial.clone()).await;
             polls_left = if is_done { REPORT_POLLS } else { FIRST_REQUEST_POLLS };
-            had_initial = has_initial;
+            reported = token_of_initial;
         }
     }
 }
 
+fn accessor(handle: &AgentHandle, secret: &str) -> Option<String> {
+    handle.access().with_book(|acls| {
+        let who = acls.who(secret, now_ms()).filter(|_| acls.is_on());
+        who.map(|who| who.accessor().to_owned())
+    })
+}
+
 fn is_token(handle: &AgentHandle, secret: &str) -> bool {
-    handle.access().with_book(|acls| acls.is_on() && acls.who(secret, now_ms()).is_some())
+    accessor(handle, secret).is_some()
 }
 
 /// Creates the host token of the first server, also after the restore of a snapshot.

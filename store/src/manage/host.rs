@@ -206,6 +206,7 @@ pub(super) fn enroll(
         is_ephemeral: terms.uses.is_none(),
         accessor: accessor(cx, &wanted.token, &[&old.accessor], request.id(0))?,
         management: management.transpose()?,
+        former: Vec::new(),
         node_id: old.node_id.clone().filter(|_| is_same),
         cluster: old.cluster.clone().filter(|_| is_same),
     };
@@ -271,7 +272,7 @@ pub struct ServerReport {
 }
 
 /// Records the node ID of a server. Its initial management token is created once, and takes the
-/// place of a deleted one in the record.
+/// place of a deleted one in the record, or of the initial one that it has had before.
 pub(super) fn confirm_server(
     cx: &PlanContext<'_>,
     request: &Manage,
@@ -294,9 +295,13 @@ pub(super) fn confirm_server(
             ops = vec![used, token(cx, &host.node, (id, &secret), MANAGEMENT)];
         }
         // Agents get the hash of a revoked secret, so it must be too long to guess.
-        if is_uuid(&secret) && !host.management.iter().any(|own| cx.acls.has_token(own)) {
-            let free = id.filter(|id| EnrolledHost::owner_of(cx, id).is_none());
-            host.management = free.or(host.management);
+        let free = id.filter(|id| is_uuid(&secret) && EnrolledHost::owner_of(cx, id).is_none());
+        let own: Option<Token> = host.management.as_ref().and_then(|id| cx.record("token", id));
+        let is_initial = |own: &Token| initial::record_use(cx.state, &own.secret).is_none();
+        if free.is_some() && own.iter().all(is_initial) {
+            host.former.retain(|id| cx.acls.has_token(id));
+            host.former.extend(own.map(|own| own.accessor));
+            host.management = free;
         }
     }
     if has_moved || (&before.0, &before.1) != (&host.node_id, &host.management) {

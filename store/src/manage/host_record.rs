@@ -32,6 +32,9 @@ pub struct EnrolledHost {
     pub(super) accessor: String,
     /// The accessor of a server's management token.
     pub(super) management: Option<String>,
+    /// The first server's earlier initial management tokens that nobody has deleted.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) former: Vec<String>,
     /// The node ID of a server, once it has reported it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) node_id: Option<String>,
@@ -51,7 +54,7 @@ impl EnrolledHost {
         let host = Self::of(entry);
         let record = Op { key: key(KIND, &host.node), verb: Verb::DeleteCas(entry.modify_index) };
         let own = ["token", "policy"].map(|kind| key(kind, &host.accessor));
-        let management = host.management.map(|accessor| key("token", &accessor));
+        let management = host.tokens().skip(1).map(|accessor| key("token", accessor));
         own.into_iter().chain(management).map(delete).chain([record]).collect()
     }
 
@@ -63,7 +66,7 @@ impl EnrolledHost {
 
     /// The accessors of its tokens.
     pub(super) fn tokens(&self) -> impl Iterator<Item = &String> {
-        std::iter::once(&self.accessor).chain(&self.management)
+        std::iter::once(&self.accessor).chain(&self.management).chain(&self.former)
     }
 
     /// What keeps one of them from ever working again.
