@@ -257,7 +257,10 @@ impl Audit {
                 }
             }
             let has = |host: &Host, port: u16| {
-                may_be_member(host) && host.port == port && host.services.contains(service)
+                let is_spared = host.is_enrolled() && model.seems_cut_off(machine);
+                (may_be_member(host) || is_spared)
+                    && host.port == port
+                    && host.services.contains(service)
             };
             let is_extra = |port: &&u16| !model.hosts.values().any(|host| has(host, **port));
             if let Some(port) = found.iter().find(is_extra) {

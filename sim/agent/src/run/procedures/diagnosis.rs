@@ -294,7 +294,7 @@ impl Operator {
             self.model.state.records.insert(name);
         }
         // Their machines may have been used for other hosts since.
-        for name in self.model.state.records.clone() {
+        for name in &self.model.state.records | &self.model.returned {
             if self.model.holder(&name).is_none() {
                 self.prune(&name)?;
             }

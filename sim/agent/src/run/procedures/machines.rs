@@ -13,7 +13,10 @@ use std::{
 
 use quorate_host::simulated::{Host as _, Signal};
 
-use super::{Operator, PATIENCE, model::Host};
+use super::{
+    Operator, PATIENCE,
+    model::{Host, Status},
+};
 use crate::{
     cluster::DATA_DIR,
     disk::Disk,
@@ -158,6 +161,9 @@ impl Operator {
         let Some(host) = self.model.hosts.get_mut(&machine).filter(|h| h.is_up()) else { return };
         let known = &host.known_servers;
         host.is_adrift |= !known.is_empty() && !servers.iter().any(|s| known.contains(s));
+        if host.status == Status::Removed {
+            self.model.returned.insert(host.name.clone());
+        }
     }
 
     fn note_stop(&mut self, machine: usize) {

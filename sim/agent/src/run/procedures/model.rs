@@ -192,6 +192,8 @@ pub(super) struct Model {
     /// The names of the voters. Autopilot decides when a dead one goes, so they are taken from the
     /// cluster after they were checked.
     pub(super) voters: BTreeSet<String>,
+    /// The names of removed hosts that were started again, and so have become members.
+    pub(super) returned: BTreeSet<String>,
     /// Counts the rotations of the agent CA.
     pub(super) agent_ca: u32,
     /// The highest fencing token, and whether all servers were lost since.
@@ -261,6 +263,12 @@ impl Model {
         2 * self.live_voters().iter().filter(|m| **m != machine).count() > self.voters.len()
     }
 
+    /// Whether the agent on a machine hears nobody, and keeps the instances of the silent hosts.
+    pub(super) fn seems_cut_off(&self, machine: usize) -> bool {
+        let others = || self.hosts.iter().filter(|(other, _)| **other != machine).map(|(_, h)| h);
+        !others().any(Host::is_up) && others().filter(|host| host.is_enrolled()).count() >= 3
+    }
+
     /// A clone whose original is down has taken its place, as a host that has moved does.
     pub(super) fn promote_clones(&mut self) {
         for clone in self.machines(|host| host.status == Status::Clone && host.is_up()) {
@@ -309,6 +317,7 @@ impl Model {
     pub(super) fn remove(&mut self, name: &str, history: &str) {
         self.revoke(|_, grant| grant.node == name, history);
         self.voters.remove(name);
+        self.returned.remove(name);
         self.state.records.remove(name);
         let hosts = self.hosts.values_mut().filter(|host| host.name == name);
         hosts.filter(|h| h.is_enrolled()).for_each(|host| host.status = Status::Removed);
