@@ -3,13 +3,17 @@
 
 use std::{
     fs,
+    os::unix::fs::{PermissionsExt as _, chown},
     path::Path,
     process::Command,
     thread,
     time::{Duration, Instant},
 };
 
-use crate::support::{Agent, Lab, Random, Spec, eventually, lab};
+use crate::{
+    enrollment::Host,
+    support::{Agent, Lab, Process, Random, Spec, binary, eventually, lab},
+};
 use net_tokio::base::persist::DataDir;
 use quorate_core::Durable;
 
@@ -252,6 +256,44 @@ fn a_read_only_disk() {
 }
 
 #[test]
+#[ignore = "needs root"]
+fn a_file_of_another_user_stops_the_start_and_is_kept() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    let mut agent = s1.set_up("init");
+    s1.ok("services register -name=db");
+    agent.terminate();
+    assert!(agent.process.wait(SOON).is_some());
+    let [data, etc] = ["data", "etc"].map(|name| s1.dir.join(name));
+    // Without these capabilities, root is a user like any other.
+    let start = format!(
+        "--inh-caps=-all --bounding-set=-dac_override,-dac_read_search {} agent -config-dir={}",
+        binary::path().display(),
+        etc.display()
+    );
+    let start = Vec::from_iter(start.split(' '));
+    let mut files = Vec::from_iter(fs::read_dir(&data).unwrap().map(|e| e.unwrap().path()));
+    // `init` and `join` write the first two as root.
+    let is_exempt = |file: &Path| {
+        ["founder", "address"].iter().any(|name| file.ends_with(name))
+            || file.extension().is_some_and(|extension| extension == "tmp")
+    };
+    files.retain(|file| file.is_file() && !is_exempt(file));
+    assert!(files.contains(&data.join("services.json")), "{files:?}");
+    for file in files {
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+        chown(&file, Some(65534), None).unwrap();
+        let said = Process::start(Path::new("setpriv"), &start).line("==> ", SOON).text;
+        assert!(said.contains(&format!("chown -R 0 {} ", data.display())), "{file:?}: {said}");
+        chown(&file, Some(0), None).unwrap();
+    }
+    let agent = s1.start();
+    s1.ok("acl token read -self");
+    eventually("db is kept", SOON, || s1.ok("catalog services").contains("db"));
+    assert!(agent.process.lines_with("cannot read").is_empty(), "{}", agent.tail());
+}
+
+#[test]
 fn a_data_directory_that_is_none() {
     let Some(lab) = lab!() else { return };
     let file = lab.write("file", "not a directory");
@@ -334,8 +376,6 @@ fn an_id_given_by_flag_is_kept() {
 
 #[test]
 fn no_other_user_can_open_the_lock() {
-    use std::os::unix::fs::PermissionsExt as _;
-
     let Some(lab) = lab!() else { return };
     let dir = lab.path("private");
     fs::create_dir(&dir).unwrap();

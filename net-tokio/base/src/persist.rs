@@ -41,6 +41,7 @@ use quorate_core::{Durable, Memory, NodeId, wire::Keyring};
 use quorate_host::{
     fs::{self, File, WriteOptions},
     random,
+    simulated::require_os,
 };
 
 pub use catalog::{CATALOG, load_catalog};
@@ -56,6 +57,26 @@ pub const DAMAGE_STEP: u64 = 2;
 const SLOTS: [&str; 2] = ["state.0", "state.1"];
 const NODE_ID: &str = "node-id";
 const LOCK: &str = "lock";
+/// The files that an agent replaces or does without if they are damaged, and the Raft data. The
+/// directory may also have files of others, so they are named.
+const AGENT_FILES: [&str; 16] = [
+    "access.json",
+    "acl-tokens.json",
+    "allowed-services",
+    CATALOG,
+    "certificates.pem",
+    "cluster",
+    "deleted-tokens.json",
+    "docker-services.json",
+    "history",
+    "nomad-services.json",
+    "removed",
+    "service-certificates",
+    "services.copy",
+    "services.journal",
+    "services.json",
+    "store.redb",
+];
 
 /// Why the data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
@@ -239,6 +260,7 @@ impl DataDir {
         refuse_newer(path)?;
         let lock = lock(path)?;
         refuse_newer(path)?;
+        refuse_forbidden(path)?;
         let (path, slots) = (path.to_owned(), [None, None]);
         let mut dir =
             Self { path, slots, keys: None, forgets_keys: false, is_full: false, _lock: lock };
@@ -484,6 +506,23 @@ fn refuse_newer(dir: &Path) -> Result<(), PersistError> {
         let start = read_file(&path, format::START)?.unwrap_or_default();
         if let Some(found) = format::newer_version(&start) {
             return Err(PersistError::Newer { path, found });
+        }
+    }
+    Ok(())
+}
+
+/// Fails if this user may not read a file of the agent, as after a run as root. That file is
+/// intact, so the agent must not take it for damaged.
+fn refuse_forbidden(dir: &Path) -> Result<(), PersistError> {
+    // A simulated disk has no owners.
+    if require_os().is_err() {
+        return Ok(());
+    }
+    for path in AGENT_FILES.map(|name| dir.join(name)) {
+        if let Err(e) = File::open(&path)
+            && e.kind() == io::ErrorKind::PermissionDenied
+        {
+            return Err(io_error("read", &path, e));
         }
     }
     Ok(())
