@@ -118,6 +118,7 @@ fn each_host_takes_one_command_and_gets_only_its_own_permissions() {
         c1.fails(line, "403");
     }
     c1.fails("intention create web db", "403");
+    c1.fails("services register -name=db -http-addr=127.0.0.11:8500", "403");
     assert_eq!(client.get("/v1/catalog/nodes").body.trim(), "[]", "without a token");
     assert!(!fs::read_to_string(c1.file("cluster.hcl")).unwrap().contains("PRIVATE KEY"));
     eventually("both vote", SOON, || {

@@ -336,7 +336,9 @@ pub(super) fn permit_local(
     }
     let (view, registry) = (handle.view(), handle.local().registry());
     let node = handle.info.name.as_str();
-    change(&Ownership { who, view: &view, node, registry: Some(&*registry) })
+    let own = Ownership { who, view: &view, node, registry: Some(&*registry) };
+    own.check_host()?;
+    change(&own)
 }
 
 #[cfg(test)]

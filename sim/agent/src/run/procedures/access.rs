@@ -36,6 +36,17 @@ const FORBIDDEN: [(&str, &str); 11] = [
     ),
 ];
 
+/// Requests that a host's token may send only to its own agent.
+const ONLY_AT_HOME: [(&str, &str); 7] = [
+    ("PUT /v1/agent/service/register", r#"{"ID": "extra", "Name": "web"}"#),
+    ("PUT /v1/agent/service/maintenance/extra?enable=true", ""),
+    ("PUT /v1/agent/check/register", r#"{"Name": "extra", "ServiceID": "extra", "TTL": "1h"}"#),
+    ("PUT /v1/agent/check/fail/extra", ""),
+    ("PUT /v1/agent/check/deregister/extra", ""),
+    ("PUT /v1/agent/service/deregister/extra", ""),
+    ("PUT /v1/agent/maintenance?enable=false", ""),
+];
+
 /// The certificate and the private key of a new CA, in PEM.
 fn new_ca(name: &str) -> (String, String) {
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
@@ -210,6 +221,12 @@ impl Operator {
                 let why = || format!("{who} may {line}{about}: {status:?} at n{}", machine + 1);
                 self.check("host-permissions", status == Ok(403), why)?;
             }
+        }
+        for (line, body) in ONLY_AT_HOME {
+            let response = self.request((other, host.token.as_str()), line, body)?;
+            let status = response.map(|response| response.status);
+            let why = || format!("the token of {} may {line} at {name}: {status:?}", host.name);
+            self.check("host-permissions", status == Ok(403), why)?;
         }
         self.request((other, MANAGEMENT), "PUT /v1/agent/service/deregister/extra", "").map(drop)
     }
