@@ -119,6 +119,12 @@ fn each_host_takes_one_command_and_gets_only_its_own_permissions() {
     }
     c1.fails("intention create web db", "403");
     c1.fails("services register -name=db -http-addr=127.0.0.11:8500", "403");
+    let empty = lab.write("empty", "\n").display().to_string();
+    for file in [empty.as_str(), ""] {
+        s1.fails(&format!("kv put -token-file={file} a b"), "a request without a token");
+    }
+    let output = s1.spawn(&format!("CONSUL_HTTP_TOKEN_FILE={empty}"), "kv put a b").finish(SOON);
+    assert!(output.stderr.contains("a request without a token"), "{output:?}");
     assert_eq!(client.get("/v1/catalog/nodes").body.trim(), "[]", "without a token");
     assert!(!fs::read_to_string(c1.file("cluster.hcl")).unwrap().contains("PRIVATE KEY"));
     eventually("both vote", SOON, || {

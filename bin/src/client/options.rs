@@ -59,7 +59,10 @@ pub(crate) fn client(
         let text = text.map_err(|cause| OptionsError::TokenFile { path, cause })?;
         token = Some(text).filter(|text| !text.is_empty()).or(token);
     }
-    let own = (token.is_none() && !is_tls).then(|| token_of_host(p, &endpoint, &env)).flatten();
+    // Whoever names a file wants its permissions, and not those of the host, even if it is empty.
+    let names_file = p.one("token-file").is_some() || var("TOKEN_FILE").is_some();
+    let may_use_own = token.is_none() && !names_file && !is_tls;
+    let own = may_use_own.then(|| token_of_host(p, &endpoint, &env)).flatten();
     let token = token.or(own.clone());
     let basic = |login: Vec<u8>| format!("Basic {}", STANDARD.encode(login));
     let headers = [
