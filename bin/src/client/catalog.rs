@@ -9,9 +9,10 @@ use serde::Deserialize;
 
 use super::{
     error::{CommandResult, Context as _},
+    hidden::{Listed, warn_if_hidden},
     http::{Client, HttpError},
     live::{self, Row, Table},
-    request::{Node, NodeServices, Parameters, warn_if_hidden},
+    request::{Node, NodeServices, Parameters},
 };
 use crate::{
     cli::parse::Parsed,
@@ -46,7 +47,7 @@ pub(super) async fn nodes(p: &Parsed, client: &Client) -> CommandResult {
 
 /// Says that the list is empty. As in Consul, that is not an error.
 async fn nothing(p: &Parsed, client: &Client, what: &str) -> CommandResult {
-    if !warn_if_hidden(p, client).await {
+    if !warn_if_hidden(p, client, Listed::Catalog).await {
         output::fail(&format!("No {what} match the given query - try expanding your search."));
     }
     Ok(ExitCode::SUCCESS)

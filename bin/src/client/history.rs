@@ -5,6 +5,7 @@ use net_tokio::http::responses::ChangeJson;
 
 use super::{
     error::{CommandResult, Context as _, refuse},
+    hidden::{Listed, warn_if_hidden},
     http::Client,
     request::READ_TIMEOUT,
 };
@@ -88,10 +89,12 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let begin = headers.get("x-quorate-history-since").and_then(|time| time.to_str().ok());
     let begin = begin.and_then(|time| time.parse::<Timestamp>().ok());
     let now = Zoned::now();
-    if let Some(name) = service.filter(|_| all.iter().all(|c| c.kind == "event")) {
+    let is_unchanged =
+        all.iter().all(|c| c.kind == "event") && !warn_if_hidden(p, client, Listed::Catalog).await;
+    if let Some(name) = service.filter(|_| is_unchanged) {
         eprintln!("No change of a service '{}' is known.", printable(name, &[]));
     }
-    if let (true, Some(name)) = (all.is_empty(), p.one("node")) {
+    if let (true, Some(name)) = (is_unchanged && all.is_empty(), p.one("node")) {
         eprintln!("No change of a node '{}' is known.", printable(name, &[]));
     }
     if let Some(begin) = begin.filter(|begin| from.is_none_or(|from| begin.as_second() > from)) {

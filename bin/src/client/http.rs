@@ -11,7 +11,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll},
     time::Duration,
@@ -125,12 +125,18 @@ pub(crate) struct Client {
     tls: Option<(Arc<Certificates>, Option<String>)>,
     /// For a process that outlives its agent: who had the agent's port first.
     port_owners: Option<Arc<PortOwners>>,
+    /// Whether ACLs have filtered an answer to this client, or to one of its clones.
+    is_filtered: Arc<AtomicBool>,
 }
 
 impl Client {
     /// Creates a client that sends these headers with each request.
     pub(crate) fn new(endpoint: Endpoint, headers: Vec<(&'static str, String)>) -> Self {
-        Self { way: AgentRoute::Endpoint(endpoint), headers, tls: None, port_owners: None }
+        Self::over(AgentRoute::Endpoint(endpoint), headers)
+    }
+
+    fn over(way: AgentRoute, headers: Vec<(&'static str, String)>) -> Self {
+        Self { way, headers, tls: None, port_owners: None, is_filtered: Arc::default() }
     }
 
     /// The same over HTTPS. `name`: the one in the agent's certificate, if it is not the host.
@@ -164,7 +170,17 @@ impl Client {
 
     /// Creates a client for the agent of this process.
     pub(crate) fn own(server: Arc<HttpStreams>, headers: Vec<(&'static str, String)>) -> Self {
-        Self { way: AgentRoute::Own(server), headers, tls: None, port_owners: None }
+        Self::over(AgentRoute::Own(server), headers)
+    }
+
+    /// Whether ACLs have filtered an answer so far.
+    pub(super) fn is_filtered(&self) -> bool {
+        self.is_filtered.load(Ordering::Relaxed)
+    }
+
+    /// The same, and forgets it.
+    pub(super) fn take_filtered(&self) -> bool {
+        self.is_filtered.swap(false, Ordering::Relaxed)
     }
 
     /// Sends a request without a body. Returns the body of the answer.
@@ -366,7 +382,10 @@ impl Client {
             request = request.header(*name, value);
         }
         let request = request.body(body).map_err(|e| TransportError::Other(e.into()))?;
-        Ok(sender.send_request(request).await?)
+        let answer = sender.send_request(request).await?;
+        let filtered = answer.headers().get("x-consul-results-filtered-by-acls");
+        self.is_filtered.fetch_or(filtered.is_some_and(|value| value == "true"), Ordering::Relaxed);
+        Ok(answer)
     }
 }
 

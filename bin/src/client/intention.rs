@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::{
     error::{CommandResult, Context as _, refuse},
+    hidden::{Listed, warn_if_hidden},
     http::{Client, HttpError},
 };
 use crate::{
@@ -175,8 +176,11 @@ fn details(rule: &Intention) -> String {
 async fn list(p: &Parsed, client: &Client) -> CommandResult {
     let answer = client.get::<Vec<Intention>>(&p.with_query(PATH, &[])).await;
     let all = answer.context("Error reading the intentions")?;
+    let is_hidden = warn_if_hidden(p, client, Listed::Intentions).await;
     if all.is_empty() {
-        eprintln!("There are no intentions.");
+        if !is_hidden {
+            eprintln!("There are no intentions.");
+        }
         return Ok(ExitCode::SUCCESS);
     }
     let head = ["ID", "Source", "Action", "Destination", "Precedence"].map(str::to_owned);

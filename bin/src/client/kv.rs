@@ -9,6 +9,7 @@ use serde_json::{Serializer, Value, json, ser::PrettyFormatter};
 
 use super::{
     error::{CommandResult, Context as _, refuse},
+    hidden::{Listed, warn_if_hidden},
     http::Client,
     keys::{Entry, Keys, ON, cannot_open},
     request::CHANGE_TIMEOUT,
@@ -88,12 +89,15 @@ pub(super) async fn get(p: &Parsed, client: &Client) -> CommandResult {
     if is_list {
         let names = keys.names(key, p.one("separator").unwrap_or("/")).await;
         let lines = names.context(QUERY_FAILED)?.into_iter().map(|name| name + "\n");
+        warn_if_hidden(p, client, Listed::Keys(key)).await;
         return Ok(output::print_data(String::from_iter(lines).as_bytes()));
     }
     let ttl = ON.filter(|_| p.is_on("detailed"));
     let parameters = [("recurse", ON.filter(|_| is_tree)), ("ttl", ttl)];
     let (_, found) = keys.read(key, &parameters, CHANGE_TIMEOUT).await.context(QUERY_FAILED)?;
-    if found.is_empty() && !is_tree {
+    if is_tree {
+        warn_if_hidden(p, client, Listed::Keys(key)).await;
+    } else if found.is_empty() {
         return refuse(format!("Error! No key exists at: {key}"));
     }
     Ok(output::print_data(&format(&found, is_tree, p)))
@@ -239,7 +243,9 @@ pub(super) async fn export(p: &Parsed, client: &Client) -> CommandResult {
     let keys = Keys { client, flags: p };
     let prefix = key(keys, true).await?;
     let answer = keys.read(&prefix, &[("recurse", ON)], CHANGE_TIMEOUT).await;
-    Ok(output::print_data(&to_json(answer.context(QUERY_FAILED)?.1)))
+    let (_, found) = answer.context(QUERY_FAILED)?;
+    warn_if_hidden(p, client, Listed::Keys(&prefix)).await;
+    Ok(output::print_data(&to_json(found)))
 }
 
 fn to_json(entries: Vec<Entry>) -> Vec<u8> {

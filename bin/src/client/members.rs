@@ -9,9 +9,10 @@ use store::text::filter::regular_expression;
 
 use super::{
     error::{CommandResult, Context as _},
+    hidden::{Listed, warn_if_hidden},
     http::{Client, HttpError},
     live::{self, Row, Table},
-    request::{READ_TIMEOUT, warn_if_hidden},
+    request::READ_TIMEOUT,
 };
 use crate::{cli::parse::Parsed, output, text::escape};
 
@@ -155,7 +156,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     }
     match client.members_at(&path).await.map(matching).context(FAILED)? {
         table if table.rows.is_empty() => {
-            warn_if_hidden(p, client).await;
+            warn_if_hidden(p, client, Listed::Catalog).await;
             Ok(ExitCode::from(EXIT_NO_MATCH))
         }
         table => Ok(output::print(&table.text())),

@@ -12,6 +12,7 @@
 //! - `live` shows a table that changes, and `keys` reads and writes keys.
 //! - `ca_files` reads the files of a CA.
 //! - `watch` waits for changes.
+//! - `hidden` says that ACLs have filtered a result.
 //! - `options` has the flags that say how to reach the agent.
 //! - `request` has what many requests share, and `error` says why a command fails.
 //! - `refusal` decodes the agent's errors.
@@ -31,6 +32,7 @@ mod entries;
 mod envoy;
 mod error;
 mod event;
+mod hidden;
 mod history;
 mod hosts;
 pub(crate) mod http;
@@ -79,12 +81,17 @@ use http::Client;
 use request::{AgentSelf, READ_TIMEOUT};
 
 pub(crate) async fn serve(ask: Ask, p: &Parsed) -> ExitCode {
-    dispatch(ask, p).await.unwrap_or_else(|e| output::fail(&e.to_string()))
+    let client = options::client(p, quorate_host::process::variable);
+    let client = match client.context("Error connecting to the agent") {
+        Ok(client) => client,
+        Err(e) => return output::fail(&e.to_string()),
+    };
+    let code = dispatch(ask, p, &client).await.unwrap_or_else(|e| output::fail(&e.to_string()));
+    hidden::warn_at_exit(ask, p, &client);
+    code
 }
 
-async fn dispatch(ask: Ask, p: &Parsed) -> CommandResult {
-    let client = options::client(p, quorate_host::process::variable);
-    let client = &client.context("Error connecting to the agent")?;
+async fn dispatch(ask: Ask, p: &Parsed, client: &Client) -> CommandResult {
     match ask {
         Ask::CatalogDatacenters => catalog::datacenters(p, client).await,
         Ask::CatalogNodes => catalog::nodes(p, client).await,

@@ -74,16 +74,6 @@ impl Parsed {
     }
 }
 
-/// Says on standard error if ACLs may be why a list is empty. Returns whether they may.
-pub(super) async fn warn_if_hidden(p: &Parsed, client: &Client) -> bool {
-    let path = p.with_query("/v1/quorate/problems", &[]);
-    let all: Vec<serde_json::Value> = client.get(&path).await.unwrap_or_default();
-    let hidden = all.iter().find(|problem| problem["Kind"] == "hidden");
-    let seen = hidden.and_then(|problem| problem["Reasons"][0]["Text"].as_str());
-    seen.inspect(|seen| eprintln!("ACLs hide entries: {seen}. Set -token or CONSUL_HTTP_TOKEN."))
-        .is_some()
-}
-
 /// Parts of `/v1/agent/self`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]

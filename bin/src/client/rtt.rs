@@ -6,6 +6,7 @@ use serde::Deserialize;
 
 use super::{
     error::{CommandResult, Context as _},
+    hidden::{Listed, warn_if_hidden},
     http::{Client, HttpError},
     request::{AgentConfig, AgentSelf},
 };
@@ -57,6 +58,9 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     }
     let entries = entries(client, is_wan).await.context("Error getting coordinates")?;
     let text = estimate(&entries, &one, &other, if is_wan { "WAN" } else { "LAN" });
+    if text.is_err() && !is_wan {
+        warn_if_hidden(p, client, Listed::Catalog).await;
+    }
     let missing = |name| format!("Could not find a coordinate for node \"{name}\"");
     Ok(output::print(&text.map_err(missing)?))
 }
