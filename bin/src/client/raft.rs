@@ -121,8 +121,15 @@ fn plan(reason: Option<&str>, servers: &[Server], members: &[Member]) -> String 
     let is_lost = |s: &&&Server| member(s).is_none_or(|m| m.status() != "alive");
     let lost: Vec<&&Server> = voters.iter().filter(is_lost).collect();
     let (count, alive) = (voters.len(), voters.len() - lost.len());
+    // The agent has a name only for its members, so ACLs have left this one out of the list.
+    let is_hidden = |s: &Server| s.node != "(unknown)" && member(s).is_none();
     let mut out = if let Some(reason) = reason {
         format!("{reason}.\n")
+    } else if voters.iter().copied().any(is_hidden) {
+        format!(
+            "The {count} servers have no leader. To see which of them are missing, the token needs \
+             node:read.\n"
+        )
     } else if 2 * alive > count {
         format!(
             "{alive} of {count} servers are alive, but they cannot elect a leader. Their logs say \
@@ -131,7 +138,7 @@ fn plan(reason: Option<&str>, servers: &[Server], members: &[Member]) -> String 
     } else {
         format!("{} of {count} servers are missing:\n\n", lost.len())
     };
-    for s in lost.into_iter().filter(|_| reason.is_none()) {
+    for s in lost.into_iter().filter(|s| reason.is_none() && !is_hidden(s)) {
         let status = member(s).map_or("unknown", Member::status);
         // Writing to a string cannot fail.
         let _ = writeln!(out, "    {}  {}  {status}", s.node, s.id);
@@ -183,7 +190,7 @@ mod tests {
     #[test]
     fn before_a_recovery_the_missing_servers_are_named() {
         let (alive, failed) = (1, 4);
-        let (servers, mut members) = cluster(&[alive, failed, alive]);
+        let (mut servers, mut members) = cluster(&[alive, failed, alive]);
         let text = plan(None, &servers, &members);
         assert!(text.starts_with("2 of 3 servers are alive, but"), "{text}");
         let reason = "2 of 3 servers are missing: server-0 has lost its data, server-1 is down";
@@ -191,11 +198,15 @@ mod tests {
         assert!(text.starts_with(
             "2 of 3 servers are missing: server-0 has lost its data, server-1 is down.\n\nIf you"
         ));
-        // A server with an empty disk has another ID.
+        // ACLs hide a member.
         members.remove(2);
         let text = plan(None, &servers, &members);
+        assert!(text.contains("needs node:read") && !text.contains("server-2"), "{text}");
+        // A server with an empty disk has another ID.
+        servers[2].node = "(unknown)".into();
+        let text = plan(None, &servers, &members);
         assert!(text.starts_with("2 of 3 servers are missing:\n\n    server-1  id-1  failed\n"));
-        assert!(text.contains("    server-2  id-2  unknown\n"), "{text}");
+        assert!(text.contains("    (unknown)  id-2  unknown\n"), "{text}");
         let (servers, members) = cluster(&[alive, failed]);
         assert!(plan(None, &servers, &members).starts_with("1 of 2 servers are missing"));
     }
