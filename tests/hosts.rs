@@ -12,7 +12,7 @@ use std::{
 
 use crate::{
     enrollment::Host,
-    support::{Agent, eventually, lab, until},
+    support::{Agent, Lab, eventually, lab, until},
 };
 
 const SOON: Duration = Duration::from_secs(60);
@@ -23,6 +23,14 @@ fn secret(host: &Host<'_>, kind: &str) -> String {
 
 fn is_revoked(at: &Host<'_>, secret: &str) {
     at.fails(&format!("acl token read -self -token={secret}"), "ACL not found");
+}
+
+/// The secret of a new token with these rules.
+fn token(lab: &Lab, at: &Host<'_>, name: &str, rules: &str) -> String {
+    at.ok(&format!("acl policy create -name={name} -rules=@{}", lab.write(name, rules).display()));
+    let token = at.ok(&format!("acl token create -policy-name={name} -format=json"));
+    let token: serde_json::Value = serde_json::from_str(&token).unwrap();
+    token["SecretID"].as_str().unwrap().to_owned()
 }
 
 fn has_voters(at: &Host<'_>, count: usize) -> bool {
@@ -44,11 +52,8 @@ fn an_evicted_live_server_stays_out_until_it_joins_again() {
     s1.fails("force-leave -evict s1", "cannot evict itself");
     s1.fails("force-leave -evict s3", "No node found");
     for (has, lacks) in [("keyring", "acl"), ("acl", "keyring")] {
-        let rules = lab.write("rules", &format!("operator = \"write\"\n{has} = \"write\""));
-        s1.ok(&format!("acl policy create -name={has} -rules=@{}", rules.display()));
-        let token = s1.ok(&format!("acl token create -policy-name={has} -format=json"));
-        let token: serde_json::Value = serde_json::from_str(&token).unwrap();
-        let line = format!("force-leave -evict -token={} s2", token["SecretID"].as_str().unwrap());
+        let token = token(&lab, &s1, has, &format!("operator = \"write\"\n{has} = \"write\""));
+        let line = format!("force-leave -evict -token={token} s2");
         s1.fails(&line, &format!("lacks permission '{lacks}:write'"));
         s2.ok("acl token read -self");
     }
@@ -289,7 +294,10 @@ fn the_eviction_of_a_renamed_host_says_that_it_revokes_nothing() {
     s1.fails("force-leave -evict c2", "no token is revoked");
     client.kill();
     assert!(s1.ok("force-leave -evict c2").contains("if it was renamed or is a copy"));
-    assert!(s1.ok("force-leave -evict c1").contains("revoked its tokens"));
+    let evictor =
+        token(&lab, &s1, "evict", r#"operator = "write" acl = "write" keyring = "write""#);
+    let said = s1.ok(&format!("force-leave -evict -token={evictor} c1"));
+    assert!(said.contains("revoked its tokens"), "{said}");
     is_revoked(&s1, &secret(&c1, "host"));
 }
 

@@ -78,6 +78,9 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     if members.iter().any(is_old) {
         text +=
             "Warning: hosts with version 0.5 accept its mesh connections until you upgrade them.\n";
+    } else if client.is_filtered() {
+        text += "This token cannot read all members. Those with version 0.5 accept its mesh \
+                 connections until you upgrade them.\n";
     }
     Ok(output::print(&text))
 }

@@ -6,14 +6,14 @@ use std::fmt::Write as _;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    host_record::{EnrolledHost, KIND},
+    host_record::{self, EnrolledHost, HostSummary, KIND},
     invitation::{self, InvitationTerms, check_name},
     operation::{Handled, Step, commit},
     request::{Manage, Managed, PlanContext},
 };
 use crate::{
     access::{
-        Access, Kind, Whole, initial,
+        Access, Kind, Who, Whole, initial,
         records::{Grants, MANAGEMENT, Policy, Token, hash, is_uuid},
         revocations::Reason,
     },
@@ -308,6 +308,13 @@ pub(super) fn confirm_server(
         ops.push(cx.put(KIND, &host.node, &host));
     }
     commit(ops)
+}
+
+/// The hosts that the caller may read. With `acl:read`, it sees their tokens and policies anyway.
+pub(super) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummary> {
+    let unrestricted = Who::unrestricted();
+    let who = if cx.who.may_whole(Whole::Acl, Access::Read) { &unrestricted } else { cx.who };
+    host_record::list(&PlanContext { who, ..*cx }, node)
 }
 
 /// Revokes the tokens of a host. The answer says whether it is or was enrolled.

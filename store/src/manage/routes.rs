@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{
     acme, address, agent_ca, autopilot, binding, ca, config, external,
     host::{self, HostRequest},
-    host_record, intention,
+    intention,
     invitation::{self, InvitationTerms},
     legacy_acl, login, method, migration, names,
     operation::{self, Handled, Step},
@@ -207,7 +207,7 @@ routes! {
     /// Lists the enrolled hosts.
     ListHosts { node: Option<String> as parameter } -> Vec<HostSummary> =
     GET "/v1/quorate/hosts" Operator(Read), Shows, Stays, Cluster, Here =>
-        |cx, _| Ok(Step::Done(Vec::new(), host_record::list(cx, node))),
+        |cx, _| Ok(Step::Done(Vec::new(), host::list(cx, node))),
         "all enrolled hosts; `?node=`";
     /// Revokes the tokens of a host. Returns whether it is or was enrolled.
     RemoveHost { node: String as item } -> bool =
