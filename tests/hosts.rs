@@ -123,8 +123,14 @@ fn join_replaces_the_tokens_of_any_running_host() {
 fn the_policy_of_a_host_binds_its_files_and_cannot_be_taken_away() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
-    let _server = s1.set_up("init");
+    let server = s1.set_up("init");
     let client = c1.set_up(&s1.invite("-service=shop"));
+    let operator = token(&lab, &s1, "operator", r#"operator = "read""#);
+    for (token, header) in [(&operator, Some("true")), (&secret(&s1, "management"), None)] {
+        let reply = server.get(&format!("/v1/quorate/hosts?token={token}"));
+        assert_eq!(reply.header("x-consul-results-filtered-by-acls"), header, "{reply:?}");
+    }
+    assert!(s1.run(&format!("hosts -token={operator}")).stderr.contains("ACLs hide entries"));
     fs::write(c1.file("all.hcl"), r#"services = [{ name = "db" }, { name = "shop" }]"#).unwrap();
     c1.ok("reload");
     client.line("service not announced: no token of this host may write db", SOON);

@@ -25,15 +25,16 @@ pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {
     if !["pretty", "json"].contains(&format) {
         return p.wrong_usage("-format must be pretty or json.");
     }
-    let hosts: Vec<HostSummary> = client.get(PATH).await.context("Error")?;
     let mut members: Vec<Member> = client.get("/v1/agent/members").await.context("Error")?;
+    let absent = if client.is_filtered() { "unknown" } else { "missing" };
+    let hosts: Vec<HostSummary> = client.get(PATH).await.context("Error")?;
     members.sort_by_key(|m| m.status() == "alive");
     let members: BTreeMap<_, _> = members.iter().map(|m| (m.name.to_lowercase(), m)).collect();
     let head = ["Node", "Role", "State", "Version", "Services", "ID"];
     let (mut rows, mut objects) = (vec![head.map(String::from).to_vec()], Vec::new());
     for host in hosts {
         let member = members.get(&host.node);
-        let status = member.map_or("missing", |m| m.status());
+        let status = member.map_or(absent, |m| m.status());
         let version = member.and_then(|m| m.tag("build").split(':').next());
         let mut object = json!(host);
         (object["Status"], object["Version"]) = (json!(status), json!(version));

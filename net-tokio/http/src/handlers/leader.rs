@@ -6,7 +6,7 @@ use quorate_catalog::topics::Topic;
 use quorate_host::random;
 use serde_json::Value;
 use store::{
-    access::Caller,
+    access::{Access, Caller, Kind, Whole},
     manage::{
         Manage, Right, Route,
         ops::{Effect, Subject},
@@ -69,5 +69,17 @@ async fn ask(handle: &AgentHandle, route: &Route, call: &Call<'_>) -> Result<Rep
     };
     let is_indexed = route.method == "GET" && status.is_success();
     let meta = is_indexed.then_some(ReadMeta { index, known_leader: true });
-    Ok(Reply { status, meta, ..reply })
+    let lists_hosts = is_indexed && route.pattern == "/v1/quorate/hosts";
+    let is_filtered = lists_hosts && hides_hosts(handle, caller).await?;
+    Ok(Reply { status, meta, is_filtered, ..reply })
+}
+
+/// Whether ACLs hide hosts, or their services. The leader's answer has no place to say that.
+async fn hides_hosts(handle: &AgentHandle, caller: &Caller) -> Result<bool, ApiError> {
+    let who = handle.access().who(caller).await?.unobserved();
+    let view = handle.view();
+    let sees_all = who.may_whole(Whole::Acl, Access::Read)
+        || who.may(Kind::Service, "", Access::Read)
+            && view.members().all(|m| who.may(Kind::Node, m.record.name.as_str(), Access::Read));
+    Ok(handle.store().is_enrolled() && !sees_all)
 }
