@@ -89,6 +89,14 @@ fn a_token_sees_only_what_it_may_read() {
     let host = token(&agent, "host", rules).0;
     assert_eq!(agent.get(&format!("/v1/quorate/doctor?token={host}")).status, 403);
     assert_eq!(agent.get("/v1/quorate/doctor?token=r").status, 200);
+    // The refusal of `-local` names the rules that are enough for it.
+    let refusal = agent.get("/v1/quorate/doctor?local").body;
+    let needed = r#"in agent "one", and with policy = "read" in node_prefix "" and service_prefix"#;
+    assert!(refusal.contains(needed), "{refusal}");
+    let local =
+        token(&agent, "local", &format!(r#"{rules} service_prefix "" {{ policy = "read" }}"#));
+    let reply = agent.get(&format!("/v1/quorate/doctor?local&token={}", local.0));
+    assert!(reply.status == 200 && !reply.body.contains("permission-denied"), "{reply:?}");
     assert!(!agent.run(&["why"]).stderr.contains("403"));
     let root = &format!("-token={MANAGEMENT}");
     assert_eq!(agent.run(&["services", "register", root, "-name=vault"]).code, Some(0));

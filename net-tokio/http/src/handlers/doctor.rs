@@ -27,8 +27,18 @@ use crate::{
 
 /// Time for the leader to list the hosts. `?quick` waits for an eighth of it.
 const HOSTS_TIMEOUT: Duration = Duration::from_secs(2);
-const ALL_RULES: &str = "use a token with operator = \"read\", and with policy = \"read\" in \
-                         node_prefix \"\", agent_prefix \"\" and service_prefix \"\"";
+
+/// What a token needs to see all findings, or all that concern the agent `own`.
+fn needed_rules(own: &str, is_local: bool) -> String {
+    let (first, more) = match is_local {
+        true => (format!("policy = \"write\" in agent {own:?}"), ""),
+        false => ("operator = \"read\"".to_owned(), ", agent_prefix \"\""),
+    };
+    format!(
+        "use a token with {first}, and with policy = \"read\" in node_prefix \"\"{more} and \
+         service_prefix \"\""
+    )
+}
 
 /// A cause on one node names others, so the caller has to see all members.
 fn check(who: &Who, view: &View, own: &str, is_local: bool) -> Result<(), ApiError> {
@@ -41,7 +51,10 @@ fn check(who: &Who, view: &View, own: &str, is_local: bool) -> Result<(), ApiErr
         || view.members().all(|m| who.may(Kind::Node, m.record.name.as_str(), Access::Read));
     match is_operator && sees_all {
         true => Ok(()),
-        false => Err(StoreError::Denied(format!("Permission denied: {ALL_RULES}")).into()),
+        false => {
+            let why = format!("Permission denied: {}", needed_rules(own, is_local));
+            Err(StoreError::Denied(why).into())
+        }
     }
 }
 
@@ -124,7 +137,8 @@ fn diagnose(
         && view.services.listings().all(|service| reads(Kind::Service, service.name()));
     if !sees_all || has_hidden.get() {
         let cause = "this token may not read everything, so there may be more findings";
-        diagnosis.findings.insert(0, Finding::fault("permission-denied", cause, ALL_RULES));
+        let fix = needed_rules(own, is_local);
+        diagnosis.findings.insert(0, Finding::fault("permission-denied", cause, fix));
     }
     Ok(call.reply(&Examination { diagnosis, is_local, reminders }))
 }
