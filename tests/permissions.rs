@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::{
     access::{KEY, MANAGEMENT, WEB, ask, token},
-    support::{Agent, Lab, Spec, eventually, http, lab, quorate, require, until},
+    support::{Agent, Lab, Process, Spec, binary, eventually, http, lab, quorate, require, until},
 };
 
 const SOON: Duration = Duration::from_secs(60);
@@ -375,6 +375,14 @@ fn open_requests_end_with_their_token() {
     let agent = server(&lab, "one", "deny").start();
     let rules = r#"agent "one" { policy = "read" } service "web" { policy = "read" }"#;
     let (secret, accessor) = token(&agent, "reader", rules);
+    let line = format!("monitor -http-addr={} -token={secret}", agent.http());
+    let monitor = Process::start(binary::path(), &Vec::from_iter(line.split(' ')));
+    let mut count = 0;
+    eventually("monitor follows the log", SOON, || {
+        count += 1;
+        done(&agent, MANAGEMENT, REGISTER, &json!({ "Name": "db", "ID": format!("db-{count}") }));
+        !monitor.lines_with("service registered").is_empty()
+    });
     done(&agent, MANAGEMENT, REGISTER, &json!({ "Name": "web" }));
     let path = format!("/v1/agent/service/web?token={secret}");
     let hash = agent.get(&path).header("x-consul-contenthash").unwrap().to_owned();
@@ -389,6 +397,7 @@ fn open_requests_end_with_their_token() {
     let mut rest = String::new();
     log.read_to_string(&mut rest).unwrap();
     assert!(!rest.contains("service registered"), "{rest}");
+    monitor.line("The log has ended: the token was deleted", SOON);
 }
 
 #[test]

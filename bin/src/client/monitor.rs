@@ -4,11 +4,12 @@ use std::{ops::ControlFlow, process::ExitCode, time::Duration};
 
 use super::{
     error::{CommandResult, Context as _, refuse},
-    http::Client,
+    http::{Client, HttpError},
+    request::READ_TIMEOUT,
 };
 use crate::{cli::parse::Parsed, output, text::escape};
 
-/// Prints lines until the agent stops or the output is closed.
+/// Prints lines until the agent stops, the token ends, or the output is closed.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let level = p.one("log-level").unwrap_or("INFO");
     let json = if p.is_on("log-json") { "&logjson=true" } else { "" };
@@ -26,6 +27,16 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let answer = client.follow((&hyper::Method::GET, &path), Duration::MAX, print).await;
     match answer.context("Error starting monitor")? {
         ControlFlow::Break(()) => Ok(ExitCode::SUCCESS),
-        ControlFlow::Continue(()) => refuse("The log has ended: the agent has stopped."),
+        ControlFlow::Continue(()) => refuse(format!("The log has ended: {}.", cause(client).await)),
+    }
+}
+
+/// Why the log has ended. The stream does not say it, but this route needs the same permission.
+async fn cause(client: &Client) -> String {
+    match client.read("/v1/agent/self", READ_TIMEOUT).await {
+        Err(HttpError::Status { code: 403, body }) => {
+            format!("the token was deleted, has expired, or has lost its permission ({body})")
+        }
+        _ => "the agent has stopped".into(),
     }
 }
