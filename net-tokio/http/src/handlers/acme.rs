@@ -31,6 +31,7 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use hyper::{Method, StatusCode, header::HeaderName, http::request::Parts};
 use quorate_agent::handle::AgentHandle;
 use serde_json::json;
+use store::access::NOBODY;
 
 use crate::{call::Call, error::ApiError, permit::Permit, reply::Reply, upload::Origin};
 use context::{AcmeContext, AcmeResponse, base_url, not_found};
@@ -161,10 +162,16 @@ pub(crate) async fn key(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, 
     }
     let accessor = call.who().accessor();
     let hash = gate.with_book(|acls| acls.hash_of(accessor));
-    let none = ApiError::Closed(
-        "this token cannot get certificates over ACME: it needs a SecretID that the servers have \
-         chosen",
-    );
+    let none = ApiError::Closed(match call.caller.secret() {
+        "" | NOBODY => {
+            "a request without a token cannot get certificates over ACME; set -token or \
+             CONSUL_HTTP_TOKEN to a token that may write the service"
+        }
+        _ => {
+            "this token cannot get certificates over ACME: it needs a SecretID that the servers \
+             have chosen"
+        }
+    });
     let key = URL_SAFE_NO_PAD.encode(binding_key(&hash.ok_or(none)?));
     Ok(call.reply(&json!({ "KeyID": accessor, "HMACKey": key })))
 }
