@@ -190,7 +190,9 @@ impl Jwt {
     /// Somebody who has a value for everything that binding rules can name.
     pub(super) fn anybody(&self) -> Identity {
         let values = self.values.iter().map(|(_, name)| (name.clone(), "x".into()));
-        Identity(json!({ "value": values.collect::<Map<_, _>>() }))
+        let lists = self.lists.iter().map(|(_, name)| (name.clone(), json!(["x"])));
+        let (values, lists): (Map<_, _>, Map<_, _>) = (values.collect(), lists.collect());
+        Identity(json!({ "value": values, "list": lists }))
     }
 
     /// Who has a token with these claims. Its signature is right. `now`: in seconds since 1970.
@@ -237,19 +239,20 @@ impl Jwt {
         };
         let (issued, end, start) = (time("iat")?, time("exp")?, time("nbf")?);
         let or = |given: i64, default| if given == 0 { default } else { given.max(0) };
+        let is_oidc = !self.keys.provider.is_empty();
         let end = match end {
+            0 if is_oidc => return Err(ClaimError::Invalid("an OIDC ID token needs exp")),
             0 if issued == 0 && start == 0 => return Err(ClaimError::Undated),
             0 => issued.max(start).saturating_add(or(self.leeway_end, LEEWAY)),
             end => end,
         };
         let skew = or(self.skew, SKEW);
-        // As in Consul, only `nbf` delays a token of an OIDC provider.
-        let is_oidc = !self.keys.provider.is_empty();
         let is_ahead = |time: i64| time.saturating_sub(skew) > now;
         let assumed_start = end.saturating_sub(or(self.leeway_start, LEEWAY));
         let problem = match () {
             () if is_ahead(start) => "token not valid yet (nbf)",
             () if end.saturating_add(skew) < now => "token is expired (exp)",
+            // As in Consul, only `nbf` delays a token of an OIDC provider.
             () if is_oidc => return Ok(()),
             () if is_ahead(issued) && start == 0 => "token not valid yet (nbf)",
             () if is_ahead(issued) => "token issued in the future (iat)",
@@ -332,6 +335,7 @@ mod tests {
             (json!({ "exp": NOW + 3600, "iat": NOW + 200 }), true),
             (json!({ "exp": NOW + 3600, "nbf": NOW + 200 }), false),
             (json!({ "exp": NOW - 61 }), false),
+            (json!({ "iat": NOW, "nbf": NOW }), false),
         ] {
             claims["iss"] = url.into();
             assert_eq!(jwt.identity(&claims, NOW).is_ok(), is_valid, "{claims}");

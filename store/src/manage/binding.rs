@@ -19,7 +19,7 @@ use crate::{
     login::{BindNameError, Identity, Method},
     state::{Entry, own::key},
     text::{
-        filter::{Filter, FilterError},
+        filter::{Filter, FilterError, Test},
         pattern::Budget,
         reader::{self, from_object, parse},
     },
@@ -87,6 +87,11 @@ pub(crate) enum BindingError {
     Variables,
     #[error("Selector is invalid: {0}")]
     Selector(#[from] FilterError),
+    #[error(
+        "Selector is invalid: the auth method maps no claim to {0}, so its negation is true for \
+         everybody; correct the name, or add it to ClaimMappings or ListClaimMappings"
+    )]
+    Unmapped(String),
     #[error("an unknown BindType")]
     UnknownType,
     #[error(transparent)]
@@ -177,7 +182,40 @@ fn check(cx: &PlanContext<'_>, b: &Binding) -> Result<(), BindingError> {
         return Err(BindingError::Missing("AuthMethod"));
     }
     let missing = || BindingError::NoMethod(b.method.clone());
-    check_for(&cx.record("method", &b.method).ok_or_else(missing)?, b)
+    let method: Method = cx.record("method", &b.method).ok_or_else(missing)?;
+    check_for(&method, b)?;
+    check_negations(&method, &b.selector)
+}
+
+/// Refuses a selector that excludes nobody because a name is misspelled. Consul accepts it, so
+/// imported rules are exempt.
+fn check_negations(method: &Method, selector: &str) -> Result<(), BindingError> {
+    if selector.is_empty() {
+        return Ok(());
+    }
+    let filter = Filter::parse(selector, method.fields())?;
+    let name = negated_unknown(&filter, &method.anybody().0, false);
+    name.map_or(Ok(()), |name| Err(BindingError::Unmapped(name)))
+}
+
+/// The first name in a negated comparison that `known` lacks. `is_inverted`: the filter is inside
+/// a `not`.
+fn negated_unknown(filter: &Filter, known: &Value, is_inverted: bool) -> Option<String> {
+    match filter {
+        Filter::Or(all) | Filter::And(all) => {
+            all.iter().find_map(|one| negated_unknown(one, known, is_inverted))
+        }
+        Filter::Not(inner) => negated_unknown(inner, known, !is_inverted),
+        Filter::Match { path, test, negated, .. } => {
+            let (group, name) = match (path.as_slice(), test) {
+                (_, Test::Empty) => return None,
+                ([group], Test::Contains(name)) | ([group, name], _) => (group, name),
+                _ => return None,
+            };
+            let is_unknown = known[group.as_str()].get(name.as_str()).is_none();
+            (is_unknown && *negated != is_inverted).then(|| format!("{group}.{name}"))
+        }
+    }
 }
 
 /// Checks a rule of Consul.
@@ -231,4 +269,36 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     }
     check(cx, &b).map_err(|e| Managed::failed(format!("Invalid Binding Rule: {e}")))?;
     save(key("binding", &b.id), &b, known, Then::Show)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_negation_needs_a_mapped_claim() {
+        let config = json!({
+            "JWTValidationPubKeys": ["key"],
+            "ClaimMappings": {"sub": "name"}, "ListClaimMappings": {"groups": "groups"},
+        });
+        let method = Method { kind: "jwt".into(), config, ..Method::default() };
+        for (selector, is_accepted) in [
+            ("", true),
+            ("value.name != db and guests not in list.groups", true),
+            ("name not in value", true),
+            ("value.nmae == db", true),
+            ("not value.nmae != db", true),
+            ("value.nmae != db", false),
+            ("value.sub not matches db", false),
+            ("value.name == web or not (value.nmae == db)", false),
+            ("guests not in list.group", false),
+            ("nmae not in value", false),
+        ] {
+            match check_negations(&method, selector) {
+                Ok(()) => assert!(is_accepted, "{selector}"),
+                Err(BindingError::Unmapped(_)) => assert!(!is_accepted, "{selector}"),
+                Err(e) => panic!("{selector}: {e}"),
+            }
+        }
+    }
 }
