@@ -81,6 +81,32 @@ fn what_a_client_writes_comes_back() {
 }
 
 #[test]
+fn intention_commands_know_the_default_namespace() {
+    let Some(lab) = lab!() else { return };
+    let agent = server(&lab);
+    // Version 0.5.0 has stored such names.
+    let old = json!({"SourceName": "default/a", "DestinationName": "default/b", "Action": "deny"});
+    let id = ask(&agent, "POST", "/v1/connect/intentions", &old).1["ID"].take();
+    let delete = format!("delete {}", id.as_str().unwrap());
+    for (line, code, want) in [
+        ("list", 0, delete.as_str()),
+        (delete.as_str(), 0, "Intention deleted"),
+        ("create -deny default/api default/default/db", 0, "Created: api => db (deny)"),
+        ("check api db", 1, "Denied"),
+        ("match default/db", 0, "api => db (deny)"),
+        ("create -replace default/api db", 0, ""),
+        ("check default/api default/db", 0, "Allowed"),
+        ("create -deny */* */*", 0, "Created: * => * (deny)"),
+        ("delete */* */*", 0, "Intention deleted"),
+        ("create -deny team/api db", 1, "there are no namespaces"),
+    ] {
+        let out = agent.run(&Vec::from_iter(["intention"].into_iter().chain(line.split(' '))));
+        let text = out.stdout + &out.stderr;
+        assert!(out.code == Some(code) && text.contains(want), "{line}: {text}");
+    }
+}
+
+#[test]
 fn what_is_refused_is_named() {
     let Some(lab) = lab!() else { return };
     let agent = server(&lab);

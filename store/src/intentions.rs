@@ -23,6 +23,17 @@ use crate::{
 /// Stands for all services.
 pub const ALL: &str = "*";
 
+/// The service in an argument or a query parameter. As in Consul, the namespace and the partition
+/// can precede it: `default/web`, `default/default/web`, `*/*`. `None`: it names another namespace.
+pub fn service_name(written: &str) -> Option<&str> {
+    match written.rsplit_once('/') {
+        None => Some(written),
+        Some(("default" | "default/default", name)) => Some(name),
+        Some(("*" | "default/*", ALL)) => Some(ALL),
+        Some(_) => None,
+    }
+}
+
 /// A rule as the log has it, in JSON. Newer versions may add fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -259,6 +270,19 @@ mod tests {
             all.iter().filter(|r| is(&r.source, source) && is(&r.destination, destination));
         let first = fitting.max_by_key(|r| (r.destination != "*", r.source != "*"));
         first.map(|rule| rule.allows)
+    }
+
+    #[test]
+    fn a_name_can_have_the_default_namespace() {
+        for written in ["web", "default/web", "default/default/web"] {
+            assert_eq!(service_name(written), Some("web"), "{written}");
+        }
+        for written in ["*", "*/*", "default/*", "default/*/*"] {
+            assert_eq!(service_name(written), Some(ALL), "{written}");
+        }
+        for written in ["team/web", "team/*", "*/web", "team/default/web", "/web"] {
+            assert_eq!(service_name(written), None, "{written}");
+        }
     }
 
     proptest! {

@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, process::ExitCode};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use store::intentions::service_name;
 
 use super::{
     error::{CommandResult, Context as _, refuse},
@@ -41,6 +42,22 @@ struct Intention {
 impl Intention {
     fn line(&self) -> String {
         format!("{} => {} ({})", self.source_name, self.destination_name, self.action)
+    }
+
+    /// The same without namespaces. In a request's body, they would be a part of the names.
+    fn plain(self) -> CommandResult<Self> {
+        let plain = |name: &str| {
+            let wrong = || format!("Error: {name:?}: there are no namespaces; name only a service");
+            service_name(name).map(String::from).ok_or_else(wrong)
+        };
+        let (source_name, destination_name) =
+            (plain(&self.source_name)?, plain(&self.destination_name)?);
+        Ok(Self { source_name, destination_name, ..self })
+    }
+
+    /// Whether a name has a slash. No such service gets a certificate, so nothing matches.
+    fn is_void(&self) -> bool {
+        self.source_name.contains('/') || self.destination_name.contains('/')
     }
 }
 
@@ -102,7 +119,8 @@ async fn create(p: &Parsed, client: &Client) -> CommandResult {
     if p.is_on("allow") && p.is_on("deny") {
         return refuse("Only one of -allow or -deny may be specified.");
     }
-    for rule in wanted(p).context("Error")? {
+    let all = wanted(p).context("Error")?.into_iter().map(Intention::plain);
+    for rule in all.collect::<CommandResult<Vec<_>>>()? {
         let names = [&*rule.source_name, &*rule.destination_name];
         let old = if p.is_on("replace") { find(p, client, &names).await? } else { None };
         let body = serde_json::to_string(&rule).unwrap_or_default();
@@ -182,6 +200,14 @@ async fn list(p: &Parsed, client: &Client) -> CommandResult {
             eprintln!("There are no intentions.");
         }
         return Ok(ExitCode::SUCCESS);
+    }
+    for rule in all.iter().filter(|rule| rule.is_void()) {
+        output::fail(&format!(
+            "Warning: {} has no effect, because a name has a slash; create it again, and run \
+             'quorate intention delete {}'",
+            rule.line(),
+            rule.id
+        ));
     }
     let head = ["ID", "Source", "Action", "Destination", "Precedence"].map(str::to_owned);
     let row = |rule: Intention| {

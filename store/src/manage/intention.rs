@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     access::{Access, Denied, Kind},
-    intentions::{ALL, Intention},
+    intentions::{ALL, Intention, service_name},
     mesh::Unsupported,
     state::{Op, own::key},
     text::reader::{self, BodyError},
@@ -190,12 +190,8 @@ fn wanted(request: &Manage) -> Result<(&str, &str), Managed> {
     let name = |name: &str| {
         let wrong = || Managed::wrong(format!("required query parameter '{name}' not set"));
         let value = request.parameter(name).ok_or_else(wrong)?;
-        // Newer versions of Consul also send the namespace and the partition.
-        match value.rsplit_once('/') {
-            None => Ok(value),
-            Some(("default" | "default/default", last)) => Ok(last),
-            Some(_) => Err(Managed::wrong(format!("{name} {value:?}: there are no namespaces"))),
-        }
+        let elsewhere = || Managed::wrong(format!("{name} {value:?}: there are no namespaces"));
+        service_name(value).ok_or_else(elsewhere)
     };
     Ok((name("source")?, name("destination")?))
 }

@@ -12,7 +12,7 @@ use quorate_catalog::topics::Topic;
 use serde_json::{Value, json};
 use store::{
     access::{Access, AclState, Kind, is_uuid},
-    intentions::{ALL, Intention, Side},
+    intentions::{ALL, Intention, Side, service_name},
 };
 
 use crate::{
@@ -55,12 +55,15 @@ fn sees(call: &Call<'_>, rule: &Intention) -> bool {
     sees
 }
 
+/// A name without its namespace. One with another slash is looked up as it is.
+fn plain(name: &str) -> &str {
+    service_name(name).unwrap_or(name)
+}
+
 /// A parameter that the request needs.
 fn needed<'a>(call: &'a Call<'_>, name: &'static str) -> Result<&'a str, ApiError> {
     let missing = || ApiError::Parameter(format!("required query parameter '{name}' not set"));
-    // Newer clients also send the namespace and the partition.
-    let plain = |value: &'a str| value.strip_prefix("default/").unwrap_or(value);
-    Ok(plain(plain(call.query.get(name).ok_or_else(missing)?)))
+    Ok(plain(call.query.get(name).ok_or_else(missing)?))
 }
 
 /// `GET /v1/connect/intentions`.
@@ -112,7 +115,9 @@ pub(crate) async fn matching(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     };
     needed(call, "name")?;
     let names: Vec<&str> = call.query.all("name").collect();
-    names.iter().try_for_each(|name| call.who().check(Kind::Intention, name, Access::Read))?;
+    for name in &names {
+        call.who().check(Kind::Intention, plain(name), Access::Read)?;
+    }
     settle(handle, call).await?;
     let found: BTreeMap<&str, Value> = handle.access().with_book(|acls| {
         let about = |name: &str| -> Vec<Value> {
@@ -120,7 +125,7 @@ pub(crate) async fn matching(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
             all.map(Intention::json).collect()
         };
         let or_null = |all: Vec<Value>| if all.is_empty() { Value::Null } else { all.into() };
-        names.into_iter().map(|name| (name, or_null(about(name)))).collect()
+        names.into_iter().map(|name| (name, or_null(about(plain(name))))).collect()
     });
     Ok(call.reply(&found))
 }
