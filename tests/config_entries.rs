@@ -71,6 +71,16 @@ fn what_a_client_writes_comes_back() {
     let read = get(&agent, "/v1/config/service-intentions/db").1;
     assert_eq!(names(&read), ["web", "api", "cron", "added", "*"]);
 
+    // A change of one intention leaves the Meta of its entry alone.
+    let meta = json!({"owner": "shop"});
+    let entry = json!({"Meta": meta, "Sources": [{"Name": "*", "Action": "allow"}]});
+    assert_eq!(write(&agent, "service-intentions", "pay", entry).0, 200);
+    for source in ["*", "web"] {
+        let out = agent.run(&["intention", "create", "-deny", "-replace", source, "pay"]);
+        assert_eq!(out.code, Some(0), "{out:?}");
+        assert_eq!(get(&agent, "/v1/config/service-intentions/pay").1["Meta"], meta, "{source}");
+    }
+
     let upstream = json!({"DestinationName": "db", "LocalBindPort": 1});
     let proxy = json!({"DestinationServiceName": "web", "Upstreams": [upstream]});
     let service = json!({"Kind": "connect-proxy", "Service": "p", "Port": 2, "Proxy": proxy});

@@ -116,7 +116,9 @@ fn of_destination(cx: &PlanContext<'_>, name: &str) -> Option<Value> {
         add_unless_empty(&mut source, "Description", &r.description);
         source
     };
-    let meta = rules.first().map(|r| &r.meta).filter(|meta| !meta.is_empty());
+    // Those that were written with the entry have its `Meta`.
+    let written = rules.iter().min_by_key(|r| r.position == 0);
+    let meta = written.map(|r| &r.meta).filter(|meta| !meta.is_empty());
     let mut found = json!({
         "Kind": INTENTIONS,
         "Name": rules.first()?.destination,

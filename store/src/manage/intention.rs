@@ -137,8 +137,16 @@ pub(super) fn pair(rule: &Intention) -> String {
 fn replace(cx: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -> Vec<Op> {
     rule.created = old.map_or(cx.now, |old| old.created);
     rule.updated = cx.now;
-    if let Some(old) = old.filter(|old| rule.position == 0 && old.destination == rule.destination) {
+    // A source of a config entry has the entry's `Meta`. With another one, it counts as written
+    // alone.
+    if let Some(old) = old
+        && old.position > 0
+        && rule.position == 0
+        && crate::names::same(&old.destination, &rule.destination)
+        && (rule.meta.is_empty() || rule.meta == old.meta)
+    {
         rule.position = old.position;
+        rule.meta.clone_from(&old.meta);
     }
     let mut ops = rename("intention", old.map(pair).as_deref(), Some(&pair(&rule)));
     ops.push(cx.put("intention", &rule.id, &rule));
