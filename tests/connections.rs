@@ -316,8 +316,12 @@ fn a_new_cluster_has_the_rules_of_its_configuration() {
     let other = json!({ "Kind": "service-intentions", "Name": "db",
         "Sources": [{ "Name": "shop", "Action": "allow" }] });
     assert_eq!(ask(&agent, "PUT", "/v1/config", &other).0, 200);
+    // As in Consul, a deleted one comes back.
+    let global = "/v1/config/proxy-defaults/global";
+    assert_eq!(ask(&agent, "DELETE", global, &Value::Null).0, 200);
     drop(agent);
     let agent = server().start();
+    eventually("the deleted entry is back", SOON, || get(&agent, global).0 == 200);
     eventually("the agent answers", SOON, || check(&agent, "shop") == true);
     assert_eq!(check(&agent, "web"), false);
 }

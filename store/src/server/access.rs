@@ -54,7 +54,7 @@ pub struct Control {
     pub autopilot: Autopilot,
     /// The shortest time to live of a session, in milliseconds.
     pub shortest_ttl_ms: u64,
-    /// Config entries in JSON. They are written once, unless there are others with their names.
+    /// Config entries in JSON. The missing ones are written when this server first leads.
     pub entries: Vec<Vec<u8>>,
     /// How large the KV store and the sessions may grow while this server leads.
     pub quotas: Quotas,
@@ -272,7 +272,8 @@ impl<C> Server<C> {
         !self.ledger.acls.is_on() && self.control.switch.is_some_and(|switch| switch.is_on)
     }
 
-    /// What writes the config entries of the configuration. Once all are there, operators decide.
+    /// What writes the config entries of the configuration. Once all are there, operators decide
+    /// until this server restarts.
     fn first_entries(&mut self) -> Vec<Op> {
         let Some(state) = self.state() else { return Vec::new() };
         let (who, caller) = (Who::unrestricted(), Caller::Anybody);
