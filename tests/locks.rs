@@ -5,7 +5,9 @@ use std::{fs, path::Path, process::Command, time::Duration};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::support::{Agent, Process, binary, http, lab, process::exists, require, until};
+use crate::support::{
+    Agent, Process, binary, eventually, http, lab, process::exists, require, until,
+};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -66,24 +68,35 @@ fn a_program_stops_with_its_lock() {
     let pid = lab.path("pid");
     // The shell waits for a process of its own, which has to stop as well.
     let program = format!("sleep 100 & echo $! > {}; wait; echo never", pid.display());
-    for (flags, is_lost) in [(&["-n=1"][..], false), (&["-n=1"], true), (&["-n=2"], true)] {
-        let mut holder = lock(&a, flags, &program);
-        let (child, _) = until("the program runs", SOON, || {
-            text(&pid).trim().parse::<u32>().map_err(|e| e.to_string())
-        });
+    let started = || {
+        let read = || text(&pid).trim().parse::<u32>().map_err(|e| e.to_string());
+        until("the program runs", SOON, read).0
+    };
+    let stray_and_quit = [Signal::USR1, Signal::USR2, Signal::ALARM, Signal::QUIT];
+    for (flag, signals) in
+        [("-n=1", &[Signal::TERM][..]), ("-n=1", &stray_and_quit), ("-n=1", &[]), ("-n=2", &[])]
+    {
+        let mut holder = lock(&a, &[flag], &program);
+        let (child, is_lost) = (started(), signals.is_empty());
         assert!(exists(child));
         if is_lost {
             let sessions = a.get("/v1/session/list").json();
             let id = sessions[0]["ID"].as_str().expect("a session");
             a.put(&format!("/v1/session/destroy/{id}"));
             holder.line("Lock lost, killing child", SOON);
-        } else {
-            holder.signal(Signal::TERM);
         }
+        signals.iter().for_each(|signal| holder.signal(*signal));
         assert_eq!(holder.wait(SOON), Some(i32::from(is_lost)), "{}", holder.tail());
         assert!(!exists(child) && holder.lines_with("never").is_empty(), "{}", holder.tail());
         fs::remove_file(&pid).expect("a file");
     }
+    // After SIGKILL, the kernel tells the program.
+    let address = format!("-http-addr={}", a.http());
+    let program = format!("echo $$ > {}; exec sleep 100", pid.display());
+    let mut holder = Process::start(binary::path(), &["lock", &address, "other", &program]);
+    let child = started();
+    holder.kill();
+    eventually("the program has ended", SOON, || !exists(child));
 }
 
 /// A firewall forgets the client's connections to its server, and lets new ones through.

@@ -48,15 +48,18 @@ pub(crate) struct Signals {
     hangup: Option<process::Signals>,
     interrupt: process::Signals,
     terminate: process::Signals,
+    /// It is passed on as SIGTERM.
+    quit: process::Signals,
 }
 
 impl Signals {
-    /// Waits for them from now on, so that they do not end the process.
+    /// Waits for them from now on, so that they do not end the process. Stray ones do nothing.
     pub(crate) fn new() -> io::Result<Self> {
+        process::survive_stray_signals()?;
         let catch = process::Signals::catch;
         let hangup = (!process::ignores_hangup()).then(|| catch(Signal::Hangup)).transpose()?;
         let (interrupt, terminate) = (catch(Signal::Interrupt)?, catch(Signal::Terminate)?);
-        Ok(Self { hangup, interrupt, terminate })
+        Ok(Self { hangup, interrupt, terminate, quit: process::Signals::catch_quit()? })
     }
 
     /// The next one that arrives.
@@ -69,6 +72,7 @@ impl Signals {
             _ = hangup => Stop::Hangup,
             _ = self.interrupt.recv() => Stop::Interrupt,
             _ = self.terminate.recv() => Stop::Terminate,
+            _ = self.quit.recv() => Stop::Terminate,
         }
     }
 }

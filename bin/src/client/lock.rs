@@ -11,7 +11,10 @@ use std::{
     time::Duration,
 };
 
-use quorate_host::{process::Stop, terminal::has_terminal};
+use quorate_host::{
+    process::{Stop, end_with_parent},
+    terminal::has_terminal,
+};
 use tokio::time::sleep;
 
 use super::{
@@ -162,6 +165,7 @@ async fn run(
     let failed = if p.is_on("child-exit-code") { EXIT_CHILD.into() } else { ExitCode::SUCCESS };
     let mut command = program::command(program, p.switch("shell") != Some(false));
     command.env("CONSUL_LOCK_HELD", "true");
+    end_with_parent(&mut command);
     if !p.is_on("pass-stdin") {
         command.stdin(Stdio::null());
     }

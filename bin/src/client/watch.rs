@@ -10,7 +10,7 @@ use std::{
 };
 
 use hyper::{Method, body::Bytes};
-use quorate_host::process::Stop;
+use quorate_host::process::{Stop, end_with_parent};
 use serde_json::Value;
 use tokio::{
     io::AsyncWriteExt,
@@ -216,7 +216,8 @@ async fn run(
     state: &[u8],
     signals: &mut Signals,
 ) -> Result<ControlFlow<()>, ExitError> {
-    let command = program::command(program, is_shell);
+    let mut command = program::command(program, is_shell);
+    end_with_parent(&mut command);
     let mut child = start(command, index)?;
     let ended = async {
         feed(&mut child, state).await;

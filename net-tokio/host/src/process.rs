@@ -15,8 +15,8 @@ use tokio::{
 pub use crate::{
     simulated::Signal,
     sys::{
-        KILL_COMMAND, OutputPipe, SHELL, Supervisor, command, detach, ignores_hangup, killed_by,
-        replace_with,
+        KILL_COMMAND, OutputPipe, SHELL, Supervisor, command, detach, end_with_parent,
+        ignores_hangup, killed_by, replace_with,
     },
     types::{Stop, Usage},
 };
@@ -101,6 +101,11 @@ pub fn resident_bytes() -> Option<u64> {
     require_os().ok().and_then(|()| sys::resident_bytes())
 }
 
+/// Keeps SIGUSR1, SIGUSR2 and SIGALRM from ending this process, as in a Go program.
+pub fn survive_stray_signals() -> io::Result<()> {
+    if current().is_some() { Ok(()) } else { sys::survive_stray_signals() }
+}
+
 /// The arrivals of one signal. On Windows, Ctrl-C and a stop of the service are an interrupt,
 /// closing the console terminates, and the control `paramchange` is a hangup.
 #[derive(Debug)]
@@ -119,6 +124,14 @@ impl Signals {
             return Ok(Self(Source::Simulated(host.signal(signal))));
         }
         sys::SignalStream::new(signal).map(|signal| Self(Source::Os(signal)))
+    }
+
+    /// The same for SIGQUIT, which neither Windows nor a simulation has.
+    pub fn catch_quit() -> io::Result<Self> {
+        if current().is_some() {
+            return Ok(Self(Source::Simulated(Arc::default())));
+        }
+        sys::SignalStream::quit().map(|signal| Self(Source::Os(signal)))
     }
 
     /// Waits for the next one. Cancel safe.

@@ -22,9 +22,10 @@ use nix::{
 use rustix::{
     fs::{MemfdFlags, OFlags, memfd_create},
     param::{clock_ticks_per_second, page_size},
+    process::{Signal, getpid, getppid, set_parent_process_death_signal},
 };
 use socket2::Socket;
-use tokio::net::TcpSocket;
+use tokio::{net::TcpSocket, process::Command};
 
 pub(crate) use self::listening::listening_sockets;
 pub use self::{
@@ -94,6 +95,20 @@ pub fn in_memory(name: &str, text: &str) -> io::Result<(File, String)> {
     file.write_all(text.as_bytes())?;
     let path = format!("/dev/fd/{}", file.as_raw_fd());
     Ok((file, path))
+}
+
+/// Lets a program get SIGTERM when the thread that starts it ends, even by SIGKILL. Only Linux does
+/// that, and not for a setuid program.
+pub fn end_with_parent(command: &mut Command) {
+    let parent = getpid();
+    let arrange = move || -> io::Result<()> {
+        // A sandbox may forbid it.
+        let _ = set_parent_process_death_signal(Some(Signal::TERM));
+        let is_orphan = getppid().is_some_and(|now| now != parent);
+        if is_orphan { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(()) }
+    };
+    // SAFETY: it only makes two system calls, and allocates nothing.
+    unsafe { command.pre_exec(arrange) };
 }
 
 /// The address of a socket: a path, or a name in the abstract namespace after `@`.

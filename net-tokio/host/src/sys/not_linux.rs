@@ -24,6 +24,8 @@ pub const fn has_rto_max() -> bool {
     false
 }
 
+pub const fn end_with_parent(_: &mut tokio::process::Command) {}
+
 pub fn in_memory(_: &str, _: &str) -> io::Result<(File, String)> {
     Err(io::Error::new(io::ErrorKind::Unsupported, "that needs Linux"))
 }

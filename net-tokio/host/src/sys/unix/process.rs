@@ -109,6 +109,12 @@ pub(crate) fn read_clock(clock: libc::clockid_t) -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
+pub(crate) fn survive_stray_signals() -> io::Result<()> {
+    // The handlers stay. Unlike `SIG_IGN`, children do not inherit them.
+    let all = [SignalKind::user_defined1(), SignalKind::user_defined2(), SignalKind::alarm()];
+    all.into_iter().try_for_each(|kind| unix::signal(kind).map(drop))
+}
+
 #[derive(Debug)]
 pub(crate) struct SignalStream(unix::Signal);
 
@@ -122,6 +128,10 @@ impl SignalStream {
             Signal::User2 => SignalKind::user_defined2(),
         };
         unix::signal(kind).map(Self)
+    }
+
+    pub(crate) fn quit() -> io::Result<Self> {
+        unix::signal(SignalKind::quit()).map(Self)
     }
 
     pub(crate) async fn recv(&mut self) {

@@ -79,6 +79,10 @@ pub const fn ignores_hangup() -> bool {
     false
 }
 
+pub(crate) const fn survive_stray_signals() -> io::Result<()> {
+    Ok(())
+}
+
 #[derive(Debug)]
 pub(crate) enum SignalStream {
     Interrupt(CtrlC, CtrlBreak),
@@ -95,6 +99,10 @@ impl SignalStream {
             Signal::Hangup => Self::Hangup,
             Signal::User1 | Signal::User2 => Self::Never,
         })
+    }
+
+    pub(crate) const fn quit() -> io::Result<Self> {
+        Ok(Self::Never)
     }
 
     pub(crate) async fn recv(&mut self) {
