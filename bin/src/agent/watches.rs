@@ -7,6 +7,7 @@ use net_tokio::{
     catalog::{
         doctor::report::{Notice, NoticeKind, subject::WATCH_FAILED},
         record::CheckStatus,
+        url::masked,
     },
     handle::AgentHandle,
     http::HttpStreams,
@@ -349,7 +350,7 @@ impl fmt::Display for Handler {
         match self {
             Self::Program { words, .. } => f.write_str(&words.join(" ")),
             Self::Http(check) => match &check.probe {
-                Probe::Http { url, .. } => f.write_str(url),
+                Probe::Http { url, .. } => f.write_str(&masked(url)),
                 _ => Ok(()),
             },
             Self::Certificate(files) => f.write_str(&files.reload),

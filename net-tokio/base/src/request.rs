@@ -263,7 +263,7 @@ pub fn redirect(from: &Uri, response: &Response<Incoming>) -> Option<Result<Uri,
             format!("{scheme}://{authority}{directory}/{to}")
         }
     };
-    Some(url::parse(&whole).map_err(|e| SendError::Redirect(whole, e)))
+    Some(url::parse(&whole).map_err(|e| SendError::Redirect(url::masked(&whole), e)))
 }
 
 /// Why there is no answer.

@@ -1,5 +1,7 @@
 //! Reads URLs and `host:port` as people write them.
 
+use std::ops::Range;
+
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::{Uri, header::HeaderValue};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
@@ -107,9 +109,55 @@ pub fn basic(url: &Uri) -> Option<HeaderValue> {
     Some(value)
 }
 
+/// Where a URL, which may be invalid, has its password. A user without one is a token.
+fn secret(url: &str) -> Option<Range<usize>> {
+    let scheme = url.find("://").filter(|at| !url[..*at].contains(['/', '@']));
+    let start = scheme.map_or(0, |at| at + "://".len());
+    let rest = &url[start..];
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    // What follows the colon is no port, but a password with one of these characters.
+    let is_cut = !authority.starts_with('[')
+        && authority.split_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err());
+    let end = authority.rfind('@').or_else(|| rest.rfind('@').filter(|_| is_cut))?;
+    Some(start + rest[..end].find(':').map_or(0, |at| at + 1)..start + end)
+}
+
+/// A URL for outputs and logs: it has `***` in the place of its password.
+pub fn masked(url: &str) -> String {
+    masked_in(url, url)
+}
+
+/// The same for a text that contains the URL, or its beginning.
+pub fn masked_in(text: &str, url: &str) -> String {
+    let Some(Range { start, end }) = secret(url) else { return text.to_owned() };
+    text.replace(&url[..=end], &format!("{}***@", &url[..start]))
+}
+
 /// Splits `host:port`. Without a host, it is this one.
 pub fn host_and_port(target: &str) -> Result<(&str, u16), UrlError> {
     let (host, port) = target.rsplit_once(':').ok_or(UrlError::NoPort)?;
     let port = port.parse().map_err(|_| UrlError::Port(port.to_owned()))?;
     Ok((if host.is_empty() { "localhost" } else { host.trim_matches(['[', ']']) }, port))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passwords_are_masked() {
+        for (url, want) in [
+            ("http://me:secret@a:1/b?c@d", "http://me:***@a:1/b?c@d"),
+            ("https://me:s:e@c@[::1]", "https://me:***@[::1]"),
+            ("http://token@a", "http://***@a"),
+            ("http://me:se/cret@a/b", "http://me:***@a/b"),
+            ("me:secret@a/?b=http://c", "me:***@a/?b=http://c"),
+        ] {
+            assert_eq!(masked(url), want);
+        }
+        for url in ["http://a:1/b@c", "http://[::1]/b@c", "http://a?b:c@d", "a:1", ""] {
+            assert_eq!(masked(url), url);
+        }
+        assert_eq!(masked_in("GET http://a:b@c: 200", "http://a:b@c?d"), "GET http://a:***@c: 200");
+    }
 }

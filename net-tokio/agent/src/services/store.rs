@@ -13,13 +13,13 @@ use std::{
 };
 
 use quorate_base::persist::checksum::from_json;
-use quorate_catalog::record::ServiceRecord;
+use quorate_catalog::{record::ServiceRecord, url::masked_in};
 use quorate_core::catalog::{RecordKey, RecordKind};
 use quorate_host::fs;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Check, CheckDefinition, Registry, ServiceDefinition,
+    Check, CheckDefinition, Probe, Registry, ServiceDefinition,
     registry::{Outcome, Service, Source},
 };
 
@@ -219,7 +219,12 @@ impl Stored {
                 Err(e) => dropped("check", e),
             }
         }
-        for (id, last) in self.results {
+        for (id, mut last) in self.results {
+            // Version 0.5.0 has saved the password, and a passing check keeps its output.
+            let probe = registry.checks().get(&id).map(|check| &check.definition.probe);
+            if let Some(Probe::Http { url, .. }) = probe {
+                last.shown.output = masked_in(&last.shown.output, url);
+            }
             registry.restore(&id, last.shown, last.since);
             registry.restore_stamp(&id, last.stamp.unwrap_or(0));
         }

@@ -9,6 +9,7 @@ use quorate_base::{
     request::{HandshakeError, Outgoing, Secure, Secured, SendError, redirect, send},
     transport::Duplex,
 };
+use quorate_catalog::url::masked;
 use quorate_certificates::tls::{self, client_builder, provider, trusted_by_host, words};
 use quorate_host::thread::spawn_blocking;
 use serde_json::Value;
@@ -37,7 +38,7 @@ enum FetchFailure {
     #[error("{0}")]
     Transport(#[from] SendError),
     #[error("it leads to {0}, which is not safe; if you trust that address, set it instead")]
-    UnsafeRedirect(Box<Uri>),
+    UnsafeRedirect(String),
     #[error("it leads elsewhere more than {MAX_REDIRECTS} times")]
     TooManyRedirects,
     #[error("the answer is not complete: {0}")]
@@ -72,7 +73,7 @@ pub(super) struct JsonRequest<'a> {
 /// Sends a request.
 pub(super) async fn fetch(wanted: JsonRequest<'_>) -> Result<Value, FetchError> {
     let found = follow(wanted, Limit::new(FETCH_TIMEOUT)).await;
-    found.map_err(|cause| FetchError { url: wanted.url.into(), cause })
+    found.map_err(|cause| FetchError { url: masked(wanted.url), cause })
 }
 
 /// Also asks where the answer says that the content is.
@@ -89,7 +90,7 @@ async fn follow(wanted: JsonRequest<'_>, limit: Limit) -> Result<Value, FetchFai
         if !is_same && !wanted.token.is_empty()
             || url.scheme_str() == Some("https") && next.scheme_str() != Some("https")
         {
-            return Err(FetchFailure::UnsafeRedirect(Box::new(next)));
+            return Err(FetchFailure::UnsafeRedirect(masked(&next.to_string())));
         }
         url = next;
     }

@@ -10,7 +10,7 @@ use quorate_base::{
     connect::is_closed,
     request::{Outgoing, send},
 };
-use quorate_catalog::record::CheckStatus;
+use quorate_catalog::{record::CheckStatus, url::masked};
 use tokio::time::timeout_at;
 
 use super::{ProbeContext, ProbeError, Tail, connect::words, tls::Trust};
@@ -36,6 +36,7 @@ pub(super) async fn get(
     let is_confined = terms.is_confined;
     let outgoing = Outgoing { url, method, headers, body, disable_redirects, is_confined };
     // All hosts see the output, and a query from a container's environment can have a secret.
+    let url = masked(url);
     let url = url.split_once('?').filter(|_| is_confined).map_or(url.as_str(), |(url, _)| url);
     let failed = |cause| ProbeError::Http { method: method.clone(), url: url.into(), cause };
     let trust = Trust { tls, own: terms.tls, is_anonymous: is_confined };

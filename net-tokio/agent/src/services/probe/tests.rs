@@ -223,7 +223,10 @@ async fn http_statuses() {
     assert!(status_of(post).await.1.ends_with("Output: from the header"));
     let http = Some(format!("http://a:b@{address}/ok"));
     let user = status_of(CheckFields { http, ..CheckFields::default() }).await;
-    assert!(user.1.ends_with("Output: Basic YTpi"), "{}", user.1);
+    assert_eq!(user.1, format!("HTTP GET http://a:***@{address}/ok: 200 OK Output: Basic YTpi"));
+    let http = Some("ftp://a:b@c".into());
+    let failed = status_of(CheckFields { http, ..CheckFields::default() }).await;
+    assert!(failed.1.starts_with("GET \"ftp://a:***@c\": "), "{}", failed.1);
     for url in ["ftp://a", "localhost:8080", "localhost:8080/health"] {
         let http = Some(url.into());
         let (status, output) = status_of(CheckFields { http, ..CheckFields::default() }).await;
