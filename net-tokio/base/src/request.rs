@@ -251,18 +251,8 @@ pub fn redirect(from: &Uri, response: &Response<Incoming>) -> Option<Result<Uri,
     if !matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308) {
         return None;
     }
-    let to = response.headers().get(LOCATION)?.to_str().ok()?.split('#').next()?;
-    let (scheme, authority) = (from.scheme_str()?, from.authority()?);
-    let whole = match to {
-        _ if to.contains("://") => to.to_owned(),
-        _ if to.starts_with("//") => format!("{scheme}:{to}"),
-        _ if to.starts_with('/') => format!("{scheme}://{authority}{to}"),
-        _ if to.starts_with('?') => format!("{scheme}://{authority}{}{to}", from.path()),
-        _ => {
-            let directory = from.path().rsplit_once('/').map_or("", |(directory, _)| directory);
-            format!("{scheme}://{authority}{directory}/{to}")
-        }
-    };
+    let to = std::str::from_utf8(response.headers().get(LOCATION)?.as_bytes()).ok()?;
+    let whole = url::resolve(from, to);
     Some(url::parse(&whole).map_err(|e| SendError::Redirect(url::masked(&whole), e)))
 }
 

@@ -47,6 +47,52 @@ pub fn parse(url: &str) -> Result<Uri, UrlError> {
     utf8_percent_encode(url, MUST_ESCAPE).to_string().parse().map_err(UrlError::Syntax)
 }
 
+/// The URL that a reference such as `../health` means at `base`, without its fragment (RFC 3986,
+/// section 5.2).
+pub fn resolve(base: &Uri, reference: &str) -> String {
+    let reference = reference.split('#').next().unwrap_or_default();
+    let (rest, query) = reference.split_at(reference.find('?').unwrap_or(reference.len()));
+    let absolute = rest.split_once(':').filter(|(scheme, _)| {
+        scheme.starts_with(|c: char| c.is_ascii_alphabetic())
+            && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
+    });
+    let (scheme, rest) = absolute.unwrap_or((base.scheme_str().unwrap_or_default(), rest));
+    let here = base.authority().map_or("", |authority| authority.as_str());
+    let (authority, path) = match rest.strip_prefix("//") {
+        Some(rest) => {
+            let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+            (authority, without_dots(path))
+        }
+        None if absolute.is_some() => return reference.to_owned(),
+        None if rest.is_empty() => match base.query().filter(|_| query.is_empty()) {
+            Some(kept) => (here, format!("{}?{kept}", base.path())),
+            None => (here, base.path().to_owned()),
+        },
+        None if rest.starts_with('/') => (here, without_dots(rest)),
+        None => {
+            let directory = base.path().rsplit_once('/').map_or("", |(directory, _)| directory);
+            (here, without_dots(&format!("{directory}/{rest}")))
+        }
+    };
+    format!("{scheme}://{authority}{path}{query}")
+}
+
+/// Resolves the segments `.` and `..` of an absolute path.
+fn without_dots(path: &str) -> String {
+    let mut kept = Vec::new();
+    for segment in path.split('/').skip(1) {
+        match segment {
+            "." => {}
+            ".." => kept.truncate(kept.len().saturating_sub(1)),
+            _ => kept.push(segment),
+        }
+    }
+    if path.ends_with("/.") || path.ends_with("/..") {
+        kept.push("");
+    }
+    format!("/{}", kept.join("/"))
+}
+
 /// Where a URL leads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin {
@@ -143,6 +189,31 @@ pub fn host_and_port(target: &str) -> Result<(&str, u16), UrlError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn references_are_resolved() {
+        let base = parse("http://a/b/c/d?q").unwrap();
+        for (reference, want) in [
+            ("g", "http://a/b/c/g"),
+            ("./g/", "http://a/b/c/g/"),
+            ("../g?x/../y#z", "http://a/b/g?x/../y"),
+            ("../../../g", "http://a/g"),
+            (".", "http://a/b/c/"),
+            ("..", "http://a/b/"),
+            ("g../.g//h", "http://a/b/c/g../.g//h"),
+            ("/x/../g", "http://a/g"),
+            ("/in?next=http://e/", "http://a/in?next=http://e/"),
+            ("g/h:i", "http://a/b/c/g/h:i"),
+            ("?y", "http://a/b/c/d?y"),
+            ("#s", "http://a/b/c/d?q"),
+            ("", "http://a/b/c/d?q"),
+            ("//e:1/f/../g", "http://e:1/g"),
+            ("https://e?y", "https://e/?y"),
+            ("mailto:e", "mailto:e"),
+        ] {
+            assert_eq!(resolve(&base, reference), want, "{reference}");
+        }
+    }
 
     #[test]
     fn passwords_are_masked() {

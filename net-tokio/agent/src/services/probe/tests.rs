@@ -177,7 +177,7 @@ async fn serve_http() -> (String, Task) {
         let port = header("host").and_then(|host| host.rsplit_once(':')).map_or("", |(_, p)| p);
         let location = match path.strip_prefix("/to/") {
             Some(host) => format!("http://{host}:{port}/token"),
-            None => "ok".to_owned(),
+            None => "old/../ok".to_owned(),
         };
         Response::builder().status(code).header("location", location).body(Full::from(body))
     }
