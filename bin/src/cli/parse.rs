@@ -11,7 +11,7 @@ use clap::{
 };
 use store::text::filter::parse_bool;
 
-use super::table::{Operands, Spec};
+use super::table::{Action, Ask, Operands, Spec};
 use crate::{flag::Takes, text::closest};
 
 const OPERANDS: &str = "operands";
@@ -108,6 +108,9 @@ fn normalise(spec: &Spec, words: &[String]) -> Vec<String> {
         // A lone `-` stands for the standard input.
         let Some(bare) = bare.filter(|_| word != "-") else {
             if matches!(spec.operands, Operands::Verbatim(_)) {
+                if wants_help(spec, rest.as_slice()) {
+                    out.push("--help".into());
+                }
                 out.extend(["--".to_owned(), word.clone()]);
                 out.extend(rest.cloned());
                 break;
@@ -125,6 +128,17 @@ fn normalise(spec: &Spec, words: &[String]) -> Vec<String> {
         out.push(value.map_or_else(|| format!("--{bare}"), |value| format!("--{bare}={value}")));
     }
     out
+}
+
+/// Whether the words after the first verbatim operand ask for help. The arguments of a program are
+/// its own.
+fn wants_help(spec: &Spec, later: &[String]) -> bool {
+    let own = match spec.action {
+        Action::Ask(Ask::Watch) => 0,
+        Action::Ask(Ask::Lock) => 1,
+        _ => later.len(),
+    };
+    later.iter().take(own).any(|word| matches!(word.as_str(), "-h" | "-help" | "--help"))
 }
 
 fn clap_command(spec: &Spec) -> Command {
@@ -246,6 +260,20 @@ mod tests {
         assert_eq!(operands("kv put", "-flags=1 key -5").operands(), ["key", "-5"]);
         assert_eq!(operands("kv import", "-").operands(), ["-"]);
         assert_eq!(operands("kv get", "-").operands(), ["-"]);
+    }
+
+    #[test]
+    fn help_after_an_operand_runs_no_command() {
+        for spec in COMMANDS.iter().filter(|spec| spec.name != "watch") {
+            for line in ["a -h", "a -help", "a --help"] {
+                let found = parse(spec, &words(line)).err();
+                assert_eq!(found, Some(ParseError::Help), "{} {line}", spec.name);
+            }
+        }
+        let parsed = |name, line| parse(find(name).unwrap(), &words(line)).unwrap();
+        assert_eq!(parsed("kv put", "-- key -h").operands(), ["key", "-h"]);
+        assert_eq!(parsed("lock", "key df -h").operands(), ["key", "df", "-h"]);
+        assert_eq!(parsed("watch", "df -h").operands(), ["df", "-h"]);
     }
 
     #[test]
