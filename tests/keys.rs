@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::support::{Agent, http, lab, quorate};
+use crate::support::{Agent, Process, binary, http, lab, quorate};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -45,7 +45,18 @@ fn commands_take_a_slash_in_front_for_a_part_of_the_name_only_if_there_is_such_a
     put(&one, "a", "without");
     let get = |words: &[&str]| one.run(&[&["kv", "get"][..], words].concat()).stdout;
     assert_eq!(get(&["/a"]), "without\n");
+    let address = format!("-http-addr={}", one.http());
+    let watches = |kind: &str, name: &str, key: &str| {
+        let out = one.run(&["watch", kind, name]);
+        assert!(out.stdout.contains(&format!(r#""Key": "{key}""#)), "{name}: {out:?}");
+        let handled = Process::start(binary::path(), &["watch", &address, kind, name, "cat"]);
+        handled.line(&format!(r#""Key":"{key}""#), SOON);
+    };
+    watches("-type=key", "-key=/a", "a");
+    watches("-type=keyprefix", "-prefix=/a", "a");
     put(&one, "/a", "with");
+    watches("-type=key", "-key=/a", "/a");
+    watches("-type=keyprefix", "-prefix=/", "a");
     assert_eq!((get(&["/a"]), get(&["a"])), ("with\n".to_owned(), "without\n".to_owned()));
     assert_eq!(get(&["-keys", "/"]), "/\na\n");
     assert_eq!(one.run(&["kv", "delete", "/a"]).stdout, "Success! Deleted key: /a\n");

@@ -48,6 +48,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let path = subject(p)?.path().map_err(|e| e.to_string())?;
     let program = p.operands();
     if program.is_empty() {
+        let path = located(client, &path).await.context("Error querying Consul agent")?;
         let path = format!("{path}&pretty");
         let (_, body) =
             client.read_if_any(&path, READ_TIMEOUT).await.context("Error querying Consul agent")?;
@@ -108,11 +109,27 @@ fn subject(p: &Parsed) -> CommandResult<Subject> {
     })
 }
 
+/// The path to ask for. As for `kv get`, a slash in front of a key or prefix belongs to its name
+/// only if there is such a key.
+async fn located(client: &Client, path: &str) -> Result<String, HttpError> {
+    let Some(rest) = path.strip_prefix(KEYS).and_then(|key| key.strip_prefix("%2F")) else {
+        return Ok(path.to_owned());
+    };
+    let has_slash = !rest.starts_with('?')
+        && match client.read_if_any(path, READ_TIMEOUT).await {
+            Err(HttpError::Status { code: 403, .. }) => false,
+            found => found?.1.is_some_and(|body| body != "[]"),
+        };
+    Ok(if has_slash { path.to_owned() } else { format!("{KEYS}{rest}") })
+}
+
 /// Asks again and again. The agent answers when something has changed, or after some time.
 pub(crate) struct States<'a> {
     client: &'a Client,
     /// With a `?`.
     path: &'a str,
+    /// What [`located`] has made of it for the first answer.
+    located: Option<String>,
     limit: Duration,
     index: u64,
     /// The parameter that names what is known.
@@ -128,7 +145,17 @@ impl<'a> States<'a> {
     /// Asks for a path with a `?`. An answer may take as long as `limit`.
     pub(crate) fn new(client: &'a Client, path: &'a str, limit: Duration) -> Self {
         let known = "index=0".to_owned();
-        Self { client, path, limit, index: 0, known, last: None, failures: 0, on_filtered: None }
+        Self {
+            client,
+            path,
+            located: None,
+            limit,
+            index: 0,
+            known,
+            last: None,
+            failures: 0,
+            on_filtered: None,
+        }
     }
 
     /// Calls `warn` for the first answer that ACLs have filtered.
@@ -138,8 +165,13 @@ impl<'a> States<'a> {
 
     /// The next answer and its index. It can be the same again.
     pub(super) async fn next(&mut self) -> Result<(u64, Bytes), HttpError> {
-        let path = format!("{}&{}", self.path, self.known);
+        let base = match self.located.clone() {
+            Some(base) => base,
+            None => Box::pin(located(self.client, self.path)).await?,
+        };
+        let path = format!("{base}&{}", self.known);
         let (headers, state) = self.client.read_if_any(&path, self.limit).await?;
+        self.located = Some(base);
         let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let index = header("x-consul-index").and_then(|text| text.parse().ok()).unwrap_or(0);
         let is_filtered = header("x-consul-results-filtered-by-acls") == Some("true");
