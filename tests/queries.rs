@@ -1,6 +1,6 @@
 //! Prepared queries. What they find is compared with Consul in `tests/consul/queries.txt`.
 
-use std::time::Duration;
+use std::{thread, time::Duration};
 
 use hickory_proto::rr::RecordType;
 
@@ -45,7 +45,12 @@ fn queries_work_without_servers() {
     let id = session.split('"').nth(3).unwrap();
     let query =
         format!(r#"{{"Name": "short", "Session": "{id}", "Service": {{"Service": "web"}}}}"#);
-    assert_eq!(ask(&client, "POST", "/v1/query", &query).0, 200);
+    let list = format!("/v1/query?index={}&wait=10m", client.get("/v1/query").index());
+    thread::scope(|scope| {
+        let waiting = scope.spawn(|| ask(&client, "GET", &list, ""));
+        assert_eq!(ask(&client, "POST", "/v1/query", &query).0, 200);
+        assert_eq!(waiting.join().unwrap().0, 200, "a change ends a blocking query");
+    });
     let short = "/v1/query/short/execute";
     assert_eq!(ask(&client, "GET", short, "").0, 200);
     assert_eq!(ask(&client, "PUT", &format!("/v1/session/destroy/{id}"), "").0, 200);

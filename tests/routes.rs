@@ -5,7 +5,8 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io::{BufRead, BufReader, Write},
     net::TcpStream,
-    time::Duration,
+    thread,
+    time::{Duration, Instant},
 };
 
 use serde_json::{Value, json};
@@ -30,6 +31,11 @@ const RECORDS: [(&str, &str, &str); 8] = [
 ];
 const INTENTION: &str = r#"{"SourceName": "NAME", "DestinationName": "db", "Action": "allow"}"#;
 const BINDING: &str = r#"{"AuthMethod": "jwt", "BindType": "service", "BindName": "NAME"}"#;
+/// The reads that block in Consul begin with one of these, and contain none of the next.
+const BLOCKING: &str = "acl/ agent/connect/ catalog/ config/ connect/ coordinate/ event/ health/ \
+    internal/ui/ kv/ query session/";
+const NOT_BLOCKING: &str = "/check? /configuration /datacenters /exact? /execute /explain \
+    /replication /suggestions /templated- /translate/ $intention";
 
 /// A policy with these levels, and `others` for all other resources.
 fn rules(levels: &[(&str, &str)], others: &str) -> String {
@@ -132,6 +138,43 @@ pub(crate) fn permissions() -> BTreeMap<String, BTreeSet<String>> {
     all
 }
 
+/// Each read that blocks in Consul has an index, and does not answer at once with the same one.
+fn reads_block(agent: &Agent) {
+    const WAIT: Duration = Duration::from_millis(400);
+    let mut paths = Vec::new();
+    for (n, (_, line)) in requests().into_iter().enumerate() {
+        let request = line.split(" | ").next().unwrap();
+        let Some(mut path) = request.strip_prefix("GET /v1/").map(String::from) else { continue };
+        if !BLOCKING.split(' ').any(|start| path.starts_with(start))
+            || NOT_BLOCKING.split(' ').any(|part| path.contains(part))
+        {
+            continue;
+        }
+        if let Some((kind, request, body)) = RECORDS.iter().find(|(kind, ..)| path.contains(kind)) {
+            let id = create(agent, request, &body.replace("NAME", &format!("b{n}")));
+            path = path.replace(kind, &id);
+        }
+        let sign = if path.contains('?') { '&' } else { '?' };
+        paths.push(format!("/v1/{path}{sign}token={MANAGEMENT}"));
+    }
+    assert!(paths.len() > 40, "{paths:?}");
+    let blocks = |path: &str| {
+        let index = |path: &str| agent.get(path).header("x-consul-index").map(String::from);
+        let Some(first) = index(path) else { return false };
+        let began = Instant::now();
+        let second = index(&format!("{path}&index={first}&wait={WAIT:?}"));
+        // A busy machine only makes it longer.
+        second.is_some_and(|second| second != first || began.elapsed() >= WAIT / 2)
+    };
+    let wrong = thread::scope(|scope| {
+        let blocks = &blocks;
+        let all = paths.iter().map(|path| scope.spawn(move || (!blocks(path)).then_some(path)));
+        let all = Vec::from_iter(all);
+        Vec::from_iter(all.into_iter().filter_map(|one| one.join().unwrap()))
+    });
+    assert!(wrong.is_empty(), "these do not block: {wrong:#?}");
+}
+
 #[test]
 fn each_route_has_a_request() {
     let mut missing = permissions();
@@ -148,6 +191,7 @@ fn each_route_needs_exactly_its_permissions() {
     let agent = lab.agent("n11", "127.0.0.11").server().arg(acl).arg(encrypt).start();
     let config = json!({ "JWTValidationPubKeys": [KEY], "BoundAudiences": ["quorate"] });
     fill(&agent, &config);
+    reads_block(&agent);
     let wanted = r#"{"TemplatedPolicies": [{"TemplateName": "builtin/metrics"}]}"#;
     let made = ask(&agent, MANAGEMENT, "PUT", "/v1/acl/token", wanted).1;
     let scraper =

@@ -49,7 +49,7 @@ pub enum Topic {
     Coordinates,
     /// Who may connect to whom.
     Intentions,
-    /// The same, and who was seen to connect to whom.
+    /// All of the ACL replica: also who was seen to connect to whom, ACLs and prepared queries.
     Pairs,
     /// User events. They have indexes of their own, see
     /// `EventLog::index`.

@@ -118,7 +118,7 @@ pub(crate) async fn matching(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     for name in &names {
         call.who().check(Kind::Intention, plain(name), Access::Read)?;
     }
-    settle(handle, call).await?;
+    let index = settle(handle, call).await?;
     let found: BTreeMap<&str, Value> = handle.access().with_book(|acls| {
         let about = |name: &str| -> Vec<Value> {
             let all = acls.intentions().iter().filter(|rule| rule.is_about(side, name));
@@ -127,7 +127,7 @@ pub(crate) async fn matching(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
         let or_null = |all: Vec<Value>| if all.is_empty() { Value::Null } else { all.into() };
         names.into_iter().map(|name| (name, or_null(about(plain(name))))).collect()
     });
-    Ok(call.reply(&found))
+    Ok(call.reply(&found).with_index(index, &handle.view()))
 }
 
 /// `GET /v1/connect/intentions/check`: whether a service may connect to another one.

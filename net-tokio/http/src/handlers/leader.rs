@@ -20,21 +20,39 @@ use crate::{
     reply::{Content, ReadMeta, Reply},
 };
 
-/// Lets the leader answer. For config entries, the agent's own copy ends a blocking query.
+/// The reads of ACLs and prepared queries that answer at once, even with `index`.
+const NOT_BLOCKING: [&str; 3] =
+    ["/v1/acl/replication", "/v1/acl/suggestions", "/v1/query/{id}/explain"];
+
+/// Lets the leader answer. For config entries, ACLs and prepared queries, the agent's own copy ends
+/// a blocking query.
 pub(crate) async fn answer(
     handle: &AgentHandle,
     route: &Route,
     call: &Call<'_>,
 ) -> Result<Reply, ApiError> {
-    if (route.effect, route.subject) != (Effect::Shows, Subject::Rules) {
-        return ask(handle, route, call).await;
-    }
-    if call.query.get("filter").is_some() {
+    let blocks = route.method == "GET" && !NOT_BLOCKING.contains(&route.pattern);
+    let topic = match route.subject {
+        Subject::Rules if blocks => Topic::Intentions,
+        Subject::Acls | Subject::Queries if blocks => Topic::Pairs,
+        _ => return ask(handle, route, call).await,
+    };
+    let is_config = route.subject == Subject::Rules;
+    if is_config && call.query.get("filter").is_some() {
         return Err(ApiError::Parameter("config entries cannot be filtered; omit 'filter'".into()));
     }
-    let index = blocking::wait_for_change(handle, call.query, &Topic::Intentions).await?;
-    let meta = Some(ReadMeta { index, known_leader: true });
-    Ok(Reply { meta, ..ask(handle, route, call).await? })
+    // As in Consul, a refusal comes at once, and only a missing config entry is waited for.
+    let will_wait = call.query.blocking()?.is_some();
+    if will_wait && !is_config {
+        let first = ask(handle, route, call).await?;
+        if !first.status.is_success() {
+            return Ok(first);
+        }
+    }
+    let index = blocking::wait_for_change(handle, call.query, &topic).await?;
+    let reply = ask(handle, route, call).await?;
+    let is_indexed = is_config || reply.status.is_success();
+    Ok(Reply { meta: is_indexed.then_some(ReadMeta { index, known_leader: true }), ..reply })
 }
 
 /// Passes a request on.
