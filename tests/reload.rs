@@ -2,7 +2,7 @@
 
 use std::{fs, process::Command, time::Duration};
 
-use crate::support::{Lab, eventually, lab};
+use crate::support::{Lab, eventually, http, lab};
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -99,4 +99,20 @@ fn a_reload_that_hangs_does_not_block_the_agent() {
     agent.sees(&[("agent-one", "alive")], SOON);
     agent.interrupt();
     assert_eq!(agent.process.wait(SOON), Some(0), "{}", agent.tail());
+}
+
+#[test]
+fn a_start_that_fails_blames_only_the_wrong_check() {
+    let Some(lab) = lab!() else { return };
+    let spec = lab.agent("agent-one", "127.0.0.10").arg(r#"-hcl=service { name = "web" }"#);
+    let one = spec.start();
+    let check = br#"{"Name": "saved", "ServiceID": "web", "TTL": "1h"}"#;
+    let reply = http::request_with(one.http(), "PUT", "/v1/agent/check/register", check);
+    assert_eq!(reply.unwrap().status, 200);
+    drop(one);
+    let wrong = r#"-hcl=check { name = "wrong" service_id = "none" ttl = "1h" }"#;
+    let mut one = spec.arg(wrong).spawn();
+    assert_eq!(one.process.wait(SOON), Some(1), "{}", one.tail());
+    let count = |part: &str| one.process.lines_with(part).len();
+    assert!(count("\"none\" does not exist") > 0 && count("not restored") == 0, "{}", one.tail());
 }

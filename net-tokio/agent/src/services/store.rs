@@ -204,6 +204,10 @@ impl Stored {
             }
         }
         let errors = registry.set_files(services, checks);
+        if !errors.is_empty() {
+            // The start fails. Saved checks would only miss the services of the files.
+            return errors;
+        }
         for (id, Tags { from, to }) in self.tags {
             if registry.services().get(&id).is_some_and(|s| s.record.tags == from) {
                 registry.set_tags(&id, to);
