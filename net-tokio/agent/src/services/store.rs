@@ -10,17 +10,19 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     path::Path,
+    time::Duration,
 };
 
 use quorate_base::persist::checksum::from_json;
 use quorate_catalog::{record::ServiceRecord, url::masked_in};
 use quorate_core::catalog::{RecordKey, RecordKind};
-use quorate_host::fs;
+use quorate_host::{clock::now_ms, fs};
 use serde::{Deserialize, Serialize};
 
 use super::{
     Check, CheckDefinition, Probe, Registry, ServiceDefinition,
     registry::{Outcome, Service, Source},
+    runner,
 };
 
 pub(super) use files::save;
@@ -86,7 +88,7 @@ impl JournalEntry {
                 let check = registry.checks().get(&id);
                 let definition = check.filter(|c| c.source == Source::Api);
                 changed.checks.insert(id.clone(), definition.map(|c| c.definition.clone()));
-                changed.results.insert(id, check.and_then(SavedResult::of));
+                changed.results.insert(id, check.and_then(|c| SavedResult::of(c, false)));
             }
         }
         changed
@@ -104,14 +106,20 @@ struct SavedResult {
     /// What its sessions compare. Version 0.5.0 has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     stamp: Option<u64>,
+    /// When its TTL is over, in milliseconds since 1970. Version 0.5.0 has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    expires: Option<u64>,
 }
 
 impl SavedResult {
-    /// What has to be kept of a check's result.
-    fn of(check: &Check) -> Option<Self> {
+    /// What has to be kept of a check's result. `stops`: no later one follows.
+    fn of(check: &Check, stops: bool) -> Option<Self> {
         let is_kept = !matches!(check.source, Source::Connection(_));
         let (since, stamp) = (check.since, Some(check.stamp));
-        is_kept.then(|| Self { shown: check.shown.clone(), since, stamp })
+        let expires = runner::time_left(check, stops).map(|left| {
+            now_ms().saturating_add(u64::try_from(left.as_millis()).unwrap_or(u64::MAX))
+        });
+        is_kept.then(|| Self { shown: check.shown.clone(), since, stamp, expires })
     }
 }
 
@@ -127,13 +135,14 @@ pub(super) enum StoreError {
 
 impl Stored {
     /// What has to be kept of a registry.
-    pub(super) fn of(registry: &Registry) -> Self {
+    pub(super) fn of(registry: &Registry, stops: bool) -> Self {
         let services = registry.services().iter().filter(|(_, s)| s.source == Source::Api);
         let tags =
             registry.services().iter().filter_map(|(id, s)| Some((id.clone(), Tags::of(s)?)));
         let checks = registry.checks().values();
-        let results =
-            checks.clone().filter_map(|c| Some((c.definition.id.clone(), SavedResult::of(c)?)));
+        let results = checks
+            .clone()
+            .filter_map(|c| Some((c.definition.id.clone(), SavedResult::of(c, stops)?)));
         let registered = checks.filter(|c| c.source == Source::Api);
         Self {
             version: VERSION,
@@ -223,6 +232,7 @@ impl Stored {
                 Err(e) => dropped("check", e),
             }
         }
+        let mut ends = Vec::new();
         for (id, mut last) in self.results {
             // Version 0.5.0 has saved the password, and a passing check keeps its output.
             let probe = registry.checks().get(&id).map(|check| &check.definition.probe);
@@ -231,6 +241,11 @@ impl Stored {
             }
             registry.restore(&id, last.shown, last.since);
             registry.restore_stamp(&id, last.stamp.unwrap_or(0));
+            ends.extend(last.expires.map(|end| (id, end)));
+        }
+        // A check that fails now needs a stamp above all restored ones.
+        for (id, end) in ends {
+            runner::resume(registry, &id, Duration::from_millis(end.saturating_sub(now_ms())));
         }
         errors
     }

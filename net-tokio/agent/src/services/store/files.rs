@@ -35,7 +35,7 @@ use tokio::{
 };
 
 use super::{FILE, JournalEntry, Stored};
-use crate::services::{Local, Progress, Registry, store::downgrade};
+use crate::services::{Local, Progress, Registry, runner::has_ttl, store::downgrade};
 
 /// The journal in the data directory.
 pub(in crate::services) const JOURNAL: &str = "services.journal";
@@ -125,8 +125,10 @@ impl Files {
         let is_due = is_behind && self.due <= Instant::now();
         let is_long = journal > file + JOURNAL_BYTES;
         let has_news = !keys.is_empty() || self.due().is_some();
-        if self.journal.is_none() || is_due || is_long || stops && has_news {
-            Work::Replace(Stored::of(registry))
+        // Only now is it certain when each TTL ends.
+        let is_last = stops && (has_news || registry.checks().values().any(has_ttl));
+        if self.journal.is_none() || is_due || is_long || is_last {
+            Work::Replace(Stored::of(registry, stops))
         } else if keys.is_empty() {
             Work::Nothing
         } else {
@@ -229,6 +231,7 @@ pub(in crate::services) async fn save(
                     return;
                 }
             }
+            () = local.ttl_moved.notified() => {}
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => continue,
         }
         tokio::select! {

@@ -95,5 +95,21 @@ pub(super) fn lapse(w: &mut World, host: usize) -> Checked {
     w.within(3000, |w| has_status(w, other, "of-service", "critical", "no service"))?;
     w.kill(host);
     w.within(3000, |w| has_status(w, other, "of-node", "critical", "has failed"))?;
-    w.deregister(other, "alias")
+    w.deregister(other, "alias")?;
+    w.bring_up(host)?;
+    lapse_across_restart(w, host)
+}
+
+/// A restart neither ends a TTL nor begins it again.
+fn lapse_across_restart(w: &mut World, host: usize) -> Checked {
+    let check = json!({"TTL": "20s", "Status": "passing"});
+    w.put(host, "agent/service/register", json!({"Name": "silent", "Check": check}))?;
+    let end = w.ms() + 20_500;
+    w.pass(8000)?;
+    w.terminate(host)?;
+    w.bring_up(host)?;
+    has_status(w, host, "service:silent", "passing", "")?;
+    w.pass(end.saturating_sub(w.ms()))?;
+    has_status(w, host, "service:silent", "critical", "TTL expired")?;
+    w.deregister(host, "silent")
 }
