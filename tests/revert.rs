@@ -52,6 +52,7 @@ fn root_on_a_server_gets_a_key_back_with_one_command() {
     is_saved("eA==");
     c1.fails("kv revert app/a", "run this as root on a server");
     assert_eq!(s1.ok("kv revert app/a"), "Reverted: app/a");
+    s1.fails("kv revert app/a", "already back at an earlier value");
     let shown = s1.ok("kv get -detailed -base64 app/a");
     assert!(shown.contains(" 18446744073709551615\n") && shown.ends_with(" /wAK"), "{shown}");
     assert_eq!(s1.ok("kv get app/ab"), "later");
@@ -101,7 +102,7 @@ fn the_time_and_the_prefix_choose_what_is_written() {
     fails(&agent, &revert("-recurse"), "Missing KEY");
     fails(&agent, &format!("revert -snapshot={corrupt} app/a"), "not a complete snapshot");
     fs::copy(&good, dir.join("dc2-s1-0000000b-20200101T090000Z-9.snap")).unwrap();
-    ok(&agent, &revert("-dry-run app/a"));
+    fails(&agent, &revert("app/a"), "already back at an earlier value");
     fs::copy(&good, dir.join("dc1-s2-0000000c-20200101T020000Z-9.snap")).unwrap();
     fails(&agent, &revert("app/a"), "several clusters");
 }

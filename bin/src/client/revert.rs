@@ -58,6 +58,16 @@ impl Wanted {
         }
     }
 
+    /// Whether the key has got back a value that it had before. Then the newest other value is
+    /// likely the one that somebody has reverted.
+    fn is_set_back(&self, all: &[Saved]) -> bool {
+        let Some(now) = self.current.get(&self.name) else { return false };
+        let is_former =
+            |(old, _): &SavedKey| is_same(now, old) && old.modify_index != now.modify_index;
+        let mut read = all.iter().filter_map(|saved| saved.read(&self.name, false).ok());
+        read.any(|found| found.iter().any(is_former))
+    }
+
     /// The error if no snapshot has anything to write.
     fn not_found(&self, all: &[Saved]) -> String {
         let what = match (self.is_tree, self.overwrites) {
@@ -103,6 +113,14 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         let writes: Vec<_> = found.into_iter().filter_map(|old| wanted.write(old)).collect();
         if writes.is_empty() {
             continue;
+        }
+        if !is_chosen && !is_tree && wanted.is_set_back(&all) {
+            return refuse(format!(
+                "Error! '{}' is already back at an earlier value; to change it again, see -list, \
+                 or add -snapshot={}",
+                wanted.name,
+                saved.path.display()
+            ));
         }
         saved.announce();
         if p.is_on("dry-run") {
