@@ -67,6 +67,8 @@ fn requests_and_files_are_read_in_the_encodings_of_windows() {
         assert_eq!(out.stdout, "Imported: a/\nImported: a/ü\n", "{out:?}");
         assert_eq!(agent.get("/v1/kv/a/").json()[0]["Flags"], 3);
     }
+    let out = kv(&agent, &["import", r#"[{"key": "/a", "value": ""}]"#]);
+    assert!(out.stdout == "Imported: /a\n" && out.stderr.contains("leading slash"), "{out:?}");
     // The value of a key stays as it is.
     let bytes = &saved("x")[2];
     fs::write(&file, bytes).unwrap();

@@ -42,6 +42,12 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let argument = p.operand().map_err(|e| format!("Error! {e}"))?;
     let argument = argument.ok_or("Error! Missing DATA argument")?;
     let all = load(argument, p.one("prefix").unwrap_or_default(), MAX_EXPORT_BYTES)?;
+    if let Some(Import { key, .. }) = all.iter().find(|entry| entry.key.starts_with('/')) {
+        output::note(&format!(
+            "Warning: keys such as {key:?} keep their leading slash, so they differ from those \
+             without it. To drop it, edit the file, or use -prefix.\n"
+        ));
+    }
     write_all(Keys { client, flags: p }, &all, ["Imported", "imported", "import"]).await
 }
 
