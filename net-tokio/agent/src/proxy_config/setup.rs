@@ -223,6 +223,7 @@ impl SetupWatch {
         let mut gives_addresses = store.trouble().is_none();
         for (name, service) in &mut setup.services {
             let allowed = who.check_identity(&service.name).map_err(|e| e.to_string());
+            let allowed = allowed.and_then(|()| store.permit_leaves(who, &self.caller));
             let leaf = match (allowed.and_then(|()| fits_certificate(name)), &trouble) {
                 (Err(why), _) => Err(StoreError::Denied(why)),
                 (_, Some(why)) if !store.leaves.has(&service.name) => Err(why.clone()),

@@ -17,7 +17,7 @@ use quorate_certificates::tls::{IssuedAuthority, new_key, read_authority};
 use quorate_host::{clock::now_ms, random, sync::Lock as _, thread::spawn_blocking};
 use rcgen::PublicKeyData as _;
 use store::{
-    access::Caller,
+    access::{Caller, Who, revocations::host_tag},
     manage::ops::{Refusal, SignLeaf},
 };
 use tokio::time::{Instant, sleep};
@@ -266,6 +266,19 @@ impl Leaves {
 }
 
 impl Store {
+    /// Refuses the token of another host. This agent's certificates outlast its removal.
+    ///
+    /// # Errors
+    /// The text for the caller.
+    pub fn permit_leaves(&self, who: &Who, caller: &Caller) -> Result<(), String> {
+        if who.is_host() && self.host.tag.get() != Some(&host_tag(caller.secret())) {
+            return Err(
+                "Permission denied: a host gets certificates only from its own agent".into()
+            );
+        }
+        Ok(())
+    }
+
     /// Saves new certificates soon after they have come, and notes which ones cannot be renewed.
     /// Never returns.
     pub async fn keep_leaves(self: Arc<Self>) {

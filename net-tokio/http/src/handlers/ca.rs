@@ -1,6 +1,9 @@
 //! `connect/ca` and `agent/connect`: certificates for services, and whether one may connect.
 
-use quorate_agent::{handle::AgentHandle, servers::leaves::LEAF_POLL_INTERVAL};
+use quorate_agent::{
+    handle::AgentHandle,
+    servers::{StoreError, leaves::LEAF_POLL_INTERVAL},
+};
 use quorate_base::clock::timestamp;
 use quorate_catalog::topics::Topic;
 use quorate_certificates::{
@@ -92,6 +95,7 @@ pub(crate) async fn roots(server: &ServerState, call: &Call<'_>) -> Result<Reply
 pub(crate) async fn leaf(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let service = call.param;
     let waiting = call.query.blocking()?;
+    handle.store().permit_leaves(call.who(), call.caller).map_err(StoreError::Denied)?;
     let start = Instant::now();
     let (leaf, root) = loop {
         let root = handle.access().roots().await?.pop().ok_or(ApiError::NoAuthority)?;

@@ -37,7 +37,8 @@ const FORBIDDEN: [(&str, &str); 11] = [
 ];
 
 /// Requests that a host's token may send only to its own agent.
-const ONLY_AT_HOME: [(&str, &str); 7] = [
+const ONLY_AT_HOME: [(&str, &str); 8] = [
+    ("GET /v1/agent/connect/ca/leaf/web", ""),
     ("PUT /v1/agent/service/register", r#"{"ID": "extra", "Name": "web"}"#),
     ("PUT /v1/agent/service/maintenance/extra?enable=true", ""),
     ("PUT /v1/agent/check/register", r#"{"Name": "extra", "ServiceID": "extra", "TTL": "1h"}"#),
