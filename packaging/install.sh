@@ -118,6 +118,7 @@ if has_systemd; then
     echo "Run 'sudo quorate init' on the first host, and 'sudo quorate join' on the others. Or:"
     echo "Edit /etc/quorate.d/quorate.hcl, and run: systemctl enable --now quorate"
 elif has_openrc; then
+    put 755 supervised "$to/lib/quorate/supervised"
     put 755 quorate.openrc /etc/init.d/quorate
     rc-service --ifstarted quorate restart
     echo "Edit /etc/quorate.d/quorate.hcl, and run:" \
