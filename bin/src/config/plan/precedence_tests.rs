@@ -43,11 +43,17 @@ fn an_old_name_or_an_empty_value_opens_no_acls() {
 }
 
 #[test]
-fn only_a_section_makes_an_exception_from_verify_incoming() {
+fn one_old_key_makes_an_exception_from_verify_incoming_and_two_do_not() {
     let old = "verify_incoming = true, verify_incoming_https = false, verify_incoming_rpc = false";
     let Plan { agent, warnings, .. } = plan(&[old]);
     assert!(agent.tls.https.verify_incoming && agent.tls.servers.verify_incoming);
     assert!(warnings[0].contains("verify_incoming_https has no effect"), "{warnings:?}");
+    for (port, want) in [("https", (false, true)), ("rpc", (true, false))] {
+        let one = format!("verify_incoming = true, verify_incoming_{port} = false");
+        let Plan { agent, warnings, .. } = plan(&[&one]);
+        assert_eq!((agent.tls.https.verify_incoming, agent.tls.servers.verify_incoming), want);
+        assert!(warnings[0].contains("admits clients without a certificate"), "{warnings:?}");
+    }
     let new = plan(&["verify_incoming = true, tls { https { verify_incoming = false } }"]);
     assert!(!new.agent.tls.https.verify_incoming && new.warnings.is_empty());
 }

@@ -63,7 +63,13 @@ fn overlaps(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) {
     let given = |setting: &str| s.defined.values.get(setting);
     let is_old = |setting: &str| given(setting).is_some_and(|found| found.name != setting);
     let is_for_all = s.tls.verify_incoming == Some(true) && is_old("tls.defaults.verify_incoming");
+    let is_exempt = |section: &str, tls: &TlsSettings| {
+        is_for_all && !tls.verify_incoming && is_old(&format!("tls.{section}.verify_incoming"))
+    };
     let all = &mut agent.tls;
+    // In Consul 1.8, each of the old keys is enough, and its templates set all three. Two
+    // exceptions would leave nothing of `verify_incoming`.
+    let is_template = is_exempt("https", &all.https) && is_exempt("internal_rpc", &all.servers);
     for (section, tls) in
         [("https", &mut all.https), ("internal_rpc", &mut all.servers), ("grpc", &mut all.grpc)]
     {
@@ -72,14 +78,18 @@ fn overlaps(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) {
         if file.is_some_and(|file| file.value.is_empty()) && tls.ca_path.is_some() {
             tls.ca_file = None;
         }
-        // In Consul 1.8, each of the old keys is enough. Templates set all three.
         let setting = format!("tls.{section}.verify_incoming");
-        if let Some(off) = given(&setting).filter(|_| is_for_all && is_old(&setting))
-            && !std::mem::replace(&mut tls.verify_incoming, true)
-        {
+        if let Some(off) = given(&setting).filter(|_| is_exempt(section, tls)) {
+            tls.verify_incoming = is_template;
+            let effect = match is_template {
+                true => "has no effect: verify_incoming requires certificates (to make",
+                false => {
+                    "admits clients without a certificate, unlike in Consul 1.8 (remove it; \
+                     to make"
+                }
+            };
             cx.warn(format!(
-                "{}: {} has no effect: verify_incoming requires certificates (to make an \
-                 exception, set {setting} instead)",
+                "{}: {} {effect} an exception, set {setting} = false instead)",
                 off.place, off.name
             ));
         }
