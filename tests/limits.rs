@@ -122,6 +122,10 @@ const REQUESTS: &[Input] = &[
     ("fallback datacenters", 256, "limit is 256", |n| {
         get(&format!("health/service/a?fallback_datacenters={}", vec!["far"; n].join(",")))
     }),
+    ("search", 32, "limit is 32", |n| {
+        let words = Vec::from_iter((0..n).map(|word| word.to_string()));
+        get(&format!("internal/ui/catalog?nodes=1&search={}", words.join("+")))
+    }),
     ("nesting", 64, "64 levels", |n| filter(&("not ".repeat(n - 1) + "Node==a"))),
     ("regular expressions", 910, COMPLEX, |n| filter(&any_of(n, &matches("^web-1$")))),
     ("length of one", 32 * KIB, "limit is 32768", |n| {

@@ -84,11 +84,12 @@ fn compute(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
     let ranking = |name| call.query.count(name, MAX_ROWS).map(|limit| limit.map(Ranking::new));
     let (services, nodes) = (ranking("services")?, ranking("nodes")?);
     let (mut instances, mut checks) = (ranking("instances")?, ranking("checks")?);
+    let search = Search::new(call.query.get("search").unwrap_or_default())?;
     if !call.spend(view.node_count() * LOOKUP + view.services.instance_count()) {
         return Ok(Reply::default());
     }
     let (mut page, rows) = (Page::default(), Rows { view, call });
-    let mut browser = Browser::new(view, call, &mut page);
+    let mut browser = Browser::new(view, call, search, &mut page);
     browser.rank_records(&mut instances, &mut checks);
     page.lists.extend(services.map(|ranking| ("services", browser.list_services(ranking))));
     let nodes = nodes.map(|ranking| browser.rank_nodes(ranking));
@@ -114,7 +115,7 @@ fn compute(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
 }
 
 impl<'a> Browser<'a> {
-    fn new(view: &'a View, call: &'a Call<'a>, page: &mut Page<'_>) -> Self {
+    fn new(view: &'a View, call: &'a Call<'a>, search: Search, page: &mut Page<'_>) -> Self {
         let sees = |m: &Member| m.status != Status::Left && call.sees_node(m.record.name.as_str());
         let (mut nodes, mut members, mut running) = (Vec::new(), 0, 0);
         for m in view.nodes_by_id().filter(|m| sees(m)) {
@@ -135,7 +136,6 @@ impl<'a> Browser<'a> {
                 own.filter(|own| is_seen && **own != [0; 3]).map(|n| (service, (*n).into())),
             );
         }
-        let search = Search::new(call.query.get("search").unwrap_or_default());
         Self { view, call, nodes, services, hides_services, search }
     }
 
@@ -161,8 +161,8 @@ impl<'a> Browser<'a> {
     }
 
     fn list_services(&mut self, mut ranking: Ranking<'a>) -> Listed {
-        let wanted = self.call.query.get("service");
-        for (service, counts) in self.services.iter().take_while(|_| self.call.spend(LOOKUP)) {
+        let (wanted, steps) = (self.call.query.get("service"), LOOKUP + self.search.steps());
+        for (service, counts) in self.services.iter().take_while(|_| self.call.spend(steps)) {
             let name = service.name();
             if wanted.is_none_or(|wanted| same(wanted, name))
                 && self.search.finds(|text| text.extend([name].into_iter().chain(service.tags())))
@@ -177,7 +177,7 @@ impl<'a> Browser<'a> {
     }
 
     fn rank_nodes(&mut self, mut ranking: Ranking<'a>) -> Ranking<'a> {
-        let steps = if self.search.is_empty() { LOOKUP } else { 2 * LOOKUP };
+        let steps = LOOKUP + self.search.steps();
         for m in self.selected_nodes().into_iter().take_while(|_| self.call.spend(steps)) {
             let name = m.record.name.as_str();
             let is_found = self.search.finds(|text| {
@@ -205,7 +205,7 @@ impl<'a> Browser<'a> {
         }
         let Self { view, call, hides_services, .. } = *self;
         let (wanted, nodes) = (call.query.get("service"), self.selected_nodes());
-        let steps = if self.search.is_empty() { 1 } else { LOOKUP };
+        let steps = self.search.steps().max(1);
         let is_all = wanted.is_none() && call.query.get("node").is_none();
         call.affords(usize::from(is_all) * view.services.instance_count() * 2 * steps);
         let is_listed = |service: &str| {

@@ -4,6 +4,11 @@ use std::cmp::Ordering;
 
 use quorate_catalog::{record::CheckStatus, view::Member};
 
+use crate::{budget::LOOKUP, error::ApiError};
+
+/// Most different words of a search.
+const MAX_WORDS: usize = 32;
+
 /// Compares names as people do: without case, and with `node-9` before `node-10`.
 fn natural(a: &str, b: &str) -> Ordering {
     /// The digits at the beginning without leading zeros, and what follows them.
@@ -114,14 +119,23 @@ pub(super) struct Search {
 }
 
 impl Search {
-    pub(super) fn new(text: &str) -> Self {
+    pub(super) fn new(text: &str) -> Result<Self, ApiError> {
         let mut words: Vec<_> = text.split_whitespace().map(str::to_lowercase).collect();
         words.sort();
         words.dedup();
-        Self { words, texts: Texts::default() }
+        if words.len() > MAX_WORDS {
+            let why = format!("the search has too many words; the limit is {MAX_WORDS}");
+            return Err(ApiError::Parameter(why));
+        }
+        Ok(Self { words, texts: Texts::default() })
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
+    /// What it costs for one row.
+    pub(super) const fn steps(&self) -> usize {
+        self.words.len() * LOOKUP
+    }
+
+    const fn is_empty(&self) -> bool {
         self.words.is_empty()
     }
 
