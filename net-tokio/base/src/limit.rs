@@ -13,6 +13,7 @@ use std::{
 
 use quorate_host::{
     net::{TcpStream, kernel},
+    simulated::require_os,
     sync::Lock as _,
 };
 use tokio::time::Instant;
@@ -38,15 +39,32 @@ pub struct ConnectionLimit {
 struct Open {
     total: usize,
     by_address: HashMap<IpAddr, usize>,
-    /// Local connections that came while half of the total was in use, by their user's ID.
-    by_user: HashMap<u32, usize>,
+    /// The connections that came while half of the total was in use.
+    by_holder: HashMap<Holder, usize>,
+}
+
+/// Whose share a connection counts against.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Holder {
+    /// A user of this host, from any of its addresses.
+    User(u32),
+    /// Another host, or a local user who is not known.
+    Address(IpAddr),
+}
+
+impl Holder {
+    /// The holder of a connection with these ends.
+    pub fn of(from: SocketAddr, to: SocketAddr) -> Self {
+        user_between(from, to).map_or(Self::Address(from.ip().to_canonical()), Self::User)
+    }
 }
 
 /// Permission for one connection. Dropping it makes space for another one.
 #[derive(Debug)]
 pub struct Permit {
     from: IpAddr,
-    user: Option<u32>,
+    holder: Option<Holder>,
     open: Arc<Mutex<Open>>,
 }
 
@@ -65,20 +83,26 @@ impl ConnectionLimit {
     /// Admits a connection from this address. `None` if a limit is reached: the connection should
     /// be closed at once.
     pub fn admit(&self, from: IpAddr) -> Option<Permit> {
-        self.admit_user(from, || None)
+        self.admit_holder(from.to_canonical(), None)
     }
 
-    /// The same, but if one local user has filled the total, everybody else gets an eighth more.
-    /// `user` finds who has opened a local connection. It is asked from half of the total on.
+    /// The same, but if one local user or remote address has filled the total, everybody else gets
+    /// an eighth more. `user` finds who has opened a connection on this host. It is asked from half
+    /// of the total on.
     #[doc(hidden)]
     pub fn admit_user(&self, from: IpAddr, user: impl FnOnce() -> Option<u32>) -> Option<Permit> {
         let from = from.to_canonical();
-        let is_busy = from.is_loopback() && self.open.locked().total >= self.total / 2;
-        let user = is_busy.then(user).flatten();
+        let is_busy = self.open.locked().total >= self.total / 2;
+        let remote = (!from.is_loopback()).then_some(Holder::Address(from));
+        self.admit_holder(from, if is_busy { user().map(Holder::User).or(remote) } else { None })
+    }
+
+    fn admit_holder(&self, from: IpAddr, holder: Option<Holder>) -> Option<Permit> {
         let (mut open, reserve) = (self.open.locked(), self.total / 8);
         let is_heavy = |count: &usize| *count >= reserve;
-        let has_reserve = open.by_user.values().any(is_heavy)
-            && !user.and_then(|user| open.by_user.get(&user)).is_some_and(is_heavy);
+        let has_reserve = open.total >= self.total
+            && open.by_holder.values().any(is_heavy)
+            && !holder.and_then(|holder| open.by_holder.get(&holder)).is_some_and(is_heavy);
         let total = self.total.saturating_add(if has_reserve { reserve } else { 0 });
         let here = open.by_address.get(&from).copied().unwrap_or(0);
         if open.total >= total || (here >= self.per_address && !from.is_loopback()) {
@@ -86,19 +110,23 @@ impl ConnectionLimit {
         }
         open.total += 1;
         open.by_address.insert(from, here + 1);
-        if let Some(user) = user {
-            *open.by_user.entry(user).or_default() += 1;
+        if let Some(holder) = holder {
+            *open.by_holder.entry(holder).or_default() += 1;
         }
         drop(open);
-        Some(Permit { from, user, open: Arc::clone(&self.open) })
+        Some(Permit { from, holder, open: Arc::clone(&self.open) })
     }
 }
 
-/// The user who has opened a connection from a loopback address. Only Linux tells.
+/// The user who has opened a connection from this host. Only Linux tells.
 #[doc(hidden)]
 pub fn local_user(accepted: &TcpStream) -> Option<u32> {
+    user_between(accepted.peer_addr().ok()?, accepted.local_addr().ok()?)
+}
+
+fn user_between(from: SocketAddr, to: SocketAddr) -> Option<u32> {
+    require_os().ok()?;
     let plain = |at: SocketAddr| SocketAddr::new(at.ip().to_canonical(), at.port());
-    let (from, to) = (accepted.peer_addr().ok()?, accepted.local_addr().ok()?);
     kernel::owner(plain(from), Some(plain(to)), kernel::LOOPBACK)?.user
 }
 
@@ -121,9 +149,13 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let mut open = self.open.locked();
         open.total -= 1;
-        if let Some(count) = self.user.and_then(|user| open.by_user.get_mut(&user)) {
+        if let Some(holder) = self.holder
+            && let Some(count) = open.by_holder.get_mut(&holder)
+        {
             *count -= 1;
-            open.by_user.retain(|_, count| *count > 0);
+            if *count == 0 {
+                open.by_holder.remove(&holder);
+            }
         }
         if let Some(here) = open.by_address.get_mut(&self.from) {
             *here -= 1;
@@ -199,8 +231,8 @@ mod tests {
     }
 
     #[test]
-    fn a_local_user_who_fills_the_total_leaves_an_eighth_to_others() {
-        let limit = ConnectionLimit::new(800);
+    fn whoever_fills_the_total_leaves_an_eighth_to_others() {
+        let limit = ConnectionLimit::new(800).per_address(usize::MAX);
         let fill = |from: &str, user| -> Vec<Permit> {
             (0..2000).map_while(|_| limit.admit_user(from.parse().unwrap(), || user)).collect()
         };
@@ -208,8 +240,11 @@ mod tests {
         assert_eq!((greedy.len(), fill("127.0.0.2", Some(7)).len()), (800, 0));
         assert_eq!(fill("127.0.0.1", Some(8)).len(), 100);
         assert_eq!(fill("10.0.0.1", None).len(), 100);
+        assert_eq!(fill("10.0.0.2", Some(7)).len(), 0, "another address of this host");
         drop(greedy);
-        assert!(limit.open.locked().by_user.is_empty());
+        assert!(limit.open.locked().by_holder.is_empty());
+        let remote = fill("10.0.0.1", None);
+        assert_eq!((remote.len(), fill("10.0.0.3", None).len()), (800, 100));
     }
 
     #[tokio::test(start_paused = true)]

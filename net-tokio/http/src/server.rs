@@ -15,7 +15,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use quorate_agent::{handle::AgentHandle, rpc::message::Replied};
 use quorate_base::{
     counters::{HttpCounters, count},
-    limit::{ConnectionLimit, Permit, local_user},
+    limit::{ConnectionLimit, Permit},
     task::{self, BoxFuture},
     transport::Duplex,
 };
@@ -226,11 +226,7 @@ async fn listen(listener: Acceptor, api: Arc<Api>, limit: ConnectionLimit) {
                 continue;
             }
         };
-        let user = || match &stream {
-            Accepted::Tcp(stream, _) => local_user(stream),
-            Accepted::Unix(_) => None,
-        };
-        if let Some(permit) = limit.admit_user(from, user) {
+        if let Some(permit) = limit.admit_user(from, || stream.user()) {
             count(&api.counters.http_connections);
             connections.spawn(serve(stream, from, Arc::clone(&api), permit));
         } else {

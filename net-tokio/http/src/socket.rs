@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_base::sockets::bind_when_free;
+use quorate_base::{limit::local_user, sockets::bind_when_free};
 use quorate_certificates::tls::Certificates;
 use quorate_host::{
     fs,
@@ -101,6 +101,17 @@ pub enum Accepted {
     Tcp(TcpStream, Option<Arc<Certificates>>),
     /// Over a Unix socket.
     Unix(UnixStream),
+}
+
+impl Accepted {
+    /// The user who has opened it, if it is a TCP connection from this host.
+    #[doc(hidden)]
+    pub fn user(&self) -> Option<u32> {
+        match self {
+            Self::Tcp(stream, _) => local_user(stream),
+            Self::Unix(_) => None,
+        }
+    }
 }
 
 impl Acceptor {

@@ -82,7 +82,7 @@ async fn listen(listener: Acceptor, server: Arc<GrpcServer>) {
                 _ => continue,
             },
             accepted = listener.accept() => match accepted {
-                Ok((stream, from)) => match server.limit.admit(from) {
+                Ok((stream, from)) => match server.limit.admit_user(from, || stream.user()) {
                     Some(permit) => {
                         connections.spawn(serve(Arc::clone(&server), stream, from, permit));
                         continue;

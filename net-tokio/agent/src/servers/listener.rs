@@ -11,7 +11,7 @@ use std::{
 };
 
 use quorate_base::{
-    limit::{ConnectionLimit, LogLimit},
+    limit::{ConnectionLimit, LogLimit, local_user},
     task,
 };
 use quorate_catalog::view::Member;
@@ -92,7 +92,7 @@ pub(super) async fn listen(port: ServerPort, mut listener: TcpListener, most: us
                 continue;
             }
         };
-        let Some(permit) = limit.admit(from.ip()) else {
+        let Some(permit) = limit.admit_user(from.ip(), || local_user(&stream)) else {
             let why = invalid(
                 "too many connections are open, from this address or above limits.rpc_max_conns",
             );
