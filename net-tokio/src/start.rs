@@ -200,7 +200,7 @@ impl Agent {
         ends.add(Some(pool), |pool| async { report_abort(pool.finish().await) });
         ends.add(wan.map(|wan| wan.start(&handle)), |wan| async { _ = wan.finish().await });
         until_back(&handle, others).await;
-        let dns = sockets.dns.start(&handle, config.dns)?;
+        let dns = sockets.dns.start(&handle, config.dns, config.http.max_connections)?;
         metrics.dns = dns.as_ref().map(DnsServer::counters);
         ends.add(dns, DnsServer::shutdown);
         let report = |to| Task::start(statsd::report(handle.clone(), metrics.clone(), to));

@@ -57,6 +57,7 @@ fn connections() {
     let query = dns::question("one.node.consul.", RecordType::A, None).to_vec().unwrap();
     let query = [&u16::try_from(query.len()).unwrap().to_be_bytes()[..], &query].concat();
     takes_connections(remote(8600), &query, "", 200);
+    takes_connections(agent.dns(), &query, "", 500 * 10_240 / 16_384);
     takes_connections(remote(8500), &head(100), OK, 200);
     takes_connections(agent.http(), &head(100), OK, 500);
     agent.line("http: connection refused", SOON);

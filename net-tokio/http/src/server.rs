@@ -186,6 +186,12 @@ impl HttpStreams {
         self.api.config.may_write(ip)
     }
 
+    /// [`HttpConfig::max_connections`].
+    #[doc(hidden)]
+    pub fn max_connections(&self) -> usize {
+        self.api.config.max_connections
+    }
+
     /// Answers requests for snapshots that another agent passes on. `is_near`: it is in this
     /// datacenter.
     pub async fn serve_snapshots(&self, stream: DuplexStream, is_near: bool) {

@@ -68,7 +68,9 @@ pub(crate) fn start(
     listeners: Vec<Acceptor>,
     http: HttpStreams,
 ) -> Vec<Task> {
-    let limit = ConnectionLimit::new(MAX_CONNECTIONS).per_address(MAX_CONNECTIONS);
+    // A low limit of open files has reduced that of HTTP.
+    let most = http.max_connections().clamp(256, MAX_CONNECTIONS);
+    let limit = ConnectionLimit::new(most).per_address(usize::MAX);
     let server = Arc::new(GrpcServer { handle: handle.clone(), http, limit });
     listeners.into_iter().map(|on| Task::start(listen(on, Arc::clone(&server)))).collect()
 }

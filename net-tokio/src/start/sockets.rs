@@ -104,18 +104,23 @@ impl DnsSockets {
         Ok(all)
     }
 
-    /// Starts the DNS server, if there are sockets for it.
+    /// Starts the DNS server, if there are sockets for it. A low limit of open files has reduced
+    /// `http_connections`, and reduces those of DNS in proportion.
     pub(super) fn start(
         self,
         handle: &AgentHandle,
         config: DnsConfig,
+        http_connections: usize,
     ) -> Result<Option<DnsServer>, StartError> {
         if self.udp.is_empty() && self.tcp.is_empty() {
             return Ok(None);
         }
         let failed =
             |e: DnsError| StartError::Server { service: Service::DnsUdp, reason: e.to_string() };
-        let server = DnsServer::start_on(handle.clone(), config, self.udp, self.tcp);
+        let (of_dns, of_http) =
+            (quorate_agent::dns::MAX_CONNECTIONS, quorate_http::MAX_CONNECTIONS);
+        let most = of_dns * http_connections.clamp(256, of_http) / of_http;
+        let server = DnsServer::start_limited(handle.clone(), config, self.udp, self.tcp, most);
         let mut server = server.map_err(failed)?;
         self.busy.into_iter().try_for_each(|addr| server.add_busy(addr)).map_err(failed)?;
         Ok(Some(server))

@@ -90,13 +90,25 @@ impl DnsServer {
         udp: Vec<DatagramSocket>,
         tcp: Vec<TcpListener>,
     ) -> Result<Self, DnsError> {
+        Self::start_limited(handle, config, udp, tcp, MAX_CONNECTIONS)
+    }
+
+    /// The same with another maximum number of TCP connections.
+    #[doc(hidden)]
+    pub fn start_limited(
+        handle: AgentHandle,
+        config: DnsConfig,
+        udp: Vec<DatagramSocket>,
+        tcp: Vec<TcpListener>,
+        max_connections: usize,
+    ) -> Result<Self, DnsError> {
         for socket in &udp {
             check_recursors(socket.local_addr()?, &config.recursors)?;
         }
         let zone = Zone::new(&handle.info, config)?;
         let seed = random::u64().map_err(DnsError::Random)?;
         let responder = Arc::new(Responder::new(handle, zone, seed));
-        let limit = ConnectionLimit::new(MAX_CONNECTIONS);
+        let limit = ConnectionLimit::new(max_connections);
         let mut tasks = JoinSet::new();
         for socket in udp {
             let relay = relay(&responder, socket.local_addr()?);
