@@ -10,7 +10,7 @@ use net_tokio::{
         view::{BulkLoad, Member, Status, View},
     },
     handle::AgentHandle,
-    http::{HttpConfig, HttpStreams},
+    http::{HttpConfig, HttpServer, HttpStreams, Listener},
 };
 use quorate_core::{
     NodeId, Record,
@@ -19,6 +19,7 @@ use quorate_core::{
 use serde_json::Value;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
+    net::{TcpListener, TcpSocket},
     time::{advance, pause, resume, sleep, timeout},
 };
 
@@ -216,9 +217,21 @@ async fn a_stream_has_the_bytes_and_headers_of_a_whole_response() {
 
 #[tokio::test]
 async fn clients_that_do_not_read_hold_few_views_and_not_for_long() {
-    let server = Server::new(view(80, LONG_NOTES, |_| true));
+    let mut server = Server::new(view(80, LONG_NOTES, |_| true));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (addr, socket) = (listener.local_addr().unwrap(), TcpSocket::new_v4().unwrap());
+    let listeners = vec![Listener::Tcp(listener, None)];
+    let http = HttpServer::start(server.handle.clone(), listeners, HttpConfig::default());
+    server.http = http.streams();
+    // One client has this connection, and another one all the rest.
+    socket.set_recv_buffer_size(64 << 10).unwrap();
+    let mut old = socket.connect(addr).await.unwrap();
+    let request = format!("GET {ALL_CHECKS} HTTP/1.0\r\nConnection: keep-alive\r\n\r\n");
+    old.write_all(request.as_bytes()).await.unwrap();
+    let mut head = [0; 1024];
+    old.read_exact(&mut head).await.unwrap();
     let mut stalled = Vec::new();
-    for _ in 0..4 {
+    for _ in 0..3 {
         stalled.push(server.send(ALL_CHECKS, "HTTP/1.1").await);
         let mut start = [0; 15];
         stalled.last_mut().unwrap().read_exact(&mut start).await.unwrap();

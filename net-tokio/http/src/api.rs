@@ -323,11 +323,12 @@ impl Api {
         };
         let work = move |handle: &AgentHandle, view: &Arc<View>, call: &Call<'_>| {
             check_member(view)?;
-            let view = &match distances.as_ref().zip(call.query.get("near")) {
+            let sorted = match distances.as_ref().zip(call.query.get("near")) {
                 Some(_) if !call.spend(view.node_count() * ELEMENT) => return Ok(Reply::default()),
-                Some((known, near)) => near::sorted(&known.1, Arc::clone(view), near),
-                None => Arc::clone(view),
+                Some((known, near)) => Some(near::sorted(&known.1, Arc::clone(view), near)),
+                None => None,
             };
+            let view = sorted.as_ref().unwrap_or(view);
             let Some(at) = at else { return Ok(read(view, &handle.info, call)) };
             let view = history::view_at(call, view, &topic, at)?;
             Ok(read(&view, &handle.info, &Call { past: &History::new(view.local_id), ..*call }))

@@ -1,10 +1,18 @@
 //! The threads for large responses, and the memory that these responses may hold. The event loop
 //! also runs gossip, so it only passes their bytes on.
+//!
+//! A request first waits for its client's share of a lane, and then for a thread. So clients take
+//! turns, however many requests one of them sends.
 
-use std::sync::Arc;
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{Arc, Mutex, Weak},
+};
 
 use hyper::body::Bytes;
-use quorate_host::thread;
+use quorate_base::limit::Holder;
+use quorate_host::{sync::Lock as _, thread};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::error::ApiError;
@@ -17,9 +25,20 @@ const BUFFERED_BYTES: usize = 32 << 20;
 const SHORT_THREADS: usize = 2;
 /// Threads of [`Lane::Stream`].
 const STREAM_THREADS: usize = 4;
+/// Those of them that one client may have. It can keep them by reading slowly.
+const STREAMS_PER_CLIENT: usize = STREAM_THREADS - 1;
+
+tokio::task_local! {
+    /// The client's and the agent's end of the TCP connection that this task serves. All requests
+    /// without one count as those of one client.
+    pub(crate) static ENDS: Option<(SocketAddr, SocketAddr)>;
+}
+
+/// A share lives while a request has it, or waits for it.
+type Shares = BTreeMap<(Lane, Option<Holder>), Weak<Semaphore>>;
 
 /// Each lane has its own threads and its own queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
     /// Short work about one service or node. A client can send thousands of these at once.
     Item,
@@ -33,6 +52,7 @@ pub(crate) enum Lane {
 #[derive(Debug)]
 pub(crate) struct Readers {
     lanes: [Arc<Semaphore>; 3],
+    shares: Mutex<Shares>,
     pub(crate) memory: BodyMemory,
 }
 
@@ -40,13 +60,29 @@ impl Readers {
     pub(crate) fn new() -> Self {
         let shared = |permits| Arc::new(Semaphore::new(permits));
         let lanes = [SHORT_THREADS, SHORT_THREADS, STREAM_THREADS].map(shared);
-        Self { lanes, memory: BodyMemory(shared(BUFFERED_BYTES)) }
+        Self { lanes, shares: Mutex::default(), memory: BodyMemory(shared(BUFFERED_BYTES)) }
+    }
+
+    /// What the client of this task may have of a lane.
+    fn share(&self, lane: Lane) -> Arc<Semaphore> {
+        let ends = ENDS.try_with(|ends| *ends).ok().flatten();
+        let key = (lane, ends.map(|(from, to)| Holder::of(from, to)));
+        let mut shares = self.shares.locked();
+        if let Some(share) = shares.get(&key).and_then(Weak::upgrade) {
+            return share;
+        }
+        shares.retain(|_, share| share.strong_count() > 0);
+        let threads = if lane == Lane::Stream { STREAMS_PER_CLIENT } else { SHORT_THREADS };
+        let share = Arc::new(Semaphore::new(threads));
+        shares.insert(key, Arc::downgrade(&share));
+        share
     }
 
     /// Waits until a lane has a thread to spare. Do not hold a view meanwhile.
     pub(crate) async fn turn(&self, lane: Lane) -> Result<Turn, ApiError> {
+        let share = self.share(lane).acquire_owned().await.map_err(ApiError::internal)?;
         let permit = Arc::clone(&self.lanes[lane as usize]).acquire_owned().await;
-        permit.map(Turn).map_err(ApiError::internal)
+        permit.map(|permit| Turn([permit, share])).map_err(ApiError::internal)
     }
 
     /// Does work whose time grows with a body of so many bytes.
@@ -66,7 +102,7 @@ impl Readers {
 
 /// The permission to start one thread.
 #[derive(Debug)]
-pub(crate) struct Turn(OwnedSemaphorePermit);
+pub(crate) struct Turn([OwnedSemaphorePermit; 2]);
 
 impl Turn {
     /// The next turn begins when the work has ended.
@@ -109,7 +145,31 @@ impl BodyMemory {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use tokio::time::timeout;
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn one_client_leaves_a_stream_to_others() {
+        let readers = Readers::new();
+        let turn = |host: u8| {
+            let ends = (SocketAddr::from(([192, 0, 2, host], 1)), ([192, 0, 2, 9], 1).into());
+            timeout(Duration::from_secs(1), ENDS.scope(Some(ends), readers.turn(Lane::Stream)))
+        };
+        let mut held = Vec::new();
+        for (host, is_served) in
+            [(1, true), (1, true), (1, true), (1, false), (2, true), (3, false)]
+        {
+            let got = turn(host).await;
+            assert_eq!(got.is_ok(), is_served, "{host}");
+            held.push(got);
+        }
+        drop(held);
+        assert!(turn(4).await.is_ok());
+        assert_eq!(readers.shares.locked().len(), 1);
+    }
 
     #[test]
     fn large_bodies_count_until_they_are_dropped() {

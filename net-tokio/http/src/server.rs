@@ -38,6 +38,7 @@ use crate::{
     io::ClientIo,
     memory::{self, HeadMemory},
     path::without_empty_parts,
+    readers::ENDS,
     reply::{MAX_JSON_BYTES, Reply, too_large},
     router::{may_be_passed, route_of, without_secrets},
     routes::Scope,
@@ -254,6 +255,10 @@ async fn listen(listener: Acceptor, api: Arc<Api>, limit: ConnectionLimit) {
 }
 
 async fn serve(stream: Accepted, from: IpAddr, api: Arc<Api>, _permit: Permit) {
+    let ends = match &stream {
+        Accepted::Tcp(stream, _) => stream.peer_addr().ok().zip(stream.local_addr().ok()),
+        Accepted::Unix(_) => None,
+    };
     let (stream, ip, is_tls): (Box<dyn Duplex>, _, _) = match stream {
         Accepted::Tcp(stream, None) => (Box::new(stream), Some(from), false),
         Accepted::Tcp(stream, Some(tls)) => match Box::pin(begin_tls(stream, &tls)).await {
@@ -266,7 +271,7 @@ async fn serve(stream: Accepted, from: IpAddr, api: Arc<Api>, _permit: Permit) {
         },
         Accepted::Unix(stream) => (Box::new(stream), None, false),
     };
-    serve_stream(stream, Peer::Client(Origin { ip, is_tls }), &api).await;
+    ENDS.scope(ends, serve_stream(stream, Peer::Client(Origin { ip, is_tls }), &api)).await;
 }
 
 /// Begins TLS, or tells a client that speaks plain HTTP what is wrong.
