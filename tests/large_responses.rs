@@ -230,6 +230,8 @@ async fn clients_that_do_not_read_hold_few_views_and_not_for_long() {
     old.write_all(request.as_bytes()).await.unwrap();
     let mut head = [0; 1024];
     old.read_exact(&mut head).await.unwrap();
+    let head = String::from_utf8_lossy(&head);
+    assert!(head.contains("Connection: close") && !head.contains("keep-alive"), "{head}");
     let mut stalled = Vec::new();
     for _ in 0..3 {
         stalled.push(server.send(ALL_CHECKS, "HTTP/1.1").await);
@@ -262,4 +264,6 @@ async fn clients_that_do_not_read_hold_few_views_and_not_for_long() {
     for stream in stalled {
         assert!(!rest(stream).await.ends_with(b"\r\n0\r\n\r\n"), "the client learns of the cut");
     }
+    let cut = old.read_to_end(&mut Vec::new()).await.unwrap_err();
+    assert_eq!(cut.kind(), std::io::ErrorKind::ConnectionReset);
 }

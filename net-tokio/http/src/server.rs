@@ -1,10 +1,19 @@
 //! The HTTP server: accepts connections, reads requests and sends replies, all with limits.
 
-use std::{convert::Infallible, io, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    io,
+    net::IpAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::{
-    Request, Response, Uri,
+    Request, Response, Uri, Version,
     body::{Body, Bytes, Incoming},
     header::CONTENT_ENCODING,
     http::request::Parts,
@@ -202,7 +211,9 @@ impl HttpStreams {
     /// Keeps the server from being compiled again in the calling crate.
     #[inline(never)]
     fn serve_boxed(&self, stream: Box<dyn Duplex>, from: Peer) -> BoxFuture<'_, ()> {
-        Box::pin(serve_stream(stream, from, &self.api))
+        Box::pin(async move {
+            serve_stream(stream, from, &self.api).await;
+        })
     }
 }
 
@@ -259,8 +270,9 @@ async fn serve(stream: Accepted, from: IpAddr, api: Arc<Api>, _permit: Permit) {
         Accepted::Tcp(stream, _) => stream.peer_addr().ok().zip(stream.local_addr().ok()),
         Accepted::Unix(_) => None,
     };
-    let (stream, ip, is_tls): (Box<dyn Duplex>, _, _) = match stream {
-        Accepted::Tcp(stream, None) => (Box::new(stream), Some(from), false),
+    let mut plain = None;
+    let (stream, ip, is_tls): (Box<dyn Duplex + '_>, _, _) = match stream {
+        Accepted::Tcp(stream, None) => (Box::new(plain.insert(stream)), Some(from), false),
         Accepted::Tcp(stream, Some(tls)) => match Box::pin(begin_tls(stream, &tls)).await {
             Ok(stream) => (stream, Some(from), true),
             Err(e) => {
@@ -271,7 +283,12 @@ async fn serve(stream: Accepted, from: IpAddr, api: Arc<Api>, _permit: Permit) {
         },
         Accepted::Unix(stream) => (Box::new(stream), None, false),
     };
-    ENDS.scope(ends, serve_stream(stream, Peer::Client(Origin { ip, is_tls }), &api)).await;
+    let from = Peer::Client(Origin { ip, is_tls });
+    let needs_reset = ENDS.scope(ends, serve_stream(stream, from, &api)).await;
+    if needs_reset && let Some(stream) = &plain {
+        // The client may have gone already.
+        let _ = stream.set_zero_linger();
+    }
 }
 
 /// Begins TLS, or tells a client that speaks plain HTTP what is wrong.
@@ -295,7 +312,7 @@ async fn refuse(stream: Accepted, _permit: Permit) {
     let _ = timeout(DRAIN_TIMEOUT, send_refusal(stream, ApiError::Connections)).await;
 }
 
-async fn send_refusal(mut stream: Box<dyn Duplex>, why: ApiError) -> io::Result<u64> {
+async fn send_refusal(mut stream: Box<dyn Duplex + '_>, why: ApiError) -> io::Result<u64> {
     let (status, why) = (why.status(), why.to_string());
     let head = format!(
         "HTTP/1.1 {status}\r\nContent-Type: text/plain; charset=utf-8\r\n\
@@ -308,16 +325,17 @@ async fn send_refusal(mut stream: Box<dyn Duplex>, why: ApiError) -> io::Result<
     copy(&mut stream, &mut sink()).await
 }
 
-/// The stream is in a box, so that hyper's server is compiled only once.
-async fn serve_stream(mut stream: Box<dyn Duplex>, from: Peer, api: &Api) {
-    let config = &api.config;
+/// The stream is in a box, so that hyper's server is compiled only once. Returns whether a body
+/// was cut that the client would take for complete if the connection were closed as usual.
+async fn serve_stream(mut stream: Box<dyn Duplex + '_>, from: Peer, api: &Api) -> bool {
+    let (config, ends_by_closing) = (&api.config, AtomicBool::new(false));
     let head_bytes = config.head_bytes.max(MIN_HEAD_BYTES);
     let head = HeadMemory::new(&api.memory, head_bytes);
     let io = TokioIo::new(ClientIo::new(&mut stream, config.write_timeout, Some(&head)));
     let service = service_fn(|request| {
         // Not in the future: hyper goes on reading before it polls that.
         head.set_complete(true);
-        respond(api, from, &head, request)
+        respond(api, from, &head, &ends_by_closing, request)
     });
     let result = {
         let connection = http1::Builder::new()
@@ -341,16 +359,17 @@ async fn serve_stream(mut stream: Box<dyn Duplex>, from: Peer, api: &Api) {
         // The client may have gone already.
         let _ = Box::pin(timeout(DRAIN_TIMEOUT, send_refusal(stream, why))).await;
     }
-    if let Err(e) = result {
-        count(&api.counters.http_connections_broken);
-        tracing::debug!(error = %e, "http: connection failed: {e}");
-    }
+    let Err(e) = result else { return false };
+    count(&api.counters.http_connections_broken);
+    tracing::debug!(error = %e, "http: connection failed: {e}");
+    ends_by_closing.load(Relaxed)
 }
 
 async fn respond(
     api: &Api,
     from: Peer,
     head_memory: &HeadMemory<'_>,
+    ends_by_closing: &AtomicBool,
     request: Request<Incoming>,
 ) -> Result<Response<ReplyBody>, Infallible> {
     let (start, (head, body)) = (Instant::now(), request.into_parts());
@@ -375,7 +394,13 @@ async fn respond(
     );
     // The thread that streams a body also compresses it.
     let whole = (!reply.is_streamed_json()).then(|| reply.body.clone());
-    let mut response = response(api, reply);
+    let lacks_chunks = reply.stream.is_some() && head.version == Version::HTTP_10;
+    let mut response = response(api, if lacks_chunks { reply.closing() } else { reply });
+    if lacks_chunks {
+        // With its default version, hyper would add `Connection: keep-alive`.
+        *response.version_mut() = Version::HTTP_10;
+        ends_by_closing.store(true, Relaxed);
+    }
     for (name, value) in &api.config.headers {
         response.headers_mut().entry(name).or_insert_with(|| value.clone());
     }
