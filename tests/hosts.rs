@@ -289,6 +289,27 @@ fn a_replacement_is_announced_and_needs_the_services_of_the_old_host() {
 }
 
 #[test]
+fn a_host_does_not_replace_itself_after_a_restore_was_undone() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let [early, late] = ["early", "late"].map(|name| lab.path(name).display().to_string());
+    eventually("it has its token", SOON, || s1.ok("hosts").contains("s1"));
+    s1.ok(&format!("snapshot save {early}"));
+    let mut client = c1.set_up(&s1.invite(""));
+    s1.ok(&format!("snapshot save {late}"));
+    c1.ok("leave");
+    s1.sees("c1", "left");
+    client.kill();
+    for snapshot in [early, late] {
+        let old = secret(&c1, "host");
+        s1.ok(&format!("snapshot restore {snapshot}"));
+        let said = c1.ok(&s1.invite(""));
+        assert!(!said.contains("replaced") && secret(&c1, "host") != old, "{said}");
+    }
+}
+
+#[test]
 fn the_eviction_of_a_renamed_host_says_that_it_revokes_nothing() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));

@@ -135,15 +135,19 @@ fn a_wrong_clock_is_the_repair_of_connections_that_no_proxy_takes() {
 
 /// The repairs of `host-token` that the first member names, if each sends one of these reports.
 fn token_repairs(role: Role, notices: &[Value]) -> Vec<String> {
-    let all = Vec::from_iter((1..).zip(notices).map(|(n, _)| member(n, role, Status::Alive)));
-    let reports = notices.iter().map(|notices| {
-        let report = serde_json::from_value(json!({"is_enrolled": true, "notices": notices}));
-        Response::Report(Arc::new(report.unwrap()), (0, 0))
+    let reports = notices.iter().map(|notices| json!({"is_enrolled": true, "notices": notices}));
+    repairs_of("host-token", role, &Vec::from_iter(reports))
+}
+
+fn repairs_of(id: &str, role: Role, reports: &[Value]) -> Vec<String> {
+    let all = Vec::from_iter((1..).zip(reports).map(|(n, _)| member(n, role, Status::Alive)));
+    let reports = reports.iter().map(|report| {
+        Response::Report(Arc::new(serde_json::from_value(report.clone()).unwrap()), (0, 0))
     });
     let responses = all.iter().map(|m| m.record.id).zip(reports).collect();
     let survey = Survey { view: Arc::new(view(&all)), responses, refuting: BTreeSet::new() };
     let found = diagnose(&survey, &|_| true).findings.into_iter();
-    found.filter(|f| f.id == "host-token").map(|f| f.fix).collect()
+    found.filter(|f| f.id == id).map(|f| f.fix).collect()
 }
 
 #[test]
@@ -153,6 +157,10 @@ fn a_restore_comes_before_join() {
     // Another client has asked the new server first.
     let repairs = token_repairs(Role::Client, &[json!([]), json!([refused])]);
     assert!(repairs[0].starts_with("after 'init -restore'"), "{repairs:?}");
+    // No client has asked it yet.
+    let alone = json!({"is_enrolled": true, "join_error": "encryption keys differ"});
+    let repairs = repairs_of("join-failed", Role::Client, &[alone]);
+    assert!(repairs[0].ends_with("restore a snapshot first"), "{repairs:?}");
     // The new server creates its own token, unless that keeps failing.
     let server = Role::Server { port: 8300, expect: 1, bootstrap: false };
     assert_eq!(token_repairs(server, &[json!([refused, starting])]), [""; 0]);

@@ -153,13 +153,15 @@ async fn not_examined(p: &Parsed, client: &Client, e: HttpError) -> Finding {
         }
         HttpError::Status { body, .. } if is_unknown => {
             let fix = "set -token or CONSUL_HTTP_TOKEN to a token that exists; if it is this \
-                       host's own, run 'quorate join' with a new invitation";
+                       host's own, run 'quorate join' with a new invitation; but if the servers \
+                       have lost their data, restore a snapshot first";
             Finding::fault("permission-denied", body, fix)
         }
         HttpError::Status { code: 403, body } => {
             let fix = "set -token or CONSUL_HTTP_TOKEN; after 'init', use sudo on a server. \
                        If the agent logs 'this host is not enrolled', run 'quorate join' with a \
-                       new invitation";
+                       new invitation; but if the servers have lost their data, restore a snapshot \
+                       first";
             Finding::fault("permission-denied", body, fix)
         }
         e => {

@@ -85,6 +85,13 @@ fn obstacle(view: &View, node: &str, (host, from): (&Installation, IpAddr)) -> O
     ))
 }
 
+/// Whether this host is the only member with a name. If the record under that name has other
+/// secrets, a restore has brought back those that the host had before.
+fn owns_name(view: &View, node: &str, host: &Installation) -> bool {
+    let named = view.members().filter(|m| m.record.name.as_str().eq_ignore_ascii_case(node));
+    host.node_id.is_some_and(|own| named.map(|m| m.record.id).eq([own]))
+}
+
 /// Logs on the leader that an enrollment has replaced a host.
 pub(super) fn log_replacement(request: &Manage, response: &Response) {
     if let Response::Managed(_, answer) = response
@@ -141,9 +148,11 @@ impl Store {
         let obstacle =
             installation.and_then(|known| obstacle(&self.view.load(), &host.node, known));
         let is_alive = self.view.load().by_name(&host.node).map(|m| m.status == Status::Alive);
+        let is_own =
+            installation.is_some_and(|(known, _)| owns_name(&self.view.load(), &host.node, known));
         let answer =
             self.run(caller, EnrollHost { host: (host.clone(), is_alive), former, obstacle }).await;
-        answer.map_err(|e| Refusal::Failed(e.to_string()))?.map(|is_alone| !is_alone)
+        answer.map_err(|e| Refusal::Failed(e.to_string()))?.map(|is_alone| !is_alone && !is_own)
     }
 
     /// Brings the record of this server up to date. Returns whether the leader has done that.

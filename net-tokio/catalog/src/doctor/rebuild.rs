@@ -27,6 +27,7 @@ const ABSENCES: [&str; 11] = [
 ];
 const RESTORE_FIRST: &str = "after 'init -restore', keep the other servers off, and run 'quorate \
                              snapshot restore FILE' on the new one; otherwise, ";
+const UNLESS_LOST: &str = "; but if the servers have lost their data, restore a snapshot first";
 
 pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Finding>) {
     if !survey.is_enrolled() {
@@ -39,6 +40,10 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
     if awaits_restore(survey) {
         let absences = found.iter_mut().filter(|f| ABSENCES.contains(&&*f.id));
         absences.for_each(|f| f.fix.insert_str(0, RESTORE_FIRST));
+    } else if hosts.len() <= 1 {
+        // A client gets no records, and servers without their data have only that of the founder.
+        let joins = found.iter_mut().filter(|f| f.fix.ends_with("with a new invitation"));
+        joins.for_each(|f| f.fix.push_str(UNLESS_LOST));
     }
     let (nodes, cause) = (
         former_servers(survey, hosts),
