@@ -1,4 +1,4 @@
-//! Where `init` and `join` keep the files of an enrolled host.
+//! Where `init`, `join` and `migrate prepare` keep the files of a host.
 
 use std::{
     io,
@@ -22,6 +22,9 @@ pub(crate) const DATA_DIR: &str = quorate_host::fs::DATA_DIR;
 pub(crate) const AGENT_USER: &str = "quorate";
 /// Names another directory than [`CONFIG_DIR`].
 pub(crate) const DIR_VARIABLE: &str = "QUORATE_CONFIG_DIR";
+
+/// On a host that comes from Consul, the agent reads it after Consul's files.
+pub(crate) const OVERRIDES_DIR: &str = "/etc/quorate-consul.d";
 
 /// The settings. It is written last: a host that has it is enrolled.
 pub(crate) const SETTINGS: &str = "cluster.hcl";

@@ -13,7 +13,7 @@
 //! - `settings` has what was read.
 //! - `key` stores values in the fields of their keys.
 //! - `value` says which values a field takes.
-//! - `layout` names the files of an enrolled host.
+//! - `layout` names the files of an enrolled or migrated host.
 //! - `error` says what is wrong.
 //! - `addr` chooses addresses, `ignored` lists keys without effect, and `subject` is what a watch
 //!   looks at.

@@ -7,6 +7,7 @@ use store::text::Tree;
 
 use super::{
     error::Place,
+    layout::OVERRIDES_DIR,
     settings::{Assignment, Defined},
     table::OTHER_NAMES,
 };
@@ -70,7 +71,10 @@ fn warning(lost: &Assignment, kept: &Assignment) -> Option<String> {
     // Repeated keys have a warning of their own, and flags are meant to override files.
     let is_repeated = lost.name == kept.name && lost.place.path == kept.place.path;
     let is_flag = kept.place.path.as_os_str() == "-hcl" && lost.place.path != kept.place.path;
-    (!is_kept && !is_repeated && !is_flag && !lost.value.is_empty()).then(|| {
+    // So are the files for quorate. Consul still needs the values in its own.
+    let overrides = |one: &Assignment| one.place.path.starts_with(OVERRIDES_DIR);
+    let is_meant = is_flag || overrides(kept) && !overrides(lost);
+    (!is_kept && !is_repeated && !is_meant && !lost.value.is_empty()).then(|| {
         format!(
             "{}: {} has no effect: {} in {} overrides it (set it in one place only)",
             lost.place,

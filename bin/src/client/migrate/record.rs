@@ -19,13 +19,13 @@ use crate::{
         http::Client,
         options,
     },
-    config::layout::DATA_DIR,
+    config::layout::{self, DATA_DIR},
 };
 
 pub(super) const FILE: &str = "/etc/quorate-migration.json";
 /// The agent reads it after Consul's files. It is not the directory of the packages: Consul's user
 /// cannot read that one, and its files would replace Consul's DNS addresses.
-pub(super) const SETTINGS_DIR: &str = "/etc/quorate-consul.d";
+pub(super) const SETTINGS_DIR: &str = layout::OVERRIDES_DIR;
 /// The settings that stay, and those that `cleanup` removes. The operator's files come after them.
 pub(super) const SETTINGS: &str = "/etc/quorate-consul.d/00-agent.hcl";
 pub(super) const MIGRATION_SETTINGS: &str = "/etc/quorate-consul.d/00-migration.hcl";

@@ -82,3 +82,18 @@ fn a_value_that_a_later_file_replaces_gives_a_warning() {
     assert_eq!(plan(&[&few, &few, &more]).warnings, [""; 0]);
     assert_eq!(plan(&["ui = true", r#"ui = "true""#]).warnings, [""; 0]);
 }
+
+#[test]
+fn the_files_for_quorate_override_those_of_consul_without_a_warning() {
+    let mut s = Settings::default();
+    let mut warnings = |path: &str| {
+        let text = format!("data_dir = {path:?}, log_file = {path:?}, pid_file = {path:?}");
+        s.add_text(path.as_ref(), Format::Hcl, &text).unwrap();
+        let host = addr::tests::host(&[("eth0", "10.0.0.9/8")]);
+        let all = Plan::new(Mode::Normal, s.clone(), &host).unwrap().warnings;
+        all.iter().filter(|warning| warning.contains("in one place only")).count()
+    };
+    assert_eq!(warnings("/etc/consul.d/consul.hcl"), 0);
+    assert_eq!(warnings("/etc/quorate-consul.d/00-agent.hcl"), 0);
+    assert_eq!(warnings("/etc/quorate-consul.d/own.hcl"), 3);
+}
