@@ -34,7 +34,7 @@ fn prepare(lab: &Lab) {
     fs::set_permissions(ss, fs::Permissions::from_mode(0o755)).unwrap();
     let record = json!({
         "Unit": "consul.service", "User": 0, "IsServer": false, "Addr": "127.0.0.11:18500",
-        "Host": "127.0.0.11", "IsComplete": false,
+        "Host": "127.0.0.11", "IsComplete": false, "ConfigPaths": ["/etc/consul.d"],
     });
     lab.write("etc/quorate-migration.json", &record.to_string());
     for (name, text) in [(SETTINGS, ""), (ADOPTED, "live"), (STORE, "data"), ("calls", "")] {
@@ -137,6 +137,25 @@ fn doctor_finds_quorate_while_consul_has_its_port() {
     assert_eq!(run(&lab, "doctor").stdout, "Examined 2 of 2 agents. Nothing found.\n");
     let named = run(&lab, "doctor -http-addr=127.0.0.11:18500").stdout;
     assert!(named.starts_with("fault not-examined: Consul answers"), "{named}");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn commands_read_the_files_that_the_agent_reads() {
+    let Some(lab) = lab!(private) else { return };
+    prepare(&lab);
+    for dir in ["etc/consul.d", "etc/quorate.d"] {
+        fs::create_dir(lab.path(dir)).unwrap();
+    }
+    lab.write("etc/quorate.d/unused.hcl", "{");
+    let why = run(&lab, "kv get -at=1h key").stderr;
+    assert!(why.contains("/etc/quorate-consul.d has no scheduled snapshots"), "{why}");
+    lab.write("etc/consul.d/snapshots.hcl", r#"snapshots { interval = "1h" }"#);
+    let why = run(&lab, "kv get -at=1h key").stderr;
+    assert!(why.contains("/v1/agent/self"), "{why}");
+    symlink(lab.path("bin/ss"), lab.path("bin/journalctl")).unwrap();
+    let found = run(&lab, "doctor -http-addr=127.0.0.1:18500").stdout;
+    assert!(found.contains("agent-down") && !found.contains("configuration fails"), "{found}");
 }
 
 #[test]

@@ -26,7 +26,7 @@ use crate::{
     config::{
         addr::Host,
         error::ConfigError,
-        layout::{CONFIG_DIR, DATA_DIR, HOST_TOKEN, REMOVED, own_dir, read_own},
+        layout::{CONFIG_DIR, DATA_DIR, HOST_TOKEN, REMOVED, migrated_paths, own_dir, read_own},
         validate::{Warning, validate},
     },
     output::{self, RunState},
@@ -175,13 +175,16 @@ async fn not_examined(p: &Parsed, client: &Client, e: HttpError) -> Finding {
 async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Finding {
     let start = "run 'systemctl start quorate'";
     let down = |cause: String, fix: String| Finding::fault("agent-down", cause, fix);
+    let is_service = dir.is_none() && is_local;
+    // Its agent does not read the package's files, and Consul's need the flags in its unit.
+    let is_migrated = is_service && migrated_paths().is_some();
     // Another user may not read the files.
-    let is_packaged = dir.is_none() && is_local && fs::read_dir(CONFIG_DIR).is_ok();
+    let is_packaged = is_service && !is_migrated && fs::read_dir(CONFIG_DIR).is_ok();
     if is_packaged && is_removed() {
         let fix = "run 'quorate join' here with a new invitation, or stop the agent";
         return down("this host was removed or replaced, so its agent waits".into(), fix.into());
     }
-    let journal = if is_packaged { journal().await } else { None };
+    let journal = if is_packaged || is_migrated { journal().await } else { None };
     if let Some(finding) = journal.as_deref().and_then(last_run) {
         return finding;
     }

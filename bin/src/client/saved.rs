@@ -145,13 +145,14 @@ pub(super) async fn select(p: &Parsed, client: &Client) -> CommandResult<Vec<Sav
 
 /// Where the configuration of this host lets its server save snapshots.
 fn own_directory() -> CommandResult<PathBuf> {
-    let (config, mut settings) = (layout::own_dir(), Settings::default());
-    settings.add_path(&config, None).map_err(|e| match e {
+    let (mut paths, mut settings) = (layout::own_paths(), Settings::default());
+    paths.iter().try_for_each(|path| settings.add_path(path, None)).map_err(|e| match e {
         ConfigError::Read { path, cause } => unreadable(&path, &cause),
         e => format!("Error! {e}"),
     })?;
     let data = settings.data_dir.or_else(layout::image_data_dir);
     let data = data.unwrap_or_else(|| layout::DATA_DIR.into());
+    let config = paths.pop().unwrap_or_default();
     let none = || format!("Error! {} has no scheduled snapshots; {WHERE}", config.display());
     Ok(settings.agent.server.snapshots.directory(Some(&data)).ok_or_else(none)?)
 }

@@ -14,6 +14,7 @@ use quorate_host::{
     fs::{self, File},
     process,
 };
+use serde_json::Value;
 
 /// The directories of the packages.
 pub(crate) const CONFIG_DIR: &str = quorate_host::fs::CONFIG_DIR;
@@ -25,6 +26,8 @@ pub(crate) const DIR_VARIABLE: &str = "QUORATE_CONFIG_DIR";
 
 /// On a host that comes from Consul, the agent reads it after Consul's files.
 pub(crate) const OVERRIDES_DIR: &str = "/etc/quorate-consul.d";
+/// What `migrate prepare` has found on such a host.
+pub(crate) const MIGRATION_RECORD: &str = "/etc/quorate-migration.json";
 
 /// The settings. It is written last: a host that has it is enrolled.
 pub(crate) const SETTINGS: &str = "cluster.hcl";
@@ -80,6 +83,20 @@ pub(crate) fn own_dir() -> PathBuf {
     let named = process::variable(DIR_VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from);
     let enrolled = || usual_dirs().into_iter().find(|dir| fs::exists(dir.join(SETTINGS)));
     named.or_else(enrolled).unwrap_or_else(|| CONFIG_DIR.into())
+}
+
+/// The files and directories that the agent reads in place of [`CONFIG_DIR`], in their order, if
+/// `migrate prepare` has set up this host.
+pub(crate) fn migrated_paths() -> Option<Vec<PathBuf>> {
+    let record: Value = serde_json::from_slice(&fs::read(MIGRATION_RECORD).ok()?).ok()?;
+    let of_consul = record["ConfigPaths"].as_array().into_iter().flatten();
+    Some(of_consul.filter_map(Value::as_str).chain([OVERRIDES_DIR]).map(PathBuf::from).collect())
+}
+
+/// All files and directories with this host's configuration.
+pub(crate) fn own_paths() -> Vec<PathBuf> {
+    let is_named = process::variable(DIR_VARIABLE).is_some_and(|dir| !dir.is_empty());
+    migrated_paths().filter(|_| !is_named).unwrap_or_else(|| vec![own_dir()])
 }
 
 /// The text of a small file, without white space at its ends.

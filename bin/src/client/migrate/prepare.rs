@@ -107,7 +107,10 @@ fn locate(consul: &Consul, agent: &AgentConfig) -> CommandResult<Record> {
     let files = files.into_iter().filter_map(|(name, f)| Some((name.into(), consul.dir.join(f?))));
     let (unit, user, is_server) = (consul.unit.clone(), consul.user, agent.role.is_server());
     let tls = (!is_plain).then(|| files.collect());
-    Ok(Record { unit, user, is_server, addr, host, tls, is_complete: false })
+    let flags = consul::parse_flags(&consul.flags)?;
+    let paths = flags.interleaved(&["config-file", "config-dir"]);
+    let config_paths = paths.into_iter().map(|(_, path)| path.to_owned()).collect();
+    Ok(Record { unit, user, is_server, addr, host, tls, config_paths, is_complete: false })
 }
 
 /// The settings that stay after the migration. `api`: a client for Consul.

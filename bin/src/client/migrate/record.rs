@@ -22,7 +22,7 @@ use crate::{
     config::layout::{self, DATA_DIR},
 };
 
-pub(super) const FILE: &str = "/etc/quorate-migration.json";
+pub(super) const FILE: &str = layout::MIGRATION_RECORD;
 /// The agent reads it after Consul's files. It is not the directory of the packages: Consul's user
 /// cannot read that one, and its files would replace Consul's DNS addresses.
 pub(super) const SETTINGS_DIR: &str = layout::OVERRIDES_DIR;
@@ -44,6 +44,9 @@ pub(super) struct Record {
     pub(super) host: String,
     /// For HTTPS: defaults for variables such as `CONSUL_CACERT`.
     pub(super) tls: Option<BTreeMap<String, PathBuf>>,
+    /// Consul's configuration files and directories, for [`layout::migrated_paths`].
+    #[serde(default)]
+    pub(super) config_paths: Vec<String>,
     /// Whether `cleanup` has ended.
     pub(super) is_complete: bool,
 }

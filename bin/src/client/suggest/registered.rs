@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
-    path::Path,
 };
 
 use net_tokio::base::listening::covers;
@@ -17,7 +16,11 @@ use crate::{
         http::{Client, HttpError},
         request::{NodeServices, READ_TIMEOUT, Service},
     },
-    config::{error::ConfigError, layout::CONFIG_DIR, settings::Settings},
+    config::{
+        error::ConfigError,
+        layout::{self, CONFIG_DIR},
+        settings::Settings,
+    },
     text::{escape, query},
 };
 
@@ -51,11 +54,11 @@ impl Registered {
         warnings: &mut Vec<String>,
     ) -> Result<(), ConfigError> {
         let mut settings = Settings::from_paths(paths, None)?;
-        if paths.is_empty()
-            && Path::new(CONFIG_DIR).exists()
-            && let Err(e) = settings.add_path(Path::new(CONFIG_DIR), None)
-        {
-            warnings.push(format!("cannot see all services in {CONFIG_DIR}: {e}"));
+        let usual = layout::migrated_paths().unwrap_or_else(|| vec![CONFIG_DIR.into()]);
+        for path in usual.iter().filter(|path| paths.is_empty() && path.exists()) {
+            if let Err(e) = settings.add_path(path, None) {
+                warnings.push(format!("cannot see all services in {}: {e}", path.display()));
+            }
         }
         self.has_containers = settings.agent.registration.docker.enabled == Some(true);
         for definition in settings.services {
