@@ -1,6 +1,8 @@
 //! A live migration from a mock of today's Consul: the preflight check, losses, health and copies.
 //! `scripts/try-migrate` has a real, older Consul.
 
+mod copies;
+
 use std::{
     fs,
     io::{BufRead as _, BufReader, Read as _, Write as _},
@@ -192,6 +194,11 @@ struct Consul(Arc<Mutex<State>>, PathBuf);
 
 impl Consul {
     fn start(lab: &Lab) -> (Self, Agent) {
+        Self::start_with(lab, "")
+    }
+
+    /// `settings`: more of them for quorate, in HCL.
+    fn start_with(lab: &Lab, settings: &str) -> (Self, Agent) {
         let consul = Self(Arc::default(), lab.path("consul"));
         for dir in ["serf", "services"] {
             fs::create_dir_all(consul.1.join(dir)).unwrap();
@@ -206,6 +213,7 @@ impl Consul {
             }
         });
         let spec = lab.agent("one", IP).server().arg(format!("-consul-addr=http://{addr}"));
+        let spec = if settings.is_empty() { spec } else { spec.arg(format!("-hcl={settings}")) };
         let agent = spec.arg(format!("-consul-data-dir={}", consul.1.display())).start();
         (consul, agent)
     }

@@ -99,7 +99,13 @@ impl Reloader {
         }
         reread();
         let mut late = None;
-        for e in handle.local().reload(new.agent.services.clone()).await {
+        // The reload that ends a migration keeps what was registered over a definition in a file.
+        let ends = new.agent.consul_addr.is_none() && self.plan.agent.consul_addr.take().is_some();
+        let errors = match ends && new.agent.services == self.plan.agent.services {
+            true => Vec::new(),
+            false => handle.local().reload(new.agent.services.clone()).await,
+        };
+        for e in errors {
             match e {
                 // The new services and checks are in effect.
                 LocalError::NotSaved(_) | LocalError::Node(_) | LocalError::Stopped => {

@@ -104,6 +104,8 @@ pub struct LocalParts {
 #[derive(Debug)]
 pub struct Local {
     registry: Mutex<Registry>,
+    /// The definitions in files, which registrations may have replaced. Lock the registry first.
+    files: Mutex<LocalConfig>,
     /// Number of registrations by connection so far.
     connections: AtomicU64,
     changes: watch::Sender<u64>,
@@ -134,6 +136,7 @@ impl Local {
         let (saved_tx, saved) = watch::channel((0, None));
         let local = Self {
             registry: Mutex::new(Registry::new(node)),
+            files: Mutex::default(),
             connections: AtomicU64::new(0),
             changes: watch::Sender::new(0),
             urgent: watch::Sender::new(0),
@@ -431,8 +434,10 @@ impl Local {
     pub async fn reload(self: &Arc<Self>, config: LocalConfig) -> Vec<LocalError> {
         let done = self.define(|registry| {
             let old = std::mem::replace(&mut registry.settings, config.settings);
-            let errors = registry.set_files(config.services, config.checks);
-            if !errors.is_empty() {
+            let errors = registry.set_files(config.services.clone(), config.checks.clone());
+            if errors.is_empty() {
+                *self.files.locked() = config;
+            } else {
                 registry.settings = old;
             }
             Ok(errors)
@@ -508,6 +513,7 @@ pub fn start(
     config: LocalConfig,
 ) -> Result<LocalTasks, LocalError> {
     let stored = dir.as_deref().map(load).transpose()?.unwrap_or_default();
+    local.files.locked().clone_from(&config);
     let (errors, _) = local.edit(|registry| {
         registry.settings = config.settings;
         stored.restore(registry, config.services, config.checks)

@@ -12,7 +12,7 @@ use std::{
 
 use quorate_agent::{
     handle::AgentHandle,
-    services::{Local, Outcome},
+    services::{Local, Outcome, Source},
 };
 use quorate_base::{
     persist::{replace_file, write_until_saved},
@@ -139,7 +139,11 @@ async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
     let (mut last, mut last_count, mut warned) = (Registrations::default(), None, BTreeSet::new());
     let count = || {
         let registry = local.registry();
-        Some((registry.services().len(), registry.checks().len()))
+        // A reload gives definitions back to their files.
+        let of_services = registry.services().values().map(|service| service.source);
+        let sources = of_services.chain(registry.checks().values().map(|check| check.source));
+        let of_files = sources.filter(|source| *source == Source::File).count();
+        Some((registry.services().len(), registry.checks().len(), of_files))
     };
     loop {
         sleep(SYNC_INTERVAL).await;
@@ -155,12 +159,13 @@ async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
                     != (&last.services, &last.checks, last_count)
                 {
                     local.align_since(&last.services, &now.services, &now.checks);
+                    last_count = count();
                     let results = now.reports.iter().filter_map(adopt::result).collect();
                     let added = local.adopt(now.services.clone(), now.checks.clone(), results);
                     errors.extend(added.await.unwrap_or_else(|e| vec![e.to_string()]));
                 }
                 repeat_reports(local, &now.reports, &mut unexpired).await;
-                (last, last_count) = (now, count());
+                last = now;
             }
         }
         for error in errors.iter().filter(|error| !warned.contains(*error)) {

@@ -3,9 +3,11 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_catalog::record::ServiceRecord;
+use quorate_host::sync::Lock as _;
 
 use super::{
-    CheckDefinition, Local, LocalError, Outcome, Service, ServiceDefinition, Source, reached,
+    CheckDefinition, Local, LocalConfig, LocalError, Outcome, Registry, Service, ServiceDefinition,
+    Source, reached,
 };
 
 /// Whether a service is as it was registered, apart from tags that it got through the catalog.
@@ -19,8 +21,34 @@ fn is_current(known: &Service, new: &ServiceRecord, before: Option<&ServiceRecor
             && known.record == ServiceRecord { tags: known.record.tags.clone(), ..new.clone() }
 }
 
+/// Whether Consul's data directory decides about something from this source.
+const fn is_aligned(source: Source, is_in_directory: bool) -> bool {
+    matches!((source, is_in_directory), (Source::Api, _) | (Source::File, true))
+}
+
+/// Whether a registration that had replaced a definition in a file is gone. Consul deletes all of
+/// them when it reads its files again.
+fn has_read_files(
+    registry: &Registry,
+    files: &LocalConfig,
+    services: &BTreeMap<&String, &ServiceDefinition>,
+    checks: &BTreeMap<&String, &CheckDefinition>,
+) -> bool {
+    let all = || files.services.iter().flat_map(|s| s.sidecar.as_deref().into_iter().chain([s]));
+    let has_service = all().any(|s| {
+        let known = registry.services().get(&s.id);
+        known.is_some_and(|known| known.source == Source::Api) && !services.contains_key(&s.id)
+    });
+    has_service
+        || all().flat_map(|s| &s.checks).chain(&files.checks).any(|c| {
+            let known = registry.checks().get(&c.id);
+            known.is_some_and(|known| known.source == Source::Api) && !checks.contains_key(&c.id)
+        })
+}
+
 impl Local {
-    /// Changes or removes what was registered over HTTP and differs from these definitions.
+    /// Changes or removes what was registered over HTTP and differs from these definitions. As in
+    /// Consul, they also replace those in files, which count again when they are gone.
     /// [`Local::adopt`] then adds the missing ones, and names those that are refused.
     pub fn align(self: &Arc<Self>, services: &[ServiceDefinition], checks: &[CheckDefinition]) {
         self.align_since(&[], services, checks);
@@ -39,9 +67,14 @@ impl Local {
         let services = BTreeMap::from_iter(services.iter().map(|service| (&service.id, service)));
         let checks = BTreeMap::from_iter(checks.iter().map(|check| (&check.id, check)));
         self.edit(|registry| {
+            let files = self.files.locked();
+            if has_read_files(registry, &files, &services, &checks) {
+                // If that fails, they are removed below, and the catalogs differ.
+                registry.set_files(files.services.clone(), files.checks.clone());
+            }
             let differing = registry.services().iter().filter(|(id, old)| {
                 let before = before.get(id).copied();
-                old.source == Source::Api
+                is_aligned(old.source, services.contains_key(id))
                     && services.get(id).is_none_or(|new| !is_current(old, &new.record, before))
             });
             for id in Vec::from_iter(differing.map(|(id, _)| id.clone())) {
@@ -51,7 +84,8 @@ impl Local {
                 }
             }
             let differing = registry.checks().iter().filter(|(id, old)| {
-                old.source == Source::Api && checks.get(id) != Some(&&old.definition)
+                is_aligned(old.source, checks.contains_key(id))
+                    && checks.get(id) != Some(&&old.definition)
             });
             for id in Vec::from_iter(differing.map(|(id, _)| id.clone())) {
                 let new = checks.get(&id).copied().cloned();

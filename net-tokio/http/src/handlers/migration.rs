@@ -176,12 +176,56 @@ fn default_port(service: &Value) -> u64 {
     named.unwrap_or(service)["Port"].as_u64().unwrap_or(0)
 }
 
+/// The fields of an object that `keeps` accepts.
+fn fields(object: &Value, keeps: impl Fn(&str, &Value) -> bool) -> Value {
+    let mut all = object.as_object().cloned().unwrap_or_default();
+    all.retain(|name, value| keeps(name, value));
+    Value::Object(all)
+}
+
+/// Fields with their names. They lack what Consul derives, which depends on its version.
+type Details = Vec<(&'static str, Value)>;
+
+fn node_details(node: &Value) -> Details {
+    let addresses = fields(&node["TaggedAddresses"], |_, address| *address != node["Address"]);
+    let meta = fields(&node["Meta"], |name, _| !name.starts_with("consul-"));
+    vec![("Meta", meta), ("TaggedAddresses", addresses)]
+}
+
+fn service_details(service: &Value) -> Details {
+    let addresses = fields(&service["TaggedAddresses"], |name, tagged| {
+        let is_derived = name.contains("_ipv") && tagged["Address"] == service["Address"];
+        !is_derived && !name.starts_with("consul-")
+    });
+    let weights = match ["Passing", "Warning"].map(|of| service["Weights"][of].as_u64()) {
+        [Some(passing @ 1..), warning] => [passing, warning.unwrap_or(0)],
+        _ => [1, 1],
+    };
+    let proxy = &service["Proxy"];
+    let upstreams = items(&proxy["Upstreams"]).filter(|to| to["CentrallyConfigured"] != true);
+    let upstreams = BTreeSet::from_iter(
+        upstreams
+            .map(|to| (text(&to["DestinationName"]), to["LocalBindPort"].as_u64().unwrap_or(0))),
+    );
+    vec![
+        ("Meta", fields(&service["Meta"], |_, _| true)),
+        ("Weights", json!(weights)),
+        ("TaggedAddresses", addresses),
+        ("SocketPath", text(&service["SocketPath"]).into()),
+        ("EnableTagOverride", (service["EnableTagOverride"] == true).into()),
+        ("Kind", text(&service["Kind"]).into()),
+        ("Connect.Native", (service["Connect"]["Native"] == true).into()),
+        ("Proxy.DestinationServiceName", text(&proxy["DestinationServiceName"]).into()),
+        ("Proxy.Upstreams", json!(upstreams)),
+    ]
+}
+
 /// The nodes and instances that lookups find, with what they show of them, and the status of their
 /// own health checks: `?passing` omits those with a warning.
 fn healthy(
     nodes: &Value,
     is_wanted: impl Fn(&Value) -> bool,
-) -> BTreeMap<String, (Value, &'static str)> {
+) -> BTreeMap<String, (Value, &'static str, Details)> {
     let mut all = BTreeMap::new();
     // Consul also lists the nodes of its peers, which are a loss with a name of its own.
     for node in items(nodes).filter(|node| text(&node["PeerName"]).is_empty() && is_wanted(node)) {
@@ -193,14 +237,18 @@ fn healthy(
         if critical.contains("") {
             continue;
         }
-        all.insert(format!("node {}", node["Node"]), (node["Address"].clone(), status("")));
+        let shown = (node["Address"].clone(), status(""), node_details(node));
+        all.insert(format!("node {}", node["Node"]), shown);
         for service in items(&node["Services"]) {
             let [id, name, address] = ["ID", "Service", "Address"].map(|f| text(&service[f]));
             // Each cluster lists its own servers.
             if id != "consul" && !critical.contains(id) {
                 let tags = BTreeSet::from_iter(items(&service["Tags"]).map(text));
                 let shown = json!([name, address, default_port(service), tags]);
-                all.insert(format!("service {id:?} on {}", node["Node"]), (shown, status(id)));
+                all.insert(
+                    format!("service {id:?} on {}", node["Node"]),
+                    (shown, status(id), service_details(service)),
+                );
             }
         }
     }
@@ -261,11 +309,15 @@ async fn compare(
     let (theirs, ours) = (healthy(&theirs, &is_wanted), healthy(&ours, &is_wanted));
     let names = BTreeSet::from_iter(theirs.keys().chain(ours.keys()));
     let lines = names.into_iter().filter_map(|name| match (theirs.get(name), ours.get(name)) {
-        (Some((a, _)), Some((b, _))) if a != b => {
+        (Some((a, ..)), Some((b, ..))) if a != b => {
             Some(format!("{name}: {a} in Consul, {b} in quorate"))
         }
-        (Some((_, a)), Some((_, b))) => {
-            (a != b).then(|| format!("{name}: {a} in Consul, {b} in quorate"))
+        (Some((_, a, _)), Some((_, b, _))) if a != b => {
+            Some(format!("{name}: {a} in Consul, {b} in quorate"))
+        }
+        (Some((.., a)), Some((.., b))) => {
+            let ((field, a), (_, b)) = a.iter().zip(b).find(|(a, b)| a != b)?;
+            Some(format!("{name}: {field} {a} in Consul, {b} in quorate"))
         }
         (Some(_), None) => Some(format!("{name}: missing or critical in quorate")),
         (None, _) => Some(format!("{name}: missing or critical in Consul")),

@@ -1,0 +1,45 @@
+//! What changes in the mock of Consul, or through a moved host, while a migration runs.
+
+use std::fs;
+
+use serde_json::json;
+
+use super::{Consul, SOON};
+use crate::support::{eventually, lab};
+
+#[test]
+fn a_registration_replaces_a_file_and_each_field_is_compared() {
+    let Some(lab) = lab!() else { return };
+    let file = r#"services = [{ name = "web", port = 80, meta = { version = "1" } }]"#;
+    let (consul, agent) = Consul::start_with(&lab, file);
+    let has_port = |port: u16| {
+        let all = || agent.get("/v1/agent/services").json();
+        eventually("the port changes", SOON, || all()["web"]["Port"] == port);
+    };
+    let web = json!({ "ID": "web", "Service": "web", "Port": 81, "Meta": { "version": "2" } });
+    consul.register(web.clone());
+    has_port(81);
+    let differences = || agent.get("/v1/agent/migration/differences").body;
+    eventually("the catalogs are equal", SOON, || differences().trim() == "[]");
+    for (field, value) in [
+        ("Meta", json!({ "version": "3" })),
+        ("Weights", json!({ "Passing": 10, "Warning": 1 })),
+        ("TaggedAddresses", json!({ "wan": { "Address": "192.0.2.1", "Port": 1 } })),
+        ("SocketPath", json!("/run/web")),
+        ("EnableTagOverride", json!(true)),
+        ("Kind", json!("connect-proxy")),
+        ("Connect", json!({ "Native": true })),
+        ("Proxy", json!({ "DestinationServiceName": "db" })),
+        ("Proxy", json!({ "Upstreams": [{ "DestinationName": "db", "LocalBindPort": 1 }] })),
+    ] {
+        let mut other = web.clone();
+        other[field] = value;
+        consul.state().services = vec![other];
+        assert!(differences().contains(field), "{field}: {}", differences());
+    }
+    // Only quorate reads its files again, and then only Consul.
+    assert_eq!(agent.run(&["reload"]).code, Some(0));
+    has_port(81);
+    fs::remove_file(consul.1.join("services/web")).unwrap();
+    has_port(80);
+}
