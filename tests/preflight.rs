@@ -168,6 +168,7 @@ impl State {
                 },
                 "xDS": { "SupportedProxies": { "envoy": ["1.35.3", "1.34.7"] } },
             }),
+            "agent/checks" => json!({ "ttl": self.checks.first() }),
             "internal/ui/nodes" => {
                 let (services, checks) = (&self.services, &self.checks);
                 let own =

@@ -43,3 +43,19 @@ fn a_registration_replaces_a_file_and_each_field_is_compared() {
     fs::remove_file(consul.1.join("services/web")).unwrap();
     has_port(80);
 }
+
+#[test]
+fn a_ttl_check_without_an_update_has_the_status_that_consul_shows() {
+    let Some(lab) = lab!() else { return };
+    let (consul, agent) = Consul::start(&lab);
+    let check = |status: &str| json!({ "CheckID": "ttl", "Name": "ttl", "Status": status });
+    fs::create_dir(consul.1.join("checks")).unwrap();
+    let file = json!({ "Check": check("passing"), "ChkType": { "TTL": "24h" } });
+    lab.write("consul/checks/ttl", &file.to_string());
+    // When it expires, no file changes.
+    for status in ["passing", "critical"] {
+        consul.state().checks = vec![check(status)];
+        let all = || agent.get("/v1/agent/checks").json();
+        eventually(status, SOON, || all()["ttl"]["Status"] == status);
+    }
+}

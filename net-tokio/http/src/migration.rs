@@ -22,6 +22,7 @@ mod leave;
 mod tags;
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -30,9 +31,12 @@ use hyper::{Method, Uri};
 use quorate_agent::{
     handle::AgentHandle,
     servers::{StoreError, access::AccessError},
+    services::Outcome,
 };
 use quorate_base::sockets::reserved;
+use quorate_catalog::record::CheckStatus;
 use quorate_host::sync::Lock as _;
+use serde_json::Value;
 use store::{
     access::Caller,
     manage::ops::{
@@ -44,7 +48,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     bridge::{Bridge, ConsulRequest, RETRY_INTERVAL, ask_leader, token_for_consul},
-    consul_api::{ConsulApi, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT, consul_index},
+    consul_api::{ConsulApi, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT, consul_index, text},
     error::ApiError,
     forward,
     query::Query,
@@ -66,6 +70,8 @@ const BLOCKING_TIMEOUT: Duration = Duration::from_secs(660);
 const COPY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for which a lookup waits for Consul's word on its token. Then the copy decides.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for Consul's word on the health checks of this host.
+const CHECKS_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_DELETED_TOKENS: usize = 1024;
 
 /// Refuses what has to wait for the handover.
@@ -139,6 +145,30 @@ impl Bridge {
     /// Whether the leader confirms that Consul owns the data.
     pub async fn is_needed(&self, handle: &AgentHandle) -> bool {
         self.progress(handle).await.is_ok_and(|now| now.phase != Phase::Finished)
+    }
+
+    /// What the Consul agent says of some health checks. `wanted`: their IDs, each with the token
+    /// of its registration, which may read it.
+    #[doc(hidden)]
+    pub async fn check_results(
+        &self,
+        wanted: &BTreeMap<String, String>,
+    ) -> BTreeMap<String, Outcome> {
+        let mut found = BTreeMap::new();
+        for token in BTreeSet::from_iter(wanted.values()) {
+            let asking = ConsulApi(self, token).read::<BTreeMap<String, Value>>("agent/checks");
+            let Ok(all) = timeout(CHECKS_TIMEOUT, asking).await else { break };
+            for (id, check) in all.unwrap_or_default() {
+                let status = CheckStatus::named(text(&check["Status"]));
+                if let Some(status) = status.filter(|_| wanted.contains_key(&id)) {
+                    found.insert(id, Outcome { status, output: text(&check["Output"]).into() });
+                }
+            }
+            if found.len() == wanted.len() {
+                break;
+            }
+        }
+        found
     }
 
     /// Asks the leader before a refusal: the handover may be younger than the last look.

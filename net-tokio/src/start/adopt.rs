@@ -2,13 +2,14 @@
 //! checks. What this agent has already stays. Consul's files are only read.
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     io,
     path::{Path, PathBuf},
 };
 
 use quorate_agent::{
     handle::AgentHandle,
-    services::{CheckDefinition, Outcome, ServiceDefinition},
+    services::{CheckDefinition, Outcome, Probe, ServiceDefinition},
 };
 use quorate_base::{
     input::read_file,
@@ -124,6 +125,9 @@ pub(super) struct Registrations {
     pub(super) checks: Vec<CheckDefinition>,
     /// The files with the last reports of TTL checks.
     pub(super) reports: Vec<Value>,
+    /// The TTL checks whose status may still be that of their registration, with its token. No
+    /// file says whether it is.
+    pub(super) unreported: BTreeMap<String, String>,
     pub(super) refused: Vec<String>,
 }
 
@@ -138,16 +142,24 @@ pub(super) fn read(consul: &Path) -> Result<Registrations, StartError> {
         }
     }
     let mut reports = files(&consul.join("checks/state"), &mut refused)?;
+    let reported = BTreeSet::from_iter(reports.iter().filter_map(result).map(|(id, _)| id));
+    let mut unreported = BTreeMap::new();
     for file in files(&consul.join("checks"), &mut refused)? {
-        checks.push(consul_check(&file).unwrap_or_else(|e| {
+        let check = consul_check(&file).unwrap_or_else(|e| {
             let [id, name, service] = ["CheckID", "Name", "ServiceID"]
                 .map(|name| file["Check"][name].as_str().unwrap_or_default());
             refused.push(format!("check {id:?}: {e}"));
             reports.retain(|report| report["CheckID"] != id);
             CheckDefinition::maintenance(id.into(), name, service, e.to_string())
-        }));
+        });
+        let began_well = matches!(file["Check"]["Status"].as_str(), Some("passing" | "warning"));
+        if began_well && matches!(check.probe, Probe::Ttl(_)) && !reported.contains(&check.id) {
+            let token = file["Token"].as_str().unwrap_or_default();
+            unreported.insert(check.id.clone(), token.to_owned());
+        }
+        checks.push(check);
     }
-    Ok(Registrations { services, checks, reports, refused })
+    Ok(Registrations { services, checks, reports, unreported, refused })
 }
 
 /// Registers the services and checks, before other members hear of this agent.
@@ -157,7 +169,7 @@ pub(super) async fn services(
     config: &AgentConfig,
 ) -> Result<(), StartError> {
     let Some((consul, own)) = consul.zip(config.data_dir.as_deref()) else { return Ok(()) };
-    let Registrations { services, checks, reports, mut refused } = read(&consul)?;
+    let Registrations { services, checks, reports, mut refused, .. } = read(&consul)?;
     if is_abandoned(config) {
         handle.local().align(&services, &checks);
     }

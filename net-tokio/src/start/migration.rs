@@ -1,5 +1,5 @@
 //! This host during a live migration: until the handover, it has the registrations of its Consul
-//! agent. It reads them from the data directory, so it needs no token.
+//! agent. It reads them from the data directory, so it needs no token of its own.
 
 use std::{
     collections::BTreeSet,
@@ -147,6 +147,8 @@ async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
     };
     loop {
         sleep(SYNC_INTERVAL).await;
+        // Registrations must not wait for Consul's answer.
+        let statuses = bridge.check_results(&last.unreported).await;
         let (_alone, path) = (bridge.registrations.write().await, consul.to_owned());
         let Ok(read) = spawn_blocking(move || adopt::read(&path)).await else { continue };
         let mut errors = Vec::new();
@@ -165,6 +167,12 @@ async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
                     errors.extend(added.await.unwrap_or_else(|e| vec![e.to_string()]));
                 }
                 repeat_reports(local, &now.reports, &mut unexpired).await;
+                for (id, result) in statuses {
+                    // A report may have come since, and the check may be gone.
+                    if now.unreported.contains_key(&id) && !unexpired.contains(&id) {
+                        let _ = local.report_ttl(&id, result).await;
+                    }
+                }
                 last = now;
             }
         }
