@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::json;
 
-use super::{Consul, SOON};
+use super::{Consul, SOON, refusal, succeeds};
 use crate::support::{eventually, lab};
 
 #[test]
@@ -58,4 +58,19 @@ fn a_ttl_check_without_an_update_has_the_status_that_consul_shows() {
         let all = || agent.get("/v1/agent/checks").json();
         eventually(status, SOON, || all()["ttl"]["Status"] == status);
     }
+}
+
+#[test]
+fn a_repaired_loss_no_longer_counts() {
+    let Some(lab) = lab!() else { return };
+    let (consul, agent) = Consul::start(&lab);
+    let gateway = (22, json!({ "Kind": "ingress-gateway", "Name": "edge" }));
+    consul.state().records = vec![gateway, super::resource("mesh", "TCPRoute")];
+    assert!(succeeds(&agent, "start").contains("Losses: gateways, other\n"));
+    // As with a KV key, no index that the leader watches changes.
+    consul.state().records.pop();
+    assert!(succeeds(&agent, "status").contains("Losses: gateways\n"));
+    assert!(refusal(&agent, "host").contains("-accept=gateways"));
+    consul.state().records.clear();
+    succeeds(&agent, "host");
 }

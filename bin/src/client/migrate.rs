@@ -42,6 +42,8 @@ use record::Record;
 const PATH: &str = "/v1/quorate/migration";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const HOST_PATH: &str = "/v1/agent/migration";
+/// The same after a new snapshot, if the last one has losses. They may have been repaired since.
+const FRESH_HOST_PATH: &str = "/v1/agent/migration?fresh";
 /// Time for a step that needs a snapshot of Consul.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(660);
 /// Time for which the first copy may fail, such as during an election in Consul.
@@ -206,10 +208,16 @@ async fn status(client: &Client, previews: bool) -> CommandResult<String> {
         Err(e) if status_code(&e) == Some(403) => return status_without_cluster(client).await,
         status => status?,
     };
+    let has_losses = status.snapshot.as_ref().is_some_and(|last| !last.losses.is_empty());
     match &*status.phase {
         "finished" => return Ok(describe(&status)),
         "not started" if previews => {
             status.snapshot = get(client, &format!("{HOST_PATH}/preview")).await?
+        }
+        "forwarding" if previews && has_losses => {
+            // `add_host` reports why this fails.
+            let _ = get::<HostStatus>(client, FRESH_HOST_PATH).await;
+            status = get(client, PATH).await?;
         }
         _ => {}
     }
@@ -218,7 +226,7 @@ async fn status(client: &Client, previews: bool) -> CommandResult<String> {
 
 /// For the token of a client, which lacks `acl:write`.
 async fn status_without_cluster(client: &Client) -> CommandResult<String> {
-    match get::<HostStatus>(client, HOST_PATH).await {
+    match get::<HostStatus>(client, FRESH_HOST_PATH).await {
         Ok(host) if host.is_finished => Ok("Phase: finished\n".into()),
         Ok(_) => {
             let note = "This host only: the phase and the records need a management token.\n";
@@ -258,6 +266,9 @@ async fn check_move(client: &Client, host: &HostStatus, p: &Parsed) -> CommandRe
 async fn move_host(client: &Client, p: &Parsed) -> CommandResult<String> {
     let sources = redirect::source_rules(p.many("allow-from").iter().map(|cidr| &**cidr))?;
     let mut host: HostStatus = get(client, HOST_PATH).await?;
+    if !p.is_on("force") && host.findings.has_other_losses(&preflight::accepted(p)?) {
+        host = get(client, FRESH_HOST_PATH).await?;
+    }
     if !host.is_finished {
         check_move(client, &host, p).await?;
     } else if host.has_ports {

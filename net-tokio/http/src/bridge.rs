@@ -191,6 +191,20 @@ impl Bridge {
         Ok(now)
     }
 
+    /// Asks the leader for a copy, and waits for it.
+    pub(crate) async fn until_copied<O: Operation<Output = u64>>(
+        &self,
+        handle: &AgentHandle,
+        request: fn(String) -> O,
+    ) -> Result<(), ApiError> {
+        let wanted = ask_leader(handle, &Caller::Anybody, request).await?;
+        let is_running = || !matches!(self.phase(), Phase::NotStarted | Phase::Finished);
+        while self.progress(handle).await?.copied < wanted && is_running() {
+            sleep(RETRY_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Sends a request to the agent of this host, and waits for it if it restarts.
     pub(crate) async fn send(
         &self,

@@ -373,16 +373,7 @@ impl Bridge {
 
     async fn catch_up(&self, handle: &AgentHandle) {
         // A write has succeeded even if its copy is late.
-        let _ = timeout(COPY_TIMEOUT, self.until_copied(handle)).await;
+        let _ = timeout(COPY_TIMEOUT, self.until_copied(handle, |node| RequestCopy { node })).await;
         handle.access().catch_up().await;
-    }
-
-    async fn until_copied(&self, handle: &AgentHandle) -> Result<(), ApiError> {
-        let wanted = ask_leader(handle, &Caller::Anybody, |node| RequestCopy { node }).await?;
-        let is_running = || !matches!(self.phase(), Phase::NotStarted | Phase::Finished);
-        while self.progress(handle).await?.copied < wanted && is_running() {
-            sleep(RETRY_INTERVAL).await;
-        }
-        Ok(())
     }
 }

@@ -221,7 +221,7 @@ routes! {
     GET "/v1/agent/migration/preview" Whole(Acl, Write), Shows, Stays, Host =>
         run!(migration::preview), "what a live migration would leave out";
     GET "/v1/agent/migration" Agent(Write), Shows, Stays, Host => run!(migration::show),
-        "whether this host can move from Consul";
+        "whether this host can move from Consul; `?fresh` looks at the losses again";
     PUT "/v1/agent/migration" Agent(Write), Changes, Stays, Host => run!(migration::host, true),
         "check and record that this host has moved from Consul";
     DELETE "/v1/agent/migration" Agent(Write), Changes, Stays, Host => run!(migration::host, false),

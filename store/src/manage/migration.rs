@@ -16,7 +16,7 @@ use crate::{
         Entry, Key, Op, Verb,
         migration::{
             ACCEPTED, FINISHED, MOVED, Migration, OLD_SERVER, Phase, Progress, RECORD, REPORT,
-            WANTED, parse_losses,
+            WANTED, WANTED_SNAPSHOT, parse_losses,
         },
         own::FIRST,
         set,
@@ -190,8 +190,10 @@ pub(super) fn delay(cx: &PlanContext<'_>) -> Handled<bool> {
 }
 
 /// Answers with the number of a copy that has not begun yet.
-pub(super) fn want_copy(cx: &PlanContext<'_>) -> Handled<u64> {
+pub(super) fn want_copy(cx: &PlanContext<'_>, needs_snapshot: bool) -> Handled<u64> {
     let (migration, entry) = running(cx)?;
     let number = migration.begun + 1;
-    Ok(Step::Done(vec![unchanged(entry), set(WANTED.into(), number.to_string())], number))
+    let mut ops = vec![unchanged(entry), set(WANTED.into(), number.to_string())];
+    ops.extend(needs_snapshot.then(|| set(WANTED_SNAPSHOT.into(), number.to_string())));
+    Ok(Step::Done(ops, number))
 }

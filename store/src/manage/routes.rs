@@ -244,7 +244,11 @@ routes! {
     /// Asks for a new copy of Consul's records. Returns its number.
     RequestCopy { node: String as item } -> u64 =
     PUT "/v1/quorate/migration/copy" Public, Changes, Stays, Cluster, Here =>
-        |cx, _| migration::want_copy(cx), "";
+        |cx, _| migration::want_copy(cx, false), "";
+    /// The same, with a new look at the losses.
+    RecheckLosses { node: String as item } -> u64 =
+    PUT "/v1/quorate/migration/recheck" Public, Changes, Stays, Cluster, Here =>
+        |cx, _| migration::want_copy(cx, true), "";
     /// Records which services have connected.
     ReportPairs { pairs: Vec<Sighting> as json } -> bool =
     PUT "/v1/quorate/pairs" Token, Changes, Stays, Replicated, Here =>

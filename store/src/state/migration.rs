@@ -11,6 +11,9 @@ pub(super) const RUNNING: &str = "migration/";
 pub const RECORD: &str = "migration/record";
 /// The number of the copy for which agents wait.
 pub const WANTED: &str = "migration/wanted";
+/// The number of a copy that has to take a snapshot, because an operator has repaired losses.
+#[doc(hidden)]
+pub const WANTED_SNAPSHOT: &str = "migration/snapshot";
 /// The lower-case name of a host that has moved follows this.
 pub const MOVED: &str = "migration/host/";
 /// The names of the losses that the operator of the handover accepts, in JSON.

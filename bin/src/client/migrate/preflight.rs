@@ -79,6 +79,11 @@ impl Findings {
         all
     }
 
+    /// Whether the agent has found a loss that is not accepted.
+    pub(super) fn has_other_losses(&self, accepted: &[&str]) -> bool {
+        self.losses(None).keys().any(|name| !accepted.contains(&name.as_str()))
+    }
+
     /// The lines for `migrate status`.
     pub(super) async fn describe(&self) -> String {
         let (mut out, envoy) = (String::new(), self.envoy().await);

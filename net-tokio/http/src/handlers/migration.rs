@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::atomic::AtomicBool,
+    time::Duration,
 };
 
 use hyper::{HeaderMap, body::Bytes};
@@ -14,10 +15,13 @@ use store::{
     access::{Access, Caller, Kind},
     archive::{Extras, Joined},
     consul::{self, NoteTopic, Origin},
-    manage::ops::{MoveHost, MoveHostBack, ReadLosses},
+    manage::ops::{MoveHost, MoveHostBack, ReadLosses, RecheckLosses},
     state::migration::{Fence, Phase},
 };
-use tokio::{sync::mpsc, time::Instant};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout},
+};
 
 use super::{
     consul::consul_extras,
@@ -37,6 +41,8 @@ use crate::{
 };
 
 const MAX_NOTES: usize = 200;
+/// Time for which `?fresh` waits for a snapshot. Then the last one counts.
+const RECHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn consul<'a>(server: &'a ServerState, call: &Call<'a>) -> Result<ConsulApi<'a>, ApiError> {
     let missing = "this agent takes no part in a migration; start it with -consul-addr";
@@ -44,7 +50,8 @@ fn consul<'a>(server: &'a ServerState, call: &Call<'a>) -> Result<ConsulApi<'a>,
     Ok(ConsulApi(bridge, token_for_consul(server, call.caller)))
 }
 
-/// `GET`: the ports of this host, and what speaks against its move.
+/// `GET`: the ports of this host, and what speaks against its move. With `?fresh`, the leader
+/// first looks whether records are still lost.
 pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     let consul @ ConsulApi(bridge, _) = consul(server, call)?;
     let mut shown = json!({"Redirect": bridge.redirect});
@@ -55,7 +62,14 @@ pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply,
             Ok(agent) => check_agent(server, consul, agent).await.map_err(|e| e.to_string()),
             Err(e) => Err(e.to_string()),
         };
-        let progress = bridge.progress(server).await?;
+        let mut progress = bridge.progress(server).await?;
+        let can_copy = agent.is_ok() && progress.phase == Phase::Forwarding && !progress.is_stalled;
+        if call.query.has("fresh") && progress.has_losses && can_copy {
+            // A leader of version 0.5.0 refuses it.
+            let copying = bridge.until_copied(server, |node| RecheckLosses { node });
+            let _ = timeout(RECHECK_TIMEOUT, Box::pin(copying)).await;
+            progress = bridge.progress(server).await?;
+        }
         shown["Obstacle"] = json!(checked.as_ref().err());
         let mut losses = BTreeMap::new();
         let of_host = checked.unwrap_or(None);

@@ -25,7 +25,7 @@ use store::{
         Answer, Command, Entry, Found, Key, Op, Outcome, Query, Verb,
         migration::{
             ACCEPTED, CATALOG, Fence, MOVED, Migration, OLD_SERVER, PREFIX, Phase, RECORD, REPORT,
-            WANTED, is_for_logins,
+            WANTED, WANTED_SNAPSHOT, is_for_logins,
         },
     },
 };
@@ -298,6 +298,15 @@ impl<'a> Attempt<'a> {
 
     /// Whether it is time for a snapshot, because external nodes, hosts or losses may have changed.
     async fn needs_catalog(&self, last: &LastCopy) -> Result<bool, MigrationError> {
+        if self.migration.progress.has_losses {
+            // The request may be younger than `entries`, and still have this copy's number.
+            let entries = own_entries(self.handle, WANTED_SNAPSHOT).await?;
+            let entry = entries.get(WANTED_SNAPSHOT);
+            let wanted: Option<u64> = entry.and_then(|e| serde_json::from_slice(&e.value).ok());
+            if wanted > Some(self.migration.progress.copied) {
+                return Ok(true);
+            }
+        }
         Ok(Instant::now() >= last.catalog_due
             && (self.migration.progress.has_losses
                 || !external::export(&self.handle.view()).is_empty()
