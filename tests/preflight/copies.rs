@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::json;
 
-use super::{Consul, SOON, refusal, succeeds};
+use super::{Consul, SOON, put, refusal, succeeds};
 use crate::support::{eventually, lab};
 
 #[test]
@@ -73,4 +73,23 @@ fn a_repaired_loss_no_longer_counts() {
     assert!(refusal(&agent, "host").contains("-accept=gateways"));
     consul.state().records.clear();
     succeeds(&agent, "host");
+}
+
+#[test]
+fn a_transaction_changes_the_catalog_without_a_snapshot() {
+    let Some(lab) = lab!() else { return };
+    let (consul, agent) = Consul::start(&lab);
+    succeeds(&agent, "start");
+    consul.state().is_stuck = Some(false);
+    let node = json!({ "Node": "far", "Address": "192.0.2.9", "ModifyIndex": 7 });
+    let check = json!({ "Node": "far", "CheckID": "c", "Name": "c", "Status": "warning" });
+    let all = json!([
+        { "KV": { "Verb": "set", "Key": "a" } },
+        { "Node": { "Verb": "cas", "Node": node } },
+        { "Check": { "Verb": "set", "Check": check } },
+    ]);
+    put(&agent, "/v1/txn", &all);
+    let checks = || agent.get("/v1/health/node/far").json();
+    eventually("the check is there", SOON, || checks()[0]["Status"] == "warning");
+    consul.state().is_stuck = None;
 }

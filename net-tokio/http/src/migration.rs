@@ -51,6 +51,7 @@ use crate::{
     consul_api::{ConsulApi, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT, consul_index, text},
     error::ApiError,
     forward,
+    handlers::txn,
     query::Query,
     reply::Reply,
     router::plain_uri,
@@ -198,7 +199,11 @@ impl Bridge {
                 };
                 if how == Forwarding::Catalog && reply.status.is_success() {
                     // The next copy has it anyway.
-                    let _ = own.await;
+                    let (route, _, caller, body) = request;
+                    let _ = match route.pattern {
+                        "/v1/txn" => Box::pin(txn::repeat_in_catalog(handle, caller, body)).await,
+                        _ => own.await.map(drop),
+                    };
                 }
                 return Ok(reply);
             }

@@ -346,7 +346,7 @@ routes! {
         "an error: the key is missing";
     DELETE "/v1/kv/" LeaderChecks, Changes, Once, Dc [Extended] => shared!(kv::delete),
         "delete all keys; needs `?recurse`";
-    PUT "/v1/txn" HandlerChecks, Changes, Once, Dc => shared!(txn::run),
+    PUT "/v1/txn" HandlerChecks, Changes, Catalog, Dc => shared!(txn::run),
         "several operations on keys: all of them or none";
     PUT "/v1/session/create" HandlerChecks, Changes, Once, Dc => shared!(session::create),
         "create a session";

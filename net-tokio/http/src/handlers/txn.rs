@@ -6,7 +6,9 @@
 mod catalog;
 mod error;
 
-use hyper::{StatusCode, body::Bytes};
+use std::sync::atomic::AtomicBool;
+
+use hyper::{HeaderMap, StatusCode, body::Bytes};
 use quorate_agent::{
     external::{self, KeyResults},
     handle::AgentHandle,
@@ -15,15 +17,18 @@ use quorate_agent::{
 use quorate_catalog::view::View;
 use serde_json::{Map, Value, json};
 use store::{
+    access::Caller,
     state::{Answer, Entry, Found, Key, Op, Query, Refused, Verb},
     text::reader,
 };
 
 use crate::{
     body::{BodyError, Field, registered},
+    budget::Budget,
     call::Call,
     error::ApiError,
     handlers::kv::{EntryJson, decode, expire, holder, reading},
+    permit::{Permission, Permit},
     reply::{ReadMeta, Reply},
     responses::ErrorJson,
 };
@@ -305,6 +310,37 @@ async fn run_all(
         Answer::Refused(why) => Err(why),
         _ => Ok(Vec::new()),
     })
+}
+
+/// During a live migration: repeats the writes to the catalog of a transaction that has succeeded
+/// in Consul. Its keys stay there, and it has compared its own indexes.
+pub(crate) async fn repeat_in_catalog(
+    handle: &AgentHandle,
+    caller: &Caller,
+    body: &[u8],
+) -> Result<(), ApiError> {
+    let writes = transaction(body)?.catalog.into_iter().filter(|(_, op)| op.is_write());
+    let catalog = Vec::from_iter(writes.map(|(place, op)| (place, op.unconditional())));
+    if catalog.is_empty() {
+        return Ok(());
+    }
+    let call = Call {
+        path: "",
+        param: "",
+        query: &crate::query::Query::default(),
+        body,
+        upload: None,
+        accepted: "",
+        headers: &HeaderMap::new(),
+        caller,
+        permit: &Permit::check(Permission::HandlerChecks, handle, caller, "").await?,
+        past: handle.history(),
+        filter: None,
+        has_hidden: &AtomicBool::new(false),
+        budget: &Budget::single(),
+    };
+    let mut own = Transaction { catalog, is_write: true, ..Transaction::default() };
+    own.run(handle, &call).await.map(drop)
 }
 
 /// `PUT /v1/txn`.

@@ -185,6 +185,16 @@ impl CatalogOp {
         self.verb != "get"
     }
 
+    /// The same without its comparison of the index.
+    pub(super) fn unconditional(self) -> Self {
+        let verb = match &*self.verb {
+            "cas" => "set",
+            "delete-cas" => "delete",
+            other => other,
+        };
+        Self { verb: verb.to_owned(), ..self }
+    }
+
     /// Carries out the operation on `view`. Returns whether it has a result.
     fn run(
         &self,
