@@ -69,10 +69,12 @@ fn a_repaired_loss_no_longer_counts() {
     assert!(succeeds(&agent, "start").contains("Losses: gateways, other\n"));
     // As with a KV key, no index that the leader watches changes.
     consul.state().records.pop();
-    assert!(succeeds(&agent, "status").contains("Losses: gateways\n"));
+    let status = succeeds(&agent, "status");
+    assert!(status.contains("Losses: gateways\n") && status.contains("left: one\n"), "{status}");
     assert!(refusal(&agent, "host").contains("-accept=gateways"));
     consul.state().records.clear();
     succeeds(&agent, "host");
+    assert!(succeeds(&agent, "status").contains("Hosts left: none\n"));
 }
 
 #[test]

@@ -21,7 +21,10 @@ mod units;
 use std::{collections::BTreeSet, fmt::Write as _, time::Duration};
 
 use hyper::{Method, body::Bytes};
-use net_tokio::http::Redirect;
+use net_tokio::{
+    catalog::{doctor::migration::hosts_left, view::Status},
+    http::Redirect,
+};
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -210,7 +213,7 @@ async fn status(client: &Client, previews: bool) -> CommandResult<String> {
     };
     let has_losses = status.snapshot.as_ref().is_some_and(|last| !last.losses.is_empty());
     match &*status.phase {
-        "finished" => return Ok(describe(&status)),
+        "finished" => return Ok(describe(client, &status).await),
         "not started" if previews => {
             status.snapshot = get(client, &format!("{HOST_PATH}/preview")).await?
         }
@@ -221,7 +224,7 @@ async fn status(client: &Client, previews: bool) -> CommandResult<String> {
         }
         _ => {}
     }
-    add_host(client, describe(&status)).await
+    add_host(client, describe(client, &status).await).await
 }
 
 /// For the token of a client, which lacks `acl:write`.
@@ -362,7 +365,7 @@ async fn change(client: &Client, step: Step, path: &str) -> CommandResult<String
         if let Ok(status) = get::<MigrationStatus>(client, PATH).await
             && status.phase == "finished"
         {
-            return Ok(describe(&status));
+            return Ok(describe(client, &status).await);
         }
         // A cluster that cannot reach Consul would refuse KV requests from now on.
         match get::<Vec<String>>(client, &format!("{HOST_PATH}/differences")).await {
@@ -378,8 +381,8 @@ async fn change(client: &Client, step: Step, path: &str) -> CommandResult<String
         // The next leader goes on.
         let Ok(status) = get::<MigrationStatus>(client, PATH).await else { continue };
         return match (step, &*status.phase) {
-            (Step::Start, "forwarding") => Ok(describe(&status)),
-            (_, "finished") => Ok(describe(&status) + STOP_CONSUL),
+            (Step::Start, "forwarding") => Ok(describe(client, &status).await),
+            (_, "finished") => Ok(describe(client, &status).await + STOP_CONSUL),
             (_, "finishing") => continue,
             (Step::Start, _)
                 if status.copy_error.is_empty() || began.elapsed() < START_PATIENCE =>
@@ -393,7 +396,31 @@ async fn change(client: &Client, step: Step, path: &str) -> CommandResult<String
     refuse("no result yet; see 'quorate migrate status', and set -consul-addr on all servers")
 }
 
-fn describe(status: &MigrationStatus) -> String {
+/// The hosts that the handover waits for. `of_consul`: its members.
+async fn names_left(
+    client: &Client,
+    of_consul: &BTreeSet<String>,
+    moved: &BTreeSet<String>,
+) -> CommandResult<String> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Member {
+        name: String,
+        status: u64,
+    }
+
+    let all: Vec<Member> = get(client, "/v1/agent/members").await?;
+    if all.is_empty() {
+        return refuse("the token sees no members; it needs node:read");
+    }
+    let members = all
+        .iter()
+        .map(|m| (m.name.as_str(), Status::from_code(m.status).unwrap_or(Status::Failed)));
+    let left = Vec::from_iter(hosts_left(of_consul, members, |host| moved.contains(host)));
+    Ok(if left.is_empty() { "none".into() } else { left.join(", ") })
+}
+
+async fn describe(client: &Client, status: &MigrationStatus) -> String {
     let mut out = format!("Phase: {}\n", status.phase);
     for (what, why) in
         [("The last copy", &status.copy_error), ("An earlier handover", &status.handover_error)]
@@ -404,8 +431,8 @@ fn describe(status: &MigrationStatus) -> String {
     }
     let Some(last) = &status.snapshot else { return out };
     if status.phase != "finished" {
-        let left = Vec::from_iter(last.hosts.difference(&status.moved).map(String::as_str));
-        let names = if left.is_empty() { "none".into() } else { left.join(", ") };
+        let names = names_left(client, &last.hosts, &status.moved).await;
+        let names = names.unwrap_or_else(|e| format!("unknown: {e}"));
         let _ = writeln!(out, "Hosts left: {names}");
     }
     let LastSnapshot { keys, sessions, milliseconds, note_count, .. } = last;

@@ -2,10 +2,13 @@
 //!
 //! The ID of a finding is the subject of its notice. That has the kind which version 0.5.0 skips.
 
+use std::collections::BTreeSet;
+
 use super::{
     finding::Finding,
     report::{Notice, NoticeKind, Survey},
 };
+use crate::view::Status;
 
 /// The Consul agent of a host does not answer, or has no leader. The detail says which.
 pub const CONSUL_DOWN: &str = "consul-down";
@@ -15,7 +18,7 @@ pub const CONSUL_UNHEALTHY: &str = "consul-unhealthy";
 pub const COPY_FAILED: &str = "migration-copy-failed";
 /// The detail is a member of Consul without an agent of quorate.
 pub const HOST_FORGOTTEN: &str = "host-forgotten";
-/// The detail lists hosts whose clients still use Consul.
+/// The detail lists the members among the [`hosts_left`].
 pub const HOSTS_NOT_MOVED: &str = "host-not-moved";
 /// After the handover, the clients of a host reach Consul.
 pub const CONSUL_IN_USE: &str = "consul-in-use";
@@ -29,6 +32,27 @@ pub const OLD_ENVOY: &str = "envoy-too-old";
 /// The notice for one of these IDs.
 pub fn notice(id: &str, detail: &str) -> Notice {
     Notice::new(NoticeKind::Unknown, id, detail)
+}
+
+/// The hosts that the handover waits for, in lower case: members of Consul or of quorate that have
+/// not moved, or are down. A stopped agent cannot say that its redirect is gone, and the sessions
+/// of its node would end.
+pub fn hosts_left<'a>(
+    of_consul: &BTreeSet<String>,
+    members: impl Iterator<Item = (&'a str, Status)>,
+    has_moved: impl Fn(&str) -> bool,
+) -> BTreeSet<String> {
+    let (mut all, mut ready) = (of_consul.clone(), BTreeSet::new());
+    // A Consul client leaves while its host reboots, so quorate's members count, too.
+    for (name, status) in members.filter(|(_, status)| *status != Status::Left) {
+        let name = name.to_lowercase();
+        if status == Status::Alive && has_moved(&name) {
+            ready.insert(name);
+        } else {
+            all.insert(name);
+        }
+    }
+    &all - &ready
 }
 
 pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
@@ -64,8 +88,8 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
             },
             HOSTS_NOT_MOVED => Finding::advice(
                 HOSTS_NOT_MOVED,
-                format!("the handover waits for hosts whose clients still use Consul: {detail}"),
-                "run 'quorate migrate host' there",
+                format!("the handover waits for hosts that have not moved or are down: {detail}"),
+                "start quorate there if it is down, and run 'quorate migrate host'",
             ),
             CONSUL_IN_USE => {
                 let cause = "its clients reach Consul after the handover, so their writes are lost";
@@ -89,5 +113,26 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
             .about(detail),
             _ => continue,
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_is_left_unless_it_has_moved_and_is_alive() {
+        let of_consul =
+            BTreeSet::from(["down", "forgotten", "left", "moved", "stays"].map(String::from));
+        let members = [
+            ("down", Status::Failed),
+            ("gone", Status::Left),
+            ("left", Status::Left),
+            ("Moved", Status::Alive),
+            ("reboots", Status::Failed),
+            ("stays", Status::Alive),
+        ];
+        let left = hosts_left(&of_consul, members.into_iter(), |host| host != "stays");
+        assert_eq!(Vec::from_iter(left), ["down", "forgotten", "left", "reboots", "stays"]);
     }
 }

@@ -104,9 +104,9 @@ impl Bridge {
         let view = handle.view();
         let is_member =
             |host: &&String| view.member_by_name(host).is_some_and(|m| m.status != Status::Left);
-        let (mut members, forgotten): (Vec<_>, Vec<_>) = hosts.iter().partition(is_member);
+        let left = attempt.hosts_left(&hosts);
+        let (members, forgotten): (Vec<_>, Vec<_>) = left.iter().partition(is_member);
         found.extend(forgotten.iter().take(MAX_FORGOTTEN).map(|host| notice(HOST_FORGOTTEN, host)));
-        members.retain(|host| !attempt.has_moved(host));
         found.extend((!members.is_empty()).then(|| notice(HOSTS_NOT_MOVED, &listed(members))));
         found
     }

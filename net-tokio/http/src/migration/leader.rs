@@ -11,10 +11,7 @@ use quorate_agent::{
     handle::AgentHandle,
     servers::{NODE_CHECK, ReadOptions},
 };
-use quorate_catalog::{
-    record::CheckStatus,
-    view::{Status, external},
-};
+use quorate_catalog::{doctor::migration::hosts_left, record::CheckStatus, view::external};
 use quorate_host::thread;
 use serde_json::{Value, json};
 use store::{
@@ -186,8 +183,11 @@ impl<'a> Attempt<'a> {
         self.migration.accepts_losses || names.iter().any(|accepted| accepted == name)
     }
 
-    pub(super) fn has_moved(&self, host: &str) -> bool {
-        self.entries.contains_key(&*format!("{MOVED}{}", host.to_lowercase()))
+    /// The hosts that the handover waits for. `of_consul`: its members.
+    pub(super) fn hosts_left(&self, of_consul: &BTreeSet<String>) -> BTreeSet<String> {
+        let view = self.handle.view();
+        let members = view.members().map(|m| (m.record.name.as_str(), m.status));
+        hosts_left(of_consul, members, |host| self.entries.contains_key(&*format!("{MOVED}{host}")))
     }
 
     async fn write(&self, caller: Caller, command: Command) -> Result<Outcome, MigrationError> {
@@ -407,17 +407,9 @@ impl<'a> Attempt<'a> {
         Ok(self.write(Caller::new(&self.migration.token), commit).await.map(drop)?)
     }
 
-    /// Fails unless all have moved. A stopped agent cannot say that its redirect is gone, and the
-    /// sessions of its node would end.
+    /// Fails unless all have moved.
     fn check_hosts(&self, hosts: &BTreeSet<String>) -> Result<(), ApiError> {
-        let view = self.handle.view();
-        let is_ready = |host: &str| {
-            self.has_moved(host) && view.by_name(host).is_some_and(|m| m.status == Status::Alive)
-        };
-        // A Consul client leaves while its host reboots.
-        let own = view.members().filter(|m| m.status != Status::Left);
-        let hosts = hosts | &own.map(|m| m.record.name.as_str().to_lowercase()).collect();
-        let left = Vec::from_iter(hosts.iter().filter(|host| !is_ready(host)).take(10));
+        let left = Vec::from_iter(self.hosts_left(hosts).into_iter().take(10));
         if left.is_empty() {
             return Ok(());
         }
