@@ -95,3 +95,20 @@ fn a_transaction_changes_the_catalog_without_a_snapshot() {
     eventually("the check is there", SOON, || checks()[0]["Status"] == "warning");
     consul.state().is_stuck = None;
 }
+
+#[test]
+fn going_back_and_moving_again_repeats_no_event() {
+    let Some(lab) = lab!() else { return };
+    let (_consul, agent) = Consul::start(&lab);
+    succeeds(&agent, "start");
+    succeeds(&agent, "host");
+    // A watch comes with the index of Consul's last event.
+    let watch = || agent.get("/v1/event/list?index=77&wait=1ms");
+    assert_eq!((watch().index(), watch().json()), (77, json!([])));
+    put(&agent, "/v1/event/fire/deploy", &json!(1));
+    eventually("it arrives", SOON, || watch().json()[0]["Name"] == "deploy");
+    assert_ne!(watch().index(), 77);
+    succeeds(&agent, "host -undo");
+    succeeds(&agent, "host");
+    assert_eq!(watch().json(), json!([]));
+}

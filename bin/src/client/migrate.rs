@@ -57,6 +57,8 @@ const LEADER_PATIENCE: Duration = Duration::from_secs(3);
 const COMPARISONS: usize = 4;
 const STOP_CONSUL: &str =
     "Stop Consul's servers now.\nAfter 'migrate prepare', 'quorate migrate cleanup' does that.\n";
+const REPEATED_EVENTS: &str =
+    "Event watches may get Consul's old events again, as after 'consul reload'.\n";
 const MAX_DIFFERENCES_SHOWN: usize = 50;
 
 #[derive(Default, Deserialize)]
@@ -335,7 +337,7 @@ async fn undo(client: &Client, is_forced: bool) -> CommandResult<String> {
             return refuse(format!("{e} (before 'finish', you can stop quorate and add -force)"));
         }
     }
-    Ok("This host uses Consul again.\n".into())
+    Ok(format!("This host uses Consul again.\n{REPEATED_EVENTS}"))
 }
 
 async fn clean(client: &Client) -> CommandResult<String> {

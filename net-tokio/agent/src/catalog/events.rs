@@ -4,7 +4,10 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use quorate_catalog::topics::Topic;
@@ -23,13 +26,15 @@ const MAX_EVENTS: usize = 256;
 #[derive(Debug, Default)]
 pub struct EventLog {
     events: Mutex<VecDeque<Arc<FiredEvent>>>,
+    /// The number of old events that are no longer listed. It changes under the lock of `events`.
+    hidden: AtomicUsize,
     changes: Arc<Changes>,
 }
 
 impl EventLog {
     /// Creates an empty log. New events wake the queries that wait for [`Topic::Events`].
     pub fn new(changes: Arc<Changes>) -> Self {
-        Self { events: Mutex::default(), changes }
+        Self { events: Mutex::default(), hidden: AtomicUsize::new(0), changes }
     }
 
     /// Adds an event, and wakes blocking queries.
@@ -37,10 +42,19 @@ impl EventLog {
         let mut events = self.events.locked();
         if events.len() >= MAX_EVENTS {
             events.pop_front();
+            let hidden = self.hidden.load(Ordering::Relaxed);
+            self.hidden.store(hidden.saturating_sub(1), Ordering::Relaxed);
         }
         events.push_back(Arc::new(e));
         drop(events);
         self.changes.wake(&Topic::Events);
+    }
+
+    /// Lists only later events from now on. The others stay known, so that they do not come back.
+    #[doc(hidden)]
+    pub fn hide_all(&self) {
+        let events = self.events.locked();
+        self.hidden.store(events.len(), Ordering::Relaxed);
     }
 
     /// Whether an event is missing although it is recent enough to be in the list.
@@ -55,7 +69,8 @@ impl EventLog {
     /// The events with this name, or all events. The oldest comes first.
     pub fn list(&self, name: Option<&str>) -> Vec<Arc<FiredEvent>> {
         let wanted = |e: &&Arc<FiredEvent>| name.is_none_or(|n| e.name == n);
-        self.events.locked().iter().filter(wanted).cloned().collect()
+        let events = self.events.locked();
+        events.iter().skip(self.hidden.load(Ordering::Relaxed)).filter(wanted).cloned().collect()
     }
 
     /// The index of a list for blocking queries. As in Consul, it is the XOR of both halves of the
@@ -91,6 +106,9 @@ mod tests {
         assert_eq!((all.len(), all[0].time, all[255].time), (256, 44, 299));
         assert_eq!(log.list(Some("odd")).len(), 128);
         assert_eq!(log.list(Some("none")).len(), 0);
+        log.hide_all();
+        log.push(event(1, 300, "new"));
+        assert_eq!(Vec::from_iter(log.list(None).iter().map(|e| e.time)), [300]);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! `/v1/event`, which sends and lists events.
 
+use std::time::Duration;
+
 use base64::{Engine, engine::general_purpose::STANDARD};
 use quorate_agent::{
     catalog::events::{EventLog, Filters, FiredEvent},
@@ -8,9 +10,14 @@ use quorate_agent::{
 };
 use quorate_catalog::topics::Topic;
 use serde_json::{Value, json};
-use store::access::Kind;
+use store::{access::Kind, state::migration::Phase};
 
-use crate::{call::Call, error::ApiError, handlers::kv::reading, reply::Reply};
+use crate::{call::Call, error::ApiError, handlers::kv::reading, reply::Reply, state::ServerState};
+
+/// Time after which a query with an index of Consul is answered. When a connection is closed, Go's
+/// client repeats its request only if that connection has had an answer. Otherwise, a watch fails,
+/// and forgets its index.
+const FOREIGN_INDEX_WAIT: Duration = Duration::from_secs(2);
 
 fn event_json(event: &FiredEvent, lamport_time: u64) -> Value {
     json!({
@@ -40,18 +47,26 @@ pub(crate) async fn fire(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
 }
 
 /// `GET /v1/event/list`.
-pub(crate) async fn list(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+pub(crate) async fn list(handle: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     let readable = || {
         let mut events = handle.events().list(call.query.get("name"));
         events.retain(|e| call.sees(Kind::Event, &e.name));
         events
     };
-    if let Some((index, limit)) = reading(call)?.blocking {
+    let is_migrating = handle.config.bridge.as_ref().is_some_and(|b| b.phase() != Phase::Finished);
+    let mut foreign = None;
+    if let Some((mut index, mut limit)) = reading(call)?.blocking {
+        // A watch keeps its place in Consul's list, or going back would repeat all events there.
+        let of_empty = EventLog::index(&[]);
+        if is_migrating && index > of_empty && readable().is_empty() {
+            (foreign, index, limit) = (Some(index), of_empty, limit.min(FOREIGN_INDEX_WAIT));
+        }
         // The index does not always increase, so any difference counts as a change.
         let is_new = || EventLog::index(&readable()) != index;
         handle.changes().wait_until(&Topic::Events, limit, is_new).await;
     }
     let events = readable();
     let json: Vec<_> = events.iter().map(|e| event_json(e, e.time)).collect();
-    Ok(call.reply(&json).with_index(EventLog::index(&events), &handle.view()))
+    let index = foreign.filter(|_| events.is_empty()).unwrap_or_else(|| EventLog::index(&events));
+    Ok(call.reply(&json).with_index(index, &handle.view()))
 }

@@ -116,7 +116,12 @@ pub(crate) async fn host(
         }
         ask_leader(server, call.caller, |node| MoveHost { node }).await?
     } else {
-        ask_leader(server, call.caller, |node| MoveHostBack { node }).await?
+        let done = ask_leader(server, call.caller, |node| MoveHostBack { node }).await?;
+        if server.config.bridge.is_some() {
+            // As after a restart of Consul. Otherwise, watches would get them at the next move.
+            server.events().hide_all();
+        }
+        done
     };
     Ok(call.reply(&done))
 }
