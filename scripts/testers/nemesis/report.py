@@ -8,7 +8,7 @@ from pathlib import Path
 
 from ..known_failures import KnownFailures
 from .falsify import unproven_rules
-from .history import GRACE, HOSTS, MARGIN, SETTLE, History, Op
+from .history import GRACE, HOSTS, MARGIN, SERVERS, SETTLE, History, Op
 from .rules import CHECKERS, LIVENESS, SAFETY, Anomaly
 
 # An agent that is killed so many seconds after a request has crashed "right after" it.
@@ -50,6 +50,13 @@ def circumstances(h: History, anomaly: Anomaly) -> Iterator[str]:
                 yield "the host does not reach the leader"
 
 
+def is_limit_of_older(h: History, anomaly: Anomaly) -> bool:
+    """services.md: with version 0.5, a write of an external node is only gossiped."""
+    write = anomaly.ops[0]
+    is_gossiped = {write.host, *SERVERS} & set(h.phase_at(write.start).older)
+    return anomaly.note == "external" and bool(is_gossiped) and any(circumstances(h, anomaly))
+
+
 def message(h: History, anomaly: Anomaly) -> str:
     facts = [anomaly.note, *sorted(set(circumstances(h, anomaly)))]
     return "; ".join(filter(None, facts))
@@ -76,6 +83,8 @@ def report(h: History, known: KnownFailures, is_timed: bool, out: Path) -> int:
         phase = h.phase_at(last.start)
         if known.excuses(anomaly.rule, f"{text}; {phase}; {last.error}"):
             verdict = "known"
+        elif is_limit_of_older(h, anomaly):
+            verdict = "older"
         elif anomaly.is_timed and not is_timed:
             verdict = "untimed"
         else:
