@@ -37,7 +37,7 @@ use quorate_catalog::{record::CheckStatus, services::output::shorten, view::View
 use quorate_certificates::tls::Certificates;
 use quorate_host::sync::Lock as _;
 use tokio::{
-    sync::{Notify, watch},
+    sync::watch,
     time::{Instant, timeout},
 };
 
@@ -111,8 +111,6 @@ pub struct Local {
     changes: watch::Sender<u64>,
     /// Number of changes that cannot wait to be saved.
     urgent: watch::Sender<u64>,
-    /// Says that only the end of a TTL has to be saved.
-    ttl_moved: Notify,
     /// Whether the agent stops. Then everything is written into one file.
     stops: AtomicBool,
     published: watch::Receiver<Progress>,
@@ -140,7 +138,6 @@ impl Local {
             connections: AtomicU64::new(0),
             changes: watch::Sender::new(0),
             urgent: watch::Sender::new(0),
-            ttl_moved: Notify::new(),
             stops: AtomicBool::new(false),
             published,
             saved,
@@ -312,7 +309,6 @@ impl Local {
             let is_ttl = |c: &&mut Check| matches!(c.definition.probe, Probe::Ttl(_));
             let check = registry.check_mut(id).filter(is_ttl);
             check.ok_or_else(|| LocalError::NoTtl(id.to_owned()))?.reported = Instant::now();
-            runner::note_report(self, &mut registry, id);
             let output_bytes = registry.output_bytes(&registry.checks()[id].definition);
             let total = result.output.len();
             shorten(&mut result.output, output_bytes);
@@ -496,7 +492,6 @@ async fn reached(
 pub struct LocalTasks {
     local: Arc<Local>,
     _tasks: [Task; 3],
-    _clock: Option<Task>,
 }
 
 /// Reads what was saved, adds what the configuration says, and starts all checks. `dir`: the data
@@ -523,10 +518,9 @@ pub fn start(
         return Err(e);
     }
     let publisher = Task::start(publish(Arc::clone(local), node.clone(), parts.published));
-    let clock = dir.is_some().then(|| Task::start(runner::follow_clock(Arc::clone(local))));
     let saver = Task::start(store::save(Arc::clone(local), dir, parts.saved));
     let remover = Task::start(obey(Arc::clone(local), node.clone()));
-    Ok(LocalTasks { local: Arc::clone(local), _tasks: [publisher, saver, remover], _clock: clock })
+    Ok(LocalTasks { local: Arc::clone(local), _tasks: [publisher, saver, remover] })
 }
 
 /// Reads the file. One that cannot be read is kept under another name.

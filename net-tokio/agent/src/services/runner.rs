@@ -11,8 +11,8 @@ use quorate_catalog::{
     topics::Topic,
     view::{Status, View},
 };
-use quorate_host::{clock, random};
-use tokio::time::{Instant, sleep, sleep_until};
+use quorate_host::random;
+use tokio::time::{Instant, sleep_until};
 
 use super::{
     Check, CheckDefinition, Local, Outcome, Probe, ProbeContext, Registry, Source, probe,
@@ -25,9 +25,6 @@ const REMOVAL_MIN: Duration = Duration::from_secs(60);
 
 /// Longest time between two looks at another node. Its changes are noticed at once.
 const ALIAS_POLL_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Time between two looks at the wall clock. A smaller step does not count.
-const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the tasks that a check needs, and ends those that it no longer needs.
 pub(super) fn settle(local: &Arc<Local>, registry: &mut Registry, id: &str) {
@@ -60,30 +57,12 @@ pub(super) fn settle(local: &Arc<Local>, registry: &mut Registry, id: &str) {
         }
         _ => None,
     };
-    // A registration begins the TTL again, but a restart does not.
-    if check.noted.is_some() {
-        note_report(local, registry, id);
-    }
 }
 
-/// Has the end of a TTL saved after a report, at most twice in a TTL. [`time_left`] allows for
-/// the reports in between.
-pub(super) fn note_report(local: &Local, registry: &mut Registry, id: &str) {
-    let Some(check) = registry.check_mut(id) else { return };
-    let Probe::Ttl(ttl) = check.definition.probe else { return };
-    if check.noted.is_none_or(|noted| check.reported.duration_since(noted) > ttl / 2) {
-        check.noted = Some(check.reported);
-        registry.mark_unsaved(id);
-        local.ttl_moved.notify_one();
-    }
-}
-
-/// What a TTL check has left, for the next run. Unless the agent `stops`, reports may follow that a
-/// crash loses, so it gets one more TTL.
-pub(super) fn time_left(check: &Check, stops: bool) -> Option<Duration> {
+/// What a TTL check has left of its TTL.
+pub(super) fn time_left(check: &Check) -> Option<Duration> {
     let Probe::Ttl(ttl) = check.definition.probe else { return None };
-    let time = if stops || check.noted.is_none() { ttl } else { ttl.saturating_mul(2) };
-    Some(time.saturating_sub(check.reported.elapsed()))
+    Some(ttl.saturating_sub(check.reported.elapsed()))
 }
 
 /// Gives a TTL check what an earlier run has left of its TTL. Whatever the clock says, that is at
@@ -93,37 +72,12 @@ pub(super) fn resume(registry: &mut Registry, id: &str, left: Duration) {
     let Probe::Ttl(ttl) = check.definition.probe else { return };
     let now = Instant::now();
     check.reported = now.checked_sub(ttl.saturating_sub(left)).unwrap_or(now);
-    check.noted = None;
     if left.is_zero() && check.latest.status != CheckStatus::Critical {
         let outcome = expired(check, ttl);
         if let Some(change) = registry.report(id, outcome) {
             log_status(id, &change);
         }
     }
-}
-
-/// The ends of TTLs are saved by the wall clock, so this has them saved again after it has stepped.
-pub(super) async fn follow_clock(local: Arc<Local>) {
-    let start = Instant::now();
-    let offset = || clock::since_epoch().as_secs_f64() - start.elapsed().as_secs_f64();
-    let mut known = offset();
-    loop {
-        sleep(CLOCK_POLL_INTERVAL).await;
-        if (offset() - known).abs() < CLOCK_POLL_INTERVAL.as_secs_f64() {
-            continue;
-        }
-        known = offset();
-        let mut registry = local.registry();
-        let all = registry.checks().iter().filter(|(_, check)| has_ttl(check));
-        for id in Vec::from_iter(all.map(|(id, _)| id.clone())) {
-            registry.mark_unsaved(&id);
-            local.ttl_moved.notify_one();
-        }
-    }
-}
-
-pub(super) const fn has_ttl(check: &Check) -> bool {
-    matches!(check.definition.probe, Probe::Ttl(_))
 }
 
 fn expired(check: &Check, ttl: Duration) -> Outcome {

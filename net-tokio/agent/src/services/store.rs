@@ -106,7 +106,8 @@ struct SavedResult {
     /// What its sessions compare. Version 0.5.0 has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     stamp: Option<u64>,
-    /// When its TTL is over, in milliseconds since 1970. Version 0.5.0 has none.
+    /// When its TTL is over, in milliseconds since 1970. Heartbeats cause no writes, so only a stop
+    /// saves it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     expires: Option<u64>,
 }
@@ -116,7 +117,7 @@ impl SavedResult {
     fn of(check: &Check, stops: bool) -> Option<Self> {
         let is_kept = !matches!(check.source, Source::Connection(_));
         let (since, stamp) = (check.since, Some(check.stamp));
-        let expires = runner::time_left(check, stops).map(|left| {
+        let expires = runner::time_left(check).filter(|_| stops).map(|left| {
             now_ms().saturating_add(u64::try_from(left.as_millis()).unwrap_or(u64::MAX))
         });
         is_kept.then(|| Self { shown: check.shown.clone(), since, stamp, expires })

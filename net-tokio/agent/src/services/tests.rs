@@ -134,40 +134,15 @@ async fn a_restart_keeps_only_what_is_left_of_a_ttl() {
         (Some(now - MINUTE_MS), CheckStatus::Critical, 0..=0),
         // The clock has gone back.
         (Some(u64::MAX), CheckStatus::Passing, 50..=60),
-        // Version 0.5.0 has written the file.
+        // The agent has crashed.
         (None, CheckStatus::Passing, 50..=60),
     ] {
         saved["results"]["a"]["expires"] = end.into();
         std::fs::write(&file, saved.to_string()).unwrap();
         let (local, tasks) = start();
         assert_eq!(local.registry().checks()["a"].shown.status, status, "{end:?}");
-        let left = runner::time_left(&local.registry().checks()["a"], true).unwrap();
+        let left = runner::time_left(&local.registry().checks()["a"]).unwrap();
         assert!(minutes.contains(&(left.as_secs() / 60)), "{end:?}: {left:?}");
         tasks.finish().await;
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn few_heartbeats_are_saved_and_a_crash_shortens_no_ttl() {
-    let (local, _tasks) = alone(None, LocalConfig::default());
-    let ttl = Duration::from_secs(10);
-    let saved_end = || {
-        let mut registry = local.registry();
-        let is_saved = !registry.take_unsaved().is_empty();
-        is_saved
-            .then(|| Instant::now() + runner::time_left(&registry.checks()["a"], false).unwrap())
-    };
-    local.register(passing_for(ttl), false).await.unwrap();
-    let mut ends = vec![saved_end().unwrap()];
-    for round in 0..30 {
-        sleep(Duration::from_secs(2)).await;
-        // A registration is a heartbeat, too.
-        match round {
-            0..15 => local.report_ttl("a", passing()).await.unwrap(),
-            _ => local.register(passing_for(ttl), false).await.unwrap(),
-        }
-        assert!(ends[ends.len() - 1] >= Instant::now() + ttl, "{round}");
-        ends.extend(saved_end());
-    }
-    assert_eq!(ends.len(), 11);
 }

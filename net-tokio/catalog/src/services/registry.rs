@@ -86,8 +86,6 @@ pub struct Check<R: Runtime> {
     pub stamp: u64,
     /// When it was registered, or its application reported a result.
     pub reported: R::Instant,
-    /// `reported` as of the last time that it was to be saved. `None`: it is from an earlier run.
-    pub noted: Option<R::Instant>,
     /// When it became critical.
     pub critical_since: Option<R::Instant>,
     /// It runs the check.
@@ -110,7 +108,6 @@ impl<R: Runtime> Check<R> {
             since,
             stamp: 0,
             reported,
-            noted: Some(reported),
             critical_since,
             runner: None,
             removal: None,
@@ -296,9 +293,7 @@ impl<R: Runtime> Registry<R> {
             {
                 check.runner = old.runner;
             }
-            is_same =
-                old.definition == check.definition && old.source == source && old.noted.is_some();
-            check.noted = if is_same { old.noted } else { check.noted };
+            is_same = old.definition == check.definition && old.source == source;
             (check.latest, check.shown) = (old.latest, old.shown);
             (check.told, check.since, check.stamp) = (old.told, old.since, old.stamp);
             check.critical_since = old.critical_since;
@@ -452,6 +447,15 @@ impl<R: Runtime> Registry<R> {
             check.critical_since = shown.critical_since::<R>(check.critical_since);
             check.latest = shown.clone();
             (check.shown, check.told) = (shown, 0);
+        }
+    }
+
+    /// Restores the stamp of a check from before a restart, so that its sessions go on.
+    #[doc(hidden)]
+    pub fn restore_stamp(&mut self, id: &str, stamp: u64) {
+        self.stamps.close(stamp);
+        if let Some(check) = self.checks.get_mut(id) {
+            check.stamp = stamp;
         }
     }
 

@@ -35,7 +35,7 @@ use tokio::{
 };
 
 use super::{FILE, JournalEntry, Stored};
-use crate::services::{Local, Progress, Registry, runner::has_ttl, store::downgrade};
+use crate::services::{Local, Progress, Registry, runner::time_left, store::downgrade};
 
 /// The journal in the data directory.
 pub(in crate::services) const JOURNAL: &str = "services.journal";
@@ -126,7 +126,8 @@ impl Files {
         let is_long = journal > file + JOURNAL_BYTES;
         let has_news = !keys.is_empty() || self.due().is_some();
         // Only now is it certain when each TTL ends.
-        let is_last = stops && (has_news || registry.checks().values().any(has_ttl));
+        let is_last =
+            stops && (has_news || registry.checks().values().find_map(time_left).is_some());
         if self.journal.is_none() || is_due || is_long || is_last {
             Work::Replace(Stored::of(registry, stops))
         } else if keys.is_empty() {
@@ -231,7 +232,6 @@ pub(in crate::services) async fn save(
                     return;
                 }
             }
-            () = local.ttl_moved.notified() => {}
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => continue,
         }
         tokio::select! {

@@ -5,9 +5,7 @@ use std::{
     ops::Deref,
 };
 
-use quorate_core::catalog::RecordKey;
-
-use super::{Check, CheckDefinition, Registry, Runtime};
+use super::{Check, CheckDefinition, Runtime};
 
 /// The memory that the definition of a check claims, in bytes: its own size, and that of the output
 /// if it sets one.
@@ -67,22 +65,6 @@ impl<R: Runtime> Checks<R> {
     pub(super) fn of(&self, service: &str) -> impl Iterator<Item = &Check<R>> {
         let ids = self.of_service.range((service.to_owned(), String::new())..);
         ids.take_while(move |(of, _)| of == service).filter_map(|(_, id)| self.all.get(id))
-    }
-}
-
-impl<R: Runtime> Registry<R> {
-    /// Restores the stamp of a check from before a restart, so that its sessions go on.
-    #[doc(hidden)]
-    pub fn restore_stamp(&mut self, id: &str, stamp: u64) {
-        self.stamps.close(stamp);
-        if let Some(check) = self.checks.get_mut(id) {
-            check.stamp = stamp;
-        }
-    }
-
-    /// Notes that a check has to be saved, although other agents see no change.
-    pub fn mark_unsaved(&mut self, id: &str) {
-        self.unsaved.extend(RecordKey::check(id));
     }
 }
 
