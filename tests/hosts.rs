@@ -318,6 +318,7 @@ fn the_eviction_of_a_renamed_host_says_that_it_revokes_nothing() {
     fs::write(c1.file("renamed.hcl"), r#"node_name = "c2""#).unwrap();
     let mut client = c1.start();
     s1.sees("c2", "alive");
+    c1.ok("services register -name=web");
     s1.fails("force-leave -evict c2", "no token is revoked");
     client.kill();
     assert!(s1.ok("force-leave -evict c2").contains("if it was renamed or is a copy"));

@@ -21,7 +21,7 @@ use quorate_host::process;
 use quorate_proxy::PortOwner;
 use serde_json::Value;
 use store::{
-    access::{Access, AclState, Denied, Kind, Who},
+    access::{Access, AclState, Caller, Denied, Kind, Who},
     addresses::NETWORK,
     names,
 };
@@ -328,7 +328,7 @@ pub(super) fn permit_read(handle: &AgentHandle, who: &Who, id: &str) -> Result<(
 /// Fails if the caller may not make a change to the services and checks of this agent.
 pub(super) fn permit_local(
     handle: &AgentHandle,
-    who: &Who,
+    (who, caller): (&Who, &Caller),
     change: impl FnOnce(&Ownership<'_>) -> Result<(), Denied>,
 ) -> Result<(), Denied> {
     if !who.is_controlled() {
@@ -337,7 +337,10 @@ pub(super) fn permit_local(
     let (view, registry) = (handle.view(), handle.local().registry());
     let node = handle.info.name.as_str();
     let own = Ownership { who, view: &view, node, registry: Some(&*registry) };
-    own.check_host()?;
+    // The policy of a host that was renamed still has the former name.
+    if handle.store().is_other_host(who, caller) {
+        own.change_node()?;
+    }
     change(&own)
 }
 

@@ -60,7 +60,12 @@ impl Permission {
         !matches!(self, Self::Public | Self::HandlerResolves | Self::LeaderResolves)
     }
 
-    fn check(self, handle: &AgentHandle, who: &Who, param: &str) -> Result<(), Denied> {
+    fn check(
+        self,
+        handle: &AgentHandle,
+        (who, caller): (&Who, &Caller),
+        param: &str,
+    ) -> Result<(), Denied> {
         let node = handle.info.name.as_str();
         match self {
             Self::Public
@@ -75,8 +80,10 @@ impl Permission {
             Self::Item(kind, access) => who.check(kind, param, access),
             Self::Identity => who.check_identity(param),
             Self::ServiceId(Access::Read) => permit_read(handle, who, param),
-            Self::ServiceId(_) => permit_local(handle, who, |own| own.change_instance(param)),
-            Self::CheckId => permit_local(handle, who, |own| own.change_check(param)),
+            Self::ServiceId(_) => {
+                permit_local(handle, (who, caller), |own| own.change_instance(param))
+            }
+            Self::CheckId => permit_local(handle, (who, caller), |own| own.change_check(param)),
         }
     }
 }
@@ -104,7 +111,7 @@ impl Permit {
                 true => handle.access().who(caller).await?,
                 false => Who::default(),
             };
-            permission.check(handle, &who, param)?;
+            permission.check(handle, (&who, caller), param)?;
             Ok(Self { permission, who })
         })
     }

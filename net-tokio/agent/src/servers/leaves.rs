@@ -266,17 +266,18 @@ impl Leaves {
 }
 
 impl Store {
+    /// Whether the caller has the token of another enrolled host.
+    pub fn is_other_host(&self, who: &Who, caller: &Caller) -> bool {
+        who.is_host() && self.host.tag.get() != Some(&host_tag(caller.secret()))
+    }
+
     /// Refuses the token of another host. This agent's certificates outlast its removal.
     ///
     /// # Errors
     /// The text for the caller.
     pub fn permit_leaves(&self, who: &Who, caller: &Caller) -> Result<(), String> {
-        if who.is_host() && self.host.tag.get() != Some(&host_tag(caller.secret())) {
-            return Err(
-                "Permission denied: a host gets certificates only from its own agent".into()
-            );
-        }
-        Ok(())
+        const REFUSAL: &str = "Permission denied: a host gets certificates only from its own agent";
+        if self.is_other_host(who, caller) { Err(REFUSAL.into()) } else { Ok(()) }
     }
 
     /// Saves new certificates soon after they have come, and notes which ones cannot be renewed.

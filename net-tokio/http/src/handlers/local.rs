@@ -55,8 +55,11 @@ fn done(changed: Result<(), LocalError>) -> Result<Reply, ApiError> {
 /// `PUT /v1/agent/service/register`.
 pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let service = ServiceDefinition::new(definition::service(call.body)?)?;
-    let permit =
-        |is_nomad| permit_local(handle, call.who(), |own| own.register_service(&service, is_nomad));
+    let permit = |is_nomad| {
+        permit_local(handle, (call.who(), call.caller), |own| {
+            own.register_service(&service, is_nomad)
+        })
+    };
     if let Err(denied) = permit(false) {
         // The token is looked up last, which is slow, and only if that decides.
         let is_permitted = service.id.starts_with(NOMAD)
@@ -100,7 +103,7 @@ pub(crate) async fn register_check(
     call: &Call<'_>,
 ) -> Result<Reply, ApiError> {
     let check = CheckDefinition::new(definition::check(call.body)?)?;
-    permit_local(handle, call.who(), |own| own.register_check(&check))?;
+    permit_local(handle, (call.who(), call.caller), |own| own.register_check(&check))?;
     done(handle.local().register_check(check).await)
 }
 
