@@ -7,18 +7,19 @@ use crate::{
 
 const NEEDS_ONE_SERVER: usize = 30;
 /// The drills that do nothing in a cluster from `init`.
-const NEED_OWN_SETTINGS: [usize; 5] = [10, 18, 19, 20, 31];
+const NEED_OWN_SETTINGS: [usize; 7] = [10, 18, 19, 20, 31, 35, 36];
 
 /// The least number of servers, and the features, without which a drill does nothing.
 const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
     match drill {
-        15 | 16 | 28 => (3, &[]),
+        15 | 16 | 28 | 34 | 35 => (3, &[]),
         17 | 18 | 33 => (1, &["acl"]),
         19 => (1, &["wan"]),
         20 => (1, &["wan", "acl"]),
         21 => (1, &["tls"]),
         22 | 29 | 30 => (1, &["invite"]),
         31 => (1, &["mesh", "acl"]),
+        36 => (3, &["wan", "tls"]),
         _ => (1, &[]),
     }
 }

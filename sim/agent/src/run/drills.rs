@@ -20,12 +20,15 @@ macro_rules! ensure_eq {
 }
 
 mod access;
+mod changes;
 mod datacenters;
 mod docker;
 mod enrolled;
 mod external;
 mod files;
+mod guests;
 mod health;
+mod joins;
 mod links;
 mod members;
 mod mesh;
@@ -80,6 +83,9 @@ const DRILLS: [Drill; DRILL_COUNT] = [
     ("proxy-follows", mesh::follow),
     ("private-files", secrets::guard),
     ("deleted-token", secrets::delete_token),
+    ("new-cluster", joins::begin_clusters),
+    ("server-change", changes::change_servers),
+    ("wan-change", datacenters::change),
 ];
 
 impl World {

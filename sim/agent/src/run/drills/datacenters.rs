@@ -3,7 +3,10 @@
 use serde_json::{Value, json};
 
 use super::{Checked, World, access::create_token};
-use crate::cluster::{MANAGEMENT, has_host_proxy};
+use crate::{
+    cluster::{MANAGEMENT, has_host_proxy},
+    lock,
+};
 
 /// A prepared query fails over. A request for a datacenter that is cut off fails soon.
 pub(super) fn fail_over(w: &mut World, host: usize) -> Checked {
@@ -37,7 +40,10 @@ pub(super) fn fail_over(w: &mut World, host: usize) -> Checked {
     };
     fails(w, "dc9", 700)?;
     w.set_isolated(far, true);
+    let write = w.begin(host, "PUT /v1/kv/ready?dc=dc2", String::new());
     fails(w, "dc2", 3000)?;
+    let outcome = w.finish(write)?.text();
+    ensure!(outcome.contains("carried out or not"), "a write that was under way gets {outcome:?}");
     w.pass(4000)?;
     fails(w, "dc2", 700)?;
     // Nothing listens for the registration of the host proxy, and that finding comes first.
@@ -74,6 +80,10 @@ fn replicate_entries(w: &mut World, hosts: [usize; 2]) -> Checked {
             for host in hosts {
                 w.within(2000, |w| has_status(w, (host, MANAGEMENT), &path, status))?;
             }
+            if status == 200 {
+                let created = w.request(hosts[1], "PUT /v1/config?dc=dc2&pretty&cas=0", &entry)?;
+                ensure_eq!(created, false, "a forwarded cas on an entry that exists");
+            }
         }
     }
     Ok(())
@@ -98,7 +108,13 @@ pub(super) fn replicate(w: &mut World, host: usize) -> Checked {
     for (own, other) in [(host, far), (far, host)] {
         locals.push((own, other, w.put(own, "acl/token", json!({"Local": true}))?));
     }
+    // The primary is asked only once about a token that it does not know.
+    let unknown = (far, "11111111-0000-4000-8000-000000000001");
+    has_status(w, unknown, "agent/self", 403)?;
     w.set_isolated(far, true);
+    let began = w.ms();
+    has_status(w, unknown, "agent/self", 403)?;
+    ensure!(w.ms() - began <= 400, "a second refusal takes {} ms", w.ms() - began);
     w.pass(time + 2000)?;
     has_status(w, (far, &secret), "agent/self", 200)?;
     let status = w.get(far, "acl/replication")?;
@@ -107,6 +123,14 @@ pub(super) fn replicate(w: &mut World, host: usize) -> Checked {
     ensure!(status["ReplicatedIndex"] != 0, "the status is {status}");
     let warnings = w.logged(far, "tokens and policies of dc1 are not copied");
     ensure!((1..=2).contains(&warnings), "{warnings} warnings about the replication");
+    let error = w.put(far, "acl/token", json!({})).err().unwrap_or_default();
+    ensure!(error.contains("dc1 keeps the tokens, but"), "a new global token gets {error:?}");
+    let entry = json!({"Kind": "service-defaults", "Name": "apart"});
+    let error = w.put(far, "config", entry).err().unwrap_or_default();
+    let is_forwarded = error.contains("dc1 keeps the rules for connections, but");
+    ensure!(if copies_all { is_forwarded } else { error.is_empty() }, "an entry gets {error:?}");
+    let warnings = w.logged(far, "authorities for connections of dc1 are not copied");
+    ensure_eq!(warnings > 0, copies_all, "it warns about the replication of intentions");
     w.request(host, &format!("DELETE /v1/acl/token/{accessor}"), &Value::Null)?;
     w.heal();
     w.within(time + 15_000, |w| has_status(w, (far, &secret), "agent/self", 403))?;
@@ -123,4 +147,94 @@ pub(super) fn replicate(w: &mut World, host: usize) -> Checked {
         has_status(w, (own, secret), "acl/token/self?consistent", 403)?;
     }
     Ok(())
+}
+
+/// A blocking query for another datacenter outlasts the loss of its connection.
+fn lose_connections(w: &mut World, far: usize) -> Checked {
+    let line = "GET /v1/kv/ready?dc=dc2";
+    let index = w.send((0, MANAGEMENT), line, "")?.index;
+    let query = w.begin(0, &format!("{line}&index={index}&wait=20s"), String::new());
+    w.pass(1200)?;
+    lock(&w.network).forget_connections(far);
+    w.pass(1500)?;
+    w.put(far, "kv/ready", json!(w.ms()))?;
+    let response = w.finish(query)?;
+    ensure!(response.status == 200 && response.index > index, "it gets {}", response.text());
+    Ok(())
+}
+
+/// One server with a WAN link is enough, in both directions.
+fn lose_links(w: &mut World, far: usize) -> Checked {
+    for server in 0..w.scenario.servers - 1 {
+        lock(&w.network).links[far].faults.cuts.push((server, Some(8300)));
+        lock(&w.network).links[server].faults.cuts.push((far, Some(8300)));
+    }
+    w.pass(3000)?;
+    w.get(far - 1, "catalog/nodes?dc=dc2")?;
+    w.within(8000, |w| w.get(far, "catalog/nodes?dc=dc1").map(drop))?;
+    w.heal();
+    Ok(())
+}
+
+/// A third datacenter joins, is set up again with a new CA, and is removed.
+fn add_third(w: &mut World, host: usize) -> Checked {
+    let far = w.scenario.primary();
+    let mut config = w.config_like(far);
+    config["datacenter"] = json!("dc3");
+    for port in [3, 4] {
+        config["services"] = json!([{"name": "third", "port": port}]);
+        w.start_guest(host, &config);
+        w.within(20_000, |w| {
+            [0, far].into_iter().try_for_each(|at| w.resolves(at, "third.service.dc3", &[port]))?;
+            w.get(host, "catalog/nodes?dc=dc2").map(drop)
+        })?;
+    }
+    let names = w.get(host, "catalog/datacenters")?;
+    ensure!(names[0] == "dc3" && names[2].is_string(), "its datacenters are {names}");
+    w.pass(1000)?;
+    let before = w.usage(host);
+    w.pass(3000)?;
+    let [_, segments, connections, _] = std::array::from_fn(|n| w.usage(host)[n] - before[n]);
+    ensure!(segments <= 250 && connections <= 3, "{segments} segments, {connections} connections");
+    w.kill(host);
+    w.refuses(0, "GET /v1/snapshot?dc=dc3", "dc3 cannot be reached", 3500)?;
+    w.within(15_000, |w| {
+        w.send((0, MANAGEMENT), "PUT /v1/agent/force-leave/guest.dc3", "")?;
+        ensure_eq!(w.get(far, "catalog/datacenters")?, json!(["dc2", "dc1"]), "the datacenters");
+        Ok(())
+    })?;
+    w.refuses(0, "GET /v1/catalog/nodes?dc=dc3", "No path", 500)?;
+    w.refuses(0, "GET /v1/snapshot?dc=dc3", "No path", 500)?;
+    w.prune_guest(host, "guest.dc3")
+}
+
+/// A client without the TLS that its servers require names that as the cause.
+fn omit_tls(w: &mut World, host: usize) -> Checked {
+    let mut config = w.config_like(host);
+    (config["auto_encrypt"], config["verify_server_hostname"]) = (json!({}), json!(false));
+    w.start_guest(host, &config);
+    w.pass(1000)?;
+    w.within(8000, |w| w.refuses(host, "PUT /v1/kv/ready", "whether it requires TLS", 8000))?;
+    if !w.scenario.has("acl") {
+        w.has_problem(host, "whether it requires TLS", true)?;
+    }
+    w.prune_guest(host, "guest")
+}
+
+/// Requests between datacenters survive lost connections and links, and follow added datacenters.
+pub(super) fn change(w: &mut World, _: usize) -> Checked {
+    if !w.scenario.has("wan") {
+        return Ok(());
+    }
+    let far = w.scenario.primary();
+    w.refuses(far - 1, "GET /v1/catalog/nodes?dc=dc9", "No path", 700)?;
+    lose_connections(w, far)?;
+    if w.scenario.servers > 1 {
+        lose_links(w, far)?;
+    }
+    let host = far - 1;
+    w.lend(host..far, |w| {
+        add_third(w, host)?;
+        if w.scenario.has("tls") { omit_tls(w, host) } else { Ok(()) }
+    })
 }

@@ -2,10 +2,12 @@
 
 use std::{path::Path, time::Duration};
 
+use quorate_host::simulated::Signal;
 use serde_json::{Value, json};
 
 use super::{Checked, World, access::create_token};
 use crate::{
+    cluster::{DATA_DIR, INVITATION_FILE},
     lock,
     run::procedures::{SETTINGS, new_agent_ca},
 };
@@ -46,6 +48,13 @@ pub(super) fn withhold(w: &mut World, _: usize) -> Checked {
         w.within(3000, |w| w.finds(0, "service-not-announced", is_limited))?;
     }
     ensure_eq!(w.logged(host, "no token of this host may write extra"), 2, "warnings");
+    // A reload adds a service whose token only the leader can identify.
+    let (chosen, rules) = (format!("chosen-{}", w.ms()), r#"service "new" { policy = "write" }"#);
+    w.put(0, "acl/create", json!({"ID": chosen, "Rules": rules}))?;
+    let new = json!({"name": "new", "port": 4, "token": chosen});
+    w.set_settings(host, &json!({"services": [services[0], services[1], new]}));
+    w.signal(host, Signal::Hangup, 0);
+    w.within(5000, |w| w.resolves(0, "new.service", &[4]))?;
     w.pass(2000)?;
     w.power_off(host);
     w.set_data_file(host, "access.json", None);
@@ -53,23 +62,48 @@ pub(super) fn withhold(w: &mut World, _: usize) -> Checked {
     w.start(host);
     w.pass(2000)?;
     w.set_isolated(host, false);
+    lock(&w.network).links[host].faults.cuts = (0..host).map(|s| (s, Some(8300))).collect();
     for _ in 0..40 {
         w.resolves(0, "extra.service", &[])?;
         w.pass(200)?;
     }
     w.within(10_000, |w| announces(w, 0, true))?;
+    w.heal();
     limit(w, host, false)?;
     w.reconfigure(host, json!({}))
 }
 
+/// A host enrolls with an unlimited invitation, and leaves.
+fn visit(w: &mut World, host: usize) -> Checked {
+    let terms = json!({"Uses": -1, "TTL": "1h", "Addresses": ["n1"]});
+    let invitation = w.put(0, "quorate/invitation", terms)?;
+    let enrollment = json!({"invitation_file": INVITATION_FILE});
+    w.start_guest(
+        host,
+        &json!({"node_name": "guest", "data_dir": DATA_DIR, "enrollment": enrollment}),
+    );
+    let token = invitation["Token"].as_str().unwrap_or_default();
+    lock(&w.machines[host].disk).install(Path::new(INVITATION_FILE), token);
+    w.serves(host)?;
+    w.terminate(host)
+}
+
+/// The names of the enrolled hosts.
+fn hosts(w: &mut World) -> Checked<Value> {
+    let all = w.get(0, "quorate/hosts")?;
+    Ok(all.as_array().into_iter().flatten().map(|host| host["Node"].clone()).collect())
+}
+
 /// A host that was off while the agent CA was replaced twice gets the new one from a server.
+/// In the meantime, the cluster forgets only the host from an unlimited invitation.
 pub(super) fn miss_cas(w: &mut World, _: usize) -> Checked {
     if !w.scenario.has("invite") || w.scenario.servers > 1 {
         return Ok(());
     }
     let host = w.scenario.primary() - 1;
     w.pass(3000)?;
-    w.terminate(host)?;
+    let lasting = hosts(w)?;
+    w.lend(host..host + 1, |w| visit(w, host))?;
     for _ in 0..2 {
         w.terminate(0)?;
         let old = lock(&w.machines[0].disk).content(Path::new(SETTINGS)).unwrap_or_default();
@@ -78,7 +112,9 @@ pub(super) fn miss_cas(w: &mut World, _: usize) -> Checked {
         lock(&w.machines[0].disk).install(Path::new(SETTINGS), new);
         w.bring_up(0).and_then(|()| w.serves(0)).and_then(|()| w.pass(3000))?;
     }
+    ensure!(hosts(w)? != lasting, "a host that has just left is forgotten");
     w.age(Duration::from_secs(100 * 3600)).ok_or("another invariant is broken")?;
+    ensure_eq!(hosts(w)?, lasting, "the enrolled hosts");
     w.bring_up(host)?;
     w.within(30_000, |w| w.put(host, "kv/ready", Value::Null).map(drop))?;
     ensure_eq!(w.logged(host, "missed a rotation of the agent CA"), 1, "log lines");

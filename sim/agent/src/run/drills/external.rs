@@ -3,12 +3,12 @@
 use serde_json::{Value, json};
 
 use super::{Checked, World};
-use crate::cluster::MANAGEMENT;
+use crate::{cluster::MANAGEMENT, lock};
 
 const NODE_ID: &str = "eeeeeeee-0000-4000-8000-000000000001";
 
 /// Registers an instance of `far`. Its own agent has it at once.
-fn register(w: &mut World, host: usize, node: &str, port: u16, due: &[u16]) -> Checked {
+pub(super) fn register(w: &mut World, host: usize, node: &str, port: u16, due: &[u16]) -> Checked {
     let service = json!({"Service": "far", "Port": port});
     let check = json!({"CheckID": "up", "ServiceID": "far", "Status": "passing"});
     let id = if port < 10 { NODE_ID } else { "" };
@@ -18,13 +18,13 @@ fn register(w: &mut World, host: usize, node: &str, port: u16, due: &[u16]) -> C
     w.resolves(host, "far.service", due)
 }
 
-fn all_resolve(w: &mut World, time: u64, due: &[u16]) -> Checked {
+pub(super) fn all_resolve(w: &mut World, time: u64, due: &[u16]) -> Checked {
     let hosts = w.scenario.primary();
     w.within(time, |w| (0..hosts).try_for_each(|host| w.resolves(host, "far.service", due)))
 }
 
 /// A transaction writes its KV key exactly if its `cas` on the catalog wins.
-fn transact(w: &mut World, host: usize) -> Checked {
+pub(super) fn transact(w: &mut World, host: usize) -> Checked {
     let index = w.get(host, "catalog/service/far")?[0]["ModifyIndex"].clone();
     for (port, status) in [(2, 200), (3, 409)] {
         let service = json!({"ID": "far", "Service": "far", "Port": port, "ModifyIndex": index});
@@ -38,6 +38,90 @@ fn transact(w: &mut World, host: usize) -> Checked {
     }
     ensure_eq!(w.get(host, "kv/far/?keys")?, json!(["far/2"]), "the keys of transactions");
     w.request(host, "DELETE /v1/kv/far/?recurse", &Value::Null).map(drop)
+}
+
+/// Of simultaneous `cas` on `far` at these agents, one wins. Other simultaneous writes all count.
+pub(super) fn race(w: &mut World, hosts: &[usize]) -> Checked {
+    let (mut swaps, mut checks) = (Vec::new(), Vec::new());
+    let mut indexes = Vec::new();
+    for host in hosts {
+        indexes.push(w.get(*host, "catalog/service/far")?[0]["ModifyIndex"].clone());
+    }
+    for (port, (host, index)) in (100..106).zip(hosts.iter().zip(&indexes).cycle()) {
+        let service = json!({"ID": "far", "Service": "far", "Port": port, "ModifyIndex": index});
+        let body = json!([{"Service": {"Verb": "cas", "Node": "box", "Service": service}}]);
+        swaps.push((port, w.begin(*host, "PUT /v1/txn", body.to_string())));
+        let check = json!({"CheckID": format!("race-{port}"), "Status": "passing"});
+        let body = json!({"Node": "box", "SkipNodeUpdate": true, "Check": check});
+        checks.push(w.begin(*host, "PUT /v1/catalog/register", body.to_string()));
+    }
+    let mut winners = Vec::new();
+    for ((port, swap), check) in swaps.into_iter().zip(checks) {
+        let statuses = [w.finish(swap)?.status, w.finish(check)?.status];
+        ensure!(matches!(statuses, [200 | 409, 200]), "simultaneous writes get {statuses:?}");
+        winners.extend((statuses[0] == 200).then_some(port));
+    }
+    ensure!(winners.len() == 1, "{winners:?} have won one cas");
+    w.within(700, |w| {
+        let listed = w.get(hosts[0], "health/node/box")?.to_string();
+        ensure_eq!(listed.matches("\"CheckID\":\"race-").count(), 6, "simultaneous checks");
+        w.resolves(hosts[0], "far.service", &winners)
+    })
+}
+
+/// An agent whose copy lacks a service accepts a check for it, and has both afterwards.
+fn write_behind(w: &mut World) -> Checked {
+    let client = w.scenario.primary() - 1;
+    let mut network = lock(&w.network);
+    network.links[client].faults.blocked_port = Some(8301);
+    network.links[client].faults.cuts = (0..client).map(|other| (other, Some(8301))).collect();
+    drop(network);
+    let service = json!({"Service": "late", "Port": 5});
+    let node = json!({"Node": "box", "SkipNodeUpdate": true});
+    let with = |field: &str, value: Value| {
+        let mut body = node.clone();
+        body[field] = value;
+        body
+    };
+    let check = |id| with("Check", json!({"CheckID": id, "ServiceID": id, "Status": "passing"}));
+    w.put(0, "catalog/register", with("Service", service))?;
+    w.put(client, "catalog/register", check("late"))?;
+    w.resolves(client, "late.service", &[5])?;
+    w.heal();
+    let is_refused = w.put(client, "catalog/register", check("absent")).is_err();
+    ensure!(is_refused, "a check for an unknown service is accepted");
+    Ok(())
+}
+
+/// A check of the type `session` passes exactly while its node has a session with its name.
+fn follow_session(w: &mut World, host: usize) -> Checked {
+    let definition = json!({"SessionName": "monitor"});
+    let check = json!({"CheckID": "alive", "Type": "session", "Definition": definition});
+    w.put(
+        host,
+        "catalog/register",
+        json!({"Node": "kiosk", "Address": "192.0.2.1", "Check": check}),
+    )?;
+    let create = |w: &mut World, name: &str, node: &str, checks: &[&str]| {
+        let body = json!({"Name": name, "Node": node, "NodeChecks": checks});
+        let id = w.put(host, "session/create", body)?["ID"].clone();
+        Checked::Ok(format!("session/destroy/{}", id.as_str().unwrap_or_default()))
+    };
+    let has_status = |w: &mut World, due: &str| {
+        ensure_eq!(w.get(host, "health/node/kiosk")?[0]["Status"], due, "the check of a session");
+        Ok(())
+    };
+    ensure!(create(w, "other", "kiosk", &["alive"]).is_err(), "a critical check is ignored");
+    let unrelated =
+        [create(w, "other", "kiosk", &[])?, create(w, "monitor", "n1", &["serfHealth"])?];
+    w.pass(1000)?;
+    has_status(w, "critical")?;
+    let destroy = create(w, "monitor", "kiosk", &["alive"])?;
+    w.within(1500, |w| has_status(w, "passing"))?;
+    w.put(host, &destroy, Value::Null)?;
+    w.within(1500, |w| has_status(w, "critical"))?;
+    unrelated.iter().try_for_each(|destroy| w.put(host, destroy, Value::Null).map(drop))?;
+    w.put(host, "catalog/deregister", json!({"Node": "kiosk"})).map(drop)
 }
 
 /// The node ID moves to a new name, and nothing stays under the old one.
@@ -78,6 +162,9 @@ pub(super) fn follow(w: &mut World, host: usize) -> Checked {
     register(w, host, "box", 1, &[1])?;
     all_resolve(w, 700, &[1])?;
     transact(w, other)?;
+    all_resolve(w, 700, &[2])?;
+    race(w, &[host, other])?;
+    write_behind(w).and_then(|()| follow_session(w, host))?;
     rename(w, host).and_then(|()| end_session(w, other))?;
     let snapshot = w.send((host, MANAGEMENT), "GET /v1/snapshot", "")?.body;
     // The client has saved a copy, and misses the removal.

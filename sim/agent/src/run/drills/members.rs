@@ -94,7 +94,14 @@ pub(super) fn join(w: &mut World, _: usize) -> Checked {
     ensure_eq!(w.logged(host, "[WARN] retry_join: n1: 10.0.0.1") as u64, rounds, "warnings");
     w.set_settings(host, &json!({"retry_join": ["n1:9"]}));
     w.start(host);
-    w.pass(5000)?;
+    w.pass(1000)?;
+    let node = json!({"Node": "early", "Address": "192.0.2.1"});
+    let error = w.put(host, "catalog/register", node).err().unwrap_or_default();
+    let is_denied = w.scenario.has("acl") && error.contains("Permission denied");
+    ensure!(
+        error.contains("connection refused") || is_denied,
+        "an external node before the join: {error:?}"
+    );
     let answer = w.resolve(host, "unknown.service");
     ensure!(answer.is_err(), "before it has joined, it says that a service does not exist");
     let error = w.put(host, "kv/ready", Value::Null).err().unwrap_or_default();

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::{Checked, World, access::create_token};
+use super::{Checked, World, access::create_token, servers::leader};
 use crate::{
     cluster::{DATA_DIR, MANAGEMENT},
     lock,
@@ -42,6 +42,7 @@ pub(super) fn guard(w: &mut World, host: usize) -> Checked {
 }
 
 /// A token that an agent has refused stays deleted there, however soon and often the power fails.
+/// Then an operator gets new tokens in the less usual ways.
 pub(super) fn delete_token(w: &mut World, _: usize) -> Checked {
     if !w.scenario.has("acl") {
         return Ok(());
@@ -61,14 +62,22 @@ pub(super) fn delete_token(w: &mut World, _: usize) -> Checked {
     let pause = w.random.between(0, 8) * 20;
     w.pass(pause)?;
     w.request(host, &format!("DELETE /v1/acl/token/{}", deleted[0]), &Value::Null)?;
-    for _ in 0..2 {
+    for is_configured in [true, w.scenario.has("invite")] {
         w.power_off(host);
+        if !is_configured {
+            // Only its replica says that ACLs are on.
+            w.set_settings(host, &json!({"acl": {"enabled": false}}));
+            w.set_data_file(host, "catalog", None);
+        }
         w.set_isolated(host, true);
         w.bring_up(host)?;
         decides(w, [200, 403])?;
         w.pass(1000)?;
     }
+    let age = &w.get(host, "agent/self")?["Stats"]["consul"]["acl_copy_age"];
+    ensure!(age.is_string() && age != "0s", "the age of its replica is {age}");
     w.power_off(host);
+    w.set_settings(host, &json!({}));
     w.send((0, MANAGEMENT), "PUT /v1/snapshot", snapshot)?;
     w.heal();
     w.bring_up(host)?;
@@ -76,5 +85,34 @@ pub(super) fn delete_token(w: &mut World, _: usize) -> Checked {
     w.put(0, "acl/token", json!({}))?;
     w.pass(3000)?;
     ensure!(w.data_file(host, "deleted-tokens.json").is_err(), "the list of deletions stays");
+    reset_bootstrap(w, host, &kept[1])?;
+    choose_dns_token(w, host)
+}
+
+/// DNS works with a token whose secret somebody has chosen, so that the replica lacks its hash.
+fn choose_dns_token(w: &mut World, host: usize) -> Checked {
+    let rules = r#"service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }"#;
+    let chosen = format!("dns-{}", w.ms());
+    w.put(0, "acl/create", json!({"ID": chosen, "Rules": rules}))?;
+    w.put(host, "agent/token/dns", json!({"Token": chosen}))?;
+    w.within(3000, |w| w.resolves(host, "solo.service", &[1]))?;
+    w.reconfigure(host, json!({}))
+}
+
+/// Only a refused `acl bootstrap` names the reset file, and only the next one uses it up.
+fn reset_bootstrap(w: &mut World, host: usize, weak_token: &str) -> Checked {
+    const FILE: &str = "acl-bootstrap-reset";
+    let refusal = w.put(host, "acl/bootstrap", Value::Null).err().unwrap_or_default();
+    let index = refusal.split("reset index: ").nth(1).and_then(|rest| rest.split(')').next());
+    let index = index.filter(|_| refusal.contains(FILE)).ok_or(refusal.as_str())?;
+    let other = w.send((host, weak_token), "PUT /v1/acl/token", "{}")?;
+    ensure!(other.status == 403 && !other.text().contains(FILE), "it says {}", other.text());
+    let leader = leader(w)?;
+    w.set_data_file(leader, FILE, Some(index.into()));
+    w.put(host, "kv/ready", Value::Null)?;
+    w.data_file(leader, FILE)?;
+    let token = w.put(host, "acl/bootstrap", Value::Null)?;
+    ensure!(token["SecretID"].is_string(), "acl bootstrap gives {token}");
+    ensure!(w.data_file(leader, FILE).is_err(), "the reset file stays");
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Snapshots, restarts and failures of servers.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,7 @@ use crate::{cluster::MANAGEMENT, lock, snapshots};
 
 const VALUE_BYTES: usize = 400_000;
 
-fn leader(w: &mut World) -> Checked<usize> {
+pub(super) fn leader(w: &mut World) -> Checked<usize> {
     Ok(w.leader().flatten().ok_or("nobody leads")?)
 }
 
@@ -101,6 +101,44 @@ pub(super) fn grow(w: &mut World, host: usize) -> Checked {
     delete_large(w, host)
 }
 
+/// The servers to whose server port an agent has a connection.
+fn connected_servers(w: &World, host: usize) -> BTreeSet<usize> {
+    let network = lock(&w.network);
+    let all = network.connections.values().map(|connection| &connection.ends);
+    let open = all.filter(|[own, other]| {
+        let is_open = own.is_established && !own.is_closed && own.error.is_none();
+        is_open && own.host == Some(host) && other.address.port() == 8300
+    });
+    open.filter_map(|[_, other]| other.host).collect()
+}
+
+/// A client that cannot reach the leader asks another server, until the direct way works again.
+fn take_detour(w: &mut World, client: usize, leader: usize) -> Checked {
+    w.terminate(client)?;
+    lock(&w.network).links[client].faults.cuts.push((leader, Some(8300)));
+    w.bring_up(client)?;
+    w.pass(500)?;
+    w.get(client, "snapshot")?;
+    w.serves(client)?;
+    let (began, before) = (w.ms(), w.usage(client)[2]);
+    (0..10).try_for_each(|_| w.get(client, "kv/ready").map(drop))?;
+    let (time, connections) = (w.ms() - began, w.usage(client)[2] - before);
+    ensure!(time <= 2500 && connections <= 4, "10 reads take {time} ms, {connections} connections");
+    w.heal();
+    w.within(7000, |w| {
+        w.get(client, "kv/ready")?;
+        ensure!(connected_servers(w, client).contains(&leader), "it stays on the detour");
+        Ok(())
+    })?;
+    // A change ends the blocking query for its replica of the ACLs.
+    let query = json!({"Name": format!("detour-{}", w.ms()), "Service": {"Service": "web"}});
+    w.request(0, "POST /v1/query", &query)?;
+    w.pass(1000)?;
+    let (connected, is_federated) = (connected_servers(w, client), w.scenario.has("wan"));
+    ensure!(connected.len() == 1 || is_federated, "it has connections to {connected:?}");
+    Ok(())
+}
+
 /// `snapshot save` waits for the next leader, and with `-stale` for none.
 pub(super) fn save_without_leader(w: &mut World, _: usize) -> Checked {
     if w.scenario.servers < 3 {
@@ -116,6 +154,7 @@ pub(super) fn save_without_leader(w: &mut World, _: usize) -> Checked {
     if w.scenario.has("wan") {
         ensure!(saves(w, "?dc=dc2", 1000)?, "no snapshot of the other datacenter");
     }
+    take_detour(w, client, old)?;
     w.kill(old);
     ensure!(saves(w, "", 3000)?, "no snapshot after the leader was killed");
     w.kill((old + 1) % w.scenario.servers);
@@ -143,6 +182,10 @@ pub(super) fn explain(w: &mut World, _: usize) -> Checked {
         let before = w.usage(host)[2];
         fails_with(w, host, &["n1 leads".into(), "10.0.0.1:8300".into()], 15_000)?;
         ensure!(w.usage(host)[2] - before <= 20, "{} connections", w.usage(host)[2] - before);
+        w.within(8000, |w| {
+            ensure_eq!(w.logged(host, "server port unreachable: 10.0.0.1:8300"), 1, "warnings");
+            Ok(())
+        })?;
     }
     let dead = 0..=servers / 2;
     dead.clone().for_each(|server| w.kill(server));
@@ -178,7 +221,14 @@ pub(super) fn restart_leader(w: &mut World, host: usize) -> Checked {
     let backup = w.data_file(old, "store.redb")?;
     w.set_data_file(old, "store.redb.replaced", None);
     w.forget_logs();
+    let began = w.ms();
     w.terminate(old)?;
+    let (time, other) = (w.ms() - began, (old + 1) % w.scenario.servers);
+    let elections = w.logged(other, "leader elected");
+    ensure!(
+        time <= 1500 && elections == 1,
+        "a leader stops in {time} ms, after {elections} handovers"
+    );
     w.serves(w.neighbor(old))?;
     w.bring_up(old)?;
     w.pass(3000)?;
