@@ -8,6 +8,8 @@ use crate::{
 const NEEDS_ONE_SERVER: usize = 30;
 /// The drills that do nothing in a cluster from `init`.
 const NEED_OWN_SETTINGS: [usize; 7] = [10, 18, 19, 20, 31, 35, 36];
+/// The drills that take long, and so are only the first one of a scenario.
+const ONLY_FIRST: [usize; 3] = [34, 35, 36];
 
 /// The least number of servers, and the features, without which a drill does nothing.
 const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
@@ -28,7 +30,13 @@ const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
 /// that the first one needs come before those of the others.
 pub fn generate_drills(seed: u64) -> Scenario {
     let mut random = Random::new(seed, "drills");
-    let drills = [seed, random.bits(), random.bits()].map(|n| (n % DRILL_COUNT as u64) as usize);
+    let numbers = [seed, random.bits(), random.bits()];
+    let mut drills = numbers.map(|n| (n % DRILL_COUNT as u64) as usize);
+    for later in &mut drills[1..] {
+        if ONLY_FIRST.contains(later) {
+            *later %= ONLY_FIRST[0];
+        }
+    }
     let [first, second, _] = drills.map(needs);
     let servers = match drills[0] {
         NEEDS_ONE_SERVER => 1,
