@@ -1,5 +1,7 @@
 //! Drills for the file of a server and for saved snapshots, against a model in memory.
 
+mod contents;
+
 use std::{
     io,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -20,9 +22,11 @@ use crate::{
 };
 
 const DRILLS_PER_RUN: usize = 6;
-const DRILLS: [Drill<Server>; 7] = [
+const DRILLS: [Drill<Server>; 9] = [
     ("disk-content", write_many),
     ("disk-content", compact),
+    ("disk-content", move_journal),
+    ("disk-content", supersede),
     ("disk-cost", append),
     ("disk-atomic", tear),
     ("disk-atomic", retry),
@@ -88,6 +92,7 @@ pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
         ensure!(s.reboot()? == s.model, "the file differs from what was acknowledged");
         Ok(())
     })?;
+    contents::inspect(&mut server.draws).map_err(|what| Violation { rule: "archive", what })?;
     let events = server.file.writes().len() as u64;
     Ok(Report { answers: server.writes, events, index: server.last() })
 }
@@ -193,6 +198,60 @@ fn write_many(s: &mut Server) -> Checked {
         writes.iter().for_each(|write| copy.apply(write));
         ensure!(copy == s.model, "an image in memory differs after a write");
     }
+    Ok(())
+}
+
+/// Small writes of each kind keep their effect when a large one moves them into the database.
+fn move_journal(s: &mut Server) -> Checked {
+    for _ in 0..s.draws.between(2, 6) {
+        let append = s.entries(s.last() + 1, 7, 9);
+        let mut write = Write::default();
+        match s.draws.below(6) {
+            0 => write = s.entries(s.last() - 5, 1, 9),
+            1 => {
+                (s.model.base, write.base) = (append.entries[1].at, Some(append.entries[1].at));
+                s.model.entries.retain(|index, _| *index > append.entries[1].at.index);
+            }
+            2 => {
+                write.clears_log = true;
+                s.model.entries.clear();
+            }
+            3 => {
+                s.model.hard.term += 1;
+                write.hard = Some(s.model.hard);
+            }
+            4 => write = s.model.start(s.draws.bits()),
+            _ => {
+                s.model.seen.insert(s.draws.below(9), s.model.identity.start);
+                write.seen = Some(s.model.seen.clone());
+            }
+        }
+        s.write(&[append]).and_then(|()| s.write(&[write]))?;
+    }
+    let (first, is_cut) = (s.last() + 1, s.draws.percent(50));
+    let mut writes = vec![s.entries(first, if is_cut { 3 } else { 1 }, 20_000)];
+    writes.extend(is_cut.then(|| s.entries(first, 1, 9)));
+    s.write(&writes)
+}
+
+/// Nothing stays of a snapshot that a smaller one has overtaken. The log shrinks faster than new
+/// entries come.
+fn supersede(s: &mut Server) -> Checked {
+    let write = s.entries(s.last() + 1, 800, 1);
+    let (at, state) = (write.entries[799].at, State::default());
+    s.write(&[write])?;
+    s.disk()?.begin(at, at, Box::new(std::iter::repeat((vec![7], false))));
+    (0..2).try_for_each(|_| s.disk()?.step().map(drop).map_err(|e| e.to_string()))?;
+    s.disk()?.begin(at, at, Box::new([(state.to_bytes(), true)].into_iter()));
+    let (length, mut steps) = (s.model.entries.len(), 0);
+    while s.disk()?.step().map_err(|e| e.to_string())? {
+        steps += 1;
+        ensure!(steps <= 2 + length / 300, "{steps} steps do not remove {length} entries");
+        let write = s.entries(s.last() + 1, if steps > 1 { 150 } else { 1 }, 1);
+        s.write(&[write])?;
+    }
+    s.model.entries.retain(|index, _| *index > at.index);
+    (s.model.snapshot, s.model.base) = (Some((at, state)), at);
     Ok(())
 }
 
