@@ -4,6 +4,7 @@ mod catalog;
 mod lists;
 mod members;
 mod pool;
+mod script;
 
 use std::time::Duration;
 
@@ -60,6 +61,7 @@ pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
     let limits = Limits { catalog_bytes: CATALOG_BYTES, ..Limits::default() };
     let mut pool = Pool::new(draws, tuning, limits);
     perform(&mut pool, drills, settle)?;
+    script::run(&mut pool.draws)?;
     Ok(Report { answers: pool.model.len() as u64, events: pool.inputs, index: pool.now })
 }
 

@@ -70,6 +70,47 @@ pub(super) struct Pool {
     network: Vec<(usize, Input)>,
 }
 
+/// A new client on the host with this number, which is also in its address.
+pub(super) fn client(
+    n: usize,
+    draws: &mut Draws,
+    tuning: Arc<Tuning>,
+    limits: Arc<Limits>,
+) -> Checked<Config> {
+    Ok(Config {
+        name: Name::new(format!("n{n}")).map_err(|e| e.to_string())?,
+        addr: ([10, 0, (n >> 8) as u8, n as u8], 8301).into(),
+        label: Label::new("dc1").map_err(|e| e.to_string())?,
+        keys: None,
+        role: Role::Client,
+        tags: Pairs::default(),
+        meta: Pairs::default(),
+        durable: Durable::new(NodeId::from_random([0; 16].map(|_| draws.bits() as u8))),
+        rejoin_after_leave: false,
+        tuning,
+        limits,
+    })
+}
+
+/// Updates an index as an agent does. Returns the number of single changes.
+pub(super) fn take_records(node: &mut Node, index: &mut Records, draws: &mut Draws) -> usize {
+    node.poll_packed_records(|owner, _, packed| {
+        let (takes, all) = (draws.percent(50), packed.unpack());
+        let taken = all.iter().filter(|_| takes);
+        index.extend(taken.map(|record| ((owner, record.to_key()), record.to_body())));
+        takes
+    });
+    let mut count = 0;
+    while let Some(change) = node.poll_record() {
+        count += 1;
+        match change.body {
+            Some(body) => index.insert((change.owner, change.key), body),
+            None => index.remove(&(change.owner, change.key)),
+        };
+    }
+    count
+}
+
 impl Pool {
     pub(super) fn new(draws: Draws, tuning: Tuning, limits: Limits) -> Self {
         let (tuning, limits) = (Arc::new(tuning), Arc::new(limits));
@@ -80,19 +121,8 @@ impl Pool {
     /// Adds a host that does not run yet.
     pub(super) fn add(&mut self) -> Checked<usize> {
         let n = self.hosts.len();
-        let config = Config {
-            name: Name::new(format!("n{n}")).map_err(|e| e.to_string())?,
-            addr: ([10, 0, (n >> 8) as u8, n as u8], 8301).into(),
-            label: Label::new("dc1").map_err(|e| e.to_string())?,
-            keys: None,
-            role: Role::Client,
-            tags: Pairs::default(),
-            meta: Pairs::default(),
-            durable: Durable::new(NodeId::from_random([0; 16].map(|_| self.draws.bits() as u8))),
-            rejoin_after_leave: false,
-            tuning: Arc::clone(&self.tuning),
-            limits: Arc::clone(&self.limits),
-        };
+        let (tuning, limits) = (Arc::clone(&self.tuning), Arc::clone(&self.limits));
+        let config = client(n, &mut self.draws, tuning, limits)?;
         let (node, index, events, cost, is_cut, is_deaf, resets, streams) = Default::default();
         let cluster = ClusterIdentity::default();
         let host =
@@ -255,8 +285,14 @@ impl Pool {
         }
     }
 
+    fn host_at(&self, addr: SocketAddr) -> Option<usize> {
+        let SocketAddr::V4(v4) = addr else { return None };
+        let n = usize::from(v4.ip().to_bits() as u16);
+        (self.hosts.get(n)?.config.addr == addr).then_some(n)
+    }
+
     fn route(&self, from: usize, to: SocketAddr) -> Option<usize> {
-        let to = self.hosts.iter().position(|host| host.config.addr == to)?;
+        let to = self.host_at(to)?;
         (!self.hosts[from].is_cut && !self.hosts[to].is_cut).then_some(to)
     }
 
@@ -283,19 +319,7 @@ impl Pool {
         let host = &mut self.hosts[n];
         host.events.extend(std::iter::from_fn(|| node.poll_event()));
         while node.poll_member().is_some() {}
-        node.poll_packed_records(|owner, _, packed| {
-            let (takes, all) = (self.draws.percent(50), packed.unpack());
-            let taken = all.iter().filter(|_| takes);
-            host.index.extend(taken.map(|record| ((owner, record.to_key()), record.to_body())));
-            takes
-        });
-        while let Some(change) = node.poll_record() {
-            host.cost.changes += 1;
-            match change.body {
-                Some(body) => host.index.insert((change.owner, change.key), body),
-                None => host.index.remove(&(change.owner, change.key)),
-            };
-        }
+        host.cost.changes += take_records(&mut node, &mut host.index, &mut self.draws);
         host.node = Some(node);
     }
 
@@ -327,7 +351,7 @@ impl Pool {
     }
 
     fn connect(&mut self, n: usize, id: StreamId, to: SocketAddr) {
-        let runs = self.hosts.iter().any(|host| host.config.addr == to && host.node.is_some());
+        let runs = self.host_at(to).is_some_and(|to| self.hosts[to].node.is_some());
         self.hosts[n].cost.streams += usize::from(runs);
         let Some(to) = self.route(n, to) else { return };
         let failure = |error| (n, Input::Stream(id, StreamEvent::Failed(error)));

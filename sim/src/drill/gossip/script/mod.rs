@@ -1,0 +1,82 @@
+//! Drills for one agent whose peers follow a script: the rules of docs/protocol.md one by one.
+//!
+//! In a pool, gossip and anti-entropy make up for each other's mistakes. Here nobody does.
+
+mod bench;
+mod claims;
+mod exchange;
+mod joins;
+mod life;
+mod replica;
+mod sharing;
+mod spread;
+
+use crate::{
+    drill::{Checked, Drill},
+    keyed::{Draws, Purpose},
+    store::Violation,
+};
+use bench::Bench;
+
+/// With the percentage of seeds that run each. The rare ones need many members or records.
+const DRILLS: [(u64, Drill<Bench>); 37] = [
+    (50, ("claim-order", claims::weigh)),
+    (50, ("claim-order", claims::remove)),
+    (50, ("claim-order", claims::introduce)),
+    (50, ("claim-order", claims::refute)),
+    (50, ("gossip-rounds", spread::repeat)),
+    (20, ("gossip-rounds", spread::flood)),
+    (50, ("gossip-rounds", spread::dwindle)),
+    (50, ("list-exchange", exchange::differ)),
+    (30, ("list-exchange", exchange::pace)),
+    (30, ("list-exchange", exchange::push_and_pull)),
+    (20, ("list-exchange", exchange::long_list)),
+    (50, ("join-result", joins::fail)),
+    (50, ("join-result", joins::hold)),
+    (50, ("join-result", joins::give_way)),
+    (50, ("join-result", joins::invite)),
+    (50, ("join-storm", joins::follow)),
+    (20, ("join-storm", joins::refer)),
+    (50, ("rejoin", life::search)),
+    (50, ("rejoin", life::miss)),
+    (30, ("rejoin", life::save)),
+    (50, ("reap", life::lose)),
+    (50, ("leave", life::leave)),
+    (20, ("first-sync", sharing::load)),
+    (50, ("first-sync", sharing::expect)),
+    (50, ("first-sync", sharing::restore)),
+    (50, ("first-sync", sharing::meet_old)),
+    (50, ("catalog-exchange", sharing::compare)),
+    (50, ("catalog-exchange", sharing::lack_datagrams)),
+    (50, ("catalog-exchange", sharing::fetch)),
+    (40, ("catalog-limit", sharing::back_off)),
+    (50, ("replica", replica::follow)),
+    (10, ("replica", replica::split)),
+    (8, ("replica", replica::decode)),
+    (50, ("replica", replica::publish)),
+    (20, ("catalog-limit", replica::name)),
+    (50, ("catalog-limit", replica::fill)),
+    (8, ("shared-record", replica::forget)),
+];
+
+pub(super) fn run(draws: &mut Draws) -> Result<(), Violation> {
+    for (percent, (rule, drill)) in DRILLS {
+        if draws.percent(percent) {
+            let checked = Bench::new(Draws::new(draws.bits(), Purpose::Drill, 0))
+                .and_then(|mut b| drill(&mut b).and_then(|()| settle(&b)));
+            checked.map_err(|what| Violation { rule, what })?;
+        }
+    }
+    Ok(())
+}
+
+/// All that the agent has sent was valid, and it has been told exactly what its catalog has.
+fn settle(b: &Bench) -> Checked {
+    ensure_eq!(b.invalid, None, "what it has sent");
+    let catalog = b.node.catalog();
+    let count: usize = catalog.owners().map(|owner| catalog.records(owner).count()).sum();
+    let is_there = |((owner, key), body)| catalog.get(owner, key) == Some(body);
+    let mut told = b.index.iter().map(|((owner, key), body)| ((*owner, key), body));
+    ensure!(count == b.index.len() && told.all(is_there), "its index differs from its catalog");
+    Ok(())
+}
