@@ -34,6 +34,7 @@ use crate::{
     scenario::{Kind, Scenario},
     socket::Stack,
 };
+pub(crate) use access::Issuer;
 
 pub(crate) const SESSION_TTL: Duration = Duration::from_secs(10);
 /// The TTL of a health check that outlasts each run, with its outages.

@@ -30,6 +30,7 @@ use crate::{
     random::Random,
     scenario::Kind,
 };
+pub(crate) use login::Issuer;
 use model::{Acls, Rights};
 use probes::{Decider, Fixtures, Generator, Probe, Verdict};
 

@@ -17,11 +17,11 @@ const HTTP_PORT: u16 = 8500;
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug)]
-pub(super) struct Request {
+pub(crate) struct Request {
     /// Such as `GET /v1/kv/a`.
-    pub(super) line: String,
-    pub(super) token: String,
-    pub(super) body: String,
+    pub(crate) line: String,
+    pub(crate) token: String,
+    pub(crate) body: String,
 }
 
 impl Request {

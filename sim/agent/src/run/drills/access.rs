@@ -1,11 +1,14 @@
 //! The permissions for a registration, and the tokens of an agent.
 
+use std::time::UNIX_EPOCH;
+
 use serde_json::{Value, json};
 
 use super::{Checked, World};
 use crate::{
     cluster::{MANAGEMENT, connects_by_default},
     lock,
+    workload::Issuer,
 };
 
 const DENY_ALL: &str = r#"service_prefix "" { policy = "deny" }
@@ -46,6 +49,7 @@ fn registrations(node: &str, neighbor: &str) -> Vec<(Value, Need)> {
         (json!({"Port": 6100, "Tags": ["free"]}), Need::Nothing),
         (json!({"Tags": ["other"]}), Need::WriteOther),
         (json!({"Name": format!("{node}.node")}), Need::WriteNode),
+        (json!({"Name": "nobody.node"}), Need::Nothing),
         (json!({"ID": "other-1"}), Need::WriteOther),
         (proxy("other", "later"), Need::WriteOther),
         (proxy("mine", "other-1"), Need::WriteOther),
@@ -53,12 +57,15 @@ fn registrations(node: &str, neighbor: &str) -> Vec<(Value, Need)> {
         (check("free"), Need::Nothing),
         (check("service:other-1"), Need::WriteOther),
         (check("_service_maintenance:other-1"), Need::WriteOther),
+        (check("_service_maintenance:own-1"), Need::Nothing),
+        (json!({"Check": {"AliasService": "own-1"}}), Need::Nothing),
         (check("_node_maintenance"), Need::WriteNode),
         (json!({"Check": {"AliasService": "other-1"}}), Need::ReadOther),
         (json!({"Check": {"AliasService": "other-1", "AliasNode": node}}), Need::ReadOther),
         (json!({"Check": {"AliasNode": node}}), Need::ReadNode),
         (json!({"Check": {"AliasService": "mine", "AliasNode": neighbor}}), Need::ReadNode),
         (json!({"Connect": {"User": "1001"}}), Need::WriteOther),
+        (json!({"Connect": {"User": "1001", "Unit": "free"}}), Need::WriteOther),
         (json!({"Connect": {"User": "1002"}}), Need::Nothing),
         (json!({"Connect": {"Unit": "other.service"}}), Need::WriteOther),
         (json!({"Connect": {"Unit": "free"}}), Need::Nothing),
@@ -72,6 +79,11 @@ fn registrations(node: &str, neighbor: &str) -> Vec<(Value, Need)> {
         (sidecar(json!({"LocalServicePort": 6001})), Need::WriteOther),
         (upstream(6000), Need::WriteOther),
         (upstream(6001), Need::Nothing),
+        (sidecar(json!({"LocalServicePort": 6003})), Need::Nothing),
+        (
+            sidecar(json!({"LocalServiceAddress": "192.0.2.8", "LocalServicePort": 6004})),
+            Need::WriteOther,
+        ),
     ]
 }
 
@@ -79,11 +91,86 @@ fn register_others(w: &mut World, host: usize) -> Checked {
     let proxy = json!({"Upstreams": [{"DestinationName": "x", "LocalBindPort": 6001}]});
     let (connect, check) =
         (json!({"User": "1001", "SidecarService": {"Proxy": proxy}}), json!({"TTL": "1h"}));
+    let inside = json!({"DestinationServiceName": "other", "LocalServicePort": 6003});
     let all = [
+        json!({"Name": "other-far", "Address": "192.0.2.8", "Port": 6004}),
+        json!({
+            "Name": "other-proxy", "Kind": "connect-proxy", "Address": "192.0.2.8", "Port": 6005,
+            "Proxy": inside,
+        }),
         json!({"ID": "other-1", "Name": "other", "Port": 6000, "Connect": connect, "Check": check}),
         json!({"ID": "_nomad-task-2", "Name": "other.mine", "Port": 6002}),
     ];
     all.into_iter().try_for_each(|one| w.put(host, "agent/service/register", one).map(drop))
+}
+
+fn decides(w: &mut World, caller: (usize, &str), body: &Value, is_allowed: bool) -> Checked {
+    let got = w.send(caller, "PUT /v1/agent/service/register", body.to_string())?;
+    ensure_eq!(got.status, if is_allowed { 200 } else { 403 }, "{body}: {}", got.text());
+    Ok(())
+}
+
+/// A service keeps a port that it shares with another one, but cannot pass it on.
+fn register_again(w: &mut World, caller: (usize, &str)) -> Checked {
+    let proxy = json!({"LocalServicePort": 6000});
+    let plain = json!({"ID": "own-1", "Name": "mine", "Port": 6000});
+    let meshed =
+        json!({"Name": "mine", "Port": 6100, "Connect": {"SidecarService": {"Proxy": proxy}}});
+    for (body, id) in [(plain, "own-1"), (meshed, "mine")] {
+        w.put(caller.0, "agent/service/register", body.clone())?;
+        decides(w, caller, &body, true)?;
+        decides(w, caller, &json!({"ID": id, "Name": "mine", "Port": 6002}), false)?;
+        w.deregister(caller.0, id)?;
+    }
+    Ok(())
+}
+
+/// A check needs its service or the node, its ID, and what it follows.
+fn add_checks(w: &mut World, caller: (usize, &str), (others, nodes): (usize, usize)) -> Checked {
+    w.put(caller.0, "agent/service/register", json!({"Name": "mine"}))?;
+    let ttl = |id, service| json!({"ID": id, "Name": "added", "ServiceID": service, "TTL": "1h"});
+    let alias = json!({"ID": "alias", "Name": "alias", "AliasService": "other-1"});
+    for (check, is_allowed) in [
+        (ttl("free", "mine"), true),
+        (ttl("free", "other-1"), others == 2),
+        (ttl("service:other-1", "mine"), others == 2),
+        (alias, nodes == 2 && others >= 1),
+    ] {
+        let status = w.send(caller, "PUT /v1/agent/check/register", check.to_string())?.status;
+        ensure!((status != 403) == is_allowed, "{check} with {others} and {nodes}: {status}");
+        if status == 200 {
+            let id = check["ID"].as_str().unwrap_or_default();
+            w.put(caller.0, &format!("agent/check/deregister/{id}"), Value::Null)?;
+        }
+    }
+    w.deregister(caller.0, "mine")
+}
+
+/// Only with a token from an auth method of Nomad, its services share ports, and have sidecars
+/// whose ports are inside the allocation.
+fn register_jobs(w: &mut World, host: usize, policy: &str) -> Checked {
+    let now = w.machines[host].now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    for method in ["nomad", "other"] {
+        let issuer = Issuer::new(format!("{method}-{}", w.ms()));
+        for request in issuer.set_up() {
+            w.send((host, &request.token), &request.line, request.body)?;
+        }
+        let login = issuer.login(&Issuer::claims("policy", policy, false, now));
+        let token = w.send((host, ""), &login.line, login.body)?;
+        let secret = token.json()["SecretID"].as_str().ok_or(token.text())?.to_owned();
+        let job = |port| json!({"ID": "_nomad-task-1", "Name": "mine", "Port": port});
+        let mut meshed = job(6000);
+        meshed["Connect"] = json!({"SidecarService": {}});
+        for (body, is_shared) in [(job(6000), false), (job(6002), true), (meshed, true)] {
+            let is_allowed = is_shared && method == "nomad";
+            decides(w, (host, &secret), &body, is_allowed)?;
+            if is_allowed {
+                w.deregister(host, "_nomad-task-1")?;
+            }
+        }
+        w.send((host, &secret), "POST /v1/acl/logout", "")?;
+    }
+    Ok(())
 }
 
 /// A token needs a permission for all that a registration names, and for nothing else.
@@ -93,16 +180,25 @@ pub(super) fn register(w: &mut World, host: usize) -> Checked {
     }
     let [node, neighbor] = [host, w.neighbor(host)].map(|n| w.machines[n].name.clone());
     let levels = ["deny", "read", "write"];
-    for (others, nodes) in [(0, 0), (w.random.pick(&[0, 1, 2]), w.random.pick(&[0, 1, 2]))] {
+    for (others, nodes) in [(0, 0), (0, 2), (w.random.pick(&[0, 1, 2]), w.random.pick(&[0, 1, 2]))]
+    {
         let rule = |kind, name, level: usize| {
             format!("{kind}_prefix {name:?} {{ policy = {:?} }}\n", levels[level])
         };
         let rules = rule("service", "mine", 2) + &rule("service", "n", 2);
         let rules = rules + &rule("service", "other", others) + &rule("node", "n", nodes);
-        let [_, secret] = create_token(w, host, &rules)?;
+        let [accessor, secret] = create_token(w, host, &rules)?;
         register_others(w, host)?;
-        let read = w.send((host, &secret), "GET /v1/agent/service/other-1", "")?;
-        ensure_eq!(read.status == 200, others >= 1, "it reads another service");
+        if (others, nodes) == (0, 0) {
+            let token = w.get(host, &format!("acl/token/{accessor}"))?;
+            register_jobs(w, host, token["Policies"][0]["Name"].as_str().unwrap_or_default())?;
+            register_again(w, (host, &secret))?;
+        }
+        for path in ["service", "health/service/id"] {
+            let read = w.send((host, &secret), &format!("GET /v1/agent/{path}/other-1"), "")?;
+            let is_shown = read.text().contains("6000");
+            ensure_eq!(is_shown, others >= 1, "it reads another service at {path}");
+        }
         for (mut body, need) in registrations(&node, &neighbor) {
             let is_allowed = match need {
                 Need::Nothing => true,
@@ -124,14 +220,10 @@ pub(super) fn register(w: &mut World, host: usize) -> Checked {
                 register_others(w, host)?;
             }
         }
-        let alias = json!({"ID": "alias", "Name": "alias", "AliasService": "other-1"}).to_string();
-        let added = w.send((host, &secret), "PUT /v1/agent/check/register", alias)?.status == 200;
-        ensure_eq!(added, nodes == 2 && others >= 1, "it adds an alias to the node");
-        if added {
-            w.put(host, "agent/check/deregister/alias", Value::Null)?;
-        }
+        add_checks(w, (host, &secret), (others, nodes))?;
     }
-    w.deregister(host, "other-1").and_then(|()| w.deregister(host, "_nomad-task-2"))
+    let ids = ["other-1", "other-far", "other-proxy", "_nomad-task-2"];
+    ids.iter().try_for_each(|id| w.deregister(host, id))
 }
 
 /// Tokens that are set over HTTP apply at once and are saved. The recovery token needs no server.

@@ -9,19 +9,19 @@ use crate::{random::Random, workload::pipeline::Request};
 
 const HOUR: u64 = 3600;
 
-pub(super) struct Issuer {
+pub(crate) struct Issuer {
     /// The name of the auth method.
     method: String,
     key: KeyPair,
 }
 
 impl Issuer {
-    pub(super) fn new(method: String) -> Self {
+    pub(crate) fn new(method: String) -> Self {
         Self { method, key: KeyPair::generate_for(&PKCS_ED25519).expect("a key") }
     }
 
     /// The requests that create the auth method and its binding rules.
-    pub(super) fn set_up(&self) -> Vec<Request> {
+    pub(crate) fn set_up(&self) -> Vec<Request> {
         let config = json!({
             "JWTValidationPubKeys": [self.key.public_key_pem()],
             "JWTSupportedAlgs": ["EdDSA"],
@@ -46,14 +46,14 @@ impl Issuer {
 
     /// Claims for which the binding rules give a service identity, a policy or a role, and perhaps
     /// a node identity. They are valid on all clocks. `now`: in seconds since 1970.
-    pub(super) fn claims(kind: &str, name: &str, is_host: bool, now: u64) -> Value {
+    pub(crate) fn claims(kind: &str, name: &str, is_host: bool, now: u64) -> Value {
         json!({
             "iss": "issuer", "aud": "quorate", "nbf": now - 3 * HOUR, "exp": now + 3 * HOUR,
             "kind": kind, "name": name, "groups": [if is_host { "hosts" } else { "others" }],
         })
     }
 
-    pub(super) fn login(&self, claims: &Value) -> Request {
+    pub(crate) fn login(&self, claims: &Value) -> Request {
         self.login_with(claims, claims)
     }
 
