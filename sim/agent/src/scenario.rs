@@ -10,7 +10,7 @@ const MAX_HOSTS: usize = 18;
 const SPARE_HOSTS: usize = 2;
 /// The latest time of a step.
 const MAX_SECONDS: u64 = 3600;
-pub(crate) const DRILL_COUNT: usize = 37;
+pub(crate) const DRILL_COUNT: usize = 40;
 
 macro_rules! steps {
     ($($kind:ident $word:literal $hosts:literal $range:expr, $about:literal;)+) => {

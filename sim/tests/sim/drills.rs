@@ -41,7 +41,7 @@ fn whole_agents_serve_beside_a_blocked_link() {
 #[cfg(feature = "turmoil")]
 #[test]
 fn whole_agents_pass_each_drill() {
-    for seed in 0..37 {
+    for seed in 0..40 {
         let scenario = sim_agent::generate_drills(seed);
         assert_eq!(sim_agent::run(&scenario, false).failure, None, "{scenario}");
     }

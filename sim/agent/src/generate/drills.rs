@@ -7,21 +7,22 @@ use crate::{
 
 const NEEDS_ONE_SERVER: usize = 30;
 /// The drills that do nothing in a cluster from `init`.
-const NEED_OWN_SETTINGS: [usize; 7] = [10, 18, 19, 20, 31, 35, 36];
+const NEED_OWN_SETTINGS: [usize; 7] = [10, 18, 19, 20, 31, 38, 39];
 /// The drills that take long, and so are only the first one of a scenario.
-const ONLY_FIRST: [usize; 3] = [34, 35, 36];
+const ONLY_FIRST: [usize; 3] = [37, 38, 39];
 
 /// The least number of servers, and the features, without which a drill does nothing.
 const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
     match drill {
-        15 | 16 | 28 | 34 | 35 => (3, &[]),
+        15 | 16 | 28 | 37 | 38 => (3, &[]),
         17 | 18 | 33 => (1, &["acl"]),
         19 => (1, &["wan"]),
         20 => (1, &["wan", "acl"]),
         21 => (1, &["tls"]),
         22 | 29 | 30 => (1, &["invite"]),
         31 => (1, &["mesh", "acl"]),
-        36 => (3, &["wan", "tls"]),
+        36 => (1, &["mesh", "invite"]),
+        39 => (3, &["wan", "tls"]),
         _ => (1, &[]),
     }
 }

@@ -20,20 +20,25 @@ macro_rules! ensure_eq {
 }
 
 mod access;
+mod backups;
 mod changes;
+mod data_dir;
 mod datacenters;
 mod docker;
 mod enrolled;
 mod external;
 mod files;
 mod guests;
+mod handshakes;
 mod health;
 mod joins;
+mod journal;
 mod links;
 mod members;
 mod mesh;
 mod secrets;
 mod servers;
+mod state;
 mod tools;
 
 use super::{STARTUP, World};
@@ -83,6 +88,9 @@ const DRILLS: [Drill; DRILL_COUNT] = [
     ("proxy-follows", mesh::follow),
     ("private-files", secrets::guard),
     ("deleted-token", secrets::delete_token),
+    ("saved-identity", state::keep_identity),
+    ("snapshot-files", backups::keep),
+    ("evicted-host", mesh::evict),
     ("new-cluster", joins::begin_clusters),
     ("server-change", changes::change_servers),
     ("wan-change", datacenters::change),

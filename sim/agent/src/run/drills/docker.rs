@@ -2,19 +2,29 @@
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 
+use quorate_host::net::TcpListener;
 use serde_json::{Value, json};
-use tokio::{io::AsyncWriteExt as _, sync::oneshot, time::sleep};
+use tokio::{
+    io::AsyncWriteExt as _,
+    sync::oneshot,
+    time::{sleep, timeout},
+};
 
-use super::{Checked, World, tools::response};
-use crate::cluster::WEB_PORT;
+use super::{Checked, World, data_dir::text, tools::response};
+use crate::{cluster::WEB_PORT, lock};
 
 const ENGINE_PORT: u16 = 2375;
 const SHOP: &str = "shop-a.service";
+const PASSING: &str = "SERVICE_CHECK_INITIAL_STATUS=passing";
+/// Time in which the agent probes ports after the engine has stopped.
+const PATIENCE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 struct Containers {
     /// The variables of each. Its published port is also its ID.
     running: BTreeMap<u16, Vec<&'static str>>,
+    /// The ports that are not published on all addresses.
+    addresses: BTreeMap<u16, String>,
     events: String,
 }
 
@@ -41,10 +51,12 @@ impl Engine {
         if id == "json" {
             return Some(all.keys().map(|port| json!({"Id": port.to_string()})).collect());
         }
+        let address = self.0.borrow().addresses.get(&id.parse().ok()?).cloned();
+        let address = address.unwrap_or("0.0.0.0".into());
         Some(json!({
             "Id": id, "Name": format!("/c{id}"), "State": {"Status": "running"},
             "Config": {"Image": "image", "Env": all.get(&id.parse().ok()?)?},
-            "NetworkSettings": {"Ports": {"80/tcp": [{"HostIp": "0.0.0.0", "HostPort": id}]}},
+            "NetworkSettings": {"Ports": {"80/tcp": [{"HostIp": address, "HostPort": id}]}},
         }))
     }
 
@@ -70,6 +82,53 @@ fn settings(allowed: &[&str]) -> Value {
     json!({"docker": {"address": address, "allowed_services": allowed}})
 }
 
+fn has_service(w: &mut World, host: usize, name: &str, is_due: bool) -> Checked {
+    let all = w.get(host, "agent/services")?.to_string();
+    ensure_eq!(all.contains(&format!("{name:?}")), is_due, "{name} is among {all}");
+    Ok(())
+}
+
+/// Without the engine, a port counts as closed if it refuses twice, or was open and is silent.
+/// A saved script check is dropped after scripts were turned off.
+fn probe_ports(w: &mut World, host: usize) -> Checked {
+    let [open, checked, late, unreachable, blocked, refusing] = [11, 12, 13, 14, 15, 16];
+    let (engine, other, shop) = (Engine::default(), w.neighbor(host), "SERVICE_NAME=shop-a");
+    (open..=refusing).for_each(|port| engine.set(port, &[shop]));
+    engine.set(checked, &[shop, "SERVICE_CHECK_TTL=1h", PASSING]);
+    // A simulated host runs no programs, so this one is not due for years.
+    let script = ["SERVICE_CHECK_SCRIPT=true", "SERVICE_CHECK_INTERVAL=87600h"];
+    engine.set(17, &[&script[..], &["SERVICE_NAME=scripted", PASSING]].concat());
+    let far = w.leases[other].to_string();
+    let addresses = [(unreachable, "192.0.2.9".into()), (blocked, far.clone()), (refusing, far)];
+    engine.0.borrow_mut().addresses.extend(addresses);
+    let running = engine.start(w, host)?;
+    let mut all = json!({"docker": {"address": format!("tcp://127.0.0.1:{ENGINE_PORT}")}});
+    let without_scripts = all.clone();
+    all["docker"]["enable_script_checks"] = json!(true);
+    all["enable_local_script_checks"] = json!(true);
+    w.reconfigure(host, all)?;
+    w.within(2000, |w| w.resolves(host, SHOP, &Vec::from_iter(open..=refusing)))?;
+    has_service(w, host, "scripted", true)?;
+    let _far = w.serve((other, blocked), async |_, _| {})?;
+    let listener = w.machines[host].stack.listen(([0; 4], open).into());
+    let listener = TcpListener::Simulated(listener.map_err(|e| e.to_string())?);
+    drop(running);
+    let first = async move { timeout(PATIENCE, listener.accept()).await.is_ok() };
+    ensure_eq!(w.wait_for(first), Some(true), "it probes a port");
+    let _near = w.serve((host, open), async |_, _| {})?;
+    w.pass(300)?;
+    let _late = w.serve((host, late), async |_, _| {})?;
+    lock(&w.network).links[other].faults.blocked_port = Some(blocked);
+    w.within(4000, |w| w.resolves(host, SHOP, &[open, checked, late, unreachable, blocked]))?;
+    w.within(8000, |w| w.resolves(host, SHOP, &[open, checked, late, unreachable]))?;
+    let saved = text(w, host, "docker-services.json")?;
+    ensure!(!saved.contains("9005"), "a container that is gone stays in {saved}");
+    w.pass(500)?;
+    w.reconfigure(host, without_scripts)?;
+    w.resolves(host, SHOP, &[open, checked, late, unreachable])?;
+    has_service(w, host, "scripted", false)
+}
+
 /// Containers come and go, also with lost events, and while the engine or the agent is down.
 pub(super) fn follow(w: &mut World, host: usize) -> Checked {
     let (engine, shop) = (Engine::default(), ["SERVICE_NAME=shop-a", "SERVICE_ID=shop-a-1"]);
@@ -77,6 +136,8 @@ pub(super) fn follow(w: &mut World, host: usize) -> Checked {
     let running = engine.start(w, host)?;
     w.reconfigure(host, settings(&["shop-*", "mail"]))?;
     w.within(2000, |w| w.resolves(host, SHOP, &[9001]))?;
+    w.put(host, "agent/service/register", json!({"Name": "owner", "Port": 9006}))?;
+    engine.set(9006, &["SERVICE_NAME=shop-b"]);
     engine.set(9002, &shop);
     engine.set(9003, &["SERVICE_NAME=forbidden"]);
     engine.set(9004, &["SERVICE_NAME=mail"]);
@@ -106,13 +167,18 @@ pub(super) fn follow(w: &mut World, host: usize) -> Checked {
     w.reconfigure(host, settings(&["shop-*"]))?;
     w.resolves(host, SHOP, &[9002])?;
     w.resolves(host, "mail.service", &[])?;
+    has_service(w, host, "shop-b", false)?;
     engine.set(9002, &[]);
     let running = engine.start(w, host)?;
     w.within(4000, |w| w.resolves(host, SHOP, &[9005]))?;
     drop(running);
     w.within(7000, |w| w.resolves(host, SHOP, &[]))?;
-    let _running = engine.start(w, host)?;
+    let running = engine.start(w, host)?;
     w.within(4000, |w| w.resolves(host, SHOP, &[9005]))?;
+    w.deregister(host, "owner")?;
+    drop(running);
+    w.pass(50)?;
+    probe_ports(w, host)?;
     w.reconfigure(host, json!({}))?;
     w.set_data_file(host, "docker-services.json", None);
     w.resolves(host, SHOP, &[])

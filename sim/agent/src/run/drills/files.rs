@@ -3,9 +3,18 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use x509_parser::{extensions::GeneralName, pem::Pem};
 
-use super::{Checked, World, tools::data_path};
+use super::{
+    Checked, World,
+    data_dir::{json_file, rests, text},
+    journal,
+    tools::data_path,
+};
 use crate::{cluster::MANAGEMENT, lock};
+
+const CERTIFICATES: &str = "certificates.pem";
+const RESERVED_NAME: &str = "db.service.consul";
 
 fn damage(w: &mut World, host: usize, name: &str) {
     lock(&w.machines[host].disk).damage(&data_path(name), w.random.percent(30));
@@ -14,25 +23,32 @@ fn damage(w: &mut World, host: usize, name: &str) {
 /// The log names a corrupt copy, and the agent replaces it.
 pub(super) fn corrupt_copies(w: &mut World, host: usize) -> Checked {
     let mut names = vec!["access.json", "catalog", "cluster", "service-certificates"];
-    names.extend(w.scenario.has("tls").then_some("certificates.pem"));
+    names.extend(w.scenario.has("tls").then_some(CERTIFICATES));
     w.pass(6000)?;
     w.terminate(host)?;
-    let (name, state) = (w.random.pick(&names), w.random.pick(&["state.0", "state.1"]));
-    [name, state, "history"].into_iter().for_each(|name| damage(w, host, name));
+    if w.random.percent(30) {
+        names = vec![w.random.pick(&names)];
+    }
+    names.push(w.random.pick(&["state.0", "state.1"]));
+    names.iter().chain(&["history"]).for_each(|name| damage(w, host, name));
+    w.set_data_file(host, "catalog.unreadable", Some(b"earlier".into()));
+    w.set_data_file(host, "catalog.unreadable-1", None);
     for is_damaged in [true, false] {
         w.forget_logs();
         w.bring_up(host)?;
         w.within(20_000, |w| w.get(host, "agent/connect/ca/leaf/web").map(drop))?;
         w.pass(3000)?;
-        for name in [name, state] {
+        for name in &names {
             let lines = w.logged(host, &data_path(name).to_string_lossy());
             ensure!(lines <= 3 && (lines > 0) == is_damaged, "{lines} log lines name {name}");
         }
         ensure_eq!(w.logged(host, "damaged") > 0, is_damaged, "the log speaks of damage");
         w.terminate(host)?;
-        w.data_file(host, name)?;
+        names.iter().try_for_each(|name| w.data_file(host, name).map(drop))?;
     }
-    ensure!(name != "catalog" || w.data_file(host, "catalog.unreadable").is_ok(), "it is not kept");
+    let is_kept = w.data_file(host, "catalog.unreadable-1").is_ok();
+    ensure_eq!(is_kept, names.contains(&"catalog"), "the catalog is set aside");
+    ensure_eq!(text(w, host, "catalog.unreadable")?, "earlier", "what was set aside before");
     Ok(())
 }
 
@@ -68,14 +84,21 @@ pub(super) fn corrupt_state(w: &mut World, host: usize) -> Checked {
 }
 
 fn register(w: &mut World, host: usize, port: u16) -> Checked {
-    let check = json!({"TTL": "1h", "Status": "passing", "Notes": "note"});
+    let check = json!({
+        "TTL": "1h", "Status": "passing", "Notes": "note",
+        "FailuresBeforeWarning": 1, "FailuresBeforeCritical": 2,
+    });
     let (id, meta) = (format!("kept-{port}"), json!({"text": "x".repeat(400)}));
-    let service = json!({"ID": id, "Name": "kept", "Port": port, "Meta": meta, "Check": check});
+    let service = json!({
+        "ID": id, "Name": "kept", "Port": port, "Tags": ["a", "b"], "Meta": meta, "Check": check,
+    });
     w.put(host, "agent/service/register", service).map(drop)
 }
 
-fn services_file(w: &World, host: usize) -> Checked<Value> {
-    serde_json::from_slice(&w.data_file(host, "services.json")?).map_err(|e| e.to_string())
+/// The definition of a service's check in `services.json`.
+fn saved_check<'a>(file: &'a mut Value, service: &str) -> Checked<&'a mut Value> {
+    let mut all = file["checks"].as_array_mut().into_iter().flatten();
+    Ok(all.find(|check| check["service_id"] == service).ok_or("a check is not saved")?)
 }
 
 fn services_and_checks(w: &mut World, host: usize) -> Checked<[Value; 2]> {
@@ -120,31 +143,47 @@ pub(super) fn save_services(w: &mut World, host: usize) -> Checked {
     w.set_settings(host, &json!({}));
     w.bring_up(host)?;
     w.data_file(host, "services.json.unreadable")?;
-    w.resolves(host, "kept.service", &[])
+    w.resolves(host, "kept.service", &[])?;
+    w.serves(host)?;
+    journal::follow(w)
 }
 
 /// After a downgrade, the agent restores what the older version has dropped, but keeps its changes.
 pub(super) fn downgrade(w: &mut World, host: usize) -> Checked {
-    (1..=3).try_for_each(|port| register(w, host, port))?;
+    [1, 2, 3, 6, 7].into_iter().try_for_each(|port| register(w, host, port))?;
     w.put(host, "agent/check/warn/service:kept-1", Value::Null)?;
     w.pass(3000)?;
     (4..=5).try_for_each(|port| register(w, host, port))?;
     let before = services_and_checks(w, host)?;
     w.kill(host);
-    let mut file = services_file(w, host)?;
+    let mut file = json_file(w, host, "services.json")?;
     let drop_field = |of: &mut Value, name: &str| drop(of.as_object_mut().map(|o| o.remove(name)));
     ["journal", "checksum"].into_iter().for_each(|name| drop_field(&mut file, name));
-    drop_field(&mut file["services"]["kept-1"]["meta"], "text");
+    let whole = saved_check(&mut file, "kept-1")?.clone();
+    drop_field(saved_check(&mut file, "kept-1")?, "failures_before_warning");
+    ensure!(*saved_check(&mut file, "kept-1")? != whole, "{whole} lacks the newer field");
+    saved_check(&mut file, "kept-3")?["notes"] = json!("changed");
+    let tags = [("kept-6", json!(["a", "c"])), ("kept-7", json!(["a", "b", "c"]))];
+    tags.iter().for_each(|(id, tags)| file["services"][id]["tags"] = tags.clone());
+    // An edited file has no checksum, although it may end like one.
+    file["comment"] = json!("edited");
     drop_field(&mut file["services"], "kept-2");
     (file["services"]["kept-3"]["port"], file["results"]) = (json!(33), json!({}));
     w.set_data_file(host, "services.json", Some(file.to_string().into()));
     w.bring_up(host)?;
-    w.resolves(host, "kept.service", &[1, 4, 5, 33])?;
+    w.resolves(host, "kept.service", &[1, 4, 5, 6, 7, 33])?;
     let after = services_and_checks(w, host)?;
     for (part, id) in [(0, "kept-1"), (1, "service:kept-1"), (1, "service:kept-5")] {
         ensure_eq!(after[part][id], before[part][id], "{id}");
     }
-    [1, 3, 4, 5].iter().try_for_each(|port| w.deregister(host, &format!("kept-{port}")))
+    for (id, tags) in tags {
+        ensure_eq!(after[0][id]["Tags"], tags, "the tags of {id}");
+    }
+    ensure_eq!(after[1]["service:kept-3"]["Notes"], "changed", "a changed check");
+    w.pass(500)?;
+    let mut file = json_file(w, host, "services.json")?;
+    ensure_eq!(*saved_check(&mut file, "kept-1")?, whole, "a check that has lost a field");
+    [1, 3, 4, 5, 6, 7].iter().try_for_each(|port| w.deregister(host, &format!("kept-{port}")))
 }
 
 /// An agent starts on a full disk. It retries its writes seldom, and until they succeed.
@@ -170,6 +209,9 @@ pub(super) fn fill_disk(w: &mut World, _: usize) -> Checked {
     ensure!((3..25).contains(&lines), "{lines} log lines about a full disk");
     ensure_eq!(w.logged(host, "[ERROR] data directory"), 1, "errors about the state files");
     ensure_eq!(w.logged(host, "access rules not saved"), 1, "warnings about the ACL replica");
+    ensure_eq!(w.logged(host, "services and checks not saved"), 1, "errors about the services");
+    ensure!(w.logged(host, "the history is not saved") <= 1, "it repeats a warning");
+    ensure!(w.logged(host, "free some space") > 0, "the log does not say what to do");
     let refused = lock(&w.machines[host].disk).refused;
     w.pass(10_000)?;
     let attempts = lock(&w.machines[host].disk).refused - refused;
@@ -189,41 +231,104 @@ pub(super) fn fill_disk(w: &mut World, _: usize) -> Checked {
     w.resolves(host, &format!("{name}.service"), &before)
 }
 
+/// An agent's certificate has the name that it wants, and none of a service or of another role.
+fn has_names(w: &World, host: usize, wanted: &str) -> Checked {
+    let file = w.data_file(host, CERTIFICATES)?;
+    let blocks = Pem::iter_from_buffer(&file).map_while(Result::ok);
+    let all = Vec::from_iter(blocks.filter(|pem| pem.label == "CERTIFICATE"));
+    // Another drill rotates the CA of `init`.
+    ensure!(all.len() == 2 || w.scenario.has("invite"), "it has {} certificates", all.len());
+    let own = all.first().ok_or("no certificate")?.parse_x509().map_err(|e| e.to_string())?;
+    let names = own.subject_alternative_name().ok().flatten().ok_or("it has no names")?;
+    let has = |name| names.value.general_names.contains(&GeneralName::DNSName(name));
+    let asked = [wanted, RESERVED_NAME, "server.dc1.consul"];
+    ensure_eq!(asked.map(has), [true, false, host < w.scenario.servers], "it has {asked:?}");
+    Ok(())
+}
+
+/// As an older version has written it.
+fn remove_checksum(w: &World, host: usize) -> Checked {
+    let file = text(w, host, CERTIFICATES)?;
+    let (content, _) = file.split_once("# checksum").ok_or("it has no checksum")?;
+    w.set_data_file(host, CERTIFICATES, Some(content.into()));
+    Ok(())
+}
+
+/// A client says once why it gets no certificate. After a success, it reacts quickly again.
+fn renew_without_servers(w: &mut World) -> Checked {
+    let host = w.scenario.primary() - 1;
+    let is_renewed = |w: &mut World| {
+        ensure!(text(w, host, CERTIFICATES)?.contains("# checksum"), "it is not renewed");
+        Ok(())
+    };
+    (0..w.scenario.servers).for_each(|server| w.kill(server));
+    w.forget_logs();
+    remove_checksum(w, host)?;
+    w.within(60_000, |w| {
+        ensure_eq!(w.logged(host, "no certificate from the cluster"), 1, "warnings");
+        Ok(())
+    })?;
+    (0..w.scenario.servers).for_each(|server| w.start(server));
+    w.within(40_000, is_renewed)?;
+    remove_checksum(w, host)?;
+    w.within(3000, is_renewed)?;
+    ensure_eq!(w.logged(host, "(getting new ones)"), 0, "warnings about a missing checksum");
+    if w.scenario.has("invite") {
+        return Ok(());
+    }
+    // It also uses a certificate that it cannot save.
+    w.terminate(host)?;
+    w.set_data_file(host, CERTIFICATES, None);
+    lock(&w.machines[host].disk).is_full = true;
+    w.start(host);
+    w.serves(host)?;
+    w.heal();
+    w.within(3000, is_renewed)
+}
+
 /// An agent keeps its certificate until it is due, lacks a name, or is damaged.
 pub(super) fn renew(w: &mut World, host: usize) -> Checked {
-    const FILE: &str = "certificates.pem";
     if !w.scenario.has("tls") {
         return Ok(());
     }
     let renews = |w: &mut World, why: &str, cause: &dyn Fn(&mut World) -> Checked| {
-        w.pass(3000)?;
-        let old = w.data_file(host, FILE)?;
+        rests(w, host, 3000, &[(CERTIFICATES, 1)])?;
+        let old = w.data_file(host, CERTIFICATES)?;
         cause(w)?;
         w.within(15_000, |w| {
-            let new = w.data_file(host, FILE)?;
+            let new = w.data_file(host, CERTIFICATES)?;
             ensure!(new.get(..200) != old.get(..200), "no new certificate {why}");
             Ok(())
         })
     };
     w.pass(12_000)?;
-    let old = w.data_file(host, FILE)?;
+    let old = w.data_file(host, CERTIFICATES)?;
     w.reconfigure(host, json!({}))?;
     w.pass(5000)?;
-    ensure!(w.data_file(host, FILE)? == old, "a restart replaces a good certificate");
-    let names = json!({"auto_encrypt": {"dns_san": [format!("name-{}.example", w.ms())]}});
+    ensure!(w.data_file(host, CERTIFICATES)? == old, "a restart replaces a good certificate");
+    let name = format!("name-{}.example", w.ms());
+    let names = json!({"auto_encrypt": {"dns_san": [name, RESERVED_NAME]}});
     renews(w, "for a new name", &|w| w.reconfigure(host, names.clone()))?;
+    has_names(w, host, &name)?;
     renews(w, "after damage", &|w| {
-        lock(&w.machines[host].disk).damage(&data_path(FILE), false);
+        lock(&w.machines[host].disk).damage(&data_path(CERTIFICATES), false);
         lock(&w.machines[host].disk).is_full = true;
         w.pass(3000)?;
         w.heal();
         Ok(())
     })?;
     ensure_eq!(w.logged(host, "(getting new ones)"), 1, "warnings about the damage");
+    ensure_eq!(w.logged(host, "certificates not saved"), 1, "warnings about the full disk");
+    renews(w, "after it was cut", &|w| {
+        lock(&w.machines[host].disk).damage(&data_path(CERTIFICATES), true);
+        w.pass(2000)
+    })?;
+    ensure_eq!(w.logged(host, "(getting new ones)"), 2, "warnings about the damage");
     renews(w, "after a third of its lifetime", &|w| {
         w.jump(Duration::from_secs(30 * 3600));
         w.pass(15_000)
-    })
+    })?;
+    renew_without_servers(w)
 }
 
 /// A large catalog is saved at a stop. After a write to an external node, it is saved soon.

@@ -5,7 +5,7 @@ use std::{cell::Cell, rc::Rc};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
-use super::{Checked, World, tools::response};
+use super::{Checked, World, data_dir::rests, tools::response};
 
 const PORT: u16 = 8080;
 
@@ -67,6 +67,12 @@ pub(super) fn probe(w: &mut World, host: usize) -> Checked {
     w.put(host, "agent/service/register", json!({"Name": "probed", "Check": check}))?;
     w.pass(1500)?;
     ensure_eq!(requests.get(), 0, "requests for a removed or a new healthy service");
+    w.deregister(host, "probed")?;
+    check["Interval"] = json!("1s");
+    w.put(host, "agent/service/register", json!({"Name": "probed", "Check": check}))?;
+    w.within(1100, |_| if requests.get() > 0 { Ok(()) } else { Err("it never runs".into()) })?;
+    w.pass(500)?;
+    ensure_eq!(requests.get(), 1, "requests in the first interval");
     w.deregister(host, "probed")
 }
 
@@ -78,19 +84,27 @@ pub(super) fn lapse(w: &mut World, host: usize) -> Checked {
     let checks = json!([
         {"CheckID": "of-service", "AliasNode": node, "AliasService": "lapsing"},
         {"CheckID": "of-node", "AliasNode": node},
+        {"CheckID": "of-nobody", "AliasNode": "nobody", "Status": "passing"},
     ]);
+    let near = json!({"Name": "near", "Check": {"AliasService": "lapsing"}});
+    w.put(host, "agent/service/register", near)?;
     w.put(other, "agent/service/register", json!({"Name": "alias", "Checks": checks}))?;
     w.pass(2500)?;
     has_status(w, host, "service:lapsing", "critical", "TTL expired")?;
     w.put(host, "agent/check/pass/service:lapsing?note=fine", Value::Null)?;
     w.pass(1000)?;
     has_status(w, other, "of-service", "passing", "")?;
+    has_status(w, host, "service:near", "passing", "")?;
+    has_status(w, other, "of-nobody", "critical", "no node")?;
     w.pass(6000)?;
     let output = &w.get(host, "agent/checks")?["service:lapsing"]["Output"];
     ensure_eq!(*output, "TTL expired after 2s; last output: fine", "the output");
     has_status(w, other, "of-service", "critical", "last output: fine")?;
     has_status(w, other, "of-node", "passing", "")?;
-    w.pass(53_000)?;
+    has_status(w, host, "service:near", "critical", "last output: fine")?;
+    w.deregister(host, "near")?;
+    let files = ["catalog", "history", "services.json", "certificates.pem", "cluster"];
+    rests(w, host, 53_000, &files.map(|name| (name, 2)))?;
     has_status(w, host, "service:lapsing", "critical", "")?;
     w.within(3000, |w| has_status(w, other, "of-service", "critical", "no service"))?;
     w.kill(host);

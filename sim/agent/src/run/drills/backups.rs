@@ -1,0 +1,140 @@
+//! The files of scheduled snapshots, as docs/snapshots.md describes them.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde_json::json;
+
+use super::{
+    Checked, World,
+    data_dir::{inode, metric},
+    tools::data_path,
+};
+use crate::{cluster::MANAGEMENT, lock};
+
+const NOT_COPIED: &str = "snapshots-not-copied";
+
+fn saves(w: &mut World, host: usize, time: u64, count: usize) -> Checked {
+    w.within(time, |w| {
+        ensure_eq!(w.logged(host, "snapshot saved"), count, "saved snapshots");
+        Ok(())
+    })
+}
+
+fn own_files(w: &World, host: usize) -> Vec<String> {
+    w.data_files(host, "snapshots").into_iter().filter(|name| name.starts_with("dc1")).collect()
+}
+
+/// The name of a file without its time and its index.
+fn series(name: &str) -> &str {
+    name.rsplitn(3, '-').last().unwrap_or_default()
+}
+
+/// Makes a server look as if it was set up this long ago.
+fn set_age(w: &World, host: usize, age: Duration) -> Checked {
+    let (id, at) = (w.data_file(host, "node-id")?, w.machines[host].now() - age);
+    let file = inode(w, host, "node-id").ok_or("no node ID")?;
+    let mut disk = lock(&w.machines[host].disk);
+    disk.write(file, (0, &id), at).map_err(|e| e.to_string())?;
+    disk.sync_file(file);
+    Ok(())
+}
+
+/// The metric has the time of the first snapshot, and `doctor` reminds of a copy.
+fn save_first(w: &mut World, host: usize) -> Checked {
+    let began = w.machines[host].now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    w.bring_up(host)?;
+    saves(w, host, 8000, 1)?;
+    let at = metric(w, host, &["snapshot_last_success"])?;
+    ensure!((began..began + 15).contains(&at), "the last success is at {at}, the start at {began}");
+    // In a cluster from `init`, the other servers have snapshots, too, and may be older.
+    if w.scenario.servers > 1 && w.scenario.has("invite") {
+        return Ok(());
+    }
+    w.within(3000, |w| {
+        let reminders = w.get(host, "quorate/doctor")?["Reminders"].to_string();
+        ensure!(reminders.contains(NOT_COPIED), "on the first day, the reminders are {reminders}");
+        Ok(())
+    })
+}
+
+/// A restore brings one snapshot forward. That removes its own remains, and no other file.
+fn restore(w: &mut World, host: usize, node: &str) -> Checked {
+    let own = w.data_files(host, "snapshots").concat();
+    let content = w.data_file(host, &format!("snapshots/{own}"))?;
+    let series = series(&own);
+    let remains = format!("snapshots/.{series}-partial.1f");
+    let foreign =
+        [format!("snapshots/other-{own}"), format!("snapshots/.other-{series}-partial.1")];
+    for name in foreign.iter().chain([&remains]) {
+        w.set_data_file(host, name, Some(content.clone()));
+    }
+    w.put(host, "catalog/deregister", json!({"Node": node}))?;
+    ensure_eq!(w.send((host, MANAGEMENT), "PUT /v1/snapshot", content)?.status, 200, "a restore");
+    w.pass(1500)?;
+    saves(w, host, 0, 1)?;
+    saves(w, host, 4000, 2)?;
+    w.resolves(host, &format!("{node}.service"), &[1])?;
+    w.pass(4000)?;
+    saves(w, host, 0, 2)?;
+    ensure!(w.data_file(host, &remains).is_err(), "an interrupted snapshot stays");
+    foreign.iter().try_for_each(|name| w.data_file(host, name).map(drop))
+}
+
+/// A lower `retain` helps on a full disk. The log says what is wrong with a corrupt file.
+fn fail(w: &mut World, host: usize) -> Checked {
+    w.terminate(host)?;
+    let newest = format!("snapshots/{}", own_files(w, host).last().ok_or("no snapshot")?);
+    lock(&w.machines[host].disk).damage(&data_path(&newest), true);
+    w.set_settings(host, &json!({"snapshots": {"interval": "2s", "retain": 1}}));
+    // Beside other servers, one with a full disk would lag, and so save nothing.
+    lock(&w.machines[host].disk).is_full = w.scenario.servers == 1;
+    w.bring_up(host)?;
+    w.within(8000, |w| {
+        ensure_eq!(own_files(w, host).len(), 1, "retained snapshots");
+        Ok(())
+    })?;
+    let lines = ["last snapshot ignored", "its content cannot be read"].map(|l| w.logged(host, l));
+    ensure_eq!(lines, [1, 0], "warnings about a cut file, and those without a cause");
+    w.heal();
+    saves(w, host, 4000, 3)
+}
+
+/// A file with an index that the log lacks is from lost data. It stays, and a new series begins.
+fn lose_data(w: &mut World, host: usize) -> Checked {
+    w.terminate(host)?;
+    let last = own_files(w, host).pop().ok_or("no snapshot")?;
+    let content = w.data_file(host, &format!("snapshots/{last}"))?;
+    let (start, _) = last.rsplit_once('-').ok_or("it has no index")?;
+    let later = format!("{start}-999999999.snap");
+    w.set_data_file(host, "snapshots", None);
+    w.set_data_file(host, &format!("snapshots/{later}"), Some(content));
+    w.forget_logs();
+    w.bring_up(host)?;
+    saves(w, host, 8000, 1)?;
+    let all = own_files(w, host);
+    let is_apart = matches!(&all[..], [a, b] if series(a) != series(b));
+    ensure!(is_apart && all.contains(&later), "beside {later}, it leaves {all:?}");
+    Ok(())
+}
+
+/// A scheduled snapshot can be restored, and metrics and `doctor` say whether it is safe.
+pub(super) fn keep(w: &mut World, host: usize) -> Checked {
+    let (host, node) = (host % w.scenario.servers, format!("saved-{}", w.ms()));
+    let service = json!({"Service": node, "Port": 1});
+    let body = json!({"Node": node, "Address": "192.0.2.1", "Service": service});
+    w.put(host, "catalog/register", body)?;
+    w.terminate(host)?;
+    w.forget_logs();
+    w.set_data_file(host, "snapshots", None);
+    w.set_settings(host, &json!({"snapshots": {"interval": "1h", "retain": 2}}));
+    set_age(w, host, Duration::from_secs(24 * 3600 - 13))?;
+    save_first(w, host)?;
+    restore(w, host, &node)?;
+    w.within(15_000, |w| w.finds(host, NOT_COPIED, true))?;
+    fail(w, host)?;
+    lose_data(w, host)?;
+    w.terminate(host)?;
+    w.set_data_file(host, "snapshots", None);
+    w.set_settings(host, &json!({}));
+    set_age(w, host, Duration::ZERO)
+}
