@@ -18,7 +18,7 @@ use crate::drill::{Checked, choose};
 /// Servers that do not know templated policies refuse it.
 const FORMAT_WITH_TEMPLATES: u8 = 4;
 
-fn create_token(c: &mut Cluster, rules: &str, mut token: Value) -> Checked<Caller> {
+pub(super) fn create_token(c: &mut Cluster, rules: &str, mut token: Value) -> Checked<Caller> {
     let name = format!("p{}", c.now);
     c.manage("PUT /v1/acl/policy", &json!({"Name": name, "Rules": rules}))?;
     token["Policies"] = json!([{"Name": name}]);
@@ -136,7 +136,7 @@ pub(super) fn expire(c: &mut Cluster) -> Checked {
 }
 
 /// Updates an agent's replica. Returns whether it gets everything, and the number of records.
-fn update(c: &mut Cluster, replica: &mut AclReplica) -> Checked<(bool, usize)> {
+pub(super) fn update(c: &mut Cluster, replica: &mut AclReplica) -> Checked<(bool, usize)> {
     let query = read(Query::Access(replica.index), false, None);
     let Response::Answer(index, Answer::Access { is_whole, records }) = c.ask(query.into())? else {
         return Err("an agent gets no ACLs".into());

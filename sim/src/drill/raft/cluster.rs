@@ -57,6 +57,16 @@ pub(super) struct Host {
     pub(super) is_stuck: bool,
     /// Neither packets nor gossip reach it.
     pub(super) is_cut: bool,
+    /// Only gossip reaches it.
+    pub(super) is_deaf: bool,
+    /// Its process stands still, and packets wait for it.
+    pub(super) is_paused: bool,
+    /// Its disk finishes one write in each tick.
+    pub(super) is_slow: bool,
+    /// Gossip says that it is no server.
+    pub(super) is_client: bool,
+    /// The servers that only its own gossip takes for failed.
+    pub(super) unseen: Vec<usize>,
     pub(super) clock_error: i64,
     /// The clock steps that it has noticed.
     pub(super) steps: Vec<i64>,
@@ -82,6 +92,10 @@ pub(super) struct Cluster {
     pub(super) has_stepped: bool,
     /// The share of the parts of snapshots that is lost, in percent.
     pub(super) part_loss: u64,
+    /// The kind of packets that is lost.
+    pub(super) loses: Option<fn(&Body) -> bool>,
+    /// Whether each packet arrives twice.
+    pub(super) is_doubled: bool,
     /// The acknowledged values below `data/`.
     pub(super) model: BTreeMap<String, Bytes>,
     pub(super) answers: BTreeMap<u64, Response>,
@@ -106,7 +120,7 @@ pub(super) fn read(query: Query, is_stale: bool, after: Option<u64>) -> Request 
     Request::Query { query, is_stale, after, time: Default::default(), ack: None }
 }
 
-fn last_index(disk: &Image) -> u64 {
+pub(super) fn last_index(disk: &Image) -> u64 {
     disk.entries.keys().next_back().copied().unwrap_or(disk.base.index)
 }
 
@@ -150,6 +164,8 @@ impl Cluster {
             judged: RefCell::default(),
             cost: Cost::default(),
             part_loss: 0,
+            loses: None,
+            is_doubled: false,
             has_stepped: false,
             model: BTreeMap::new(),
             answers: BTreeMap::new(),
@@ -201,9 +217,12 @@ impl Cluster {
     pub(super) fn members(&self, n: usize) -> Members {
         let first = Some((ClusterId::from_random([9; 16]), (0..self.size).map(node).collect()));
         let mut members = Members { first, is_first: n < self.size, ..Members::new(node(n)) };
+        let unseen = &self.hosts[n].unseen;
         for (n, host) in self.hosts.iter().enumerate() {
             let (Some(presence), protocol) = (host.presence, host.protocol) else { continue };
-            let member = Member { presence, is_leaving: false, is_server: true, protocol };
+            let presence = if unseen.contains(&n) { Presence::Failed } else { presence };
+            let member =
+                Member { presence, is_leaving: false, is_server: !host.is_client, protocol };
             members.all.insert(node(n), member);
             members.leads.extend(host.lead.clone().map(|lead| (node(n), lead)));
         }
@@ -268,15 +287,20 @@ impl Cluster {
     fn step(&mut self) -> Checked {
         self.now += STEP;
         for (to, packet) in std::mem::take(&mut self.network) {
-            if let Some(server) = &mut self.hosts[to].server {
+            if self.hosts[to].is_paused {
+                self.network.push((to, packet));
+            } else if let Some(server) = &mut self.hosts[to].server {
                 server.receive(packet);
             }
         }
         for n in 0..self.hosts.len() {
             let (wall, host) = (self.wall_clock(n), &mut self.hosts[n]);
-            let Some(server) = &mut host.server else { continue };
+            let Some(server) = host.server.as_mut().filter(|_| !host.is_paused) else { continue };
             host.steps.extend(server.set_clocks(wall, self.now + 777 * n as u64));
-            while let Some(write) = host.writing.pop_front_if(|_| !host.is_full && !host.is_stuck) {
+            let is_tick = self.now % TICK == host.phase;
+            let mut may_write = !host.is_full && !host.is_stuck && (is_tick || !host.is_slow);
+            while let Some(write) = host.writing.pop_front_if(|_| may_write) {
+                may_write = !host.is_slow;
                 let empty = write.identity.map(|i| Image::empty(i.node, i.log_id, i.start.disk));
                 host.disk = host.disk.take().or(empty);
                 host.disk.as_mut().ok_or("the first write has no identity")?.apply(&write);
@@ -284,7 +308,7 @@ impl Cluster {
                     server.written(write.token);
                 }
             }
-            if self.now % TICK == host.phase {
+            if is_tick {
                 server.set_problem(host.is_full.then(|| "full".into()));
                 server.tick_with(Some(&|session, anchor| {
                     self.judged.borrow_mut().insert(session.id, anchor);
@@ -335,7 +359,10 @@ impl Cluster {
         self.cost.parts += u64::from(is_part);
         let to = (0..self.hosts.len()).find(|n| node(*n) == to).ok_or("a packet for nobody")?;
         let is_lost = is_part && self.draws.percent(self.part_loss);
-        if !(is_lost || self.hosts[from].is_cut || self.hosts[to].is_cut) {
+        let is_lost = is_lost || self.loses.is_some_and(|loses| loses(&packet.body));
+        if !(is_lost || self.hosts[from].is_cut || self.hosts[to].is_cut || self.hosts[to].is_deaf)
+        {
+            self.network.extend(self.is_doubled.then(|| (to, packet.clone())));
             self.network.push((to, packet));
         }
         Ok(())

@@ -125,7 +125,7 @@ pub(super) fn block(c: &mut Cluster) -> Checked {
 }
 
 /// The first attempt at a write of a new agent.
-fn first_attempt(c: &mut Cluster) -> Checked<Attempt> {
+pub(super) fn first_attempt(c: &mut Cluster) -> Checked<Attempt> {
     let name = Name { writer: c.draws.bits(), number: 1, open: 1 };
     Ok(Attempt { name, term: c.term()?, doubts: 0, known: c.state()?.index() })
 }

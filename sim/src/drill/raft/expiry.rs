@@ -15,7 +15,7 @@ use crate::drill::{Checked, choose};
 
 /// The leader looks at sessions twice a second.
 const REVIEW: u64 = 600;
-const HOUR: i64 = 3_600_000;
+pub(super) const HOUR: i64 = 3_600_000;
 
 pub(super) fn new_session(c: &mut Cluster, ttl_ms: u64, delay: u64) -> Session {
     Session {
@@ -102,7 +102,7 @@ pub(super) fn session(c: &mut Cluster) -> Checked {
 }
 
 /// Returns when the key expires.
-fn put(c: &mut Cluster, key: &str, after_ms: u64) -> Checked<u64> {
+pub(super) fn put(c: &mut Cluster, key: &str, after_ms: u64) -> Checked<u64> {
     let verbs = [Verb::Set("".into(), 0), Verb::Expire { after_ms, now_ms: 0 }];
     let end = c.now + after_ms;
     c.write(Command::Keys(verbs.map(|verb| op(key, verb)).into())).map(|_| end)

@@ -22,11 +22,11 @@ const MARKER: &str = "external/";
 /// The records that exist, each with the node ID or the service that it names.
 type Model = BTreeMap<RecordKey, &'static str>;
 
-fn key(kind: RecordKind, id: &str) -> Checked<RecordKey> {
+pub(super) fn key(kind: RecordKind, id: &str) -> Checked<RecordKey> {
     RecordKey::new(kind, id).map_err(|e| e.to_string())
 }
 
-fn body(reference: &str) -> Option<Body> {
+pub(super) fn body(reference: &str) -> Option<Body> {
     Body::new(postcard::to_allocvec(&("name", reference)).ok()?).ok()
 }
 
@@ -157,7 +157,7 @@ fn race(c: &mut Cluster, model: &mut Model, writes: [Write; 2]) -> Checked<Vec<S
     Ok(all)
 }
 
-fn submit(c: &mut Cluster, change: Change) -> Checked<Verdict> {
+pub(super) fn submit(c: &mut Cluster, change: Change) -> Checked<Verdict> {
     Ok(c.run("", WriteExternal { change })?.map_err(|e| e.to_string())?.0)
 }
 

@@ -12,7 +12,7 @@ use crate::drill::{Checked, choose};
 /// Time for an election by timeouts, with several split votes.
 const ELECTION: u64 = 10_000;
 
-fn expect_successor(c: &mut Cluster, old: usize, time: u64) -> Checked {
+pub(super) fn expect_successor(c: &mut Cluster, old: usize, time: u64) -> Checked {
     c.expect((0, time), "another server leads", |c| Ok(c.leader()? != old))
 }
 

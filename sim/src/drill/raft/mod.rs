@@ -1,16 +1,30 @@
 //! Drills for Raft servers: the times and outcomes that docs/store.md promises.
 
 mod access;
+mod admission;
+mod attempts;
 mod client;
+mod clocks;
 mod cluster;
+mod confirmation;
 mod data;
+mod datacenters;
 mod expiry;
 mod external;
 mod faults;
 mod hosts;
+mod imports;
+mod leaders;
 mod locks;
+mod machine;
+mod membership;
 mod records;
+mod replicas;
+mod rules;
 mod servers;
+mod setup;
+mod switch;
+mod transfers;
 
 use store::{
     access::Switch,
@@ -23,7 +37,7 @@ use crate::{
     keyed::Draws,
     store::{Report, Violation},
 };
-use cluster::{Cluster, node};
+use cluster::{Cluster, last_index, node};
 
 const DRILLS_PER_RUN: usize = 22;
 const KV_QUOTA_BYTES: usize = 200_000;
@@ -68,6 +82,53 @@ const DRILLS: [Drill<Cluster>; 35] = [
 ];
 const FOR_ONE_SERVER: usize = 22;
 
+const SEPARATE_PER_RUN: usize = 9;
+
+/// These set up their own servers, if they need any, and leave them in any state.
+const SEPARATE: &[Drill<Draws>] = &[
+    ("acl-rules", rules::decide),
+    ("acl-rules", rules::grant),
+    ("acl-rules", rules::suggest),
+    ("acl-copy", replicas::follow),
+    ("acl-copy", replicas::connect),
+    ("acl-copy", replicas::cache),
+    ("acl-switch", switch::enable),
+    ("acl-switch", switch::await_upgrade),
+    ("acl-switch", switch::initialize),
+    ("leader-permits", switch::judge),
+    ("leader-permits", switch::filter),
+    ("secondary-copy", datacenters::copy_all),
+    ("secondary-copy", datacenters::copy_used),
+    ("secondary-copy", datacenters::copy_mesh),
+    ("admission", admission::take_name),
+    ("admission", admission::list),
+    ("host-record", admission::report),
+    ("host-record", admission::return_server),
+    ("first-start", membership::start),
+    ("server-view", membership::conclude),
+    ("confirmation", confirmation::confirm),
+    ("lost-disk", confirmation::restore_disk),
+    ("handover", leaders::transfer),
+    ("handover", leaders::pass_on),
+    ("handover", leaders::lose_gossip),
+    ("full-disk", leaders::keep_lead),
+    ("autopilot", leaders::review),
+    ("quorum-loss", leaders::recover),
+    ("quorum-loss", leaders::explain),
+    ("catch-up", transfers::install),
+    ("catch-up", transfers::replace_tail),
+    ("catch-up", transfers::keep_log),
+    ("expiry-time", clocks::inherit),
+    ("expiry-time", clocks::inherit),
+    ("session-time", clocks::judge_anew),
+    ("request-retry", attempts::retry),
+    ("exactly-once", machine::remember),
+    ("restore", machine::restore),
+    ("fencing-token", imports::restore_foreign),
+    ("consul-import", imports::import),
+    ("consul-import", imports::migrate),
+];
+
 pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
     let size = choose(&mut draws, &[1, 3, 3, 3, 5, 5]);
     let mut control = Control {
@@ -78,7 +139,7 @@ pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
     if draws.percent(50) {
         let lists_need_rule = draws.percent(50);
         control.switch = Some(Switch { is_on: true, denies: true, lists_need_rule });
-        control.management = Some("99999999-9999-4999-8999-999999999999".into());
+        control.management = Some(setup::OPERATOR.into());
         control.autopilot.max_trailing_logs = draws.between(100, 200);
         control.entries = vec![br#"{"Kind": "service-defaults", "Name": "web"}"#.into()];
     }
@@ -87,6 +148,8 @@ pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
     drills.extend((0..DRILLS_PER_RUN).map(|_| choose(&mut draws, possible)));
     let mut cluster = Cluster::new(draws, size, control);
     perform(&mut cluster, drills, settle)?;
+    let separate = [(); SEPARATE_PER_RUN].map(|()| choose(&mut cluster.draws, SEPARATE));
+    perform(&mut cluster.draws, separate, |_| Ok(()))?;
     Ok(Report { answers: cluster.requests, events: cluster.packets, index: cluster.now })
 }
 
@@ -125,6 +188,7 @@ fn is_healthy(c: &Cluster) -> Checked {
         ensure_eq!((replica.role(), replica.leader()), (Some(role), Some(node(leader))), "{n}");
         let progress = replica.progress().ok_or("no progress")?;
         ensure_eq!((progress.applied, replica.on_disk()), (last.index, last), "the log of {n}");
+        ensure_eq!(host.disk.as_ref().map(last_index), Some(last.index), "the disk of {n}");
         let silence = if leads { 0 } else { 3 };
         ensure!(progress.silence.is_some_and(|ticks| ticks <= silence), "{n}: {progress:?}");
         let fitness = leads.then_some((true, (running.len() - 1) / 2));

@@ -25,7 +25,7 @@ fn operator(c: &Cluster) -> String {
     c.control.management.clone().unwrap_or_default()
 }
 
-fn record(c: &mut Cluster, node: &str) -> Checked<Option<HostSummary>> {
+pub(super) fn record(c: &mut Cluster, node: &str) -> Checked<Option<HostSummary>> {
     let all = c.run(&operator(c), ListHosts { node: None })?.map_err(|e| e.to_string())?;
     let one = c.run(&operator(c), ListHosts { node: Some(node.to_uppercase()) })?;
     let (one, listed) = (one.map_err(|e| e.to_string())?, all.iter().find(|h| h.node == node));

@@ -34,7 +34,7 @@ pub(super) fn hand_over(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-fn configure(c: &mut Cluster, wanted: Autopilot) -> Checked {
+pub(super) fn configure(c: &mut Cluster, wanted: Autopilot) -> Checked {
     let body = json!({
         "CleanupDeadServers": wanted.cleanup_dead_servers,
         "LastContactThreshold": format!("{:?}", wanted.last_contact_threshold),
@@ -47,7 +47,7 @@ fn configure(c: &mut Cluster, wanted: Autopilot) -> Checked {
     Ok(())
 }
 
-fn add_voter(c: &mut Cluster, stabilization: u64) -> Checked {
+pub(super) fn add_voter(c: &mut Cluster, stabilization: u64) -> Checked {
     let new = c.add();
     let times = (stabilization, stabilization + PROMOTION);
     let result = c.expect(times, "a new server votes", |c| Ok(c.votes(new)? == Some(true)));

@@ -1,0 +1,162 @@
+//! What an agent sends in each attempt at a request, and how long it goes on.
+
+use std::{sync::Arc, time::Duration};
+
+use store::{
+    access::Caller,
+    client::{
+        ClusterStatus, Delivery, KnownLeader, LeaderRequest, REQUEST_TIMEOUT, ReadOptions,
+        RetryError, Transmit, WriteIds,
+    },
+    manage::{
+        Managed,
+        ops::{Operation as _, RemoveHost},
+    },
+    server::{Attempt, Request, Response},
+    state::{Answer, Outcome, Query, SessionId},
+};
+
+use super::cluster::{node, read, set};
+use crate::{drill::Checked, keyed::Draws};
+
+const NOW: Duration = Duration::ZERO;
+
+fn leader() -> KnownLeader {
+    KnownLeader { id: node(0), term: 5, knows_write_ids: true }
+}
+
+fn get(after: Option<u64>) -> Request {
+    read(Query::Key("x".into()), false, after)
+}
+
+fn begin(ids: &Arc<WriteIds>, request: Request) -> LeaderRequest {
+    LeaderRequest::new(ids, Caller::default(), request, REQUEST_TIMEOUT)
+}
+
+fn send(request: &mut LeaderRequest, leader: KnownLeader) -> Checked<Transmit> {
+    request.next_attempt(NOW, Some(leader)).ok_or_else(|| "nothing is sent".into())
+}
+
+fn attempt(request: &mut LeaderRequest) -> Checked<Attempt> {
+    send(request, leader())?.call.attempt.ok_or_else(|| "a write has no ID".into())
+}
+
+/// `None`: the connection is lost.
+fn delivery(response: Option<Response>) -> Delivery {
+    response.map_or(Delivery::Lost, Delivery::Answered)
+}
+
+/// A request gets 7 s more after one broken connection, or a wait for a change.
+fn wait(ids: &Arc<WriteIds>) -> Checked {
+    // When each attempt begins and ends, and when the agent gives up, in seconds.
+    for (request, attempts, response, due) in [
+        (get(None), &[(0, 3)][..], None, 10),
+        (get(None), &[(0, 3), (3, 6)], None, 10),
+        (get(None), &[(0, 15)], None, 15),
+        (get(None), &[(5, 16)], None, 23),
+        (get(None), &[(0, 9)], Some(Response::NotLeader), 9),
+        (get(Some(1)), &[(0, 100)], Some(Response::NotLeader), 107),
+        (set("x"), &[(0, 3), (3, 6)], None, 13),
+        (set("x"), &[(0, 15), (15, 20)], None, 22),
+    ] {
+        let (what, mut request) = (format!("{request:?} at {attempts:?}"), begin(ids, request));
+        request.next_attempt(NOW, Some(leader()));
+        request.on_delivery(NOW, Delivery::NotSent).map_err(|e| e.to_string())?;
+        let mut now = NOW;
+        for &(began, ended) in attempts {
+            request.next_attempt(Duration::from_secs(began), Some(leader()));
+            now = Duration::from_secs(ended);
+            request.on_delivery(now, delivery(response.clone())).map_err(|e| e.to_string())?;
+        }
+        let mut result = request.check_retry(now, ClusterStatus::default());
+        while result.is_ok() && now.as_secs() < 200 {
+            now += Duration::from_secs(1);
+            request.next_attempt(now, None);
+            result = request.check_retry(now, ClusterStatus::default());
+        }
+        ensure_eq!(now.as_secs(), due, "the end of {what}");
+        let blamed = Err(RetryError::NoLeader { unreachable: Some(node(0)) });
+        ensure!(result != blamed, "a leader that was reached is blamed for {what}");
+    }
+    let time = |query| ReadOptions::default().request(query).1;
+    ensure!(time(Query::Snapshot) > time(Query::Servers), "a snapshot gets no more time");
+    Ok(())
+}
+
+/// Only the first attempt at a renewal is cut short, and gets a new connection.
+fn renew(ids: &Arc<WriteIds>) -> Checked {
+    let renewal = Request::Renew(SessionId::from_random([1; 16]));
+    for (request, due) in [(renewal, [(2, true), (15, false)]), (get(None), [(15, false); 2])] {
+        let mut request = begin(ids, request);
+        for due in due {
+            let sent = send(&mut request, leader())?;
+            ensure_eq!((sent.timeout.as_secs(), sent.reconnects_if_lost), due, "{sent:?}");
+            request
+                .on_delivery(Duration::from_secs(2), Delivery::Lost)
+                .map_err(|e| e.to_string())?;
+        }
+    }
+    Ok(())
+}
+
+/// A write is in doubt for good if an old leader has not named it, or one leader insists.
+fn doubt(ids: &Arc<WriteIds>) -> Checked {
+    let manage = Request::Manage(Box::new(RemoveHost { node: "n".into() }.encode([0; 32])));
+    for knows_write_ids in [true, false] {
+        for (request, is_named) in [(set("x"), true), (manage.clone(), knows_write_ids)] {
+            let (mut request, first) =
+                (begin(ids, request), KnownLeader { knows_write_ids, ..leader() });
+            send(&mut request, first)?;
+            let refused = request.on_delivery(NOW, delivery(Some(Response::NotLeader)));
+            ensure_eq!(refused, Ok(None), "after a refusal");
+            let doubts = send(&mut request, first)?.call.attempt.map(|attempt| attempt.doubts);
+            ensure_eq!(doubts, Some(u32::from(!knows_write_ids)), "doubts after {first:?}");
+            let is_repeated = request.on_delivery(NOW, Delivery::Lost).is_ok();
+            ensure_eq!(is_repeated, is_named, "{request:?} is repeated");
+        }
+    }
+    let unknown = Some(Response::Unknown);
+    for (response, terms, ends) in
+        [(unknown.clone(), 1, true), (unknown, 2, false), (None, 1, false)]
+    {
+        let (mut request, mut has_ended) = (begin(ids, set("x")), false);
+        for n in 0..100 {
+            send(&mut request, KnownLeader { term: n % terms, ..leader() })?;
+            has_ended |= request.on_delivery(NOW, delivery(response.clone())).is_err();
+        }
+        ensure_eq!(has_ended, ends, "it gives up after {response:?} in {terms} terms");
+    }
+    Ok(())
+}
+
+/// A write names the oldest one that is open, and the latest index that the agent has seen.
+fn number(ids: &Arc<WriteIds>) -> Checked {
+    let mut open = Vec::from_iter((0..3).map(|_| begin(ids, set("x"))));
+    while !open.is_empty() {
+        let (oldest, new) = (attempt(&mut open[0])?.name, attempt(&mut begin(ids, set("x")))?.name);
+        ensure!(new.open == oldest.number && new.number > new.open, "{new:?} after {oldest:?}");
+        open.remove(0);
+    }
+    let (managed, names) =
+        (Managed::failed(""), |index| Response::Answer(index, Answer::Expiry(None)));
+    for (response, due) in [
+        (Response::Written(10, Outcome::Done), 10),
+        (names(20), 20),
+        (names(15), 20),
+        (Response::Filtered(Box::new(names(30))), 30),
+        (Response::Answer(99, Answer::Access { is_whole: true, records: Vec::new() }), 30),
+        (Response::Managed(0, managed.clone()), 30),
+        // After a recovery, the log may be shorter.
+        (Response::Managed(25, managed), 25),
+    ] {
+        let result = begin(ids, get(None)).on_delivery(NOW, delivery(Some(response)));
+        ensure_eq!(attempt(&mut begin(ids, set("x")))?.known, due, "the index after {result:?}");
+    }
+    Ok(())
+}
+
+/// Each attempt has the ID, the doubts and the time that follow from the earlier ones.
+pub(super) fn retry(draws: &mut Draws) -> Checked {
+    let ids = Arc::new(WriteIds::new(draws.bits()));
+    [wait, renew, doubt, number].into_iter().try_for_each(|check| check(&ids))
+}

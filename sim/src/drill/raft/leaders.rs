@@ -1,0 +1,222 @@
+//! Who leads next, and when a leader stays.
+
+use std::time::Duration;
+
+use serde_json::json;
+use store::{
+    manage::ops::{Operation as _, TransferLeadership},
+    replica::{Autopilot, Health, Presence},
+    server::{Event, Request, Response},
+    state::{Command, Query, Verb},
+    versions::NAMES,
+};
+
+use super::{
+    cluster::{ANSWER, Cluster, Cost, node, op, read, set},
+    expiry::create_session,
+    servers::configure,
+    setup::open,
+};
+use crate::{
+    drill::{Checked, choose},
+    keyed::Draws,
+};
+
+const AUTOPILOT: &str = "PUT /v1/operator/autopilot/configuration";
+
+fn is_accepted(c: &mut Cluster, n: usize) -> Checked<bool> {
+    Ok(c.run("", TransferLeadership { id: Some(node(n).to_string()) })?.is_ok())
+}
+
+/// The chosen server leads, or else the next one that keeps up. Only the two tell the agents.
+pub(super) fn transfer(draws: &mut Draws) -> Checked {
+    let c = &mut open(draws, 5)?;
+    let (old, term, chosen) = (c.leader()?, c.term()?, c.follower());
+    c.tell(chosen, Some(Presence::Failed));
+    let accepted = [is_accepted(c, old)?, is_accepted(c, chosen)?, is_accepted(c, 9)?];
+    ensure_eq!(accepted, [true, false, false], "the leader, a failed and an unknown server");
+    c.tell(chosen, Some(Presence::Alive));
+    c.cost = Cost::default();
+    c.transfer(chosen)?;
+    c.wait(300)?;
+    ensure_eq!((c.term()?, c.cost.announcements), (term + 1, 2), "the term and announcements");
+    let (next, lags) = ((chosen + 1) % 5, draws.percent(40));
+    c.hosts[next].is_deaf = lags;
+    for _ in 0..if lags { 70 } else { 0 } {
+        c.ask(c.call(set("x")))?;
+    }
+    let request = TransferLeadership { id: None }.encode([0; 32]);
+    c.send(chosen, Request::Manage(Box::new(request)))?;
+    let due = (next + usize::from(lags)) % 5;
+    c.expect((0, 500), "the next server leads", |c| Ok(c.leader()? == due))
+}
+
+/// A server that gets the lead on its way out keeps it for a moment. Agents hear of a new leader
+/// once a live predecessor can answer its clients, or after a second.
+pub(super) fn pass_on(draws: &mut Draws) -> Checked {
+    let c = &mut open(draws, 3)?;
+    for request in [Request::Retire, Request::Leave] {
+        let (n, is_leaving) = ((c.leader()? + 1) % 3, draws.percent(50));
+        if is_leaving {
+            c.ask_at(n, request.clone(), 0)?;
+        }
+        c.transfer(n)?;
+        let (began, times) = (c.now, if is_leaving { 300..700 } else { 0..100 });
+        while c.replica(n)?.is_serving() && c.now < began + times.end {
+            let is_busy = c.ask_at(n, request.clone(), 0)? == Response::Busy;
+            ensure_eq!(is_busy, request == Request::Retire, "a leader is needed");
+            c.wait(50)?;
+        }
+        ensure!(times.contains(&(c.now - began)), "it leads for {} ms", c.now - began);
+        c.wait(300)?;
+    }
+    let (old, new) = (c.leader()?, c.follower());
+    let (presence, times) =
+        choose(draws, &[(Presence::Alive, (900, 1200)), (Presence::Failed, (0, 200))]);
+    ensure!(is_accepted(c, new)?, "a transfer is refused");
+    c.hosts[old].is_cut = true;
+    c.tell(old, Some(presence));
+    let is_announced = |c: &Cluster| Ok(c.hosts[new].lead.as_ref().is_some_and(|l| l.is_serving));
+    c.expect(times, "agents hear of the new leader", is_announced)
+}
+
+/// A leader whose gossip is cut off ends no session, and hands over to a voter that it cannot see.
+pub(super) fn lose_gossip(draws: &mut Draws) -> Checked {
+    let c = &mut open(draws, 5)?;
+    let (session, n) = (create_session(c, 0, 0)?, c.follower());
+    let [next, second, third, fourth] = [1, 2, 3, 4].map(|step| (n + step) % 5);
+    c.transfer(n)?;
+    (c.hosts[n].unseen, c.health) = (vec![second, third, fourth], Health::Bad);
+    if draws.percent(50) {
+        c.stop(next, Presence::Failed);
+    }
+    c.gossip();
+    c.wait(700)?;
+    ensure_eq!(c.leader()?, n, "a new leader gives gossip no time");
+    ensure!(c.state()?.sessions().get(session).is_some(), "it ends a session");
+    ensure_eq!(c.replica(n)?.fitness(), Some((false, 0)), "its fitness");
+    c.expect((0, 1200), "an unseen voter leads", |c| Ok(c.leader()? == second))
+}
+
+/// A leader stays if its disk is only slow, or is full while the others are no quorum.
+pub(super) fn keep_lead(draws: &mut Draws) -> Checked {
+    let c = &mut open(draws, 3)?;
+    let (leader, term, follower) = (c.leader()?, c.term()?, c.follower());
+    let mut writes = Vec::new();
+    match draws.below(3) {
+        0 => {
+            c.wait(3000)?;
+            c.hosts[leader].is_stuck = true;
+            writes.push(c.send(leader, set("x"))?);
+            c.wait(2500)?;
+            c.hosts[leader].is_stuck = false;
+        }
+        1 => {
+            c.hosts[leader].is_slow = true;
+            for _ in 0..55 {
+                writes.extend([c.send(leader, set("x"))?, c.send(leader, set("y"))?]);
+                c.wait(50)?;
+            }
+        }
+        _ => {
+            c.stop(follower, Presence::Failed);
+            c.hosts[leader].is_full = true;
+            c.wait(50)?;
+            for request in [Request::Manage(Box::new(c.route(AUTOPILOT, &json!({})))), set("x")] {
+                ensure_eq!(c.ask(c.call(request))?, Response::Disk("full".into()), "a write");
+            }
+            c.wait(500)?;
+        }
+    }
+    for sent in writes {
+        ensure!(matches!(c.answer(sent, 200)?, Response::Written(..)), "a write has failed");
+    }
+    ensure_eq!((c.leader()?, c.term()?), (leader, term), "the leader and its term");
+    Ok(())
+}
+
+/// A new server that falls silent begins its stabilization time anew.
+fn interrupt_learner(c: &mut Cluster) -> Checked {
+    c.manage(AUTOPILOT, &json!({"LastContactThreshold": "0s", "MaxTrailingLogs": 0}))?;
+    let usual = Autopilot { cleanup_dead_servers: false, ..Autopilot::default() };
+    ensure_eq!(Autopilot::of(c.state()?), usual, "the settings after zeros");
+    configure(c, Autopilot { server_stabilization_time: Duration::from_secs(4), ..usual })?;
+    let new = c.add();
+    c.wait(1500)?;
+    c.hosts[new].is_cut = true;
+    c.wait(2000)?;
+    c.hosts[new].is_cut = false;
+    c.expect((4000, 5500), "it votes", |c| Ok(c.votes(new)? == Some(true)))
+}
+
+/// A dead server is removed at once on request, and so is one that returns as a client.
+pub(super) fn review(draws: &mut Draws) -> Checked {
+    interrupt_learner(&mut open(draws, 1)?)?;
+    let c = &mut open(draws, 3)?;
+    let (leader, n) = (c.leader()?, c.follower());
+    c.restart(n);
+    c.expect((1800, 2300), "a restarted server is ready", |c| Ok(c.replica(n)?.is_ready()))?;
+    c.stop(n, Presence::Alive);
+    let time = if draws.percent(50) {
+        c.hosts[n].is_client = true;
+        c.gossip();
+        1200
+    } else {
+        c.wait(2200)?;
+        ensure_eq!(c.replica(leader)?.fitness(), Some((false, 0)), "with a silent server");
+        c.ask(c.call(Request::Remove(node(n))))?;
+        ANSWER
+    };
+    c.expect((0, time), "it is removed", |c| Ok(c.votes(n)?.is_none()))?;
+    // An old server that may join at any moment counts, too.
+    (c.hosts[n].is_client, c.hosts[n].protocol) = (false, NAMES - 1);
+    let expire = Command::Keys(vec![op("none", Verb::Expire { after_ms: 1, now_ms: 0 })]);
+    for presence in [Presence::Alive, Presence::Failed] {
+        c.tell(n, Some(presence));
+        let response = c.ask(c.call(Request::Write(expire.clone())))?;
+        let is_refused = response == Response::Upgrade(vec![node(n)]);
+        ensure_eq!(is_refused, presence == Presence::Alive, "a TTL gets {response:?}");
+    }
+    Ok(())
+}
+
+/// A recovery keeps all of the log, exceeds all terms, and forgets earlier clients and servers.
+pub(super) fn recover(draws: &mut Draws) -> Checked {
+    let c = &mut open(draws, 3)?;
+    let (last, lost) = (c.leader()?, c.followers());
+    lost.iter().for_each(|n| c.stop(*n, Presence::Alive));
+    let query = read(Query::Key("x".into()), true, Some(c.state()?.index()));
+    let dropped = [c.send(last, set("uncommitted"))?, c.send(last, query)?];
+    let new = c.add();
+    c.wait(400)?;
+    c.stop(new, Presence::Left);
+    c.hosts[lost[0]].lead.iter_mut().for_each(|lead| lead.term = 50);
+    lost.iter().for_each(|n| c.tell(*n, Some(Presence::Failed)));
+    ensure_eq!(c.ask_at(last, Request::Recover, 0)?, Response::Done, "a recovery");
+    c.expect((0, 500), "it leads in a new term", |c| Ok(c.term()? > 50))?;
+    let state = c.state()?;
+    ensure!(state.keys().get("uncommitted").is_some(), "an entry of its log is lost");
+    ensure_eq!(state.servers().iter().len(), 1, "the servers");
+    c.ask(c.call(set("x")))?;
+    c.rests(600)?;
+    ensure!(!dropped.iter().any(|sent| c.answers.contains_key(sent)), "it answers old clients");
+    ensure_eq!(c.ask_at(last, Request::Retire, 0)?, Response::Done, "the only server retires");
+    Ok(())
+}
+
+/// A server without a leader reports each new reason once, and lets stale blocking queries wait.
+pub(super) fn explain(draws: &mut Draws) -> Checked {
+    let c = &mut open(draws, 3)?;
+    let last = c.follower();
+    let lost = [1, 2].map(|step| (last + step) % 3);
+    lost.iter().for_each(|n| c.stop(*n, Presence::Alive));
+    c.hosts[last].reports.clear();
+    c.expect((2800, 4200), "a report", |c| Ok(!c.hosts[last].reports.is_empty()))?;
+    let waiting = c.send(last, read(Query::Key("x".into()), true, Some(1_000_000)))?;
+    lost.iter().for_each(|n| c.tell(*n, Some(Presence::Failed)));
+    c.wait(500)?;
+    let due = [None, c.members(last).obstacle()].map(Event::Leaderless);
+    ensure_eq!(c.hosts[last].reports, due, "the log");
+    ensure!(!c.answers.contains_key(&waiting), "a query that is ahead of it returns");
+    Ok(())
+}
