@@ -72,6 +72,8 @@ pub(super) struct Host {
     pub(super) steps: Vec<i64>,
     pub(super) reports: Vec<Event>,
     phase: u64,
+    /// Whether it has started or got a packet since it was last polled.
+    has_input: bool,
 }
 
 #[derive(Debug)]
@@ -197,6 +199,7 @@ impl Cluster {
         let server = Server::new(self.hosts[n].disk.clone(), self.members(n), settings);
         self.hosts[n].server = Some(server.with_control(self.control.clone()));
         self.hosts[n].reports.clear();
+        self.hosts[n].has_input = true;
     }
 
     /// A host loses power, and gossip says this about it.
@@ -287,6 +290,7 @@ impl Cluster {
     fn step(&mut self) -> Checked {
         self.now += STEP;
         for (to, packet) in std::mem::take(&mut self.network) {
+            self.hosts[to].has_input = true;
             if self.hosts[to].is_paused {
                 self.network.push((to, packet));
             } else if let Some(server) = &mut self.hosts[to].server {
@@ -298,6 +302,7 @@ impl Cluster {
             let Some(server) = host.server.as_mut().filter(|_| !host.is_paused) else { continue };
             host.steps.extend(server.set_clocks(wall, self.now + 777 * n as u64));
             let is_tick = self.now % TICK == host.phase;
+            let has_input = std::mem::take(&mut host.has_input) || !host.writing.is_empty();
             let mut may_write = !host.is_full && !host.is_stuck && (is_tick || !host.is_slow);
             while let Some(write) = host.writing.pop_front_if(|_| may_write) {
                 may_write = !host.is_slow;
@@ -315,7 +320,9 @@ impl Cluster {
                     (self.health, self.anchor)
                 }));
             }
-            self.drain(n)?;
+            if has_input || is_tick {
+                self.drain(n)?;
+            }
         }
         Ok(())
     }

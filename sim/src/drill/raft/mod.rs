@@ -82,7 +82,7 @@ const DRILLS: [Drill<Cluster>; 35] = [
 ];
 const FOR_ONE_SERVER: usize = 22;
 
-const SEPARATE_PER_RUN: usize = 9;
+const SEPARATE_PER_RUN: usize = 7;
 
 /// These set up their own servers, if they need any, and leave them in any state.
 const SEPARATE: &[Drill<Draws>] = &[

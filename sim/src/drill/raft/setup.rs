@@ -14,7 +14,7 @@ use store::{
 
 use super::{
     cluster::{Cluster, node, read},
-    settle,
+    is_healthy,
 };
 use crate::{
     drill::Checked,
@@ -39,7 +39,8 @@ pub(super) fn launch(draws: &mut Draws, size: usize, control: Control) -> Cluste
 
 pub(super) fn healthy(draws: &mut Draws, size: usize, control: Control) -> Checked<Cluster> {
     let mut cluster = launch(draws, size, control);
-    settle(&mut cluster).map(|()| cluster)
+    cluster.within(10_000, is_healthy)?;
+    cluster.wait(draws.between(50, 500)).map(|()| cluster)
 }
 
 /// A healthy cluster without ACLs.
