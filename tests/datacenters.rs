@@ -191,10 +191,52 @@ fn a_token_counts_where_it_exists() {
     let snapshot = format!("/v1/snapshot?dc=dc1&token={local}");
     let (status, why) = ask(&two, "GET", &snapshot, "");
     assert!(status == 403 && why.starts_with("Permission denied"), "{why}");
+    follows_the_primary([&one, &two], [first, token.as_str(), local.as_str()]);
     let anonymous = "token/00000000-0000-0000-0000-000000000002";
     create(&one, anonymous, r#"{"Policies": [{"Name": "a"}]}"#);
     let reads = || ask(&two, "GET", &there, "") == (200, "x".into());
     eventually("everybody may read it", SOON, reads);
+}
+
+/// The tokens: one for management, and a global and a local one with the policy `a`.
+fn follows_the_primary([one, two]: [&Agent; 2], [first, global, local]: [&str; 3]) {
+    let acl = |agent: &Agent, method: &str, path: &str, body: &str| {
+        let (status, body) = ask(agent, method, &format!("/v1/acl/{path}?token={first}"), body);
+        assert_eq!(status, 200, "{method} {path}: {body}");
+        serde_json::from_str::<serde_json::Value>(&body).unwrap()
+    };
+    let accessor = |secret: &str| {
+        let (_, own) = ask(two, "GET", &format!("/v1/acl/token/self?token={secret}"), "");
+        let own: serde_json::Value = serde_json::from_str(&own).unwrap();
+        own["AccessorID"].as_str().unwrap().to_owned()
+    };
+    // Reads have unused records, too, but not the local tokens of the primary datacenter.
+    acl(two, "PUT", "role", r#"{"Name": "unused"}"#);
+    acl(two, "PUT", "token", r#"{"Description": "unused"}"#);
+    acl(one, "PUT", "token", r#"{"Description": "elsewhere", "Local": true}"#);
+    eventually("all is listed", SOON, || {
+        let listed = acl(two, "GET", "tokens", "").to_string();
+        assert!(listed.contains(&accessor(local)) && !listed.contains("elsewhere"), "{listed}");
+        listed.contains("unused") && acl(two, "GET", "roles", "")[0]["Name"] == "unused"
+    });
+
+    let path = format!("token/{}", accessor(global));
+    acl(one, "PUT", &path, "{}");
+    let (id, token) = (format!("-id={}", accessor(global)), format!("-token={first}"));
+    let updated = two.run(&["acl", "token", "update", &id, &token, "-description=x"]);
+    assert_eq!(updated.code, Some(0), "{updated:?}");
+    assert!(acl(one, "GET", &path, "")["Policies"].is_null(), "the revocation stays");
+
+    // Only the local token has the policy now. It keeps it, and gets its changes.
+    let status = |method: &str| ask(two, method, &format!("/v1/kv/a?token={local}"), "").0;
+    assert_eq!(status("PUT"), 200);
+    let id = acl(two, "GET", "policy/name/a", "")["ID"].as_str().unwrap().to_owned();
+    let reads = r#"{"Name": "a", "Rules": "key \"a\" { policy = \"read\" }"}"#;
+    acl(two, "PUT", &format!("policy/{id}"), reads);
+    eventually("it may only read", SOON, || (status("PUT"), status("GET")) == (403, 200));
+    let by_id = format!(r#"{{"secrets": [], "digests": {{}}, "policies": ["{id}"]}}"#);
+    let answer = ask(two, "POST", "/v1/acl/used?dc=dc1", &by_id);
+    assert_eq!(answer, (200, "{}".into()), "a client gets no policy for its ID");
 }
 
 #[test]

@@ -385,6 +385,10 @@ impl Store {
                             return Some(Response::Denied(why));
                         }
                     }
+                    Response::Managed(index, here) if asked.reads_global_acls() => {
+                        let answer = self.complete_read(&caller, &asked, here).await;
+                        return Some(Response::Managed(index, answer));
+                    }
                     response => {
                         enroll::log_replacement(&asked, &response);
                         return Some(response);

@@ -7,7 +7,8 @@
 //!
 //! Without a token for that, a copy has only what belongs to the tokens that somebody has used
 //! there. Their secrets are enough to ask for it. The log has a mark for each of these entries, so
-//! that all others stay.
+//! that all others stay. It also keeps the roles and policies that its local tokens link to. Reads
+//! of clients get the answers of both datacenters, merged.
 //!
 //! Older versions know only tokens. So the rest has requests of its own, and counts here until the
 //! first one knows it, too: the log has a mark for that.
@@ -15,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::{
@@ -23,7 +24,8 @@ use super::{
     intention, names,
     operation::{Handled, Step},
     request::{
-        Group, Manage, News, PlanContext, Planned, add_unless_empty, answer, content, delete, mark,
+        Group, Manage, Managed, News, PlanContext, Planned, add_unless_empty, answer, content,
+        delete, mark,
     },
     token,
 };
@@ -53,6 +55,49 @@ pub struct Used {
     /// Their secrets.
     pub secrets: Vec<String>,
     digests: Digests,
+    /// The IDs of the roles of its local tokens.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    roles: BTreeSet<String>,
+    /// Those of their policies.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    policies: BTreeSet<String>,
+}
+
+/// What a partial copy leaves to the primary datacenter when a client reads.
+#[derive(Serialize, Deserialize)]
+pub struct ReadScope {
+    /// Whether it answers alone: the caller's token, or the one that is read, is its own.
+    pub is_local: bool,
+    keeps_anonymous: bool,
+}
+
+impl ReadScope {
+    /// Merges the answers of both datacenters. The primary's version of a record is the newer one,
+    /// and its local tokens do not exist here.
+    pub fn merge(&self, here: Managed, there: Managed) -> Managed {
+        if there.status != 200 {
+            return here;
+        }
+        let parse =
+            |answer: &Managed| serde_json::from_str::<Value>(&answer.body).unwrap_or_default();
+        let id = |record: &Value| record.get("AccessorID").unwrap_or(&record["ID"]).to_string();
+        let is_foreign = |record: &Value| {
+            record["Local"] == true || self.keeps_anonymous && record["AccessorID"] == ANONYMOUS
+        };
+        match (parse(&here), parse(&there)) {
+            (Value::Array(mut ours), Value::Array(mut theirs)) => {
+                theirs.retain(|record| !is_foreign(record));
+                let ids: BTreeSet<String> = theirs.iter().map(id).collect();
+                ours.retain(|record| !ids.contains(&id(record)));
+                ours.extend(theirs);
+                Managed::json(&Value::Array(ours))
+            }
+            (_, theirs) if is_foreign(&theirs) => here,
+            // Both have one with this name.
+            (ours, theirs) if ours.is_object() && id(&ours) != id(&theirs) => here,
+            _ => there,
+        }
+    }
 }
 
 /// The digest of each group.
@@ -141,6 +186,13 @@ pub(super) fn compare_used(cx: &PlanContext<'_>, used: &Used) -> Handled<Groups>
     differing(groups(cx, &TOKENS, |name| belongings.contains(name)), &used.digests)
 }
 
+/// The same with what its local tokens link to. An ID is no secret, so only servers may ask.
+pub(super) fn compare_linked(cx: &PlanContext<'_>, used: &Used) -> Handled<Groups> {
+    let mut names = belongings(cx, &used.secrets);
+    names.extend(linked(cx, used.roles.iter().cloned(), used.policies.iter().cloned()));
+    differing(groups(cx, &TOKENS, |name| names.contains(name)), &used.digests)
+}
+
 /// The names of the tokens with these secrets, and of their roles and policies.
 fn belongings(cx: &PlanContext<'_>, secrets: &[String]) -> BTreeSet<String> {
     let accessor = |secret: &String| match secret.as_str() {
@@ -151,13 +203,46 @@ fn belongings(cx: &PlanContext<'_>, secrets: &[String]) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for (_, token) in found.filter(|(_, token)| !token.is_local) {
         names.insert(format!("token/{}", token.accessor));
-        names.extend(token.roles.iter().map(|id| format!("role/{id}")));
-        let roles = token.roles.iter().filter_map(|id| cx.record::<Role>("role", id));
-        let policies = roles.flat_map(|role| role.grants.policies).chain(token.grants.policies);
-        // That one exists everywhere.
-        names.extend(policies.filter(|id| id != MANAGEMENT).map(|id| format!("policy/{id}")));
+        names.extend(linked(cx, token.roles, token.grants.policies));
     }
     names
+}
+
+/// The names of these roles and policies, and of the policies of the roles.
+fn linked(
+    cx: &PlanContext<'_>,
+    roles: impl IntoIterator<Item = String>,
+    policies: impl IntoIterator<Item = String>,
+) -> Vec<String> {
+    let (mut names, mut policies) = (Vec::new(), Vec::from_iter(policies));
+    for id in roles {
+        policies.extend(cx.record::<Role>("role", &id).unwrap_or_default().grants.policies);
+        names.push(format!("role/{id}"));
+    }
+    // That one exists everywhere.
+    names.extend(policies.iter().filter(|id| *id != MANAGEMENT).map(|id| format!("policy/{id}")));
+    names
+}
+
+/// Whether a partial copy has this entry from the primary datacenter.
+fn is_marked(cx: &PlanContext<'_>, name: &str) -> bool {
+    cx.state.own().get(&mark(name)).is_some()
+}
+
+/// What everybody may do here counts before what they may do there.
+fn keeps_anonymous(cx: &PlanContext<'_>) -> bool {
+    let has_rights = |t: &Token| t.grants != Grants::default() || !t.roles.is_empty();
+    !is_marked(cx, &format!("token/{ANONYMOUS}"))
+        && token::find(cx, ANONYMOUS).is_some_and(|(_, token)| has_rights(&token))
+}
+
+/// `item`: what a client reads. It can be the accessor or the secret of a token.
+pub(super) fn read_scope(cx: &PlanContext<'_>, item: &str) -> ReadScope {
+    let keeps_anonymous = keeps_anonymous(cx);
+    let token = cx.record::<Token>("token", cx.acls.accessor(item).unwrap_or(item));
+    let is_local = !is_marked(cx, &format!("token/{}", cx.who.accessor()))
+        || token.is_some_and(|token| token.is_local);
+    ReadScope { is_local, keeps_anonymous }
 }
 
 fn differing(mut ours: Groups, theirs: &Digests) -> Handled<Groups> {
@@ -181,8 +266,7 @@ pub(super) fn follow(
     news: Option<&News>,
     is_partial: bool,
 ) -> Handled<Followed> {
-    let is_marked = |name: &str| cx.state.own().get(&mark(name)).is_some();
-    let ours = groups(cx, &TOKENS, |name| !is_partial || is_marked(name));
+    let ours = groups(cx, &TOKENS, |name| !is_partial || is_marked(cx, name));
     let Some(News::Groups(news)) = news else {
         let digests = ours.iter().map(|(name, group)| (name.clone(), digest(group))).collect();
         if !is_partial {
@@ -191,16 +275,15 @@ pub(super) fn follow(
         let tokens = ours.values().flatten().filter(|(name, _)| name.starts_with("token/"));
         let tokens = tokens.filter_map(|(_, text)| serde_json::from_str::<Token>(text).ok());
         let secrets = tokens.map(|token| token.secret).chain([NOBODY.into()]).collect();
-        return Ok(Step::Done(Vec::new(), Followed::Used(Used { secrets, digests })));
+        let mut used = Used { secrets, digests, ..Used::default() };
+        for token in cx.entries("token").map(content::<Token>).filter(|token| token.is_local) {
+            used.roles.extend(token.roles);
+            used.policies.extend(token.grants.policies);
+        }
+        return Ok(Step::Done(Vec::new(), Followed::Used(used)));
     };
-    // What everybody may do here counts before what they may do there.
     let stays = |name: &str| {
-        let anonymous = || token::find(cx, ANONYMOUS).map(|(_, token)| token);
-        let has_rights = |t: Token| t.grants != Grants::default() || !t.roles.is_empty();
-        is_partial
-            && name.strip_prefix("token/") == Some(ANONYMOUS)
-            && !is_marked(name)
-            && anonymous().is_some_and(has_rights)
+        is_partial && name.strip_prefix("token/") == Some(ANONYMOUS) && keeps_anonymous(cx)
     };
     let mut ops = Vec::new();
     let none = Group::new();

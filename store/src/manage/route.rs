@@ -85,6 +85,8 @@ pub enum Subject {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Owner {
     Here,
+    /// This one. If it has only a partial copy, its driver adds the answer of the primary one.
+    Both,
     Primary,
     PrimaryUnless(fn(&PlanContext<'_>, &Manage) -> bool),
 }
@@ -139,7 +141,7 @@ impl Route {
             return Err(Managed { status: 401, body: "ACL support disabled".into() });
         }
         let primary = match self.owner {
-            Owner::Here => None,
+            Owner::Here | Owner::Both => None,
             Owner::Primary if self.subject == Subject::Rules => cx.keeper(primary::RULES),
             Owner::Primary => cx.primary,
             Owner::PrimaryUnless(is_local) => cx.primary.filter(|_| !is_local(cx, request)),

@@ -18,7 +18,7 @@ use super::{
     request::{Manage, Managed, News, Plan, PlanContext, Planned, Then, delete, done},
     role,
     route::{
-        Owner::{Here, Primary, PrimaryUnless},
+        Owner::{Both, Here, Primary, PrimaryUnless},
         Right::{Acl, Operator, Public, Token},
         Route,
     },
@@ -45,7 +45,7 @@ pub use super::{
     host::{ServerReport, proof_of},
     host_record::HostSummary,
     operation::{Operation, Refusal},
-    primary::{Digests, Followed, Groups, Used},
+    primary::{Digests, Followed, Groups, ReadScope, Used},
     route::{Effect, Forwarding, Subject},
     token::OwnToken,
 };
@@ -183,6 +183,14 @@ routes! {
     POST "/v1/acl/used" Token, Changes, Copied, Acls, Here =>
         |cx, _| primary::compare_used(cx, &tokens),
         "the same for the tokens that somebody has used there";
+    /// The same, and for the roles and policies of its local tokens.
+    CompareLinkedAcls { tokens: Used as json } -> Groups =
+    POST "/v1/acl/linked" Token, Changes, Copied, Acls, Here =>
+        |cx, _| primary::compare_linked(cx, &tokens), "";
+    /// Says what the primary datacenter has to add to a read of the caller.
+    ScopeAclRead { item: String as item } -> ReadScope =
+    GET "/v1/acl/scope" Token, Shows, Stays, Acls, Here =>
+        |cx, _| Ok(Step::Done(Vec::new(), primary::read_scope(cx, &item))), "";
     /// Applies its answer. Without one, says what to ask.
     FollowAcls {
         news: Option<Box<News>> as unsent, used: Option<String> as parameter
@@ -295,9 +303,9 @@ routes! {
         |cx, r| autopilot::write(cx.state, r), "change it; `?cas=`";
     GET "/v1/acl/replication" Public, ShowsTokens, Repeatable, Acls, Here =>
         |cx, _| primary::status(cx), "whether tokens come from another datacenter";
-    GET "/v1/acl/tokens" Acl(Read), ShowsTokens, Repeatable, Acls, Here => token::list,
+    GET "/v1/acl/tokens" Acl(Read), ShowsTokens, Repeatable, Acls, Both => token::list,
         "all tokens; `?policy=`, `?role=`";
-    GET "/v1/acl/token/{*accessor}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+    GET "/v1/acl/token/{*accessor}" Acl(Read), ShowsTokens, Repeatable, Acls, Both =>
         |cx, r| token::read(cx, &r.item), "one token";
     PUT "/v1/acl/token" Acl(Write), Changes, Copied, Acls,
         PrimaryUnless(token::is_for_here) => token::create, "create a token";
@@ -307,11 +315,11 @@ routes! {
     DELETE "/v1/acl/token/{*accessor}" Acl(Write), Deletes, Copied, Acls,
         PrimaryUnless(primary::names_local_token) => |cx, r| token::remove(cx, &r.item),
         "delete a token";
-    GET "/v1/acl/policies" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+    GET "/v1/acl/policies" Acl(Read), ShowsTokens, Repeatable, Acls, Both =>
         |cx, _| policy::list(cx), "all policies";
-    GET "/v1/acl/policy/name/{*name}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+    GET "/v1/acl/policy/name/{*name}" Acl(Read), ShowsTokens, Repeatable, Acls, Both =>
         |cx, r| policy::read_by_name(cx, &r.item), "the policy with a name";
-    GET "/v1/acl/policy/{*id}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+    GET "/v1/acl/policy/{*id}" Acl(Read), ShowsTokens, Repeatable, Acls, Both =>
         |cx, r| policy::read(cx, &r.item), "one policy";
     PUT "/v1/acl/policy" Acl(Write), Changes, Copied, Acls, Primary =>
         |cx, r| policy::write(cx, r, true), "create a policy";
@@ -325,11 +333,11 @@ routes! {
         |_, r| template::read(&r.item), "one templated policy";
     POST "/v1/acl/templated-policy/preview/{*name}" Acl(Read), Changes, Copied, Acls, Here =>
         |_, r| template::preview(r), "its rules for a variable: `{\"Name\": ...}`";
-    GET "/v1/acl/roles" Acl(Read), ShowsTokens, Repeatable, Acls, Here => role::list,
+    GET "/v1/acl/roles" Acl(Read), ShowsTokens, Repeatable, Acls, Both => role::list,
         "all roles; `?policy=`";
-    GET "/v1/acl/role/name/{*name}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+    GET "/v1/acl/role/name/{*name}" Acl(Read), ShowsTokens, Repeatable, Acls, Both =>
         |cx, r| role::read_by_name(cx, &r.item), "the role with a name";
-    GET "/v1/acl/role/{*id}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+    GET "/v1/acl/role/{*id}" Acl(Read), ShowsTokens, Repeatable, Acls, Both =>
         |cx, r| role::read(cx, &r.item), "one role";
     PUT "/v1/acl/role" Acl(Write), Changes, Copied, Acls, Primary => role::write, "create a role";
     PUT "/v1/acl/role/{*id}" Acl(Write), Updates, Copied, Acls, Primary => role::write,
@@ -366,7 +374,7 @@ routes! {
     POST "/v1/acl/rules/translate" Acl(Read), Changes, Copied, Acls, Here =>
         |_, r| legacy_acl::translated(&String::from_utf8_lossy(&r.body)),
         "rewrite rules of Consul before version 1.4";
-    GET "/v1/acl/rules/translate/{*accessor}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
+    GET "/v1/acl/rules/translate/{*accessor}" Acl(Read), ShowsTokens, Repeatable, Acls, Both =>
         |cx, r| legacy_acl::translated_token(cx, &r.item), "the same for a token";
     PUT "/v1/acl/create" Acl(Write), Changes, Copied, Acls, Primary =>
         |cx, r| legacy_acl::write(cx, r, true), "create a token like those before version 1.4";
@@ -376,9 +384,9 @@ routes! {
         "create another one like it";
     PUT "/v1/acl/destroy/{*ACL}" Acl(Write), Deletes, Copied, Acls, Primary =>
         |cx, r| legacy_acl::remove(cx, &r.item), "delete a token by its secret";
-    GET "/v1/acl/info/{*ACL}" Token, ShowsTokens, Repeatable, Acls, Here =>
+    GET "/v1/acl/info/{*ACL}" Token, ShowsTokens, Repeatable, Acls, Both =>
         |cx, r| legacy_acl::read(cx, &r.item), "such a token, by its secret";
-    GET "/v1/acl/list" Acl(Write), ShowsSecret, Repeatable, Acls, Here =>
+    GET "/v1/acl/list" Acl(Write), ShowsSecret, Repeatable, Acls, Both =>
         |cx, _| legacy_acl::list(cx), "all such tokens, with their secrets";
     GET "/v1/quorate/invitations" Acl(Read), Shows, Stays, Cluster, Here =>
         |cx, _| invitation::list(cx), "all invitations";
@@ -404,6 +412,12 @@ impl Manage {
     #[doc(hidden)]
     pub fn is_about(&self, subject: Subject) -> bool {
         self.route().is_some_and(|route| route.subject == subject)
+    }
+
+    /// Whether it reads tokens, policies or roles.
+    #[doc(hidden)]
+    pub fn reads_global_acls(&self) -> bool {
+        self.route().is_some_and(|route| matches!(route.owner, Both))
     }
 
     /// Whether it changes intentions or config entries.

@@ -376,7 +376,10 @@ impl Store {
         }
         match (passed.asked, answers.upgrade()) {
             (Asked::Ping, _) => Response::Passed(Replied::Pong),
-            (asked, Some(answers)) => Response::Passed(answers.answer(caller, asked).await),
+            (asked, Some(answers)) => Response::Passed(match self.answer_replica(&asked).await {
+                Some(reply) => reply,
+                None => answers.answer(caller, asked).await,
+            }),
             // It is starting, or it stops.
             (_, None) => refused(),
         }

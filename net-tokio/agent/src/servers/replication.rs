@@ -11,13 +11,13 @@ use store::{
     manage::{
         Manage, Managed, News, UNKNOWN_TOKEN,
         ops::{
-            CompareAcls, CompareMesh, CompareUsedAcls, FollowAcls, FollowMesh, Followed, Groups,
-            Operation, Refusal, Subject,
+            CompareAcls, CompareLinkedAcls, CompareMesh, CompareUsedAcls, FollowAcls, FollowMesh,
+            Followed, Groups, Operation, Refusal, ScopeAclRead, Subject,
         },
     },
-    server::{Request, Response},
+    server::{Call, Request, Response},
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::Store;
 use crate::rpc::message::{Asked, Replied};
@@ -26,6 +26,11 @@ use crate::rpc::message::{Asked, Replied};
 const UNKNOWN_TOKEN_TTL: Duration = Duration::from_secs(10);
 /// Number of such tokens.
 const MAX_UNKNOWN_TOKENS: usize = 1024;
+/// Time after which a partial copy answers a read alone.
+const PRIMARY_READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// Marks [`CompareUsedAcls`] as the request of a server. Agents forward no such header of a client,
+/// and version 0.5 ignores it.
+const REPLICA_HEADER: &str = "x-quorate-replica";
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ReplicationError {
@@ -124,6 +129,49 @@ impl Store {
         Response::Managed(0, answer)
     }
 
+    /// Adds the answer of the primary datacenter to that of a partial copy, which lacks unused
+    /// records. A client that changes one would write an outdated version back, too.
+    pub(super) async fn complete_read(
+        &self,
+        caller: &Caller,
+        request: &Manage,
+        here: Managed,
+    ) -> Managed {
+        let is_denied = here.status == 403 && here.body != UNKNOWN_TOKEN;
+        let primary = self.keeper.locked().name.clone();
+        let Some(primary) = primary.filter(|_| !is_denied) else { return here };
+        let scope = ScopeAclRead { item: request.item.clone() }.encode([0; 32]);
+        let scope = Request::Manage(Box::new(scope));
+        let call = Call { request: scope, caller: caller.clone(), attempt: None };
+        let Some(Response::Managed(_, scope)) = self.hand_in(call).await else { return here };
+        let Some(scope) = scope.decode::<ScopeAclRead>().ok().filter(|scope| !scope.is_local)
+        else {
+            return here;
+        };
+        // The client's agent blocks and filters.
+        let mut request = request.clone();
+        request.query.retain(|(name, _)| matches!(name.as_str(), "policy" | "role" | "authmethod"));
+        match timeout(PRIMARY_READ_TIMEOUT, self.ask_primary(caller, &primary, &request)).await {
+            Ok(there) => scope.merge(here, there),
+            Err(_) => here,
+        }
+    }
+
+    /// Answers a server that has a partial copy. `None`: the HTTP API has to answer, because it is
+    /// another request, or the leader is too old.
+    pub(super) async fn answer_replica(&self, asked: &Asked) -> Option<Replied> {
+        let Asked::Http { headers, body, .. } = asked else { return None };
+        if headers.iter().all(|(name, _)| name != REPLICA_HEADER) {
+            return None;
+        }
+        let request = Manage { body: body.to_vec(), ..CompareLinkedAcls::ROUTE.request([0; 32]) };
+        let Managed { status, body } = match self.manage(&Caller::Anybody, request).await {
+            Ok((_, answer)) => answer,
+            Err(e) => Managed::failed(e.to_string()),
+        };
+        (status != 501).then(|| Replied::Http { status, headers: Vec::new(), body: body.into() })
+    }
+
     /// Asks who has a token that is unknown here. Returns whether it is known now.
     pub(super) async fn learn_token(&self, caller: &Caller) -> bool {
         let secret = caller.secret();
@@ -156,8 +204,13 @@ impl Store {
             target.push(if target.contains('?') { '&' } else { '?' });
             target += &format!("{}={}", escape(name), escape(value));
         }
-        let asked =
+        let mut asked =
             Asked::http_as(caller, request.method.clone(), target, request.body.clone().into());
+        if let Asked::Http { headers, .. } = &mut asked
+            && CompareUsedAcls::ROUTE.is_for(request)
+        {
+            headers.push((REPLICA_HEADER.into(), "true".into()));
+        }
         match self.pass(caller, datacenter, asked).await {
             Ok(Replied::Http { status, body, .. }) => {
                 let body = String::from_utf8_lossy(&body).into_owned();

@@ -100,13 +100,16 @@ pub(super) fn replicate(w: &mut World, host: usize) -> Checked {
     }
     let (writer, time) = (w.random.pick(&[host, far]), if copies_all { 2000 } else { 12_000 });
     let [accessor, secret] = create_token(w, writer, r#"agent_prefix "n" { policy = "read" }"#)?;
+    let unused = format!("acl/token/{accessor}");
+    w.within(2000, |w| has_status(w, (far, MANAGEMENT), &unused, 200))?;
     let policies = &w.get(host, &format!("acl/token/{accessor}"))?["Policies"];
     let role = w.put(host, "acl/role", json!({"Name": accessor, "Policies": policies}))?;
     w.put(host, &format!("acl/token/{accessor}"), json!({"Roles": [{"ID": role["ID"]}]}))?;
     w.within(2000, |w| has_status(w, (far, &secret), "agent/self", 200))?;
     let mut locals = Vec::new();
     for (own, other) in [(host, far), (far, host)] {
-        locals.push((own, other, w.put(own, "acl/token", json!({"Local": true}))?));
+        let token = json!({"Local": true, "Policies": policies});
+        locals.push((own, other, w.put(own, "acl/token", token)?));
     }
     // The primary is asked only once about a token that it does not know.
     let unknown = (far, "11111111-0000-4000-8000-000000000001");
@@ -140,6 +143,8 @@ pub(super) fn replicate(w: &mut World, host: usize) -> Checked {
         let [id, secret] =
             ["AccessorID", "SecretID"].map(|f| token[f].as_str().unwrap_or_default());
         has_status(w, (own, secret), "acl/token/self", 200)?;
+        // No global token has its policy any more.
+        has_status(w, (own, secret), "agent/self", 200)?;
         has_status(w, (other, secret), "acl/token/self", 403)?;
         let path = format!("catalog/nodes?dc=dc{}", if other == far { 2 } else { 1 });
         has_status(w, (own, secret), &path, 200)?;
