@@ -180,4 +180,35 @@ fn cas_and_blocking_queries_take_effect() {
         let words = ["config", "delete", "-kind=service-defaults", "-name=web", "-cas", &index];
         assert_eq!((agent.run(&words).code, get(&agent, WEB).0), (Some(code), status));
     }
+
+    // Each source that leaves raises the index of its entry, which keeps its Meta.
+    let path = "/v1/config/service-intentions/db";
+    let sources = ["a", "b"].map(|name| json!({"Name": name, "Action": "allow"}));
+    let (kind, meta) = ("service-intentions", json!({"owner": "shop"}));
+    let entry = json!({"Kind": kind, "Name": "db", "Meta": meta, "Sources": sources});
+    assert_eq!(ask(&agent, "PUT", "/v1/config", &entry).0, 200);
+    let [c, d] = ["c", "d"].map(|name| {
+        let mut rule = json!({"SourceName": name, "DestinationName": "db", "Action": "deny"});
+        rule["Meta"] = json!({"own": name});
+        let id = ask(&agent, "POST", "/v1/connect/intentions", &rule).1["ID"].take();
+        id.as_str().unwrap().to_owned()
+    });
+    let moved = json!({"SourceName": "c", "DestinationName": "other", "Action": "deny"});
+    for (method, rule, body) in [
+        ("DELETE", "exact?source=a&destination=db", &Value::Null),
+        ("DELETE", "exact?source=b&destination=db", &Value::Null),
+        ("PUT", c.as_str(), &moved),
+        (
+            "PUT",
+            d.as_str(),
+            &json!({"SourceName": "d", "DestinationName": "db", "Action": "allow"}),
+        ),
+    ] {
+        let before = get(&agent, path).1["ModifyIndex"].as_u64().unwrap();
+        assert_eq!(ask(&agent, method, &format!("/v1/connect/intentions/{rule}"), body).0, 200);
+        let stale = ask(&agent, "PUT", &format!("/v1/config?cas={before}"), &entry);
+        assert_eq!(stale, (200, false.into()), "{method} {rule}");
+        let read = get(&agent, path).1;
+        assert!(read["ModifyIndex"].as_u64() > Some(before) && read["Meta"] == meta, "{read}");
+    }
 }

@@ -116,9 +116,10 @@ fn of_destination(cx: &PlanContext<'_>, name: &str) -> Option<Value> {
         add_unless_empty(&mut source, "Description", &r.description);
         source
     };
-    // Those that were written with the entry have its `Meta`.
-    let written = rules.iter().min_by_key(|r| r.position == 0);
-    let meta = written.map(|r| &r.meta).filter(|meta| !meta.is_empty());
+    // An entry that was never written as a whole shows the `Meta` of its first source.
+    let first = rules.iter().min_by_key(|r| r.position == 0)?;
+    let kept = rules.iter().map(|r| intention::entry_meta(cx, r)).find(|meta| !meta.is_empty());
+    let meta = kept.or_else(|| Some(first.meta.clone()).filter(|meta| !meta.is_empty()));
     let mut found = json!({
         "Kind": INTENTIONS,
         "Name": rules.first()?.destination,

@@ -1,7 +1,8 @@
 //! Rules for which service may connect to which.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -12,7 +13,7 @@ use crate::{
     access::{Access, Denied, Kind},
     intentions::{ALL, Intention, service_name},
     mesh::Unsupported,
-    state::{Op, own::key},
+    state::{Op, Verb, own::key},
     text::reader::{self, BodyError},
 };
 
@@ -22,6 +23,40 @@ const MAX_META_KEY_BYTES: usize = 128;
 const MAX_META_KEYS: usize = 64;
 /// Each intention of a config entry has a copy of its `Meta`. Bytes of all these copies.
 const MAX_COPIED_META_BYTES: usize = 1 << 20;
+
+/// A rule in the log, with what it keeps for its config entry. Agents read only the rule.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Stored {
+    #[serde(flatten)]
+    rule: Intention,
+    /// Rises when another source leaves the entry, whose index is the highest of its sources.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<u64>,
+    /// The `Meta` of the entry, if the rule has another one.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    entry_meta: BTreeMap<String, String>,
+}
+
+fn stored(cx: &PlanContext<'_>, rule: &Intention) -> Stored {
+    cx.record("intention", &rule.id).unwrap_or_default()
+}
+
+/// The `Meta` of a rule's config entry, as far as this rule has it.
+pub(super) fn entry_meta(cx: &PlanContext<'_>, rule: &Intention) -> BTreeMap<String, String> {
+    if rule.position > 0 { rule.meta.clone() } else { stored(cx, rule).entry_meta }
+}
+
+/// What raises the index of the entry that a rule leaves, and keeps its `Meta`.
+fn leave_entry(cx: &PlanContext<'_>, rule: &Intention) -> Option<Op> {
+    let other = cx.acls.intentions().to(&rule.destination).find(|other| other.id != rule.id)?;
+    let mut heir = stored(cx, other);
+    heir.revision = Some(heir.revision.unwrap_or(0) + 1);
+    if other.position == 0 && heir.entry_meta.is_empty() {
+        heir.entry_meta = entry_meta(cx, rule);
+    }
+    Some(cx.put("intention", &other.id, &heir))
+}
 
 #[derive(Default)]
 struct Sent {
@@ -136,7 +171,8 @@ pub(super) fn pair(rule: &Intention) -> String {
 /// Writes a rule in the place of `old`.
 fn replace(cx: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -> Vec<Op> {
     rule.created = old.map_or(cx.now, |old| old.created);
-    rule.updated = cx.now;
+    // The same value again would keep its index.
+    rule.updated = cx.now + u64::from(old.is_some_and(|old| old.updated == cx.now));
     // A source of a config entry has the entry's `Meta`. With another one, it counts as written
     // alone.
     if let Some(old) = old
@@ -149,7 +185,15 @@ fn replace(cx: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -
         rule.meta.clone_from(&old.meta);
     }
     let mut ops = rename("intention", old.map(pair).as_deref(), Some(&pair(&rule)));
-    ops.push(cx.put("intention", &rule.id, &rule));
+    let mut new = Stored { rule, ..Stored::default() };
+    match old {
+        Some(old) if !crate::names::same(&old.destination, &new.rule.destination) => {
+            ops.extend(leave_entry(cx, old));
+        }
+        Some(old) if new.rule.position == 0 => new.entry_meta = entry_meta(cx, old),
+        _ => {}
+    }
+    ops.push(cx.put("intention", &new.rule.id, &new));
     ops
 }
 
@@ -180,17 +224,26 @@ pub(super) fn change(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     save(cx, Some(old), rule)
 }
 
-fn delete_ops(rule: &Intention) -> Vec<Op> {
+/// Deletes a rule, unless another write comes first.
+fn delete_ops(cx: &PlanContext<'_>, rule: &Intention) -> Vec<Op> {
+    let place = key("intention", &rule.id);
+    let check = cx.entry("intention", &rule.id).map(|entry| Verb::CheckIndex(entry.modify_index));
     let mut ops = rename("intention", Some(&pair(rule)), None);
-    ops.push(delete(key("intention", &rule.id)));
+    ops.extend(check.map(|verb| Op { key: place.clone(), verb }));
+    ops.push(delete(place));
     ops
+}
+
+/// Deletes one source of an entry.
+fn remove_source(cx: &PlanContext<'_>, rule: &Intention) -> Planned {
+    done(delete_ops(cx, rule).into_iter().chain(leave_entry(cx, rule)).collect())
 }
 
 pub(super) fn remove(cx: &PlanContext<'_>, id: &str) -> Planned {
     let none = || Managed::failed(format!("Cannot delete non-existent intention: '{id}'"));
     let rule = cx.acls.intentions().get(id).ok_or_else(none)?;
     permit(cx, &rule.destination)?;
-    done(delete_ops(rule))
+    remove_source(cx, rule)
 }
 
 /// The names in the parameters `source` and `destination`.
@@ -230,12 +283,12 @@ pub(super) fn remove_exact(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let (source, destination) = wanted(request)?;
     let rule = cx.acls.intentions().exact(source, destination);
     permit(cx, rule.map_or(destination, |rule| &rule.destination))?;
-    rule.map_or_else(|| answer(&true.into()), |rule| done(delete_ops(rule)))
+    rule.map_or_else(|| answer(&true.into()), |rule| remove_source(cx, rule))
 }
 
 /// What removes all rules for a destination.
 pub(super) fn removal(cx: &PlanContext<'_>, destination: &str) -> Vec<Op> {
-    cx.acls.intentions().to(destination).flat_map(delete_ops).collect()
+    cx.acls.intentions().to(destination).flat_map(|rule| delete_ops(cx, rule)).collect()
 }
 
 /// Replaces all rules for a destination by those in a document.
@@ -285,6 +338,6 @@ pub(super) fn replace_all(
     }
     let others = cx.acls.intentions().to(destination);
     let others = others.filter(|rule| !kept.contains(&crate::names::key(&rule.source)));
-    ops.extend(others.flat_map(delete_ops));
+    ops.extend(others.flat_map(|rule| delete_ops(cx, rule)));
     Ok(ops)
 }
