@@ -307,7 +307,9 @@ fn the_next_datacenter_helps_if_the_first_one_is_gone() {
 fn an_agent_that_wants_them_gets_the_addresses_for_hosts_outside() {
     let Some(lab) = lab!() else { return };
     let one = spec(&lab, "dc1", 11).start();
-    let other = spec(&lab, "dc1", 12).arg("-hcl=translate_wan_addrs = true").start();
+    let dns = r#"-hcl=dns_config { only_passing = true service_ttl { web = "7s" } }"#;
+    let other = spec(&lab, "dc1", 12).arg("-hcl=translate_wan_addrs = true").arg(dns);
+    let other = other.arg(r#"-hcl=alt_domain = "alt.test""#).start();
     let two = spec(&lab, "dc2", 21).start();
     assert_eq!(one.run(&["join", "-wan", "127.0.0.21"]).code, Some(0));
     let shop = r#"{"Node": "far", "Address": "10.0.0.9", "TaggedAddresses": {"wan": "192.0.2.9"},
@@ -323,4 +325,23 @@ fn an_agent_that_wants_them_gets_the_addresses_for_hosts_outside() {
     }
     let near = two.dig("shop.service.consul", RecordType::A).answers();
     assert_eq!(near, ["shop.service.consul. 0 IN A 10.0.0.9"]);
+
+    // The other DNS settings are those of the agent that is asked, too.
+    for (n, tag, status) in [(1, "new", "passing"), (2, "old", "warning")] {
+        let web = serde_json::json!({
+            "Node": tag, "Address": format!("10.0.0.{n}"),
+            "Service": {"Service": "web", "Tags": [tag]}, "Check": {"Name": "c", "Status": status},
+        });
+        assert_eq!(ask(&two, "PUT", "/v1/catalog/register", &web.to_string()).0, 200);
+    }
+    let service = r#"{"Service": "web", "Tags": ["new"], "Failover": {"Datacenters": ["dc2"]}}"#;
+    let query = format!(r#"{{"Name": "any", "Service": {service}}}"#);
+    eventually("the query", SOON, || ask(&one, "POST", "/v1/query", &query).0 == 200);
+    let name = "web.service.dc2.consul";
+    eventually("both are found", SOON, || one.dig(name, RecordType::A).answers().len() == 2);
+    for name in [name, "web.service.dc2.alt.test", "any.query.consul", "any.query.alt.test"] {
+        eventually(name, SOON, || {
+            other.dig(name, RecordType::A).answers() == [format!("{name}. 7 IN A 10.0.0.1")]
+        });
+    }
 }

@@ -8,8 +8,12 @@ use hickory_proto::{
 };
 use hickory_server::{net::xfer::Protocol, server::Request};
 use quorate_base::cache::{BoundedCache, Capacity};
-use quorate_catalog::dns::answer::Answer;
+use quorate_catalog::dns::{
+    answer::Answer,
+    zone::{AnswerSettings, Zone},
+};
 use quorate_host::sync::Lock as _;
+use serde_json::{Value, json};
 use store::prepared::Prepared;
 use tokio::time::{Instant, timeout};
 
@@ -36,6 +40,23 @@ type Key = (String, String, RecordType);
 const DATACENTERS_TTL: Duration = Duration::from_secs(10);
 /// Time that asking for them may take.
 const DATACENTERS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The field beside those of a prepared query that has the settings of the agent that was asked.
+const SETTINGS: &str = "AgentSettings";
+
+/// The JSON that goes with a query. Version 0.5 ignores the settings. Without a prepared query,
+/// the ID is `null`, so that no version can read one from it.
+fn details(prepared: Option<&Prepared>, zone: &Zone) -> String {
+    let mut all = prepared.map_or_else(|| json!({ "ID": null }), |query| json!(query));
+    all[SETTINGS] = json!(zone.answer_settings());
+    all.to_string()
+}
+
+/// The settings in such JSON. `None`: it is from version 0.5.
+pub(super) fn settings_in(details: &str) -> Option<AnswerSettings> {
+    let mut all: Value = serde_json::from_str(details).ok()?;
+    serde_json::from_value(all.get_mut(SETTINGS)?.take()).ok()
+}
 
 #[derive(Debug)]
 pub(super) struct RemoteDatacenters {
@@ -64,20 +85,21 @@ impl RemoteDatacenters {
     }
 
     /// Lets a datacenter answer a query, which may be a prepared one. If it cannot be reached, its
-    /// last answer counts, unless it is older than `max_age`. `None`: nobody knows the datacenter.
+    /// last answer counts, as far as `zone` allows. `None`: nobody knows the datacenter.
     /// Also returns whether it is such an old answer.
     pub(super) async fn ask(
         &self,
         handle: &AgentHandle,
         request: &Request,
         (datacenter, prepared): (&str, Option<&Prepared>),
-        max_age: Duration,
+        zone: &Zone,
     ) -> Option<(Answer, bool)> {
+        let max_age = if zone.config.allow_stale { zone.config.max_stale } else { Duration::ZERO };
         let query = request.queries.queries().first()?.original();
         let key =
             (datacenter.to_owned(), query.name().to_lowercase().to_ascii(), query.query_type());
         let is_tcp = request.protocol() != Protocol::Udp;
-        let prepared = prepared.and_then(|p| serde_json::to_string(p).ok()).unwrap_or_default();
+        let prepared = details(prepared, zone);
         let (query, is_outside) = (request.as_slice().to_vec().into(), handle.info.translates);
         let asked = Asked::Dns { query, is_tcp, prepared, is_outside };
         let caller = handle.access().elsewhere(&handle.access().dns_caller()).await;

@@ -25,7 +25,7 @@ use quorate_catalog::{
     dns::{
         answer::{Answer, Context, Outcome, Question, address, answer, wants},
         wire,
-        zone::{ParsedName, QueryTarget, Zone},
+        zone::{AnswerSettings, ParsedName, QueryTarget, Zone},
     },
     view::View,
 };
@@ -39,7 +39,7 @@ use tracing::debug;
 
 use super::{
     encode::encode,
-    federation::RemoteDatacenters,
+    federation::{RemoteDatacenters, settings_in},
     truncate::{fit, limit_bytes},
 };
 use crate::{
@@ -62,15 +62,18 @@ pub struct Other {
     prepared: Option<Prepared>,
     /// Whether it wants the addresses for hosts outside.
     is_outside: bool,
+    /// Those of the agent that the client has asked.
+    settings: Option<AnswerSettings>,
 }
 
 impl Other {
-    /// `prepared`: JSON, or nothing.
+    /// `prepared`: the JSON that has come with the query, or nothing.
     pub fn new(caller: &Caller, prepared: &str, is_outside: bool) -> Self {
         // Whoever has no token must not get the one that this agent uses itself.
         let is_nobody = caller.secret().is_empty();
         let caller = if is_nobody { Caller::new(NOBODY) } else { caller.clone() };
-        Self { caller, prepared: serde_json::from_str(prepared).ok(), is_outside }
+        let settings = settings_in(prepared);
+        Self { caller, prepared: serde_json::from_str(prepared).ok(), is_outside, settings }
     }
 }
 
@@ -162,11 +165,14 @@ impl Responder {
             Question { name: query.name(), kind: query.query_type(), class: query.query_class() };
         let view = self.handle.view();
         let cx = self.context(&view, max_bytes, other);
+        let theirs = other.and_then(|o| self.zone.with_settings(o.settings.as_ref()?));
+        let theirs = theirs.map(Box::new);
+        let zone = theirs.as_deref().unwrap_or(&self.zone);
         let gate = self.handle.access();
         let caller = other.map_or_else(|| gate.dns_caller(), |other| other.caller.clone());
         // These answers say nothing about the cluster, so they do not wait for its tokens.
         let is_public = || {
-            let name = self.zone.parse(question.name);
+            let name = zone.parse(question.name);
             matches!(name, ParsedName::Outside | ParsedName::Inside(_, _, QueryTarget::Addr(_)))
         };
         let Some(who) = gate.somebody(&caller).or_else(|| is_public().then(Who::unrestricted))
@@ -175,7 +181,7 @@ impl Responder {
         };
         let prepared = other.and_then(|other| other.prepared.as_ref());
         // What waits is boxed. Otherwise each query would allocate and copy room for it.
-        match answer(&self.zone, &view, question, cx, &who, prepared) {
+        match answer(zone, &view, question, cx, &who, prepared) {
             Outcome::Reply(reply) => reply,
             Outcome::Forward => {
                 let reply = Box::pin(self.forwarder.forward(request.as_slice(), query)).await;
@@ -192,12 +198,12 @@ impl Responder {
             // Nobody passes a question on twice.
             Outcome::Pass(_, reply) | Outcome::FallBack(reply) if other.is_some() => reply,
             Outcome::Pass(datacenter, unknown) => {
-                let answer = Box::pin(self.ask(request, &datacenter, None)).await;
-                answer.map_or(unknown, |(answer, _)| answer)
+                let asked = self.elsewhere.ask(&self.handle, request, (&datacenter, None), zone);
+                Box::pin(asked).await.map_or(unknown, |(answer, _)| answer)
             }
             Outcome::Prepared(name, unknown) => {
                 let asked = (request, question, cx);
-                Box::pin(self.prepared(asked, who, &name)).await.unwrap_or(unknown)
+                Box::pin(self.prepared(zone, asked, who, &name)).await.unwrap_or(unknown)
             }
             Outcome::Virtual(name, unknown) => {
                 Box::pin(self.virtual_address(question, &name, unknown)).await
@@ -206,23 +212,11 @@ impl Responder {
         }
     }
 
-    /// Lets a datacenter answer. `None`: nobody knows it. Also returns whether it does not answer
-    /// now, and this is what it has said before.
-    async fn ask(
-        &self,
-        request: &Request,
-        datacenter: &str,
-        prepared: Option<&Prepared>,
-    ) -> Option<(Answer, bool)> {
-        let config = &self.zone.config;
-        let max_age = if config.allow_stale { config.max_stale } else { Duration::ZERO };
-        self.elsewhere.ask(&self.handle, request, (datacenter, prepared), max_age).await
-    }
-
     /// The answer to a prepared query: from here, or from the first datacenter that has one.
     /// `None`: there is no such query, or nothing that it finds.
     async fn prepared(
         &self,
+        zone: &Zone,
         (request, question, cx): (&Request, Question<'_>, Context),
         client: Who,
         name: &str,
@@ -257,15 +251,14 @@ impl Responder {
         if !query.service.near.is_empty() {
             view = self.handle.nearest_first(view, &query.service.near).await;
         }
-        let Outcome::Reply(reply) = answer(&self.zone, &view, question, cx, &who, Some(&query))
-        else {
+        let Outcome::Reply(reply) = answer(zone, &view, question, cx, &who, Some(&query)) else {
             return None;
         };
         if reply.code != ResponseCode::NXDomain {
             return Some(Answer { options, ..reply });
         }
         let others = self.handle.store().datacenters_for(&query.service.failover).await;
-        self.first_of(request, others, Some(&query)).await
+        self.first_of(zone, request, others, Some(&query)).await
     }
 
     /// The virtual address of a service. It stays when the service has no instance any more.
@@ -287,20 +280,21 @@ impl Responder {
     /// The answer of the nearest datacenter that has a healthy instance.
     async fn fall_back(&self, request: &Request) -> Option<Answer> {
         let all = &self.zone.config.fallback_datacenters;
-        self.first_of(request, self.handle.store().nearest_first(all).await, None).await
+        self.first_of(&self.zone, request, self.handle.store().nearest_first(all).await, None).await
     }
 
     /// The answer of the first datacenter that knows the name. It may have no record of this type.
     /// Old answers count if there are no others.
     async fn first_of(
         &self,
+        zone: &Zone,
         request: &Request,
         datacenters: Vec<String>,
         prepared: Option<&Prepared>,
     ) -> Option<Answer> {
         let mut old = None;
         for datacenter in datacenters {
-            match self.ask(request, &datacenter, prepared).await {
+            match self.elsewhere.ask(&self.handle, request, (&datacenter, prepared), zone).await {
                 Some((answer, _)) if answer.code != ResponseCode::NoError => {}
                 Some((answer, false)) => return Some(answer),
                 found => old = old.or(found),

@@ -104,7 +104,7 @@ pub enum Asked {
         query: Bytes,
         /// Whether the client uses TCP.
         is_tcp: bool,
-        /// The prepared query that it is about, in JSON. Empty: the name says everything.
+        /// The prepared query that it is about, if any, and the agent's DNS settings, in JSON.
         prepared: String,
         /// Whether the answer should have the addresses for hosts outside.
         is_outside: bool,

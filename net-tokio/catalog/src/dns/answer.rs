@@ -271,7 +271,6 @@ impl<'a> Lookup<'a> {
             // Another datacenter wants to know what its query finds here.
             _ if prepared.is_some() || !cx.is_complete => Outcome::Reply(reply),
             QueryTarget::Service(_) if falls_back => Outcome::FallBack(reply),
-            // As in Consul, the domain is the same everywhere.
             QueryTarget::Elsewhere(name) => Outcome::Pass(name, reply),
             QueryTarget::Datacenter(name) => Outcome::Datacenter(name, reply),
             QueryTarget::Prepared(name) => Outcome::Prepared(name, reply),

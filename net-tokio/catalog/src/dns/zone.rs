@@ -8,8 +8,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hickory_proto::rr::Name;
+use serde::{Deserialize, Serialize};
 
-use super::DnsConfig;
+use super::{DnsConfig, ServiceTtl, SoaConfig};
 use crate::view::AgentInfo;
 
 /// Kinds of names that no datacenter can be called.
@@ -53,6 +54,22 @@ pub struct Zone {
     pub(super) node_suffixes: Vec<String>,
     /// Settings of the DNS server.
     pub config: DnsConfig,
+}
+
+/// The settings that shape an answer. An agent sends its own with a query for another datacenter,
+/// in JSON. So a new field needs a default.
+#[doc(hidden)]
+#[derive(Debug, Serialize, Deserialize)]
+pub struct AnswerSettings {
+    domains: Vec<String>,
+    node_ttl_s: u32,
+    service_ttl_s: Vec<(String, u32)>,
+    only_passing: bool,
+    node_meta_txt: bool,
+    soa_s: [u32; 4],
+    udp_answer_limit: usize,
+    a_record_limit: Option<usize>,
+    enable_truncate: bool,
 }
 
 /// The meaning of a name in one of the agent's domains.
@@ -137,6 +154,49 @@ impl Zone {
         };
         let node_suffixes = domains.iter().flat_map(suffixes).collect();
         Ok(Self { domains, datacenter, node_suffixes, config })
+    }
+
+    /// What another datacenter needs to answer as this agent would.
+    #[doc(hidden)]
+    pub fn answer_settings(&self) -> AnswerSettings {
+        let text = |d: &Domain| String::from_utf8_lossy(&d.labels.join(&b'.')).into_owned();
+        let config = &self.config;
+        let SoaConfig { refresh_s, retry_s, expire_s, min_ttl_s } = config.soa;
+        AnswerSettings {
+            domains: self.domains.iter().map(text).collect(),
+            node_ttl_s: config.node_ttl_s,
+            service_ttl_s: config.service_ttl.0.clone(),
+            only_passing: config.only_passing,
+            node_meta_txt: config.node_meta_txt,
+            soa_s: [refresh_s, retry_s, expire_s, min_ttl_s],
+            udp_answer_limit: config.udp_answer_limit,
+            a_record_limit: config.a_record_limit,
+            enable_truncate: config.enable_truncate,
+        }
+    }
+
+    /// This datacenter's zone with the settings of another agent. `None`: they are not valid.
+    #[doc(hidden)]
+    pub fn with_settings(&self, theirs: &AnswerSettings) -> Option<Self> {
+        let domains: Option<Vec<Domain>> =
+            theirs.domains.iter().map(|text| Domain::new(text).ok()).collect();
+        let [refresh_s, retry_s, expire_s, min_ttl_s] = theirs.soa_s;
+        Some(Self {
+            domains: domains.filter(|all| !all.is_empty())?,
+            datacenter: self.datacenter.clone(),
+            node_suffixes: self.node_suffixes.clone(),
+            config: DnsConfig {
+                node_ttl_s: theirs.node_ttl_s,
+                service_ttl: ServiceTtl::new(theirs.service_ttl_s.clone()),
+                only_passing: theirs.only_passing,
+                node_meta_txt: theirs.node_meta_txt,
+                soa: SoaConfig { refresh_s, retry_s, expire_s, min_ttl_s },
+                udp_answer_limit: theirs.udp_answer_limit,
+                a_record_limit: theirs.a_record_limit,
+                enable_truncate: theirs.enable_truncate,
+                ..self.config.clone()
+            },
+        })
     }
 
     /// The domain for the names in reverse lookups.
