@@ -102,7 +102,7 @@ fn weights_and_queries_count_for_each_instance() {
         json!({ "Tags": ["lagging"], "IgnoreCheckIDs": ["critical"] }),
     ];
     let _hosts = [&one, &two].map(|agent| proxy(agent, "-virtual=false"));
-    let _sidecars = [proxy(&two, "-sidecar-for=d"), client(&one, &queries)];
+    let sidecars = [proxy(&two, "-sidecar-for=d"), client(&one, &queries)];
     shares(5000, &[("a", 1), ("b", 3), ("c", 1), ("d", 2)]);
     shares(5001, &[("a", 4)]);
     shares(5002, &[("b", 3), ("c", 1), ("d", 2)]);
@@ -113,6 +113,15 @@ fn weights_and_queries_count_for_each_instance() {
     instance(&one, "a", json!({}));
     instance(&one, "b", json!({ "Tags": ["primary"] }));
     shares(5001, &[("b", 4)]);
+
+    // A deleted query has no results.
+    let found: Value = serde_json::from_str(&one.get("/v1/query/query-5001/explain").body).unwrap();
+    let path = format!("/v1/query/{}", found["Query"]["ID"].as_str().unwrap());
+    send(&one, "DELETE", &path, &Value::Null);
+    sidecars[1].line("Query not found", SOON);
+    let stream = TcpStream::connect("127.0.0.1:5001").unwrap();
+    stream.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
+    assert_eq!(io::read_to_string(stream).unwrap_or_default(), "");
 }
 
 #[test]

@@ -89,11 +89,11 @@ impl Targets {
         let _ = self.known.send_replace(Ok(Arc::new(PeerSet { reach, secure, plain })));
     }
 
-    /// Notes why the agent does not tell them. Those that are known stay.
+    /// Notes why the agent does not tell them. Those of a known service stay.
     pub fn set_problem(&self, why: &str) {
         self.known.send_if_modified(|known| {
-            if let Err(old) = known {
-                *old = TargetsError::Agent(why.to_owned());
+            if known.as_ref().ok().is_none_or(|set| set.reach.service.is_empty()) {
+                *known = Err(TargetsError::Agent(why.to_owned()));
             }
             false
         });

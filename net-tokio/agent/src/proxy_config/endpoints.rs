@@ -38,7 +38,7 @@ const MAX_SELECTORS: usize = 256;
 /// Follows the instances of a destination.
 pub fn reach(handle: &AgentHandle, caller: &Caller, to: Destination) -> News<Endpoints> {
     let (handle, caller) = (handle.clone(), caller.clone());
-    follow(EndpointsWatch { handle, caller, to, next: Next::Later, found: None })
+    follow(EndpointsWatch { handle, caller, to, next: Next::Later, found: None, is_missing: false })
 }
 
 struct EndpointsWatch {
@@ -48,6 +48,8 @@ struct EndpointsWatch {
     next: Next,
     /// Keeps what all proxies share alive.
     found: Option<Arc<CachedEndpoints>>,
+    /// Whether the prepared query did not exist at the last look.
+    is_missing: bool,
 }
 
 /// When the next look is due.
@@ -56,6 +58,7 @@ enum Next {
     Change(String, u64),
     /// At once: another datacenter waits for a change after this index.
     Ask(String),
+    Now,
     Later,
 }
 
@@ -69,10 +72,18 @@ impl WatchedState for EndpointsWatch {
         let own = self.handle.info.label.as_str();
         let is_remote = !there.is_empty() && !there.eq_ignore_ascii_case(own);
         if self.to.is_query {
-            return Ok(Arc::new(match is_remote {
-                true => self.ask(there, name, "prepared").await?.1,
-                false => self.prepared(who).await?,
-            }));
+            let found = match is_remote {
+                true => self.ask(there, name, "prepared").await.map(|(_, reach)| reach),
+                false => self.prepared(who).await,
+            };
+            let was_missing = self.is_missing;
+            self.is_missing = found.as_ref().is_err_and(ProxyConfigError::is_missing_query);
+            if self.is_missing && !was_missing {
+                // Proxies keep their instances after an error, so an empty list comes first.
+                self.next = Next::Now;
+                return Ok(Arc::default());
+            }
+            return found.map(Arc::new);
         }
         if is_remote {
             let index = if let Next::Ask(index) = &before { index } else { "0" };
@@ -96,7 +107,7 @@ impl WatchedState for EndpointsWatch {
             Next::Change(service, index) => {
                 wait_for_instances(&self.handle, service, *index, LEAF_POLL_INTERVAL).await;
             }
-            Next::Ask(_) => {}
+            Next::Ask(_) | Next::Now => {}
             Next::Later => sleep(LEAF_POLL_INTERVAL).await,
         }
     }

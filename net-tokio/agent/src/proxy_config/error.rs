@@ -64,3 +64,14 @@ pub enum ProxyConfigError {
     #[error(transparent)]
     RemoteJson(#[from] serde_json::Error),
 }
+
+impl ProxyConfigError {
+    /// Whether this or another datacenter has said that there is no such prepared query.
+    pub(super) fn is_missing_query(&self) -> bool {
+        match self {
+            Self::Query(why) => matches!(why, NotPrepared::Unknown | NotPrepared::Template(_)),
+            Self::RemoteRefused(_, why) => why.trim() == NotPrepared::Unknown.to_string(),
+            _ => false,
+        }
+    }
+}
