@@ -106,6 +106,27 @@ fn a_data_directory_is_adopted_once() {
     assert_eq!(get(&spec().start(), "agent/services"), json!({}));
 }
 
+fn identities_get_new_datacenters(agent: &Agent) {
+    let acl = |words: &str| {
+        let line = format!("acl {words} -format=json -token={MANAGEMENT}");
+        let out = agent.run(&Vec::from_iter(line.split(' ')));
+        assert_eq!(out.code, Some(0), "{out:?}");
+        serde_json::from_str::<Value>(&out.stdout).unwrap()
+    };
+    let old = "-service-identity=web -node-identity=a:dc1";
+    acl(&format!("role create -name=r {old}"));
+    acl(&format!("token create -accessor=b0b0b0b0-1111-4222-8333-444444444444 {old}"));
+    for update in [
+        "role update -name=r -service-identity=web:dc2 -node-identity=a:dc2",
+        "token update -id=b0b0 -append-service-identity=web:dc2 -append-node-identity=a:dc2",
+    ] {
+        let new = acl(update);
+        let services = json!([{ "ServiceName": "web", "Datacenters": ["dc2"] }]);
+        let nodes = ["dc1", "dc2"].map(|dc| json!({ "NodeName": "a", "Datacenter": dc }));
+        assert_eq!((&new["ServiceIdentities"], &new["NodeIdentities"]), (&services, &json!(nodes)));
+    }
+}
+
 #[test]
 fn newer_tools_get_what_they_ask_for() {
     let Some(lab) = lab!() else { return };
@@ -123,6 +144,7 @@ fn newer_tools_get_what_they_ask_for() {
     for wrong in ["builtin/none", "builtin/node", "builtin/node -var=name:a\"b"] {
         assert_eq!(create(&format!("-templated-policy={wrong}")), None);
     }
+    identities_get_new_datacenters(&agent);
     let register = |token, name| {
         ask(
             &agent,

@@ -297,10 +297,13 @@ impl Requests<'_> {
             // As in Consul, the flags add to the lists of a role, and replace those of a token.
             let merges = thing != Thing::Token || self.p.is_on(merge) || !has("");
             let known = object.remove(list).filter(|_| merges);
-            let all = known.and_then(|v| v.as_array().cloned()).unwrap_or_default();
+            let mut all = known.and_then(|v| v.as_array().cloned()).unwrap_or_default();
+            let same = |a: &Value, b: &Value, name: &str| !a[name].is_null() && a[name] == b[name];
+            // As in Consul, a service identity replaces the one with its name. A node can have one
+            // for each datacenter.
+            all.retain(|old| !new.iter().any(|new| same(old, new, "ServiceName")));
             new.retain(|new| {
-                let same = |name| !new[name].is_null() && all.iter().any(|a| a[name] == new[name]);
-                !["ID", "Name", "ServiceName", "NodeName"].into_iter().any(same)
+                !all.iter().any(|old| old == new || same(old, new, "ID") || same(old, new, "Name"))
             });
             object.insert(list.into(), [all, new].concat().into());
         }
