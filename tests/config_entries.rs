@@ -175,6 +175,8 @@ fn cas_and_blocking_queries_take_effect() {
     });
     let index = get(&agent, WEB).1["ModifyIndex"].as_u64().unwrap();
     assert_eq!(ask(&agent, "DELETE", &format!("{WEB}?cas=x"), &Value::Null).0, 400);
+    let words = ["config", "delete", "-kind=service-defaults", "-name=web", "-modify-index=1"];
+    assert!(agent.run(&words).stderr.contains("without -cas"));
     for (index, code, status) in [(index - 1, 1, 200), (index, 0, 404)] {
         let index = format!("-modify-index={index}");
         let words = ["config", "delete", "-kind=service-defaults", "-name=web", "-cas", &index];

@@ -12,7 +12,7 @@ use crate::{
     cli::{
         complete,
         help::{help, usage},
-        man,
+        ignored, man,
         parse::{ParseError, Parsed, parse},
         table::{self, Action, MISSING, Operands},
         topics,
@@ -23,7 +23,7 @@ use crate::{
         validate::{self, Warning},
     },
     demo,
-    output::{fail, print},
+    output::{fail, note, print},
     proxy, setup,
     text::closest,
 };
@@ -58,7 +58,10 @@ pub fn run(words: &[String]) -> ExitCode {
         return unknown(&ordered);
     };
     match parse(spec, rest) {
-        Ok(parsed) => dispatch(&parsed),
+        Ok(parsed) => {
+            ignored::warnings(&parsed).iter().for_each(|line| note(line));
+            dispatch(&parsed)
+        }
         Err(ParseError::Help) => print(&help(spec)),
         Err(ParseError::Usage(what)) => fail(&spec.wrong_usage(&what)),
     }

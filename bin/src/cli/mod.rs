@@ -6,11 +6,13 @@
 //! - `help` prints the help.
 //! - `topics` has the summaries and examples.
 //! - `settings` adds the flags of an agent to its settings.
+//! - `ignored` warns about flags without effect.
 //! - `parse` reads what somebody has typed.
 //! - `table` lists the commands with their flags.
 
 pub(crate) mod complete;
 pub(crate) mod help;
+pub(crate) mod ignored;
 pub(crate) mod man;
 pub(crate) mod parse;
 mod settings;

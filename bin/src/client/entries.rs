@@ -21,6 +21,11 @@ const PATH: &str = "/v1/config";
 pub(super) async fn command(what: Document, p: &Parsed, client: &Client) -> CommandResult {
     // As in Consul, 0 means that there is no such entry.
     let index = p.is_on("cas").then(|| p.one("modify-index").unwrap_or("0"));
+    // As in `kv delete`, 0 is no index of something that is to be deleted.
+    let given = p.given("modify-index").filter(|given| what == Document::Write || *given != "0");
+    if given.is_some() && index.is_none() {
+        return refuse("Cannot specify -modify-index without -cas!");
+    }
     if what == Document::Write {
         return write(p, client, index).await;
     }
