@@ -153,6 +153,30 @@ fn the_policy_of_a_host_binds_its_files_and_cannot_be_taken_away() {
 }
 
 #[test]
+fn a_narrower_token_withdraws_what_the_former_one_has_registered() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let mut client = c1.set_up(&s1.invite(""));
+    let other = token(&lab, &s1, "other", r#"service_prefix "" { policy = "write" }"#);
+    for flags in ["-name=db", "-name=old", "-name=web", &format!("-name=app -token={other}")] {
+        c1.ok(&format!("services register {flags}"));
+    }
+    let saved = || fs::read(c1.dir.join("data/allowed-services")).unwrap_or_default();
+    eventually("it is saved", SOON, || saved().windows(4).any(|id| id == b"\x03web"));
+    client.kill();
+    c1.ok(&format!("{} -rotate", s1.invite("-service=web")));
+    let _client = c1.start();
+    let has = |names: &str| s1.ok("catalog services") == names;
+    eventually("db is withdrawn", SOON, || has("app\nconsul\nweb"));
+    let is_reported = || c1.run("doctor").stdout.contains("old is not in the catalog");
+    eventually("doctor names it", SOON, is_reported);
+    c1.ok("services deregister -id=old");
+    c1.ok(&format!("services register -name=db -token={other}"));
+    eventually("db has a token again", SOON, || has("app\nconsul\ndb\nweb") && !is_reported());
+}
+
+#[test]
 fn a_file_of_a_limited_host_may_have_a_token_of_its_own() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));

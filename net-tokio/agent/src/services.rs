@@ -22,7 +22,6 @@ mod store;
 mod tests;
 
 use std::{
-    collections::BTreeSet,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard,
@@ -208,11 +207,22 @@ impl Local {
         service: ServiceDefinition,
         replace_checks: bool,
     ) -> Result<(), LocalError> {
+        self.register_by(service, replace_checks, false).await
+    }
+
+    /// The same. `is_by_host`: with the token of this host, whose policy then binds the service.
+    #[doc(hidden)]
+    pub async fn register_by(
+        self: &Arc<Self>,
+        service: ServiceDefinition,
+        replace_checks: bool,
+        is_by_host: bool,
+    ) -> Result<(), LocalError> {
         let name = service.record.name.clone();
         let (id, mut is_new) = (service.id.clone(), false);
         let change = |r: &mut Registry| {
             is_new = !r.services().contains_key(&service.id);
-            r.put_service(service, Source::Api, replace_checks)
+            r.put_requested(service, replace_checks, is_by_host)
         };
         match self.define(change).await {
             // As in Consul. One that was there before stays, because programs use it.
@@ -368,10 +378,10 @@ impl Local {
         registry.set_found(source, found);
     }
 
-    /// Sets which services from files and containers this host may announce.
-    pub(crate) fn set_allowed(self: &Arc<Self>, names: BTreeSet<String>) {
+    /// Changes which services this host announces. `change` returns whether it has.
+    pub(crate) fn restrict(self: &Arc<Self>, change: impl FnOnce(&mut Registry) -> bool) {
         let mut registry = self.registry();
-        if registry.set_allowed(names) {
+        if change(&mut registry) {
             self.signal(&mut registry);
         }
     }

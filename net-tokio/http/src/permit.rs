@@ -80,6 +80,10 @@ impl Permission {
             Self::Item(kind, access) => who.check(kind, param, access),
             Self::Identity => who.check_identity(param),
             Self::ServiceId(Access::Read) => permit_read(handle, who, param),
+            // Root on an enrolled host can remove a service that it may not register.
+            Self::ServiceId(_) if who.is_host() && !handle.store().is_other_host(who, caller) => {
+                Ok(())
+            }
             Self::ServiceId(_) => {
                 permit_local(handle, (who, caller), |own| own.change_instance(param))
             }

@@ -2,7 +2,8 @@
 //! it: the host's, the default one, or one in a service definition.
 //!
 //! A token that the cluster does not know, as after a restore, keeps the services that it has last
-//! allowed. Those from the HTTP API outlast their tokens, too.
+//! allowed. Those from the HTTP API outlast their tokens, too. But what the host's token has
+//! registered is announced only while that token, or its successor, may write it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +21,7 @@ use quorate_catalog::doctor::{
     report::{Notice, NoticeKind},
 };
 use quorate_host::thread::spawn_blocking;
-use store::access::{Access, Caller, Kind, is_uuid, revocations::host_tag};
+use store::access::{Access, Caller, Kind, Who, is_uuid, revocations::host_tag};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -40,6 +41,8 @@ const MAX_NOTICES: usize = 16;
 
 /// The names of the present services that each token allows, by its tag.
 type Allowed = BTreeMap<u64, BTreeSet<String>>;
+/// The IDs of the services that the host's token has registered, and whether they are withheld.
+type Bound = BTreeMap<String, bool>;
 
 fn union(allowed: &Allowed) -> BTreeSet<String> {
     allowed.values().flatten().cloned().collect()
@@ -78,7 +81,10 @@ impl ServiceGuard {
         let _ = handle.store().host.tag.set(host_tag(&token));
         let path = dir.as_ref().map(|dir| dir.join(FILE));
         let read = spawn_blocking(move || read_sealed(&path?, VERSION).ok()?).await;
-        let allowed = read.ok().flatten().or_else(|| (!has_run).then(Allowed::new));
+        let saved: Option<(Allowed, Bound)> = read.ok().flatten();
+        let (allowed, bound) = saved.unzip();
+        handle.local().registry().restore_bound(bound.unwrap_or_default());
+        let allowed = allowed.or_else(|| (!has_run).then(Allowed::new));
         if let Some(allowed) = &allowed {
             handle.local().registry().set_allowed(union(allowed));
         }
@@ -87,7 +93,8 @@ impl ServiceGuard {
 
     /// Follows the services, which have started, and the tokens.
     pub fn start(mut self) -> Task {
-        let (decided, changes) = watch::channel(self.allowed.clone().unwrap_or_default());
+        let saved = (self.allowed.clone().unwrap_or_default(), self.bound());
+        let (decided, changes) = watch::channel(saved);
         let (dir, handle) = (self.dir.clone(), self.handle.clone());
         let follow = async move {
             let mut changes = self.handle.local().changes();
@@ -95,7 +102,7 @@ impl ServiceGuard {
             let mut names = self.handle.local().registry().guarded_names();
             loop {
                 let secrets = tokens.borrow_and_update().clone();
-                let new = self.decide(&names, &secrets);
+                let new = (self.decide(&names, &secrets), self.bound());
                 decided.send_if_modified(|old| std::mem::replace(old, new) != *old);
                 sleep(MIN_DECISION_INTERVAL).await;
                 let is_confirmed = self.handle.access().is_confirmed();
@@ -114,6 +121,21 @@ impl ServiceGuard {
         })
     }
 
+    fn bound(&self) -> Bound {
+        self.handle.local().registry().bound().clone()
+    }
+
+    /// Checks what the host's token has registered. Returns the names that stay out.
+    fn check_bound(&self) -> BTreeSet<String> {
+        let (gate, local) = (self.handle.access(), self.handle.local());
+        // A saved copy of the ACLs can be older than a registration.
+        let who = gate.is_confirmed().then(|| gate.somebody(&Caller::new(&self.token))).flatten();
+        let who = who.map(Who::unobserved);
+        let may = who.map(|who| move |name: &str| who.may(Kind::Service, name, Access::Write));
+        local.restrict(|registry| registry.check_bound(may));
+        local.registry().refused_names()
+    }
+
     fn decide(&mut self, names: &BTreeSet<String>, secrets: &BTreeSet<String>) -> Allowed {
         let gate = self.handle.access();
         let old = self.allowed.take();
@@ -121,7 +143,7 @@ impl ServiceGuard {
         let others = secrets.iter().map(String::as_str).chain([default.secret()]);
         let tokens = others.map(|secret| (host_tag(secret), secret)).chain([(HOST, &*self.token)]);
         let allowed_by = |(tag, secret): (u64, &str)| {
-            let who = gate.somebody(&Caller::new(secret)).map(store::access::Who::unobserved);
+            let who = gate.somebody(&Caller::new(secret)).map(Who::unobserved);
             let kept = match (who, &old) {
                 (Some(who), _) => {
                     let may = |name: &&String| who.may(Kind::Service, name, Access::Write);
@@ -133,11 +155,11 @@ impl ServiceGuard {
             (tag, kept)
         };
         let new: Allowed = tokens.map(allowed_by).collect();
-        let allowed = union(&new);
+        let (allowed, refused) = (union(&new), self.check_bound());
         if gate.is_confirmed() {
-            self.report(&names.difference(&allowed).collect());
+            self.report(&names.difference(&allowed).chain(&refused).collect());
         }
-        self.handle.local().set_allowed(allowed);
+        self.handle.local().restrict(|registry| registry.set_allowed(allowed));
         self.allowed.insert(new).clone()
     }
 
@@ -161,13 +183,13 @@ impl ServiceGuard {
 }
 
 /// Keeps the file up to date.
-async fn save(dir: Option<PathBuf>, mut decided: watch::Receiver<Allowed>) {
+async fn save(dir: Option<PathBuf>, mut decided: watch::Receiver<(Allowed, Bound)>) {
     let Some(dir) = dir else { return };
     while decided.changed().await.is_ok() {
         let (dir, latest) = (dir.clone(), decided.clone());
         let write = move || {
-            let allowed = latest.borrow().clone();
-            write_sealed(&dir, FILE, VERSION, &allowed).map(drop)
+            let content = latest.borrow().clone();
+            write_sealed(&dir, FILE, VERSION, &content).map(drop)
         };
         let report =
             |e| tracing::warn!(error = %e, "allowed services not saved: {e} (trying again)");

@@ -20,7 +20,8 @@ const REJOIN: &str = "run 'quorate join' there with a new invitation";
 
 pub(super) fn withheld(service: &str) -> Finding {
     let cause = format!("{service} is not in the catalog: no token of its host may write it");
-    let fix = "allow it in the host's ACL policy, set token in its definition, or remove that";
+    let fix = "allow it in the host's ACL policy, set token in its definition, or remove that; if \
+               it was registered over HTTP, run 'quorate services deregister -id=ID' there";
     Finding::fault(SERVICE_WITHHELD, cause, fix).about(service)
 }
 

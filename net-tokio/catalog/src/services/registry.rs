@@ -154,6 +154,8 @@ pub struct Registry<R: Runtime> {
     restored: BTreeSet<RecordKey>,
     /// The names of services from files and containers that it may announce. `None`: all.
     allowed: Option<BTreeSet<String>>,
+    /// The IDs of the services that a host's token has registered, and whether they are withheld.
+    bound: BTreeMap<String, bool>,
     stamps: Stamps,
 }
 

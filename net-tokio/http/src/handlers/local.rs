@@ -86,7 +86,8 @@ pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     if is_set("hold") {
         return Ok(hold(handle.local().hold(service).await?));
     }
-    done(handle.local().register(service, is_set("replace-existing-checks")).await)
+    let (replaces, is_by_host) = (is_set("replace-existing-checks"), call.who().is_host());
+    done(handle.local().register_by(service, replaces, is_by_host).await)
 }
 
 /// `PUT /v1/agent/service/deregister/ID`.

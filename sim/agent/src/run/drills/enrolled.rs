@@ -12,10 +12,15 @@ use crate::{
     run::procedures::{SETTINGS, new_agent_ca},
 };
 
+/// The ID of a host, which its token and its policy have, too.
+fn id_of(w: &mut World, host: usize) -> Checked<String> {
+    let record = &w.get(0, &format!("quorate/hosts?node=n{}", host + 1))?[0];
+    Ok(record["ID"].as_str().ok_or("it has no record")?.to_owned())
+}
+
 /// Lets a host register only `web`, or all services.
 fn limit(w: &mut World, host: usize, is_limited: bool) -> Checked {
-    let record = &w.get(0, &format!("quorate/hosts?node=n{}", host + 1))?[0];
-    let path = format!("acl/policy/{}", record["ID"].as_str().ok_or("it has no record")?);
+    let path = format!("acl/policy/{}", id_of(w, host)?);
     let mut policy = w.get(0, &path)?;
     let rules = policy["Rules"].as_str().unwrap_or_default().lines();
     let others: String =
@@ -38,7 +43,12 @@ pub(super) fn withhold(w: &mut World, _: usize) -> Checked {
     let services =
         [json!({"name": "extra", "port": 2}), json!({"name": "own", "port": 3, "token": token})];
     w.reconfigure(host, json!({"services": services}))?;
+    let path = format!("acl/token/{}", id_of(w, host)?);
+    let own = w.get(0, &path)?["SecretID"].as_str().ok_or("it has no token")?.to_owned();
+    let path = format!("agent/service/register?token={own}");
+    w.put(host, &path, json!({"Name": "by-host", "Port": 4}))?;
     let announces = |w: &mut World, at, is_limited: bool| {
+        w.resolves(at, "by-host.service", if is_limited { &[] } else { &[4] })?;
         w.resolves(at, "own.service", &[3])?;
         w.resolves(at, "extra.service", if is_limited { &[] } else { &[2] })
     };
@@ -65,10 +75,12 @@ pub(super) fn withhold(w: &mut World, _: usize) -> Checked {
     lock(&w.network).links[host].faults.cuts = (0..host).map(|s| (s, Some(8300))).collect();
     for _ in 0..40 {
         w.resolves(0, "extra.service", &[])?;
+        w.resolves(0, "by-host.service", &[])?;
         w.pass(200)?;
     }
     w.within(10_000, |w| announces(w, 0, true))?;
     w.heal();
+    w.put(host, &format!("agent/service/deregister/by-host?token={own}"), Value::Null)?;
     limit(w, host, false)?;
     w.reconfigure(host, json!({}))
 }

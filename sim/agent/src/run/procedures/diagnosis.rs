@@ -70,10 +70,15 @@ impl Operator {
     fn findings(&mut self, machine: usize, flags: &str) -> Option<Vec<Finding>> {
         let output = self.run(machine, &format!("doctor -format=json {flags}"))?;
         let found: Value = serde_json::from_str(&output.text).unwrap_or_default();
-        let all: Vec<_> =
+        let mut all: Vec<_> =
             found["Findings"].as_array().into_iter().flatten().map(Finding::of).collect();
         let why = || format!("its exit code does not fit its output: {}", output.text);
-        self.check("doctor-answer", output.is_success == all.is_empty(), why).map(|_| all)
+        self.check("doctor-answer", output.is_success == all.is_empty(), why)?;
+        // A host that has been limited since it registered `api` withholds that.
+        if self.model.hosts.values().any(|host| !self.model.allows(host, "api")) {
+            all.retain(|f| f.id != "service-not-announced" || !f.cause.starts_with("api "));
+        }
+        Some(all)
     }
 
     /// Asks until a finding matches. `what`: the fault, for the message. Returns none after a known
