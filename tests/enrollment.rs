@@ -177,6 +177,30 @@ fn a_bad_invitation_gets_a_clear_error_and_leaves_nothing_behind() {
 }
 
 #[test]
+fn an_invitation_outlasts_a_rotation_of_the_agent_ca() {
+    let Some(lab) = lab!() else { return };
+    let [s1, other, c1] = [("s1", 11), ("x", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let mut server = s1.set_up("init");
+    let join = s1.invite("");
+    server.kill();
+    other.ok(&format!("init {}", other.flags()));
+    let settings = |host: &Host<'_>| fs::read_to_string(host.file("cluster.hcl")).unwrap();
+    let ca = |host: &Host<'_>| settings(host).split_once("\nconnect {").unwrap().1.to_owned();
+    fs::write(s1.file("cluster.hcl"), settings(&s1).replace(&ca(&s1), &ca(&other))).unwrap();
+    let server = s1.start();
+    s1.ok("acl token read -self");
+    eventually("the rotation", SOON, || {
+        server.get("/v1/connect/ca/roots?pem=true").body.contains(certificate(&other).trim())
+    });
+    let _client = c1.set_up(&join);
+    assert_eq!(certificate(&c1), certificate(&s1) + &certificate(&other));
+}
+
+fn certificate(host: &Host<'_>) -> String {
+    fs::read_to_string(host.file("cluster/ca.pem")).unwrap()
+}
+
+#[test]
 fn a_client_cannot_become_a_server() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));

@@ -1,12 +1,13 @@
 //! The new host's side of enrollment. It fetches the CAs without verifying the server, and compares
-//! them with the invitation. Secrets go only to a server with a certificate from these CAs.
+//! them with the invitation. Secrets go only to a server with a certificate from these CAs, or from
+//! a successor that they endorse.
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use quorate_base::connect::{Limit, dial};
 use quorate_certificates::{
     succession::successors,
-    tls::{Certificates, TlsSettings, words},
+    tls::{Certificates, TlsSettings, pem, words},
 };
 use store::manage::HostRequest;
 use tokio::time::timeout;
@@ -33,7 +34,7 @@ pub enum EnrollError {
     /// This server has another CA than the invitation.
     #[error(
         "the CA of {0} does not match the fingerprint in the invitation: it belongs to another \
-         cluster, or its CA was replaced; the secret was not sent"
+         cluster, or no longer has that CA; the secret was not sent, so use a new invitation"
     )]
     Fingerprint(String),
     /// The node name is in use.
@@ -159,6 +160,21 @@ pub(super) async fn find_successors(
     None
 }
 
+/// What a server has said, with only the CAs that the invitation names, and their successors.
+/// `None`: it lacks those of the invitation.
+async fn verified(invitation: &Invitation, info: ClusterInfo, server: &str) -> Option<ClusterInfo> {
+    let known = invitation.known_part(&info.cas)?;
+    if known.len() == info.cas.len() {
+        return Some(info);
+    }
+    let name = format!("server.{}.{}", info.datacenter, info.domain);
+    let newer = find_successors(known, &name, &[server.to_owned()]).await;
+    let trusted = pem::certificates(&format!("{known}{}", newer.unwrap_or_default())).ok()?;
+    let mut cas = pem::certificates(&info.cas).ok()?;
+    cas.retain(|ca| trusted.contains(ca));
+    Some(ClusterInfo { cas: pem::bundle(&cas), ..info })
+}
+
 fn no_server() -> EnrollError {
     EnrollError::Unreachable("no address is known".into())
 }
@@ -173,11 +189,12 @@ impl Contact {
         for (at, server) in invitation.servers.iter().enumerate() {
             let response = call((&anybody, "server"), server, &EnrollRequest::Info).await;
             worst = worst.max(Some(match response {
-                Ok((EnrollResponse::Info(Introduction { info, revokes }), local))
-                    if invitation.matches(&info.cas) =>
-                {
-                    let servers = invitation.servers[at..].into();
-                    return Ok(Self { info, local, servers, revokes });
+                Ok((EnrollResponse::Info(Introduction { info, revokes }), local)) => {
+                    if let Some(info) = verified(invitation, info, server).await {
+                        let servers = invitation.servers[at..].into();
+                        return Ok(Self { info, local, servers, revokes });
+                    }
+                    EnrollError::Fingerprint(server.clone())
                 }
                 Ok((EnrollResponse::Failed(_, why), _)) => {
                     EnrollError::Handshake(server.clone(), why)

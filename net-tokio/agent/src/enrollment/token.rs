@@ -54,6 +54,14 @@ impl Invitation {
         Sha256::digest(cas)[..] == self.fingerprint
     }
 
+    /// The beginning of `cas` that its cluster had when it was created. A rotation adds a CA at the
+    /// end.
+    pub(super) fn known_part<'a>(&self, cas: &'a str) -> Option<&'a str> {
+        let ends = cas.match_indices("-----END CERTIFICATE-----\n");
+        let ends = ends.map(|(at, line)| at + line.len()).chain([cas.len()]);
+        ends.map(|end| &cas[..end]).find(|part| self.matches(part))
+    }
+
     /// The secret, as servers get it.
     pub fn secret(&self) -> String {
         URL_SAFE_NO_PAD.encode(self.secret)
