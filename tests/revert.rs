@@ -65,7 +65,9 @@ fn the_time_and_the_prefix_choose_what_is_written() {
     let (agent, dir) = (lab.agent("s1", "127.0.0.11").server().start(), lab.path("backups"));
     fs::create_dir(&dir).unwrap();
     eventually("a write", SOON, || kv(&agent, "put app/a first").code == Some(0));
+    ok(&agent, "put app/retired x");
     let oldest = save(&agent, &dir, 1);
+    ok(&agent, "delete app/retired");
     let session = agent.put("/v1/session/create").json()["ID"].as_str().unwrap().to_owned();
     let lock = format!("-acquire -session={session} app/lock");
     // It spans several parts of the snapshot.
@@ -92,10 +94,12 @@ fn the_time_and_the_prefix_choose_what_is_written() {
     assert_eq!(ok(&agent, "get app/large").len(), (400 << 10) + 1);
     assert!(ok(&agent, "get -detailed app/ttl").contains("ExpirationTime"));
     assert_eq!(ok(&agent, "get app/a"), "third\n");
-    fails(&agent, &revert("-recurse app/"), "for changed ones, add -at");
+    fails(&agent, &revert("-recurse app/"), "are already back");
+    fails(&agent, "get app/retired", "No key exists");
+    fails(&agent, &revert("-recurse app/a"), "for changed ones, add -at");
 
     let at = revert("-recurse -at=2020-01-01T01:59:59Z app/");
-    assert_eq!(ok(&agent, &at), "Reverted: app/a\n");
+    assert_eq!(ok(&agent, &at), "Reverted: app/a\nReverted: app/retired\n");
     assert!(ok(&agent, &at).starts_with("Nothing to revert"));
     assert_eq!([ok(&agent, "get app/a"), ok(&agent, "get app/new")], ["first\n", "new\n"]);
     fails(&agent, &revert("-at=2019-01-01T00:00:00Z app/a"), "is that old");

@@ -68,6 +68,14 @@ impl Wanted {
         read.any(|found| found.iter().any(is_former))
     }
 
+    /// Whether a key of a snapshot has been deleted since, and is back. Locks do that all the time.
+    fn has_returned(&self, (old, _): &SavedKey) -> bool {
+        self.current.get(&old.key).is_some_and(|now| {
+            let is_locked = old.session.is_some() || now.session.is_some();
+            is_same(now, old) && now.create_index != old.create_index && !is_locked
+        })
+    }
+
     /// The error if no snapshot has anything to write.
     fn not_found(&self, all: &[Saved]) -> String {
         let what = match (self.is_tree, self.overwrites) {
@@ -102,6 +110,8 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if p.is_on("list") {
         return Ok(output::print(&versions(&wanted, &all)?));
     }
+    // A newer snapshot whose deleted keys are all back. What it lacks was deleted before.
+    let mut reverted = None;
     for saved in &all {
         let Some(found) = wanted.read(saved, &all)? else { continue };
         let is_current =
@@ -110,9 +120,19 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
             saved.announce();
             return Ok(output::print("Nothing to revert: the snapshot has the current values\n"));
         }
+        let has_returned = is_tree && found.iter().any(|old| wanted.has_returned(old));
         let writes: Vec<_> = found.into_iter().filter_map(|old| wanted.write(old)).collect();
         if writes.is_empty() {
+            reverted = reverted.or(has_returned.then_some(saved));
             continue;
+        }
+        if let Some(reverted) = reverted {
+            return refuse(format!(
+                "Error! The deleted keys of the snapshot of {} are already back; for those that \
+                 were deleted earlier, add -snapshot={}, which also reverts changed keys",
+                reverted.time(),
+                saved.path.display()
+            ));
         }
         if !is_chosen && !is_tree && wanted.is_set_back(&all) {
             return refuse(format!(
