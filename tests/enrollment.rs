@@ -344,8 +344,12 @@ fn a_cluster_continues_from_its_snapshot_alone() {
     let s1 = Host::new(&lab, "new", 11);
 
     let _server = s1.set_up(&format!("init -restore={snapshot}"));
+    let is_pending = || s1.run("doctor").stdout.contains("fault restore-pending");
+    eventually("doctor names the missing step", SOON, is_pending);
     s1.ok(&format!("snapshot restore {snapshot}"));
     assert_eq!(s1.ok("kv get a"), "1");
+    assert!(!is_pending());
+    s1.fails(&format!("init -restore={snapshot}"), "this host has a cluster");
     s1.sees("c1", "alive");
     assert!(c1.ok("acl token read -self").contains("Host token of c1"));
 }

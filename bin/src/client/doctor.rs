@@ -26,7 +26,10 @@ use crate::{
     config::{
         addr::Host,
         error::ConfigError,
-        layout::{CONFIG_DIR, DATA_DIR, HOST_TOKEN, REMOVED, migrated_paths, own_dir, read_own},
+        layout::{
+            CONFIG_DIR, DATA_DIR, HOST_TOKEN, REMOVED, migrated_paths, own_dir, pending_restore,
+            read_own,
+        },
         validate::{Warning, validate},
     },
     output::{self, RunState},
@@ -82,7 +85,8 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         answer = client.get_raw(&path).await;
     }
     let examined = match answer {
-        Ok(examined) => examined,
+        Ok(examined) if is_elsewhere => examined,
+        Ok(examined) => with_pending_restore(examined, &client),
         Err(e) => {
             let findings = vec![not_examined(p, &client, e).await];
             let diagnosis = Diagnosis { findings, ..Diagnosis::default() };
@@ -100,6 +104,20 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         Some(Severity::Fault) => Ok(ExitCode::FAILURE),
         Some(Severity::Advice) => Ok(ExitCode::from(EXIT_ADVICE)),
     }
+}
+
+/// Adds what only the files of this host show. The other findings may follow from it.
+fn with_pending_restore(mut examined: Examination, client: &Client) -> Examination {
+    if let Some(path) = pending_restore(client.token()) {
+        let cause = "'init -restore' has created this cluster, but has not restored the snapshot";
+        let fix = format!(
+            "run 'quorate snapshot restore FILE' here; but if the data is back already, only \
+             remove {}",
+            path.display()
+        );
+        examined.diagnosis.findings.insert(0, Finding::fault("restore-pending", cause, fix));
+    }
+    examined
 }
 
 fn summary(examined: &Examination) -> String {

@@ -29,7 +29,7 @@ use super::{
     request::READ_TIMEOUT,
     user_file,
 };
-use crate::{cli::parse::Parsed, output, text};
+use crate::{cli::parse::Parsed, config::layout, output, text};
 
 const PATH: &str = "/v1/snapshot";
 const CORRUPT: &str = "Error verifying snapshot";
@@ -161,6 +161,11 @@ pub(super) async fn restore(p: &Parsed, client: &Client) -> CommandResult {
     match p.is_on("bootstrap") {
         true => restore_new(p, client, open(p)?).await?,
         false => restore_with_token(p, client, open(p)?).await?,
+    }
+    if let Some(path) = layout::pending_restore(client.token()) {
+        // If it stays, `doctor` names it.
+        let _ = fs::remove_guarded(&path);
+        let _ = path.parent().map(|dir| fs::open_guarded(dir)?.sync_all());
     }
     Ok(output::print("Restored snapshot\n"))
 }

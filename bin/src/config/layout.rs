@@ -43,7 +43,8 @@ pub(crate) const NEW_HOST_TOKEN: &str = "cluster/host-token.new";
 pub(crate) const NEW_MANAGEMENT_TOKEN: &str = "cluster/management-token.new";
 /// It exists until the agent and the proxy have restarted with new secrets.
 pub(crate) const RESTART_PENDING: &str = "cluster/restart-pending";
-/// It exists until `init -restore` begins to send its snapshot.
+/// It exists until `init -restore` begins to send its snapshot, or `snapshot restore` has done
+/// that. Version 0.5.0 leaves an empty one behind.
 pub(crate) const RESTORE_PENDING: &str = "cluster/restore-pending";
 /// In the data directory: `init` has created a cluster here.
 pub(crate) const FOUNDER: &str = "founder";
@@ -83,6 +84,16 @@ pub(crate) fn own_dir() -> PathBuf {
     let named = process::variable(DIR_VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from);
     let enrolled = || usual_dirs().into_iter().find(|dir| fs::exists(dir.join(SETTINGS)));
     named.or_else(enrolled).unwrap_or_else(|| CONFIG_DIR.into())
+}
+
+/// The path of [`RESTORE_PENDING`], if this host waits for its snapshot and has this token. Another
+/// token may be for another cluster.
+pub(crate) fn pending_restore(token: &str) -> Option<PathBuf> {
+    let dir = own_dir();
+    let path = dir.join(RESTORE_PENDING);
+    let is_pending = read_own(&path).is_ok_and(|text| !text.is_empty())
+        && read_own(&dir.join(MANAGEMENT_TOKEN)).is_ok_and(|own| own == token);
+    is_pending.then_some(path)
 }
 
 /// The files and directories that the agent reads in place of [`CONFIG_DIR`], in their order, if

@@ -108,7 +108,7 @@ fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
     let (host_token, management) = (site.secret(HOST_TOKEN)?, site.secret(MANAGEMENT_TOKEN)?);
     site.write(CA, &cas.iter().map(Authority::certificate).collect::<String>())?;
     if snapshot.is_some() {
-        site.write(RESTORE_PENDING, "")?;
+        site.write(RESTORE_PENDING, "The snapshot of 'init -restore' is not restored yet.\n")?;
     }
     let settings = template::settings(&HostSettings {
         plain: &site.plain,
