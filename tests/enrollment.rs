@@ -136,6 +136,8 @@ fn each_host_takes_one_command_and_gets_only_its_own_permissions() {
         host.ok(line);
         assert_eq!(fs::read(host.file("cluster.hcl")).unwrap(), before, "a second {line}");
     }
+    let said = c1.ok(&join);
+    assert!(said.contains("host as c1") && said.contains("not used the invitation"), "{said}");
     c1.fails("init", "this host has joined a cluster; nothing was changed");
     fs::remove_file(s1.file("cluster.hcl")).unwrap();
     s1.fails(&format!("init {}", s1.flags()), "an agent has run on this host before");

@@ -88,6 +88,16 @@ fn warn_of_replacement(node: &str) {
     ));
 }
 
+/// A copy whose original is off cannot be told from a host that has moved.
+fn report_confirmation(site: &Site, node: &str) {
+    print(&format!(
+        "The cluster knows this host as {node}, so it keeps its tokens and permissions.\n  \
+         This run has not used the invitation. To get its limits and new tokens, add -rotate.\n  \
+         If this is a copy of {node}, stop its agent, move {} away, and repeat.\n",
+        site.own_files()
+    ));
+}
+
 /// The invitation in the arguments, in the file `@FILE`, or on standard input.
 fn read_invitation(p: &Parsed) -> Result<Invitation> {
     if p.is_on("wan") || p.given("http-addr").is_some() {
@@ -231,6 +241,7 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
             Ok(Admission { grant, .. }) => {
                 site.write(HOST_TOKEN, &format!("{}\n", old.token))?;
                 let _ = fs::remove_guarded(&site.data_dir().join(REMOVED));
+                report_confirmation(site, &old.node);
                 return follow_servers(site, (invitation, &contact), &grant);
             }
             Err(Rejection::Removed(_) | Rejection::Other(EnrollError::Refused(_))) => {}

@@ -120,12 +120,15 @@ impl Site {
         Err(SetupError::Invalid(format!("{key} cannot be {value:?}: {why}")))
     }
 
+    /// The files that tie this host to its cluster.
+    pub(super) fn own_files(&self) -> String {
+        let own = format!("{}* and ", self.dir.join(CREDENTIALS).display());
+        format!("{}{}", if self.is_enrolled() { &own } else { "" }, self.data_dir().display())
+    }
+
     /// The error for a host that has a cluster.
     pub(super) fn in_use(&self, what: &str) -> SetupError {
-        let data = self.data_dir();
-        let own = format!("{}* and ", self.dir.join(CREDENTIALS).display());
-        let remove = format!("{}{}", if self.is_enrolled() { &own } else { "" }, data.display());
-        SetupError::InUse { what: what.into(), remove }
+        SetupError::InUse { what: what.into(), remove: self.own_files() }
     }
 
     /// Refuses a host that has the settings or the data of a cluster.
