@@ -99,12 +99,14 @@ fn join_replaces_the_tokens_of_any_running_host() {
     let agents = [s1.set_up("init"), s2.set_up(&s1.invite("-server")), c1.set_up(&s1.invite(""))];
     eventually("both vote", SOON, || has_voters(&s1, 2));
     let mut old = vec![secret(&s1, "management"), secret(&s2, "management")];
+    let mut rotate = String::new();
     for ((host, role), agent) in [(&s1, "-server"), (&s2, "-server"), (&c1, "")].iter().zip(&agents)
     {
         old.push(secret(host, "host"));
         // A power failure after the last rotation can leave this file.
         fs::write(host.file("cluster/host-token.new"), secret(host, "host")).unwrap();
-        host.ok(&format!("{} -rotate", s1.invite(role)));
+        rotate = format!("{} -rotate", s1.invite(role));
+        host.ok(&rotate);
         agent.line("the agent restarts with its new secrets", SOON);
         host.ok("acl token read -self");
         s1.ok("kv put a 1");
@@ -112,6 +114,7 @@ fn join_replaces_the_tokens_of_any_running_host() {
     old.iter().for_each(|secret| is_revoked(&s1, secret));
     // An interrupted rotation has left this file, and a proxy with the old token.
     fs::write(c1.file("cluster/restart-pending"), "").unwrap();
+    c1.fails(&rotate, "with this invitation, but without -rotate");
     for verb in ["Restart", "Start"] {
         assert!(c1.ok(&s1.invite("")).contains(&format!("{verb} the agent and the proxy")));
     }

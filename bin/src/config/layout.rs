@@ -133,10 +133,21 @@ pub(crate) fn write_own(
     text: &str,
     is_secret: bool,
 ) -> Result<(), PersistError> {
+    write_shared(dir, name, text, is_secret, None)
+}
+
+/// The same. If root writes it, `group` can read it from its first moment.
+pub(crate) fn write_shared(
+    dir: &Path,
+    name: &str,
+    text: &str,
+    is_secret: bool,
+    group: Option<u32>,
+) -> Result<(), PersistError> {
     let failed = |source| PersistError::Io { action: "write", path: dir.join(name), source };
     let mode = if is_secret { 0o600 } else { 0o644 };
     match fs::guarded(dir).map_err(failed)? {
-        Some(dir) => dir.replace_file(name, text.as_bytes(), mode).map_err(failed),
+        Some(dir) => dir.replace_file(name, text.as_bytes(), mode, group).map_err(failed),
         None => replace_file(dir, name, text.as_bytes(), is_secret),
     }
 }

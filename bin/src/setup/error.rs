@@ -38,6 +38,11 @@ pub(crate) enum SetupError {
          was changed. Upgrade all servers, and repeat this command"
     )]
     OldServers,
+    #[error(
+        "an earlier run was interrupted after it got new secrets; to finish it, run 'quorate join' \
+         with this invitation, but without -rotate (a new rotation is refused: {0})"
+    )]
+    Interrupted(String),
     #[error("'systemctl {0}' has failed; see 'journalctl -u {1}', and repeat this command")]
     Service(String, &'static str),
     #[error(

@@ -45,9 +45,15 @@ pub(super) async fn run(p: &Parsed) -> Result {
     let invitation = read_invitation(p)?;
     let mut site = Site::open(p)?;
     let role = if invitation.is_server { "server" } else { "client" };
-    let mut has_changed = false;
+    let (mut has_changed, pending) = (false, site.dir.join(RESTART_PENDING));
     if site.is_enrolled() {
-        has_changed = repair(&mut site, &invitation, p.is_on("rotate")).await?;
+        let rotates = p.is_on("rotate");
+        has_changed = repair(&mut site, &invitation, rotates).await.map_err(|e| match e {
+            SetupError::Enroll(EnrollError::Refused(why)) if rotates && fs::exists(&pending) => {
+                SetupError::Interrupted(why)
+            }
+            e => e,
+        })?;
         print(&format!("This host is a {role} of the cluster.\n"));
     } else {
         site.check_unused(invitation.is_server)?;
@@ -65,7 +71,6 @@ pub(super) async fn run(p: &Parsed) -> Result {
         }
     }
     site.share()?;
-    let pending = site.dir.join(RESTART_PENDING);
     let has_new_secrets = fs::exists(&pending);
     let service = Service::start(p, &site.dir, has_changed || has_new_secrets).await?;
     if has_new_secrets {

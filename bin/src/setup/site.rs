@@ -12,6 +12,7 @@ use quorate_host::{
     net::TcpListener,
     process,
     system::{Feature, lacks},
+    user,
 };
 use store::{access::is_uuid, manage::check_name};
 
@@ -37,6 +38,9 @@ const FLAGS: [(&str, &str); 5] = [
     ("data-dir", "data_dir"),
 ];
 
+/// What the agent's user has to read.
+const SHARED: [&str; 5] = [CREDENTIALS, CA, HOST_TOKEN, SERVERS, SETTINGS];
+
 pub(super) struct Site {
     pub(super) dir: PathBuf,
     /// What its files say, with `plain`.
@@ -47,6 +51,8 @@ pub(super) struct Site {
     created: Vec<PathBuf>,
     /// Keeps a second command out.
     lock: Option<fs::File>,
+    /// That of the agent's user, if this process writes for that user.
+    group: Option<u32>,
 }
 
 pub(super) fn file_error(path: &Path) -> impl Fn(io::Error) -> SetupError {
@@ -56,7 +62,7 @@ pub(super) fn file_error(path: &Path) -> impl Fn(io::Error) -> SetupError {
 impl Site {
     pub(super) fn new(dir: &Path, settings: Settings) -> Result<Self> {
         let dir = absolute(dir).map_err(file_error(dir))?;
-        Ok(Self { dir, settings, plain: Vec::new(), created: Vec::new(), lock: None })
+        Ok(Self { dir, settings, plain: Vec::new(), created: Vec::new(), lock: None, group: None })
     }
 
     /// Reads the directory that the flags name.
@@ -69,6 +75,7 @@ impl Site {
         let variable = process::variable(layout::DIR_VARIABLE).filter(|dir| !dir.is_empty());
         let dir = p.given("config-dir").or(variable.as_deref()).map_or(usual, PathBuf::from);
         let mut site = Self::new(&dir, Settings::default())?;
+        site.group = user::find(AGENT_USER).map(|user| user.group);
         match site.settings.add_path(&dir, None) {
             Err(ConfigError::Read { path, cause }) if path == dir && cause.kind() == NotFound => {}
             Err(ConfigError::Read { path, cause }) => return Err(SetupError::File(path, cause)),
@@ -213,11 +220,12 @@ impl Site {
         Ok(())
     }
 
-    /// Writes a file that only this user can read, unless it is the CA's certificate.
+    /// Writes a file. Other users can read only the CA's certificate. The agent's user can read its
+    /// files at once, so that an interruption leaves an agent that starts.
     pub(super) fn write(&self, name: &str, text: &str) -> Result {
-        let is_secret = name != CA;
+        let (is_secret, group) = (name != CA, self.group.filter(|_| SHARED.contains(&name)));
         let (dir, name) = name.rsplit_once('/').unwrap_or(("", name));
-        Ok(layout::write_own(&self.dir.join(dir), name, text, is_secret)?)
+        Ok(layout::write_shared(&self.dir.join(dir), name, text, is_secret, group)?)
     }
 
     /// The secret in a file. Creates it if an earlier run has not.
@@ -247,7 +255,7 @@ impl Site {
 
     /// Lets the agent's user read all files but the management token, and everybody the CA.
     pub(super) fn share(&self) -> Result {
-        let all = [CREDENTIALS, CA, HOST_TOKEN, SERVERS, SETTINGS].map(|name| self.dir.join(name));
+        let all = SHARED.map(|name| self.dir.join(name));
         let mut all = all.iter().filter(|path| fs::exists(path));
         all.try_for_each(|path| fs::share_with(path, AGENT_USER).map_err(file_error(path)))?;
         let Some(above) = self.dir.parent().filter(|_| self.dir == Path::new(layout::CONFIG_DIR))

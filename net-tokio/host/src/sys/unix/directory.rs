@@ -11,7 +11,7 @@ use std::{
         fd::OwnedFd,
         unix::{
             ffi::OsStrExt as _,
-            fs::{MetadataExt as _, PermissionsExt as _},
+            fs::{MetadataExt as _, PermissionsExt as _, fchown},
         },
     },
     path::Path,
@@ -141,13 +141,22 @@ impl Directory {
         if found.is_dir() || found.is_file() && is_local { Ok(file) } else { refuse() }
     }
 
-    /// Replaces a file as a whole, on stable storage when this returns.
+    /// Replaces a file as a whole, on stable storage when this returns. `group` may read it, if
+    /// this process can grant that.
     #[doc(hidden)]
-    pub fn replace_file(&self, name: &str, bytes: &[u8], mode: u32) -> io::Result<()> {
+    pub fn replace_file(
+        &self,
+        name: &str,
+        bytes: &[u8],
+        mode: u32,
+        group: Option<u32>,
+    ) -> io::Result<()> {
         let temporary = format!("{name}.tmp");
         // If it stays, the next call says so.
         let _ = self.remove_file(temporary.as_ref());
         let mut file = self.create_file(&temporary)?;
+        let is_shared = group.is_some() && fchown(&file, None, group).is_ok();
+        let mode = if is_shared { mode | 0o040 } else { mode };
         // Some file systems have no modes.
         let _ = file.set_permissions(Permissions::from_mode(mode));
         let written = file.write_all(bytes).and_then(|()| file.sync_all());

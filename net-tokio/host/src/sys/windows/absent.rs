@@ -207,7 +207,7 @@ impl Directory {
     }
 
     #[doc(hidden)]
-    pub fn replace_file(&self, _: &str, _: &[u8], _: u32) -> io::Result<()> {
+    pub fn replace_file(&self, _: &str, _: &[u8], _: u32, _: Option<u32>) -> io::Result<()> {
         match self.0 {}
     }
 
