@@ -18,6 +18,10 @@ use crate::{
 /// The record of a server. It contains a [`Lead`].
 pub const LEAD: RecordKind = RecordKind::LEAD;
 
+/// The advice for a client that sees the leader of another Raft cluster.
+const FOLLOW_SUCCESSORS: &str =
+    "if new servers have replaced them, this agent follows those within a minute; otherwise, ";
+
 /// The record in which a server says this.
 pub fn record(lead: &Lead) -> Result<(RecordKey, Option<Body>), TooLong> {
     Ok((RecordKey::new(LEAD, "")?, Some(Body::new(lead.encode())?)))
@@ -134,7 +138,10 @@ pub(crate) fn cause_and_advice(view: &View, obstacle: &Obstacle) -> (String, Str
         };
         let cause =
             format!("{lost} of {all} servers are down or unreachable ({})", down.join(", "));
-        return (cause, format!("{advice}, or see 'operator raft recover'"));
+        let own = view.bootstrap().quorum.as_ref().map(|quorum| quorum.cluster);
+        let is_replaced = whole.is_empty() && cluster(view).is_some_and(|new| Some(new) != own);
+        let first = if is_replaced { FOLLOW_SUCCESSORS } else { "" };
+        return (cause, format!("{first}{advice}, or see 'operator raft recover'"));
     }
     let what = lost_data(&empty, &down);
     let advice = match (whole.first(), down.first()) {
