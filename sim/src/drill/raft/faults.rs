@@ -3,7 +3,7 @@
 use store::{
     replica::{Presence, Why},
     server::{Event, Obstacle, Request, Response},
-    state::Query,
+    state::{Query, State},
 };
 
 use super::cluster::{ANSWER, Cluster, Cost, PART_BYTES, node, read, set};
@@ -133,7 +133,13 @@ pub(super) fn fill_disk(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// After a power failure, a server has its ACLs and voters before it hears from another one.
+/// What the cluster keeps for itself, without the anchors of sessions. Only a leader needs those.
+fn needed_at_start(state: &State) -> impl Iterator<Item = impl PartialEq> {
+    state.own().tree("").filter(|(key, _)| !key.starts_with("session/"))
+}
+
+/// After a power failure, a server has its ACLs and voters before it hears from another one. The
+/// next leader also has the anchors of sessions.
 pub(super) fn lose_power(c: &mut Cluster) -> Checked {
     let count = choose(&mut c.draws, &[1, 100]);
     c.fill(count)?;
@@ -143,10 +149,13 @@ pub(super) fn lose_power(c: &mut Cluster) -> Checked {
     c.start(first);
     c.wait(500)?;
     let state = c.replica(first)?.state();
-    ensure!(state.own() == before.own() && state.servers() == before.servers(), "it has forgotten");
+    let is_same = needed_at_start(state).eq(needed_at_start(&before));
+    ensure!(is_same && state.servers() == before.servers(), "it has forgotten");
     ensure!(c.size == 1 || c.replica(first)?.ack().is_none(), "it takes part unconfirmed");
     all.iter().filter(|n| **n != first).for_each(|n| c.start(*n));
-    c.within(if c.size == 1 { 0 } else { ELECTION }, |c| c.leader().map(drop))
+    c.within(if c.size == 1 { 0 } else { ELECTION }, |c| c.leader().map(drop))?;
+    ensure!(c.state()?.own() == before.own(), "the new leader has forgotten");
+    Ok(())
 }
 
 /// Without a quorum, writes fail at once, stale reads work, and the log names the missing servers.
