@@ -97,8 +97,12 @@ impl ExpiryClock {
         if index > self.replay_end {
             self.offset = self.offset.map(|offset| offset.wrapping_add(last.wrapping_sub(first)));
         }
-        let is_recent = self.connected_ticks > RECONNECTED_TICKS && index > self.backlog_end;
-        self.timestamp = Some((last, is_recent));
+        self.timestamp = Some((last, self.is_recent(index)));
+    }
+
+    /// Whether this entry, if it is applied now, was written a moment ago.
+    const fn is_recent(&self, index: u64) -> bool {
+        self.connected_ticks > RECONNECTED_TICKS && index > self.backlog_end
     }
 
     /// The time of the deadlines up to the entry `applied`, minus the monotonic time.
@@ -154,7 +158,9 @@ impl Replica {
         if is_leader && !(is_serving && self.state.index() == last) {
             return;
         }
-        if self.state.keys().expiry().is_empty() && self.received.is_none() {
+        // A follower that may lack a deadline keeps its time: an old entry cannot take a step back.
+        let is_current = is_leader || (has_leader && clock.is_recent(self.state.index() + 1));
+        if is_current && self.state.keys().expiry().is_empty() && self.received.is_none() {
             clock.set(clock.wall);
         }
         if is_leader && clock.now().abs_diff(clock.wall) >= MIN_STEP_MS {
