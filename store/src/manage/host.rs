@@ -58,7 +58,7 @@ pub(super) struct Repair {
 impl EnrolledHost {
     fn has_sent(&self, cx: &PlanContext<'_>, wanted: &HostRequest) -> bool {
         let is = |secret: &str, accessor: &str| cx.acls.accessor(secret) == Some(accessor);
-        let is_server = |secret: &String| self.management.iter().any(|own| is(secret, own));
+        let is_server = |secret: &String| self.tokens().skip(1).any(|own| is(secret, own));
         is(&wanted.token, &self.accessor) && wanted.management.iter().all(is_server)
     }
 }
@@ -199,7 +199,7 @@ pub(super) fn enroll(
     let is_same = former.is_some_and(|proof| holder.is_none_or(|t| proof_of(&t.secret) == proof));
     let (terms, used) = admit(cx, (&wanted, is_alive), (&old, is_same), is_member)?;
     fits?;
-    let known = [old.management.as_deref().unwrap_or_default(), cx.who.accessor()];
+    let known = Vec::from_iter(old.tokens().skip(1).map(String::as_str).chain([cx.who.accessor()]));
     let management = wanted.management.as_ref().map(|s| accessor(cx, s, &known, request.id(1)));
     let host = EnrolledHost {
         node,

@@ -298,7 +298,8 @@ pub(super) fn report(draws: &mut Draws) -> Checked {
     }
     c.operate(RemoveHost { node: "s".into() })?;
     has_tokens(c, &host, false)?;
-    has_tokens(c, &HostRequest { token: spare, management: None, ..host.clone() }, true)?;
+    // A later initial token of the server has become its own, too.
+    has_tokens(c, &HostRequest { token: spare, management: None, ..host.clone() }, false)?;
     update(c, &mut replica)?;
     let tag = host_tag(&host.token);
     ensure!(replica.book.revoked().tags().any(|own| own == tag), "proxies accept its services");
