@@ -49,7 +49,7 @@ pub enum Topic {
     Coordinates,
     /// Who may connect to whom.
     Intentions,
-    /// All of the ACL replica: also who was seen to connect to whom, ACLs and prepared queries.
+    /// The same, and who was seen to connect to whom.
     Pairs,
     /// User events. They have indexes of their own, see
     /// `EventLog::index`.
@@ -57,6 +57,12 @@ pub enum Topic {
 }
 
 impl Topic {
+    /// All of the ACL replica, with the prepared queries. A new variant would break other crates,
+    /// and no node has this name.
+    pub fn acls() -> Self {
+        Self::Node("\0acls".into())
+    }
+
     /// The node with this name.
     pub fn node(name: &str) -> Self {
         Self::Node(name.to_ascii_lowercase())

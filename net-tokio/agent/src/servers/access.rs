@@ -517,15 +517,19 @@ impl AclResolver {
     pub fn update(&self, index: u64, is_whole: bool, records: Vec<(Key, Bytes)>) {
         let is_about_connections =
             is_whole || records.iter().any(|(key, _)| AclState::is_about_connections(key));
-        let has_news = is_whole || !records.is_empty();
+        let has_pairs = records.iter().any(|(key, _)| AclState::is_pair(key));
+        let has_news = is_whole || records.iter().any(|(key, _)| !AclState::is_pair(key));
         let mut copy = self.copy.write().unwrap_or_else(PoisonError::into_inner);
         copy.update(&self.datacenter, index, is_whole, records, clock::now());
         drop(copy);
         if is_about_connections {
             self.published.changes.change(Topic::Intentions, since_epoch());
         }
-        if has_news {
+        if is_about_connections || has_pairs {
             self.published.changes.change(Topic::Pairs, since_epoch());
+        }
+        if has_news {
+            self.published.changes.change(Topic::acls(), since_epoch());
         }
     }
 }

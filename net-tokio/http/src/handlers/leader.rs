@@ -34,7 +34,7 @@ pub(crate) async fn answer(
     let blocks = route.method == "GET" && !NOT_BLOCKING.contains(&route.pattern);
     let topic = match route.subject {
         Subject::Rules if blocks => Topic::Intentions,
-        Subject::Acls | Subject::Queries if blocks => Topic::Pairs,
+        Subject::Acls | Subject::Queries if blocks => Topic::acls(),
         _ => return ask(handle, route, call).await,
     };
     let is_config = route.subject == Subject::Rules;
