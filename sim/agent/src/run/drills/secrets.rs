@@ -11,7 +11,8 @@ use crate::{
 };
 
 /// The files that tell nothing.
-const PUBLIC: [&str; 6] = ["node-id", "state.0", "state.1", "cluster", "address", "founder"];
+const PUBLIC: [&str; 7] =
+    ["node-id", "state.0", "state.1", "cluster", "address", "founder", "ca.pem"];
 /// Where the version of a sealed file is, and its complement.
 const VERSION_AT: usize = 8;
 const COMPLEMENT_AT: usize = 12;
