@@ -68,7 +68,8 @@ pub struct Used {
 pub struct ReadScope {
     /// Whether it answers alone: the caller's token, or the one that is read, is its own.
     pub is_local: bool,
-    keeps_anonymous: bool,
+    /// The IDs of the records that count here, whatever the primary datacenter has.
+    kept: BTreeSet<String>,
 }
 
 impl ReadScope {
@@ -80,10 +81,12 @@ impl ReadScope {
         }
         let parse =
             |answer: &Managed| serde_json::from_str::<Value>(&answer.body).unwrap_or_default();
-        let id = |record: &Value| record.get("AccessorID").unwrap_or(&record["ID"]).to_string();
-        let is_foreign = |record: &Value| {
-            record["Local"] == true || self.keeps_anonymous && record["AccessorID"] == ANONYMOUS
+        let id = |record: &Value| {
+            let id = record.get("AccessorID").unwrap_or(&record["ID"]);
+            id.as_str().unwrap_or_default().to_owned()
         };
+        let is_foreign =
+            |record: &Value| record["Local"] == true || self.kept.contains(&id(record));
         match (parse(&here), parse(&there)) {
             (Value::Array(mut ours), Value::Array(mut theirs)) => {
                 theirs.retain(|record| !is_foreign(record));
@@ -186,7 +189,7 @@ pub(super) fn compare_used(cx: &PlanContext<'_>, used: &Used) -> Handled<Groups>
     differing(groups(cx, &TOKENS, |name| belongings.contains(name)), &used.digests)
 }
 
-/// The same with what its local tokens link to. An ID is no secret, so only servers may ask.
+/// The same with what its local tokens link to. An ID is no secret, so no client may ask.
 pub(super) fn compare_linked(cx: &PlanContext<'_>, used: &Used) -> Handled<Groups> {
     let mut names = belongings(cx, &used.secrets);
     names.extend(linked(cx, used.roles.iter().cloned(), used.policies.iter().cloned()));
@@ -238,11 +241,15 @@ fn keeps_anonymous(cx: &PlanContext<'_>) -> bool {
 
 /// `item`: what a client reads. It can be the accessor or the secret of a token.
 pub(super) fn read_scope(cx: &PlanContext<'_>, item: &str) -> ReadScope {
-    let keeps_anonymous = keeps_anonymous(cx);
+    // A former replication token has left them, and nothing updates them.
+    let unmarked = groups(cx, &TOKENS, |name| !is_marked(cx, name)).into_values().flatten();
+    let mut kept: BTreeSet<_> =
+        unmarked.filter_map(|(name, _)| Some(name.split_once('/')?.1.to_owned())).collect();
+    kept.retain(|id| id != ANONYMOUS || keeps_anonymous(cx));
     let token = cx.record::<Token>("token", cx.acls.accessor(item).unwrap_or(item));
     let is_local = !is_marked(cx, &format!("token/{}", cx.who.accessor()))
         || token.is_some_and(|token| token.is_local);
-    ReadScope { is_local, keeps_anonymous }
+    ReadScope { is_local, kept }
 }
 
 fn differing(mut ours: Groups, theirs: &Digests) -> Handled<Groups> {
@@ -279,6 +286,10 @@ pub(super) fn follow(
         for token in cx.entries("token").map(content::<Token>).filter(|token| token.is_local) {
             used.roles.extend(token.roles);
             used.policies.extend(token.grants.policies);
+        }
+        // What is here without a mark has to stay when these tokens are gone.
+        for (kind, ids) in [("role", &mut used.roles), ("policy", &mut used.policies)] {
+            ids.retain(|id| cx.entry(kind, id).is_none() || is_marked(cx, &format!("{kind}/{id}")));
         }
         return Ok(Step::Done(Vec::new(), Followed::Used(used)));
     };
