@@ -7,6 +7,7 @@ use super::parse::Parsed;
 type Row = (&'static str, &'static [&'static str], &'static str, fn(&Parsed) -> bool);
 
 const ROWS: &[Row] = &[
+    ("config write", &["modify-index"], "without -cas", |p| !p.is_on("cas")),
     ("connect envoy", &["envoy-ready-bind-address"], "without -envoy-ready-bind-port", |p| {
         p.given("envoy-ready-bind-port").is_none()
     }),

@@ -22,7 +22,7 @@ pub(super) async fn command(what: Document, p: &Parsed, client: &Client) -> Comm
     // As in Consul, 0 means that there is no such entry.
     let index = p.is_on("cas").then(|| p.one("modify-index").unwrap_or("0"));
     // As in `kv delete`, 0 is no index of something that is to be deleted.
-    let given = p.given("modify-index").filter(|given| what == Document::Write || *given != "0");
+    let given = p.given("modify-index").filter(|given| what != Document::Write && *given != "0");
     if given.is_some() && index.is_none() {
         return refuse("Cannot specify -modify-index without -cas!");
     }
