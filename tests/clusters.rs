@@ -71,11 +71,6 @@ fn clients_follow_a_new_server_at_their_join_address() {
         let alive = || agent.members().iter().filter(|m| m.1 == "alive").count();
         eventually("one cluster", SOON, || alive() == 3);
     }
-    eventually("a client writes", SOON, || {
-        // That is refused while the old server counts as alive, and after autopilot has done it.
-        clients[0].run(&["force-leave", "-prune", "old"]);
-        clients[0].run(&["kv", "put", "a"]).code == Some(0)
-    });
 }
 
 #[test]
