@@ -194,7 +194,10 @@ fn an_invitation_outlasts_a_rotation_of_the_agent_ca() {
     eventually("the rotation", SOON, || {
         server.get("/v1/connect/ca/roots?pem=true").body.contains(certificate(&other).trim())
     });
-    let _client = c1.set_up(&join);
+    // The server may still be starting.
+    c1.ok(&format!("{join} {}", c1.flags()));
+    let _client = c1.start();
+    c1.ok("acl token read -self");
     assert_eq!(certificate(&c1), certificate(&s1) + &certificate(&other));
 }
 
