@@ -188,12 +188,17 @@ impl Operator {
     }
 
     fn step(&mut self, step: Step) -> Option<()> {
+        use Kind::{Erase, Evict, Recover, Reinstall, Remove, TakeOver};
         match step.kind {
             Kind::Interrupt => self.interruption = Some(step.number as u32),
             Kind::Paste => self.paste = step.number,
             _ => {
                 let interruption = self.interruption.take();
                 self.may_reuse_invitation &= matches!(step.kind, Kind::Add | Kind::Misjoin);
+                // The operator takes one server away at a time. Faults do not wait.
+                if matches!(step.kind, Erase | Evict | Recover | Reinstall | Remove | TakeOver) {
+                    self.await_votes()?;
+                }
                 self.observe_voters()?;
                 self.put_strays_away(step)?;
                 self.interruption = interruption;
@@ -201,6 +206,10 @@ impl Operator {
                     self.follow_manual(step)?;
                 }
                 (self.interruption, self.paste) = (None, 0);
+                // The next step may come before the new vote.
+                if step.kind != Erase {
+                    self.await_votes()?;
+                }
                 self.settle()?;
             }
         }

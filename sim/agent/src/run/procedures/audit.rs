@@ -27,6 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time in which the leader removes a server that has left.
 const REMOVAL_TIME: Duration = Duration::from_secs(3);
+/// Time in which servers that have a quorum elect a leader, and that gives a server its vote.
+const ELECTION_TIME: Duration = Duration::from_secs(20);
 /// An expired invitation is listed for this long.
 const INVITATION_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The model knows the expiry of an invitation only this exactly.
@@ -104,6 +106,18 @@ fn voters(configuration: &Value, model: &Model, node_ids: &[String]) -> BTreeSet
     };
     let enrolled = model.machines(Host::is_enrolled).into_iter();
     enrolled.filter(votes).map(|machine| model.hosts[&machine].name.clone()).collect()
+}
+
+/// Whether a server that has lost its log has a new vote. The former one has the same node ID, and
+/// is its only entry until the leader adds it again. From then on, the server gets the log.
+async fn has_new_vote(client: &Client, node_id: &str) -> Result<bool, String> {
+    let own = get(client, "GET /v1/agent/self", MANAGEMENT).await?;
+    if own["Stats"]["raft"]["applied_index"] == "0" {
+        return Ok(false);
+    }
+    let listed = get(client, RAFT_CONFIGURATION, MANAGEMENT).await?;
+    let peers: Vec<_> = items(&listed["Servers"]).filter(|peer| peer["ID"] == *node_id).collect();
+    Ok(matches!(peers[..], [peer] if peer["Voter"] == true))
 }
 
 fn of_cluster(invariant: &'static str) -> impl Fn(String) -> Mismatch {
@@ -298,6 +312,7 @@ impl Audit {
             let votes = own.is_some_and(|at| others.remove(at)["Voter"] == true);
             let may_go = voters.len() >= MIN_QUORUM
                 || host.hours_down >= REAP_HOURS
+                || host.awaits_vote
                 || !model.voters.contains(&host.name);
             // Without its token, it gets no new gossip key, and needs `join` to get a vote again.
             let is_due = host.is_up() && (model.knows(host) || model.voters.contains(&host.name));
@@ -399,6 +414,33 @@ impl Operator {
         {
             let listed = voters(&listed, &self.model, &self.node_ids());
             self.model.voters.retain(|name| listed.contains(name));
+        }
+        Some(())
+    }
+
+    /// Waits for the new votes of servers that have lost their logs. If the others are no quorum,
+    /// only the cluster knows whether such a vote has come before the fault.
+    pub(super) fn await_votes(&mut self) -> Option<()> {
+        let is_awaited = |host: &Host| host.is_enrolled() && host.is_up() && host.awaits_vote;
+        for machine in self.model.machines(is_awaited) {
+            let host = self.host(machine).clone();
+            let is_due = self.model.has_quorum() && self.model.works(&host);
+            let end = self.world.now() + if is_due { PATIENCE } else { ELECTION_TIME };
+            loop {
+                let (client, id) = (self.client(machine), self.node_ids().swap_remove(machine));
+                let votes = self.world.wait_for(async move { has_new_vote(&client, &id).await })?;
+                if votes == Ok(true) {
+                    self.host(machine).awaits_vote = false;
+                    self.model.voters.insert(host.name);
+                    break;
+                }
+                if self.world.now() >= end {
+                    let why = || format!("{} gets no vote for its new log: {votes:?}", host.name);
+                    self.check("voters", !is_due, why)?;
+                    break;
+                }
+                self.world.wait(POLL_INTERVAL)?;
+            }
         }
         Some(())
     }

@@ -113,6 +113,7 @@ impl Operator {
         self.interruption = None;
         if !self.model.has_quorum() {
             self.repair_quorum(are_gone)?;
+            self.await_votes()?;
             self.settle()?;
         }
         self.model.promote_clones();
@@ -125,6 +126,7 @@ impl Operator {
                 let defect = host.as_ref().and_then(|host| self.model.defect(host));
                 let Some((host, defect)) = host.zip(defect) else { break };
                 self.treat(patient, &host, defect, are_gone)?;
+                self.await_votes()?;
                 self.settle()?;
             }
         }
@@ -137,8 +139,15 @@ impl Operator {
     }
 
     fn repair_quorum(&mut self, are_gone: bool) -> Option<()> {
-        if let Some(server) = self.model.live_voters().pop() {
-            let is_cause = |finding: &Finding| ["quorum-lost", "isolated"].contains(&&*finding.id);
+        if let Some(server) = self.model.able_voters().pop() {
+            // Gossip takes a server for a voter that has a new log, and still the former vote.
+            let is_hidden = self.model.able_voters() != self.model.live_voters();
+            let down = self.model.hosts.values().filter(|h| h.is_enrolled() && !h.is_up());
+            let down: Vec<_> = down.filter(|h| h.terms.is_server).map(|h| h.name.clone()).collect();
+            let is_cause = |finding: &Finding| {
+                ["quorum-lost", "isolated"].contains(&&*finding.id)
+                    || is_hidden && down.iter().any(|name| finding.explains(name, Defect::Down))
+            };
             let flags = format!("-token={MANAGEMENT}");
             let is_reaped = |host: &Host| host.terms.is_server && host.hours_down >= REAP_HOURS;
             let what = match self.model.hosts.values().any(is_reaped) {

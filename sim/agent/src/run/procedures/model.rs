@@ -130,6 +130,8 @@ pub(super) struct Host {
     pub(super) is_adrift: bool,
     /// Whether it was down when the gossip pool began anew.
     pub(super) is_unseen: bool,
+    /// Whether it has lost its Raft log, and was not seen with a new vote since.
+    pub(super) awaits_vote: bool,
     /// Whether it has worked since it last needed the servers.
     pub(super) is_confirmed: bool,
     /// The number of the agent CA with which it was set up.
@@ -254,13 +256,18 @@ impl Model {
         self.machines(|host| self.votes(host) && host.is_up() && !host.is_adrift)
     }
 
+    /// Those of them that count for a quorum. The vote of a lost log is listed, but never cast.
+    pub(super) fn able_voters(&self) -> Vec<usize> {
+        self.live_voters().into_iter().filter(|m| !self.hosts[m].awaits_vote).collect()
+    }
+
     pub(super) fn has_quorum(&self) -> bool {
-        2 * self.live_voters().len() > self.voters.len()
+        2 * self.able_voters().len() > self.voters.len()
     }
 
     /// Whether the quorum outlasts the host on a machine.
     pub(super) fn can_spare(&self, machine: usize) -> bool {
-        2 * self.live_voters().iter().filter(|m| **m != machine).count() > self.voters.len()
+        2 * self.able_voters().iter().filter(|m| **m != machine).count() > self.voters.len()
     }
 
     /// Whether the agent on a machine hears nobody, and keeps the instances of the silent hosts.

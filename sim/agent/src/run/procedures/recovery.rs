@@ -174,7 +174,7 @@ impl Operator {
 
     /// All other servers are lost for good, and this one continues with its data.
     pub(super) fn recover(&mut self, machine: usize) -> Option<()> {
-        if !self.model.live_voters().contains(&machine) {
+        if !self.model.able_voters().contains(&machine) {
             return Some(());
         }
         let line = format!("operator raft recover -yes -token={MANAGEMENT}");
@@ -185,7 +185,7 @@ impl Operator {
         let mut lost = self.model.machines(|host| host.is_enrolled() && host.terms.is_server);
         // Without a quorum, those that still run are survivors, too.
         let survivors =
-            if self.model.has_quorum() { vec![machine] } else { self.model.live_voters() };
+            if self.model.has_quorum() { vec![machine] } else { self.model.able_voters() };
         lost.retain(|server| !survivors.contains(server));
         if self.model.voters.len() == 1 {
             return Some(());
@@ -271,7 +271,7 @@ impl Operator {
         self.disk(machine).uninstall(&Path::new(DATA_DIR).join("store.redb"));
         self.start(machine);
         if !is_alone(&host) {
-            // Until it has the data again, it is no part of a quorum.
+            self.host(machine).awaits_vote = true;
             return self.insist(machine, "kv put ready 1").map(drop);
         }
         self.model.lose_log();
