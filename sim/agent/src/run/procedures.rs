@@ -42,7 +42,7 @@ pub(super) use access::new_agent_ca;
 use audit::Subject;
 use machines::CommandLine;
 pub(super) use machines::SETTINGS;
-use model::{Host, Model, REAP_HOURS, State, Status, Terms};
+use model::{Host, Model, REAP_HOURS, State, Terms};
 
 /// The invariants that only this feature checks. docs/simulator.md says what they mean.
 pub const OPERATOR_INVARIANTS: [&str; 12] = [
@@ -274,6 +274,7 @@ impl Operator {
 
     /// Waits until the cluster agrees with the model, and lets the applications work.
     fn settle(&mut self) -> Option<()> {
+        self.model.note_strays();
         while let Some(subject) = self.audit()? {
             match subject {
                 Subject::Secret(secret) => self.model.reinstate(&secret),
@@ -349,7 +350,7 @@ impl Operator {
         let stays = |machine: usize, host: &Host| match step.kind {
             Restart | Heal => true,
             Join => machine == step.host,
-            Doctor => matches!(host.status, Status::Clone | Status::Copy),
+            Doctor => host.is_copy(),
             Crash | Poweroff | Isolate => !host.terms.is_server,
             _ => false,
         };

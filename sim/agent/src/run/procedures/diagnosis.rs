@@ -116,7 +116,9 @@ impl Operator {
             self.await_votes()?;
             self.settle()?;
         }
-        self.model.promote_clones();
+        for clone in self.model.machines(Host::is_up) {
+            self.model.promote_clone(clone);
+        }
         let mut all = self.model.machines(|_| true);
         // Whoever is logged in at a host begins with that one.
         all.sort_by_key(|other| *other != machine);
@@ -183,7 +185,7 @@ impl Operator {
             }
             Defect::Down if is_reaped || host.is_adrift || host.is_unseen => return None,
             Defect::Adrift => return None,
-            Defect::ForeignToken if host.is_adrift => return None,
+            Defect::Cloned | Defect::ForeignToken if host.is_adrift => return None,
             Defect::NoToken if !host.is_confirmed => {
                 "a host that has started without a token".into()
             }
@@ -298,7 +300,8 @@ impl Operator {
     /// Nothing is broken, so `doctor` finds no fault. It advises three servers exactly if there are
     /// fewer, and a copy of the snapshots only after the first day.
     fn expect_silence(&mut self) -> Option<()> {
-        for machine in self.model.machines(|host| !host.is_enrolled() && host.is_up()) {
+        let is_stray = |h: &Host| !h.is_enrolled() && h.is_up() || h.is_copy() && h.is_running;
+        for machine in self.model.machines(is_stray) {
             self.put_away(machine)?;
         }
         let lost = self.model.machines(|host| host.status == Status::Lost);

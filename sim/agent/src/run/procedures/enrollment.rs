@@ -212,7 +212,7 @@ impl Operator {
             }
         };
         let token = self.read(machine, HOST_TOKEN).unwrap_or_default();
-        let is_copy = matches!(host.status, Status::Clone | Status::Copy) && token == host.token;
+        let is_copy = host.is_copy() && token == host.token;
         let why = || format!("{}: join succeeds on a copy of another host", host.name);
         if !self.check("join", !is_copy, why)? {
             return Some(false);

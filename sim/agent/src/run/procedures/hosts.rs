@@ -54,13 +54,14 @@ impl Operator {
 
     /// `join` with a new invitation, on a host that has been set up.
     pub(super) fn rejoin(&mut self, machine: usize) -> Option<()> {
-        let Some(host) = self.model.hosts.get(&machine).filter(|h| h.is_connected).cloned() else {
+        if self.model.hosts.get(&machine).is_none_or(|host| !host.is_connected) {
             return Some(());
-        };
-        let is_copy = matches!(host.status, Status::Clone | Status::Copy);
+        }
+        self.model.promote_clone(machine);
+        let host = &self.model.hosts[&machine];
         let is_replaced = self.model.holder(&host.name).is_some_and(|holder| holder != machine);
         // It would take the name back, which is the step `take-over`.
-        if is_replaced && !is_copy {
+        if is_replaced && !host.is_copy() {
             return Some(());
         }
         if self.repeat_join(machine)? {
@@ -206,6 +207,10 @@ impl Operator {
         }
         self.power_off(machine);
         self.erase_data(machine);
+        // It gets another node ID than its clones have.
+        let token = self.host(machine).token.clone();
+        let copies = self.model.hosts.values_mut().filter(|h| h.is_copy() && h.token == token);
+        copies.for_each(|copy| copy.status = Status::Copy);
         let host = self.host(machine);
         host.services.clear();
         // Until `join`, it may know neither a member nor the gossip key, so it cannot invite.

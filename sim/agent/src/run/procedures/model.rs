@@ -149,6 +149,15 @@ impl Host {
         self.status == Status::Enrolled
     }
 
+    pub(super) const fn is_copy(&self) -> bool {
+        matches!(self.status, Status::Clone | Status::Copy)
+    }
+
+    /// Whether it is a copy that competes with a host for its place among the members.
+    fn is_rival_of(&self, host: &Self) -> bool {
+        self.is_copy() && self.token == host.token && self.name == host.name
+    }
+
     pub(super) fn secrets(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.token).chain(&self.management)
     }
@@ -221,9 +230,7 @@ impl Model {
 
     /// `None`: it works, or does not belong to the cluster.
     pub(super) fn defect(&self, host: &Host) -> Option<Defect> {
-        let is_clone = |other: &Host| {
-            other.status == Status::Clone && other.is_running && other.token == host.token
-        };
+        let is_clone = |other: &Host| other.is_running && other.is_rival_of(host);
         let grant = self.state.grants.get(&host.token);
         match host.status {
             Status::Enrolled if !host.is_up() => Some(Defect::Down),
@@ -277,13 +284,22 @@ impl Model {
     }
 
     /// A clone whose original is down has taken its place, as a host that has moved does.
-    pub(super) fn promote_clones(&mut self) {
-        for clone in self.machines(|host| host.status == Status::Clone && host.is_up()) {
-            let token = self.hosts[&clone].token.clone();
-            let is_original = |h: &Host| h.is_enrolled() && !h.is_running && h.token == token;
-            if let Some(original) = self.machines(is_original).pop() {
-                self.hosts.entry(original).and_modify(|host| host.status = Status::Clone);
-                self.hosts.entry(clone).and_modify(|host| host.status = Status::Enrolled);
+    pub(super) fn promote_clone(&mut self, machine: usize) {
+        let clone = self.hosts[&machine].clone();
+        let is_original = |h: &Host| h.is_enrolled() && !h.is_up() && clone.is_rival_of(h);
+        if let Some(original) = self.machines(is_original).pop() {
+            self.hosts.entry(original).and_modify(|host| host.status = clone.status);
+            self.hosts.entry(machine).and_modify(|host| host.status = Status::Enrolled);
+        }
+    }
+
+    /// Notes what a step means for the strays, and what they do to the hosts that are down.
+    pub(super) fn note_strays(&mut self) {
+        let all: Vec<Host> = self.hosts.values().cloned().collect();
+        for host in self.hosts.values_mut() {
+            // What removes the original, or gives it new secrets, ends those of its copies.
+            if host.is_copy() && !all.iter().any(|h| h.is_enrolled() && h.token == host.token) {
+                host.status = Status::Removed;
             }
         }
     }
@@ -405,5 +421,22 @@ mod tests {
         assert_eq!(model.restore(saved).len(), 1);
         assert!(model.revoked.is_empty());
         assert_eq!(model.defect(&model.hosts[&1]), Some(Defect::NoToken));
+    }
+
+    #[test]
+    fn a_clone_takes_the_place_of_a_silent_original_and_is_removed_with_it() {
+        let mut model = Model::default();
+        add(&mut model, 0, "a");
+        let original = model.hosts[&0].clone();
+        model.hosts.insert(1, Host { status: Status::Clone, ..original.clone() });
+        model.promote_clone(1);
+        assert_eq!(model.holder("a"), Some(0));
+        model.hosts.insert(0, Host { is_connected: false, ..original });
+        model.promote_clone(1);
+        model.note_strays();
+        assert_eq!((model.holder("a"), model.hosts[&0].status), (Some(1), Status::Clone));
+        model.remove("a", "it was pruned");
+        model.note_strays();
+        assert_eq!(model.hosts[&0].status, Status::Removed);
     }
 }
