@@ -150,7 +150,7 @@ impl Catalog {
 
 #[cfg(test)]
 mod tests {
-    use alloc::{format, vec};
+    use alloc::{collections::BTreeMap, format, vec};
 
     use super::*;
     use crate::catalog::{Body, RecordKey};
@@ -174,5 +174,32 @@ mod tests {
         assert_eq!([0, 38, 39].map(|n| catalog.packed(set(n).0).is_some()), [false, true, false]);
         assert!(postcard::to_allocvec(&catalog.copy()).unwrap() == bytes);
         assert_eq!(core::iter::from_fn(|| catalog.next_change(false)?.body).count(), 120);
+    }
+
+    /// Owners with one record each, filled with this byte.
+    fn encoded(owners: u8, byte: u8) -> Vec<u8> {
+        let all = [(RecordKey::service("web").unwrap(), Body::new(vec![byte; 1000]).ok())];
+        let set = |n| (NodeId::from_bytes([n; 16]), Top::of(1, &all), &all[..]);
+        postcard::to_allocvec(&Vec::from_iter((0..owners).map(set))).unwrap()
+    }
+
+    #[test]
+    fn the_decoder_keeps_the_bytes_of_a_few_sets_only() {
+        let mut decoder = CatalogDecoder::default();
+        for chunk in encoded(50, 1).chunks(100) {
+            decoder.push(chunk);
+            assert!(decoder.waiting.len() < 5000, "{} bytes wait", decoder.waiting.len());
+        }
+        assert_eq!(decoder.finish().unwrap().sets.len(), 50);
+    }
+
+    #[test]
+    fn copies_are_equal_if_their_records_are_packed_or_not() {
+        let copy = |byte| postcard::from_bytes::<CatalogCopy>(&encoded(1, byte)).unwrap();
+        let plain = |byte| copy(byte).sets.remove(0).2;
+        let all = plain(1).into_entries().into_iter().map(|(key, body)| (key, body.unwrap()));
+        let packed = Copied::Packed(PackedRecords::from(&BTreeMap::from_iter(all)));
+        assert_eq!(packed, plain(1));
+        assert_ne!(packed, plain(2));
     }
 }

@@ -132,6 +132,33 @@ mod tests {
         round_trip(template, &long);
     }
 
+    /// Bytes in which nothing repeats.
+    fn noise(len: usize) -> Vec<u8> {
+        (0..len as u64).map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()) as u8).collect()
+    }
+
+    #[test]
+    fn what_is_equal_moved_or_repeated_takes_a_few_bytes() {
+        let all = noise(200);
+        let (a, b) = all.split_at(100);
+        assert!(round_trip(&all, &all) < 10);
+        assert!(round_trip(&all, &[b, a].concat()) < 25);
+        assert!(round_trip(b"other", &[a, a].concat()) < a.len() + 25);
+    }
+
+    /// The table has fewer slots than this template has positions.
+    #[test]
+    fn the_template_goes_on_behind_each_changed_field() {
+        let template = noise(1600);
+        let mut text = template.clone();
+        text.iter_mut().skip(100).step_by(15).for_each(|byte| *byte ^= 1);
+        // Each of the 100 changes takes its own byte, two lengths and a position.
+        for text in [&text[..], &[b"longer", &text[..]].concat()] {
+            let size = round_trip(&template, text);
+            assert!(size < 700, "{size} bytes");
+        }
+    }
+
     proptest! {
         #[test]
         fn every_text_comes_back(

@@ -447,3 +447,6 @@ pub(crate) fn total_size(entries: &[Entry]) -> usize {
 fn is_packable(owner: NodeId, bytes: usize) -> bool {
     !is_shared(owner) && bytes <= MAX_PACKED_BYTES
 }
+
+#[cfg(test)]
+mod tests;

@@ -187,3 +187,35 @@ impl UnpackedRecords {
         self.iter().map(|r| (r.to_key(), Some(r.to_body()))).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record<'a>(id: &'a str, body: &'a [u8]) -> RecordRef<'a> {
+        RecordRef { kind: RecordKind::SERVICE, id, body }
+    }
+
+    #[test]
+    fn a_template_stays_as_long_as_a_record_uses_it() {
+        let mut templates = Templates::default();
+        let first = PackedRecords::new(&[record("web-1", b"\x03web")], &mut templates);
+        for name in 0..100 {
+            drop(PackedRecords::new(&[record("job", &[1, name])], &mut templates));
+            assert!(templates.all.len() < 10, "{} templates", templates.all.len());
+        }
+        let second = PackedRecords::new(&[record("web-2", b"\x03web")], &mut templates);
+        assert!(Arc::ptr_eq(&first.0.templates[0], &second.0.templates[0]));
+    }
+
+    #[test]
+    fn only_changed_records_are_packed_again() {
+        let before = ["a", "b", "c", "d"].map(|id| record(id, b"old"));
+        let old = PackedRecords::new(&before, &mut Templates::default());
+        let after = [before[1], record("c", b"new"), before[3]];
+        let new = old.repack(&old.unpack(), &after, &mut Templates::default());
+        assert!(new.unpack().iter().eq(after));
+        let is_kept = |at: usize| Arc::ptr_eq(&new.0.templates[at], &old.0.templates[at + 1]);
+        assert_eq!([0, 1, 2].map(is_kept), [true, false, true]);
+    }
+}

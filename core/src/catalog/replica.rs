@@ -27,7 +27,7 @@ pub(super) struct PackedSet {
     /// The number before the last change, and its keys in postcard.
     last: (u64, Box<[u8]>),
     /// For callers that want references. The agent is none of them.
-    unpacked: OnceBox<Set>,
+    pub(super) unpacked: OnceBox<Set>,
 }
 
 impl PackedSet {
@@ -195,6 +195,20 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_packed_set_remembers_only_a_small_change() {
+        for (count, is_remembered) in [(MAX_REMEMBERED, true), (MAX_REMEMBERED + 1, false)] {
+            let (mut set, mut templates) = (PackedSet::default(), Templates::default());
+            for number in [1, 2] {
+                let key = |id| RecordKey::service(&format!("{id:03}")).unwrap();
+                let body = Body::new(vec![number]).ok();
+                let all = Vec::from_iter((0..count).map(|id| (key(id), body.clone())));
+                set.learn(Top::of(number.into(), &all), true, &all, &mut templates).unwrap();
+            }
+            assert_eq!(set.changes(1).is_some(), is_remembered, "{count} records");
+        }
+    }
 
     proptest! {
         #[test]

@@ -229,6 +229,24 @@ mod tests {
         assert!(copy.iter().eq(owner.iter()));
     }
 
+    /// The record that came and went in between is unknown to the copy.
+    #[test]
+    fn a_copy_that_took_the_whole_set_cannot_tell_earlier_changes() {
+        let (all, mut copy) = (vec![entry(1, 1)], Set::default());
+        copy.learn(Top::of(3, &all), true, all).unwrap();
+        assert_eq!((copy.changes(2), copy.changes(3)), (None, Some(vec![])));
+    }
+
+    #[test]
+    fn only_a_limited_number_of_removals_is_remembered() {
+        let (mut set, kept) = (Set::default(), REMOVED_KEPT as u8);
+        set.publish(1, (0..=kept).map(|n| entry(n, 1)).collect());
+        set.publish(2, (0..kept).map(|n| entry(n, 0)).collect());
+        assert_eq!(set.changes(1).unwrap().len(), REMOVED_KEPT);
+        set.publish(3, vec![entry(kept, 0)]);
+        assert_eq!((set.changes(1), set.removed.len()), (None, 0));
+    }
+
     proptest! {
         /// Copies that take some changes, deltas or the whole set are always a published set, and
         /// can tell others what they know.

@@ -78,6 +78,11 @@ pub(super) fn forged(i: usize) -> Claim {
     Claim { record: record(i, version(1, 0)).into(), statement: Statement::Alive }
 }
 
+/// An ID that no host has, for more members or owners than there are hosts.
+pub(super) fn other_id(n: usize) -> NodeId {
+    NodeId::from_bytes((n as u128 + 1).to_le_bytes())
+}
+
 /// A datagram of the datacenter `label`, unencrypted.
 pub(super) fn datagram(label: &str, messages: &[Message]) -> Vec<u8> {
     let mut envelope = wire::Envelope::new(Label::new(label).unwrap(), None);

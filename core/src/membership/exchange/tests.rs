@@ -2,7 +2,11 @@
 
 use proptest::prelude::*;
 
-use crate::membership::tests::*;
+use super::{Difference, Kind, Session};
+use crate::{
+    membership::tests::*,
+    wire::{Summaries, Summary},
+};
 
 // ---- joining ----
 
@@ -186,6 +190,45 @@ fn a_waiting_join_ends_in_time_and_keeps_little_in_memory() {
 }
 
 #[test]
+fn a_waiting_join_does_not_begin_again_when_another_member_goes() {
+    let mut w = World::joined(4);
+    w.start(Config { name: name(3), ..config(4) });
+    w.pause(3);
+    let join = w.begin_join(4, 0);
+    w.run(secs(4));
+    w.command(2, Command::Leave).unwrap();
+    w.run(secs(5));
+    assert!(matches!(w.join_result(4, join), Some(Err(JoinError::NameTaken { .. }))));
+    assert_eq!(w.count(0, Counter::JoinsHeld), 1);
+}
+
+/// Agents that are referred to it wait for that list.
+#[test]
+fn a_node_that_is_alone_again_expects_a_list_from_its_next_join() {
+    let mut w = World::joined(2);
+    w.kill(0);
+    w.run(secs(2));
+    w.start(config(2));
+    w.pause(2);
+    w.begin_join(1, 2);
+    assert!(w.hosts[1].node.exchange.expects_list());
+    w.resume(2);
+    assert!(!w.hosts[1].node.exchange.expects_list());
+}
+
+#[test]
+fn a_long_list_is_partial_only_for_a_node_that_was_alone_and_has_no_other() {
+    for (was_alone, has_list, is_partial) in
+        [(true, false, true), (true, true, false), (false, false, false)]
+    {
+        let mut cx = World::new(1).hosts.remove(0).node.cx;
+        let session = Session { spread: !was_alone, ..Session::of(Kind::Full) };
+        session.on_long_list(&mut cx, StreamId::opened(1), has_list);
+        assert_eq!(cx.has_partial_list(), is_partial, "alone: {was_alone}, list: {has_list}");
+    }
+}
+
+#[test]
 fn joins_at_the_same_time_are_limited() {
     let mut w = World::new(1);
     let join = |w: &mut World, i| w.hosts[0].node.command(w.now, Command::Join { addr: addr(i) });
@@ -284,4 +327,64 @@ fn a_member_that_was_removed_on_one_node_is_removed_on_all() {
     w.run(secs(20));
     assert_eq!(w.state(1, 2), None);
     assert_eq!(w.hosts[0].node.digest(), w.hosts[1].node.digest());
+}
+
+#[test]
+fn summaries_are_answered_once() {
+    let (w, mut difference) = (World::new(1), Difference::default());
+    let mut answer = |items| {
+        let summaries = Summaries { items: BoundedVec::truncated(items), last: true };
+        let say = difference.on_summaries(&w.hosts[0].node.members, &summaries);
+        Vec::from_iter(say.iter().map(Message::name))
+    };
+    let unknown = Summary { id: id(1), version: version(1, 0), state: State::Alive };
+    assert_eq!(answer(vec![unknown]), ["Want", "Done"]);
+    assert_eq!(answer(vec![]), ["Done"]);
+}
+
+// ---- when lists are compared ----
+
+/// Whether a host will ask another one for its digest.
+fn will_ask(w: &World, i: usize) -> bool {
+    w.hosts[i].node.cx.timers.deadline(Timer::Settle).is_some()
+}
+
+#[test]
+fn after_a_change_a_node_asks_for_a_digest_unless_it_is_alone_or_digests_are_off() {
+    let mut off = config(1);
+    Arc::make_mut(&mut off.tuning).digest_quiet = Duration::ZERO;
+    let mut w = World::of([config(0), off]);
+    assert!(!will_ask(&w, 0));
+    w.join(1, 0).unwrap();
+    assert_eq!((will_ask(&w, 0), will_ask(&w, 1)), (true, false));
+}
+
+#[test]
+fn a_difference_that_shows_too_soon_after_a_comparison_is_looked_at_later() {
+    let mut w = World::joined(2);
+    let before = w.count(0, Counter::Syncs);
+    for _ in 0..2 {
+        w.hosts[0].node.cx.timers.stop(Timer::Settle);
+        w.act(0, Action::Compare { with: id(1), root: 7 });
+        w.drain();
+        assert_eq!((w.count(0, Counter::Syncs), will_ask(&w, 0)), (before + 1, true));
+    }
+}
+
+#[test]
+fn a_long_list_is_not_compared_after_each_change() {
+    let Node { cx, members, exchange, .. } = &mut World::joined(2).hosts.remove(0).node;
+    for n in 100..2100 {
+        let record = Record::of_client(other_id(n), name(n), addr(9));
+        let claim = Claim { record: record.into(), statement: Statement::Alive };
+        members.learn(cx, &Packed::new(claim), Origin::Own);
+    }
+    let mut compared = 0;
+    for root in 1..=100 {
+        exchange.on_input(cx, members, root);
+        cx.now = cx.now + ms(60);
+        exchange.compare(cx, members, id(1), 0, root);
+        compared += usize::from(exchange.sync.take().is_some());
+    }
+    assert!((20..60).contains(&compared), "{compared} comparisons in 6 s");
 }

@@ -1,5 +1,8 @@
 //! Starting, finding the cluster again, leaving, and removing members that are gone.
 
+use alloc::collections::BTreeSet;
+
+use super::{REJOIN_PARALLEL, SAVED_PEERS};
 use crate::membership::tests::*;
 
 fn force_leave(i: usize, prune: bool) -> Command {
@@ -96,6 +99,57 @@ fn a_node_that_starts_before_its_network_reports_no_failure_to_others() {
     for i in 0..4 {
         assert_eq!(w.alive(i), 3, "n{i}");
         assert_eq!(w.events(i, |e| matches!(e, Event::Failed { .. })), 0, "n{i}");
+    }
+}
+
+/// A node that has started with a full list of saved peers, and has then heard of a live member.
+fn with_saved_peers(seed: u8) -> Node {
+    let peers = (50..50 + SAVED_PEERS).map(|i| forged(i).record).collect();
+    let durable = Durable { peers: BoundedVec::truncated(peers).into(), ..Durable::new(id(0)) };
+    let mut node = Node::new(Config { durable, ..config(0) }, [seed; 32], Instant::ZERO).unwrap();
+    let token = node.poll_persist().unwrap().token;
+    node.handle_persisted(Instant::ZERO, token);
+    node.learn(&Packed::new(forged(1)), Origin::Own);
+    node
+}
+
+/// The saved peers to which a node opens streams until then. None of them answers.
+fn contacted(node: &mut Node, until: Duration) -> BTreeSet<SocketAddr> {
+    while let Some(at) = node.poll_timeout().filter(|at| *at <= Instant::ZERO + until) {
+        node.handle_timeout(at);
+    }
+    let opened = |action| match action {
+        StreamAction::Open { to, .. } if to != addr(1) => Some(to),
+        _ => None,
+    };
+    core::iter::from_fn(|| node.poll_stream()).filter_map(opened).collect()
+}
+
+#[test]
+fn nodes_with_the_same_saved_peers_contact_different_ones_first() {
+    let first = (0..4).flat_map(|seed| contacted(&mut with_saved_peers(seed), Duration::ZERO));
+    assert!(BTreeSet::from_iter(first).len() > REJOIN_PARALLEL);
+}
+
+#[test]
+fn contacting_saved_peers_in_turn_causes_no_write() {
+    let mut node = with_saved_peers(0);
+    for is_first in [true, false, false] {
+        node.life.save_peers(&mut node.cx, &node.members);
+        assert_eq!(node.poll_persist().is_some(), is_first);
+        node.life.on_rejoin_timer(&mut node.cx, &node.members);
+    }
+}
+
+#[test]
+fn a_node_that_leaves_contacts_no_further_saved_peers() {
+    for leaves in [false, true] {
+        let mut node = with_saved_peers(0);
+        let first = contacted(&mut node, ms(600));
+        if leaves {
+            node.command(Instant::ZERO + ms(600), Command::Leave).unwrap();
+        }
+        assert_eq!(contacted(&mut node, secs(2)).is_subset(&first), leaves);
     }
 }
 

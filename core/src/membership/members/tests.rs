@@ -470,3 +470,18 @@ fn a_new_address_reaches_all_members_and_must_be_one_that_they_can_use() {
     let nowhere: SocketAddr = "0.0.0.0:8301".parse().unwrap();
     assert_eq!(w.command(2, Command::SetAddr(nowhere)), Err(CommandError::Address(nowhere)));
 }
+
+#[test]
+fn a_change_tells_whether_it_concerns_the_address_or_the_name() {
+    let next = record(1, version(1, 1));
+    for (record, statement, moved, may_free_name) in [
+        (next.clone(), Statement::Alive, false, false),
+        (Record { addr: addr(2), ..next.clone() }, Statement::Alive, true, false),
+        (Record { name: name(2), ..next.clone() }, Statement::Alive, false, true),
+        (next, Statement::Failed { by: id(0) }, false, true),
+    ] {
+        let after = Packed::new(Claim { record: record.into(), statement });
+        let c = super::Change { before: Some(Packed::new(forged(1))), after, origin: Origin::Own };
+        assert_eq!((c.moved(), c.may_free_name()), (moved, may_free_name), "{c:?}");
+    }
+}

@@ -2,11 +2,11 @@
 
 use crate::{
     catalog::{
-        Body, CatalogCopy, Entry, OWN_RECORDS, RESERVED_RECORDS, RecordKey, RecordKind,
-        TooManyRecords, shared_owner,
+        Body, CatalogCopy, Entry, OWN_RECORDS, RESERVED_RECORDS, RecordKey, RecordKind, Records,
+        SharedRecord, TooManyRecords, Top, shared_owner,
     },
     config::Limits,
-    membership::tests::*,
+    membership::{spread::Topic, tests::*},
     wire::CatalogDigest,
 };
 
@@ -245,6 +245,76 @@ fn the_first_upgraded_agent_does_not_wait_for_those_that_know_no_catalog() {
     assert_eq!(informed(&w, 0), [0, 2]);
 }
 
+// ---- comparing and fetching ----
+
+#[test]
+fn announced_records_are_not_asked_for_again_after_their_owner_has_left() {
+    let mut w = World::joined(3);
+    w.pause(1);
+    for number in [1, 2] {
+        let (top, entries) = (Top { number, hash: 7 }, BoundedVec::default());
+        let news = Records { owner: id(2), top, whole: false, more: false, entries };
+        w.send(0, addr(1), &[Message::Records(news)]);
+    }
+    assert_eq!(w.hosts[0].node.sharing.sessions.len(), 1);
+    w.command(2, Command::Leave).unwrap();
+    w.run(super::STALL + ms(100));
+    assert!(w.hosts[0].node.sharing.sessions.is_empty());
+}
+
+/// Host 0 compares its catalog with that of host 1. Returns the stream.
+fn compare(w: &mut World) -> End {
+    let Node { cx, members, sharing, .. } = &mut w.hosts[0].node;
+    sharing.compare(cx, members, id(1));
+    let stream = *sharing.sessions.keys().next().unwrap();
+    w.drain();
+    (0, stream)
+}
+
+#[test]
+fn the_opener_says_once_that_it_is_done_and_still_answers_requests() {
+    let mut w = World::joined(2);
+    // Nobody hears of this change.
+    let catalog = &mut w.hosts[0].node.sharing.catalog;
+    catalog.edit(vec![(key("a"), service(1))], false).unwrap();
+    catalog.publish(w.now, 1, 2);
+    let (end, mut reader) = (compare(&mut w), wire::FrameReader::default());
+    assert_eq!(informed(&w, 0), [0, 1]);
+    reader.push(&w.written[&end]);
+    reader.label().unwrap();
+    let said = core::iter::from_fn(|| reader.next_message().unwrap()).map(|m| m.name());
+    assert_eq!(Vec::from_iter(said.skip_while(|name| *name != "Done")), ["Done", "Records"]);
+}
+
+#[test]
+fn only_the_first_comparison_is_tried_again_when_it_fails() {
+    for is_first in [true, false] {
+        let mut w = World::joined(2);
+        if is_first {
+            w.hosts[0].node.sharing = super::Sharing::new(id(0));
+        }
+        w.cut.insert(1);
+        compare(&mut w);
+        assert_eq!(w.hosts[0].node.cx.timers.deadline(Timer::CatchUp).is_some(), is_first);
+    }
+}
+
+#[test]
+fn a_large_catalog_is_not_compared_for_each_digest_that_differs() {
+    let Node { cx, members, sharing, .. } = &mut World::joined(2).hosts.remove(0).node;
+    for n in 0..2000 {
+        sharing.catalog.learn(other_id(n), Top::of(1, &[]), true, vec![], usize::MAX);
+    }
+    let mut compared = 0;
+    for root in 1..=100 {
+        cx.now = cx.now + ms(60);
+        sharing.on_digest(cx, members, CatalogDigest { from: id(1), root });
+        sharing.on_compare_timer(cx, members);
+        compared += core::mem::take(&mut sharing.sessions).len();
+    }
+    assert!((20..60).contains(&compared), "{compared} comparisons in 6 s");
+}
+
 // ---- shared records ----
 
 fn share(id: &str, body: Option<Body>) -> Command {
@@ -274,6 +344,18 @@ fn every_member_may_write_a_shared_record_and_it_outlives_the_writer() {
     w.run(secs(2));
     assert_eq!(shared(&w, "a"), vec![None; 5]);
     assert_eq!(shared(&w, "b")[..4], vec![service(3); 4]);
+}
+
+#[test]
+fn a_merged_record_is_spread_at_once_and_repeated_later() {
+    let mut w = World::joined(3);
+    w.now = w.now + ms(90);
+    let (record, node) =
+        (SharedRecord { key: key("a"), number: 1, body: service(1) }, &mut w.hosts[0].node);
+    node.merge_shared(w.now, vec![record]);
+    assert!(node.cx.timers.deadline(Timer::Gossip(Topic::Catalog)) > Some(w.now));
+    w.drain();
+    assert_eq!(shared(&w, "a"), vec![service(1); 3]);
 }
 
 #[test]

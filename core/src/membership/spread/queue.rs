@@ -144,6 +144,14 @@ mod tests {
         assert!(push(&mut q, 4, 3), "it replaces the older update");
     }
 
+    #[test]
+    fn an_update_is_removed_once() {
+        let mut q = Queue::default();
+        (1..=2).for_each(|n| assert!(push(&mut q, n, 9)));
+        assert_eq!([q.remove(1), q.remove(1)], [true, false]);
+        assert_eq!(sent(&mut q, 0, 9, 9), [2]);
+    }
+
     proptest! {
         /// Compares the queue to a map from keys to the number of times each update was sent.
         #[test]

@@ -67,3 +67,32 @@ fn answers_to_outdated_claims_are_limited_and_the_limit_recovers() {
     }
     assert_eq!(w.count(0, Counter::CorrectionsWithheld), 2 * 68);
 }
+
+#[test]
+fn a_withdrawn_update_is_not_sent_any_more() {
+    let mut w = World::joined(3);
+    w.discard_output(0);
+    w.learn(0, forged(50), Origin::Own);
+    w.learn(0, forged(51), Origin::Own);
+    w.act(0, Action::Withdraw(id(50)));
+    let (node, mut sent) = (&mut w.hosts[0].node, Vec::new());
+    node.spread.fill(&node.cx, &node.members, id(1), &mut sent);
+    assert_eq!(sent, Packed::new(forged(51)).message()[..]);
+}
+
+#[test]
+fn an_update_that_comes_back_is_sent_less_often_unless_that_is_turned_off() {
+    let times_sent = |count_received| {
+        let tuning = Arc::new(Tuning { count_received, retransmit_mult: 20, ..Tuning::default() });
+        let mut node = World::of([Config { tuning, ..config(0) }]).hosts.remove(0).node;
+        let (mut spread, mut sent) = (super::Spread::default(), Vec::new());
+        spread.push(&mut node.cx, id(2), Arc::from([0]));
+        for _ in 0..30 {
+            spread.fill(&node.cx, &node.members, id(1), &mut sent);
+            spread.received(&node.cx, &node.members, id(2));
+        }
+        sent.len()
+    };
+    assert_eq!(times_sent(false), 20);
+    assert!(times_sent(true) < 20);
+}
