@@ -247,6 +247,15 @@ mod tests {
     }
 
     #[test]
+    fn the_time_of_a_snapshot_replaces_that_of_the_entries_before_it() {
+        let mut clock = follower(true);
+        clock.observe(7, &entry(&[START]));
+        clock.install(START - HOUR);
+        clock.advance(START, 0);
+        assert_eq!(clock.now(), START - HOUR);
+    }
+
+    #[test]
     fn a_rebase_that_may_be_lost_is_taken_back() {
         for (applied, expected) in [(6, START), (7, START + HOUR)] {
             let mut clock = follower(true);

@@ -71,13 +71,13 @@ pub(super) struct Leader {
     /// When each lock delay ends.
     delays: BTreeMap<(Key, u64), u64>,
     /// Since when a server has failed or is unknown.
-    absent: BTreeMap<u64, u64>,
+    pub(super) absent: BTreeMap<u64, u64>,
     /// Since when a server that does not vote yet has kept up.
-    ready: BTreeMap<u64, u64>,
+    pub(super) ready: BTreeMap<u64, u64>,
     /// Servers that an operator or they themselves want to remove.
     unwanted: Vec<u64>,
     /// The voters to remove, and the time after which the remaining ones have to answer for that.
-    departing: BTreeMap<u64, u64>,
+    pub(super) departing: BTreeMap<u64, u64>,
     /// Size of the parts of a snapshot that is being restored, and since when.
     restoring: (usize, u64),
     /// Since when it answers clients, and the index that was committed then.

@@ -1,5 +1,14 @@
 //! Replicas that talk to each other directly, for cases that the simulator meets rarely.
 
+mod clocks;
+mod elections;
+mod messages;
+mod probes;
+mod requests;
+mod servers;
+mod storage;
+mod transfers;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -41,6 +50,11 @@ struct Cluster {
     lost_part: Option<u64>,
     /// The health of all sessions, if it is not good.
     health: Option<Health>,
+    /// Packets from and to these are lost.
+    cut: BTreeSet<NodeId>,
+    /// All packets with their receivers, also the lost ones.
+    sent: Vec<(NodeId, Packet)>,
+    writes: Vec<(NodeId, Write)>,
 }
 
 impl Cluster {
@@ -55,6 +69,7 @@ impl Cluster {
     fn know(&mut self, presence: &BTreeMap<NodeId, Presence>) {
         for replica in self.replicas.values_mut() {
             replica.set_presence(presence.clone());
+            probes::check_timeout(replica);
             replica.set_versions(presence.keys().map(|id| (*id, u8::MAX)).collect());
         }
     }
@@ -77,6 +92,7 @@ impl Cluster {
         let health = self.health.unwrap_or(Health::Good);
         for _ in 0..ticks {
             self.replicas.values_mut().for_each(|r| r.tick(&|_| health));
+            self.replicas.values().for_each(probes::check_timeout);
             self.settle();
         }
     }
@@ -85,13 +101,16 @@ impl Cluster {
         while let Some((from, output)) =
             self.replicas.iter_mut().find_map(|(id, r)| r.poll().map(|o| (*id, o)))
         {
+            self.record(from, &output);
             match output {
+                Output::Send(to, _) if self.cut.contains(&from) || self.cut.contains(&to) => {}
                 Output::Send(to, packet) => {
                     let is_lost = |offset| self.lost_part == Some(offset);
                     if !matches!(packet.body, Body::Part { offset, .. } if is_lost(offset))
                         && let Some(replica) = self.replicas.get_mut(&to)
                     {
                         replica.receive(*packet);
+                        probes::check_timeout(replica);
                     }
                 }
                 Output::Write(_) if self.full_disks.contains(&from) => {}
@@ -523,10 +542,13 @@ fn a_leader_that_leaves_finishes_a_snapshot_first() {
 fn half_a_snapshot_is_dropped_after_some_time() {
     let mut cluster = Cluster::of(1);
     cluster.run(60);
-    let part = Command::Restore { offset: 0, part: vec![1; 100].into(), is_last: false };
-    cluster.at(node(1)).propose(Ticket::NONE, &part);
-    cluster.run(11_000);
-    assert_eq!(cluster.replicas[&node(1)].state().restoring(), 100);
+    // Each part begins that time anew.
+    for offset in [0, 100] {
+        let part = Command::Restore { offset, part: vec![1; 100].into(), is_last: false };
+        cluster.at(node(1)).propose(Ticket::NONE, &part);
+        cluster.run(11_000);
+        assert_eq!(cluster.replicas[&node(1)].state().restoring() as u64, offset + 100);
+    }
     cluster.run(2000);
     assert_eq!(cluster.replicas[&node(1)].state().restoring(), 0);
 }
@@ -557,5 +579,8 @@ fn a_clock_step_rewrites_the_deadlines_of_up_to_16_mib_of_keys() {
         let left = deadline - cluster.leader().set_clocks(START + STEP, 0);
         assert_eq!(left, TTL, "the TTL holds");
         assert_eq!(cluster.leader().has_skipped_rebase(), excess > 0);
+        cluster.leader().set_clocks(deadline - TTL, 0);
+        cluster.run(1);
+        assert!(!cluster.leader().has_skipped_rebase(), "both clocks agree again");
     }
 }
