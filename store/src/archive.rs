@@ -341,7 +341,7 @@ fn read_state(
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::state::tests::set;
+    use crate::state::{Command, migration, tests::set};
 
     /// The same as version 0.3.0 has written it: state.bin need not be a state.
     fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
@@ -427,6 +427,36 @@ pub(crate) mod tests {
         };
         let names: Vec<_> = files.entries().unwrap().map(name).collect();
         assert_eq!(names, [META, META, META, STATE, SUMS]);
+    }
+
+    /// The archive of a state without its compression.
+    fn plain(state: &State) -> Vec<u8> {
+        let (mut file, mut plain) = (Vec::new(), Vec::new());
+        pack(42, state, &mut file).unwrap();
+        GzDecoder::new(&file[..]).read_to_end(&mut plain).unwrap();
+        plain
+    }
+
+    #[test]
+    fn tar_finds_private_files_and_the_end_of_the_archive() {
+        let plain = plain(&State::default());
+        let mut files = Archive::new(&plain[..]);
+        let modes = files.entries().unwrap().map(|file| file.unwrap().header().mode().unwrap());
+        assert_eq!(Vec::from_iter(modes), [0o600; 3]);
+        assert!(plain.ends_with(&[0; 2 * BLOCK]));
+    }
+
+    #[test]
+    fn older_versions_refuse_only_a_state_that_they_cannot_read() {
+        let mut migrating = State::default();
+        migrating.apply(1, Command::Own(vec![crate::state::set(migration::RECORD.into(), "{}")]));
+        for (state, magic) in [(State::default(), b"quorate1"), (migrating, b"quorate2")] {
+            let plain = plain(&state);
+            let mut files = Archive::new(&plain[..]);
+            let mut found = [0; 8];
+            files.entries().unwrap().nth(1).unwrap().unwrap().read_exact(&mut found).unwrap();
+            assert_eq!(&found, magic);
+        }
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! The file against the model of the simulator.
 
+mod space;
+
 use proptest::prelude::*;
 use quorate_core::ClusterId;
 
@@ -49,6 +51,20 @@ fn a_damaged_file_is_refused() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), [7; 9000]).unwrap();
     assert!(Disk::open(file.path()).is_err());
+}
+
+#[test]
+fn a_changed_entry_in_the_database_is_noticed() {
+    let (_dir, path, mut disk) = new_disk();
+    disk.write(&[Write { entries: entries(2, 1, 1, 500), ..image().to_write() }]).unwrap();
+    drop(disk);
+    let mut bytes = std::fs::read(&path).unwrap();
+    let database = &mut bytes[journal::BYTES as usize..];
+    let at = database.windows(500).position(|data| data == [2; 500]).unwrap();
+    database[at + 250] ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+    let loaded = Disk::open(&path).and_then(|mut disk| disk.load());
+    assert!(matches!(loaded, Err(DiskError::Damaged(_))), "{loaded:?}");
 }
 
 #[test]

@@ -537,3 +537,6 @@ impl Command {
         Some(command)
     }
 }
+
+#[cfg(test)]
+mod tests;
