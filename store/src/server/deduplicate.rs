@@ -151,4 +151,22 @@ mod tests {
         assert!(!attempts.is_latest(5, &first));
         assert!(!attempts.is_latest(6, &second));
     }
+
+    #[test]
+    fn an_attempt_for_another_term_displaces_none() {
+        let mut attempts = Attempts::default();
+        let attempt = |term, doubts| Attempt { name: Name::default(), term, doubts, known: 0 };
+        assert!(!attempts.accept(5, &attempt(6, 2)));
+        assert!(attempts.accept(5, &attempt(5, 1)));
+    }
+
+    #[test]
+    fn memory_is_bounded() {
+        let mut attempts = Attempts::default();
+        for number in 0..=MAX_REPEATED_WRITES as u64 {
+            let name = Name { number, ..Name::default() };
+            assert!(attempts.accept(5, &Attempt { name, term: 5, doubts: 1, known: 0 }));
+        }
+        assert_eq!(attempts.latest.len(), MAX_REPEATED_WRITES);
+    }
 }

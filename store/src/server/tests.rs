@@ -1,8 +1,11 @@
 //! A server alone: repeated writes, and locks that are free in a moment.
 
+mod batches;
 mod initial;
+mod records;
+mod starts;
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use quorate_core::{ClusterId, PROTOCOL_VERSIONS};
@@ -10,7 +13,7 @@ use quorate_core::{ClusterId, PROTOCOL_VERSIONS};
 use super::*;
 use crate::{
     access::Switch,
-    state::{Command, Name, Op, Outcome, Verb, tests::session},
+    state::{Command, Name, Op, Outcome, Query, Table, Verb, tests::session},
 };
 
 /// The secret of a token that may do everything.
@@ -31,6 +34,8 @@ struct Cluster {
     /// This one has a slow disk, which has not finished this write.
     slow: Option<NodeId>,
     late: u64,
+    /// The token of the last write of each one.
+    tokens: BTreeMap<NodeId, u64>,
     replies: BTreeMap<u32, Response>,
     requests: u32,
 }
@@ -58,6 +63,12 @@ impl Cluster {
         Self::new(1, &Control::default())
     }
 
+    /// Servers that deny by default, and have a token with [`SECRET`].
+    fn controlled(count: u8) -> Self {
+        let switch = Some(Switch { is_on: true, denies: true, lists_need_rule: false });
+        Self::new(count, &Control { switch, management: Some(SECRET.into()), ..Control::default() })
+    }
+
     fn run(&mut self, ticks: u32) {
         for _ in 0..ticks {
             self.servers.values_mut().for_each(|server| server.tick(&|_| Health::Good));
@@ -66,27 +77,60 @@ impl Cluster {
     }
 
     fn settle(&mut self) {
-        while let Some((from, output)) =
-            self.servers.iter_mut().find_map(|(id, s)| s.poll().map(|o| (*id, o)))
-        {
-            match output {
-                Output::Send(to, packet) if !self.cut.contains(&(from, to)) => {
-                    self.servers.get_mut(&to).unwrap().receive(*packet);
+        while self.step() {}
+    }
+
+    /// Does one thing that a server wants. Returns whether there was one.
+    fn step(&mut self) -> bool {
+        let next = self.servers.iter_mut().find_map(|(id, s)| s.poll().map(|o| (*id, o)));
+        let Some((from, output)) = next else { return false };
+        if let Output::Write(write) = &output {
+            let last = self.tokens.insert(from, write.token);
+            assert!(last < Some(write.token), "a token stands for all earlier writes");
+        }
+        match output {
+            Output::Send(to, packet) if !self.cut.contains(&(from, to)) => {
+                self.servers.get_mut(&to).unwrap().receive(*packet);
+            }
+            Output::Write(write) if self.slow == Some(from) => self.late = write.token,
+            Output::Write(write) => self.servers.get_mut(&from).unwrap().written(write.token),
+            Output::Reply(client, response) => drop(self.replies.insert(client, response)),
+            Output::Announce(lead) => {
+                self.leads.insert(from, lead);
+                for server in self.servers.values_mut() {
+                    let members = Members { leads: self.leads.clone(), ..server.members.clone() };
+                    server.set_members(members);
                 }
-                Output::Write(write) if self.slow == Some(from) => self.late = write.token,
-                Output::Write(write) => self.servers.get_mut(&from).unwrap().written(write.token),
-                Output::Reply(client, response) => drop(self.replies.insert(client, response)),
-                Output::Announce(lead) => {
-                    self.leads.insert(from, lead);
-                    for server in self.servers.values_mut() {
-                        let members =
-                            Members { leads: self.leads.clone(), ..server.members.clone() };
-                        server.set_members(members);
-                    }
-                }
-                _ => {}
+            }
+            _ => {}
+        }
+        true
+    }
+
+    /// Stops as soon as something holds, even if servers want more to be done.
+    fn step_until(&mut self, holds: impl Fn(&Self) -> bool) {
+        for _ in 0..10_000 {
+            if holds(self) {
+                return;
+            }
+            if !self.step() {
+                self.servers.values_mut().for_each(|server| server.tick(&|_| Health::Good));
             }
         }
+        panic!("it does not happen");
+    }
+
+    /// Lets no packet through any more, from or to this server.
+    fn isolate(&mut self, one: NodeId) {
+        self.cut.extend(self.servers.keys().flat_map(|other| [(one, *other), (*other, one)]));
+    }
+
+    fn replica(&mut self) -> &mut Replica {
+        self.first().running().unwrap()
+    }
+
+    fn own(&mut self) -> &Table {
+        self.replica().state().own()
     }
 
     fn first(&mut self) -> &mut Server<u32> {
@@ -133,6 +177,16 @@ fn op(key: &str, verb: Verb) -> Request {
 
 fn set(value: &'static str) -> Request {
     op("a", Verb::Set(Bytes::from_static(value.as_bytes()), 0))
+}
+
+fn read(query: Query, after: Option<u64>) -> Request {
+    Request::Query { query, is_stale: false, after, time: Duration::from_secs(60), ack: None }
+}
+
+fn manage(method: &str, path: &str, body: &str) -> Request {
+    let (method, path, body) = (method.into(), path.into(), body.into());
+    let random = std::array::from_fn(|place| place as u8);
+    Request::Manage(Box::new(Manage { method, path, body, random, ..Manage::default() }))
 }
 
 #[test]
@@ -299,4 +353,13 @@ fn an_imported_index_does_not_let_a_forgotten_write_count_twice() {
     let Some(Response::Written(last, _)) = last else { panic!("{last:?}") };
     assert_eq!(ask(2, 1, (1 << 20) + 1), Response::Unknown);
     assert!(matches!(ask(4_106, 1, last), Response::Written(..)));
+}
+
+#[test]
+fn a_leader_whose_disk_has_failed_hands_over_before_anybody_writes() {
+    let mut three = Cluster::new(3, &Control::default());
+    let former = three.leader().expect("a leader");
+    three.servers.get_mut(&former).unwrap().set_problem(Some("the disk is full".into()));
+    three.run(40);
+    assert!(three.leader().is_some_and(|next| next != former));
 }

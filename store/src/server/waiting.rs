@@ -148,4 +148,28 @@ mod tests {
         assert_eq!(Vec::from_iter(all.take_consistent().iter().map(|w| w.client)), [1]);
         assert_eq!((all.consistent, all.by_topic.len()), (0, 1));
     }
+
+    #[test]
+    fn only_records_for_agents_wake_their_queries() {
+        for (own, expected) in [
+            (None, &[][..]),
+            (Some("authority/1"), &["servers"]),
+            (Some("acl/token/a"), &["servers", "agent"]),
+            (Some("revoked/a"), &["servers", "agent"]),
+        ] {
+            let mut all = WaitingQueries::default();
+            for (query, client) in [(Query::Servers, "servers"), (Query::Access(1), "agent")] {
+                all.add(Waiting {
+                    query,
+                    is_stale: false,
+                    after: 1,
+                    caller: Caller::Anybody,
+                    client,
+                });
+            }
+            let changes = Changes { own: Vec::from_iter(own.map(Key::from)), ..Changes::default() };
+            let woken = Vec::from_iter(all.wake(&changes).iter().map(|w| w.client));
+            assert_eq!(woken, expected, "{own:?}");
+        }
+    }
 }

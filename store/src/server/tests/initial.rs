@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn start(management: Option<&str>) -> Cluster {
+pub(super) fn start(management: Option<&str>) -> Cluster {
     let switch = Some(Switch { is_on: true, denies: true, lists_need_rule: false });
     let management = management.map(str::to_owned);
     Cluster::new(1, &Control { datacenter: "dc1".into(), switch, management, ..Control::default() })

@@ -1,0 +1,113 @@
+//! What a leader writes without being asked, and what agents get of the cluster's own records.
+
+use super::*;
+use crate::{
+    access::{
+        initial::record_use,
+        revocations::{self, Revocation},
+    },
+    state::{self, Answer, put},
+    versions::RELEASED,
+};
+
+/// Creates the prepared query `web`. Returns the status.
+fn create_query(alone: &mut Cluster, session: &str) -> u16 {
+    let body =
+        format!(r#"{{"Name": "web", "Session": "{session}", "Service": {{"Service": "a"}}}}"#);
+    match alone.ask(manage("POST", "/v1/query", &body), 1, 0) {
+        Response::Managed(_, managed) => managed.status,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// A server that has just ended the session of a prepared query, as it does after its TTL.
+fn with_ended_query() -> Cluster {
+    let (mut alone, id) = (Cluster::alone(), session(1).id);
+    alone.ask(Request::Write(Command::CreateSession(Box::new(session(1)))), 1, 0);
+    assert_eq!(create_query(&mut alone, &id.to_string()), 200);
+    alone.replica().propose(Ticket::NONE, &Command::End { sessions: vec![id], delays: Vec::new() });
+    alone.settle();
+    alone
+}
+
+#[test]
+fn a_prepared_query_is_deleted_after_its_session_has_expired() {
+    let mut alone = with_ended_query();
+    alone.run(20);
+    assert_eq!(alone.own().tree("acl/query/").count(), 0);
+}
+
+#[test]
+fn the_name_of_an_ended_query_is_free_at_once_and_a_read_writes_nothing() {
+    let mut alone = with_ended_query();
+    let last = alone.replica().last();
+    let answer = alone.ask(manage("GET", "/v1/query", ""), 1, 0);
+    assert!(matches!(&answer, Response::Managed(_, m) if m.body == "[]"), "{answer:?}");
+    assert_eq!(alone.replica().last(), last);
+    assert_eq!(create_query(&mut alone, ""), 200);
+}
+
+#[test]
+fn the_use_of_an_initial_secret_is_written_together_with_its_token() {
+    let mut alone = initial::start(None);
+    alone.first().control.management = Some("another".into());
+    alone.step_until(|alone| alone.servers[&node(1)].ledger.acls.accessor("another").is_some());
+    assert_eq!(record_use(alone.replica().state(), "another"), None);
+}
+
+#[test]
+fn a_slow_disk_does_not_get_the_same_repair_with_each_tick() {
+    let mut alone = initial::start(None);
+    let before = alone.replica().last().index;
+    alone.slow = Some(node(1));
+    alone.first().control.management = Some("another".into());
+    alone.run(50);
+    let entries = alone.replica().last().index - before;
+    assert!((1..=25).contains(&entries), "{entries}");
+}
+
+#[test]
+fn a_restored_revocation_takes_effect_once_the_leader_can_write_it() {
+    let mut alone = Cluster::controlled(1);
+    let [entry, saved] = revocations::keys("host");
+    alone.replica().write_own([put(saved, &Revocation::default(), None)]);
+    for (protocol, is_written) in [(RELEASED, false), (PROTOCOL_VERSIONS.1, true)] {
+        let mut members = alone.first().members.clone();
+        members.all.values_mut().for_each(|member| member.protocol = protocol);
+        alone.first().set_members(members);
+        alone.run(20);
+        assert_eq!(alone.own().get(&entry).is_some(), is_written);
+    }
+}
+
+#[test]
+fn an_agent_waits_for_changes_of_access_and_gets_only_those() {
+    let mut alone = Cluster::controlled(1);
+    let version = alone.first().ledger.version();
+    let client = alone.send(read(Query::Access(version), Some(version)), 1, 0);
+    for key in ["authority/1", "acl/role/a"] {
+        assert_eq!(alone.replies.get(&client), None, "before {key}");
+        alone.replica().write_own([state::set(key.into(), "{}")]);
+        alone.settle();
+    }
+    let records = vec![("acl/role/a".into(), "{}".into())];
+    let expected = Answer::Access { is_whole: false, records };
+    assert!(matches!(&alone.replies[&client], Response::Answer(_, got) if *got == expected));
+}
+
+#[test]
+fn a_server_remembers_what_it_allows_only_by_default() {
+    let switch = Some(Switch { is_on: true, denies: false, lists_need_rule: false });
+    let [first, second] = [(); 2].map(|()| Control { switch, ..Control::default() });
+    let mut alone = Cluster::new(1, &first);
+    let write = |alone: &mut Cluster, control: &Control| {
+        alone.first().request(set("1").into(), 0);
+        alone.settle();
+        Vec::from_iter(control.seen.take().into_iter().map(|(_, need)| need.name))
+    };
+    assert_eq!(write(&mut alone, &first), ["a"]);
+    // A server that runs takes another configuration at once.
+    let server = alone.servers.remove(&node(1)).unwrap().with_control(second.clone());
+    alone.servers.insert(node(1), server);
+    assert_eq!(write(&mut alone, &second), ["a"]);
+}
