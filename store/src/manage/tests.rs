@@ -1,11 +1,14 @@
 //! Tokens, policies and roles, as clients ask for them.
 
 mod acme;
+mod authority;
 mod connections;
 mod hosts;
+mod invitations;
 mod limits;
 mod operations;
 mod pairs;
+mod primary;
 mod templates;
 
 use serde_json::Value;
@@ -117,6 +120,33 @@ impl Cluster {
             }
         };
         (managed.status, managed.body)
+    }
+
+    /// The result of an operation for somebody who may do everything.
+    fn run<O: ops::Operation>(&mut self, operation: O) -> Result<O::Output, ops::Refusal> {
+        self.run_as("", operation)
+    }
+
+    /// The same for the token with this secret, unless it is empty.
+    fn run_as<O: ops::Operation>(
+        &mut self,
+        secret: &str,
+        op: O,
+    ) -> Result<O::Output, ops::Refusal> {
+        self.random += 1;
+        let random = std::array::from_fn(|place| self.random ^ (u8::from(place > 15) << 7));
+        let who = match secret {
+            "" => Who::unrestricted(),
+            _ => self.acls.who(secret, NOW).unwrap(),
+        };
+        match plan(&self.plan_context(&who, secret), &op.encode(random)) {
+            Plan::Answer(managed) => managed.decode::<O>(),
+            Plan::Write(ops, Then::Answer(managed)) => {
+                self.apply(ops);
+                managed.decode::<O>()
+            }
+            other => panic!("{other:?}"),
+        }
     }
 
     fn plan_context<'a>(&'a self, who: &'a Who, secret: &'a str) -> PlanContext<'a> {
@@ -560,40 +590,4 @@ fn what_everybody_may_do_in_a_copy_is_nothing_new() {
     assert!(copy_used(&mut one, &mut two, &first));
     assert!(!copy_used(&mut one, &mut two, "unknown"));
     assert!(two.may_write("", "a"), "what everybody may do there stays");
-}
-
-#[test]
-fn a_ca_from_the_future_counts_as_none() {
-    let mut c = Cluster::new();
-    let early = Root { id: "early".into(), created: NOW + 86_400_000, ..Root::default() };
-    c.apply(vec![put(key("authority", "early"), &early, None)]);
-    let nobody = c.acls.who("", NOW).unwrap();
-    let path = "/v1/connect/ca/sign".to_owned();
-    let mut request = Manage { method: "POST".into(), path, ..Manage::default() };
-    let planned = plan(&c.plan_context(&nobody, ""), &request);
-    let Plan::Ask(question) = planned else { panic!("{planned:?}") };
-    let Question::Sign(order) = *question else { panic!("{question:?}") };
-    assert!(order.replaces && order.current.is_none(), "{order:?}");
-    let root = Some(Root { id: "new".into(), ..Root::default() });
-    let made = Made { order, root, certificate: String::new() };
-    request.proof = Some(Proof::Made(Box::new(made)));
-    let planned = plan(&c.plan_context(&nobody, ""), &request);
-    let Plan::Write(ops, _) = planned else { panic!("{planned:?}") };
-    assert!(ops.contains(&delete(key("authority", "early"))), "{ops:?}");
-}
-
-#[test]
-fn a_ca_is_known_as_long_as_its_certificates_live() {
-    const DAY: u64 = 86_400_000;
-    for (days, is_known) in [(6, true), (8, false)] {
-        let mut c = Cluster::new();
-        for (id, created) in [("first", NOW - 50 * DAY), ("second", NOW - days * DAY)] {
-            let root = Root { id: id.into(), created, ..Root::default() };
-            c.apply(vec![put(key("authority", id), &root, None)]);
-        }
-        let who = c.acls.who("", NOW).unwrap();
-        let ops = ca::add(&c.plan_context(&who, ""), &Root::default(), 3 * DAY);
-        let is_removed = ops.contains(&delete(key("authority", "first")));
-        assert_eq!(!is_removed, is_known, "replaced {days} days ago: {ops:?}");
-    }
 }

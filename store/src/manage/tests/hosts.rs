@@ -1,7 +1,145 @@
-//! What the cluster keeps about removed hosts.
+//! How hosts enroll, and what the cluster keeps about removed ones.
+
+use quorate_core::NodeId;
 
 use super::*;
-use crate::access::revocations::{self, MAX_REVOCATIONS, PREFIX, Revocation, SAVED};
+use crate::{
+    access::revocations::{self, MAX_REVOCATIONS, PREFIX, Reason, Revocation, SAVED},
+    manage::ops::{
+        ConfirmServer, CreateInvitation, EnrollHost, Refusal, RemoveHost, ServerReport, proof_of,
+    },
+    state::{AGENT_CAS, set},
+};
+
+fn secret(n: u8) -> String {
+    format!("{n:08}-0000-4000-8000-000000000000")
+}
+
+/// Invites a host that is not alive. Its token has the secret `n`, and that of a server the next.
+fn invite(c: &mut Cluster, node: &str, n: u8, is_server: bool) -> EnrollHost {
+    let terms = InvitationTerms { is_server, ttl_ms: 1000, uses: Some(1), services: Vec::new() };
+    let invitation = format!("invitation {n}");
+    c.run(CreateInvitation::new(&invitation, terms)).unwrap();
+    let host = HostRequest {
+        node: node.into(),
+        token: secret(n),
+        management: is_server.then(|| secret(n + 1)),
+        invitation: Some(invitation),
+        is_returning: false,
+    };
+    EnrollHost { host: (host, Some(false)), former: None, obstacle: None }
+}
+
+/// Returns whether it has replaced no other host.
+fn enroll(c: &mut Cluster, node: &str, n: u8, is_server: bool) -> bool {
+    let request = invite(c, node, n, is_server);
+    c.run(request).unwrap()
+}
+
+/// The server with the secret `n` reports its node ID and its initial management token.
+fn confirm(c: &mut Cluster, n: u8, id: NodeId, initial: Option<u8>) {
+    c.apply(vec![set(format!("{AGENT_CAS}1").into(), "CA")]);
+    let (node_id, initial) = (id.to_string(), initial.map(secret));
+    let report = ServerReport { node_id, cluster: None, ca: proof_of("CA"), initial };
+    assert_eq!(c.run_as(&secret(n), ConfirmServer { report }), Ok(true));
+}
+
+fn remove(c: &mut Cluster, node: &str) {
+    assert_eq!(c.run(RemoveHost { node: node.into() }), Ok(true));
+}
+
+fn accessor(c: &Cluster, n: u8) -> String {
+    c.acls.accessor(&secret(n)).unwrap().to_owned()
+}
+
+#[test]
+fn a_host_that_replaces_another_one_revokes_only_the_token_of_that_one() {
+    let mut c = Cluster::new();
+    assert!(enroll(&mut c, "web", 1, false));
+    assert!(c.acls.revoked().by_accessor.is_empty());
+    let old = accessor(&c, 1);
+    assert!(!enroll(&mut c, "web", 2, false));
+    assert!(!c.acls.has_token(&old) && c.acls.policy_name(&old).is_none());
+    assert_eq!([1, 2].map(|n| c.acls.revoked().reason(&secret(n))), [Some(Reason::Removed), None]);
+    assert!(c.acls.who(&secret(2), NOW).unwrap().may(Kind::Node, "web", Access::Write));
+}
+
+#[test]
+fn no_host_enrolls_in_a_datacenter_without_acls_of_its_own() {
+    for (is_on, primary) in [(false, None), (true, Some("dc0"))] {
+        let mut c = Cluster::new();
+        let request = invite(&mut c, "web", 1, false);
+        c.primary = primary;
+        c.apply(Vec::from_iter((!is_on).then(|| delete(key("switch", "")))));
+        let refusal = Refusal::Failed("this datacenter has no ACLs of its own".into());
+        assert_eq!(c.run(request), Err(refusal));
+    }
+}
+
+#[test]
+fn a_host_does_not_get_the_id_of_another_token_or_policy() {
+    for (kind, body) in [("token", "{}"), ("policy", WRITES_A)] {
+        let mut c = Cluster::new();
+        let (root, request) = (c.first(), invite(&mut c, "web", 1, false));
+        assert_eq!(c.ask(&root, "PUT", kind, body).0, 200);
+        // The same random bytes again.
+        c.random -= 1;
+        let refusal = c.run(request).unwrap_err().to_string();
+        assert!(refusal.contains("is in use"), "{kind}: {refusal}");
+    }
+}
+
+#[test]
+fn a_server_owns_its_earlier_initial_tokens_until_they_are_deleted() {
+    let (mut c, id) = (Cluster::new(), NodeId::from_random([1; 16]));
+    let delete_token = |c: &mut Cluster, n| c.apply(vec![delete(key("token", &accessor(c, n)))]);
+    enroll(&mut c, "db", 1, true);
+    delete_token(&mut c, 2);
+    (3..=5).for_each(|n| confirm(&mut c, 1, id, Some(n)));
+    delete_token(&mut c, 3);
+    confirm(&mut c, 1, id, Some(6));
+    let host = EnrolledHost::of(c.state.own().get(&key("host", "db")).unwrap());
+    assert_eq!(host.former, [4, 5].map(|n| accessor(&c, n)));
+    remove(&mut c, "db");
+    assert!((4..=6).all(|n| c.acls.who(&secret(n), NOW).is_none()));
+}
+
+#[test]
+fn a_removed_server_counts_as_that_until_it_enrolls_as_a_server_again() {
+    let [old, new] = [1, 2].map(|n| NodeId::from_random([n; 16]));
+    for (is_server, reported, stays_removed) in [
+        (false, None, true),
+        (true, None, false),
+        (true, Some(old), false),
+        (true, Some(new), true),
+    ] {
+        let mut c = Cluster::new();
+        let is_removed = |c: &Cluster| is_removed_server(&c.state, &c.acls, old);
+        enroll(&mut c, "db", 1, true);
+        confirm(&mut c, 1, old, None);
+        assert!(!is_removed(&c));
+        remove(&mut c, "db");
+        assert!(is_removed(&c));
+        enroll(&mut c, "db", 3, is_server);
+        if let Some(id) = reported {
+            confirm(&mut c, 3, id, None);
+        }
+        assert_eq!(is_removed(&c), stays_removed, "{is_server} {reported:?}");
+    }
+}
+
+/// The oldest ones go first when there are too many.
+#[test]
+fn a_revocation_has_a_higher_index_than_all_earlier_ones() {
+    let mut c = Cluster::new();
+    let [first, second] = [1, 2].map(|n| {
+        enroll(&mut c, "web", n, false);
+        let id = accessor(&c, n);
+        remove(&mut c, "web");
+        c.acls.revoked().by_accessor[&id].index
+    });
+    assert!(first < second, "{first} {second}");
+}
 
 #[test]
 fn restored_revocations_join_those_of_the_cluster_up_to_the_limit() {

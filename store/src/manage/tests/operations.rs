@@ -1,8 +1,12 @@
 //! The encoding of operations, which servers and agents of version 0.5.0 share.
 
+use quorate_core::NodeId;
+
+use super::Cluster;
 use crate::{
     access::{Access, Kind, Who, Whole},
-    manage::{HostRequest, Manage, Managed, ROUTES, ops::*},
+    manage::{HostRequest, Manage, Managed, Plan, ROUTES, ops::*, plan},
+    state::{ServerChange, Servers, State},
 };
 
 fn sent(operation: impl Operation) -> String {
@@ -50,4 +54,18 @@ fn the_default_caller_may_do_nothing() {
         !who.may(Kind::Key, "a", Access::Read) && !who.may_whole(Whole::Operator, Access::Read)
     );
     assert_ne!(who.rights_id(), Who::unrestricted().rights_id());
+}
+
+#[test]
+fn the_lead_goes_only_to_a_server_that_votes() {
+    let [voter, learner, unknown] = [1, 2, 3].map(|n| NodeId::from_random([n; 16]));
+    let mut cluster = Cluster { state: State::new(Servers::new(&[voter])), ..Cluster::new() };
+    cluster.state.change_servers(2, ServerChange::Add(learner, 1));
+    let to = |id: NodeId| TransferLeadership { id: Some(id.to_string()) };
+    let planned = plan(&cluster.plan_context(&Who::unrestricted(), ""), &to(voter).encode([0; 32]));
+    assert_eq!(planned, Plan::HandOver(Some(voter)));
+    for (id, expected) in [(learner, "does not vote yet"), (unknown, "no server has the ID")] {
+        let refusal = cluster.run(to(id)).unwrap_err().to_string();
+        assert!(refusal.contains(expected), "{refusal}");
+    }
 }
