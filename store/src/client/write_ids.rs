@@ -88,7 +88,10 @@ impl Drop for OpenWrite {
 
 #[cfg(test)]
 mod tests {
-    use crate::manage::Managed;
+    use crate::{
+        manage::Managed,
+        state::{Servers, State, WriteStatus, tests::set},
+    };
 
     use super::*;
 
@@ -100,5 +103,16 @@ mod tests {
             writes.begin(&mut Request::Leave).known
         };
         assert_eq!([7, 0].map(learn), [7, 7]);
+    }
+
+    #[test]
+    fn servers_find_a_write_by_the_name_of_its_attempts() {
+        let mut request = Request::Write(set("a", "1"));
+        let write = Arc::new(WriteIds::new(1)).begin(&mut request);
+        let Request::Write(command) = request else { unreachable!() };
+        let mut state = State::new(Servers::default());
+        state.apply(2, command);
+        let status = state.named().find(write.attempt(1, 1).name, 0);
+        assert!(matches!(status, WriteStatus::Done(_)), "{status:?}");
     }
 }

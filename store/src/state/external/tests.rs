@@ -151,3 +151,22 @@ fn pages_have_each_record_once() {
     let pages = std::iter::successors(Some(page(log.0.own(), None)), next);
     assert_eq!(Vec::from_iter(pages.map(|page| page.len())), [4, 4, 1, 0]);
 }
+
+#[test]
+fn a_tombstone_is_not_dropped_if_its_record_is_written_first() {
+    let mut log = Log::new(vec![set(NODE, "a", "")]);
+    log.run(&log.change(vec![(key(NODE, "a"), None)]));
+    let forget = Change { forget: vec![key(NODE, "a")], ..Change::default() };
+    let late = Command::Own(plan(log.0.own(), &forget).0);
+    log.run(&log.change(vec![set(NODE, "a", "")]));
+    log.apply(&late);
+    assert_eq!(log.live(), ["a"]);
+}
+
+#[test]
+fn no_operation_of_a_client_counts_as_a_change() {
+    let largest_flags = Op { key: "k".into(), verb: Verb::Set(Bytes::new(), u64::MAX) };
+    let all_keys = Op { key: "".into(), verb: Verb::DeleteTree };
+    assert!(!is_change(&largest_flags) && !is_change(&all_keys));
+    assert!(is_change(&Change::default().to_op()));
+}
