@@ -9,6 +9,8 @@ mod connections;
 mod deletions;
 mod file;
 mod primary;
+#[cfg(test)]
+pub(crate) mod tests;
 mod traffic;
 
 use std::{

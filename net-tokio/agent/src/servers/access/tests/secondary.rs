@@ -1,0 +1,63 @@
+//! When the leader of a secondary datacenter copies tokens.
+
+use std::sync::atomic::AtomicU32;
+
+use quorate_catalog::view::Status;
+use store::{
+    manage::{
+        UNKNOWN_TOKEN,
+        ops::{FollowAcls, FollowMesh},
+    },
+    server::Response,
+};
+
+use super::{
+    agent::{serve_rpc, server},
+    *,
+};
+use crate::rpc::message::{self, Replied};
+
+/// A leader that finds nothing to copy.
+fn secondary(has_token: bool) -> Agent {
+    let tokens =
+        AgentTokens { replication: has_token.then(|| SECRET.into()), ..Default::default() };
+    let agent =
+        Agent::with_access(AccessConfig { primary: Some("dc0".into()), tokens, ..denying() });
+    agent.answer(&FollowAcls::ROUTE, managed(200, false));
+    agent.answer(&FollowMesh::ROUTE, managed(200, false));
+    agent
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_partial_copy_is_compared_less_often_but_asks_about_unknown_tokens() {
+    let _host = TestHost::install();
+    for (has_token, looks, questions) in [(true, 26, 0), (false, 3, 1)] {
+        let agent = secondary(has_token);
+        agent.follow();
+        assert_eq!(agent.count(&FollowAcls::ROUTE, 25_500).await, looks);
+        agent.answer(&ReadOwnToken::ROUTE, Response::Denied(UNKNOWN_TOKEN.into()));
+        let who = agent.handle.store().run(&Caller::new(OTHER_SECRET), ReadOwnToken {}).await;
+        assert!(who.is_err());
+        assert_eq!(agent.take(&FollowAcls::ROUTE).len(), questions);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_changes_are_copied_in_quick_rounds_with_pauses() {
+    let host = TestHost::install();
+    let (agent, other) = (secondary(true), server("other", 20, message::SINCE, Status::Alive));
+    let groups = Replied::Http { status: 200, headers: Vec::new(), body: "{}".into() };
+    serve_rpc(&host, &other, "dc1", message::Response::Passed(groups));
+    agent.set_member(other);
+    let rounds = AtomicU32::new(0);
+    agent.answer_with(&FollowAcls::ROUTE, move |request| match request.news {
+        None => managed(200, "{}"),
+        Some(_) => managed(200, rounds.fetch_add(1, Ordering::Relaxed) < 4),
+    });
+    agent.follow();
+    pass(900).await;
+    let mut applied = agent.take(&FollowAcls::ROUTE);
+    applied.retain(|(_, request)| request.news.is_some());
+    assert_eq!(applied.len(), 5);
+    assert!(applied.windows(2).all(|pair| pair[1].0 - pair[0].0 >= ACL_POLL_INTERVAL));
+}
