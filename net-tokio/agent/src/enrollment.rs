@@ -10,6 +10,8 @@
 mod client;
 mod members;
 mod services;
+#[cfg(test)]
+mod tests;
 mod token;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};

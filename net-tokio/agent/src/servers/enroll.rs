@@ -236,3 +236,6 @@ impl Store {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,105 @@
+//! What a server tells new hosts, what it tells the leader about them, and when it forgets them.
+
+use quorate_catalog::testing::view;
+use quorate_core::{ClusterId, NodeId};
+use serde_json::json;
+
+use super::*;
+use crate::{
+    rpc::keys::ServerTls,
+    servers::access::tests::{
+        agent::{Agent, Setup, authority, managed, server, server_tls},
+        host::TestHost,
+    },
+};
+
+fn ip(last: u8) -> IpAddr {
+    [127, 0, 0, last].into()
+}
+
+fn with_id(last: u8) -> Installation {
+    Installation { node_id: Some(NodeId::from_bytes([last; 16])), ..Installation::default() }
+}
+
+#[test]
+fn a_copy_of_a_live_member_or_of_another_cluster_cannot_enroll() {
+    let of_cluster =
+        |n| Installation { cluster: Some(ClusterId::from_random([n; 16])), ..with_id(50) };
+    let behind_nat = Installation { addresses: vec![ip(11)], ..with_id(11) };
+    for (node, host, from, why) in [
+        ("new", of_cluster(5), 50, None),
+        ("new", of_cluster(6), 50, Some("another Raft cluster")),
+        ("agent-two", with_id(11), 11, None),
+        ("agent-two", behind_nat, 50, None),
+        ("agent-two", with_id(50), 50, Some("agent-two at 127.0.0.11")),
+        ("new", with_id(11), 50, Some("agent-two at 127.0.0.11")),
+        ("down", with_id(12), 50, None),
+    ] {
+        let found = obstacle(&view(20), node, (&host, ip(from)));
+        assert_eq!(found.is_some(), why.is_some(), "{node} {host:?}: {found:?}");
+        assert!(found.unwrap_or_default().contains(why.unwrap_or_default()), "{node} {host:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_that_replaces_its_own_record_has_replaced_no_other_host() {
+    let _host = TestHost::install();
+    let agent = Agent::start(Setup::default());
+    for (node, id, is_alone, is_alive, replaces) in [
+        ("new", 50, true, None, false),
+        ("Agent-Two", 11, false, Some(true), false),
+        ("down", 12, false, Some(false), false),
+        ("down", 50, false, Some(false), true),
+    ] {
+        agent.answer(&EnrollHost::ROUTE, managed(200, is_alone));
+        let (host, known) =
+            (HostRequest { node: node.into(), ..HostRequest::default() }, with_id(id));
+        let done =
+            agent.handle.store().enroll(&Caller::Anybody, &host, Some((&known, ip(id)))).await;
+        assert_eq!(done, Ok(replaces), "{node} {id}");
+        let (_, told) = agent.take(&EnrollHost::ROUTE).remove(0);
+        let (_, told): (HostRequest, Option<bool>) = serde_json::from_slice(&told.body).unwrap();
+        assert_eq!(told, is_alive, "{node}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_cluster_with_enrollment_introduces_itself() {
+    let _host = TestHost::install();
+    let ca = authority("own");
+    for is_enrolled in [false, true] {
+        let agent = Agent::with_tls(ServerTls { is_enrolled, ..server_tls(&ca) });
+        let cas = agent.handle.store().cluster_info().await.map(|info| info.cas);
+        assert_eq!(cas.as_deref(), is_enrolled.then(|| ca.certificate()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn secrets_can_be_revoked_unless_an_older_server_is_alive() {
+    let _host = TestHost::install();
+    let agent = Agent::start(Setup::default());
+    agent.set_member(server("agent-one", 10, FORWARDING, Status::Alive));
+    for (status, revokes) in [(Status::Alive, false), (Status::Failed, true)] {
+        agent.set_member(server("old", 20, FORWARDING - 1, status));
+        assert_eq!(agent.handle.store().revokes(), revokes);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_ephemeral_host_is_forgotten_once_it_was_no_member_at_two_looks() {
+    let _host = TestHost::install();
+    let agent = Agent::start(Setup::default());
+    for (node, is_ephemeral) in [("down", true), ("lasting", false), ("reaped", true)] {
+        agent.put(&format!("{HOSTS}{node}"), json!({"node": node, "is_ephemeral": is_ephemeral}));
+    }
+    let store = agent.handle.store();
+    let hosts = async || {
+        let all = store.own_entries(HOSTS, false, REQUEST_TIMEOUT).await.unwrap();
+        Vec::from_iter(all.iter().map(|(_, entry)| EnrolledHost::of(entry).node))
+    };
+    tokio::spawn(Arc::clone(store).reap_hosts());
+    sleep(REAP_INTERVAL * 3 / 2).await;
+    assert_eq!(hosts().await, ["down", "lasting", "reaped"]);
+    sleep(REAP_INTERVAL).await;
+    assert_eq!(hosts().await, ["down", "lasting"]);
+}
