@@ -230,3 +230,6 @@ impl Store {
         Err(problem)
     }
 }
+
+#[cfg(test)]
+mod tests;

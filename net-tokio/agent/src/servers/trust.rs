@@ -53,3 +53,6 @@ impl Datacenters {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -52,6 +52,13 @@ impl ActiveServices {
 mod tests {
     use super::*;
 
+    #[test]
+    fn the_name_of_a_service_has_a_limit() {
+        let admit = |bytes| ActiveServices::default().admit(&"a".repeat(bytes));
+        assert_eq!(admit(MAX_NAME_BYTES), Ok(()));
+        assert!(matches!(admit(MAX_NAME_BYTES + 1), Err(AdmitError::Name(_))));
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_further_service_waits_until_another_one_is_idle() {
         let mut active = ActiveServices::default();
