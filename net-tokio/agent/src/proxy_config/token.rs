@@ -38,3 +38,6 @@ pub(super) async fn resolve(
         Err(e) => Err(ProxyConfigError::TokenUnchecked(e)),
     }
 }
+
+#[cfg(test)]
+mod tests;

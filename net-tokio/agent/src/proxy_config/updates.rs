@@ -69,8 +69,42 @@ pub(super) fn rules(acls: &AclState, service: &str) -> Rules {
 mod tests {
     use proptest::prelude::*;
     use serde_json::json;
+    use tokio::{sync::watch, time::timeout};
 
     use super::*;
+
+    /// A number, and how often it was looked at.
+    struct Number(watch::Receiver<u32>, watch::Sender<u32>);
+
+    impl WatchedState for Number {
+        type State = u32;
+
+        async fn look(&mut self) -> Result<Arc<u32>, ProxyConfigError> {
+            self.1.send_modify(|looks| *looks += 1);
+            Ok(Arc::new(*self.0.borrow_and_update()))
+        }
+
+        async fn wait(&mut self) {
+            if self.0.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_state_is_sent_only_if_it_differs_and_quick_changes_come_together() {
+        let (number, looks) = (watch::Sender::new(1), watch::Sender::new(0));
+        let mut news = follow(Number(number.subscribe(), looks.clone()));
+        let mut next = async || Some(*timeout(100 * DEBOUNCE, news.recv()).await.ok()??.unwrap());
+        assert_eq!(next().await, Some(1));
+        number.send_replace(2);
+        sleep(DEBOUNCE / 2).await;
+        number.send_replace(3);
+        assert_eq!(next().await, Some(3));
+        number.send_replace(3);
+        assert_eq!(next().await, None);
+        assert_eq!(*looks.borrow(), 3);
+    }
 
     proptest! {
         #![proptest_config(ProptestConfig {

@@ -96,3 +96,6 @@ fn sample(view: &View, node: &Member, session: &Session) -> Health {
     }
     health
 }
+
+#[cfg(test)]
+mod tests;
