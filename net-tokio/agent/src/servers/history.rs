@@ -237,6 +237,10 @@ mod tests {
     use quorate_core::catalog::{Body, RecordChange, RecordKey};
 
     use super::*;
+    use crate::servers::tests::rig::{
+        Agent, Peer, Reaction, Rig, START, client, secs, server, simulate,
+    };
+    use quorate_base::task::Task;
     use quorate_catalog::view::Services;
 
     fn node(n: u8) -> NodeId {
@@ -292,5 +296,124 @@ mod tests {
         assert_eq!((all[0], all[all.len() - 1]), ((100, 180), (980, 1_000)));
         assert!(all.windows(2).all(|pair| pair[0].1 == pair[1].0));
         assert_eq!(parts((10, 20)).collect::<Vec<_>>(), [(10, 20)]);
+    }
+
+    fn key(at: u64, what: What, n: u8) -> Key {
+        Key { at, what, node: node(n) }
+    }
+
+    fn service(at: u64, n: u8) -> (Key, Change) {
+        let what = What::Record(RecordKey::service(&at.to_string()).unwrap());
+        (key(at, what, n), Change { before: None, after: Body::new(vec![1]).ok() })
+    }
+
+    #[test]
+    fn an_agent_knows_better_only_its_records_and_the_times_that_the_leader_has_missed() {
+        let answer = Answer { since: 100, gap: (200, 300), found: Vec::new() };
+        for (key, want) in [
+            (service(150, 2).0, true),
+            (service(150, 3).0, false),
+            (key(150, What::Node, 2), false),
+            (service(50, 3).0, true),
+            (service(250, 3).0, true),
+        ] {
+            assert_eq!(answer.leaves(node(2), &key), want, "{key:?}");
+        }
+    }
+
+    #[test]
+    fn an_agent_offers_only_what_the_leader_lacks_and_takes() {
+        let (leader, other) = (agent(&[(14, 2)]), agent(&[(14, 2), (15, 2), (16, 3)]));
+        let mut comparison = Comparison::new(&other, node(2), 0);
+        let question = comparison.next().unwrap();
+        comparison.take(&answer(&leader, question));
+        let Some(Question::Offer(_, offers)) = comparison.next() else { panic!("no offer") };
+        assert_eq!(Vec::from_iter(offers.iter().map(|(key, _)| key.at)), [1015]);
+
+        answer(&leader, Question::Offer(node(2), vec![service(1015, 2), service(1016, 3)]));
+        assert_eq!((times(&leader), leader.lessons()), (vec![14, 15], 1));
+    }
+
+    #[test]
+    fn the_leader_sends_a_span_whole_if_it_has_few_changes_or_is_one_step() {
+        let leader = agent(&[]);
+        for (key, change) in (0..=255).map(|n| service(1020, n)) {
+            leader.log().put(key, change);
+        }
+        let spans = [(1020, 1030), (1030, 2000), (1000, 2000)].map(|span| (span, 1));
+        let found = answer(&leader, Question::Compare(spans.into())).found;
+        assert!(matches!(found[..], [Found::Changes(_), Found::Changes(_), Found::Many]));
+    }
+
+    #[test]
+    fn only_a_leader_that_knows_its_cluster_answers() {
+        simulate(async |rig| {
+            let agent = rig.start(server(1));
+            let question = postcard::to_allocvec(&Question::Compare(Vec::new())).unwrap();
+            let ask = || agent.store().answer_about_history(&question);
+            assert_eq!(ask(), server::Response::NotLeader.into());
+            rig.lead(1, 1);
+            assert_eq!(ask(), server::Response::Busy.into());
+            sleep(secs(5)).await;
+            assert!(matches!(ask(), Response::History(_)));
+            rig.set([server(2)]);
+            rig.lead(2, 2);
+            assert_eq!(ask(), server::Response::NotLeader.into());
+        });
+    }
+
+    /// Client 1, which follows the history of server 2.
+    fn follower(rig: &Rig) -> (Agent, Task) {
+        rig.set([server(2)]);
+        rig.lead(2, 1);
+        let agent = rig.start(client(1));
+        let task = Task::start(Arc::clone(agent.store()).follow_history());
+        (agent, task)
+    }
+
+    /// The times between the requests that a peer has got.
+    fn pauses(peer: &Peer) -> Vec<Duration> {
+        peer.seen().requests.windows(2).map(|pair| pair[1].0 - pair[0].0).collect()
+    }
+
+    fn question(request: &Request) -> Question {
+        let Request::History(question) = request else { panic!("{request:?}") };
+        postcard::from_bytes(question).unwrap()
+    }
+
+    #[test]
+    fn an_agent_compares_often_until_it_has_what_it_has_missed_at_its_start() {
+        simulate(async |rig| {
+            let (leader, (follower, _task)) = (agent(&[(15, 7)]), follower(&rig));
+            // This one happens while the agent still learns what there is.
+            let (key, change) = service(START + 1, 7);
+            leader.log().put(key, change);
+            follower.history().expect_cluster(true);
+            let peer = Peer::start(2, move |_, request| {
+                let answer = postcard::to_allocvec(&answer(&leader, question(request)));
+                Reaction::now(Response::History(answer.unwrap().into()))
+            });
+            sleep(secs(10)).await;
+            assert_eq!(peer.requests(), [], "it has not heard from its cluster");
+            follower.edit(|view| view.is_synced = true);
+            sleep(secs(90)).await;
+            assert_eq!(times(follower.history()), [15, START + 1 - 1000]);
+            let pauses = pauses(&peer);
+            assert!(pauses[0] < 3 * INITIAL_BACKOFF, "{pauses:?}");
+            assert!(pauses[pauses.len() - 1] >= SYNC_INTERVAL, "{pauses:?}");
+            let last = question(&peer.requests().pop().unwrap());
+            assert!(matches!(&last, Question::Compare(spans) if spans[0].0.0 == 1000), "{last:?}");
+        });
+    }
+
+    #[test]
+    fn an_agent_that_gets_no_answer_asks_less_and_less_often() {
+        simulate(async |rig| {
+            let _follower = follower(&rig);
+            let peer = Peer::start(2, |_, _| Reaction::now(server::Response::Busy));
+            sleep(secs(200)).await;
+            let pauses = pauses(&peer);
+            assert!((4..8).contains(&pauses.len()) && pauses.is_sorted(), "{pauses:?}");
+        });
     }
 }

@@ -1,5 +1,13 @@
 //! Connections between agents: sizes, keys, datacenters and addresses, and who may ask what.
 
+mod federation;
+mod leader_requests;
+mod links;
+mod primary;
+mod raft_driver;
+pub(crate) mod rig;
+mod writer;
+
 use std::{
     net::SocketAddr,
     sync::{Arc, atomic::Ordering},

@@ -1,0 +1,126 @@
+//! A server port that answers by a script.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use quorate_base::task::Task;
+use quorate_catalog::view::ALL_DATACENTERS;
+use quorate_core::{Label, NodeId};
+use quorate_host::{
+    net::{TcpListener, TcpStream},
+    sync::Lock as _,
+};
+use tokio::{
+    sync::mpsc,
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+
+use super::port;
+use crate::rpc::{
+    link::{self, Connection, PoolCredentials, Purpose},
+    message::{Received, Request, Response, decode_message, encode_response},
+};
+
+/// What a peer does with a request.
+pub(crate) enum Reaction {
+    /// It answers after this time.
+    After(Duration, Response),
+    Silence,
+    /// It ends the connection.
+    Close,
+}
+
+impl Reaction {
+    pub(crate) fn now(response: impl Into<Response>) -> Self {
+        Self::After(Duration::ZERO, response.into())
+    }
+}
+
+/// What has reached a peer.
+#[derive(Default)]
+pub(crate) struct Seen {
+    /// For each connection, the node that it has named.
+    pub(crate) connections: Vec<Option<NodeId>>,
+    /// Number of those that have ended.
+    pub(crate) closed: usize,
+    pub(crate) requests: Vec<(Instant, Request)>,
+}
+
+type Script = Box<dyn FnMut(usize, &Request) -> Reaction + Send>;
+
+pub(crate) struct Peer {
+    seen: Arc<Mutex<Seen>>,
+    _task: Task,
+}
+
+impl Peer {
+    /// Listens as server `n`. `script` also gets the number of the connection, from 0 on.
+    pub(crate) fn start(
+        n: u8,
+        script: impl FnMut(usize, &Request) -> Reaction + Send + 'static,
+    ) -> Self {
+        Self::listen(n, Box::new(script))
+    }
+
+    /// One that never answers.
+    pub(crate) fn silent(n: u8) -> Self {
+        Self::start(n, |_, _| Reaction::Silence)
+    }
+
+    fn listen(n: u8, script: Script) -> Self {
+        let (listener, seen) = (TcpListener::bind(port(n)).unwrap(), Arc::default());
+        let (shared, script) = (Arc::clone(&seen), Arc::new(Mutex::new(script)));
+        let accept = async move {
+            let mut connections = JoinSet::new();
+            while let Ok((stream, _)) = listener.accept().await {
+                connections.spawn(serve(stream, Arc::clone(&shared), Arc::clone(&script)));
+            }
+        };
+        Self { seen, _task: Task::start(accept) }
+    }
+
+    pub(crate) fn seen(&self) -> MutexGuard<'_, Seen> {
+        self.seen.locked()
+    }
+
+    pub(crate) fn requests(&self) -> Vec<Request> {
+        self.seen().requests.iter().map(|(_, request)| request.clone()).collect()
+    }
+}
+
+async fn serve(stream: TcpStream, seen: Arc<Mutex<Seen>>, script: Arc<Mutex<Script>>) {
+    let labels = ["dc1", ALL_DATACENTERS].map(|label| Label::new(label).unwrap());
+    let pools = labels.each_ref().map(|label| PoolCredentials { label, keys: None });
+    let mut connection = 0;
+    let admit = |_, named| {
+        let all = &mut seen.locked().connections;
+        connection = all.len();
+        all.push(named);
+        async { Ok(()) }
+    };
+    let opened = link::answer(Connection::Plain(stream), &pools, Purpose::Everything, admit).await;
+    let Ok((mut rd, mut wr, ..)) = opened else { return };
+    let (answers, mut queue) = mpsc::channel(16);
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move { wr.send_all(queue.recv().await, &mut queue, |a| a).await.is_ok() });
+    while let Ok(bytes) = rd.receive().await {
+        let Received::Request(number, request) = decode_message(&bytes) else { continue };
+        let reaction = script.locked()(connection, &request);
+        seen.locked().requests.push((Instant::now(), request));
+        match reaction {
+            Reaction::After(time, response) => {
+                let answers = answers.clone();
+                tasks.spawn(async move {
+                    sleep(time).await;
+                    answers.send(encode_response(number, &response)).await.is_ok()
+                });
+            }
+            Reaction::Silence => {}
+            Reaction::Close => break,
+        }
+    }
+    seen.locked().closed += 1;
+}
