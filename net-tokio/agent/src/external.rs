@@ -476,3 +476,6 @@ pub async fn follow(handle: AgentHandle) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
