@@ -348,7 +348,10 @@ async fn a_copy_of_the_catalog_that_found_no_space_is_saved_later() {
     drop(writer);
 }
 
+mod disk;
+mod log;
 mod versions;
+mod writes;
 
 #[test]
 fn the_owner_of_a_directory_is_named_by_number() {
