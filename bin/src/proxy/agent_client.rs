@@ -118,3 +118,46 @@ pub(super) fn subscriber(client: Arc<Client>, proxy: Arc<Proxy>) -> Subscribe {
         task.abort_handle()
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::UnixListener,
+        sync::mpsc,
+        time::timeout,
+    };
+
+    use super::*;
+    use crate::client::addr::Endpoint;
+
+    const REQUEST: ((&Method, &str), &str) = ((&Method::GET, "/"), "the setup");
+
+    #[tokio::test]
+    async fn lines_that_arrive_together_all_count() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent");
+        let listener = UnixListener::bind(&path).unwrap();
+        let client = Client::new(Endpoint::Unix(path), Vec::new());
+        let (sender, mut states) = mpsc::unbounded_channel();
+        let each = |state: Result<u8, &str>| sender.send(state.ok()).unwrap();
+        let agent = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.read_u8().await.unwrap();
+            let answer = "HTTP/1.1 200 OK\r\n\r\n{\"Changes\":1}\n\n{\"Changes\":2}\n";
+            stream.write_all(answer.as_bytes()).await.unwrap();
+            assert_eq!([states.recv().await, states.recv().await], [Some(Some(1)), Some(Some(2))]);
+        };
+        tokio::select! { () = follow(&client, REQUEST, None, each) => {} () = agent => {} }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_agent_that_is_down_is_asked_after_pauses_and_reported_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let client = Client::new(Endpoint::Unix(dir.path().join("agent")), Vec::new());
+        let mut problems = 0;
+        let each = |state: Result<u8, &str>| problems += usize::from(state.is_err());
+        timeout(10 * RECONNECT_INTERVAL, follow(&client, REQUEST, None, each)).await.unwrap_err();
+        assert_eq!(problems, 1);
+    }
+}

@@ -189,4 +189,17 @@ mod tests {
             assert_eq!(names, [name, "localhost", "127.0.0.1", "web-1"]);
         }
     }
+
+    #[test]
+    fn another_ca_is_needed_after_half_the_life_of_the_newest() {
+        let settings = IssuerSettings::default();
+        let issuer =
+            Issuer { settings, domain: "dc1.consul".into(), zones: vec![], serves_servers: true };
+        let (now, day) = (quorate_host::clock::now(), Duration::from_secs(86_400));
+        for (age, is_needed) in [(4, false), (6, true)] {
+            let validity = now - day * age..now + day * (10 - age);
+            let known = [(0, Authority::create_for("dc1.consul", validity).unwrap())];
+            assert_eq!(issuer.needs_another(&known).unwrap(), is_needed, "{age}");
+        }
+    }
 }

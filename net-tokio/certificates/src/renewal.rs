@@ -187,3 +187,6 @@ where
         on_thread(move || replace_file(&dir, ISSUED, text.as_bytes(), true)).await
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -3,6 +3,8 @@
 
 mod endings;
 mod network;
+mod revocations;
+mod sessions;
 
 use std::{
     io,
