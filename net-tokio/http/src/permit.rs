@@ -60,7 +60,7 @@ impl Permission {
         !matches!(self, Self::Public | Self::HandlerResolves | Self::LeaderResolves)
     }
 
-    fn check(
+    pub(super) fn check(
         self,
         handle: &AgentHandle,
         (who, caller): (&Who, &Caller),

@@ -3,6 +3,7 @@
 mod blocking;
 mod filters;
 mod large;
+mod rights;
 mod routing;
 mod services;
 
