@@ -21,6 +21,8 @@ mod config;
 mod error;
 mod history_writer;
 mod join;
+#[cfg(test)]
+mod join_tests;
 mod migration;
 mod peer_wait;
 mod pool;

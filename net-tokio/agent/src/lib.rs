@@ -26,6 +26,8 @@ pub mod enrollment;
 #[doc(hidden)]
 pub mod external;
 pub mod handle;
+#[cfg(test)]
+mod log_tests;
 pub mod metrics;
 pub mod pool;
 pub mod proxy_config;

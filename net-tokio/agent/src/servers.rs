@@ -147,14 +147,14 @@ pub struct Store {
     /// The server in this process, if it is one.
     server: Option<mpsc::Sender<LocalRequest>>,
     /// Whether that server still reads its file.
-    is_reading: AtomicBool,
+    pub(crate) is_reading: AtomicBool,
     /// What that server can confirm to the leader. It must be set before a packet leaves that says
     /// something else.
     ack: Mutex<Option<Ack>>,
     /// The leader that it follows, and its term.
     raft_leader: Mutex<Option<(NodeId, u64)>>,
     /// Who waits for a copy of that server's replica.
-    copy_request: Mutex<Option<oneshot::Sender<ReplicaCopy>>>,
+    pub(crate) copy_request: Mutex<Option<oneshot::Sender<ReplicaCopy>>>,
     /// Who waits for its sessions.
     sessions_request: Mutex<Option<oneshot::Sender<Vec<Session>>>>,
     links: Links,

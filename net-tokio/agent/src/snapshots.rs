@@ -2,6 +2,8 @@
 //! and any one disk that survives has a backup.
 
 mod directory;
+#[cfg(test)]
+mod tests;
 
 use std::{
     io,

@@ -311,3 +311,6 @@ async fn save(dir: PathBuf, file: String, mut content: watch::Receiver<Vec<u8>>)
         write_until_saved(write, report).await;
     }
 }
+
+#[cfg(test)]
+mod tests;

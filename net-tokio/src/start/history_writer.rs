@@ -69,7 +69,13 @@ mod tests {
     };
 
     use super::*;
-    use quorate_catalog::view::Services;
+    use quorate_agent::servers::access::AccessConfig;
+    use quorate_base::persist::write_sealed;
+    use quorate_catalog::{
+        testing::{info, view},
+        view::Services,
+    };
+    use quorate_certificates::tls::Authority;
 
     /// This agent's service has changed for the n-th time.
     fn change(history: &History, n: u8) {
@@ -101,5 +107,34 @@ mod tests {
         let read = History::new(NodeId::from_bytes([1; 16]));
         read.open(place.path().to_owned());
         assert_eq!(read.log().within((0, u64::MAX)).count(), 250);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_news_is_written_and_a_failure_is_repeated_after_a_pause() {
+        let place = tempfile::tempdir().unwrap();
+        let (dir, history) = (place.path(), Arc::new(History::new(NodeId::from_bytes([1; 16]))));
+        history.know_own();
+        history.open(dir.to_owned());
+        let _task = Task::start(save_all(Arc::clone(&history)));
+        sleep(RETRY_BACKOFF).await;
+        std::fs::remove_dir(dir).expect("it is empty");
+        change(&history, 1);
+        sleep(WRITE_INTERVAL).await;
+        std::fs::create_dir(dir).unwrap();
+        for (time, is_saved) in [(RETRY_BACKOFF / 2, false), (RETRY_BACKOFF, true)] {
+            sleep(time).await;
+            assert_eq!(dir.join("history").exists(), is_saved);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_certificates_of_services_are_remembered_too() {
+        let (place, life) = (tempfile::tempdir().unwrap(), Duration::from_secs(86_400));
+        let certificate = Authority::create("web", life).unwrap();
+        let saved = vec![("web", "key", certificate.certificate(), "root", 1_u64)];
+        write_sealed(place.path(), "service-certificates", 3, &saved).unwrap();
+        let (handle, _parts) = AgentHandle::new(info(), view(20), AccessConfig::default());
+        let _tasks = remember(&handle, Some(place.path().to_owned())).await;
+        assert!(handle.store().leaves.has("web"));
     }
 }

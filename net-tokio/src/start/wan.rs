@@ -158,7 +158,7 @@ fn server_tag(role: Role) -> String {
 }
 
 /// Joins the other servers of this datacenter, which may know more datacenters.
-async fn meet_neighbours(handle: AgentHandle, all: Arc<Datacenters>) {
+pub(super) async fn meet_neighbours(handle: AgentHandle, all: Arc<Datacenters>) {
     // How long each server has been a stranger.
     let mut strangers = BTreeMap::<NodeId, u32>::new();
     loop {

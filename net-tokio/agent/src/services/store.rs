@@ -5,6 +5,8 @@
 
 mod downgrade;
 mod files;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

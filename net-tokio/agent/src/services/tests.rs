@@ -146,3 +146,22 @@ async fn a_restart_keeps_only_what_is_left_of_a_ttl() {
         tasks.finish().await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_status_waits_a_second_for_others_to_share_its_write() {
+    let (dir, second) = (tempfile::tempdir().unwrap(), Duration::from_secs(1));
+    let (local, _tasks) = alone(Some(dir.path().to_owned()), LocalConfig::default());
+    for name in ["db", "web"] {
+        let checks = vec![ttl(name, 3600 * second, None)];
+        local.register(service(name, checks), false).await.unwrap();
+    }
+    // As when a failure is reported again while it is being saved.
+    local.urgent.send_modify(|_| {});
+    sleep(5 * second).await;
+    local.report_ttl("web", passing()).await.unwrap();
+    for (time, is_saved) in [(second / 2, false), (second, true)] {
+        sleep(time).await;
+        let file = std::fs::read_to_string(dir.path().join(super::store::FILE)).unwrap();
+        assert_eq!(file.contains("fine"), is_saved);
+    }
+}

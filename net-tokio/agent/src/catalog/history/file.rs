@@ -142,7 +142,7 @@ mod tests {
     use quorate_core::{NodeId, catalog::Body};
 
     use super::*;
-    use crate::catalog::history::What;
+    use crate::{catalog::history::What, log_tests::Logged};
 
     fn add(log: &Mutex<Log>, at: u64) {
         let key = Key { at, what: What::Node, node: NodeId::from_bytes([1; 16]) };
@@ -185,5 +185,34 @@ mod tests {
         std::fs::write(&path, b"history\x02...").unwrap();
         assert_eq!(times(&open().1), [0; 0]);
         assert!(!path.exists(), "it is kept under another name");
+    }
+
+    #[test]
+    fn a_changed_entry_is_not_read() {
+        let place = tempfile::tempdir().unwrap();
+        let (mut file, log) = File::open(place.path().to_owned());
+        let (log, path) = (Mutex::new(log), place.path().join(NAME));
+        (1..3).for_each(|at| add(&log, at));
+        file.save(&log);
+        let mut bytes = std::fs::read(&path).unwrap();
+        *bytes.last_mut().unwrap() ^= 1;
+        std::fs::write(&path, bytes).unwrap();
+        assert_eq!(times(&File::open(place.path().to_owned()).1), [1]);
+    }
+
+    #[test]
+    fn a_failure_is_logged_once_until_a_write_succeeds() {
+        let (place, logged) = (tempfile::tempdir().unwrap(), Logged::start());
+        let dir = place.path().join("missing");
+        let (mut file, log) = File::open(dir.clone());
+        let log = Mutex::new(log);
+        for time in 1..=2 {
+            add(&log, time as u64);
+            assert!(!file.save(&log) && !file.save(&log));
+            assert_eq!(logged.count("the history is not saved"), time);
+            std::fs::create_dir(&dir).unwrap();
+            assert!(file.save(&log));
+            std::fs::remove_dir_all(&dir).unwrap();
+        }
     }
 }

@@ -235,4 +235,39 @@ mod tests {
         let mut s = Agent::default();
         assert_eq!(spared(&mut s, 60, &[Alive, Failed, Failed]), [false; 3]);
     }
+
+    #[test]
+    fn nobody_is_spared_while_one_member_answers() {
+        use Status::{Alive, Failed};
+        let statuses = [Alive, Failed, Failed, Alive, Failed];
+        assert_eq!(spared(&mut Agent::default(), 60, &statuses), [false; 5]);
+    }
+
+    #[test]
+    fn a_member_that_has_come_back_counts_no_more() {
+        use Status::{Alive, Failed, Left};
+        let mut s = Agent::default();
+        spared(&mut s, 60, &[Alive, Alive, Failed, Failed]);
+        spared(&mut s, 62, &[Alive; 4]);
+        assert!(!s.0.is_due(at(70)));
+        assert_eq!(spared(&mut s, 64, &[Alive, Failed, Left, Left]), [false; 4]);
+    }
+
+    #[test]
+    fn suspected_members_count_as_silent_unless_a_host_has_just_answered() {
+        let mut all = members(&[Status::Alive; 4]);
+        all.iter_mut().for_each(|m| m.suspect = true);
+        for (answered, is_cut_off) in [(50, true), (60, false)] {
+            let mut grace = FailureGrace::default();
+            grace.host_answered(at(answered));
+            all.iter().for_each(|m| grace.note(at(60), m.record.id, [None, Some(m)], false));
+            grace.review(at(60));
+            assert_eq!(grace.cut_off.is_some(), is_cut_off, "{answered}");
+            // An answer is a reason for one more look.
+            grace.host_answered(at(61));
+            assert_eq!(grace.is_due(at(61)), is_cut_off);
+            grace.review(at(61));
+            assert!(!grace.is_due(at(61)));
+        }
+    }
 }

@@ -20,6 +20,10 @@ struct Fake {
     lost_servers: &'static [u16],
     /// A live server is listed until then.
     pruned_at: Option<Instant>,
+    /// It is not listed before then.
+    listed_at: Option<Instant>,
+    /// What the rounds have told it.
+    told: Arc<Mutex<Vec<String>>>,
 }
 
 impl Fake {
@@ -31,6 +35,8 @@ impl Fake {
             has_lost: false,
             lost_servers: &[],
             pruned_at: None,
+            listed_at: None,
+            told: Arc::default(),
         }
     }
 
@@ -66,7 +72,8 @@ impl Join for Fake {
     }
 
     fn lists_server(&self) -> bool {
-        !self.lost_servers.is_empty() || self.pruned_at.is_some_and(|at| Instant::now() < at)
+        let now = Some(Instant::now());
+        !self.lost_servers.is_empty() || (self.listed_at..self.pruned_at).contains(&now)
     }
 
     fn own(&self) -> Own {
@@ -82,7 +89,13 @@ impl Join for Fake {
         !self.has_others
     }
 
-    fn found_only_itself(&self) {}
+    fn found_only_itself(&self) {
+        self.told.lock().unwrap().push("only itself".into());
+    }
+
+    fn looked(&self, why: Option<String>) {
+        self.told.lock().unwrap().extend(why);
+    }
 }
 
 fn targets(ports: &[u16]) -> Vec<JoinTarget> {
@@ -267,4 +280,58 @@ fn programs_run_again_at_growing_intervals_without_servers() {
         }
     }
     assert_eq!(runs, [1, 2, 4, 8, 16, 24]);
+}
+
+#[tokio::test]
+async fn without_servers_a_round_skips_members_and_counts_on() {
+    let fake = Fake { has_others: true, ..Fake::until(99) };
+    let answered = (1..=3).map(|port| ([127, 0, 0, 1], port).into()).collect();
+    let mut known = JoinProgress { answered, ..JoinProgress::default() };
+    known.expire(&fake, true);
+    let r = round(&fake, &targets(&[1, 2, 3]), &known).await;
+    assert_eq!((fake.calls(), r.known.serverless_rounds), (vec![3], 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_comes_and_goes_between_two_rounds_is_missed() {
+    let after = |seconds| Some(Instant::now() + Duration::from_secs(seconds));
+    let (listed_at, pruned_at) = (after(15), after(35));
+    let fake = Fake { has_others: true, listed_at, pruned_at, ..Fake::until(99) };
+    let policy = RetryPolicy { interval: Duration::from_secs(10), max: 0 };
+    let rounds = run(fake.clone(), vec![], targets(&[3]), policy);
+    tokio::time::timeout(Duration::from_secs(45), rounds).await.unwrap_err();
+    assert_eq!(fake.calls(), [3, 3]);
+}
+
+#[tokio::test]
+async fn a_round_tells_the_agent_why_it_is_alone() {
+    for (ports, has_others, want) in [
+        (&[1][..], false, &["only itself"][..]),
+        (&[1, 3], false, &[]),
+        (&[], false, &[]),
+        (&[1, 9], false, &["connection refused"]),
+        (&[3, 9], false, &[]),
+        (&[9], true, &[]),
+    ] {
+        let fake = Fake { has_others, ..Fake::until(99) };
+        round(&fake, &targets(ports), &JoinProgress::default()).await;
+        assert_eq!(*fake.told.lock().unwrap(), want, "{ports:?} {has_others}");
+    }
+}
+
+#[tokio::test]
+async fn a_program_that_fails_counts_only_if_the_agent_is_alone() {
+    let target = JoinTarget::parse("exec:/no/such/program", 8301).unwrap();
+    for has_others in [false, true] {
+        let fake = Fake { has_others, ..Fake::until(99) };
+        assert_eq!(addresses(&fake, &target, &JoinProgress::default()).await.is_ok(), has_others);
+    }
+}
+
+#[tokio::test]
+async fn the_first_success_makes_joins_of_other_members_needless() {
+    let fake = Fake { has_others: true, ..Fake::until(9999) };
+    fake.calls.lock().unwrap().extend([2, 2]);
+    contact(&fake, vec![([127, 0, 0, 1], 2).into(); 100], &BTreeSet::new()).await;
+    assert_eq!(fake.calls().len() - 2, CONCURRENT_JOINS);
 }

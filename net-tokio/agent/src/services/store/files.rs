@@ -240,3 +240,48 @@ pub(in crate::services) async fn save(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::services::{CheckFields, ServiceDefinition, ServiceFields, Source};
+
+    fn register(registry: &mut Registry, name: &str, ttl: Option<Duration>) {
+        let checks = ttl.map(|ttl| CheckFields { ttl: Some(ttl), ..CheckFields::default() });
+        let (name, checks) = (Some(name.into()), Vec::from_iter(checks));
+        let service = ServiceDefinition::new(ServiceFields { name, checks, ..Default::default() });
+        registry.put_service(service.unwrap(), Source::Api, false).unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stop_writes_the_file_if_it_lacks_a_change_or_the_end_of_a_ttl() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut files, mut registry) = (Files::new(dir.path().into()), Registry::new("one"));
+        let mut write = |registry: &mut Registry, stops| {
+            let work = files.next(registry, stops);
+            let is_whole = matches!(work, Work::Replace(_));
+            files.write(work).map(|()| is_whole).unwrap()
+        };
+        assert!(write(&mut registry, false));
+        assert!(!write(&mut registry, true), "nothing has changed");
+        register(&mut registry, "web", None);
+        assert!(write(&mut registry, true), "a change is not saved");
+        register(&mut registry, "db", None);
+        assert!(!write(&mut registry, false));
+        assert!(write(&mut registry, true), "a change is only in the journal");
+        register(&mut registry, "mail", Some(Duration::from_secs(60)));
+        assert!(write(&mut registry, true));
+        assert!(write(&mut registry, true), "a TTL runs");
+    }
+
+    #[test]
+    fn a_new_file_without_its_journal_is_written_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut files = Files::new(dir.path().into());
+        files.replace(Stored::default()).unwrap();
+        assert_eq!(files.due(), None);
+        fs::create_dir_all(dir.path().join(format!("{JOURNAL}.tmp"))).unwrap();
+        files.replace(Stored::default()).unwrap_err();
+        assert!(files.due().is_some());
+    }
+}

@@ -1,0 +1,68 @@
+//! What the files keep, and when they are written.
+
+use quorate_catalog::record::CheckStatus;
+use serde_json::json;
+
+use super::{files::JOURNAL, *};
+use crate::{
+    log_tests::Logged,
+    services::{CheckFields, ServiceFields},
+};
+
+fn restored(stored: Stored) -> Registry {
+    let mut registry = Registry::new("one");
+    assert_eq!(stored.restore(&mut registry, Vec::new(), Vec::new()), []);
+    registry
+}
+
+#[test]
+fn a_missing_file_is_empty_and_an_unreadable_one_is_an_error() {
+    let dir = tempfile::tempdir().unwrap();
+    assert_eq!(Stored::load(dir.path()).unwrap(), Stored::default());
+    fs::create_dir_all(dir.path().join(FILE)).unwrap();
+    assert!(matches!(Stored::load(dir.path()), Err(StoreError::Read(_))));
+}
+
+#[test]
+fn the_log_says_what_is_lost() {
+    let (dir, log) = (tempfile::tempdir().unwrap(), Logged::start());
+    let services = [("x".repeat(100_000), ServiceRecord::default())].into();
+    assert!(restored(Stored { services, ..Stored::default() }).services().is_empty());
+    assert_eq!(log.count("saved service not restored"), 1);
+    fs::create_dir_all(dir.path().join(JOURNAL)).unwrap();
+    assert!(files::read_journal(dir.path(), 1).is_empty());
+    assert_eq!(log.count("the latest registrations are lost"), 1);
+}
+
+#[test]
+fn a_result_comes_back_with_its_stamp_and_without_a_password() {
+    let check = CheckFields {
+        id: Some("a".into()),
+        http: Some("http://user:secret@web.test/".into()),
+        interval: Some(Duration::from_secs(10)),
+        ..CheckFields::default()
+    };
+    let web = ServiceFields { name: Some("web".into()), checks: vec![check], ..Default::default() };
+    let mut registry = Registry::new("one");
+    registry.put_service(ServiceDefinition::new(web).unwrap(), Source::Api, false).unwrap();
+    let mut stored = Stored::of(&registry, false);
+    let output = "GET http://user:secret@web.test/: 200".into();
+    let shown = Outcome { status: CheckStatus::Passing, output };
+    stored
+        .results
+        .insert("a".into(), SavedResult { shown, since: 1, stamp: Some(77), expires: None });
+    let registry = restored(stored);
+    let check = &registry.checks()["a"];
+    assert_eq!(check.shown.output, "GET http://user:***@web.test/: 200");
+    assert_eq!(check.stamp, 77);
+}
+
+#[test]
+fn the_copy_takes_no_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let bytes = json!({"version": 1}).to_string();
+    fs::write(dir.path().join(FILE), &bytes).unwrap();
+    downgrade::keep(dir.path(), bytes.as_bytes()).unwrap();
+    let inode = |name| fs::metadata(dir.path().join(name)).unwrap().inode;
+    assert_eq!(inode(downgrade::COPY), inode(FILE));
+}
