@@ -125,6 +125,18 @@ fn meet_namesake(w: &mut World) -> Checked {
     meets(w, 1, "n1", 6000)
 }
 
+/// The server of another datacenter is no stranger, and its silence is a problem.
+fn meet_datacenter(w: &mut World) -> Checked {
+    w.start_guest(0, &server(json!({})));
+    w.start_guest(1, &server(json!({"datacenter": "faraway", "retry_join_wan": ["n1"]})));
+    w.pass(14_000)?;
+    ensure_eq!(w.status_of(0, "?wan=1", "n2")?, Some(ALIVE), "the other server");
+    ensure_eq!(w.logged(0, "are called"), 0, "warnings about the name");
+    w.has_problem(0, "faraway", false)?;
+    w.kill(1);
+    w.within(15_000, |w| w.has_problem(0, "faraway", true))
+}
+
 /// Agents with the same name and token meet, and ask ever more seldom.
 fn rendezvous(w: &mut World) -> Checked {
     let atlas = client(json!({
@@ -294,7 +306,7 @@ fn find_successors(w: &mut World) -> Checked {
 /// Runs each of these on machines without other agents.
 pub(super) fn begin_clusters(w: &mut World, _: usize) -> Checked {
     let hosts = w.scenario.members();
-    let small = [find_itself, find_nobody, rendezvous, forget_keys, lose_server];
+    let small = [find_itself, find_nobody, meet_datacenter, rendezvous, forget_keys, lose_server];
     let large =
         [meet_namesake, restart_together, find_successors].into_iter().filter(|_| hosts >= 4);
     w.lend(0..hosts, |w| {
