@@ -135,9 +135,9 @@ impl Life {
         cx.timers.set_if_idle(Timer::SavePeers, cx.now + wait);
     }
 
-    /// Saves live members first, then failed ones, then peers of an earlier run that were not met.
-    /// Peers that are saved already come first, so that a large cluster does not cause a write for
-    /// each change.
+    /// Saves live members, first those that are saved already, so that a large cluster does not
+    /// cause a write for each change. Failed members and peers of an earlier run that were not met
+    /// share the remaining places, in the order of their IDs.
     pub(crate) fn save_peers(&self, cx: &mut Context, members: &Members) {
         // A node that left before has joined again.
         let joined = cx.is_running() && !members.live_ids().is_empty();
