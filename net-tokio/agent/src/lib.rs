@@ -26,8 +26,6 @@ pub mod enrollment;
 #[doc(hidden)]
 pub mod external;
 pub mod handle;
-#[cfg(test)]
-mod log_tests;
 pub mod metrics;
 pub mod pool;
 pub mod proxy_config;

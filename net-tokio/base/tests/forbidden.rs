@@ -1,32 +1,40 @@
-//! A data directory with a file of another user. The test has a process of its own, because a child
-//! would hold the file locks of other tests for a moment.
+//! A data directory with a file that the agent may not read. The test has a process of its own,
+//! because it changes the user of all threads.
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods)]
 
 use std::{
     fs,
-    os::unix::{fs::PermissionsExt as _, process::CommandExt as _},
-    process::Command,
+    os::unix::fs::{PermissionsExt as _, chown},
+    path::Path,
 };
 
+use nix::unistd::{Uid, seteuid};
 use quorate_base::persist::DataDir;
 
 const NOBODY: u32 = 65_534;
 
+/// Gives a directory to another user, and goes on as that one. A new process would need the
+/// permission to execute this program.
+fn become_nobody(dir: &Path) {
+    for entry in fs::read_dir(dir).unwrap() {
+        chown(entry.unwrap().path(), Some(NOBODY), None).unwrap();
+    }
+    chown(dir, Some(NOBODY), None).unwrap();
+    seteuid(Uid::from_raw(NOBODY)).unwrap();
+}
+
 #[test]
 fn a_file_that_this_user_may_not_read_stops_the_start() {
-    let dir = tempfile::tempdir().unwrap();
+    // Root reads everything, and its TMPDIR may be closed to others.
+    let is_root = Uid::effective().is_root();
+    let dir = if is_root { tempfile::tempdir_in("/tmp") } else { tempfile::tempdir() }.unwrap();
     let file = dir.path().join("services.json");
     fs::write(&file, "{}").unwrap();
     DataDir::open(dir.path(), None).unwrap();
-    if quorate_host::user::own_id() == Some(0) {
-        // Root reads everything, so another user runs this test.
-        let mut again = Command::new("/proc/self/exe");
-        again.arg("a_file_that_this_user_may_not_read").env_remove("TMPDIR").uid(NOBODY);
-        let output = again.output().unwrap();
-        let text = String::from_utf8_lossy(&output.stdout);
-        assert!(text.contains("ok. 1 passed"), "{text}");
-        return;
+    if is_root {
+        become_nobody(dir.path());
+        DataDir::open(dir.path(), None).unwrap();
     }
     fs::set_permissions(&file, fs::Permissions::from_mode(0o000)).unwrap();
     let error = DataDir::open(dir.path(), None).unwrap_err().to_string();

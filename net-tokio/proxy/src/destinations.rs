@@ -148,11 +148,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn above_2000_destinations_the_longest_unused_one_goes_with_a_warning() {
-        let log = tempfile::NamedTempFile::new().unwrap();
-        let lines = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();
-        let _log = tracing::subscriber::set_default(lines);
-        let is_told =
-            || std::fs::read_to_string(&log).unwrap().contains("more than 2000 destinations");
+        let log = quorate_fixtures::Log::capture();
+        let is_told = || log.count("more than 2000 destinations") > 0;
         let all = destinations();
         let add = |n| all.proxy.set_reach(&all.get(&to(n)), Endpoints::default());
         (0..2000).for_each(add);

@@ -12,14 +12,14 @@ use quorate_catalog::{
 };
 use quorate_certificates::tls::{Authority, TlsSettings, new_key};
 use quorate_core::{BoundedVec, NodeId};
+use quorate_fixtures::{DIR, TestHost};
 use quorate_host::{fs, sync::Lock as _};
 
 use super::*;
 use crate::{
     rpc::enroll::{EnrollRequest, EnrollResponse, receive, send},
-    servers::access::tests::{
-        agent::{Agent, LEADER, SECRET, Setup, authority, pass, server_tls, switch, token},
-        host::{DIR, TestHost},
+    servers::access::tests::agent::{
+        Agent, LEADER, SECRET, Setup, authority, pass, server_tls, switch, token,
     },
 };
 

@@ -235,11 +235,10 @@ fn answer(history: &History, question: Question) -> Answer {
 #[cfg(test)]
 mod tests {
     use quorate_core::catalog::{Body, RecordChange, RecordKey};
+    use quorate_fixtures::START;
 
     use super::*;
-    use crate::servers::tests::rig::{
-        Agent, Peer, Reaction, Rig, START, client, secs, server, simulate,
-    };
+    use crate::servers::tests::rig::{Agent, Peer, Reaction, Rig, client, secs, server, simulate};
     use quorate_base::task::Task;
     use quorate_catalog::view::Services;
 

@@ -348,8 +348,6 @@ async fn a_copy_of_the_catalog_that_found_no_space_is_saved_later() {
     drop(writer);
 }
 
-mod disk;
-mod log;
 mod versions;
 mod writes;
 

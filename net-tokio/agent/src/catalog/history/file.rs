@@ -142,7 +142,7 @@ mod tests {
     use quorate_core::{NodeId, catalog::Body};
 
     use super::*;
-    use crate::{catalog::history::What, log_tests::Logged};
+    use crate::catalog::history::What;
 
     fn add(log: &Mutex<Log>, at: u64) {
         let key = Key { at, what: What::Node, node: NodeId::from_bytes([1; 16]) };
@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn a_failure_is_logged_once_until_a_write_succeeds() {
-        let (place, logged) = (tempfile::tempdir().unwrap(), Logged::start());
+        let (place, logged) = (tempfile::tempdir().unwrap(), quorate_fixtures::Log::capture());
         let dir = place.path().join("missing");
         let (mut file, log) = File::open(dir.clone());
         let log = Mutex::new(log);

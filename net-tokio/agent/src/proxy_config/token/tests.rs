@@ -1,10 +1,11 @@
 //! When a proxy hears that its token is unknown.
 
+use quorate_fixtures::TestHost;
+
 use super::*;
 use crate::servers::access::tests::{
     agent::{Agent, LEADER, SECRET, pass, switch},
     denying,
-    host::TestHost,
 };
 
 #[tokio::test(start_paused = true)]

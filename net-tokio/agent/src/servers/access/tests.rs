@@ -1,12 +1,12 @@
-//! How the copy of the ACLs is used and updated. Other modules use `agent` and `host`, too.
+//! How the copy of the ACLs is used and updated. Other modules use `agent`, too.
 
 pub(crate) mod agent;
 mod files;
-pub(crate) mod host;
 mod secondary;
 
 use std::collections::BTreeSet;
 
+use quorate_fixtures::TestHost;
 use serde_json::json;
 use store::{
     access::{Access, Kind, Switch},
@@ -18,7 +18,6 @@ use agent::{
     Agent, LEADER, OTHER_SECRET, Record, SECRET, encoded, local_token, managed, pass, policy,
     switch, timed, timed_with, token,
 };
-use host::TestHost;
 
 /// The configuration turns ACLs on, with default deny.
 pub(crate) fn denying() -> AccessConfig {

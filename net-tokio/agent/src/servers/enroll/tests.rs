@@ -2,15 +2,13 @@
 
 use quorate_catalog::testing::view;
 use quorate_core::{ClusterId, NodeId};
+use quorate_fixtures::TestHost;
 use serde_json::json;
 
 use super::*;
 use crate::{
     rpc::keys::ServerTls,
-    servers::access::tests::{
-        agent::{Agent, Setup, authority, managed, server, server_tls},
-        host::TestHost,
-    },
+    servers::access::tests::agent::{Agent, Setup, authority, managed, server, server_tls},
 };
 
 fn ip(last: u8) -> IpAddr {

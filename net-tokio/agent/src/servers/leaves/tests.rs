@@ -4,15 +4,15 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use arc_swap::ArcSwap;
 use quorate_core::{Label, NodeId};
+use quorate_fixtures::{DIR, TestHost};
 use store::server::Response;
 
 use super::*;
 use crate::{
     catalog::history::History,
     rpc::{keys::Keys, remote::Links},
-    servers::access::tests::{
-        agent::{Agent, OTHER_SECRET, SECRET, Setup, local_token, pass, switch, timed, token},
-        host::{DIR, TestHost},
+    servers::access::tests::agent::{
+        Agent, OTHER_SECRET, SECRET, Setup, local_token, pass, switch, timed, token,
     },
 };
 use quorate_catalog::view::View;

@@ -8,9 +8,9 @@ use quorate_core::{
     NodeId, Role,
     catalog::{RecordChange, RecordKey},
 };
-use store::state::{Behavior, SessionId};
 
 use super::*;
+use crate::servers::tests::rig;
 
 const NODE: NodeId = NodeId::from_bytes([20; 16]);
 
@@ -29,17 +29,10 @@ fn cluster(status: Status, check: Option<(CheckStatus, u64)>) -> View {
 
 fn session(node: &str, checks: &[&str]) -> Session {
     Session {
-        id: SessionId::from_random([1; 16]),
-        name: String::new(),
         node: node.into(),
-        lock_delay_ns: 0,
-        behavior: Behavior::Release,
-        ttl: String::new(),
-        ttl_ms: 0,
-        checks: Vec::new(),
         node_checks: checks.iter().map(|id| (*id).to_owned()).collect(),
-        service_checks: Vec::new(),
         create_index: 1,
+        ..rig::session()
     }
 }
 

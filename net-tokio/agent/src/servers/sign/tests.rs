@@ -3,15 +3,15 @@
 use std::net::SocketAddr;
 
 use quorate_certificates::tls::{check_signed, new_key};
+use quorate_fixtures::TestHost;
 use rcgen::PublicKeyData as _;
 use tokio_rustls::rustls::{CertificateError, Error};
 
 use super::*;
 use crate::{
     rpc::keys::ServerTls,
-    servers::access::tests::{
-        agent::{Agent, Setup, authority, managed, pass, server_tls, timed, timed_with},
-        host::TestHost,
+    servers::access::tests::agent::{
+        Agent, Setup, authority, managed, pass, server_tls, timed, timed_with,
     },
 };
 

@@ -3,7 +3,7 @@
 use std::{io, sync::Arc};
 
 use quorate_catalog::view::{Member, Status};
-use quorate_host::{simulated::Timeout, sync::Lock as _};
+use quorate_host::simulated::Timeout;
 use store::server::{Request, Response};
 use tokio::time::{sleep, timeout};
 
@@ -38,7 +38,7 @@ fn a_connection_to_a_silent_host_ends_within_seconds() {
         let (agent, _peer) = (rig.start(client(1)), Peer::silent(2));
         agent.store().links.open(id(2)).await.unwrap();
         let is_short = |set: &Timeout| matches!(set, Timeout::Keepalive(time) if *time < secs(8));
-        assert!(rig.host.timeouts.locked().iter().any(is_short));
+        assert!(rig.host.state().timeouts.iter().any(is_short));
     });
 }
 
@@ -115,10 +115,10 @@ fn a_request_does_not_wait_for_an_attempt_that_has_lost_its_first_packet() {
         rig.set([server(2)]);
         let (agent, _peer) = (rig.start(client(1)), Peer::silent(2));
         let links = &agent.store().links;
-        *rig.host.black_hole.locked() = Some(port(2));
+        rig.host.state().black_hole = Some(port(2));
         let later = async {
             sleep(ms(500)).await;
-            *rig.host.black_hole.locked() = None;
+            rig.host.state().black_hole = None;
             timed(links.open(id(2))).await
         };
         let (_, (link, time)) = tokio::join!(links.open(id(2)), later);

@@ -93,7 +93,7 @@ fn a_server_without_a_file_begins_a_log_only_when_it_has_heard_of_its_former_pee
 fn a_single_server_with_a_full_disk_refuses_writes() {
     simulate(async |rig| {
         let (agent, _running) = rig.start_leader(Some("data")).await;
-        rig.host.is_full.store(true, Relaxed);
+        rig.host.state().refuses_writes = true;
         assert!(timeout(secs(1), put(&agent, 1)).await.is_err());
         let refused = put(&agent, 1).await;
         assert!(matches!(&refused, Err(StoreError::Disk(name, _)) if name == "n1"), "{refused:?}");

@@ -2,8 +2,6 @@
 //! no gossip: a test says what the agents see. Random numbers are the same in every run.
 
 mod agent;
-mod host;
-mod log;
 mod peer;
 
 use std::{
@@ -21,6 +19,7 @@ use quorate_core::{
     BootstrapStatus, ClusterId, Label, Name, NodeId, PROTOCOL_VERSIONS, Quorum, QuorumVoter,
     Record, Role,
 };
+use quorate_fixtures::{Log, TestHost};
 use quorate_host::sync::Lock as _;
 use serde::Serialize;
 use store::{
@@ -37,12 +36,12 @@ use crate::{
     catalog::{history::now, published::Published},
     servers::StoreServer,
 };
-use host::MemoryHost;
-use log::Log;
 
 pub(crate) use agent::{Agent, CATALOG_BYTES, Setup};
-pub(crate) use host::{DISK_TIME, START};
 pub(crate) use peer::{Peer, Reaction};
+
+/// The time of each piece of work on the disk.
+pub(crate) const DISK_TIME: Duration = ms(10);
 
 pub(crate) const fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -124,18 +123,26 @@ pub(crate) async fn timed<T>(work: impl Future<Output = T>) -> (T, Duration) {
 
 /// Runs a test. It fails after five minutes on the paused clock.
 pub(crate) fn simulate(test: impl AsyncFnOnce(Rig)) {
-    let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    let host = MemoryHost::install(runtime.block_on(async { Instant::now() }));
-    let (log, _logging) = Log::install();
+    let mut builder = Builder::new_current_thread();
+    // It orders the branches of `select!`.
+    #[cfg(tokio_unstable)]
+    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(b"rig"));
+    let runtime = builder.enable_time().start_paused(true).build().unwrap();
+    let host = Arc::new(runtime.block_on(async { TestHost::install() }));
+    host.state().disk_time = DISK_TIME;
+    host.state().requires_source = true;
+    let log = Arc::new(Log::capture());
     let first = View::new(1, id(0), Label::new("dc1").unwrap(), Vec::new());
     let views = Arc::new(Mutex::new(vec![first.into()]));
-    let test = Box::pin(test(Rig { host: Arc::clone(&host.0), log, views }));
+    let test = Box::pin(test(Rig { host: Arc::clone(&host), log, views }));
     runtime.block_on(async { timeout(secs(300), test).await.expect("the test hangs") });
     // Its tasks end while the host is still there.
     drop(runtime);
+    assert_eq!(Arc::strong_count(&host), 1, "the host would outlive its test");
 }
 
-fn edit(published: &Published, change: impl FnOnce(&mut View)) {
+/// Changes the view of one agent.
+pub(crate) fn edit(published: &Published, change: impl FnOnce(&mut View)) {
     let mut view = View::clone(&published.view.load());
     change(&mut view);
     published.view.store(Arc::new(view));
@@ -143,8 +150,8 @@ fn edit(published: &Published, change: impl FnOnce(&mut View)) {
 
 #[derive(Clone)]
 pub(crate) struct Rig {
-    pub(crate) host: Arc<MemoryHost>,
-    pub(crate) log: Log,
+    pub(crate) host: Arc<TestHost>,
+    pub(crate) log: Arc<Log>,
     /// The first one is for agents that start later.
     views: Arc<Mutex<Vec<Published>>>,
 }
@@ -222,6 +229,6 @@ impl Rig {
 
     /// Number of attempts to connect to server `n`.
     pub(crate) fn dials(&self, n: u8) -> usize {
-        self.host.dialed.locked().iter().filter(|to| **to == port(n)).count()
+        self.host.state().dialed.iter().filter(|to| **to == port(n)).count()
     }
 }

@@ -1,6 +1,6 @@
 //! What reaches the file of a server, and when.
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::sync::Arc;
 
 use quorate_core::ClusterId;
 use quorate_host::fs;
@@ -80,11 +80,11 @@ fn what_waits_at_the_end_is_written_before_the_file_is_closed() {
 fn a_full_disk_is_a_problem_until_the_write_has_succeeded() {
     simulate(async |rig| {
         let (mut writer, _) = open(Some(FILE)).await;
-        rig.host.is_full.store(true, Relaxed);
+        rig.host.state().refuses_writes = true;
         writer.write(wipe());
         sleep(secs(3)).await;
         assert!(writer.problem().is_some() && writer.done.is_empty());
-        rig.host.is_full.store(false, Relaxed);
+        rig.host.state().refuses_writes = false;
         writer.done.recv().await.unwrap();
         assert_eq!(writer.problem(), None);
     });

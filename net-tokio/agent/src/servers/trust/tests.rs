@@ -6,14 +6,15 @@ use quorate_catalog::{
     testing::{SERVER, member},
     view::{Status, View},
 };
+use quorate_fixtures::TestHost;
 use tokio_rustls::rustls::{CertificateError, Error};
 
 use super::*;
 use crate::{
     rpc::keys::Keys,
-    servers::access::tests::{
-        agent::{authority, datacenters, pass, serve_rpc, server_tls},
-        host::TestHost,
+    servers::{
+        access::tests::agent::{authority, datacenters, pass, server_tls},
+        tests::rig::Peer,
     },
 };
 
@@ -23,7 +24,7 @@ async fn an_unknown_ca_is_asked_for_once_a_second() {
     let (own, theirs) = (authority("dc1"), authority("dc2"));
     let [old, new] =
         [("a.dc2", 20), ("b.dc2", 21)].map(|(n, id)| member(n, id, SERVER, Status::Alive));
-    serve_rpc(&host, &old, "*", Response::Signed(theirs.certificate().into()));
+    let _peer = Peer::in_pool(20, "*", Response::Signed(theirs.certificate().into()));
     let (keys, addr) = (Keys::new(Some(server_tls(&own))), View::server_addr(&new).unwrap());
     tokio::spawn(datacenters(vec![old, new], keys.clone()).keep_trust("dc2".into()));
     pass(10_500).await;

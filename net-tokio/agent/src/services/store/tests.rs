@@ -1,13 +1,11 @@
 //! What the files keep, and when they are written.
 
 use quorate_catalog::record::CheckStatus;
+use quorate_fixtures::Log;
 use serde_json::json;
 
 use super::{files::JOURNAL, *};
-use crate::{
-    log_tests::Logged,
-    services::{CheckFields, ServiceFields},
-};
+use crate::services::{CheckFields, ServiceFields};
 
 fn restored(stored: Stored) -> Registry {
     let mut registry = Registry::new("one");
@@ -25,7 +23,7 @@ fn a_missing_file_is_empty_and_an_unreadable_one_is_an_error() {
 
 #[test]
 fn the_log_says_what_is_lost() {
-    let (dir, log) = (tempfile::tempdir().unwrap(), Logged::start());
+    let (dir, log) = (tempfile::tempdir().unwrap(), Log::capture());
     let services = [("x".repeat(100_000), ServiceRecord::default())].into();
     assert!(restored(Stored { services, ..Stored::default() }).services().is_empty());
     assert_eq!(log.count("saved service not restored"), 1);

@@ -6,9 +6,10 @@ use quorate_core::{
     ClusterIdentity,
     wire::{Key, Keyring},
 };
+use quorate_fixtures::{Log, TestHost};
 use tokio::time::{sleep, timeout};
 
-use super::{disk::Disk, log::Logged, *};
+use super::*;
 
 const DIR: &str = "/data";
 const SECOND: Duration = Duration::from_secs(1);
@@ -27,45 +28,45 @@ fn writer() -> (Writer, Node, Persist) {
 
 #[test]
 fn a_full_disk_takes_the_state_and_is_logged_once_each_time() {
-    let (disk, log) = (Disk::install(), Logged::start());
+    let (host, log) = (TestHost::install(), Log::capture());
     let (mut dir, _) = open();
     for time in 1..=2 {
         dir.save(&durable(1)).unwrap();
-        disk.state().is_full = true;
+        host.state().is_full = true;
         // It has no peers, so it is shorter.
         let state = Durable { generation: 2, ..Durable::new(id(1)) };
         dir.save(&state).unwrap();
         assert_eq!(peek_state(Path::new(DIR)), Some(state));
         assert_eq!(log.count("free some space"), time);
-        disk.state().is_full = false;
+        host.state().is_full = false;
     }
 }
 
 #[test]
 fn a_newer_version_that_runs_just_before_the_lock_is_noticed() {
-    let disk = Disk::install();
+    let host = TestHost::install();
     let newer = format::seal(format::VERSION + 1, 1, &(), 0).unwrap();
-    disk.state().before_lock = Some((Path::new(DIR).join(SLOTS[0]), newer));
+    host.state().before_lock = Some((Path::new(DIR).join(SLOTS[0]), newer));
     let opened = DataDir::open(Path::new(DIR), None);
     assert!(matches!(opened, Err(PersistError::Newer { .. })), "{opened:?}");
 }
 
 #[test]
 fn keys_are_written_once_into_a_durable_folder() {
-    let disk = Disk::install();
+    let host = TestHost::install();
     let (mut dir, _) = open();
     let ring = Keyring::new(Key::new(&[1; 32]).unwrap());
-    disk.state().events.clear();
+    host.state().events.clear();
     for _ in 0..2 {
         dir.save_keys(&ring).unwrap();
     }
-    assert_eq!(disk.count("replace /data/serf/local.keyring"), 1);
-    assert_eq!(disk.count("sync /data"), 1);
+    assert_eq!(host.count("replace /data/serf/local.keyring"), 1);
+    assert_eq!(host.count("sync /data"), 1);
 }
 
 #[test]
 fn an_agent_that_starts_over_forgets_its_cluster_for_good() {
-    let _disk = Disk::install();
+    let _host = TestHost::install();
     let (dir, _) = open();
     dir.save_cluster(&ClusterIdentity::default()).unwrap();
     for (generation, stays) in [(1, true), (0, false)] {
@@ -76,38 +77,38 @@ fn an_agent_that_starts_over_forgets_its_cluster_for_good() {
 
 #[tokio::test(start_paused = true)]
 async fn an_unchanged_cluster_is_saved_once() {
-    let disk = Disk::install();
+    let host = TestHost::install();
     let (mut writer, _, state) = writer();
     for _ in 0..3 {
         writer.submit(state.clone());
         writer.saved().await;
     }
-    assert_eq!(disk.count("replace /data/cluster"), 1);
+    assert_eq!(host.count("replace /data/cluster"), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn after_a_success_the_pauses_are_short_again() {
-    let disk = Disk::install();
+    let host = TestHost::install();
     let (mut writer, _, state) = writer();
     for (outage, limit) in [(60 * SECOND, 11 * SECOND), (SECOND / 20, SECOND)] {
-        disk.state().is_broken = true;
+        host.state().is_read_only = true;
         writer.submit(state.clone());
         sleep(outage).await;
-        disk.state().is_broken = false;
+        host.state().is_read_only = false;
         timeout(limit, writer.saved()).await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_writer_that_cannot_finish_says_so_and_unlocks_the_directory() {
-    let (disk, log) = (Disk::install(), Logged::start());
+    let (host, log) = (TestHost::install(), Log::capture());
     for is_broken in [false, true] {
         let (writer, _, state) = writer();
-        disk.state().is_broken = is_broken;
+        host.state().is_read_only = is_broken;
         writer.submit(state);
         writer.finish(30 * SECOND, None).await;
         assert_eq!(log.count("could not be saved in time"), usize::from(is_broken));
-        disk.state().is_broken = false;
+        host.state().is_read_only = false;
         sleep(SECOND / 10).await;
         open();
     }
@@ -115,7 +116,7 @@ async fn a_writer_that_cannot_finish_says_so_and_unlocks_the_directory() {
 
 #[tokio::test(start_paused = true)]
 async fn a_changed_catalog_is_saved_once_a_minute_or_soon_if_that_is_urgent() {
-    let disk = Disk::install();
+    let host = TestHost::install();
     let (mut writer, mut node, _) = writer();
     let mut saves = Vec::new();
     for second in 0..250_u8 {
@@ -127,7 +128,7 @@ async fn a_changed_catalog_is_saved_once_a_minute_or_soon_if_that_is_urgent() {
         }
         writer.save_catalog(now, node.catalog(), second == 80);
         sleep(SECOND).await;
-        if disk.count("replace /data/catalog") > saves.len() {
+        if host.count("replace /data/catalog") > saves.len() {
             saves.push(second);
         }
     }

@@ -1,4 +1,5 @@
-//! An agent on a [`TestHost`]. The test plays its leader and its gossip pool.
+//! An agent whose leader and gossip pool are models. It needs a `TestHost`. For real servers and
+//! their connections, there is [`rig`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,6 +18,7 @@ use quorate_certificates::{
     tls::{Authority, Certificates, TlsSettings},
 };
 use quorate_core::{JoinError, Label, NodeId, Role, wire::KeyOp};
+use quorate_fixtures::DIR;
 use quorate_host::sync::Lock as _;
 use serde_json::{Value, json};
 use store::{
@@ -30,17 +32,12 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::host::{DIR, TestHost};
 use crate::{
     catalog::published::Published,
     handle::{AgentHandle, HandleConfig},
     pool::node::{self, NodeHandle},
-    rpc::{
-        keys::{Keys, ServerTls},
-        link::{self, Connection, PoolCredentials, Purpose},
-        message::{self, Received, decode_message, encode_response},
-    },
-    servers::{Datacenters, LocalRequest, access::AccessConfig},
+    rpc::keys::{Keys, ServerTls},
+    servers::{Datacenters, LocalRequest, access::AccessConfig, tests::rig},
     services::LocalParts,
 };
 
@@ -122,8 +119,8 @@ pub(crate) async fn pass(ms: u64) {
 
 /// The result, and after how many milliseconds it has come.
 pub(crate) async fn timed<T>(work: impl Future<Output = T>) -> (T, u128) {
-    let start = Instant::now();
-    (work.await, start.elapsed().as_millis())
+    let (result, time) = rig::timed(work).await;
+    (result, time.as_millis())
 }
 
 /// The same, while something happens after `ms` milliseconds.
@@ -268,26 +265,6 @@ pub(crate) fn datacenters(others: Vec<Member>, keys: Keys) -> Arc<Datacenters> {
     Arc::new(Datacenters::new(node, published.view, keys))
 }
 
-/// Plays another server in a pool without encryption. An answer takes 5 ms.
-pub(crate) fn serve_rpc(host: &TestHost, server: &Member, pool: &str, answer: message::Response) {
-    let label = Label::new(pool).unwrap();
-    host.serve(View::server_addr(server).unwrap(), move |stream| {
-        let (label, answer) = (label.clone(), answer.clone());
-        async move {
-            let pools = [PoolCredentials { label: &label, keys: None }];
-            let (stream, admit) = (Connection::Plain(stream), |_, _| async { Ok(()) });
-            let (mut rd, mut wr, ..) =
-                link::answer(stream, &pools, Purpose::Everything, admit).await?;
-            while let Received::Request(number, _) = decode_message(&rd.receive().await?) {
-                pass(5).await;
-                wr.send(encode_response(number, &answer)).await?;
-                wr.flush().await?;
-            }
-            Ok(())
-        }
-    });
-}
-
 #[derive(Default)]
 pub(crate) struct Setup {
     pub(crate) access: AccessConfig,
@@ -344,9 +321,7 @@ impl Agent {
     }
 
     pub(crate) fn change_view(&self, change: impl FnOnce(&mut View)) {
-        let mut view = View::clone(&self.handle.view());
-        change(&mut view);
-        self.published.view.store(Arc::new(view));
+        rig::edit(&self.published, change);
     }
 
     pub(crate) fn set_member(&self, member: Member) {

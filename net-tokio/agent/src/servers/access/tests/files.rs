@@ -1,9 +1,10 @@
 //! The copy and the agent's tokens in the data directory.
 
 use quorate_base::persist::checksum::to_json;
+use quorate_fixtures::DIR;
 use quorate_host::fs;
 
-use super::{host::DIR, *};
+use super::*;
 
 /// An agent that has saved a copy with the tokens `a` and `b`.
 async fn running(config: AccessConfig) -> Agent {
@@ -41,14 +42,14 @@ async fn a_deletion_is_on_disk_before_it_takes_effect_unless_the_disk_hangs() {
     let agent = running(denying()).await;
     let works = |secret| agent.handle.access().somebody(&Caller::new(secret)).is_some();
     assert_eq!(host.writes("deleted-tokens.json"), 0);
-    host.state().disk_delay = Duration::from_millis(500);
+    host.state().disk_time = Duration::from_millis(500);
     agent.set_acls(&[switch(true), token("b", OTHER_SECRET)]);
     pass(300).await;
     assert!(works(SECRET));
     pass(300).await;
     assert_eq!((works(SECRET), saved()), (false, Some([false, true])));
 
-    host.state().disk_delay = Duration::from_secs(60);
+    host.state().disk_time = Duration::from_secs(60);
     agent.set_acls(&[switch(true)]);
     sleep(2 * DELETION_TIMEOUT).await;
     assert!(!works(OTHER_SECRET));

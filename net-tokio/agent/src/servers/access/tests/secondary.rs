@@ -11,11 +11,11 @@ use store::{
     server::Response,
 };
 
-use super::{
-    agent::{serve_rpc, server},
-    *,
+use super::{agent::server, *};
+use crate::{
+    rpc::message::{self, Replied},
+    servers::tests::rig::Peer,
 };
-use crate::rpc::message::{self, Replied};
 
 /// A leader that finds nothing to copy.
 fn secondary(has_token: bool) -> Agent {
@@ -44,10 +44,10 @@ async fn a_partial_copy_is_compared_less_often_but_asks_about_unknown_tokens() {
 
 #[tokio::test(start_paused = true)]
 async fn many_changes_are_copied_in_quick_rounds_with_pauses() {
-    let host = TestHost::install();
+    let _host = TestHost::install();
     let (agent, other) = (secondary(true), server("other", 20, message::SINCE, Status::Alive));
     let groups = Replied::Http { status: 200, headers: Vec::new(), body: "{}".into() };
-    serve_rpc(&host, &other, "dc1", message::Response::Passed(groups));
+    let _peer = Peer::in_pool(20, "dc1", message::Response::Passed(groups));
     agent.set_member(other);
     let rounds = AtomicU32::new(0);
     agent.answer_with(&FollowAcls::ROUTE, move |request| match request.news {

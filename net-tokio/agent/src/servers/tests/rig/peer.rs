@@ -18,7 +18,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::port;
+use super::{ms, port};
 use crate::rpc::{
     link::{self, Connection, PoolCredentials, Purpose},
     message::{Received, Request, Response, decode_message, encode_response},
@@ -62,7 +62,7 @@ impl Peer {
         n: u8,
         script: impl FnMut(usize, &Request) -> Reaction + Send + 'static,
     ) -> Self {
-        Self::listen(n, Box::new(script))
+        Self::listen(n, &["dc1", ALL_DATACENTERS], Box::new(script))
     }
 
     /// One that never answers.
@@ -70,13 +70,20 @@ impl Peer {
         Self::start(n, |_, _| Reaction::Silence)
     }
 
-    fn listen(n: u8, script: Script) -> Self {
+    /// One that belongs to a single pool, and gives the same answer to everything after 5 ms.
+    pub(crate) fn in_pool(n: u8, pool: &str, answer: Response) -> Self {
+        Self::listen(n, &[pool], Box::new(move |_, _| Reaction::After(ms(5), answer.clone())))
+    }
+
+    fn listen(n: u8, pools: &[&str], script: Script) -> Self {
+        let labels = Vec::from_iter(pools.iter().map(|pool| Label::new(*pool).unwrap()));
         let (listener, seen) = (TcpListener::bind(port(n)).unwrap(), Arc::default());
         let (shared, script) = (Arc::clone(&seen), Arc::new(Mutex::new(script)));
         let accept = async move {
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
-                connections.spawn(serve(stream, Arc::clone(&shared), Arc::clone(&script)));
+                let (seen, script) = (Arc::clone(&shared), Arc::clone(&script));
+                connections.spawn(serve(stream, labels.clone(), seen, script));
             }
         };
         Self { seen, _task: Task::start(accept) }
@@ -91,9 +98,13 @@ impl Peer {
     }
 }
 
-async fn serve(stream: TcpStream, seen: Arc<Mutex<Seen>>, script: Arc<Mutex<Script>>) {
-    let labels = ["dc1", ALL_DATACENTERS].map(|label| Label::new(label).unwrap());
-    let pools = labels.each_ref().map(|label| PoolCredentials { label, keys: None });
+async fn serve(
+    stream: TcpStream,
+    labels: Vec<Label>,
+    seen: Arc<Mutex<Seen>>,
+    script: Arc<Mutex<Script>>,
+) {
+    let pools = Vec::from_iter(labels.iter().map(|label| PoolCredentials { label, keys: None }));
     let mut connection = 0;
     let admit = |_, named| {
         let all = &mut seen.locked().connections;
