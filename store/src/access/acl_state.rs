@@ -36,6 +36,8 @@ use crate::{
 use expired::ExpiredTokens;
 use rights_cache::RightsCache;
 
+const DENY_ALL: Switch = Switch { is_on: true, denies: true, lists_need_rule: true };
+
 /// Everything that agents and servers know about access.
 #[derive(Debug, Default)]
 pub struct AclState {
@@ -226,10 +228,10 @@ impl AclState {
         })
     }
 
-    /// Somebody whose rights do not come from the log.
+    /// Somebody whose rules do not come from the log. The default policy does, and that of an empty
+    /// state is to allow.
     pub fn guest(&self, description: &str, rules: &str) -> Who {
-        let rules = Rules::parse(rules).unwrap_or_default();
-        Who { description: description.into(), ..Who::without_token(1, rules, Some(self.switch)) }
+        Who::guest(description, rules, self.switch)
     }
 
     /// Whether a secret belongs to a token that exists in this datacenter only. `None`: it is
@@ -377,8 +379,7 @@ fn own_rules(kind: &str, name: &str) -> Rules {
 
 impl Default for Who {
     fn default() -> Self {
-        let switch = Switch { is_on: true, denies: true, lists_need_rule: true };
-        Self::without_token(u64::MAX, Rules::default(), Some(switch))
+        Self::without_token(u64::MAX, Rules::default(), Some(DENY_ALL))
     }
 }
 
@@ -386,6 +387,18 @@ impl Who {
     /// Somebody who may do everything: ACLs are off, or the agent itself acts.
     pub fn unrestricted() -> Self {
         Self::without_token(0, Rules::default(), None)
+    }
+
+    /// Somebody without a token, who may do only what these rules allow.
+    pub fn limited_to(description: &str, rules: &str) -> Self {
+        Self::guest(description, rules, DENY_ALL)
+    }
+
+    fn guest(description: &str, rules: &str, switch: Switch) -> Self {
+        let keys = (switch.denies.into(), switch.lists_need_rule.into());
+        let id = SipHasher13::new_with_keys(keys.0, keys.1).hash(rules.as_bytes());
+        let rules = Rules::parse(rules).unwrap_or_default();
+        Self { description: description.into(), ..Self::without_token(id, rules, Some(switch)) }
     }
 
     fn without_token(id: u64, rules: Rules, switch: Option<Switch>) -> Self {

@@ -199,6 +199,20 @@ impl AclResolver {
         }
     }
 
+    /// The owner of the recovery token. Without a copy, default allow gives it no more than it
+    /// gives to anybody.
+    fn recovery(&self, copy: &AclReplica) -> Who {
+        let about = "the recovery token of this agent";
+        let own = format!(
+            r#"agent {:?} {{ policy = "write" }} node_prefix "" {{ policy = "read" }}"#,
+            self.node
+        );
+        match copy.is_usable().then_some("").or_else(|| self.rules_without_copy()) {
+            Some(more) => copy.book.guest(about, &(own + more)),
+            None => Who::limited_to(about, &own),
+        }
+    }
+
     /// Who has this secret, as far as the copy says.
     fn known(&self, secret: &str) -> Result<Who, AccessError> {
         let copy = self.copy();
@@ -206,11 +220,7 @@ impl AclResolver {
             return Ok(Who::unrestricted());
         }
         if self.is_recovery(secret) {
-            let rules = format!(
-                r#"agent {:?} {{ policy = "write" }} node_prefix "" {{ policy = "read" }}"#,
-                self.node
-            );
-            return Ok(copy.book.guest("the recovery token of this agent", &rules));
+            return Ok(self.recovery(&copy));
         }
         if !copy.is_usable() {
             let hint = || "see its log, and acl.enabled on the servers".into();
@@ -365,7 +375,10 @@ impl AclResolver {
         if query.token.is_empty() || !self.is_controlled() {
             return Ok(client);
         }
-        self.copy().book.owner(&query.token, now_ms()).ok_or(AccessError::Unknown)
+        // A copy from a time without ACLs may have the token, but not the default policy.
+        let copy = self.copy();
+        let owner = copy.book.owner(&query.token, now_ms());
+        owner.filter(|_| copy.is_usable()).ok_or(AccessError::Unknown)
     }
 
     /// Waits until the copy contains what the leader knows now. Without a leader, nothing is newer.

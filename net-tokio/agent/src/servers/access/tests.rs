@@ -2,6 +2,7 @@
 
 pub(crate) mod agent;
 mod files;
+mod recovery;
 mod secondary;
 
 use std::collections::BTreeSet;

@@ -1,0 +1,84 @@
+//! What the recovery token may do, with and without a copy.
+
+use quorate_core::BootstrapStatus;
+use store::access::Whole;
+
+use super::*;
+
+/// An agent whose configuration has this default policy.
+fn start(denies: bool) -> Agent {
+    let switch = Some(Switch { is_on: true, denies, lists_need_rule: false });
+    let tokens = AgentTokens { recovery: Some(SECRET.into()), ..AgentTokens::default() };
+    Agent::with_access(AccessConfig { switch, tokens, ..AccessConfig::default() })
+}
+
+fn recovery(agent: &Agent) -> Who {
+    let who = agent.handle.access().somebody(&Caller::new(SECRET)).unwrap();
+    assert!(who.may(Kind::Agent, "agent-one", Access::Write));
+    assert!(who.may(Kind::Node, "agent-two", Access::Read));
+    who
+}
+
+/// Whether it may read a service, register one, and read the keyring.
+fn extras(who: &Who) -> [bool; 3] {
+    let service = |access| who.may(Kind::Service, "web", access);
+    [service(Access::Read), service(Access::Write), who.may_whole(Whole::Keyring, Access::Read)]
+}
+
+fn acls_off() -> Record {
+    ("acl/switch/".into(), json!({"is_on": false}))
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_recovery_token_has_only_its_rules_unless_default_allow_is_known() {
+    let _host = TestHost::install();
+    for (denies, copy, is_allowed) in [
+        (true, None, false),
+        (true, Some(acls_off()), false),
+        (true, Some(switch(true)), false),
+        (true, Some(switch(false)), true),
+        // The servers may deny.
+        (false, None, false),
+        (false, Some(switch(true)), false),
+        (false, Some(switch(false)), true),
+    ] {
+        let agent = start(denies);
+        if copy.is_some() {
+            agent.know(copy.as_slice());
+        }
+        assert_eq!(extras(&recovery(&agent)), [is_allowed; 3], "{denies} {copy:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_servers_the_recovery_token_also_may_do_what_anybody_may() {
+    let _host = TestHost::install();
+    let mut ids = BTreeSet::new();
+    for (denies, expects_cluster, want) in
+        [(true, false, [false; 3]), (false, false, [true; 3]), (false, true, [true, false, false])]
+    {
+        let agent = start(denies);
+        agent.change_view(|view| {
+            view.set_lead(LEADER, None);
+            view.set_bootstrap(BootstrapStatus::default());
+            view.is_synced = false;
+        });
+        agent.handle.history().expect_cluster(expects_cluster);
+        sleep(CATCH_UP_TIMEOUT).await;
+        let who = recovery(&agent);
+        assert_eq!(extras(&who), want, "{denies} {expects_cluster}");
+        // Those with the same ID share cached responses.
+        let anybody = agent.handle.access().somebody(&Caller::Anybody);
+        assert!([who].iter().chain(&anybody).all(|who| ids.insert(who.rights_id())));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_token_of_a_prepared_query_does_not_count_in_a_copy_without_acls() {
+    let _host = TestHost::install();
+    let (agent, query) = (start(true), Prepared { token: "a".into(), ..Prepared::default() });
+    for (switch, counts) in [(acls_off(), false), (switch(true), true)] {
+        agent.know(&[switch, token("a", OTHER_SECRET)]);
+        assert_eq!(agent.handle.access().asker(&query, recovery(&agent)).is_ok(), counts);
+    }
+}
