@@ -31,7 +31,7 @@ fn secondary(rig: &Rig) -> Agent {
         Some(match request.news.as_deref() {
             Some(News::Groups(groups)) => managed(&Followed::Applied(!groups.is_empty())),
             _ if ScopeAclRead::ROUTE.is_for(request) => {
-                managed(&json!({"is_local": false, "keeps_anonymous": false}))
+                managed(&json!({"is_local": false, "kept": []}))
             }
             _ if request.query.is_empty() => managed(&Followed::Digests(Digests::new())),
             _ => managed(&Followed::Used(Used::default())),
