@@ -75,9 +75,12 @@ impl Operator {
         let why = || format!("its exit code does not fit its output: {}", output.text);
         self.check("doctor-answer", output.is_success == all.is_empty(), why)?;
         // A host that has been limited since it registered `api` withholds that.
-        if self.model.hosts.values().any(|host| !self.model.allows(host, "api")) {
-            all.retain(|f| f.id != "service-not-announced" || !f.cause.starts_with("api "));
-        }
+        let withholds = |name: &String| {
+            let mut named = self.model.hosts.values().filter(|host| host.name == *name);
+            named.any(|host| host.services.contains("api") && !self.model.allows(host, "api"))
+        };
+        let is_api = |f: &Finding| f.id == "service-not-announced" && f.cause.starts_with("api ");
+        all.retain(|f| !is_api(f) || !f.nodes.iter().all(withholds));
         Some(all)
     }
 
