@@ -61,6 +61,8 @@ const RETRY_POLLS: u32 = 10;
 const REPORT_POLLS: u32 = 60;
 /// Number of attempts to remove an old gossip key. Other returning hosts may still use it.
 const REMOVAL_ATTEMPTS: u32 = 60;
+/// Maximum number of servers that an agent asks, besides the configured ones.
+const MAX_SERVERS: usize = 16;
 
 /// The settings in `enrollment`.
 #[derive(Clone, Default)]
@@ -177,6 +179,16 @@ fn has_leader(view: &View) -> bool {
     view.lead().is_some() && hears_server(view)
 }
 
+/// Lists the servers among the members. Without a leader, those stay listed that gossip has reaped:
+/// `init -restore` may follow their loss by more than three days.
+fn note_servers(known: &mut Vec<SocketAddr>, view: &View) {
+    let mut all: Vec<_> = view.servers().filter_map(View::server_addr).take(MAX_SERVERS).collect();
+    known.retain(|addr| !all.contains(addr) && !has_leader(view));
+    all.append(known);
+    all.truncate(MAX_SERVERS);
+    *known = all;
+}
+
 /// Asks the servers whenever the agent lacks a leader or its token, or gets packets that it cannot
 /// decrypt. It may have missed a rotation of the gossip key. Only a client without a leader
 /// listens to the servers of another Raft cluster.
@@ -186,7 +198,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
     let (mut polls_left, mut reported) = (FIRST_REQUEST_POLLS, None);
     // The number of such packets at the last request.
     let mut explained = 0;
-    let (mut revoked, mut held) = (None, Vec::new());
+    let (mut revoked, mut held, mut known_servers) = (None, Vec::new(), Vec::new());
     let known_standing = &handle.store().host.standing;
     let mut set_standing = |standing| {
         known_standing.send_if_modified(|old| std::mem::replace(old, standing) != standing);
@@ -198,6 +210,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         sleep(POLL_INTERVAL).await;
         let dropped = handle.stats().await.map_or(0, |stats| stats.get(Counter::DropKey));
         let view = handle.view();
+        note_servers(&mut known_servers, &view);
         let is_served = has_leader(&view) && !handle.store().meets_unknown_ca();
         if is_served && is_token(&handle, &host.token) && dropped == explained {
             (polls_left, reported) = (FIRST_REQUEST_POLLS, None);
@@ -211,7 +224,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         }
         polls_left = RETRY_POLLS + random::u32().unwrap_or(0) % RETRY_POLLS;
         explained = dropped;
-        let known = view.servers().filter_map(View::server_addr).take(16).map(|a| a.to_string());
+        let known = known_servers.iter().map(ToString::to_string);
         let mut servers = configured.clone();
         servers.extend(known.filter(|addr| !configured.contains(addr)));
         let cluster = lead::cluster(&view).filter(|_| hears_server(&view));

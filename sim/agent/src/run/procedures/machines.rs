@@ -15,7 +15,7 @@ use quorate_host::simulated::{Host as _, Signal};
 
 use super::{
     Operator, PATIENCE,
-    model::{Host, Status},
+    model::{Host, REAP_HOURS, Status},
 };
 use crate::{
     cluster::DATA_DIR,
@@ -167,7 +167,10 @@ impl Operator {
     }
 
     fn note_stop(&mut self, machine: usize) {
+        let reaped = self.model.machines(|host| host.hours_down >= REAP_HOURS);
         if let Some(host) = self.model.hosts.get_mut(&machine) {
+            // Only its memory has the servers that gossip has reaped.
+            host.known_servers.retain(|server| !(host.is_running && reaped.contains(server)));
             (host.is_running, host.is_confirmed) = (false, false);
         }
     }
