@@ -66,12 +66,24 @@ pub(super) async fn follow(
         let new = next_plan(replan).await.filter(|new| tag(new).as_ref() != Some(&own));
         if new.is_some() {
             return new;
-        } else if matches!(said, Ok(Standing::Removed))
+        } else if matches!(said, Ok(Standing::Removed | Standing::Replaced))
             && handle.view().voters() != [handle.info.id]
         {
             remember(plan, REMOVED, own).await;
             return None;
         }
+    }
+}
+
+/// Takes a removed host out of its cluster. If that fails, the others see a failure.
+pub(super) async fn withdraw(handle: &AgentHandle) {
+    let is_replaced = *standing(handle).borrow() == Standing::Replaced;
+    if is_replaced && !handle.info.role.is_server() {
+        // Its member may have displaced the failed one of its successor, and then stands for it.
+        // After a leave, `doctor` would miss that host, and the leader would forget it too early.
+        let _ = handle.node().set_records(Vec::new(), true).await;
+    } else {
+        let _ = handle.leave().await;
     }
 }
 

@@ -255,8 +255,7 @@ async fn suspend(agent: Agent, reloader: &mut Reloader, next: Option<Box<Plan>>)
     let handlers = std::mem::take(&mut reloader.watches).finish();
     match next {
         Some(_) => info!("this host has enrolled again: the agent restarts with its new secrets"),
-        // If it fails, the others see a failure.
-        None => _ = timeout(LEAVE_TIMEOUT, agent.handle().leave()).await,
+        None => _ = timeout(LEAVE_TIMEOUT, enrollment::withdraw(agent.handle())).await,
     }
     handlers.await;
     agent.shutdown().await;

@@ -231,7 +231,11 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         drop(view);
         let candidate = Candidate { host: host.clone(), installation: None, cluster };
         let answer = client::request_grant((&tls.certificates, &name), &servers, candidate).await;
-        let is_removed = matches!(answer, Err(Rejection::Removed(_)));
+        let refusal = match answer {
+            Err(Rejection::Removed(_)) => Standing::Removed,
+            Err(Rejection::Replaced(_)) => Standing::Replaced,
+            _ => Standing::Unknown,
+        };
         match answer.map_err(EnrollError::from) {
             Ok(Admission { grant, .. }) => {
                 set_standing(Standing::Enrolled);
@@ -240,7 +244,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
                 }
             }
             Err(EnrollError::Refused(why) | EnrollError::NameTaken(why)) => {
-                set_standing(if is_removed { Standing::Removed } else { Standing::Unknown });
+                set_standing(refusal);
                 if reported.replace(why.clone()).as_ref() != Some(&why) {
                     tracing::warn!(error = %why, "this host is not enrolled: {why}");
                 }

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::token::Invitation;
 use crate::rpc::enroll::{
     Admission, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant, Installation,
-    Introduction, receive, send,
+    Introduction, REPLACED, receive, send,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -61,6 +61,8 @@ impl EnrollError {
 pub enum Rejection {
     /// The host was removed, or has a successor.
     Removed(String),
+    /// The same, and its successor is an ephemeral host.
+    Replaced(String),
     /// It would not work in this cluster.
     Unfit(String),
     Other(EnrollError),
@@ -69,7 +71,9 @@ pub enum Rejection {
 impl From<Rejection> for EnrollError {
     fn from(rejection: Rejection) -> Self {
         match rejection {
-            Rejection::Removed(why) | Rejection::Unfit(why) => Self::Refused(why),
+            Rejection::Removed(why) | Rejection::Replaced(why) | Rejection::Unfit(why) => {
+                Self::Refused(why)
+            }
             Rejection::Other(e) => e,
         }
     }
@@ -122,6 +126,7 @@ pub(super) async fn request_grant(
             Ok(EnrollResponse::Granted(given)) if !given.grant.keys.is_empty() => return Ok(given),
             // These come from the leader, so other servers would say the same.
             Ok(EnrollResponse::Failed(410, why)) => return Err(Rejection::Removed(why)),
+            Ok(EnrollResponse::Failed(REPLACED, why)) => return Err(Rejection::Replaced(why)),
             Ok(EnrollResponse::Failed(412, why)) => return Err(Rejection::Unfit(why)),
             Ok(EnrollResponse::Failed(status @ 400..500, why)) => {
                 let e = if status == 409 { EnrollError::NameTaken } else { EnrollError::Refused };

@@ -17,6 +17,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::link::invalid;
 
 pub(crate) const FIRST_BYTE: u8 = b'E';
+/// The status for the running agent of a removed host whose name an ephemeral host has now. It
+/// stands for 410. Version 0.5.0 takes both for a refusal.
+pub(crate) const REPLACED: u16 = 423;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum EnrollRequest {

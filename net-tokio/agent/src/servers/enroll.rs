@@ -33,7 +33,7 @@ use tokio::{
 use super::{REQUEST_TIMEOUT, Store};
 use crate::rpc::enroll::{
     Admission, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant, Installation,
-    Introduction, receive, send,
+    Introduction, REPLACED, receive, send,
 };
 
 /// Time for a host to send its request, or to take the response.
@@ -53,6 +53,8 @@ pub enum Standing {
     Unknown,
     /// This host was removed, or has a successor.
     Removed,
+    /// The same, and its successor is an ephemeral host.
+    Replaced,
 }
 
 /// The enrollment of this host.
@@ -178,7 +180,12 @@ impl Store {
         let installation = installation.as_ref().map(|known| (known, from.ip()));
         let replaces = match self.enroll(&Caller::Anybody, &host, installation).await {
             Ok(replaces) => replaces,
-            Err(e) => return EnrollResponse::Failed(e.status(), e.to_string()),
+            Err(e) => {
+                let is_removed = e.status() == 410 && host.is_returning && installation.is_none();
+                let is_replaced = is_removed && self.is_ephemeral(&host.node).await;
+                let status = if is_replaced { REPLACED } else { e.status() };
+                return EnrollResponse::Failed(status, e.to_string());
+            }
         };
         let (node, server) = (&host.node, host.management.is_some());
         if !host.is_returning || installation.is_some() && host.invitation.is_some() {
@@ -188,6 +195,14 @@ impl Store {
             );
         }
         EnrollResponse::Granted(Admission { grant: self.grant(server), replaces })
+    }
+
+    /// Whether an ephemeral host has a name, as far as this server knows.
+    async fn is_ephemeral(&self, node: &str) -> bool {
+        let node = node.to_ascii_lowercase();
+        let all = self.own_entries(&format!("{HOSTS}{node}"), true, REQUEST_TIMEOUT).await;
+        let mut hosts = all.iter().flatten().map(|(_, entry)| EnrolledHost::of(entry));
+        hosts.any(|host| host.node == node && host.is_ephemeral)
     }
 
     fn grant(&self, is_server: bool) -> Grant {
