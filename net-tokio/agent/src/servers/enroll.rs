@@ -1,7 +1,7 @@
 //! The server's side of enrollment.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::{IpAddr, SocketAddr},
     sync::{Arc, OnceLock},
@@ -27,7 +27,7 @@ use store::{
 };
 use tokio::{
     sync::watch,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{REQUEST_TIMEOUT, Store};
@@ -40,6 +40,9 @@ use crate::rpc::enroll::{
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An ephemeral host is forgotten after it was no member at two looks, this far apart.
 const REAP_INTERVAL: Duration = Duration::from_secs(600);
+/// One that this server has never seen as a member gets as much time as a failed one. The gossip
+/// pool of `init -restore` lacks the hosts that are down.
+const UNSEEN_TIME: Duration = Duration::from_secs(72 * 3600);
 /// A host that has missed more rotations of the agent CA needs `join`.
 const MAX_ENDORSEMENTS: usize = 8;
 
@@ -232,18 +235,27 @@ impl Store {
 
     /// While this server leads, deletes the tokens of ephemeral hosts that are no members any more.
     pub(crate) async fn reap_hosts(self: Arc<Self>) {
-        let mut missing = BTreeSet::new();
+        // For each record, whether its host was a member at a look, and since when it is none.
+        let mut hosts = BTreeMap::<(u64, String), (bool, Option<Instant>)>::new();
         loop {
             sleep(REAP_INTERVAL).await;
-            let before = std::mem::take(&mut missing);
-            let all = self.own_entries(HOSTS, false, REQUEST_TIMEOUT).await;
-            for (_, entry) in all.unwrap_or_default() {
+            // Followers look, too, because they may lead later.
+            let Some(all) = self.own_entries(HOSTS, true, REQUEST_TIMEOUT).await else { continue };
+            let before = std::mem::take(&mut hosts);
+            let own = self.view.load().local_id;
+            let leads = self.view.load().lead().is_some_and(|(id, _)| id == own);
+            for (_, entry) in all {
                 let host = EnrolledHost::of(&entry);
-                if !host.is_ephemeral || self.view.load().by_name(&host.node).is_some() {
+                let key = (entry.modify_index, host.node.clone());
+                if !host.is_ephemeral {
+                    continue;
+                } else if self.view.load().by_name(&host.node).is_some() {
+                    hosts.insert(key, (true, None));
                     continue;
                 }
-                missing.insert(entry.modify_index);
-                if before.contains(&entry.modify_index) {
+                let (was_seen, since) = before.get(&key).copied().unwrap_or_default();
+                hosts.insert(key, (was_seen, since.or_else(|| Some(Instant::now()))));
+                if leads && since.is_some_and(|since| was_seen || since.elapsed() >= UNSEEN_TIME) {
                     let removal = Command::Own(EnrolledHost::removal(&entry));
                     self.ask_self(Request::Write(removal)).await;
                 }

@@ -84,10 +84,14 @@ async fn secrets_can_be_revoked_unless_an_older_server_is_alive() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_ephemeral_host_is_forgotten_once_it_was_no_member_at_two_looks() {
+async fn an_ephemeral_host_is_forgotten_at_the_second_look_without_it_or_later_if_never_seen() {
     let _host = TestHost::install();
     let agent = Agent::start(Setup::default());
-    for (node, is_ephemeral) in [("down", true), ("lasting", false), ("reaped", true)] {
+    let reaped = server("reaped", 20, FORWARDING, Status::Failed);
+    agent.set_member(reaped.clone());
+    for (node, is_ephemeral) in
+        [("down", true), ("lasting", false), ("reaped", true), ("unseen", true)]
+    {
         agent.put(&format!("{HOSTS}{node}"), json!({"node": node, "is_ephemeral": is_ephemeral}));
     }
     let store = agent.handle.store();
@@ -97,7 +101,14 @@ async fn an_ephemeral_host_is_forgotten_once_it_was_no_member_at_two_looks() {
     };
     tokio::spawn(Arc::clone(store).reap_hosts());
     sleep(REAP_INTERVAL * 3 / 2).await;
-    assert_eq!(hosts().await, ["down", "lasting", "reaped"]);
+    agent.change_view(|view| view.set_member(reaped.record.id, None));
     sleep(REAP_INTERVAL).await;
+    assert_eq!(hosts().await, ["down", "lasting", "reaped", "unseen"]);
+    sleep(REAP_INTERVAL).await;
+    assert_eq!(hosts().await, ["down", "lasting", "unseen"]);
+    tokio::time::advance(UNSEEN_TIME - 4 * REAP_INTERVAL).await;
+    sleep(REAP_INTERVAL / 2).await;
+    assert_eq!(hosts().await, ["down", "lasting", "unseen"]);
+    sleep(2 * REAP_INTERVAL).await;
     assert_eq!(hosts().await, ["down", "lasting"]);
 }
