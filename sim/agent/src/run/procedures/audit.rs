@@ -271,7 +271,7 @@ impl Audit {
                 }
             }
             let has = |host: &Host, port: u16| {
-                let is_spared = host.is_enrolled() && model.seems_cut_off(machine);
+                let is_spared = host.may_be_failed() && model.seems_cut_off(machine);
                 (may_be_member(host) || is_spared)
                     && host.port == port
                     && host.services.contains(service)

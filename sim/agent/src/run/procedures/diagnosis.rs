@@ -1,7 +1,7 @@
 //! `doctor` names what the model knows to be broken, and nothing if nothing is. The operator runs
 //! the repair that it prints, which must work.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use serde_json::Value;
 
@@ -172,12 +172,10 @@ impl Operator {
     /// The fault that `doctor` has to name. `None`: the manual does not say that it can see it.
     fn visible_fault(&self, host: &Host, defect: Defect) -> Option<String> {
         let is_reaped = host.hours_down >= REAP_HOURS;
-        let has_record = self.model.state.records.contains(&host.name);
-        let may_be_pruned =
-            !has_record && self.model.revoked.iter().any(|revoked| revoked.grant.node == host.name);
+        let has_record = self.model.state.records.contains_key(&host.name);
         let is_replaced = host.terms.is_server && !self.model.voters.contains(&host.name);
         Some(match defect {
-            Defect::Down | Defect::NoToken if may_be_pruned && !host.is_confirmed => return None,
+            Defect::Down if self.model.may_be_forgotten(host) => return None,
             // A restore has taken its record and tokens, and autopilot its vote: nothing is left.
             Defect::Down if is_replaced && !has_record => return None,
             Defect::Down if host.terms.is_server && is_reaped => {
@@ -202,22 +200,25 @@ impl Operator {
         if host.is_founder && self.has_enrolled_itself(host, defect)? {
             return Some(());
         }
-        let finding = match (self.visible_fault(host, defect), defect) {
-            (None, _) => None,
-            // Only root on that server notices it.
-            (Some(what), Defect::NoManagementToken) => {
-                self.await_finding((machine, ""), &what, |f| {
-                    f.id == "permission-denied" || f.explains(&host.name, defect)
-                })?
-            }
-            (Some(what), _) => {
+        // Only root on that host notices these.
+        let is_only_local = defect == Defect::NoManagementToken
+            || defect == Defect::NoToken && self.model.may_be_forgotten(host);
+        let finding = match self.visible_fault(host, defect) {
+            None => None,
+            Some(what) if is_only_local => self.await_finding((machine, ""), &what, |f| {
+                f.id == "permission-denied" || f.explains(&host.name, defect)
+            })?,
+            Some(what) => {
                 let (server, flags) = self.console("")?;
                 self.await_finding((server, &flags), &what, |f| f.explains(&host.name, defect))?
             }
         };
         if let Some(mut finding) = finding {
             if finding.command("doctor").is_some() && defect != Defect::Down {
-                finding = self.findings(machine, "")?.into_iter().next().unwrap_or(finding);
+                let helps =
+                    |f: &Finding| f.command("join").is_some() || f.explains(&host.name, defect);
+                let what = format!("{defect} on that host");
+                finding = self.await_finding((machine, ""), &what, helps)?.unwrap_or(finding);
             }
             let is_followed = self.follow(machine, &finding, is_gone)?;
             let why =
@@ -307,14 +308,20 @@ impl Operator {
         for machine in self.model.machines(is_stray) {
             self.put_away(machine)?;
         }
-        let lost = self.model.machines(|host| host.status == Status::Lost);
-        for machine in lost {
-            let name = self.host(machine).name.clone();
+        // A host that was away brings back the members of those whose end the cluster has not
+        // recorded.
+        let unrecorded = self.model.revoked.iter().filter(|revoked| !revoked.is_recorded);
+        let mut names: BTreeSet<_> = unrecorded.map(|revoked| revoked.grant.node.clone()).collect();
+        if !names.is_empty() {
+            names = &names & &self.member_names()?;
+        }
+        for machine in self.model.machines(|host| host.status == Status::Lost) {
+            names.insert(self.host(machine).name.clone());
             self.wipe(machine);
-            self.model.state.records.insert(name);
         }
         // Their machines may have been used for other hosts since.
-        for name in &self.model.state.records | &self.model.returned {
+        names.extend(self.model.state.records.keys().chain(&self.model.returned).cloned());
+        for name in names {
             if self.model.holder(&name).is_none() {
                 self.prune(&name)?;
             }

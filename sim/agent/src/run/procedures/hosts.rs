@@ -1,6 +1,6 @@
 //! Removing, replacing, reinstalling and copying hosts.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use super::{
     Operator,
@@ -161,11 +161,27 @@ impl Operator {
     /// Runs a command of the manual or of `doctor` that removes a host with its gossip key.
     pub(super) fn evict(&mut self, machine: usize, command: &str) -> Option<()> {
         let name = self.host(machine).name.clone();
+        let has_record = self.model.state.records.contains_key(&name);
         self.model.remove(&name, &format!("its host was removed with '{command}'"));
         let (server, line) = self.console(&command.replace("NODE", &name))?;
         self.owes_key = true;
-        self.run_rotation(server, &line)?;
+        // After a restore, the cluster may know nothing of it. Then only the gossip key is left.
+        if has_record || self.member_names()?.contains(&name) {
+            self.run_rotation(server, &line)?;
+        } else {
+            self.run(server, &line)?;
+            self.rotate_key()?;
+        }
         self.expect_no_vote(&name)
+    }
+
+    /// The names that `members` lists on a server.
+    pub(super) fn member_names(&mut self) -> Option<BTreeSet<String>> {
+        let server = *self.model.live_voters().first()?;
+        let listed = self.request((server, MANAGEMENT), "GET /v1/agent/members", "")?;
+        let listed = listed.map(|response| response.json()).unwrap_or_default();
+        let all = listed.as_array().into_iter().flatten();
+        Some(all.filter_map(|member| member["Name"].as_str().map(String::from)).collect())
     }
 
     /// The tokens of a host have leaked.

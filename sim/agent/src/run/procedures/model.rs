@@ -37,8 +37,10 @@ pub(super) struct Grant {
 pub(super) struct State {
     /// By their secrets.
     pub(super) grants: BTreeMap<String, Grant>,
-    /// The names of the hosts that have a record.
-    pub(super) records: BTreeSet<String>,
+    /// The secret of the host token that each record names, by the name of its host.
+    pub(super) records: BTreeMap<String, String>,
+    /// The names of the records that were removed or replaced, by that secret. They never return.
+    pub(super) ended: BTreeMap<String, String>,
     pub(super) keys: BTreeMap<String, String>,
     /// Whether `web` may connect to `db`.
     pub(super) is_allowed: bool,
@@ -55,12 +57,6 @@ pub(super) struct Revoked {
     pub(super) history: String,
     /// Whether the cluster remembers that, so that a restore does not undo it.
     pub(super) is_recorded: bool,
-}
-
-impl Revoked {
-    fn is_deleted(&self) -> bool {
-        self.history.contains("was deleted")
-    }
 }
 
 #[derive(Clone, Debug)]
@@ -147,6 +143,11 @@ impl Host {
 
     pub(super) fn is_enrolled(&self) -> bool {
         self.status == Status::Enrolled
+    }
+
+    /// Whether gossip keeps its member while it is down. Nobody has removed a lost server.
+    pub(super) const fn may_be_failed(&self) -> bool {
+        matches!(self.status, Status::Enrolled | Status::Lost)
     }
 
     pub(super) const fn is_copy(&self) -> bool {
@@ -248,6 +249,15 @@ impl Model {
         host.is_enrolled() && self.defect(host).is_none()
     }
 
+    /// Whether the servers may have neither a record nor a member for a host, after a restore. The
+    /// leader prunes a failed one with the name of a former record.
+    pub(super) fn may_be_forgotten(&self, host: &Host) -> bool {
+        let may_be_pruned = self.state.ended.values().any(|name| *name == host.name);
+        !self.state.records.contains_key(&host.name)
+            && !host.is_confirmed
+            && (may_be_pruned || host.hours_down >= REAP_HOURS || host.is_unseen)
+    }
+
     /// Whether the policy of a host lets it register a service.
     pub(super) fn allows(&self, host: &Host, service: &str) -> bool {
         let grant = self.state.grants.get(&host.token);
@@ -280,7 +290,7 @@ impl Model {
     /// Whether the agent on a machine hears nobody, and keeps the instances of the silent hosts.
     pub(super) fn seems_cut_off(&self, machine: usize) -> bool {
         let others = || self.hosts.iter().filter(|(other, _)| **other != machine).map(|(_, h)| h);
-        !others().any(Host::is_up) && others().filter(|host| host.is_enrolled()).count() >= 3
+        !others().any(Host::is_up) && others().filter(|host| host.may_be_failed()).count() >= 3
     }
 
     /// A clone whose original is down has taken its place, as a host that has moved does.
@@ -304,11 +314,17 @@ impl Model {
         }
     }
 
+    /// Gives a host the record under its name.
+    pub(super) fn record(&mut self, host: &Host) {
+        let old = self.state.records.insert(host.name.clone(), host.token.clone());
+        self.state.ended.extend(old.filter(|old| *old != host.token).zip(Some(host.name.clone())));
+    }
+
     /// Adds the tokens of a host. Other ones with its name end.
     pub(super) fn enroll(&mut self, host: &Host) {
         let is_own = |secret: &String| host.secrets().any(|own| own == secret);
         self.revoke(|s, g| g.node == host.name && !is_own(s), "another host has taken its name");
-        self.state.records.insert(host.name.clone());
+        self.record(host);
         let known = self.state.grants.get(&host.token).filter(|_| self.knows(host));
         let terms = known.map_or(host.terms, |grant| grant.terms);
         for secret in host.secrets() {
@@ -341,7 +357,8 @@ impl Model {
         self.revoke(|_, grant| grant.node == name, history);
         self.voters.remove(name);
         self.returned.remove(name);
-        self.state.records.remove(name);
+        let secret = self.state.records.remove(name).filter(|_| history != REAPED);
+        self.state.ended.extend(secret.zip(Some(name.into())));
         let hosts = self.hosts.values_mut().filter(|host| host.name == name);
         hosts.filter(|h| h.is_enrolled()).for_each(|host| host.status = Status::Removed);
     }
@@ -356,6 +373,8 @@ impl Model {
     /// The Raft log is lost, with all that no snapshot has.
     pub(super) fn lose_log(&mut self) {
         self.invitations.clear();
+        self.state.records.clear();
+        self.state.ended.clear();
         self.revoked.iter_mut().for_each(|revoked| revoked.is_recorded = false);
         self.was_rebuilt = true;
     }
@@ -368,14 +387,13 @@ impl Model {
 
     /// Restores a snapshot, and returns the deleted tokens that it brings back.
     pub(super) fn restore(&mut self, state: State) -> Vec<Revoked> {
-        self.state = state;
+        let mut ended = std::mem::replace(&mut self.state, state).ended;
+        self.state.ended.append(&mut ended);
+        self.state.records.retain(|_, secret| !self.state.ended.contains_key(secret));
         let saved = std::mem::take(&mut self.state.revoked);
         self.revoked.iter_mut().for_each(|r| r.is_recorded |= saved.contains(&r.secret));
         for revoked in self.revoked.iter().filter(|revoked| revoked.is_recorded) {
-            // The record of a removed host does not come back either.
-            if self.state.grants.remove(&revoked.secret).is_some() && !revoked.is_deleted() {
-                self.state.records.remove(&revoked.grant.node);
-            }
+            self.state.grants.remove(&revoked.secret);
         }
         self.revoked.extract_if(.., |r| self.state.grants.contains_key(&r.secret)).collect()
     }
@@ -421,6 +439,19 @@ mod tests {
         assert_eq!(model.restore(saved).len(), 1);
         assert!(model.revoked.is_empty());
         assert_eq!(model.defect(&model.hosts[&1]), Some(Defect::NoToken));
+    }
+
+    #[test]
+    fn a_restore_keeps_the_record_of_a_deleted_token_until_its_host_has_a_new_one() {
+        let mut model = Model::default();
+        add(&mut model, 0, "a");
+        let saved = model.save();
+        model.revoke(|_, _| true, "it was deleted");
+        model.restore(saved.clone());
+        assert!(model.state.grants.is_empty() && model.state.records.contains_key("a"));
+        add(&mut model, 1, "a");
+        model.restore(saved);
+        assert!(model.state.records.is_empty());
     }
 
     #[test]

@@ -96,6 +96,7 @@ impl Operator {
                         .state
                         .grants
                         .insert(secret.clone(), Grant { terms, ..grant.clone() });
+                    self.model.record(&host);
                 }
             }
         }
