@@ -200,7 +200,7 @@ impl AclResolver {
     }
 
     /// The owner of the recovery token. Without a copy, default allow gives it no more than it
-    /// gives to anybody.
+    /// gives to anybody. But if no other token works, it must find and end the lack of a leader.
     fn recovery(&self, copy: &AclReplica) -> Who {
         let about = "the recovery token of this agent";
         let own = format!(
@@ -209,7 +209,12 @@ impl AclResolver {
         );
         match copy.is_usable().then_some("").or_else(|| self.rules_without_copy()) {
             Some(more) => copy.book.guest(about, &(own + more)),
-            None => Who::limited_to(about, &own),
+            None => {
+                let view = self.published.view.load();
+                let is_server = view.local().is_some_and(|local| local.record.role.is_server());
+                let access = if is_server && view.lead().is_none() { "write" } else { "read" };
+                Who::limited_to(about, &format!("{own} operator = {access:?}"))
+            }
         }
     }
 

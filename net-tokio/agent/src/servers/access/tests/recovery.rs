@@ -3,13 +3,17 @@
 use quorate_core::BootstrapStatus;
 use store::access::Whole;
 
-use super::*;
+use super::{agent::Setup, *};
+
+fn config(denies: bool) -> AccessConfig {
+    let switch = Some(Switch { is_on: true, denies, lists_need_rule: false });
+    let tokens = AgentTokens { recovery: Some(SECRET.into()), ..AgentTokens::default() };
+    AccessConfig { switch, tokens, ..AccessConfig::default() }
+}
 
 /// An agent whose configuration has this default policy.
 fn start(denies: bool) -> Agent {
-    let switch = Some(Switch { is_on: true, denies, lists_need_rule: false });
-    let tokens = AgentTokens { recovery: Some(SECRET.into()), ..AgentTokens::default() };
-    Agent::with_access(AccessConfig { switch, tokens, ..AccessConfig::default() })
+    Agent::with_access(config(denies))
 }
 
 fn recovery(agent: &Agent) -> Who {
@@ -70,6 +74,26 @@ async fn without_servers_the_recovery_token_also_may_do_what_anybody_may() {
         // Those with the same ID share cached responses.
         let anybody = agent.handle.access().somebody(&Caller::Anybody);
         assert!([who].iter().chain(&anybody).all(|who| ids.insert(who.rights_id())));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_copy_the_recovery_token_may_recover_only_a_server_that_has_no_leader() {
+    let _host = TestHost::install();
+    for (is_client, leader, has_copy, want) in [
+        (false, None, false, [true, true]),
+        (false, Some(LEADER), false, [true, false]),
+        (true, None, false, [true, false]),
+        (false, None, true, [false, false]),
+    ] {
+        let agent = Agent::start(Setup { access: config(true), is_client, ..Setup::default() });
+        if has_copy {
+            agent.know(&[switch(true)]);
+        }
+        agent.set_leader(leader, &[LEADER]);
+        let who = agent.handle.access().somebody(&Caller::new(SECRET)).unwrap();
+        let may = [Access::Read, Access::Write].map(|how| who.may_whole(Whole::Operator, how));
+        assert_eq!(may, want, "{is_client} {leader:?} {has_copy}");
     }
 }
 
