@@ -70,7 +70,8 @@ fn voter_of(name: &str, gone: &[&HostSummary], mut missing: Vec<NodeId>) -> Opti
 async fn remove_voter(handle: &AgentHandle, call: &Call<'_>, id: NodeId) {
     let votes = || {
         let view = handle.view();
-        !is_alive(&view, id) && view.lead().is_some_and(|(_, lead)| lead.voters.contains(&id))
+        // A new leader takes requests a moment before gossip names it.
+        !is_alive(&view, id) && view.voters().contains(&id)
     };
     let removal = async {
         while votes() && handle.store().remove_server(call.caller, id).await.is_ok() {
