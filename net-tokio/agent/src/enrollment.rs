@@ -155,13 +155,14 @@ fn is_token(handle: &AgentHandle, secret: &str) -> bool {
     accessor(handle, secret).is_some()
 }
 
-/// Creates the host token of the first server, also after the restore of a snapshot.
+/// Creates the record of the first server, also after the restore of a snapshot. A deleted host
+/// token stays deleted then.
 async fn enroll_self(handle: AgentHandle, mut host: HostRequest, management: String) {
     let caller = Caller::new(&management);
     host.management = Some(management);
     loop {
-        let is_missing =
-            !is_token(&handle, &host.token) && revocation(&handle, &host.token).is_none();
+        let is_missing = !is_token(&handle, &host.token)
+            && revocation(&handle, &host.token).is_none_or(|reason| reason == Reason::Deleted);
         if is_missing && is_token(&handle, caller.secret()) {
             // If it keeps failing, `stay_enrolled` reports the missing token.
             let _ = handle.store().enroll(&caller, &host, None).await;

@@ -86,6 +86,13 @@ impl Revocations {
         self.by_hash.get(&hash(secret)).copied()
     }
 
+    /// The accessor of a secret that an operator has deleted.
+    pub(crate) fn deleted(&self, secret: &str) -> Option<&String> {
+        let hash = hash(secret);
+        self.by_hash.get(&hash).filter(|reason| **reason == Reason::Deleted)?;
+        self.by_accessor.iter().find(|(_, one)| one.hash == hash).map(|(id, _)| id)
+    }
+
     pub(super) fn has_hash(&self, hash: &str) -> bool {
         self.by_hash.contains_key(hash)
     }

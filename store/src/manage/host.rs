@@ -18,7 +18,7 @@ use crate::{
         revocations::Reason,
     },
     debug::shows,
-    state::{AGENT_CAS, Op},
+    state::{AGENT_CAS, Op, own::key},
 };
 
 /// Time for an enrolled host to become a member. Until then, no other one can take its name.
@@ -101,6 +101,30 @@ fn unknown_token(node: &str) -> Managed {
     ))
 }
 
+/// Whether the first server asks, which has no invitation.
+fn is_founder(cx: &PlanContext<'_>, wanted: &HostRequest) -> bool {
+    wanted.management.as_deref() == Some(cx.secret) && cx.who.may_whole(Whole::Acl, Access::Write)
+}
+
+/// Refuses revoked secrets, except the deleted host token of a first server whose record a restore
+/// has dropped: its management token is created again, and needs an owner. Returns that accessor.
+fn check_secrets(
+    cx: &PlanContext<'_>,
+    wanted: &HostRequest,
+    old: &EnrolledHost,
+) -> Result<Option<String>, Managed> {
+    let revoked = cx.acls.revoked();
+    let deleted = is_founder(cx, wanted).then(|| revoked.deleted(&wanted.token)).flatten();
+    let deleted = deleted.filter(|id| **id != old.accessor);
+    let mut secrets =
+        deleted.is_none().then_some(&wanted.token).into_iter().chain(&wanted.management);
+    let Some(reason) = secrets.find_map(|secret| revoked.reason(secret)) else {
+        return Ok(deleted.cloned());
+    };
+    let status = if reason == Reason::Removed { 410 } else { 403 };
+    Err(Managed { status, ..unknown_token(&wanted.node) })
+}
+
 /// Checks that a host may enroll. Returns its terms, and what uses its invitation. `is_member`: if
 /// a live member has its name, that is this host.
 fn admit(
@@ -109,10 +133,7 @@ fn admit(
     (old, is_same): (&EnrolledHost, bool),
     is_member: bool,
 ) -> Result<(InvitationTerms, Option<Op>), Managed> {
-    // The first server has no invitation.
-    if wanted.management.as_deref() == Some(cx.secret)
-        && cx.who.may_whole(Whole::Acl, Access::Write)
-    {
+    if is_founder(cx, wanted) {
         return Ok((InvitationTerms { uses: Some(1), ..InvitationTerms::default() }, None));
     }
     let node = &wanted.node;
@@ -180,14 +201,10 @@ pub(super) fn enroll(
     if !cx.acls.is_on() || cx.primary.is_some() {
         return Err(Managed::failed("this datacenter has no ACLs of its own"));
     }
-    let mut secrets = std::iter::once(&wanted.token).chain(&wanted.management);
-    if let Some(reason) = secrets.find_map(|secret| cx.acls.revoked().reason(secret)) {
-        let status = if reason == Reason::Removed { 410 } else { 403 };
-        return Err(Managed { status, ..unknown_token(&wanted.node) });
-    }
     let node = wanted.node.to_ascii_lowercase();
     let entry = cx.entry(KIND, &node);
     let old = entry.map(EnrolledHost::of).unwrap_or_default();
+    let deleted = check_secrets(cx, &wanted, &old)?;
     let fits = obstacle.map_or(Ok(()), |body| Err(Managed { status: 412, body }));
     let needs_policy = former.is_some() && cx.entry("policy", &old.accessor).is_none();
     if old.has_sent(cx, &wanted) && !needs_policy {
@@ -201,16 +218,18 @@ pub(super) fn enroll(
     fits?;
     let known = Vec::from_iter(old.tokens().skip(1).map(String::as_str).chain([cx.who.accessor()]));
     let management = wanted.management.as_ref().map(|s| accessor(cx, s, &known, request.id(1)));
+    let own = || accessor(cx, &wanted.token, &[&old.accessor], request.id(0));
     let host = EnrolledHost {
         node,
         is_ephemeral: terms.uses.is_none(),
-        accessor: accessor(cx, &wanted.token, &[&old.accessor], request.id(0))?,
+        accessor: deleted.clone().map_or_else(own, Ok)?,
         management: management.transpose()?,
         former: Vec::new(),
         node_id: old.node_id.clone().filter(|_| is_same),
         cluster: old.cluster.clone().filter(|_| is_same),
     };
     let mut ops = credentials(cx, &wanted, &host, &terms.services);
+    ops.retain(|op| deleted.iter().all(|id| op.key != key("token", id)));
     ops.push(cx.put(KIND, &host.node, &host));
     let mut replaced = entry.map(EnrolledHost::removal).unwrap_or_default();
     replaced.retain(|removal| ops.iter().all(|op| op.key != removal.key));

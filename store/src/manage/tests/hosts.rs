@@ -105,6 +105,26 @@ fn a_server_owns_its_earlier_initial_tokens_until_they_are_deleted() {
 }
 
 #[test]
+fn a_first_server_without_its_host_token_owns_its_management_token_after_a_restore() {
+    let mut c = Cluster::new();
+    let root = c.first();
+    let (token, management) = (secret(1), Some(root.clone()));
+    let host = HostRequest { node: "db".into(), token, management, ..HostRequest::default() };
+    let request = || EnrollHost { host: (host.clone(), None), former: None, obstacle: None };
+    assert_eq!(c.run_as(&root, request()), Ok(true));
+    let id = accessor(&c, 1);
+    assert_eq!(c.ask(&root, "DELETE", &format!("token/{{{id}}}"), "").0, 200);
+    assert!(matches!(c.run_as(&root, request()), Err(Refusal::Denied(_))));
+
+    c.apply(vec![delete(key("host", "db")), delete(key("policy", &id))]);
+    assert!(matches!(c.run(request()), Err(Refusal::Denied(_))));
+    assert_eq!(c.run_as(&root, request()), Ok(true));
+    assert!(!c.acls.has_token(&id) && c.acls.who(&secret(1), NOW).is_none());
+    remove(&mut c, "db");
+    assert!(c.acls.who(&root, NOW).is_none());
+}
+
+#[test]
 fn a_removed_server_counts_as_that_until_it_enrolls_as_a_server_again() {
     let [old, new] = [1, 2].map(|n| NodeId::from_random([n; 16]));
     for (is_server, reported, stays_removed) in [
