@@ -54,6 +54,8 @@ pub fn diagnose_hosts(
         services::examine(survey, &mut found);
         migration::examine(survey, &mut found);
         enrolled.inspect(|hosts| records::examine(survey, hosts, &mut found));
+    } else {
+        found.extend(servers::last_voter(survey));
     }
     rebuild::examine(survey, enrolled.unwrap_or_default(), &mut found);
     hosts::configuration(survey, &mut found);

@@ -164,3 +164,12 @@ fn reaped_quorum(view: &View) -> Option<Finding> {
     let is_lost = lost > 0 && 2 * lost >= all && view.leader().is_none();
     is_lost.then(|| Finding::fault("quorum-lost", cause, fix))
 }
+
+/// A voter without any other member cannot tell whether it is cut off, or the last server.
+pub(super) fn last_voter(survey: &Survey) -> Option<Finding> {
+    let view = &*survey.view;
+    let is_last = survey.agents().count() == 1 && view.voters().contains(&view.local_id);
+    let mut finding = reaped_quorum(view).filter(|_| is_last)?;
+    finding.fix.insert_str(0, "check this host and its network first; if the others are down, ");
+    Some(finding.observable())
+}
