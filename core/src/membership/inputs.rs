@@ -337,6 +337,11 @@ impl Node {
             cx.close(id);
             return;
         }
+        // Whoever seeks an earlier member at the address of a clone would let that in unchecked.
+        if cx.id_holder.is_some() && members.is_empty() && !exchange::is_full(h.purpose) {
+            cx.say_last(id, Message::Reject(Reject::Unavailable));
+            return self.exchange.on_invitation(cx, members, h.record.addr);
+        }
         if let Some(r) = exchange::refusal(cx, &h) {
             cx.say_last(id, Message::Reject(r));
             return;

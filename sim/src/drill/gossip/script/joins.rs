@@ -81,14 +81,19 @@ pub(super) fn hold(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// A clone leaves its ID to the holder at once if a third member has refused it.
+/// A clone leaves its ID to the holder at once if a third member has refused it, and enters only
+/// through a join.
 pub(super) fn give_way(b: &mut Bench) -> Checked {
     let (via, third) = (b.peer()?, b.peer()?);
-    for addr in [third.addr, via.addr] {
+    for addr in [via.addr, third.addr] {
         b.start()?;
         let (s, id, me) = (b.join(&via)?, b.id(), b.node.local().record);
         b.say(s, [Message::Reject(Reject::NameTaken { holder: id, addr })]);
         ensure_eq!(b.join_result(&via), Some(Err(JoinError::IdTaken { id, addr })), "the result");
+        if addr == third.addr {
+            let s = b.call(&via, Purpose::Merge);
+            ensure_eq!(b.heard(s), [Message::Reject(Reject::Unavailable)], "a merge");
+        }
         b.tell(alive(&changed(&me, |r| r.addr = addr)));
         let competes = b.node.record().version.generation > me.version.generation;
         ensure_eq!(competes, addr == via.addr, "it begins a new generation");
