@@ -56,7 +56,13 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     let known = known.context("Error reading the host's record")?;
     let members: Vec<Member> = client.get("/v1/agent/members").await.context("Error")?;
     let path = format!("/v1/agent/force-leave/{}?evict", escape(name));
-    let said = client.send(Method::PUT, &path, ROTATE_TIMEOUT).await.context("Error")?;
+    let said = client.send(Method::PUT, &path, ROTATE_TIMEOUT).await;
+    // Nothing remembers a host whose record a restore has dropped.
+    let step = match said.as_ref().is_err_and(|e| e.to_string().contains("No node found")) {
+        true => "Error: see 'quorate hosts'; if it is removed already, run 'keyring -rotate'",
+        false => "Error",
+    };
+    let said = said.context(step)?;
     if !said.is_empty() {
         return refuse(format!("Error: {}", String::from_utf8_lossy(&said)));
     }

@@ -122,7 +122,7 @@ impl Operator {
     /// Replaces the gossip key.
     pub(super) fn rotate_key(&mut self) -> Option<()> {
         let (server, line) = self.console("keyring -rotate")?;
-        self.run_rotation(server, &line)
+        self.run_rotation((server, &line), false)
     }
 
     fn has_dead_voter(&self) -> bool {
@@ -130,10 +130,15 @@ impl Operator {
     }
 
     /// Runs a command that rotates the gossip key. It refuses that exactly if a voter is down.
-    fn run_rotation(&mut self, server: usize, line: &str) -> Option<()> {
+    fn run_rotation(&mut self, (server, line): (usize, &str), may_be_unknown: bool) -> Option<()> {
         let may_refuse = self.has_dead_voter();
         let is_over = |o: &Output| o.is_success || may_refuse && o.text.contains("would lock out");
-        let output = self.repeat((server, line), is_over)?;
+        let is_unknown =
+            |o: &Output| may_be_unknown && o.text.contains("already, run 'keyring -rotate'");
+        let output = self.repeat((server, line), |o| is_over(o) || is_unknown(o))?;
+        if is_unknown(&output) {
+            return self.rotate_key();
+        }
         let why = || format!("at n{}, '{line:.60}' fails: {}", server + 1, output.text);
         self.check("procedure", is_over(&output), why)?.then_some(())?;
         if !output.is_success {
@@ -166,12 +171,7 @@ impl Operator {
         let (server, line) = self.console(&command.replace("NODE", &name))?;
         self.owes_key = true;
         // After a restore, the cluster may know nothing of it. Then only the gossip key is left.
-        if has_record || self.member_names()?.contains(&name) {
-            self.run_rotation(server, &line)?;
-        } else {
-            self.run(server, &line)?;
-            self.rotate_key()?;
-        }
+        self.run_rotation((server, &line), !has_record)?;
         self.expect_no_vote(&name)
     }
 
@@ -230,7 +230,7 @@ impl Operator {
         let host = self.host(machine);
         host.services.clear();
         // Until `join`, it may know neither a member nor the gossip key, so it cannot invite.
-        (host.is_founder, host.is_adrift) = (false, true);
+        host.is_adrift = true;
         self.start(machine);
         self.world.wait(RETRY_INTERVAL)?;
         if self.repeat_join(machine)? { Some(()) } else { self.discard(machine) }

@@ -111,7 +111,7 @@ pub(super) struct Host {
     pub(super) status: Status,
     pub(super) token: String,
     pub(super) management: Option<String>,
-    /// Whether `init` has set it up.
+    /// Whether `init` has set it up, so that its settings have the initial management token.
     pub(super) is_founder: bool,
     /// That of all its services. No other installation has it, so an answer names the host.
     pub(super) port: u16,
