@@ -161,8 +161,10 @@ async fn enroll_self(handle: AgentHandle, mut host: HostRequest, management: Str
     let caller = Caller::new(&management);
     host.management = Some(management);
     loop {
-        let is_missing = !is_token(&handle, &host.token)
-            && revocation(&handle, &host.token).is_none_or(|reason| reason == Reason::Deleted);
+        // A leader of version 0.5.0 would create it again.
+        let may_ask = |reason: Reason| reason == Reason::Deleted && handle.store().revokes();
+        let is_missing =
+            !is_token(&handle, &host.token) && revocation(&handle, &host.token).is_none_or(may_ask);
         if is_missing && is_token(&handle, caller.secret()) {
             // If it keeps failing, `stay_enrolled` reports the missing token.
             let _ = handle.store().enroll(&caller, &host, None).await;

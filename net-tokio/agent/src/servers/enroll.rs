@@ -129,7 +129,8 @@ impl Store {
         Some(ClusterInfo { cas, datacenter, domain: self.domain.clone() })
     }
 
-    fn revokes(&self) -> bool {
+    /// Whether all live servers keep revoked secrets revoked.
+    pub(crate) fn revokes(&self) -> bool {
         self.view.load().live_servers().all(|m| m.record.protocol.1 >= FORWARDING)
     }
 
