@@ -103,22 +103,22 @@ pub(crate) async fn configuration(
 /// `DELETE /v1/operator/raft/peer`.
 pub(crate) async fn remove_peer(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let bad = |what: &str| ApiError::Body(format!("Bad request: {what}"));
-    let (_, answer, _) =
-        handle.store().query(call.caller, Query::Servers, ReadOptions::default()).await?;
-    let all = servers(&handle.view(), answer);
-    let find = |what: &str, given: &str, is_it: &dyn Fn(&Server) -> bool| {
-        let missing = format!("{what} {given:?} was not found in the Raft configuration");
-        all.iter().find(|s| is_it(s)).map(|s| s.id.clone()).ok_or(ApiError::NoPeer(missing))
-    };
-    let id = match (call.query.get("id"), call.query.get("address")) {
-        (Some(id), None) => find("id", id, &|s| s.id == id)?,
-        (None, Some(address)) => find("address", address, &|s| s.address == address)?,
+    let (what, given) = match (call.query.get("id"), call.query.get("address")) {
+        (Some(id), None) => ("id", id),
+        (None, Some(address)) => ("address", address),
         (None, None) => {
             let what = "Must specify either ?id with the server's ID or ?address with IP:port of \
                         peer to remove";
             return Err(bad(what));
         }
         _ => return Err(bad("Must specify only one of ?id or ?address")),
+    };
+    let (_, answer, _) =
+        handle.store().query(call.caller, Query::Servers, ReadOptions::default()).await?;
+    let is_it = |server: &Server| given == if what == "id" { &server.id } else { &server.address };
+    let Some(Server { id, .. }) = servers(&handle.view(), answer).into_iter().find(is_it) else {
+        let missing = format!("{what} {given:?} was not found in the Raft configuration");
+        return Err(ApiError::NoPeer(missing));
     };
     let node: NodeId = id.parse().map_err(|e: quorate_core::NodeIdError| bad(&e.to_string()))?;
     handle.store().remove_server(call.caller, node).await?;
