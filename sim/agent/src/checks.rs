@@ -78,6 +78,8 @@ pub const INVARIANTS: [&str; 56] = [
 
 /// How the log lines begin that an agent may write while nothing is wrong with the cluster.
 const EXPECTED_LOGS: [&str; 3] = ["[INFO]", "[WARN] check critical", "[WARN] service critical"];
+/// With the feature `snapshots`, a server's file overrides the schedule that `init` has written.
+const SET_TWICE: &str = "has no effect: snapshots.";
 
 /// Something that has happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -155,7 +157,7 @@ pub(crate) struct Checks {
     pub(crate) outages: Duration,
     /// Whether any agent has been started since the cluster was ready.
     pub(crate) has_restarted: bool,
-    /// When an operator has last moved the leadership.
+    /// When an operator, or a leader with a blocked link or port, has last moved the leadership.
     pub(crate) transferred_at: Duration,
     /// The tasks of the clients, which end before the cluster comes to rest.
     pub(crate) programs: Vec<AbortHandle>,
@@ -210,10 +212,14 @@ impl Checks {
         let is_expected = |start| line.starts_with(start);
         let is_agent = self.expects_quiet_logs && !source.contains('-');
         if is_agent && self.conditions.calm_since().is_some() {
-            let holds = EXPECTED_LOGS.into_iter().any(is_expected);
+            let holds = EXPECTED_LOGS.into_iter().any(is_expected) || line.contains(SET_TWICE);
             self.check("quiet-log", holds, || {
                 format!("nothing is wrong, but {source} logs {line}")
             });
+        }
+        // A leader without gossip serves until the others declare it failed, and then hands over.
+        if line.contains("store leader elected") && !self.conditions.remark().is_empty() {
+            self.transferred_at = self.now();
         }
         if let Some(logs) = &mut self.logs {
             logs.push((source.into(), line.clone()));

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 pub(crate) const PROPAGATION: Duration = Duration::from_secs(3);
 /// Time in which the status of a health check is on disk.
 pub(crate) const STATUS_SAVE_TIME: Duration = Duration::from_secs(2);
-/// A kill this soon after a write is named in the message, if the write is then missing.
+/// An agent that is killed this soon after a write of an external node may not have saved its copy.
 const RECENT_WRITE: Duration = Duration::from_secs(10);
 
 /// The worst status of an instance's health checks.
@@ -52,6 +52,8 @@ pub(crate) struct Instance {
     /// Whether the agent of `host` must show it from that moment on.
     pub(crate) is_immediate: bool,
     pub(crate) durability: Durability,
+    /// Whether a crash may have left it only in the Raft log, from where the leader spreads it.
+    pub(crate) needs_leader: bool,
     /// What a message should say about its history. Known failures are matched by it.
     pub(crate) remark: &'static str,
 }
@@ -63,8 +65,17 @@ impl Instance {
         listing: Option<Listing>,
         (host, since): (usize, Duration),
     ) -> Self {
-        let (durability, source) = (Durability::SavedAt(since), None);
-        Self { service, listing, host, source, since, is_immediate: true, durability, remark: "" }
+        Self {
+            service,
+            listing,
+            host,
+            source: None,
+            since,
+            is_immediate: true,
+            durability: Durability::SavedAt(since),
+            needs_leader: false,
+            remark: "",
+        }
     }
 
     pub(crate) fn is_in_dns(&self) -> bool {
@@ -81,7 +92,9 @@ impl Instances {
     pub(crate) fn agent_ends(&mut self, host: usize, now: Duration) {
         self.0.retain(|_, instance| match instance.durability {
             Durability::External if instance.host == host => {
-                if now < instance.since + RECENT_WRITE && instance.remark.is_empty() {
+                let is_recent = now < instance.since + RECENT_WRITE;
+                instance.needs_leader |= is_recent;
+                if is_recent && instance.remark.is_empty() {
                     instance.remark = ", after the agent that has accepted it was killed";
                 }
                 true

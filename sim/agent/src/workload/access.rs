@@ -325,7 +325,8 @@ impl Round<'_> {
             && is_known
             && is_fresh
             && self.has_run_since(host, began.at.saturating_sub(STARTUP))
-            && self.user.keeps_files(host);
+            && self.user.keeps_files(host)
+            && (!probe.may_write_log() || self.user.is_fully_served(host, began.at));
         let problem = match response {
             Ok(response) => Some(response.text()).filter(|text| text.contains("has not received")),
             Err(silence) => (*silence == Silence::TimedOut).then(|| "no answer".into()),
@@ -346,6 +347,13 @@ impl Round<'_> {
             && refused_at.is_none_or(|at| !self.has_run_since(host, at))
     }
 
+    /// Whether a newly enrolled agent may not have announced the services of its files yet.
+    fn may_withhold_services(&self, host: usize, began: &Beginning) -> bool {
+        self.user.scenario.has("invite")
+            && !self.user.scenario.keeps_disk(host)
+            && !self.has_run_since(host, began.at.saturating_sub(STARTUP))
+    }
+
     /// Compares a response with the model.
     fn judge(&self, host: usize, began: &Beginning, asked: (usize, &Probe), response: &Response) {
         let ((token, probe), object) = (asked, self.state.borrow().objects[asked.0].clone());
@@ -353,6 +361,9 @@ impl Round<'_> {
         else {
             return;
         };
+        if probe.refers_to_catalog() && self.may_withhold_services(host, began) {
+            return;
+        }
         let said = || probe.text(host, got);
         let rules = || {
             let rights = self.rights(self.state.borrow().versions.last(), token, host);
@@ -366,10 +377,16 @@ impl Round<'_> {
             let is_named = response.text().contains("this rule gives it");
             self.check("acl-decision", is_named, || format!("{} without naming a rule", said()));
         }
+        let is_new = !self.user.scenario.keeps_disk(host);
+        if got == Verdict::Denied && response.text().contains("an agent without a cluster") {
+            let is_closed = !probe.is_open_before_the_join();
+            if is_new && is_closed && self.may_lack_replica(host, began) {
+                return;
+            }
+        }
         if got != Verdict::Allowed {
             self.state.borrow_mut().refused_at.insert(host, began.at);
         } else if self.may_lack_replica(host, began) {
-            let is_new = !self.user.scenario.keeps_disk(host);
             let holds = self.newest_match(host, asked, got) >= Some(began.floors[host])
                 || is_new && probe.is_open_before_the_join();
             return self.check("acl-decision", holds, || {

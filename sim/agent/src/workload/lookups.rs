@@ -59,6 +59,9 @@ impl User {
             if is_owned && conditions.missed_since(here, instance.host).is_some() {
                 return Some(Due::NotInDns(instance.host));
             }
+            if instance.needs_leader {
+                conditions.served_since(instance.host)?;
+            }
             let is_own = instance.is_immediate && instance.host == here && !checks.has_clone;
             let has_arrived = || {
                 let source = instance.source.unwrap_or(instance.host);

@@ -36,6 +36,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(12);
 const ECHO_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a proxy prefers an instance again that has failed.
 const PENALTY: Duration = Duration::from_secs(6);
+const SIDECAR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of consecutive connections whose shares are compared with the weights.
 const SAMPLE: usize = 8;
 /// Time without a packet after which a connection ends.
@@ -378,11 +379,19 @@ impl Round<'_> {
         self.user.has_had_only(&[self.source, instance], &GENTLE)
     }
 
+    /// Whether the health check of a sidecar has run since its proxy listens. If both processes
+    /// start together, the first run is too early.
+    fn was_checked(&self, instance: usize, now: Duration) -> bool {
+        let started_at = self.user.checks().conditions.started_at(instance);
+        self.is_undisturbed(instance)
+            || started_at.is_none_or(|at| at + SIDECAR_CHECK_INTERVAL + AT_ONCE <= now)
+    }
+
     /// Whether a connection that has begun then must have reached an instance.
     fn must_connect(&self, floors: &[usize], began: Duration) -> bool {
         let instances = self.instances.borrow();
-        let is_ready = |one: &Instance| {
-            let has_settled = one.changed_at + AT_ONCE <= began;
+        let is_ready = |(host, one): &(usize, &Instance)| {
+            let has_settled = one.changed_at + AT_ONCE <= began && self.was_checked(*host, began);
             one.server.is_some() && !one.is_in_maintenance && one.was_reached && has_settled
         };
         let calm = self.user.checks().conditions.calm_since();
@@ -395,7 +404,7 @@ impl Round<'_> {
             false => (0..instances.len()).all(|host| self.is_undisturbed(host)),
         };
         let has_restarts = GENTLE[..3].iter().any(|kind| self.user.has_had(*kind));
-        let ready = instances.iter().filter(|one| is_ready(one)).count();
+        let ready = instances.iter().enumerate().filter(is_ready).count();
         let needed = if has_restarts && !is_calm { instances.len() } else { 1 };
         let floor =
             floors[..instances.len()].iter().min().map_or(0, |f| floors[self.source].min(*f));

@@ -16,6 +16,7 @@ use crate::{
     client::Response,
     cluster::GUARDED_SERVICE,
     random::Random,
+    scenario::Kind,
     workload::pipeline::{CHANGE_TIMEOUT, Request},
 };
 
@@ -74,7 +75,11 @@ impl Round<'_> {
 
     fn expect_success(&self, host: usize, request: &Request, response: &Response) {
         let since = self.user.checks().now().saturating_sub(CHANGE_TIMEOUT);
-        let is_due = self.user.is_fully_served(host, since) && !response.text().contains("leader");
+        // A new leader does not know the version of a server that was replaced before it has joined.
+        let awaits_removal = self.user.has_had(Kind::Replace) && response.text().contains("(gone;");
+        let is_due = self.user.is_fully_served(host, since)
+            && !response.text().contains("leader")
+            && !awaits_removal;
         self.check("acl-change", response.status == 200 || !is_due, || {
             format!("n{} refuses {}: {}", host + 1, request.line, response.text())
         });

@@ -100,6 +100,16 @@ impl Probe {
         self.decider == Decider::Agent && matches!(self.sign, Sign::Shows(_))
     }
 
+    /// Whether it needs a leader once the agent has allowed it.
+    pub(super) fn may_write_log(&self) -> bool {
+        self.line.starts_with("PUT /v1/catalog/")
+    }
+
+    /// Whether the permissions that it needs depend on what the catalog has of the agent's services.
+    pub(super) fn refers_to_catalog(&self) -> bool {
+        self.line == "PUT /v1/txn" && self.body.contains(GUARDED_ID)
+    }
+
     /// Whether default allow permits it at an agent that has never reached its cluster.
     pub(super) fn is_open_before_the_join(&self) -> bool {
         let is_open = |need: &Need| {
