@@ -101,6 +101,8 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
     scenario.steps.sort_by_key(|step| step.at_ms);
     if servers > 1 && !is_dense && !GENTLE.contains(&first) {
         aim_at_leader(&mut scenario);
+    } else if is_dense && seed % 50 == 49 {
+        lose_quorum(&mut scenario);
     }
     for index in 0..scenario.steps.len() {
         if invites_stranger(&scenario, index) {
@@ -125,6 +127,15 @@ fn aim_at_leader(scenario: &mut Scenario) {
             Step::new(at_ms + 50_000, Kind::Heal, 0, 0),
         ]);
     }
+}
+
+/// Ends a scenario with a loss of the quorum. Dense steps leave no time to notice one.
+fn lose_quorum(scenario: &mut Scenario) {
+    let at_ms = scenario.steps.last().map_or(0, |step| step.at_ms) + 1000;
+    let crash = |host| Step::new(at_ms + 20_000, Kind::Crash, host, 0);
+    scenario.steps.extend([Kind::Heal, Kind::Up].map(|kind| Step::new(at_ms, kind, 0, 0)));
+    scenario.steps.extend((0..=scenario.servers / 2).map(crash));
+    scenario.steps.push(Step::new(at_ms + 35_000, Kind::Up, 0, 0));
 }
 
 const fn needed_feature(kind: Kind) -> Option<&'static str> {

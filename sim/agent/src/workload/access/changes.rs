@@ -75,7 +75,7 @@ impl Round<'_> {
 
     fn expect_success(&self, host: usize, request: &Request, response: &Response) {
         let since = self.user.checks().now().saturating_sub(CHANGE_TIMEOUT);
-        // A new leader does not know the version of a server that was replaced before it has joined.
+        // A leader does not know the version of a server that was replaced before it has joined.
         let awaits_removal = self.user.has_had(Kind::Replace) && response.text().contains("(gone;");
         let is_due = self.user.is_fully_served(host, since)
             && !response.text().contains("leader")

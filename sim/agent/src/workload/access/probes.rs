@@ -105,7 +105,7 @@ impl Probe {
         self.line.starts_with("PUT /v1/catalog/")
     }
 
-    /// Whether the permissions that it needs depend on what the catalog has of the agent's services.
+    /// Whether its permissions depend on what the catalog has of the agent's services.
     pub(super) fn refers_to_catalog(&self) -> bool {
         self.line == "PUT /v1/txn" && self.body.contains(GUARDED_ID)
     }
