@@ -92,7 +92,7 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
         scenario.features.push("tls");
     }
     if scenario.has("acl") && kinds.contains(&Kind::Fill) {
-        scenario.steps = stale_copy(random.bits() as usize % scenario.members());
+        scenario.steps = stale_copy(random.bits() as usize % scenario.members(), seed % 2 == 1);
     }
     add_steps(&mut scenario, &kinds, &mut random, is_dense);
     if seed >= FIRST_CONSUL_SEED && seed.is_multiple_of(4) {
@@ -376,11 +376,11 @@ fn invites_stranger(scenario: &Scenario, index: usize) -> bool {
 
 /// A host cannot save a change of the ACLs at first, and later restarts without its servers. Random
 /// steps seldom have this order.
-fn stale_copy(host: usize) -> Vec<Step> {
+fn stale_copy(host: usize, stays_full: bool) -> Vec<Step> {
     let steps = [
         (0, Kind::Fill, host),
         (1, Kind::Revoke, 0),
-        (6, Kind::Heal, 0),
+        (if stays_full { 18 } else { 6 }, Kind::Heal, 0),
         (13, Kind::Isolate, host),
         (14, Kind::Restart, host),
     ];

@@ -97,6 +97,8 @@ pub struct AclResolver {
     started: Instant,
     /// Whether the leader has confirmed the copy since this agent started.
     is_confirmed: AtomicBool,
+    /// Whether an earlier run has had a copy, even if that cannot be read.
+    had_copy: AtomicBool,
     /// What clients do without a rule.
     seen: Arc<Seen>,
     traffic: Mutex<Traffic>,
@@ -148,6 +150,7 @@ impl AclResolver {
             deletions: Deletions::default(),
             started: Instant::now(),
             is_confirmed: AtomicBool::new(false),
+            had_copy: AtomicBool::new(false),
             seen,
             traffic: Mutex::default(),
             chosen: Mutex::default(),
@@ -190,7 +193,8 @@ impl AclResolver {
     fn rules_without_copy(&self) -> Option<&'static str> {
         let view = self.published.view.load();
         // Once there are servers, there may be rules that deny, and deleted tokens.
-        if self.config.switch.is_none_or(|switch| switch.denies) || !view.voters().is_empty() {
+        let has_servers = !view.voters().is_empty() || self.had_copy.load(Ordering::Acquire);
+        if self.config.switch.is_none_or(|switch| switch.denies) || has_servers {
             None
         } else if self.store.history.is_complete(view.is_synced) {
             Some("")
@@ -424,6 +428,7 @@ impl AclResolver {
 
     /// Keeps the copy up to date, on disk as well.
     pub async fn follow(self: Arc<Self>, dir: Option<PathBuf>) {
+        self.had_copy.store(dir.as_deref().is_some_and(file::exists), Ordering::Release);
         if let Some(saved) = dir.as_deref().and_then(|dir| self.deletions.load_copy(dir)) {
             let mut copy = self.copy.write().unwrap_or_else(PoisonError::into_inner);
             *copy = AclReplica { book: saved.book.at(&self.datacenter), ..saved };
@@ -503,7 +508,7 @@ impl AclResolver {
         let Some(dir) = dir.filter(|_| !keys.is_empty()) else { return };
         let (gate, dir, index) = (Arc::clone(self), dir.to_owned(), self.copy().index);
         let write = spawn_blocking(move || gate.deletions.add(&dir, index, keys));
-        // A failure removes the saved copy. `keep` writes it again, and reports the error.
+        // A failure empties the saved copy. `keep` writes it again, and reports the error.
         let _ = timeout(DELETION_TIMEOUT, write).await;
     }
 

@@ -14,7 +14,7 @@ use quorate_base::persist::{
     checksum::{Checksum, write_json},
     replace_file_with,
 };
-use quorate_host::fs::{self, File};
+use quorate_host::fs::{self, File, WriteOptions};
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
     de::{MapAccess, Visitor},
@@ -80,6 +80,10 @@ pub(super) fn load(dir: &Path) -> Option<AclReplica> {
     read(&path).inspect_err(|e| warn_unless_missing(&path, e)).ok()
 }
 
+pub(super) fn exists(dir: &Path) -> bool {
+    fs::exists(dir.join(FILE))
+}
+
 pub(super) fn warn_unless_missing(path: &Path, e: &io::Error) {
     if e.kind() != io::ErrorKind::NotFound {
         let path = path.display();
@@ -114,11 +118,16 @@ pub(super) fn saved(copy: &AclReplica) -> Saved<Written> {
     }
 }
 
-/// Writes the copy, or a file that corrects it. If that fails, the outdated copy is removed, which
-/// needs no space: after a restart, it would bring deleted tokens back.
+/// Writes the copy, or a file that corrects it. If that fails, the outdated copy is emptied, which
+/// needs no space: after a restart, it would bring deleted tokens back. The empty file shows that
+/// there are servers.
 pub(super) fn save(dir: &Path, name: &str, saved: &impl Serialize) -> Result<(), PersistError> {
     replace_file_with(dir, name, true, |file| write_json(file, saved)).inspect_err(|_| {
         // If this fails as well, the disk takes no change at all.
-        let _ = fs::remove_file(dir.join(FILE)).and_then(|()| File::open(dir)?.sync_all());
+        let path = dir.join(FILE);
+        let _ = File::open_with(&path, WriteOptions::NEW)
+            .and_then(|empty| empty.sync_all())
+            .or_else(|_| fs::remove_file(&path))
+            .and_then(|()| File::open(dir)?.sync_all());
     })
 }

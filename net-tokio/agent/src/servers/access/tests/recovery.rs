@@ -106,3 +106,18 @@ async fn the_token_of_a_prepared_query_does_not_count_in_a_copy_without_acls() {
         assert_eq!(agent.handle.access().asker(&query, recovery(&agent)).is_ok(), counts);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn default_allow_does_not_return_with_the_loss_of_the_copy() {
+    let _host = TestHost::install();
+    quorate_host::fs::write(Path::new(quorate_fixtures::DIR).join(file::FILE), "").unwrap();
+    let agent = start(false);
+    agent.change_view(|view| {
+        view.set_lead(LEADER, None);
+        view.set_bootstrap(BootstrapStatus::default());
+    });
+    assert!(agent.handle.access().somebody(&Caller::Anybody).is_some());
+    agent.follow();
+    sleep(CATCH_UP_TIMEOUT).await;
+    assert!(agent.handle.access().somebody(&Caller::Anybody).is_none());
+}
