@@ -21,6 +21,8 @@ const LONG_REST_PERCENT: u64 = 12;
 const HISTORY_DELAY: Duration = Duration::from_secs(5);
 /// Time in which an agent that is alone answers after its start.
 const START_TIME: Duration = Duration::from_secs(4);
+/// Further time in which it has tried to reach all members of its last run.
+const CONTACT_TIME: Duration = Duration::from_secs(4);
 
 /// What a host may use during the short rest, as a client and as a server. Each limit is at least
 /// twice the usual maximum. Raft's heartbeats and the pings between datacenters are segments.
@@ -114,6 +116,9 @@ impl World {
         (0..self.machines.len()).for_each(|host| self.power_off(host));
         self.start(host);
         self.wait(START_TIME)?;
+        let ports = self.external_ports(host)?;
+        // It names another node once it has tried to reach it, and tries three at a time.
+        self.wait(CONTACT_TIME)?;
         let kept = self.history(host, since)?;
         lock(&self.checks).check("history", kept == history, || {
             format!(
@@ -122,9 +127,8 @@ impl World {
                 difference(&history, &kept)
             )
         });
-        let kept = self.external_ports(host)?;
-        lock(&self.checks).check("cold-start", catalog.is_ok() && kept == catalog, || {
-            format!("n{} has other external nodes: {}", host + 1, difference(&catalog, &kept))
+        lock(&self.checks).check("cold-start", catalog.is_ok() && ports == catalog, || {
+            format!("n{} has other external nodes: {}", host + 1, difference(&catalog, &ports))
         });
         self.tick()
     }
