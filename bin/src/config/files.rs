@@ -17,7 +17,7 @@ use super::{
     error::ConfigError,
     key::{Found, Key, KeyBinding},
     keys, precedence,
-    settings::{Given, Settings, check_inside},
+    settings::{FileStamps, Given, Settings, check_inside},
     value::{Source, is_plain_name, set},
 };
 
@@ -57,6 +57,24 @@ impl Format {
     }
 }
 
+impl Given {
+    /// A file or directory that is about to be read.
+    pub(crate) fn new(path: &Path, has_any_name: bool) -> Self {
+        let given = Self { path: path.to_owned(), has_any_name, stamps: Vec::new() };
+        Self { stamps: given.look(), ..given }
+    }
+
+    /// Its files as they are now.
+    pub(crate) fn look(&self) -> FileStamps {
+        let mut files = fs::read_dir(&self.path).unwrap_or_else(|_| vec![self.path.clone()]);
+        // Other files in a directory do not count, such as a log.
+        files.retain(|f| *f == self.path || self.has_any_name || Format::of_file(f).is_some());
+        files.sort();
+        // Also of the target of a link, which tools exchange to change several files at once.
+        files.into_iter().map(|path| (path.clone(), fs::metadata(&path).ok())).collect()
+    }
+}
+
 impl Settings {
     /// The settings in these files and directories, as [`Settings::add_path`] reads them.
     pub(crate) fn from_paths(paths: &[&str], format: Option<Format>) -> Result<Self, ConfigError> {
@@ -75,7 +93,7 @@ impl Settings {
         path: &Path,
         format: Option<Format>,
     ) -> Result<(), ConfigError> {
-        self.paths.push(Given { path: path.to_owned(), has_any_name: format.is_some() });
+        self.paths.push(Given::new(path, format.is_some()));
         let unreadable = |cause| ConfigError::Read { path: path.to_owned(), cause };
         if !fs::metadata(path).map_err(unreadable)?.is_dir {
             return self.add_file(path, format);

@@ -8,7 +8,7 @@ use net_tokio::{
     start::{AgentConfig, PoolConfig},
 };
 use quorate_core::Tuning;
-use quorate_host::process;
+use quorate_host::{fs::Metadata, process};
 use store::text::Tree;
 
 use super::{
@@ -168,7 +168,12 @@ pub(crate) struct Given {
     pub(crate) path: PathBuf,
     /// Whether the names of the files in it do not matter.
     pub(crate) has_any_name: bool,
+    /// Its files just before they were read.
+    pub(crate) stamps: FileStamps,
 }
+
+/// Each file with its inode, size and time. `None`: it cannot be read.
+pub(crate) type FileStamps = Vec<(PathBuf, Option<Metadata>)>;
 
 /// What the operator says about the CA.
 #[derive(Clone, Debug, Default)]
