@@ -57,11 +57,17 @@ fn lines(text: &str) -> Vec<Line> {
                 let mut policies = settings(item.value).into_iter();
                 let last = policies.rfind(|s| s.key.eq_ignore_ascii_case("policy"));
                 let last = last.expect("a rule without a policy was accepted");
-                lines.push((word.clone(), item.key, access(last.value)));
+                let name = spelling(word.trim_end_matches("_prefix"), &item.key);
+                lines.push((word.clone(), name, access(last.value)));
             }
         }
     }
     lines
+}
+
+/// Letter case counts only in the names of keys and events.
+fn spelling(kind: &str, name: &str) -> String {
+    if matches!(kind, "key" | "event") { name.to_owned() } else { name.to_ascii_lowercase() }
 }
 
 /// `deny` counts before `write`, that before `list`, and that before `read`.
@@ -77,7 +83,8 @@ fn strongest<'a>(lines: impl Iterator<Item = &'a Line>) -> Option<Access> {
 
 /// The rule with this name counts, or else the one with the longest beginning of it.
 fn obvious(lines: &[Line], kind: &str, name: &str) -> Option<Access> {
-    let exact = lines.iter().filter(|(word, n, _)| word == kind && n == name);
+    let name = spelling(kind, name);
+    let exact = lines.iter().filter(|(word, n, _)| word == kind && *n == name);
     let beginnings = || {
         let all = lines.iter().filter(|(word, ..)| word.strip_suffix("_prefix") == Some(kind));
         all.filter(|(_, n, _)| name.starts_with(&**n))
@@ -86,11 +93,13 @@ fn obvious(lines: &[Line], kind: &str, name: &str) -> Option<Access> {
     strongest(exact).or_else(|| strongest(beginnings().filter(|l| Some(l.1.len()) == longest)))
 }
 
-/// Names that make a difference: those in rules, without their last letter, and with another one.
+/// Names that make a difference: those in rules, also in capitals, without their last letter, and
+/// with another one.
 fn names(lines: &[Line]) -> Vec<String> {
     let near = |(_, name, _): &Line| {
         let shorter = name.char_indices().last().map_or("", |(end, _)| &name[..end]);
-        [name.clone(), shorter.to_owned(), format!("{name}!"), format!("{shorter}~")]
+        let capitals = name.to_ascii_uppercase();
+        [name.clone(), capitals, shorter.to_owned(), format!("{name}!"), format!("{shorter}~")]
     };
     let mut names: Vec<String> = lines.iter().take(16).flat_map(near).collect();
     names.push(String::new());
