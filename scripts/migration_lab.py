@@ -150,6 +150,8 @@ def start_cluster() -> None:
         start_consul(n)
     for n in HOSTS:
         ask(n, f"health/node/n{n}")
+        # If a server fails while a client first fetches the policy, the client denies it for good.
+        ask(n, "agent/self", token=AGENT_TOKEN)
 
 
 def start_vault() -> str:
