@@ -11,7 +11,7 @@ use super::{
     hosts::BOOT_TIME,
     is_known,
     machines::SERVERS,
-    model::{Defect, Host, REAP_HOURS, Status, Terms},
+    model::{Defect, Grant, Host, REAP_HOURS, Status, Terms},
 };
 use crate::{cluster::MANAGEMENT, run::doctor::LOCAL_SNAPSHOTS};
 
@@ -238,17 +238,25 @@ impl Operator {
         }
     }
 
-    /// The founder creates its own tokens again whenever it leads, unless they were revoked.
+    /// The founder creates its own tokens again, unless they were revoked.
     fn has_enrolled_itself(&mut self, host: &Host, defect: Defect) -> Option<bool> {
+        let lost = match (defect, &host.management) {
+            (Defect::NoToken, _) => &host.token,
+            (Defect::NoManagementToken, Some(secret)) => secret,
+            _ => return Some(false),
+        };
         let mut recorded = self.model.revoked.iter().filter(|revoked| revoked.is_recorded);
-        if defect != Defect::NoToken || recorded.any(|r| host.secrets().any(|s| *s == r.secret)) {
+        if recorded.any(|r| host.secrets().any(|s| *s == r.secret)) {
             return Some(false);
         }
         self.world.wait(REACTION_TIME)?;
-        let has_token = self.is_valid(&host.token)?;
-        if has_token {
+        let has_token = self.is_valid(lost)?;
+        if has_token && defect == Defect::NoToken {
             let terms = Terms { is_limited: false, ..host.terms };
             self.model.enroll(&Host { terms, ..host.clone() });
+        } else if has_token {
+            let grant = Grant { node: host.name.clone(), kind: "management", terms: host.terms };
+            self.model.state.grants.insert(lost.clone(), grant);
         }
         Some(has_token)
     }
