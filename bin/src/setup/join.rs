@@ -250,8 +250,8 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
                 return follow_servers(site, (invitation, &contact), &grant);
             }
             Err(Rejection::Removed(_) | Rejection::Other(EnrollError::Refused(_))) => {}
-            // It has missed a rotation of the agent CA.
-            Err(Rejection::Other(EnrollError::Handshake(..)))
+            // It has missed a rotation of the agent CA. So has a server that still answers.
+            Err(Rejection::Other(EnrollError::Handshake(..) | EnrollError::Unfinished(..)))
                 if pem::certificates(&trusted).ok()
                     != pem::certificates(&contact.info.cas).ok() => {}
             Err(e) => return Err(rejected(site, e)),

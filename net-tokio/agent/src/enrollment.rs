@@ -252,8 +252,11 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
                     tracing::warn!(error = %why, "this host is not enrolled: {why}");
                 }
             }
-            Err(EnrollError::Handshake(..))
-                if adopt_cas(&tls.certificates, &name, &servers).await =>
+            // The answer of a server that has missed the same rotation hides failed handshakes.
+            Err(e)
+                if (matches!(e, EnrollError::Handshake(..))
+                    || handle.store().meets_unknown_ca())
+                    && adopt_cas(&tls.certificates, &name, &servers).await =>
             {
                 (polls_left, explained) = (1, 0);
             }

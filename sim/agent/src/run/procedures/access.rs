@@ -248,10 +248,11 @@ impl Operator {
         self.insist(server, &line).map(drop)
     }
 
-    /// Puts another agent CA into the settings of all servers, and restarts one after the other.
+    /// Puts another agent CA into the settings of all servers that are up, and restarts one after
+    /// the other.
     pub(super) fn rotate_agent_ca(&mut self) -> Option<()> {
-        let servers = self.model.machines(|host| host.is_enrolled() && host.terms.is_server);
-        if servers != self.model.live_voters() {
+        let servers = self.model.machines(|h| h.is_enrolled() && h.terms.is_server && h.is_up());
+        if servers != self.model.live_voters() || !self.model.has_quorum() {
             return Some(());
         }
         self.model.agent_ca += 1;
