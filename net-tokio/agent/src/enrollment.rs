@@ -132,14 +132,17 @@ async fn report_server(handle: AgentHandle, token: String, initial: Option<Strin
     loop {
         sleep(POLL_INTERVAL).await;
         polls_left = polls_left.saturating_sub(1);
-        // After a restore, the leader creates it again, with another accessor.
-        let token_of_initial = initial.as_ref().and_then(|secret| accessor(&handle, secret));
-        let is_due = polls_left == 0 || token_of_initial != reported;
+        // After a restore, the leader creates that token again, and the record does not own it.
+        let current = match initial.as_ref().and_then(|secret| accessor(&handle, secret)) {
+            Some(id) => Some((id, handle.store().host_record(handle.info.name.as_str()).await)),
+            None => None,
+        };
+        let is_due = polls_left == 0 || current != reported;
         if is_due && handle.view().lead().is_some() && is_token(&handle, &token) {
             let is_done =
                 handle.store().confirm_server(&Caller::new(&token), initial.clone()).await;
             polls_left = if is_done { REPORT_POLLS } else { FIRST_REQUEST_POLLS };
-            reported = token_of_initial;
+            reported = current;
         }
     }
 }

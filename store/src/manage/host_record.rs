@@ -21,7 +21,7 @@ pub const HOSTS: &str = "acl/host/";
 const MAX_REPAIRS: usize = 512;
 
 /// An enrolled host.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EnrolledHost {
     /// Its node name, in lower case.

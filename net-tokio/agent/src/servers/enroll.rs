@@ -186,7 +186,8 @@ impl Store {
             Ok(replaces) => replaces,
             Err(e) => {
                 let is_removed = e.status() == 410 && host.is_returning && installation.is_none();
-                let is_replaced = is_removed && self.is_ephemeral(&host.node).await;
+                let is_replaced = is_removed
+                    && self.host_record(&host.node).await.is_some_and(|h| h.is_ephemeral);
                 let status = if is_replaced { REPLACED } else { e.status() };
                 return EnrollResponse::Failed(status, e.to_string());
             }
@@ -201,12 +202,11 @@ impl Store {
         EnrollResponse::Granted(Admission { grant: self.grant(server), replaces })
     }
 
-    /// Whether an ephemeral host has a name, as far as this server knows.
-    async fn is_ephemeral(&self, node: &str) -> bool {
+    /// The record of the host with a name, as far as this server knows.
+    pub(crate) async fn host_record(&self, node: &str) -> Option<EnrolledHost> {
         let node = node.to_ascii_lowercase();
-        let all = self.own_entries(&format!("{HOSTS}{node}"), true, REQUEST_TIMEOUT).await;
-        let mut hosts = all.iter().flatten().map(|(_, entry)| EnrolledHost::of(entry));
-        hosts.any(|host| host.node == node && host.is_ephemeral)
+        let all = self.own_entries(&format!("{HOSTS}{node}"), true, REQUEST_TIMEOUT).await?;
+        all.iter().map(|(_, entry)| EnrolledHost::of(entry)).find(|host| host.node == node)
     }
 
     fn grant(&self, is_server: bool) -> Grant {
