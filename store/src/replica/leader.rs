@@ -31,7 +31,7 @@ use crate::{
 /// Ticks after which the sessions of a failed node end. An agent that crashes and restarts must not
 /// cost its clients their locks.
 const FAILED_NODE_TICKS: u64 = 200;
-/// Ticks after which a server counts as gone if membership does not know it any more.
+/// Ticks after which a server counts as gone if membership has not named it to this leader.
 const UNKNOWN_SERVER_TICKS: u64 = 1200;
 /// Ticks before the end of a lock delay from which on clients wait for it. Many of them try again
 /// exactly when it is over by their own clocks, and only seconds later if they are refused.
@@ -72,6 +72,8 @@ pub(super) struct Leader {
     delays: BTreeMap<(Key, u64), u64>,
     /// Since when a server has failed or is unknown.
     pub(super) absent: BTreeMap<u64, u64>,
+    /// Those of them that were reported as failed. If one is unknown, it was reaped or pruned.
+    dead: BTreeSet<u64>,
     /// Since when a server that does not vote yet has kept up.
     pub(super) ready: BTreeMap<u64, u64>,
     /// Servers that an operator or they themselves want to remove.
@@ -363,6 +365,7 @@ impl Replica {
         let (Some(raft), Some(leader)) = (&self.raft, &mut self.leader) else { return None };
         let servers = self.state.servers();
         leader.absent.retain(|id, _| servers.get(*id).is_some());
+        leader.dead.retain(|id| leader.absent.contains_key(id));
         leader.departing.retain(|id, _| servers.get(*id).is_some());
         leader.ready.retain(|id, _| servers.get(*id).is_some());
         let (wanted, voters) = (Autopilot::of(&self.state), servers.voters().count());
@@ -373,6 +376,8 @@ impl Replica {
             let since = *leader.absent.entry(id).or_insert(now);
             if presence == Some(&Presence::Alive) {
                 leader.absent.remove(&id);
+            } else if presence == Some(&Presence::Failed) {
+                leader.dead.insert(id);
             }
             // The same agent has begun anew with another disk.
             let is_replaced = servers.iter().any(|(n, s)| n > id && s.node == server.node);
@@ -384,7 +389,7 @@ impl Replica {
                     now >= since + FAILED_NODE_TICKS
                 }
                 Some(Presence::Failed) => false,
-                None => now >= since + UNKNOWN_SERVER_TICKS,
+                None => leader.dead.contains(&id) || now >= since + UNKNOWN_SERVER_TICKS,
             };
             if is_replaced || is_gone || leader.unwanted.contains(&id) {
                 if !server.is_voter || leader.can_spare(id, (me, now), servers, &self.heard) {

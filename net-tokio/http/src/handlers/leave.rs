@@ -23,7 +23,7 @@ use crate::{
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for a live host to learn that it was removed, and to leave.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(12);
-/// Time for the leader to remove a voter. Otherwise, it does that after a minute.
+/// Time for the leader to remove a voter. Otherwise, it does that within a minute.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -66,7 +66,7 @@ fn voter_of(name: &str, gone: &[&HostSummary], mut missing: Vec<NodeId>) -> Opti
     host.voter().or_else(|| missing.pop().filter(|_| missing.is_empty() && unreported == 1))
 }
 
-/// Removes a pruned server from Raft. The leader cannot tell it from one that it has not met yet.
+/// Removes a pruned server from Raft. A new leader cannot tell it from one that it has not met.
 async fn remove_voter(handle: &AgentHandle, call: &Call<'_>, id: NodeId) {
     let votes = || {
         let view = handle.view();

@@ -69,6 +69,21 @@ fn each_time_a_voter_leaves_the_others_have_to_show_that_they_are_a_quorum() {
 }
 
 #[test]
+fn a_voter_goes_when_membership_forgets_it_as_a_failed_one() {
+    for (last, voters) in [(Presence::Failed, 2), (Presence::Alive, 3)] {
+        let mut cluster = Cluster::led_by_first(3);
+        for presence in [Presence::Failed, last] {
+            report(&mut cluster, 3, presence);
+            cluster.run(30);
+        }
+        assert_eq!(cluster.server(1).state().servers().voters().count(), 3);
+        cluster.server(1).set_presence(alive(2));
+        cluster.run(30);
+        assert_eq!(cluster.server(1).state().servers().voters().count(), voters, "{last:?}");
+    }
+}
+
+#[test]
 fn a_leader_remembers_nothing_of_a_removed_server() {
     let mut cluster = Cluster::led_by_first(3);
     cluster.start(Image::empty(node(4), log_id(), 4), 4);
