@@ -359,23 +359,32 @@ impl NodeHandle {
     /// [`RequestError::Command`] if the name is unknown or belongs to this agent, or
     /// [`RequestError::Stopped`].
     pub async fn force_leave(&self, name: Name, prune: bool) -> Result<bool, RequestError> {
-        if self.is_alive(&name).await? {
+        let has_name = |m: &&Member| m.record.name.eq_ignore_case(&name) && m.external.is_none();
+        let ids = |view: &View| view.members().filter(has_name).map(|m| m.record.id).collect();
+        let mut others: Vec<NodeId> = ids(&self.view());
+        others.retain(|id| *id != self.info.id);
+        let mut gone = 0;
+        for id in &others {
+            gone += usize::from(!self.is_alive(*id).await?);
+        }
+        if gone == 0 && !others.is_empty() {
             return Ok(false);
         }
-        self.command(|reply| Request::ForceLeave { name, prune, reply }).await.map(|()| true)
+        // It takes one member, and a live one last. A former host may have the name, too.
+        let remove =
+            || self.command(|reply| Request::ForceLeave { name: name.clone(), prune, reply });
+        remove().await?;
+        for _ in (1..gone).filter(|_| prune) {
+            let _ = remove().await;
+        }
+        Ok(true)
     }
 
-    /// Asks the other member with this name whether it is alive. All members would believe that it
-    /// has left, and drop its services until it objects.
-    async fn is_alive(&self, name: &Name) -> Result<bool, RequestError> {
-        let view = self.view();
-        let has_name = |m: &&Member| m.record.name.eq_ignore_case(name) && m.external.is_none();
-        let mut named = view.members().filter(has_name);
-        let (Some(member), None) = (named.next(), named.next()) else { return Ok(false) };
-        let (id, version) = (member.record.id, member.record.version);
-        if member.status != Status::Alive || id == self.info.id {
-            return Ok(false);
-        }
+    /// Asks another member whether it is alive. All members would believe that it has left, and
+    /// drop its services until it objects.
+    async fn is_alive(&self, id: NodeId) -> Result<bool, RequestError> {
+        let known = self.view().by_id(id).map(|m| (m.status, m.record.version));
+        let Some((Status::Alive, version)) = known else { return Ok(false) };
         self.command(|reply| Request::Suspect { id, reply }).await?;
         let answer = async {
             loop {
