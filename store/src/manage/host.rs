@@ -47,12 +47,16 @@ pub fn proof_of(secret: &str) -> String {
     hash(&format!("proof of {secret}"))
 }
 
-/// What comes with the request of `join` on a host that is set up.
-pub(super) struct Repair {
-    /// The [`proof_of`] the token that it has had so far.
+/// What is known about a host that is set up.
+pub(super) struct Origin {
+    /// From `join`: the [`proof_of`] the token that it has had so far.
     pub(super) former: Option<String>,
     /// Why it would not work in this cluster. Only a host that would be admitted learns that.
     pub(super) obstacle: Option<String>,
+    /// The node ID of the live member with its name, if a running agent asks from that address.
+    pub(super) member: Option<String>,
+    /// The same, if it asks from another address.
+    pub(super) rival: Option<String>,
 }
 
 impl EnrolledHost {
@@ -191,7 +195,7 @@ pub(super) fn enroll(
     cx: &PlanContext<'_>,
     request: &Manage,
     (wanted, is_alive): (HostRequest, Option<bool>),
-    Repair { former, obstacle }: Repair,
+    Origin { former, obstacle, member, rival }: Origin,
 ) -> Handled<bool> {
     check_name("node", &wanted.node).map_err(Managed::wrong)?;
     let is_distinct = |secret: &String| is_uuid(secret) && *secret != wanted.token;
@@ -208,9 +212,14 @@ pub(super) fn enroll(
     let fits = obstacle.map_or(Ok(()), |body| Err(Managed { status: 412, body }));
     let needs_policy = former.is_some() && cx.entry("policy", &old.accessor).is_none();
     if old.has_sent(cx, &wanted) && !needs_policy {
-        return fits.and_then(|()| commit(Vec::new()));
+        let is_new = rival.is_some() && rival != old.rival;
+        let noted = is_new.then(|| cx.put(KIND, &node, &EnrolledHost { rival, ..old }));
+        return fits.and_then(|()| commit(Vec::from_iter(noted)));
     }
     let holder = cx.record::<Token>("token", &old.accessor);
+    if holder.is_some() && member.is_some() && member == old.rival {
+        return Err(Managed { status: 410, ..unknown_token(&wanted.node) });
+    }
     // After a restore, the record under the name of a running host can be that of a former one.
     let is_member = former.is_some() && fits.is_ok();
     let is_same = former.is_some_and(|proof| holder.is_none_or(|t| proof_of(&t.secret) == proof));
@@ -227,6 +236,7 @@ pub(super) fn enroll(
         former: Vec::new(),
         node_id: old.node_id.clone().filter(|_| is_same),
         cluster: old.cluster.clone().filter(|_| is_same),
+        rival: None,
     };
     let mut ops = credentials(cx, &wanted, &host, &terms.services);
     ops.retain(|op| deleted.iter().all(|id| op.key != key("token", id)));

@@ -41,6 +41,10 @@ pub struct EnrolledHost {
     /// The Raft cluster that it has reported with it. `init -restore` begins another one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) cluster: Option<String>,
+    /// The node ID of a member that had its name while it asked from elsewhere. Without its token,
+    /// that is a former host, which nobody could revoke because a restore had dropped its record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) rival: Option<String>,
 }
 
 impl EnrolledHost {

@@ -204,10 +204,11 @@ routes! {
     /// Enrolls a host. With it comes whether the member with its name is alive, if there is one.
     EnrollHost {
         host: (HostRequest, Option<bool>) as json,
-        former: Option<String> as parameter, obstacle: Option<String> as parameter
+        former: Option<String> as parameter, obstacle: Option<String> as parameter,
+        member: Option<String> as parameter, rival: Option<String> as parameter
     } -> bool =
     PUT "/v1/quorate/host" Token, Changes, Stays, Cluster, Here =>
-        |cx, r| host::enroll(cx, r, host, host::Repair { former, obstacle }), "";
+        |cx, r| host::enroll(cx, r, host, host::Origin { former, obstacle, member, rival }), "";
     /// Brings the record of a server up to date.
     ConfirmServer { report: ServerReport as json } -> bool =
     PUT "/v1/quorate/server" Token, Changes, Stays, Cluster, Here =>
@@ -464,7 +465,14 @@ impl HostRequest {
     /// The request for the leader. `is_alive`: whether the member with its name is, if any.
     #[deprecated = "the agent sends a typed operation"]
     pub fn for_leader(&self, is_alive: Option<bool>, random: [u8; 32]) -> Manage {
-        EnrollHost { host: (self.clone(), is_alive), former: None, obstacle: None }.encode(random)
+        EnrollHost {
+            host: (self.clone(), is_alive),
+            former: None,
+            obstacle: None,
+            member: None,
+            rival: None,
+        }
+        .encode(random)
     }
 }
 

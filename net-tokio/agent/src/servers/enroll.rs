@@ -150,14 +150,31 @@ impl Store {
         host: &HostRequest,
         installation: Option<(&Installation, IpAddr)>,
     ) -> Result<bool, Refusal> {
+        self.enroll_from(caller, host, installation, None).await
+    }
+
+    /// The same. `agent`: the address of the running agent that asks.
+    async fn enroll_from(
+        &self,
+        caller: &Caller,
+        host: &HostRequest,
+        installation: Option<(&Installation, IpAddr)>,
+        agent: Option<IpAddr>,
+    ) -> Result<bool, Refusal> {
         let former = installation.map(|(known, _)| known.proof.clone());
         let obstacle =
             installation.and_then(|known| obstacle(&self.view.load(), &host.node, known));
         let is_alive = self.view.load().by_name(&host.node).map(|m| m.status == Status::Alive);
         let is_own =
             installation.is_some_and(|(known, _)| owns_name(&self.view.load(), &host.node, known));
-        let answer =
-            self.run(caller, EnrollHost { host: (host.clone(), is_alive), former, obstacle }).await;
+        let [member, rival] = [true, false].map(|is_asker| {
+            let view = self.view.load();
+            let live = view.by_name(&host.node).filter(|m| m.status == Status::Alive)?;
+            let is_there = live.record.addr.ip() == agent?.to_canonical();
+            (is_there == is_asker).then(|| live.record.id.to_string())
+        });
+        let host = (host.clone(), is_alive);
+        let answer = self.run(caller, EnrollHost { host, former, obstacle, member, rival }).await;
         answer.map_err(|e| Refusal::Failed(e.to_string()))?.map(|is_alone| !is_alone && !is_own)
     }
 
@@ -182,10 +199,11 @@ impl Store {
             return EnrollResponse::Failed(503, "it belongs to another Raft cluster".into());
         }
         let installation = installation.as_ref().map(|known| (known, from.ip()));
-        let replaces = match self.enroll(&Caller::Anybody, &host, installation).await {
+        let agent = (host.is_returning && installation.is_none()).then(|| from.ip());
+        let replaces = match self.enroll_from(&Caller::Anybody, &host, installation, agent).await {
             Ok(replaces) => replaces,
             Err(e) => {
-                let is_removed = e.status() == 410 && host.is_returning && installation.is_none();
+                let is_removed = e.status() == 410 && agent.is_some();
                 let is_replaced = is_removed
                     && self.host_record(&host.node).await.is_some_and(|h| h.is_ephemeral);
                 let status = if is_replaced { REPLACED } else { e.status() };

@@ -54,7 +54,13 @@ fn invite(c: &mut Cluster, node: &str, terms: &InvitationTerms) -> Checked<HostR
 }
 
 fn enrollment(host: &HostRequest) -> EnrollHost {
-    EnrollHost { host: (host.clone(), Some(false)), former: None, obstacle: None }
+    EnrollHost {
+        host: (host.clone(), Some(false)),
+        former: None,
+        obstacle: None,
+        member: None,
+        rival: None,
+    }
 }
 
 fn admit(c: &mut Cluster, node: &str, terms: &InvitationTerms) -> Checked<HostRequest> {
@@ -144,7 +150,13 @@ impl Claim {
         let former =
             self.has_proof.map(|is_right| proof_of(if is_right { &old.token } else { "" }));
         let obstacle = self.is_unfit.then(|| "unfit".into());
-        let request = EnrollHost { host: (new.clone(), self.is_alive), former, obstacle };
+        let request = EnrollHost {
+            host: (new.clone(), self.is_alive),
+            former,
+            obstacle,
+            member: None,
+            rival: None,
+        };
         let request = request.encode([0; 32].map(|_| c.draws.bits() as u8));
         let (answer, is_same) = (c.submit("", request.clone())?, self.is_same_host());
         let replaced = EnrollHost::replaced(&request, &answer);

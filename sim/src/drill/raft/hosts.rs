@@ -60,7 +60,14 @@ pub(super) fn request(c: &mut Cluster, host: &HostRequest, is_alive: Option<bool
     status(
         c,
         "",
-        EnrollHost { host: (host.clone(), is_alive), former: None, obstacle: None }.encode(random),
+        EnrollHost {
+            host: (host.clone(), is_alive),
+            former: None,
+            obstacle: None,
+            member: None,
+            rival: None,
+        }
+        .encode(random),
     )
 }
 

@@ -93,7 +93,7 @@ enum Ending {
 
 fn enroll(c: &mut Cluster, host: &HostRequest, former: Option<&str>) -> Checked<Option<Refusal>> {
     let (host, former) = ((host.clone(), Some(former.is_some())), former.map(proof_of));
-    Ok(c.run("", EnrollHost { host, former, obstacle: None })?.err())
+    Ok(c.run("", EnrollHost { host, former, obstacle: None, member: None, rival: None })?.err())
 }
 
 /// Returns the host that then has its name.
@@ -118,7 +118,13 @@ fn end(c: &mut Cluster, host: &HostRequest, ending: Ending) -> Checked<Option<Ho
         // about that does not count.
         let former = Some(proof_of("another token"));
         let obstacle = old.server.then(|| "a copy".into());
-        let clone = EnrollHost { host: (heir.clone(), Some(true)), former, obstacle };
+        let clone = EnrollHost {
+            host: (heir.clone(), Some(true)),
+            former,
+            obstacle,
+            member: None,
+            rival: None,
+        };
         let clone = c.run("", clone)?.err();
         ensure!(matches!(clone, Some(Refusal::Conflict(_))), "a clone gets {clone:?}");
     }

@@ -27,7 +27,13 @@ fn invite(c: &mut Cluster, node: &str, n: u8, is_server: bool) -> EnrollHost {
         invitation: Some(invitation),
         is_returning: false,
     };
-    EnrollHost { host: (host, Some(false)), former: None, obstacle: None }
+    EnrollHost {
+        host: (host, Some(false)),
+        former: None,
+        obstacle: None,
+        member: None,
+        rival: None,
+    }
 }
 
 /// Returns whether it has replaced no other host.
@@ -62,6 +68,25 @@ fn a_host_that_replaces_another_one_revokes_only_the_token_of_that_one() {
     assert!(!c.acls.has_token(&old) && c.acls.policy_name(&old).is_none());
     assert_eq!([1, 2].map(|n| c.acls.revoked().reason(&secret(n))), [Some(Reason::Removed), None]);
     assert!(c.acls.who(&secret(2), NOW).unwrap().may(Kind::Node, "web", Access::Write));
+}
+
+#[test]
+fn a_member_without_a_token_gives_up_its_name_once_the_enrolled_host_has_asked_for_it() {
+    let mut c = Cluster::new();
+    enroll(&mut c, "web", 1, false);
+    let mut ask = |n: u8, member: Option<&str>, rival: Option<&str>| {
+        let (node, token) = ("web".into(), secret(n));
+        let host = HostRequest { node, token, is_returning: true, ..HostRequest::default() };
+        let [member, rival] = [member, rival].map(|id| id.map(String::from));
+        let host = (host, Some(true));
+        let request = EnrollHost { host, former: None, obstacle: None, member, rival };
+        c.run(request).map_err(|e| e.status())
+    };
+    assert_eq!([ask(3, None, Some("old")), ask(2, Some("old"), None)], [Err(403), Err(403)]);
+    assert_eq!(ask(1, None, Some("old")), Ok(true));
+    assert_eq!([ask(2, Some("old"), None), ask(2, Some("new"), None)], [Err(410), Err(403)]);
+    // The host itself may have another address for its connections.
+    assert_eq!(ask(1, Some("old"), None), Ok(true));
 }
 
 #[test]
@@ -110,7 +135,13 @@ fn a_first_server_without_its_host_token_owns_its_management_token_after_a_resto
     let root = c.first();
     let (token, management) = (secret(1), Some(root.clone()));
     let host = HostRequest { node: "db".into(), token, management, ..HostRequest::default() };
-    let request = || EnrollHost { host: (host.clone(), None), former: None, obstacle: None };
+    let request = || EnrollHost {
+        host: (host.clone(), None),
+        former: None,
+        obstacle: None,
+        member: None,
+        rival: None,
+    };
     assert_eq!(c.run_as(&root, request()), Ok(true));
     let id = accessor(&c, 1);
     assert_eq!(c.ask(&root, "DELETE", &format!("token/{{{id}}}"), "").0, 200);

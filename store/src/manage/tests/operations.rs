@@ -26,6 +26,8 @@ fn each_kind_of_argument_has_its_released_encoding() {
         host: (HostRequest::default(), Some(true)),
         former: None,
         obstacle: None,
+        member: None,
+        rival: None,
     });
     assert!(enroll.starts_with(r#"PUT /v1/quorate/host  [] [{"node":"","#), "{enroll}");
     assert!(enroll.ends_with("},true]"), "{enroll}");
