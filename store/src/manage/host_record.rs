@@ -90,15 +90,23 @@ impl EnrolledHost {
 /// Whether the server with this node ID was removed, and has not enrolled again. Its disk still has
 /// a certificate, with which it would get the data and a vote. A new record lacks the ID at first.
 pub(crate) fn is_removed_server(state: &State, acls: &AclState, id: NodeId) -> bool {
-    let id = id.to_string();
-    let is_its = |node_id: &Option<String>| node_id.as_ref() == Some(&id);
+    let text = id.to_string();
+    let is_its = |node_id: &Option<String>| node_id.as_ref() == Some(&text);
     let is_final = |one: &Revocation| {
         let new = state.own().get(&key(KIND, &one.node)).map(EnrolledHost::of);
         new.is_none_or(|new| new.node_id.is_some() || new.management.is_none())
     };
     let mut all = acls.revoked().by_accessor.values();
     all.any(|one| one.reason == Reason::Removed && is_its(&one.node_id) && is_final(one))
-        && !state.own().tree(HOSTS).any(|(_, entry)| is_its(&EnrolledHost::of(entry).node_id))
+        && !is_enrolled_server(state, id)
+}
+
+/// Whether a record has this node ID.
+pub(crate) fn is_enrolled_server(state: &State, id: NodeId) -> bool {
+    let id = id.to_string();
+    let names_it = |e: &&Entry| str::from_utf8(&e.value).is_ok_and(|text| text.contains(&id));
+    let mut found = state.own().tree(HOSTS).map(|(_, entry)| entry).filter(names_it);
+    found.any(|entry| EnrolledHost::of(entry).node_id.as_ref() == Some(&id))
 }
 
 /// What writes the entries below `from` that are missing below `to`, or with `replaces` differ.

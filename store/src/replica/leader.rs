@@ -22,6 +22,7 @@ use super::{
 };
 use crate::{
     encoding::encode,
+    manage::is_enrolled_server,
     state::{
         Anchor, Command, Key, Op, ServerChange, Servers, Session, SessionId, Sessions, State, Verb,
         external,
@@ -33,6 +34,9 @@ use crate::{
 const FAILED_NODE_TICKS: u64 = 200;
 /// Ticks after which a server counts as gone if membership has not named it to this leader.
 const UNKNOWN_SERVER_TICKS: u64 = 1200;
+/// The same for a server with a record: three days, as until gossip reaps it. A revoked host with
+/// its name can displace its member before that.
+const ENROLLED_SERVER_TICKS: u64 = 72 * 60 * UNKNOWN_SERVER_TICKS;
 /// Ticks before the end of a lock delay from which on clients wait for it. Many of them try again
 /// exactly when it is over by their own clocks, and only seconds later if they are refused.
 const LOCK_DELAY_WAIT_TICKS: u64 = 20;
@@ -389,6 +393,9 @@ impl Replica {
                     now >= since + FAILED_NODE_TICKS
                 }
                 Some(Presence::Failed) => false,
+                None if is_enrolled_server(&self.state, server.node) => {
+                    now >= since + ENROLLED_SERVER_TICKS
+                }
                 None => leader.dead.contains(&id) || now >= since + UNKNOWN_SERVER_TICKS,
             };
             if is_replaced || is_gone || leader.unwanted.contains(&id) {
