@@ -44,7 +44,7 @@ pub use keys::{Entry, Found, Op, Outcome, Refused, Table, Verb};
 pub(crate) use keys::{content, delete, entry_bytes, put, set};
 #[doc(hidden)]
 pub use locks::Anchor;
-pub(crate) use locks::raise_floor;
+pub(crate) use locks::{floor, raise_floor};
 pub use machine::{Changes, Command, State};
 pub use own::{AGENT_CAS, Key};
 pub use parts::Contents;

@@ -8,7 +8,7 @@ use crate::{
     access::{AclState, INDEX_BITS, records::for_agents, revocations},
     encoding::encode,
     replica::LogId,
-    state::{Answer, Changes, Entry, Key, State, own::ACL_PREFIX},
+    state::{Answer, Changes, Entry, Key, State, floor, own::ACL_PREFIX},
 };
 
 /// Number of changes that are remembered. Whoever knows less gets everything.
@@ -40,8 +40,11 @@ impl AclChangeLog {
         let mut acls = AclState::new(datacenter);
         entries(state).for_each(|(key, entry)| acls.set(key, &entry.value));
         let index = PREFIXES.iter().map(|p| state.own().index_of_tree(p)).fold(0, u64::max);
+        // A log that replaces a lost one may have the same ID, unless that is from a recovery. Its
+        // restore raises the floor.
+        let origin = if log_id.recovery.0 == 0 { floor(state.own()) } else { 0 };
         // A copy from a leader of version 0.5.0 lacks the revocations, so it must not match.
-        let hasher = SipHasher13::new_with_keys(crate::versions::FORWARDING.into(), 0);
+        let hasher = SipHasher13::new_with_keys(crate::versions::FORWARDING.into(), origin);
         let log_id = (hasher.hash(&encode(log_id)) | 1) << INDEX_BITS;
         Self { acls, revocations_checked: 0, index, log_id, latest: VecDeque::new(), since: index }
     }

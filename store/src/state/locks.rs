@@ -65,7 +65,7 @@ impl Anchor {
 }
 
 /// Each acquisition gets a lock index above this one.
-pub(super) fn floor(own: &Table) -> u64 {
+pub(crate) fn floor(own: &Table) -> u64 {
     own.get(LOCK_FLOOR).map_or(0, |entry| entry.flags)
 }
 
