@@ -71,10 +71,11 @@ mod template;
 mod tests;
 mod token;
 
+pub use crate::state::own::HOSTS;
 pub use config::check_entry;
 pub use host::HostRequest;
-pub use host_record::{EnrolledHost, HOSTS};
-pub(crate) use host_record::{is_enrolled_server, is_removed_server, keep_revoked};
+pub use host_record::EnrolledHost;
+pub(crate) use host_record::{is_removed_server, keep_revoked};
 pub use invitation::{InvitationTerms, check_name};
 #[doc(hidden)]
 pub use request::UNKNOWN_TOKEN;

@@ -15,8 +15,6 @@ use crate::{
 };
 
 pub(super) const KIND: &str = "host";
-/// The keys of the records begin with this.
-pub const HOSTS: &str = "acl/host/";
 /// Maximum number of repairs of one kind in one entry of the log.
 const MAX_REPAIRS: usize = 512;
 
@@ -35,7 +33,7 @@ pub struct EnrolledHost {
     /// The first server's earlier initial management tokens that nobody has deleted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) former: Vec<String>,
-    /// The node ID of a server, once it has reported it.
+    /// The node ID of a server, once it has reported it. Autopilot looks for this field by name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) node_id: Option<String>,
     /// The Raft cluster that it has reported with it. `init -restore` begins another one.
@@ -98,15 +96,7 @@ pub(crate) fn is_removed_server(state: &State, acls: &AclState, id: NodeId) -> b
     };
     let mut all = acls.revoked().by_accessor.values();
     all.any(|one| one.reason == Reason::Removed && is_its(&one.node_id) && is_final(one))
-        && !is_enrolled_server(state, id)
-}
-
-/// Whether a record has this node ID.
-pub(crate) fn is_enrolled_server(state: &State, id: NodeId) -> bool {
-    let id = id.to_string();
-    let names_it = |e: &&Entry| str::from_utf8(&e.value).is_ok_and(|text| text.contains(&id));
-    let mut found = state.own().tree(HOSTS).map(|(_, entry)| entry).filter(names_it);
-    found.any(|entry| EnrolledHost::of(entry).node_id.as_ref() == Some(&id))
+        && !state.is_enrolled_server(id)
 }
 
 /// What writes the entries below `from` that are missing below `to`, or with `replaces` differ.

@@ -22,7 +22,6 @@ use super::{
 };
 use crate::{
     encoding::encode,
-    manage::is_enrolled_server,
     state::{
         Anchor, Command, Key, Op, ServerChange, Servers, Session, SessionId, Sessions, State, Verb,
         external,
@@ -393,7 +392,7 @@ impl Replica {
                     now >= since + FAILED_NODE_TICKS
                 }
                 Some(Presence::Failed) => false,
-                None if is_enrolled_server(&self.state, server.node) => {
+                None if self.state.is_enrolled_server(server.node) => {
                     now >= since + ENROLLED_SERVER_TICKS
                 }
                 None => leader.dead.contains(&id) || now >= since + UNKNOWN_SERVER_TICKS,

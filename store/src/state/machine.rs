@@ -14,7 +14,7 @@ use super::{
     keys::{Entry, Op, Outcome, Results, Table, Verb, set},
     locks,
     migration::{FINISHED, RECORD, RUNNING, is_for_logins},
-    own::{ANCHORS, Key, LOCK_FLOOR, has_builtin_grants, is_saved},
+    own::{ANCHORS, HOSTS, Key, LOCK_FLOOR, has_builtin_grants, is_saved},
     restore::{self, KEEPS_ACLS},
     servers::{ServerChange, Servers},
     sessions::{Session, SessionId, Sessions},
@@ -166,6 +166,13 @@ impl State {
     /// The latest writes that have a name.
     pub const fn named(&self) -> &Named {
         &self.named
+    }
+
+    /// Whether the record of a host has this node ID.
+    pub(crate) fn is_enrolled_server(&self, id: quorate_core::NodeId) -> bool {
+        let field = format!(r#""node_id":"{id}""#);
+        let has_it = |record: &[u8]| str::from_utf8(record).is_ok_and(|r| r.contains(&field));
+        self.own.tree(HOSTS).any(|(_, entry)| has_it(&entry.value))
     }
 
     /// The index of the last restore that this process has applied. 0: none.

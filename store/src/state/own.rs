@@ -18,6 +18,8 @@ pub(crate) const PAIRS: &str = "acl/pair/";
 /// The CAs of agents begin with this. The rest of a name is the time at which the CA came into the
 /// log, in seconds since 1970.
 pub const AGENT_CAS: &str = "authority/";
+/// The keys of the records of enrolled hosts begin with this.
+pub const HOSTS: &str = "acl/host/";
 /// Says that the first token was created.
 pub(crate) const FIRST: &str = "acl-first";
 /// The anchors of sessions begin with this.
