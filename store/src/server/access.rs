@@ -26,8 +26,8 @@ use crate::{
         Answer, Command, Found, Op, Outcome, Query, Refused, SessionId, State, Verb, delete,
         external::is_change,
         migration::IN_CONSUL,
-        own::{FIRST, key},
-        put, set,
+        own::{FIRST, SWITCH, key},
+        put,
     },
 };
 
@@ -98,7 +98,7 @@ impl<C> Server<C> {
     pub(super) fn learn(&mut self) {
         let Part::Running(replica) = &mut self.part else { return };
         let changes = replica.take_changes();
-        match changes.all {
+        match self.ledger.is_replaced(replica.state(), &changes) {
             true => self.read_ledger(),
             false => self.ledger.learn(replica.state(), &changes),
         }
@@ -302,7 +302,9 @@ impl<C> Server<C> {
         let (acls, control, wanted) = (&self.ledger.acls, &self.control, self.wanted());
         let mut ops = Vec::new();
         if let Some(switch) = wanted.filter(|wanted| *wanted != acls.switch()) {
-            ops.push(set(key("switch", ""), to_json(&switch)));
+            let random = SipHasher13::new_with_keys(self.settings.seed, 1).hash(SWITCH.as_bytes());
+            let origin = if self.ledger.origin == 0 { random } else { self.ledger.origin };
+            ops.push(Op { key: SWITCH.into(), verb: Verb::Set(to_json(&switch).into(), origin) });
         }
         ops.extend(self.ended_queries(&[]));
         ops.extend(self.state().and_then(|state| control.autopilot.first(state)));

@@ -8,7 +8,10 @@ use crate::{
     access::{AclState, INDEX_BITS, records::for_agents, revocations},
     encoding::encode,
     replica::LogId,
-    state::{Answer, Changes, Entry, Key, State, floor, own::ACL_PREFIX},
+    state::{
+        Answer, Changes, Entry, Key, State, floor,
+        own::{ACL_PREFIX, SWITCH},
+    },
 };
 
 /// Number of changes that are remembered. Whoever knows less gets everything.
@@ -21,6 +24,11 @@ fn entries(state: &State) -> impl Iterator<Item = (&Key, &Entry)> {
     PREFIXES.into_iter().flat_map(|prefix| state.own().tree(prefix))
 }
 
+/// The random number that the flags of the switch have kept since it was first written.
+fn origin(state: &State) -> u64 {
+    state.own().get(SWITCH).map_or(0, |entry| entry.flags)
+}
+
 #[derive(Debug, Default)]
 pub(super) struct AclChangeLog {
     pub(super) acls: AclState,
@@ -28,6 +36,8 @@ pub(super) struct AclChangeLog {
     pub(super) revocations_checked: u64,
     /// The index of the last change.
     pub(super) index: u64,
+    /// Tells the log from a lost one with the same ID. 0: ACLs were never on, or since before 0.6.
+    pub(super) origin: u64,
     /// Names the log, in the bits above the index.
     log_id: u64,
     /// The latest changes, and the index before the first one of them.
@@ -40,13 +50,14 @@ impl AclChangeLog {
         let mut acls = AclState::new(datacenter);
         entries(state).for_each(|(key, entry)| acls.set(key, &entry.value));
         let index = PREFIXES.iter().map(|p| state.own().index_of_tree(p)).fold(0, u64::max);
-        // A log that replaces a lost one may have the same ID, unless that is from a recovery. Its
-        // restore raises the floor.
-        let origin = if log_id.recovery.0 == 0 { floor(state.own()) } else { 0 };
+        // A log that replaces a lost one may have the same ID, unless that is from a recovery.
+        // Without an origin, only its restore shows that, which raises the floor.
+        let origin = origin(state);
+        let name = if origin == 0 && log_id.recovery.0 == 0 { floor(state.own()) } else { origin };
         // A copy from a leader of version 0.5.0 lacks the revocations, so it must not match.
-        let hasher = SipHasher13::new_with_keys(crate::versions::FORWARDING.into(), origin);
+        let hasher = SipHasher13::new_with_keys(crate::versions::FORWARDING.into(), name);
         let log_id = (hasher.hash(&encode(log_id)) | 1) << INDEX_BITS;
-        Self { acls, revocations_checked: 0, index, log_id, latest: VecDeque::new(), since: index }
+        Self { acls, index, origin, log_id, since: index, ..Self::default() }
     }
 
     /// Names what agents get now. After the loss of a majority, the log uses the same indexes again
@@ -59,6 +70,11 @@ impl AclChangeLog {
     pub(super) const fn is_newer_than(&self, version: u64) -> bool {
         let index = version ^ self.log_id;
         index < self.index || index >> INDEX_BITS != 0
+    }
+
+    /// Whether the log has to be read again, because [`AclChangeLog::learn`] would not do.
+    pub(super) fn is_replaced(&self, state: &State, changes: &Changes) -> bool {
+        changes.all || !changes.own.is_empty() && origin(state) != self.origin
     }
 
     /// Takes over what has changed.

@@ -20,6 +20,8 @@ pub(crate) const PAIRS: &str = "acl/pair/";
 pub const AGENT_CAS: &str = "authority/";
 /// The keys of the records of enrolled hosts begin with this.
 pub const HOSTS: &str = "acl/host/";
+/// Says whether access is controlled. Its flags are a random number that names the log.
+pub(crate) const SWITCH: &str = "acl/switch/";
 /// Says that the first token was created.
 pub(crate) const FIRST: &str = "acl-first";
 /// The anchors of sessions begin with this.

@@ -3,6 +3,7 @@
 use super::*;
 use crate::{
     access::{
+        INDEX_BITS,
         initial::record_use,
         revocations::{self, Revocation},
     },
@@ -93,6 +94,40 @@ fn an_agent_waits_for_changes_of_access_and_gets_only_those() {
     let records = vec![("acl/role/a".into(), "{}".into())];
     let expected = Answer::Access { is_whole: false, records };
     assert!(matches!(&alone.replies[&client], Response::Answer(_, got) if *got == expected));
+}
+
+#[test]
+fn a_copy_from_a_lost_log_is_replaced_although_the_new_one_has_its_id_and_indexes() {
+    let switch = Some(Switch { is_on: true, denies: true, lists_need_rule: false });
+    let [mut lost, mut new] = [1, 2].map(|seed| {
+        let mut alone = Cluster::alone();
+        alone.first().settings.seed = seed;
+        alone.first().control.switch = switch;
+        alone.first().control.management = Some(SECRET.into());
+        alone.run(20);
+        alone
+    });
+    let copy = lost.first().ledger.version();
+    assert_eq!(new.first().ledger.index, lost.first().ledger.index);
+    let answer = new.ask(read(Query::Access(copy), None), 1, 0);
+    let is_whole = matches!(answer, Response::Answer(_, Answer::Access { is_whole: true, .. }));
+    assert!(is_whole, "{answer:?}");
+}
+
+#[test]
+fn a_copy_fits_every_server_of_its_log_and_outlasts_another_default_policy() {
+    let mut cluster = Cluster::controlled(3);
+    let copy = cluster.first().ledger.version();
+    for server in cluster.servers.values_mut() {
+        server.settings.seed += 10;
+        server.control.switch = Some(Switch { is_on: true, ..Switch::default() });
+    }
+    cluster.run(100);
+    for server in cluster.servers.values_mut() {
+        server.read_ledger();
+        assert!(!server.ledger.acls.switch().denies);
+        assert_eq!(server.ledger.version() >> INDEX_BITS, copy >> INDEX_BITS);
+    }
 }
 
 #[test]
