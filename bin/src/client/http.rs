@@ -30,7 +30,7 @@ use net_tokio::{
         connect::{self, ConnectError},
         transport::Duplex,
     },
-    certificates::tls::{Certificates, is_self_signed},
+    certificates::tls::{Certificates, has_unknown_ca, is_self_signed},
     http::HttpStreams,
     proxy::PortOwners,
 };
@@ -486,9 +486,7 @@ fn tls_reason(e: &io::Error) -> String {
         "name one of its host names with -tls-server-name or CONSUL_TLS_SERVER_NAME";
     match e.get_ref().and_then(|e| e.downcast_ref()) {
         Some(rustls::Error::InvalidCertificate(why)) => match why {
-            _ if *why == CertificateError::UnknownIssuer || is_self_signed(why) => {
-                UNKNOWN_CA.into()
-            }
+            _ if has_unknown_ca(why) || is_self_signed(why) => UNKNOWN_CA.into(),
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
                 format!("{e}; {OTHER_NAME}")
             }

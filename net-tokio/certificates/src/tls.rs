@@ -53,7 +53,7 @@ pub use host::{client_builder, is_valid_now, server_builder, trusted_by_host};
 pub use ca_error::CaError;
 pub use diagnosis::{CLOSED, UNKNOWN_CA, words};
 #[doc(hidden)]
-pub use diagnosis::{has_old_version, is_self_signed};
+pub use diagnosis::{has_old_version, has_unknown_ca, is_self_signed};
 pub use files::{TlsError, check_signed};
 pub use keys::{is_signed_by, key_type, provider, verify_es512};
 pub use pem::{PKCS12, armor};

@@ -10,10 +10,10 @@ use std::{
 };
 
 use quorate_base::connect::is_closed;
-use quorate_certificates::tls::{CLOSED, UNKNOWN_CA, words};
+use quorate_certificates::tls::{CLOSED, UNKNOWN_CA, has_unknown_ca, words};
 use quorate_host::sync::Lock as _;
 use tokio::time::Instant;
-use tokio_rustls::rustls::{CertificateError, Error};
+use tokio_rustls::rustls::Error;
 
 /// A failure counts for this time, and is logged again after it.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
@@ -58,9 +58,7 @@ impl Failures {
     pub(crate) fn add(&self, what: &str, with: SocketAddr, e: &io::Error) {
         let ip = with.ip().to_canonical();
         let why = match e.get_ref().and_then(|e| e.downcast_ref()) {
-            Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-                LinkError::UnknownCa
-            }
+            Some(Error::InvalidCertificate(e)) if has_unknown_ca(e) => LinkError::UnknownCa,
             None if is_closed(e) => LinkError::Closed,
             _ => LinkError::Other(words(e)),
         };

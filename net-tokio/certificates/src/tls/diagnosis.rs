@@ -34,6 +34,11 @@ pub fn words(e: &io::Error) -> String {
 /// What is wrong with a certificate whose CA this agent does not trust.
 pub const UNKNOWN_CA: &str = "is not from an authority in ca_file, or one between them is missing";
 
+/// Whether it was refused for that. A trusted CA with the same name makes it a bad signature.
+pub const fn has_unknown_ca(e: &CertificateError) -> bool {
+    matches!(e, CertificateError::UnknownIssuer | CertificateError::BadSignature)
+}
+
 /// Whether a certificate was refused because it is one of a CA.
 pub fn is_self_signed(e: &CertificateError) -> bool {
     is_other(e, &webpki::Error::CaUsedAsEndEntity)
@@ -52,7 +57,7 @@ fn is_other(e: &CertificateError, cause: &webpki::Error) -> bool {
 /// What is wrong with a certificate.
 pub(super) fn about(e: &CertificateError) -> String {
     match e {
-        CertificateError::UnknownIssuer => UNKNOWN_CA.into(),
+        e if has_unknown_ca(e) => UNKNOWN_CA.into(),
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has expired".into(),
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
             "is not valid yet; check the clocks".into()

@@ -256,7 +256,8 @@ impl Operator {
             return Some(());
         }
         self.model.agent_ca += 1;
-        let edit = new_agent_ca(&format!("Agent CA {}", self.model.agent_ca));
+        // `tls ca create` gives all of them this name.
+        let edit = new_agent_ca("Quorate Agent CA");
         for server in servers {
             self.edit_settings(server, &edit);
             self.restart(server)?;
