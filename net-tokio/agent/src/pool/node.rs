@@ -353,28 +353,28 @@ impl NodeHandle {
     }
 
     /// Marks a failed member as left. `prune` removes it from the list at once. Returns false if
-    /// the member says that it is alive: it then stays one.
+    /// a member with the name says that it is alive: nothing is removed then.
     ///
     /// # Errors
     /// [`RequestError::Command`] if the name is unknown or belongs to this agent, or
     /// [`RequestError::Stopped`].
     pub async fn force_leave(&self, name: Name, prune: bool) -> Result<bool, RequestError> {
         let has_name = |m: &&Member| m.record.name.eq_ignore_case(&name) && m.external.is_none();
-        let ids = |view: &View| view.members().filter(has_name).map(|m| m.record.id).collect();
-        let mut others: Vec<NodeId> = ids(&self.view());
-        others.retain(|id| *id != self.info.id);
-        let mut gone = 0;
-        for id in &others {
-            gone += usize::from(!self.is_alive(*id).await?);
+        let named = || Vec::from_iter(self.view().members().filter(has_name).map(|m| m.record.id));
+        // The node removes by name, and so do the callers. So no member with it may be alive.
+        let mut gone = Vec::new();
+        while named() != [self.info.id]
+            && let Some(id) = named().into_iter().find(|id| !gone.contains(id))
+        {
+            if id == self.info.id || self.is_alive(id).await? {
+                return Ok(false);
+            }
+            gone.push(id);
         }
-        if gone == 0 && !others.is_empty() {
-            return Ok(false);
-        }
-        // It takes one member, and a live one last. A former host may have the name, too.
         let remove =
             || self.command(|reply| Request::ForceLeave { name: name.clone(), prune, reply });
         remove().await?;
-        for _ in (1..gone).filter(|_| prune) {
+        for _ in (1..gone.len()).filter(|_| prune) {
             let _ = remove().await;
         }
         Ok(true)
