@@ -156,7 +156,9 @@ fn admit(
          agent has just stopped"
             .to_owned()
     } else if is_alive == Some(true) && holder.is_some() && !is_itself {
-        "another host now; to take it back, stop the agents with that name, and repeat".to_owned()
+        "another host now; to take it back, stop the agents with that name, and repeat (after a \
+         restore, that can be this host's own agent)"
+            .to_owned()
     } else if is_alive.is_none() && holder.as_ref().is_some_and(is_starting) && !is_same {
         "a host that has just enrolled; choose another one with -node".to_owned()
     } else if old.management.is_some() && !terms.is_server {
