@@ -316,6 +316,42 @@ fn a_replacement_is_announced_and_needs_the_services_of_the_old_host() {
 }
 
 #[test]
+fn an_old_vm_gives_its_name_back_when_the_quorum_can_do_without_it() {
+    let Some(lab) = lab!() else { return };
+    let hosts = [("s1", 11), ("s2", 12), ("s3", 13), ("s3", 14)];
+    let [s1, s2, old, new] = hosts.map(|(name, ip)| Host::new(&lab, name, ip));
+    let votes = |ip: u8| {
+        let peers = s1.run("operator raft list-peers").stdout;
+        peers.lines().any(|line| line.contains(&format!("127.0.0.{ip}:")) && line.contains("true"))
+    };
+    let _first = s1.set_up("init");
+    let mut second = s2.set_up(&s1.invite("-server"));
+    let snapshot = lab.path("backup.snap").display().to_string();
+    s1.ok(&format!("snapshot save {snapshot}"));
+    let mut former = old.set_up(&s1.invite("-server"));
+    eventually("all vote", SOON, || votes(12) && votes(13));
+    s1.ok(&format!("snapshot restore {snapshot}"));
+    former.kill();
+    s1.sees("s3", "failed");
+    let mut successor = new.set_up(&s1.invite("-server"));
+    eventually("the successor votes", SOON, || votes(14));
+    successor.kill();
+    s1.sees("s3", "failed");
+    let former = old.start();
+    eventually("the old VM votes instead", SOON, || votes(13) && has_voters(&s1, 3));
+    second.kill();
+    s1.sees("s2", "failed");
+
+    let _successor = new.start();
+    // Both ask the leader within this time.
+    thread::sleep(Duration::from_secs(30));
+    assert!(!former.tail().contains("was removed or replaced"), "{}", former.tail());
+    s1.ok("kv put quorum 1");
+    let _second = s2.start();
+    former.line("s3 was removed or replaced, so its agent waits", SOON);
+}
+
+#[test]
 fn a_host_does_not_replace_itself_after_a_restore_was_undone() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));

@@ -235,7 +235,8 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         servers.extend(known.filter(|addr| !configured.contains(addr)));
         let cluster = lead::cluster(&view).filter(|_| hears_server(&view));
         drop(view);
-        let candidate = Candidate { host: host.clone(), installation: None, cluster };
+        let agent = Some(handle.info.id);
+        let candidate = Candidate { host: host.clone(), installation: None, cluster, agent };
         let answer = client::request_grant((&tls.certificates, &name), &servers, candidate).await;
         let refusal = match answer {
             Err(Rejection::Removed(_)) => Standing::Removed,

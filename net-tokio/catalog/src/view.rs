@@ -366,6 +366,14 @@ impl View {
             || is_counted(&self.members.leads, self.cluster(), own, presence)
     }
 
+    /// Whether this member votes, and the other voters would have no quorum without it.
+    pub fn quorum_needs(&self, id: NodeId) -> bool {
+        let (own, others): (Vec<_>, Vec<_>) = self.voters().into_iter().partition(|v| *v == id);
+        let members = others.iter().filter_map(|id| self.member(*id));
+        let alive = members.filter(|m| matches!(m.status, Status::Alive | Status::Leaving));
+        !own.is_empty() && 2 * alive.count() <= others.len()
+    }
+
     /// The addresses of the voters that have not left. Empty until they are known.
     pub fn peers(&self) -> Vec<SocketAddr> {
         let quorum = self.members.bootstrap.quorum.as_ref();

@@ -39,6 +39,9 @@ pub(crate) struct Candidate {
     /// A running agent asks only the servers of this Raft cluster. Version 0.5.0 ignores it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) cluster: Option<ClusterId>,
+    /// The node ID of a running agent. Version 0.5.0 ignores it, too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) agent: Option<NodeId>,
 }
 
 /// What `join` finds on a host that is set up.

@@ -15,6 +15,7 @@ use quorate_catalog::{
     view::{Status, View},
 };
 use quorate_certificates::{issuer::Application, succession::Endorsement, tls::Authority};
+use quorate_core::NodeId;
 use store::{
     access::Caller,
     manage::{
@@ -153,13 +154,13 @@ impl Store {
         self.enroll_from(caller, host, installation, None).await
     }
 
-    /// The same. `agent`: the address of the running agent that asks.
+    /// The same. `agent`: the running agent that asks.
     async fn enroll_from(
         &self,
         caller: &Caller,
         host: &HostRequest,
         installation: Option<(&Installation, IpAddr)>,
-        agent: Option<IpAddr>,
+        agent: Option<NodeId>,
     ) -> Result<bool, Refusal> {
         let former = installation.map(|(known, _)| known.proof.clone());
         let obstacle =
@@ -167,12 +168,11 @@ impl Store {
         let is_alive = self.view.load().by_name(&host.node).map(|m| m.status == Status::Alive);
         let is_own =
             installation.is_some_and(|(known, _)| owns_name(&self.view.load(), &host.node, known));
-        let [member, rival] = [true, false].map(|is_asker| {
-            let view = self.view.load();
-            let live = view.by_name(&host.node).filter(|m| m.status == Status::Alive)?;
-            let is_there = live.record.addr.ip() == agent?.to_canonical();
-            (is_there == is_asker).then(|| live.record.id.to_string())
-        });
+        // A rival is told to go only when the quorum can do without it.
+        let member = agent.filter(|id| !self.view.load().quorum_needs(*id));
+        let holder = self.view.load().by_name(&host.node).map(|m| m.record.id);
+        let rival = holder.filter(|id| is_alive == Some(true) && agent.is_some_and(|a| a != *id));
+        let [member, rival] = [member, rival].map(|id| id.map(|id| id.to_string()));
         let host = (host.clone(), is_alive);
         let answer = self.run(caller, EnrollHost { host, former, obstacle, member, rival }).await;
         answer.map_err(|e| Refusal::Failed(e.to_string()))?.map(|is_alone| !is_alone && !is_own)
@@ -189,7 +189,7 @@ impl Store {
 
     async fn admit(
         &self,
-        Candidate { host, installation, cluster }: Candidate,
+        Candidate { host, installation, cluster, agent }: Candidate,
         from: SocketAddr,
     ) -> EnrollResponse {
         // The servers from before and after `init -restore` share the CA and the tokens. Only
@@ -199,11 +199,10 @@ impl Store {
             return EnrollResponse::Failed(503, "it belongs to another Raft cluster".into());
         }
         let installation = installation.as_ref().map(|known| (known, from.ip()));
-        let agent = (host.is_returning && installation.is_none()).then(|| from.ip());
         let replaces = match self.enroll_from(&Caller::Anybody, &host, installation, agent).await {
             Ok(replaces) => replaces,
             Err(e) => {
-                let is_removed = e.status() == 410 && agent.is_some();
+                let is_removed = e.status() == 410 && host.is_returning && installation.is_none();
                 let is_replaced = is_removed
                     && self.host_record(&host.node).await.is_some_and(|h| h.is_ephemeral);
                 let status = if is_replaced { REPLACED } else { e.status() };

@@ -92,12 +92,9 @@ async fn evict(handle: &AgentHandle, call: &Call<'_>, id: Option<NodeId>) -> Res
         return refuse("only a cluster from 'quorate init' can evict a host; use -prune");
     }
     let Some(id) = id.filter(|id| is_alive(&handle.view(), *id)) else { return Ok(()) };
-    let (own, others): (Vec<_>, Vec<_>) =
-        handle.view().voters().into_iter().partition(|v| *v == id);
-    let alive = others.iter().filter(|id| is_alive(&handle.view(), **id)).count();
     if id == handle.info.id {
         return refuse("a host cannot evict itself; run this command on another server");
-    } else if !own.is_empty() && 2 * alive <= others.len() {
+    } else if handle.view().quorum_needs(id) {
         return refuse("the quorum needs this server; first evict the dead ones, or add another");
     }
     if !revoke_host(handle, call).await? {
