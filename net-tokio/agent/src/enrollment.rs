@@ -200,7 +200,7 @@ fn note_servers(known: &mut Vec<SocketAddr>, view: &View) {
 /// listens to the servers of another Raft cluster.
 async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<String>) {
     let Some(tls) = handle.store().keys().tls() else { return };
-    let name = tls.server_name(handle.info.label.as_str());
+    let (name, agent) = (tls.server_name(handle.info.label.as_str()), Some(handle.info.id));
     let (mut polls_left, mut reported) = (FIRST_REQUEST_POLLS, None);
     // The number of such packets at the last request.
     let mut explained = 0;
@@ -235,7 +235,6 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         servers.extend(known.filter(|addr| !configured.contains(addr)));
         let cluster = lead::cluster(&view).filter(|_| hears_server(&view));
         drop(view);
-        let agent = Some(handle.info.id);
         let candidate = Candidate { host: host.clone(), installation: None, cluster, agent };
         let answer = client::request_grant((&tls.certificates, &name), &servers, candidate).await;
         let refusal = match answer {
