@@ -80,7 +80,7 @@ pub(super) struct Leader {
     /// Since when a server that does not vote yet has kept up.
     pub(super) ready: BTreeMap<u64, u64>,
     /// Servers that an operator or they themselves want to remove.
-    unwanted: Vec<u64>,
+    unwanted: BTreeSet<u64>,
     /// The voters to remove, and the time after which the remaining ones have to answer for that.
     pub(super) departing: BTreeMap<u64, u64>,
     /// Size of the parts of a snapshot that is being restored, and since when.
@@ -269,7 +269,7 @@ impl Replica {
     /// Removes a server from the log, once no other change is in progress and a quorum remains.
     pub fn remove_server(&mut self, id: u64) {
         if let Some(leader) = &mut self.leader {
-            leader.unwanted.push(id);
+            leader.unwanted.insert(id);
             if let Some(change) = self.next_change() {
                 self.change(change);
             }

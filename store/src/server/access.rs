@@ -219,6 +219,7 @@ impl<C> Server<C> {
             return;
         }
         self.learn();
+        self.remove_revoked_servers();
         let mut ops = self.missing();
         ops.extend(self.first_entries());
         ops.extend(self.keep_revoked());
@@ -236,6 +237,19 @@ impl<C> Server<C> {
             && self.wanted().is_some_and(|s| s.is_on)
         {
             self.report(Event::Outdated(outdated));
+        }
+    }
+
+    /// The vote of a pruned server goes with its record, also if the command was interrupted.
+    fn remove_revoked_servers(&mut self) {
+        let Some(state) = self.state() else { return };
+        let is_pruned = |node| {
+            !self.members.all.contains_key(&node)
+                && manage::is_removed_server(state, &self.ledger.acls, node)
+        };
+        let pruned = state.servers().iter().find(|(_, server)| is_pruned(server.node));
+        if let Some((id, replica)) = pruned.map(|(id, _)| id).zip(self.running()) {
+            replica.remove_server(id);
         }
     }
 
