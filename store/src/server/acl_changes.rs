@@ -56,7 +56,9 @@ impl AclChangeLog {
         let name = if origin == 0 && log_id.recovery.0 == 0 { floor(state.own()) } else { origin };
         // A copy from a leader of version 0.5.0 lacks the revocations, so it must not match.
         let hasher = SipHasher13::new_with_keys(crate::versions::FORWARDING.into(), name);
-        let log_id = (hasher.hash(&encode(log_id)) | 1) << INDEX_BITS;
+        let hash = (hasher.hash(&encode(log_id)) | 1) << INDEX_BITS;
+        // The highest bit keeps the version from falling when the log gets its origin.
+        let log_id = (hash & (u64::MAX >> 1)) | (u64::from(origin != 0) << 63);
         Self { acls, index, origin, log_id, since: index, ..Self::default() }
     }
 
