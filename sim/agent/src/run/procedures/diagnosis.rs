@@ -197,7 +197,7 @@ impl Operator {
 
     /// Lets `doctor` name one defect, and repairs it.
     fn treat(&mut self, machine: usize, host: &Host, defect: Defect, is_gone: bool) -> Option<()> {
-        if host.is_founder && self.has_enrolled_itself(host, defect)? {
+        if host.is_founder && self.has_enrolled_itself(machine, host, defect)? {
             return Some(());
         }
         // Only root on that host notices these.
@@ -239,7 +239,7 @@ impl Operator {
     }
 
     /// The founder creates its own tokens again, unless they were revoked.
-    fn has_enrolled_itself(&mut self, host: &Host, defect: Defect) -> Option<bool> {
+    fn has_enrolled_itself(&mut self, machine: usize, host: &Host, defect: Defect) -> Option<bool> {
         let lost = match (defect, &host.management) {
             (Defect::NoToken, _) => &host.token,
             (Defect::NoManagementToken, Some(secret)) => secret,
@@ -254,6 +254,8 @@ impl Operator {
         if has_token && defect == Defect::NoToken {
             let terms = Terms { is_limited: false, ..host.terms };
             self.model.enroll(&Host { terms, ..host.clone() });
+            // That has taken it for a former host with its name.
+            self.host(machine).status = Status::Enrolled;
         } else if has_token {
             let grant = Grant { node: host.name.clone(), kind: "management", terms: host.terms };
             self.model.state.grants.insert(lost.clone(), grant);
