@@ -54,6 +54,8 @@ pub use ca_error::CaError;
 pub use diagnosis::{CLOSED, UNKNOWN_CA, words};
 #[doc(hidden)]
 pub use diagnosis::{has_old_version, has_unknown_ca, is_self_signed};
+#[doc(hidden)]
+pub use files::chains_to;
 pub use files::{TlsError, check_signed};
 pub use keys::{is_signed_by, key_type, provider, verify_es512};
 pub use pem::{PKCS12, armor};

@@ -13,7 +13,10 @@ use quorate_catalog::{
 };
 use quorate_proxy::plan::{FullSetup, Instance, PATIENCE_MS, Service, Setup, Sidecar};
 use serde_json::Value;
-use store::access::{AclState, Caller, Who};
+use store::{
+    access::{AclState, Caller, Who},
+    authority::Root,
+};
 use tokio::sync::watch;
 
 use super::{
@@ -141,7 +144,7 @@ impl WatchedState for SetupWatch {
         setup.trust_domain.clone_from(&root.domain);
         setup.authorities = roots.iter().map(|root| root.certificate.clone() + "\n").collect();
         setup.authorities += &federation::cas(&self.handle).await;
-        self.certify(&mut setup, &who, &root.id).await;
+        self.certify(&mut setup, &who, &roots).await;
         // A proxy cannot work without these, so it keeps the certificates that it has.
         let needs = |name: &str| setup.host.is_empty() || name == setup.host;
         if let Some((_, why)) = setup.problems.iter().find(|(name, _)| needs(name)) {
@@ -216,7 +219,7 @@ impl SetupWatch {
     }
 
     /// Adds the certificates. Services that get none move to the problems.
-    async fn certify(&self, setup: &mut Setup, who: &Who, root: &str) {
+    async fn certify(&self, setup: &mut Setup, who: &Who, roots: &[Root]) {
         let (store, gate) = (self.handle.store(), self.handle.access());
         // Each question can take seconds to fail, so one failure counts for all services.
         let mut trouble: Option<StoreError> = None;
@@ -227,7 +230,7 @@ impl SetupWatch {
             let leaf = match (allowed.and_then(|()| fits_certificate(name)), &trouble) {
                 (Err(why), _) => Err(StoreError::Denied(why)),
                 (_, Some(why)) if !store.leaves.has(&service.name) => Err(why.clone()),
-                _ => store.leaves.get(store, (&service.name, root), &self.caller).await,
+                _ => store.leaves.get_from(store, (&service.name, roots), &self.caller).await,
             };
             match leaf {
                 Ok(leaf) => {

@@ -13,11 +13,12 @@ use std::{
 };
 
 use quorate_base::persist::{read_sealed, write_sealed};
-use quorate_certificates::tls::{IssuedAuthority, new_key, read_authority};
+use quorate_certificates::tls::{IssuedAuthority, chains_to, new_key, read_authority};
 use quorate_host::{clock::now_ms, random, sync::Lock as _, thread::spawn_blocking};
 use rcgen::PublicKeyData as _;
 use store::{
     access::{Caller, Who, revocations::host_tag},
+    authority::Root,
     manage::ops::{Refusal, SignLeaf},
 };
 use tokio::time::{Instant, sleep};
@@ -58,10 +59,12 @@ pub struct Leaf {
     pub content: IssuedAuthority,
     /// Changes with each certificate.
     pub index: u64,
-    /// The CA that has signed it, and the host for which.
+    /// The CA that was to sign it, and the host for which. Empty: an unknown CA has signed it.
     root: String,
     /// When it has come, in seconds since 1970. After a clock step, the index can be far ahead.
     received: u64,
+    /// A CA from which its chain leads to it, in PEM.
+    anchor: OnceLock<String>,
 }
 
 /// Without the key.
@@ -85,6 +88,21 @@ impl Leaf {
         let life = self.content.end.saturating_sub(self.content.begin);
         let may_repeat = now.abs_diff(self.received) > MIN_RENEWAL_SECONDS.min(life / 3);
         root != self.root || (is_old || self.content.begin > now) && may_repeat
+    }
+
+    /// Whether those who have these CAs refuse it. The leader can have had others than this agent.
+    fn is_foreign(&self, roots: &[Root]) -> bool {
+        let mut cas = roots.iter().rev().map(|root| &root.certificate);
+        if cas.clone().any(|ca| self.anchor.get() == Some(ca)) {
+            return false;
+        }
+        cas.all(|ca| {
+            let chains = chains_to(ca, &self.certificate);
+            if chains == Some(true) {
+                self.anchor.get_or_init(|| ca.clone());
+            }
+            chains == Some(false)
+        })
     }
 }
 
@@ -180,7 +198,9 @@ impl Leaves {
             let (service, key, certificate, root, index) = saved;
             let content = read_authority(&certificate).filter(|content| content.end > now)?;
             let received = now.min(index / 1000);
-            Some((service, Arc::new(Leaf { key, certificate, content, index, root, received })))
+            let anchor = OnceLock::new();
+            let leaf = Leaf { key, certificate, content, index, root, received, anchor };
+            Some((service, Arc::new(leaf)))
         });
         self.known.locked().leaves = leaves.collect();
         // It is opened once.
@@ -209,6 +229,29 @@ impl Leaves {
                 Duration::from_secs(MIN_RENEWAL_SECONDS)
             }
         }
+    }
+
+    /// The same as [`Leaves::get`], for the CAs that this agent has, with the latest one last. A
+    /// certificate from none of them is renewed, too.
+    ///
+    /// # Errors
+    /// There is none, and the leader gives none.
+    #[doc(hidden)]
+    pub async fn get_from(
+        &self,
+        store: &Store,
+        (service, roots): (&str, &[Root]),
+        caller: &Caller,
+    ) -> Result<Arc<Leaf>, StoreError> {
+        let known = self.known.locked().leaves.get(service).cloned();
+        // A CA that has signed a moment ago may be on its way.
+        let is_settled =
+            |leaf: &Leaf| (now_ms() / 1000).abs_diff(leaf.received) > RETRY_BACKOFF.as_secs();
+        let suspect = known.filter(|leaf| !leaf.root.is_empty() && is_settled(leaf));
+        if let Some(leaf) = suspect.filter(|leaf| leaf.is_foreign(roots)) {
+            self.keep(service, &Arc::new(Leaf { root: String::new(), ..Leaf::clone(&leaf) }));
+        }
+        self.get(store, (service, roots.last().map_or("", |root| &root.id)), caller).await
     }
 
     /// The certificate of a service. `root`: the ID of the CA that signs now. The caller
@@ -324,7 +367,8 @@ async fn apply(
     let content = read_authority(&certificate);
     let content = content.ok_or_else(|| broken("the leader has sent none".into()))?;
     let (key, root, now) = (key.serialize_pem(), root.to_owned(), now_ms());
-    Ok(Leaf { key, certificate, content, index: now, root, received: now / 1000 })
+    let (received, anchor) = (now / 1000, OnceLock::new());
+    Ok(Leaf { key, certificate, content, index: now, root, received, anchor })
 }
 
 /// Random bytes for new IDs.

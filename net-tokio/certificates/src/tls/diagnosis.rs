@@ -34,9 +34,15 @@ pub fn words(e: &io::Error) -> String {
 /// What is wrong with a certificate whose CA this agent does not trust.
 pub const UNKNOWN_CA: &str = "is not from an authority in ca_file, or one between them is missing";
 
-/// Whether it was refused for that. A trusted CA with the same name makes it a bad signature.
+/// Whether it was refused for that. A trusted CA with the same name makes it a bad signature, or
+/// one for another type of key.
 pub const fn has_unknown_ca(e: &CertificateError) -> bool {
-    matches!(e, CertificateError::UnknownIssuer | CertificateError::BadSignature)
+    matches!(
+        e,
+        CertificateError::UnknownIssuer
+            | CertificateError::BadSignature
+            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. }
+    )
 }
 
 /// Whether a certificate was refused because it is one of a CA.

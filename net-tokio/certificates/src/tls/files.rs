@@ -414,3 +414,19 @@ pub fn check_signed(ca: &str, certificate: &str) -> Result<(), TlsError> {
     let checked = verifier.map_err(|e| library(&e))?.verify_client_cert(&made, &[], unix_time());
     checked.map(|_| ()).map_err(TlsError::from)
 }
+
+/// Whether the chain of a certificate leads to this CA. Both are in PEM. `None`: something else is
+/// wrong with them, such as the time.
+#[doc(hidden)]
+pub fn chains_to(ca: &str, certificate: &str) -> Option<bool> {
+    let roots = roots(pem::certificates(ca).ok()?);
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(roots, keys::provider().into()).build().ok()?;
+    let all = pem::certificates(certificate).ok()?;
+    let (own, chain) = all.split_first()?;
+    match verifier.verify_client_cert(own, chain, unix_time()) {
+        Ok(_) => Some(true),
+        Err(Error::InvalidCertificate(e)) if super::has_unknown_ca(&e) => Some(false),
+        Err(_) => None,
+    }
+}

@@ -98,9 +98,10 @@ pub(crate) async fn leaf(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     handle.store().permit_leaves(call.who(), call.caller).map_err(StoreError::Denied)?;
     let start = Instant::now();
     let (leaf, root) = loop {
-        let root = handle.access().roots().await?.pop().ok_or(ApiError::NoAuthority)?;
-        let wanted = (service, root.id.as_str());
-        let leaf = handle.store().leaves.get(handle.store(), wanted, call.caller).await?;
+        let roots = handle.access().roots().await?;
+        let root = roots.last().cloned().ok_or(ApiError::NoAuthority)?;
+        let wanted = (service, &roots[..]);
+        let leaf = handle.store().leaves.get_from(handle.store(), wanted, call.caller).await?;
         let is_known = |(index, wait)| leaf.index == index && start.elapsed() < wait + jitter(wait);
         if !waiting.is_some_and(is_known) {
             break (leaf, root);

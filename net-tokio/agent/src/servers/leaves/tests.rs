@@ -33,7 +33,15 @@ fn leaf(age: u64, rest: u64) -> Arc<Leaf> {
     let certificate = params.self_signed(&key).unwrap().pem();
     let content = read_authority(&certificate).unwrap();
     let (key, root, index) = (key.serialize_pem(), "r".to_owned(), now_ms() - age * 1000);
-    Arc::new(Leaf { key, certificate, content, index, root, received: index / 1000 })
+    Arc::new(Leaf {
+        key,
+        certificate,
+        content,
+        index,
+        root,
+        received: index / 1000,
+        anchor: OnceLock::new(),
+    })
 }
 
 #[tokio::test(start_paused = true)]
@@ -98,7 +106,8 @@ fn half_of_its_life_is_enough_for_a_certificate() {
         let (key, certificate, root) = (String::new(), String::new(), "one".to_owned());
         // The index is from a clock that was a year ahead.
         let index = (NOW + 365 * 86_400) * 1000;
-        let leaf = Leaf { key, certificate, content, index, root, received: NOW };
+        let leaf =
+            Leaf { key, certificate, content, index, root, received: NOW, anchor: OnceLock::new() };
         assert!(leaf.is_due("one", NOW - 2 * 86_400), "not valid yet: {life}");
         assert!(!leaf.is_due("one", NOW + life / 2), "{life}");
         assert!(leaf.is_due("one", NOW + life / 2 + 1), "{life}");
