@@ -316,6 +316,23 @@ fn a_replacement_is_announced_and_needs_the_services_of_the_old_host() {
 }
 
 #[test]
+fn pruning_a_replaced_host_spares_its_successor_that_is_about_to_join() {
+    let Some(lab) = lab!() else { return };
+    let [s1, old, new] = [("s1", 11), ("c1", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let _server = s1.set_up("init");
+    old.set_up(&s1.invite("")).kill();
+    s1.sees("c1", "failed");
+    new.ok(&format!("{} {}", s1.invite(""), new.flags()));
+    let (_successor, said) = thread::scope(|scope| {
+        let prune = scope.spawn(|| s1.run("force-leave -prune c1"));
+        eventually("the name is free", SOON, || !s1.ok("members").contains("failed"));
+        (new.start(), prune.join().unwrap())
+    });
+    assert!((said.stdout + &said.stderr).contains("c1 is alive, so it stays a member"));
+    s1.ok(&format!("acl token read -self -token={}", secret(&new, "host")));
+}
+
+#[test]
 fn an_old_vm_gives_its_name_back_when_the_quorum_can_do_without_it() {
     let Some(lab) = lab!() else { return };
     let hosts = [("s1", 11), ("s2", 12), ("s3", 13), ("s3", 14)];

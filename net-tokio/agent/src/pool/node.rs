@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc, time::Duration
 use ipnet::IpNet;
 use quorate_catalog::view::{AgentInfo, Member, Status, View};
 use quorate_core::{
-    CommandError, Coordinate, JoinError, KeyringReport, Name, Node, NodeId, Pairs, Stats,
+    CommandError, Coordinate, JoinError, KeyringReport, Name, Node, NodeId, Pairs, Stats, Version,
     catalog::{Body, Entry, RecordKey},
     wire::KeyOp,
 };
@@ -364,12 +364,17 @@ impl NodeHandle {
         // The node removes by name, and so do the callers. So no member with it may be alive.
         let mut gone = Vec::new();
         while named() != [self.info.id]
-            && let Some(id) = named().into_iter().find(|id| !gone.contains(id))
+            && let Some(id) = named().into_iter().find(|id| gone.iter().all(|(g, _)| g != id))
         {
+            let version = self.live_version(id);
             if id == self.info.id || self.is_alive(id).await? {
                 return Ok(false);
             }
-            gone.push(id);
+            gone.push((id, version));
+        }
+        // One of them may have objected while the next one was asked.
+        if gone.iter().any(|(id, asked)| self.live_version(*id) > *asked) {
+            return Ok(false);
         }
         let remove =
             || self.command(|reply| Request::ForceLeave { name: name.clone(), prune, reply });
@@ -380,19 +385,21 @@ impl NodeHandle {
         Ok(true)
     }
 
+    /// The version of a member's record, if it counts as alive.
+    fn live_version(&self, id: NodeId) -> Option<Version> {
+        self.view().by_id(id).filter(|m| m.status == Status::Alive).map(|m| m.record.version)
+    }
+
     /// Asks another member whether it is alive. All members would believe that it has left, and
     /// drop its services until it objects.
     async fn is_alive(&self, id: NodeId) -> Result<bool, RequestError> {
-        let known = self.view().by_id(id).map(|m| (m.status, m.record.version));
-        let Some((Status::Alive, version)) = known else { return Ok(false) };
+        let Some(version) = self.live_version(id) else { return Ok(false) };
         self.command(|reply| Request::Suspect { id, reply }).await?;
         let answer = async {
             loop {
-                let known = self.view().by_id(id).map(|m| (m.status, m.record.version));
-                match known {
-                    Some((Status::Alive, now)) if now <= version => sleep(POLL_INTERVAL).await,
-                    Some((status, _)) => return status == Status::Alive,
-                    None => return false,
+                match self.live_version(id) {
+                    Some(now) if now <= version => sleep(POLL_INTERVAL).await,
+                    known => return known.is_some(),
                 }
             }
         };

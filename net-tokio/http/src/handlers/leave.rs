@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use quorate_agent::{handle::AgentHandle, pool::node::RequestError};
-use quorate_catalog::view::{Status, View};
+use quorate_catalog::view::{Member, Status, View};
 use quorate_core::{CommandError, Name, NodeId};
 use store::{
     access::{Access, Whole},
@@ -25,6 +25,8 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(12);
 /// Time for the leader to remove a voter. Otherwise, it does that within a minute.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for a running host to become a member once its name is free. It tries every 5 seconds.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(7);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// `PUT /v1/agent/leave`.
@@ -112,6 +114,24 @@ async fn evict(handle: &AgentHandle, call: &Call<'_>, id: Option<NodeId>) -> Res
     Ok(())
 }
 
+/// If a former host has had a name, the member can be that host, and keep its successor out. So
+/// this frees the name, and lets a successor take it before the record with that name is revoked.
+async fn await_successor(handle: &AgentHandle, name: &Name) {
+    let is_it = |node: &str| node.eq_ignore_ascii_case(name.as_str());
+    let is_reused = handle.access().with_book(|acls| acls.revoked().removed_nodes().any(is_it));
+    if !is_reused || handle.force_leave(name.clone(), false).await != Ok(true) {
+        return;
+    }
+    // The view may still have the former one, as a suspect.
+    let is_new = |m: &Member| m.status == Status::Alive && !m.suspect;
+    let arrival = async {
+        while !handle.view().member_by_name(name.as_str()).is_some_and(is_new) {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    let _ = timeout(SUCCESSOR_TIMEOUT, arrival).await;
+}
+
 /// With `?prune`, revokes the tokens of an enrolled host. Returns whether it had any.
 async fn revoke_host(handle: &AgentHandle, call: &Call<'_>) -> Result<bool, ApiError> {
     if !prunes(call) || !handle.store().is_enrolled() {
@@ -141,6 +161,8 @@ pub(crate) async fn force(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     let (prune, evicts, id) = (prunes(call), call.query.has("evict"), node_id(handle, call).await);
     if evicts {
         evict(handle, call, id).await?;
+    } else if prune {
+        await_successor(handle, &name).await;
     }
     // As in Consul, the pool of all datacenters forgets a server, too.
     let elsewhere = match handle.datacenters() {
