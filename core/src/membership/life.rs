@@ -193,7 +193,7 @@ impl Life {
 
     /// An operator says that a failed member has left. A live one refutes that.
     pub(crate) fn force_leave(
-        &self,
+        &mut self,
         cx: &mut Context,
         members: &Members,
         name: Name,
@@ -202,6 +202,14 @@ impl Life {
         // If several members have the name, the failed one is meant.
         let order = |m: &&Member| (m.state() == State::Failed, m.state());
         let Some(m) = members.named(&name).max_by_key(order) else {
+            // One that was reaped may still be saved, and would return as failed after a restart.
+            let is_pruned = |p: &Arc<Record>| prune && p.name.eq_ignore_case(&name);
+            if cx.durable.peers.iter().any(is_pruned) {
+                self.peers.retain(|p| !is_pruned(p));
+                let others = cx.durable.peers.iter().filter(|p| !is_pruned(p)).cloned().collect();
+                cx.durable.peers = Arc::new(BoundedVec::truncated(others));
+                cx.persist();
+            }
             return Err(if members.me().name.eq_ignore_case(&name) {
                 CommandError::Myself(name)
             } else {
