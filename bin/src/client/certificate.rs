@@ -7,6 +7,7 @@
 use std::{
     fmt,
     io::{self, Write as _},
+    ops::ControlFlow,
     process::{ExitCode, Stdio},
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -17,7 +18,7 @@ use net_tokio::certificates::tls::is_same_ca;
 use p12_keystore::{Certificate, KeyStore, KeyStoreEntry, PrivateKey, PrivateKeyChain};
 use quorate_host::{
     fs::{Directory, set_mode, set_owner},
-    process::user_id,
+    process::{user_id, variable},
     user::group_id,
 };
 use serde::Deserialize;
@@ -26,6 +27,7 @@ use tokio::{task::spawn_blocking, time::sleep};
 use super::{
     error::{CommandResult, Context as _, refuse},
     http::{Client, HttpError},
+    options,
     request::READ_TIMEOUT,
     watch::{States, WAIT},
 };
@@ -189,23 +191,42 @@ impl fmt::Display for CertificateFiles {
 /// Writes the certificate of a service, and each new one, until the command is ended.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let files = Arc::new(wanted(p)?);
+    let (mut next, mut is_first) = (None, true);
+    loop {
+        match follow(p, (&files, next.as_ref().unwrap_or(client)), is_first).await {
+            ControlFlow::Continue(client) => (next, is_first) = (Some(client), false),
+            ControlFlow::Break(code) => return Ok(code),
+        }
+    }
+}
+
+/// The same with one token. Continues if its file has another one, as after `join`.
+async fn follow(
+    p: &Parsed,
+    (files, client): (&Arc<CertificateFiles>, &Client),
+    mut is_first: bool,
+) -> ControlFlow<ExitCode, Client> {
     let path = files.path();
     let mut states = States::new(client, &path, WAIT);
-    let mut is_first = true;
     loop {
+        let mut next = None;
         let failed = |e: &HttpError| {
             output::fail(&format!("Error: no certificate for {}: {e}", files.service));
+            let is_new = |new: &Client| !is_first && !["", client.token()].contains(&new.token());
+            next = options::client(p, variable).ok().filter(is_new);
             // A service that waits for its certificate at the start must learn that there is none.
-            !is_first
+            !is_first && next.is_none()
         };
-        let Some((_, state)) = states.changed(failed).await else { return Ok(ExitCode::FAILURE) };
+        let Some((_, state)) = states.changed(failed).await else {
+            return next.map_or(ControlFlow::Break(ExitCode::FAILURE), ControlFlow::Continue);
+        };
         let mut last = String::new();
-        while let Err(e) = renew(&files, client, &state).await.map_err(|e| e.to_string()) {
+        while let Err(e) = renew(files, client, &state).await.map_err(|e| e.to_string()) {
             if e != last {
                 output::fail(&format!("Error: {e}"));
             }
             if is_first {
-                return Ok(ExitCode::FAILURE);
+                return ControlFlow::Break(ExitCode::FAILURE);
             }
             last = e;
             sleep(WRITE_RETRY_INTERVAL).await;
@@ -218,7 +239,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
             output::fail(&format!("Error: '{reload}' has failed: {e}"));
         }
         if p.is_on("once") {
-            return Ok(ExitCode::SUCCESS);
+            return ControlFlow::Break(ExitCode::SUCCESS);
         }
         is_first = false;
     }
