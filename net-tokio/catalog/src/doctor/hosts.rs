@@ -80,7 +80,11 @@ pub(super) fn conflicts(survey: &Survey, found: &mut Vec<Finding>) {
     let view = &survey.view;
     let named = |name: &str, addr: &str| {
         let cause = format!("the agent at {addr} uses the node name {name}, too");
-        Finding::fault("duplicate-name", cause, "restart that agent with another -node")
+        let fix = match survey.is_enrolled() {
+            true => "stop the agent of a replaced host, or restart a copy with another -node",
+            false => "restart that agent with another -node",
+        };
+        Finding::fault("duplicate-name", cause, fix)
     };
     let running = survey.agents().filter(|(_, r)| !matches!(r, Response::Missing(_)));
     let running: Vec<_> = running.map(|(m, _)| m).filter(|m| m.status == Status::Alive).collect();

@@ -52,7 +52,8 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
                 found.push(Finding { nodes, fix, ..lacks(&host.lacks[0]) });
             }
             None if !host.ephemeral => {
-                let cause = "it is no member, but is enrolled, so its secrets are not revoked";
+                let cause =
+                    "it has left or is no member, but is enrolled, so its secrets are not revoked";
                 let fix = format!("start the host; {removal}");
                 let finding = match host.server {
                     true => Finding::fault("host-missing", cause, fix),
