@@ -100,6 +100,10 @@ fn join_replaces_the_tokens_of_any_running_host() {
     eventually("both vote", SOON, || has_voters(&s1, 2));
     let mut old = vec![secret(&s1, "management"), secret(&s2, "management")];
     let mut rotate = String::new();
+    let _renewal = c1.spawn("", &format!("certificate web -out={}", lab.path("tls").display()));
+    let leaf = || fs::read(lab.path("tls/web.crt")).ok();
+    eventually("web has a certificate", SOON, || leaf().is_some());
+    let first = leaf();
     for ((host, role), agent) in [(&s1, "-server"), (&s2, "-server"), (&c1, "")].iter().zip(&agents)
     {
         old.push(secret(host, "host"));
@@ -112,6 +116,7 @@ fn join_replaces_the_tokens_of_any_running_host() {
         s1.ok("kv put a 1");
     }
     old.iter().for_each(|secret| is_revoked(&s1, secret));
+    eventually("it gets another one with the new token", SOON, || leaf() != first);
     // An interrupted rotation has left this file, and a proxy with the old token.
     fs::write(c1.file("cluster/restart-pending"), "").unwrap();
     c1.fails(&rotate, "with this invitation, but without -rotate");
@@ -369,6 +374,24 @@ fn an_old_vm_gives_its_name_back_when_the_quorum_can_do_without_it() {
 }
 
 #[test]
+fn a_host_that_is_evicted_between_two_restores_stays_revoked() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let [early, late] = ["early", "late"].map(|name| lab.path(name).display().to_string());
+    eventually("it has its token", SOON, || s1.ok("hosts").contains("s1"));
+    s1.ok(&format!("snapshot save {early}"));
+    let client = c1.set_up(&s1.invite(""));
+    s1.ok(&format!("snapshot save {late}"));
+    s1.ok(&format!("snapshot restore {early}"));
+    s1.ok("force-leave -evict c1");
+    client.line("c1 was removed or replaced, so its agent waits", SOON);
+    s1.ok(&format!("snapshot restore {late}"));
+    is_revoked(&s1, &secret(&c1, "host"));
+    eventually("its record goes", SOON, || !s1.ok("hosts").contains("c1 "));
+}
+
+#[test]
 fn a_host_does_not_replace_itself_after_a_restore_was_undone() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
@@ -381,11 +404,14 @@ fn a_host_does_not_replace_itself_after_a_restore_was_undone() {
     c1.ok("leave");
     s1.sees("c1", "left");
     client.kill();
+    let mut former = Vec::new();
     for snapshot in [early, late] {
         let old = secret(&c1, "host");
         s1.ok(&format!("snapshot restore {snapshot}"));
+        former.iter().for_each(|secret: &String| is_revoked(&s1, secret));
         let said = c1.ok(&s1.invite(""));
         assert!(!said.contains("replaced") && secret(&c1, "host") != old, "{said}");
+        former.push(old);
     }
 }
 

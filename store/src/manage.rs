@@ -21,6 +21,7 @@
 //! - `role` gives a name to several policies.
 //! - `grants` is common to tokens and roles.
 //! - `policy` has policies, and `template` shows the templated ones.
+//! - `host_memory` remembers the hosts whose records a restore may drop.
 //! - `host_record` owns the tokens and the policy of a host.
 //! - `query` has prepared queries.
 //! - `config` has documents about services, such as all rules for one.
@@ -47,6 +48,7 @@ pub(crate) mod config;
 mod external;
 mod grants;
 mod host;
+mod host_memory;
 mod host_record;
 mod intention;
 mod invitation;
@@ -74,6 +76,7 @@ mod token;
 pub use crate::state::own::HOSTS;
 pub use config::check_entry;
 pub use host::HostRequest;
+pub(crate) use host_memory::remember_hosts;
 pub use host_record::EnrolledHost;
 pub(crate) use host_record::{is_removed_server, keep_revoked};
 pub use invitation::{InvitationTerms, check_name};

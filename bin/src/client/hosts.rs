@@ -57,7 +57,7 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     let members: Vec<Member> = client.get("/v1/agent/members").await.context("Error")?;
     let path = format!("/v1/agent/force-leave/{}?evict", escape(name));
     let said = client.send(Method::PUT, &path, ROTATE_TIMEOUT).await;
-    // Nothing remembers a host whose record a restore has dropped.
+    // Nothing remembers a host that is newer than the snapshot of `init -restore`.
     let step = match said.as_ref().is_err_and(|e| e.to_string().contains("No node found")) {
         true => "Error: see 'quorate hosts'; if it is removed already, run 'keyring -rotate'",
         false => "Error",

@@ -6,7 +6,8 @@ use std::fmt::Write as _;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    host_record::{self, EnrolledHost, HostSummary, KIND},
+    host_memory::{Remembered, revoke_dropped},
+    host_record::{self, EnrolledHost, HostSummary, KIND, proof_of},
     invitation::{self, InvitationTerms, check_name},
     operation::{Handled, Step, commit},
     request::{Manage, Managed, PlanContext},
@@ -41,11 +42,6 @@ pub struct HostRequest {
 }
 
 shows!(HostRequest { node });
-
-/// Shows a secret to those who know it. Agents have the plain hash of a token, so that would not.
-pub fn proof_of(secret: &str) -> String {
-    hash(&format!("proof of {secret}"))
-}
 
 /// What is known about a host that is set up.
 pub(super) struct Origin {
@@ -224,7 +220,8 @@ pub(super) fn enroll(
     }
     // After a restore, the record under the name of a running host can be that of a former one.
     let is_member = former.is_some() && fits.is_ok();
-    let is_same = former.is_some_and(|proof| holder.is_none_or(|t| proof_of(&t.secret) == proof));
+    let is_same =
+        former.as_ref().is_some_and(|proof| holder.is_none_or(|t| proof_of(&t.secret) == *proof));
     let (terms, used) = admit(cx, (&wanted, is_alive), (&old, is_same), is_member)?;
     fits?;
     let known = Vec::from_iter(old.tokens().skip(1).map(String::as_str).chain([cx.who.accessor()]));
@@ -249,8 +246,21 @@ pub(super) fn enroll(
         if is_same && old.management.is_some() { Reason::Renewed } else { Reason::Removed };
     let ended = old.tokens().filter(|id| entry.is_some() && host.tokens().all(|kept| kept != *id));
     replaced.extend(ended.flat_map(|id| old.revoke(cx, id, reason)));
+    replaced.extend(revoke_dropped(cx, (&host.node, &old), |one| {
+        renewal(&wanted, former.as_ref(), one)
+    }));
     let replaces = entry.is_some() && !is_same && host.accessor != old.accessor;
     Ok(Step::Done(ops.into_iter().chain(replaced).chain(used).collect(), !replaces))
+}
+
+/// Why an enrollment ends a token whose record a restore has dropped. Only the host that has had it
+/// can do that, and only a server for a server.
+fn renewal(wanted: &HostRequest, former: Option<&String>, one: &Remembered) -> Option<Reason> {
+    let (reason, mut secrets) =
+        (one.revocation.reason, wanted.management.iter().chain([&wanted.token]));
+    let is_own =
+        former == Some(&one.proof) && (wanted.management.is_some() || reason != Reason::Renewed);
+    (is_own && secrets.all(|secret| hash(secret) != one.revocation.hash)).then_some(reason)
 }
 
 /// What writes the tokens and the policy of a host.
@@ -351,11 +361,14 @@ pub(super) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummar
 /// Revokes the tokens of a host. The answer says whether it is or was enrolled.
 pub(super) fn remove(cx: &PlanContext<'_>, node: &str) -> Handled<bool> {
     let node = node.to_ascii_lowercase();
-    let Some(entry) = cx.entry(KIND, &node) else {
-        let was_enrolled = cx.acls.revoked().by_accessor.values().any(|one| one.node == node);
-        return Ok(Step::Done(Vec::new(), was_enrolled));
-    };
-    let host = EnrolledHost::of(entry);
-    let revocations = host.tokens().flat_map(|id| host.revoke(cx, id, Reason::Removed));
-    commit(revocations.chain(EnrolledHost::removal(entry)).collect())
+    let entry = cx.entry(KIND, &node);
+    let host = entry.map(EnrolledHost::of).unwrap_or_default();
+    let mut ops = revoke_dropped(cx, (&node, &host), |_| Some(Reason::Removed));
+    if let Some(entry) = entry {
+        ops.extend(host.tokens().flat_map(|id| host.revoke(cx, id, Reason::Removed)));
+        ops.extend(EnrolledHost::removal(entry));
+    }
+    let was_enrolled =
+        !ops.is_empty() || cx.acls.revoked().by_accessor.values().any(|one| one.node == node);
+    Ok(Step::Done(ops, was_enrolled))
 }

@@ -17,6 +17,17 @@ use crate::{
 pub(super) const KIND: &str = "host";
 /// Maximum number of repairs of one kind in one entry of the log.
 const MAX_REPAIRS: usize = 512;
+/// The keys of tokens from before a restore begin with this, so that restores keep them.
+pub(super) const REMEMBERED: &str = "enrolled/";
+
+pub(super) fn remembered_key(node: &str, accessor: &str) -> Key {
+    format!("{REMEMBERED}{node}/{accessor}").into()
+}
+
+/// Shows a secret to those who know it. Agents have the plain hash of a token, so that would not.
+pub fn proof_of(secret: &str) -> String {
+    hash(&format!("proof of {secret}"))
+}
 
 /// An enrolled host.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +68,8 @@ impl EnrolledHost {
         let record = Op { key: key(KIND, &host.node), verb: Verb::DeleteCas(entry.modify_index) };
         let own = ["token", "policy"].map(|kind| key(kind, &host.accessor));
         let management = host.tokens().skip(1).map(|accessor| key("token", accessor));
-        own.into_iter().chain(management).map(delete).chain([record]).collect()
+        let remembered = host.tokens().map(|accessor| remembered_key(&host.node, accessor));
+        own.into_iter().chain(management).chain(remembered).map(delete).chain([record]).collect()
     }
 
     /// The host that has the token or the policy with an ID.
@@ -71,16 +83,26 @@ impl EnrolledHost {
         std::iter::once(&self.accessor).chain(&self.management).chain(&self.former)
     }
 
-    /// What keeps one of them from ever working again.
-    pub(super) fn revoke(&self, cx: &PlanContext<'_>, accessor: &str, reason: Reason) -> [Op; 2] {
-        let revoked = cx.acls.revoked();
-        let hash = match cx.entry("token", accessor) {
+    /// The entry that would revoke one of them.
+    pub(super) fn revocation(
+        &self,
+        (state, acls): (&State, &AclState),
+        accessor: &str,
+        reason: Reason,
+    ) -> Revocation {
+        let revoked = acls.revoked();
+        let hash = match state.own().get(&key("token", accessor)) {
             Some(token) => hash(&content::<Token>(token).secret),
             None => revoked.by_accessor.get(accessor).cloned().unwrap_or_default().hash,
         };
         let (node, node_id) = (self.node.clone(), self.node_id.clone());
         let (is_ephemeral, index) = (self.is_ephemeral, revoked.index.saturating_add(1));
-        let new = Revocation { hash, node, node_id, reason, is_ephemeral, index };
+        Revocation { hash, node, node_id, reason, is_ephemeral, index }
+    }
+
+    /// What keeps one of them from ever working again.
+    pub(super) fn revoke(&self, cx: &PlanContext<'_>, accessor: &str, reason: Reason) -> [Op; 2] {
+        let new = self.revocation((cx.state, cx.acls), accessor, reason);
         revocations::keys(accessor).map(|key| put(key.clone(), &new, cx.state.own().get(&key)))
     }
 }

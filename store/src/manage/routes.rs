@@ -42,8 +42,9 @@ use crate::{
 pub use super::{
     ca::Certificate,
     external::Binary,
-    host::{ServerReport, proof_of},
+    host::ServerReport,
     host_record::HostSummary,
+    host_record::proof_of,
     operation::{Operation, Refusal},
     primary::{Digests, Followed, Groups, ReadScope, Used},
     route::{Effect, Forwarding, Subject},

@@ -35,6 +35,8 @@ use crate::{
 const ACL_REVIEW_TICKS: u64 = 10;
 /// Number of expired tokens, and of ended queries, that are removed at once.
 const MAX_REMOVED_RECORDS: usize = 1000;
+/// Number of tokens of hosts that one entry of the log remembers.
+const MAX_REMEMBERED_TOKENS: usize = 1000;
 
 /// What the configuration of a server says about access control, and about other things that the
 /// leader decides.
@@ -238,6 +240,15 @@ impl<C> Server<C> {
         {
             self.report(Event::Outdated(outdated));
         }
+    }
+
+    /// Writes what has to outlast the records of hosts, if this server leads.
+    pub(super) fn remember_hosts(&mut self) {
+        self.learn();
+        let leader = self.replica().filter(|replica| replica.is_serving());
+        let ops = leader.map(|r| manage::remember_hosts(r.state(), &self.ledger.acls));
+        let (Some(ops), Some(replica)) = (ops, self.running()) else { return };
+        ops.chunks(MAX_REMEMBERED_TOKENS).for_each(|some| replica.write_own(some.to_vec()));
     }
 
     /// The vote of a pruned server goes with its record, also if the command was interrupted.

@@ -60,6 +60,11 @@ impl<C> Server<C> {
             let ops = self.ended_queries(sessions);
             self.running().into_iter().for_each(|replica| replica.write_own(ops.clone()));
         }
+        if let (Ok(_), Request::Write(Command::Restore { is_last: true, .. })) =
+            (&permitted, &call.request)
+        {
+            self.remember_hosts();
+        }
         match permitted.and_then(|who| self.check_quotas(&call.request).map(|()| who)) {
             Ok(who) => self.carry_out_request(call, who, client),
             Err(refusal) => self.reply(client, refusal),

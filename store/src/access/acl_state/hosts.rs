@@ -24,6 +24,11 @@ impl AclState {
         ended.filter(|(id, _)| self.policies.contains_key(*id)).map(|(id, one)| (id, &one.node))
     }
 
+    /// Whether the secret of a token has this hash.
+    pub(crate) fn has_hash(&self, hash: &str) -> bool {
+        self.secrets.contains_key(hash)
+    }
+
     pub(crate) fn rules_of(&self, policy: &str) -> Option<&Rules> {
         self.policies.get(policy).map(|(rules, _)| rules)
     }

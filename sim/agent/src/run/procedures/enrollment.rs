@@ -110,7 +110,10 @@ impl Operator {
         self.edit_settings(machine, |text| {
             text.replace("retain = 24", &format!("retain = {RETAINED}"))
         });
-        self.model.hosts.remove(&machine);
+        if let Some(old) = self.model.hosts.remove(&machine) {
+            let ends = |s: &String| old.secrets().any(|o| o == s) && host.secrets().all(|n| n != s);
+            self.model.revoke_dropped(&host.name, ends, "its host has got new secrets");
+        }
         self.model.enroll(&host);
         self.model.hosts.insert(machine, host);
         self.start(machine);

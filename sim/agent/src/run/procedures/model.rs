@@ -198,6 +198,8 @@ pub(super) struct Model {
     /// By machine. An empty one has none.
     pub(super) hosts: BTreeMap<usize, Host>,
     pub(super) state: State,
+    /// The tokens that were valid before a restore, and the names of the records then, by secret.
+    remembered: (BTreeMap<String, Grant>, BTreeMap<String, String>),
     /// The latest one last.
     pub(super) revoked: Vec<Revoked>,
     pub(super) invitations: Vec<Invitation>,
@@ -352,8 +354,34 @@ impl Model {
         }
     }
 
+    /// Revokes the tokens of a name that a restore has dropped, if they match.
+    pub(super) fn revoke_dropped(
+        &mut self,
+        name: &str,
+        matches: impl Fn(&String) -> bool,
+        history: &str,
+    ) {
+        let (grants, records) = &mut self.remembered;
+        let ends = |secret: &String| matches(secret) && !self.state.grants.contains_key(secret);
+        self.state
+            .ended
+            .extend(records.extract_if(.., |secret, node| node == name && ends(secret)));
+        for (secret, grant) in grants.extract_if(.., |s, grant| grant.node == name && ends(s)) {
+            let history = format!("{history}, after a restore had dropped its record");
+            self.revoked.retain(|revoked| revoked.secret != secret);
+            self.revoked.push(Revoked { secret, grant, history, is_recorded: true });
+        }
+    }
+
     /// Removes the host with a name, with its tokens and its vote.
     pub(super) fn remove(&mut self, name: &str, history: &str) {
+        if history == REAPED {
+            let secret = self.state.records.get(name).cloned().unwrap_or_default();
+            self.remembered.0.remove(&secret);
+            self.remembered.1.remove(&secret);
+        } else {
+            self.revoke_dropped(name, |_| true, history);
+        }
         self.revoke(|_, grant| grant.node == name, history);
         self.voters.remove(name);
         self.returned.remove(name);
@@ -373,6 +401,7 @@ impl Model {
     /// The Raft log is lost, with all that no snapshot has.
     pub(super) fn lose_log(&mut self) {
         self.invitations.clear();
+        self.remembered = Default::default();
         self.state.records.clear();
         self.state.ended.clear();
         self.revoked.iter_mut().for_each(|revoked| revoked.is_recorded = false);
@@ -387,7 +416,10 @@ impl Model {
 
     /// Restores a snapshot, and returns the deleted tokens that it brings back.
     pub(super) fn restore(&mut self, state: State) -> Vec<Revoked> {
-        let mut ended = std::mem::replace(&mut self.state, state).ended;
+        let State { grants, records, mut ended, .. } = std::mem::replace(&mut self.state, state);
+        let has_record = |grant: &Grant| records.contains_key(&grant.node);
+        self.remembered.0.extend(grants.into_iter().filter(|(_, grant)| has_record(grant)));
+        self.remembered.1.extend(records.into_iter().map(|(name, secret)| (secret, name)));
         self.state.ended.append(&mut ended);
         self.state.records.retain(|_, secret| !self.state.ended.contains_key(secret));
         let saved = std::mem::take(&mut self.state.revoked);
