@@ -48,7 +48,9 @@ impl Finding {
         let is_about_others = self.id == "isolated" && defect == Defect::Down;
         let is_symptom = ["check-failing", "mesh-failing"].contains(&self.id.as_str());
         // The conflict of node IDs is reported for a while after it has ended.
-        let is_past = self.id == "duplicate-id" && defect != Defect::Cloned;
+        let is_past = self.id == "duplicate-id" && defect != Defect::Cloned
+            // That is the member of an old VM with its name.
+            || self.id == "address-reused" && defect == Defect::NoToken;
         let is_forgotten = self.id == "host-missing" && defect == Defect::Down;
         (self.is_fault || is_forgotten) && (is_named && !is_symptom && !is_past || is_about_others)
     }
