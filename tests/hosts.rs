@@ -355,12 +355,13 @@ fn an_old_vm_gives_its_name_back_when_the_quorum_can_do_without_it() {
     s1.ok(&format!("snapshot restore {snapshot}"));
     former.kill();
     s1.sees("s3", "failed");
-    let mut successor = new.set_up(&s1.invite("-server"));
-    eventually("the successor votes", SOON, || votes(14));
+    // An invitation for clients revokes no server.
+    let mut successor = new.set_up(&s1.invite(""));
+    eventually("the old VM loses its vote", SOON, || has_voters(&s1, 2));
     successor.kill();
     s1.sees("s3", "failed");
     let former = old.start();
-    eventually("the old VM votes instead", SOON, || votes(13) && has_voters(&s1, 3));
+    eventually("the old VM votes again", SOON, || votes(13) && has_voters(&s1, 3));
     second.kill();
     s1.sees("s2", "failed");
 
@@ -374,20 +375,25 @@ fn an_old_vm_gives_its_name_back_when_the_quorum_can_do_without_it() {
 }
 
 #[test]
-fn a_host_that_is_evicted_between_two_restores_stays_revoked() {
+fn hosts_that_are_evicted_or_replaced_between_two_restores_stay_revoked() {
     let Some(lab) = lab!() else { return };
-    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let hosts = [("s1", 11), ("c1", 12), ("c2", 13), ("c2", 14)];
+    let [s1, c1, c2, twin] = hosts.map(|(name, ip)| Host::new(&lab, name, ip));
     let _server = s1.set_up("init");
     let [early, late] = ["early", "late"].map(|name| lab.path(name).display().to_string());
     eventually("it has its token", SOON, || s1.ok("hosts").contains("s1"));
     s1.ok(&format!("snapshot save {early}"));
     let client = c1.set_up(&s1.invite(""));
+    c2.set_up(&s1.invite("")).kill();
+    s1.sees("c2", "failed");
     s1.ok(&format!("snapshot save {late}"));
     s1.ok(&format!("snapshot restore {early}"));
+    let said = twin.ok(&format!("{} {}", s1.invite(""), twin.flags()));
+    assert!(said.contains("this host has replaced another one named c2"), "{said}");
     s1.ok("force-leave -evict c1");
     client.line("c1 was removed or replaced, so its agent waits", SOON);
     s1.ok(&format!("snapshot restore {late}"));
-    is_revoked(&s1, &secret(&c1, "host"));
+    [&c1, &c2].into_iter().for_each(|host| is_revoked(&s1, &secret(host, "host")));
     eventually("its record goes", SOON, || !s1.ok("hosts").contains("c1 "));
 }
 

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     access::{
-        Access, Kind, Who, Whole, initial,
+        Access, Who, Whole, initial,
         records::{Grants, MANAGEMENT, Policy, Token, hash, is_uuid},
         revocations::Reason,
     },
@@ -69,14 +69,13 @@ fn with_sidecars(services: &[String]) -> impl Iterator<Item = String> {
 
 /// Whether a host may write a service that a limited invitation does not allow. Autoscaling groups
 /// reuse each other's names, so their hosts are exempt among themselves.
-fn outranks(cx: &PlanContext<'_>, host: &EnrolledHost, terms: &InvitationTerms) -> bool {
-    if terms.services.is_empty() || terms.is_server || host.is_ephemeral && terms.uses.is_none() {
+fn outranks(services: &[String], is_ephemeral: bool, terms: &InvitationTerms) -> bool {
+    if terms.services.is_empty() || terms.is_server || is_ephemeral && terms.uses.is_none() {
         return false;
     }
     let is_allowed =
         |name: &String| with_sidecars(&terms.services).any(|own| own.eq_ignore_ascii_case(name));
-    let rules = cx.acls.rules_of(&host.accessor);
-    rules.is_some_and(|rules| !rules.writable(Kind::Service).iter().all(is_allowed))
+    !services.iter().all(is_allowed)
 }
 
 /// A host reads the catalog for DNS and its proxy, and writes what is its own.
@@ -159,7 +158,7 @@ fn admit(
         "a host that has just enrolled; choose another one with -node".to_owned()
     } else if old.management.is_some() && !terms.is_server {
         format!("a server; choose another one with -node, or 'quorate force-leave -evict {node}'")
-    } else if !is_same && outranks(cx, old, &terms) {
+    } else if !is_same && outranks(&old.services(cx.acls), old.is_ephemeral, &terms) {
         format!(
             "a host that may announce other services than this invitation allows; choose another \
              one with -node, or 'quorate force-leave -evict {node}'"
@@ -246,21 +245,34 @@ pub(super) fn enroll(
         if is_same && old.management.is_some() { Reason::Renewed } else { Reason::Removed };
     let ended = old.tokens().filter(|id| entry.is_some() && host.tokens().all(|kept| kept != *id));
     replaced.extend(ended.flat_map(|id| old.revoke(cx, id, reason)));
-    replaced.extend(revoke_dropped(cx, (&host.node, &old), |one| {
-        renewal(&wanted, former.as_ref(), one)
-    }));
-    let replaces = entry.is_some() && !is_same && host.accessor != old.accessor;
+    let (dropped, ends_another) = end_dropped(cx, &wanted, (&terms, former), &old);
+    replaced.extend(dropped);
+    let replaces = ends_another || entry.is_some() && !is_same && host.accessor != old.accessor;
     Ok(Step::Done(ops.into_iter().chain(replaced).chain(used).collect(), !replaces))
 }
 
-/// Why an enrollment ends a token whose record a restore has dropped. Only the host that has had it
-/// can do that, and only a server for a server.
-fn renewal(wanted: &HostRequest, former: Option<&String>, one: &Remembered) -> Option<Reason> {
-    let (reason, mut secrets) =
-        (one.revocation.reason, wanted.management.iter().chain([&wanted.token]));
-    let is_own =
-        former == Some(&one.proof) && (wanted.management.is_some() || reason != Reason::Renewed);
-    (is_own && secrets.all(|secret| hash(secret) != one.revocation.hash)).then_some(reason)
+/// What revokes the tokens under its name whose records a restore has dropped, as far as `join`
+/// could have replaced these records, and whether they were those of another host.
+fn end_dropped(
+    cx: &PlanContext<'_>,
+    wanted: &HostRequest,
+    (terms, former): (&InvitationTerms, Option<String>),
+    old: &EnrolledHost,
+) -> (Vec<Op>, bool) {
+    let (node, is_join) =
+        (wanted.node.to_ascii_lowercase(), former.is_some() || !wanted.is_returning);
+    let kept = Vec::from_iter(wanted.management.iter().chain([&wanted.token]).map(|s| hash(s)));
+    let ends = |Remembered { proof, services, revocation: one }: &Remembered| {
+        let is_server = one.reason == Reason::Renewed;
+        if !is_join || kept.contains(&one.hash) || is_server && wanted.management.is_none() {
+            None
+        } else if former.as_ref() == Some(proof) {
+            Some((one.reason, false))
+        } else {
+            (!outranks(services, one.is_ephemeral, terms)).then_some((Reason::Removed, true))
+        }
+    };
+    revoke_dropped(cx, (&node, old), ends)
 }
 
 /// What writes the tokens and the policy of a host.
@@ -363,7 +375,7 @@ pub(super) fn remove(cx: &PlanContext<'_>, node: &str) -> Handled<bool> {
     let node = node.to_ascii_lowercase();
     let entry = cx.entry(KIND, &node);
     let host = entry.map(EnrolledHost::of).unwrap_or_default();
-    let mut ops = revoke_dropped(cx, (&node, &host), |_| Some(Reason::Removed));
+    let (mut ops, _) = revoke_dropped(cx, (&node, &host), |_| Some((Reason::Removed, true)));
     if let Some(entry) = entry {
         ops.extend(host.tokens().flat_map(|id| host.revoke(cx, id, Reason::Removed)));
         ops.extend(EnrolledHost::removal(entry));

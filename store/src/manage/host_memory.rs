@@ -1,7 +1,7 @@
 //! The hosts that were enrolled when a restore began.
 //!
 //! A restore can drop the record of a host, and a later one can bring it back. If the host is
-//! removed or gets new secrets in between, its tokens have to be revoked all the same.
+//! removed, is replaced or gets new secrets in between, its tokens have to be revoked all the same.
 
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,8 @@ use crate::{
 pub(super) struct Remembered {
     /// The [`proof_of`] the host token of its record.
     pub(super) proof: String,
+    /// The services that its host may write.
+    pub(super) services: Vec<String>,
     /// For the case that its host enrolls again.
     pub(super) revocation: Revocation,
 }
@@ -43,23 +45,28 @@ pub(crate) fn remember_hosts(state: &State, acls: &AclState) -> Vec<Op> {
         let reason = if host.management.is_some() { Reason::Renewed } else { Reason::Removed };
         for id in host.tokens() {
             let revocation = host.revocation((state, acls), id, reason);
-            let one = Remembered { proof: proof.clone(), revocation };
+            let one =
+                Remembered { proof: proof.clone(), services: host.services(acls), revocation };
             ops.push(set(remembered_key(&host.node, id), to_json(&one)));
         }
     }
     ops
 }
 
-/// What revokes the remembered tokens of a name that `record` lacks, if `ends` has a reason.
+/// What revokes the remembered tokens of a name that `record` lacks, if `ends` has a reason. That
+/// also says whether a token is another host's, and the result whether such a one is revoked.
 pub(super) fn revoke_dropped(
     cx: &PlanContext<'_>,
     (node, record): (&str, &EnrolledHost),
-    ends: impl Fn(&Remembered) -> Option<Reason>,
-) -> Vec<Op> {
+    ends: impl Fn(&Remembered) -> Option<(Reason, bool)>,
+) -> (Vec<Op>, bool) {
+    let mut ends_another = false;
     let (start, revoked, mut ops) = (remembered_key(node, ""), cx.acls.revoked(), Vec::new());
     for (key, entry) in cx.state.own().tree(&start) {
         let (id, one) = (&key[start.len()..], content::<Remembered>(entry));
-        let Some(reason) = ends(&one).filter(|_| record.tokens().all(|own| own != id)) else {
+        let Some((reason, is_another)) =
+            ends(&one).filter(|_| record.tokens().all(|own| own != id))
+        else {
             continue;
         };
         ops.push(delete(key.clone()));
@@ -70,7 +77,8 @@ pub(super) fn revoke_dropped(
                 Revocation { reason, index: revoked.index.saturating_add(1), ..one.revocation };
             let write = |key: Key| put(key.clone(), &new, cx.state.own().get(&key));
             ops.extend(revocations::keys(id).map(write));
+            ends_another |= is_another;
         }
     }
-    ops
+    (ops, ends_another)
 }

@@ -83,6 +83,11 @@ impl EnrolledHost {
         std::iter::once(&self.accessor).chain(&self.management).chain(&self.former)
     }
 
+    /// The services that its policy lets it write.
+    pub(super) fn services(&self, acls: &AclState) -> Vec<String> {
+        acls.rules_of(&self.accessor).map(|rules| rules.writable(Kind::Service)).unwrap_or_default()
+    }
+
     /// The entry that would revoke one of them.
     pub(super) fn revocation(
         &self,
@@ -214,8 +219,7 @@ pub(super) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummar
         None => cx.entries(KIND).collect(),
     };
     let summary = |host: EnrolledHost| {
-        let rules = cx.acls.rules_of(&host.accessor);
-        let mut services = rules.map(|rules| rules.writable(Kind::Service)).unwrap_or_default();
+        let (rules, mut services) = (cx.acls.rules_of(&host.accessor), host.services(cx.acls));
         services.retain(|name| {
             !name.ends_with("-sidecar-proxy") && cx.who.may(Kind::Service, name, Access::Read)
         });

@@ -110,9 +110,9 @@ impl Operator {
         self.edit_settings(machine, |text| {
             text.replace("retain = 24", &format!("retain = {RETAINED}"))
         });
-        if let Some(old) = self.model.hosts.remove(&machine) {
-            let ends = |s: &String| old.secrets().any(|o| o == s) && host.secrets().all(|n| n != s);
-            self.model.revoke_dropped(&host.name, ends, "its host has got new secrets");
+        let old = self.model.hosts.remove(&machine);
+        if !self.model.knows(&host) {
+            self.model.replace_dropped(&host, old.as_ref());
         }
         self.model.enroll(&host);
         self.model.hosts.insert(machine, host);
