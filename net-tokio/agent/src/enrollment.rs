@@ -245,7 +245,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         match answer.map_err(EnrollError::from) {
             Ok(Admission { grant, .. }) => {
                 set_standing(Standing::Enrolled);
-                if adopt_keys(&handle, &grant).await || !has_leader(&handle.view()) {
+                if !adopt_keys(&handle, &grant).await && !has_leader(&handle.view()) {
                     rejoin(&handle, &grant).await;
                 }
             }
@@ -292,8 +292,8 @@ async fn rejoin(handle: &AgentHandle, grant: &Grant) {
     }
 }
 
-/// Takes over the cluster's gossip keys, if it cannot talk with those of this agent. Returns
-/// whether it has.
+/// Takes over the cluster's gossip keys, if it cannot talk with those of this agent, and joins
+/// it. Returns whether it has.
 async fn adopt_keys(handle: &AgentHandle, grant: &Grant) -> bool {
     let parse = |text: &String| Key::new(&key_bytes(text).ok()?).ok();
     let keys: Vec<Key> = grant.keys.iter().filter_map(parse).collect();
@@ -307,15 +307,21 @@ async fn adopt_keys(handle: &AgentHandle, grant: &Grant) -> bool {
     tracing::info!("this agent has missed a rotation of the gossip key; a server has sent it");
     let wan = async {
         if let Some(wan) = handle.datacenters() {
-            replace_keys(wan.node(), wan.keys(), &keys).await;
+            replace_keys((wan.node(), wan.keys()), &keys, async {}).await;
         }
     };
-    tokio::join!(biased; replace_keys(handle.node(), handle.store().keys(), &keys), wan);
+    let lan = replace_keys((handle.node(), handle.store().keys()), &keys, rejoin(handle, grant));
+    tokio::join!(biased; lan, wan);
     true
 }
 
-/// Changes only the keyring of this agent: those that it reaches may have been removed.
-async fn replace_keys(node: &NodeHandle, current: &Keys, new: &[Key]) {
+/// Changes only the keyring of this agent: those that it reaches may have been removed. `then`
+/// runs once it uses the new key, because the removal of the old ones can take a minute.
+async fn replace_keys(
+    (node, current): (&NodeHandle, &Keys),
+    new: &[Key],
+    then: impl Future<Output = ()>,
+) {
     let Some(ring) = current.get() else { return };
     let old: Vec<Key> = ring.keys().filter(|key| !new.contains(key)).cloned().collect();
     let removals = || old.iter().cloned().map(KeyOp::Remove);
@@ -324,13 +330,16 @@ async fn replace_keys(node: &NodeHandle, current: &Keys, new: &[Key]) {
     for op in removals().chain(installs).chain(new.first().cloned().map(KeyOp::Use)) {
         let _ = node.change_own_keyring(op).await;
     }
-    for _ in 0..REMOVAL_ATTEMPTS {
-        for op in removals() {
-            let _ = node.change_own_keyring(op).await;
+    let removal = async {
+        for _ in 0..REMOVAL_ATTEMPTS {
+            for op in removals() {
+                let _ = node.change_own_keyring(op).await;
+            }
+            sleep(POLL_INTERVAL).await;
+            if current.get().is_none_or(|ring| ring.keys().all(|key| !old.contains(key))) {
+                return;
+            }
         }
-        sleep(POLL_INTERVAL).await;
-        if current.get().is_none_or(|ring| ring.keys().all(|key| !old.contains(key))) {
-            return;
-        }
-    }
+    };
+    tokio::join!(biased; removal, then);
 }
