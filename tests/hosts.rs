@@ -340,7 +340,7 @@ fn pruning_a_replaced_host_spares_its_successor_that_is_about_to_join() {
 #[test]
 fn an_old_vm_gives_its_name_back_when_the_quorum_can_do_without_it() {
     let Some(lab) = lab!() else { return };
-    let hosts = [("s1", 11), ("s2", 12), ("s3", 13), ("s3", 14)];
+    let hosts = [("s1", 11), ("s2", 12), ("s4", 13), ("s3", 14)];
     let [s1, s2, old, new] = hosts.map(|(name, ip)| Host::new(&lab, name, ip));
     let votes = |ip: u8| {
         let peers = s1.run("operator raft list-peers").stdout;
@@ -350,18 +350,20 @@ fn an_old_vm_gives_its_name_back_when_the_quorum_can_do_without_it() {
     let mut second = s2.set_up(&s1.invite("-server"));
     let snapshot = lab.path("backup.snap").display().to_string();
     s1.ok(&format!("snapshot save {snapshot}"));
-    let mut former = old.set_up(&s1.invite("-server"));
+    // It is renamed, so that its successor does not revoke it.
+    old.ok(&format!("{} {}", s1.invite("-server"), old.flags()));
+    fs::write(old.file("renamed.hcl"), r#"node_name = "s3""#).unwrap();
+    let mut former = old.start();
     eventually("all vote", SOON, || votes(12) && votes(13));
     s1.ok(&format!("snapshot restore {snapshot}"));
     former.kill();
     s1.sees("s3", "failed");
-    // An invitation for clients revokes no server.
-    let mut successor = new.set_up(&s1.invite(""));
-    eventually("the old VM loses its vote", SOON, || has_voters(&s1, 2));
+    let mut successor = new.set_up(&s1.invite("-server"));
+    eventually("the successor votes", SOON, || votes(14));
     successor.kill();
     s1.sees("s3", "failed");
     let former = old.start();
-    eventually("the old VM votes again", SOON, || votes(13) && has_voters(&s1, 3));
+    eventually("the old VM votes instead", SOON, || votes(13) && has_voters(&s1, 3));
     second.kill();
     s1.sees("s2", "failed");
 
@@ -388,6 +390,7 @@ fn hosts_that_are_evicted_or_replaced_between_two_restores_stay_revoked() {
     s1.sees("c2", "failed");
     s1.ok(&format!("snapshot save {late}"));
     s1.ok(&format!("snapshot restore {early}"));
+    twin.is_refused(&s1.invite("-service=shop"), "or 'quorate force-leave -evict c2'");
     let said = twin.ok(&format!("{} {}", s1.invite(""), twin.flags()));
     assert!(said.contains("this host has replaced another one named c2"), "{said}");
     s1.ok("force-leave -evict c1");

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    host_memory::{Remembered, revoke_dropped},
+    host_memory::{self, Remembered},
     host_record::{self, EnrolledHost, HostSummary, KIND, proof_of},
     invitation::{self, InvitationTerms, check_name},
     operation::{Handled, Step, commit},
@@ -130,7 +130,7 @@ fn admit(
     cx: &PlanContext<'_>,
     (wanted, is_alive): (&HostRequest, Option<bool>),
     (old, is_same): (&EnrolledHost, bool),
-    is_member: bool,
+    (is_member, former): (bool, Option<&String>),
 ) -> Result<(InvitationTerms, Option<Op>), Managed> {
     if is_founder(cx, wanted) {
         return Ok((InvitationTerms { uses: Some(1), ..InvitationTerms::default() }, None));
@@ -146,6 +146,14 @@ fn admit(
     // Only its own word shows that. But an invitation for servers grants all permissions anyway.
     let is_itself = is_same || is_member && terms.is_server;
     let is_starting = |token: &Token| token.created.abs_diff(cx.now) < STARTUP_MS;
+    // A host whose record a restore has dropped keeps its name as if it had one.
+    let dropped = dropped_tokens(cx, wanted, old);
+    let is_server = old.management.is_some() || dropped.iter().any(|(_, one)| one.is_server());
+    let is_higher = |(_, one): &(String, Remembered)| {
+        former != Some(&one.proof) && outranks(&one.services, one.revocation.is_ephemeral, &terms)
+    };
+    let is_outranked = dropped.iter().any(is_higher)
+        || !is_same && outranks(&old.services(cx.acls), old.is_ephemeral, &terms);
     let why = if is_alive == Some(true) && !wanted.is_returning {
         "a live member; choose another one with -node, or repeat this in some seconds if that \
          agent has just stopped"
@@ -156,9 +164,9 @@ fn admit(
             .to_owned()
     } else if is_alive.is_none() && holder.as_ref().is_some_and(is_starting) && !is_same {
         "a host that has just enrolled; choose another one with -node".to_owned()
-    } else if old.management.is_some() && !terms.is_server {
+    } else if is_server && !terms.is_server {
         format!("a server; choose another one with -node, or 'quorate force-leave -evict {node}'")
-    } else if !is_same && outranks(&old.services(cx.acls), old.is_ephemeral, &terms) {
+    } else if is_outranked {
         format!(
             "a host that may announce other services than this invitation allows; choose another \
              one with -node, or 'quorate force-leave -evict {node}'"
@@ -221,7 +229,8 @@ pub(super) fn enroll(
     let is_member = former.is_some() && fits.is_ok();
     let is_same =
         former.as_ref().is_some_and(|proof| holder.is_none_or(|t| proof_of(&t.secret) == *proof));
-    let (terms, used) = admit(cx, (&wanted, is_alive), (&old, is_same), is_member)?;
+    let (terms, used) =
+        admit(cx, (&wanted, is_alive), (&old, is_same), (is_member, former.as_ref()))?;
     fits?;
     let known = Vec::from_iter(old.tokens().skip(1).map(String::as_str).chain([cx.who.accessor()]));
     let management = wanted.management.as_ref().map(|s| accessor(cx, s, &known, request.id(1)));
@@ -245,34 +254,38 @@ pub(super) fn enroll(
         if is_same && old.management.is_some() { Reason::Renewed } else { Reason::Removed };
     let ended = old.tokens().filter(|id| entry.is_some() && host.tokens().all(|kept| kept != *id));
     replaced.extend(ended.flat_map(|id| old.revoke(cx, id, reason)));
-    let (dropped, ends_another) = end_dropped(cx, &wanted, (&terms, former), &old);
+    let (dropped, ends_another) = end_dropped(cx, &wanted, (&old, former.as_ref()));
     replaced.extend(dropped);
     let replaces = ends_another || entry.is_some() && !is_same && host.accessor != old.accessor;
     Ok(Step::Done(ops.into_iter().chain(replaced).chain(used).collect(), !replaces))
 }
 
-/// What revokes the tokens under its name whose records a restore has dropped, as far as `join`
-/// could have replaced these records, and whether they were those of another host.
+/// The tokens under the name of a host that a restore has dropped, except those that it sends.
+fn dropped_tokens(
+    cx: &PlanContext<'_>,
+    wanted: &HostRequest,
+    old: &EnrolledHost,
+) -> Vec<(String, Remembered)> {
+    let kept = Vec::from_iter(wanted.management.iter().chain([&wanted.token]).map(|s| hash(s)));
+    let mut all = host_memory::dropped(cx, &wanted.node.to_ascii_lowercase(), old);
+    all.retain(|(_, one)| !kept.contains(&one.revocation.hash));
+    all
+}
+
+/// What revokes these at a `join`, and whether some are another host's. An agent that enrolls again
+/// by itself revokes none.
 fn end_dropped(
     cx: &PlanContext<'_>,
     wanted: &HostRequest,
-    (terms, former): (&InvitationTerms, Option<String>),
-    old: &EnrolledHost,
+    (old, former): (&EnrolledHost, Option<&String>),
 ) -> (Vec<Op>, bool) {
-    let (node, is_join) =
-        (wanted.node.to_ascii_lowercase(), former.is_some() || !wanted.is_returning);
-    let kept = Vec::from_iter(wanted.management.iter().chain([&wanted.token]).map(|s| hash(s)));
-    let ends = |Remembered { proof, services, revocation: one }: &Remembered| {
-        let is_server = one.reason == Reason::Renewed;
-        if !is_join || kept.contains(&one.hash) || is_server && wanted.management.is_none() {
-            None
-        } else if former.as_ref() == Some(proof) {
-            Some((one.reason, false))
-        } else {
-            (!outranks(services, one.is_ephemeral, terms)).then_some((Reason::Removed, true))
-        }
+    let mut all = dropped_tokens(cx, wanted, old);
+    all.retain(|_| former.is_some() || !wanted.is_returning);
+    let is_own = |one: &Remembered| former == Some(&one.proof);
+    let revoke = |(id, one): &(String, Remembered)| {
+        one.revoke(cx, id, if is_own(one) { one.revocation.reason } else { Reason::Removed })
     };
-    revoke_dropped(cx, (&node, old), ends)
+    (all.iter().flat_map(revoke).collect(), all.iter().any(|(_, one)| !is_own(one)))
 }
 
 /// What writes the tokens and the policy of a host.
@@ -375,7 +388,9 @@ pub(super) fn remove(cx: &PlanContext<'_>, node: &str) -> Handled<bool> {
     let node = node.to_ascii_lowercase();
     let entry = cx.entry(KIND, &node);
     let host = entry.map(EnrolledHost::of).unwrap_or_default();
-    let (mut ops, _) = revoke_dropped(cx, (&node, &host), |_| Some((Reason::Removed, true)));
+    let dropped = host_memory::dropped(cx, &node, &host);
+    let mut ops =
+        Vec::from_iter(dropped.iter().flat_map(|(id, one)| one.revoke(cx, id, Reason::Removed)));
     if let Some(entry) = entry {
         ops.extend(host.tokens().flat_map(|id| host.revoke(cx, id, Reason::Removed)));
         ops.extend(EnrolledHost::removal(entry));

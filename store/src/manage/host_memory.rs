@@ -53,32 +53,39 @@ pub(crate) fn remember_hosts(state: &State, acls: &AclState) -> Vec<Op> {
     ops
 }
 
-/// What revokes the remembered tokens of a name that `record` lacks, if `ends` has a reason. That
-/// also says whether a token is another host's, and the result whether such a one is revoked.
-pub(super) fn revoke_dropped(
-    cx: &PlanContext<'_>,
-    (node, record): (&str, &EnrolledHost),
-    ends: impl Fn(&Remembered) -> Option<(Reason, bool)>,
-) -> (Vec<Op>, bool) {
-    let mut ends_another = false;
-    let (start, revoked, mut ops) = (remembered_key(node, ""), cx.acls.revoked(), Vec::new());
-    for (key, entry) in cx.state.own().tree(&start) {
-        let (id, one) = (&key[start.len()..], content::<Remembered>(entry));
-        let Some((reason, is_another)) =
-            ends(&one).filter(|_| record.tokens().all(|own| own != id))
-        else {
-            continue;
-        };
-        ops.push(delete(key.clone()));
-        let has_ended = revoked.by_accessor.get(id).is_some_and(|r| r.reason != Reason::Deleted);
-        // Its secret can have got another record or name since.
-        if !has_ended && !cx.acls.has_hash(&one.revocation.hash) {
-            let new =
-                Revocation { reason, index: revoked.index.saturating_add(1), ..one.revocation };
-            let write = |key: Key| put(key.clone(), &new, cx.state.own().get(&key));
-            ops.extend(revocations::keys(id).map(write));
-            ends_another |= is_another;
-        }
+impl Remembered {
+    /// Whether it is one of a server.
+    pub(super) fn is_server(&self) -> bool {
+        self.revocation.reason == Reason::Renewed
     }
-    (ops, ends_another)
+
+    /// What revokes it.
+    pub(super) fn revoke(&self, cx: &PlanContext<'_>, accessor: &str, reason: Reason) -> Vec<Op> {
+        let index = cx.acls.revoked().index.saturating_add(1);
+        let new = Revocation { reason, index, ..self.revocation.clone() };
+        let write = |key: Key| put(key.clone(), &new, cx.state.own().get(&key));
+        let forget = delete(remembered_key(&new.node, accessor));
+        revocations::keys(accessor).map(write).into_iter().chain([forget]).collect()
+    }
+}
+
+/// The tokens under a name that a restore has dropped, and that are not revoked, with their
+/// accessors. `record`: the one that the name has now.
+pub(super) fn dropped(
+    cx: &PlanContext<'_>,
+    node: &str,
+    record: &EnrolledHost,
+) -> Vec<(String, Remembered)> {
+    let (start, revoked) = (remembered_key(node, ""), &cx.acls.revoked().by_accessor);
+    let is_dropped = |(id, one): &(String, Remembered)| {
+        let hash = &one.revocation.hash;
+        let mut ended = revoked.iter().filter(|(_, r)| r.reason != Reason::Deleted);
+        let has_ended = ended.any(|(other, r)| other == id || !hash.is_empty() && r.hash == *hash);
+        // Its secret can have got another record or name since.
+        !has_ended && record.tokens().all(|own| own != id) && !cx.acls.has_hash(hash)
+    };
+    let all = cx.state.own().tree(&start);
+    all.map(|(key, entry)| (key[start.len()..].to_owned(), content(entry)))
+        .filter(is_dropped)
+        .collect()
 }

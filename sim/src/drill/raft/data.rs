@@ -189,10 +189,14 @@ fn outnumber(c: &mut Cluster) -> Checked {
 /// Sends a part of a snapshot. Its first attempt or its first answer may be lost.
 fn send_part(c: &mut Cluster, command: Command) -> Checked {
     let first = first_attempt(c)?;
+    // The entry that remembers the enrolled hosts comes before the last part.
+    let remembers = matches!(command, Command::Restore { is_last: true, .. })
+        && c.state()?.own().tree(store::manage::HOSTS).next().is_some();
+    let index = first.known + 1 + u64::from(remembers);
     for doubts in choose(&mut c.draws, &[0..1, 0..2, 1..2]) {
         let attempt = Some(Attempt { doubts, ..first });
         let response = c.ask(Call { attempt, ..c.call(Request::Write(command.clone())) })?;
-        ensure_eq!(response, Response::Written(first.known + 1, Outcome::Done), "a part");
+        ensure_eq!(response, Response::Written(index, Outcome::Done), "a part");
     }
     Ok(())
 }

@@ -110,9 +110,10 @@ impl Operator {
         self.edit_settings(machine, |text| {
             text.replace("retain = 24", &format!("retain = {RETAINED}"))
         });
-        let old = self.model.hosts.remove(&machine);
+        self.model.hosts.remove(&machine);
         if !self.model.knows(&host) {
-            self.model.replace_dropped(&host, old.as_ref());
+            let ends = |secret: &String| host.secrets().all(|kept| kept != secret);
+            self.model.revoke_dropped(&host.name, ends, "`join` has replaced it");
         }
         self.model.enroll(&host);
         self.model.hosts.insert(machine, host);

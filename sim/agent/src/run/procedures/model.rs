@@ -355,7 +355,12 @@ impl Model {
     }
 
     /// Revokes the tokens of a name that a restore has dropped, if they match.
-    fn revoke_dropped(&mut self, name: &str, matches: impl Fn(&String) -> bool, history: &str) {
+    pub(super) fn revoke_dropped(
+        &mut self,
+        name: &str,
+        matches: impl Fn(&String) -> bool,
+        history: &str,
+    ) {
         let (grants, records) = &mut self.remembered;
         let ends = |secret: &String| matches(secret) && !self.state.grants.contains_key(secret);
         self.state
@@ -366,23 +371,6 @@ impl Model {
             self.revoked.retain(|revoked| revoked.secret != secret);
             self.revoked.push(Revoked { secret, grant, history, is_recorded: true });
         }
-    }
-
-    /// `join` has given a host new secrets. That ends the dropped ones with its name that are its
-    /// own, or that its invitation could have replaced.
-    pub(super) fn replace_dropped(&mut self, host: &Host, old: Option<&Host>) {
-        let (new, mut ended) = (host.terms, BTreeSet::new());
-        let deleted = self.revoked.iter().map(|revoked| (&revoked.secret, &revoked.grant));
-        for (secret, Grant { terms, .. }) in self.remembered.0.iter().chain(deleted) {
-            let is_own = old.is_some_and(|old| old.secrets().any(|own| own == secret));
-            let is_peer =
-                !new.is_limited || terms.is_limited || terms.is_ephemeral && new.is_ephemeral;
-            let may_end = new.is_server || !terms.is_server && (is_own || is_peer);
-            if may_end && host.secrets().all(|kept| kept != secret) {
-                ended.insert(secret.clone());
-            }
-        }
-        self.revoke_dropped(&host.name, |secret| ended.contains(secret), "`join` has replaced it");
     }
 
     /// Removes the host with a name, with its tokens and its vote.
