@@ -221,7 +221,9 @@ impl Operator {
         if !self.check("join", !is_copy, why)? {
             return Some(false);
         }
-        if !self.model.knows(&host) || token != host.token {
+        // A founder that has come to lead since a restore has created its tokens again.
+        let is_known = self.model.knows(&host) || host.is_founder && output.contains("not used");
+        if !is_known || token != host.token {
             let used = self.model.invitations.iter_mut().filter(|i| i.id == invitation.id);
             used.for_each(|used| used.uses_left = used.uses_left.map(|uses| uses - 1));
         }
