@@ -156,7 +156,10 @@ fn the_policy_of_a_host_binds_its_files_and_cannot_be_taken_away() {
     for line in [update(db), detach, format!("acl policy delete -id={id}")] {
         s1.fails(&line, "'quorate force-leave -evict c1'");
     }
-    s1.ok(&update(&format!(r#"{db} node "c1" {{ policy = "write" }}"#)));
+    let own = format!(r#"{db} node "c1" {{ policy = "write" }} agent "c1" {{ policy = "write" }}"#);
+    let nodes = r#"node_prefix "" { policy = "read" }"#;
+    s1.fails(&update(&own), &format!(r#"with {nodes}, service_prefix "" {{ policy = "read" }};"#));
+    s1.ok(&update(&format!(r#"{own} {nodes} service_prefix "" {{ policy = "deny" }}"#)));
     eventually("only db is announced", SOON, || s1.ok("catalog services") == "consul\ndb");
 }
 
@@ -442,6 +445,50 @@ fn the_eviction_of_a_renamed_host_says_that_it_revokes_nothing() {
     let said = s1.ok(&format!("force-leave -evict -token={evictor} c1"));
     assert!(said.contains("revoked its tokens"), "{said}");
     is_revoked(&s1, &secret(&c1, "host"));
+}
+
+#[test]
+fn join_ends_the_tokens_of_a_former_name_and_keeps_added_policies() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    c1.set_up(&s1.invite("")).kill();
+    let id = |host: &Host<'_>| {
+        host.ok("acl token read -self").split_whitespace().nth(1).map(String::from).unwrap()
+    };
+    fs::write(c1.file("renamed.hcl"), r#"node_name = "c2""#).unwrap();
+    let (_client, old) = (c1.start(), secret(&c1, "host"));
+    token(&lab, &s1, "keys", r#"key_prefix "" { policy = "write" }"#);
+    s1.ok(&format!("acl token update -id={} -merge-policies -policy-name=keys", id(&c1)));
+    eventually("it is listed", SOON, || s1.ok("hosts").contains("alive, no record"));
+    assert!(c1.ok(&s1.invite("")).contains("This host was enrolled as c1."));
+    is_revoked(&s1, &old);
+    assert!(!s1.ok("hosts").contains("\nc1 "));
+    c1.ok("kv put a 1");
+
+    // A management token without its policy counts as lost.
+    let (join, old) = (s1.invite("-server"), secret(&s1, "management"));
+    let reader = token(&lab, &s1, "reader", r#"operator = "read" acl = "read""#);
+    s1.ok(&format!("acl token update -id={} -policy-name=keys", id(&s1)));
+    assert!(s1.ok(&format!("hosts -token={reader}")).contains("no management token"));
+    s1.ok(&join);
+    assert_ne!(secret(&s1, "management"), old);
+    s1.ok("invite -list");
+}
+
+#[test]
+fn doctor_names_an_eviction_until_the_gossip_key_is_rotated() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let server = s1.set_up("init");
+    c1.ok(&format!("{} {}", s1.invite(""), c1.flags()));
+    // The command is interrupted after this request.
+    let path = format!("/v1/agent/force-leave/c1?evict&token={}", secret(&s1, "management"));
+    assert_eq!(server.put(&path).status, 200);
+    let is_named = || s1.run("doctor").stdout.contains("fault gossip-key-exposed on s1");
+    eventually("doctor names it", SOON, is_named);
+    s1.ok("keyring -rotate");
+    eventually("it is repaired", SOON, || !is_named());
 }
 
 #[test]

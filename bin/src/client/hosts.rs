@@ -1,6 +1,6 @@
 //! `hosts` and `force-leave -evict`: list and remove the hosts of a cluster from `init`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::Method;
 use serde_json::json;
@@ -27,9 +27,14 @@ pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {
     }
     let mut members: Vec<Member> = client.get("/v1/agent/members").await.context("Error")?;
     let absent = if client.is_filtered() { "unknown" } else { "missing" };
-    let hosts: Vec<HostSummary> = client.get(PATH).await.context("Error")?;
+    let mut hosts: Vec<HostSummary> = client.get(PATH).await.context("Error")?;
     members.sort_by_key(|m| m.status() == "alive");
     let members: BTreeMap<_, _> = members.iter().map(|m| (m.name.to_lowercase(), m)).collect();
+    // A cluster without `init` has no records at all.
+    if !hosts.is_empty() {
+        hosts.extend(without_record(&members, &hosts));
+        hosts.sort_by(|a, b| a.node.cmp(&b.node));
+    }
     let head = ["Node", "Role", "State", "Version", "Services", "ID"];
     let (mut rows, mut objects) = (vec![head.map(String::from).to_vec()], Vec::new());
     for host in hosts {
@@ -43,10 +48,25 @@ pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {
         let state = host.lacks.iter().fold(status.to_owned(), |all, part| all + ", no " + part);
         let services = if host.services.is_empty() { "-".into() } else { host.services.join(",") };
         let version = version.unwrap_or("-").into();
-        rows.push(vec![host.node, role.into(), state, version, services, host.id]);
+        let id = if host.id.is_empty() { "-".into() } else { host.id };
+        rows.push(vec![host.node, role.into(), state, version, services, id]);
     }
     let text = if format == "json" { format!("{:#}\n", json!(objects)) } else { table(&rows) };
     Ok(output::print(&text))
+}
+
+/// The live members that are not enrolled, as after the restore of an older snapshot.
+fn without_record(members: &BTreeMap<String, &Member>, hosts: &[HostSummary]) -> Vec<HostSummary> {
+    let enrolled = BTreeSet::from_iter(hosts.iter().map(|host| &host.node));
+    let others =
+        members.iter().filter(|(node, m)| m.status() == "alive" && !enrolled.contains(node));
+    let summary = |(node, m): (&String, &&Member)| HostSummary {
+        node: node.clone(),
+        server: m.tag("role") == "consul",
+        lacks: vec!["record".into()],
+        ..HostSummary::default()
+    };
+    others.map(summary).collect()
 }
 
 /// Removes a host, and then replaces the gossip key that it knows.

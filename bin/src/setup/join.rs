@@ -6,14 +6,16 @@ use net_tokio::{
     base::{input::read_limited, persist::peek_state, text::decode},
     certificates::tls::{ISSUED, pem},
     enrollment::{
-        Admission, Contact, EnrollError, Grant, Installation, Invitation, MistypedInvitation,
-        Rejection,
+        Admission, Contact, EnrollError, FormerName, Grant, Installation, Invitation, Rejection,
     },
     start::AgentConfig,
 };
 use quorate_core::Stage;
 use quorate_host::{fs, process, random};
-use store::manage::{HostRequest, ops::proof_of};
+use store::{
+    access::revocations::host_tag,
+    manage::{HostRequest, ops::proof_of},
+};
 use tokio::time::sleep;
 
 use super::{
@@ -79,10 +81,27 @@ pub(super) async fn run(p: &Parsed) -> Result {
         }
         fs::remove_guarded(&pending).map_err(file_error(&pending))?;
     }
-    match service {
-        Some(service) => service.finish().await,
-        None => Ok(()),
+    match (service, foreign_address(&site)?) {
+        (Some(service), None) => service.finish().await,
+        (Some(service), Some(step)) => service.finish_if_reachable(&step).await,
+        (None, step) => {
+            step.inspect(|step| _ = print(&format!("Warning: {step}.\n")));
+            Ok(())
+        }
     }
+}
+
+/// What to do if the host advertises an address that it does not have. Behind NAT, that is right.
+fn foreign_address(site: &Site) -> Result<Option<String>> {
+    let ip = site.plan()?.agent.pool.advertise.ip();
+    let is_own = ip.is_loopback() || Host::current().reachable().contains(&ip);
+    Ok((!is_own).then(|| {
+        format!(
+            "this host advertises {ip}, which is none of its addresses; unless NAT forwards that, \
+             change advertise_addr in {}, and restart the agent",
+            site.dir.display()
+        )
+    }))
 }
 
 fn warn_of_replacement(node: &str) {
@@ -91,6 +110,19 @@ fn warn_of_replacement(node: &str) {
          If that one is still needed, run 'quorate join' there with a new invitation, after you \
          have stopped this one.\n"
     ));
+}
+
+fn report_former_name(FormerName { node, is_copy }: &FormerName) {
+    print(&match is_copy {
+        true => format!(
+            "Warning: the former tokens of this host stay valid, because they belong to {node}, \
+             which has another node ID. To revoke them, run 'quorate join -rotate' on {node}, or \
+             'quorate force-leave -evict {node}' on a server.\n"
+        ),
+        false => {
+            format!("This host was enrolled as {node}. The tokens of that name are revoked.\n")
+        }
+    });
 }
 
 /// A copy whose original is off cannot be told from a host that has moved.
@@ -116,7 +148,24 @@ fn read_invitation(p: &Parsed) -> Result<Invitation> {
         [b'@', ..] => fs::File::open(path).and_then(|f| read_limited(f, MAX_INVITATION_BYTES)),
         _ => return Ok(given.parse()?),
     };
-    Ok(decode(&bytes.map_err(file_error(path))?).map_err(|_| MistypedInvitation)?.parse()?)
+    let bytes = bytes.map_err(file_error(path))?;
+    // An invitation is ASCII, so the encoding of the text around it does not matter.
+    Ok(decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes)).parse()?)
+}
+
+/// The request of a host that is not set up. Its secrets are on disk afterwards.
+fn first_request(
+    site: &mut Site,
+    agent: &AgentConfig,
+    invitation: &Invitation,
+) -> Result<HostRequest> {
+    Ok(HostRequest {
+        node: agent.name.to_string(),
+        token: site.secret(HOST_TOKEN)?,
+        management: invitation.is_server.then(|| site.secret(MANAGEMENT_TOKEN)).transpose()?,
+        invitation: Some(invitation.secret()),
+        is_returning: false,
+    })
 }
 
 /// Redeems an invitation, and writes the files. Returns the node name, and whether it has taken
@@ -133,15 +182,17 @@ async fn enroll(
     }
     site.set("node_name", agent.name.as_str())?;
     site.prepare()?;
-    let host = HostRequest {
-        node: agent.name.to_string(),
-        token: site.secret(HOST_TOKEN)?,
-        management: invitation.is_server.then(|| site.secret(MANAGEMENT_TOKEN)).transpose()?,
-        invitation: Some(invitation.secret()),
-        is_returning: false,
-    };
-    let answer = contact.request(&contact.info.cas, &host, None).await;
-    let Admission { grant, replaces } = answer.map_err(EnrollError::from).inspect_err(|e| {
+    let mut host = first_request(site, &agent, invitation)?;
+    let mut answer = contact.request(&contact.info.cas, &host, None).await;
+    if matches!(answer, Err(Rejection::Removed(_))) {
+        // The secrets are those of an interrupted attempt, and were revoked since.
+        for name in [MANAGEMENT_TOKEN, HOST_TOKEN] {
+            let _ = fs::remove_guarded(&site.dir.join(name));
+        }
+        host = first_request(site, &agent, invitation)?;
+        answer = contact.request(&contact.info.cas, &host, None).await;
+    }
+    let Admission { grant, replaces, .. } = answer.map_err(EnrollError::from).inspect_err(|e| {
         if !matches!(e, EnrollError::Unfinished(..)) {
             site.clean_up();
         }
@@ -198,7 +249,7 @@ fn installation(site: &Site, agent: &AgentConfig, token: &str) -> Installation {
     };
     let addresses = [agent.pool.advertise.ip()].into_iter().chain(Host::current().reachable());
     let (node_id, addresses) = (state.map(|state| state.id), addresses.take(256).collect());
-    Installation { proof: proof_of(token), node_id, cluster, addresses }
+    Installation { proof: proof_of(token), tag: Some(host_tag(token)), node_id, cluster, addresses }
 }
 
 fn rejected(site: &Site, rejection: Rejection) -> SetupError {
@@ -312,7 +363,7 @@ async fn renew(
         invitation: Some(invitation.secret()),
         ..old.clone()
     };
-    let Admission { grant, replaces } =
+    let Admission { grant, replaces, former } =
         contact.request(&contact.info.cas, &new, Some(installation)).await.map_err(|e| {
             match e {
                 Rejection::Other(EnrollError::Unfinished(..)) => {}
@@ -330,6 +381,7 @@ async fn renew(
     if replaces {
         warn_of_replacement(&new.node);
     }
+    former.iter().for_each(report_former_name);
     follow_servers(site, (invitation, contact), &grant)?;
     site.write(RESTART_PENDING, "")?;
     let mut settings = settings.replace(&quoted(&old.token), &quoted(&new.token));

@@ -7,7 +7,7 @@ use quorate_host::{fs, process};
 use serde_json::Value;
 use tokio::{
     process::Command,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
@@ -34,6 +34,8 @@ const OTHER_MANAGERS: [(&str, &str); 2] = [
     ),
 ];
 const READY_TIMEOUT: Duration = Duration::from_secs(45);
+/// Autopilot removes a replaced server about ten seconds after its successor has caught up.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(25);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 /// The longest time without progress while a snapshot is sent.
@@ -42,6 +44,7 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 /// The running agent.
 pub(super) struct Service {
     node: String,
+    gossip_port: u16,
     /// A client with the host's token.
     host: Client,
     /// On a server, one with its management token.
@@ -58,11 +61,17 @@ async fn systemctl(verb: &str, unit: &'static str) -> Result {
 }
 
 /// Repeats a request until its answer is good. `what`: the problem if it stays bad.
-async fn wait(client: &Client, path: &str, what: &str, is_good: impl Fn(Value) -> bool) -> Result {
+async fn wait(
+    client: &Client,
+    path: &str,
+    what: &str,
+    is_good: impl Fn(&Value) -> bool,
+) -> Result<Value> {
     let end = Instant::now() + READY_TIMEOUT;
     loop {
-        let why = match client.send(Method::GET, path, REQUEST_TIMEOUT).await {
-            Ok(body) if is_good(serde_json::from_slice(&body).unwrap_or_default()) => return Ok(()),
+        let answer = client.send(Method::GET, path, REQUEST_TIMEOUT).await;
+        let why = match answer.map(|body| serde_json::from_slice(&body).unwrap_or_default()) {
+            Ok(answer) if is_good(&answer) => return Ok(answer),
             Ok(_) => what.to_owned(),
             Err(e) => format!("{what}: {e}"),
         };
@@ -71,6 +80,10 @@ async fn wait(client: &Client, path: &str, what: &str, is_good: impl Fn(Value) -
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
 }
 
 /// The commands that start this host.
@@ -123,6 +136,7 @@ impl Service {
         let management = layout::read_own(&dir.join(MANAGEMENT_TOKEN)).ok();
         Ok(Self {
             node: agent.name.to_string(),
+            gossip_port: agent.pool.advertise.port(),
             management: management.map(|token| client.clone().with_token(&token)),
             host: client.with_token(&agent.enrollment.host_token.unwrap_or_default()),
         })
@@ -131,7 +145,9 @@ impl Service {
     /// Waits for the leader to confirm the host's token. That takes gossip, a certificate and the
     /// server port.
     pub(super) async fn wait_for_leader(&self) -> Result {
-        wait(&self.host, "/v1/acl/token/self", "it does not reach the leader", |_| true).await
+        wait(&self.host, "/v1/acl/token/self", "it does not reach the leader", |_| true)
+            .await
+            .map(drop)
     }
 
     /// Replaces the data of a new cluster. The agent then creates its own tokens again.
@@ -149,17 +165,57 @@ impl Service {
         systemctl("restart", "quorate-proxy").await
     }
 
+    /// Waits for the vote of this server, and for the end of one that it has replaced. Until then,
+    /// the cluster does not outlast the stop of another server.
+    async fn wait_for_vote(&self, client: &Client) -> Result {
+        const PATH: &str = "/v1/operator/raft/configuration";
+        let has_log = |own: &Value| own["Stats"]["raft"]["applied_index"] != "0";
+        let own = wait(client, "/v1/agent/self", "it has no Raft log yet", has_log).await?;
+        let is_own = |peer: &Value| peer["ID"] == own["Config"]["NodeID"] && peer["Voter"] == true;
+        wait(client, PATH, "it is no voter yet", |all| items(&all["Servers"]).any(is_own)).await?;
+        let is_alike = |peer: &&Value| peer["Node"] == *self.node || peer["Node"] == "(unknown)";
+        let is_alone = |all: &Value| items(&all["Servers"]).filter(is_alike).count() == 1;
+        if !matches!(
+            timeout(REPLACEMENT_TIMEOUT, wait(client, PATH, "", is_alone)).await,
+            Ok(Ok(_))
+        ) {
+            print(
+                "Warning: a former server still votes. Run 'quorate doctor' before you stop one.\n",
+            );
+        }
+        Ok(())
+    }
+
+    async fn wait_for_place(&self) -> Result {
+        self.wait_for_leader().await?;
+        match &self.management {
+            Some(client) => self.wait_for_vote(client).await,
+            None => Ok(()),
+        }
+    }
+
     /// Waits until the agent has its place in the cluster, and starts the proxy.
     pub(super) async fn finish(&self) -> Result {
-        self.wait_for_leader().await?;
-        if let Some(client) = &self.management {
-            let is_voter = |s: &Value| s["Node"] == *self.node && s["Voter"] == true;
-            let votes =
-                |all: Value| all["Servers"].as_array().is_some_and(|s| s.iter().any(is_voter));
-            wait(client, "/v1/operator/raft/configuration", "it is no voter yet", votes).await?;
-        }
+        self.wait_for_place().await?;
         systemctl("enable --now", "quorate-proxy").await?;
         print("The agent and the proxy are running.\n");
         Ok(())
+    }
+
+    /// The same, after other hosts have tested its address. `step`: what to do if that is wrong.
+    pub(super) async fn finish_if_reachable(&self, step: &str) -> Result {
+        self.wait_for_place()
+            .await
+            .map_err(|e| SetupError::Invalid(format!("{step}. Otherwise, {e}")))?;
+        let found = self.host.send(Method::GET, "/v1/quorate/doctor?local", REQUEST_TIMEOUT).await;
+        let found: Value = serde_json::from_slice(&found.unwrap_or_default()).unwrap_or_default();
+        // Other ports may be closed on purpose.
+        let port = format!("TCP to port {} from other agents", self.gossip_port);
+        let own =
+            items(&found["Findings"]).filter(|f| items(&f["Nodes"]).any(|n| *n == *self.node));
+        if let Some(why) = own.filter_map(|f| f["Cause"].as_str()).find(|why| why.contains(&port)) {
+            return Err(SetupError::Invalid(format!("the agent runs, but {why}: {step}")));
+        }
+        self.finish().await
     }
 }

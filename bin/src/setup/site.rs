@@ -182,6 +182,11 @@ impl Site {
             .map_err(|why| SetupError::Invalid(format!("{why}; choose another one with -node")))?;
         let bind = SocketAddr::new(plan.agent.pool.bind.ip(), 0);
         let why = match TcpListener::bind(bind) {
+            Err(e) if self.is_enrolled() => format!(
+                "cannot listen on {}: {e}; change bind_addr in {}, and restart the agent",
+                bind.ip(),
+                self.dir.display()
+            ),
             Err(e) => format!("cannot listen on {}: {e}; set -bind to an own address", bind.ip()),
             Ok(_) if self.data_dir() == self.dir => "-data-dir must differ from -config-dir".into(),
             Ok(_) => return Ok(plan),

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     coordinate::Place,
-    error::JoinError,
+    error::{CommandError, JoinError},
     stats::Counter,
     stream::{StreamError, StreamEvent, StreamId},
     time::Instant,
@@ -459,6 +459,18 @@ impl Node {
             Owner::Catalog => self.sharing.on_end(cx, members, id, result.is_ok()),
             Owner::Unknown | Owner::Probe(_) | Owner::Hedge(_) => {}
         }
+    }
+
+    /// Removes a gossip key that the cluster no longer has. Unlike [`crate::Command::RemoveKey`],
+    /// this cuts off those who still use it.
+    ///
+    /// # Errors
+    /// The key is the primary one, or is not in the keyring.
+    pub fn discard_key(&mut self, now: Instant, key: &wire::Key) -> Result<(), CommandError> {
+        self.cx.now = now;
+        self.keyrings.discard(&mut self.cx, key)?;
+        self.finish();
+        Ok(())
     }
 
     /// Closes the streams whose keys were derived from a removed key.

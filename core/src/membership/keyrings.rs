@@ -148,6 +148,18 @@ impl Keyrings {
         Ok(Some(cx.persist()))
     }
 
+    /// Removes a key, whoever still encrypts with it.
+    pub(super) fn discard(&mut self, cx: &mut Context, key: &Key) -> Result<(), CommandError> {
+        let encryptor = cx.envelope.encryptor_mut().ok_or(CommandError::NotEncrypted)?;
+        let mut ring = encryptor.ring().clone();
+        ring.remove(key)?;
+        encryptor.set_ring(ring);
+        self.removed.push(key.id());
+        cx.durable.keys_proven = true;
+        cx.persist();
+        Ok(())
+    }
+
     /// As [`Keyrings::change`]. Removing a key that is not there succeeds.
     fn carry_out(
         &mut self,

@@ -14,7 +14,7 @@ mod services;
 mod tests;
 mod token;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use quorate_base::{task::Task, text::key_bytes};
 use quorate_catalog::{
@@ -44,7 +44,7 @@ use crate::{
     servers::access::AccessConfig,
 };
 pub use crate::{
-    rpc::enroll::{Admission, ClusterInfo, Grant, Installation},
+    rpc::enroll::{Admission, ClusterInfo, FormerName, Grant, Installation},
     servers::enroll::Standing,
 };
 pub use client::{Contact, EnrollError, Rejection};
@@ -59,8 +59,6 @@ const FIRST_REQUEST_POLLS: u32 = 3;
 const RETRY_POLLS: u32 = 10;
 /// Number of polls between two reports of a server. A restore may have changed its record.
 const REPORT_POLLS: u32 = 60;
-/// Number of attempts to remove an old gossip key. Other returning hosts may still use it.
-const REMOVAL_ATTEMPTS: u32 = 60;
 /// Maximum number of servers that an agent asks, besides the configured ones.
 const MAX_SERVERS: usize = 16;
 
@@ -120,6 +118,15 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
 #[doc(hidden)]
 pub fn standing(handle: &AgentHandle) -> watch::Receiver<Standing> {
     handle.store().host.standing.subscribe()
+}
+
+/// The IDs of the gossip keys that this agent accepts, in either pool.
+#[doc(hidden)]
+pub fn gossip_key_ids(handle: &AgentHandle) -> BTreeSet<u32> {
+    let wan = handle.datacenters().and_then(|wan| wan.keys().get());
+    let rings = [handle.store().keys().get(), wan];
+    let keys = rings.iter().flatten().flat_map(|ring| ring.keys());
+    keys.map(|key| u32::from_be_bytes(key.id().0)).collect()
 }
 
 fn revocation(handle: &AgentHandle, secret: &str) -> Option<Reason> {
@@ -305,41 +312,24 @@ async fn adopt_keys(handle: &AgentHandle, grant: &Grant) -> bool {
         return false;
     }
     tracing::info!("this agent has missed a rotation of the gossip key; a server has sent it");
-    let wan = async {
-        if let Some(wan) = handle.datacenters() {
-            replace_keys((wan.node(), wan.keys()), &keys, async {}).await;
-        }
-    };
-    let lan = replace_keys((handle.node(), handle.store().keys()), &keys, rejoin(handle, grant));
-    tokio::join!(biased; lan, wan);
+    replace_keys((handle.node(), handle.store().keys()), &keys).await;
+    if let Some(wan) = handle.datacenters() {
+        replace_keys((wan.node(), wan.keys()), &keys).await;
+    }
+    rejoin(handle, grant).await;
     true
 }
 
-/// Changes only the keyring of this agent: those that it reaches may have been removed. `then`
-/// runs once it uses the new key, because the removal of the old ones can take a minute.
-async fn replace_keys(
-    (node, current): (&NodeHandle, &Keys),
-    new: &[Key],
-    then: impl Future<Output = ()>,
-) {
+/// Changes only the keyring of this agent, and drops the old keys at once: who still uses them may
+/// have been evicted. Other returning hosts ask a server, too.
+async fn replace_keys((node, current): (&NodeHandle, &Keys), new: &[Key]) {
     let Some(ring) = current.get() else { return };
     let old: Vec<Key> = ring.keys().filter(|key| !new.contains(key)).cloned().collect();
     let removals = || old.iter().cloned().map(KeyOp::Remove);
     let installs = new.iter().cloned().map(KeyOp::Install);
+    let switch = new.first().cloned().map(KeyOp::Use);
     // The first removals make room. That of the primary key fails.
-    for op in removals().chain(installs).chain(new.first().cloned().map(KeyOp::Use)) {
+    for op in removals().chain(installs).chain(switch).chain(removals()) {
         let _ = node.change_own_keyring(op).await;
     }
-    let removal = async {
-        for _ in 0..REMOVAL_ATTEMPTS {
-            for op in removals() {
-                let _ = node.change_own_keyring(op).await;
-            }
-            sleep(POLL_INTERVAL).await;
-            if current.get().is_none_or(|ring| ring.keys().all(|key| !old.contains(key))) {
-                return;
-            }
-        }
-    };
-    tokio::join!(biased; removal, then);
 }

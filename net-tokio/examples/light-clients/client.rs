@@ -169,8 +169,14 @@ impl Clients {
             let host = (HostRequest { node, token, invitation, ..HostRequest::default() }, None);
             let store = Arc::clone(self.own.store());
             async move {
-                let request =
-                    EnrollHost { host, former: None, obstacle: None, member: None, rival: None };
+                let request = EnrollHost {
+                    host,
+                    former: None,
+                    obstacle: None,
+                    member: None,
+                    rival: None,
+                    renamed: None,
+                };
                 store.run(&Caller::Anybody, request).await??;
                 Result::Ok(())
             }

@@ -73,6 +73,8 @@ steps! {
     Add "add" 1 Some(0..=3), "HOST N: a client (0), server (1), limited (2) or ephemeral host (3)";
     Join "join" 1 None, "HOST: it repeats `join` with a new invitation";
     Renew "renew" 1 None, "HOST: it replaces its secrets with `join -rotate`";
+    Rename "rename" 1 Some(0..=2), "HOST N: `join` after a restart (0), rotating (1), or now (2)";
+    Renumber "renumber" 1 None, "HOST: this client gets another address, and runs `join`";
     Evict "evict" 1 None, "HOST: `force-leave -evict` removes it, alive or not";
     Misjoin "misjoin" 1 Some(0..=7), "HOST N: `join` with the Nth wrong invitation or name";
     Remove "remove" 1 Some(0..=3), "HOST N: it leaves (0), is distrusted (1), dead (2), alive (3)";
@@ -94,7 +96,7 @@ steps! {
     Rebuild "rebuild" 1 Some(0..=1), "HOST N: `init -restore`; other servers go (0) or stay (1)";
     Recover "recover" 1 None, "HOST: the other servers are lost, and it runs `raft recover`";
     Interrupt "interrupt" 0 Some(1..=100), "N: the power fails at this point of the next command";
-    Paste "paste" 0 Some(1..=4), "N: the next invitation is in a file, with the Nth text around it";
+    Paste "paste" 0 Some(1..=5), "N: the next invitation is in a file, with the Nth text around it";
     Doctor "doctor" 1 Some(0..=1), "HOST N: repair as it says; what is down is gone (1)";
     Import "import" 0 None, "restore a snapshot of Consul, while the next steps happen";
     Migrate "migrate" 1 Some(0..=1), "HOST N: it moves from Consul (1), or goes back (0)";

@@ -44,6 +44,9 @@ pub(crate) struct Revocation {
     pub(crate) is_ephemeral: bool,
     /// Higher than that of all earlier entries. The log of a restored cluster begins anew.
     pub(crate) index: u64,
+    /// The IDs of the gossip keys at an eviction. It is complete when no agent has any of them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) gossip_keys: Vec<u32>,
 }
 
 /// All entries.
@@ -101,6 +104,11 @@ impl Revocations {
     pub fn removed_nodes(&self) -> impl Iterator<Item = &str> {
         let removed = self.by_accessor.values().filter(|one| one.reason == Reason::Removed);
         removed.map(|one| one.node.as_str())
+    }
+
+    /// The IDs of the gossip keys that evicted hosts have.
+    pub fn gossip_keys(&self) -> impl Iterator<Item = u32> {
+        self.by_accessor.values().flat_map(|one| one.gossip_keys.iter().copied())
     }
 
     /// The [`host_tag`] of each.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     host_memory::{self, Remembered},
-    host_record::{self, EnrolledHost, HostSummary, KIND, proof_of},
+    host_record::{self, EnrolledHost, HostSummary, KIND, proof_of, save_revocation},
     invitation::{self, InvitationTerms, check_name},
     operation::{Handled, Step, commit},
     request::{Manage, Managed, PlanContext},
@@ -16,10 +16,10 @@ use crate::{
     access::{
         Access, Who, Whole, initial,
         records::{Grants, MANAGEMENT, Policy, Token, hash, is_uuid},
-        revocations::Reason,
+        revocations::{Reason, Revocation},
     },
     debug::shows,
-    state::{AGENT_CAS, Op, own::key},
+    state::{AGENT_CAS, Entry, Op, own::key},
 };
 
 /// Time for an enrolled host to become a member. Until then, no other one can take its name.
@@ -53,6 +53,8 @@ pub(super) struct Origin {
     pub(super) member: Option<String>,
     /// The same, if it asks from another address.
     pub(super) rival: Option<String>,
+    /// The name under which it was enrolled so far, if that differs, and it is no copy.
+    pub(super) renamed: Option<String>,
 }
 
 impl EnrolledHost {
@@ -120,7 +122,9 @@ fn check_secrets(
     let Some(reason) = secrets.find_map(|secret| revoked.reason(secret)) else {
         return Ok(deleted.cloned());
     };
-    let status = if reason == Reason::Removed { 410 } else { 403 };
+    // A host that is not set up yet then chooses other secrets.
+    let is_new = wanted.invitation.is_some() && !wanted.is_returning;
+    let status = if reason == Reason::Removed || is_new { 410 } else { 403 };
     Err(Managed { status, ..unknown_token(&wanted.node) })
 }
 
@@ -194,14 +198,7 @@ fn accessor(
     }
 }
 
-/// Enrolls a host. It replaces one with the same name that is no longer alive, and then answers
-/// `false`.
-pub(super) fn enroll(
-    cx: &PlanContext<'_>,
-    request: &Manage,
-    (wanted, is_alive): (HostRequest, Option<bool>),
-    Origin { former, obstacle, member, rival }: Origin,
-) -> Handled<bool> {
+fn check_request(cx: &PlanContext<'_>, wanted: &HostRequest) -> Result<(), Managed> {
     check_name("node", &wanted.node).map_err(Managed::wrong)?;
     let is_distinct = |secret: &String| is_uuid(secret) && *secret != wanted.token;
     if !is_uuid(&wanted.token) || !wanted.management.iter().all(is_distinct) {
@@ -210,13 +207,46 @@ pub(super) fn enroll(
     if !cx.acls.is_on() || cx.primary.is_some() {
         return Err(Managed::failed("this datacenter has no ACLs of its own"));
     }
+    Ok(())
+}
+
+/// The token of a record, if a host has shown that it has it.
+fn proven(cx: &PlanContext<'_>, entry: &Entry, proof: Option<&String>) -> Option<Token> {
+    let token: Token = cx.record("token", &EnrolledHost::of(entry).accessor)?;
+    (proof == Some(&proof_of(&token.secret))).then_some(token)
+}
+
+/// What ends a record whose place `new` takes, except for what `written` has. `is_own`: both belong
+/// to the same machine.
+fn end_record(
+    cx: &PlanContext<'_>,
+    (entry, is_own): (&Entry, bool),
+    (new, written): (&EnrolledHost, &[Op]),
+) -> Vec<Op> {
+    let (old, mut ops) = (EnrolledHost::of(entry), EnrolledHost::removal(entry));
+    ops.retain(|removal| written.iter().all(|op| op.key != removal.key));
+    let reason = if is_own && old.management.is_some() { Reason::Renewed } else { Reason::Removed };
+    let ended = old.tokens().filter(|id| new.tokens().all(|kept| kept != *id));
+    ops.extend(ended.flat_map(|id| old.revoke(cx, id, reason)));
+    ops
+}
+
+/// Enrolls a host. It replaces one with the same name that is no longer alive, and then answers
+/// `false`.
+pub(super) fn enroll(
+    cx: &PlanContext<'_>,
+    request: &Manage,
+    (wanted, is_alive): (HostRequest, Option<bool>),
+    Origin { former, obstacle, member, rival, renamed }: Origin,
+) -> Handled<bool> {
+    check_request(cx, &wanted)?;
     let node = wanted.node.to_ascii_lowercase();
     let entry = cx.entry(KIND, &node);
     let old = entry.map(EnrolledHost::of).unwrap_or_default();
     let deleted = check_secrets(cx, &wanted, &old)?;
     let fits = obstacle.map_or(Ok(()), |body| Err(Managed { status: 412, body }));
-    let needs_policy = former.is_some() && cx.entry("policy", &old.accessor).is_none();
-    if old.has_sent(cx, &wanted) && !needs_policy {
+    let needs_repair = former.is_some() && !old.lacks(cx).is_empty();
+    if old.has_sent(cx, &wanted) && !needs_repair {
         let is_new = rival.is_some() && rival != old.rival;
         let noted = is_new.then(|| cx.put(KIND, &node, &EnrolledHost { rival, ..old }));
         return fits.and_then(|()| commit(Vec::from_iter(noted)));
@@ -227,8 +257,16 @@ pub(super) fn enroll(
     }
     // After a restore, the record under the name of a running host can be that of a former one.
     let is_member = former.is_some() && fits.is_ok();
+    let renamed = renamed.filter(|name| *name != node).and_then(|name| cx.entry(KIND, &name));
+    let own_token = renamed.or(entry).and_then(|own| proven(cx, own, former.as_ref()));
+    let renamed = renamed.filter(|_| own_token.is_some());
+    let before = renamed.map(EnrolledHost::of);
+    if before.as_ref().is_some_and(|b| b.management.is_some() != wanted.management.is_some()) {
+        return Err(Managed::denied("this host has enrolled with another name and role"));
+    }
     let is_same =
-        former.as_ref().is_some_and(|proof| holder.is_none_or(|t| proof_of(&t.secret) == *proof));
+        former.is_some() && renamed.is_none() && (holder.is_none() || own_token.is_some());
+    let before = before.as_ref().or(is_same.then_some(&old));
     let (terms, used) =
         admit(cx, (&wanted, is_alive), (&old, is_same), (is_member, former.as_ref()))?;
     fits?;
@@ -241,19 +279,15 @@ pub(super) fn enroll(
         accessor: deleted.clone().map_or_else(own, Ok)?,
         management: management.transpose()?,
         former: Vec::new(),
-        node_id: old.node_id.clone().filter(|_| is_same),
-        cluster: old.cluster.clone().filter(|_| is_same),
+        node_id: before.and_then(|own| own.node_id.clone()),
+        cluster: before.and_then(|own| own.cluster.clone()),
         rival: None,
     };
-    let mut ops = credentials(cx, &wanted, &host, &terms.services);
+    let mut ops = credentials(cx, &wanted, &host, (&terms.services, own_token));
     ops.retain(|op| deleted.iter().all(|id| op.key != key("token", id)));
     ops.push(cx.put(KIND, &host.node, &host));
-    let mut replaced = entry.map(EnrolledHost::removal).unwrap_or_default();
-    replaced.retain(|removal| ops.iter().all(|op| op.key != removal.key));
-    let reason =
-        if is_same && old.management.is_some() { Reason::Renewed } else { Reason::Removed };
-    let ended = old.tokens().filter(|id| entry.is_some() && host.tokens().all(|kept| kept != *id));
-    replaced.extend(ended.flat_map(|id| old.revoke(cx, id, reason)));
+    let ended = entry.zip(Some(is_same)).into_iter().chain(renamed.zip(Some(true)));
+    let mut replaced = Vec::from_iter(ended.flat_map(|old| end_record(cx, old, (&host, &ops))));
     let (dropped, ends_another) = end_dropped(cx, &wanted, (&old, former.as_ref()));
     replaced.extend(dropped);
     let replaces = ends_another || entry.is_some() && !is_same && host.accessor != old.accessor;
@@ -288,12 +322,13 @@ fn end_dropped(
     (all.iter().flat_map(revoke).collect(), all.iter().any(|(_, one)| !is_own(one)))
 }
 
-/// What writes the tokens and the policy of a host.
+/// What writes the tokens and the policy of a host. Its token keeps what operators have added to
+/// the `former` one.
 fn credentials(
     cx: &PlanContext<'_>,
     wanted: &HostRequest,
     host: &EnrolledHost,
-    services: &[String],
+    (services, former): (&[String], Option<Token>),
 ) -> Vec<Op> {
     let (node, id) = (&wanted.node, &host.accessor);
     let policy = Policy {
@@ -303,24 +338,30 @@ fn credentials(
         rules: rules(node, services),
         datacenters: Vec::new(),
     };
-    let mut ops = vec![cx.put("policy", id, &policy), token(cx, node, (id, &wanted.token), id)];
+    let Token { accessor, mut grants, roles, .. } = former.unwrap_or_default();
+    grants.policies.retain(|policy| *policy != accessor);
+    grants.policies.insert(0, id.clone());
+    let own =
+        Token { grants, roles, is_local: true, ..token(cx, ("Host", node), (id, &wanted.token)) };
+    let mut ops = vec![cx.put("policy", id, &policy), cx.put("token", id, &own)];
     let management = host.management.as_ref().zip(wanted.management.as_ref());
-    ops.extend(management.map(|(id, secret)| token(cx, node, (id, secret), MANAGEMENT)));
+    ops.extend(management.map(|(id, secret)| management_token(cx, node, (id, secret))));
     ops
 }
 
-fn token(cx: &PlanContext<'_>, node: &str, (accessor, secret): (&str, &str), policy: &str) -> Op {
-    let kind = if policy == MANAGEMENT { "Management" } else { "Host" };
-    let token = Token {
-        accessor: accessor.into(),
+fn token(cx: &PlanContext<'_>, (kind, node): (&str, &str), (id, secret): (&str, &str)) -> Token {
+    Token {
+        accessor: id.into(),
         secret: secret.into(),
         description: format!("{kind} token of {node}"),
-        grants: Grants::only(policy),
-        is_local: policy != MANAGEMENT,
         created: cx.now,
         ..Token::default()
-    };
-    cx.put("token", accessor, &token)
+    }
+}
+
+fn management_token(cx: &PlanContext<'_>, node: &str, (id, secret): (&str, &str)) -> Op {
+    let grants = Grants::only(MANAGEMENT);
+    cx.put("token", id, &Token { grants, ..token(cx, ("Management", node), (id, secret)) })
 }
 
 /// What a running server tells the leader, with its host token.
@@ -358,7 +399,7 @@ pub(super) fn confirm_server(
         let mut id = cx.acls.accessor(&secret).map(str::to_owned);
         if let Some(used) = initial::record_use(cx.state, &secret).filter(|_| id.is_none()) {
             let id = id.insert(accessor(cx, &secret, &[], request.id(0))?);
-            ops = vec![used, token(cx, &host.node, (id, &secret), MANAGEMENT)];
+            ops = vec![used, management_token(cx, &host.node, (id, &secret))];
         }
         // Agents get the hash of a revoked secret, so it must be too long to guess.
         let free = id.filter(|id| is_uuid(&secret) && EnrolledHost::owner_of(cx, id).is_none());
@@ -383,16 +424,27 @@ pub(super) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummar
     host_record::list(&PlanContext { who, ..*cx }, node)
 }
 
-/// Revokes the tokens of a host. The answer says whether it is or was enrolled.
-pub(super) fn remove(cx: &PlanContext<'_>, node: &str) -> Handled<bool> {
+/// The name of the host whose token has a tag, and its node ID.
+pub(super) fn find(cx: &PlanContext<'_>, tag: u64) -> Option<(String, Option<String>)> {
+    EnrolledHost::owner_of(cx, cx.acls.tagged(tag)?).map(|host| (host.node, host.node_id))
+}
+
+/// Revokes the tokens of a host. The answer says whether it is or was enrolled. `keys`: at an
+/// eviction, the IDs of the gossip keys, separated by commas.
+pub(super) fn remove(cx: &PlanContext<'_>, node: &str, keys: &str) -> Handled<bool> {
+    let keys = Vec::from_iter(keys.split(',').filter_map(|id| id.parse().ok()));
     let node = node.to_ascii_lowercase();
     let entry = cx.entry(KIND, &node);
     let host = entry.map(EnrolledHost::of).unwrap_or_default();
-    let dropped = host_memory::dropped(cx, &node, &host);
+    let mut dropped = host_memory::dropped(cx, &node, &host);
+    dropped.iter_mut().for_each(|(_, one)| one.revocation.gossip_keys.clone_from(&keys));
     let mut ops =
         Vec::from_iter(dropped.iter().flat_map(|(id, one)| one.revoke(cx, id, Reason::Removed)));
     if let Some(entry) = entry {
-        ops.extend(host.tokens().flat_map(|id| host.revoke(cx, id, Reason::Removed)));
+        for id in host.tokens() {
+            let new = host.revocation((cx.state, cx.acls), id, Reason::Removed);
+            ops.extend(save_revocation(cx, id, &Revocation { gossip_keys: keys.clone(), ..new }));
+        }
         ops.extend(EnrolledHost::removal(entry));
     }
     let was_enrolled =

@@ -6,17 +6,17 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    host_record::{EnrolledHost, KIND, REMEMBERED, proof_of, remembered_key},
-    request::{PlanContext, content, delete, put},
+    host_record::{EnrolledHost, KIND, REMEMBERED, proof_of, remembered_key, save_revocation},
+    request::{PlanContext, content, delete},
 };
 use crate::{
     access::{
         AclState,
         records::Token,
-        revocations::{self, MAX_REVOCATIONS, Reason, Revocation},
+        revocations::{MAX_REVOCATIONS, Reason, Revocation},
     },
     encoding::to_json,
-    state::{Key, Op, State, own::key, set},
+    state::{Op, State, own::key, set},
 };
 
 /// A token, in JSON.
@@ -63,9 +63,8 @@ impl Remembered {
     pub(super) fn revoke(&self, cx: &PlanContext<'_>, accessor: &str, reason: Reason) -> Vec<Op> {
         let index = cx.acls.revoked().index.saturating_add(1);
         let new = Revocation { reason, index, ..self.revocation.clone() };
-        let write = |key: Key| put(key.clone(), &new, cx.state.own().get(&key));
         let forget = delete(remembered_key(&new.node, accessor));
-        revocations::keys(accessor).map(write).into_iter().chain([forget]).collect()
+        save_revocation(cx, accessor, &new).into_iter().chain([forget]).collect()
     }
 }
 

@@ -8,7 +8,7 @@ use super::request::{Managed, PlanContext, content, delete, put};
 use crate::{
     access::{
         Access, AclState, Kind, Rules,
-        records::{Policy, Token, hash},
+        records::{MANAGEMENT, Policy, Token, hash},
         revocations::{self, Reason, Revocation},
     },
     state::{Entry, Key, Op, State, Verb, own::key},
@@ -102,14 +102,32 @@ impl EnrolledHost {
         };
         let (node, node_id) = (self.node.clone(), self.node_id.clone());
         let (is_ephemeral, index) = (self.is_ephemeral, revoked.index.saturating_add(1));
-        Revocation { hash, node, node_id, reason, is_ephemeral, index }
+        Revocation { hash, node, node_id, reason, is_ephemeral, index, gossip_keys: Vec::new() }
     }
 
     /// What keeps one of them from ever working again.
     pub(super) fn revoke(&self, cx: &PlanContext<'_>, accessor: &str, reason: Reason) -> [Op; 2] {
-        let new = self.revocation((cx.state, cx.acls), accessor, reason);
-        revocations::keys(accessor).map(|key| put(key.clone(), &new, cx.state.own().get(&key)))
+        save_revocation(cx, accessor, &self.revocation((cx.state, cx.acls), accessor, reason))
     }
+
+    /// Those of its credentials that do not exist. A token without `global-management` is no
+    /// management token.
+    pub(super) fn lacks(&self, cx: &PlanContext<'_>) -> Vec<String> {
+        let manages = |token: Token| token.grants.policies.iter().any(|id| id == MANAGEMENT);
+        let is_whole =
+            |id: &String| cx.acls.has_token(id) && cx.record("token", id).is_some_and(manages);
+        let parts = [
+            ("token", cx.acls.has_token(&self.accessor)),
+            ("policy", cx.acls.rules_of(&self.accessor).is_some()),
+            ("management token", self.management.iter().all(is_whole)),
+        ];
+        parts.into_iter().filter(|(_, has)| !has).map(|(part, _)| part.into()).collect()
+    }
+}
+
+/// What writes a revocation, and its copy for snapshots.
+pub(super) fn save_revocation(cx: &PlanContext<'_>, accessor: &str, new: &Revocation) -> [Op; 2] {
+    revocations::keys(accessor).map(|key| put(key.clone(), new, cx.state.own().get(&key)))
 }
 
 /// Whether the server with this node ID was removed, and has not enrolled again. Its disk still has
@@ -157,7 +175,8 @@ pub(crate) fn keep_revoked(state: &State, acls: &AclState) -> Vec<Op> {
     ops
 }
 
-/// Refuses to leave a host with a policy that stops its DNS and its proxy, or with none.
+/// Refuses to leave a host with a policy that stops its DNS and its proxy, or with none. An update
+/// replaces all rules, so one is easily left out. A `deny` in its place is on purpose.
 pub(super) fn check_policy(
     cx: &PlanContext<'_>,
     id: &str,
@@ -170,13 +189,27 @@ pub(super) fn check_policy(
     };
     let rules = new.filter(is_here).and_then(|p| Rules::parse(&p.rules).ok()).unwrap_or_default();
     let may = |name: &str, access| rules.of(Kind::Node, name).is_some_and(|r| r.allows(access));
-    if may(&node, Access::Write) && rules.allows_some(Kind::Service, Access::Read) {
+    let had = |kind, name| cx.acls.rules_of(id).is_some_and(|old| old.of(kind, name).is_some());
+    let keeps = |kind, name| rules.of(kind, name).is_some() || !had(kind, name);
+    let reads_services = keeps(Kind::Service, "") && rules.allows_some(Kind::Service, Access::Read);
+    let needed = [
+        (may(&node, Access::Write), "node", &*node, "write"),
+        (keeps(Kind::Agent, &node), "agent", &node, "write"),
+        (keeps(Kind::Node, ""), "node_prefix", "", "read"),
+        (reads_services, "service_prefix", "", "read"),
+    ];
+    let missing = needed.iter().filter(|(has, ..)| !has);
+    let missing = Vec::from_iter(
+        missing.map(|(_, kind, name, access)| format!("{kind} {name:?} {{ policy = {access:?} }}")),
+    );
+    if missing.is_empty() {
         return Ok(());
     }
     Err(Managed::wrong(format!(
-        "DNS and the proxy of the host {node} need its policy, with write access to its node and \
-         read access to services; change only which services it may write, or remove the host \
-         with 'quorate force-leave -evict {node}'"
+        "DNS, the proxy and root on the host {node} need its policy, with {}; change only which \
+         services it may write, hide others with \"deny\", or remove the host with 'quorate \
+         force-leave -evict {node}'",
+        missing.join(", ")
     )))
 }
 
@@ -219,17 +252,12 @@ pub(super) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummar
         None => cx.entries(KIND).collect(),
     };
     let summary = |host: EnrolledHost| {
-        let (rules, mut services) = (cx.acls.rules_of(&host.accessor), host.services(cx.acls));
+        let mut services = host.services(cx.acls);
         services.retain(|name| {
             !name.ends_with("-sidecar-proxy") && cx.who.may(Kind::Service, name, Access::Read)
         });
-        let parts = [
-            ("token", cx.acls.has_token(&host.accessor)),
-            ("policy", rules.is_some()),
-            ("management token", host.management.iter().all(|id| cx.acls.has_token(id))),
-        ];
         HostSummary {
-            lacks: parts.into_iter().filter(|(_, has)| !has).map(|(part, _)| part.into()).collect(),
+            lacks: host.lacks(cx),
             server: host.management.is_some(),
             ephemeral: host.is_ephemeral,
             id: host.accessor,

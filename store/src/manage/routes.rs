@@ -206,10 +206,17 @@ routes! {
     EnrollHost {
         host: (HostRequest, Option<bool>) as json,
         former: Option<String> as parameter, obstacle: Option<String> as parameter,
-        member: Option<String> as parameter, rival: Option<String> as parameter
+        member: Option<String> as parameter, rival: Option<String> as parameter,
+        renamed: Option<String> as parameter
     } -> bool =
     PUT "/v1/quorate/host" Token, Changes, Stays, Cluster, Here =>
-        |cx, r| host::enroll(cx, r, host, host::Origin { former, obstacle, member, rival }), "";
+        |cx, r| {
+            host::enroll(cx, r, host, host::Origin { former, obstacle, member, rival, renamed })
+        }, "";
+    /// Finds the name of the host with a tag, and the node ID of a server.
+    FindHost { tag: u64 as json } -> Option<(String, Option<String>)> =
+    POST "/v1/quorate/host" Token, Shows, Stays, Cluster, Here =>
+        |cx, _| Ok(Step::Done(Vec::new(), host::find(cx, tag))), "";
     /// Brings the record of a server up to date.
     ConfirmServer { report: ServerReport as json } -> bool =
     PUT "/v1/quorate/server" Token, Changes, Stays, Cluster, Here =>
@@ -220,9 +227,9 @@ routes! {
         |cx, _| Ok(Step::Done(Vec::new(), host::list(cx, node))),
         "all enrolled hosts; `?node=`";
     /// Revokes the tokens of a host. Returns whether it is or was enrolled.
-    RemoveHost { node: String as item } -> bool =
+    RemoveHost { node: String as item, keys: Option<String> as parameter } -> bool =
     DELETE "/v1/quorate/host/{node}" Operator(Write), Deletes, Stays, Cluster, Here =>
-        |cx, _| host::remove(cx, &node), "";
+        |cx, _| host::remove(cx, &node, &keys.unwrap_or_default()), "";
     /// Gives the leader another token for Consul.
     ReplaceMigrationToken { secret: Vec<u8> as body } -> bool =
     PUT "/v1/quorate/migration/token" Public, Changes, Stays, Cluster, Here =>
@@ -472,6 +479,7 @@ impl HostRequest {
             obstacle: None,
             member: None,
             rival: None,
+            renamed: None,
         }
         .encode(random)
     }

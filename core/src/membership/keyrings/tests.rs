@@ -87,6 +87,21 @@ fn no_member_removes_a_key_that_another_one_encrypts_with() {
 }
 
 #[test]
+fn a_discarded_key_cuts_off_the_member_that_still_uses_it() {
+    let mut w = cluster(2);
+    operate(&mut w, 0, KeyOp::Install(key(2)));
+    w.command(0, Command::UseKey(key(2))).unwrap();
+    w.run(secs(3));
+    let now = w.hosts[0].node.cx.now;
+    assert_eq!(w.hosts[0].node.discard_key(now, &key(2)), Err(KeyError::Primary.into()));
+    assert_eq!(w.hosts[0].node.discard_key(now, &key(1)), Ok(()));
+    w.run(secs(3));
+    assert_eq!(keys(&w, 0), [key(2)]);
+    assert!(w.count(0, Counter::DropKey) > 0);
+    assert!(w.hosts[0].node.cx.streams.values().all(|s| !s.uses_key(key(1).id())));
+}
+
+#[test]
 fn a_member_that_does_not_answer_is_named_and_nothing_is_changed_without_it() {
     let mut w = cluster(4);
     operate(&mut w, 0, KeyOp::Install(key(2)));

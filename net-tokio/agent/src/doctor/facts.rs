@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, net::Ipv4Addr, path::PathBuf, sync::Arc, time::
 use quorate_catalog::{
     doctor::report::{
         Notice, NoticeKind, Report, Snapshots, shortened,
-        subject::{CERTIFICATE_EARLY, CONFIG_INVALID, STARTING, TOKEN_UNREADABLE, USER_UNKNOWN},
+        subject::{
+            CERTIFICATE_EARLY, CONFIG_INVALID, KEY_EXPOSED, STARTING, TOKEN_UNREADABLE,
+            USER_UNKNOWN,
+        },
     },
     record::HOST_PROXY,
     view::{SERVER_SERVICE, ServiceListing},
@@ -25,6 +28,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::wire::OPEN_TIMEOUT;
 use crate::{
     catalog::history::now,
+    enrollment::gossip_key_ids,
     handle::AgentHandle,
     pool::{discover::without_output, gossip::TestSockets},
     rpc::keys::ServerTls,
@@ -80,6 +84,10 @@ pub(super) fn read(
     notices.extend(measured.notices.iter().filter(is_measured).cloned());
     if handle.store().is_enrolled() && started.elapsed() < STARTUP_TIME {
         notices.insert(Notice::about(STARTING, ""));
+    }
+    let own_keys = gossip_key_ids(handle);
+    if gate.with_book(|acls| acls.revoked().gossip_keys().any(|id| own_keys.contains(&id))) {
+        notices.insert(Notice::about(KEY_EXPOSED, ""));
     }
     let early = config.certificates.iter().filter_map(|tls| tls.not_valid_yet());
     notices.extend(early.map(|file| Notice::about(CERTIFICATE_EARLY, &file.to_string_lossy())));

@@ -352,7 +352,9 @@ impl<N: Net, C: Clock> Driver<N, C> {
                 KeyOp::List => drop(reply.send(Ok(()))),
                 KeyOp::Install(key) => confirm(reply, run(Command::InstallKey(key))),
                 KeyOp::Use(key) => confirm(reply, run(Command::UseKey(key))),
-                KeyOp::Remove(key) => confirm(reply, run(Command::RemoveKey(key))),
+                KeyOp::Remove(key) => {
+                    drop(reply.send(self.node.discard_key(now, &key).map_err(Into::into)))
+                }
             },
             Request::SetRecords { mut changes, replace, reply } => {
                 if replace {

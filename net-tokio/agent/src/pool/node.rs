@@ -137,7 +137,7 @@ pub enum Request {
         /// Number of members learned.
         reply: oneshot::Sender<Result<usize, RequestError>>,
     },
-    /// Change the keyring of this agent alone.
+    /// Change the keyring of this agent alone. A key is removed even if others still use it.
     OwnKeyring {
         /// The operation.
         op: KeyOp,

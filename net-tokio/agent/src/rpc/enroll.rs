@@ -51,6 +51,8 @@ pub(crate) struct Candidate {
 pub struct Installation {
     /// The proof of its token.
     pub proof: String,
+    /// The tag of that token, by which the leader finds its record under any name.
+    pub tag: Option<u64>,
     pub node_id: Option<NodeId>,
     /// The Raft cluster of a server's data.
     pub cluster: Option<ClusterId>,
@@ -87,6 +89,17 @@ pub struct Admission {
     /// Whether another host had the name, and is revoked now.
     #[serde(default)]
     pub replaces: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former: Option<FormerName>,
+}
+
+/// The other name under which the former token of a host was enrolled.
+#[doc(hidden)]
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FormerName {
+    pub node: String,
+    /// Whether another member has that name. Then the record is that one's, and stays.
+    pub is_copy: bool,
 }
 
 /// What a server tells anybody.

@@ -20,7 +20,7 @@ use store::{
     access::Caller,
     manage::{
         EnrolledHost, HOSTS, HostRequest, Manage,
-        ops::{ConfirmServer, EnrollHost, Refusal, ServerReport, proof_of},
+        ops::{ConfirmServer, EnrollHost, FindHost, Refusal, ServerReport, proof_of},
     },
     server::{Request, Response},
     state::Command,
@@ -33,8 +33,8 @@ use tokio::{
 
 use super::{REQUEST_TIMEOUT, Store};
 use crate::rpc::enroll::{
-    Admission, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant, Installation,
-    Introduction, REPLACED, receive, send,
+    Admission, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, FormerName, Grant,
+    Installation, Introduction, REPLACED, receive, send,
 };
 
 /// Time for a host to send its request, or to take the response.
@@ -151,31 +151,52 @@ impl Store {
         host: &HostRequest,
         installation: Option<(&Installation, IpAddr)>,
     ) -> Result<bool, Refusal> {
-        self.enroll_from(caller, host, installation, None).await
+        Ok(self.enroll_from(caller, host, installation, None).await?.0)
     }
 
-    /// The same. `agent`: the running agent that asks.
+    /// The record of the token that a host gives up, if that has another name.
+    async fn former_name(
+        &self,
+        host: &HostRequest,
+        installation: Option<&Installation>,
+    ) -> Result<Option<FormerName>, Refusal> {
+        let renews = installation.filter(|_| host.invitation.is_some() && self.revokes());
+        let Some(&Installation { tag: Some(tag), node_id, .. }) = renews else { return Ok(None) };
+        let found = self.run(&Caller::Anybody, FindHost { tag }).await;
+        let found = found.map_err(|e| Refusal::Failed(e.to_string()))??;
+        Ok(found.filter(|(node, _)| !node.eq_ignore_ascii_case(&host.node)).map(|(node, voter)| {
+            let member = self.view.load().member_by_name(&node).map(|m| m.record.id);
+            let owner = member.or_else(|| voter?.parse().ok());
+            FormerName { node, is_copy: owner.is_some() && owner != node_id }
+        }))
+    }
+
+    /// Like [`Store::enroll`]. `agent`: the running agent that asks.
     async fn enroll_from(
         &self,
         caller: &Caller,
         host: &HostRequest,
         installation: Option<(&Installation, IpAddr)>,
         agent: Option<NodeId>,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<(bool, Option<FormerName>), Refusal> {
+        let name = self.former_name(host, installation.map(|(known, _)| known)).await?;
+        let renamed = name.as_ref().filter(|name| !name.is_copy).map(|name| name.node.clone());
         let former = installation.map(|(known, _)| known.proof.clone());
         let obstacle =
             installation.and_then(|known| obstacle(&self.view.load(), &host.node, known));
         let is_alive = self.view.load().by_name(&host.node).map(|m| m.status == Status::Alive);
-        let is_own =
-            installation.is_some_and(|(known, _)| owns_name(&self.view.load(), &host.node, known));
+        let is_own = name.is_none()
+            && installation
+                .is_some_and(|(known, _)| owns_name(&self.view.load(), &host.node, known));
         // A rival is told to go only when the quorum can do without it.
         let member = agent.filter(|id| !self.view.load().quorum_needs(*id));
         let holder = self.view.load().by_name(&host.node).map(|m| m.record.id);
         let rival = holder.filter(|id| is_alive == Some(true) && agent.is_some_and(|a| a != *id));
         let [member, rival] = [member, rival].map(|id| id.map(|id| id.to_string()));
         let host = (host.clone(), is_alive);
-        let answer = self.run(caller, EnrollHost { host, former, obstacle, member, rival }).await;
-        answer.map_err(|e| Refusal::Failed(e.to_string()))?.map(|is_alone| !is_alone && !is_own)
+        let request = EnrollHost { host, former, obstacle, member, rival, renamed };
+        let answer = self.run(caller, request).await.map_err(|e| Refusal::Failed(e.to_string()))?;
+        answer.map(|is_alone| (!is_alone && !is_own, name))
     }
 
     /// Brings the record of this server up to date. Returns whether the leader has done that.
@@ -199,8 +220,9 @@ impl Store {
             return EnrollResponse::Failed(503, "it belongs to another Raft cluster".into());
         }
         let installation = installation.as_ref().map(|known| (known, from.ip()));
-        let replaces = match self.enroll_from(&Caller::Anybody, &host, installation, agent).await {
-            Ok(replaces) => replaces,
+        let answer = self.enroll_from(&Caller::Anybody, &host, installation, agent).await;
+        let (replaces, former) = match answer {
+            Ok(done) => done,
             Err(e) => {
                 let is_removed = e.status() == 410 && host.is_returning && installation.is_none();
                 let is_replaced = is_removed
@@ -216,7 +238,7 @@ impl Store {
                 "host enrolled: {node} from={from} server={server}"
             );
         }
-        EnrollResponse::Granted(Admission { grant: self.grant(server), replaces })
+        EnrollResponse::Granted(Admission { grant: self.grant(server), replaces, former })
     }
 
     /// The record of the host with a name, as far as this server knows.

@@ -6,7 +6,10 @@ use quorate_core::BUILD_TAG;
 
 use super::{
     finding::{CLOCK_SKEW, Finding, blames},
-    report::{NoticeKind, Report, Response, Survey, is_networked, subject::CERTIFICATE_EARLY},
+    report::{
+        NoticeKind, Report, Response, Survey, is_networked,
+        subject::{CERTIFICATE_EARLY, KEY_EXPOSED},
+    },
 };
 use crate::view::{Member, Status};
 
@@ -102,6 +105,12 @@ pub(super) fn conflicts(survey: &Survey, found: &mut Vec<Finding>) {
         let all = survey.notices(kind).map(|(_, notice)| notice);
         all.filter(|notice| !members.contains(&notice.subject)).collect::<BTreeSet<_>>()
     };
+    let restart = match survey.is_enrolled() {
+        true => {
+            "move /etc/quorate.d/cluster* away, and run 'quorate join' there with a new invitation"
+        }
+        false => "and start it without -node-id",
+    };
     for notice in [NoticeKind::NameTaken, NoticeKind::IdTaken].into_iter().flat_map(open) {
         let (addr, name) = (&notice.subject, &notice.detail);
         let finding = match notice.kind {
@@ -109,8 +118,10 @@ pub(super) fn conflicts(survey: &Survey, found: &mut Vec<Finding>) {
             _ => Finding::fault(
                 "duplicate-id",
                 format!("the agent at {addr} has the same node ID: one of the two is a copy"),
-                "find out which host is the copy; it may be the one that is a member. Stop only \
-                 that agent, rename its data_dir and keep it, and start it without -node-id",
+                format!(
+                    "find out which host is the copy; it may be the one that is a member. Stop \
+                     only that agent, rename its data_dir and keep it, {restart}"
+                ),
             ),
         };
         found.extend(view.member_by_name(name).map(|m| finding.on(m).observable()));
@@ -146,6 +157,9 @@ pub(super) fn configuration(survey: &Survey, found: &mut Vec<Finding>) {
 
 fn security(m: &Member, report: &Report, found: &mut Vec<Finding>) {
     let mut add = |applies: bool, finding: Finding| found.extend(applies.then(|| finding.on(m)));
+    let cause = "an eviction is not finished: the evicted host has a gossip key that works here";
+    let fix = "run 'quorate keyring -rotate' on a server";
+    add(report.notes(KEY_EXPOSED), Finding::fault(KEY_EXPOSED, cause, fix));
     let is_networked = is_networked(m);
     let cause = "gossip is not encrypted, so every host that reaches it can join";
     let fix =

@@ -39,7 +39,8 @@ pub(super) fn isolation(survey: &Survey) -> Option<Finding> {
     // If there is only one other, it is more likely that that one is down.
     let finding = if others.len() > 1 && count(Reach::Unreachable) == others.len() {
         let names = listed(others.iter().map(|(m, _)| &m.record.name));
-        let fix = "check the network and the firewall of this host first: ip address; ip route";
+        let fix = "check the network and the firewall of this host first: ip address; ip route; \
+                   if the others have new addresses, run 'quorate join ADDRESS' with one of them";
         Finding::fault("isolated", format!("it reaches no other host ({names})"), fix)
     } else if count(Reach::Unreachable) + count(Reach::Refused) > 0 {
         return None;

@@ -134,6 +134,8 @@ pub mod subject {
     pub const TOKEN_UNREADABLE: &str = "token-unreadable";
     /// A watch or its handler fails. The detail has a line with its path, and one with the reason.
     pub const WATCH_FAILED: &str = "watch-failed";
+    /// The agent accepts a gossip key that an evicted host has.
+    pub const KEY_EXPOSED: &str = "gossip-key-exposed";
     /// An enrolled agent has just started, and may still lack its certificate. This is no finding.
     pub const STARTING: &str = "starting";
     /// The detail of a server that is less than a day old.

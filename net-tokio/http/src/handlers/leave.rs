@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hyper::StatusCode;
-use quorate_agent::{handle::AgentHandle, pool::node::RequestError};
+use quorate_agent::{enrollment::gossip_key_ids, handle::AgentHandle, pool::node::RequestError};
 use quorate_catalog::view::{Member, Status, View};
 use quorate_core::{CommandError, Name, NodeId};
 use store::{
@@ -137,7 +137,10 @@ async fn revoke_host(handle: &AgentHandle, call: &Call<'_>) -> Result<bool, ApiE
     if !prunes(call) || !handle.store().is_enrolled() {
         return Ok(false);
     }
-    let why = match handle.store().run(call.caller, RemoveHost { node: call.param.into() }).await {
+    let ids = Vec::from_iter(gossip_key_ids(handle).iter().map(u32::to_string));
+    let keys = call.query.has("evict").then(|| ids.join(","));
+    let removal = RemoveHost { node: call.param.into(), keys };
+    let why = match handle.store().run(call.caller, removal).await {
         Ok(Ok(was_enrolled)) => return Ok(was_enrolled),
         Ok(Err(e)) => e.to_string(),
         Err(e) => e.to_string(),

@@ -19,10 +19,12 @@ enum Need {
 }
 
 /// Each step with its weight, what it needs on its first host, and what plausibly follows it.
-const STEPS: [(Kind, u64, Need, &[Kind]); 36] = [
+const STEPS: [(Kind, u64, Need, &[Kind]); 38] = [
     (Add, 12, Need::Free, &[Serve, Poweroff, Overreach, Add]),
     (Join, 4, Need::Host, &[]),
     (Renew, 4, Need::Host, &[Load, Restart, Doctor]),
+    (Rename, 3, Need::Host, &[Load, Add, Evict, Doctor]),
+    (Renumber, 2, Need::Client, &[Restart, Doctor]),
     (Evict, 5, Need::Host, &[Restart, Add, Join, Save, Load]),
     (Misjoin, 7, Need::Free, &[Add, Misjoin]),
     (Remove, 8, Need::Host, &[Restart, Add, RotateKey, Load]),
@@ -31,7 +33,7 @@ const STEPS: [(Kind, u64, Need, &[Kind]); 36] = [
     (Erase, 5, Need::Host, &[Age, Poweroff]),
     (Copy, 3, Need::Client, &[Doctor, Join]),
     (BootOld, 1, Need::Any, &[Poweroff, Join, Doctor]),
-    (Vpn, 2, Need::Host, &[Restart, Join]),
+    (Vpn, 2, Need::Host, &[Restart, Join, Renumber]),
     (MoveOut, 2, Need::Client, &[BootOld]),
     (Delete, 7, Need::Host, &[Doctor, Join, Restart]),
     (Limit, 3, Need::Host, &[Serve, Join]),
@@ -92,9 +94,9 @@ pub(super) fn generate(seed: u64, length: u64) -> Scenario {
         let random = &mut generator.random;
         // A machine that is off stays so for longer than it takes to type a command.
         at_ms += 100 * random.between(1, if kind == Restart { 150 } else { 10 });
-        let joins = [Add, Join, Renew, TakeOver, Reinstall].contains(&kind);
+        let joins = [Add, Join, Renew, Rename, TakeOver, Reinstall].contains(&kind);
         if joins && random.percent(20) {
-            scenario.steps.push(Step::new(at_ms, Paste, 0, random.between(1, 4) as i64));
+            scenario.steps.push(Step::new(at_ms, Paste, 0, random.between(1, 5) as i64));
         } else if (joins || kind.is_procedure() || kind == RotateKey) && random.percent(20) {
             scenario.steps.push(Step::new(at_ms, Interrupt, 0, random.between(1, 100) as i64));
         }

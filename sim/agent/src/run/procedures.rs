@@ -245,6 +245,8 @@ impl Operator {
             Kind::Add => self.add(host, None, Terms { is_server, is_limited, is_ephemeral }),
             Kind::Join => self.rejoin(host),
             Kind::Renew => self.renew(host),
+            Kind::Rename => self.rename(host, number),
+            Kind::Renumber => self.renumber(host),
             Kind::Evict => self.evict_any(host),
             Kind::Misjoin => self.misjoin(host, number),
             Kind::Remove => self.remove(host, number),

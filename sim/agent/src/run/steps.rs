@@ -107,7 +107,7 @@ impl World {
         lock(&self.checks).instances.0.insert(address.port(), instance);
     }
 
-    fn lease(&mut self, host: usize, address: Option<IpAddr>) {
+    pub(super) fn lease(&mut self, host: usize, address: Option<IpAddr>) {
         self.moves = self.moves.wrapping_add(1);
         self.leases[host] = address.unwrap_or([10, 0, 1, self.moves].into());
         lock(&self.network).links[host].address = Some(self.leases[host]);

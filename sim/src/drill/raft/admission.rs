@@ -60,6 +60,7 @@ fn enrollment(host: &HostRequest) -> EnrollHost {
         obstacle: None,
         member: None,
         rival: None,
+        renamed: None,
     }
 }
 
@@ -156,6 +157,7 @@ impl Claim {
             obstacle,
             member: None,
             rival: None,
+            renamed: None,
         };
         let request = request.encode([0; 32].map(|_| c.draws.bits() as u8));
         let (answer, is_same) = (c.submit("", request.clone())?, self.is_same_host());
@@ -308,7 +310,7 @@ pub(super) fn report(draws: &mut Draws) -> Checked {
         ensure!(c.operate(EnrollHost { former, ..enrollment(&host) })?, "it replaces itself");
         ensure_eq!(record(c, "s")?.map(|h| h.lacks.len()), Some(lacks), "without its policy");
     }
-    c.operate(RemoveHost { node: "s".into() })?;
+    c.operate(RemoveHost { node: "s".into(), keys: None })?;
     has_tokens(c, &host, false)?;
     // A later initial token of the server has become its own, too.
     has_tokens(c, &HostRequest { token: spare, management: None, ..host.clone() }, false)?;
@@ -331,7 +333,7 @@ pub(super) fn return_server(draws: &mut Draws) -> Checked {
         delete_token(c, &host.token)?;
         c.write(Command::Own(vec![op("acl/host/s", Verb::Delete)]))?;
     } else {
-        c.operate(RemoveHost { node: "s".into() })?;
+        c.operate(RemoveHost { node: "s".into(), keys: None })?;
     }
     let (name, is_server, reported, may_join) = match case {
         0 => ("other", true, Some(8), true),

@@ -101,7 +101,8 @@ fn renew(ids: &Arc<WriteIds>) -> Checked {
 
 /// A write is in doubt for good if an old leader has not named it, or one leader insists.
 fn doubt(ids: &Arc<WriteIds>) -> Checked {
-    let manage = Request::Manage(Box::new(RemoveHost { node: "n".into() }.encode([0; 32])));
+    let manage =
+        Request::Manage(Box::new(RemoveHost { node: "n".into(), keys: None }.encode([0; 32])));
     for knows_write_ids in [true, false] {
         for (request, is_named) in [(set("x"), true), (manage.clone(), knows_write_ids)] {
             let (mut request, first) =

@@ -66,6 +66,7 @@ pub(super) fn request(c: &mut Cluster, host: &HostRequest, is_alive: Option<bool
             obstacle: None,
             member: None,
             rival: None,
+            renamed: None,
         }
         .encode(random),
     )

@@ -93,7 +93,11 @@ enum Ending {
 
 fn enroll(c: &mut Cluster, host: &HostRequest, former: Option<&str>) -> Checked<Option<Refusal>> {
     let (host, former) = ((host.clone(), Some(former.is_some())), former.map(proof_of));
-    Ok(c.run("", EnrollHost { host, former, obstacle: None, member: None, rival: None })?.err())
+    Ok(c.run(
+        "",
+        EnrollHost { host, former, obstacle: None, member: None, rival: None, renamed: None },
+    )?
+    .err())
 }
 
 /// Returns the host that then has its name.
@@ -106,7 +110,8 @@ fn end(c: &mut Cluster, host: &HostRequest, ending: Ending) -> Checked<Option<Ho
         return Ok(None);
     } else if ending == Ending::Removal {
         for (node, was_enrolled) in [(&*host.node, true), (&host.node, true), ("nobody", false)] {
-            let removed = c.run(&operator(c), RemoveHost { node: node.to_uppercase() })?;
+            let removed =
+                c.run(&operator(c), RemoveHost { node: node.to_uppercase(), keys: None })?;
             ensure_eq!(removed, Ok(was_enrolled), "the removal of {node}");
         }
         return Ok(None);
@@ -124,6 +129,7 @@ fn end(c: &mut Cluster, host: &HostRequest, ending: Ending) -> Checked<Option<Ho
             obstacle,
             member: None,
             rival: None,
+            renamed: None,
         };
         let clone = c.run("", clone)?.err();
         ensure!(matches!(clone, Some(Refusal::Conflict(_))), "a clone gets {clone:?}");

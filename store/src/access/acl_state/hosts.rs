@@ -29,6 +29,13 @@ impl AclState {
         self.secrets.contains_key(hash)
     }
 
+    /// The accessor of the token with this [`crate::access::revocations::host_tag`].
+    pub(crate) fn tagged(&self, tag: u64) -> Option<&String> {
+        let start = format!("{tag:016x}");
+        let (hash, accessor) = self.secrets.range(start.clone()..).next()?;
+        hash.starts_with(&start).then_some(accessor)
+    }
+
     pub(crate) fn rules_of(&self, policy: &str) -> Option<&Rules> {
         self.policies.get(policy).map(|(rules, _)| rules)
     }

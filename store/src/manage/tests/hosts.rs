@@ -33,6 +33,7 @@ fn invite(c: &mut Cluster, node: &str, n: u8, is_server: bool) -> EnrollHost {
         obstacle: None,
         member: None,
         rival: None,
+        renamed: None,
     }
 }
 
@@ -51,7 +52,7 @@ fn confirm(c: &mut Cluster, n: u8, id: NodeId, initial: Option<u8>) {
 }
 
 fn remove(c: &mut Cluster, node: &str) {
-    assert_eq!(c.run(RemoveHost { node: node.into() }), Ok(true));
+    assert_eq!(c.run(RemoveHost { node: node.into(), keys: None }), Ok(true));
 }
 
 fn accessor(c: &Cluster, n: u8) -> String {
@@ -79,7 +80,8 @@ fn a_member_without_a_token_gives_up_its_name_once_the_enrolled_host_has_asked_f
         let host = HostRequest { node, token, is_returning: true, ..HostRequest::default() };
         let [member, rival] = [member, rival].map(|id| id.map(String::from));
         let host = (host, Some(true));
-        let request = EnrollHost { host, former: None, obstacle: None, member, rival };
+        let request =
+            EnrollHost { host, former: None, obstacle: None, member, rival, renamed: None };
         c.run(request).map_err(|e| e.status())
     };
     assert_eq!([ask(3, None, Some("old")), ask(2, Some("old"), None)], [Err(403), Err(403)]);
@@ -141,6 +143,7 @@ fn a_first_server_without_its_host_token_owns_its_management_token_after_a_resto
         obstacle: None,
         member: None,
         rival: None,
+        renamed: None,
     };
     assert_eq!(c.run_as(&root, request()), Ok(true));
     let id = accessor(&c, 1);

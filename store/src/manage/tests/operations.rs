@@ -28,6 +28,7 @@ fn each_kind_of_argument_has_its_released_encoding() {
         obstacle: None,
         member: None,
         rival: None,
+        renamed: None,
     });
     assert!(enroll.starts_with(r#"PUT /v1/quorate/host  [] [{"node":"","#), "{enroll}");
     assert!(enroll.ends_with("},true]"), "{enroll}");

@@ -35,7 +35,11 @@ fn gossip(last: u8) -> SocketAddr {
 fn grant(ring: &[u8]) -> EnrollResponse {
     let keys = ring.iter().map(|n| STANDARD.encode([*n; 32])).collect();
     let servers = [1, 2, 3].map(|last| (gossip(last), gossip(last))).into();
-    EnrollResponse::Granted(Admission { grant: Grant { keys, servers, ca: None }, replaces: false })
+    EnrollResponse::Granted(Admission {
+        grant: Grant { keys, servers, ca: None },
+        replaces: false,
+        former: None,
+    })
 }
 
 /// A client that knows the leader, but not its own token.
@@ -141,20 +145,6 @@ async fn a_client_takes_the_keys_of_the_cluster_only_if_it_cannot_talk_with_it()
         let found = (&ring(agent.handle.store().keys())[..], agent.pool().joins.clone());
         assert_eq!(found, due, "{own:?} {theirs:?}");
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_old_key_is_removed_as_soon_as_nobody_uses_it() {
-    let host = TestHost::install();
-    let ca = authority("own");
-    serve(&host, &ca, |_| Some(grant(&[2])));
-    let (agent, _tasks) = client(&ca, &[1], &enrolled());
-    agent.pool().keeps_keys = true;
-    pass(FIRST_REQUEST_MS + 20_000).await;
-    assert_eq!(ring(agent.handle.store().keys()), [2, 1]);
-    agent.pool().keeps_keys = false;
-    pass(3000).await;
-    assert_eq!(ring(agent.handle.store().keys()), [2]);
 }
 
 #[tokio::test(start_paused = true)]

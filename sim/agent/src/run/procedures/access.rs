@@ -129,7 +129,16 @@ impl Operator {
             .map(|name| format!("service_prefix {name:?} {{ policy = \"write\" }}\n"));
         let (server, line) =
             self.console(&format!("acl policy update -id={id} -rules=@/etc/rules"))?;
-        self.write(server, "/etc/rules", rules + &own.concat());
+        rules += &own.concat();
+        // The first attempt lacks a line.
+        let needed = ["node_prefix \"\"", "service_prefix \"\"", "node ", "agent "];
+        let forgotten = needed[self.writes as usize % needed.len()];
+        let rest = rules.split_inclusive('\n').filter(|line| !line.starts_with(forgotten));
+        self.write(server, "/etc/rules", String::from_iter(rest));
+        let interruption = self.interruption.take();
+        self.expect_refusal(server, &line, forgotten)?;
+        self.interruption = interruption;
+        self.write(server, "/etc/rules", rules);
         self.insist(server, &line)?;
         self.model.state.grants.get_mut(&host.token)?.terms.is_limited = is_limited;
         self.world.wait(REACTION_TIME)

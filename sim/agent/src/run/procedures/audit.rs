@@ -287,7 +287,11 @@ impl Audit {
 
     /// A host that is locked out gets no connection through the mesh.
     async fn check_strays(&self) -> Verdict {
-        let is_out = |host: &Host| host.status == Status::LockedOut && host.is_up();
+        let is_out = |host: &Host| {
+            host.status == Status::LockedOut
+                && host.is_up()
+                && !self.model.lost.contains(&host.token)
+        };
         for machine in self.model.machines(is_out).into_iter().filter(|_| self.has_mesh) {
             if self.clients[machine].echoes(UPSTREAM_PORT).await {
                 let name = &self.model.hosts[&machine].name;

@@ -15,6 +15,8 @@ use super::{
 };
 use crate::{cluster::MANAGEMENT, run::doctor::LOCAL_SNAPSHOTS};
 
+/// The finding about a gossip key that an evicted host has.
+const KEY_EXPOSED: &str = "gossip-key-exposed";
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// A refused join or a failed mesh connection counts for this long.
 const NOTICE_TIME: Duration = Duration::from_secs(100);
@@ -46,7 +48,7 @@ impl Finding {
     fn explains(&self, name: &str, defect: Defect) -> bool {
         let is_named = self.nodes.iter().any(|node| node == name);
         let is_about_others = self.id == "isolated" && defect == Defect::Down;
-        let is_symptom = ["check-failing", "mesh-failing"].contains(&self.id.as_str());
+        let is_symptom = ["check-failing", "mesh-failing", KEY_EXPOSED].contains(&self.id.as_str());
         // The conflict of node IDs is reported for a while after it has ended.
         let is_past = self.id == "duplicate-id" && defect != Defect::Cloned
             // That is the member of an old VM with its name.
@@ -270,6 +272,10 @@ impl Operator {
         let (host, fix) = (self.host(machine).clone(), &finding.fix);
         let is_down = self.model.defect(&host) == Some(Defect::Down);
         let says_start = ["start", "check the network"].iter().any(|text| fix.contains(text));
+        // Every second operator does only this part of the advice.
+        let is_hasty = fix.contains("rename its data_dir")
+            && host.status == Status::Clone
+            && self.writes.is_multiple_of(2);
         if let Some(command) = finding.command("force-leave").filter(|_| is_down && is_gone) {
             self.evict(machine, command)?;
             self.power_off(machine);
@@ -277,9 +283,9 @@ impl Operator {
             // A host whose network is down is found by the doctor that runs there.
             self.bring_back(machine);
             return Some(says_start || finding.command("doctor").is_some());
-        } else if finding.command("join").is_some() && fix.contains("invitation") {
+        } else if finding.command("join").is_some() && fix.contains("invitation") && !is_hasty {
             self.rejoin(machine)?;
-        } else if fix.contains("rename its data_dir") && host.status == Status::Clone {
+        } else if is_hasty {
             self.stop(machine)?;
             self.erase_data(machine);
             self.host(machine).services.clear();
@@ -340,6 +346,11 @@ impl Operator {
         }
         if self.model.hosts.values().any(|host| self.model.defect(host).is_some()) {
             return Some(());
+        }
+        if self.model.has_exposed_key {
+            let (server, flags) = self.console("")?;
+            let is_it = |f: &Finding| f.id == KEY_EXPOSED && f.command("keyring -rotate").is_some();
+            self.await_finding((server, &flags), "the gossip key of an evicted host", is_it)?;
         }
         if self.owes_key {
             self.rotate_key()?;

@@ -1,6 +1,6 @@
 //! `init`, `invite` and `join`. When `join` fails, the operator does what its error says.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::json;
@@ -183,9 +183,11 @@ impl Operator {
             1 => format!("\"{}\n  {}\"\r\n", &token[..40], &token[40..]),
             2 => invitation.printed.clone(),
             3 => format!("sudo quorate join {token}\n"),
-            _ => format!("> `{token}`\n"),
+            4 => format!("> `{token}`\n"),
+            _ => format!("{token}\n\nGr\u{fc}\u{df}e\n"),
         };
-        self.write(machine, INVITATION_FILE, text);
+        let latin1: Vec<_> = text.chars().map(|c| c as u8).collect();
+        self.write(machine, INVITATION_FILE, latin1);
         format!("@{INVITATION_FILE}")
     }
 
@@ -227,7 +229,11 @@ impl Operator {
             let used = self.model.invitations.iter_mut().filter(|i| i.id == invitation.id);
             used.for_each(|used| used.uses_left = used.uses_left.map(|uses| uses - 1));
         }
-        if output.contains("Restart") {
+        let has_moved = output.contains("change advertise_addr");
+        if has_moved {
+            self.set_address(machine, "advertise_addr");
+        }
+        if has_moved || output.contains("Restart") {
             self.stop(machine)?;
         }
         self.admit(machine, host);
@@ -247,6 +253,9 @@ impl Operator {
             let name =
                 if self.model.holder(&name).is_some() { self.free_name(machine) } else { name };
             *host = self.new_host(name, host.terms);
+        } else if error.contains("change bind_addr") {
+            self.set_address(machine, "bind_addr");
+            self.stop(machine)?;
         } else if error.contains("force-leave -evict") {
             self.stop(machine)?;
             self.prune(&name)?;
@@ -380,6 +389,10 @@ impl Operator {
         self.check("refusal", left.is_none(), || format!("a refused join leaves {left:?}"))?;
         if mistake == 6 {
             self.prune(&name)?;
+            // Its `join` had ended before the last file, and is repeated with the revoked token.
+            self.enroll_phantom(&name)?;
+            self.wipe(self.world.scenario.members());
+            self.prune(&name)?;
         }
         let (flags, reason) = self.world.random.pick(&WRONG_TERMS);
         let (server, line) = self.console(&format!("invite {flags}"))?;
@@ -394,7 +407,7 @@ impl Operator {
         self.model.invitations.last_mut()?.uses_left = Some(0);
         let host = self.new_host(name.into(), terms);
         self.model.enroll(&Host { token: self.read(foreign, HOST_TOKEN)?, ..host });
-        self.wipe(foreign);
+        self.disk(foreign).uninstall(Path::new(SETTINGS));
         Some(())
     }
 

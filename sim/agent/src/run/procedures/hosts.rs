@@ -148,7 +148,7 @@ impl Operator {
         self.observe_voters()?;
         let why = || format!("'{line:.60}' locks out a voter that is down");
         self.check("refusal", !self.has_dead_voter(), why)?;
-        self.owes_key = false;
+        (self.owes_key, self.model.has_exposed_key) = (false, false);
         let removed = self.model.hosts.values_mut().filter(|h| h.status == Status::Removed);
         removed.for_each(|host| host.status = Status::LockedOut);
         Some(())
@@ -170,6 +170,7 @@ impl Operator {
         self.model.remove(&name, &format!("its host was removed with '{command}'"));
         let (server, line) = self.console(&command.replace("NODE", &name))?;
         self.owes_key = true;
+        self.model.has_exposed_key |= has_record;
         // After a restore, the cluster may know nothing of it. Then only the gossip key is left.
         self.run_rotation((server, &line), !has_record)?;
         self.expect_no_vote(&name)
@@ -193,6 +194,37 @@ impl Operator {
         has_joined?.then_some(())?;
         let is_new = self.host(machine).secrets().all(|new| host.secrets().all(|old| old != new));
         self.check("join", is_new, || format!("{}: -rotate keeps a secret", host.name)).map(drop)
+    }
+
+    /// A host gets another `node_name`, and keeps its files. It restarts before `join` (0), or
+    /// before `join -rotate` (1), or only afterwards (2).
+    pub(super) fn rename(&mut self, machine: usize, how: i64) -> Option<()> {
+        let Some(Host { name: old, .. }) = self.working_host(machine) else { return Some(()) };
+        let new = format!("renamed{}", self.writes);
+        self.edit_settings(machine, |text| text.replace(&format!("{old:?}"), &format!("{new:?}")));
+        if how < 2 {
+            self.restart(machine)?;
+        }
+        self.model.rename(&old, &new);
+        self.rotates = how == 1;
+        let has_joined = self.repeat_join(machine);
+        self.rotates = false;
+        has_joined?.then_some(())
+    }
+
+    /// A client gets another address, and runs `join`.
+    pub(super) fn renumber(&mut self, machine: usize) -> Option<()> {
+        if self.working_host(machine).is_none_or(|host| host.terms.is_server) {
+            return Some(());
+        }
+        self.world.lease(machine, None);
+        for host in self.model.hosts.values_mut() {
+            // No later server on this machine has the address that they know.
+            if host.known_servers.remove(&machine) {
+                host.known_servers.insert(usize::MAX);
+            }
+        }
+        self.repeat_join(machine)?.then_some(())
     }
 
     /// A host loses its power, and a new one on another machine takes its name and role.
@@ -241,8 +273,7 @@ impl Operator {
     fn attach_disk(&mut self, machine: usize, disk: Disk) {
         self.swap_disk(machine, disk);
         if self.read(machine, VPN_FILE).is_some() {
-            let setting = format!("bind_addr = \"{}\"\n", self.world.leases[machine]);
-            self.write(machine, "/etc/quorate.d/bind.hcl", setting);
+            self.set_address(machine, "bind_addr");
         }
     }
 

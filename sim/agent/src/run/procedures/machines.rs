@@ -119,6 +119,12 @@ impl Operator {
         self.write(machine, SETTINGS, edit(text) + "\n");
     }
 
+    /// Gives a setting the present address of its machine. This file overrides that of `join`.
+    pub(super) fn set_address(&self, machine: usize, key: &str) {
+        let setting = format!("{key} = \"{}\"\n", self.world.leases[machine]);
+        self.write(machine, &format!("/etc/quorate.d/own-{key}.hcl"), setting);
+    }
+
     pub(super) fn host(&mut self, machine: usize) -> &mut Host {
         self.model.hosts.get_mut(&machine).expect("the machine is set up")
     }

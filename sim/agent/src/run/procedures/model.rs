@@ -200,6 +200,8 @@ pub(super) struct Model {
     pub(super) state: State,
     /// The tokens that were valid before a restore, and the names of the records then, by secret.
     remembered: (BTreeMap<String, Grant>, BTreeMap<String, String>),
+    /// The host tokens that only a lost Raft log has known. Nothing can revoke their certificates.
+    pub(super) lost: BTreeSet<String>,
     /// The latest one last.
     pub(super) revoked: Vec<Revoked>,
     pub(super) invitations: Vec<Invitation>,
@@ -208,6 +210,8 @@ pub(super) struct Model {
     pub(super) voters: BTreeSet<String>,
     /// The names of removed hosts that were started again, and so have become members.
     pub(super) returned: BTreeSet<String>,
+    /// Whether the Raft log has an eviction whose rotation of the gossip key is still due.
+    pub(super) has_exposed_key: bool,
     /// Counts the rotations of the agent CA.
     pub(super) agent_ca: u32,
     /// The highest fencing token, and whether all servers were lost since.
@@ -318,6 +322,7 @@ impl Model {
 
     /// Gives a host the record under its name.
     pub(super) fn record(&mut self, host: &Host) {
+        self.lost.remove(&host.token);
         let old = self.state.records.insert(host.name.clone(), host.token.clone());
         self.state.ended.extend(old.filter(|old| *old != host.token).zip(Some(host.name.clone())));
     }
@@ -391,6 +396,17 @@ impl Model {
         hosts.filter(|h| h.is_enrolled()).for_each(|host| host.status = Status::Removed);
     }
 
+    /// Gives a host another name. Its next `join` ends the record under the old one.
+    pub(super) fn rename(&mut self, old: &str, new: &str) {
+        self.revoke(|_, grant| grant.node == old, "its host has joined under another name");
+        self.state.ended.extend(self.state.records.remove(old).zip(Some(old.into())));
+        if self.voters.remove(old) {
+            self.voters.insert(new.into());
+        }
+        let hosts = self.hosts.values_mut().filter(|host| host.name == old && host.is_enrolled());
+        hosts.for_each(|host| host.name = new.into());
+    }
+
     /// Takes a secret as valid that has turned out to be.
     pub(super) fn reinstate(&mut self, secret: &str) {
         for revoked in self.revoked.extract_if(.., |revoked| revoked.secret == secret) {
@@ -401,11 +417,12 @@ impl Model {
     /// The Raft log is lost, with all that no snapshot has.
     pub(super) fn lose_log(&mut self) {
         self.invitations.clear();
+        self.lost.extend(self.hosts.values().map(|host| host.token.clone()));
         self.remembered = Default::default();
         self.state.records.clear();
         self.state.ended.clear();
         self.revoked.iter_mut().for_each(|revoked| revoked.is_recorded = false);
-        self.was_rebuilt = true;
+        (self.was_rebuilt, self.has_exposed_key) = (true, false);
     }
 
     /// What a snapshot has now.
@@ -423,6 +440,8 @@ impl Model {
         self.state.ended.append(&mut ended);
         self.state.records.retain(|_, secret| !self.state.ended.contains_key(secret));
         let saved = std::mem::take(&mut self.state.revoked);
+        self.lost
+            .retain(|secret| !saved.contains(secret) && !self.state.grants.contains_key(secret));
         self.revoked.iter_mut().for_each(|r| r.is_recorded |= saved.contains(&r.secret));
         for revoked in self.revoked.iter().filter(|revoked| revoked.is_recorded) {
             self.state.grants.remove(&revoked.secret);

@@ -203,8 +203,6 @@ pub(crate) struct Pool {
     /// The IDs of the services and checks in the catalog.
     pub(crate) announced: BTreeSet<String>,
     pub(crate) unreachable: Vec<SocketAddr>,
-    /// Whether it removes no key, because other members still use it.
-    pub(crate) keeps_keys: bool,
 }
 
 impl Pool {
@@ -244,8 +242,8 @@ impl Pool {
                 let _ = match op {
                     KeyOp::Install(key) => ring.install(key),
                     KeyOp::Use(key) => ring.use_key(&key),
-                    KeyOp::Remove(key) if !self.keeps_keys => ring.remove(&key),
-                    KeyOp::Remove(_) | KeyOp::List => Ok(()),
+                    KeyOp::Remove(key) => ring.remove(&key),
+                    KeyOp::List => Ok(()),
                 };
                 keys.set(Some(&ring));
                 drop(reply.send(Ok(())));
