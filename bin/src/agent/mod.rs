@@ -98,7 +98,11 @@ pub(crate) async fn serve(p: &Parsed, start_log: fn(&LogPlan) -> io::Result<Sink
     };
     let until_stdin_ends = p.is_on(UNTIL_STDIN_ENDS);
     let words = p.clone();
-    let replan = Arc::new(move || self::plan(&words, &host));
+    let replan = Arc::new(move || match self::plan(&words, &host) {
+        // The agent may have moved to an address that the host lacked at its start.
+        Err(ConfigError::Addr { .. }) => self::plan(&words, &Host::current()),
+        planned => planned,
+    });
     let words = p.clone();
     let restart = Arc::new(move || self::plan(&words, &Host::current()));
     let code = run::run(plan, sink.clone(), (replan, restart), until_stdin_ends).await;

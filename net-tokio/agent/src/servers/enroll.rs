@@ -11,6 +11,7 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_base::transport::Duplex;
 use quorate_catalog::{
+    doctor::report::{Notice, subject::HOST_REFUSED},
     lead,
     view::{Status, View},
 };
@@ -224,6 +225,15 @@ impl Store {
         let (replaces, former) = match answer {
             Ok(done) => done,
             Err(e) => {
+                let has_left = self
+                    .view
+                    .load()
+                    .member_by_name(&host.node)
+                    .is_some_and(|m| m.status == Status::Left);
+                if e.status() == 403 && agent.is_some() && has_left {
+                    let node = host.node.to_ascii_lowercase();
+                    self.history.notices.add(Notice::about(HOST_REFUSED, &node));
+                }
                 let is_removed = e.status() == 410 && host.is_returning && installation.is_none();
                 let is_replaced = is_removed
                     && self.host_record(&host.node).await.is_some_and(|h| h.is_ephemeral);

@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use store::manage::ops::HostSummary;
 
-use super::{finding::Finding, report::Survey};
+use super::{
+    finding::Finding,
+    report::{Survey, subject::HOST_REFUSED},
+};
 use crate::view::Status;
 
 /// The ID of a host without its credentials, and the subject of its notice.
@@ -69,6 +72,14 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
         if report.is_enrolled && !names.contains(&m.record.name.as_str().to_ascii_lowercase()) {
             found.push(lacks("token").on(m));
         }
+    }
+    // Without the gossip key, such a host sends no report. Anybody can cause this notice, so it
+    // counts only for a member without a record. One that has failed has a finding already.
+    for node in survey.reports().flat_map(|(_, report)| report.details(HOST_REFUSED)) {
+        let left = view.member_by_name(node).filter(|m| m.status == Status::Left);
+        found.extend(
+            left.filter(|_| !names.contains(&node.to_owned())).map(|m| lacks("token").on(m)),
+        );
     }
     for id in view.voters().into_iter().filter(|id| view.member(*id).is_none()) {
         if hosts.iter().all(|host| host.voter() != Some(id)) {

@@ -136,6 +136,9 @@ pub mod subject {
     pub const WATCH_FAILED: &str = "watch-failed";
     /// The agent accepts a gossip key that an evicted host has.
     pub const KEY_EXPOSED: &str = "gossip-key-exposed";
+    /// A server has refused the token of a running agent. The detail is its name, in lower case.
+    /// The finding is `host-token`.
+    pub const HOST_REFUSED: &str = "host-refused";
     /// An enrolled agent has just started, and may still lack its certificate. This is no finding.
     pub const STARTING: &str = "starting";
     /// The detail of a server that is less than a day old.
