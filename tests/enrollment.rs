@@ -327,8 +327,14 @@ fn an_agent_enrolls_with_a_variable_and_restarts_without_it() {
     eventually("scripts do not get it", SOON, || s1.ok("watch -type=checks").contains("\"[]\\n"));
     agent.kill();
     s1.sees("c1", "failed");
-    let _agent = c1.spawn("", &line);
+    let agent = c1.spawn("", &line);
     s1.sees("c1", "alive");
+
+    let old = fs::read_to_string(c1.dir.join("data/enrollment/cluster/host-token")).unwrap();
+    c1.ok(&format!("{} -rotate {}", s1.invite(""), flags.replace("-node=c1", "")));
+    agent.line("the agent restarts with its new secrets", SOON);
+    s1.fails(&format!("acl token read -self -token={old}"), "ACL not found");
+    eventually("it keeps its name", SOON, || s1.ok("hosts").contains("c1    client  alive  "));
 }
 
 #[test]

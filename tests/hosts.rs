@@ -4,7 +4,7 @@ use std::{
     fs,
     io::{Read as _, Write as _},
     net::{TcpListener, TcpStream},
-    os::unix::fs::{lchown, symlink},
+    os::unix::fs::{MetadataExt as _, lchown, symlink},
     path::{Path, PathBuf},
     thread,
     time::Duration,
@@ -487,6 +487,13 @@ fn doctor_names_an_eviction_until_the_gossip_key_is_rotated() {
     assert_eq!(server.put(&path).status, 200);
     let is_named = || s1.run("doctor").stdout.contains("fault gossip-key-exposed on s1");
     eventually("doctor names it", SOON, is_named);
+    // With a token that nobody knows, its agent does not leave, like one of version 0.5.0.
+    let unknown = r#"enrollment { host_token = "3f0c6a52-3c1e-4d0b-9f6e-2b7d8a41c903" }"#;
+    fs::write(c1.file("token.hcl"), unknown).unwrap();
+    let mut client = c1.start();
+    s1.sees("c1", "alive");
+    s1.fails("keyring -rotate", "c1 was evicted, but is a live member");
+    client.kill();
     s1.ok("keyring -rotate");
     eventually("it is repaired", SOON, || !is_named());
 }
@@ -512,7 +519,9 @@ fn root_follows_no_link_of_the_user_of_the_agent() {
     let join = s1.invite("-uses=2");
     c1.ok(&format!("{join} {}", c1.flags()));
     plant(&victim, c1.file("cluster/host-token.tmp"));
+    lchown(c1.file("cluster/host-token"), Some(4711), None).unwrap();
     c1.ok(&join);
+    assert_eq!(fs::metadata(c1.file("cluster/host-token")).unwrap().uid(), 4711);
     fs::rename(c1.file("cluster/ca.pem"), &secret).unwrap();
     plant(&secret, c1.file("cluster/ca.pem"));
     c1.fails(&join, "another user has put a link");

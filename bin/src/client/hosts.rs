@@ -101,7 +101,10 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
         ),
     };
     text += "If it knows an open invitation, revoke that: see 'quorate invite -list'.\n";
-    let is_old = |m: &Member| m.tag("build").starts_with("0.5.") && m.status() == "alive";
+    // Release 0.5.0 calls itself 0.4.0.
+    let is_old = |m: &Member| {
+        ["0.4.", "0.5."].iter().any(|old| m.tag("build").starts_with(old)) && m.status() == "alive"
+    };
     if members.iter().any(is_old) {
         text +=
             "Warning: hosts with version 0.5 accept its mesh connections until you upgrade them.\n";

@@ -74,21 +74,29 @@ pub(super) async fn run(p: &Parsed) -> Result {
     }
     site.share()?;
     let has_new_secrets = fs::exists(&pending);
-    let service = Service::start(p, &site.dir, has_changed || has_new_secrets).await?;
+    let service = Service::start(p, &site.config_dir, has_changed || has_new_secrets).await?;
     if has_new_secrets {
         if let Some(service) = &service {
             service.restart_proxy().await?;
         }
         fs::remove_guarded(&pending).map_err(file_error(&pending))?;
     }
-    match (service, foreign_address(&site)?) {
-        (Some(service), None) => service.finish().await,
-        (Some(service), Some(step)) => service.finish_if_reachable(&step).await,
-        (None, step) => {
-            step.inspect(|step| _ = print(&format!("Warning: {step}.\n")));
-            Ok(())
+    let step = foreign_address(&site)?;
+    if let Some(service) = service {
+        service.finish().await.map_err(|e| match (&e, &step) {
+            (SetupError::NotReady(_), Some(step)) => {
+                SetupError::Invalid(format!("{step}. Otherwise, {e}"))
+            }
+            _ => e,
+        })?;
+        if service.test_port(step.as_deref()).await? {
+            return Ok(());
         }
     }
+    if let Some(step) = step {
+        print(&format!("Warning: {step}.\n"));
+    }
+    Ok(())
 }
 
 /// What to do if the host advertises an address that it does not have. Behind NAT, that is right.
@@ -227,15 +235,26 @@ fn addresses(invitation: &Invitation, grant: &Grant) -> Vec<(String, String)> {
     if named.is_empty() { current.collect() } else { named }
 }
 
+/// The text of the CA file. If it is lost, the agent's certificate still names the cluster.
+fn read_cas(site: &Site) -> Result<String> {
+    let path = site.dir.join(CA);
+    match layout::read_own(&path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        read => read.map_err(file_error(&path)),
+    }
+}
+
 /// The CAs of a cluster that this host has trusted before. Its agent follows a rotation.
 fn common_cas(site: &Site, contact: &Contact) -> Result<String> {
-    let path = site.dir.join(CA);
-    let first = layout::read_own(&path).map_err(file_error(&path))?;
+    let first = read_cas(site)?;
     let issued = layout::read_own(&site.data_dir().join(ISSUED)).unwrap_or_default();
     let [first, issued, mut cas] =
         [&first, &issued, &contact.info.cas].map(|t| pem::certificates(t).unwrap_or_default());
     cas.retain(|ca| first.contains(ca) || issued.contains(ca));
-    if cas.is_empty() {
+    if cas.is_empty() && first.is_empty() {
+        let why = format!("{} is lost: copy it from another host", site.dir.join(CA).display());
+        return Err(site.in_use(&why));
+    } else if cas.is_empty() {
         return Err(site.in_use("this host belongs to another cluster than the invitation"));
     }
     Ok(pem::bundle(&cas))
@@ -265,6 +284,11 @@ fn rejected(site: &Site, rejection: Rejection) -> SetupError {
 async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Result<bool> {
     if site.settings.server != invitation.is_server {
         return Err(site.in_use("this host has another role than the invitation"));
+    }
+    if site.is_in_data_dir && site.settings.node_name.is_none() {
+        return Err(SetupError::Invalid(
+            "no file has the name of this host; add -node=NAME".into(),
+        ));
     }
     let contact = Contact::find(invitation).await?;
     let trusted = common_cas(site, &contact)?;
@@ -297,7 +321,9 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
             Ok(Admission { grant, .. }) => {
                 site.write(HOST_TOKEN, &format!("{}\n", old.token))?;
                 let _ = fs::remove_guarded(&site.data_dir().join(REMOVED));
-                report_confirmation(site, &old.node);
+                if !fs::exists(site.dir.join(RESTART_PENDING)) {
+                    report_confirmation(site, &old.node);
+                }
                 return follow_servers(site, (invitation, &contact), &grant);
             }
             Err(Rejection::Removed(_) | Rejection::Other(EnrollError::Refused(_))) => {}
@@ -319,8 +345,7 @@ fn follow_servers(
     (invitation, contact): (&Invitation, &Contact),
     grant: &Grant,
 ) -> Result<bool> {
-    let path = site.dir.join(CA);
-    let own = layout::read_own(&path).map_err(file_error(&path))?;
+    let own = read_cas(site)?;
     let [known, mut new] =
         [&own, &contact.info.cas].map(|t| pem::certificates(t).unwrap_or_default());
     new.retain(|ca| !known.contains(ca));
@@ -382,6 +407,12 @@ async fn renew(
         warn_of_replacement(&new.node);
     }
     former.iter().for_each(report_former_name);
+    if !contact.revokes() {
+        print(
+            "Warning: a server has version 0.5.0. If this host has had another name, its old \
+             tokens work until you run 'quorate force-leave -prune' with that name.\n",
+        );
+    }
     follow_servers(site, (invitation, contact), &grant)?;
     site.write(RESTART_PENDING, "")?;
     let mut settings = settings.replace(&quoted(&old.token), &quoted(&new.token));
@@ -403,6 +434,8 @@ pub(crate) async fn enroll_agent(settings: Settings, invitation: &Invitation) ->
     loop {
         let mut site = Site::new(&dir, settings.clone())?;
         site.check_unused(invitation.is_server)?;
+        // A later `join` does not know the flags of the agent.
+        site.plain.extend(settings.node_name.clone().map(|name| ("node_name", name)));
         let attempt =
             async { enroll(&mut site, invitation, &Contact::find(invitation).await?).await };
         let e = match attempt.await {

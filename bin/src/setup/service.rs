@@ -17,10 +17,7 @@ use super::{
 use crate::{
     cli::parse::Parsed,
     client::{addr::Endpoint, http::Client, user_file},
-    config::{
-        layout::{self, CONFIG_DIR, DIR_VARIABLE, MANAGEMENT_TOKEN},
-        settings::Settings,
-    },
+    config::layout::{self, CONFIG_DIR, DIR_VARIABLE, MANAGEMENT_TOKEN},
     output::print,
 };
 
@@ -36,6 +33,10 @@ const OTHER_MANAGERS: [(&str, &str); 2] = [
 const READY_TIMEOUT: Duration = Duration::from_secs(45);
 /// Autopilot removes a replaced server about ten seconds after its successor has caught up.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(25);
+/// Time for other agents to test a port again. They reuse their results for some seconds.
+const PORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// That test asks all agents, so a cluster with more members gets none.
+const MAX_SURVEYED: usize = 256;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 /// The longest time without progress while a snapshot is sent.
@@ -121,13 +122,11 @@ impl Service {
             systemctl("restart", "quorate").await?;
         }
         systemctl("enable --now", "quorate").await?;
-        Self::of(dir).map(Some)
+        Self::of(&Site::open(p)?).map(Some)
     }
 
-    fn of(dir: &Path) -> Result<Self> {
-        let mut settings = Settings::default();
-        settings.add_path(dir, None)?;
-        let agent = Site::new(dir, settings)?.plan()?.agent;
+    fn of(site: &Site) -> Result<Self> {
+        let (agent, dir) = (site.plan()?.agent, &site.dir);
         let no_http = || SetupError::Invalid("the agent runs, but has no HTTP port to ask".into());
         let at = agent.http.addrs.first().ok_or_else(no_http)?;
         let host = if at.ip().is_unspecified() { "localhost".into() } else { at.ip().to_string() };
@@ -186,36 +185,43 @@ impl Service {
         Ok(())
     }
 
-    async fn wait_for_place(&self) -> Result {
-        self.wait_for_leader().await?;
-        match &self.management {
-            Some(client) => self.wait_for_vote(client).await,
-            None => Ok(()),
-        }
-    }
-
     /// Waits until the agent has its place in the cluster, and starts the proxy.
     pub(super) async fn finish(&self) -> Result {
-        self.wait_for_place().await?;
+        self.wait_for_leader().await?;
+        if let Some(client) = &self.management {
+            self.wait_for_vote(client).await?;
+        }
         systemctl("enable --now", "quorate-proxy").await?;
         print("The agent and the proxy are running.\n");
         Ok(())
     }
 
-    /// The same, after other hosts have tested its address. `step`: what to do if that is wrong.
-    pub(super) async fn finish_if_reachable(&self, step: &str) -> Result {
-        self.wait_for_place()
-            .await
-            .map_err(|e| SetupError::Invalid(format!("{step}. Otherwise, {e}")))?;
-        let found = self.host.send(Method::GET, "/v1/quorate/doctor?local", REQUEST_TIMEOUT).await;
-        let found: Value = serde_json::from_slice(&found.unwrap_or_default()).unwrap_or_default();
+    /// Fails if other agents do not reach the gossip port. `step`: what to do, if not to open it.
+    /// Returns whether they were asked.
+    pub(super) async fn test_port(&self, step: Option<&str>) -> Result<bool> {
+        let get = async |path| {
+            let body = self.host.send(Method::GET, path, REQUEST_TIMEOUT).await.ok()?;
+            serde_json::from_slice::<Value>(&body).ok()
+        };
+        if get("/v1/agent/members").await.is_none_or(|all| items(&all).count() > MAX_SURVEYED) {
+            return Ok(false);
+        }
         // Other ports may be closed on purpose.
         let port = format!("TCP to port {} from other agents", self.gossip_port);
-        let own =
-            items(&found["Findings"]).filter(|f| items(&f["Nodes"]).any(|n| *n == *self.node));
-        if let Some(why) = own.filter_map(|f| f["Cause"].as_str()).find(|why| why.contains(&port)) {
-            return Err(SetupError::Invalid(format!("the agent runs, but {why}: {step}")));
+        let is_own = |finding: &&Value| items(&finding["Nodes"]).any(|node| *node == *self.node);
+        let end = Instant::now() + PORT_TIMEOUT;
+        while let Some(found) = get("/v1/quorate/doctor?local").await {
+            let mut causes =
+                items(&found["Findings"]).filter(is_own).filter_map(|f| f["Cause"].as_str());
+            match (causes.find(|why| why.contains(&port)), step) {
+                (None, _) => return Ok(true),
+                _ if Instant::now() < end => sleep(PORT_TIMEOUT / 10).await,
+                (Some(why), Some(step)) => {
+                    return Err(SetupError::Invalid(format!("{why}: {step}")));
+                }
+                (Some(why), None) => return Err(SetupError::NotReady(why.into())),
+            }
         }
-        self.finish().await
+        Ok(false)
     }
 }

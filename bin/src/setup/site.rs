@@ -22,6 +22,7 @@ use crate::{
     config::{
         addr::Host,
         error::ConfigError,
+        files::Format,
         layout::{self, AGENT_USER, CA, CREDENTIALS, HOST_TOKEN, PUBLIC_CA, SERVERS, SETTINGS},
         plan::{Mode, Plan},
         settings::Settings,
@@ -42,7 +43,11 @@ const FLAGS: [(&str, &str); 5] = [
 const SHARED: [&str; 5] = [CREDENTIALS, CA, HOST_TOKEN, SERVERS, SETTINGS];
 
 pub(super) struct Site {
+    /// The directory with [`SETTINGS`], and the one with which the agent is started.
     pub(super) dir: PathBuf,
+    pub(super) config_dir: PathBuf,
+    /// Whether it is enrolled in its data directory. Flags of the agent may have further settings.
+    pub(super) is_in_data_dir: bool,
     /// What its files say, with `plain`.
     pub(super) settings: Settings,
     /// Settings for the new file.
@@ -62,7 +67,16 @@ pub(super) fn file_error(path: &Path) -> impl Fn(io::Error) -> SetupError {
 impl Site {
     pub(super) fn new(dir: &Path, settings: Settings) -> Result<Self> {
         let dir = absolute(dir).map_err(file_error(dir))?;
-        Ok(Self { dir, settings, plain: Vec::new(), created: Vec::new(), lock: None, group: None })
+        Ok(Self {
+            config_dir: dir.clone(),
+            dir,
+            is_in_data_dir: false,
+            settings,
+            plain: Vec::new(),
+            created: Vec::new(),
+            lock: None,
+            group: None,
+        })
     }
 
     /// Reads the directory that the flags name.
@@ -76,11 +90,13 @@ impl Site {
         let dir = p.given("config-dir").or(variable.as_deref()).map_or(usual, PathBuf::from);
         let mut site = Self::new(&dir, Settings::default())?;
         site.group = user::find(AGENT_USER).map(|user| user.group);
-        match site.settings.add_path(&dir, None) {
-            Err(ConfigError::Read { path, cause }) if path == dir && cause.kind() == NotFound => {}
-            Err(ConfigError::Read { path, cause }) => return Err(SetupError::File(path, cause)),
-            read => read?,
+        site.read_config_dir()?;
+        let used = site.settings.data_dir.clone().unwrap_or_else(|| data.clone());
+        let own = layout::in_data_dir(&used);
+        if !site.is_enrolled() && fs::exists(own.join(SETTINGS)) {
+            site.read_own_enrollment(used)?;
         }
+        site.is_in_data_dir = site.is_enrolled() && site.dir == own;
         if p.given("data-dir").is_some() || site.settings.data_dir.is_none() {
             site.set("data_dir", &data.to_string_lossy())?;
         }
@@ -90,6 +106,31 @@ impl Site {
             }
         }
         Ok(site)
+    }
+
+    fn read_config_dir(&mut self) -> Result {
+        let dir = &self.config_dir;
+        match self.settings.add_path(dir, None) {
+            Err(ConfigError::Read { path, cause }) if path == *dir && cause.kind() == NotFound => {
+                Ok(())
+            }
+            Err(ConfigError::Read { path, cause }) => Err(SetupError::File(path, cause)),
+            read => Ok(read?),
+        }
+    }
+
+    /// Reads the files of an agent that has enrolled by itself. Its user owns them, so they do not
+    /// choose the data directory, in which root writes.
+    fn read_own_enrollment(&mut self, data: PathBuf) -> Result {
+        (self.dir, self.settings) = (layout::in_data_dir(&data), Settings::default());
+        for path in [SERVERS, SETTINGS].map(|name| self.dir.join(name)) {
+            if fs::exists(&path) {
+                let text = layout::read_own(&path).map_err(file_error(&path))?;
+                self.settings.add_text(&path, Format::Hcl, &text)?;
+            }
+        }
+        self.settings.data_dir = Some(data);
+        self.read_config_dir()
     }
 
     pub(super) fn is_enrolled(&self) -> bool {
@@ -114,7 +155,7 @@ impl Site {
         let why = match known {
             Some(known) if known.eq_ignore_ascii_case(value) => return Ok(()),
             Some(known) => format!("a flag or a file in {} sets {known:?}", self.dir.display()),
-            None if self.is_enrolled() => {
+            None if self.is_enrolled() && !self.is_in_data_dir => {
                 format!("this host is set up already; edit {}", self.dir.join(SETTINGS).display())
             }
             None => {
@@ -153,7 +194,8 @@ impl Site {
             ("acl", s.acl_enabled.is_some() || s.acl_default_policy.is_some()),
             ("primary_datacenter", s.primary_datacenter.is_some() || s.acl_datacenter.is_some()),
             ("auto_encrypt", s.issues_certificates || s.wants_certificate),
-            ("ca_file or cert_file", has_tls.contains(&true) || s.ca.key.is_some()),
+            ("ca_file or cert_file", has_tls.contains(&true)),
+            ("connect.ca_config.private_key", s.ca.key.is_some()),
             ("a file named cluster.hcl", fs::exists(self.dir.join(SETTINGS))),
         ];
         if let Some((key, _)) = conflicts.iter().find(|(_, is_set)| *is_set) {

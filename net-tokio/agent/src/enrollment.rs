@@ -103,6 +103,7 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
     if handle.info.role.is_server() {
         tasks.push(Task::start(Arc::clone(handle.store()).reap_hosts()));
         tasks.push(Task::start(members::prune_removed(handle.clone())));
+        tasks.push(Task::start(follow_lan_keys(handle.clone())));
         let own = |secret| Task::start(enroll_self(handle.clone(), host.clone(), secret));
         tasks.extend(access.management.clone().map(own));
         let report = report_server(handle.clone(), host.token.clone(), access.management.clone());
@@ -318,6 +319,19 @@ async fn adopt_keys(handle: &AgentHandle, grant: &Grant) -> bool {
     }
     rejoin(handle, grant).await;
     true
+}
+
+/// Gives the WAN pool the keys of the LAN pool after it has missed a rotation, as it does while its
+/// port is closed.
+async fn follow_lan_keys(handle: AgentHandle) {
+    let Some(wan) = handle.datacenters() else { return };
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let Some((lan, own)) = handle.store().keys().get().zip(wan.keys().get()) else { continue };
+        if lan.keys().all(|key| key.id() != own.primary()) {
+            replace_keys((wan.node(), wan.keys()), &Vec::from_iter(lan.keys().cloned())).await;
+        }
+    }
 }
 
 /// Changes only the keyring of this agent, and drops the old keys at once: who still uses them may

@@ -3,7 +3,7 @@
 //! Their entries are outside `acl/`, so servers of every version keep them in a restore. Each has a
 //! copy below `acl/`, which snapshots take to a new cluster. The leader unites the two.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -106,9 +106,10 @@ impl Revocations {
         removed.map(|one| one.node.as_str())
     }
 
-    /// The IDs of the gossip keys that evicted hosts have.
-    pub fn gossip_keys(&self) -> impl Iterator<Item = u32> {
-        self.by_accessor.values().flat_map(|one| one.gossip_keys.iter().copied())
+    /// The names of the evicted hosts that have a gossip key with one of these IDs.
+    pub fn key_holders(&self, ids: &BTreeSet<u32>) -> BTreeSet<String> {
+        let has_one = |one: &&Revocation| one.gossip_keys.iter().any(|id| ids.contains(id));
+        self.by_accessor.values().filter(has_one).map(|one| one.node.clone()).collect()
     }
 
     /// The [`host_tag`] of each.

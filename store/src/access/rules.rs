@@ -284,6 +284,34 @@ impl Rules {
         named(true, "*").chain(named(false, "")).collect()
     }
 
+    /// A line of HCL for each rule. `keeps` chooses among those for services, by their name,
+    /// whether that is a prefix, and what they allow.
+    pub(crate) fn lines(&self, keeps: impl Fn(&str, bool, Access) -> bool) -> Vec<String> {
+        let wholes = self.wholes.iter().map(|(what, access)| (what.name(), *access));
+        let wholes = wholes.chain(Some("mesh").zip(self.mesh));
+        let mut all = Vec::from_iter(wholes.map(|(what, a)| format!("{what} = {:?}", a.name())));
+        for (&(kind, is_prefix), names) in self.items.iter().filter(|(k, _)| k.0 != Kind::Intention)
+        {
+            let intentions = self.items.get(&(Kind::Intention, is_prefix));
+            for (name, access) in names {
+                let mut body = format!("policy = {:?}", access.name());
+                if kind == Kind::Service {
+                    if !keeps(name, is_prefix, *access) {
+                        continue;
+                    }
+                    let usual = if *access == Access::Deny { Access::Deny } else { Access::Read };
+                    let given = intentions.and_then(|all| all.get(name)).filter(|a| **a != usual);
+                    body.extend(given.map(|given| format!(", intentions = {:?}", given.name())));
+                }
+                // HCL has no escapes inside `${...}`.
+                let name = serde_json::json!(name).to_string().replace("${", "\\u0024{");
+                let suffix = if is_prefix { "_prefix" } else { "" };
+                all.push(format!("{}{suffix} {name} {{ {body} }}", kind.name()));
+            }
+        }
+        all
+    }
+
     fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &BTreeMap<String, Access>> {
         [false, true].into_iter().filter_map(move |is_prefix| self.items.get(&(kind, is_prefix)))
     }

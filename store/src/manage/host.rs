@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     access::{
-        Access, Who, Whole, initial,
+        Access, Rules, Who, Whole, initial,
         records::{Grants, MANAGEMENT, Policy, Token, hash, is_uuid},
         revocations::{Reason, Revocation},
     },
@@ -93,6 +93,25 @@ fn rules(node: &str, services: &[String]) -> String {
         let _ = writeln!(rules, "{kind} {name:?} {{ policy = \"write\" }}");
     }
     rules
+}
+
+/// What operators have added to the rules of a host, except for which services it may write: the
+/// new invitation says that. Who has not shown its token gets only those that restrict it.
+fn added_rules((node, is_proven): (&str, bool), old: &Rules, services: &[String]) -> String {
+    let is_invited = |name: &str, is_prefix| match is_prefix {
+        true => name.is_empty() && services.is_empty(),
+        false => with_sidecars(services).any(|own| own.eq_ignore_ascii_case(name)),
+    };
+    let usual = rules(node, services).to_ascii_lowercase();
+    let mut all = old
+        .lines(|name, is_prefix, access| is_invited(name, is_prefix) == (access == Access::Write));
+    let restricts = |line: &str| {
+        let is_catalog = line.starts_with("node") || line.starts_with("service");
+        line.ends_with(r#"{ policy = "deny" }"#)
+            || is_catalog && line.ends_with(r#"{ policy = "read" }"#)
+    };
+    all.retain(|line| usual.lines().all(|known| known != line) && (is_proven || restricts(line)));
+    all.into_iter().map(|line| line + "\n").collect()
 }
 
 fn unknown_token(node: &str) -> Managed {
@@ -257,9 +276,12 @@ pub(super) fn enroll(
     }
     // After a restore, the record under the name of a running host can be that of a former one.
     let is_member = former.is_some() && fits.is_ok();
-    let renamed = renamed.filter(|name| *name != node).and_then(|name| cx.entry(KIND, &name));
+    let former_name = renamed.filter(|name| *name != node);
+    let renamed = former_name.as_ref().and_then(|name| cx.entry(KIND, name));
     let own_token = renamed.or(entry).and_then(|own| proven(cx, own, former.as_ref()));
-    let renamed = renamed.filter(|_| own_token.is_some());
+    // Nobody can show a deleted token, so its record goes to whoever is invited.
+    let has_no_token = |entry: &Entry| !cx.acls.has_token(&EnrolledHost::of(entry).accessor);
+    let renamed = renamed.filter(|entry| own_token.is_some() || has_no_token(entry));
     let before = renamed.map(EnrolledHost::of);
     if before.as_ref().is_some_and(|b| b.management.is_some() != wanted.management.is_some()) {
         return Err(Managed::denied("this host has enrolled with another name and role"));
@@ -283,13 +305,14 @@ pub(super) fn enroll(
         cluster: before.and_then(|own| own.cluster.clone()),
         rival: None,
     };
-    let mut ops = credentials(cx, &wanted, &host, (&terms.services, own_token));
+    let mut ops = credentials(cx, &wanted, &host, &terms.services, (before, own_token));
     ops.retain(|op| deleted.iter().all(|id| op.key != key("token", id)));
     ops.push(cx.put(KIND, &host.node, &host));
     let ended = entry.zip(Some(is_same)).into_iter().chain(renamed.zip(Some(true)));
     let mut replaced = Vec::from_iter(ended.flat_map(|old| end_record(cx, old, (&host, &ops))));
     let (dropped, ends_another) = end_dropped(cx, &wanted, (&old, former.as_ref()));
     replaced.extend(dropped);
+    replaced.extend(former_name.iter().zip(&former).flat_map(|own| host_memory::end_own(cx, own)));
     let replaces = ends_another || entry.is_some() && !is_same && host.accessor != old.accessor;
     Ok(Step::Done(ops.into_iter().chain(replaced).chain(used).collect(), !replaces))
 }
@@ -322,23 +345,26 @@ fn end_dropped(
     (all.iter().flat_map(revoke).collect(), all.iter().any(|(_, one)| !is_own(one)))
 }
 
-/// What writes the tokens and the policy of a host. Its token keeps what operators have added to
-/// the `former` one.
+/// What writes the tokens and the policy of a host. They keep what operators have added to the
+/// `former` ones.
 fn credentials(
     cx: &PlanContext<'_>,
     wanted: &HostRequest,
     host: &EnrolledHost,
-    (services, former): (&[String], Option<Token>),
+    services: &[String],
+    (former, proven): (Option<&EnrolledHost>, Option<Token>),
 ) -> Vec<Op> {
     let (node, id) = (&wanted.node, &host.accessor);
+    let edited = former.and_then(|old| Some((&old.node, cx.acls.rules_of(&old.accessor)?)));
+    let added = edited.map(|(name, old)| added_rules((name, proven.is_some()), old, services));
+    let Token { accessor, mut grants, roles, .. } = proven.unwrap_or_default();
     let policy = Policy {
         id: id.clone(),
         name: format!("host-{:.100}-{id:.8}", host.node.replace('.', "-")),
         description: format!("What root and the proxy may do on {node}"),
-        rules: rules(node, services),
+        rules: rules(node, services) + &added.unwrap_or_default(),
         datacenters: Vec::new(),
     };
-    let Token { accessor, mut grants, roles, .. } = former.unwrap_or_default();
     grants.policies.retain(|policy| *policy != accessor);
     grants.policies.insert(0, id.clone());
     let own =
@@ -424,9 +450,16 @@ pub(super) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummar
     host_record::list(&PlanContext { who, ..*cx }, node)
 }
 
-/// The name of the host whose token has a tag, and its node ID.
+/// The name of the host whose token has a tag, and its node ID. That token may have been deleted,
+/// or dropped by a restore, unless another record has the name now.
 pub(super) fn find(cx: &PlanContext<'_>, tag: u64) -> Option<(String, Option<String>)> {
-    EnrolledHost::owner_of(cx, cx.acls.tagged(tag)?).map(|host| (host.node, host.node_id))
+    let start = format!("{tag:016x}");
+    let owner = cx.acls.accessor_by_hash(&start).and_then(|id| EnrolledHost::owner_of(cx, id));
+    let dropped =
+        || host_memory::find(cx, &start).filter(|one| cx.entry(KIND, &one.node).is_none());
+    owner
+        .map(|host| (host.node, host.node_id))
+        .or_else(|| dropped().map(|one| (one.node, one.node_id)))
 }
 
 /// Revokes the tokens of a host. The answer says whether it is or was enrolled. `keys`: at an

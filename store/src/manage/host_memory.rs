@@ -88,3 +88,17 @@ pub(super) fn dropped(
         .filter(is_dropped)
         .collect()
 }
+
+/// The token whose hash begins with `start`.
+pub(super) fn find(cx: &PlanContext<'_>, start: &str) -> Option<Revocation> {
+    let all = cx.state.own().tree(REMEMBERED).map(|(_, entry)| entry);
+    let all = all.filter(|e| str::from_utf8(&e.value).is_ok_and(|text| text.contains(start)));
+    all.map(|entry| content::<Remembered>(entry).revocation).find(|one| one.hash.starts_with(start))
+}
+
+/// What revokes the dropped tokens that a renamed host has had under its former name.
+pub(super) fn end_own(cx: &PlanContext<'_>, (node, proof): (&String, &String)) -> Vec<Op> {
+    let record = cx.entry(KIND, node).map(EnrolledHost::of).unwrap_or_default();
+    let own = dropped(cx, node, &record).into_iter().filter(|(_, one)| one.proof == *proof);
+    own.flat_map(|(id, one)| one.revoke(cx, &id, one.revocation.reason)).collect()
+}

@@ -86,7 +86,7 @@ pub(super) fn read(
         notices.insert(Notice::about(STARTING, ""));
     }
     let own_keys = gossip_key_ids(handle);
-    if gate.with_book(|acls| acls.revoked().gossip_keys().any(|id| own_keys.contains(&id))) {
+    if gate.with_book(|acls| !acls.revoked().key_holders(&own_keys).is_empty()) {
         notices.insert(Notice::about(KEY_EXPOSED, ""));
     }
     let early = config.certificates.iter().filter_map(|tls| tls.not_valid_yet());

@@ -3,10 +3,11 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use quorate_agent::handle::AgentHandle;
+use quorate_agent::{enrollment::gossip_key_ids, handle::AgentHandle};
 use quorate_catalog::view::{Member, Status};
 use quorate_host::random;
 use serde_json::{Value, json};
+use store::manage::ops::ListHosts;
 use tokio::time::{Instant, sleep};
 
 use super::keyring::{self, Verb};
@@ -44,6 +45,26 @@ fn check_members(handle: &AgentHandle) -> Result<(), ApiError> {
     })
 }
 
+/// Refuses to send the new key to an evicted host whose agent has not left.
+async fn check_evicted(handle: &AgentHandle, call: &Call<'_>) -> Result<(), ApiError> {
+    let ids = gossip_key_ids(handle);
+    let mut names = handle.access().with_book(|acls| acls.revoked().key_holders(&ids));
+    names.retain(|node| {
+        handle.view().member_by_name(node).is_some_and(|m| m.status == Status::Alive)
+    });
+    for node in names {
+        let records = handle.store().run(call.caller, ListHosts { node: Some(node.clone()) }).await;
+        if !matches!(records, Ok(Ok(all)) if !all.is_empty()) {
+            return Err(ApiError::Keyring(format!(
+                "{node} was evicted, but is a live member, and would get the new gossip key; stop \
+                 its agent, and repeat 'force-leave -evict {node}' on a server, or run 'quorate \
+                 join' there if it is to stay"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Runs one operation on all keyrings, and returns the answer.
 async fn step(
     handle: &AgentHandle,
@@ -75,6 +96,7 @@ pub(crate) async fn rotate(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
     if ["dc", "datacenter", "local-only"].iter().any(|name| call.query.has(name)) {
         return Err(ApiError::Parameter("a rotation concerns all datacenters".into()));
     }
+    check_evicted(handle, call).await?;
     let mut new = [0; 32];
     random::fill(&mut new).map_err(ApiError::internal)?;
     let new = STANDARD.encode(new);

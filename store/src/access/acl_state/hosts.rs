@@ -29,11 +29,11 @@ impl AclState {
         self.secrets.contains_key(hash)
     }
 
-    /// The accessor of the token with this [`crate::access::revocations::host_tag`].
-    pub(crate) fn tagged(&self, tag: u64) -> Option<&String> {
-        let start = format!("{tag:016x}");
-        let (hash, accessor) = self.secrets.range(start.clone()..).next()?;
-        hash.starts_with(&start).then_some(accessor)
+    /// The accessor of the valid or revoked token whose hash begins with `start`.
+    pub(crate) fn accessor_by_hash(&self, start: &str) -> Option<&String> {
+        let valid = self.secrets.range(start.to_owned()..).take(1);
+        let revoked = self.revoked.by_accessor.iter().map(|(id, one)| (&one.hash, id));
+        valid.chain(revoked).find(|(hash, _)| hash.starts_with(start)).map(|(_, id)| id)
     }
 
     pub(crate) fn rules_of(&self, policy: &str) -> Option<&Rules> {

@@ -6,7 +6,8 @@ use super::*;
 use crate::{
     access::revocations::{self, MAX_REVOCATIONS, PREFIX, Reason, Revocation, SAVED},
     manage::ops::{
-        ConfirmServer, CreateInvitation, EnrollHost, Refusal, RemoveHost, ServerReport, proof_of,
+        ConfirmServer, CreateInvitation, EnrollHost, FindHost, Refusal, RemoveHost, ServerReport,
+        proof_of,
     },
     state::{AGENT_CAS, set},
 };
@@ -213,4 +214,62 @@ fn restored_revocations_join_those_of_the_cluster_up_to_the_limit() {
         assert!(kept.eq((1000..count).map(Ok)), "{prefix}");
     }
     assert_eq!(cluster.acls.revoked().by_accessor.len(), MAX_REVOCATIONS);
+}
+
+/// The host with the secret `old` enrolls as `node` with the secret `new`, as a server would ask.
+fn renew(c: &mut Cluster, node: &str, (old, new): (u8, u8), is_server: bool) {
+    let found = c.run(FindHost { tag: revocations::host_tag(&secret(old)) }).unwrap();
+    let (former, renamed) = (Some(proof_of(&secret(old))), found.map(|(name, _)| name));
+    let request = EnrollHost { former, renamed, ..invite(c, node, new, is_server) };
+    assert_eq!(c.run(request), Ok(true));
+}
+
+#[test]
+fn a_rename_revokes_the_old_tokens_even_if_one_is_deleted_or_a_restore_has_dropped_them() {
+    for loss in ["none", "deleted", "dropped"] {
+        let mut c = Cluster::new();
+        let root = c.first();
+        enroll(&mut c, "old", 1, true);
+        let ids = [1, 2].map(|n| accessor(&c, n));
+        if loss == "deleted" {
+            assert_eq!(c.ask(&root, "DELETE", &format!("token/{{{}}}", ids[0]), "").0, 200);
+        } else if loss == "dropped" {
+            c.apply(crate::manage::remember_hosts(&c.state, &c.acls));
+            let tokens = ids.iter().map(|id| key("token", id));
+            c.apply(tokens.chain([key("host", "old")]).map(delete).collect());
+        }
+        renew(&mut c, "new", (1, 3), true);
+        let reasons = [1, 2, 3].map(|n| c.acls.revoked().reason(&secret(n)));
+        assert_eq!(reasons, [Some(Reason::Renewed), Some(Reason::Renewed), None], "{loss}");
+        assert!(c.state.own().get(&key("host", "old")).is_none(), "{loss}");
+    }
+}
+
+#[test]
+fn new_secrets_keep_the_rules_that_an_operator_has_added() {
+    let rules = |node: &str, services: &str| {
+        let own =
+            ["agent", "node", "session"].map(|k| format!(r#"{k} "{node}" {{ policy = "write" }}"#));
+        own.concat()
+            + services
+            + r#"node_prefix "" { policy = "read" } operator = "read" mesh = "read"
+            key_prefix "A\"\u0024{\n" { policy = "list" } service "db" { policy = "deny" }
+            service_prefix "x" { policy = "read", intentions = "write" }"#
+    };
+    let mut c = Cluster::new();
+    let root = c.first();
+    enroll(&mut c, "old", 1, false);
+    let limit = r#"service_prefix "" { policy = "read" } service "web" { policy = "write" }"#;
+    let body = serde_json::json!({"Name": "edited", "Rules": rules("old", limit)}).to_string();
+    assert_eq!(c.ask(&root, "PUT", &format!("policy/{{{}}}", accessor(&c, 1)), &body).0, 200);
+    renew(&mut c, "new", (1, 2), false);
+    let due =
+        crate::access::Rules::parse(&rules("new", r#"service_prefix "" { policy = "write" }"#));
+    assert_eq!(c.acls.rules_of(&accessor(&c, 2)), Some(&due.unwrap()));
+
+    assert_eq!(c.ask(&root, "DELETE", &format!("token/{{{}}}", accessor(&c, 2)), "").0, 200);
+    renew(&mut c, "new", (2, 3), false);
+    let left = c.acls.rules_of(&accessor(&c, 3)).unwrap();
+    assert_eq!(left.of(Kind::Service, "db"), Some(Access::Deny));
+    assert!(!left.allows_some(Kind::Key, Access::Read));
 }

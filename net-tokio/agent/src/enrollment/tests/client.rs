@@ -160,6 +160,12 @@ async fn a_server_takes_the_keys_for_both_of_its_pools_but_joins_nobody() {
     pass(FIRST_REQUEST_MS).await;
     assert_eq!([ring(&keys), ring(&wan)], [[2], [2]]);
     assert_eq!(agent.pool().joins, []);
+    // The next rotation reaches only the LAN pool.
+    for (lan, due) in [(&[3, 2][..], 2), (&[3], 3)] {
+        with_ring(keys.clone(), lan);
+        pass(2000).await;
+        assert_eq!(ring(&wan), [due]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -155,6 +155,11 @@ impl Directory {
         // If it stays, the next call says so.
         let _ = self.remove_file(temporary.as_ref());
         let mut file = self.create_file(&temporary)?;
+        // A user keeps the files in a directory of their own.
+        let user = fstat(&self.0)?.st_uid;
+        if statat(&self.0, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|old| old.st_uid == user) {
+            let _ = fchown(&file, Some(user), None);
+        }
         let is_shared = group.is_some() && fchown(&file, None, group).is_ok();
         let mode = if is_shared { mode | 0o040 } else { mode };
         // Some file systems have no modes.
