@@ -448,6 +448,21 @@ fn the_eviction_of_a_renamed_host_says_that_it_revokes_nothing() {
 }
 
 #[test]
+fn an_evicted_host_that_runs_under_another_name_gets_no_new_gossip_key() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    c1.ok(&format!("{} {}", s1.invite(""), c1.flags()));
+    fs::write(c1.file("renamed.hcl"), r#"node_name = "c2""#).unwrap();
+    let _client = c1.start();
+    c1.ok("acl token read -self");
+    s1.ok("force-leave -evict c1");
+    let keys =
+        |host: &Host<'_>| fs::read_to_string(host.dir.join("data/serf/local.keyring")).unwrap();
+    assert!(!keys(&c1).contains(keys(&s1).split('"').nth(1).unwrap()));
+}
+
+#[test]
 fn join_ends_the_tokens_of_a_former_name_and_keeps_added_policies() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));

@@ -23,6 +23,7 @@
 //! - `policy` has policies, and `template` shows the templated ones.
 //! - `host_memory` remembers the hosts whose records a restore may drop.
 //! - `host_record` owns the tokens and the policy of a host.
+//! - `host_policy` writes the rules of that policy.
 //! - `query` has prepared queries.
 //! - `config` has documents about services, such as all rules for one.
 //! - `intention` has the rules for who may connect to whom.
@@ -49,6 +50,7 @@ mod external;
 mod grants;
 mod host;
 mod host_memory;
+mod host_policy;
 mod host_record;
 mod intention;
 mod invitation;

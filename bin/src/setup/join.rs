@@ -319,11 +319,15 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
         // The old secrets go only to servers of the CAs that this host has trusted before.
         match contact.request(&trusted, &old, Some(&installation)).await {
             Ok(Admission { grant, .. }) => {
-                site.write(HOST_TOKEN, &format!("{}\n", old.token))?;
                 let _ = fs::remove_guarded(&site.data_dir().join(REMOVED));
                 if !fs::exists(site.dir.join(RESTART_PENDING)) {
                     report_confirmation(site, &old.node);
                 }
+                // The proxy reads this file only at its start.
+                if layout::read_own(&site.dir.join(HOST_TOKEN)).ok().as_ref() != Some(&old.token) {
+                    site.write(RESTART_PENDING, "")?;
+                }
+                site.write(HOST_TOKEN, &format!("{}\n", old.token))?;
                 return follow_servers(site, (invitation, &contact), &grant);
             }
             Err(Rejection::Removed(_) | Rejection::Other(EnrollError::Refused(_))) => {}

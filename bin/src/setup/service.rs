@@ -88,8 +88,12 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// The commands that start this host.
-fn commands(dir: &Path, has_unit: bool) -> String {
-    if has_unit {
+fn commands(dir: &Path, has_unit: bool, restarts: bool) -> String {
+    if has_unit && restarts {
+        return ["enable", "restart"]
+            .map(|verb| format!("  systemctl {verb} quorate quorate-proxy\n"))
+            .concat();
+    } else if has_unit {
         return "  systemctl enable --now quorate quorate-proxy\n".into();
     }
     let installed = OTHER_MANAGERS.iter().find(|(file, _)| fs::exists(file));
@@ -115,7 +119,10 @@ impl Service {
         let has_unit = has_systemd && systemctl("cat", "quorate").await.is_ok();
         if !has_unit || p.switch("start") == Some(false) {
             let verb = if restarts { "Restart" } else { "Start" };
-            print(&format!("{verb} the agent and the proxy:\n{}", commands(dir, has_unit)));
+            print(&format!(
+                "{verb} the agent and the proxy:\n{}",
+                commands(dir, has_unit, restarts)
+            ));
             return Ok(None);
         }
         if restarts {

@@ -1,12 +1,11 @@
 //! Enrolled hosts. Each has an ACL token with a policy of its own, and a server also a management
 //! token. The host chooses the secrets, so a repeated request finds what the first one has written.
 
-use std::fmt::Write as _;
-
 use serde::{Deserialize, Serialize};
 
 use super::{
     host_memory::{self, Remembered},
+    host_policy::{self, with_sidecars},
     host_record::{self, EnrolledHost, HostSummary, KIND, proof_of, save_revocation},
     invitation::{self, InvitationTerms, check_name},
     operation::{Handled, Step, commit},
@@ -65,10 +64,6 @@ impl EnrolledHost {
     }
 }
 
-fn with_sidecars(services: &[String]) -> impl Iterator<Item = String> {
-    services.iter().flat_map(|name| [name.clone(), format!("{name}-sidecar-proxy")])
-}
-
 /// Whether a host may write a service that a limited invitation does not allow. Autoscaling groups
 /// reuse each other's names, so their hosts are exempt among themselves.
 fn outranks(services: &[String], is_ephemeral: bool, terms: &InvitationTerms) -> bool {
@@ -78,40 +73,6 @@ fn outranks(services: &[String], is_ephemeral: bool, terms: &InvitationTerms) ->
     let is_allowed =
         |name: &String| with_sidecars(&terms.services).any(|own| own.eq_ignore_ascii_case(name));
     !services.iter().all(is_allowed)
-}
-
-/// A host reads the catalog for DNS and its proxy, and writes what is its own.
-fn rules(node: &str, services: &[String]) -> String {
-    let all_services = if services.is_empty() { "write" } else { "read" };
-    let mut rules = format!(
-        "node_prefix \"\" {{ policy = \"read\" }}\n\
-         service_prefix \"\" {{ policy = \"{all_services}\" }}\n"
-    );
-    let own = ["agent", "node", "session"].map(|kind| (kind, node.to_owned()));
-    let named = with_sidecars(services);
-    for (kind, name) in own.into_iter().chain(named.map(|name| ("service", name))) {
-        let _ = writeln!(rules, "{kind} {name:?} {{ policy = \"write\" }}");
-    }
-    rules
-}
-
-/// What operators have added to the rules of a host, except for which services it may write: the
-/// new invitation says that. Who has not shown its token gets only those that restrict it.
-fn added_rules((node, is_proven): (&str, bool), old: &Rules, services: &[String]) -> String {
-    let is_invited = |name: &str, is_prefix| match is_prefix {
-        true => name.is_empty() && services.is_empty(),
-        false => with_sidecars(services).any(|own| own.eq_ignore_ascii_case(name)),
-    };
-    let usual = rules(node, services).to_ascii_lowercase();
-    let mut all = old
-        .lines(|name, is_prefix, access| is_invited(name, is_prefix) == (access == Access::Write));
-    let restricts = |line: &str| {
-        let is_catalog = line.starts_with("node") || line.starts_with("service");
-        line.ends_with(r#"{ policy = "deny" }"#)
-            || is_catalog && line.ends_with(r#"{ policy = "read" }"#)
-    };
-    all.retain(|line| usual.lines().all(|known| known != line) && (is_proven || restricts(line)));
-    all.into_iter().map(|line| line + "\n").collect()
 }
 
 fn unknown_token(node: &str) -> Managed {
@@ -305,7 +266,11 @@ pub(super) fn enroll(
         cluster: before.and_then(|own| own.cluster.clone()),
         rival: None,
     };
-    let mut ops = credentials(cx, &wanted, &host, &terms.services, (before, own_token));
+    let name = former_name.as_ref().unwrap_or(&host.node);
+    let added =
+        host_policy::added(name, &kept_rules(cx, name, own_token.is_some()), &terms.services);
+    let rules = host_policy::rules(&wanted.node, &terms.services) + &added;
+    let mut ops = credentials(cx, &wanted, &host, (rules, own_token));
     ops.retain(|op| deleted.iter().all(|id| op.key != key("token", id)));
     ops.push(cx.put(KIND, &host.node, &host));
     let ended = entry.zip(Some(is_same)).into_iter().chain(renamed.zip(Some(true)));
@@ -345,24 +310,36 @@ fn end_dropped(
     (all.iter().flat_map(revoke).collect(), all.iter().any(|(_, one)| !is_own(one)))
 }
 
-/// What writes the tokens and the policy of a host. They keep what operators have added to the
-/// `former` ones.
+/// The rules that the next host gets from the one that has had a name: all of them if it has shown
+/// that one's token, and otherwise the restrictions, even if a restore has dropped its record.
+fn kept_rules(cx: &PlanContext<'_>, node: &str, is_proven: bool) -> Rules {
+    let record = cx.entry(KIND, node).map(EnrolledHost::of).unwrap_or_default();
+    let text = match cx.acls.rules_of(&record.accessor) {
+        Some(rules) if is_proven => return rules.clone(),
+        Some(rules) => host_policy::restrictions(rules),
+        None => host_memory::dropped(cx, node, &record)
+            .into_iter()
+            .map(|(_, one)| one.restrictions)
+            .collect(),
+    };
+    Rules::parse(&text).unwrap_or_default()
+}
+
+/// What writes the tokens and the policy of a host. Its token keeps what operators have added to
+/// the `former` one.
 fn credentials(
     cx: &PlanContext<'_>,
     wanted: &HostRequest,
     host: &EnrolledHost,
-    services: &[String],
-    (former, proven): (Option<&EnrolledHost>, Option<Token>),
+    (rules, former): (String, Option<Token>),
 ) -> Vec<Op> {
     let (node, id) = (&wanted.node, &host.accessor);
-    let edited = former.and_then(|old| Some((&old.node, cx.acls.rules_of(&old.accessor)?)));
-    let added = edited.map(|(name, old)| added_rules((name, proven.is_some()), old, services));
-    let Token { accessor, mut grants, roles, .. } = proven.unwrap_or_default();
+    let Token { accessor, mut grants, roles, .. } = former.unwrap_or_default();
     let policy = Policy {
         id: id.clone(),
         name: format!("host-{:.100}-{id:.8}", host.node.replace('.', "-")),
         description: format!("What root and the proxy may do on {node}"),
-        rules: rules(node, services) + &added.unwrap_or_default(),
+        rules,
         datacenters: Vec::new(),
     };
     grants.policies.retain(|policy| *policy != accessor);

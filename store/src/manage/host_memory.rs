@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
+    host_policy,
     host_record::{EnrolledHost, KIND, REMEMBERED, proof_of, remembered_key, save_revocation},
     request::{PlanContext, content, delete},
 };
@@ -27,6 +28,9 @@ pub(super) struct Remembered {
     pub(super) proof: String,
     /// The services that its host may write.
     pub(super) services: Vec<String>,
+    /// The [`host_policy::restrictions`] of a host token.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) restrictions: String,
     /// For the case that its host enrolls again.
     pub(super) revocation: Revocation,
 }
@@ -45,8 +49,9 @@ pub(crate) fn remember_hosts(state: &State, acls: &AclState) -> Vec<Op> {
         let reason = if host.management.is_some() { Reason::Renewed } else { Reason::Removed };
         for id in host.tokens() {
             let revocation = host.revocation((state, acls), id, reason);
-            let one =
-                Remembered { proof: proof.clone(), services: host.services(acls), revocation };
+            let restrictions = acls.rules_of(id).map(host_policy::restrictions).unwrap_or_default();
+            let (proof, services) = (proof.clone(), host.services(acls));
+            let one = Remembered { proof, services, restrictions, revocation };
             ops.push(set(remembered_key(&host.node, id), to_json(&one)));
         }
     }

@@ -1,6 +1,6 @@
 //! Requests after which somebody is no member any more.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use hyper::StatusCode;
 use quorate_agent::{enrollment::gossip_key_ids, handle::AgentHandle, pool::node::RequestError};
@@ -105,12 +105,29 @@ async fn evict(handle: &AgentHandle, call: &Call<'_>, id: Option<NodeId>) -> Res
              its agent and repeat this command",
         );
     }
+    await_departure(handle, &[id]).await;
+    Ok(())
+}
+
+async fn await_departure(handle: &AgentHandle, ids: &[NodeId]) {
     let departure = async {
-        while is_alive(&handle.view(), id) {
+        while ids.iter().any(|id| is_alive(&handle.view(), *id)) {
             sleep(POLL_INTERVAL).await;
         }
     };
     let _ = timeout(EVICTION_TIMEOUT, departure).await;
+}
+
+/// A member without a record may be the evicted host under another name, or a copy. Those leave,
+/// and must have done so before the gossip key is rotated.
+async fn await_aliases(handle: &AgentHandle, call: &Call<'_>) -> Result<(), ApiError> {
+    let members =
+        Vec::from_iter(handle.view().members().map(|m| (m.record.id, m.record.name.clone())));
+    let hosts = handle.store().run(call.caller, ListHosts { node: None }).await?;
+    let names = BTreeSet::from_iter(hosts.into_iter().flatten().map(|host| host.node));
+    let others =
+        members.iter().filter(|(_, name)| !names.contains(&name.as_str().to_ascii_lowercase()));
+    await_departure(handle, &Vec::from_iter(others.map(|(id, _)| *id))).await;
     Ok(())
 }
 
@@ -186,6 +203,9 @@ pub(crate) async fn force(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
         revoke_host(handle, call).await?;
         if let Some(id) = id.filter(|_| prune) {
             remove_voter(handle, call, id).await;
+        }
+        if evicts {
+            await_aliases(handle, call).await?;
         }
         return Ok(Reply::empty(StatusCode::OK));
     } else if evicts {

@@ -267,9 +267,23 @@ fn new_secrets_keep_the_rules_that_an_operator_has_added() {
         crate::access::Rules::parse(&rules("new", r#"service_prefix "" { policy = "write" }"#));
     assert_eq!(c.acls.rules_of(&accessor(&c, 2)), Some(&due.unwrap()));
 
-    assert_eq!(c.ask(&root, "DELETE", &format!("token/{{{}}}", accessor(&c, 2)), "").0, 200);
-    renew(&mut c, "new", (2, 3), false);
-    let left = c.acls.rules_of(&accessor(&c, 3)).unwrap();
-    assert_eq!(left.of(Kind::Service, "db"), Some(Access::Deny));
-    assert!(!left.allows_some(Kind::Key, Access::Read));
+    for (n, loss) in (2..).zip(["token", "record", "disk"]) {
+        let id = accessor(&c, n);
+        if loss == "token" {
+            assert_eq!(c.ask(&root, "DELETE", &format!("token/{{{id}}}"), "").0, 200);
+        } else if loss == "record" {
+            c.apply(crate::manage::remember_hosts(&c.state, &c.acls));
+            c.apply([key("token", &id), key("policy", &id), key("host", "new")].map(delete).into());
+        }
+        match loss {
+            "disk" => assert!(!enroll(&mut c, "new", n + 1, false)),
+            _ => renew(&mut c, "new", (n, n + 1), false),
+        }
+        let left = c.acls.rules_of(&accessor(&c, n + 1)).unwrap();
+        assert_eq!(left.of(Kind::Service, "db"), Some(Access::Deny), "{loss}");
+        assert!(!left.allows_some(Kind::Key, Access::Read), "{loss}");
+    }
+    remove(&mut c, "new");
+    enroll(&mut c, "new", 9, false);
+    assert!(c.acls.who(&secret(9), NOW).unwrap().may(Kind::Service, "db", Access::Write));
 }

@@ -33,9 +33,10 @@ impl Operator {
         }
         self.power_off(machine);
         if !self.model.has_quorum() {
-            // It would stay a member or a voter that the model does not know.
-            return matches!(status, Status::LockedOut | Status::Elsewhere | Status::Lost)
-                .then_some(());
+            // It would stay a member or a voter that the model does not know. A removed client is
+            // pruned before the next `doctor`.
+            let is_out = matches!(status, Status::LockedOut | Status::Elsewhere | Status::Lost);
+            return (is_out || !may_vote && self.model.returned.contains(&name)).then_some(());
         }
         if self.model.holder(&name).is_none() { self.prune(&name) } else { Some(()) }
     }
