@@ -327,7 +327,7 @@ fn an_agent_enrolls_with_a_variable_and_restarts_without_it() {
     eventually("scripts do not get it", SOON, || s1.ok("watch -type=checks").contains("\"[]\\n"));
     agent.kill();
     s1.sees("c1", "failed");
-    let agent = c1.spawn("", &line);
+    let mut agent = c1.spawn("", &line);
     s1.sees("c1", "alive");
 
     let old = fs::read_to_string(c1.dir.join("data/enrollment/cluster/host-token")).unwrap();
@@ -335,6 +335,14 @@ fn an_agent_enrolls_with_a_variable_and_restarts_without_it() {
     agent.line("the agent restarts with its new secrets", SOON);
     s1.fails(&format!("acl token read -self -token={old}"), "ACL not found");
     eventually("it keeps its name", SOON, || s1.ok("hosts").contains("c1    client  alive  "));
+
+    agent.kill();
+    let _agent = c1.spawn("", &line.replace("-node=c1", "-node=c2"));
+    s1.sees("c2", "alive");
+    let join = format!("{} {}", s1.invite(""), flags.replace("-node=c1", ""));
+    c1.fails(&join, "or add -node=c2");
+    assert!(c1.ok(&format!("{join} -node=c2")).contains("This host was enrolled as c1."));
+    assert!(c1.ok(&join).contains("The cluster knows this host as c2"));
 }
 
 #[test]

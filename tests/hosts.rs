@@ -481,6 +481,13 @@ fn join_ends_the_tokens_of_a_former_name_and_keeps_added_policies() {
     assert!(!s1.ok("hosts").contains("\nc1 "));
     c1.ok("kv put a 1");
 
+    let deny = lab.write("deny", r#"node "c2" { policy = "deny" }"#);
+    s1.ok(&format!("acl policy update -name=keys -rules=@{}", deny.display()));
+    let why = "the policy keys denies the host c2 its node";
+    c1.fails(&s1.invite(""), why);
+    s1.fails(&format!("acl token update -id={} -merge-policies -policy-name=keys", id(&c1)), why);
+    eventually("doctor names it", SOON, || s1.run("doctor").stdout.contains("host-denied on c2"));
+
     // A management token without its policy counts as lost.
     let (join, old) = (s1.invite("-server"), secret(&s1, "management"));
     let reader = token(&lab, &s1, "reader", r#"operator = "read" acl = "read""#);

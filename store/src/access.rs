@@ -30,6 +30,7 @@ pub(crate) use acl_replica::INDEX_BITS;
 pub use acl_state::{AclState, Denied, Who};
 pub use caller::{Caller, NOBODY};
 pub use records::{Switch, is_uuid};
+pub(crate) use rules::NamedRule;
 pub use rules::{Access, Kind, Rules, Whole};
 pub use seen::{Need, Seen};
 pub(crate) use translate::NAMED;

@@ -92,6 +92,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
         if service.test_port(step.as_deref()).await? {
             return Ok(());
         }
+        print("To test whether other hosts reach this one, run 'quorate doctor' on a server.\n");
     }
     if let Some(step) = step {
         print(&format!("Warning: {step}.\n"));
@@ -420,6 +421,11 @@ async fn renew(
     follow_servers(site, (invitation, contact), &grant)?;
     site.write(RESTART_PENDING, "")?;
     let mut settings = settings.replace(&quoted(&old.token), &quoted(&new.token));
+    if site.is_in_data_dir
+        && let Some(line) = settings.lines().find(|line| line.starts_with("node_name = "))
+    {
+        settings = settings.replacen(line, &format!("node_name = {}", quoted(&new.node)), 1);
+    }
     if let Some((old, new)) = old.management.as_ref().zip(new.management.as_ref()) {
         settings = settings.replace(&quoted(old), &quoted(new));
         site.write(MANAGEMENT_TOKEN, &format!("{new}\n"))?;

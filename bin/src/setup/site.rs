@@ -97,6 +97,10 @@ impl Site {
             site.read_own_enrollment(used)?;
         }
         site.is_in_data_dir = site.is_enrolled() && site.dir == own;
+        if site.is_in_data_dir && p.given("node").is_some() {
+            // The flag of the agent overrides the file, too.
+            site.settings.node_name = None;
+        }
         if p.given("data-dir").is_some() || site.settings.data_dir.is_none() {
             site.set("data_dir", &data.to_string_lossy())?;
         }

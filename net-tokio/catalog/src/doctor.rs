@@ -61,6 +61,10 @@ pub fn diagnose_hosts(
     hosts::configuration(survey, &mut found);
     servers::failed_snapshots(survey, &mut found);
     setup::examine(survey, &mut found);
+    // DNS uses the token of its host, so `join` repairs both.
+    let tokenless = found.iter().filter(|f| f.id == HOST_TOKEN && may_read(f));
+    let tokenless = tokenless.flat_map(|f| f.nodes.clone()).collect();
+    found.retain(|f| f.id != DNS_DENIED || f.nodes.is_disjoint(&tokenless));
     let mut merged = BTreeMap::<_, Finding>::new();
     for one in found.into_iter().filter(may_read) {
         let key = (one.severity, one.id.clone(), one.cause.clone(), one.fix.clone());

@@ -135,6 +135,29 @@ const IGNORED_RESOURCES: [&str; 5] =
 /// Most rules that a refusal names.
 const MAX_LACKING: usize = 8;
 
+/// A rule such as `service_prefix "a" { policy = "read" }`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NamedRule {
+    pub(crate) kind: Kind,
+    pub(crate) is_prefix: bool,
+    pub(crate) name: String,
+    pub(crate) access: Access,
+    /// `None`: what follows from `access`.
+    pub(crate) intentions: Option<Access>,
+}
+
+impl NamedRule {
+    /// A line of HCL.
+    pub(crate) fn line(&self) -> String {
+        // HCL has no escapes inside `${...}`.
+        let name = serde_json::json!(self.name).to_string().replace("${", "\\u0024{");
+        let (kind, suffix) = (self.kind.name(), if self.is_prefix { "_prefix" } else { "" });
+        let more = self.intentions.map(|given| format!(", intentions = {:?}", given.name()));
+        let (access, more) = (self.access.name(), more.unwrap_or_default());
+        format!("{kind}{suffix} {name} {{ policy = {access:?}{more} }}\n")
+    }
+}
+
 /// The rules of one policy, or of several.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
@@ -284,32 +307,25 @@ impl Rules {
         named(true, "*").chain(named(false, "")).collect()
     }
 
-    /// A line of HCL for each rule. `keeps` chooses among those for services, by their name,
-    /// whether that is a prefix, and what they allow.
-    pub(crate) fn lines(&self, keeps: impl Fn(&str, bool, Access) -> bool) -> Vec<String> {
+    /// The rules for things with names.
+    pub(crate) fn named(&self) -> impl Iterator<Item = NamedRule> {
+        let all = self.items.iter().filter(|((kind, _), _)| *kind != Kind::Intention);
+        all.flat_map(|(&(kind, is_prefix), names)| {
+            let given =
+                self.items.get(&(Kind::Intention, is_prefix)).filter(|_| kind == Kind::Service);
+            names.iter().map(move |(name, &access)| {
+                let usual = if access == Access::Deny { Access::Deny } else { Access::Read };
+                let intentions =
+                    given.and_then(|all| all.get(name).copied()).filter(|a| *a != usual);
+                NamedRule { kind, is_prefix, name: name.clone(), access, intentions }
+            })
+        })
+    }
+
+    /// The other rules, such as `operator`.
+    pub(crate) fn unnamed(&self) -> impl Iterator<Item = (&'static str, Access)> {
         let wholes = self.wholes.iter().map(|(what, access)| (what.name(), *access));
-        let wholes = wholes.chain(Some("mesh").zip(self.mesh));
-        let mut all = Vec::from_iter(wholes.map(|(what, a)| format!("{what} = {:?}", a.name())));
-        for (&(kind, is_prefix), names) in self.items.iter().filter(|(k, _)| k.0 != Kind::Intention)
-        {
-            let intentions = self.items.get(&(Kind::Intention, is_prefix));
-            for (name, access) in names {
-                let mut body = format!("policy = {:?}", access.name());
-                if kind == Kind::Service {
-                    if !keeps(name, is_prefix, *access) {
-                        continue;
-                    }
-                    let usual = if *access == Access::Deny { Access::Deny } else { Access::Read };
-                    let given = intentions.and_then(|all| all.get(name)).filter(|a| **a != usual);
-                    body.extend(given.map(|given| format!(", intentions = {:?}", given.name())));
-                }
-                // HCL has no escapes inside `${...}`.
-                let name = serde_json::json!(name).to_string().replace("${", "\\u0024{");
-                let suffix = if is_prefix { "_prefix" } else { "" };
-                all.push(format!("{}{suffix} {name} {{ {body} }}", kind.name()));
-            }
-        }
-        all
+        wholes.chain(Some("mesh").zip(self.mesh))
     }
 
     fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &BTreeMap<String, Access>> {

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     host_memory::{self, Remembered},
-    host_policy::{self, with_sidecars},
+    host_policy::{self, FormerPolicy, with_sidecars},
     host_record::{self, EnrolledHost, HostSummary, KIND, proof_of, save_revocation},
     invitation::{self, InvitationTerms, check_name},
     operation::{Handled, Step, commit},
@@ -144,7 +144,7 @@ fn admit(
             .to_owned()
     } else if is_alive == Some(true) && holder.is_some() && !is_itself {
         "another host now; to take it back, stop the agents with that name, and repeat (after a \
-         restore, that can be this host's own agent)"
+         restore, that can be this host's own agent). If you rename this host, choose another name"
             .to_owned()
     } else if is_alive.is_none() && holder.as_ref().is_some_and(is_starting) && !is_same {
         "a host that has just enrolled; choose another one with -node".to_owned()
@@ -227,6 +227,9 @@ pub(super) fn enroll(
     let fits = obstacle.map_or(Ok(()), |body| Err(Managed { status: 412, body }));
     let needs_repair = former.is_some() && !old.lacks(cx).is_empty();
     if old.has_sent(cx, &wanted) && !needs_repair {
+        // A request with an invitation is a repeated one, whose new secrets must be put in place.
+        let is_repair = former.is_some() && wanted.invitation.is_none();
+        is_repair.then(|| host_record::check_token(cx, &old, None)).transpose()?;
         let is_new = rival.is_some() && rival != old.rival;
         let noted = is_new.then(|| cx.put(KIND, &node, &EnrolledHost { rival, ..old }));
         return fits.and_then(|()| commit(Vec::from_iter(noted)));
@@ -266,10 +269,8 @@ pub(super) fn enroll(
         cluster: before.and_then(|own| own.cluster.clone()),
         rival: None,
     };
-    let name = former_name.as_ref().unwrap_or(&host.node);
-    let added =
-        host_policy::added(name, &kept_rules(cx, name, own_token.is_some()), &terms.services);
-    let rules = host_policy::rules(&wanted.node, &terms.services) + &added;
+    let policy = former_policy(cx, former_name.as_ref().unwrap_or(&host.node), own_token.is_some());
+    let rules = host_policy::text(&wanted.node, &terms.services, &policy);
     let mut ops = credentials(cx, &wanted, &host, (rules, own_token));
     ops.retain(|op| deleted.iter().all(|id| op.key != key("token", id)));
     ops.push(cx.put(KIND, &host.node, &host));
@@ -312,17 +313,20 @@ fn end_dropped(
 
 /// The rules that the next host gets from the one that has had a name: all of them if it has shown
 /// that one's token, and otherwise the restrictions, even if a restore has dropped its record.
-fn kept_rules(cx: &PlanContext<'_>, node: &str, is_proven: bool) -> Rules {
+fn former_policy(cx: &PlanContext<'_>, node: &str, is_proven: bool) -> FormerPolicy {
+    let with = |rules, is_whole| FormerPolicy { node: node.into(), rules, is_whole };
     let record = cx.entry(KIND, node).map(EnrolledHost::of).unwrap_or_default();
     let text = match cx.acls.rules_of(&record.accessor) {
-        Some(rules) if is_proven => return rules.clone(),
-        Some(rules) => host_policy::restrictions(rules),
+        Some(rules) if is_proven && host_policy::suffice(node, rules) => {
+            return with(rules.clone(), true);
+        }
+        Some(rules) => host_policy::restrictions(node, rules),
         None => host_memory::dropped(cx, node, &record)
             .into_iter()
             .map(|(_, one)| one.restrictions)
             .collect(),
     };
-    Rules::parse(&text).unwrap_or_default()
+    with(Rules::parse(&text).unwrap_or_default(), false)
 }
 
 /// What writes the tokens and the policy of a host. Its token keeps what operators have added to

@@ -49,7 +49,10 @@ pub(crate) fn remember_hosts(state: &State, acls: &AclState) -> Vec<Op> {
         let reason = if host.management.is_some() { Reason::Renewed } else { Reason::Removed };
         for id in host.tokens() {
             let revocation = host.revocation((state, acls), id, reason);
-            let restrictions = acls.rules_of(id).map(host_policy::restrictions).unwrap_or_default();
+            let restrictions = acls
+                .rules_of(id)
+                .map(|all| host_policy::restrictions(&host.node, all))
+                .unwrap_or_default();
             let (proof, services) = (proof.clone(), host.services(acls));
             let one = Remembered { proof, services, restrictions, revocation };
             ops.push(set(remembered_key(&host.node, id), to_json(&one)));

@@ -1,48 +1,168 @@
 //! The rules of a host's policy, and what its next policy keeps of an operator's edits.
 
-use std::fmt::Write as _;
+use crate::access::{Access, Kind, NamedRule, Rules};
 
-use crate::access::{Access, Rules};
+/// A host writes these under its node name.
+const OWN_KINDS: [Kind; 3] = [Kind::Agent, Kind::Node, Kind::Session];
+
+/// What the next policy begins with.
+#[derive(Default)]
+pub(super) struct FormerPolicy {
+    /// The name of its host.
+    pub(super) node: String,
+    pub(super) rules: Rules,
+    /// Whether these are all its rules, and not only its [`restrictions`].
+    pub(super) is_whole: bool,
+}
 
 pub(super) fn with_sidecars(services: &[String]) -> impl Iterator<Item = String> {
     services.iter().flat_map(|name| [name.clone(), format!("{name}-sidecar-proxy")])
 }
 
 /// A host reads the catalog for DNS and its proxy, and writes what is its own.
-pub(super) fn rules(node: &str, services: &[String]) -> String {
-    let all_services = if services.is_empty() { "write" } else { "read" };
-    let mut rules = format!(
-        "node_prefix \"\" {{ policy = \"read\" }}\n\
-         service_prefix \"\" {{ policy = \"{all_services}\" }}\n"
-    );
-    let own = ["agent", "node", "session"].map(|kind| (kind, node.to_owned()));
-    let named = with_sidecars(services);
-    for (kind, name) in own.into_iter().chain(named.map(|name| ("service", name))) {
-        let _ = writeln!(rules, "{kind} {name:?} {{ policy = \"write\" }}");
+fn defaults(node: &str, services: &[String]) -> Vec<NamedRule> {
+    let rule = |kind, name: String, access| NamedRule {
+        kind,
+        is_prefix: name.is_empty(),
+        name,
+        access,
+        intentions: None,
+    };
+    let any = if services.is_empty() { Access::Write } else { Access::Read };
+    let mut all = vec![
+        rule(Kind::Node, String::new(), Access::Read),
+        rule(Kind::Service, String::new(), any),
+    ];
+    all.extend(OWN_KINDS.map(|kind| rule(kind, node.into(), Access::Write)));
+    all.extend(with_sidecars(services).map(|name| rule(Kind::Service, name, Access::Write)));
+    all
+}
+
+fn is_own(rule: &NamedRule, node: &str) -> bool {
+    OWN_KINDS.contains(&rule.kind) && !rule.is_prefix && rule.name.eq_ignore_ascii_case(node)
+}
+
+/// The text of a policy. The host writes its node and the `services` of its invitation, or all if
+/// that names none. In everything else, the `former` rules count.
+pub(super) fn text(node: &str, services: &[String], former: &FormerPolicy) -> String {
+    let mut old = Vec::from_iter(former.rules.named());
+    old.iter_mut().filter(|rule| is_own(rule, &former.node)).for_each(|own| own.name = node.into());
+    let mut all = Vec::new();
+    for usual in defaults(node, services) {
+        let is_it = |rule: &mut NamedRule| {
+            (rule.kind, rule.is_prefix) == (usual.kind, usual.is_prefix)
+                && rule.name.eq_ignore_ascii_case(&usual.name)
+        };
+        let is_needed =
+            usual.access == Access::Write && [Kind::Node, Kind::Service].contains(&usual.kind);
+        all.extend(match old.extract_if(.., is_it).max_by_key(|rule| rule.access) {
+            Some(rule) if is_needed || writes_service(&rule) => {
+                Some(NamedRule { intentions: rule.intentions, ..usual })
+            }
+            Some(rule) => Some(rule),
+            None => (is_needed || !former.is_whole).then_some(usual),
+        });
     }
-    rules
+    // A rule that has shown a hidden service would now forbid writing it.
+    let has_hidden =
+        former.rules.of(Kind::Service, "").map_or(former.is_whole, |all| all == Access::Deny);
+    let has_shown =
+        |rule: &NamedRule| has_hidden && (rule.kind, rule.access) == (Kind::Service, Access::Read);
+    old.retain(|rule| !(writes_service(rule) || services.is_empty() && has_shown(rule)));
+    let unnamed = former.rules.unnamed().map(|(what, access)| unnamed_line(what, access));
+    all.iter().chain(&old).map(NamedRule::line).chain(unnamed).collect()
 }
 
-/// What operators have added to the rules of a host, except for which services it may write: the
-/// `services` of the new invitation say that.
-pub(super) fn added(node: &str, old: &Rules, services: &[String]) -> String {
-    let is_invited = |name: &str, is_prefix| match is_prefix {
-        true => name.is_empty() && services.is_empty(),
-        false => with_sidecars(services).any(|own| own.eq_ignore_ascii_case(name)),
-    };
-    let keeps =
-        |name: &str, is_prefix, access| is_invited(name, is_prefix) == (access == Access::Write);
-    let usual = rules(node, services).to_ascii_lowercase();
-    let all = old.lines(keeps).into_iter().filter(|line| usual.lines().all(|known| known != line));
-    all.map(|line| line + "\n").collect()
+fn writes_service(rule: &NamedRule) -> bool {
+    (rule.kind, rule.access) == (Kind::Service, Access::Write)
 }
 
-/// The rules that give no host more than it has anyway: `deny`, and reading a part of the catalog.
-pub(super) fn restrictions(rules: &Rules) -> String {
-    let restricts = |line: &String| {
-        let is_catalog = line.starts_with("node") || line.starts_with("service");
-        line.ends_with(r#"{ policy = "deny" }"#)
-            || is_catalog && line.ends_with(r#"{ policy = "read" }"#) && !line.contains(r#" "" "#)
+fn unnamed_line(what: &str, access: Access) -> String {
+    format!("{what} = {:?}\n", access.name())
+}
+
+/// The edits that give a host no more than every host has.
+pub(super) fn restrictions(node: &str, rules: &Rules) -> String {
+    let restricts = |rule: &NamedRule| {
+        let is_usual = rule.name.is_empty() && rule.intentions.is_none();
+        let is_catalog = [Kind::Node, Kind::Service].contains(&rule.kind) && !is_usual;
+        rule.access == Access::Deny
+            || rule.access == Access::Read && (is_catalog || is_own(rule, node))
     };
-    rules.lines(|_, _, _| true).into_iter().filter(restricts).map(|line| line + "\n").collect()
+    let capped = |rule: NamedRule| NamedRule {
+        intentions: rule.intentions.filter(|a| *a != Access::Write),
+        ..rule
+    };
+    let denied = rules.unnamed().filter(|(_, access)| *access == Access::Deny);
+    let denied = denied.map(|(what, access)| unnamed_line(what, access));
+    rules.named().map(capped).filter(restricts).map(|rule| rule.line()).chain(denied).collect()
+}
+
+/// Whether DNS and the proxy of a host can work with these rules.
+pub(super) fn suffice(node: &str, rules: &Rules) -> bool {
+    rules.of(Kind::Node, node) == Some(Access::Write)
+        && rules.allows_some(Kind::Service, Access::Read)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{prelude::*, sample::select};
+
+    use super::*;
+
+    const NAMES: [&str; 4] = ["", "c1", "db", "web"];
+    const KINDS: [Kind; 5] = [Kind::Agent, Kind::Key, Kind::Node, Kind::Service, Kind::Session];
+
+    fn rule() -> impl Strategy<Value = NamedRule> {
+        let access = || select(&[Access::Read, Access::Write, Access::Deny]);
+        (select(&KINDS), select(&NAMES), access(), proptest::option::of(access())).prop_map(
+            |(kind, name, access, intentions)| {
+                let intentions = intentions.filter(|_| kind == Kind::Service);
+                NamedRule {
+                    kind,
+                    is_prefix: name.is_empty(),
+                    name: name.into(),
+                    access,
+                    intentions,
+                }
+            },
+        )
+    }
+
+    proptest! {
+        #[test]
+        fn the_next_policy_adds_only_what_the_invitation_allows(
+            edits in proptest::collection::vec(rule(), 0..12),
+            is_whole: bool,
+        ) {
+            let read = |text: String| Rules::parse(&text).unwrap();
+            let old = read(edits.iter().map(NamedRule::line).collect());
+            let rules = if is_whole { old.clone() } else { read(restrictions("c1", &old)) };
+            let former = FormerPolicy { node: "c1".into(), rules, is_whole };
+            let next = |former| read(text("c1", &["web".into()], former));
+            let none = FormerPolicy::default();
+            let (new, fresh) = (next(&former), next(&none));
+            for (kind, name) in KINDS.into_iter().flat_map(|kind| NAMES.map(|name| (kind, name))) {
+                let is_given = [(Kind::Node, "c1"), (Kind::Service, "web")].contains(&(kind, name));
+                for needed in [Access::Read, Access::Write] {
+                    let may = |rules: &Rules| rules.of(kind, name).is_some_and(|a| a.allows(needed));
+                    let is_stated = edits.iter().any(|rule| rule.kind == kind && rule.name == name);
+                    if is_given || (kind, needed) == (Kind::Service, Access::Write) {
+                        prop_assert_eq!(may(&new), is_given);
+                    } else if is_whole && kind != Kind::Service {
+                        prop_assert_eq!(may(&new), may(&old));
+                    } else if may(&new) {
+                        prop_assert!(may(&fresh) && (may(&old) || !is_whole && !is_stated));
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn an_invitation_for_all_services_ends_the_exceptions_of_hidden_ones() {
+        let hidden = r#"service_prefix "" { policy = "deny" } service "db" { policy = "read" }"#;
+        let former = FormerPolicy { rules: Rules::parse(hidden).unwrap(), ..Default::default() };
+        assert_eq!(text("c1", &[], &former), text("c1", &[], &FormerPolicy::default()));
+    }
 }

@@ -4,11 +4,14 @@
 use quorate_core::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::request::{Managed, PlanContext, content, delete, put};
+use super::{
+    host_policy::suffice,
+    request::{Managed, PlanContext, content, delete, put},
+};
 use crate::{
     access::{
         Access, AclState, Kind, Rules,
-        records::{MANAGEMENT, Policy, Token, hash},
+        records::{MANAGEMENT, Policy, Role, Token, hash},
         revocations::{self, Reason, Revocation},
     },
     state::{Entry, Key, Op, State, Verb, own::key},
@@ -175,6 +178,10 @@ pub(crate) fn keep_revoked(state: &State, acls: &AclState) -> Vec<Op> {
     ops
 }
 
+fn applies(cx: &PlanContext<'_>, policy: &Policy) -> bool {
+    policy.datacenters.is_empty() || policy.datacenters.iter().any(|dc| dc == cx.acls.datacenter())
+}
+
 /// Refuses to leave a host with a policy that stops its DNS and its proxy, or with none. An update
 /// replaces all rules, so one is easily left out. A `deny` in its place is on purpose.
 pub(super) fn check_policy(
@@ -184,10 +191,10 @@ pub(super) fn check_policy(
 ) -> Result<(), Managed> {
     let owner = EnrolledHost::owner_of(cx, id).filter(|host| host.accessor == id);
     let Some(EnrolledHost { node, .. }) = owner else { return Ok(()) };
-    let is_here = |p: &&Policy| {
-        p.datacenters.is_empty() || p.datacenters.iter().any(|dc| dc == cx.acls.datacenter())
-    };
-    let rules = new.filter(is_here).and_then(|p| Rules::parse(&p.rules).ok()).unwrap_or_default();
+    let rules = new
+        .filter(|p| applies(cx, p))
+        .and_then(|p| Rules::parse(&p.rules).ok())
+        .unwrap_or_default();
     let may = |name: &str, access| rules.of(Kind::Node, name).is_some_and(|r| r.allows(access));
     let had = |kind, name| cx.acls.rules_of(id).is_some_and(|old| old.of(kind, name).is_some());
     let keeps = |kind, name| rules.of(kind, name).is_some() || !had(kind, name);
@@ -213,6 +220,39 @@ pub(super) fn check_policy(
     )))
 }
 
+/// The name of another policy of a host's token, or of the `new` one, whose `deny` rules stop its
+/// DNS and its proxy.
+fn blocker(cx: &PlanContext<'_>, host: &EnrolledHost, new: Option<&Token>) -> Option<String> {
+    let token = new.cloned().or_else(|| cx.record("token", &host.accessor))?;
+    let roles = token.roles.iter().filter_map(|id| cx.record::<Role>("role", id));
+    let ids = token.grants.policies.into_iter().chain(roles.flat_map(|role| role.grants.policies));
+    let others =
+        ids.filter(|id| *id != host.accessor).filter_map(|id| cx.record::<Policy>("policy", &id));
+    let mut rules =
+        cx.acls.rules_of(&host.accessor).filter(|own| suffice(&host.node, own))?.clone();
+    let mut found = None;
+    for policy in others.filter(|policy| applies(cx, policy)) {
+        cx.acls.rules_of(&policy.id).into_iter().for_each(|more| rules.add(more));
+        found = found.or(Some(policy.name)).filter(|_| !suffice(&host.node, &rules));
+    }
+    found
+}
+
+/// Refuses a host's token, or the `new` one, if it has such a policy.
+pub(super) fn check_token(
+    cx: &PlanContext<'_>,
+    host: &EnrolledHost,
+    new: Option<&Token>,
+) -> Result<(), Managed> {
+    let Some(policy) = blocker(cx, host, new) else { return Ok(()) };
+    let body = format!(
+        "the policy {policy} denies the host {} its node or all services, which stops its DNS and \
+         its proxy; change that policy, or leave it out of the token {}",
+        host.node, host.accessor
+    );
+    Err(Managed { status: 409, body })
+}
+
 /// A record, compared with the ACLs.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -236,6 +276,9 @@ pub struct HostSummary {
     pub services: Vec<String>,
     /// Which of `token`, `policy` and `management token` do not exist.
     pub lacks: Vec<String>,
+    /// Whether another policy of its token denies it its node or all services.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub denied: bool,
 }
 
 impl HostSummary {
@@ -258,6 +301,7 @@ pub(super) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummar
         });
         HostSummary {
             lacks: host.lacks(cx),
+            denied: blocker(cx, &host, None).is_some(),
             server: host.management.is_some(),
             ephemeral: host.is_ephemeral,
             id: host.accessor,

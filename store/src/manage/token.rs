@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     grants::{self, Given, Link, resolve},
-    host_record::{EnrolledHost, check_policy},
+    host_record::{EnrolledHost, check_policy, check_token},
     request::{
         Manage, Managed, Plan, PlanContext, Planned, Then, add_unless_empty, answer, content,
         decoding, delete, done, hashed, put, save,
@@ -308,6 +308,8 @@ pub(super) fn change(cx: &PlanContext<'_>, request: &Manage) -> Planned {
             let new = resolved(cx, wanted)?;
             if !new.grants.policies.contains(accessor) {
                 check_policy(cx, accessor, None)?;
+            } else if let Some(host) = EnrolledHost::owner_of(cx, accessor) {
+                check_token(cx, &host, Some(&new))?;
             }
             let (description, grants, roles) = (new.description, new.grants, new.roles);
             // Its own rules end.

@@ -92,6 +92,14 @@ fn obstacle(view: &View, node: &str, (host, from): (&Installation, IpAddr)) -> O
     ))
 }
 
+/// Why a host is not confirmed whose agent runs under another name than its files have.
+fn other_name(view: &View, node: &str, host: &Installation) -> Option<String> {
+    let name = &view.member(host.node_id?).filter(|m| m.status == Status::Alive)?.record.name;
+    (!name.as_str().eq_ignore_ascii_case(node)).then(|| {
+        format!("the agent of {node} runs as {name}: restart it as {node}, or add -node={name}")
+    })
+}
+
 /// Whether this host is the only member with a name. If the record under that name has other
 /// secrets, a restore has brought back those that the host had before.
 fn owns_name(view: &View, node: &str, host: &Installation) -> bool {
@@ -185,6 +193,8 @@ impl Store {
         let former = installation.map(|(known, _)| known.proof.clone());
         let obstacle =
             installation.and_then(|known| obstacle(&self.view.load(), &host.node, known));
+        let confirmed = installation.filter(|_| host.invitation.is_none());
+        let obstacle = obstacle.or_else(|| other_name(&self.view.load(), &host.node, confirmed?.0));
         let is_alive = self.view.load().by_name(&host.node).map(|m| m.status == Status::Alive);
         let is_own = name.is_none()
             && installation

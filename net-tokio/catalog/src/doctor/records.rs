@@ -41,12 +41,19 @@ pub(super) fn lacks(part: &str) -> Finding {
     Finding::fault(HOST_TOKEN, format!("the cluster has no {part} for this host"), REJOIN)
 }
 
+fn denied(host: &HostSummary) -> Finding {
+    let cause = "a further policy of its token denies it its node or all services";
+    let fix = format!("change or detach that policy; see 'quorate acl token read -id={}'", host.id);
+    Finding::fault("host-denied", cause, fix)
+}
+
 pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Finding>) {
     let (view, removal) = (&survey.view, removal(survey));
     for host in hosts {
         match view.member_by_name(&host.node).filter(|m| m.status != Status::Left) {
             Some(m) if m.status == Status::Alive => {
                 found.extend(host.lacks.first().map(|part| lacks(part).on(m)));
+                found.extend(host.denied.then(|| denied(host).on(m)));
             }
             // It may run, but without a token it gets no new gossip key or certificate.
             _ if !host.lacks.is_empty() => {
