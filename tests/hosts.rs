@@ -485,6 +485,9 @@ fn join_ends_the_tokens_of_a_former_name_and_keeps_added_policies() {
     s1.ok(&format!("acl policy update -name=keys -rules=@{}", deny.display()));
     let why = "the policy keys denies the host c2 its node";
     c1.fails(&s1.invite(""), why);
+    let old = secret(&c1, "host");
+    c1.fails(&format!("{} -rotate", s1.invite("")), why);
+    is_revoked(&s1, &old);
     s1.fails(&format!("acl token update -id={} -merge-policies -policy-name=keys", id(&c1)), why);
     eventually("doctor names it", SOON, || s1.run("doctor").stdout.contains("host-denied on c2"));
 

@@ -52,7 +52,7 @@ fn update(path: &str, old: &str, new: &str) -> Option<String> {
     };
     Some(format!(
         "{path} differs from the code; to rewrite it, run \
-         '{REWRITE}=1 cargo test -p quorate --test e2e reference::'{}{}",
+         '{REWRITE}=1 cargo test --test e2e reference::'{}{}",
         only('-', old, new),
         only('+', new, old),
     ))

@@ -1,10 +1,15 @@
 //! `hosts` and `force-leave -evict`: list and remove the hosts of a cluster from `init`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use hyper::Method;
+use quorate_core::CommandError;
 use serde_json::json;
 use store::manage::ops::HostSummary;
+use tokio::time::{Instant, sleep};
 
 use super::{
     error::{CommandResult, Context as _, refuse},
@@ -19,6 +24,9 @@ use crate::{
 };
 
 const PATH: &str = "/v1/quorate/hosts";
+/// Time for the rotation of another eviction, or of an interrupted one, to end.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {
     let format = p.one("format").unwrap_or("pretty");
@@ -86,7 +94,15 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     if !said.is_empty() {
         return refuse(format!("Error: {}", String::from_utf8_lossy(&said)));
     }
-    let rotated = client.send(Method::PUT, "/v1/operator/keyring/rotate", ROTATE_TIMEOUT).await;
+    let (busy, end) = (CommandError::KeyringBusy.to_string(), Instant::now() + BUSY_TIMEOUT);
+    let rotated = loop {
+        match client.send(Method::PUT, "/v1/operator/keyring/rotate", ROTATE_TIMEOUT).await {
+            Err(e) if e.to_string().contains(&busy) && Instant::now() < end => {
+                sleep(RETRY_INTERVAL).await
+            }
+            rotated => break rotated,
+        }
+    };
     rotated.context(format!(
         "Error: {name} is removed, but keeps the gossip key until 'keyring -rotate' succeeds"
     ))?;

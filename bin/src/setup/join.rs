@@ -81,6 +81,9 @@ pub(super) async fn run(p: &Parsed) -> Result {
         }
         fs::remove_guarded(&pending).map_err(file_error(&pending))?;
     }
+    if let Some(why) = site.objection.take() {
+        return Err(SetupError::Invalid(why));
+    }
     let step = foreign_address(&site)?;
     if let Some(service) = service {
         service.finish().await.map_err(|e| match (&e, &step) {
@@ -272,6 +275,15 @@ fn installation(site: &Site, agent: &AgentConfig, token: &str) -> Installation {
     Installation { proof: proof_of(token), tag: Some(host_tag(token)), node_id, cluster, addresses }
 }
 
+fn plan_with_address(site: &Site, contact: &Contact) -> Result<AgentConfig> {
+    if site.plan().is_err() {
+        // Of several addresses, the agent takes this one.
+        let address = format!("{}\n", contact.local.to_canonical());
+        layout::write_own(site.data_dir(), ADDRESS, &address, false)?;
+    }
+    Ok(site.plan()?.agent)
+}
+
 fn rejected(site: &Site, rejection: Rejection) -> SetupError {
     match rejection {
         Rejection::Unfit(why) => site.in_use(&why),
@@ -297,12 +309,7 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
         return Err(SetupError::OldServers);
     }
     site.prepare()?;
-    if site.plan().is_err() {
-        // Of several addresses, the agent takes this one.
-        let address = format!("{}\n", contact.local.to_canonical());
-        layout::write_own(site.data_dir(), ADDRESS, &address, false)?;
-    }
-    let agent = site.plan()?.agent;
+    let agent = plan_with_address(site, &contact)?;
     let old = HostRequest {
         node: agent.name.to_string(),
         token: agent.enrollment.host_token.clone().unwrap_or_default(),
@@ -311,6 +318,10 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
         is_returning: true,
     };
     let installation = installation(site, &agent, &old.token);
+    let is_unfinished = fs::exists(site.dir.join(RESTART_PENDING));
+    // Until its restart, the agent may have its former name.
+    let node_id = installation.node_id.filter(|_| !is_unfinished);
+    let known = Installation { node_id, ..installation.clone() };
     // An attempt that has got this far lacks only the restarts. Its secrets are not new any more.
     let pending = site.dir.join(NEW_HOST_TOKEN);
     if layout::read_own(&pending).is_ok_and(|token| token == old.token) {
@@ -318,10 +329,10 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
     }
     if !rotates && !fs::exists(&pending) {
         // The old secrets go only to servers of the CAs that this host has trusted before.
-        match contact.request(&trusted, &old, Some(&installation)).await {
+        match contact.request(&trusted, &old, Some(&known)).await {
             Ok(Admission { grant, .. }) => {
                 let _ = fs::remove_guarded(&site.data_dir().join(REMOVED));
-                if !fs::exists(site.dir.join(RESTART_PENDING)) {
+                if !is_unfinished {
                     report_confirmation(site, &old.node);
                 }
                 // The proxy reads this file only at its start.
@@ -340,7 +351,19 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
         }
     }
     let old = HostRequest { management: agent.access.management.or(old.management), ..old };
-    renew(site, (invitation, &contact), &old, &installation).await.map(|()| true)
+    let new = renew(site, (invitation, &contact), &old, &installation).await?;
+    site.objection = objection(&contact, new, &installation).await;
+    Ok(true)
+}
+
+/// Asks whether a host can work with its new secrets.
+async fn objection(contact: &Contact, new: HostRequest, known: &Installation) -> Option<String> {
+    let new = HostRequest { invitation: None, ..new };
+    match contact.request(&contact.info.cas, &new, Some(known)).await {
+        // The leader has one status for all conflicts.
+        Err(Rejection::Other(EnrollError::NameTaken(why))) => Some(why),
+        _ => None,
+    }
 }
 
 /// Writes the CAs of the servers, and their addresses if this host knows none of them. Returns
@@ -374,7 +397,7 @@ async fn renew(
     (invitation, contact): (&Invitation, &Contact),
     old: &HostRequest,
     installation: &Installation,
-) -> Result {
+) -> Result<HostRequest> {
     let [path, pending, second] =
         [SETTINGS, NEW_HOST_TOKEN, NEW_MANAGEMENT_TOKEN].map(|name| site.dir.join(name));
     let settings = layout::read_own(&path).map_err(file_error(&path))? + "\n";
@@ -433,7 +456,8 @@ async fn renew(
     site.write(HOST_TOKEN, &format!("{}\n", new.token))?;
     site.write(SETTINGS, &settings)?;
     forget();
-    Ok(())
+    print("This host has new tokens, and may announce the services of this invitation.\n");
+    Ok(new)
 }
 
 /// Enrolls the agent with these settings. It waits for servers that are down, and for a member

@@ -52,6 +52,8 @@ pub(super) struct Site {
     pub(super) settings: Settings,
     /// Settings for the new file.
     pub(super) plain: Vec<(&'static str, String)>,
+    /// Why the host will not work with its new secrets. They are put in place all the same.
+    pub(super) objection: Option<String>,
     /// The files and directories that this process has created.
     created: Vec<PathBuf>,
     /// Keeps a second command out.
@@ -71,6 +73,7 @@ impl Site {
             config_dir: dir.clone(),
             dir,
             is_in_data_dir: false,
+            objection: None,
             settings,
             plain: Vec::new(),
             created: Vec::new(),
@@ -93,11 +96,12 @@ impl Site {
         site.read_config_dir()?;
         let used = site.settings.data_dir.clone().unwrap_or_else(|| data.clone());
         let own = layout::in_data_dir(&used);
+        let is_named_elsewhere = site.dir != own && site.settings.node_name.is_some();
         if !site.is_enrolled() && fs::exists(own.join(SETTINGS)) {
             site.read_own_enrollment(used)?;
         }
         site.is_in_data_dir = site.is_enrolled() && site.dir == own;
-        if site.is_in_data_dir && p.given("node").is_some() {
+        if site.is_in_data_dir && !is_named_elsewhere && p.given("node").is_some() {
             // The flag of the agent overrides the file, too.
             site.settings.node_name = None;
         }
@@ -158,7 +162,9 @@ impl Site {
         };
         let why = match known {
             Some(known) if known.eq_ignore_ascii_case(value) => return Ok(()),
-            Some(known) => format!("a flag or a file in {} sets {known:?}", self.dir.display()),
+            Some(known) => {
+                format!("a flag or a file in {} sets {known:?}", self.config_dir.display())
+            }
             None if self.is_enrolled() && !self.is_in_data_dir => {
                 format!("this host is set up already; edit {}", self.dir.join(SETTINGS).display())
             }

@@ -68,9 +68,27 @@ pub(super) fn text(node: &str, services: &[String], former: &FormerPolicy) -> St
         former.rules.of(Kind::Service, "").map_or(former.is_whole, |all| all == Access::Deny);
     let has_shown =
         |rule: &NamedRule| has_hidden && (rule.kind, rule.access) == (Kind::Service, Access::Read);
-    old.retain(|rule| !(writes_service(rule) || services.is_empty() && has_shown(rule)));
+    old.retain(|rule| !(services.is_empty() && has_shown(rule)));
+    let old = with_invited_writes(&old, services.is_empty());
     let unnamed = former.rules.unnamed().map(|(what, access)| unnamed_line(what, access));
     all.iter().chain(&old).map(NamedRule::line).chain(unnamed).collect()
+}
+
+/// The rules without the write access to services that the invitation has not given. If that has
+/// given all, such a rule stays where it makes a difference.
+fn with_invited_writes(rules: &[NamedRule], has_all: bool) -> Vec<NamedRule> {
+    let is_exception = |rule: &NamedRule| {
+        let mut limits = rules.iter().filter(|r| r.kind == Kind::Service && !writes_service(r));
+        limits.any(|limit| limit.is_prefix && rule.name.starts_with(&limit.name))
+    };
+    let kept = |rule: &NamedRule| match (writes_service(rule), has_all) {
+        (false, _) => Some(rule.clone()),
+        (true, true) => (rule.intentions.is_some() || is_exception(rule)).then(|| rule.clone()),
+        (true, false) => {
+            rule.intentions.map(|_| NamedRule { access: Access::Read, ..rule.clone() })
+        }
+    };
+    rules.iter().filter_map(kept).collect()
 }
 
 fn writes_service(rule: &NamedRule) -> bool {
@@ -145,7 +163,7 @@ mod tests {
             for (kind, name) in KINDS.into_iter().flat_map(|kind| NAMES.map(|name| (kind, name))) {
                 let is_given = [(Kind::Node, "c1"), (Kind::Service, "web")].contains(&(kind, name));
                 for needed in [Access::Read, Access::Write] {
-                    let may = |rules: &Rules| rules.of(kind, name).is_some_and(|a| a.allows(needed));
+                    let may = |all: &Rules| all.of(kind, name).is_some_and(|a| a.allows(needed));
                     let is_stated = edits.iter().any(|rule| rule.kind == kind && rule.name == name);
                     if is_given || (kind, needed) == (Kind::Service, Access::Write) {
                         prop_assert_eq!(may(&new), is_given);

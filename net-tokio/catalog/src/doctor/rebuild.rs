@@ -26,7 +26,8 @@ const ABSENCES: [&str; 11] = [
     HOST_TOKEN,
 ];
 const RESTORE_FIRST: &str = "after 'init -restore', keep the other servers off, and run 'quorate \
-                             snapshot restore FILE' on the new one; otherwise, ";
+                             snapshot restore FILE' on the new one if it lacks the data; \
+                             otherwise, ";
 const UNLESS_LOST: &str = "; but if the servers have lost their data, restore a snapshot first";
 
 pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Finding>) {

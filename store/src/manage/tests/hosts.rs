@@ -254,6 +254,7 @@ fn new_secrets_keep_the_rules_that_an_operator_has_added() {
             + services
             + r#"node_prefix "" { policy = "read" } operator = "read" mesh = "read"
             key_prefix "A\"\u0024{\n" { policy = "list" } service "db" { policy = "deny" }
+            service "x1" { policy = "write" } service "a" { policy = "write", intentions = "write" }
             service_prefix "x" { policy = "read", intentions = "write" }"#
     };
     let mut c = Cluster::new();
