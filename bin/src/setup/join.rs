@@ -300,7 +300,7 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
     }
     if site.is_in_data_dir && site.settings.node_name.is_none() {
         return Err(SetupError::Invalid(
-            "no file has the name of this host; add -node=NAME".into(),
+            "add -node=NAME, with the name that the agent starts with".into(),
         ));
     }
     let contact = Contact::find(invitation).await?;

@@ -138,7 +138,11 @@ impl Site {
             }
         }
         self.settings.data_dir = Some(data);
-        self.read_config_dir()
+        let enrolled = self.settings.node_name.clone();
+        self.read_config_dir()?;
+        // The host was renamed, or a flag of its agent overrides that file. Only `-node` can tell.
+        self.settings.node_name.take_if(|name| enrolled.is_some_and(|own| own != *name));
+        Ok(())
     }
 
     pub(super) fn is_enrolled(&self) -> bool {

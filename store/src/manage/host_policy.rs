@@ -60,6 +60,11 @@ pub(super) fn text(node: &str, services: &[String], former: &FormerPolicy) -> St
                 Some(NamedRule { intentions: rule.intentions, ..usual })
             }
             Some(rule) => Some(rule),
+            None if writes_service(&usual) => {
+                // It takes the place of the rule for a prefix.
+                let given = former.rules.of(Kind::Intention, &usual.name);
+                Some(NamedRule { intentions: given.filter(|a| *a == Access::Write), ..usual })
+            }
             None => (is_needed || !former.is_whole).then_some(usual),
         });
     }
@@ -81,14 +86,10 @@ fn with_invited_writes(rules: &[NamedRule], has_all: bool) -> Vec<NamedRule> {
         let mut limits = rules.iter().filter(|r| r.kind == Kind::Service && !writes_service(r));
         limits.any(|limit| limit.is_prefix && rule.name.starts_with(&limit.name))
     };
-    let kept = |rule: &NamedRule| match (writes_service(rule), has_all) {
-        (false, _) => Some(rule.clone()),
-        (true, true) => (rule.intentions.is_some() || is_exception(rule)).then(|| rule.clone()),
-        (true, false) => {
-            rule.intentions.map(|_| NamedRule { access: Access::Read, ..rule.clone() })
-        }
+    let stays = |rule: &&NamedRule| {
+        !writes_service(rule) || has_all && (rule.intentions.is_some() || is_exception(rule))
     };
-    rules.iter().filter_map(kept).collect()
+    rules.iter().filter(stays).cloned().collect()
 }
 
 fn writes_service(rule: &NamedRule) -> bool {
@@ -175,6 +176,15 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn an_invited_service_keeps_the_access_to_intentions_of_its_prefix() {
+        let all = r#"service_prefix "" { policy = "write", intentions = "write" }"#;
+        let rules = Rules::parse(all).unwrap();
+        let former = FormerPolicy { node: "c1".into(), rules, is_whole: true };
+        let new = Rules::parse(&text("c1", &["web".into()], &former)).unwrap();
+        assert_eq!(new.of(Kind::Intention, "web"), Some(Access::Write));
     }
 
     #[test]

@@ -307,7 +307,8 @@ pub(super) fn change(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         () => {
             let new = resolved(cx, wanted)?;
             if !new.grants.policies.contains(accessor) {
-                check_policy(cx, accessor, None)?;
+                let advice = "; to add a policy to its token, use -merge-policies";
+                check_policy(cx, accessor, None).map_err(|e| Managed::wrong(e.body + advice))?;
             } else if let Some(host) = EnrolledHost::owner_of(cx, accessor) {
                 check_token(cx, &host, Some(&new))?;
             }

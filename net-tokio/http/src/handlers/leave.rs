@@ -109,7 +109,7 @@ async fn evict(handle: &AgentHandle, call: &Call<'_>, id: Option<NodeId>) -> Res
     Ok(())
 }
 
-async fn await_departure(handle: &AgentHandle, ids: &[NodeId]) {
+pub(super) async fn await_departure(handle: &AgentHandle, ids: &[NodeId]) {
     let departure = async {
         while ids.iter().any(|id| is_alive(&handle.view(), *id)) {
             sleep(POLL_INTERVAL).await;

@@ -10,7 +10,10 @@ use serde_json::{Value, json};
 use store::manage::ops::ListHosts;
 use tokio::time::{Instant, sleep};
 
-use super::keyring::{self, Verb};
+use super::{
+    keyring::{self, Verb},
+    leave::await_departure,
+};
 use crate::{call::Call, error::ApiError, reply::Reply};
 
 /// Time for members that restart. Their services would leave DNS while they lack the key.
@@ -48,13 +51,22 @@ fn check_members(handle: &AgentHandle) -> Result<(), ApiError> {
 /// Refuses to send the new key to an evicted host whose agent has not left.
 async fn check_evicted(handle: &AgentHandle, call: &Call<'_>) -> Result<(), ApiError> {
     let ids = gossip_key_ids(handle);
-    let mut names = handle.access().with_book(|acls| acls.revoked().key_holders(&ids));
-    names.retain(|node| {
-        handle.view().member_by_name(node).is_some_and(|m| m.status == Status::Alive)
-    });
-    for node in names {
+    let live = |node: &str| {
+        handle
+            .view()
+            .member_by_name(node)
+            .filter(|m| m.status == Status::Alive)
+            .map(|m| m.record.id)
+    };
+    for node in handle.access().with_book(|acls| acls.revoked().key_holders(&ids)) {
+        let Some(id) = live(&node) else { continue };
         let records = handle.store().run(call.caller, ListHosts { node: Some(node.clone()) }).await;
-        if !matches!(records, Ok(Ok(all)) if !all.is_empty()) {
+        if matches!(records, Ok(Ok(all)) if !all.is_empty()) {
+            continue;
+        }
+        // Another command may be evicting it.
+        await_departure(handle, &[id]).await;
+        if live(&node).is_some() {
             return Err(ApiError::Keyring(format!(
                 "{node} was evicted, but is a live member, and would get the new gossip key; stop \
                  its agent, and repeat 'force-leave -evict {node}' on a server, or run 'quorate \
