@@ -337,10 +337,12 @@ fn an_agent_enrolls_with_a_variable_and_restarts_without_it() {
     eventually("it keeps its name", SOON, || s1.ok("hosts").contains("c1    client  alive  "));
 
     agent.kill();
-    let _agent = c1.spawn("", &line.replace("-node=c1", "-node=c2"));
+    let agent = c1.spawn("", &line.replace("-node=c1", "-node=c2"));
     s1.sees("c2", "alive");
-    let join = format!("{} {}", s1.invite(""), flags.replace("-node=c1", ""));
+    let join = format!("{} {}", s1.invite("-uses=2"), flags.replace("-node=c1", ""));
     c1.fails(&join, "or add -node=c2");
+    c1.fails(&format!("{join} -rotate"), "or add -node=c2");
+    agent.line("the agent restarts with its new secrets", SOON);
     assert!(c1.ok(&format!("{join} -node=c2")).contains("This host was enrolled as c1."));
     assert!(c1.ok(&join).contains("The cluster knows this host as c2"));
 }

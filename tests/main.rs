@@ -57,6 +57,7 @@ mod recovery;
 mod reference;
 mod registration;
 mod reload;
+mod renamed_hosts;
 mod renewal;
 mod revert;
 mod routes;

@@ -351,17 +351,25 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
         }
     }
     let old = HostRequest { management: agent.access.management.or(old.management), ..old };
-    let new = renew(site, (invitation, &contact), &old, &installation).await?;
-    site.objection = objection(&contact, new, &installation).await;
+    let (new, is_renamed) = renew(site, (invitation, &contact), &old, &installation).await?;
+    let has_flags = site.is_in_data_dir && !is_renamed;
+    site.objection = objection(&contact, new, &installation, has_flags).await;
     Ok(true)
 }
 
-/// Asks whether a host can work with its new secrets.
-async fn objection(contact: &Contact, new: HostRequest, known: &Installation) -> Option<String> {
+/// Asks whether a host can work with its new secrets. `has_flags`: if its agent has another name,
+/// that is from a flag, and outlasts the restart.
+async fn objection(
+    contact: &Contact,
+    new: HostRequest,
+    known: &Installation,
+    has_flags: bool,
+) -> Option<String> {
     let new = HostRequest { invitation: None, ..new };
     match contact.request(&contact.info.cas, &new, Some(known)).await {
         // The leader has one status for all conflicts.
         Err(Rejection::Other(EnrollError::NameTaken(why))) => Some(why),
+        Err(Rejection::Unfit(why)) if has_flags => Some(why),
         _ => None,
     }
 }
@@ -391,13 +399,13 @@ fn follow_servers(
 }
 
 /// Enrolls a host with new secrets, and puts them in the place of the `old` ones. The file with the
-/// new host token marks an attempt that has to be finished.
+/// new host token marks an attempt that has to be finished. Returns whether it had another name.
 async fn renew(
     site: &mut Site,
     (invitation, contact): (&Invitation, &Contact),
     old: &HostRequest,
     installation: &Installation,
-) -> Result<HostRequest> {
+) -> Result<(HostRequest, bool)> {
     let [path, pending, second] =
         [SETTINGS, NEW_HOST_TOKEN, NEW_MANAGEMENT_TOKEN].map(|name| site.dir.join(name));
     let settings = layout::read_own(&path).map_err(file_error(&path))? + "\n";
@@ -457,7 +465,7 @@ async fn renew(
     site.write(SETTINGS, &settings)?;
     forget();
     print("This host has new tokens, and may announce the services of this invitation.\n");
-    Ok(new)
+    Ok((new, former.is_some()))
 }
 
 /// Enrolls the agent with these settings. It waits for servers that are down, and for a member

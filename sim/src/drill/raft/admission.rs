@@ -173,6 +173,7 @@ impl Claim {
         ensure_eq!(host.services, services(&self.new), "its services");
         let due = (is_kept.then(|| node(7)), is_kept);
         ensure_eq!((host.voter(), host.cluster.is_some()), due, "its node ID and cluster");
+        let old = HostRequest { is_returning: true, ..old };
         let status = c.run("", enrollment(&old))?.err().map(|refusal| refusal.status());
         ensure_eq!(status, Some(if is_kept { 403 } else { 410 }), "the former secrets");
         Ok(())

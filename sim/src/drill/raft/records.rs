@@ -41,13 +41,17 @@ fn edit_policy(c: &mut Cluster, host: &HostSummary) -> Checked {
     let services = "service_prefix \"\" { policy = \"read\" }\n\
                     service \"db\" { policy = \"write\" }\n\
                     service \"db-sidecar-proxy\" { policy = \"write\" }\n";
-    let both = format!("{own}{services}");
+    let agent = format!("agent {node:?} {{ policy = \"write\" }}\n");
+    let nodes = "node_prefix \"\" { policy = \"read\" }\n";
+    let all = format!("{own}{agent}{nodes}{services}");
     for (rules, datacenters, is_due) in [
-        (&*own, json!([]), false),
-        (services, json!([]), false),
-        (&both, json!(["dc2"]), false),
-        (&both, json!(["dc2", "dc1"]), true),
-        (&both, json!([]), true),
+        (&all.replace(&own, ""), json!([]), false),
+        (&all.replace(&agent, ""), json!([]), false),
+        (&all.replace(nodes, ""), json!([]), false),
+        (&all.replace(services, ""), json!([]), false),
+        (&all, json!(["dc2"]), false),
+        (&all, json!(["dc2", "dc1"]), true),
+        (&all, json!([]), true),
     ] {
         let policy = json!({"Name": node, "Rules": rules, "Datacenters": datacenters});
         let result = c.manage(&format!("PUT {path}"), &policy);
@@ -172,6 +176,9 @@ pub(super) fn revoke(c: &mut Cluster) -> Checked {
         has_tokens(c, &revoked, false)
             .map_err(|why| format!("{why}, after {ending:?}; restored: {is_restored}"))?;
         let status = enroll(c, &host, None)?.map(|refusal| refusal.status());
+        ensure_eq!(status, Some(410), "a repeated first request after {ending:?}");
+        let returning = HostRequest { is_returning: true, ..host.clone() };
+        let status = enroll(c, &returning, None)?.map(|refusal| refusal.status());
         ensure_eq!(status, Some(if is_removed { 410 } else { 403 }), "a return after {ending:?}");
         c.wait(1000)?;
         let is_kept = record(c, &name)?.is_some_and(|now| now.id == first.id);
