@@ -216,10 +216,22 @@ fn end_record(
 pub(super) fn enroll(
     cx: &PlanContext<'_>,
     request: &Manage,
+    host: (HostRequest, Option<bool>),
+    origin: Origin,
+) -> Handled<bool> {
+    check_request(cx, &host.0)?;
+    match adopt_unreported(cx, &host.0) {
+        Some(op) => commit(vec![op]),
+        None => write_record(cx, request, host, origin),
+    }
+}
+
+fn write_record(
+    cx: &PlanContext<'_>,
+    request: &Manage,
     (wanted, is_alive): (HostRequest, Option<bool>),
     Origin { former, obstacle, member, rival, renamed }: Origin,
 ) -> Handled<bool> {
-    check_request(cx, &wanted)?;
     let node = wanted.node.to_ascii_lowercase();
     let entry = cx.entry(KIND, &node);
     let old = entry.map(EnrolledHost::of).unwrap_or_default();
@@ -385,6 +397,33 @@ pub struct ServerReport {
     pub initial: Option<String>,
 }
 
+/// Gives the record of a server its initial management token. Returns whether that has changed it.
+fn adopt_initial(
+    cx: &PlanContext<'_>,
+    host: &mut EnrolledHost,
+    (id, secret): (String, &str),
+) -> bool {
+    // Agents get the hash of a revoked secret, so it must be too long to guess.
+    let is_free = is_uuid(secret) && EnrolledHost::owner_of(cx, &id).is_none();
+    let own: Option<Token> = host.management.as_ref().and_then(|id| cx.record("token", id));
+    let is_initial = |own: &Token| initial::record_use(cx.state, &own.secret).is_none();
+    let adopts = is_free && own.iter().all(is_initial);
+    if adopts {
+        host.former.retain(|id| cx.acls.has_token(id));
+        host.former.extend(own.map(|own| own.accessor));
+        host.management = Some(id);
+    }
+    adopts
+}
+
+/// What does that for a first server whose host token is deleted, so that it cannot report.
+fn adopt_unreported(cx: &PlanContext<'_>, wanted: &HostRequest) -> Option<Op> {
+    let deleted = is_founder(cx, wanted).then(|| cx.acls.revoked().deleted(&wanted.token))??;
+    let mut host = EnrolledHost::owner_of(cx, deleted).filter(|host| host.management.is_some())?;
+    let initial = (cx.who.accessor().to_owned(), cx.secret);
+    adopt_initial(cx, &mut host, initial).then(|| cx.put(KIND, &host.node, &host))
+}
+
 /// Records the node ID of a server. Its initial management token is created once, and takes the
 /// place of a deleted one in the record, or of the initial one that it has had before.
 pub(super) fn confirm_server(
@@ -408,15 +447,7 @@ pub(super) fn confirm_server(
             let id = id.insert(accessor(cx, &secret, &[], request.id(0))?);
             ops = vec![used, management_token(cx, &host.node, (id, &secret))];
         }
-        // Agents get the hash of a revoked secret, so it must be too long to guess.
-        let free = id.filter(|id| is_uuid(&secret) && EnrolledHost::owner_of(cx, id).is_none());
-        let own: Option<Token> = host.management.as_ref().and_then(|id| cx.record("token", id));
-        let is_initial = |own: &Token| initial::record_use(cx.state, &own.secret).is_none();
-        if free.is_some() && own.iter().all(is_initial) {
-            host.former.retain(|id| cx.acls.has_token(id));
-            host.former.extend(own.map(|own| own.accessor));
-            host.management = free;
-        }
+        id.into_iter().for_each(|id| _ = adopt_initial(cx, &mut host, (id, &secret)));
     }
     if has_moved || (&before.0, &before.1) != (&host.node_id, &host.management) {
         ops.push(cx.put(KIND, &host.node, &host));
