@@ -1,11 +1,11 @@
-//! Enrolled hosts that get another node name.
+//! Enrolled hosts that get another node name, or share one with an external node.
 
 use std::fs;
 
 use crate::{
     enrollment::Host,
     hosts::{SOON, is_revoked, secret, token},
-    support::{eventually, lab},
+    support::{eventually, http, lab},
 };
 
 #[test]
@@ -80,4 +80,32 @@ fn join_ends_the_tokens_of_a_former_name_and_keeps_added_policies() {
     s1.ok(&join);
     assert_ne!(secret(&s1, "management"), old);
     s1.ok("invite -list");
+}
+
+#[test]
+fn an_external_node_keeps_its_name_and_protects_no_enrolled_host() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let server = s1.set_up("init");
+    let change = |verb: &str| {
+        let path = format!("/v1/catalog/{verb}?token={}", secret(&s1, "management"));
+        let reply = http::request_with(
+            server.http(),
+            "PUT",
+            &path,
+            br#"{"Node": "c1", "Address": "192.0.2.1"}"#,
+        )
+        .unwrap();
+        assert_eq!(reply.status, 200, "{reply:?}");
+    };
+    let join = s1.invite("");
+    change("register");
+    c1.is_refused(&join, "the node name c1 belongs to an external node");
+    s1.fails("force-leave -evict c1", "has no agent");
+    change("deregister");
+    c1.ok(&format!("{join} {}", c1.flags()));
+    change("register");
+    s1.ok("force-leave -evict c1");
+    is_revoked(&s1, &secret(&c1, "host"));
+    assert!(s1.ok("catalog nodes").contains("192.0.2.1"));
 }

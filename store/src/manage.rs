@@ -11,6 +11,7 @@
 //! - `primary` copies tokens, policies and roles to other datacenters.
 //! - `host` enrolls hosts.
 //! - `invitation` has the invitations for that.
+//! - `key_rotation` lets one rotation of the gossip key run at a time.
 //! - `login` gives a token to somebody who has one of another system.
 //! - `method` says which systems these are.
 //! - `binding` says what those may do who log in.
@@ -21,7 +22,7 @@
 //! - `role` gives a name to several policies.
 //! - `grants` is common to tokens and roles.
 //! - `policy` has policies, and `template` shows the templated ones.
-//! - `host_memory` remembers the hosts whose records a restore may drop.
+//! - `host_memory` remembers the hosts whose records a restore or their expiry drops.
 //! - `host_record` owns the tokens and the policy of a host.
 //! - `host_policy` writes the rules of that policy.
 //! - `query` has prepared queries.
@@ -54,6 +55,7 @@ mod host_policy;
 mod host_record;
 mod intention;
 mod invitation;
+mod key_rotation;
 mod legacy_acl;
 mod limits;
 mod login;
@@ -78,7 +80,7 @@ mod token;
 pub use crate::state::own::HOSTS;
 pub use config::check_entry;
 pub use host::HostRequest;
-pub(crate) use host_memory::remember_hosts;
+pub(crate) use host_memory::{forget_excess, remember_hosts};
 pub use host_record::EnrolledHost;
 pub(crate) use host_record::{is_removed_server, keep_revoked};
 pub use invitation::{InvitationTerms, check_name};

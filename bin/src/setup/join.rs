@@ -57,6 +57,9 @@ pub(super) async fn run(p: &Parsed) -> Result {
             e => e,
         })?;
         print(&format!("This host is a {role} of the cluster.\n"));
+        if rotates {
+            print("A leaked token can fetch the gossip key: run 'quorate keyring -rotate', too.\n");
+        }
     } else {
         site.check_unused(invitation.is_server)?;
         let contact = Contact::find(&invitation).await?;

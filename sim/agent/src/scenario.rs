@@ -90,6 +90,7 @@ steps! {
     NewManagement "new-secret" 0 Some(0..=1), "N: from the settings (0), or `acl bootstrap` (1)";
     Serve "serve" 1 Some(0..=2), "HOST N: add (0) or remove (1) a service, or add a file (2)";
     Overreach "overreach" 1 None, "HOST: requests that need more than its token";
+    RotateTwice "rotate-twice" 0 Some(0..=200), "MS: two gossip key rotations, this far apart";
     RotateAgentCa "agent-ca" 0 None, "replace the agent CA";
     Save "save" 0 None, "save a snapshot";
     Load "load" 0 Some(0..=4), "N: restore the newest (0), oldest (1), a cut (2), a foreign one";

@@ -492,7 +492,13 @@ pub(super) fn remove(cx: &PlanContext<'_>, node: &str, keys: &str) -> Handled<bo
         }
         ops.extend(EnrolledHost::removal(entry));
     }
-    let was_enrolled =
-        !ops.is_empty() || cx.acls.revoked().by_accessor.values().any(|one| one.node == node);
+    let earlier = cx.acls.revoked().by_accessor.iter().filter(|(_, one)| one.node == node);
+    let latest = earlier.max_by_key(|(_, one)| one.index);
+    // A host that was pruned, or that has expired without its token, still has the gossip key.
+    if let Some((id, one)) = latest.filter(|_| ops.is_empty() && !keys.is_empty()) {
+        let new = Revocation { gossip_keys: keys, reason: Reason::Removed, ..one.clone() };
+        ops.extend(save_revocation(cx, id, &new));
+    }
+    let was_enrolled = !ops.is_empty() || latest.is_some();
     Ok(Step::Done(ops, was_enrolled))
 }

@@ -1,23 +1,25 @@
-//! The hosts that were enrolled when a restore began.
+//! The hosts that have lost their record without a removal: by a restore, or by their expiry.
 //!
-//! A restore can drop the record of a host, and a later one can bring it back. If the host is
-//! removed, is replaced or gets new secrets in between, its tokens have to be revoked all the same.
+//! Such a host can start again, and a restore can bring its record back. If it is removed, is
+//! replaced or gets new secrets in between, its tokens have to be revoked all the same.
 
 use serde::{Deserialize, Serialize};
 
 use super::{
     host_policy,
-    host_record::{EnrolledHost, KIND, REMEMBERED, proof_of, remembered_key, save_revocation},
+    host_record::{
+        EnrolledHost, KIND, MAX_REPAIRS, REMEMBERED, proof_of, remembered_key, save_revocation,
+    },
     request::{PlanContext, content, delete},
 };
 use crate::{
     access::{
         AclState,
-        records::Token,
+        records::{Token, hash},
         revocations::{MAX_REVOCATIONS, Reason, Revocation},
     },
     encoding::to_json,
-    state::{Op, State, own::key, set},
+    state::{Entry, Key, Op, State, own::key, set},
 };
 
 /// A token, in JSON.
@@ -35,13 +37,43 @@ pub(super) struct Remembered {
     pub(super) revocation: Revocation,
 }
 
-/// What remembers the tokens of all records, and forgets the oldest others above the limit.
-pub(crate) fn remember_hosts(state: &State, acls: &AclState) -> Vec<Op> {
+/// What forgets the tokens without a record above the limit: the oldest ephemeral ones first.
+pub(crate) fn forget_excess(state: &State, acls: &AclState) -> Vec<Op> {
     let is_current = |key: &str| key.rsplit('/').next().is_some_and(|id| acls.has_token(id));
-    let mut others = Vec::from_iter(state.own().tree(REMEMBERED).filter(|(k, _)| !is_current(k)));
-    others.sort_by_key(|(_, entry)| std::cmp::Reverse(entry.modify_index));
-    let excess = others.into_iter().skip(MAX_REVOCATIONS);
-    let mut ops = Vec::from_iter(excess.map(|(key, _)| delete(key.clone())));
+    let mut all = Vec::from_iter(state.own().tree(REMEMBERED).filter(|(k, _)| !is_current(k)));
+    let excess = all.len().saturating_sub(MAX_REVOCATIONS).min(MAX_REPAIRS);
+    if excess > 0 {
+        let is_lasting = |entry| !content::<Remembered>(entry).revocation.is_ephemeral;
+        all.sort_by_cached_key(|(_, entry)| (is_lasting(entry), entry.modify_index));
+    }
+    all.into_iter().take(excess).map(|(key, _)| delete(key.clone())).collect()
+}
+
+impl EnrolledHost {
+    /// The key of its token.
+    pub fn token_key(&self) -> Key {
+        key("token", &self.accessor)
+    }
+
+    /// What deletes the record of an ephemeral host. Its `token` is not revoked, so that the host
+    /// can enroll again by itself. Its name is free for every invitation.
+    pub fn expiry(entry: &Entry, token: Option<&Entry>) -> Vec<Op> {
+        let (Self { node, accessor, .. }, mut ops) = (Self::of(entry), Self::removal(entry));
+        if let Some(Token { secret, .. }) = token.map(content) {
+            let (key, reason) = (remembered_key(&node, &accessor), Reason::Removed);
+            let (hash, is_ephemeral) = (hash(&secret), true);
+            let revocation = Revocation { hash, node, reason, is_ephemeral, ..Default::default() };
+            let one = Remembered { proof: proof_of(&secret), revocation, ..Default::default() };
+            ops.retain(|op| op.key != key);
+            ops.push(set(key, to_json(&one)));
+        }
+        ops
+    }
+}
+
+/// What remembers the tokens of all records, before a restore.
+pub(crate) fn remember_hosts(state: &State, acls: &AclState) -> Vec<Op> {
+    let mut ops = Vec::new();
     for (_, entry) in state.own().tree(&key(KIND, "")) {
         let host = EnrolledHost::of(entry);
         let token = state.own().get(&key("token", &host.accessor)).map(content::<Token>);
@@ -76,7 +108,7 @@ impl Remembered {
     }
 }
 
-/// The tokens under a name that a restore has dropped, and that are not revoked, with their
+/// The tokens under a name that have lost their record, and that are not revoked, with their
 /// accessors. `record`: the one that the name has now.
 pub(super) fn dropped(
     cx: &PlanContext<'_>,

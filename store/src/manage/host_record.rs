@@ -19,8 +19,8 @@ use crate::{
 
 pub(super) const KIND: &str = "host";
 /// Maximum number of repairs of one kind in one entry of the log.
-const MAX_REPAIRS: usize = 512;
-/// The keys of tokens from before a restore begin with this, so that restores keep them.
+pub(super) const MAX_REPAIRS: usize = 512;
+/// The keys of tokens that may lose their record begin with this, so that restores keep them.
 pub(super) const REMEMBERED: &str = "enrolled/";
 
 pub(super) fn remembered_key(node: &str, accessor: &str) -> Key {
@@ -86,9 +86,9 @@ impl EnrolledHost {
         std::iter::once(&self.accessor).chain(&self.management).chain(&self.former)
     }
 
-    /// The services that its policy lets it write.
+    /// The services that it may write.
     pub(super) fn services(&self, acls: &AclState) -> Vec<String> {
-        acls.rules_of(&self.accessor).map(|rules| rules.writable(Kind::Service)).unwrap_or_default()
+        acls.services_of_host(&self.accessor)
     }
 
     /// The entry that would revoke one of them.
@@ -272,7 +272,7 @@ pub struct HostSummary {
     pub server: bool,
     /// Whether it is forgotten once the gossip pool has reaped it.
     pub ephemeral: bool,
-    /// The services that its policy lets it register.
+    /// The services that its token lets it register.
     pub services: Vec<String>,
     /// Which of `token`, `policy` and `management token` do not exist.
     pub lacks: Vec<String>,

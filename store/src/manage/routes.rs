@@ -12,7 +12,7 @@ use super::{
     host::{self, HostRequest},
     intention,
     invitation::{self, InvitationTerms},
-    legacy_acl, login, method, migration, names,
+    key_rotation, legacy_acl, login, method, migration, names,
     operation::{self, Handled, Step},
     pair, policy, primary, query,
     request::{Manage, Managed, News, Plan, PlanContext, Planned, Then, delete, done},
@@ -230,6 +230,14 @@ routes! {
     RemoveHost { node: String as item, keys: Option<String> as parameter } -> bool =
     DELETE "/v1/quorate/host/{node}" Operator(Write), Deletes, Stays, Cluster, Here =>
         |cx, _| host::remove(cx, &node, &keys.unwrap_or_default()), "";
+    /// Takes or renews the lease for a rotation of the gossip key, unless another one has it.
+    HoldRotation { holder: u64 as json } -> bool =
+    PUT "/v1/quorate/rotation" Token, Changes, Stays, Cluster, Here =>
+        |cx, _| key_rotation::hold(cx, holder), "";
+    /// Ends that lease.
+    ReleaseRotation { holder: u64 as json } -> bool =
+    DELETE "/v1/quorate/rotation" Token, Changes, Stays, Cluster, Here =>
+        |cx, _| key_rotation::release(cx, holder), "";
     /// Gives the leader another token for Consul.
     ReplaceMigrationToken { secret: Vec<u8> as body } -> bool =
     PUT "/v1/quorate/migration/token" Public, Changes, Stays, Cluster, Here =>

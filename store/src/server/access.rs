@@ -268,7 +268,9 @@ impl<C> Server<C> {
     fn keep_revoked(&mut self) -> Vec<Op> {
         let ledger = &self.ledger;
         let replica = self.replica().filter(|_| ledger.revocations_checked != ledger.index);
-        let ops = replica.map_or(Vec::new(), |r| manage::keep_revoked(r.state(), &ledger.acls));
+        let repairs = [manage::keep_revoked, manage::forget_excess];
+        let each = |state| repairs.into_iter().flat_map(move |repair| repair(state, &ledger.acls));
+        let ops = Vec::from_iter(replica.map(Replica::state).into_iter().flat_map(each));
         if ops.is_empty() {
             self.ledger.revocations_checked = self.ledger.index;
         }

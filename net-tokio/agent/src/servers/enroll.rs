@@ -100,6 +100,15 @@ fn other_name(view: &View, node: &str, host: &Installation) -> Option<String> {
     })
 }
 
+/// Why a host cannot take a name: its member would hide an external node with its services.
+fn external_node(view: &View, node: &str) -> Option<String> {
+    view.by_name(node)?.external.as_ref()?;
+    Some(format!(
+        "the node name {node} belongs to an external node; choose another one with -node, or \
+         remove that with PUT /v1/catalog/deregister, and repeat"
+    ))
+}
+
 /// Whether this host is the only member with a name. If the record under that name has other
 /// secrets, a restore has brought back those that the host had before.
 fn owns_name(view: &View, node: &str, host: &Installation) -> bool {
@@ -195,19 +204,27 @@ impl Store {
             installation.and_then(|known| obstacle(&self.view.load(), &host.node, known));
         let confirmed = installation.filter(|_| host.invitation.is_none());
         let obstacle = obstacle.or_else(|| other_name(&self.view.load(), &host.node, confirmed?.0));
-        let is_alive = self.view.load().by_name(&host.node).map(|m| m.status == Status::Alive);
+        let is_new_name = !host.is_returning || name.is_some();
+        let external = external_node(&self.view.load(), &host.node).filter(|_| is_new_name);
+        let obstacle = external.clone().or(obstacle);
+        let holder = self.view.load().member_by_name(&host.node).map(|m| (m.record.id, m.status));
+        let is_alive = holder.map(|(_, status)| status == Status::Alive);
         let is_own = name.is_none()
             && installation
                 .is_some_and(|(known, _)| owns_name(&self.view.load(), &host.node, known));
         // A rival is told to go only when the quorum can do without it.
         let member = agent.filter(|id| !self.view.load().quorum_needs(*id));
-        let holder = self.view.load().by_name(&host.node).map(|m| m.record.id);
-        let rival = holder.filter(|id| is_alive == Some(true) && agent.is_some_and(|a| a != *id));
+        let rival = holder.map(|(id, _)| id).filter(|_| is_alive == Some(true));
+        let rival = rival.filter(|id| agent.is_some_and(|asker| asker != *id));
         let [member, rival] = [member, rival].map(|id| id.map(|id| id.to_string()));
         let host = (host.clone(), is_alive);
         let request = EnrollHost { host, former, obstacle, member, rival, renamed };
         let answer = self.run(caller, request).await.map_err(|e| Refusal::Failed(e.to_string()))?;
-        answer.map(|is_alone| (!is_alone && !is_own, name))
+        match (answer, external) {
+            // Nothing is wrong with its files.
+            (Err(Refusal::Unfit(_)), Some(why)) => Err(Refusal::Conflict(why)),
+            (answer, _) => answer.map(|is_alone| (!is_alone && !is_own, name)),
+        }
     }
 
     /// Brings the record of this server up to date. Returns whether the leader has done that.
@@ -309,15 +326,17 @@ impl Store {
                 let key = (entry.modify_index, host.node.clone());
                 if !host.is_ephemeral {
                     continue;
-                } else if self.view.load().by_name(&host.node).is_some() {
+                } else if self.view.load().member_by_name(&host.node).is_some() {
                     hosts.insert(key, (true, None));
                     continue;
                 }
                 let (was_seen, since) = before.get(&key).copied().unwrap_or_default();
                 hosts.insert(key, (was_seen, since.or_else(|| Some(Instant::now()))));
                 if leads && since.is_some_and(|since| was_seen || since.elapsed() >= UNSEEN_TIME) {
-                    let removal = Command::Own(EnrolledHost::removal(&entry));
-                    self.ask_self(Request::Write(removal)).await;
+                    let token = self.own_entries(&host.token_key(), false, REQUEST_TIMEOUT).await;
+                    let Some(token) = token else { continue };
+                    let expiry = EnrolledHost::expiry(&entry, token.first().map(|(_, one)| one));
+                    self.ask_self(Request::Write(Command::Own(expiry))).await;
                 }
             }
         }

@@ -45,6 +45,12 @@ fn is_alive(view: &View, id: NodeId) -> bool {
     view.member(id).is_some_and(|m| matches!(m.status, Status::Alive | Status::Leaving))
 }
 
+/// Whether the request removes a host that has a record.
+async fn removes_record(handle: &AgentHandle, call: &Call<'_>) -> bool {
+    let list = handle.store().run(call.caller, ListHosts { node: Some(call.param.into()) });
+    prunes(call) && handle.store().is_enrolled() && matches!(list.await, Ok(Ok(h)) if !h.is_empty())
+}
+
 /// The node ID for the name in the request. A server's record has it after gossip has reaped it.
 async fn node_id(handle: &AgentHandle, call: &Call<'_>) -> Option<NodeId> {
     let known = handle.view().member_by_name(call.param).map(|m| m.record.id);
@@ -169,15 +175,15 @@ async fn revoke_host(handle: &AgentHandle, call: &Call<'_>) -> Result<bool, ApiE
 pub(crate) async fn force(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     // The node's names are case-sensitive, but the view ignores case.
     let view = handle.view();
-    let known = view.by_name(call.param);
-    if known.is_some_and(|m| m.external.is_some()) {
-        return Err(ApiError::NoAgent(call.param.to_owned()));
-    }
-    let known = known.map(|m| m.record.name.clone());
+    let is_external = view.by_name(call.param).is_some_and(|m| m.external.is_some());
+    let known = view.member_by_name(call.param).map(|m| m.record.name.clone());
     let name = known
         .map_or_else(|| Name::new(call.param), Ok)
         .map_err(|_| ApiError::UnknownName(call.param.escape_debug().to_string()))?;
     drop(view);
+    if is_external && !removes_record(handle, call).await {
+        return Err(ApiError::NoAgent(call.param.to_owned()));
+    }
     let (prune, evicts, id) = (prunes(call), call.query.has("evict"), node_id(handle, call).await);
     if evicts {
         evict(handle, call, id).await?;

@@ -7,7 +7,7 @@ use quorate_agent::{enrollment::gossip_key_ids, handle::AgentHandle};
 use quorate_catalog::view::{Member, Status};
 use quorate_host::random;
 use serde_json::{Value, json};
-use store::manage::ops::ListHosts;
+use store::manage::ops::{HoldRotation, ListHosts, Refusal, ReleaseRotation};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -18,6 +18,10 @@ use crate::{call::Call, error::ApiError, reply::Reply};
 
 /// Time for members that restart. Their services would leave DNS while they lack the key.
 const RESTART_WAIT: Duration = Duration::from_secs(12);
+/// Time for the rotations that are ahead of this one.
+const LEASE_WAIT: Duration = Duration::from_secs(300);
+/// Time between two requests for the lease.
+const LEASE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Refuses to lock out a failed member. An enrolled host fetches the key when it is back, but that
 /// needs a leader, who may need its vote.
@@ -103,11 +107,8 @@ fn keys(pools: &[Value], field: &str) -> BTreeSet<String> {
     lists.flat_map(|list| list.keys().cloned()).collect()
 }
 
-/// Installs a new key, uses it, and removes the others. A failed rotation can be repeated.
-pub(crate) async fn rotate(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    if ["dc", "datacenter", "local-only"].iter().any(|name| call.query.has(name)) {
-        return Err(ApiError::Parameter("a rotation concerns all datacenters".into()));
-    }
+/// Installs a new key, uses it, and removes the others. Returns it.
+async fn replace_keys(handle: &AgentHandle, call: &Call<'_>) -> Result<String, ApiError> {
     check_evicted(handle, call).await?;
     let mut new = [0; 32];
     random::fill(&mut new).map_err(ApiError::internal)?;
@@ -120,6 +121,57 @@ pub(crate) async fn rotate(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
     for (verb, key) in unused.chain(change).chain(primary.iter().map(|key| (Verb::Remove, key))) {
         step(handle, call, verb, key).await?;
     }
-    let answer = json!({ "Key": new, "Enrolled": handle.store().is_enrolled() });
-    Ok(call.reply(&answer))
+    Ok(new)
+}
+
+/// Takes or renews the lease. Returns `false` if another rotation has it.
+async fn hold(handle: &AgentHandle, call: &Call<'_>, holder: u64) -> Result<bool, ApiError> {
+    match handle.store().run(call.caller, HoldRotation { holder }).await? {
+        // A leader of version 0.5.0 has no lease.
+        Err(Refusal::Unsupported(_)) => Ok(true),
+        answer => answer.map_err(|e| ApiError::Keyring(e.to_string())),
+    }
+}
+
+/// Does that when no other rotation runs. Scripts evict several hosts at once.
+async fn replace_keys_alone(handle: &AgentHandle, call: &Call<'_>) -> Result<String, ApiError> {
+    let busy = || ApiError::Keyring("another rotation of the gossip key runs; repeat this".into());
+    let (holder, end) = (random::u64().map_err(ApiError::internal)?, Instant::now() + LEASE_WAIT);
+    // Without a leader, this names the cause.
+    if handle.view().lead().is_none() {
+        check_members(handle)?;
+    }
+    while !hold(handle, call, holder).await? {
+        if Instant::now() >= end {
+            return Err(busy());
+        }
+        sleep(LEASE_INTERVAL).await;
+    }
+    let renewal = async {
+        sleep(LEASE_INTERVAL).await;
+        // The lease outlasts an election.
+        while hold(handle, call, holder).await.unwrap_or(true) {
+            sleep(LEASE_INTERVAL).await;
+        }
+    };
+    let replaced = tokio::select! {
+        replaced = replace_keys(handle, call) => replaced,
+        () = renewal => Err(busy()),
+    };
+    // Otherwise it expires.
+    let _ = handle.store().run(call.caller, ReleaseRotation { holder }).await;
+    replaced
+}
+
+/// Rotates the gossip key. A failed rotation can be repeated.
+pub(crate) async fn rotate(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    if ["dc", "datacenter", "local-only"].iter().any(|name| call.query.has(name)) {
+        return Err(ApiError::Parameter("a rotation concerns all datacenters".into()));
+    }
+    let is_enrolled = handle.store().is_enrolled();
+    let new = match is_enrolled {
+        true => replace_keys_alone(handle, call).await?,
+        false => replace_keys(handle, call).await?,
+    };
+    Ok(call.reply(&json!({ "Key": new, "Enrolled": is_enrolled })))
 }

@@ -19,7 +19,7 @@ enum Need {
 }
 
 /// Each step with its weight, what it needs on its first host, and what plausibly follows it.
-const STEPS: [(Kind, u64, Need, &[Kind]); 38] = [
+const STEPS: [(Kind, u64, Need, &[Kind]); 39] = [
     (Add, 12, Need::Free, &[Serve, Poweroff, Overreach, Add]),
     (Join, 4, Need::Host, &[]),
     (Renew, 4, Need::Host, &[Load, Restart, Doctor]),
@@ -50,12 +50,13 @@ const STEPS: [(Kind, u64, Need, &[Kind]); 38] = [
     (Paste, 0, Need::Any, &[]),
     (Crash, 3, Need::Host, &[Restart, Restart, Doctor, RotateKey]),
     (Poweroff, 7, Need::Host, &[Restart, Restart, Doctor, Age, Add, RotateKey]),
-    (Restart, 3, Need::Host, &[Join, Poweroff, Crash]),
+    (Restart, 3, Need::Host, &[Join, Poweroff, Crash, Evict]),
     (Isolate, 3, Need::Host, &[Doctor, RotateKey, Age]),
     (Heal, 0, Need::Any, &[]),
-    (Age, 4, Need::Any, &[Doctor, Join, Restart]),
+    (Age, 4, Need::Any, &[Doctor, Join, Restart, Evict]),
     (Outage, 2, Need::Any, &[]),
     (RotateKey, 4, Need::Any, &[Restart, Add]),
+    (RotateTwice, 2, Need::Any, &[Restart, Doctor]),
     (RotateCa, 1, Need::Any, &[]),
     (Intention, 2, Need::Any, &[]),
 ];

@@ -266,6 +266,7 @@ impl Operator {
             Kind::Overreach => self.overreach(host),
             Kind::Intention => self.set_intention(number == 1),
             Kind::RotateKey => self.rotate_key(),
+            Kind::RotateTwice => self.rotate_twice(number),
             Kind::RotateCa => self.rotate_service_ca(),
             Kind::RotateAgentCa => self.rotate_agent_ca(),
             Kind::Save => self.save(),
@@ -348,17 +349,18 @@ impl Operator {
     /// The operator notices old VMs and copies before the next procedure, and switches them off.
     /// A stray server may vote, so it does not outlast a fault either.
     fn put_strays_away(&mut self, step: Step) -> Option<()> {
-        use Kind::{Crash, Doctor, Heal, Isolate, Join, Poweroff, Restart};
-        let stays = |machine: usize, host: &Host| match step.kind {
+        use Kind::{Crash, Doctor, Evict, Heal, Isolate, Join, Poweroff, Restart};
+        let stays = |model: &Model, machine: usize, host: &Host| match step.kind {
             Restart | Heal => true,
             Join => machine == step.host,
+            Evict => machine == step.host && model.has_expired(host),
             Doctor => host.is_copy(),
             Crash | Poweroff | Isolate => !host.terms.is_server,
             _ => false,
         };
         let is_stray = |host: &Host| !host.is_enrolled() && host.is_up();
         for machine in self.model.machines(is_stray) {
-            if !stays(machine, &self.model.hosts[&machine]) {
+            if !stays(&self.model, machine, &self.model.hosts[&machine]) {
                 self.put_away(machine)?;
             }
         }

@@ -3,7 +3,7 @@
 use super::{AclState, Who};
 use crate::access::{
     revocations::{Reason, Revocations},
-    rules::Rules,
+    rules::{Kind, Rules},
 };
 
 impl AclState {
@@ -34,6 +34,14 @@ impl AclState {
         let valid = self.secrets.range(start.to_owned()..).take(1);
         let revoked = self.revoked.by_accessor.iter().map(|(id, one)| (&one.hash, id));
         valid.chain(revoked).find(|(hash, _)| hash.starts_with(start)).map(|(_, id)| id)
+    }
+
+    /// The services that the token of a host may write, with all its policies, roles and
+    /// identities. Without that token, those of its policy.
+    pub(crate) fn services_of_host(&self, id: &str) -> Vec<String> {
+        let rights = self.tokens.get(id).map(|token| self.rights(token));
+        let rules = rights.as_ref().map(|rights| &rights.rules).or_else(|| self.rules_of(id));
+        rules.map(|rules| rules.writable(Kind::Service)).unwrap_or_default()
     }
 
     pub(crate) fn rules_of(&self, policy: &str) -> Option<&Rules> {

@@ -6,8 +6,8 @@ use super::*;
 use crate::{
     access::revocations::{self, MAX_REVOCATIONS, PREFIX, Reason, Revocation, SAVED},
     manage::ops::{
-        ConfirmServer, CreateInvitation, EnrollHost, FindHost, Refusal, RemoveHost, ServerReport,
-        proof_of,
+        ConfirmServer, CreateInvitation, EnrollHost, FindHost, HoldRotation, ListHosts, Refusal,
+        ReleaseRotation, RemoveHost, ServerReport, proof_of,
     },
     state::{AGENT_CAS, set},
 };
@@ -287,4 +287,83 @@ fn new_secrets_keep_the_rules_that_an_operator_has_added() {
     remove(&mut c, "new");
     enroll(&mut c, "new", 9, false);
     assert!(c.acls.who(&secret(9), NOW).unwrap().may(Kind::Service, "db", Access::Write));
+}
+
+#[test]
+fn the_eviction_of_a_pruned_host_notes_the_gossip_keys_that_it_has() {
+    let mut c = Cluster::new();
+    enroll(&mut c, "web", 1, false);
+    remove(&mut c, "web");
+    assert!(c.acls.revoked().key_holders(&[7].into()).is_empty());
+    assert_eq!(c.run(RemoveHost { node: "web".into(), keys: Some("7".into()) }), Ok(true));
+    remove(&mut c, "web");
+    assert_eq!(c.acls.revoked().key_holders(&[7].into()), ["web".to_owned()].into());
+}
+
+#[test]
+fn the_services_of_a_host_follow_all_policies_and_identities_of_its_token() {
+    let mut c = Cluster::new();
+    let admin = c.first();
+    enroll(&mut c, "web", 1, false);
+    let rules = r#"service_prefix \"\" { policy = \"deny\" } service \"a\" { policy = \"read\" }"#;
+    c.get(&admin, "PUT", "policy", &format!(r#"{{"Name": "a", "Rules": "{rules}"}}"#), "ID");
+    let id = accessor(&c, 1);
+    let grants = format!(
+        r#"{{"Local": true, "Policies": [{{"ID": "{id}"}}, {{"Name": "a"}}],
+            "ServiceIdentities": [{{"ServiceName": "db"}}]}}"#
+    );
+    c.get(&admin, "PUT", &format!("token/{{{id}}}"), &grants, "AccessorID");
+    assert_eq!(c.run(ListHosts { node: None }).unwrap()[0].services, ["db"]);
+}
+
+#[test]
+fn one_rotation_has_the_lease_until_it_releases_it_or_stops_renewing_it() {
+    let mut c = Cluster::new();
+    enroll(&mut c, "web", 1, false);
+    let hold = |c: &mut Cluster, holder| c.run(HoldRotation { holder }).unwrap();
+    assert_eq!([1, 2, 1].map(|holder| hold(&mut c, holder)), [true, false, true]);
+    assert!(matches!(c.run_as(&secret(1), HoldRotation { holder: 1 }), Err(Refusal::Denied(_))));
+    assert!(matches!(c.run_as(&secret(1), ReleaseRotation { holder: 1 }), Err(Refusal::Denied(_))));
+    for (holder, is_free) in [(2, false), (1, true)] {
+        c.run(ReleaseRotation { holder }).unwrap();
+        assert_eq!(hold(&mut c, 3), is_free);
+    }
+    for (renewed, is_free) in [(NOW - 14_999, false), (NOW - 15_000, true), (NOW + 15_000, true)] {
+        let lease = format!(r#"{{"holder": 1, "renewed": {renewed}}}"#);
+        c.apply(vec![set("key-rotation".into(), lease)]);
+        assert_eq!(hold(&mut c, 2), is_free);
+    }
+}
+
+fn expire(c: &mut Cluster, node: &str) {
+    let entry = c.state.own().get(&key("host", node)).unwrap();
+    let token = c.state.own().get(&EnrolledHost::of(entry).token_key());
+    c.apply(EnrolledHost::expiry(entry, token));
+}
+
+#[test]
+fn an_expired_host_enrolls_again_with_its_secret_until_it_is_removed_or_replaced() {
+    let ends: [fn(&mut Cluster); 2] = [|c| remove(c, "web"), |c| _ = enroll(c, "web", 9, false)];
+    for end in ends {
+        let mut c = Cluster::new();
+        enroll(&mut c, "web", 1, false);
+        expire(&mut c, "web");
+        assert!(c.acls.who(&secret(1), NOW).is_none());
+        let mut again = invite(&mut c, "web", 2, false);
+        (again.host.0.token, again.host.0.is_returning) = (secret(1), true);
+        assert_eq!(c.run(again), Ok(true));
+        expire(&mut c, "web");
+        end(&mut c);
+        assert_eq!(c.acls.revoked().reason(&secret(1)), Some(Reason::Removed));
+    }
+}
+
+#[test]
+fn expired_hosts_displace_no_host_that_a_restore_has_dropped() {
+    let mut c = Cluster::new();
+    for n in 0..=MAX_REVOCATIONS {
+        let one = format!(r#"{{"revocation": {{"is_ephemeral": {}}}}}"#, n > 0);
+        c.apply(vec![set(format!("enrolled/h/{n}").into(), one)]);
+    }
+    assert_eq!(forget_excess(&c.state, &c.acls), [delete("enrolled/h/1".into())]);
 }

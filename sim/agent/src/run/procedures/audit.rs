@@ -232,7 +232,7 @@ impl Audit {
             let why = format!("it is no live member at n{}", machine + 1);
             return Err(self.of_host("host-works", *lacking, &why));
         }
-        let allowed: Vec<_> = model.machines(may_be_member).into_iter().map(key).collect();
+        let allowed: Vec<_> = model.machines(Host::may_be_member).into_iter().map(key).collect();
         if let Some((name, address)) = alive.iter().find(|member| !allowed.contains(member)) {
             let message = format!("{name} at {address} is a live member at n{}", machine + 1);
             return Err(of_cluster("removed-host")(message));
@@ -272,7 +272,7 @@ impl Audit {
             }
             let has = |host: &Host, port: u16| {
                 let is_spared = host.may_be_failed() && model.seems_cut_off(machine);
-                (may_be_member(host) || is_spared)
+                (host.may_be_member() || is_spared)
                     && host.port == port
                     && host.services.contains(service)
             };
@@ -355,11 +355,6 @@ impl Audit {
         }
         Ok(())
     }
-}
-
-/// Gossip does not ask for a token, so the manual keeps a host out only by a new gossip key.
-fn may_be_member(host: &Host) -> bool {
-    host.is_up() && !matches!(host.status, Status::LockedOut | Status::Elsewhere)
 }
 
 impl Operator {

@@ -2,6 +2,9 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use hyper::body::Bytes;
+use tokio::time::sleep;
+
 use super::{
     Operator,
     machines::{Output, RETRY_INTERVAL, SERVERS},
@@ -126,6 +129,34 @@ impl Operator {
         self.run_rotation((server, &line), false)
     }
 
+    /// Two scripts replace the gossip key at once. Both succeed, and one key is left.
+    pub(super) fn rotate_twice(&mut self, delay_ms: i64) -> Option<()> {
+        let is_calm = self.model.hosts.values().all(|host| !host.is_up() || self.model.works(host));
+        // It ends what earlier steps have left undone.
+        self.rotate_key()?;
+        if self.has_dead_voter() || !is_calm {
+            return Some(());
+        }
+        let servers = self.model.live_voters();
+        let rotation = |delay_ms: i64| {
+            let server = self.world.random.pick(&servers);
+            let client = self.client(server);
+            async move {
+                sleep(Duration::from_millis(delay_ms.unsigned_abs())).await;
+                let sent = client.send("PUT /v1/operator/keyring/rotate", MANAGEMENT, Bytes::new());
+                sent.await.and_then(|r| if r.status == 200 { Ok(()) } else { Err(r.text()) })
+            }
+        };
+        let [first, second] = [0, delay_ms].map(rotation);
+        let both = self.world.wait_for(async { tokio::join!(biased; first, second) })?;
+        let why = || format!("of two rotations at once, one fails: {both:?}");
+        self.check("procedure", both == (Ok(()), Ok(())), why)?;
+        let listed = self.administer("keyring -list")?;
+        let keys = BTreeSet::from_iter(listed.split_whitespace().filter(|w| w.ends_with('=')));
+        let why = || format!("two rotations at once leave {} gossip keys", keys.len());
+        self.check("procedure", keys.len() == 1, why).map(drop)
+    }
+
     fn has_dead_voter(&self) -> bool {
         self.model.live_voters().len() < self.model.voters.len()
     }
@@ -157,6 +188,9 @@ impl Operator {
 
     /// Evicts a host. One that is neither down nor in order may not hear of it, so it is stopped.
     pub(super) fn evict_any(&mut self, machine: usize) -> Option<()> {
+        if self.model.hosts.get(&machine).is_some_and(|host| self.model.has_expired(host)) {
+            return self.evict(machine, "force-leave -evict NODE");
+        }
         let Some(host) = self.spare_host(machine) else { return Some(()) };
         if host.is_up() && !self.model.works(&host) {
             self.power_off(machine);
@@ -166,8 +200,10 @@ impl Operator {
 
     /// Runs a command of the manual or of `doctor` that removes a host with its gossip key.
     pub(super) fn evict(&mut self, machine: usize, command: &str) -> Option<()> {
-        let name = self.host(machine).name.clone();
-        let has_record = self.model.state.records.contains_key(&name);
+        let host = self.host(machine).clone();
+        let name = host.name.clone();
+        let has_record =
+            self.model.state.records.contains_key(&name) || self.model.has_expired(&host);
         self.model.remove(&name, &format!("its host was removed with '{command}'"));
         let (server, line) = self.console(&command.replace("NODE", &name))?;
         self.owes_key = true;

@@ -145,6 +145,11 @@ impl Host {
         self.status == Status::Enrolled
     }
 
+    /// Gossip does not ask for a token, so the manual keeps a host out only by a new gossip key.
+    pub(super) const fn may_be_member(&self) -> bool {
+        self.is_up() && !matches!(self.status, Status::LockedOut | Status::Elsewhere)
+    }
+
     /// Whether gossip keeps its member while it is down. Nobody has removed a lost server.
     pub(super) const fn may_be_failed(&self) -> bool {
         matches!(self.status, Status::Enrolled | Status::Lost)
@@ -198,7 +203,7 @@ pub(super) struct Model {
     /// By machine. An empty one has none.
     pub(super) hosts: BTreeMap<usize, Host>,
     pub(super) state: State,
-    /// The tokens that were valid before a restore, and the names of the records then, by secret.
+    /// The tokens that were valid before a restore or an expiry, and the names of their records.
     remembered: (BTreeMap<String, Grant>, BTreeMap<String, String>),
     /// The host tokens that only a lost Raft log has known. Nothing can revoke their certificates.
     pub(super) lost: BTreeSet<String>,
@@ -264,6 +269,14 @@ impl Model {
             && (may_be_pruned || host.hours_down >= REAP_HOURS || host.is_unseen)
     }
 
+    /// Whether a host has lost its record by its expiry, and nobody has removed or replaced it.
+    pub(super) fn has_expired(&self, host: &Host) -> bool {
+        let is_reaped = |one: &Revoked| one.secret == host.token && one.history == REAPED;
+        self.remembered.1.contains_key(&host.token)
+            && self.revoked.iter().any(is_reaped)
+            && self.holder(&host.name).is_none()
+    }
+
     /// Whether the policy of a host lets it register a service.
     pub(super) fn allows(&self, host: &Host, service: &str) -> bool {
         let grant = self.state.grants.get(&host.token);
@@ -296,7 +309,8 @@ impl Model {
     /// Whether the agent on a machine hears nobody, and keeps the instances of the silent hosts.
     pub(super) fn seems_cut_off(&self, machine: usize) -> bool {
         let others = || self.hosts.iter().filter(|(other, _)| **other != machine).map(|(_, h)| h);
-        !others().any(Host::is_up) && others().filter(|host| host.may_be_failed()).count() >= 3
+        let is_silent = |host: &&Host| host.may_be_failed() || host.status == Status::Elsewhere;
+        !others().any(Host::may_be_member) && others().filter(is_silent).count() >= 3
     }
 
     /// A clone whose original is down has taken its place, as a host that has moved does.
@@ -382,8 +396,9 @@ impl Model {
     pub(super) fn remove(&mut self, name: &str, history: &str) {
         if history == REAPED {
             let secret = self.state.records.get(name).cloned().unwrap_or_default();
-            self.remembered.0.remove(&secret);
-            self.remembered.1.remove(&secret);
+            let grant = self.state.grants.get(&secret).cloned();
+            self.remembered.0.extend(grant.map(|grant| (secret.clone(), grant)));
+            self.remembered.1.insert(secret, name.into());
         } else {
             self.revoke_dropped(name, |_| true, history);
         }

@@ -1,0 +1,42 @@
+//! The lease that lets one rotation of the gossip key run at a time. Two would remove each other's
+//! new keys, which can leave members without a common one.
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    operation::{Handled, Step, commit},
+    request::{PlanContext, content, delete, put},
+};
+use crate::access::{Access, Whole};
+
+/// It is outside `acl/`, so neither snapshots nor agents get it.
+const KEY: &str = "key-rotation";
+/// A lease ends this long after its last renewal, or if the leader's clock is that far before it.
+const TTL_MS: u64 = 15_000;
+
+/// The entry, in JSON.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Lease {
+    holder: u64,
+    /// In milliseconds since 1970.
+    renewed: u64,
+}
+
+/// Takes or renews the lease. Answers `false` if another rotation has it.
+pub(super) fn hold(cx: &PlanContext<'_>, holder: u64) -> Handled<bool> {
+    cx.who.check_whole(Whole::Keyring, Access::Write)?;
+    let entry = cx.state.own().get(KEY);
+    let lasts = |lease: &Lease| lease.renewed.abs_diff(cx.now) < TTL_MS;
+    if entry.map(content).filter(lasts).is_some_and(|lease| lease.holder != holder) {
+        return Ok(Step::Done(Vec::new(), false));
+    }
+    commit(vec![put(KEY.into(), &Lease { holder, renewed: cx.now }, entry)])
+}
+
+/// Ends the lease of a holder.
+pub(super) fn release(cx: &PlanContext<'_>, holder: u64) -> Handled<bool> {
+    cx.who.check_whole(Whole::Keyring, Access::Write)?;
+    let own = cx.state.own().get(KEY).filter(|entry| content::<Lease>(entry).holder == holder);
+    commit(Vec::from_iter(own.map(|_| delete(KEY.into()))))
+}
