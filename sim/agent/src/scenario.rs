@@ -76,6 +76,7 @@ steps! {
     Rename "rename" 1 Some(0..=2), "HOST N: `join` after a restart (0), rotating (1), or now (2)";
     Renumber "renumber" 1 None, "HOST: this client gets another address, and runs `join`";
     Evict "evict" 1 None, "HOST: `force-leave -evict` removes it, alive or not";
+    EvictAtBoot "evict-at-boot" 1 Some(0..=99), "HOST N: it is off, and boots N² ms into that";
     Misjoin "misjoin" 1 Some(0..=7), "HOST N: `join` with the Nth wrong invitation or name";
     Remove "remove" 1 Some(0..=3), "HOST N: it leaves (0), is distrusted (1), dead (2), alive (3)";
     TakeOver "take-over" 2 None, "HOST HOST: the first loses power, and the second takes its name";

@@ -19,7 +19,7 @@ pub const HOST_TOKEN: &str = "host-token";
 #[doc(hidden)]
 pub const SERVICE_WITHHELD: &str = "service-not-announced";
 
-const REJOIN: &str = "run 'quorate join' there with a new invitation";
+const EVICT: &str = "if it is gone for good, run 'quorate force-leave -evict NODE'";
 
 pub(super) fn withheld(service: &str) -> Finding {
     let cause = format!("{service} is not in the catalog: no token of its host may write it");
@@ -31,14 +31,17 @@ pub(super) fn withheld(service: &str) -> Finding {
 /// The advice for a host that does not answer.
 pub(super) fn removal(survey: &Survey) -> &'static str {
     match survey.is_enrolled() {
-        true => "if it is gone for good, run 'quorate force-leave -evict NODE'",
+        true => EVICT,
         false => "if it is gone for good, run 'quorate force-leave NODE'",
     }
 }
 
-/// A host lacks a token or its policy.
+/// A host lacks a token or its policy. A live member with its name can be a former host, so it may
+/// be off all the same.
 pub(super) fn lacks(part: &str) -> Finding {
-    Finding::fault(HOST_TOKEN, format!("the cluster has no {part} for this host"), REJOIN)
+    let fix = "run 'quorate join' there with a new invitation (start the host if it is off)";
+    let cause = format!("the cluster has no {part} for this host");
+    Finding::fault(HOST_TOKEN, cause, format!("{fix}; {EVICT}"))
 }
 
 fn denied(host: &HostSummary) -> Finding {
@@ -57,9 +60,7 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
             }
             // It may run, but without a token it gets no new gossip key or certificate.
             _ if !host.lacks.is_empty() => {
-                let fix = format!("start the host if it is off, and {REJOIN}; {removal}");
-                let nodes = [host.node.clone()].into();
-                found.push(Finding { nodes, fix, ..lacks(&host.lacks[0]) });
+                found.push(Finding { nodes: [host.node.clone()].into(), ..lacks(&host.lacks[0]) });
             }
             None if !host.ephemeral => {
                 let cause =

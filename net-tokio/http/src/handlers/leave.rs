@@ -10,7 +10,7 @@ use store::{
     access::{Access, Whole},
     manage::ops::{HostSummary, ListHosts, RemoveHost},
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     call::Call,
@@ -89,30 +89,58 @@ async fn remove_voter(handle: &AgentHandle, call: &Call<'_>, id: NodeId) {
     let _ = timeout(VOTER_TIMEOUT, removal).await;
 }
 
-/// Revokes the tokens of a host that may be alive, and waits for it to leave.
-async fn evict(handle: &AgentHandle, call: &Call<'_>, id: Option<NodeId>) -> Result<(), ApiError> {
+/// Revokes the tokens of a host that may be alive. Returns whether it had any.
+async fn evict(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    id: Option<NodeId>,
+) -> Result<bool, ApiError> {
     // The gossip key is rotated afterwards, when the rest cannot be undone.
     for what in [Whole::Acl, Whole::Keyring] {
         call.who().check_whole(what, Access::Write)?;
     }
     let refuse = |why: &str| Err(ApiError::Parameter(why.into()));
+    let live = id.filter(|id| is_alive(&handle.view(), *id));
     if !handle.store().is_enrolled() {
         return refuse("only a cluster from 'quorate init' can evict a host; use -prune");
-    }
-    let Some(id) = id.filter(|id| is_alive(&handle.view(), *id)) else { return Ok(()) };
-    if id == handle.info.id {
+    } else if live == Some(handle.info.id) {
         return refuse("a host cannot evict itself; run this command on another server");
-    } else if handle.view().quorum_needs(id) {
+    } else if live.is_some_and(|id| handle.view().quorum_needs(id)) {
         return refuse("the quorum needs this server; first evict the dead ones, or add another");
     }
-    if !revoke_host(handle, call).await? {
-        return refuse(
-            "no enrolled host has this name, so no token is revoked; see 'quorate hosts', or stop \
-             its agent and repeat this command",
-        );
+    revoke_host(handle, call).await
+}
+
+/// Marks the members with a name as left, or prunes them. Returns `false` if one is alive.
+async fn remove_member(
+    handle: &AgentHandle,
+    name: &Name,
+    prune: bool,
+) -> Result<bool, RequestError> {
+    // As in Consul, the pool of all datacenters forgets a server, too.
+    let elsewhere = match handle.datacenters() {
+        Some(all) => all.force_leave(name.as_str(), handle.info.label.as_str(), prune).await,
+        None => None,
+    };
+    match handle.force_leave(name.clone(), prune).await {
+        Err(e @ RequestError::Command(CommandError::UnknownMember(_))) => elsewhere.ok_or(e),
+        done => done,
     }
-    await_departure(handle, &[id]).await;
-    Ok(())
+}
+
+/// Prunes the members with the name of an evicted host once they have left. Returns whether they
+/// have. One that counts as failed may just be starting, and so may a clone.
+async fn prune_evicted(handle: &AgentHandle, name: &Name) -> Result<bool, RequestError> {
+    let end = Instant::now() + EVICTION_TIMEOUT;
+    loop {
+        let id = handle.view().member_by_name(name.as_str()).map(|m| m.record.id);
+        await_departure(handle, id.as_slice()).await;
+        let pruned = remove_member(handle, name, true).await;
+        if pruned != Ok(false) || Instant::now() >= end {
+            return pruned;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 pub(super) async fn await_departure(handle: &AgentHandle, ids: &[NodeId]) {
@@ -185,45 +213,58 @@ pub(crate) async fn force(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
         return Err(ApiError::NoAgent(call.param.to_owned()));
     }
     let (prune, evicts, id) = (prunes(call), call.query.has("evict"), node_id(handle, call).await);
-    if evicts {
-        evict(handle, call, id).await?;
-    } else if prune {
+    let is_revoked = evicts && evict(handle, call, id).await?;
+    if prune && !evicts {
         await_successor(handle, &name).await;
     }
-    // As in Consul, the pool of all datacenters forgets a server, too.
-    let elsewhere = match handle.datacenters() {
-        Some(all) => all.force_leave(name.as_str(), handle.info.label.as_str(), prune).await,
-        None => None,
+    let removed = match is_revoked {
+        true => prune_evicted(handle, &name).await,
+        false => remove_member(handle, &name, prune).await,
     };
-    let is_gone = match handle.force_leave(name.clone(), prune).await {
+    // After the wait for an evicted host, its name may belong to a successor.
+    let revoke = async || Ok::<_, ApiError>(is_revoked || revoke_host(handle, call).await?);
+    match removed {
         // This agent is alive, so nothing happens. In Consul, that is a success.
         Err(RequestError::Command(e @ CommandError::Myself(_))) => {
             return Ok(Reply::text(Content::Text, e.to_string()));
         }
-        Err(e @ RequestError::Command(CommandError::UnknownMember(_))) => {
-            revoke_host(handle, call).await? || elsewhere.ok_or(e)?
-        }
-        done => done?,
-    };
-    if is_gone {
-        revoke_host(handle, call).await?;
-        if let Some(id) = id.filter(|_| prune) {
-            remove_voter(handle, call, id).await;
-        }
-        if evicts {
-            await_aliases(handle, call).await?;
-        }
-        return Ok(Reply::empty(StatusCode::OK));
-    } else if evicts {
+        Err(RequestError::Command(CommandError::UnknownMember(_))) if revoke().await? => {}
+        Err(e) => return Err(e.into()),
+        Ok(true) => _ = revoke().await?,
+        Ok(false) => return stays(handle, call, &name, is_revoked),
+    }
+    if let Some(id) = id.filter(|_| prune) {
+        remove_voter(handle, call, id).await;
+    }
+    if evicts {
+        await_aliases(handle, call).await?;
+    }
+    Ok(Reply::empty(StatusCode::OK))
+}
+
+/// The answer for a member that is alive.
+fn stays(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    name: &Name,
+    is_revoked: bool,
+) -> Result<Reply, ApiError> {
+    if is_revoked {
         return Err(ApiError::Parameter(format!(
             "the tokens of {name} are revoked, but its agent does not leave; stop it or take it \
              off the network, and repeat this command"
         )));
+    } else if call.query.has("evict") {
+        return Err(ApiError::Parameter(
+            "no enrolled host has this name, so no token is revoked; see 'quorate hosts', or stop \
+             its agent and repeat this command"
+                .into(),
+        ));
     }
     let mut text = format!(
         "Warning: {name} is alive, so it stays a member; to remove it, run 'quorate leave' there"
     );
-    if prune && handle.store().is_enrolled() {
+    if prunes(call) && handle.store().is_enrolled() {
         text += ", and repeat this: its tokens still work (-evict removes a live host)";
     }
     Ok(Reply::text(Content::Text, text))

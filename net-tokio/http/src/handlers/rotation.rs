@@ -52,9 +52,9 @@ fn check_members(handle: &AgentHandle) -> Result<(), ApiError> {
     })
 }
 
-/// Refuses to send the new key to an evicted host whose agent has not left.
-async fn check_evicted(handle: &AgentHandle, call: &Call<'_>) -> Result<(), ApiError> {
-    let ids = gossip_key_ids(handle);
+/// Waits for evicted hosts to leave, and refuses if one stays. Returns whether one was a member.
+async fn await_evicted(handle: &AgentHandle, call: &Call<'_>) -> Result<bool, ApiError> {
+    let (ids, mut has_waited) = (gossip_key_ids(handle), false);
     let live = |node: &str| {
         handle
             .view()
@@ -70,6 +70,7 @@ async fn check_evicted(handle: &AgentHandle, call: &Call<'_>) -> Result<(), ApiE
         }
         // Another command may be evicting it.
         await_departure(handle, &[id]).await;
+        has_waited = true;
         if live(&node).is_some() {
             return Err(ApiError::Keyring(format!(
                 "{node} was evicted, but is a live member, and would get the new gossip key; stop \
@@ -78,7 +79,7 @@ async fn check_evicted(handle: &AgentHandle, call: &Call<'_>) -> Result<(), ApiE
             )));
         }
     }
-    Ok(())
+    Ok(has_waited)
 }
 
 /// Runs one operation on all keyrings, and returns the answer.
@@ -109,7 +110,7 @@ fn keys(pools: &[Value], field: &str) -> BTreeSet<String> {
 
 /// Installs a new key, uses it, and removes the others. Returns it.
 async fn replace_keys(handle: &AgentHandle, call: &Call<'_>) -> Result<String, ApiError> {
-    check_evicted(handle, call).await?;
+    await_evicted(handle, call).await?;
     let mut new = [0; 32];
     random::fill(&mut new).map_err(ApiError::internal)?;
     let new = STANDARD.encode(new);
@@ -120,6 +121,11 @@ async fn replace_keys(handle: &AgentHandle, call: &Call<'_>) -> Result<String, A
     let change = [(Verb::Install, &new), (Verb::Use, &new)];
     for (verb, key) in unused.chain(change).chain(primary.iter().map(|key| (Verb::Remove, key))) {
         step(handle, call, verb, key).await?;
+        if await_evicted(handle, call).await? {
+            let why = "an evicted host has been a member during the rotation, and may have the \
+                       new gossip key; repeat the rotation";
+            return Err(ApiError::Keyring(why.into()));
+        }
     }
     Ok(new)
 }

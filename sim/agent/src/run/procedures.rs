@@ -86,6 +86,8 @@ struct Operator {
     kept_snapshots: BTreeMap<usize, Vec<PathBuf>>,
     /// When the next command loses its power.
     interruption: Option<u32>,
+    /// A machine that starts during the next command, and when.
+    boot: Option<(usize, Duration)>,
     /// How the next invitation is passed to `join`.
     paste: i64,
     /// Whether only hosts were added since the newest invitation.
@@ -111,6 +113,7 @@ pub(super) fn run(mut world: World) -> Option<()> {
         backups: Vec::new(),
         kept_snapshots: BTreeMap::new(),
         interruption: None,
+        boot: None,
         paste: 0,
         may_reuse_invitation: false,
         rotates: false,
@@ -188,7 +191,7 @@ impl Operator {
     }
 
     fn step(&mut self, step: Step) -> Option<()> {
-        use Kind::{Erase, Evict, Recover, Reinstall, Remove, TakeOver};
+        use Kind::{Erase, Evict, EvictAtBoot, Recover, Reinstall, Remove, TakeOver};
         match step.kind {
             Kind::Interrupt => self.interruption = Some(step.number as u32),
             Kind::Paste => self.paste = step.number,
@@ -196,7 +199,10 @@ impl Operator {
                 let interruption = self.interruption.take();
                 self.may_reuse_invitation &= matches!(step.kind, Kind::Add | Kind::Misjoin);
                 // The operator takes one server away at a time. Faults do not wait.
-                if matches!(step.kind, Erase | Evict | Recover | Reinstall | Remove | TakeOver) {
+                if matches!(
+                    step.kind,
+                    Erase | Evict | EvictAtBoot | Recover | Reinstall | Remove | TakeOver
+                ) {
                     self.await_votes()?;
                 }
                 self.observe_voters()?;
@@ -248,6 +254,7 @@ impl Operator {
             Kind::Rename => self.rename(host, number),
             Kind::Renumber => self.renumber(host),
             Kind::Evict => self.evict_any(host),
+            Kind::EvictAtBoot => self.evict_at_boot(host, number),
             Kind::Misjoin => self.misjoin(host, number),
             Kind::Remove => self.remove(host, number),
             Kind::TakeOver => self.take_over(host, peer),

@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{cluster::MANAGEMENT, disk::Disk, process::VPN_FILE};
 
+const KEYRING: &str = "/var/lib/quorate/serf/local.keyring";
 /// Time in which an agent that starts has found its cluster, if it can.
 pub(super) const BOOT_TIME: Duration = Duration::from_secs(8);
 
@@ -167,7 +168,11 @@ impl Operator {
         let is_over = |o: &Output| o.is_success || may_refuse && o.text.contains("would lock out");
         let is_unknown =
             |o: &Output| may_be_unknown && o.text.contains("already, run 'keyring -rotate'");
-        let output = self.repeat((server, line), |o| is_over(o) || is_unknown(o))?;
+        let output = match self.boot {
+            Some(_) => self.run(server, line)?,
+            None => self.repeat((server, line), |o| is_over(o) || is_unknown(o))?,
+        };
+        self.boot = None;
         if is_unknown(&output) {
             return self.rotate_key();
         }
@@ -198,6 +203,19 @@ impl Operator {
         self.evict(machine, "force-leave -evict NODE")
     }
 
+    /// Evicts a host that is off, and starts meanwhile. The first attempt succeeds.
+    pub(super) fn evict_at_boot(&mut self, machine: usize, root_ms: i64) -> Option<()> {
+        if self.spare_host(machine).and(self.working_host(machine)).is_none() {
+            return Some(());
+        }
+        self.interruption = None;
+        self.power_off(machine);
+        self.settle()?;
+        let delay = Duration::from_millis(root_ms.unsigned_abs().pow(2));
+        self.boot = Some((machine, self.world.now() + delay));
+        self.evict(machine, "force-leave -evict NODE")
+    }
+
     /// Runs a command of the manual or of `doctor` that removes a host with its gossip key.
     pub(super) fn evict(&mut self, machine: usize, command: &str) -> Option<()> {
         let host = self.host(machine).clone();
@@ -210,6 +228,12 @@ impl Operator {
         self.model.has_exposed_key |= has_record;
         // After a restore, the cluster may know nothing of it. Then only the gossip key is left.
         self.run_rotation((server, &line), !has_record)?;
+        if !self.owes_key {
+            let [own, current] =
+                [machine, server].map(|m| self.read(m, KEYRING).unwrap_or_default());
+            let has_key = current.split('"').nth(1).is_none_or(|key| own.contains(key));
+            self.check("removed-host", !has_key, || format!("{name} has the new gossip key"))?;
+        }
         self.expect_no_vote(&name)
     }
 
@@ -362,7 +386,8 @@ impl Operator {
         self.model.hosts.insert(machine, moved);
         self.start(machine);
         self.insist(machine, "services register -name=web -port=1")?;
-        // The old cluster still contacts its failed member.
+        // The old cluster still contacts its failed member, which has the former services.
+        self.host(machine).services.clone_from(&host.services);
         self.world.wait(BOOT_TIME)?;
         let members = self.insist(foreign, "members")?;
         let why = || format!("the other cluster lists hosts of this one: {members}");

@@ -260,6 +260,9 @@ impl Operator {
             if cut_at == Some(tick) {
                 self.world.power_off(machine);
             }
+            if let Some((other, _)) = self.boot.take_if(|(_, at)| *at <= self.world.now()) {
+                self.start(other);
+            }
             if !self.is_alive(shell) {
                 break;
             }

@@ -150,9 +150,9 @@ impl Host {
         self.is_up() && !matches!(self.status, Status::LockedOut | Status::Elsewhere)
     }
 
-    /// Whether gossip keeps its member while it is down. Nobody has removed a lost server.
+    /// Whether gossip keeps its member while it is silent, because nobody has removed it.
     pub(super) const fn may_be_failed(&self) -> bool {
-        matches!(self.status, Status::Enrolled | Status::Lost)
+        matches!(self.status, Status::Enrolled | Status::Lost | Status::Elsewhere)
     }
 
     pub(super) const fn is_copy(&self) -> bool {
@@ -309,8 +309,7 @@ impl Model {
     /// Whether the agent on a machine hears nobody, and keeps the instances of the silent hosts.
     pub(super) fn seems_cut_off(&self, machine: usize) -> bool {
         let others = || self.hosts.iter().filter(|(other, _)| **other != machine).map(|(_, h)| h);
-        let is_silent = |host: &&Host| host.may_be_failed() || host.status == Status::Elsewhere;
-        !others().any(Host::may_be_member) && others().filter(is_silent).count() >= 3
+        !others().any(Host::may_be_member) && others().filter(|h| h.may_be_failed()).count() >= 3
     }
 
     /// A clone whose original is down has taken its place, as a host that has moved does.
