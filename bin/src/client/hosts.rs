@@ -24,9 +24,7 @@ use crate::{
 };
 
 const PATH: &str = "/v1/quorate/hosts";
-/// A rotation fails if a member comes or goes meanwhile, as the evicted host or a clone of it may.
-const ROTATION_ATTEMPTS: u32 = 3;
-/// Time for another operation on the keyrings to end.
+/// Time for another operation on the keyrings to end. A leader of 0.5.0 does not order rotations.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -97,15 +95,13 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
         return refuse(format!("Error: {}", String::from_utf8_lossy(&said)));
     }
     let (busy, end) = (CommandError::KeyringBusy.to_string(), Instant::now() + BUSY_TIMEOUT);
-    let mut failures = 0;
     let rotated = loop {
-        let rotated = client.send(Method::PUT, "/v1/operator/keyring/rotate", ROTATE_TIMEOUT).await;
-        let Err(e) = &rotated else { break rotated };
-        failures += u32::from(!e.to_string().contains(&busy) || Instant::now() >= end);
-        if failures == ROTATION_ATTEMPTS {
-            break rotated;
+        match client.send(Method::PUT, "/v1/operator/keyring/rotate", ROTATE_TIMEOUT).await {
+            Err(e) if e.to_string().contains(&busy) && Instant::now() < end => {
+                sleep(RETRY_INTERVAL).await
+            }
+            rotated => break rotated,
         }
-        sleep(RETRY_INTERVAL).await;
     };
     rotated.context(format!(
         "Error: {name} is removed, but keeps the gossip key until 'keyring -rotate' succeeds"

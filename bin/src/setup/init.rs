@@ -55,7 +55,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
         print("This host has created its cluster already.\n");
     }
     site.share()?;
-    let Some(service) = Service::start(p, &site.dir, false).await? else {
+    let Some(service) = Service::start(p, (&site.dir, false), false).await? else {
         if let Some(snapshot) = snapshot {
             print(&format!(
                 "When the agent is up, restore the data:\n  quorate snapshot restore {snapshot:?}\n"

@@ -58,7 +58,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
         })?;
         print(&format!("This host is a {role} of the cluster.\n"));
         if rotates {
-            print("A leaked token can fetch the gossip key: run 'quorate keyring -rotate', too.\n");
+            print("If a token has leaked, run 'quorate keyring -rotate' on a server, too.\n");
         }
     } else {
         site.check_unused(invitation.is_server)?;
@@ -77,7 +77,8 @@ pub(super) async fn run(p: &Parsed) -> Result {
     }
     site.share()?;
     let has_new_secrets = fs::exists(&pending);
-    let service = Service::start(p, &site.config_dir, has_changed || has_new_secrets).await?;
+    let setup = (&*site.config_dir, site.is_in_data_dir);
+    let service = Service::start(p, setup, has_changed || has_new_secrets).await?;
     if has_new_secrets {
         if let Some(service) = &service {
             service.restart_proxy().await?;

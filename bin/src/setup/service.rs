@@ -87,8 +87,8 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// The commands that start this host.
-fn commands(dir: &Path, has_unit: bool, restarts: bool) -> String {
+/// The commands that start this host. `has_flags`: its agent has enrolled by itself.
+fn commands((dir, has_flags): (&Path, bool), has_unit: bool, restarts: bool) -> String {
     if has_unit && restarts {
         return ["enable", "restart"]
             .map(|verb| format!("  systemctl {verb} quorate quorate-proxy\n"))
@@ -99,6 +99,7 @@ fn commands(dir: &Path, has_unit: bool, restarts: bool) -> String {
     let installed = OTHER_MANAGERS.iter().find(|(file, _)| fs::exists(file));
     let agent = match installed.filter(|_| dir == Path::new(CONFIG_DIR)) {
         Some((_, command)) => (*command).to_owned(),
+        None if has_flags => return "  with the same commands or containers as before\n".into(),
         None => format!("quorate agent -config-dir={dir:?} &"),
     };
     let is_usual = layout::usual_dirs().iter().any(|usual| usual == dir);
@@ -109,7 +110,11 @@ fn commands(dir: &Path, has_unit: bool, restarts: bool) -> String {
 
 impl Service {
     /// Starts the agent. Without the units of the package, prints the commands and returns `None`.
-    pub(super) async fn start(p: &Parsed, dir: &Path, restarts: bool) -> Result<Option<Self>> {
+    pub(super) async fn start(
+        p: &Parsed,
+        (dir, has_flags): (&Path, bool),
+        restarts: bool,
+    ) -> Result<Option<Self>> {
         if let Some(commands) = quorate_host::service::install_commands(dir) {
             let verb = if restarts { "Restart the agent, or start it" } else { "Start the agent" };
             print(&format!("{verb} as a service:\n{commands}"));
@@ -121,7 +126,7 @@ impl Service {
             let verb = if restarts { "Restart" } else { "Start" };
             print(&format!(
                 "{verb} the agent and the proxy:\n{}",
-                commands(dir, has_unit, restarts)
+                commands((dir, has_flags), has_unit, restarts)
             ));
             return Ok(None);
         }

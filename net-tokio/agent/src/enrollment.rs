@@ -127,7 +127,11 @@ pub fn gossip_key_ids(handle: &AgentHandle) -> BTreeSet<u32> {
     let wan = handle.datacenters().and_then(|wan| wan.keys().get());
     let rings = [handle.store().keys().get(), wan];
     let keys = rings.iter().flatten().flat_map(|ring| ring.keys());
-    keys.map(|key| u32::from_be_bytes(key.id().0)).collect()
+    keys.map(key_id).collect()
+}
+
+fn key_id(key: &Key) -> u32 {
+    u32::from_be_bytes(key.id().0)
 }
 
 fn revocation(handle: &AgentHandle, secret: &str) -> Option<Reason> {
@@ -322,13 +326,17 @@ async fn adopt_keys(handle: &AgentHandle, grant: &Grant) -> bool {
 }
 
 /// Gives the WAN pool the keys of the LAN pool after it has missed a rotation, as it does while its
-/// port is closed.
+/// port is closed, or the removal of an evicted host's key.
 async fn follow_lan_keys(handle: AgentHandle) {
     let Some(wan) = handle.datacenters() else { return };
     loop {
         sleep(POLL_INTERVAL).await;
         let Some((lan, own)) = handle.store().keys().get().zip(wan.keys().get()) else { continue };
-        if lan.keys().all(|key| key.id() != own.primary()) {
+        let extra = own.keys().filter(|key| lan.keys().all(|kept| kept != *key));
+        let extra = BTreeSet::from_iter(extra.map(key_id));
+        let is_exposed =
+            || handle.access().with_book(|acls| !acls.revoked().key_holders(&extra).is_empty());
+        if lan.keys().all(|key| key.id() != own.primary()) || !extra.is_empty() && is_exposed() {
             replace_keys((wan.node(), wan.keys()), &Vec::from_iter(lan.keys().cloned())).await;
         }
     }

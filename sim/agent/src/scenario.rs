@@ -77,6 +77,7 @@ steps! {
     Renumber "renumber" 1 None, "HOST: this client gets another address, and runs `join`";
     Evict "evict" 1 None, "HOST: `force-leave -evict` removes it, alive or not";
     EvictAtBoot "evict-at-boot" 1 Some(0..=99), "HOST N: it is off, and boots N² ms into that";
+    EvictInRotation "evict-amid" 1 Some(0..=900), "HOST MS: that begins this long into a rotation";
     Misjoin "misjoin" 1 Some(0..=7), "HOST N: `join` with the Nth wrong invitation or name";
     Remove "remove" 1 Some(0..=3), "HOST N: it leaves (0), is distrusted (1), dead (2), alive (3)";
     TakeOver "take-over" 2 None, "HOST HOST: the first loses power, and the second takes its name";

@@ -297,14 +297,20 @@ impl Rules {
         self.of_kind(kind).flat_map(BTreeMap::values).any(|access| access.allows(needed))
     }
 
-    /// The names that may be written. A prefix ends with `*`.
+    /// The names that may be written. A prefix ends with `*`, and an exception to one begins
+    /// with `!`.
     pub(crate) fn writable(&self, kind: Kind) -> Vec<String> {
-        let named = |is_prefix: bool, end: &'static str| {
-            let all = self.items.get(&(kind, is_prefix)).into_iter().flatten();
-            let all = all.filter(|(_, access)| access.allows(Access::Write));
-            all.map(move |(name, _)| format!("{name}{end}"))
+        let of = |is_prefix: bool| self.items.get(&(kind, is_prefix)).into_iter().flatten();
+        let prefixes = Vec::from_iter(of(true).filter(|(_, access)| **access == Access::Write));
+        let named = |is_prefix: bool| {
+            let (end, prefixes) = (if is_prefix { "*" } else { "" }, &prefixes);
+            of(is_prefix).filter_map(move |(name, access)| match access {
+                Access::Write => Some(format!("{name}{end}")),
+                _ => (prefixes.iter().any(|(start, _)| name.starts_with(*start)))
+                    .then(|| format!("!{name}{end}")),
+            })
         };
-        named(true, "*").chain(named(false, "")).collect()
+        named(true).chain(named(false)).collect()
     }
 
     /// The rules for things with names.

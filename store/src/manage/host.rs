@@ -147,7 +147,9 @@ fn admit(
          restore, that can be this host's own agent). If you rename this host, choose another name"
             .to_owned()
     } else if is_alive.is_none() && holder.as_ref().is_some_and(is_starting) && !is_same {
-        "a host that has just enrolled; choose another one with -node".to_owned()
+        "a host that has just enrolled; choose another one with -node, or repeat this in 30 \
+         seconds if that host is gone"
+            .to_owned()
     } else if is_server && !terms.is_server {
         format!("a server; choose another one with -node, or 'quorate force-leave -evict {node}'")
     } else if is_outranked {

@@ -14,12 +14,12 @@ use super::{
 };
 use crate::{
     access::{
-        AclState,
-        records::{Token, hash},
+        AclState, Rules,
+        records::{Policy, Token, hash},
         revocations::{MAX_REVOCATIONS, Reason, Revocation},
     },
     encoding::to_json,
-    state::{Entry, Key, Op, State, own::key, set},
+    state::{Entry, Op, State, own::key, set},
 };
 
 /// A token, in JSON.
@@ -50,20 +50,17 @@ pub(crate) fn forget_excess(state: &State, acls: &AclState) -> Vec<Op> {
 }
 
 impl EnrolledHost {
-    /// The key of its token.
-    pub fn token_key(&self) -> Key {
-        key("token", &self.accessor)
-    }
-
-    /// What deletes the record of an ephemeral host. Its `token` is not revoked, so that the host
-    /// can enroll again by itself. Its name is free for every invitation.
-    pub fn expiry(entry: &Entry, token: Option<&Entry>) -> Vec<Op> {
+    /// What deletes the record of an ephemeral host, given its token and its policy. The token
+    /// is not revoked, so that it can enroll again by itself. Any invitation can take its name.
+    pub fn expiry(entry: &Entry, [token, policy]: [Option<&Entry>; 2]) -> Vec<Op> {
         let (Self { node, accessor, .. }, mut ops) = (Self::of(entry), Self::removal(entry));
         if let Some(Token { secret, .. }) = token.map(content) {
+            let rules = policy.and_then(|entry| Rules::parse(&content::<Policy>(entry).rules).ok());
+            let restrictions = host_policy::restrictions(&node, &rules.unwrap_or_default());
             let (key, reason) = (remembered_key(&node, &accessor), Reason::Removed);
-            let (hash, is_ephemeral) = (hash(&secret), true);
+            let (hash, proof, is_ephemeral) = (hash(&secret), proof_of(&secret), true);
             let revocation = Revocation { hash, node, reason, is_ephemeral, ..Default::default() };
-            let one = Remembered { proof: proof_of(&secret), revocation, ..Default::default() };
+            let one = Remembered { proof, services: Vec::new(), restrictions, revocation };
             ops.retain(|op| op.key != key);
             ops.push(set(key, to_json(&one)));
         }

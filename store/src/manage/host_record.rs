@@ -65,11 +65,16 @@ impl EnrolledHost {
         content(entry)
     }
 
+    /// The keys of its token and of its policy.
+    pub fn credential_keys(&self) -> [Key; 2] {
+        ["token", "policy"].map(|kind| key(kind, &self.accessor))
+    }
+
     /// What deletes a record with its tokens, unless it changes first.
     pub fn removal(entry: &Entry) -> Vec<Op> {
         let host = Self::of(entry);
         let record = Op { key: key(KIND, &host.node), verb: Verb::DeleteCas(entry.modify_index) };
-        let own = ["token", "policy"].map(|kind| key(kind, &host.accessor));
+        let own = host.credential_keys();
         let management = host.tokens().skip(1).map(|accessor| key("token", accessor));
         let remembered = host.tokens().map(|accessor| remembered_key(&host.node, accessor));
         own.into_iter().chain(management).chain(remembered).map(delete).chain([record]).collect()
@@ -272,7 +277,7 @@ pub struct HostSummary {
     pub server: bool,
     /// Whether it is forgotten once the gossip pool has reaped it.
     pub ephemeral: bool,
-    /// The services that its token lets it register.
+    /// The services that its token lets it register, as in `web`, `db-*` and `!db-main`.
     pub services: Vec<String>,
     /// Which of `token`, `policy` and `management token` do not exist.
     pub lacks: Vec<String>,
@@ -297,6 +302,7 @@ pub(super) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummar
     let summary = |host: EnrolledHost| {
         let mut services = host.services(cx.acls);
         services.retain(|name| {
+            let name = name.trim_start_matches('!');
             !name.ends_with("-sidecar-proxy") && cx.who.may(Kind::Service, name, Access::Read)
         });
         HostSummary {

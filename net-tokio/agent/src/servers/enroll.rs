@@ -24,7 +24,7 @@ use store::{
         ops::{ConfirmServer, EnrollHost, FindHost, Refusal, ServerReport, proof_of},
     },
     server::{Request, Response},
-    state::Command,
+    state::{Command, Entry},
     versions::FORWARDING,
 };
 use tokio::{
@@ -310,6 +310,15 @@ impl Store {
         timeout(MESSAGE_TIMEOUT, send(stream, &response)).await?
     }
 
+    /// Deletes the record of an ephemeral host. If that fails, the next look repeats it.
+    async fn expire(&self, record: &Entry) -> Option<Response> {
+        let [token, policy] = EnrolledHost::of(record).credential_keys();
+        let token = self.own_entries(&token, false, REQUEST_TIMEOUT).await?;
+        let policy = self.own_entries(&policy, false, REQUEST_TIMEOUT).await?;
+        let found = [&token, &policy].map(|all| all.first().map(|(_, entry)| entry));
+        self.ask_self(Request::Write(Command::Own(EnrolledHost::expiry(record, found)))).await
+    }
+
     /// While this server leads, deletes the tokens of ephemeral hosts that are no members any more.
     pub(crate) async fn reap_hosts(self: Arc<Self>) {
         // For each record, whether its host was a member at a look, and since when it is none.
@@ -333,10 +342,7 @@ impl Store {
                 let (was_seen, since) = before.get(&key).copied().unwrap_or_default();
                 hosts.insert(key, (was_seen, since.or_else(|| Some(Instant::now()))));
                 if leads && since.is_some_and(|since| was_seen || since.elapsed() >= UNSEEN_TIME) {
-                    let token = self.own_entries(&host.token_key(), false, REQUEST_TIMEOUT).await;
-                    let Some(token) = token else { continue };
-                    let expiry = EnrolledHost::expiry(&entry, token.first().map(|(_, one)| one));
-                    self.ask_self(Request::Write(Command::Own(expiry))).await;
+                    self.expire(&entry).await;
                 }
             }
         }

@@ -474,7 +474,8 @@ fn log(view: &View, event: &Event) {
             tracing::warn!(
                 node = %name,
                 "store: this server has no data, and waits for {name}, which may have it: start it \
-                 again, or remove it with 'quorate force-leave {name}'"
+                 again, or remove it with 'quorate force-leave {name}' (in a cluster from init, \
+                 repeat that with -evict once there is a leader)"
             );
         }
         Event::Elected(id, term) => {

@@ -251,7 +251,7 @@ fn stays(
 ) -> Result<Reply, ApiError> {
     if is_revoked {
         return Err(ApiError::Parameter(format!(
-            "the tokens of {name} are revoked, but its agent does not leave; stop it or take it \
+            "{name} is no enrolled host any more, but its agent does not leave; stop it or take it \
              off the network, and repeat this command"
         )));
     } else if call.query.has("evict") {

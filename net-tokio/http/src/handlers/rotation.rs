@@ -18,10 +18,12 @@ use crate::{call::Call, error::ApiError, reply::Reply};
 
 /// Time for members that restart. Their services would leave DNS while they lack the key.
 const RESTART_WAIT: Duration = Duration::from_secs(12);
-/// Time for the rotations that are ahead of this one.
-const LEASE_WAIT: Duration = Duration::from_secs(300);
-/// Time between two requests for the lease.
-const LEASE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for the rotations that are ahead of this one, and again for evictions that disturb it.
+const TURN_WAIT: Duration = Duration::from_secs(240);
+/// Time between two requests for the lease, and between two attempts.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// An attempt fails if a member comes or goes meanwhile, as an evicted host or its clone may.
+const MAX_RETRIES: u32 = 2;
 
 /// Refuses to lock out a failed member. An enrolled host fetches the key when it is back, but that
 /// needs a leader, who may need its vote.
@@ -82,6 +84,16 @@ async fn await_evicted(handle: &AgentHandle, call: &Call<'_>) -> Result<bool, Ap
     Ok(has_waited)
 }
 
+/// Waits for members that restart, and then checks all.
+async fn await_members(handle: &AgentHandle) -> Result<(), ApiError> {
+    let end = Instant::now() + RESTART_WAIT;
+    let is_restarting = |m: &Member| m.status == Status::Failed && m.is_passing();
+    while Instant::now() < end && handle.view().members().any(is_restarting) {
+        sleep(RESTART_WAIT / 50).await;
+    }
+    check_members(handle)
+}
+
 /// Runs one operation on all keyrings, and returns the answer.
 async fn step(
     handle: &AgentHandle,
@@ -89,12 +101,7 @@ async fn step(
     verb: Verb,
     key: &str,
 ) -> Result<Vec<Value>, ApiError> {
-    let end = Instant::now() + RESTART_WAIT;
-    let is_restarting = |m: &Member| m.status == Status::Failed && m.is_passing();
-    while Instant::now() < end && handle.view().members().any(is_restarting) {
-        sleep(RESTART_WAIT / 50).await;
-    }
-    check_members(handle)?;
+    await_members(handle).await?;
     let body = json!({ "Key": key }).to_string();
     let reply = keyring::run(handle, &Call { body: body.as_bytes(), ..*call }, verb).await?;
     if !reply.status.is_success() {
@@ -108,9 +115,9 @@ fn keys(pools: &[Value], field: &str) -> BTreeSet<String> {
     lists.flat_map(|list| list.keys().cloned()).collect()
 }
 
-/// Installs a new key, uses it, and removes the others. Returns it.
-async fn replace_keys(handle: &AgentHandle, call: &Call<'_>) -> Result<String, ApiError> {
-    await_evicted(handle, call).await?;
+/// Installs a new key, uses it, and removes the others. Returns it, unless an evicted host has been
+/// a member meanwhile, and so may have it.
+async fn attempt(handle: &AgentHandle, call: &Call<'_>) -> Result<Option<String>, ApiError> {
     let mut new = [0; 32];
     random::fill(&mut new).map_err(ApiError::internal)?;
     let new = STANDARD.encode(new);
@@ -122,12 +129,29 @@ async fn replace_keys(handle: &AgentHandle, call: &Call<'_>) -> Result<String, A
     for (verb, key) in unused.chain(change).chain(primary.iter().map(|key| (Verb::Remove, key))) {
         step(handle, call, verb, key).await?;
         if await_evicted(handle, call).await? {
-            let why = "an evicted host has been a member during the rotation, and may have the \
-                       new gossip key; repeat the rotation";
-            return Err(ApiError::Keyring(why.into()));
+            return Ok(None);
         }
     }
-    Ok(new)
+    Ok(Some(new))
+}
+
+/// Makes attempts until one succeeds, and returns its key.
+async fn replace_keys(handle: &AgentHandle, call: &Call<'_>) -> Result<String, ApiError> {
+    let (end, mut failures) = (Instant::now() + TURN_WAIT, 0);
+    while Instant::now() < end {
+        await_evicted(handle, call).await?;
+        await_members(handle).await?;
+        match attempt(handle, call).await {
+            Ok(Some(new)) => return Ok(new),
+            Ok(None) => {}
+            Err(e) if failures == MAX_RETRIES => return Err(e),
+            Err(_) => failures += 1,
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Err(ApiError::Keyring(
+        "evicted hosts keep returning; stop their agents, and repeat this".into(),
+    ))
 }
 
 /// Takes or renews the lease. Returns `false` if another rotation has it.
@@ -139,10 +163,10 @@ async fn hold(handle: &AgentHandle, call: &Call<'_>, holder: u64) -> Result<bool
     }
 }
 
-/// Does that when no other rotation runs. Scripts evict several hosts at once.
+/// Replaces the keys when no other rotation runs. Scripts evict several hosts at once.
 async fn replace_keys_alone(handle: &AgentHandle, call: &Call<'_>) -> Result<String, ApiError> {
     let busy = || ApiError::Keyring("another rotation of the gossip key runs; repeat this".into());
-    let (holder, end) = (random::u64().map_err(ApiError::internal)?, Instant::now() + LEASE_WAIT);
+    let (holder, end) = (random::u64().map_err(ApiError::internal)?, Instant::now() + TURN_WAIT);
     // Without a leader, this names the cause.
     if handle.view().lead().is_none() {
         check_members(handle)?;
@@ -151,13 +175,13 @@ async fn replace_keys_alone(handle: &AgentHandle, call: &Call<'_>) -> Result<Str
         if Instant::now() >= end {
             return Err(busy());
         }
-        sleep(LEASE_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
     let renewal = async {
-        sleep(LEASE_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
         // The lease outlasts an election.
         while hold(handle, call, holder).await.unwrap_or(true) {
-            sleep(LEASE_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     let replaced = tokio::select! {

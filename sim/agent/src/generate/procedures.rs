@@ -19,7 +19,7 @@ enum Need {
 }
 
 /// Each step with its weight, what it needs on its first host, and what plausibly follows it.
-const STEPS: [(Kind, u64, Need, &[Kind]); 40] = [
+const STEPS: [(Kind, u64, Need, &[Kind]); 41] = [
     (Add, 12, Need::Free, &[Serve, Poweroff, Overreach, Add]),
     (Join, 4, Need::Host, &[]),
     (Renew, 4, Need::Host, &[Load, Restart, Doctor]),
@@ -27,6 +27,7 @@ const STEPS: [(Kind, u64, Need, &[Kind]); 40] = [
     (Renumber, 2, Need::Client, &[Restart, Doctor]),
     (Evict, 5, Need::Host, &[Restart, Add, Join, Save, Load]),
     (EvictAtBoot, 2, Need::Host, &[Join, Doctor]),
+    (EvictInRotation, 1, Need::Client, &[Join, Doctor]),
     (Misjoin, 7, Need::Free, &[Add, Misjoin]),
     (Remove, 8, Need::Host, &[Restart, Add, RotateKey, Load]),
     (TakeOver, 5, Need::Host, &[Restart, Restart, Restart, Load]),
@@ -200,7 +201,9 @@ impl Generator {
         match (kind, number) {
             (Add, 1) if has == Need::Free => self.machines[host] = Need::Server,
             (Add, _) if has == Need::Free => self.machines[host] = Need::Client,
-            (Remove, 0..=2) | (MoveOut | Evict | EvictAtBoot, _) if !is_needed => {
+            (Remove, 0..=2) | (MoveOut | Evict | EvictAtBoot | EvictInRotation, _)
+                if !is_needed =>
+            {
                 self.machines[host] = Need::Free
             }
             (TakeOver, _) if !is_needed => self.machines.swap(host, peer),

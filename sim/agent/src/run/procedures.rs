@@ -255,6 +255,7 @@ impl Operator {
             Kind::Renumber => self.renumber(host),
             Kind::Evict => self.evict_any(host),
             Kind::EvictAtBoot => self.evict_at_boot(host, number),
+            Kind::EvictInRotation => self.evict_in_rotation(host, number),
             Kind::Misjoin => self.misjoin(host, number),
             Kind::Remove => self.remove(host, number),
             Kind::TakeOver => self.take_over(host, peer),

@@ -314,6 +314,11 @@ fn the_services_of_a_host_follow_all_policies_and_identities_of_its_token() {
     );
     c.get(&admin, "PUT", &format!("token/{{{id}}}"), &grants, "AccessorID");
     assert_eq!(c.run(ListHosts { node: None }).unwrap()[0].services, ["db"]);
+    let rules = r#"service "a" { policy = "read" } service_prefix "b" { policy = "deny" }"#.into();
+    let other = c.acls.policies().find(|policy| policy.name == "a").unwrap().clone();
+    let key = key("policy", &other.id);
+    c.apply(vec![set(key, serde_json::to_vec(&Policy { rules, ..other }).unwrap())]);
+    assert_eq!(c.run(ListHosts { node: None }).unwrap()[0].services, ["*", "!b*", "!a", "db"]);
 }
 
 #[test]
@@ -337,8 +342,8 @@ fn one_rotation_has_the_lease_until_it_releases_it_or_stops_renewing_it() {
 
 fn expire(c: &mut Cluster, node: &str) {
     let entry = c.state.own().get(&key("host", node)).unwrap();
-    let token = c.state.own().get(&EnrolledHost::of(entry).token_key());
-    c.apply(EnrolledHost::expiry(entry, token));
+    let credentials = EnrolledHost::of(entry).credential_keys().map(|key| c.state.own().get(&key));
+    c.apply(EnrolledHost::expiry(entry, credentials));
 }
 
 #[test]
@@ -347,11 +352,16 @@ fn an_expired_host_enrolls_again_with_its_secret_until_it_is_removed_or_replaced
     for end in ends {
         let mut c = Cluster::new();
         enroll(&mut c, "web", 1, false);
+        let (id, rules) = (accessor(&c, 1), r#"service "db" { policy = "deny" }"#.into());
+        let policy = Policy { id: id.clone(), rules, ..Policy::default() };
+        c.apply(vec![set(key("policy", &id), serde_json::to_vec(&policy).unwrap())]);
         expire(&mut c, "web");
         assert!(c.acls.who(&secret(1), NOW).is_none());
         let mut again = invite(&mut c, "web", 2, false);
         (again.host.0.token, again.host.0.is_returning) = (secret(1), true);
         assert_eq!(c.run(again), Ok(true));
+        let who = c.acls.who(&secret(1), NOW).unwrap();
+        assert_eq!(["db", "web"].map(|s| who.may(Kind::Service, s, Access::Write)), [false, true]);
         expire(&mut c, "web");
         end(&mut c);
         assert_eq!(c.acls.revoked().reason(&secret(1)), Some(Reason::Removed));

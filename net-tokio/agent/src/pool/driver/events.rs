@@ -237,7 +237,8 @@ const OTHER_POOL_KEY: &str = "that datacenter and this one encrypt with differen
 
 /// What to do about an agent of another cluster.
 const REUSED: &str = "if an address was reused, remove its former member with 'quorate force-leave \
-                      -prune' and correct retry_join; 'quorate join' would merge the two clusters";
+                      -prune' and correct retry_join; 'quorate join' would merge the two clusters. \
+                      In a cluster from init, use -evict in place of -prune";
 
 /// What to do with a copied host.
 const COPY: &str = "if one host is a copy of the other, start it with an empty data directory";

@@ -2,8 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use hyper::body::Bytes;
-use tokio::time::sleep;
+use tokio::{sync::oneshot, time::sleep};
 
 use super::{
     Operator,
@@ -130,25 +129,43 @@ impl Operator {
         self.run_rotation((server, &line), false)
     }
 
-    /// Two scripts replace the gossip key at once. Both succeed, and one key is left.
-    pub(super) fn rotate_twice(&mut self, delay_ms: i64) -> Option<()> {
+    /// Ends what earlier steps have left undone. Returns whether nothing stops another rotation.
+    fn prepare_rotation(&mut self) -> Option<bool> {
         let is_calm = self.model.hosts.values().all(|host| !host.is_up() || self.model.works(host));
-        // It ends what earlier steps have left undone.
-        self.rotate_key()?;
-        if self.has_dead_voter() || !is_calm {
+        self.rotate_key().map(|()| is_calm && !self.has_dead_voter())
+    }
+
+    /// A script that replaces the gossip key at some server, after a delay.
+    fn rotation(&mut self, delay_ms: i64) -> impl Future<Output = Result<(), String>> + use<> {
+        let server = self.world.random.pick(&self.model.live_voters());
+        let client = self.client(server);
+        async move {
+            sleep(Duration::from_millis(delay_ms.unsigned_abs())).await;
+            client.ask("PUT /v1/operator/keyring/rotate", "").await.map(drop)
+        }
+    }
+
+    /// A client is evicted while a script replaces the gossip key. Both succeed.
+    pub(super) fn evict_in_rotation(&mut self, machine: usize, delay_ms: i64) -> Option<()> {
+        let is_client = self.working_host(machine).is_some_and(|host| !host.terms.is_server);
+        if !is_client || !self.prepare_rotation()? {
             return Some(());
         }
-        let servers = self.model.live_voters();
-        let rotation = |delay_ms: i64| {
-            let server = self.world.random.pick(&servers);
-            let client = self.client(server);
-            async move {
-                sleep(Duration::from_millis(delay_ms.unsigned_abs())).await;
-                let sent = client.send("PUT /v1/operator/keyring/rotate", MANAGEMENT, Bytes::new());
-                sent.await.and_then(|r| if r.status == 200 { Ok(()) } else { Err(r.text()) })
-            }
-        };
-        let [first, second] = [0, delay_ms].map(rotation);
+        let ((sender, result), rotation) = (oneshot::channel(), self.rotation(0));
+        self.world.spawn(async move { drop(sender.send(rotation.await)) });
+        self.world.wait(Duration::from_millis(delay_ms.unsigned_abs()))?;
+        self.evict(machine, "force-leave -evict NODE")?;
+        let result = self.world.wait_for(result)?;
+        let why = || format!("a rotation fails during an eviction: {result:?}");
+        self.check("procedure", result == Ok(Ok(())), why).map(drop)
+    }
+
+    /// Two scripts replace the gossip key at once. Both succeed, and one key is left.
+    pub(super) fn rotate_twice(&mut self, delay_ms: i64) -> Option<()> {
+        if !self.prepare_rotation()? {
+            return Some(());
+        }
+        let [first, second] = [0, delay_ms].map(|delay_ms| self.rotation(delay_ms));
         let both = self.world.wait_for(async { tokio::join!(biased; first, second) })?;
         let why = || format!("of two rotations at once, one fails: {both:?}");
         self.check("procedure", both == (Ok(()), Ok(())), why)?;
