@@ -292,6 +292,7 @@ fn write_record(
     let mut replaced = Vec::from_iter(ended.flat_map(|old| end_record(cx, old, (&host, &ops))));
     let (dropped, ends_another) = end_dropped(cx, &wanted, (&old, former.as_ref()));
     replaced.extend(dropped);
+    replaced.extend(host_memory::hand_over(cx, &host.node, &wanted.token));
     replaced.extend(former_name.iter().zip(&former).flat_map(|own| host_memory::end_own(cx, own)));
     let replaces = ends_another || entry.is_some() && !is_same && host.accessor != old.accessor;
     Ok(Step::Done(ops.into_iter().chain(replaced).chain(used).collect(), !replaces))

@@ -139,3 +139,15 @@ pub(super) fn end_own(cx: &PlanContext<'_>, (node, proof): (&String, &String)) -
     let own = dropped(cx, node, &record).into_iter().filter(|(_, one)| one.proof == *proof);
     own.flat_map(|(id, one)| one.revoke(cx, &id, one.revocation.reason)).collect()
 }
+
+/// What forgets the restrictions of a host that enrolls again with its secret. Its new policy has
+/// them, and owns them from then on.
+pub(super) fn hand_over(cx: &PlanContext<'_>, node: &str, secret: &str) -> Vec<Op> {
+    let record = cx.entry(KIND, node).map(EnrolledHost::of).unwrap_or_default();
+    let mut own = dropped(cx, node, &record);
+    own.retain(|(_, one)| !one.restrictions.is_empty() && one.revocation.hash == hash(secret));
+    let rewrite = |(id, one): (String, Remembered)| {
+        set(remembered_key(node, &id), to_json(&Remembered { restrictions: String::new(), ..one }))
+    };
+    own.into_iter().map(rewrite).collect()
+}

@@ -352,16 +352,18 @@ fn an_expired_host_enrolls_again_with_its_secret_until_it_is_removed_or_replaced
     for end in ends {
         let mut c = Cluster::new();
         enroll(&mut c, "web", 1, false);
-        let (id, rules) = (accessor(&c, 1), r#"service "db" { policy = "deny" }"#.into());
-        let policy = Policy { id: id.clone(), rules, ..Policy::default() };
-        c.apply(vec![set(key("policy", &id), serde_json::to_vec(&policy).unwrap())]);
-        expire(&mut c, "web");
-        assert!(c.acls.who(&secret(1), NOW).is_none());
-        let mut again = invite(&mut c, "web", 2, false);
-        (again.host.0.token, again.host.0.is_returning) = (secret(1), true);
-        assert_eq!(c.run(again), Ok(true));
-        let who = c.acls.who(&secret(1), NOW).unwrap();
-        assert_eq!(["db", "web"].map(|s| who.may(Kind::Service, s, Access::Write)), [false, true]);
+        for (n, rules) in [(2, r#"service "db" { policy = "deny" }"#), (3, "")] {
+            let id = accessor(&c, 1);
+            let policy = Policy { id: id.clone(), rules: rules.into(), ..Policy::default() };
+            c.apply(vec![set(key("policy", &id), serde_json::to_vec(&policy).unwrap())]);
+            expire(&mut c, "web");
+            assert!(c.acls.who(&secret(1), NOW).is_none());
+            let mut again = invite(&mut c, "web", n, false);
+            (again.host.0.token, again.host.0.is_returning) = (secret(1), true);
+            assert_eq!(c.run(again), Ok(true));
+            let who = c.acls.who(&secret(1), NOW).unwrap();
+            assert_eq!(who.may(Kind::Service, "db", Access::Write), rules.is_empty());
+        }
         expire(&mut c, "web");
         end(&mut c);
         assert_eq!(c.acls.revoked().reason(&secret(1)), Some(Reason::Removed));
