@@ -268,10 +268,8 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
                 }
             }
             // The answer of a server that has missed the same rotation hides failed handshakes.
-            Err(e)
-                if (matches!(e, EnrollError::Handshake(..))
-                    || handle.store().meets_unknown_ca())
-                    && adopt_cas(&tls.certificates, &name, &servers).await =>
+            Err(EnrollError::Handshake(..) | EnrollError::Unfinished(..))
+                if adopt_cas(&tls.certificates, &name, &servers).await =>
             {
                 (polls_left, explained) = (1, 0);
             }
