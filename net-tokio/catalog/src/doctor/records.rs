@@ -31,7 +31,7 @@ pub(super) fn withheld(service: &str) -> Finding {
 /// The advice for a host that does not answer.
 pub(super) fn removal(survey: &Survey) -> &'static str {
     match survey.is_enrolled() {
-        true if survey.reaches_leader() => EVICT,
+        true if survey.view.lead().is_some() => EVICT,
         true => {
             "if it is gone for good, run 'quorate force-leave -evict NODE' once there is a leader"
         }
