@@ -221,6 +221,8 @@ impl Life {
             // It may have left already. Then the claim is not news.
             cx.act(Action::Remove(m.claim.id()));
         }
+        // After a crash it would be back as failed, and nobody may be left to correct that.
+        cx.timers.set(Timer::SavePeers, cx.now);
         Ok(())
     }
 

@@ -235,6 +235,22 @@ fn force_leave_marks_a_failed_member_as_left_and_prune_removes_it_everywhere() {
 }
 
 #[test]
+fn a_member_that_was_forced_to_leave_does_not_return_after_a_crash() {
+    for prune in [false, true] {
+        let mut w = World::joined(2);
+        w.kill(1);
+        w.run(secs(30));
+        w.command(0, force_leave(1, prune)).unwrap();
+        w.run(ms(10));
+        let durable = w.hosts[0].node.cx.durable.clone();
+        w.kill(0);
+        w.restart(0, Config { durable, ..config(0) });
+        w.run(secs(5));
+        assert_eq!(w.state(0, 1), None, "prune: {prune}");
+    }
+}
+
+#[test]
 fn a_live_member_refutes_force_leave() {
     for (n, prune) in [(2, false), (2, true), (5, false), (5, true)] {
         let mut w = World::joined(n);
