@@ -124,7 +124,7 @@ impl Operator {
             self.settle()?;
         }
         for clone in self.model.machines(Host::is_up) {
-            self.model.promote_clone(clone);
+            self.observe_clone(clone)?;
         }
         let mut all = self.model.machines(|_| true);
         // Whoever is logged in at a host begins with that one.

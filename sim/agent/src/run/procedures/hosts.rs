@@ -61,7 +61,7 @@ impl Operator {
         if self.model.hosts.get(&machine).is_none_or(|host| !host.is_connected) {
             return Some(());
         }
-        self.model.promote_clone(machine);
+        self.observe_clone(machine)?;
         let host = &self.model.hosts[&machine];
         let is_replaced = self.model.holder(&host.name).is_some_and(|holder| holder != machine);
         // It would take the name back, which is the step `take-over`.
@@ -365,6 +365,22 @@ impl Operator {
         self.model.hosts.insert(machine, Host { status: Status::Clone, ..host });
         self.start(machine);
         self.world.wait(RETRY_INTERVAL)
+    }
+
+    /// Learns whether a clone has taken the place of its original. It keeps that when the original
+    /// returns.
+    pub(super) fn observe_clone(&mut self, machine: usize) -> Option<()> {
+        let Host { name, has_run_alone, .. } = self.host(machine).clone();
+        let mut is_member = false;
+        if let Some(server) = self.model.live_voters().pop().filter(|_| has_run_alone) {
+            let address = self.world.leases[machine].to_string();
+            let listed = self.request((server, MANAGEMENT), "GET /v1/agent/members", "")?;
+            let listed = listed.map(|response| response.json()).unwrap_or_default();
+            let mut members = listed.as_array().into_iter().flatten();
+            is_member = members.any(|m| m["Name"] == name && m["Addr"] == address);
+        }
+        self.model.promote_clone(machine, is_member);
+        Some(())
     }
 
     /// A free machine boots from the disk that a client had before it was wiped.

@@ -126,6 +126,8 @@ pub(super) struct Host {
     pub(super) is_adrift: bool,
     /// Whether it was down when the gossip pool began anew.
     pub(super) is_unseen: bool,
+    /// Whether it is a clone that has run while its original was down.
+    pub(super) has_run_alone: bool,
     /// Whether it has lost its Raft log, and was not seen with a new vote since.
     pub(super) awaits_vote: bool,
     /// Whether it has worked since it last needed the servers.
@@ -313,9 +315,11 @@ impl Model {
     }
 
     /// A clone whose original is down has taken its place, as a host that has moved does.
-    pub(super) fn promote_clone(&mut self, machine: usize) {
+    /// `is_member`: the servers list it, which they may only if the original has been down.
+    pub(super) fn promote_clone(&mut self, machine: usize, is_member: bool) {
         let clone = self.hosts[&machine].clone();
-        let is_original = |h: &Host| h.is_enrolled() && !h.is_up() && clone.is_rival_of(h);
+        let has_yielded = |h: &Host| !h.is_up() || is_member && clone.has_run_alone;
+        let is_original = |h: &Host| h.is_enrolled() && has_yielded(h) && clone.is_rival_of(h);
         if let Some(original) = self.machines(is_original).pop() {
             self.hosts.entry(original).and_modify(|host| host.status = clone.status);
             self.hosts.entry(machine).and_modify(|host| host.status = Status::Enrolled);
@@ -330,6 +334,9 @@ impl Model {
             if host.is_copy() && !all.iter().any(|h| h.is_enrolled() && h.token == host.token) {
                 host.status = Status::Removed;
             }
+            let is_absent = |h: &Host| h.is_enrolled() && !h.is_up() && host.is_rival_of(h);
+            let is_alone = host.is_up() && all.iter().any(is_absent);
+            host.has_run_alone = host.is_copy() && (host.has_run_alone || is_alone);
         }
     }
 
@@ -525,10 +532,10 @@ mod tests {
         add(&mut model, 0, "a");
         let original = model.hosts[&0].clone();
         model.hosts.insert(1, Host { status: Status::Clone, ..original.clone() });
-        model.promote_clone(1);
+        model.promote_clone(1, true);
         assert_eq!(model.holder("a"), Some(0));
         model.hosts.insert(0, Host { is_connected: false, ..original });
-        model.promote_clone(1);
+        model.promote_clone(1, false);
         model.note_strays();
         assert_eq!((model.holder("a"), model.hosts[&0].status), (Some(1), Status::Clone));
         model.remove("a", "it was pruned");
