@@ -55,8 +55,14 @@ fn check_members(handle: &AgentHandle) -> Result<(), ApiError> {
 }
 
 /// Waits for evicted hosts to leave, and refuses if one stays. Returns whether one was a member.
-async fn await_evicted(handle: &AgentHandle, call: &Call<'_>) -> Result<bool, ApiError> {
-    let (ids, mut has_waited) = (gossip_key_ids(handle), false);
+/// `ids` collects the keys of this rotation: other members may still accept one that is gone here.
+async fn await_evicted(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    ids: &mut BTreeSet<u32>,
+) -> Result<bool, ApiError> {
+    ids.extend(gossip_key_ids(handle));
+    let mut has_waited = false;
     let live = |node: &str| {
         handle
             .view()
@@ -64,7 +70,7 @@ async fn await_evicted(handle: &AgentHandle, call: &Call<'_>) -> Result<bool, Ap
             .filter(|m| m.status == Status::Alive)
             .map(|m| m.record.id)
     };
-    for node in handle.access().with_book(|acls| acls.revoked().key_holders(&ids)) {
+    for node in handle.access().with_book(|acls| acls.revoked().key_holders(ids)) {
         let Some(id) = live(&node) else { continue };
         let records = handle.store().run(call.caller, ListHosts { node: Some(node.clone()) }).await;
         if matches!(records, Ok(Ok(all)) if !all.is_empty()) {
@@ -117,7 +123,11 @@ fn keys(pools: &[Value], field: &str) -> BTreeSet<String> {
 
 /// Installs a new key, uses it, and removes the others. Returns it, unless an evicted host has been
 /// a member meanwhile, and so may have it.
-async fn attempt(handle: &AgentHandle, call: &Call<'_>) -> Result<Option<String>, ApiError> {
+async fn attempt(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    ids: &mut BTreeSet<u32>,
+) -> Result<Option<String>, ApiError> {
     let mut new = [0; 32];
     random::fill(&mut new).map_err(ApiError::internal)?;
     let new = STANDARD.encode(new);
@@ -128,7 +138,7 @@ async fn attempt(handle: &AgentHandle, call: &Call<'_>) -> Result<Option<String>
     let change = [(Verb::Install, &new), (Verb::Use, &new)];
     for (verb, key) in unused.chain(change).chain(primary.iter().map(|key| (Verb::Remove, key))) {
         step(handle, call, verb, key).await?;
-        if await_evicted(handle, call).await? {
+        if await_evicted(handle, call, ids).await? {
             return Ok(None);
         }
     }
@@ -137,11 +147,11 @@ async fn attempt(handle: &AgentHandle, call: &Call<'_>) -> Result<Option<String>
 
 /// Makes attempts until one succeeds, and returns its key.
 async fn replace_keys(handle: &AgentHandle, call: &Call<'_>) -> Result<String, ApiError> {
-    let (end, mut failures) = (Instant::now() + TURN_WAIT, 0);
+    let (end, mut failures, mut ids) = (Instant::now() + TURN_WAIT, 0, BTreeSet::new());
     while Instant::now() < end {
-        await_evicted(handle, call).await?;
+        await_evicted(handle, call, &mut ids).await?;
         await_members(handle).await?;
-        match attempt(handle, call).await {
+        match attempt(handle, call, &mut ids).await {
             Ok(Some(new)) => return Ok(new),
             Ok(None) => {}
             Err(e) if failures == MAX_RETRIES => return Err(e),
