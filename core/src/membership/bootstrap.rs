@@ -214,7 +214,20 @@ impl Bootstrap {
         }
         let wait = self.observer_wait;
         self.observer_wait = (wait * 2).min(OBSERVER_WAIT.1);
-        if self.memory().stage == Stage::Free { wait } else { OBSERVER_REFRESH }
+        if self.is_unsure(members) { wait } else { OBSERVER_REFRESH }
+    }
+
+    /// Whether this node knows no quorum, or is a client that has it from none of the live servers.
+    /// After the loss of all servers, those have another one.
+    fn is_unsure(&self, members: &Members) -> bool {
+        let is_client = !members.me().role.is_server();
+        self.memory().stage == Stage::Free
+            || is_client && self.peers.values().all(|p| p.answered.is_none())
+    }
+
+    fn ask_soon(&mut self, cx: &mut Context) {
+        self.observer_wait = OBSERVER_WAIT.0;
+        cx.timers.set_earlier(Timer::Bootstrap, cx.now + OBSERVER_WAIT.0);
     }
 
     /// A member changed: keeps the list of live servers.
@@ -225,7 +238,10 @@ impl Bootstrap {
             self.update_status(cx, members);
         }
         if !(c.is_live() && c.after.record.role.is_server()) {
-            self.peers.remove(&id);
+            let is_client = !members.me().role.is_server();
+            if self.peers.remove(&id).is_some() && is_client && self.is_unsure(members) {
+                self.ask_soon(cx);
+            }
             return;
         }
         if self.peers.contains_key(&id) {
@@ -235,9 +251,8 @@ impl Bootstrap {
         if members.me().role.is_server() {
             self.report_to(cx, members, id);
         }
-        if self.memory().stage == Stage::Free {
-            self.observer_wait = OBSERVER_WAIT.0;
-            cx.timers.set_earlier(Timer::Bootstrap, cx.now + OBSERVER_WAIT.0);
+        if self.is_unsure(members) {
+            self.ask_soon(cx);
         } else {
             cx.timers.set_if_idle(Timer::Bootstrap, cx.now + OBSERVER_WAIT.0);
         }

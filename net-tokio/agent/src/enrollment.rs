@@ -216,6 +216,8 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
     let (mut polls_left, mut reported) = (FIRST_REQUEST_POLLS, None);
     // The number of such packets at the last request.
     let mut explained = 0;
+    // The Raft cluster that the last request has named. Its successors refuse such a request.
+    let mut cluster = None;
     let (mut revoked, mut held, mut known_servers) = (None, Vec::new(), Vec::new());
     let known_standing = &handle.store().host.standing;
     let mut set_standing = |standing| {
@@ -237,7 +239,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         }
         polls_left -= 1;
         let known = std::mem::replace(&mut revoked, revocation(&handle, &host.token));
-        if polls_left > 0 && known == revoked {
+        if polls_left > 0 && known == revoked && (cluster.is_none() || hears_server(&view)) {
             continue;
         }
         polls_left = RETRY_POLLS + random::u32().unwrap_or(0) % RETRY_POLLS;
@@ -245,7 +247,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         let known = known_servers.iter().map(ToString::to_string);
         let mut servers = configured.clone();
         servers.extend(known.filter(|addr| !configured.contains(addr)));
-        let cluster = lead::cluster(&view).filter(|_| hears_server(&view));
+        cluster = lead::cluster(&view).filter(|_| hears_server(&view));
         drop(view);
         let candidate = Candidate { host: host.clone(), installation: None, cluster, agent };
         let answer = client::request_grant((&tls.certificates, &name), &servers, candidate).await;
