@@ -93,6 +93,22 @@ fn the_disk_of_a_pruned_server_gets_neither_data_nor_a_vote() {
 }
 
 #[test]
+fn join_restarts_an_agent_without_a_data_directory_unless_it_has_the_last_copy() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _agents = [s1.set_up("init"), c1.set_up(&s1.invite(""))];
+    s1.ok("kv put a 1");
+    for host in [&s1, &c1] {
+        fs::rename(host.dir.join("data"), host.dir.join("lost")).unwrap();
+    }
+    assert!(c1.ok(&s1.invite("")).contains("Restart the agent"));
+    for flag in ["", " -rotate"] {
+        s1.fails(&(s1.invite("-server") + flag), "run 'quorate snapshot save FILE' now");
+    }
+    s1.ok(&format!("snapshot save {}", lab.path("backup.snap").display()));
+}
+
+#[test]
 fn join_replaces_the_tokens_of_any_running_host() {
     let Some(lab) = lab!() else { return };
     let [s1, s2, c1] = [("s1", 11), ("s2", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));

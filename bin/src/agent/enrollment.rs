@@ -14,7 +14,7 @@ use tracing::warn;
 
 use super::reload::Replan;
 use crate::config::{
-    layout::{ADDRESS, REMOVED, read_own, write_own},
+    layout::{REMOVED, read_own, write_own},
     plan::Plan,
 };
 
@@ -24,14 +24,10 @@ fn tag(plan: &Plan) -> Option<String> {
     plan.agent.enrollment.host_token.as_ref().map(|token| host_tag(token).to_string())
 }
 
-fn recall(plan: &Plan, name: &str) -> Option<String> {
-    read_own(&plan.agent.data_dir.as_ref()?.join(name)).ok()
-}
-
-async fn remember(plan: &Plan, name: &'static str, text: String) {
-    let dir = plan.agent.data_dir.clone();
-    let Some(dir) = dir.filter(|_| recall(plan, name).as_ref() != Some(&text)) else { return };
-    let write = move || write_own(&dir, name, &format!("{text}\n"), false);
+/// Notes that the host with this tag was removed.
+async fn note_removal(plan: &Plan, tag: String) {
+    let Some(dir) = plan.agent.data_dir.clone() else { return };
+    let write = move || write_own(&dir, REMOVED, &format!("{tag}\n"), false);
     if let Ok(Err(e)) = spawn_blocking(write).await {
         warn!(error = %e, "{e}");
     }
@@ -39,7 +35,8 @@ async fn remember(plan: &Plan, name: &'static str, text: String) {
 
 /// Whether an earlier run has learned that this host was removed.
 pub(super) fn is_removed(plan: &Plan) -> bool {
-    tag(plan).is_some_and(|tag| recall(plan, REMOVED) == Some(tag))
+    let noted = plan.agent.data_dir.as_ref().and_then(|dir| read_own(&dir.join(REMOVED)).ok());
+    noted.is_some() && noted == tag(plan)
 }
 
 /// The configuration in a moment, if it is that of an enrolled host.
@@ -58,7 +55,6 @@ pub(super) async fn follow(
     replan: &Replan,
 ) -> Option<Box<Plan>> {
     let Some(own) = tag(plan) else { return pending().await };
-    remember(plan, ADDRESS, handle.info.advertise.ip().to_string()).await;
     let mut standing = standing(handle);
     loop {
         let said = standing.wait_for(|said| *said != Standing::Enrolled).await.map(|said| *said);
@@ -69,7 +65,7 @@ pub(super) async fn follow(
         } else if matches!(said, Ok(Standing::Removed | Standing::Replaced))
             && handle.view().voters() != [handle.info.id]
         {
-            remember(plan, REMOVED, own).await;
+            note_removal(plan, own).await;
             return None;
         }
     }

@@ -2,6 +2,7 @@
 //! chooses the default address to advertise.
 
 mod bridges;
+pub(crate) mod history;
 mod template;
 
 use std::{
@@ -192,6 +193,12 @@ impl Host {
         let is_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
         let up = self.addrs.iter().filter(|a| a.is_up());
         up.map(|a| a.ip).filter(|ip| !is_local(ip)).collect()
+    }
+
+    /// Whether this host has an address, and it is more than a stopgap until the network is up.
+    pub(crate) fn can_keep(&self, ip: IpAddr) -> bool {
+        let is_local = matches!(ip, IpAddr::V4(v4) if v4.is_link_local()) || ip.is_loopback();
+        !is_local && self.addrs.iter().any(|a| a.ip == ip && a.is_up() && !self.is_for_guests(a))
     }
 
     /// The address to advertise if the agent listens on `any`, which is `0.0.0.0` or `::`. Only

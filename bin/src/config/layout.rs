@@ -50,7 +50,7 @@ pub(crate) const RESTORE_PENDING: &str = "cluster/restore-pending";
 pub(crate) const FOUNDER: &str = "founder";
 /// In the data directory: the tag of a host token whose host was removed.
 pub(crate) const REMOVED: &str = "removed";
-/// In the data directory: the IP address with which an enrolled agent has last started.
+/// In the data directory: the IP addresses that an enrolled agent has advertised, oldest first.
 pub(crate) const ADDRESS: &str = "address";
 
 /// Beside [`CONFIG_DIR`], which other users cannot enter: a copy of [`CA`] for everybody.

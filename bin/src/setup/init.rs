@@ -16,7 +16,7 @@ use store::consul::{self, Origin};
 
 use super::{
     error::{Result, SetupError},
-    service::Service,
+    service::{Service, stop_former_proxy},
     site::{Site, file_error},
     template::{self, HostSettings},
 };
@@ -38,6 +38,8 @@ pub(super) async fn run(p: &Parsed) -> Result {
     let (mut site, snapshot) = (Site::open(p)?, p.one("restore").map(Path::new));
     let pending = site.dir.join(RESTORE_PENDING);
     if !site.is_enrolled() {
+        site.check_unused(true)?;
+        stop_former_proxy(&site.dir).await;
         create(&mut site, snapshot)?;
         print(&format!(
             "Created a cluster with gossip encryption, TLS, ACLs and hourly snapshots.\n  \
@@ -78,7 +80,6 @@ pub(super) async fn run(p: &Parsed) -> Result {
 }
 
 fn create(site: &mut Site, snapshot: Option<&Path>) -> Result {
-    site.check_unused(true)?;
     if fs::exists(site.dir.join(SERVERS)) {
         let path = site.dir.join(SERVERS);
         let why = format!("a 'join' was interrupted: repeat it, or remove {}", path.display());

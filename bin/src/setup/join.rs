@@ -20,18 +20,18 @@ use tokio::time::sleep;
 
 use super::{
     error::{Result, SetupError},
-    service::Service,
+    service::{Service, stop_former_proxy},
     site::{Site, file_error},
     template::{self, HostSettings},
 };
 use crate::{
     cli::parse::Parsed,
     config::{
-        addr::Host,
+        addr::{ANY, Host, history},
         error::ConfigError,
         layout::{
-            self, ADDRESS, CA, HOST_TOKEN, MANAGEMENT_TOKEN, NEW_HOST_TOKEN, NEW_MANAGEMENT_TOKEN,
-            REMOVED, RESTART_PENDING, SERVERS, SETTINGS,
+            self, CA, HOST_TOKEN, MANAGEMENT_TOKEN, NEW_HOST_TOKEN, NEW_MANAGEMENT_TOKEN, REMOVED,
+            RESTART_PENDING, SERVERS, SETTINGS,
         },
         settings::Settings,
     },
@@ -68,6 +68,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
         if is_unset && site.plan().is_err() {
             site.set("advertise_addr", &contact.local.to_canonical().to_string())?;
         }
+        stop_former_proxy(&site.config_dir).await;
         let (node, replaces) = enroll(&mut site, &invitation, &contact).await?;
         let settings = site.dir.join(SETTINGS);
         print(&format!("Enrolled {node} as a {role}.\n  Settings:  {}\n", settings.display()));
@@ -280,10 +281,11 @@ fn installation(site: &Site, agent: &AgentConfig, token: &str) -> Installation {
 }
 
 fn plan_with_address(site: &Site, contact: &Contact) -> Result<AgentConfig> {
-    if site.plan().is_err() {
-        // Of several addresses, the agent takes this one.
-        let address = format!("{}\n", contact.local.to_canonical());
-        layout::write_own(site.data_dir(), ADDRESS, &address, false)?;
+    let chosen = site.plan().ok().map(|plan| plan.agent.pool.advertise.ip());
+    let is_only = |ip| Host::current().advertised_for(ANY).is_ok_and(|only| only == ip);
+    // Of several addresses, it keeps its first one, or else takes the one that reaches the servers.
+    if chosen.is_none_or(|ip| history::is_substitute(site.data_dir(), ip) && !is_only(ip)) {
+        history::write(site.data_dir(), &[contact.local.to_canonical()])?;
     }
     Ok(site.plan()?.agent)
 }
@@ -297,7 +299,7 @@ fn rejected(site: &Site, rejection: Rejection) -> SetupError {
 
 /// Makes a host that is set up agree with its cluster. The invitation is used only for new secrets:
 /// if the cluster does not confirm the old ones, or with `rotates`. Returns whether the
-/// configuration has changed.
+/// agent needs a restart.
 async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Result<bool> {
     if site.settings.server != invitation.is_server {
         return Err(site.in_use("this host has another role than the invitation"));
@@ -344,7 +346,9 @@ async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Resu
                     site.write(RESTART_PENDING, "")?;
                 }
                 site.write(HOST_TOKEN, &format!("{}\n", old.token))?;
-                return follow_servers(site, (invitation, &contact), &grant);
+                // An agent may still run whose data directory is gone.
+                let has_moved = follow_servers(site, (invitation, &contact), &grant)?;
+                return Ok(has_moved || installation.node_id.is_none());
             }
             Err(Rejection::Removed(_) | Rejection::Other(EnrollError::Refused(_))) => {}
             // It has missed a rotation of the agent CA. So has a server that still answers.

@@ -87,6 +87,20 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
+/// Whether the units of the package run the host with this configuration directory.
+async fn has_unit(dir: &Path) -> bool {
+    let has_systemd = dir == Path::new(CONFIG_DIR) && fs::is_dir("/run/systemd/system");
+    has_systemd && systemctl("cat", "quorate").await.is_ok()
+}
+
+/// On a host that begins anew, a proxy may still run with the former token.
+pub(super) async fn stop_former_proxy(dir: &Path) {
+    if has_unit(dir).await {
+        // If systemd refuses this, it also refuses the start, which reports it.
+        let _ = systemctl("stop", "quorate-proxy").await;
+    }
+}
+
 /// The commands that start this host. `has_flags`: its agent has enrolled by itself.
 fn commands((dir, has_flags): (&Path, bool), has_unit: bool, restarts: bool) -> String {
     if has_unit && restarts {
@@ -120,8 +134,7 @@ impl Service {
             print(&format!("{verb} as a service:\n{commands}"));
             return Ok(None);
         }
-        let has_systemd = dir == Path::new(CONFIG_DIR) && fs::is_dir("/run/systemd/system");
-        let has_unit = has_systemd && systemctl("cat", "quorate").await.is_ok();
+        let has_unit = has_unit(dir).await;
         if !has_unit || p.switch("start") == Some(false) {
             let verb = if restarts { "Restart" } else { "Start" };
             print(&format!(

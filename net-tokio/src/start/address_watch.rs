@@ -13,7 +13,7 @@ use std::{
 use quorate_agent::pool::{gossip::Relocation, node::NodeHandle};
 use quorate_base::limit::LogLimit;
 use quorate_catalog::view::AgentInfo;
-use quorate_host::net::check_local;
+use quorate_host::{net::check_local, thread::spawn_blocking};
 use tokio::time::sleep;
 
 /// Time between two checks. Other members need longer to declare this agent failed.
@@ -33,6 +33,12 @@ pub trait ChooseAddrs: fmt::Debug + Send + Sync {
 
     /// Whether this address of the host is in a network for its containers or virtual machines.
     fn is_for_guests(&self, _ip: IpAddr) -> bool {
+        false
+    }
+
+    /// Notes the address that the agent advertises, and may block for that. Returns whether the
+    /// host has had another one in an earlier run, which it would prefer.
+    fn remember(&self, _ip: IpAddr) -> bool {
         false
     }
 }
@@ -163,7 +169,8 @@ pub(super) async fn follow(
         // Another device translates the address. Otherwise, it has gone during startup.
         return;
     }
-    let (mut current, mut lost) = (Current::new(addrs, &*choice), None);
+    let has_moved = remember(&choice, addrs).await;
+    let (mut current, mut lost) = (Current { has_moved, ..Current::new(addrs, &*choice) }, None);
     let mut log = LogLimit::default();
     loop {
         sleep(ADDRESS_POLL_INTERVAL).await;
@@ -204,11 +211,17 @@ pub(super) async fn follow(
                     return;
                 }
                 tracing::info!(addr = %new, old_addr = %old, "address changed: {new} old={old}");
+                remember(&choice, next).await;
                 (current, lost) =
                     (Current { has_moved: true, ..Current::new(next, &*choice) }, None);
             }
         }
     }
+}
+
+async fn remember(choice: &Arc<dyn ChooseAddrs>, addrs: Addrs) -> bool {
+    let choice = Arc::clone(choice);
+    spawn_blocking(move || choice.remember(addrs.advertise.ip())).await.unwrap_or(false)
 }
 
 /// Whether this host has the address, on an interface that is up.

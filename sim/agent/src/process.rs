@@ -152,6 +152,11 @@ impl Process {
     fn disk(&self) -> io::Result<MutexGuard<'_, Disk>> {
         usable(&self.machine, &self.is_killed)
     }
+
+    fn vpn_address(&self) -> Option<IpAddr> {
+        let has_vpn = lock(&self.machine.disk).content(Path::new(VPN_FILE)).is_some();
+        has_vpn.then(|| [10, 77, 0, self.machine.stack.host as u8 + 1].into())
+    }
 }
 
 fn usable<'a>(machine: &'a Machine, is_killed: &AtomicBool) -> io::Result<MutexGuard<'a, Disk>> {
@@ -204,10 +209,10 @@ impl Host for Process {
 impl simulated::Network for Process {
     fn addresses(&self) -> Vec<IpAddr> {
         let Stack { network, host } = &self.machine.stack;
-        let has_vpn = lock(&self.machine.disk).content(Path::new(VPN_FILE)).is_some();
+        let vpn = self.vpn_address();
         let link = &lock(network).links[*host];
         let own = link.address.map(|ip| link.inside(SocketAddr::new(ip, 0)).ip());
-        own.into_iter().chain(has_vpn.then(|| [10, 77, 0, *host as u8 + 1].into())).collect()
+        own.into_iter().chain(vpn).collect()
     }
 
     fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {
@@ -228,7 +233,10 @@ impl simulated::Network for Process {
     }
 
     fn bind_udp(&self, addr: SocketAddr) -> io::Result<Box<dyn Datagrams>> {
-        self.machine.stack.bind_udp(addr)
+        // No other host is in its VPN, so such a socket gets no more than one on loopback.
+        let is_vpn = self.vpn_address() == Some(addr.ip());
+        let ip = if is_vpn { Ipv4Addr::LOCALHOST.into() } else { addr.ip() };
+        self.machine.stack.bind_udp(SocketAddr::new(ip, addr.port()))
     }
 }
 

@@ -85,7 +85,7 @@ steps! {
     Erase "erase" 1 Some(0..=1), "HOST N: it loses its data directory (0) or its Raft log (1)";
     Copy "copy" 2 None, "HOST HOST: the second boots from a copy of the first one's disk";
     BootOld "boot-old" 2 None, "HOST HOST: the second boots from the first one's previous disk";
-    Vpn "vpn" 1 None, "HOST: it gets a second private address";
+    Vpn "vpn" 1 None, "HOST: it gets a second address; a client lacks the first for 5 s";
     MoveOut "move-out" 1 Some(0..=1), "HOST N: to another cluster: `join` (0), `retry_join` (1)";
     Delete "delete" 1 Some(0..=2), "HOST N: its token (0), management token (1) or policy (2)";
     Limit "limit" 1 Some(0..=1), "HOST N: its policy allows all services (0), or two (1)";

@@ -176,7 +176,10 @@ fn accessor(
         }
         None => Ok(new),
         Some(known) if own.contains(&known) => Ok(known.to_owned()),
-        Some(_) => Err(Managed::denied("this host has enrolled under another node name")),
+        Some(_) => Err(Managed::denied(
+            "this host has enrolled under another node name; use that name, or move the directory \
+             'cluster' of its configuration away",
+        )),
     }
 }
 

@@ -16,9 +16,9 @@ use quorate_core::{PROTOCOL_VERSIONS, Tuning};
 
 use super::values::{Context, Mode, Result, networks, port};
 use crate::config::{
-    addr::{self, AddrError, Host},
+    addr::{self, AddrError, Host, history},
     error::ConfigError,
-    layout::{ADDRESS, read_own},
+    layout::read_own,
     settings::Settings,
 };
 
@@ -103,14 +103,14 @@ pub(super) fn plan(s: &mut Settings, cx: &mut Context<'_>, agent: &mut AgentConf
     let port = port("ports.serf_lan", s.serf_lan_port.unwrap_or(8301))?;
     agent.pool.bind = SocketAddr::new(bind, port);
     agent.pool.advertise = SocketAddr::new(advertise, published.unwrap_or(port));
-    agent.pool.choose_addrs = Some(Arc::new(addrs));
+    agent.pool.choose_addrs = Some(Arc::new(addrs.clone()));
     agent.pool.allowed = allowed("serf_lan_allowed_cidrs", &s.allowed_lan, advertise)?;
     agent.versions = versions(s, cx)?;
     agent.outside = cx.addr("advertise_addr_wan", &s.advertise_addr_wan)?;
     // If everybody uses the address of `serf_lan`, the server port needs no other.
     let is_same = s.bind_addr.is_none() && agent.outside.is_none() && advertise == bind;
     agent.server.bind = if is_same { bind } else { server_bind };
-    agent.wan = wan(s, cx, agent)?;
+    agent.wan = wan(s, cx, agent, GossipAddrs { is_wan: true, ..addrs })?;
     Ok(())
 }
 
@@ -151,7 +151,12 @@ fn versions(s: &Settings, cx: &mut Context<'_>) -> Result<Vec<IpAddr>> {
 
 /// The pool of all datacenters. `None`: this agent does not take part. `agent` has its addresses in
 /// its own datacenter.
-fn wan(s: &mut Settings, cx: &mut Context<'_>, agent: &AgentConfig) -> Result<Option<PoolConfig>> {
+fn wan(
+    s: &mut Settings,
+    cx: &mut Context<'_>,
+    agent: &AgentConfig,
+    addrs: GossipAddrs,
+) -> Result<Option<PoolConfig>> {
     // As in Consul, 0 turns it off as well.
     let is_off = s.serf_wan_port.is_some_and(|port| port <= 0);
     let wan = s.wan().clone();
@@ -175,7 +180,7 @@ fn wan(s: &mut Settings, cx: &mut Context<'_>, agent: &AgentConfig) -> Result<Op
     Ok(Some(PoolConfig {
         bind: SocketAddr::new(bind, port),
         advertise: SocketAddr::new(advertise, port),
-        choose_addrs: agent.pool.choose_addrs.clone().filter(|_| is_usual),
+        choose_addrs: is_usual.then(|| Arc::new(addrs) as _),
         allowed,
         start_join: join_addrs("start_join_wan", &wan.start_join, cx)?,
         retry_join: join_addrs("retry_join_wan", &wan.retry_join, cx)?,
@@ -206,6 +211,8 @@ struct GossipAddrs {
     advertise: Option<String>,
     /// That of an enrolled host.
     data_dir: Option<PathBuf>,
+    /// The pool of all datacenters has the same address, and leaves the file to the other one.
+    is_wan: bool,
 }
 
 impl GossipAddrs {
@@ -220,20 +227,26 @@ impl GossipAddrs {
             bind: s.bind_addr.clone(),
             listen: s.serf_lan.clone(),
             data_dir: None,
+            is_wan: false,
             advertise,
         })
     }
 
-    /// Of several addresses, the one that this host has had. Its certificate follows a change while
-    /// the agent runs, but names all of them if HTTPS listens on all.
-    fn former(&self, e: &AddrError) -> Option<IpAddr> {
-        let AddrError::Several { found, .. } = e else { return None };
-        let read = |name| read_own(&self.data_dir.as_ref()?.join(name)).ok();
-        let only = |names: Vec<String>| {
+    /// The address to advertise if no setting names one. An enrolled host keeps the one it had.
+    fn automatic(&self, host: &Host, any: IpAddr) -> Result<IpAddr, AddrError> {
+        let Some(dir) = &self.data_dir else { return host.advertised_for(any) };
+        let fits = |ip: &IpAddr| ip.is_ipv4() == any.is_ipv4() && host.can_keep(*ip);
+        if let Some(ip) = history::read(dir).into_iter().find(fits) {
+            return Ok(ip);
+        }
+        // Version 0.5.0 has left only the certificate, which names all addresses of HTTPS, too.
+        host.advertised_for(any).or_else(|e| {
+            let AddrError::Several { found, .. } = &e else { return Err(e) };
+            let names = read_own(&dir.join(ISSUED)).map(|pem| names_in(&pem)).unwrap_or_default();
             let mut named = found.iter().map(|a| a.ip).filter(|ip| names.contains(&ip.to_string()));
-            named.next().filter(|_| named.next().is_none())
-        };
-        read(ISSUED).and_then(|pem| only(names_in(&pem))).or_else(|| only(vec![read(ADDRESS)?]))
+            let only = named.next().filter(|_| named.next().is_none());
+            only.ok_or(e)
+        })
     }
 
     /// The address to listen on, the one to advertise, and the one for the server port and for
@@ -258,9 +271,8 @@ impl GossipAddrs {
         let known = [advertise, Some(bind), Some(listen)].into_iter().flatten();
         let advertise = match known.into_iter().find(|ip| !ip.is_unspecified()) {
             Some(ip) => ip,
-            None => host
-                .advertised_for(listen)
-                .or_else(|e| self.former(&e).ok_or(e))
+            None => self
+                .automatic(host, listen)
                 .map_err(|cause| ConfigError::Addr { key: "bind_addr", cause })?,
         };
         // Both mean all addresses, of either kind.
@@ -292,5 +304,61 @@ impl ChooseAddrs for GossipAddrs {
     fn is_for_guests(&self, ip: IpAddr) -> bool {
         let host = Host::current();
         host.addrs.iter().any(|addr| addr.ip == ip && host.is_for_guests(addr))
+    }
+
+    fn remember(&self, ip: IpAddr) -> bool {
+        let Some(dir) = &self.data_dir else { return false };
+        if !self.is_wan
+            && Host::current().can_keep(ip)
+            && let Err(e) = history::add(dir, ip)
+        {
+            tracing::warn!(error = %e, "{e}");
+        }
+        history::is_substitute(dir, ip)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::addr::tests::host;
+
+    #[test]
+    fn an_enrolled_host_keeps_the_address_that_it_had() {
+        let (lo, docker) = (("lo", "127.0.0.1/8"), ("docker0", "172.17.0.1/16"));
+        let (public, private) = (("eth0", "8.8.4.7/24"), ("eth1", "10.1.0.7/16"));
+        let vpn = ("wg0", "100.64.0.7/10");
+        for (had, addrs, want) in [
+            ("10.1.0.7", &[private, vpn][..], "10.1.0.7"),
+            ("8.8.4.7", &[public, docker, vpn], "8.8.4.7"),
+            ("8.8.4.7", &[public, private, vpn], "8.8.4.7"),
+            // Docker starts later.
+            ("8.8.4.7", &[public], "8.8.4.7"),
+            // It has used the VPN during an outage.
+            ("10.1.0.7 100.64.0.7", &[vpn, private], "10.1.0.7"),
+            ("10.1.0.6 100.64.0.7 10.1.0.6 10.1.0.7", &[vpn, private], "10.1.0.7"),
+            // It has lost that address.
+            ("10.1.0.6", &[public, private], "10.1.0.7"),
+            ("8.8.4.7", &[("down0", "8.8.4.7/24"), private], "10.1.0.7"),
+            // It has started before the network.
+            ("172.17.0.1", &[docker, private], "10.1.0.7"),
+            ("127.0.0.1", &[lo, private], "10.1.0.7"),
+            ("169.254.0.7", &[("eth1", "169.254.0.7/16"), private], "10.1.0.7"),
+            // It has listened on IPv6.
+            ("fd00::7", &[("eth1", "fd00::7/64"), private], "10.1.0.7"),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            had.split(' ').for_each(|ip| history::add(dir.path(), ip.parse().unwrap()).unwrap());
+            let (default, data_dir) = (addr::ANY, Some(dir.path().into()));
+            let own = GossipAddrs {
+                default,
+                bind: None,
+                listen: None,
+                advertise: None,
+                data_dir,
+                is_wan: false,
+            };
+            assert_eq!(own.find(&host(addrs)).unwrap().1.to_string(), want, "{had} in {addrs:?}");
+        }
     }
 }

@@ -109,6 +109,20 @@ fn external_node(view: &View, node: &str) -> Option<String> {
     ))
 }
 
+/// Why a server must not restart: its files are gone, and its agent may have the last copy of the
+/// data.
+fn last_copy(view: &View, node: &str, host: &Installation) -> Option<String> {
+    let own = view.member_by_name(node).filter(|m| m.status == Status::Alive)?;
+    let has_no_files = host.node_id.is_none() && host.cluster.is_none();
+    (has_no_files && view.quorum_needs(own.record.id)).then(|| {
+        format!(
+            "the data directory of {node} is gone, but its agent still runs, and the quorum needs \
+             it: run 'quorate snapshot save FILE' now; then start or add other servers and repeat \
+             this command, or see docs/recovery.md"
+        )
+    })
+}
+
 /// Whether this host is the only member with a name. If the record under that name has other
 /// secrets, a restore has brought back those that the host had before.
 fn owns_name(view: &View, node: &str, host: &Installation) -> bool {
@@ -206,7 +220,10 @@ impl Store {
         let obstacle = obstacle.or_else(|| other_name(&self.view.load(), &host.node, confirmed?.0));
         let is_new_name = !host.is_returning || name.is_some();
         let external = external_node(&self.view.load(), &host.node).filter(|_| is_new_name);
-        let obstacle = external.clone().or(obstacle);
+        let conflict = external.or_else(|| {
+            last_copy(&self.view.load(), &host.node, installation.filter(|_| obstacle.is_none())?.0)
+        });
+        let obstacle = conflict.clone().or(obstacle);
         let holder = self.view.load().member_by_name(&host.node).map(|m| (m.record.id, m.status));
         let is_alive = holder.map(|(_, status)| status == Status::Alive);
         let is_own = name.is_none()
@@ -220,8 +237,8 @@ impl Store {
         let host = (host.clone(), is_alive);
         let request = EnrollHost { host, former, obstacle, member, rival, renamed };
         let answer = self.run(caller, request).await.map_err(|e| Refusal::Failed(e.to_string()))?;
-        match (answer, external) {
-            // Nothing is wrong with its files.
+        match (answer, conflict) {
+            // It would not help to move its files away.
             (Err(Refusal::Unfit(_)), Some(why)) => Err(Refusal::Conflict(why)),
             (answer, _) => answer.map(|is_alone| (!is_alone && !is_own, name)),
         }

@@ -236,7 +236,7 @@ impl Operator {
             Kind::Heal => all.into_iter().for_each(|machine| self.connect(machine, true)),
             Kind::Age => self.age(number)?,
             Kind::Outage => self.outage(number)?,
-            Kind::Vpn => self.add_vpn(host),
+            Kind::Vpn => self.add_vpn(host)?,
             Kind::Recover => self.recover(host)?,
             Kind::Rebuild => self.rebuild(host, number == 0)?,
             Kind::Doctor => self.consult_doctor(host, number == 1)?,

@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     cluster::{DB_PORT, INVITATION_FILE, MANAGEMENT, UPSTREAM_PORT, WEB_PORT},
+    lock,
     process::VPN_FILE,
 };
 
@@ -23,6 +24,7 @@ pub(super) const RETAINED: usize = 3;
 /// The model follows this many of the latest invitations.
 const MAX_INVITATIONS: usize = 10;
 const HOUR: Duration = Duration::from_secs(3600);
+const ADDRESS_OUTAGE: Duration = Duration::from_secs(5);
 const TOKEN_PREFIX: &str = "qrt1_";
 /// Flags that `invite` refuses, and why.
 const WRONG_TERMS: [(&str, &str); 6] = [
@@ -411,8 +413,20 @@ impl Operator {
         Some(())
     }
 
-    /// A machine gets a second private address, from a VPN.
-    pub(super) fn add_vpn(&mut self, machine: usize) {
+    /// A machine gets a second private address, from a VPN. A client is then left with only that
+    /// for a while, and may boot meanwhile.
+    pub(super) fn add_vpn(&mut self, machine: usize) -> Option<()> {
         self.write(machine, VPN_FILE, "");
+        if self.working_host(machine).is_none_or(|host| host.terms.is_server) {
+            return Some(());
+        }
+        let address = lock(&self.world.network).links[machine].address.take();
+        if self.world.random.percent(50) {
+            self.kill(machine);
+            self.start(machine);
+        }
+        self.world.wait(ADDRESS_OUTAGE)?;
+        lock(&self.world.network).links[machine].address = address;
+        Some(())
     }
 }

@@ -1,0 +1,35 @@
+//! The addresses that an enrolled host has advertised. It uses the oldest one that it still has, so
+//! it stays where it is when a VPN adds another one, and returns there after an outage.
+
+use std::{net::IpAddr, path::Path};
+
+use net_tokio::base::persist::PersistError;
+
+use crate::config::layout::{ADDRESS, read_own, write_own};
+
+/// Maximum number of addresses. The oldest ones are forgotten.
+const MAX_ADDRESSES: usize = 16;
+
+/// The addresses in a data directory, oldest first.
+pub(crate) fn read(dir: &Path) -> Vec<IpAddr> {
+    let text = read_own(&dir.join(ADDRESS)).unwrap_or_default();
+    text.lines().filter_map(|line| line.trim().parse().ok()).collect()
+}
+
+/// Replaces the addresses in a data directory.
+pub(crate) fn write(dir: &Path, all: &[IpAddr]) -> Result<(), PersistError> {
+    let kept = &all[all.len().saturating_sub(MAX_ADDRESSES)..];
+    write_own(dir, ADDRESS, &String::from_iter(kept.iter().map(|ip| format!("{ip}\n"))), false)
+}
+
+/// Whether the host has had another address before this one.
+pub(crate) fn is_substitute(dir: &Path, ip: IpAddr) -> bool {
+    read(dir).first().is_some_and(|first| *first != ip)
+}
+
+/// Notes the address in use. If the host has returned to it, the later ones were stopgaps.
+pub(crate) fn add(dir: &Path, ip: IpAddr) -> Result<(), PersistError> {
+    let known = read(dir);
+    let all = Vec::from_iter(known.iter().copied().take_while(|old| *old != ip).chain([ip]));
+    if all == known { Ok(()) } else { write(dir, &all) }
+}
