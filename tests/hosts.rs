@@ -101,6 +101,9 @@ fn join_restarts_an_agent_without_a_data_directory_unless_it_has_the_last_copy()
     for host in [&s1, &c1] {
         fs::rename(host.dir.join("data"), host.dir.join("lost")).unwrap();
     }
+    // The agent writes these again when a member changes.
+    fs::create_dir(s1.dir.join("data")).unwrap();
+    fs::copy(s1.dir.join("lost/state.0"), s1.dir.join("data/state.0")).unwrap();
     assert!(c1.ok(&s1.invite("")).contains("Restart the agent"));
     for flag in ["", " -rotate"] {
         s1.fails(&(s1.invite("-server") + flag), "run 'quorate snapshot save FILE' now");

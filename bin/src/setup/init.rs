@@ -16,7 +16,7 @@ use store::consul::{self, Origin};
 
 use super::{
     error::{Result, SetupError},
-    service::{Service, stop_former_proxy},
+    service::{Service, end_former_units},
     site::{Site, file_error},
     template::{self, HostSettings},
 };
@@ -39,7 +39,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
     let pending = site.dir.join(RESTORE_PENDING);
     if !site.is_enrolled() {
         site.check_unused(true)?;
-        stop_former_proxy(&site.dir).await;
+        end_former_units(&site.dir).await?;
         create(&mut site, snapshot)?;
         print(&format!(
             "Created a cluster with gossip encryption, TLS, ACLs and hourly snapshots.\n  \

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use super::{
     error::{Result, SetupError},
-    service::{Service, stop_former_proxy},
+    service::{Service, end_former_units},
     site::{Site, file_error},
     template::{self, HostSettings},
 };
@@ -68,7 +68,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
         if is_unset && site.plan().is_err() {
             site.set("advertise_addr", &contact.local.to_canonical().to_string())?;
         }
-        stop_former_proxy(&site.config_dir).await;
+        end_former_units(&site.config_dir).await?;
         let (node, replaces) = enroll(&mut site, &invitation, &contact).await?;
         let settings = site.dir.join(SETTINGS);
         print(&format!("Enrolled {node} as a {role}.\n  Settings:  {}\n", settings.display()));
@@ -270,7 +270,9 @@ fn common_cas(site: &Site, contact: &Contact) -> Result<String> {
 }
 
 fn installation(site: &Site, agent: &AgentConfig, token: &str) -> Installation {
-    let state = peek_state(site.data_dir());
+    // A running agent writes its state into an emptied directory again, but not its node ID.
+    let has_files = fs::exists(site.data_dir().join("node-id"));
+    let state = peek_state(site.data_dir()).filter(|_| has_files);
     let cluster = match state.as_ref().map(|state| &state.bootstrap.stage) {
         Some(Stage::Final { attempt, .. }) if agent.role.is_server() => Some(attempt.cluster),
         _ => None,

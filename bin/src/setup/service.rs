@@ -93,12 +93,21 @@ async fn has_unit(dir: &Path) -> bool {
     has_systemd && systemctl("cat", "quorate").await.is_ok()
 }
 
-/// On a host that begins anew, a proxy may still run with the former token.
-pub(super) async fn stop_former_proxy(dir: &Path) {
-    if has_unit(dir).await {
-        // If systemd refuses this, it also refuses the start, which reports it.
-        let _ = systemctl("stop", "quorate-proxy").await;
+/// On a host that begins anew, the units may still run with the former secrets. Only the operator
+/// stops an agent, because it may have the last copy of the data.
+pub(super) async fn end_former_units(dir: &Path) -> Result {
+    if !has_unit(dir).await {
+        return Ok(());
+    } else if systemctl("is-active", "quorate").await.is_ok() {
+        return Err(SetupError::Invalid(
+            "the agent of this host still runs without its files; nothing was changed. Run \
+             'systemctl stop quorate', and repeat this command"
+                .into(),
+        ));
     }
+    // If systemd refuses this, it also refuses the start, which reports it.
+    let _ = systemctl("stop", "quorate-proxy").await;
+    Ok(())
 }
 
 /// The commands that start this host. `has_flags`: its agent has enrolled by itself.
