@@ -343,7 +343,7 @@ mod tests {
             // It has started before the network.
             ("172.17.0.1", &[docker, private], "10.1.0.7"),
             ("127.0.0.1", &[lo, private], "10.1.0.7"),
-            ("169.254.0.7", &[("eth1", "169.254.0.7/16"), private], "10.1.0.7"),
+            ("169.254.0.7 10.1.0.7", &[("eth1", "169.254.0.7/16"), private], "10.1.0.7"),
             // It has listened on IPv6.
             ("fd00::7", &[("eth1", "fd00::7/64"), private], "10.1.0.7"),
         ] {
