@@ -2,7 +2,6 @@
 //! chooses the default address to advertise.
 
 mod bridges;
-pub(crate) mod history;
 mod template;
 
 use std::{

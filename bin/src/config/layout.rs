@@ -1,5 +1,7 @@
 //! Where `init`, `join` and `migrate prepare` keep the files of a host.
 
+pub(crate) mod addresses;
+
 use std::{
     io,
     path::{Path, PathBuf},
@@ -51,7 +53,7 @@ pub(crate) const FOUNDER: &str = "founder";
 /// In the data directory: the tag of a host token whose host was removed.
 pub(crate) const REMOVED: &str = "removed";
 /// In the data directory: the IP addresses that an enrolled agent has advertised, oldest first.
-pub(crate) const ADDRESS: &str = "address";
+const ADDRESS: &str = "address";
 
 /// Beside [`CONFIG_DIR`], which other users cannot enter: a copy of [`CA`] for everybody.
 pub(crate) const PUBLIC_CA: &str = "quorate-ca.pem";

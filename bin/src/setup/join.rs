@@ -27,7 +27,7 @@ use super::{
 use crate::{
     cli::parse::Parsed,
     config::{
-        addr::{ANY, Host, history},
+        addr::{ANY, Host},
         error::ConfigError,
         layout::{
             self, CA, HOST_TOKEN, MANAGEMENT_TOKEN, NEW_HOST_TOKEN, NEW_MANAGEMENT_TOKEN, REMOVED,
@@ -286,8 +286,9 @@ fn plan_with_address(site: &Site, contact: &Contact) -> Result<AgentConfig> {
     let chosen = site.plan().ok().map(|plan| plan.agent.pool.advertise.ip());
     let is_only = |ip| Host::current().advertised_for(ANY).is_ok_and(|only| only == ip);
     // Of several addresses, it keeps its first one, or else takes the one that reaches the servers.
-    if chosen.is_none_or(|ip| history::is_substitute(site.data_dir(), ip) && !is_only(ip)) {
-        history::write(site.data_dir(), &[contact.local.to_canonical()])?;
+    if chosen.is_none_or(|ip| layout::addresses::is_substitute(site.data_dir(), ip) && !is_only(ip))
+    {
+        layout::addresses::write(site.data_dir(), &[contact.local.to_canonical()])?;
     }
     Ok(site.plan()?.agent)
 }

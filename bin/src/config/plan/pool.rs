@@ -16,9 +16,9 @@ use quorate_core::{PROTOCOL_VERSIONS, Tuning};
 
 use super::values::{Context, Mode, Result, networks, port};
 use crate::config::{
-    addr::{self, AddrError, Host, history},
+    addr::{self, AddrError, Host},
     error::ConfigError,
-    layout::read_own,
+    layout::{addresses, read_own},
     settings::Settings,
 };
 
@@ -236,7 +236,7 @@ impl GossipAddrs {
     fn automatic(&self, host: &Host, any: IpAddr) -> Result<IpAddr, AddrError> {
         let Some(dir) = &self.data_dir else { return host.advertised_for(any) };
         let fits = |ip: &IpAddr| ip.is_ipv4() == any.is_ipv4() && host.can_keep(*ip);
-        if let Some(ip) = history::read(dir).into_iter().find(fits) {
+        if let Some(ip) = addresses::read(dir).into_iter().find(fits) {
             return Ok(ip);
         }
         // Version 0.5.0 has left only the certificate, which names all addresses of HTTPS, too.
@@ -310,11 +310,11 @@ impl ChooseAddrs for GossipAddrs {
         let Some(dir) = &self.data_dir else { return false };
         if !self.is_wan
             && Host::current().can_keep(ip)
-            && let Err(e) = history::add(dir, ip)
+            && let Err(e) = addresses::add(dir, ip)
         {
             tracing::warn!(error = %e, "{e}");
         }
-        history::is_substitute(dir, ip)
+        addresses::is_substitute(dir, ip)
     }
 }
 
@@ -348,7 +348,7 @@ mod tests {
             ("fd00::7", &[("eth1", "fd00::7/64"), private], "10.1.0.7"),
         ] {
             let dir = tempfile::tempdir().unwrap();
-            had.split(' ').for_each(|ip| history::add(dir.path(), ip.parse().unwrap()).unwrap());
+            had.split(' ').for_each(|ip| addresses::add(dir.path(), ip.parse().unwrap()).unwrap());
             let (default, data_dir) = (addr::ANY, Some(dir.path().into()));
             let own = GossipAddrs {
                 default,

@@ -5,7 +5,7 @@ use std::{net::IpAddr, path::Path};
 
 use net_tokio::base::persist::PersistError;
 
-use crate::config::layout::{ADDRESS, read_own, write_own};
+use super::{ADDRESS, read_own, write_own};
 
 /// Maximum number of addresses. The oldest ones are forgotten.
 const MAX_ADDRESSES: usize = 16;
