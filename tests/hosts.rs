@@ -95,20 +95,21 @@ fn the_disk_of_a_pruned_server_gets_neither_data_nor_a_vote() {
 #[test]
 fn join_restarts_an_agent_without_a_data_directory_unless_it_has_the_last_copy() {
     let Some(lab) = lab!() else { return };
-    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
-    let _agents = [s1.set_up("init"), c1.set_up(&s1.invite(""))];
+    let [s1, s2, c1] = [("s1", 11), ("s2", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let agents = [s1.set_up("init"), c1.set_up(&s1.invite(""))];
     s1.ok("kv put a 1");
     for host in [&s1, &c1] {
         fs::rename(host.dir.join("data"), host.dir.join("lost")).unwrap();
     }
-    // The agent writes these again when a member changes.
-    fs::create_dir(s1.dir.join("data")).unwrap();
-    fs::copy(s1.dir.join("lost/state.0"), s1.dir.join("data/state.0")).unwrap();
     assert!(c1.ok(&s1.invite("")).contains("Restart the agent"));
-    for flag in ["", " -rotate"] {
-        s1.fails(&(s1.invite("-server") + flag), "run 'quorate snapshot save FILE' now");
-    }
+    s1.fails(&s1.invite("-server"), "run 'quorate snapshot save FILE' now");
     s1.ok(&format!("snapshot save {}", lab.path("backup.snap").display()));
+
+    // One of two is no majority.
+    let _second = s2.set_up(&s1.invite("-server"));
+    eventually("both vote", SOON, || has_voters(&s1, 2));
+    agents[0].line("the files of this agent were removed", SOON);
+    s1.fails(&(s1.invite("-server") + " -rotate"), "until the others are a majority");
 }
 
 #[test]

@@ -125,7 +125,6 @@ fn is_private_v4(ip: IpAddr) -> bool {
 
 fn is_public_v4(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V4(v4) if !is_private_v4(ip) && v4.octets()[0] < 224)
-        && !template::is_private(ip)
 }
 
 fn is_public_v6(ip: IpAddr) -> bool {

@@ -47,7 +47,8 @@ pub(crate) enum SetupError {
     Service(String, &'static str),
     #[error(
         "the agent runs, but {0}. Allow port 8301 (TCP and UDP) between all hosts, and 8300 (TCP) \
-         to the servers. See 'journalctl -u quorate', and repeat this command"
+         to the servers. See 'journalctl -u quorate', and repeat this command. If you change its \
+         settings, run 'systemctl restart quorate' first"
     )]
     NotReady(String),
 }

@@ -270,9 +270,7 @@ fn common_cas(site: &Site, contact: &Contact) -> Result<String> {
 }
 
 fn installation(site: &Site, agent: &AgentConfig, token: &str) -> Installation {
-    // A running agent writes its state into an emptied directory again, but not its node ID.
-    let has_files = fs::exists(site.data_dir().join("node-id"));
-    let state = peek_state(site.data_dir()).filter(|_| has_files);
+    let state = peek_state(site.data_dir());
     let cluster = match state.as_ref().map(|state| &state.bootstrap.stage) {
         Some(Stage::Final { attempt, .. }) if agent.role.is_server() => Some(attempt.cluster),
         _ => None,

@@ -293,6 +293,15 @@ impl DataDir {
     /// # Errors
     /// [`PersistError::Io`], [`PersistError::TooLarge`]: the state saved before is still there.
     pub fn save(&mut self, state: &Durable) -> Result<(), PersistError> {
+        // With its state alone, the first server would start again as the voter of an empty store.
+        if ![LOCK, NODE_ID].iter().any(|name| fs::exists(self.path.join(name))) {
+            let why = "the files of this agent were removed; see docs/recovery.md";
+            return Err(io_error(
+                "write",
+                &self.path,
+                io::Error::new(io::ErrorKind::NotFound, why),
+            ));
+        }
         let first = self.newest().map_or(0, |slot| 1 - slot);
         self.write_slot(first, state)?;
         let vital = |h: &Held| (h.id, h.generation) == (state.id, state.generation);

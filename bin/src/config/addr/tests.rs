@@ -103,6 +103,7 @@ fn container_bridges_count_only_without_another_address() {
         (&[("shop", "172.19.0.1/16"), eth], Some("192.168.1.7")),
         (&[docker, ("br-lan", "10.1.0.7/16")], Some("10.1.0.7")),
         (&[docker, ("eth0", "8.8.4.7/24")], Some("8.8.4.7")),
+        (&[docker, ("eth0", "203.0.113.7/24")], Some("203.0.113.7")),
         (&[docker, ("eth0", "fe80::1/64")], Some("172.17.0.1")),
         (&[docker, eth, ("eth1", "10.2.0.7/16")], None),
     ] {

@@ -112,13 +112,15 @@ fn external_node(view: &View, node: &str) -> Option<String> {
 /// Why a server must not restart: its files are gone, and its agent may have the last copy of the
 /// data.
 fn last_copy(view: &View, node: &str, host: &Installation) -> Option<String> {
-    let own = view.member_by_name(node).filter(|m| m.status == Status::Alive)?;
-    let has_no_files = host.node_id.is_none() && host.cluster.is_none();
-    (has_no_files && view.quorum_needs(own.record.id)).then(|| {
+    let is_alive = |id: &NodeId| view.member(*id).is_some_and(|m| m.status == Status::Alive);
+    let (own, voters) = (view.member_by_name(node)?.record.id, view.voters());
+    let others = voters.iter().filter(|id| **id != own && is_alive(id)).count();
+    let is_needed = is_alive(&own) && voters.contains(&own) && 2 * others <= voters.len();
+    (is_needed && host.node_id.is_none() && host.cluster.is_none()).then(|| {
         format!(
             "the data directory of {node} is gone, but its agent still runs, and the quorum needs \
-             it: run 'quorate snapshot save FILE' now; then start or add other servers and repeat \
-             this command, or see docs/recovery.md"
+             it: run 'quorate snapshot save FILE' now; then start or add servers until the others \
+             are a majority and repeat this command, or see docs/recovery.md"
         )
     })
 }
