@@ -101,6 +101,7 @@ fn join_restarts_an_agent_without_a_data_directory_unless_it_has_the_last_copy()
     for host in [&s1, &c1] {
         fs::rename(host.dir.join("data"), host.dir.join("lost")).unwrap();
     }
+    assert!(s1.run("doctor").stdout.contains("the files in its data_dir are gone"));
     assert!(c1.ok(&s1.invite("")).contains("Restart the agent"));
     s1.fails(&s1.invite("-server"), "run 'quorate snapshot save FILE' now");
     s1.ok(&format!("snapshot save {}", lab.path("backup.snap").display()));

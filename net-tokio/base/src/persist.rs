@@ -232,6 +232,14 @@ pub fn peek_state(dir: &Path) -> Option<Durable> {
     SLOTS.into_iter().filter_map(read).max_by_key(|(sequence, _)| *sequence).map(|(_, state)| state)
 }
 
+/// Whether somebody has removed the data directory of a running agent, or its files.
+#[doc(hidden)]
+pub fn is_emptied(dir: &Path) -> bool {
+    let is_gone =
+        |name| fs::metadata(dir.join(name)).is_err_and(|e| e.kind() == io::ErrorKind::NotFound);
+    is_gone(LOCK) && is_gone(NODE_ID)
+}
+
 /// An open, locked data directory.
 #[derive(Debug)]
 pub struct DataDir {
@@ -294,7 +302,7 @@ impl DataDir {
     /// [`PersistError::Io`], [`PersistError::TooLarge`]: the state saved before is still there.
     pub fn save(&mut self, state: &Durable) -> Result<(), PersistError> {
         // With its state alone, the first server would start again as the voter of an empty store.
-        if ![LOCK, NODE_ID].iter().any(|name| fs::exists(self.path.join(name))) {
+        if is_emptied(&self.path) {
             let why = "the files of this agent were removed; see docs/recovery.md";
             return Err(io_error(
                 "write",

@@ -2,12 +2,13 @@
 
 use std::{collections::BTreeSet, net::Ipv4Addr, path::PathBuf, sync::Arc, time::Duration};
 
+use quorate_base::persist::is_emptied;
 use quorate_catalog::{
     doctor::report::{
         Notice, NoticeKind, Report, Snapshots, shortened,
         subject::{
-            CERTIFICATE_EARLY, CONFIG_INVALID, KEY_EXPOSED, STARTING, TOKEN_UNREADABLE,
-            USER_UNKNOWN,
+            CERTIFICATE_EARLY, CONFIG_INVALID, DATA_REMOVED, KEY_EXPOSED, STARTING,
+            TOKEN_UNREADABLE, USER_UNKNOWN,
         },
     },
     record::HOST_PROXY,
@@ -64,6 +65,8 @@ pub(super) async fn measure(handle: &AgentHandle, config: &DoctorConfig) -> Repo
         unknown_users(handle)
     );
     notices.extend(invalid);
+    let (disk, is_removed) = disk.unwrap_or_default();
+    notices.extend(is_removed.then(|| Notice::new(NoticeKind::Unknown, DATA_REMOVED, "")));
     Report { disk, lag: lag.unwrap_or(0), unresolved_domain, notices, ..config.settings.clone() }
 }
 
@@ -79,7 +82,7 @@ pub(super) fn read(
     // `measured` may be an earlier report.
     let is_measured = |n: &&Notice| {
         n.kind == NoticeKind::Unknown
-            && [CONFIG_INVALID, TOKEN_UNREADABLE, USER_UNKNOWN].contains(&&*n.subject)
+            && [CONFIG_INVALID, DATA_REMOVED, TOKEN_UNREADABLE, USER_UNKNOWN].contains(&&*n.subject)
     };
     notices.extend(measured.notices.iter().filter(is_measured).cloned());
     if handle.store().is_enrolled() && started.elapsed() < STARTUP_TIME {
@@ -165,10 +168,11 @@ async fn unknown_users(handle: &AgentHandle) -> Vec<Notice> {
     timeout(OPEN_TIMEOUT, look_up).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-async fn disk(dir: Option<PathBuf>) -> Option<(u64, u64)> {
+/// The available and total bytes of a data directory, and whether its files are gone.
+async fn disk(dir: Option<PathBuf>) -> Option<(Option<(u64, u64)>, bool)> {
     let dir = dir?;
-    let space = timeout(OPEN_TIMEOUT, spawn_blocking(move || fs::space(&dir))).await;
-    space.ok()?.ok()?.ok().filter(|(_, total)| *total > 0)
+    let look = move || (fs::space(&dir).ok().filter(|(_, total)| *total > 0), is_emptied(&dir));
+    timeout(OPEN_TIMEOUT, spawn_blocking(look)).await.ok()?.ok()
 }
 
 /// How much of the leader's present log this server still lacks after a while.

@@ -8,7 +8,7 @@ use super::{
     finding::{CLOCK_SKEW, Finding, blames},
     report::{
         NoticeKind, Report, Response, Survey, is_networked,
-        subject::{CERTIFICATE_EARLY, KEY_EXPOSED},
+        subject::{CERTIFICATE_EARLY, DATA_REMOVED, KEY_EXPOSED},
     },
 };
 use crate::view::{Member, Status};
@@ -29,7 +29,12 @@ pub(super) fn causes(survey: &Survey, found: &mut Vec<Finding>) {
         let fix = "free space in data_dir, or repair its disk: df -h; journalctl -u quorate";
         let (free, total) = report.disk.unwrap_or((u64::MAX, u64::MAX));
         let has_failed = survey.view.leads().get(&m.record.id).is_some_and(|l| l.disk_failed);
-        if free < FULL_DISK_BYTES {
+        if report.notes(DATA_REMOVED) {
+            let cause = "the files in its data_dir are gone, so a restart loses its data";
+            let fix = "first run 'quorate snapshot save FILE'; then run 'quorate join' there with \
+                       a new invitation, or see docs/recovery.md";
+            found.push(Finding::fault("disk-failed", cause, fix).on(m));
+        } else if free < FULL_DISK_BYTES {
             found.push(Finding::fault("disk-full", "the disk of data_dir is full", fix).on(m));
         } else if has_failed {
             found.push(Finding::fault("disk-failed", "it cannot write its Raft log", fix).on(m));

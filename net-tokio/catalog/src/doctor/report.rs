@@ -122,6 +122,8 @@ pub mod subject {
     pub const RELOAD_FAILED: &str = "reload-failed";
     /// The agent would not start with its present files. The detail is as above.
     pub const CONFIG_INVALID: &str = "config-invalid";
+    /// The files in its data directory are gone.
+    pub const DATA_REMOVED: &str = "data-removed";
     /// `connect.user` names nobody. The detail has a line with the user, and one with the service.
     pub const USER_UNKNOWN: &str = "user-unknown";
     /// The validity of the agent's certificate has not begun. The detail is its file.
