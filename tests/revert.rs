@@ -114,7 +114,8 @@ fn the_time_and_the_prefix_choose_what_is_written() {
 #[test]
 fn the_keys_in_snapshots_of_every_release_and_of_consul_are_read_without_an_agent() {
     let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests");
-    let releases = ["0.3.0-plain.snap", "0.4.0/server.snap", "0.5.0/server.snap"];
+    let releases =
+        ["0.3.0-plain.snap", "0.4.0/server.snap", "0.5.0/server.snap", "0.6.0/server.snap"];
     let releases = releases.map(|name| format!("{tests}/releases/{name}"));
     for file in releases.iter().chain([&format!("{tests}/consul/1.8.7.snap")]) {
         let out = quorate(&["kv", "get", "-recurse", "-base64", &format!("-snapshot={file}")]);

@@ -1,4 +1,4 @@
-"""The part of `make` that writes an enrolled cluster, and a live migration from Consul.
+"""The part of `make` that writes enrolled clusters, a stopped agent, and a live migration from Consul.
 
     make_clusters.py PROGRAM DIRECTORY
 
@@ -22,8 +22,10 @@ from typing import Any
 from harness import isolate
 
 CONFIG_DIR, DATA_DIR = "/etc/quorate.d", "/var/lib/quorate"
+SNAPSHOT_WITHOUT_ACLS = Path(__file__).resolve().with_name("0.3.0-plain.snap")
 # Secrets of ACL tokens, which the tests know, too.
 MANAGEMENT, TEMPLATED, READER, DELETED = (f"{n * 8}-2222-3333-4444-555555555555" for n in "1456")
+METRICS = "88888888-2222-3333-4444-555555555555"
 GLOBAL_MANAGEMENT = [{"ID": "00000000-0000-0000-0000-000000000001"}]
 PRINTER = {
     "ID": "77777777-2222-3333-4444-555555555555",
@@ -89,6 +91,11 @@ class Host:
         self.process.kill()
         self.process.wait()
 
+    def stop(self) -> None:
+        assert self.process
+        self.process.terminate()
+        self.process.wait()
+
     def request(self, method: str, path: str, body: object = None) -> tuple[int, str]:
         connection = http.client.HTTPConnection(self.address, self.port, timeout=30)
         try:
@@ -132,13 +139,18 @@ class Host:
             store.unlink()
 
 
+def fake_clock(*settings: str) -> tuple[str, ...]:
+    """The variables that give a process another wall clock."""
+    library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))
+    return (f"LD_PRELOAD={library}", "FAKETIME_DONT_FAKE_MONOTONIC=1", *settings)
+
+
 def found_cluster(s1: Host) -> str:
     """Returns an invitation that stays open. Its TTL is at most a year, so the clock steps for it."""
     clock = Path("clock").resolve()
     clock.write_text("+0")
-    library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))
-    faked = (f"LD_PRELOAD={library}", f"FAKETIME_TIMESTAMP_FILE={clock}", "FAKETIME_NO_CACHE=1")
-    s1.set_up("init", "-datacenter=east", variables=(*faked, "FAKETIME_DONT_FAKE_MONOTONIC=1"))
+    faked = fake_clock(f"FAKETIME_TIMESTAMP_FILE={clock}", "FAKETIME_NO_CACHE=1")
+    s1.set_up("init", "-datacenter=east", variables=faked)
     until("a scheduled snapshot", lambda: "snapshot saved" in Path("s1.log").read_text())
     clock.write_text("+25y")
     invitation = s1.invite("-uses=2", "-service=web")
@@ -210,6 +222,80 @@ def enrolled(program: str, place: Path) -> None:
         host.keep(place / host.name)
 
 
+def write_after_restore(server: Host) -> None:
+    """A restore ends with a Raft snapshot, so a later version replays these writes from the log."""
+    server.ask("PUT", "acl/token", {"SecretID": METRICS, "TemplatedPolicies": [{"TemplateName": "builtin/metrics"}]})
+    session = server.ask("PUT", "session/create", {"Name": "lock"})["ID"]
+    server.ask("PUT", f"kv/lock?acquire={session}", "holder")
+    key = {"KV": {"Verb": "set", "Key": "scanner", "Value": "b24="}}
+    node = {"Node": {"Verb": "set", "Node": {"Node": "scanner", "Address": "10.9.9.7"}}}
+    server.ask("PUT", "txn", [key, node])
+
+
+def restored(program: str, place: Path) -> None:
+    """A cluster after an eviction and two restores, with the records that 0.6.0 has added.
+
+    `limited` may announce only one of the two services in its files. `evicted` knows of its removal.
+    `late` is newer than the restored snapshot, so the server only remembers its token.
+    """
+    names = ["server", "limited", "evicted", "late"]
+    server, limited, evicted, late = (Host(program, name, number) for number, name in enumerate(names, 31))
+    place.mkdir()
+    server.set_up("init")
+    (limited.etc / "services.json").write_text(json.dumps({"services": [{"name": "db"}, {"name": "web"}]}))
+    limited.set_up("join", server.invite("-service=db"))
+    limited.run("services", "register", "-name=db", "-id=db-2")
+    evicted.set_up("join", server.invite())
+    # A snapshot from another cluster raises the floor of lock indexes.
+    server.run("snapshot", "restore", str(SNAPSHOT_WITHOUT_ACLS))
+    server.ask("PUT", "catalog/register", PRINTER)
+    server.run("snapshot", "save", str(place / "before-eviction.snap"))
+    server.run("force-leave", "-evict", evicted.name)
+    until("the note of the removal", (evicted.data / "removed").exists)
+    evicted.kill()
+    server.run("snapshot", "save", "after-eviction.snap")
+    late.set_up("join", server.invite())
+    server.run("snapshot", "save", str(place / "with-late-host.snap"))
+    late.kill()
+    server.run("snapshot", "restore", "after-eviction.snap")
+    write_after_restore(server)
+    limited.ask("GET", "agent/connect/ca/leaf/db")
+    until("the saved certificate", (limited.data / "service-certificates").exists)
+    until("the saved replica", lambda: "builtin/metrics" in (limited.data / "access.json").read_text())
+    paths = "kv/lock", "kv/scanner", "session/list", "acl/tokens", "catalog/node/Printer", "catalog/node/scanner"
+    server.record(place / "answers.json", *paths)
+    limited.kill()
+    server.kill()
+    for host in server, limited, evicted:
+        host.keep(place / host.name)
+    (place / "late-token").write_text(late.token + "\n")
+
+
+def stopped(program: str, place: Path) -> None:
+    """An agent that has stopped cleanly ten years ago, and so has saved when its TTL check expires."""
+    host = Host(program, "stopped", 41)
+    settings = {"node_name": host.name, "bind_addr": host.address, "data_dir": DATA_DIR}
+    (host.etc / "host.json").write_text(json.dumps(settings))
+    host.start(*fake_clock("FAKETIME=-10y"))
+    until("the agent", lambda: host.request("GET", "agent/self")[0] == 200)
+    host.ask("PUT", "agent/check/register", {"Name": "ttl", "TTL": "1h"})
+    host.ask("PUT", "agent/check/pass/ttl")
+    host.stop()
+    host.keep(place)
+
+
+def advertised(program: str, file: Path) -> None:
+    """The file `address`, which a host writes only if it has chosen an address outside loopback."""
+    commands = "link add eth0 up type veth peer eth1\nlink set eth1 up\naddress add 10.1.0.7/24 dev eth0\n"
+    subprocess.run(["ip", "-batch", "-"], input=commands, text=True, check=True)
+    host = Host(program, "advertised", 42)
+    host.run("init", f"-node={host.name}", "-start=false")
+    host.start()
+    until("the saved address", (host.data / "address").exists)
+    host.kill()
+    shutil.copy(host.data / "address", file)
+
+
 def migration(program: str, place: Path) -> None:
     """One server during a live migration, and after the handover."""
     consul, host = Host("consul", "consul", 21), Host(program, "one", 21)
@@ -242,7 +328,7 @@ def migration(program: str, place: Path) -> None:
     host.keep(place / "migrating")
     host.start()
     host.wait_for_token()
-    host.run("migrate", "finish", f"-token={MANAGEMENT}")
+    host.run("migrate", "finish", "-accept=ca", f"-token={MANAGEMENT}")
     until("the end of the migration", (host.data / "consul-migrated").exists)
     consul.kill()
     initial = host.ask("GET", "acl/token/self")["AccessorID"]
@@ -265,7 +351,10 @@ def main() -> None:
     subprocess.run(["mount", "-t", "tmpfs", "none", "/var/lib"], check=True)
     Path(DATA_DIR).mkdir()
     enrolled(program, place / "enrolled")
+    restored(program, place / "restored")
+    stopped(program, place / "stopped")
     migration(program, place)
+    advertised(program, place / "address")
     shutil.rmtree(work)
 
 

@@ -24,6 +24,8 @@ const TEMPLATED: &str = "44444444-2222-3333-4444-555555555555";
 const READER: &str = "55555555-2222-3333-4444-555555555555";
 /// A management token that was deleted just before the client `c1` crashed.
 const DELETED: &str = "66666666-2222-3333-4444-555555555555";
+/// A token with the templated policy `builtin/metrics`.
+const METRICS: &str = "88888888-2222-3333-4444-555555555555";
 
 /// The example with this name, of each release that has one.
 fn examples(name: &str) -> Vec<PathBuf> {
@@ -52,11 +54,15 @@ fn install(example: &Path, dir: &Path) {
 
 /// Two servers, a client that may register only `db`, and one that has enrolled by itself.
 fn hosts<'a>(lab: &'a Lab, example: &Path) -> [Host<'a>; 4] {
-    [("s1", 11), ("s2", 12), ("c1", 13), ("c2", 14)].map(|(name, number)| {
-        let host = Host::new(lab, name, number);
-        install(&example.join(name), &host.dir);
-        host
-    })
+    [("s1", 11), ("s2", 12), ("c1", 13), ("c2", 14)]
+        .map(|(name, number)| installed(lab, example, name, number))
+}
+
+/// One host of an example, with its files.
+fn installed<'a>(lab: &'a Lab, example: &Path, name: &'a str, number: u8) -> Host<'a> {
+    let host = Host::new(lab, name, number);
+    install(&example.join(name), &host.dir);
+    host
 }
 
 fn fresh<'a>(lab: &'a Lab, name: &'a str, number: u8) -> Host<'a> {
@@ -157,6 +163,89 @@ fn an_enrolled_cluster_continues_from_its_snapshot() {
             assert!(tokens.contains(&format!("Host token of {name}")), "{tokens}");
         }
         check_tokens(&agent);
+    }
+}
+
+#[test]
+fn a_restored_cluster_keeps_its_transactions_and_its_floor_of_lock_indexes() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("restored") {
+        let server = installed(&lab, &example, "server", 31);
+        // Without this file, the external nodes have to come from the Raft log.
+        fs::remove_file(server.dir.join("data/catalog")).expect("the saved catalog");
+        let agent = server.start();
+        server.ok("acl token read -self");
+        let token = text(&server.file("cluster/management-token"));
+        answers_as(&agent, &token, &example.join("answers.json"));
+        gets(&agent, METRICS, ("GET", "prometheus/agents", ""), 200);
+
+        let read = |key: &str| agent.get(&format!("/v1/kv/{key}?token={token}")).json();
+        let held = read("lock");
+        let session = held[0]["Session"].as_str().expect("a session");
+        gets(&agent, &token, ("PUT", &format!("kv/new?acquire={session}"), ""), 200);
+        // Each key was acquired once, so both indexes are just above the floor.
+        assert_eq!(read("new")[0]["LockIndex"], held[0]["LockIndex"]);
+    }
+}
+
+#[test]
+fn no_snapshot_brings_back_the_token_of_an_evicted_host() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("restored") {
+        let server = installed(&lab, &example, "server", 31);
+        let agent = server.start();
+        // A restore has dropped the record of this host, so the server only remembers its token.
+        server.ok("force-leave -evict late");
+        for (snapshot, token) in [
+            ("before-eviction.snap", "evicted/etc/cluster/host-token"),
+            ("with-late-host.snap", "late-token"),
+        ] {
+            let file = lab.path(snapshot);
+            fs::copy(example.join(snapshot), &file).expect("a copy");
+            server.ok(&format!("snapshot restore {}", file.display()));
+            gets(&agent, &text(&example.join(token)), ("GET", "acl/token/self", ""), 403);
+        }
+    }
+}
+
+#[test]
+fn an_evicted_host_waits_for_join_without_asking_a_server() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("restored") {
+        let agent = installed(&lab, &example, "evicted", 33).start();
+        agent.line("evicted was removed or replaced", SOON);
+    }
+}
+
+#[test]
+fn a_host_with_an_unknown_token_announces_only_the_services_that_were_allowed() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("restored") {
+        let host = installed(&lab, &example, "limited", 32);
+        // With a token that the ACL replica lacks, only `allowed-services` withholds `web`.
+        let token = text(&host.file("cluster/host-token"));
+        let settings = text(&host.file("cluster.hcl")).replace(&token, DELETED);
+        fs::write(host.file("cluster.hcl"), settings).expect("the settings");
+        let mut agent = host.start();
+        agent.ready();
+        let services = || ask(&agent, &token, "GET", "/v1/catalog/services", "").1;
+        eventually("db is announced", SOON, || services().contains(r#""db""#));
+        assert!(!services().contains(r#""web""#));
+    }
+}
+
+#[test]
+fn a_ttl_check_expires_while_its_agent_is_stopped() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("stopped") {
+        let host = Host::new(&lab, "stopped", 41);
+        install(&example, &host.dir);
+        let mut agent = host.start();
+        agent.ready();
+        // The check was passing. A TTL that began again would last an hour.
+        eventually("the check is critical", SOON, || {
+            agent.get("/v1/agent/checks").json()["ttl"]["Status"] == "critical"
+        });
     }
 }
 

@@ -33,3 +33,16 @@ pub(crate) fn add(dir: &Path, ip: IpAddr) -> Result<(), PersistError> {
     let all = Vec::from_iter(known.iter().copied().take_while(|old| *old != ip).chain([ip]));
     if all == known { Ok(()) } else { write(dir, &all) }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_file_of_version_0_6_0_is_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let kept = include_str!("../../../../tests/releases/0.6.0/address");
+        write_own(dir.path(), "address", kept, false).unwrap();
+        assert_eq!(read(dir.path()), [IpAddr::from([10, 1, 0, 7])]);
+    }
+}
