@@ -2,7 +2,7 @@
 //!
 //! `0.2.0.txt` has a line for each kind of value that version 0.2.0 knows: its type, its name, and
 //! its encoding in hexadecimal digits. The files of later releases have what those have added.
-//! `0.2.0.redb.gz` is a file of version 0.2.0. `0.5.0-json.txt` has values in JSON, which
+//! `0.2.0.redb.gz` is a file of version 0.2.0. The files `*-json.txt` have values in JSON, which
 //! `net-tokio/agent/src/rpc/message/tests.rs` reads. None of them ever changes: they are what is on
 //! disks. `next.txt` has the kinds that were added since.
 
@@ -23,22 +23,24 @@ use crate::{
 };
 
 /// The kinds of values, and since which protocol version members know them.
-const KINDS: [(&str, u8); 5] = [
+const KINDS: [(&str, u8); 6] = [
     (include_str!("formats/0.2.0.txt"), RELEASED),
     (include_str!("formats/0.3.0.txt"), 3),
     (include_str!("formats/0.4.0.txt"), 4),
     (include_str!("formats/0.5.0.txt"), 5),
-    (include_str!("formats/next.txt"), 6),
+    (include_str!("formats/0.6.0.txt"), 6),
+    (include_str!("formats/next.txt"), 7),
 ];
 /// Lines that are not about the store.
 /// `net-tokio/agent/src/rpc/message/tests.rs` compares them.
-const ELSEWHERE: [&str; 10] = [
+const ELSEWHERE: [&str; 11] = [
     "Message",
     "Asked",
     "Replied",
     "Request Sign",
     "Request Pass",
     "Request History",
+    "Request Forward",
     "Response Signed",
     "Response Passed",
     "Response NoPath",
@@ -203,6 +205,17 @@ fn an_import_and_a_snapshot_of_version_0_5_0_are_read() {
         assert_eq!(state.own().get("acl/query/a").unwrap().value, "{}");
         assert!(state.client_index() > 900 && state.index_offset() > 0);
     }
+}
+
+#[test]
+fn the_commands_of_format_2_are_read() {
+    let read = |bytes: Vec<u8>| {
+        let values::Logged(entry) = decode(&bytes).unwrap();
+        Command::from_bytes(&entry).unwrap()
+    };
+    let commands: Vec<Command> = kept_bytes("Logged").map(read).collect();
+    assert_eq!(commands, values::commands_of_format_2());
+    assert!(commands.iter().all(|command| command.since() == 6));
 }
 
 #[test]

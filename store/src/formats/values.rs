@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::{ClusterId, NodeId};
+use quorate_core::{
+    ClusterId, NodeId,
+    catalog::{self, RecordKey, RecordKind, SharedRecord},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Check, Lead, Request, Response};
@@ -16,10 +19,12 @@ use crate::{
         Start, Write,
     },
     state::{
-        Answer, Behavior, Command, Entry, Found, Op, Outcome, Query, Refused, Server, ServerChange,
-        Servers, Session, SessionId, State, Verb,
+        Answer, Behavior, Command, Entry, Found, KEEPS_ACLS, Op, Outcome, Query, Refused, Server,
+        ServerChange, Servers, Session, SessionId, State, Verb,
+        external::{Change, Verdict},
         import::{IMPORT, Record},
         migration::Fence,
+        raise_floor,
     },
 };
 
@@ -285,6 +290,45 @@ fn imported() -> Snapshot {
     Snapshot(state.to_bytes().into())
 }
 
+fn external_node() -> SharedRecord {
+    SharedRecord {
+        key: RecordKey::new(RecordKind::NODE, "printer").unwrap(),
+        number: 7,
+        body: Some(catalog::Body::new(b"body".to_vec()).unwrap()),
+    }
+}
+
+/// A restore that keeps the ACLs, the floor of lock indexes, and a transaction with the catalog.
+pub(super) fn commands_of_format_2() -> Vec<Command> {
+    let SharedRecord { key, body, .. } = external_node();
+    let change = Change {
+        seen: vec![external_node()],
+        writes: vec![(key.clone(), body)],
+        now_ms: 300,
+        forget: vec![key],
+    };
+    vec![
+        Command::Restore { offset: KEEPS_ACLS, part: "part".into(), is_last: true },
+        Command::Own(vec![raise_floor(State::default().own(), 300)]),
+        Command::Keys(vec![op(Verb::Delete), change.to_op()]),
+    ]
+}
+
+/// A command as the log has it, with the version of its format.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Logged(pub(super) Bytes);
+
+fn logged() -> Vec<Logged> {
+    commands_of_format_2().iter().map(|command| Logged(command.to_bytes().into())).collect()
+}
+
+fn verdicts() -> Vec<Verdict> {
+    vec![
+        Verdict::Written(7, vec![(external_node().key, true)]),
+        Verdict::Outdated(vec![external_node()]),
+    ]
+}
+
 fn extras() -> Extras {
     Extras {
         agent_cas: vec![("authority/300".into(), "pem".into())],
@@ -340,4 +384,6 @@ pub(super) fn all(check: &mut Check) {
     check.see("Record", records().into_iter().chain([fence]).collect());
     check.see("Snapshot", vec![imported()]);
     check.see("Extras", vec![extras()]);
+    check.see("Logged", logged());
+    check.see("Verdict", verdicts());
 }

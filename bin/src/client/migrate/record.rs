@@ -142,3 +142,18 @@ pub(super) fn listeners(addr: SocketAddr) -> CommandResult<Vec<u32>> {
     };
     Ok(listening_sockets(true)?.iter().filter(|l| overlaps(l.address)).map(|l| l.user).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::Record;
+
+    #[test]
+    fn the_record_of_version_0_6_0_is_read() {
+        let kept = include_str!("../../../../store/src/formats/0.6.0-json.txt");
+        let text = kept.lines().find_map(|line| line.strip_prefix("MigrationRecord ")).unwrap();
+        let record: Record = serde_json::from_str(text).unwrap();
+        assert_eq!(record.url(8501), "https://localhost:8501");
+        assert_eq!(record.config_paths, ["/etc/consul.d"]);
+        assert!(record.is_server && record.is_complete);
+    }
+}

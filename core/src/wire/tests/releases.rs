@@ -3,7 +3,7 @@
 use super::*;
 
 /// Each line is the tag of a message and its body in hexadecimal digits. Version 0.3.0 sends the
-/// same as 0.2.0, and 0.4.0 and 0.5.0 add to them.
+/// same as 0.2.0, and 0.4.0 and 0.5.0 add to them. Version 0.6.0 sends the same as 0.5.0.
 const RELEASES: [(&str, &str); 4] = [
     ("0.1.0", include_str!("0.1.0.txt")),
     ("0.2.0", include_str!("0.2.0.txt")),

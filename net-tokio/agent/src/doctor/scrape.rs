@@ -120,3 +120,14 @@ impl Scraper {
         Snapshot::new(handle, &stats, sources).text(format).map_err(|e| e.to_string())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::Request;
+    use crate::rpc::message::tests::kept_json;
+
+    #[test]
+    fn the_request_of_every_release_keeps_its_fields() {
+        assert!(kept_json::<Request>("ScrapeRequest")[0].is_open_metrics);
+    }
+}

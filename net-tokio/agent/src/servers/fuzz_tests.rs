@@ -129,7 +129,7 @@ fn examples(kind: &str, head: &[u8]) -> Vec<Vec<u8>> {
     let read = |name| {
         quorate_host::fs::read_to_string(format!("{directory}/{name}.txt")).expect("examples")
     };
-    let all = ["0.2.0", "0.3.0", "0.4.0", "0.5.0", "next"].map(read).concat();
+    let all = ["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "next"].map(read).concat();
     let example = |line: &str| {
         let digits = line.strip_prefix(kind)?.rsplit(' ').next()?;
         let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).expect("hexadecimal digits");

@@ -1,13 +1,14 @@
 //! Messages are encoded as in earlier versions, which the kept examples of the store show, too.
 
-use quorate_catalog::doctor::report::Report;
+use quorate_catalog::{dns::zone::AnswerSettings, doctor::report::Report};
 use quorate_proxy::{
     handover::HandoverState,
-    plan::{Endpoints, Setup},
+    plan::{Endpoints, FullSetup, Setup},
 };
 use serde_json::Value;
 use store::{
     authority::Account,
+    manage::EnrolledHost,
     server::Response as Answered,
     state::{Answer, Attempt, Name, migration::Migration},
 };
@@ -16,15 +17,19 @@ use super::*;
 use crate::rpc::enroll::{EnrollRequest, EnrollResponse};
 
 /// What each release has written, and the protocol version of its members.
-const KEPT: [(&str, u8); 5] = [
+const KEPT: [(&str, u8); 6] = [
     (include_str!("../../../../../store/src/formats/0.2.0.txt"), store::versions::RELEASED),
     (include_str!("../../../../../store/src/formats/0.3.0.txt"), 3),
     (include_str!("../../../../../store/src/formats/0.4.0.txt"), 4),
     (include_str!("../../../../../store/src/formats/0.5.0.txt"), 5),
-    (include_str!("../../../../../store/src/formats/next.txt"), 6),
+    (include_str!("../../../../../store/src/formats/0.6.0.txt"), 6),
+    (include_str!("../../../../../store/src/formats/next.txt"), 7),
 ];
 /// Each line has a type, and a value in JSON.
-const KEPT_JSON: &str = include_str!("../../../../../store/src/formats/0.5.0-json.txt");
+const KEPT_JSON: [&str; 2] = [
+    include_str!("../../../../../store/src/formats/0.5.0-json.txt"),
+    include_str!("../../../../../store/src/formats/0.6.0-json.txt"),
+];
 
 /// The type, name and encoding of each example, and its protocol version.
 fn kept() -> impl Iterator<Item = (&'static str, &'static str, Vec<u8>, u8)> {
@@ -64,6 +69,9 @@ fn requests() -> Vec<Request> {
     let mut all = vec![Request::Sign(Application { key: vec![7], names, is_server: true })];
     all.extend(asked().into_iter().map(pass));
     all.push(Request::History("question".into()));
+    let leader = NodeId::from_bytes([9; 16]);
+    all.push(Request::Forward(leader, server::Request::LogEnd.into()));
+    all.push(Request::ForwardHistory(leader, "question".into()));
     all
 }
 
@@ -128,7 +136,10 @@ fn has_grown(older: &Value, newer: &Value) -> bool {
 
 /// Reads the examples of a type, and checks that each is written again with all its fields.
 pub(crate) fn kept_json<T: Serialize + DeserializeOwned>(kind: &str) -> Vec<T> {
-    let lines = KEPT_JSON.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '));
+    let lines = KEPT_JSON
+        .into_iter()
+        .flat_map(str::lines)
+        .filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '));
     let read = |text: &str| {
         let value: T = serde_json::from_str(text).unwrap_or_else(|e| panic!("{text}: {e}"));
         let written = serde_json::to_value(&value).unwrap();
@@ -141,12 +152,15 @@ pub(crate) fn kept_json<T: Serialize + DeserializeOwned>(kind: &str) -> Vec<T> {
 }
 
 #[test]
-fn the_json_of_version_0_5_0_keeps_its_fields() {
+fn the_json_of_every_release_keeps_its_fields() {
     kept_json::<EnrollRequest>("EnrollRequest");
     kept_json::<EnrollResponse>("EnrollResponse");
     kept_json::<Report>("Report");
     kept_json::<Migration>("Migration");
     kept_json::<Setup>("Setup");
+    kept_json::<FullSetup>("FullSetup");
+    kept_json::<AnswerSettings>("AnswerSettings");
+    kept_json::<EnrolledHost>("EnrolledHost");
     kept_json::<Endpoints>("Endpoints");
     kept_json::<HandoverState>("HandoverState");
     let [deactivated, revocation] = &kept_json::<Account>("Account")[..] else { panic!() };
