@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import os
 import shutil
 import subprocess
@@ -158,9 +159,16 @@ class Host:
         return sorted(record.data for record in reply.answer if record.type == "A")
 
 
+def newest_protocol(binary: Path) -> int:
+    """Tells releases apart. Their version numbers do not, because 0.5.0 calls itself 0.4.0."""
+    version = subprocess.check_output([binary.resolve(), "version", "-format=json"])
+    return int(json.loads(version)["RPC"]["Max"])
+
+
 class Cluster:
     def __init__(self, binary: Path, older: Path | None, has_clocks: bool, out: Path) -> None:
         self.has_older, self.has_clocks, self.out, self.token = bool(older), has_clocks, out, ""
+        self.older_protocol = newest_protocol(older) if older else 0
         self.ops: list[Op] = []
         self.addresses = (f"10.77.0.{n}" for n in range(1, 255))
         self.lan = Lan()

@@ -35,7 +35,7 @@ class Nemesis:
         self.workload, self.cluster, self.hosts = workload, workload.cluster, workload.cluster.hosts
         self.rng, self.is_short = random.Random(seed), is_short
         older = list(OLDER_HOSTS) if self.cluster.has_older else []
-        self.phases = [Phase(now(), "calm", older=older)]
+        self.phases = [Phase(now(), "calm", older=older, older_protocol=self.cluster.older_protocol)]
         self.label = "calm"
         self.counts: Counter[str] = Counter()
 

@@ -77,6 +77,7 @@ class Phase:
     full: list[str] = field(default_factory=list)
     clocks: dict[str, int] = field(default_factory=dict)  # offsets of wall clocks, in seconds
     older: list[str] = field(default_factory=list)  # hosts with the older binary
+    older_protocol: int = 0  # the newest protocol version of that binary
     end: float = math.inf
 
     def __str__(self) -> str:

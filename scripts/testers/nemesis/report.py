@@ -13,6 +13,8 @@ from .rules import CHECKERS, LIVENESS, SAFETY, Anomaly
 
 # An agent that is killed so many seconds after a request has crashed "right after" it.
 RIGHT_AFTER = 5.0
+# From this protocol version on (release 0.6.0), writes of external nodes go through Raft.
+EXTERNAL_NODES_IN_RAFT = 6
 
 
 def is_soon_replaced(h: History, made: Op) -> bool:
@@ -53,7 +55,10 @@ def circumstances(h: History, anomaly: Anomaly) -> Iterator[str]:
 def is_limit_of_older(h: History, anomaly: Anomaly) -> bool:
     """services.md: with version 0.5, a write of an external node is only gossiped."""
     write = anomaly.ops[0]
-    is_gossiped = {write.host, *SERVERS} & set(h.phase_at(write.start).older)
+    phase = h.phase_at(write.start)
+    if phase.older_protocol >= EXTERNAL_NODES_IN_RAFT:
+        return False
+    is_gossiped = {write.host, *SERVERS} & set(phase.older)
     return anomaly.note == "external" and bool(is_gossiped) and any(circumstances(h, anomaly))
 
 
