@@ -113,11 +113,12 @@ fn all_injected_bugs_apply() {
 }
 
 /// Scripts that only measure.
-const BENCHMARKS: [&str; 16] = [
+const BENCHMARKS: [&str; 17] = [
     "access-cost",
     "agent-memory",
     "build-cost",
     "compare-dns",
+    "compare-outages",
     "compare-proxies",
     "compare-speed",
     "compare-writes",
