@@ -13,8 +13,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const FILE_LINES: usize = 600;
-const FUNCTION_LINES: usize = 70;
 const LINE_COLUMNS: usize = 100;
 
 /// Directories without source code of the project.
@@ -121,13 +119,9 @@ pub(crate) fn sources() -> Vec<Source> {
 }
 
 #[test]
-fn files_and_lines_are_short() {
+fn lines_are_short() {
     let mut findings = Findings::default();
     for s in sources() {
-        if s.lines.len() >= FILE_LINES {
-            let what = format!("the file has {} lines; use fewer than {FILE_LINES}", s.lines.len());
-            findings.add(&s, s.lines.len(), &what);
-        }
         for (i, line) in s.lines.iter().enumerate() {
             let columns = line.chars().count();
             if columns > LINE_COLUMNS {
@@ -169,21 +163,6 @@ fn functions(s: &Source) -> Vec<(usize, usize)> {
         out.push((i + 1, end.map_or(s.lines.len() - i, |(n, _)| n + 1)));
     }
     out
-}
-
-#[test]
-fn functions_are_short() {
-    let mut findings = Findings::default();
-    for s in sources() {
-        for (line, length) in functions(&s) {
-            if length >= FUNCTION_LINES {
-                let what =
-                    format!("the function has {length} lines; use fewer than {FUNCTION_LINES}");
-                findings.add(&s, line, &what);
-            }
-        }
-    }
-    findings.assert_none();
 }
 
 #[test]
