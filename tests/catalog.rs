@@ -103,7 +103,6 @@ fn after_a_crash_an_agent_knows_the_latest_services_before_it_answers() {
 #[test]
 fn an_agent_that_hears_from_nobody_keeps_answering() {
     let Some(lab) = lab!() else { return };
-    // It goes on trying to join, and so notices whether hosts refuse connections.
     let one = lab.agent("one", "127.0.0.10").arg("-retry-join=127.0.0.11");
     let one = one.arg("-retry-interval=1s").start();
     let others = ["two", "three", "four"].into_iter().zip(11..);
@@ -118,8 +117,9 @@ fn an_agent_that_hears_from_nobody_keeps_answering() {
     one.sees(&failed, 2 * SOON);
     assert_eq!(web(&one).len(), 1, "{}", one.tail());
     one.line("this agent is probably cut off", SOON);
-    // Their kernels end all connections, so the network works.
+    // It sees no exit, and a refused port looks like a firewall. The operator knows better.
     others.iter_mut().for_each(Agent::kill);
+    assert_eq!(one.run(&["force-leave", "two"]).code, Some(0));
     finds(&one, false);
 }
 

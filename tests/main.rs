@@ -45,6 +45,7 @@ mod logs;
 mod monitoring;
 mod moving;
 mod names;
+mod outages;
 mod permissions;
 mod picture;
 mod ports;

@@ -12,7 +12,8 @@ use serde_json::Value;
 
 use crate::support::{Agent, eventually, lab, until};
 
-const SOON: Duration = Duration::from_secs(30);
+/// An agent that restarts alone gives an error in place of an empty list for 30 s.
+const SOON: Duration = Duration::from_secs(60);
 /// The management token of the servers in the examples.
 const TOKEN: &str = "11111111-2222-3333-4444-555555555555";
 

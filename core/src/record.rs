@@ -306,7 +306,8 @@ pub enum Statement {
         by: NodeId,
         /// What that member found.
         evidence: Evidence,
-        /// Number of helpers that got no answer either, or [`Statement::SILENT`].
+        /// Number of helpers that got no answer either, or [`Statement::SILENT`], or
+        /// [`Statement::EXITED`].
         confirmations: u8,
     },
     /// A suspicion was not refuted in time.
@@ -327,6 +328,10 @@ impl Statement {
     /// In place of a number of confirmations: the member had a good network, has missed a
     /// heartbeat, and no helper reaches it. Older versions take it for many confirmations.
     pub const SILENT: u8 = u8::MAX;
+    /// In place of a number of confirmations: the member's host has closed a liveness connection,
+    /// and then refused a new one, so the process has exited. A refusal alone may come from a
+    /// firewall. Older versions take it for many confirmations.
+    pub const EXITED: u8 = u8::MAX - 1;
 
     /// The state that is claimed.
     pub const fn state(self) -> State {

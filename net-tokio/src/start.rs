@@ -11,7 +11,7 @@
 //! - `adopt` reads the data directory of a Consul agent.
 //! - `config` has the settings of an agent.
 //! - `pool` is one gossip pool, and `tls` has the certificates.
-//! - `address_watch`, `join`, `clock_watch`, `peer_wait` and `history_writer` are tasks.
+//! - `address_watch`, `join`, `clock_watch` and `history_writer` are tasks.
 //! - `error` says why it cannot start.
 
 mod address_watch;
@@ -24,7 +24,6 @@ mod join;
 #[cfg(test)]
 mod join_tests;
 mod migration;
-mod peer_wait;
 mod pool;
 mod server;
 #[cfg(test)]
@@ -58,7 +57,7 @@ use quorate_agent::{
 };
 use quorate_base::task::{BoxFuture, Task};
 use quorate_catalog::doctor::report::Report;
-use quorate_core::{Config, Durable, catalog::Body};
+use quorate_core::{Config, Durable, Knowledge, catalog::Body};
 use quorate_host::net::DatagramSocket;
 use quorate_http::{HttpConfig, HttpServer};
 use tokio::{
@@ -70,7 +69,6 @@ use tokio::{
 use crate::{envoy, registration::Registration};
 use address_watch::report_lost;
 use history_writer::{remember, save};
-use peer_wait::{known_others, until_back};
 use pool::{Pool, StoredState};
 use sockets::Sockets;
 use tls::Tls;
@@ -88,6 +86,10 @@ pub use tls::TlsConfig;
 
 /// Time to tell other members that this agent stops. Each is told several times.
 const GOODBYE_TIME: Duration = Duration::from_millis(100);
+/// Time for which a server that is a cluster by itself waits for its join addresses.
+const SINGLE_SERVER_WAIT: Duration = Duration::from_secs(2);
+/// The start goes on after this time, even if the node's task is stuck.
+const MAX_START_WAIT: Duration = Duration::from_secs(3);
 
 /// A running agent. Dropping it stops it in the background, without leaving the cluster.
 pub struct Agent {
@@ -154,6 +156,7 @@ impl Agent {
         wan::forget_keys(stored.dir.as_ref());
         config.enrollment.add_peers(&stored.durable);
         let (configured, is_enrolled) = (config.keys.take(), config.enrollment.is_on());
+        let has_left = stored.durable.left && !config.rejoin_after_leave;
         let has_run = stored.durable.generation > 0;
         config.keys = stored.keys(configured.clone(), is_enrolled);
         let has_https = !config.http.https_addrs.is_empty();
@@ -179,10 +182,11 @@ impl Agent {
                 datacenters: wan.as_ref().map(|wan| Arc::clone(&wan.all)),
             },
         );
-        let others = known_others(&handle, &pool.driver.node, is_to_join(&pool, &config));
+        let expectation = expect_cluster(&handle, must_join(&pool, &config, has_left));
         let (certificates, io) = (tls.all(), Arc::clone(&pool.driver.io));
         let mut metrics = Sources { certificates, io, ..Sources::default() };
         let mut tasks = tls.start(&handle, dir.clone(), config.pool.choose_addrs.clone());
+        tasks.extend(expectation);
         tasks.push(start_doctor(&handle, &pool, wan.as_ref(), &metrics, &mut config));
         tasks.push(Task::start(Arc::clone(handle.access()).follow(dir.clone())));
         tasks.extend(remember(&handle, dir.clone()).await);
@@ -201,7 +205,7 @@ impl Agent {
         let pool = pool.start(move |why| reason.send_modify(|first| _ = first.get_or_insert(why)));
         ends.add(Some(pool), |pool| async { report_abort(pool.finish().await) });
         ends.add(wan.map(|wan| wan.start(&handle)), |wan| async { _ = wan.finish().await });
-        until_back(&handle, others).await;
+        until_started(&handle).await;
         let dns = sockets.dns.start(&handle, config.dns, config.http.max_connections)?;
         metrics.dns = dns.as_ref().map(DnsServer::counters);
         ends.add(dns, DnsServer::shutdown);
@@ -278,9 +282,37 @@ fn report_abort(has_finished: bool) {
     }
 }
 
-/// Whether the configuration names other agents to wait for.
-fn is_to_join(pool: &Pool, config: &AgentConfig) -> bool {
-    retry::awaits(&pool.start_join, &pool.retry_join) || config.meeting_point.is_some()
+/// An agent whose configuration names others knows no cluster until it has joined them, unless it
+/// continues with the members and the catalog of its last run.
+fn must_join(pool: &Pool, config: &AgentConfig, has_left: bool) -> bool {
+    let names_others =
+        retry::awaits(&pool.start_join, &pool.retry_join) || config.meeting_point.is_some();
+    let node = &pool.driver.node;
+    let has_copy = node.catalog().owners().any(|id| id != node.record().id);
+    names_others && (has_left || !has_copy)
+}
+
+/// Lets lookups fail until the agent has joined. For a single server, the task ends that wait.
+fn expect_cluster(handle: &AgentHandle, must_join: bool) -> Option<Task> {
+    let history = Arc::clone(handle.history());
+    history.expect_cluster(must_join);
+    retry::is_whole(handle.info.role).then(|| {
+        Task::start(async move {
+            sleep(SINGLE_SERVER_WAIT).await;
+            history.expect_cluster(false);
+        })
+    })
+}
+
+/// Lets requests wait in the sockets while the node is about to find its cluster again, so that a
+/// restart causes no errors.
+async fn until_started(handle: &AgentHandle) {
+    let started = async {
+        while handle.view().knowledge() == Knowledge::Starting {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let _ = timeout(MAX_START_WAIT, started).await;
 }
 
 /// Lets this agent report to others, and its HTTP API ask them.

@@ -164,7 +164,7 @@ async fn of_service(cx: Inquiry<'_>, wanted: &DnsName<'_>) -> CommandResult<Stri
     }
     let shown: String = all.iter().map(|i| explain(i, cx.now)).collect();
     let found: String = findings.iter().map(doctor::describe).collect();
-    Ok(shown + &certificates(cx, name).await + &more + &found)
+    Ok(shown + &related_problems(cx, name).await + &more + &found)
 }
 
 /// All problems, each in a line, and the faults that `doctor` finds.
@@ -194,11 +194,13 @@ async fn problems(cx: Inquiry<'_>) -> CommandResult<String> {
     })
 }
 
-/// The certificates of a service that cannot be renewed. Older agents do not know that.
-async fn certificates(cx: Inquiry<'_>, name: &str) -> String {
+/// What the instances of a service do not show: that its certificates cannot be renewed, or that
+/// the agent may be cut off. Older agents do not know that.
+async fn related_problems(cx: Inquiry<'_>, name: &str) -> String {
     let all: Vec<Problem> = cx.list("/v1/quorate/problems").await.unwrap_or_default();
-    let is_meant =
-        |p: &&Problem| p.kind == Kind::Certificate && p.service.eq_ignore_ascii_case(name);
+    let is_meant = |p: &&Problem| {
+        p.kind == Kind::Agent || p.kind == Kind::Certificate && p.service.eq_ignore_ascii_case(name)
+    };
     all.iter().filter(is_meant).map(|p| summary(p, cx.now)).collect()
 }
 
@@ -300,6 +302,7 @@ fn summary(p: &Problem, now: Duration) -> String {
             Some(end) if end > now => format!("expires in {:#}; no new one", age(end, now)),
             _ => "has expired; no new one".into(),
         },
+        _ if p.is_last_resort => "in DNS only as a last resort".into(),
         (Kind::Service, ..) | (_, _, "") if *instances == 1 => {
             "its only instance is not in DNS".into()
         }

@@ -17,6 +17,9 @@ use crate::identity::NodeId;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CatalogCopy {
     sets: Vec<(NodeId, Top, Copied)>,
+    /// The owners that were down. Version 0.6 ends before it, and [`CatalogDecoder`] reads both.
+    #[serde(skip_serializing_if = "Vec::is_empty", skip_deserializing)]
+    down: Vec<NodeId>,
 }
 
 #[derive(Clone, Debug)]
@@ -94,6 +97,7 @@ impl CatalogDecoder {
     /// `None`: the bytes do not begin with a copy.
     pub fn finish(mut self) -> Option<CatalogCopy> {
         self.decode();
+        self.copy.down = postcard::from_bytes(&self.waiting).unwrap_or_default();
         (self.count == Some(self.copy.sets.len())).then_some(self.copy)
     }
 
@@ -130,11 +134,18 @@ impl Catalog {
             let packed = set.packed().cloned().map(Copied::Packed);
             (*id, set.top(), packed.unwrap_or_else(|| Copied::Plain(set.entries())))
         };
-        CatalogCopy { sets: self.sets.iter().map(copy).collect() }
+        let down = self.down.iter().copied().filter(|id| self.has_owner(*id));
+        CatalogCopy { sets: self.sets.iter().map(copy).collect(), down: down.collect() }
+    }
+
+    /// Changes whenever [`Catalog::copy`] does. It is 0 until there is something to save.
+    pub const fn copy_digest(&self) -> u64 {
+        self.digest().wrapping_add(self.down_changes)
     }
 
     /// Continues with a copy from disk. Damaged parts are ignored.
     pub(crate) fn restore(&mut self, copy: CatalogCopy) {
+        self.down.extend(copy.down);
         for (id, top, copied) in copy.sets {
             match copied {
                 Copied::Packed(records) if id != self.me && !self.sets.contains_key(&id) => self

@@ -148,6 +148,11 @@ pub struct Catalog {
     synced: bool,
     /// Shared records that were removed, the oldest first.
     removed: VecDeque<NodeId>,
+    /// Owners that are known to be down. They are saved with the copy, so that an agent which
+    /// restarts without a network does not take their instances for the last healthy ones.
+    down: BTreeSet<NodeId>,
+    /// Number of changes of `down`.
+    down_changes: u64,
 }
 
 impl Catalog {
@@ -165,6 +170,8 @@ impl Catalog {
             reporting: None,
             synced: false,
             removed: VecDeque::new(),
+            down: BTreeSet::new(),
+            down_changes: 0,
         }
     }
 
@@ -192,6 +199,20 @@ impl Catalog {
     /// The records of an agent, if they are packed.
     pub fn packed(&self, owner: NodeId) -> Option<&PackedRecords> {
         self.sets.get(&owner)?.packed()
+    }
+
+    pub(crate) fn has_owner(&self, owner: NodeId) -> bool {
+        self.sets.contains_key(&owner)
+    }
+
+    pub(crate) fn is_down(&self, owner: NodeId) -> bool {
+        self.down.contains(&owner)
+    }
+
+    /// Whether changes of this agent's records wait for the rate limit. Readers see them already,
+    /// but [`Catalog::digest`] does not.
+    pub fn has_unpublished(&self) -> bool {
+        !self.own.waiting.is_empty()
     }
 
     pub(crate) fn owner_count(&self) -> usize {
@@ -325,7 +346,13 @@ impl Catalog {
         is_changed
     }
 
+    pub(crate) fn set_down(&mut self, owner: NodeId, is_down: bool) {
+        let has_changed = if is_down { self.down.insert(owner) } else { self.down.remove(&owner) };
+        self.down_changes += u64::from(has_changed && self.has_owner(owner));
+    }
+
     pub(crate) fn forget(&mut self, owner: NodeId) {
+        self.down.remove(&owner);
         if self.sets.contains_key(&owner) {
             self.change_replica(owner, |set, _| {
                 Some(core::mem::take(set).entries().into_iter().map(|(key, _)| key).collect())

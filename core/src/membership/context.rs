@@ -60,6 +60,8 @@ pub(crate) enum Reason {
     Doubt,
     /// To tell it something and to compare digests. No answer means nothing.
     Contact,
+    /// To find out whether this node is cut off. Helpers are asked, but nobody is suspected.
+    RollCall,
 }
 
 /// Work for another part.

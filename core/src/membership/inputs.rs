@@ -202,6 +202,18 @@ impl Node {
             Timer::Isolation => detect.isolation.on_timer(cx, members),
             Timer::Observers => detect.liveness.on_timer(cx, members),
             Timer::Overdue(id) => detect.on_overdue(cx, members, id),
+            Timer::Down(id) => self.sharing.catalog.set_down(id, true),
+            Timer::Restart => self.on_restart_timer(),
+            Timer::RollCall => {
+                if let Some(trust) = &mut self.trust {
+                    trust.on_roll_call_timer(cx, members, &self.sharing.catalog);
+                }
+            }
+            Timer::Returned(id) => {
+                if let Some(trust) = &mut self.trust {
+                    trust.on_returned_timer(members, id);
+                }
+            }
             Timer::KeepAlive => detect.liveness.on_keep_alive_timer(cx),
         }
     }
@@ -445,6 +457,11 @@ impl Node {
                 }
                 if is_foreign || result.is_err() && !s.connected && !id.is_accepted() {
                     self.life.on_unreachable(cx, members, s.remote);
+                }
+                if let Err(error) = &result
+                    && !id.is_accepted()
+                {
+                    self.life.on_exchange_failed(error);
                 }
                 if self.exchange.on_end(cx, members, id, s, result) {
                     self.events.joined();

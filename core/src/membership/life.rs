@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     bounded::BoundedVec,
-    error::CommandError,
+    error::{CommandError, JoinError},
     event::Event,
     identity::{Name, NodeId},
     record::{Claim, Evidence, Record, State, Statement},
@@ -55,6 +55,8 @@ pub(crate) struct Life {
     rejoin_wait: Duration,
     /// Peers that cannot be found are given up then.
     rejoin_until: Instant,
+    /// Whether a member has refused this node because of its name, its ID or its gossip key.
+    was_refused: bool,
     leaving: Option<Leaving>,
 }
 
@@ -113,6 +115,31 @@ impl Life {
             let statement = Statement::Failed { by: members.my_id() };
             let claim = Claim { record: Arc::clone(p), statement };
             cx.act(Action::Learn(Packed::new(claim), Origin::Own));
+        }
+    }
+
+    /// An exchange that this node has begun has failed.
+    pub(crate) const fn on_exchange_failed(&mut self, error: &JoinError) {
+        use JoinError::{IdTaken, Key, NameTaken};
+        self.was_refused |= matches!(error, NameTaken { .. } | IdTaken { .. } | Key);
+    }
+
+    /// The peers of an earlier run that this node still looks for.
+    pub(crate) fn unmet_peers(&self) -> BTreeSet<NodeId> {
+        self.peers.iter().map(|peer| peer.id).collect()
+    }
+
+    /// Lists the peers of an earlier run as failed that are no members yet. Behind a firewall,
+    /// waiting for each connection to time out would take minutes.
+    ///
+    /// A node that was refused is not cut off. It would ping the members that it lists as failed,
+    /// and so enter the cluster without the checks of a join.
+    pub(crate) fn fail_unmet_peers(&self, cx: &mut Context, members: &Members) {
+        if self.was_refused && members.live_ids().is_empty() {
+            return;
+        }
+        for peer in &self.peers {
+            self.on_unreachable(cx, members, peer.addr);
         }
     }
 

@@ -10,6 +10,7 @@
 //! | `admission` | Does a packet come from this cluster? |
 //! | `members` | Which claim about a member is believed? Who holds a name? |
 //! | `detect` | Which members work? |
+//! | `trust` | Is a failed member down, or is this node cut off? |
 //! | `spread` | Which updates are sent to whom? |
 //! | `exchange` | When and how do two members compare their lists? |
 //! | `events` | What do applications send each other? |
@@ -38,11 +39,13 @@ mod sharing;
 mod spread;
 mod streams;
 mod timers;
+mod trust;
 mod window;
 
 use alloc::sync::Arc;
 
 pub use context::LocalState;
+pub use trust::{Knowledge, Standing};
 
 use self::{
     admission::Admission,
@@ -58,6 +61,7 @@ use self::{
     random::Random,
     sharing::Sharing,
     spread::{Spread, Topic},
+    trust::Trust,
 };
 use crate::{
     bootstrap::{BootstrapStatus, Memory},
@@ -120,6 +124,8 @@ pub struct Node {
     members: Members,
     own: Own,
     detect: Detector,
+    /// `None` until [`Node::judge_view`].
+    trust: Option<Trust>,
     spread: Spread,
     exchange: Exchange,
     events: Events,
@@ -170,6 +176,7 @@ impl Node {
             members: Members::new(Packed::new(claim)),
             own,
             detect: Detector::default(),
+            trust: None,
             spread: Spread::default(),
             exchange: Exchange::default(),
             events: Events::default(),
@@ -425,6 +432,9 @@ impl Node {
             Verdict::Outdated => self.correct(origin, id),
             Verdict::Known | Verdict::Ignored => {}
         }
+        if let Some(trust) = &mut self.trust {
+            trust.on_claim(&mut self.cx, &mut self.members, claim);
+        }
     }
 
     /// Sends the known claim to a member that has sent an outdated one.
@@ -443,6 +453,9 @@ impl Node {
             self.spread.push(cx, c.id(), Arc::clone(c.after.message()));
         }
         self.detect.on_change(cx, members, c);
+        if let Some(trust) = &mut self.trust {
+            trust.on_change(cx, &mut self.sharing.catalog, c);
+        }
         self.bootstrap.on_change(cx, members, c);
         self.life.on_change(cx);
         if c.after.state() == State::Left {
@@ -469,6 +482,9 @@ impl Node {
         if let Some(claim) = members.remove(cx, id) {
             self.coordinates.remove(id);
             self.sharing.forget(id);
+            if let Some(trust) = &mut self.trust {
+                trust.forget(cx, id);
+            }
             cx.event(Event::Reaped { record: Arc::clone(&claim.record) });
         }
     }
@@ -498,6 +514,9 @@ impl Node {
             Action::Contact(addr) => self.exchange.contact(cx, members, addr, None),
             Action::Verified(id) => {
                 members.verified(cx, id);
+                if let Some(trust) = &mut self.trust {
+                    trust.on_answer(id);
+                }
                 self.exchange.refuse_held(cx, members, id);
             }
             Action::Compare { with, root } => {
@@ -513,6 +532,11 @@ impl Node {
     /// Ends an input: carries out what is left to do, and sends new updates.
     fn finish(&mut self) {
         self.run_actions();
+        if let Some(trust) = &mut self.trust
+            && self.cx.is_running()
+        {
+            trust.review(&mut self.cx, &mut self.members, &self.sharing.catalog);
+        }
         let root = self.digest();
         self.exchange.on_input(&mut self.cx, &self.members, root);
         self.close_streams_without_key();

@@ -22,7 +22,10 @@
 
 mod node;
 
-use alloc::{collections::BTreeMap, vec::Vec};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
 use core::{net::SocketAddr, time::Duration};
 
 use super::{
@@ -92,7 +95,10 @@ struct Session {
 
 #[derive(Debug)]
 pub(crate) struct Sharing {
-    catalog: Catalog,
+    pub(super) catalog: Catalog,
+    /// Owners whose records survive the first comparison although they are no members yet. The
+    /// member that this node compares with may have just restarted, too.
+    awaited_owners: BTreeSet<NodeId>,
     sessions: BTreeMap<StreamId, Session>,
     /// Owners of whom newer records exist, and who said so.
     announced: BTreeMap<NodeId, SocketAddr>,
@@ -140,6 +146,7 @@ impl Sharing {
     pub(crate) fn new(me: NodeId) -> Self {
         Self {
             catalog: Catalog::new(me),
+            awaited_owners: BTreeSet::new(),
             sessions: BTreeMap::new(),
             announced: BTreeMap::new(),
             differing: None,
@@ -254,6 +261,23 @@ impl Sharing {
         self.announced.remove(&owner);
     }
 
+    pub(crate) fn keep_records_of(&mut self, owners: BTreeSet<NodeId>) {
+        self.awaited_owners = owners;
+    }
+
+    /// Ends the wait that [`Sharing::keep_records_of`] has begun.
+    pub(crate) fn forget_unlisted(&mut self, members: &Members) {
+        for owner in core::mem::take(&mut self.awaited_owners) {
+            if self.catalog.is_synced() && !is_kept(members, owner) {
+                self.forget(owner);
+            }
+        }
+    }
+
+    fn mark_synced(&mut self, members: &Members) {
+        self.catalog.synced(|id| is_kept(members, id) || self.awaited_owners.contains(&id));
+    }
+
     // ---- when to compare and fetch ----
 
     fn first_comparison(&self) -> Option<&Session> {
@@ -339,7 +363,7 @@ impl Sharing {
         match after.iter().chain(before).find(|id| understands(cx, members, **id)) {
             Some(id) => self.compare(cx, members, *id),
             // This agent has the only view of the services.
-            None => self.catalog.synced(|id| is_kept(members, id)),
+            None => self.mark_synced(members),
         }
     }
 
@@ -530,7 +554,7 @@ impl Sharing {
         let Some(s) = self.sessions.remove(&id) else { return };
         if let Some(before) = s.compared.filter(|_| ok) {
             cx.count(Counter::CatalogSyncs);
-            self.catalog.synced(|id| is_kept(members, id));
+            self.mark_synced(members);
             self.fruitless = (before == self.catalog.digest()).then_some(cx.now);
         } else if s.compared.is_some() && !self.catalog.is_synced() {
             let wait = CATCH_UP_AGAIN / 2 + cx.rng.part_of(CATCH_UP_AGAIN / 2);

@@ -69,6 +69,14 @@ pub(crate) enum Timer {
     Compare,
     /// Try the first comparison of the catalog again.
     CatchUp,
+    /// Stop waiting for the members of the last run.
+    Restart,
+    /// Begin a roll call, or end the running one.
+    RollCall,
+    /// A member that has refuted its failure counts like any other again.
+    Returned(NodeId),
+    /// Save with the catalog that a member is down.
+    Down(NodeId),
 }
 
 #[derive(Debug, Default)]

@@ -4,6 +4,7 @@
 //! server port if the leader is another agent.
 //!
 //! - `leader_client` sends requests to the leader, by the rules of [`store::client`].
+//! - `reads` has queries, and avoids servers that lag.
 //! - `detour` lets another server forward them.
 //! - `reconnect` keeps the agents of a large cluster from connecting to a new leader at once.
 //! - `leader_transfer` lets another server lead, before this one stops and during an upgrade.
@@ -34,6 +35,7 @@ mod leader_transfer;
 pub mod leaves;
 mod listener;
 pub mod login;
+mod reads;
 mod reconnect;
 mod replication;
 mod server;
@@ -71,7 +73,7 @@ use store::{
     state::{Answer, Command, Entry, Key, Outcome, Query, Session, SessionId, State},
 };
 use tokio::{
-    sync::{mpsc, oneshot},
+    sync::{mpsc, oneshot, watch},
     time::{Instant, sleep, timeout},
 };
 
@@ -83,6 +85,7 @@ use login::Logins;
 use replication::PrimaryState;
 
 pub use datacenters::{Answers, Datacenter, Datacenters};
+pub use reads::Read;
 pub use server::{StoreParts, StoreServer, channel, start};
 pub(crate) use sessions::followed_session;
 pub use sessions::{NODE_CHECK, anchor, rules_out};
@@ -153,6 +156,9 @@ pub struct Store {
     ack: Mutex<Option<Ack>>,
     /// The leader that it follows, and its term.
     raft_leader: Mutex<Option<(NodeId, u64)>>,
+    freshness: Mutex<reads::Freshness>,
+    /// Whether that server lags although the cluster has a leader.
+    is_left_behind: watch::Sender<bool>,
     /// Who waits for a copy of that server's replica.
     pub(crate) copy_request: Mutex<Option<oneshot::Sender<ReplicaCopy>>>,
     /// Who waits for its sessions.
@@ -197,6 +203,8 @@ impl Store {
             datacenters,
             ack: Mutex::default(),
             raft_leader: Mutex::default(),
+            freshness: Mutex::default(),
+            is_left_behind: watch::Sender::new(false),
             copy_request: Mutex::default(),
             sessions_request: Mutex::default(),
             logins: Logins::default(),
@@ -262,45 +270,6 @@ impl Store {
     pub async fn renew(&self, caller: &Caller, session: SessionId) -> Result<bool, StoreError> {
         let response = self.ask_leader(caller, Request::Renew(session), REQUEST_TIMEOUT).await?;
         Ok(response != Response::SessionEnds)
-    }
-
-    /// Reads. Returns the index of the last change, the answer, and whether something is left out
-    /// because of the caller's rights. Servers of version 0.3.0 do not say the latter.
-    pub async fn query(
-        &self,
-        caller: &Caller,
-        query: Query,
-        reading: ReadOptions,
-    ) -> Result<(u64, Answer, bool), StoreError> {
-        if reading.blocking.is_some() {
-            let (request, time) = reading.request(query.clone());
-            match timeout(time, self.read(caller, request, time)).await {
-                Ok(Err(StoreError::NoLeader(_))) if reading.is_stale => {}
-                Ok(answer) => return answer,
-                Err(_) => {}
-            }
-        }
-        let (request, time) = reading.after_timeout().request(query);
-        self.read(caller, request, time).await
-    }
-
-    async fn read(
-        &self,
-        caller: &Caller,
-        request: Request,
-        time: Duration,
-    ) -> Result<(u64, Answer, bool), StoreError> {
-        let is_stale = matches!(request, Request::Query { is_stale: true, .. });
-        let call = || Call { caller: caller.clone(), ..request.clone().into() };
-        if let Some(server) = self.any_server().filter(|_| is_stale)
-            && let Delivery::Answered(response) = self.attempt(server, call(), time, false).await
-            && let Some(answer) = answered(response)
-        {
-            return Ok(answer);
-        }
-        let response = self.ask_leader(caller, request, time).await?;
-        let none = || StoreError::NoLeader("the leader does not answer reads".into());
-        answered(response).ok_or_else(none)
     }
 
     /// Sends a request of the HTTP API to the leader, which answers it. The index is that of its
@@ -480,15 +449,4 @@ impl Store {
 /// The live servers besides this agent.
 fn other_servers(view: &View) -> impl Iterator<Item = NodeId> {
     view.live_servers().map(|m| m.record.id).filter(|id| *id != view.local_id)
-}
-
-/// The index, the answer to a query, and whether something is left out of it.
-fn answered(response: Response) -> Option<(u64, Answer, bool)> {
-    match response {
-        Response::Answer(index, answer) => Some((index, answer, false)),
-        Response::Filtered(answer) => {
-            answered(*answer).map(|(index, answer, _)| (index, answer, true))
-        }
-        _ => None,
-    }
 }

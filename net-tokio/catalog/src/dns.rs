@@ -54,6 +54,13 @@ pub struct DnsConfig {
     pub recursor_timeout: Duration,
 }
 
+impl DnsConfig {
+    /// The greatest age of an answer that cannot be confirmed, by `allow_stale` and `max_stale`.
+    pub const fn max_age(&self) -> Duration {
+        if self.allow_stale { self.max_stale } else { Duration::ZERO }
+    }
+}
+
 impl Default for DnsConfig {
     fn default() -> Self {
         Self {

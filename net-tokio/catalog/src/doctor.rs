@@ -58,6 +58,7 @@ pub fn diagnose_hosts(
         found.extend(servers::last_voter(survey));
     }
     rebuild::examine(survey, enrolled.unwrap_or_default(), &mut found);
+    found.extend(network::doubts(survey));
     hosts::configuration(survey, &mut found);
     servers::failed_snapshots(survey, &mut found);
     setup::examine(survey, &mut found);

@@ -31,6 +31,16 @@ pub fn instances<'a>(
     found
 }
 
+/// [`View::last_resort`] for a prepared query.
+pub fn last_resort(view: &View, who: &Who, wanted: &Wanted) -> Option<View> {
+    view.last_resort(|view, candidates| {
+        for (_, instance) in instances(view, who, wanted) {
+            // The query has decided which health is good enough.
+            candidates.add(instance.node, CheckStatus::Passing);
+        }
+    })
+}
+
 fn fits(view: &View, who: &Who, (m, i): (&Member, &Instance), wanted: &Wanted) -> bool {
     let record = i.record();
     let has = |tag: &str| record.tags.iter().any(|known| known.eq_ignore_ascii_case(tag));
@@ -54,7 +64,7 @@ pub fn health(view: &View, m: &Member, i: &Instance, ignored: &[String]) -> Chec
     let counts = |id: &str| !ignored.iter().any(|ignored| ignored == id);
     let all = view.services.own_checks(m.record.id).chain(i.checks());
     let status = all.filter(|check| counts(check.id())).map(|c| c.status).max();
-    match m.is_passing() || !counts(ALIVE) {
+    match view.is_up(m) || !counts(ALIVE) {
         true => status.unwrap_or(CheckStatus::Passing),
         false => CheckStatus::Critical,
     }

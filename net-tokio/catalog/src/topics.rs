@@ -3,10 +3,11 @@
 //! # Indexes
 //!
 //! All indexes of an agent come from one counter, which starts at the current time. That makes it
-//! higher than before a restart, without a file. The lowest bits identify the agent. An index from
-//! another agent says nothing about what changed here, so such a query waits for at most
-//! a second. Clients behind a load balancer then neither miss changes nor ask without a
-//! pause.
+//! higher than before a restart, without a file. The lowest bits identify the agent.
+//!
+//! The index of another agent says nothing about what has changed here. A client that sends one is
+//! behind a load balancer, and gets a *portable* index: its lowest bits are a digest of the answer,
+//! which every agent can compare with its own. The other bits only make it rise.
 
 use std::time::Duration;
 
@@ -18,6 +19,12 @@ pub const STEP: u64 = 1024;
 /// a number with 14 digits, and all indexes stay below 10^14 until 2056.
 const UNIT_MS: u64 = 10;
 const START_MS: u64 = 1_767_225_600_000;
+const INDEX_LIMIT: u64 = 100_000_000_000_000;
+/// The remainder of a portable index by this number is a digest. With more bits, a client's index
+/// would reach [`INDEX_LIMIT`] sooner than after ten million changes.
+const DIGEST_RANGE: u64 = 1 << 24;
+/// Portable indexes are a day ahead, so that no agent takes them for its own.
+const PORTABLE_LEAD: u64 = 86_400_000 / UNIT_MS * STEP;
 
 /// What the answer of a blocking query depends on. Names are in lower case.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -163,6 +170,21 @@ fn time_part(since_epoch: Duration) -> u64 {
 /// Whether an index comes from the agent whose latest one is `latest`.
 pub const fn is_own(index: u64, latest: u64) -> bool {
     index <= latest && index % STEP == latest % STEP
+}
+
+/// Whether a portable index stands for an answer with this digest.
+pub const fn has_digest(index: u64, digest: u64) -> bool {
+    index % DIGEST_RANGE == digest % DIGEST_RANGE
+}
+
+/// The portable index for an answer with this digest, at an agent whose own index is `own`. It is
+/// higher than the client's index `known`, unless that has run out of digits.
+pub fn portable_index(known: u64, own: u64, digest: u64) -> u64 {
+    let mut lowest = own.saturating_add(PORTABLE_LEAD);
+    if known < INDEX_LIMIT - DIGEST_RANGE {
+        lowest = lowest.max(known + 1);
+    }
+    lowest.saturating_add(digest.wrapping_sub(lowest) % DIGEST_RANGE)
 }
 
 /// The index after `index`, for a change at this time.

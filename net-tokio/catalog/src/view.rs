@@ -4,6 +4,8 @@
 //! shares with the previous one whatever has not changed, so clones are cheap.
 //! Invariant: `index` increases with every visible change and is never 0.
 
+mod digest;
+mod doubt;
 pub mod external;
 mod hosts;
 mod member;
@@ -20,9 +22,10 @@ use std::{
     net::{IpAddr, SocketAddr},
     path::PathBuf,
     sync::{Arc, Weak},
+    time::Duration,
 };
 
-use quorate_core::{BootstrapStatus, ClusterId, Label, Name, NodeId, QuorumVoter, Role};
+use quorate_core::{BootstrapStatus, ClusterId, Knowledge, Label, Name, NodeId, QuorumVoter, Role};
 use store::{
     names::{canonical, key},
     replica::Presence,
@@ -39,6 +42,7 @@ pub use services::{
     NodeTotals, OfNode, Outline, Service, ServiceListing, Services,
 };
 
+pub use doubt::{Candidates, UNKNOWN_AGE};
 pub use member::{Member, OUTSIDE_TAG, Status, version_tag};
 pub use members::Place;
 pub(crate) use server::server_service;
@@ -75,6 +79,11 @@ pub struct View {
     pub temporary: Temporary,
     /// Where the nodes without an agent are.
     pub coordinates: Located,
+    knowledge: Knowledge,
+    doubt: Option<Duration>,
+    /// Whether this is the result of [`View::with_silent_members`].
+    counts_silent: bool,
+    catalog_digest: u64,
 }
 
 /// Names a member list. It is equal only to itself.
@@ -109,6 +118,10 @@ impl View {
             tags: Tags::default(),
             temporary: Temporary::default(),
             coordinates: Located::default(),
+            knowledge: Knowledge::Complete,
+            doubt: None,
+            counts_silent: false,
+            catalog_digest: 0,
         };
         members.into_iter().for_each(|m| view.set_member(m.record.id, Some(m)));
         view
@@ -246,7 +259,7 @@ impl View {
 
     /// The worst status of a node's own checks. It is critical if the node is not alive.
     pub fn node_health(&self, id: NodeId) -> CheckStatus {
-        if !self.by_id(id).is_some_and(Member::is_passing) {
+        if !self.by_id(id).is_some_and(|node| self.is_up(node)) {
             return CheckStatus::Critical;
         }
         self.services.node_status(id)

@@ -23,7 +23,7 @@ use store::{
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    blocking::{self, check_member},
+    blocking::{self, Watch, check_member},
     bridge::FOR_CONSUL,
     budget::{Budget, ELEMENT},
     cache::{Cache, Cached, Version},
@@ -284,13 +284,15 @@ impl Api {
                 // It would keep everything in memory that changes during the wait.
                 drop(view);
                 let topic = topic(call.param);
-                let index = blocking::wait_for_change(self, call.query, &topic).await?;
+                let watch = Watch { handle: self, topic: &topic, who: call.who() };
+                let position = watch.wait(call.query).await?;
                 let permit = match call.query.has("index") {
                     true => &call.check_again(self).await?,
                     false => call.permit,
                 };
                 let call = &Call { permit, ..*call };
-                let reply = Box::pin(self.catalog(read, topic, index, call)).await?;
+                let reply = Box::pin(self.catalog(read, topic.clone(), position.own, call)).await?;
+                let reply = reply.with_index(watch.index_after(position), &self.view());
                 // Every answer comes from the agent's own copy. Consul has one of services only.
                 let is_cached = route.has(Flag::Cached) && call.query.has("cached");
                 Ok(if is_cached { reply.with_header("x-cache", "HIT".to_owned()) } else { reply })
@@ -316,7 +318,7 @@ impl Api {
         call: &Call<'_>,
     ) -> Result<Reply, ApiError> {
         check_member(&self.view())?;
-        let (at, meta) = (call.query.moment("at")?, ReadMeta::new(index, &self.view()));
+        let at = call.query.moment("at")?;
         let distances = match call.query.get("near") {
             Some(_) => self.distances().await.ok(),
             None => None,
@@ -333,12 +335,13 @@ impl Api {
             let view = history::view_at(call, view, &topic, at)?;
             Ok(read(&view, &handle.info, &Call { past: &History::new(view.local_id), ..*call }))
         };
+        // A cached reply may be older than the client accepts.
+        let is_too_old = call.query.max_age()?.is_some_and(|max_age| self.view().age() > max_age);
         // Distances change all the time, and nobody asks twice about the past.
-        let reply = match call.query.has("near") || call.query.has("at") {
-            true => compute(self, call, Arc::new(work)).await?,
-            false => self.cached(index, call, Arc::new(work)).await?,
-        };
-        Ok(Reply { meta: Some(meta), ..reply })
+        match call.query.has("near") || call.query.has("at") || is_too_old {
+            true => compute(self, call, Arc::new(work)).await,
+            false => self.cached(index, call, Arc::new(work)).await,
+        }
     }
 
     async fn members(&self, read: ViewHandler, call: &Call<'_>) -> Result<Reply, ApiError> {

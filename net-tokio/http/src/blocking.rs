@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use quorate_agent::handle::AgentHandle;
 use quorate_catalog::{
-    topics::Topic,
+    topics::{STEP, Topic, has_digest, is_own, portable_index},
     view::{Status, View},
 };
 use quorate_host::random;
+use store::access::{Access, Kind, Who};
+use tokio::time::{Instant, sleep};
 
 use crate::{
     error::ApiError,
@@ -18,20 +20,106 @@ use crate::{
 pub(super) const FALLBACK_PARAMETER: &str = "fallback_datacenters";
 /// A query waits no longer than this for a change here if another datacenter may answer it.
 const MAX_FALLBACK_WAIT: Duration = Duration::from_secs(5);
+/// Another agent may have had a change a moment sooner. This is the time to catch up with it. It
+/// also limits the rate of a client that alternates between two agents that disagree.
+const CATCH_UP_TIME: Duration = Duration::from_millis(250);
+/// A client behind a load balancer hears of a change this much later. It asks for the details at
+/// other agents, which must have the change by then.
+const SPREAD_TIME: Duration = Duration::from_millis(100);
 
-/// Returns the index of the last change of a topic. If the query blocks, this waits for a
-/// change first. Get the data afterwards: it is then at least as new as the index.
+/// The state of a topic at the end of a wait.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Position {
+    /// The index of the topic's last change at this agent.
+    pub(super) own: u64,
+    /// The index for the client: `own`, or a portable one. See [`quorate_catalog::topics`].
+    pub(super) shown: u64,
+}
+
+/// A topic as one caller sees it.
+#[derive(Clone, Copy)]
+pub(super) struct Watch<'a> {
+    pub(super) handle: &'a AgentHandle,
+    pub(super) topic: &'a Topic,
+    pub(super) who: &'a Who,
+}
+
+impl Watch<'_> {
+    /// Waits for a change if the query blocks. Get the data afterwards: it is then at least as new
+    /// as the position.
+    pub(super) async fn wait(self, query: &Query) -> Result<Position, ApiError> {
+        let changes = self.handle.changes();
+        if let Some((index, mut wait)) = query.blocking()? {
+            if query.has(FALLBACK_PARAMETER) {
+                wait = wait.min(MAX_FALLBACK_WAIT);
+            }
+            wait += jitter(wait);
+            // Clients begin with the index 1. `?after=` needs the indexes of one agent.
+            if index >= STEP && !is_own(index, changes.latest()) && !query.has("after") {
+                return Ok(Box::pin(self.wait_by_digest(index, wait)).await);
+            }
+            changes.wait(self.topic, index, wait).await;
+        }
+        let own = changes.index(self.topic);
+        Ok(Position { own, shown: own })
+    }
+
+    /// Waits while this agent's answer is the one that the client has got from another agent.
+    async fn wait_by_digest(self, known: u64, wait: Duration) -> Position {
+        let changes = self.handle.changes();
+        let end = Instant::now() + wait;
+        let mut agreed_at = None;
+        let agrees = || {
+            let own = changes.index(self.topic);
+            agreed_at = has_digest(known, self.digest()).then_some(own);
+            agreed_at.is_some()
+        };
+        changes.wait_until(self.topic, wait.min(CATCH_UP_TIME), agrees).await;
+        if let Some(agreed_at) = agreed_at {
+            let has_changed = || changes.index(self.topic) > agreed_at;
+            changes.wait_until(self.topic, end - Instant::now(), has_changed).await;
+            if has_changed() {
+                sleep(SPREAD_TIME).await;
+            }
+        }
+        let own = changes.index(self.topic);
+        let digest = self.digest();
+        if agreed_at == Some(own) && has_digest(known, digest) {
+            return Position { own, shown: known };
+        }
+        Position { own, shown: portable_index(known, changes.latest(), digest) }
+    }
+
+    fn digest(self) -> u64 {
+        match self.topic {
+            Topic::Intentions | Topic::Pairs => self.handle.access().copy_index(),
+            topic if *topic == Topic::acls() => self.handle.access().copy_index(),
+            // Each agent measures its own, and they change every few seconds.
+            Topic::Coordinates => 0,
+            topic => {
+                let sees = |service: &str| self.who.may(Kind::Service, service, Access::Read);
+                self.handle.view().digest(topic, sees)
+            }
+        }
+    }
+
+    /// The index for an answer that was computed after `position`. If the topic has changed in the
+    /// meantime, a portable index must match no digest: the topic could change back, and the client
+    /// would then wait with an answer that it should not have.
+    pub(super) fn index_after(self, position: Position) -> u64 {
+        let is_portable = position.shown != position.own;
+        let has_changed = is_portable && self.handle.changes().index(self.topic) != position.own;
+        position.shown.saturating_add(has_changed.into())
+    }
+}
+
+/// [`Watch::wait`] for a topic that is not about one service. Returns the index for the client.
 pub(super) async fn wait_for_change(
     handle: &AgentHandle,
     query: &Query,
     topic: &Topic,
 ) -> Result<u64, ApiError> {
-    let changes = handle.changes();
-    if let Some((index, wait)) = query.blocking()? {
-        let wait = if query.has(FALLBACK_PARAMETER) { wait.min(MAX_FALLBACK_WAIT) } else { wait };
-        changes.wait(topic, index, wait + jitter(wait)).await;
-    }
-    Ok(changes.index(topic))
+    Ok(Watch { handle, topic, who: &Who::unrestricted() }.wait(query).await?.shown)
 }
 
 /// Fails if this agent has left. The services of its host are gone then, though they will be back

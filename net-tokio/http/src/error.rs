@@ -283,6 +283,11 @@ impl ApiError {
         Self::NoCluster(handle.store().trouble().unwrap_or_else(advice))
     }
 
+    /// The agent cannot confirm an answer. Consul's clients know that as the lack of a leader.
+    pub(super) fn in_doubt(why: &str) -> Self {
+        Self::Store(StoreError::NoLeader(format!("this agent may be cut off, and {why}")))
+    }
+
     /// The status code of the reply.
     pub fn status(&self) -> StatusCode {
         match self {

@@ -20,6 +20,7 @@
 //! - `catalog`, `prepared` and `prometheus` read the catalog, and `register` writes it.
 //! - `service` lists instances.
 //! - `health` lists health checks.
+//! - `doubt` has what lookups do while members are silent.
 //! - `instances` visits the instances of services.
 //! - `nodes` selects nodes.
 //! - `definition` parses services and checks, and `content_hash` hashes them.
@@ -38,6 +39,7 @@ pub(crate) mod coordinate;
 pub(crate) mod datacenters;
 mod definition;
 pub(crate) mod doctor;
+mod doubt;
 pub(crate) mod dry_run;
 pub(crate) mod event;
 pub(crate) mod health;

@@ -99,6 +99,18 @@ impl Query {
         Ok(Some(found.ok_or_else(invalid)?))
     }
 
+    /// The greatest age of an answer that the client accepts, by `consistent` or `max_stale`. As in
+    /// Consul, a `max_stale` of 0 sets no limit.
+    pub(crate) fn max_age(&self) -> Result<Option<Duration>, ApiError> {
+        if self.has("consistent") {
+            return Ok(Some(Duration::ZERO));
+        }
+        let Some(text) = self.get("max_stale") else { return Ok(None) };
+        let invalid = |e| ApiError::Parameter(format!("Invalid max_stale value {text:?}: {e}"));
+        let max_age = parse_duration(text).map_err(invalid)?;
+        Ok((!max_age.is_zero()).then_some(max_age))
+    }
+
     /// The waiting time of a blocking query.
     pub(crate) fn wait(&self) -> Result<Duration, ApiError> {
         let Some(text) = self.get("wait") else { return Ok(DEFAULT_WAIT) };

@@ -3,6 +3,7 @@
 use std::{
     io::{self, Write as _},
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use http_body_util::Full;
@@ -14,6 +15,7 @@ use hyper::{
         HeaderValue, X_CONTENT_TYPE_OPTIONS,
     },
 };
+use quorate_agent::servers::Read;
 use quorate_catalog::view::View;
 use quorate_host::sync::Lock as _;
 use serde::{Serialize, Serializer};
@@ -56,11 +58,30 @@ pub(crate) struct ReadMeta {
     /// 0: the reply has no index.
     pub(crate) index: u64,
     pub(crate) known_leader: bool,
+    /// How old the answer may be.
+    pub(crate) last_contact: Duration,
 }
 
 impl ReadMeta {
+    /// For an answer from this agent's own copy.
     pub(crate) fn new(index: u64, view: &View) -> Self {
-        Self { index, known_leader: view.leader().is_some() }
+        let known_leader = view.leader().is_some() && view.doubt().is_none();
+        Self { index, known_leader, last_contact: view.age() }
+    }
+
+    pub(crate) const fn of_leader(index: u64) -> Self {
+        Self { index, known_leader: true, last_contact: Duration::ZERO }
+    }
+
+    /// For an answer from any server.
+    pub(crate) fn of_server(read: &Read, view: &View) -> Self {
+        let known_leader = view.leader().is_some() && !read.lags();
+        Self { index: read.index, known_leader, last_contact: read.age }
+    }
+
+    /// `LastContact` in a JSON body, where Go writes a duration in nanoseconds.
+    pub(crate) fn last_contact_ns(self) -> i64 {
+        i64::try_from(self.last_contact.as_nanos()).unwrap_or(i64::MAX)
     }
 }
 
@@ -78,7 +99,7 @@ pub(crate) struct Reply {
     pub(crate) headers: Option<Arc<HeaderMap>>,
     /// Whether something is left out because of the caller's rights.
     pub(crate) is_filtered: bool,
-    /// Whether the reply lists an instance that is not critical.
+    /// Whether the reply lists a healthy instance, so that no other datacenter has to be asked.
     pub(crate) has_healthy: bool,
     /// Whether to close the connection after the reply.
     pub(crate) close: bool,
@@ -335,7 +356,7 @@ impl From<Reply> for Response<Full<Bytes>> {
                 headers.insert(INDEX, HeaderValue::from(meta.index));
             }
             headers.insert(KNOWN_LEADER, HeaderValue::from_static(leader));
-            headers.insert(LAST_CONTACT, HeaderValue::from_static("0"));
+            headers.insert(LAST_CONTACT, HeaderValue::from(meta.last_contact_ns() / 1_000_000));
         }
         if let Some(allow) = reply.allow {
             headers.insert(ALLOW, HeaderValue::from_static(allow));

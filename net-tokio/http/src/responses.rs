@@ -235,6 +235,9 @@ pub struct Problem {
     /// When a certificate expires, in seconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires: Option<u64>,
+    /// Whether it is about silent hosts, whose instances lookups return if they find no others.
+    #[serde(default, rename = "LastResort", skip_serializing_if = "std::ops::Not::not")]
+    pub is_last_resort: bool,
     /// Number of instances that it concerns.
     pub instances: usize,
     /// What a node offers.

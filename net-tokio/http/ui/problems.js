@@ -25,6 +25,7 @@ const state = p => {
     const rest = p.Expires - Date.now() / 1000;
     return rest > 0 ? `expires in ${duration(rest)}` : 'has expired';
   }
+  if (p.LastResort) return 'in DNS only as a last resort';
   if (p.Status !== 'critical') return 'in DNS, unless “only_passing” is set';
   if (p.Service && !p.Node) {
     return p.Instances === 1 ? 'its only instance is not in DNS'

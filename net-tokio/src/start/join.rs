@@ -81,6 +81,12 @@ impl Join for Joiner {
         !view.members().any(|m| m.status == Status::Alive && !is_near(m))
     }
 
+    fn is_searching(&self) -> bool {
+        let view = self.node.view();
+        let is_lan = view.label.as_str() != ALL_DATACENTERS;
+        is_lan && (self.is_alone() || !self.lists_server() || !self.node.is_complete(&view))
+    }
+
     fn found_only_itself(&self) {
         self.node.history().expect_cluster(false);
     }

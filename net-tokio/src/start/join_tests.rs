@@ -17,14 +17,11 @@ use quorate_catalog::{
     testing::{SERVER, info, member, view},
     view::{ALL_DATACENTERS, AgentInfo, Member, Status, View},
 };
-use quorate_core::{
-    Command, Config, Durable, Instant, Label, Node, NodeId, Pairs, Role,
-    catalog::{Body, RecordKey},
-};
+use quorate_core::{Label, NodeId, Pairs, Role};
 use store::server::Lead;
 use tokio::time::{sleep, timeout};
 
-use super::{join::Joiner, peer_wait::known_others, wan};
+use super::{expect_cluster, join::Joiner, wan};
 
 const SECOND: Duration = Duration::from_secs(1);
 const ONE_OF_THREE: Role = Role::Server { port: 8300, expect: 3, bootstrap: false };
@@ -82,44 +79,14 @@ fn finding_nobody_is_no_problem_for_a_server_that_is_a_cluster_by_itself() {
     }
 }
 
-/// A node with a service.
-fn node(id: NodeId) -> Node {
-    let config = Config {
-        name: info().name,
-        addr: info().advertise,
-        label: info().label,
-        keys: None,
-        role: Role::Client,
-        tags: Pairs::default(),
-        meta: Pairs::default(),
-        durable: Durable::new(id),
-        rejoin_after_leave: false,
-        tuning: Arc::default(),
-        limits: Arc::default(),
-    };
-    let mut node = Node::new(config, [0; 32], Instant::ZERO).unwrap();
-    let first = node.poll_persist().unwrap();
-    node.handle_persisted(Instant::ZERO, first.token);
-    let changes = vec![(RecordKey::service("web").unwrap(), Body::new(vec![1]).ok())];
-    node.command(Instant::ZERO, Command::SetRecords { changes, replace: false }).unwrap();
-    node
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_single_server_expects_others_for_two_seconds() {
     let (handle, _parts) = AgentHandle::new(info(), view(1), AccessConfig::default());
-    assert_eq!(known_others(&handle, &node(info().id), true), None);
+    let _task = expect_cluster(&handle, true);
     for (time, is_complete) in [(SECOND, false), (2 * SECOND, true)] {
         sleep(time).await;
         assert_eq!(handle.history().is_complete(false), is_complete);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_restarted_agent_does_not_wait_for_one_without_services_in_its_view() {
-    let (handle, _parts) = AgentHandle::new(info(), view(1), AccessConfig::default());
-    let of_another = node(NodeId::from_bytes([11; 16]));
-    assert_eq!(known_others(&handle, &of_another, true), Some(Vec::new()));
 }
 
 #[tokio::test(start_paused = true)]

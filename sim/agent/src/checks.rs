@@ -17,9 +17,12 @@ use crate::{
 };
 
 /// All invariants. docs/simulator.md says what they mean.
-pub const INVARIANTS: [&str; 56] = [
+pub const INVARIANTS: [&str; 59] = [
     "foreign-instance",
     "empty-answer",
+    "healthy-service",
+    "stale-age",
+    "shared-watch",
     "not-linearizable",
     "written-twice",
     "two-holders",
@@ -188,6 +191,8 @@ pub(crate) struct Checks {
     pub(crate) accepts_catalog: bool,
     /// The new keys whose writes were acknowledged since the last restore.
     pub(crate) created: Vec<String>,
+    /// The numbers of the keys below `count/`, and when each was acknowledged.
+    pub(crate) counted: Vec<(u64, Duration)>,
     /// Whether a token that expires was created.
     pub(crate) has_expiring_token: bool,
     /// Whether `api` must be registered on a host. `None`: the last request has got no answer.

@@ -31,6 +31,8 @@ pub(crate) struct Response {
     pub(crate) status: u16,
     /// `X-Consul-Index`.
     pub(crate) index: u64,
+    /// `X-Consul-LastContact`.
+    pub(crate) last_contact: Duration,
     pub(crate) body: Bytes,
 }
 
@@ -94,13 +96,14 @@ impl Client {
     ) -> Result<Response, String> {
         let exchange = async {
             let (head, body) = self.begin(line, token, body).await?.into_parts();
-            let index =
-                head.headers.get("x-consul-index").and_then(|v| v.to_str().ok()?.parse().ok());
+            let number = |name| head.headers.get(name).and_then(|v| v.to_str().ok()?.parse().ok());
+            let index = number("x-consul-index").unwrap_or(0);
+            let last_contact = Duration::from_millis(number("x-consul-lastcontact").unwrap_or(0));
             let body = body.collect().await.map_err(|e| e.to_string())?.to_bytes();
             if head.status == 200 {
                 lock(&self.0.network).acknowledged(line);
             }
-            Ok(Response { status: head.status.as_u16(), index: index.unwrap_or(0), body })
+            Ok(Response { status: head.status.as_u16(), index, last_contact, body })
         };
         timeout(HTTP_TIMEOUT, exchange).await.unwrap_or_else(|_| Err("no answer".into()))
     }

@@ -108,7 +108,7 @@ pub(crate) fn config(scenario: &Scenario, host: usize, key: u8) -> String {
         "datacenter": if is_primary || is_foreign { "dc1" } else { "dc2" },
         "server": is_server,
         "leave_on_terminate": false,
-        "retry_interval": "2s",
+        "retry_interval": if scenario.has("outages") { "30s" } else { "2s" },
         "encrypt": gossip_key(key),
         "services": services(scenario, host),
     });
@@ -171,6 +171,11 @@ fn acl(settings: AclSettings, tokens: &Value) -> Value {
     })
 }
 
+/// With the feature `outages`: the service that only this host has.
+pub(crate) fn service_of(host: usize) -> String {
+    format!("only-n{}", host + 1)
+}
+
 fn services(scenario: &Scenario, host: usize) -> Vec<Value> {
     let port = WEB_PORT + host as u16;
     let check = json!({"tcp": format!("127.0.0.1:{port}"), "interval": "2s"});
@@ -178,6 +183,9 @@ fn services(scenario: &Scenario, host: usize) -> Vec<Value> {
     let is_last = host + 1 == scenario.primary();
     if is_last {
         all.push(json!({"name": "solo", "port": 1}));
+    }
+    if scenario.has("outages") {
+        all.push(json!({"name": service_of(host), "port": 2}));
     }
     if is_last && scenario.has("mesh") {
         let upstreams = [("db", UPSTREAM_PORT), ("cache", CACHE_UPSTREAM_PORT)]

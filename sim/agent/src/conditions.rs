@@ -1,7 +1,7 @@
 //! What really works in the cluster, and since when. Invariants with a time bound ask here
 //! whether the manual promises anything at this moment.
 
-use std::{net::IpAddr, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use crate::{
     instances::PROPAGATION,
@@ -14,6 +14,9 @@ pub(crate) const DETECTION: Duration = Duration::from_secs(6);
 pub(crate) const RECOVERY: Duration = Duration::from_secs(15);
 /// An agent that is down for less than this is back before its sessions end.
 const SHORT_ABSENCE: Duration = Duration::from_secs(4);
+/// Hosts that fall silent within this time of each other stay a last resort for [`GROUP_PATIENCE`].
+const GROUP_WINDOW: Duration = Duration::from_secs(10);
+const GROUP_PATIENCE: Duration = Duration::from_secs(30);
 const WAN_PORT: u16 = 8302;
 
 /// The true state of a host.
@@ -65,6 +68,10 @@ pub(crate) struct Conditions {
     healthy_from: Vec<Duration>,
     /// How long each agent has been down since it has last settled.
     down_for: Vec<Duration>,
+    /// When each host was last down, or had a fault of its link.
+    troubled_at: Vec<Option<Duration>>,
+    /// The pairs of hosts for which [`Conditions::is_known_healthy`] holds.
+    known_healthy: BTreeSet<(usize, usize)>,
     /// When a single link or port was last blocked.
     blocked_at: Option<Duration>,
     now: Duration,
@@ -79,6 +86,7 @@ impl Conditions {
             hosts: vec![HostState::default(); hosts],
             settles_at: vec![RECOVERY; hosts],
             healthy_from: vec![RECOVERY; hosts],
+            troubled_at: vec![None; hosts],
             down_for: vec![Duration::ZERO; hosts],
             ..Self::default()
         }
@@ -95,6 +103,7 @@ impl Conditions {
         if std::mem::replace(&mut self.is_suspended, is_suspended) {
             self.disturb_all();
         }
+        let mut has_changed = false;
         for (host, state) in states.enumerate() {
             let old = &self.hosts[host];
             if state != *old {
@@ -102,13 +111,20 @@ impl Conditions {
                 if state.address != old.address {
                     self.healthy_from[host] = now + RECOVERY;
                 }
+                if state.address != old.address || state.started_at != old.started_at {
+                    self.known_healthy.retain(|(_, owner)| *owner != host);
+                }
                 self.hosts[host] = state;
+                has_changed = true;
             }
         }
         if self.partial_faults() > 0 {
             self.blocked_at = Some(now);
         }
         for host in 0..self.hosts.len() {
+            if !self.hosts[host].is_up() || self.hosts[host].faults != Faults::default() {
+                self.troubled_at[host] = Some(now);
+            }
             self.down_for[host] = match self.hosts[host].started_at {
                 None => self.down_for[host] + TICK,
                 Some(_) if self.settles_at[host] <= now => Duration::ZERO,
@@ -118,6 +134,53 @@ impl Conditions {
                 self.healthy_from[host] = now + RECOVERY;
             }
         }
+        // The pairs change only with a host's state, or when a bound comes into force.
+        if has_changed || self.settles_at.contains(&now) {
+            self.update_known_healthy();
+        }
+    }
+
+    fn update_known_healthy(&mut self) {
+        let hosts = 0..self.hosts.len();
+        let is_calm = self.calm_since().is_some();
+        for owner in hosts.clone() {
+            let reaches_all = hosts.clone().all(|host| self.passes(owner, host));
+            let is_healthy = self.hosts[owner].is_up()
+                && self.is_heard(owner)
+                && (reaches_all || self.hears_quorum(owner));
+            if !is_healthy {
+                self.known_healthy.retain(|(_, known)| *known != owner);
+            } else if is_calm {
+                self.known_healthy.extend(hosts.clone().map(|asked| (asked, owner)));
+            }
+        }
+    }
+
+    /// Whether the agent on the host `asked` has once known the services of `owner`, and the agent
+    /// of `owner` has run and kept its servers ever since. What has happened to `asked` in the
+    /// meantime does not matter.
+    pub(crate) fn is_known_healthy(&self, asked: usize, owner: usize) -> bool {
+        self.known_healthy.contains(&(asked, owner))
+    }
+
+    /// Whether an agent may list the instances of a dead host if it finds no others: it lacks a
+    /// quorum of servers, or the host has lately fallen silent together with another one.
+    pub(crate) fn may_presume_alive(&self, host: usize, gone: usize) -> bool {
+        let noticed_at = self.settles_at[gone];
+        let has_joined_it = |other: usize| {
+            other != gone
+                && self.troubled_at[other]
+                    .is_some_and(|at| at + GROUP_WINDOW + DETECTION >= noticed_at)
+        };
+        let is_in_group =
+            self.now < noticed_at + GROUP_PATIENCE && (0..self.hosts.len()).any(has_joined_it);
+        !self.hears_quorum(host) || is_in_group
+    }
+
+    /// Whether an agent is linked to most servers.
+    fn hears_quorum(&self, host: usize) -> bool {
+        let linked = (0..self.servers).filter(|server| self.are_linked(host, *server));
+        2 * linked.count() > self.servers
     }
 
     /// Whether the packets of a host would reach most servers.
@@ -142,6 +205,7 @@ impl Conditions {
     }
 
     pub(crate) fn disturb_all_for(&mut self, time: Duration) {
+        self.known_healthy.clear();
         for at in self.settles_at.iter_mut().chain(&mut self.healthy_from) {
             *at = (self.now + time).max(*at);
         }
@@ -169,6 +233,7 @@ impl Conditions {
         let is_open = |host: &HostState| !host.is_degraded() && !host.blocks_a_port();
         a == b
             || first.faults.side == second.faults.side
+                && first.faults.firewall.is_some() == second.faults.firewall.is_some()
                 && is_open(first)
                 && is_open(second)
                 && !self.is_cut(a, b)
@@ -220,7 +285,7 @@ impl Conditions {
         let HostState { started_at, is_stopping, .. } = self.hosts.get(gone)?;
         let is_gone = started_at.is_none() && !is_stopping && self.partial_faults() == 0;
         self.linked_since(host, host).filter(|_| is_sound && is_gone)?;
-        // An agent that hears nobody takes itself for cut off, and keeps all instances in DNS.
+        // An agent that hears nobody needs longer, because nobody confirms its suspicions.
         (0..self.hosts.len())
             .filter(|other| *other != host)
             .find_map(|o| self.linked_since(host, o))?;

@@ -1,6 +1,7 @@
 //! Makes the scenario of a seed.
 
 mod drills;
+mod outages;
 mod procedures;
 
 use crate::{
@@ -8,6 +9,7 @@ use crate::{
     scenario::{FEATURES, Kind, Scenario, Step},
 };
 pub use drills::{LINK_FAULTS, generate_drills, generate_link_fault};
+pub use outages::{OUTAGE_GOALS, generate_outage};
 pub use procedures::generate_life;
 
 /// The steps during which a service must stay in DNS.
@@ -59,13 +61,14 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
         *kind != Kind::Up
             && !kind.is_drill()
             && !CONSUL_GOALS.contains(&kind.form().0)
+            && !OUTAGE_GOALS.contains(&kind.form().0)
             && !kind.is_procedure()
     });
     let turn = (seed / 2 % general.clone().count() as u64) as usize;
     let first = general.clone().nth(turn).expect("it is in the range");
     let features = FEATURES.into_iter().filter(|feature| match *feature {
         _ if needed_feature(first) == Some(feature) => true,
-        "doctor" | "consul" | "operator" | "drills" => false,
+        "doctor" | "consul" | "operator" | "drills" | "outages" => false,
         "packed" => Random::new(seed, feature).percent(40),
         "invite" => Random::new(seed, feature).percent(25),
         _ => random.percent(50),
@@ -397,6 +400,7 @@ mod tests {
             .chain(1000..1100)
             .map(|seed| generate(seed, seed % 2 == 1))
             .chain([generate_drills(0), generate_link_fault(0)])
+            .chain((0..20).map(generate_outage))
             .collect();
         for scenario in &all {
             assert_eq!(Scenario::parse(&scenario.to_string()).as_ref(), Ok(scenario));

@@ -55,8 +55,8 @@ use std::{
 
 pub use checks::{Event, Failure, INVARIANTS, Outcome};
 pub use generate::{
-    CONSUL_GOALS, FIRST_CONSUL_SEED, LINK_FAULTS, generate, generate_diagnosis, generate_drills,
-    generate_life, generate_link_fault, generate_recovery,
+    CONSUL_GOALS, FIRST_CONSUL_SEED, LINK_FAULTS, OUTAGE_GOALS, generate, generate_diagnosis,
+    generate_drills, generate_life, generate_link_fault, generate_outage, generate_recovery,
 };
 pub use known::{KnownFailure, known_failures};
 pub use render::html;

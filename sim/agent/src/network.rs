@@ -77,12 +77,22 @@ impl Link {
 pub(crate) struct Faults {
     /// Hosts reach only those on their side of a partition.
     pub(crate) side: bool,
+    /// The agents' ports are closed between the hosts with a firewall and those without one.
+    pub(crate) firewall: Option<Firewall>,
     /// A firewall drops what other hosts send to this port.
     pub(crate) blocked_port: Option<u16>,
     /// What this host sends to these hosts is lost: everything, or only what goes to one port.
     pub(crate) cuts: Vec<(usize, Option<u16>)>,
     pub(crate) has_small_mtu: bool,
     pub(crate) loss_percent: u64,
+}
+
+/// What a firewall does with packets to and from the agents' ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Firewall {
+    Drop,
+    /// As `iptables -j REJECT`: new connections are refused, as if no agent listened.
+    Reject,
 }
 
 #[derive(Debug)]
@@ -259,11 +269,26 @@ impl Network {
             return Some(sender);
         }
         let host = self.links.iter().position(|l| !l.is_off && l.address == Some(to.ip()))?;
+        if self.firewall_between(from, to).is_some() {
+            return None;
+        }
         let (own, other) = (&own.faults, &self.links[host].faults);
         let loss = own.loss_percent.max(other.loss_percent);
         let is_lost = loss > 0 && self.random.of(id << 32 | self.now) % 100 < loss;
         let is_blocked = other.blocked_port == Some(to.port()) || self.is_cut(sender, host, to);
         (own.side == other.side && !is_blocked && !is_lost).then_some(host)
+    }
+
+    /// The firewall that stops a packet, if there is one.
+    fn firewall_between(&self, from: SocketAddr, to: SocketAddr) -> Option<Firewall> {
+        let is_agent_port = |port| (8300..=8302).contains(&port) || port == PUBLISHED_PORT.1;
+        if !is_agent_port(from.port()) && !is_agent_port(to.port()) {
+            return None;
+        }
+        let firewall_at = |addr: SocketAddr| {
+            self.links.iter().find(|link| link.address == Some(addr.ip()))?.faults.firewall
+        };
+        firewall_at(from).xor(firewall_at(to))
     }
 
     fn is_cut(&self, sender: usize, host: usize, to: SocketAddr) -> bool {
@@ -375,6 +400,11 @@ impl Network {
         }
         // Without acknowledgements, no handshake ends. Data arrives until the window is full.
         let is_open = end.is_established && now - end.last_heard < RETRANSMISSION;
+        let [opener, target] = &self.connections[&id].ends;
+        let firewall = self.firewall_between(opener.address, target.address);
+        if target.host.is_none() && firewall == Some(Firewall::Reject) {
+            return self.end(id, side).fail(ErrorKind::ConnectionRefused);
+        }
         let reach = self.reach(id, side);
         let is_one_way = reach.is_some_and(|(host, _)| self.lacks_acks(id, side, host));
         let Some((host, is_known)) = reach.filter(|_| !is_one_way || is_open) else {

@@ -45,6 +45,7 @@ steps! {
     Outage "outage" 0 Some(1..=2400), "HOURS: all hosts are without power for this long";
     Age "age" 0 Some(1..=240), "HOURS: they pass for the running cluster, in jumps";
     Isolate "isolate" 1 None, "HOST: move the host to the other side of a partition";
+    Firewall "firewall" 1 Some(0..=1), "HOST N: isolate its agent's ports: drop (0), reject (1)";
     Block "block" 1 Some(1..=65535), "HOST PORT: a firewall drops packets to the port";
     Cut "cut" 2 Some(0..=65535), "HOST HOST PORT: the first cannot send to that port (0: to any)";
     Sever "sever" 2 None, "HOST HOST: their link fails in both directions";
@@ -152,7 +153,7 @@ impl Step {
 }
 
 /// What a cluster has. docs/simulator.md describes each.
-pub(crate) const FEATURES: [&str; 14] = [
+pub(crate) const FEATURES: [&str; 15] = [
     "acl",
     "tls",
     "mesh",
@@ -167,6 +168,7 @@ pub(crate) const FEATURES: [&str; 14] = [
     "packed",
     "operator",
     "drills",
+    "outages",
 ];
 
 /// A cluster, and what happens to it.

@@ -8,6 +8,7 @@ mod leaves;
 mod locks;
 mod lookups;
 mod mesh;
+mod outages;
 mod pipeline;
 mod servers;
 mod sessions;
@@ -27,7 +28,7 @@ use tokio::time::sleep;
 use crate::{
     checks::Checks,
     client::{Client, Response},
-    cluster::{CONSUL_PORT, REVOCABLE},
+    cluster::{CONSUL_PORT, REVOCABLE, service_of},
     lock,
     process::Machine,
     random::Random,
@@ -125,6 +126,15 @@ impl User {
         }
         self.start("look", async |user, random| user.look(random).await);
         self.start("watch", async |user, _| user.watch().await);
+        let last = scenario.primary() - 1;
+        if host <= last {
+            self.start("solo", async move |user, _| {
+                user.follow_healthy_service("solo", last).await
+            });
+        }
+        if scenario.has("outages") {
+            return self.start_outage_clients();
+        }
         self.start("heartbeat", async |user, _| user.heartbeat().await);
         self.start("write", async |user, random| user.write(random).await);
         self.start("lock", async |user, random| user.lock(random).await);
@@ -146,6 +156,26 @@ impl User {
         if host == 0 {
             self.start("servers", async |user, random| user.monitor_servers(random).await);
             self.start("catalog", async |user, random| user.probe_catalog(random).await);
+        }
+    }
+
+    fn start_outage_clients(&self) {
+        self.start("discover", async |user, random| user.discover(random).await);
+        self.start("ask", async |user, random| user.ask_for_healthy_services(random).await);
+        self.start("stale", async |user, random| user.read_stale_count(random).await);
+        for owner in 0..self.scenario.primary() {
+            self.start("follow", async move |user, _| {
+                user.follow_healthy_service(&service_of(owner), owner).await;
+            });
+        }
+        if self.host() == 0 {
+            self.start("deploy", async |user, random| user.deploy(0, random).await);
+            self.start("count", async |user, random| user.count_up(random).await);
+            for service in ["web", "app"] {
+                self.start(service, async move |user, random| {
+                    user.watch_at_any_agent(service, random).await;
+                });
+            }
         }
     }
 

@@ -11,9 +11,9 @@ use std::{
 };
 
 use sim_agent::{
-    CONSUL_GOALS, FIRST_CONSUL_SEED, Failure, INVARIANTS, OPERATOR_INVARIANTS, Outcome, SCENARIOS,
-    STEPS, Scenario, generate, generate_diagnosis, generate_drills, generate_life,
-    generate_link_fault, generate_recovery, known_failures,
+    CONSUL_GOALS, FIRST_CONSUL_SEED, Failure, INVARIANTS, OPERATOR_INVARIANTS, OUTAGE_GOALS,
+    Outcome, SCENARIOS, STEPS, Scenario, generate, generate_diagnosis, generate_drills,
+    generate_life, generate_link_fault, generate_outage, generate_recovery, known_failures,
 };
 
 use super::{Error, SeedFlags, find, out::print_lines, show, shown, stopwatch};
@@ -51,6 +51,7 @@ pub(super) fn sweep(
     let generate = |seed| match mode {
         Some("drills") => generate_drills(seed),
         Some("links") => generate_link_fault(seed),
+        Some("outages") => generate_outage(seed),
         Some("recovered") => generate_recovery(seed),
         Some(mode) => generate_diagnosis(seed, mode == "faults"),
         None => days.map_or_else(|| generate(seed, is_dense), |days| generate_life(seed, days)),
@@ -125,7 +126,8 @@ fn missed_goals(all: &[(u64, Outcome)], first: u64) -> Vec<&'static str> {
         .iter()
         .map(|(word, _)| *word)
         .filter(|word| !["drill", "lead", "endure"].contains(word))
-        .chain(INVARIANTS);
+        .chain(INVARIANTS)
+        .filter(|goal| !OUTAGE_GOALS.contains(goal));
     let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !CONSUL_GOALS.contains(goal));
     let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !sim_agent::is_procedure(goal));
     let goals = goals.chain(OPERATOR_INVARIANTS.into_iter().filter(|_| first >= FIRST_CONSUL_SEED));

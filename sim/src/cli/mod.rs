@@ -120,6 +120,9 @@ enum Command {
         /// Block one link or port of three servers and two clients. 210 seeds have all of them.
         #[arg(long, conflicts_with_all = ["dense", "doctor", "drills", "days"])]
         links: bool,
+        /// Cut groups of agents off from their cluster, and judge each of their answers.
+        #[arg(long, conflicts_with_all = ["dense", "doctor", "drills", "days", "links"])]
+        outages: bool,
         /// Skip the seeds whose cluster lacks this feature, such as invite.
         #[arg(long, value_name = "FEATURE")]
         only: Option<String>,
@@ -280,10 +283,20 @@ fn for_agents(command: &Command) -> Option<Result<bool, Error>> {
     Some(match command {
         Command::Agent { words: true, .. } => agent::words(),
         Command::Agent {
-            range, keep, dense, doctor, drills, days, links, only, strict, ..
+            range,
+            keep,
+            dense,
+            doctor,
+            drills,
+            days,
+            links,
+            outages,
+            only,
+            strict,
+            ..
         } => {
             let mode = doctor.as_deref().or(drills.then_some("drills"));
-            let mode = mode.or(links.then_some("links"));
+            let mode = mode.or(links.then_some("links")).or(outages.then_some("outages"));
             agent::sweep(range, keep, *dense, (mode, *days), only.as_deref(), *strict)
         }
         Command::Run { files, trace, events, layer, run_flags }

@@ -109,6 +109,18 @@ impl Replica {
         Some((is_healthy, fit.saturating_sub(needed)))
     }
 
+    /// Ticks since a follower has heard from its leader, or a leader from a quorum. `None`: this
+    /// server knows no leader.
+    pub fn ticks_since_quorum(&self) -> Option<u64> {
+        if !self.is_leader() {
+            return self.progress()?.silence;
+        }
+        let mut silences = self.silences();
+        silences.extend(self.is_serving().then_some(0));
+        silences.sort_unstable();
+        silences.get(self.state.servers().voters().count() / 2).copied()
+    }
+
     /// If this server leads: the ticks since it last heard from each of the other voters.
     pub fn silences(&self) -> Vec<u64> {
         let voters = self.state.servers().voters().filter(|id| *id != self.identity.id);

@@ -240,7 +240,7 @@ impl Detector {
     ) {
         let broken = self.liveness.on_end(cx, id, other, result.is_ok());
         if let Some(id) = broken.filter(|id| members.is_live(*id)) {
-            self.probes.start_after_break(cx, members, id);
+            self.probes.start_after_break(cx, members, id, *result == Err(JoinError::Closed));
         } else if *result == Err(JoinError::Stream(StreamError::Refused))
             && is_unmet(members, other)
         {

@@ -65,6 +65,8 @@ struct Probe {
     /// Whether a liveness connection to the target broke before: its kernel has answered once
     /// already.
     after_break: bool,
+    /// Whether the target's host closed that connection in order, which no firewall does.
+    after_close: bool,
     /// See the module documentation.
     urgent: bool,
 }
@@ -152,17 +154,25 @@ impl Probes {
             found: None,
             reopened: false,
             after_break: false,
+            after_close: false,
             urgent: false,
         };
         Some((cookie, self.0.entry(cookie).insert_entry(probe).into_mut()))
     }
 
     /// Probes a member whose liveness connection broke. Helpers and a stream are tried at once.
-    pub(crate) fn start_after_break(&mut self, cx: &mut Context, members: &Members, id: NodeId) {
+    pub(crate) fn start_after_break(
+        &mut self,
+        cx: &mut Context,
+        members: &Members,
+        id: NodeId,
+        was_closed: bool,
+    ) {
         let Some(cookie) = self.start(cx, members, id, Reason::Doubt) else { return };
         cx.timers.stop(Timer::ProbeLate(cookie));
         if let Some(p) = self.0.get_mut(&cookie) {
             p.after_break = true;
+            p.after_close = was_closed;
         }
         self.on_late(cx, members, cookie);
     }
@@ -498,9 +508,16 @@ impl Probe {
             return;
         }
         cx.count(Counter::Suspicions);
-        let nacks = u8::try_from(self.nacks.len()).unwrap_or(u8::MAX).min(Statement::SILENT - 1);
+        let nacks = u8::try_from(self.nacks.len()).unwrap_or(u8::MAX).min(Statement::EXITED - 1);
         let is_silent = self.urgent && evidence == Evidence::Unreachable;
-        let confirmations = if is_silent { Statement::SILENT } else { nacks };
+        let has_exited = self.after_close && self.found == Some(NackReason::Refused);
+        let confirmations = if has_exited && cx.config.tuning.graded_evidence {
+            Statement::EXITED
+        } else if is_silent {
+            Statement::SILENT
+        } else {
+            nacks
+        };
         let statement = Statement::Suspect { by: members.my_id(), evidence, confirmations };
         let claim = Claim { record: m.claim.record.clone(), statement };
         cx.act(Action::Learn(Packed::new(claim), Origin::Own));

@@ -74,6 +74,8 @@ pub(crate) struct Members {
     live: Vec<NodeId>,
     /// Members that are gone but did not say so themselves. They may be back, or never have left.
     missing: Vec<NodeId>,
+    /// Number of failed members.
+    failed: usize,
     /// Failed and left members, by the time at which they entered that state.
     gone: BTreeSet<(Instant, NodeId)>,
     /// Tags and metadata that were seen lately. Many members have the same.
@@ -122,6 +124,7 @@ impl Members {
             all: List::new(),
             live: Vec::new(),
             missing: Vec::new(),
+            failed: 0,
             names: List::new(),
             contested: BTreeSet::new(),
             digest: Digest::default(),
@@ -251,6 +254,10 @@ impl Members {
         self.live.len() + 1
     }
 
+    pub(crate) const fn failed_count(&self) -> usize {
+        self.failed
+    }
+
     /// Number of members that failed, or were removed by an operator.
     pub(crate) fn missing_count(&self) -> usize {
         self.missing.len()
@@ -281,7 +288,8 @@ impl Members {
         self.revision
     }
 
-    fn touch(&mut self, id: NodeId) {
+    /// Tells the driver that something about a member has changed.
+    pub(crate) fn touch(&mut self, id: NodeId) {
         self.revision += 1;
         self.changed.insert(id);
     }
@@ -341,6 +349,7 @@ impl Members {
         let was_live = before.as_ref().is_some_and(|b| b.is_live());
         self.unlist(id, claim.is_live());
         self.digest.add(claim.fingerprint());
+        self.failed += usize::from(claim.state() == State::Failed);
         self.bytes += claim.message().len();
         self.names.get_or_insert((claim.name_hash(), id), || ());
         let moved = before.as_ref().is_none_or(|b| b.record.addr != claim.record.addr);
@@ -376,6 +385,7 @@ impl Members {
         let Some(m) = self.all.get(id) else { return };
         self.digest.remove(m.claim.fingerprint());
         self.names.remove((m.claim.name_hash(), id));
+        self.failed -= usize::from(m.state() == State::Failed);
         self.bytes -= m.claim.message().len();
         self.gone.remove(&(m.since, id));
         if m.is_live() && !stays_live || is_missing(&m.claim) {

@@ -30,7 +30,7 @@ use tokio::{sync::Notify, time::timeout};
 
 use super::jobs::Jobs;
 
-/// Longest waiting time of a query whose index comes from another agent.
+/// Longest time for which [`Changes::wait`] waits with an index of another agent.
 pub const FOREIGN_WAIT: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 struct Table {
@@ -81,6 +81,11 @@ impl Changes {
         let table = self.0.locked();
         let unknown = if topic.is_named() { table.forgotten } else { table.first };
         table.changed.get(&table.key(topic)).copied().unwrap_or(unknown)
+    }
+
+    /// The index of the last change of any topic.
+    pub fn latest(&self) -> u64 {
+        self.0.locked().latest
     }
 
     /// Sets the index of the changed topics and wakes the queries that wait for them. Call it after

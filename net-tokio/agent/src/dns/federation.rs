@@ -94,7 +94,7 @@ impl RemoteDatacenters {
         (datacenter, prepared): (&str, Option<&Prepared>),
         zone: &Zone,
     ) -> Option<(Answer, bool)> {
-        let max_age = if zone.config.allow_stale { zone.config.max_stale } else { Duration::ZERO };
+        let max_age = zone.config.max_age();
         let query = request.queries.queries().first()?.original();
         let key =
             (datacenter.to_owned(), query.name().to_lowercase().to_ascii(), query.query_type());

@@ -251,14 +251,16 @@ impl Responder {
         if !query.service.near.is_empty() {
             view = self.handle.nearest_first(view, &query.service.near).await;
         }
-        let Outcome::Reply(reply) = answer(zone, &view, question, cx, &who, Some(&query)) else {
-            return None;
+        let last_resort = match answer(zone, &view, question, cx, &who, Some(&query)) {
+            Outcome::Reply(reply) if reply.code == ResponseCode::NoError || !cx.is_complete => {
+                return Some(Answer { options, ..reply });
+            }
+            Outcome::Reply(reply) if reply.code == ResponseCode::NXDomain => None,
+            Outcome::Reply(reply) | Outcome::FallBack(reply) => Some(Answer { options, ..reply }),
+            _ => return None,
         };
-        if reply.code != ResponseCode::NXDomain {
-            return Some(Answer { options, ..reply });
-        }
         let others = self.handle.store().datacenters_for(&query.service.failover).await;
-        self.first_of(zone, request, others, Some(&query)).await
+        self.first_of(zone, request, others, Some(&query)).await.or(last_resort)
     }
 
     /// The virtual address of a service. It stays when the service has no instance any more.

@@ -7,7 +7,7 @@ use quorate_catalog::{
     doctor::report::{
         Notice, NoticeKind, Report, Snapshots, shortened,
         subject::{
-            CERTIFICATE_EARLY, CONFIG_INVALID, DATA_REMOVED, KEY_EXPOSED, STARTING,
+            CERTIFICATE_EARLY, CONFIG_INVALID, DATA_REMOVED, IN_DOUBT, KEY_EXPOSED, STARTING,
             TOKEN_UNREADABLE, USER_UNKNOWN,
         },
     },
@@ -88,6 +88,7 @@ pub(super) fn read(
     if handle.store().is_enrolled() && started.elapsed() < STARTUP_TIME {
         notices.insert(Notice::about(STARTING, ""));
     }
+    notices.extend(handle.view().explain_doubt().map(|text| Notice::about(IN_DOUBT, text)));
     let own_keys = gossip_key_ids(handle);
     if gate.with_book(|acls| !acls.revoked().key_holders(&own_keys).is_empty()) {
         notices.insert(Notice::about(KEY_EXPOSED, ""));

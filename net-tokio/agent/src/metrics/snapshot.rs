@@ -82,6 +82,7 @@ impl Snapshot {
         let mut gauges = vec![
             ("awareness", u64::from(stats.awareness)),
             ("degraded", stats.degraded as u64),
+            ("in_doubt", (view.doubt().is_some() || !handle.is_complete(&view)).into()),
             ("queued_claims", stats.queued_claims as u64),
             ("store_has_leader", view.lead().is_some().into()),
             ("view_index", view.index),

@@ -11,9 +11,9 @@
 
 mod events;
 mod full;
-mod grace;
 mod meta;
 mod publish;
+mod restarts;
 mod streams;
 mod user;
 
@@ -24,7 +24,6 @@ use std::{
     time::Duration,
 };
 
-use StreamError::{Refused, Reset};
 use quorate_base::{
     clock::Clock,
     counters::{IoCounters, count},
@@ -33,8 +32,8 @@ use quorate_base::{
 };
 use quorate_core::{
     Command, CommandError, CommandOutcome, Durable, Event, Instant, JoinError, JoinId, KeyringId,
-    KeyringReport, LocalState, Node, Persist, PersistToken, StreamAction, StreamError, StreamEvent,
-    StreamId, wire::KeyOp,
+    KeyringReport, LocalState, Node, Persist, PersistToken, StreamAction, StreamEvent, StreamId,
+    wire::KeyOp,
 };
 use quorate_host::sync::Lock as _;
 use tokio::{
@@ -49,9 +48,9 @@ use crate::{
 use streams::{Input, Streams};
 use user::UserEvents;
 
-pub use grace::stopping;
 pub use meta::entry as meta_entry;
 pub use publish::{Publisher, SERVER_TAG};
+pub use restarts::stopping;
 
 /// Number of datagrams, stream inputs and commands in one batch.
 const BATCH: usize = 64;
@@ -307,9 +306,6 @@ impl<N: Net, C: Clock> Driver<N, C> {
             Input::Finished => StreamEvent::Finished,
             Input::Failed(e) => StreamEvent::Failed(*e),
         };
-        if matches!(event, StreamEvent::Finished | StreamEvent::Failed(Refused | Reset)) {
-            self.publisher.host_answered(now);
-        }
         let parts = self.node.member_list_bytes() / LIST_PART_BYTES;
         self.node.handle_stream(now, id, event);
         if self.node.member_list_bytes() / LIST_PART_BYTES > parts {

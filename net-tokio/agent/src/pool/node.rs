@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc, time::Duration
 use ipnet::IpNet;
 use quorate_catalog::view::{AgentInfo, Member, Status, View};
 use quorate_core::{
-    CommandError, Coordinate, JoinError, KeyringReport, Name, Node, NodeId, Pairs, Stats, Version,
+    CommandError, Coordinate, JoinError, KeyringReport, Knowledge, Name, Node, NodeId, Pairs,
+    Stats, Version,
     catalog::{Body, Entry, RecordKey},
     wire::KeyOp,
 };
@@ -295,10 +296,13 @@ impl NodeHandle {
 
     /// Whether the view contains the services of the whole cluster. Until an agent that was told to
     /// join a cluster has heard from one, a service that is missing in its view may exist all the
-    /// same. So may those of its own host once it has left, because it may only be restarted.
+    /// same. So may those of its own host once it has left, because it may only be restarted, and
+    /// after a restart those of members that it has not listed again.
     pub fn is_complete(&self, view: &View) -> bool {
         let has_left = view.local().is_some_and(|m| m.status == Status::Left);
-        !has_left && self.history().is_complete(view.is_synced)
+        !has_left
+            && view.knowledge() == Knowledge::Complete
+            && self.history().is_complete(view.is_synced)
     }
 
     /// When the data of each topic last changed. Blocking queries wait here.

@@ -5,6 +5,9 @@
 //! addresses are tried again, and so is the address of a member that has failed. A client that has
 //! lost all its servers looks for their replacements in every interval, even after they are pruned.
 //!
+//! The default interval is 30 s, but a network that comes late must not cost that long. So an agent
+//! without its cluster also tries between the rounds, at the addresses that have not answered.
+//!
 //! An address that belongs to another cluster counts as failed. If most of them do, the servers may
 //! have been replaced, or this host moved: the node decides whether to follow them.
 
@@ -20,7 +23,7 @@ use quorate_core::{CommandError, JoinError, Role};
 use quorate_host::random;
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep},
+    time::{Instant, sleep, sleep_until, timeout_at},
 };
 
 use crate::pool::{
@@ -37,6 +40,9 @@ const LOGGED_FAILURES: usize = 20;
 
 /// Longest pause between two rounds beside other members, in intervals of `retry_join`.
 const LONGEST_PAUSE: u32 = 8;
+
+/// Time between two attempts of an agent that reaches none of its join addresses.
+const QUICK_RETRY: Duration = Duration::from_secs(1);
 
 /// Shortest and longest time between two questions to a meeting point.
 const MEETING_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(10));
@@ -127,6 +133,11 @@ pub trait Join: Clone + Send + Sync + 'static {
     /// Whether the agent knows no other live member.
     fn is_alone(&self) -> bool;
 
+    /// Whether the agent lacks its cluster, and should not wait for the next round to find it.
+    fn is_searching(&self) -> bool {
+        false
+    }
+
     /// There is no other address than the agent's own.
     fn found_only_itself(&self);
 
@@ -191,9 +202,16 @@ struct Round {
     failures: Vec<(String, String)>,
     /// The addresses that belong to another cluster.
     foreign: Vec<SocketAddr>,
+    /// The addresses at which an agent has refused the join.
+    refused: Vec<SocketAddr>,
 }
 
 impl Round {
+    /// Whether a join may have failed only because the network or the other agent was not up yet.
+    const fn was_too_early(&self) -> bool {
+        self.failures.len() > self.refused.len() && !self.stopping
+    }
+
     /// The addresses of another cluster, if it has more than half of all, not counting the `own`.
     /// Otherwise, those of the `lost_servers`, if it has more than half of these.
     fn fallbacks(&self, own: SocketAddr, lost_servers: &BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
@@ -254,7 +272,7 @@ async fn retry_rounds(
         // Other agents may have joined this one. If this agent is the only one in its own list,
         // there is no other agent to wait for.
         has_joined |= !agent.is_alone() || r.joined > 0 || (r.found_self && r.failures.is_empty());
-        known = r.known;
+        known = r.known.clone();
         if !has_joined {
             attempts = attempts.saturating_add(1);
             if policy.max > 0 && attempts >= policy.max {
@@ -280,7 +298,12 @@ async fn retry_rounds(
             had_server |= agent.lists_server();
             (had_server && !agent.lists_server()) || !agent.lost_servers().is_empty()
         };
-        sleep(policy.interval).await;
+        let next_round = Instant::now() + policy.interval;
+        if r.was_too_early() && policy.interval > QUICK_RETRY {
+            let attempts = retry_quickly(agent, targets, &mut known, r.refused.clone());
+            let _ = timeout_at(next_round, attempts).await;
+        }
+        sleep_until(next_round).await;
         let mut waited = 1_u32;
         let is_done = || r.failures.is_empty() && agent.lost().is_disjoint(&known.answered);
         while !agent.is_alone() && !is_serverless() && (waited < pause || is_done()) {
@@ -289,6 +312,39 @@ async fn retry_rounds(
         }
         known.expire(agent, is_serverless());
         pause = (pause * 2).min(LONGEST_PAUSE);
+    }
+}
+
+/// Repeats a round until the agent has its cluster. These attempts do not count for `retry_max`,
+/// and their failures are not logged. An agent that has `refused` the join is left alone.
+async fn retry_quickly(
+    agent: &impl Join,
+    targets: &[JoinTarget],
+    known: &mut JoinProgress,
+    mut refused: Vec<SocketAddr>,
+) {
+    let mut pause = QUICK_RETRY;
+    loop {
+        sleep(pause).await;
+        if !agent.is_searching() {
+            return;
+        }
+        let mut skipped = known.clone();
+        skipped.answered.extend(&refused);
+        let r = round(agent, targets, &skipped).await;
+        if r.joined > 0 {
+            log_round(&format!("retry_join{}", agent.suffix()), &r);
+        }
+        refused.extend(&r.refused);
+        *known = r.known.clone();
+        known.answered.retain(|addr| !refused.contains(addr));
+        if !r.was_too_early() {
+            return;
+        }
+        // A program that has failed runs again, and the cloud that it asks has a rate limit.
+        if targets.iter().any(|t| t.source.is_program() && !known.printed.contains_key(&t.text)) {
+            pause *= 2;
+        }
     }
 }
 
@@ -464,6 +520,11 @@ fn add_results(out: &mut Round, text: &str, results: JoinResults) {
             Some(Err(e)) => {
                 if e == RequestError::Join(JoinError::OtherCluster) {
                     out.foreign.push(addr);
+                }
+                // A proxy in front of an agent that is not up yet closes the connection.
+                use JoinError::{Closed, Stream, TimedOut};
+                if !matches!(e, RequestError::Join(Stream(_) | TimedOut | Closed)) {
+                    out.refused.push(addr);
                 }
                 let addr = addr.to_string();
                 let why = if addr == text { e.to_string() } else { format!("{addr}: {e}") };

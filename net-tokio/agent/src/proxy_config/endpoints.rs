@@ -281,7 +281,17 @@ fn targets(
     wanted: &Wanted,
     is_outside: bool,
 ) -> (Endpoints, BTreeMap<String, NodeId>) {
-    let mut all = candidates(view, wanted, is_outside);
+    let last_resort = view.last_resort(|view, found| {
+        for one in candidates(view, wanted, is_outside).iter().filter(|one| one.is_healthy) {
+            // Most proxies do not connect in plain text, so such an instance is second best.
+            let is_plain = one.way == Transport::Plain;
+            found.add(
+                one.instance.node,
+                if is_plain { CheckStatus::Warning } else { CheckStatus::Passing },
+            );
+        }
+    });
+    let mut all = candidates(last_resort.as_ref().unwrap_or(view), wanted, is_outside);
     let rank = |one: &Candidate| (one.is_healthy, one.weight > 0);
     // Most proxies do not connect in plain text, so such instances displace only failed ones.
     let best = all.iter().filter(|one| one.way != Transport::Plain).map(rank).max();
@@ -294,7 +304,7 @@ fn targets(
     let mut reach = Endpoints {
         service: store::names::key(&wanted.service),
         datacenter: view.label.as_str().to_owned(),
-        is_last_resort: !is_healthy && !all.is_empty(),
+        is_last_resort: last_resort.is_some() || !is_healthy && !all.is_empty(),
         ..Endpoints::default()
     };
     let (mut nodes, is_selective) = (BTreeMap::new(), is_selective(wanted));

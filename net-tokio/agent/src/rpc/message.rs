@@ -9,6 +9,8 @@
 #[cfg(test)]
 pub(crate) mod tests;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_certificates::issuer::Application;
 use quorate_core::NodeId;
@@ -62,6 +64,9 @@ pub(crate) enum Request {
 pub(crate) enum Response {
     /// The store's answer. It also has those that refuse a request.
     Store(server::Response),
+    /// The store's answer to a stale read, and for how long the server has not been level with a
+    /// leader. Version 0.6 skips the time.
+    Aged(server::Response, Duration),
     /// A certificate, and those of all CAs of the cluster, in PEM.
     Signed(String),
     /// The answer of a datacenter.
@@ -273,6 +278,10 @@ pub(crate) fn encode_response(number: u64, response: &Response) -> Vec<u8> {
         // `true` says that something is left out because of the client's rights.
         Response::Store(server::Response::Filtered(answer)) => encode(&(number, answer, true)),
         Response::Store(answer) => encode(&(number, answer)),
+        Response::Aged(server::Response::Filtered(answer), age) => {
+            encode(&(number, answer, true, age))
+        }
+        Response::Aged(answer, age) => encode(&(number, answer, false, age)),
         Response::Signed(certificates) => encode(&(number, SIGNED, certificates)),
         Response::Passed(replied) => encode(&(number, PASSED, replied)),
         Response::NoPath(is_known) => encode(&(number, NO_PATH, is_known)),
@@ -295,11 +304,16 @@ fn decode_answer(bytes: &[u8]) -> Option<Response> {
         PASSED => Response::Passed(decode(rest)?.0),
         NO_PATH => Response::NoPath(decode(rest)?.0),
         REMEMBERED => Response::History(decode(rest)?.0),
-        _ => match decode(bytes)? {
-            (answer, rest) if decode(rest).is_some_and(|(is_filtered, _)| is_filtered) => {
-                server::Response::Filtered(Box::new(answer)).into()
+        _ => {
+            let (mut answer, rest) = decode(bytes)?;
+            let (is_filtered, rest) = decode(rest).unwrap_or_default();
+            if is_filtered {
+                answer = server::Response::Filtered(Box::new(answer));
             }
-            (answer, _) => Response::Store(answer),
-        },
+            match decode(rest) {
+                Some((age, _)) => Response::Aged(answer, age),
+                None => Response::Store(answer),
+            }
+        }
     })
 }

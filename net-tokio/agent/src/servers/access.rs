@@ -189,6 +189,11 @@ impl AclResolver {
         confirmed.map(|then| clock::now().duration_since(then).unwrap_or_default())
     }
 
+    /// The Raft index of the copy. Agents that have the same copy have the same index.
+    pub fn copy_index(&self) -> u64 {
+        self.copy().index
+    }
+
     /// What default allow means for an agent without a copy. `None`: nobody may do anything.
     fn rules_without_copy(&self) -> Option<&'static str> {
         let view = self.published.view.load();

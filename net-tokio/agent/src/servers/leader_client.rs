@@ -28,7 +28,9 @@ use crate::{
 /// An answer that is not from a store leaves the request in doubt.
 pub(super) fn of_store(delivery: Delivery<message::Response>) -> Delivery {
     match delivery {
-        Delivery::Answered(message::Response::Store(response)) => Delivery::Answered(response),
+        Delivery::Answered(
+            message::Response::Store(response) | message::Response::Aged(response, _),
+        ) => Delivery::Answered(response),
         Delivery::NotSent => Delivery::NotSent,
         Delivery::Answered(_) | Delivery::Lost => Delivery::Lost,
     }

@@ -298,6 +298,9 @@ fn is_question(message: &Received) -> bool {
 async fn respond(port: &ServerPort, from: SocketAddr, request: Request, is_near: bool) -> Response {
     let store = &port.store;
     match request {
+        Request::Store(
+            call @ Call { request: server::Request::Query { is_stale: true, .. }, .. },
+        ) => Box::pin(store.answer_stale(call)).await,
         Request::Store(call) => ask_store(store, call).await.into(),
         Request::Forward(leader, call) => Box::pin(store.forward(leader, call)).await,
         Request::Pass(caller, passed) => {

@@ -318,6 +318,9 @@ impl Driver {
         self.store.stats.set_progress(self.server.replica());
         let replica = self.server.replica();
         *self.store.raft_leader.locked() = replica.and_then(|r| Some((r.leader()?, r.term())));
+        if let Some(replica) = replica {
+            self.store.follow_freshness(replica);
+        }
         self.answer_copy_request(&view);
         self.answer_sessions_request();
         let is_skipped = self.server.replica().is_some_and(Replica::has_skipped_rebase);

@@ -11,6 +11,7 @@ use quorate_catalog::{
     topics::Topic,
     view::{Status, View},
 };
+use quorate_core::{Knowledge, Standing};
 use quorate_host::random;
 use tokio::time::{Instant, sleep_until};
 
@@ -201,13 +202,23 @@ async fn follow_elsewhere(local: Weak<Local>, id: &str, node: &str, service: &st
     loop {
         let indexes = (changes.index(&services), changes.index(&checks));
         let Some(local) = local.upgrade() else { return };
-        let outcome = elsewhere(&local.view.load(), node, service);
-        local.report_if(id, |_| ((), Some(outcome)));
-        drop(local);
+        let view = local.view.load_full();
+        let outcome = (!is_out_of_sight(&view, node)).then(|| elsewhere(&view, node, service));
+        local.report_if(id, |_| ((), outcome));
+        drop((local, view));
         tokio::select! {
             () = changes.wait(&services, indexes.0, ALIAS_POLL_INTERVAL) => {}
             () = changes.wait(&checks, indexes.1, ALIAS_POLL_INTERVAL) => {}
         }
+    }
+}
+
+/// Whether this agent cannot tell how a node is. An alias keeps its status then, because a critical
+/// one would count as evidence at every agent.
+fn is_out_of_sight(view: &View, node: &str) -> bool {
+    match view.by_name(node) {
+        Some(m) => view.standing(m.record.id) == Standing::Silent,
+        None => view.knowledge() != Knowledge::Complete,
     }
 }
 

@@ -27,9 +27,12 @@ pub const CATALOG: &str = "catalog";
 /// [`CatalogCopy`] may grow at its end without another version. Headers of versions below 3 are
 /// shorter.
 const VERSION: u32 = 3;
-/// Shortest time between two saves while the agent runs.
+/// The time between two saves begins with this, and doubles while the catalog goes on changing. So
+/// the end of a deployment is on disk soon, and a busy cluster does not keep the disk busy.
+const FIRST_INTERVAL: Duration = Duration::from_secs(1);
+/// It doubles up to this.
 const INTERVAL: Duration = Duration::from_secs(60);
-/// The same for each megabyte of a large catalog.
+/// Shortest time between two saves for each megabyte of a large catalog.
 const INTERVAL_PER_MB: Duration = Duration::from_secs(4);
 /// The same after a change that no other file contains, for each started megabyte.
 const URGENT_INTERVAL_PER_MB: Duration = Duration::from_secs(1);
@@ -73,6 +76,8 @@ pub(super) struct CatalogFile {
     saved: Option<u64>,
     /// When the next copy may be saved.
     next: Instant,
+    /// The time from the next save to the one after it.
+    interval: Duration,
     /// After an error: not before.
     retry: Instant,
     /// Says whether the copy is saved that is being written.
@@ -81,7 +86,15 @@ pub(super) struct CatalogFile {
 
 impl CatalogFile {
     pub(super) const fn new(path: PathBuf, dir: Arc<Mutex<DataDir>>) -> Self {
-        Self { path, dir, saved: None, next: Instant::ZERO, retry: Instant::ZERO, writing: None }
+        Self {
+            path,
+            dir,
+            saved: None,
+            next: Instant::ZERO,
+            interval: FIRST_INTERVAL,
+            retry: Instant::ZERO,
+            writing: None,
+        }
     }
 
     pub(super) fn save(&mut self, now: Instant, catalog: &Catalog) {
@@ -90,13 +103,17 @@ impl CatalogFile {
             Some(Ok(true)) | None => {}
             // The disk may be full. The next copy is written even if nothing changes until then.
             Some(Ok(false) | Err(TryRecvError::Closed)) => {
-                self.saved = Some(!catalog.digest());
+                self.saved = Some(!catalog.copy_digest());
                 (self.next, self.retry) = (now + RETRY_INTERVAL, now + RETRY_INTERVAL);
             }
         }
         self.writing = None;
         if now >= self.next && self.write(catalog) {
-            self.next = now + INTERVAL.max(INTERVAL_PER_MB * megabytes(catalog));
+            if now >= self.next + INTERVAL {
+                self.interval = FIRST_INTERVAL;
+            }
+            self.next = now + self.interval.max(INTERVAL_PER_MB * megabytes(catalog));
+            self.interval = (2 * self.interval).min(INTERVAL);
         }
     }
 
@@ -109,7 +126,7 @@ impl CatalogFile {
     /// Starts to write, if the catalog has changed.
     fn write(&mut self, catalog: &Catalog) -> bool {
         // An agent that has never seen a service needs no file.
-        let digest = catalog.digest();
+        let digest = catalog.copy_digest();
         if self.saved == Some(digest) || self.saved.is_none() && digest == 0 {
             return false;
         }
@@ -137,7 +154,7 @@ impl CatalogFile {
             if let Some(writing) = self.writing.take() {
                 // A panic in it was logged.
                 if writing.await != Ok(true) {
-                    self.saved = catalog.map(|c| !c.digest());
+                    self.saved = catalog.map(|c| !c.copy_digest());
                 }
             }
             if catalog.is_some_and(|c| self.write(c))

@@ -18,7 +18,10 @@ use store::{
 };
 
 use super::zone::{Domain, ParsedName, QueryTarget, ServiceName, Zone};
-use crate::view::{Member, Status, View};
+use crate::{
+    prepared,
+    view::{Member, Status, View},
+};
 
 /// Maximum number of name servers in an answer.
 const MAX_NAME_SERVERS: usize = 8;
@@ -239,7 +242,15 @@ pub(super) fn sees(who: &Who, m: &Member) -> bool {
 
 impl<'a> Lookup<'a> {
     fn inside(&self, target: QueryTarget, prepared: Option<&Prepared>) -> Outcome {
-        let Self { zone, cx, .. } = self;
+        let Self { zone, view, cx, .. } = self;
+        let has_fallback = !zone.config.fallback_datacenters.is_empty()
+            && !zone.names_datacenter(self.domain, self.q.name);
+        if let Some(reply) = self.answer_of_last_resort(&target, prepared) {
+            return match (has_fallback || prepared.is_some()) && view.can_fail_over() {
+                true => Outcome::FallBack(reply),
+                false => Outcome::Reply(reply),
+            };
+        }
         let found = match &target {
             // Some instances are not enough: a load balancer would drop all others.
             QueryTarget::Service(_) | QueryTarget::Prepared(_) if !cx.is_complete => None,
@@ -256,14 +267,13 @@ impl<'a> Lookup<'a> {
             | QueryTarget::Nothing => None,
         };
         let found = found.or_else(|| self.has_below(&target).then(Answer::found));
-        let code = if cx.is_complete { ResponseCode::NXDomain } else { ResponseCode::ServFail };
+        let knows_absence = cx.is_complete && !view.is_from_disk();
+        let code = if knows_absence { ResponseCode::NXDomain } else { ResponseCode::ServFail };
         let mut reply = found.unwrap_or_else(|| Answer { code, ..Answer::found() });
         if reply.answers.is_empty() {
             reply.authorities.push(self.soa());
         }
-        let falls_back = reply.code == ResponseCode::NXDomain
-            && !zone.config.fallback_datacenters.is_empty()
-            && !zone.names_datacenter(self.domain, self.q.name);
+        let falls_back = reply.code != ResponseCode::NoError && has_fallback;
         match target {
             QueryTarget::Virtual(name) if self.who.may(Kind::Service, &name, Access::Read) => {
                 Outcome::Virtual(name, reply)
@@ -276,6 +286,32 @@ impl<'a> Lookup<'a> {
             QueryTarget::Prepared(name) => Outcome::Prepared(name, reply),
             _ => Outcome::Reply(reply),
         }
+    }
+
+    /// The answer for a service whose healthy instances are all on silent members.
+    fn answer_of_last_resort(
+        &self,
+        target: &QueryTarget,
+        query: Option<&Prepared>,
+    ) -> Option<Answer> {
+        if !self.cx.is_complete {
+            return None;
+        }
+        let mut reply = if let Some(query) = query {
+            let view = &prepared::last_resort(self.view, self.who, &query.service)?;
+            Lookup { view, ..*self }.prepared(query)?
+        } else if let QueryTarget::Service(name) = target {
+            Lookup { view: &self.last_resort(name)?, ..*self }.service(name)?
+        } else {
+            return None;
+        };
+        if self.view.age() > self.zone.config.max_age() {
+            return Some(Answer::bare(ResponseCode::ServFail));
+        }
+        if reply.answers.is_empty() {
+            reply.authorities.push(self.soa());
+        }
+        Some(reply)
     }
 
     /// The SOA record for negative answers. Its owner is as near to the name as possible: resolvers

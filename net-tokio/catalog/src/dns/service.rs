@@ -22,7 +22,8 @@ use store::{
 
 use super::{
     answer::{
-        Answer, Context, Lookup, address, host_name, node_ip, node_name, sees, version, wants,
+        Answer, Context, Lookup, Question, address, host_name, node_ip, node_name, sees, version,
+        wants,
     },
     zone::ServiceName,
 };
@@ -30,7 +31,7 @@ use crate::{
     dns::PLAIN_UDP_BYTES,
     prepared::instances,
     record::CheckStatus,
-    view::{Address, Instance, Instances, Member, Service},
+    view::{Address, Instance, Instances, Member, Service, View},
 };
 
 /// Size of the smallest record in an answer: an IPv4 address with a compressed name.
@@ -110,6 +111,21 @@ impl<'a> Lookup<'a> {
     /// `None`: no healthy instance has this name.
     pub(crate) fn service(&self, asked: &ServiceName) -> Option<Answer> {
         self.with_instances(asked, |all, ttl_s| self.records(all, ttl_s))
+    }
+
+    /// [`View::last_resort`] for the name of a service.
+    pub(super) fn last_resort(&self, asked: &ServiceName) -> Option<View> {
+        self.view.last_resort(|view, candidates| {
+            // Every instance has an SRV record, whatever kind of address it has.
+            let q = Question { kind: RecordType::SRV, ..self.q };
+            Lookup { view, q, ..*self }.with_instances(asked, |healthy, _| {
+                for found in healthy {
+                    if !candidates.add(found.instance.node, CheckStatus::Passing) {
+                        break;
+                    }
+                }
+            });
+        })
     }
 
     /// Calls `write` with the instances for an answer in their order, and with the TTL. `None`: no

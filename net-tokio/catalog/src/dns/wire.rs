@@ -84,7 +84,7 @@ impl<'a> Query<'a> {
     ) -> Option<()> {
         let ParsedName::Inside(domain, apex, target) = zone.parse(&self.name) else { return None };
         // There must be room for `hostmaster` in front of the domain.
-        if !cx.is_complete || domain.apex.len() > MAX_NAME_BYTES / 2 {
+        if !cx.is_complete || view.is_from_disk() || domain.apex.len() > MAX_NAME_BYTES / 2 {
             return None;
         }
         let q = Question { name: &self.name, kind: self.kind, class: DNSClass::IN };
@@ -137,7 +137,7 @@ impl Reply<'_> {
                 Some(member) => return self.node(member),
                 None => self.not_found(target),
             },
-            QueryTarget::Service(name) => {
+            QueryTarget::Service(name) if lookup.last_resort(name).is_none() => {
                 let found = lookup.with_instances(name, |all, ttl_s| match lookup.q.kind {
                     RecordType::SRV => self.targets(all, ttl_s),
                     _ => self.addresses(all, ttl_s),

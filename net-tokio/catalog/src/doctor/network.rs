@@ -11,6 +11,7 @@ use super::{
     records::removal,
     report::{
         NoticeKind, Port, PortTest, Reach, Report, Response, Survey,
+        subject::IN_DOUBT,
         subject::{CATALOG_MISSING, CERTIFICATE_EARLY, STARTING},
     },
 };
@@ -58,6 +59,16 @@ pub(super) fn isolation(survey: &Survey) -> Option<Finding> {
         return None;
     };
     Some(finding.on(own).observable())
+}
+
+/// The agents in doubt. It is only advice, because the cause has a finding of its own.
+pub(super) fn doubts(survey: &Survey) -> impl Iterator<Item = Finding> {
+    survey.reports().filter_map(|(m, report)| {
+        let cause = format!("the agent is in doubt: {}", report.details(IN_DOUBT).next()?);
+        let fix = "start the servers, open the ports 8300 and 8301 to them, or run 'quorate join'; \
+                   remove hosts that are gone for good with 'quorate force-leave'";
+        Some(Finding::advice(IN_DOUBT, cause, fix).on(m).observable())
+    })
 }
 
 pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {

@@ -130,6 +130,8 @@ pub mod subject {
     pub const CERTIFICATE_EARLY: &str = "certificate-not-valid-yet";
     /// The agent has members, but has never received their catalog.
     pub const CATALOG_MISSING: &str = "catalog-missing";
+    /// The agent cannot tell whether it is cut off. The detail says what follows from that.
+    pub const IN_DOUBT: &str = "in-doubt";
     /// Nothing copies the scheduled snapshots. The detail is [`FIRST_DAY`], or empty.
     pub const SNAPSHOTS_LOCAL: &str = "snapshots-not-copied";
     /// The agent's user, who also runs the proxy, cannot read the file in the detail.

@@ -72,7 +72,8 @@ pub struct Member {
     pub check_index: u64,
     /// The index at which the status last changed. The health may follow later.
     pub status_index: u64,
-    /// Whether its services count as before, although it has failed. See `pool/driver/grace.rs`.
+    /// Whether its services count as before, although it has failed: it has announced a restart,
+    /// or its standing is [`quorate_core::Standing::Pending`].
     pub is_spared: bool,
     /// Whether this agent reaches the member only through other members or over TCP.
     pub is_degraded: bool,

@@ -2,10 +2,10 @@
 
 use std::{cmp::Reverse, collections::HashMap, net::IpAddr, sync::Arc};
 
-use quorate_core::{BootstrapStatus, NodeId};
+use quorate_core::{BootstrapStatus, NodeId, Standing};
 use store::server::Leads;
 
-use super::{Member, Status, steps::counted, tree::Tree};
+use super::{Member, Status, digest, steps::counted, tree::Tree};
 
 /// A member at its place in the list: servers come first, sorted by name, then by ID.
 #[derive(Clone, Debug)]
@@ -50,6 +50,11 @@ pub(super) struct Members {
     with_ipv6: usize,
     /// Number of members by the code of their status.
     counts: [usize; 5],
+    /// The standings other than [`Standing::Certain`].
+    standings: Tree<NodeId, Standing>,
+    pub(super) silent_count: usize,
+    /// The sum of the digests of all members, and of their standings.
+    pub(super) digest: u64,
     pub(super) bootstrap: BootstrapStatus,
     /// What servers say about the store when they lead it. The latest term counts.
     pub(super) leads: Leads,
@@ -157,6 +162,23 @@ impl Members {
         self.with_ipv6 > 0
     }
 
+    pub(super) fn standing(&self, id: NodeId) -> Standing {
+        self.standings.get(&id).copied().unwrap_or(Standing::Certain)
+    }
+
+    pub(super) fn set_standing(&mut self, id: NodeId, new: Standing) {
+        let digest = |standing: Standing| digest::hash([&id.as_bytes()[..], &[standing as u8]]);
+        if let Some(old) = self.standings.remove(&id) {
+            self.silent_count -= usize::from(old == Standing::Silent);
+            self.digest = self.digest.wrapping_sub(digest(old));
+        }
+        if new != Standing::Certain {
+            self.standings.insert(id, new);
+            self.silent_count += usize::from(new == Standing::Silent);
+            self.digest = self.digest.wrapping_add(digest(new));
+        }
+    }
+
     /// Adds, replaces or removes the member with this ID.
     pub(super) fn set(&mut self, id: NodeId, new: Option<Member>) {
         let old = self.get(id).cloned();
@@ -171,6 +193,7 @@ impl Members {
         }
         if let Some(old) = old {
             self.counts[old.status as usize] -= 1;
+            self.digest = self.digest.wrapping_sub(digest::of_node(&old));
             self.list.remove(&Listed(old));
         }
         let Some(new) = new.map(Arc::new) else {
@@ -178,6 +201,7 @@ impl Members {
             return;
         };
         self.counts[new.status as usize] += 1;
+        self.digest = self.digest.wrapping_add(digest::of_node(&new));
         self.list.insert(Listed(Arc::clone(&new)), ());
         self.by_id.insert(id, new);
     }

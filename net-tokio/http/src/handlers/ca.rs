@@ -120,7 +120,7 @@ pub(crate) async fn leaf(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
         "CreateIndex": leaf.index,
         "ModifyIndex": leaf.index,
     });
-    let meta = Some(ReadMeta { index: leaf.index, known_leader: true });
+    let meta = Some(ReadMeta::of_leader(leaf.index));
     Ok(Reply { meta, ..call.reply(&found) })
 }
 

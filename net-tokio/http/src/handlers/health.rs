@@ -8,7 +8,7 @@ use quorate_catalog::{
     record::{CheckRecord, CheckStatus, ServiceRecord},
     view::{AgentInfo, Check, Instance, Member, OfNode, View},
 };
-use quorate_core::catalog::Body;
+use quorate_core::{Standing, catalog::Body};
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value, json};
 use store::{
@@ -22,6 +22,7 @@ use crate::{
     call::Call,
     error::ApiError,
     handlers::{
+        doubt::LastResorts,
         instances::Found,
         nodes::{NodeSelector, requested},
     },
@@ -38,11 +39,16 @@ pub(crate) const SERF_HEALTH: &str = "serfHealth";
 /// Its name.
 pub(crate) const SERF_HEALTH_NAME: &str = "Serf Health Status";
 
+/// Its output for a silent member that a lookup cannot do without.
+const PRESUMED_ALIVE: &str = "Agent unreachable from here, and presumed alive";
+/// Its output for a failed member.
+const UNREACHABLE: &str = "Agent not live or unreachable";
+
 /// Its status and output.
 pub(crate) const fn serf_result(m: &Member) -> (CheckStatus, &'static str) {
     match m.is_passing() {
         true => (CheckStatus::Passing, "Agent alive and reachable"),
-        false => (CheckStatus::Critical, "Agent not live or unreachable"),
+        false => (CheckStatus::Critical, UNREACHABLE),
     }
 }
 
@@ -161,9 +167,12 @@ impl<'a> CheckJson<'a> {
     /// Whether the member is alive. If not, the notes say who has noticed that.
     pub(crate) fn serf_health(view: &View, call: &Call<'_>, m: &'a Member) -> Self {
         let reporter = view.failed_by(m).filter(|by| {
-            !m.is_passing() && call.who().may(Kind::Node, by.record.name.as_str(), Access::Read)
+            !view.is_up(m) && call.who().may(Kind::Node, by.record.name.as_str(), Access::Read)
         });
-        let (status, output) = serf_result(m);
+        let (status, output) = match view.is_up(m) && !m.is_passing() {
+            true => (CheckStatus::Passing, PRESUMED_ALIVE),
+            false => serf_result(m),
+        };
         let notes = reporter.map(|by| format!("noticed by {}", by.record.name));
         Self {
             node: m.record.name.as_str(),
@@ -244,7 +253,13 @@ pub(crate) fn state(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let has_passing = state.is_none_or(|state| state == CheckStatus::Passing);
     let elements = view.node_count() + view.services.instance_count();
     call.affords(if has_passing { elements * ELEMENT } else { 0 });
+    let mut last_resorts = LastResorts::new(view, call);
     for m in NodeSelector::new(call).list(view) {
+        // `?after=` lists changes of records, which a presumption is not.
+        if view.standing(m.record.id) == Standing::Silent && !call.query.has("after") {
+            list_silent(view, call, m, &mut last_resorts, &mut list);
+            continue;
+        }
         let (id, totals) = (m.record.id, view.services.totals(m.record.id));
         let is_needed = has_passing || totals.has_failing;
         let node = match is_needed && call.spend(totals.instances + totals.checks) {
@@ -259,4 +274,31 @@ pub(crate) fn state(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
         }
     }
     list.end()
+}
+
+/// Lists the checks of a silent member that are in the requested state.
+///
+/// Routers such as Fabio compute the healthy instances from this list. So `serfHealth` passes if a
+/// service needs its instance on the member, and the checks of the member's other services fail in
+/// its place.
+fn list_silent(
+    view: &View,
+    call: &Call<'_>,
+    m: &Member,
+    last_resorts: &mut LastResorts<'_>,
+    list: &mut List<'_>,
+) {
+    let node = view.services.peek(m.record.id).unwrap_or_default();
+    let is_needed = last_resorts.need(&node);
+    let view = if is_needed { &view.with_silent_members() } else { view };
+    for mut check in visible_checks(view, call, (m, &node), None) {
+        let instance = node.instance(check.service_id);
+        if is_needed && instance.is_some_and(|instance| !last_resorts.includes(instance)) {
+            check.status = CheckStatus::Critical.as_str();
+            check.output = UNREACHABLE.into();
+        }
+        if [ANY, check.status].contains(&call.param) {
+            list.push(&check);
+        }
+    }
 }

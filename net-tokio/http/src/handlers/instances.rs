@@ -32,9 +32,9 @@ pub(crate) struct Found<'a> {
 
 impl Found<'_> {
     /// As [`View::health`].
-    pub(crate) fn health(self) -> CheckStatus {
+    pub(crate) fn health(self, view: &View) -> CheckStatus {
         let checks = self.node_checks.iter().map(|check| check.status);
-        let down = (!self.member.is_passing()).then_some(CheckStatus::Critical);
+        let down = (!view.is_up(self.member)).then_some(CheckStatus::Critical);
         checks.chain(down).fold(self.instance.status, Ord::max)
     }
 }

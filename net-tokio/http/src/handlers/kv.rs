@@ -6,7 +6,7 @@ use base64::{DecodeError, Engine as _, engine::general_purpose::STANDARD};
 use hyper::{StatusCode, body::Bytes};
 use quorate_agent::{
     handle::AgentHandle,
-    servers::{ReadOptions, StoreError},
+    servers::{Read, ReadOptions, StoreError},
 };
 use quorate_base::clock::timestamp;
 use serde::Serialize;
@@ -65,7 +65,8 @@ impl<'a> EntryJson<'a> {
 /// How the client wants to read.
 pub(crate) fn reading(call: &Call<'_>) -> Result<ReadOptions, ApiError> {
     let blocking = call.query.blocking()?.map(|(index, wait)| (index, wait + jitter(wait)));
-    Ok(ReadOptions { is_stale: call.query.has("stale"), blocking })
+    let accepts_age = call.query.max_age()?.is_some_and(|max_age| !max_age.is_zero());
+    Ok(ReadOptions { is_stale: call.query.has("stale") || accepts_age, blocking })
 }
 
 /// Reads from the store. Returns the answer, and the headers of the reply.
@@ -74,10 +75,24 @@ pub(crate) async fn read(
     call: &Call<'_>,
     query: Query,
 ) -> Result<(Answer, Option<ReadMeta>), ApiError> {
-    let (index, answer, is_filtered) =
-        handle.store().query(call.caller, query, reading(call)?).await?;
-    call.has_hidden.store(is_filtered, Ordering::Relaxed);
-    Ok((answer, Some(ReadMeta::new(index, &handle.view()))))
+    let read = read_within_max_stale(handle, call, query, reading(call)?).await?;
+    call.has_hidden.store(read.is_filtered, Ordering::Relaxed);
+    let meta = ReadMeta::of_server(&read, &handle.view());
+    Ok((read.answer, Some(meta)))
+}
+
+/// Reads from the store, and again from the leader if the answer is older than `?max_stale`.
+pub(crate) async fn read_within_max_stale(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    query: Query,
+    reading: ReadOptions,
+) -> Result<Read, ApiError> {
+    let read = handle.store().read(call.caller, query.clone(), reading).await?;
+    if call.query.max_age()?.is_none_or(|max_age| read.age <= max_age) {
+        return Ok(read);
+    }
+    Ok(handle.store().read(call.caller, query, ReadOptions::default()).await?)
 }
 
 /// `GET /v1/kv/KEY`.

@@ -52,7 +52,7 @@ pub(crate) async fn answer(
     let index = blocking::wait_for_change(handle, call.query, &topic).await?;
     let reply = ask(handle, route, call).await?;
     let is_indexed = is_config || reply.status.is_success();
-    Ok(Reply { meta: is_indexed.then_some(ReadMeta { index, known_leader: true }), ..reply })
+    Ok(Reply { meta: is_indexed.then_some(ReadMeta::of_leader(index)), ..reply })
 }
 
 /// Passes a request on.
@@ -86,7 +86,7 @@ async fn ask(handle: &AgentHandle, route: &Route, call: &Call<'_>) -> Result<Rep
         _ => Reply::text(Content::Text, managed.body),
     };
     let is_indexed = route.method == "GET" && status.is_success();
-    let meta = is_indexed.then_some(ReadMeta { index, known_leader: true });
+    let meta = is_indexed.then_some(ReadMeta::of_leader(index));
     let lists_hosts = is_indexed && route.pattern == "/v1/quorate/hosts";
     let is_filtered = lists_hosts && hides_hosts(handle, caller).await?;
     Ok(Reply { status, meta, is_filtered, ..reply })

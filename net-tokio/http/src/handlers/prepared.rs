@@ -5,7 +5,7 @@ use std::{cmp::Reverse, sync::Arc};
 use hyper::{HeaderMap, Method, Uri};
 use quorate_agent::{handle::AgentHandle, pool::near, servers::StoreError};
 use quorate_catalog::{
-    prepared::instances,
+    prepared::{instances, last_resort},
     view::{ServiceListing, View},
 };
 use quorate_host::random;
@@ -20,8 +20,12 @@ use crate::{
     compute::{Work, compute},
     error::ApiError,
     forward,
-    handlers::{instances::Found, service::ServiceEntry},
-    reply::{Layout, LazyList, Reply, to_json},
+    handlers::{
+        doubt::{check_absence, check_age},
+        instances::Found,
+        service::ServiceEntry,
+    },
+    reply::{Layout, LazyList, ReadMeta, Reply, to_json},
     state::ServerState,
 };
 
@@ -64,7 +68,7 @@ struct Answer<'a, N, D> {
     datacenter: &'a str,
     failovers: u8,
     index: u8,
-    last_contact: u8,
+    last_contact: i64,
     known_leader: bool,
     consistency_level: &'static str,
 }
@@ -94,7 +98,11 @@ pub(crate) async fn execute(server: &ServerState, call: &Call<'_>) -> Result<Rep
         find(&view, call, &same, &who)
     });
     let reply = compute(server, call, work).await?;
-    if reply.has_healthy || call.param.is_empty() || !reply.status.is_success() {
+    if reply.has_healthy
+        || call.param.is_empty()
+        || reply.stream.is_some()
+        || !reply.status.is_success()
+    {
         return Ok(reply);
     }
     let mut answer = serde_json::from_slice(&reply.body).map_err(ApiError::internal)?;
@@ -109,7 +117,15 @@ fn find(view: &View, call: &Call<'_>, query: &Prepared, who: &Who) -> Result<Rep
     if !call.spend(service.map_or(0, ServiceListing::instance_count) * ELEMENT) {
         return Ok(Reply::default());
     }
+    let last_resort = last_resort(view, who, &query.service);
+    if last_resort.is_some() {
+        check_age(view, call)?;
+    }
+    let view = last_resort.as_ref().unwrap_or(view);
     let mut found = instances(view, who, &query.service);
+    if found.is_empty() {
+        check_absence(view)?;
+    }
     if query.service.near.is_empty() {
         // Most clients take the first one.
         found.sort_by_cached_key(|_| Reverse(random::u64().unwrap_or_default()));
@@ -123,6 +139,7 @@ fn find(view: &View, call: &Call<'_>, query: &Prepared, who: &Who) -> Result<Rep
     if !call.budget.is_on_event_loop() {
         to_json(&nodes, Layout::Compact, MAX_NODES_BYTES)?;
     }
+    let meta = ReadMeta::new(view.index, view);
     let reply = call.reply(&Answer {
         service: name,
         nodes,
@@ -130,14 +147,16 @@ fn find(view: &View, call: &Call<'_>, query: &Prepared, who: &Who) -> Result<Rep
         datacenter: view.label.as_str(),
         failovers: 0,
         index: 0,
-        last_contact: 0,
-        known_leader: view.leader().is_some(),
+        last_contact: meta.last_contact_ns(),
+        known_leader: meta.known_leader,
         consistency_level: "leader",
     });
-    Ok(Reply { has_healthy: !found.is_empty(), ..reply.with_index(view.index, view) })
+    let should_fail_over = found.is_empty() || last_resort.is_some() && view.can_fail_over();
+    Ok(Reply { has_healthy: !should_fail_over, meta: Some(meta), ..reply })
 }
 
-/// Lets other datacenters answer, one after the other, until one finds something.
+/// Lets other datacenters answer, one after the other, until one finds something. If none does, the
+/// instances on silent members that `answer` has stay in it.
 async fn fall_back(handle: &ServerState, call: &Call<'_>, query: &Prepared, answer: &mut Value) {
     let limit = limit(call).unwrap_or(usize::MAX);
     let uri = format!("{EXECUTE_PATH}?limit={limit}");
@@ -154,12 +173,20 @@ async fn fall_back(handle: &ServerState, call: &Call<'_>, query: &Prepared, answ
             failure => failure,
         };
         let reply = reply.ok().filter(|reply| reply.status.is_success());
-        if let Some(other) = reply.and_then(|reply| serde_json::from_slice(&reply.body).ok()) {
+        let other = reply.and_then(|reply| serde_json::from_slice(&reply.body).ok());
+        let is_found = other.as_ref().is_some_and(has_nodes);
+        if let Some(other) = other
+            && (is_found || !has_nodes(answer))
+        {
             *answer = other;
         }
         answer["Failovers"] = failovers.into();
-        if answer["Nodes"].as_array().is_some_and(|nodes| !nodes.is_empty()) {
+        if is_found {
             return;
         }
     }
+}
+
+fn has_nodes(answer: &Value) -> bool {
+    answer["Nodes"].as_array().is_some_and(|nodes| !nodes.is_empty())
 }

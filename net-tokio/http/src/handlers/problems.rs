@@ -16,9 +16,10 @@ use quorate_catalog::{
     record::{CheckRecord, CheckStatus},
     services::means_maintenance,
     topics::changed_at,
-    view::{AgentInfo, Check, Instance, Member, ServiceListing, Status, View},
+    view::{AgentInfo, Check, Instance, Member, ServiceListing, Status, UNKNOWN_AGE, View},
 };
 use quorate_core::NodeId;
+use quorate_core::Standing;
 use store::{
     access::{self, Access},
     names::{key, same},
@@ -27,6 +28,7 @@ use store::{
 use crate::{
     budget::{ELEMENT, LOOKUP},
     call::Call,
+    handlers::doubt::LastResorts,
     list::{List, TOTAL_HEADER},
     reply::Reply,
     responses::{Event, Kind, Problem, Reason},
@@ -171,6 +173,7 @@ fn problem(kind: Kind, name: String, all: &[Vec<Cause>]) -> Problem {
         // When the last of them became bad.
         since: all.iter().filter_map(first).max().unwrap_or_default(),
         expires: None,
+        is_last_resort: false,
         instances: all.len(),
         services: BTreeSet::new(),
         reasons: grouped(all),
@@ -249,7 +252,14 @@ impl VisibleCatalog<'_> {
                 let causes = self.causes(service);
                 let problem = problem(Kind::Service, name, &causes);
                 let event = event(view, call, problem.since, service.name());
-                all.push(Problem { service: service.name().into(), event, ..problem });
+                let is_last_resort =
+                    LastResorts::new(view, call).needs_silent(service.name(), None);
+                all.push(Problem {
+                    service: service.name().into(),
+                    event,
+                    is_last_resort,
+                    ..problem
+                });
                 continue;
             }
             // The problems of its node are shown once, and not for each instance.
@@ -280,7 +290,7 @@ impl VisibleCatalog<'_> {
     /// What concerns the whole agent, or all servers.
     fn cluster(&self) -> Vec<Problem> {
         let (view, past) = (self.view, self.call.past);
-        let lonely = lonely(view, past).map(|cause| (Kind::Agent, cause));
+        let lonely = lack_of_contact(view, past).map(|cause| (Kind::Agent, cause));
         let outage = outage(view, |m| past.health_index(m));
         let outage = outage.map(|(at, text)| (Kind::Store, Cause::critical(at, text)));
         let unreachable = past.unreachable().filter(|_| lonely.is_none() && outage.is_none());
@@ -320,7 +330,8 @@ impl VisibleCatalog<'_> {
                 let seen = Vec::from_iter(names.filter(|name| call.sees_service(name)));
                 let (instances, services) =
                     (seen.len(), seen.into_iter().map(String::from).collect());
-                all.push(Problem { node, instances, services, ..problem });
+                let is_last_resort = view.standing(m.record.id) == Standing::Silent;
+                all.push(Problem { node, instances, services, is_last_resort, ..problem });
             } else if has_failed_disk(m.record.id) {
                 let text = "this server cannot write to its disk; see its log".to_owned();
                 let status = CheckStatus::Warning;
@@ -373,6 +384,17 @@ impl VisibleCatalog<'_> {
         let cause = Cause { status: CheckStatus::Passing, ..Cause::critical(0, text) };
         Some(problem(Kind::Hidden, String::new(), &[vec![cause]]))
     }
+}
+
+/// Why the other problems may be missing or wrong. `None`: this agent trusts its view.
+fn lack_of_contact(view: &View, past: &History) -> Option<Cause> {
+    let lonely = lonely(view, past);
+    let Some((time, why)) = view.doubt().zip(view.explain_doubt()) else { return lonely };
+    let since = if time < UNKNOWN_AGE { now().saturating_sub(time.as_secs()) } else { 0 };
+    Some(match lonely {
+        Some(cause) => Cause { text: format!("{}; it is in doubt: {why}", cause.text), ..cause },
+        None => Cause::critical(since, format!("it is in doubt: {why}")),
+    })
 }
 
 /// Why this agent does not know what happens elsewhere. `None`: others answer, or it is alone.

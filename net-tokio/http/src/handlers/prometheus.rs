@@ -40,7 +40,7 @@ impl<'a> ScrapeTarget<'a> {
         let fixed: [(_, Cow<'a, str>); 11] = [
             (label!("address"), node.address.into()),
             (label!("dc"), view.label.as_str().into()),
-            (label!("health"), health(found).into()),
+            (label!("health"), health(view, found).into()),
             // There are none, so these are empty as in Consul's free edition.
             (label!("namespace"), "".into()),
             (label!("node"), node.node.into()),
@@ -68,12 +68,12 @@ impl<'a> ScrapeTarget<'a> {
 }
 
 /// The health of an instance, or `maintenance`.
-fn health(found: Found<'_>) -> &'static str {
+fn health(view: &View, found: Found<'_>) -> &'static str {
     let mut checks = found.instance.checks().iter().chain(found.node_checks);
     let modes = [NODE_MAINTENANCE, SERVICE_MAINTENANCE];
     match checks.any(|c| modes.iter().any(|mode| c.id().starts_with(mode))) {
         true => "maintenance",
-        false => found.health().as_str(),
+        false => found.health(view).as_str(),
     }
 }
 

@@ -18,6 +18,7 @@ use crate::{
     call::Call,
     error::ApiError,
     handlers::{
+        doubt::{check_absence, check_age},
         health::{CheckJson, checks_of},
         instances::{Found, Instances},
         nodes::{NodeJson, NodeSelector},
@@ -250,6 +251,11 @@ pub(crate) fn secure_nodes(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply
 }
 
 fn catalog_reply(wanted: Instances<'_>) -> Reply {
+    if wanted.service(wanted.call.param).is_none()
+        && let Err(e) = check_absence(wanted.view)
+    {
+        return e.into();
+    }
     let mut list = List::new(wanted.call);
     wanted.visit_requested(&mut |Found { member, instance, .. }| {
         list.push(&CatalogService(NodeJson::new(wanted.view, member), ServiceJson::new(instance)));
@@ -274,15 +280,40 @@ fn health_reply(wanted: Instances<'_>) -> Reply {
         Some((_, Some(passing))) => passing,
         Some((other, None)) => return ApiError::Passing(other.to_owned()).into(),
     };
-    let (mut list, mut has_healthy) = (List::new(call), false);
-    wanted.visit_requested(&mut |found| {
-        let health = found.health();
-        if !passing || health == CheckStatus::Passing {
+    let is_wanted = |health| !passing || health == CheckStatus::Passing;
+    let last_resort = view.last_resort(|view, candidates| {
+        let mut is_open = true;
+        Instances { view, ..wanted }.visit_requested(&mut |found| {
+            let health = found.health(view);
+            let matches =
+                || call.filter.is_none() || call.accepts(&ServiceEntry::new(view, call, found));
+            if is_open && is_wanted(health) && matches() {
+                is_open = candidates.add(found.member.record.id, health);
+            }
+        });
+    });
+    if last_resort.is_some()
+        && let Err(e) = check_age(view, call)
+    {
+        return e.into();
+    }
+    let view = last_resort.as_ref().unwrap_or(view);
+    let mut list = List::new(call);
+    let mut has_any = false;
+    let mut has_healthy = false;
+    Instances { view, ..wanted }.visit_requested(&mut |found| {
+        let health = found.health(view);
+        if is_wanted(health) {
             let is_listed = list.push(&ServiceEntry::new(view, call, found));
+            has_any |= is_listed;
             has_healthy |= is_listed && health != CheckStatus::Critical;
         }
     });
-    Reply { has_healthy, ..list.end() }
+    if !has_any && let Err(e) = check_absence(view) {
+        return e.into();
+    }
+    let should_fail_over = last_resort.is_some() && view.can_fail_over();
+    Reply { has_healthy: has_healthy && !should_fail_over, ..list.end() }
 }
 
 /// `GET /v1/health/checks/NAME`: the checks of all instances, without those of their nodes.

@@ -27,7 +27,7 @@ use crate::{
     budget::Budget,
     call::Call,
     error::ApiError,
-    handlers::kv::{EntryJson, decode, expire, holder, reading},
+    handlers::kv::{EntryJson, decode, expire, holder, read_within_max_stale, reading},
     permit::{Permission, Permit},
     reply::{ReadMeta, Reply},
     responses::ErrorJson,
@@ -200,6 +200,8 @@ struct Transaction {
     errors: Vec<ErrorJson>,
     /// Whether something changes.
     is_write: bool,
+    /// The headers for the keys that were read.
+    meta: Option<ReadMeta>,
 }
 
 /// Reads the body.
@@ -241,7 +243,7 @@ impl Transaction {
 
     /// Carries out all operations or none, once.
     async fn attempt(
-        &self,
+        &mut self,
         handle: &AgentHandle,
         call: &Call<'_>,
     ) -> Result<(Plan, KeyResults), ApiError> {
@@ -253,7 +255,12 @@ impl Transaction {
         }
         let plan = if self.catalog.is_empty() { Plan::default() } else { plan(&handle.view()).1 };
         let is_valid = self.errors.is_empty() && plan.errors.is_empty();
-        Ok((plan, if is_valid { run_all(handle, call, ops).await? } else { Ok(Vec::new()) }))
+        if !is_valid {
+            return Ok((plan, Ok(Vec::new())));
+        }
+        let (results, meta) = run_all(handle, call, ops).await?;
+        self.meta = meta;
+        Ok((plan, results))
     }
 
     /// Carries out all operations or none. Returns their results in the order of the request, or
@@ -292,24 +299,28 @@ impl Transaction {
     }
 }
 
-/// Runs operations on keys. Returns what they have found, or why some of them have failed.
+/// Runs operations on keys. Returns what they have found, or why some of them have failed. For
+/// reads, it also returns how old that is.
 async fn run_all(
     handle: &AgentHandle,
     call: &Call<'_>,
     ops: Vec<Op>,
-) -> Result<KeyResults, ApiError> {
+) -> Result<(KeyResults, Option<ReadMeta>), ApiError> {
     if ops.is_empty() {
-        return Ok(Ok(Vec::new()));
+        return Ok((Ok(Vec::new()), None));
     }
     if !ops.iter().all(|op| op.verb.is_read()) {
-        return Ok(external::write_keys(handle, call.caller, ops).await?);
+        return Ok((external::write_keys(handle, call.caller, ops).await?, None));
     }
     let reading = ReadOptions { blocking: None, ..reading(call)? };
-    Ok(match handle.store().query(call.caller, Query::Ops(ops), reading).await?.1 {
+    let read = read_within_max_stale(handle, call, Query::Ops(ops), reading).await?;
+    let meta = ReadMeta { index: 0, ..ReadMeta::of_server(&read, &handle.view()) };
+    let results = match read.answer {
         Answer::Found(found) => Ok(found),
         Answer::Refused(why) => Err(why),
         _ => Ok(Vec::new()),
-    })
+    };
+    Ok((results, Some(meta)))
 }
 
 /// During a live migration: repeats the writes to the catalog of a transaction that has succeeded
@@ -347,19 +358,19 @@ pub(crate) async fn repeat_in_catalog(
 pub(crate) async fn run(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let mut transaction = transaction(call.body)?;
     let results = transaction.run(handle, call).await?;
-    let Transaction { mut errors, is_write, .. } = transaction;
+    let Transaction { mut errors, is_write, meta, .. } = transaction;
     errors.sort_by_key(|e| e.op_index);
     let (status, mut reply) = match errors.is_empty() {
         true => (StatusCode::OK, json!({ "Results": results, "Errors": null })),
         false => (StatusCode::CONFLICT, json!({ "Results": null, "Errors": errors })),
     };
-    let known_leader = handle.view().leader().is_some();
+    let meta = meta.unwrap_or_else(|| ReadMeta::new(0, &handle.view()));
     if !is_write {
         reply["Index"] = 0.into();
-        reply["LastContact"] = 0.into();
-        reply["KnownLeader"] = known_leader.into();
+        reply["LastContact"] = meta.last_contact_ns().into();
+        reply["KnownLeader"] = meta.known_leader.into();
         reply["ConsistencyLevel"] = "".into();
     }
-    let meta = (!is_write).then_some(ReadMeta { index: 0, known_leader });
+    let meta = (!is_write).then_some(meta);
     Ok(Reply { status, meta, ..call.reply(&reply) })
 }

@@ -11,7 +11,7 @@ async fn a_blocking_query_waits_for_a_change_or_timeout() {
     let start = Instant::now();
     assert_eq!(index(rig.ask(Method::GET, "/v1/catalog/nodes?index=19").await), 20);
     assert_eq!(start.elapsed(), Duration::ZERO);
-    // A larger index comes from another agent, which may know less.
+    // No agent has such a low index, and this one has not reached it yet.
     assert_eq!(index(rig.ask(Method::GET, "/v1/catalog/nodes?index=21&wait=10m").await), 20);
     assert_eq!(start.elapsed(), Duration::from_secs(1));
     let start = Instant::now();

@@ -4,7 +4,10 @@ use quorate_catalog::{
     record::{CheckRecord, CheckStatus, ServiceRecord, TaggedAddress, Weights},
     view::Services,
 };
-use quorate_core::catalog::{Body, RecordChange, RecordKey};
+use quorate_core::{
+    Knowledge, Standing,
+    catalog::{Body, RecordChange, RecordKey},
+};
 
 use super::*;
 
@@ -320,4 +323,53 @@ async fn a_total_outage_is_the_first_of_many_problems() {
     let why = reason("in maintenance mode: by hand", 1);
     assert_eq!(shown(&all[152]), of("maintenance", "db", "", why));
     assert_eq!(all.len(), 153);
+}
+
+/// The node of `w4` has been silent for a minute. It has the only `db`, and the only tag `far`.
+fn in_doubt() -> Rig {
+    let rig = with_services();
+    let mut view = View::clone(&rig.view.load());
+    let passing = |id| check(DOWN, id, id, CheckStatus::Passing);
+    let records = vec![web(DOWN, "w4", &["far"]), instance(DOWN, "db", "d", &[])];
+    apply(&mut view.services, [records, vec![passing("w4"), passing("d")]].concat());
+    view.is_synced = true;
+    view.set_standing(NodeId::from_bytes([DOWN; 16]), Standing::Silent);
+    view.set_trust(Knowledge::Complete, Some(Duration::from_secs(60)));
+    rig.view.store(Arc::new(view));
+    rig
+}
+
+#[tokio::test]
+async fn a_lookup_has_silent_instances_only_if_it_finds_no_others() {
+    let rig = in_doubt();
+    for (query, want) in [
+        ("web?passing", &["w1", "w2"][..]),
+        ("web?passing&tag=far", &["w4"]),
+        ("web?passing&filter=Node.Node==down", &["w4"]),
+        ("db?passing", &["d"]),
+    ] {
+        let (_, body) = rig.code(Method::GET, &format!("/v1/health/service/{query}")).await;
+        assert_eq!(ids(&body, "/Service/ID"), want, "{query}");
+    }
+    let (_, body) = rig.code(Method::GET, "/v1/health/state/passing?filter=Node==down").await;
+    assert_eq!(ids(&body, "/CheckID"), ["d", "serfHealth"]);
+}
+
+#[tokio::test]
+async fn a_client_can_refuse_silent_instances_by_their_age() {
+    let rig = in_doubt();
+    let meta = rig.ask(Method::GET, "/v1/health/service/db").await.meta.unwrap();
+    assert_eq!((meta.last_contact.as_secs(), meta.known_leader), (60, false));
+    for (path, want) in [
+        ("health/service/db?consistent", 500),
+        ("health/service/db?max_stale=59s", 500),
+        ("health/service/db?max_stale=61s", 200),
+        ("health/service/db?max_stale=soon", 400),
+        ("health/service/web?consistent", 200),
+        // What Fabio asks.
+        ("health/state/any?consistent", 200),
+        ("catalog/service/db?consistent", 200),
+    ] {
+        assert_eq!(rig.code(Method::GET, &format!("/v1/{path}")).await.0, want, "{path}");
+    }
 }

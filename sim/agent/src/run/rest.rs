@@ -127,7 +127,9 @@ impl World {
                 difference(&history, &kept)
             )
         });
-        lock(&self.checks).check("cold-start", catalog.is_ok() && ports == catalog, || {
+        // An agent that has only its saved catalog gives an error in place of an empty list.
+        let has_all = catalog == Ok(ports.clone().unwrap_or_default());
+        lock(&self.checks).check("cold-start", has_all, || {
             format!("n{} has other external nodes: {}", host + 1, difference(&catalog, &ports))
         });
         self.tick()

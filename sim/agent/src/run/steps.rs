@@ -21,7 +21,7 @@ use crate::{
     cluster::{COPIES, DATA_DIR, SNAPSHOT_INTERVAL, WEB_PORT},
     instances::{Health, Instance, Listing},
     lock,
-    network::{Blackout, TICK},
+    network::{Blackout, Firewall, TICK},
     scenario::{Kind, Scenario, Step},
     snapshots,
     workload::echo,
@@ -197,6 +197,10 @@ impl World {
             }
             Kind::Up => (0..self.machines.len()).for_each(|host| self.start(host)),
             Kind::Isolate => lock(&network).links[host].faults.side ^= true,
+            Kind::Firewall => {
+                let firewall = if number == 0 { Firewall::Drop } else { Firewall::Reject };
+                lock(&network).links[host].faults.firewall = Some(firewall);
+            }
             Kind::Block => lock(&network).links[host].faults.blocked_port = Some(number as u16),
             Kind::Cut => {
                 let port = Some(number as u16).filter(|port| *port != 0);

@@ -118,6 +118,11 @@ impl User {
     async fn compare_dns(&self, service: &str) -> Option<BTreeSet<u16>> {
         let name = format!("{service}.service.consul.");
         let (ports, due) = self.look_up(service, self.client.lookup(&name)).await?;
+        let is_alive = |port| matches!(due.get(port), Some(Due::Listed(_)));
+        let has_live_instance = ports.iter().any(is_alive);
+        let is_last_resort = |gone| {
+            !has_live_instance && self.checks().conditions.may_presume_alive(self.host(), gone)
+        };
         for (port, due) in due {
             let is_found = ports.contains(&port);
             match due {
@@ -125,6 +130,7 @@ impl User {
                     let got = format!("{} DNS record", if is_found { "a" } else { "no" });
                     self.compare(port, &instance, is_found == instance.is_in_dns(), got);
                 }
+                Due::NotInDns(host) if is_last_resort(host) => {}
                 Due::NotInDns(host) => self.checks().check("dead-instance", !is_found, || {
                     format!("DNS of n{} has {service} of the dead n{}", self.host() + 1, host + 1)
                 }),

@@ -89,7 +89,7 @@ fn take_response(received: &mut Vec<u8>) -> Option<Response> {
     }
     received.drain(..end);
     let (status, index) = (head.get(9..12)?.parse().ok()?, number("x-consul-index: ").unwrap_or(0));
-    Some(Response { status, index, body: body.into() })
+    Some(Response { status, index, last_contact: Duration::ZERO, body: body.into() })
 }
 
 impl User {

@@ -14,20 +14,20 @@ use quorate_catalog::{
     lead::LEAD,
     topics::{Topic, Touched, first_index, next_index},
     view::{
-        ALL_DATACENTERS, BulkLoad, Member, Replaced, Status, View,
+        ALL_DATACENTERS, BulkLoad, Member, MembersVersion, Replaced, Status, UNKNOWN_AGE, View,
         shared::{News, Shared, host_id},
     },
 };
 use quorate_core::{
-    Coordinate, Instant, Label, LocalState, Node, NodeId, Record, Role, State,
-    catalog::{PackedRecords, RecordChange, RecordKind},
+    Coordinate, Instant, Label, LocalState, Node, NodeId, Record, Role, Standing, State,
+    catalog::{PackedRecords, RecordChange, RecordKind, is_shared},
 };
 use store::server::Lead;
 
 use super::meta::Meta;
 use crate::{
     catalog::published::Published,
-    pool::driver::grace::{FailureGrace, stopping},
+    pool::driver::restarts::{Restarts, stopping},
     rpc::keys::Keys,
 };
 
@@ -58,8 +58,8 @@ fn show_server(m: &mut Member) {
     }
 }
 
-/// Members that have changed. `None`: they are gone.
-type Changed = BTreeMap<NodeId, Option<Member>>;
+/// Members that have changed, with their standings. `None`: they are gone.
+type Changed = BTreeMap<NodeId, (Option<Member>, Standing)>;
 
 /// Creates and publishes views.
 #[derive(Debug)]
@@ -75,7 +75,11 @@ pub struct Publisher {
     coordinate: (Coordinate, Instant),
     shared: Shared,
     meta: Meta,
-    spare: FailureGrace,
+    restarts: Restarts,
+    /// Whether the log says that this agent hears nobody.
+    was_cut_off: bool,
+    /// The member list from which the node has its voters.
+    voters_from: Option<MembersVersion>,
     published: Published,
     /// Where other connections than gossip find the current keys.
     keys: Keys,
@@ -106,13 +110,21 @@ impl Publisher {
             coordinate: (node.coordinate(), Instant::ZERO),
             shared: Shared::default(),
             meta: Meta::default(),
-            spare: FailureGrace::default(),
+            restarts: Restarts::default(),
+            was_cut_off: false,
+            voters_from: None,
             keys,
             replaced: Replaced::default(),
             released: Instant::ZERO,
         };
         publisher.take_packed(node);
         while publisher.update(node, Instant::ZERO).is_some() {}
+        if !publisher.is_of_all_datacenters() {
+            let has_services = |owner| publisher.view.services.has_node(owner);
+            let others = node.catalog().owners().filter(|owner| *owner != id && !is_shared(*owner));
+            node.judge_view(others.filter(|owner| has_services(*owner)).collect());
+            publisher.follow_trust(node, Instant::ZERO);
+        }
         // What was there before is no change.
         publisher.published = publisher.view.clone().into();
         publisher
@@ -141,11 +153,6 @@ impl Publisher {
         has_news
     }
 
-    /// Another host has refused or ended a connection.
-    pub(crate) fn host_answered(&mut self, now: Instant) {
-        self.spare.host_answered(now);
-    }
-
     /// Publishes what has changed at the node.
     pub fn publish(&mut self, node: &mut Node, now: Instant) {
         self.time.1 = self.time.0 + now.since(Instant::ZERO);
@@ -167,11 +174,61 @@ impl Publisher {
         while let Some(touched) = self.update(node, now) {
             all.get_or_insert_with(Touched::default).extend(touched);
         }
+        if let Some(touched) = self.follow_trust(node, now) {
+            all.get_or_insert_default().extend(touched);
+        }
+        if self.view.set_catalog_digest(self.catalog_digest(node)) {
+            all.get_or_insert_default();
+        }
         if let Some(touched) = all {
             self.published.view.store(Arc::new(self.view.clone()));
             // Comes last, so that woken readers find the new view.
             self.announce(touched);
         }
+    }
+
+    /// Tells the node who votes, and takes how far it trusts its view. Returns the topics that have
+    /// changed, or `None` if the view is up to date.
+    fn follow_trust(&mut self, node: &mut Node, now: Instant) -> Option<Touched> {
+        if self.voters_from != Some(self.view.members_version()) {
+            self.voters_from = Some(self.view.members_version());
+            node.set_voters(self.view.voters());
+        }
+        let is_cut_off = self.view.count(Status::Alive) == 1
+            && self.view.count(Status::Failed) > 0
+            && node.in_doubt_since().is_some();
+        if !std::mem::replace(&mut self.was_cut_off, is_cut_off) && is_cut_off {
+            tracing::warn!(
+                "no other member answers: this agent is probably cut off; their services stay in \
+                 DNS until it hears from one"
+            );
+        }
+        let doubt = node.in_doubt_since().map(|since| match node.has_seen_cluster() {
+            true => Duration::from_secs(now.since(since).as_secs() + 1),
+            false => UNKNOWN_AGE,
+        });
+        if node.knowledge() == self.view.knowledge() && doubt == self.view.doubt() {
+            return None;
+        }
+        let explanation = self.view.explain_doubt();
+        self.view.set_trust(node.knowledge(), doubt);
+        let mut touched = Touched::default();
+        if self.view.explain_doubt() != explanation {
+            match self.view.explain_doubt() {
+                Some(why) => tracing::warn!("this agent is in doubt: {why}"),
+                None => tracing::info!("this agent trusts its view of the cluster again"),
+            }
+            self.view.index = next_index(self.view.index, self.time.1);
+            touched.change(Topic::AllInstances);
+        }
+        Some(touched)
+    }
+
+    /// The digest of the records in the view. While those are not the ones that the node's digest
+    /// covers, it is a number that no other view has.
+    fn catalog_digest(&self, node: &Node) -> u64 {
+        let differs = node.catalog().has_unpublished() || node.is_comparing();
+        node.catalog().digest().wrapping_add(if differs { self.view.index } else { 0 })
     }
 
     /// Takes the bulk of a large catalog from the disk or from the first comparison.
@@ -243,27 +300,24 @@ impl Publisher {
         (!is_same).then(|| self.merge(members, records, news, |id| node.catalog().packed(id)))
     }
 
-    /// The members that have changed, and those that count in another way because of that. `None`:
-    /// they are gone.
-    fn look(&mut self, node: &Node, now: Instant, changed: BTreeSet<NodeId>) -> Changed {
-        let returns = |id| stopping().is_ok_and(|key| node.catalog().find(id, &key).is_some());
+    /// The members that have changed, and those whose time for a restart has run out.
+    fn look(&mut self, node: &Node, now: Instant, mut changed: BTreeSet<NodeId>) -> Changed {
+        changed.extend(std::iter::from_fn(|| self.restarts.pop_overdue(now)));
+        let has_announced =
+            |id| stopping().is_ok_and(|key| node.catalog().find(id, &key).is_some());
         let mut members = Changed::new();
         for id in changed {
-            let member = self.member(node, id);
-            if id != node.local().record.id {
-                let returns =
-                    member.as_ref().is_some_and(|m| m.status == Status::Failed && returns(id));
-                self.spare.note(now, id, [self.view.member(id), member.as_ref()], returns);
+            let mut member = self.member(node, id);
+            let mut standing = node.standing(id);
+            if let Some(failed) = member.as_mut().filter(|m| m.status == Status::Failed) {
+                if self.restarts.note_failed(now, id, has_announced(id)) {
+                    standing = Standing::Pending;
+                }
+                failed.is_spared = standing == Standing::Pending;
+            } else {
+                self.restarts.forget(id);
             }
-            members.insert(id, member);
-        }
-        let is_due = !members.is_empty() || self.spare.is_due(now);
-        let concerned = if is_due { self.spare.review(now) } else { Vec::new() };
-        for id in concerned {
-            members.entry(id).or_insert_with(|| self.member(node, id));
-        }
-        for member in members.values_mut().flatten() {
-            member.is_spared = self.spare.is_spared(now, member.record.id);
+            members.insert(id, (member, standing));
         }
         members
     }
@@ -328,6 +382,10 @@ impl Publisher {
         for id in &news.nodes {
             self.merge_host(*id, next, &mut touched);
         }
+        if self.view.silent_count() > 0 && !records.is_empty() {
+            // The checks of silent members depend on which other instances there are.
+            touched.change(Topic::Checks);
+        }
         let mut services = std::mem::take(&mut self.view.services);
         let name = |id| self.view.by_id(id).map(|m| m.record.name.to_string());
         services.apply_packed(records, next, name, packed, &mut touched);
@@ -355,7 +413,10 @@ impl Publisher {
         touched: &mut Touched,
     ) -> Vec<RecordChange> {
         let mut offers = Vec::new();
-        for (id, now) in members {
+        for (id, (now, standing)) in members {
+            if standing != self.view.standing(id) {
+                self.change_standing(id, standing, touched);
+            }
             let before = self.view.member(id).cloned();
             let (now, is_changed) = match (&before, now) {
                 (None, None) => continue,
@@ -387,6 +448,18 @@ impl Publisher {
             self.view.set_member(id, now);
         }
         offers
+    }
+
+    /// A standing matters to lookups only while some member is silent.
+    fn change_standing(&mut self, id: NodeId, standing: Standing, touched: &mut Touched) {
+        if self.view.silent_count() > 0 || standing == Standing::Silent {
+            touched.change(Topic::Checks);
+            self.view.services.touch(id, false, touched);
+            if let Some(member) = self.view.member(id) {
+                touched.change(Topic::node_checks(member.record.name.as_str()));
+            }
+        }
+        self.view.set_standing(id, standing);
     }
 
     /// Takes what is known of a node without an agent. While a member has its name, readers do not

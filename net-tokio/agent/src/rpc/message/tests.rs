@@ -208,6 +208,18 @@ fn an_answer_says_that_it_is_filtered_and_version_0_3_0_reads_the_rest() {
 }
 
 #[test]
+fn the_age_of_an_answer_follows_what_version_0_6_0_reads() {
+    let answer = Answered::Answer(5, Answer::Names(vec!["a".into()]));
+    let filtered = Answered::Filtered(Box::new(answer.clone()));
+    for (sent, is_filtered) in [(answer.clone(), false), (filtered, true)] {
+        let aged = Response::Aged(sent, Duration::from_millis(2500));
+        let bytes = encode_response(300, &aged);
+        assert!(bytes.starts_with(&encode(&(300_u64, &answer, is_filtered))));
+        assert_eq!(decode_response(&bytes), Some((300, aged)));
+    }
+}
+
+#[test]
 fn who_asks_and_an_attempt_follow_what_older_versions_read() {
     let name = Name { writer: u64::MAX, number: 300, open: 299 };
     let attempt = Some(Attempt { name, term: 5, doubts: 1, known: 1000 });

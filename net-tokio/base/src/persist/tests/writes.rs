@@ -115,24 +115,24 @@ async fn a_writer_that_cannot_finish_says_so_and_unlocks_the_directory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_changed_catalog_is_saved_once_a_minute_or_soon_if_that_is_urgent() {
+async fn a_changing_catalog_is_saved_ever_less_often_or_soon_if_that_is_urgent() {
     let host = TestHost::install();
     let (mut writer, mut node, _) = writer();
     let mut saves = Vec::new();
     for second in 0..250_u8 {
         let now = Instant::ZERO + SECOND * second.into();
-        if [5, 10, 20, 80].contains(&second) {
+        if (5..=140).contains(&second) {
             let key = RecordKey::new(RecordKind::NODE, "printer").unwrap();
             let entries = vec![(key, Body::new(vec![second]).ok())];
             node.command(now, Command::SetShared { entries }).unwrap();
         }
-        writer.save_catalog(now, node.catalog(), second == 80);
+        writer.save_catalog(now, node.catalog(), second == 140);
         sleep(SECOND).await;
         if host.count("replace /data/catalog") > saves.len() {
             saves.push(second);
         }
     }
-    assert_eq!(saves, [5, 65, 81]);
+    assert_eq!(saves, [5, 6, 8, 12, 20, 36, 68, 128, 141]);
 }
 
 /// Notes the size of each write. The one with this number fails.

@@ -145,7 +145,7 @@ impl Rows<'_> {
         let row = json!({
             "node": member.record.name.as_str(), "id": id, "name": instance_name(&record.name, id),
             "service": record.name, "address": address(member, &record), "meta": meta,
-            "tags": record.tags, "status": found.health(), "checks": checks,
+            "tags": record.tags, "status": found.health(self.view), "checks": checks,
         });
         self.finish(&row, checks.len())
     }

@@ -248,8 +248,10 @@ pub(super) fn set_tokens(w: &mut World, _: usize) -> Checked {
     ensure_eq!(result.is_err(), is_full, "it reports that a token is not saved");
     w.heal();
     let applies = |w: &mut World, tokens: &[(&str, u16)]| {
-        w.resolves(host, "web.service", &[])?;
         w.resolves(host, "solo.service", &[1])?;
+        // An agent that has restarted without its cluster gives SERVFAIL in place of NXDOMAIN.
+        let hidden = w.resolve(host, "web.service").unwrap_or_default();
+        ensure_eq!(hidden.len(), 0, "instances of web that the DNS token may not read");
         for (token, status) in tokens {
             ensure_eq!(
                 w.send((host, token), "GET /v1/agent/self", "")?.status,

@@ -57,7 +57,8 @@ pub(super) fn stop_briefly(w: &mut World, host: usize) -> Checked {
     w.deregister(other, "news")
 }
 
-/// An agent that hears nobody keeps all instances, until it hears somebody or sees them killed.
+/// An agent that hears nobody prefers its own instance. Without that, it keeps all others, until
+/// it hears one of them or sees them killed.
 pub(super) fn cut_off(w: &mut World, host: usize) -> Checked {
     let others: Vec<_> = (0..w.scenario.primary()).filter(|other| *other != host).collect();
     if others.len() < 3 {
@@ -67,11 +68,16 @@ pub(super) fn cut_off(w: &mut World, host: usize) -> Checked {
     let is_silent = w.random.percent(70);
     others.iter().for_each(|other| if is_silent { w.power_off(*other) } else { w.kill(*other) });
     w.pass(40_000)?;
+    others.iter().try_for_each(|other| lists_web(w, host, *other, false))?;
+    w.toggle(host);
+    w.pass(3000)?;
     others.iter().try_for_each(|other| lists_web(w, host, *other, is_silent))?;
     let cause = if is_silent { "silent hosts" } else { "killed agents" };
     ensure_eq!(w.logged(host, "probably cut off"), usize::from(is_silent), "warnings for {cause}");
     w.start(others[0]);
-    w.within(6000, |w| lists_web(w, host, others[1], false))
+    w.within(6000, |w| lists_web(w, host, others[1], false))?;
+    w.toggle(host);
+    w.within(3000, |w| lists_web(w, host, host, true))
 }
 
 /// `start_join` is tried once, and `retry_join` once in each interval, up to `retry_max` times.

@@ -270,8 +270,12 @@ impl Audit {
                     return Err(self.of_host("host-works", *owner, &why));
                 }
             }
+            // An agent in doubt lists instances on failed hosts, but only if it finds no others.
+            let is_alive = |host: &Host| model.works(host) && found.contains(&host.port);
+            let is_last_resort =
+                model.may_be_in_doubt(machine) && !model.hosts.values().any(is_alive);
             let has = |host: &Host, port: u16| {
-                let is_spared = host.may_be_failed() && model.seems_cut_off(machine);
+                let is_spared = host.may_be_failed() && is_last_resort;
                 (host.may_be_member() || is_spared)
                     && host.port == port
                     && host.services.contains(service)

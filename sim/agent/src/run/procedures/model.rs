@@ -308,10 +308,10 @@ impl Model {
         2 * self.able_voters().iter().filter(|m| **m != machine).count() > self.voters.len()
     }
 
-    /// Whether the agent on a machine hears nobody, and keeps the instances of the silent hosts.
-    pub(super) fn seems_cut_off(&self, machine: usize) -> bool {
-        let others = || self.hosts.iter().filter(|(other, _)| **other != machine).map(|(_, h)| h);
-        !others().any(Host::may_be_member) && others().filter(|h| h.may_be_failed()).count() >= 3
+    /// Whether the agent on a machine has no quorum of servers, or hears nobody at all.
+    pub(super) fn may_be_in_doubt(&self, machine: usize) -> bool {
+        let mut others = self.hosts.iter().filter(|(other, _)| **other != machine).map(|(_, h)| h);
+        !self.has_quorum() || !others.any(Host::may_be_member)
     }
 
     /// A clone whose original is down has taken its place, as a host that has moved does.

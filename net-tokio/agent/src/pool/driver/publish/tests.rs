@@ -34,7 +34,9 @@ fn publisher() -> Publisher {
         coordinate: (Coordinate::ORIGIN, Instant::ZERO),
         shared: Shared::default(),
         meta: Meta::default(),
-        spare: FailureGrace::default(),
+        restarts: Restarts::default(),
+        was_cut_off: false,
+        voters_from: None,
         keys: Keys::default(),
         released: Instant::ZERO,
         replaced: Replaced::default(),
@@ -47,9 +49,9 @@ fn merge<const N: usize>(p: &mut Publisher, members: [MemberState; N]) -> Touche
         verified,
         ..Member::new(record, status)
     };
-    let gone = p.view.members().map(|m| (m.record.id, None));
+    let gone = p.view.members().map(|m| (m.record.id, (None, Standing::Certain)));
     let mut changed: Changed = gone.collect();
-    changed.extend(members.map(member).map(|m| (m.record.id, Some(m))));
+    changed.extend(members.map(member).map(|m| (m.record.id, (Some(m), Standing::Certain))));
     p.merge(changed, Vec::new(), News::default(), |_| None)
 }
 
@@ -202,7 +204,7 @@ fn steps_with(others: u32) -> [usize; 4] {
     };
     let member = |p: &mut Publisher, n, port| {
         let member = Member::new(Arc::new(of(n, port)), Status::Alive);
-        let changed = Changed::from([(member.record.id, Some(member))]);
+        let changed = Changed::from([(member.record.id, (Some(member), Standing::Certain))]);
         assert!(!p.merge(changed, Vec::new(), News::default(), |_| None).is_empty());
     };
     (0..others).for_each(|n| host(&mut p, 2 * n, 1));

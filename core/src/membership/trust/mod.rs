@@ -1,0 +1,474 @@
+//! Whether an agent can trust its view of the cluster.
+//!
+//! Failure detection says which members this agent cannot reach. That does not say whose fault it
+//! is: to an agent behind a firewall, all others look dead. This part decides what a failure means
+//! for the failed member's services. It changes nothing in the member list, and is not gossiped.
+//!
+//! Positive evidence counts at once: an observer has seen the member's process exit. Silence counts
+//! only after a `roll_call` has shown that the agent is in a position to judge, as `rule` defines
+//! it. Until then the failure is *unconfirmed*, and lookups use the member's instances rather than
+//! give an empty answer. An agent whose last roll call has failed is *in doubt*. `restart` covers
+//! the time in which an agent does not even know the members.
+//!
+//! Invariant: `unconfirmed` has only members that are listed as failed.
+
+mod node;
+mod restart;
+mod roll_call;
+mod rule;
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
+use core::time::Duration;
+
+pub use restart::Knowledge;
+
+use self::{
+    restart::{RETURN_TIME, Restart},
+    roll_call::{RollCall, SAMPLE},
+    rule::Tally,
+};
+use super::{
+    context::{Action, Context, Origin, Reason},
+    members::{Change, Members},
+    timers::Timer,
+};
+use crate::{
+    catalog::{Catalog, is_shared},
+    identity::NodeId,
+    record::{Claim, Evidence, State, Statement},
+    time::Instant,
+};
+
+/// Shortest time between the starts of two roll calls.
+const ROLL_CALL_GAP: Duration = Duration::from_millis(100);
+/// Time that members get to refute their failures after a partition has healed.
+const HEALING_TIME: Duration = Duration::from_secs(3);
+/// Members that fall silent within this time of each other have probably lost a switch or got a
+/// firewall rule, and their services may still work.
+const GROUP_WINDOW: Duration = Duration::from_secs(10);
+/// The failures of such a group are confirmed only after this time. Serf takes up to 24 s for a
+/// suspicion, so a shorter time would empty a service in outages that Consul rides out.
+const GROUP_PATIENCE: Duration = Duration::from_secs(30);
+/// A member is saved as down only after this time, because all agents may be restarting together.
+const REMEMBER_AFTER: Duration = Duration::from_secs(10);
+/// For this long after its start, an agent that has met nobody blames its own network.
+const NETWORK_START_TIME: Duration = Duration::from_secs(30);
+/// All agents notice a failure at the same moment. In a larger cluster than this, they spread their
+/// pings to the voters over [`SPREAD_PER_MEMBER`] for each member: 5,000 pings a second.
+const LARGE_CLUSTER: usize = 1000;
+const SPREAD_PER_MEMBER: Duration = Duration::from_micros(200);
+
+/// How the services of a member count in lookups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Standing {
+    /// As its state in the member list says.
+    Certain,
+    /// It has failed, and the agent does not know yet whom it still hears. Its instances count as
+    /// before, because the others that seem alive may be just as silent.
+    Pending,
+    /// It has failed, but may only be out of this agent's reach. Its instances count if a lookup
+    /// would find nothing otherwise.
+    Silent,
+    /// It has just refuted its failure, so a partition is healing. Its instances count, but do not
+    /// displace silent ones yet: the first member to be heard again would get all the traffic.
+    Returned,
+}
+
+/// A failure that may be the fault of this agent's own network.
+#[derive(Debug)]
+struct Unconfirmed {
+    noticed: Instant,
+    /// Only a roll call that begins this late confirms it, so that the member can still answer.
+    due: Instant,
+    /// It is [`Standing::Certain`] only if an earlier run of this agent has confirmed the failure.
+    standing: Standing,
+}
+
+#[derive(Debug)]
+pub(crate) struct Trust {
+    started: Instant,
+    restart: Restart,
+    /// Whether the saved peers that did not come back have been listed as failed.
+    has_listed_peers: bool,
+    voters: Vec<NodeId>,
+    unconfirmed: BTreeMap<NodeId, Unconfirmed>,
+    /// The member that has last fallen silent, and when.
+    last_silence: Option<(NodeId, Instant)>,
+    /// Until then, a member that fails belongs to a group.
+    group_until: Instant,
+    /// Suspected or failed members whose process an observer has seen exit.
+    exited: BTreeSet<NodeId>,
+    returned: BTreeSet<NodeId>,
+    roll_call: Option<RollCall>,
+    /// No roll call begins before this.
+    next_roll_call: Instant,
+    /// In a large cluster: when it is this agent's turn to ping the voters.
+    turn: Option<Instant>,
+    /// Whether the agent has had a current catalog and been able to judge, at any time in this run.
+    has_seen_cluster: bool,
+    doubt_since: Option<Instant>,
+    /// After a doubt has ended, no failure changes its standing until then.
+    healing_until: Instant,
+}
+
+impl Trust {
+    fn new(cx: &mut Context, members: &Members, catalog: &Catalog, owners: Vec<NodeId>) -> Self {
+        let peers = &cx.durable.peers;
+        let servers = peers.iter().chain([members.me()]).filter(|peer| peer.role.is_server());
+        let voters: Vec<NodeId> = servers.map(|server| server.id).collect();
+        let has_copy = catalog.owners().any(|id| id != members.my_id() && !is_shared(id));
+        // Servers always have records, so an agent that knew one should have a copy.
+        let had_cluster = has_copy || !peers.is_empty() && !voters.is_empty();
+        let rejoins = !cx.durable.left || cx.config.rejoin_after_leave;
+        let restart = match had_cluster {
+            true => Restart::new(owners, has_copy && rejoins),
+            false => Restart::default(),
+        };
+        cx.timers.set(Timer::Restart, cx.now + RETURN_TIME);
+        Self {
+            started: cx.now,
+            restart,
+            has_listed_peers: false,
+            voters,
+            unconfirmed: BTreeMap::new(),
+            last_silence: None,
+            group_until: cx.now,
+            exited: BTreeSet::new(),
+            returned: BTreeSet::new(),
+            roll_call: None,
+            next_roll_call: cx.now,
+            turn: None,
+            has_seen_cluster: false,
+            doubt_since: None,
+            healing_until: cx.now,
+        }
+    }
+
+    // ---- reading ----
+
+    fn standing(&self, id: NodeId) -> Standing {
+        match self.unconfirmed.get(&id) {
+            Some(failure) => failure.standing,
+            None if self.returned.contains(&id) => Standing::Returned,
+            None => Standing::Certain,
+        }
+    }
+
+    fn in_doubt_since(&self) -> Option<Instant> {
+        match self.restart.knowledge {
+            Knowledge::Starting => None,
+            Knowledge::Partial => Some(self.started),
+            Knowledge::Complete => self.doubt_since,
+        }
+    }
+
+    fn may_lack_network(&self, now: Instant, catalog: &Catalog) -> bool {
+        !catalog.is_synced() && now < self.started + NETWORK_START_TIME
+    }
+
+    /// Whom the agent hears by a roll call, or by the member list if there is none.
+    fn tally(&self, members: &Members, roll_call: Option<&RollCall>) -> Tally {
+        let is_heard = |id: NodeId| {
+            id == members.my_id() || roll_call.map_or(members.is_live(id), |c| c.has_heard(id))
+        };
+        let is_gone = |id: NodeId| {
+            self.exited.contains(&id) || members.get(id).is_some_and(|m| m.state() == State::Left)
+        };
+        let live = members.live_count();
+        let heard = roll_call.map_or(live, |call| call.heard(members));
+        // An agent that is alone leaves out the members that were down before its restart. With
+        // other members, it has too many inputs to count the failures at each of them.
+        let unconfirmed = match live {
+            1 => self.unconfirmed.values().filter(|f| f.standing != Standing::Certain).count(),
+            _ => self.unconfirmed.len(),
+        };
+        Tally {
+            members: live + members.failed_count(),
+            heard,
+            silent: (live + unconfirmed).saturating_sub(heard),
+            voters: self.voters.len(),
+            heard_voters: self.voters.iter().filter(|id| is_heard(**id)).count(),
+            silent_voters: self
+                .voters
+                .iter()
+                .filter(|id| !is_heard(**id) && !is_gone(**id))
+                .count(),
+        }
+    }
+
+    // ---- inputs ----
+
+    /// An agent that has lost the records of its servers still misses them, so no list is empty.
+    fn set_voters(&mut self, cx: &mut Context, voters: Vec<NodeId>) {
+        if !voters.is_empty() && voters != self.voters {
+            self.voters = voters;
+            self.request_roll_call(cx, cx.now);
+        }
+    }
+
+    /// A claim was weighed. It may carry evidence even if it has not changed the member list.
+    pub(crate) fn on_claim(&mut self, cx: &mut Context, members: &mut Members, claim: &Claim) {
+        let Statement::Suspect { confirmations: Statement::EXITED, .. } = claim.statement else {
+            return;
+        };
+        let Some(known) = members.get(claim.id()) else { return };
+        if known.claim.version() == claim.version() {
+            self.exited.insert(claim.id());
+            self.confirm(cx, members, claim.id());
+        }
+    }
+
+    pub(crate) fn on_change(&mut self, cx: &mut Context, catalog: &mut Catalog, c: &Change) {
+        let id = c.id();
+        if c.before.as_ref().is_some_and(|before| before.version() != c.after.version()) {
+            self.exited.remove(&id);
+        }
+        if c.after.state() != State::Failed {
+            catalog.set_down(id, false);
+            cx.timers.stop(Timer::Down(id));
+            if self.unconfirmed.remove(&id).is_some() && c.is_live() {
+                self.on_return(cx, c);
+            }
+        } else if self.exited.contains(&id) {
+            cx.timers.set(Timer::Down(id), cx.now + REMEMBER_AFTER);
+        } else if c.state_before() != Some(State::Failed) {
+            self.unconfirmed.insert(id, Unconfirmed::new(cx, c, catalog.is_down(id)));
+        }
+        // The member was suspected or has failed, and nobody has seen it exit.
+        let is_silence = match c.after.statement {
+            Statement::Suspect { confirmations, .. } => confirmations != Statement::EXITED,
+            _ => self.unconfirmed.contains_key(&id),
+        };
+        if is_silence && c.was_live() {
+            self.on_silence(cx.now, id);
+        }
+        if !c.is_live() {
+            self.returned.remove(&id);
+        }
+        if !(c.was_live() && c.is_live()) {
+            self.request_roll_call(cx, cx.now);
+        }
+    }
+
+    /// Gives more time to the failures of members that fall silent together.
+    fn on_silence(&mut self, now: Instant, id: NodeId) {
+        let Some((previous, at)) = self.last_silence.replace((id, now)) else { return };
+        if previous != id && now.since(at) <= GROUP_WINDOW {
+            self.group_until = now + GROUP_WINDOW;
+        }
+        if now >= self.group_until {
+            return;
+        }
+        for id in [previous, id] {
+            if let Some(failure) = self.unconfirmed.get_mut(&id) {
+                failure.due = failure.noticed + GROUP_PATIENCE;
+            }
+        }
+    }
+
+    /// A member is back before its failure was confirmed. Unless it has restarted, it was never
+    /// down, and the other silent members will probably follow.
+    fn on_return(&mut self, cx: &mut Context, c: &Change) {
+        if c.restarted() {
+            return;
+        }
+        self.returned.insert(c.id());
+        cx.timers.set(Timer::Returned(c.id()), cx.now + HEALING_TIME);
+    }
+
+    pub(crate) fn on_returned_timer(&mut self, members: &mut Members, id: NodeId) {
+        if self.returned.remove(&id) {
+            members.touch(id);
+        }
+    }
+
+    /// A member was removed from the list.
+    pub(crate) fn forget(&mut self, cx: &mut Context, id: NodeId) {
+        self.unconfirmed.remove(&id);
+        self.exited.remove(&id);
+        cx.timers.stop(Timer::Down(id));
+        self.request_roll_call(cx, cx.now);
+    }
+
+    /// A member has answered a probe, directly or through another member.
+    pub(crate) fn on_answer(&mut self, id: NodeId) {
+        if let Some(call) = &mut self.roll_call {
+            call.on_answer(id);
+        }
+    }
+
+    fn on_restart_timer(&mut self, cx: &mut Context, members: &Members, catalog: &Catalog) {
+        self.has_listed_peers |= !cx.has_partial_list();
+        if self.restart.knowledge == Knowledge::Starting {
+            self.restart.knowledge = Knowledge::Partial;
+        }
+        self.restart.recount(members, catalog);
+        if self.restart.knowledge == Knowledge::Partial || !self.has_listed_peers {
+            cx.timers.set(Timer::Restart, cx.now + RETURN_TIME / 2);
+        }
+    }
+
+    /// Draws the conclusions from an input.
+    pub(crate) fn review(&mut self, cx: &mut Context, members: &mut Members, catalog: &Catalog) {
+        if let Some(call) = &self.roll_call
+            && (call.is_over(members) || self.tally(members, Some(call)).can_judge())
+        {
+            self.end_roll_call(cx, members, catalog);
+        }
+        if self.unconfirmed.is_empty() {
+            self.turn = None;
+            self.end_doubt(cx.now);
+        }
+        if self.restart.knowledge != Knowledge::Complete {
+            let is_with_cluster = self.is_with_cluster(cx.now, members, catalog);
+            self.restart.review(cx.now, members, catalog, is_with_cluster);
+        } else if !self.has_seen_cluster && catalog.is_synced() && self.doubt_since.is_none() {
+            self.has_seen_cluster = self.tally(members, None).can_judge();
+        }
+    }
+
+    /// Whether a restarted agent has all the members that it can expect to learn from. Agents that
+    /// have restarted behind one firewall, and have met only each other, do not.
+    fn is_with_cluster(&self, now: Instant, members: &Members, catalog: &Catalog) -> bool {
+        let tally = self.tally(members, None);
+        if tally.heard > 1 && !catalog.is_synced() {
+            return false;
+        }
+        let lists_voter = self.voters.iter().any(|id| members.get(*id).is_some());
+        let is_majority = tally.heard > self.restart.missing.len() && catalog.is_synced();
+        // A single server is a quorum by itself, but that tells it nothing about the others.
+        let should_wait = !self.restart.missing.is_empty() && self.may_lack_network(now, catalog);
+        self.voters.is_empty() || tally.hears_quorum() && !should_wait || lists_voter && is_majority
+    }
+
+    // ---- roll calls ----
+
+    fn request_roll_call(&self, cx: &mut Context, at: Instant) {
+        if !self.unconfirmed.is_empty() && self.roll_call.is_none() {
+            cx.timers.set_earlier(Timer::RollCall, at.max(self.next_roll_call).max(cx.now));
+        }
+    }
+
+    /// The running roll call has had its time, or the next one is due.
+    pub(crate) fn on_roll_call_timer(
+        &mut self,
+        cx: &mut Context,
+        members: &mut Members,
+        catalog: &Catalog,
+    ) {
+        if self.roll_call.is_some() {
+            self.end_roll_call(cx, members, catalog);
+        } else if !self.unconfirmed.is_empty() && cx.is_running() {
+            self.begin_roll_call(cx, members);
+        }
+    }
+
+    fn begin_roll_call(&mut self, cx: &mut Context, members: &Members) {
+        if self.turn.is_none() && members.live_count() > LARGE_CLUSTER {
+            let count = u32::try_from(members.live_count()).unwrap_or(u32::MAX);
+            self.turn = Some(cx.now + cx.rng.part_of(SPREAD_PER_MEMBER * count));
+        }
+        self.turn.take_if(|turn| *turn <= cx.now);
+        let mut voters = None;
+        if self.turn.is_none() {
+            voters = Some(&self.voters[..]);
+            // If the network is back, this ping makes a failed member refute its failure.
+            let failed: Vec<NodeId> = self.unconfirmed.keys().copied().collect();
+            for id in cx.rng.pick(&failed, SAMPLE, |_| true) {
+                cx.act(Action::Probe(id, Reason::Contact));
+            }
+        }
+        self.roll_call = Some(RollCall::begin(cx, members, voters));
+        self.next_roll_call = cx.now + ROLL_CALL_GAP;
+        cx.timers.set(Timer::RollCall, cx.now + cx.config.tuning.probe_interval);
+    }
+
+    fn end_roll_call(&mut self, cx: &mut Context, members: &mut Members, catalog: &Catalog) {
+        let Some(call) = self.roll_call.take() else { return };
+        cx.timers.stop(Timer::RollCall);
+        let tally = self.tally(members, Some(&call));
+        let is_alone_at_start = tally.heard == 1 && self.may_lack_network(cx.now, catalog);
+        let can_judge = tally.can_judge() && !is_alone_at_start;
+        let list_can_judge = self.tally(members, None).can_judge();
+        if can_judge {
+            self.end_doubt(cx.now);
+        } else if call.includes_voters || !list_can_judge {
+            let first_failure = self.unconfirmed.values().map(|failure| failure.noticed).min();
+            self.doubt_since = self.doubt_since.or(first_failure);
+        }
+        let pause = cx.config.tuning.probe_interval;
+        if cx.now < self.healing_until {
+            return self.request_roll_call(cx, self.healing_until.min(cx.now + pause));
+        }
+        if can_judge || call.is_complete() {
+            self.apply(cx, members, call.began, can_judge);
+        }
+        // An agent that knows that it cannot judge asks nobody until its member list changes.
+        if self.unconfirmed.values().any(|failure| failure.standing == Standing::Pending) {
+            self.request_roll_call(cx, cx.now);
+        } else if can_judge {
+            let due = self.unconfirmed.values().map(|failure| failure.due).min();
+            self.request_roll_call(cx, due.unwrap_or(cx.now));
+        } else if list_can_judge {
+            self.request_roll_call(cx, self.turn.unwrap_or(call.began + pause));
+        }
+    }
+
+    /// A roll call has shown whom the agent hears. It says nothing about failures after it `began`.
+    fn apply(&mut self, cx: &mut Context, members: &mut Members, began: Instant, can_judge: bool) {
+        let mut confirmed = Vec::new();
+        for (id, failure) in &mut self.unconfirmed {
+            debug_assert!(members.get(*id).is_some_and(|m| m.state() == State::Failed));
+            if can_judge && failure.due <= began {
+                confirmed.push(*id);
+            } else if failure.noticed <= began && failure.standing == Standing::Pending {
+                failure.standing = Standing::Silent;
+                members.touch(*id);
+            }
+        }
+        for id in confirmed {
+            self.confirm(cx, members, id);
+        }
+    }
+
+    fn confirm(&mut self, cx: &mut Context, members: &mut Members, id: NodeId) {
+        if self.unconfirmed.remove(&id).is_some() {
+            cx.timers.set(Timer::Down(id), cx.now + REMEMBER_AFTER);
+            members.touch(id);
+        }
+    }
+
+    fn end_doubt(&mut self, now: Instant) {
+        if self.doubt_since.take().is_some() {
+            self.healing_until = now + HEALING_TIME;
+        }
+    }
+}
+
+impl Unconfirmed {
+    fn new(cx: &Context, c: &Change, was_down: bool) -> Self {
+        let wait = match c.before.as_ref().map(|before| before.statement) {
+            // Its host answers, so one more ping is enough to see whether a firewall has opened.
+            Some(Statement::Suspect { evidence: Evidence::Refused, .. }) => ROLL_CALL_GAP,
+            Some(_) => cx.config.tuning.probe_interval,
+            // A saved peer, which may have been restarted together with this agent.
+            None if c.origin == Origin::Own => RETURN_TIME,
+            // The others have known of the failure before this agent joined.
+            None => Duration::ZERO,
+        };
+        let standing = if c.was_live() {
+            Standing::Pending
+        } else if was_down {
+            Standing::Certain
+        } else {
+            Standing::Silent
+        };
+        Self { noticed: cx.now, due: cx.now + wait, standing }
+    }
+}
+
+#[cfg(test)]
+mod tests;

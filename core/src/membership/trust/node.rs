@@ -1,0 +1,62 @@
+//! What a driver tells its node about the cluster, and how far it may trust the node's view.
+
+use alloc::vec::Vec;
+
+use super::{Knowledge, Standing, Trust};
+use crate::{identity::NodeId, membership::Node, time::Instant};
+
+impl Node {
+    /// From now on, the node judges whether it can trust its view. Without this call, every failure
+    /// counts at once. Call it after [`Node::restore_catalog`] and before the first input, with the
+    /// other agents that have services in that copy.
+    pub fn judge_view(&mut self, service_owners: Vec<NodeId>) {
+        let catalog = &self.sharing.catalog;
+        self.trust = Some(Trust::new(&mut self.cx, &self.members, catalog, service_owners));
+        self.sharing.keep_records_of(self.life.unmet_peers());
+    }
+
+    /// Sets the servers that vote in Raft. The node cannot read them from the catalog itself.
+    pub fn set_voters(&mut self, voters: Vec<NodeId>) {
+        if let Some(trust) = &mut self.trust {
+            trust.set_voters(&mut self.cx, voters);
+        }
+    }
+
+    /// How the services of a member count. [`Node::poll_member`] reports each change of it.
+    pub fn standing(&self, id: NodeId) -> Standing {
+        match &self.trust {
+            Some(trust) => trust.standing(id),
+            None => Standing::Certain,
+        }
+    }
+
+    /// How much of its cluster the node knows.
+    pub fn knowledge(&self) -> Knowledge {
+        self.trust.as_ref().map_or(Knowledge::Complete, |trust| trust.restart.knowledge)
+    }
+
+    /// Since when the node has missed members without being able to tell whether they are down or
+    /// it is cut off. `None`: it trusts its view.
+    pub fn in_doubt_since(&self) -> Option<Instant> {
+        self.trust.as_ref()?.in_doubt_since()
+    }
+
+    /// Whether the node has ever trusted its view in this run. If not, its doubt may be much older
+    /// than [`Node::in_doubt_since`] says.
+    pub fn has_seen_cluster(&self) -> bool {
+        self.trust.as_ref().is_none_or(|trust| trust.has_seen_cluster)
+    }
+
+    /// The members of the last run have had their time to come back.
+    pub(in crate::membership) fn on_restart_timer(&mut self) {
+        let is_first = self.trust.as_ref().is_some_and(|trust| !trust.has_listed_peers);
+        if is_first && !self.cx.has_partial_list() {
+            self.life.fail_unmet_peers(&mut self.cx, &self.members);
+            self.run_actions();
+            self.sharing.forget_unlisted(&self.members);
+        }
+        if let Some(trust) = &mut self.trust {
+            trust.on_restart_timer(&mut self.cx, &self.members, &self.sharing.catalog);
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! The rule that says whether an agent may take the silence of other members for their death.
+
+/// Whom an agent hears. It always hears itself.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Tally {
+    /// Members that have not left, including those that are known to be down.
+    pub(super) members: usize,
+    pub(super) heard: usize,
+    /// Members that are neither heard nor known to be down.
+    pub(super) silent: usize,
+    pub(super) voters: usize,
+    pub(super) heard_voters: usize,
+    /// Voters that are not heard, and whose process nobody has seen exit.
+    pub(super) silent_voters: usize,
+}
+
+impl Tally {
+    /// Both sides of a partition see the other side fall silent, and only one of them may conclude
+    /// that the other is gone. That is the side with a quorum of the servers, however small it is.
+    /// If no side can have a quorum, it is the side with most members.
+    pub(super) const fn can_judge(&self) -> bool {
+        // No third member could ever confirm the failure.
+        if self.members <= 2 {
+            return true;
+        }
+        // A single server is a quorum by itself, but its own cable is the likelier fault.
+        if self.heard == 1 && self.silent > 1 {
+            return false;
+        }
+        if self.hears_quorum() {
+            return true;
+        }
+        let may_have_quorum_elsewhere = 2 * self.silent_voters > self.voters;
+        !may_have_quorum_elsewhere && self.heard > self.silent
+    }
+
+    pub(super) const fn hears_quorum(&self) -> bool {
+        2 * self.heard_voters > self.voters
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn at_most_one_side_of_a_partition_can_judge() {
+        for members in 3..=9 {
+            for voters in 0..=members.min(5) {
+                // Each bit is a member, and the lowest ones are the voters.
+                let can_judge = |side: u32| {
+                    let heard = side.count_ones() as usize;
+                    let heard_voters = (side % (1 << voters)).count_ones() as usize;
+                    let silent = members - heard;
+                    let silent_voters = voters - heard_voters;
+                    Tally { members, heard, silent, voters, heard_voters, silent_voters }
+                        .can_judge()
+                };
+                let all = (1 << members) - 1;
+                assert!(can_judge(all));
+                for side in 1..all {
+                    assert!(!(can_judge(side) && can_judge(all - side)), "{side:b} {voters}");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! Reads of the store, and how old their answers are.
+//!
+//! Any server may answer a stale read, and says for how long it has not been level with a leader.
+//! If that is more than [`MAX_LAG`], the agent asks the leader instead. It keeps the old answer
+//! only if no leader answers, because working without one is the purpose of stale reads.
+
+use std::time::Duration;
+
+use quorate_catalog::view::UNKNOWN_AGE;
+use quorate_core::NodeId;
+use quorate_host::sync::Lock as _;
+use store::{
+    access::Caller,
+    client::{Delivery, ReadOptions},
+    replica::{Replica, TICK},
+    server::{Call, Request, Response},
+    state::{Answer, Query},
+};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Store, StoreError, listener::ask_store};
+use crate::rpc::message;
+
+/// A server lags if it has not been level with a leader for this long: one election timeout.
+const MAX_LAG: Duration = Duration::from_secs(1);
+/// Time in which the leader has to improve on the answer of a server that lags.
+const LEADER_PATIENCE: Duration = Duration::from_millis(500);
+
+/// The answer to a query.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Read {
+    /// The index of its last change.
+    pub index: u64,
+    /// What was found.
+    pub answer: Answer,
+    /// Whether something is left out because of the caller's permissions.
+    pub is_filtered: bool,
+    /// For how long the server had not been level with a leader. Version 0.6 says 0.
+    pub age: Duration,
+}
+
+impl Read {
+    fn new(response: Response, age: Duration) -> Option<Self> {
+        match response {
+            Response::Answer(index, answer) => {
+                Some(Self { index, answer, is_filtered: false, age })
+            }
+            Response::Filtered(inner) => {
+                Some(Self { is_filtered: true, ..Self::new(*inner, age)? })
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether the server that has answered is out of touch with the leader, or knows none.
+    pub fn lags(&self) -> bool {
+        self.age > MAX_LAG
+    }
+}
+
+/// When the server in this process was last level with a leader.
+#[derive(Debug, Default)]
+pub(super) struct Freshness {
+    level_at: Option<Instant>,
+    /// A contact with the leader, and the commit index then. It counts once that is applied.
+    contact: Option<(Instant, u64)>,
+}
+
+impl Freshness {
+    fn follow(&mut self, replica: &Replica) {
+        let applied = replica.state().index();
+        if self.contact.is_none() || replica.behind() == 0 {
+            let silence = replica.ticks_since_quorum().and_then(|n| u32::try_from(n).ok());
+            let at = silence.and_then(|ticks| Instant::now().checked_sub(TICK * ticks));
+            self.contact = at.map(|at| (at, applied + replica.behind()));
+        }
+        if let Some((at, _)) = self.contact.take_if(|(_, commit)| *commit <= applied) {
+            self.level_at = Some(at);
+        }
+    }
+
+    fn age(&self) -> Duration {
+        self.level_at.map_or(UNKNOWN_AGE, |at| at.elapsed())
+    }
+}
+
+impl Store {
+    /// [`Store::read`] without the age: the index, the answer, and whether it is filtered.
+    pub async fn query(
+        &self,
+        caller: &Caller,
+        query: Query,
+        reading: ReadOptions,
+    ) -> Result<(u64, Answer, bool), StoreError> {
+        let read = self.read(caller, query, reading).await?;
+        Ok((read.index, read.answer, read.is_filtered))
+    }
+
+    /// Answers a query. If a blocking query times out, this returns the current answer.
+    pub async fn read(
+        &self,
+        caller: &Caller,
+        query: Query,
+        reading: ReadOptions,
+    ) -> Result<Read, StoreError> {
+        if let Some((_, time)) = reading.blocking {
+            match timeout(time, self.read_once(caller, &query, reading)).await {
+                Ok(Err(StoreError::NoLeader(_))) if reading.is_stale => {}
+                Ok(answer) => return answer,
+                Err(_) => {}
+            }
+        }
+        self.read_once(caller, &query, reading.after_timeout()).await
+    }
+
+    async fn read_once(
+        &self,
+        caller: &Caller,
+        query: &Query,
+        reading: ReadOptions,
+    ) -> Result<Read, StoreError> {
+        if reading.is_stale
+            && let Some(read) = Box::pin(self.read_stale(caller, query, reading)).await
+        {
+            return Ok(read);
+        }
+        self.read_at_leader(caller, query, reading).await
+    }
+
+    async fn read_at_leader(
+        &self,
+        caller: &Caller,
+        query: &Query,
+        reading: ReadOptions,
+    ) -> Result<Read, StoreError> {
+        let (request, time) = ReadOptions { is_stale: false, ..reading }.request(query.clone());
+        let response = self.ask_leader(caller, request, time).await?;
+        let refusal = || StoreError::NoLeader("the leader does not answer reads".into());
+        Read::new(response, Duration::ZERO).ok_or_else(refusal)
+    }
+
+    /// `None`: the query has to go to the leader.
+    async fn read_stale(
+        &self,
+        caller: &Caller,
+        query: &Query,
+        reading: ReadOptions,
+    ) -> Option<Read> {
+        let is_news = |read: &Read| reading.blocking.is_none_or(|(known, _)| read.index > known);
+        loop {
+            let (request, time) = reading.request(query.clone());
+            let call = Call { caller: caller.clone(), ..request.into() };
+            let read = self.read_at(self.any_server()?, call, time).await?;
+            // A stale snapshot is how an operator saves the data of one particular server.
+            if !read.lags() || *query == Query::Snapshot || self.known_leader().is_none() {
+                return Some(read);
+            }
+            let current = self.read_at_leader(caller, query, ReadOptions::default());
+            match timeout(LEADER_PATIENCE, current).await {
+                Ok(Ok(current)) if is_news(&current) => return Some(current),
+                Ok(Ok(_) | Err(StoreError::Denied(_))) => return None,
+                _ if is_news(&read) => return Some(read),
+                _ => {}
+            }
+        }
+    }
+
+    async fn read_at(&self, server: NodeId, call: Call, time: Duration) -> Option<Read> {
+        if server == self.view.load().local_id {
+            let ask = |call| self.attempt(server, call, time, false);
+            let Delivery::Answered(response) = self.unless_left_behind(call, ask).await else {
+                return None;
+            };
+            return Read::new(response, self.freshness.locked().age());
+        }
+        match self.attempt_there(server, call.into(), time, false).await {
+            Delivery::Answered(message::Response::Aged(response, age)) => Read::new(response, age),
+            Delivery::Answered(message::Response::Store(response)) => {
+                Read::new(response, Duration::ZERO)
+            }
+            _ => None,
+        }
+    }
+
+    /// Answers the stale read of another agent.
+    pub(super) async fn answer_stale(&self, call: Call) -> message::Response {
+        let response = self.unless_left_behind(call, |call| ask_store(self, call)).await;
+        message::Response::Aged(response, self.freshness.locked().age())
+    }
+
+    /// Lets the server in this process answer a stale read. A blocking query would miss all changes
+    /// while the others go on without this server, so it gets the old answer then. Its age makes
+    /// the agent turn to the leader.
+    async fn unless_left_behind<F: Future>(
+        &self,
+        mut call: Call,
+        ask: impl Fn(Call) -> F,
+    ) -> F::Output {
+        if matches!(call.request, Request::Query { after: Some(_), .. }) {
+            let left_behind = async {
+                // An agent that does not reach the leader comes back, and must not do so at once.
+                sleep(MAX_LAG).await;
+                drop(self.is_left_behind.subscribe().wait_for(|is_behind| *is_behind).await);
+            };
+            tokio::select! {
+                biased;
+                answer = ask(call.clone()) => return answer,
+                () = left_behind => {}
+            }
+        }
+        if let Request::Query { after, .. } = &mut call.request {
+            *after = None;
+        }
+        ask(call).await
+    }
+
+    /// Takes the progress of the server in this process, once in each tick.
+    pub(super) fn follow_freshness(&self, replica: &Replica) {
+        let age = {
+            let mut freshness = self.freshness.locked();
+            freshness.follow(replica);
+            freshness.age()
+        };
+        let is_behind = age > MAX_LAG && self.known_leader().is_some();
+        self.is_left_behind.send_if_modified(|old| std::mem::replace(old, is_behind) != is_behind);
+    }
+}

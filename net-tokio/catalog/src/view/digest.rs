@@ -1,0 +1,71 @@
+//! Digests of what blocking queries wait for. Unlike indexes, they are equal at all agents that
+//! know the same. They leave out what each agent adds by itself, such as `ModifyIndex`.
+
+use std::hash::Hasher as _;
+
+use siphasher::sip::SipHasher13;
+
+use super::{Instance, Member, Status, View};
+use crate::topics::Topic;
+
+/// A service with more instances would take too long, and has the digest of the whole catalog.
+const MAX_INSTANCES: usize = 10_000;
+
+/// A hash of several fields that is the same on every platform.
+pub(super) fn hash<'a>(fields: impl IntoIterator<Item = &'a [u8]>) -> u64 {
+    let mut hasher = SipHasher13::new();
+    for field in fields {
+        hasher.write(&(field.len() as u64).to_le_bytes());
+        hasher.write(field);
+    }
+    hasher.finish()
+}
+
+/// The digest of all that readers see of a node. One that has left is in no catalog answer.
+pub(super) fn of_node(node: &Member) -> u64 {
+    if node.status == Status::Left {
+        return 0;
+    }
+    let r = &node.record;
+    let health = (node.status as u8, node.is_spared);
+    let visible = (r.id, &r.name, r.addr, r.role, r.protocol, health, node.external.as_deref());
+    let encoded = postcard::to_allocvec(&visible).unwrap_or_default();
+    let pairs = r.tags.iter().chain(r.meta.iter());
+    hash(pairs.flat_map(|(key, value)| [key.as_bytes(), value.as_bytes()]).chain([&encoded[..]]))
+}
+
+impl View {
+    /// Sets the digest of all records in this view. Returns whether it has changed.
+    pub const fn set_catalog_digest(&mut self, digest: u64) -> bool {
+        std::mem::replace(&mut self.catalog_digest, digest) != digest
+    }
+
+    /// A number that changes whenever an answer about a topic of this view does. It may also change
+    /// with other topics. A service counts only if the caller `sees` it.
+    pub fn digest(&self, topic: &Topic, sees: impl FnOnce(&str) -> bool) -> u64 {
+        let whole = self.catalog_digest.wrapping_add(self.members.digest);
+        let service = match topic {
+            Topic::Instances(name) | Topic::Service(name) => {
+                self.services.get_if(name, false, sees)
+            }
+            Topic::Connect(name) => self.services.get_if(name, true, sees),
+            Topic::Members => {
+                return self.members.digest.wrapping_add(self.count(Status::Left) as u64);
+            }
+            _ => return whole,
+        };
+        let Some(instances) = service.map(|service| service.instances()) else { return 0 };
+        if instances.len() > MAX_INSTANCES {
+            return whole;
+        }
+        instances.iter().map(|instance| self.digest_of(instance)).fold(0, u64::wrapping_add)
+    }
+
+    fn digest_of(&self, instance: &Instance) -> u64 {
+        let node = self.by_id(instance.node).map_or(0, of_node).to_le_bytes();
+        let standing = self.standing(instance.node);
+        let own = [&node[..], &[standing as u8], instance.id().as_bytes(), &instance.body];
+        let checks = self.services.own_checks(instance.node).chain(instance.checks());
+        hash(checks.flat_map(|check| [check.id().as_bytes(), &check.body]).chain(own))
+    }
+}

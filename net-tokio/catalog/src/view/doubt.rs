@@ -1,0 +1,130 @@
+//! What lookups do with members that may only be out of this agent's reach.
+//!
+//! The node decides which members those are: see [`Standing`]. A silent member is failed in the
+//! view, like any other. Each kind of lookup (DNS, HTTP, prepared queries, the mesh) first asks
+//! [`View::last_resort`] whether its answer needs the silent members, and then reads the view that
+//! this returns. The choice is made for each lookup, and not for each service, because a tag or a
+//! filter may select only silent instances of a service that has others.
+
+use std::{sync::Arc, time::Duration};
+
+use quorate_core::{Knowledge, NodeId, Standing};
+
+use super::{Member, View};
+use crate::record::CheckStatus;
+
+/// The age of data that has come from the disk, and that nobody has confirmed since.
+pub const UNKNOWN_AGE: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// The best health among the instances that a lookup finds, by the standing of their nodes.
+#[derive(Debug)]
+pub struct Candidates<'a> {
+    view: &'a View,
+    best_heard: CheckStatus,
+    best_silent: CheckStatus,
+}
+
+impl Candidates<'_> {
+    /// Adds an instance on a node. Returns whether further instances can change the outcome.
+    pub fn add(&mut self, node: NodeId, health: CheckStatus) -> bool {
+        match self.view.standing(node) {
+            Standing::Certain | Standing::Pending => self.best_heard = self.best_heard.min(health),
+            Standing::Silent => self.best_silent = self.best_silent.min(health),
+            Standing::Returned => {}
+        }
+        self.best_heard != CheckStatus::Passing
+    }
+}
+
+impl View {
+    /// How the services of a node count.
+    pub fn standing(&self, id: NodeId) -> Standing {
+        self.members.standing(id)
+    }
+
+    /// Sets how the services of a member count.
+    pub fn set_standing(&mut self, id: NodeId, standing: Standing) {
+        Arc::make_mut(&mut self.members).set_standing(id, standing);
+    }
+
+    /// Number of members with [`Standing::Silent`].
+    pub fn silent_count(&self) -> usize {
+        self.members.silent_count
+    }
+
+    /// Whether the instances on a node can be healthy in this view.
+    pub fn is_up(&self, node: &Member) -> bool {
+        node.is_passing() || self.counts_silent && self.standing(node.record.id) == Standing::Silent
+    }
+
+    /// A copy of this view in which the silent members count as alive.
+    #[must_use]
+    pub fn with_silent_members(&self) -> Self {
+        Self { counts_silent: true, ..self.clone() }
+    }
+
+    /// The view from which to answer a lookup whose best instances are all on silent members.
+    /// `None`: this view has the answer. `look_up` reports what the lookup finds in the view that
+    /// it gets. It does not run while no member is silent.
+    pub fn last_resort(&self, look_up: impl FnOnce(&Self, &mut Candidates<'_>)) -> Option<Self> {
+        if self.silent_count() == 0 {
+            return None;
+        }
+        let with_silent = self.with_silent_members();
+        let none = CheckStatus::Critical;
+        let mut found = Candidates { view: self, best_heard: none, best_silent: none };
+        look_up(&with_silent, &mut found);
+        (found.best_silent < found.best_heard).then_some(with_silent)
+    }
+
+    /// Whether another datacenter, which only servers can ask, may do better than the last resort.
+    pub fn can_fail_over(&self) -> bool {
+        self.live_servers().next().is_some()
+    }
+
+    /// How much of its cluster this agent knows.
+    pub const fn knowledge(&self) -> Knowledge {
+        self.knowledge
+    }
+
+    /// For how long this agent has been unable to tell whether it is cut off, in whole seconds.
+    /// It is [`UNKNOWN_AGE`] if that has been so since its start. `None`: it trusts its view.
+    pub const fn doubt(&self) -> Option<Duration> {
+        self.doubt
+    }
+
+    /// Sets [`View::knowledge`] and [`View::doubt`].
+    pub fn set_trust(&mut self, knowledge: Knowledge, doubt: Option<Duration>) {
+        if doubt.is_some() != self.doubt.is_some() {
+            // Replies are cached until the version of the member list changes.
+            self.members = Arc::new((*self.members).clone());
+        }
+        self.knowledge = knowledge;
+        self.doubt = doubt;
+    }
+
+    /// Whether this agent is in doubt and has only the catalog from its disk. It may then tell what
+    /// it finds, but not that a service has no healthy instance.
+    pub const fn is_from_disk(&self) -> bool {
+        self.doubt.is_some() && !self.is_synced
+    }
+
+    /// How old an answer from this view may be.
+    pub fn age(&self) -> Duration {
+        self.doubt.unwrap_or_default()
+    }
+
+    /// Tells an operator what this agent's doubt means. `None`: it trusts its view.
+    pub fn explain_doubt(&self) -> Option<&'static str> {
+        self.doubt?;
+        Some(match self.knowledge {
+            Knowledge::Complete => {
+                "it hears too few servers and members to tell whether silent hosts are down; a \
+                 service without another instance keeps its instances on those hosts"
+            }
+            Knowledge::Starting | Knowledge::Partial => {
+                "it has not found its cluster since its restart, so lookups of services fail"
+            }
+        })
+    }
+}
