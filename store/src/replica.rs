@@ -220,6 +220,8 @@ pub struct Replica {
     heard: BTreeMap<u64, u64>,
     /// The highest index that another server has called committed.
     known_commit: u64,
+    /// The highest commit index that a leader has named in a heartbeat. Version 0.6 names none.
+    leader_commit: u64,
     /// The servers that have confirmed this start.
     confirmed_by: BTreeSet<u64>,
     is_confirmed: bool,
@@ -274,6 +276,7 @@ impl Replica {
             senders: BTreeMap::new(),
             heard: BTreeMap::new(),
             known_commit: 0,
+            leader_commit: 0,
             confirmed_by: [identity.id].into(),
             is_confirmed: false,
             presence: BTreeMap::new(),

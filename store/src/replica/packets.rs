@@ -199,6 +199,9 @@ impl Replica {
         if !is_for_me || self.is_installing() || self.is_stuck() {
             return;
         }
+        if message.is_heartbeat() {
+            self.leader_commit = self.leader_commit.max(message.index);
+        }
         self.known_commit = self.known_commit.max(message.commit);
         let Some(raft) = &mut self.raft else { return };
         let has_forgotten = message.is_heartbeat()

@@ -180,9 +180,14 @@ impl Replica {
         for m in messages {
             if m.get_msg_type() == MessageType::MsgSnapshot {
                 self.begin_transfer(&m);
-            } else if let (Some(node), Some(message)) =
+            } else if let (Some(node), Some(mut message)) =
                 (self.node_of(m.to), RaftMessage::from_raft(&m))
             {
+                // A heartbeat's `commit` goes only as far as the follower's log, so it cannot show
+                // a follower that it lags. The library does not read `index` in a heartbeat.
+                if message.is_heartbeat() {
+                    message.index = self.committed();
+                }
                 self.send(node, Body::Raft(Box::new(message)));
             }
         }

@@ -109,6 +109,11 @@ impl Replica {
         Some((is_healthy, fit.saturating_sub(needed)))
     }
 
+    /// The index that this server must apply to be level with the leader at their last contact.
+    pub fn leader_commit(&self) -> u64 {
+        self.leader_commit.max(self.known_commit).max(self.committed())
+    }
+
     /// Ticks since a follower has heard from its leader, or a leader from a quorum. `None`: this
     /// server knows no leader.
     pub fn ticks_since_quorum(&self) -> Option<u64> {

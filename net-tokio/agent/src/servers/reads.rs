@@ -70,10 +70,10 @@ pub(super) struct Freshness {
 impl Freshness {
     fn follow(&mut self, replica: &Replica) {
         let applied = replica.state().index();
-        if self.contact.is_none() || replica.behind() == 0 {
+        if self.contact.is_none() || replica.leader_commit() <= applied {
             let silence = replica.ticks_since_quorum().and_then(|n| u32::try_from(n).ok());
             let at = silence.and_then(|ticks| Instant::now().checked_sub(TICK * ticks));
-            self.contact = at.map(|at| (at, applied + replica.behind()));
+            self.contact = at.map(|at| (at, replica.leader_commit()));
         }
         if let Some((at, _)) = self.contact.take_if(|(_, commit)| *commit <= applied) {
             self.level_at = Some(at);
