@@ -111,10 +111,12 @@ fn why_says_that_a_certificate_cannot_be_renewed() {
     until("the problem is known", SOON, || {
         assert_eq!(get(&client, LEAF).0, 200);
         let (one, all) = (why(&["web"]), why(&[]));
-        let line = one.lines().find(|line| line.starts_with("certificate of web on client: "));
-        let is_told = line.is_some_and(|line| {
-            line.contains("expires in ") && line.contains("No cluster leader") && all.contains(line)
-        });
+        // The two lines count seconds, so they differ if the machine is busy.
+        let tells = |line: &str| {
+            line.starts_with("certificate of web on client: expires in ")
+                && line.contains("No cluster leader")
+        };
+        let is_told = one.lines().any(tells) && all.lines().any(tells);
         if is_told { Ok(()) } else { Err(format!("{one}\n{all}")) }
     });
 }

@@ -298,7 +298,8 @@ fn after_the_loss_of_two_data_directories_errors_name_the_server_that_has_the_da
         (500, why) if why.contains(hint) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    assert_eq!(metric(&servers[0], "quorate.store_has_leader"), Some(0));
+    // If the remaining server has led, it needs an election timeout to step down.
+    eventually("no leader", SOON, || metric(&servers[0], "quorate.store_has_leader") == Some(0));
     servers[2].line(hint, SOON);
     assert!(servers[0].run(&["info"]).stdout.contains(hint));
     let recover = ["operator", "raft", "recover", "-yes"];
