@@ -8,8 +8,8 @@
 //! - `revocations` has the revoked tokens of hosts.
 //! - `seen` remembers what is allowed only by default.
 //! - `translate` reads rules of Consul before version 1.4.
-//! - `rules` reads those of today.
 //! - `records` are the tokens, policies and roles in the log.
+//! - `rules` reads the rules of today.
 //! - `templates` has the templated policies.
 //! - `caller` says who sends a request.
 

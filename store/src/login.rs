@@ -34,6 +34,9 @@ pub struct Method {
     pub(crate) lifetime: u64,
     /// `local`, `global`, or nothing, which means `local`.
     pub(crate) locality: String,
+    /// The name of its tokens, with variables. Empty: they have no name.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) name_format: String,
     /// As an operator has written it, see [`Method::config`].
     pub(crate) config: Value,
 }
@@ -113,22 +116,42 @@ impl Method {
         }
     }
 
-    /// Replaces the parts `${value.name}` of a text with what is known about somebody. What a token
-    /// does not say is empty, as in Consul.
+    /// Replaces the parts `${value.name}` of a text with what is known about somebody. As in
+    /// Consul, the values are in lower case, and what a token does not say is empty.
     ///
     /// # Errors
     /// The method has no such name, or a `}` is missing.
     pub(crate) fn fill(&self, text: &str, somebody: &Identity) -> Result<String, BindNameError> {
-        let (known, mut out, mut rest) = (self.anybody(), String::new(), text);
-        while let Some((head, tail)) = rest.split_once("${") {
-            let (name, tail) = tail.split_once('}').ok_or(BindNameError::Unclosed)?;
-            let name = name.trim();
-            known.value(name).ok_or_else(|| BindNameError::UnknownVariable(name.into()))?;
-            out.extend([head, somebody.value(name).unwrap_or_default()]);
-            rest = tail;
-        }
-        Ok(out + rest)
+        let known = self.anybody();
+        interpolate(text, |name| Some(somebody.claim(&known, name)?.to_ascii_lowercase()))
     }
+
+    /// The name of the token that somebody gets, by `TokenNameFormat`.
+    pub(crate) fn token_name(&self, somebody: &Identity) -> Result<String, BindNameError> {
+        let known = self.anybody();
+        interpolate(&self.name_format, |name| match name {
+            "auth_method_name" => Some(self.name.clone()),
+            "auth_method_type" => Some(self.kind.clone()),
+            _ => somebody.claim(&known, name).map(str::to_owned),
+        })
+    }
+}
+
+/// Replaces each `${NAME}` in a text with the value of that variable.
+fn interpolate(
+    text: &str,
+    value_of: impl Fn(&str) -> Option<String>,
+) -> Result<String, BindNameError> {
+    let mut out = String::new();
+    let mut rest = text;
+    while let Some((head, tail)) = rest.split_once("${") {
+        let (name, tail) = tail.split_once('}').ok_or(BindNameError::Unclosed)?;
+        let name = name.trim();
+        let value = value_of(name).ok_or_else(|| BindNameError::UnknownVariable(name.into()))?;
+        out.extend([head, &value]);
+        rest = tail;
+    }
+    Ok(out + rest)
 }
 
 impl Identity {
@@ -137,6 +160,12 @@ impl Identity {
         Self(serde_json::json!({
             "serviceaccount": { "namespace": namespace, "name": name, "uid": uid }
         }))
+    }
+
+    /// The value of a variable, which is empty if it is missing. `None`: even `known` lacks it.
+    fn claim(&self, known: &Self, name: &str) -> Option<&str> {
+        known.value(name)?;
+        Some(self.value(name).unwrap_or_default())
     }
 
     /// The value of `value.name`.

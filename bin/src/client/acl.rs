@@ -3,6 +3,7 @@
 mod login;
 mod show;
 mod suggest;
+mod templates;
 
 use serde_json::{Map, Value, json};
 
@@ -68,6 +69,9 @@ pub(super) async fn command(what: Acl, p: &Parsed, client: &Client) -> CommandRe
         Acl::Update(thing) => requests.update(thing).await,
         Acl::Clone => requests.copy().await,
         Acl::SetAgentToken => requests.set_agent_token().await,
+        Acl::ListTemplates => requests.list_templates().await,
+        Acl::ReadTemplate => requests.read_template().await,
+        Acl::PreviewTemplate => requests.preview_template().await,
         Acl::Suggest => requests.suggest().await,
         Acl::Translate => requests.translate().await,
         Acl::Login => requests.login().await,
@@ -128,7 +132,9 @@ impl Requests<'_> {
         if let Some(id) = self.p.given("accessor-id").or(self.p.given("id")) {
             return self.whole_id(thing, id).await.context(&step);
         }
-        let Some(name) = self.p.given("name") else {
+        // The names of tokens are not unique.
+        let name = if thing == Thing::Token { None } else { self.p.given("name") };
+        let Some(name) = name else {
             return refuse(match thing {
                 Thing::Token | Thing::Rule => "Must specify the -id parameter",
                 Thing::Method => "Must specify the -name parameter",
@@ -174,11 +180,17 @@ impl Requests<'_> {
         if self.p.given("format") == Some("json") {
             return Ok(show::json(&all.into()));
         }
+        // Scripts read these lines by their position, and their output ends up in logs.
+        for object in &mut all {
+            object.retain(|field, _| !["SecretID", "MaxTokenTTL"].contains(&field.as_str()));
+        }
         Ok(show::all(thing, &all, self.p.is_on("meta")))
     }
 
     async fn find(&self, thing: Thing, id: &str) -> CommandResult<Object> {
-        match self.get(&thing.path(id)).await {
+        let expanded = self.p.is_on("expanded").then_some("true");
+        let path = self.p.with_query(&thing.path(id), &[("expanded", expanded)]);
+        match self.client.get_raw(&path).await {
             Err(HttpError::Status { code: 404, .. }) if thing.is_for_logins() => {
                 let field = if thing == Thing::Method { "name" } else { "ID" };
                 refuse(format!("{} not found with {field} {id:?}", capital(thing.name())))
@@ -189,7 +201,11 @@ impl Requests<'_> {
 
     async fn read(&self, thing: Thing) -> CommandResult<String> {
         let id = if self.p.is_on("self") { "self".to_owned() } else { self.id(thing).await? };
-        Ok(self.shown(thing, self.find(thing, &id).await?))
+        let found = self.find(thing, &id).await?;
+        if self.p.is_on("expanded") && !found.contains_key("ExpandedPolicies") {
+            return refuse("-expanded needs the permission acl:read, and servers newer than 0.6");
+        }
+        Ok(self.shown(thing, found))
     }
 
     async fn delete(&self, thing: Thing) -> CommandResult<String> {
@@ -212,7 +228,8 @@ impl Requests<'_> {
         }
         self.fill(thing, &mut new, true).await?;
         let is_empty = |list| new.get(list).and_then(Value::as_array).is_none_or(Vec::is_empty);
-        if matches!(thing, Thing::Token | Thing::Role) && LISTS.iter().all(|l| is_empty(l.0)) {
+        let grants_nothing = LISTS.iter().all(|l| is_empty(l.0)) && is_empty(templates::FIELD);
+        if matches!(thing, Thing::Token | Thing::Role) && grants_nothing {
             let roles = if thing == Thing::Token { "-role-name, -role-id, " } else { "" };
             return refuse(format!(
                 "Cannot create a {name} without specifying -policy-name, -policy-id, {roles}\
@@ -282,9 +299,7 @@ impl Requests<'_> {
     }
 
     async fn fill_lists(&self, thing: Thing, object: &mut Object) -> CommandResult<()> {
-        if self.p.given("var").is_some() && self.p.many("templated-policy").is_empty() {
-            return refuse("-var needs -templated-policy");
-        }
+        self.fill_templates(thing, object)?;
         if self.p.is_on("local") {
             object.insert("Local".into(), true.into());
         }
@@ -330,11 +345,6 @@ impl Requests<'_> {
         let (thing, ids, names) = match list {
             "Policies" => (Thing::Policy, "policy-id", "policy-name"),
             "Roles" => (Thing::Role, "role-id", "role-name"),
-            "TemplatedPolicies" => {
-                let variables = self.variables("var")?;
-                let policy = |name| json!({ "TemplateName": name, "TemplateVariables": variables });
-                return Ok(self.both("templated-policy").map(policy).collect());
-            }
             "ServiceIdentities" => {
                 let all = self.both("service-identity").map(|text| {
                     let (name, places) = text.split_once(':').unwrap_or((text, ""));
@@ -389,18 +399,18 @@ const FIELDS: &[(&str, &str)] = &[
     ("expires-ttl", "ExpirationTTL"),
     ("max-token-ttl", "MaxTokenTTL"),
     ("token-locality", "TokenLocality"),
+    ("token-name-format", "TokenNameFormat"),
     ("bind-type", "BindType"),
     ("bind-name", "BindName"),
     ("selector", "Selector"),
 ];
 
 /// What tokens and roles may do: each list, its flags, and the one that keeps what a token has.
-const LISTS: [(&str, &[&str], &str); 5] = [
+const LISTS: [(&str, &[&str], &str); 4] = [
     ("Policies", &["policy-id", "policy-name"], "merge-policies"),
     ("Roles", &["role-id", "role-name"], "merge-roles"),
     ("ServiceIdentities", &["service-identity"], "merge-service-identities"),
     ("NodeIdentities", &["node-identity"], "merge-node-identities"),
-    ("TemplatedPolicies", &["templated-policy"], "merge-policies"),
 ];
 /// Beginning of the flags that add to a list of a token.
 const APPEND: &str = "append-";

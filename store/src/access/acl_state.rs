@@ -15,7 +15,7 @@ use siphasher::sip::SipHasher13;
 
 use super::{
     caller::NOBODY,
-    records::{ANONYMOUS, Policy, Role, Switch, Token, hash},
+    records::{ANONYMOUS, MANAGEMENT, Policy, Role, Switch, Token, hash},
     revocations::{self, Revocations},
     rules::{Access, KINDS, Kind, Rules, WHOLES, Whole},
     seen::{Need, Seen},
@@ -139,6 +139,11 @@ impl AclState {
         self.switch.is_on
     }
 
+    /// Whether a request is allowed if no rule speaks of it. Without ACLs, it is.
+    pub const fn allows_by_default(&self) -> bool {
+        !self.switch.is_on || !self.switch.denies
+    }
+
     pub(crate) fn datacenter(&self) -> &str {
         &self.datacenter
     }
@@ -168,8 +173,7 @@ impl AclState {
             "config" => return replace(&mut self.configs, id, from_json(value)),
             "intention" => return self.intentions.set(id, from_json(value)),
             "policy" => {
-                // It was read once when it was written.
-                let read = |p: Policy| (Rules::stored(&p.rules, Rules::parse), p);
+                let read = |policy| (rules_of(&policy), policy);
                 replace(&mut self.policies, id, from_json(value).map(read));
             }
             "role" => replace(&mut self.roles, id, from_json(value)),
@@ -238,6 +242,12 @@ impl AclState {
     /// unknown.
     pub fn is_local(&self, secret: &str) -> Option<bool> {
         Some(self.tokens.get(self.secrets.get(&hash(secret))?)?.is_local)
+    }
+
+    /// Whether a token is valid in all datacenters, apart from the anonymous token.
+    #[doc(hidden)]
+    pub fn has_global_token(&self) -> bool {
+        self.tokens.iter().any(|(accessor, token)| !token.is_local && accessor != ANONYMOUS)
     }
 
     /// Everything that [`AclState::set`] has taken over. It stays as it is now, whatever follows.
@@ -360,6 +370,16 @@ fn replace<T>(all: &mut BTreeMap<String, T>, id: &str, new: Option<T>) {
     }
 }
 
+/// The rules of a stored policy. They were checked when it was written.
+fn rules_of(policy: &Policy) -> Rules {
+    let mut rules = Rules::stored(&policy.rules, Rules::parse);
+    // Its stored text has no such rule, so `mesh = "read"` in another policy would restrict it.
+    if policy.id == MANAGEMENT {
+        rules.mesh = Some(Access::Write);
+    }
+    rules
+}
+
 /// The rules for a service or for the agent of a node, or those of an old token. All are checked
 /// before they are stored, so names contain no quotes.
 fn own_rules(kind: &str, name: &str) -> Rules {
@@ -475,7 +495,7 @@ impl Who {
         let allowed = match (kind, name, access) {
             // Such a rule is about all services.
             (Kind::Intention, "*", Access::Write) => rules.of_tree(kind, ""),
-            (Kind::Intention, "*", _) => rules.allows_some(kind, access).then_some(true),
+            (Kind::Intention, "*", _) => rules.of_some(kind, "", access),
             _ => rules.of(kind, name).map(|rule| rule.allows(access)),
         };
         allowed.unwrap_or_else(|| self.item_by_default(kind.name(), name, access))
@@ -563,17 +583,16 @@ impl Who {
         Err(self.denied(format!("permission '{what}:{access}'"), rule, has_deny))
     }
 
-    /// Whether it may change the settings of all proxies. `operator = "write"` always allows that,
-    /// because the policy for management has no `mesh` rule.
+    /// Whether the caller may change the settings of all proxies. `operator` decides that only
+    /// without a `mesh` rule.
     pub(crate) fn check_mesh_write(&self) -> Result<(), Denied> {
-        let rules = &self.rights.rules;
-        match (rules.mesh, rules.of_whole(Whole::Operator)) {
-            (Some(Access::Write), _) => Ok(()),
-            (Some(own), None) if self.is_controlled() => {
-                let (right, rule) = ("permission 'mesh:write'", "mesh = \"write\"");
-                Err(self.denied(right.into(), rule.into(), own == Access::Deny))
+        match self.rights.rules.mesh {
+            Some(Access::Write) => Ok(()),
+            Some(access) => {
+                let right = "permission 'mesh:write'".into();
+                Err(self.denied(right, "mesh = \"write\"".into(), access == Access::Deny))
             }
-            _ => self.check_whole(Whole::Operator, Access::Write),
+            None => self.check_whole(Whole::Operator, Access::Write),
         }
     }
 }

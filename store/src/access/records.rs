@@ -3,7 +3,10 @@
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::templates::TemplatedPolicy;
+use super::{
+    rules::Rules,
+    templates::{self, TemplatedPolicy, Variables},
+};
 use crate::{
     authority::Root,
     debug::shows,
@@ -14,6 +17,7 @@ use crate::{
         Entry, content,
         own::{ACL_PREFIX, READ_ONLY},
     },
+    text::SyntaxError,
 };
 
 /// The policy that allows everything. It always exists.
@@ -80,6 +84,22 @@ impl Grants {
     pub(crate) fn only(policy: &str) -> Self {
         Self { policies: vec![policy.into()], ..Self::default() }
     }
+
+    /// The templated policies, and the identities as templated policies that grant the same.
+    pub(crate) fn as_templates(&self) -> impl Iterator<Item = TemplatedPolicy> {
+        let policy = |template: &str, name: &str, datacenters| TemplatedPolicy {
+            template_name: template.into(),
+            template_variables: Some(Variables { name: name.into() }),
+            datacenters,
+        };
+        let services = self.services.iter().map(move |service| {
+            policy(templates::SERVICE, &service.service_name, service.datacenters.clone())
+        });
+        let nodes = self.nodes.iter().map(move |node| {
+            policy(templates::NODE, &node.node_name, vec![node.datacenter.clone()])
+        });
+        services.chain(nodes).chain(self.templates.iter().cloned())
+    }
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,6 +112,9 @@ pub(crate) struct Token {
     /// SHA-256 of the secret, in hexadecimal digits. Only agents have it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) hash: String,
+    /// A label for people. Several tokens can have the same name.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) name: String,
     pub(crate) description: String,
     #[serde(flatten)]
     pub(crate) grants: Grants,
@@ -122,7 +145,11 @@ pub(crate) struct Policy {
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) description: String,
+    /// The rules that count, in a form that agents of all versions read alike.
     pub(crate) rules: String,
+    /// The text that clients have written and read back, if that is not `rules`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) written: Option<String>,
     /// Where it counts. Empty: everywhere.
     pub(crate) datacenters: Vec<String>,
 }
@@ -134,9 +161,27 @@ impl Policy {
             id: READ_ONLY.into(),
             name: "builtin/global-read-only".into(),
             description: "Builtin Policy that grants read access to everything".into(),
-            rules: ALL_RULES.replace("write", "read"),
-            datacenters: Vec::new(),
+            rules: ALL_RULES.replace("write", "read") + "\nmesh = \"read\"",
+            ..Self::default()
         }
+    }
+
+    /// The rules as clients see them.
+    pub(crate) fn text(&self) -> &str {
+        self.written.as_ref().unwrap_or(&self.rules)
+    }
+
+    /// Sets the rules to a text that a client has written.
+    pub(crate) fn set_text(&mut self, text: &str) -> Result<(), SyntaxError> {
+        let meant = Rules::parse_written(text)?;
+        if Rules::parse(text).is_ok_and(|stored| stored == meant) {
+            self.rules = text.into();
+            self.written = None;
+        } else {
+            self.rules = meant.text();
+            self.written = Some(text.into());
+        }
+        Ok(())
     }
 }
 

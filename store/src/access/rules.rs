@@ -12,6 +12,10 @@
 //! `read`. Letter case counts only in the names of keys and events.
 //!
 //! Consul ignores rules that it does not know, such as misspelled ones. Here, they are errors.
+//!
+//! [`Rules::parse`] reads what the log has, and must mean the same in all versions: an agent that
+//! cannot read a policy loses its `deny` rules, too. [`Rules::parse_written`] reads what operators
+//! write, which can be more.
 
 use std::{borrow::Cow, collections::BTreeMap, ops::Bound};
 
@@ -132,6 +136,9 @@ pub(super) const WHOLES: [(&str, Whole); 3] =
 const IGNORED_RESOURCES: [&str; 5] =
     ["coordinate", "coordinate_prefix", "identity", "identity_prefix", "peering"];
 
+/// The blocks of Consul Enterprise. The free Consul ignores them with all rules inside.
+const TENANT_BLOCKS: [&str; 4] = ["namespace", "namespace_prefix", "partition", "partition_prefix"];
+
 /// Most rules that a refusal names.
 const MAX_LACKING: usize = 8;
 
@@ -174,10 +181,35 @@ impl Rules {
     /// # Errors
     /// The text is neither HCL nor JSON, or has something that is no rule.
     pub fn parse(text: &str) -> Result<Self, SyntaxError> {
+        Self::from_entries(top_level(text)?)
+    }
+
+    /// Reads the text of a policy as the free Consul does: blocks for namespaces and partitions
+    /// have no effect, and the last one counts if a rule such as `acl` is repeated.
+    pub(crate) fn parse_written(text: &str) -> Result<Self, SyntaxError> {
+        let mut entries = Vec::new();
+        let mut unnamed = BTreeMap::new();
+        for entry in top_level(text)? {
+            let key = entry.key.to_ascii_lowercase();
+            if key == "mesh" || WHOLES.iter().any(|(name, _)| *name == key) {
+                unnamed.insert(key, entry);
+            } else if !TENANT_BLOCKS.contains(&key.as_str()) {
+                entries.push(entry);
+            }
+        }
+        entries.extend(unnamed.into_values());
+        Self::from_entries(entries)
+    }
+
+    /// A text from which [`Rules::parse`] reads these rules.
+    pub(super) fn text(&self) -> String {
+        let unnamed =
+            self.unnamed().map(|(what, access)| format!("{what} = {:?}\n", access.name()));
+        self.named().map(|rule| rule.line()).chain(unnamed).collect()
+    }
+
+    fn from_entries(entries: Vec<Entry>) -> Result<Self, SyntaxError> {
         let mut rules = Self::default();
-        let Tree::Object(entries) = hcl::parse(text)? else {
-            return error(0, "the rules must be an object");
-        };
         for Entry { key, at, value } in entries {
             let key = key.to_ascii_lowercase();
             if IGNORED_RESOURCES.contains(&key.as_str()) {
@@ -352,6 +384,13 @@ impl Rules {
             let same = end.char_indices().zip(found.chars()).find(|((_, a), b)| a != b);
             end = &end[..same.map_or(found.len().min(end.len()), |((at, _), _)| at)];
         }
+    }
+}
+
+fn top_level(text: &str) -> Result<Vec<Entry>, SyntaxError> {
+    match hcl::parse(text)? {
+        Tree::Object(entries) => Ok(entries),
+        _ => error(0, "the rules must be an object"),
     }
 }
 
@@ -565,6 +604,7 @@ mod tests {
             name in "[ab/é]{0,5}",
         ) {
             let all = together(&lines);
+            prop_assert_eq!(&rules(&all.text()), &all);
             prop_assert_eq!(all.of(Kind::Key, &name), slowly(&lines, &name));
             // A tree can be changed if that is so for every name in it, known or not.
             let inside = lines.iter().map(|l| &l.2).filter(|n| n.starts_with(&name));

@@ -5,6 +5,11 @@ use serde::{Deserialize, Serialize};
 /// Stands for the variable, as in Consul.
 const VARIABLE: &str = "{{.Name}}";
 
+/// The template that grants the same as a service identity.
+pub(crate) const SERVICE: &str = "builtin/service";
+/// The template that grants the same as a node identity.
+pub(super) const NODE: &str = "builtin/node";
+
 #[derive(Debug)]
 pub(crate) struct Template {
     pub(crate) name: &'static str,
@@ -29,7 +34,7 @@ pub(crate) static TEMPLATES: [Template; 7] = [
     Template {
         name: "builtin/api-gateway",
         description: "Register a gateway, and read the catalog",
-        rules: &[WRITE_SERVICE, READ_SERVICES, READ_NODES],
+        rules: &[WRITE_SERVICE, READ_SERVICES, READ_NODES, r#"mesh = "read""#],
     },
     Template {
         name: "builtin/dns",
@@ -42,7 +47,7 @@ pub(crate) static TEMPLATES: [Template; 7] = [
         rules: &[READ_METRICS],
     },
     Template {
-        name: "builtin/node",
+        name: NODE,
         description: "Register a node, and read services",
         rules: &[WRITE_NODE, READ_SERVICES],
     },
@@ -57,7 +62,7 @@ pub(crate) static TEMPLATES: [Template; 7] = [
         rules: &[WRITE_SERVICES, READ_AGENTS, READ_NODES, r#"acl = "write""#],
     },
     Template {
-        name: "builtin/service",
+        name: SERVICE,
         description: "Register a service and its sidecar, and read the catalog",
         rules: &[WRITE_SERVICE, WRITE_SIDECAR, READ_SERVICES, READ_NODES],
     },
@@ -110,9 +115,14 @@ impl TemplatedPolicy {
         Self { template_name, template_variables, datacenters: Vec::new() }
     }
 
+    /// The value of the variable `Name`, or an empty text.
+    pub(crate) fn variable(&self) -> &str {
+        self.template_variables.as_ref().map_or("", |variables| &variables.name)
+    }
+
     pub(crate) fn rules(&self) -> Result<String, TemplateError> {
         let template = Template::find(&self.template_name)?;
-        let name = self.template_variables.as_ref().map_or("", |variables| &variables.name);
+        let name = self.variable();
         if template.has_variable() && !is_identity(name) {
             return Err(TemplateError::Variable(template.name));
         }

@@ -13,13 +13,12 @@ use serde_json::{Value, json};
 use super::{
     msgpack::{field, strip, text},
     output::{NoteTopic, Output, derived_id},
-    rules,
+    rules::{self, Dialect},
 };
 use crate::{
     access::{
-        Access, Rules, Whole,
         records::{ALL_RULES, ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Policy, Role, Token},
-        templates::is_identity,
+        templates::{Template, is_identity},
         translate,
     },
     login::Method,
@@ -43,8 +42,8 @@ pub(super) struct Acls {
     bindings: BTreeMap<String, Vec<Value>>,
     /// The IDs and lower-case names of what cannot be taken over.
     unusable: BTreeSet<String>,
-    /// What policies and roles say about `mesh` and `operator`, by ID.
-    mesh_rules: BTreeMap<String, [Option<Access>; 2]>,
+    /// See [`Dialect::ignores_mesh`].
+    ignores_mesh: bool,
 }
 
 fn links(record: &Value, name: &str) -> io::Result<Vec<String>> {
@@ -60,10 +59,52 @@ fn grants(record: &Value) -> io::Result<Grants> {
     })
 }
 
-fn convert_rules(title: &str, text: &str, is_legacy: bool, out: &mut Output<'_>) -> Option<String> {
-    let (rules, changes) = rules::convert(text, is_legacy)?;
+fn convert_rules(
+    title: &str,
+    text: &str,
+    dialect: Dialect,
+    out: &mut Output<'_>,
+) -> Option<String> {
+    let (rules, changes) = rules::rewrite(text, dialect)?;
     changes.iter().for_each(|(topic, change)| out.note(*topic, format!("{title}: {change}")));
     Some(rules)
+}
+
+/// The grants of a token and of its roles as Consul merges them, if that loses a datacenter.
+///
+/// quorate grants what any of them grants. Consul keeps only the first of two equal templated
+/// policies, and joins the datacenter lists of two identities for one service. An empty list, which
+/// means all datacenters, then adds nothing.
+fn narrowed<'a>(all: impl Iterator<Item = &'a Grants>) -> Option<Grants> {
+    let mut merged = Grants::default();
+    let mut is_narrower = false;
+    for grants in all {
+        merged.policies.extend_from_slice(&grants.policies);
+        merged.nodes.extend_from_slice(&grants.nodes);
+        for new in &grants.services {
+            let mut known = merged.services.iter_mut();
+            if let Some(first) = known.find(|first| first.service_name == new.service_name) {
+                is_narrower |= first.datacenters.is_empty() != new.datacenters.is_empty();
+                first.datacenters.extend_from_slice(&new.datacenters);
+            } else {
+                merged.services.push(new.clone());
+            }
+        }
+        for new in &grants.templates {
+            let has_variable = Template::find(&new.template_name).is_ok_and(Template::has_variable);
+            let mut known =
+                merged.templates.iter().filter(|t| t.template_name == new.template_name);
+            if let Some(first) = known.find(|t| !has_variable || t.variable() == new.variable()) {
+                is_narrower |=
+                    !first.datacenters.is_empty() && first.datacenters != new.datacenters;
+            } else {
+                merged.templates.push(new.clone());
+            }
+        }
+    }
+    merged.policies.sort();
+    merged.policies.dedup();
+    is_narrower.then_some(merged)
 }
 
 impl Acls {
@@ -80,6 +121,7 @@ impl Acls {
         let mut token = Token {
             accessor: field(record, "AccessorID")?,
             secret: field(record, "SecretID")?,
+            name: field(record, "Name")?,
             description: field(record, "Description")?,
             grants: grants(record)?,
             roles: links(record, "Roles")?,
@@ -101,7 +143,9 @@ impl Acls {
             if token.kind == OLD_MANAGEMENT {
                 token.grants = Grants::only(MANAGEMENT);
             } else if !rules.is_empty() {
-                let rules = convert_rules(&format!("token {}", token.accessor), &rules, true, out);
+                let dialect = Dialect { is_legacy: true, ..Dialect::default() };
+                let title = format!("token {}", token.accessor);
+                let rules = convert_rules(&title, &rules, dialect, out);
                 self.unusable.extend(rules.is_none().then(|| token.accessor.clone()));
                 token.rules = rules.unwrap_or_default();
             }
@@ -118,28 +162,39 @@ impl Acls {
             description: field(record, "Description")?,
             rules: field(record, "Rules")?,
             datacenters: field(record, "Datacenters")?,
+            written: None,
+        };
+        // This policy has the lowest ID, so it comes first. It has every rule that Consul knows.
+        if policy.id == MANAGEMENT {
+            self.ignores_mesh = !policy.rules.contains("mesh");
+        }
+        let dialect = Dialect {
+            is_legacy: field::<u64>(record, "Syntax")? != 0,
+            // The records of the free Consul have no namespace, not even the default one.
+            is_enterprise: [record, &record["EnterpriseMeta"]]
+                .iter()
+                .any(|fields| fields.get("Namespace").is_some()),
+            ignores_mesh: self.ignores_mesh,
         };
         let title = format!("policy {:?}", policy.name);
         let rules = match policy.id.as_str() {
             MANAGEMENT => Some(ALL_RULES.into()),
             READ_ONLY => Some(Policy::read_only().rules),
-            _ if field::<u64>(record, "Syntax")? != 0 => {
-                convert_rules(&title, &policy.rules, true, out).and_then(|old| translate(&old).ok())
-            }
-            _ => convert_rules(&title, &policy.rules, false, out),
+            _ if dialect.is_legacy => convert_rules(&title, &policy.rules, dialect, out)
+                .and_then(|old| translate(&old).ok()),
+            _ => convert_rules(&title, &policy.rules, dialect, out),
         };
-        let operator =
-            rules.as_ref().and_then(|text| Rules::parse(text).ok()?.of_whole(Whole::Operator));
-        self.mesh_rules.insert(policy.id.clone(), [rules::mesh(&policy.rules), operator]);
-        policy.rules = rules.unwrap_or_else(|| {
+        let is_read = rules.is_some_and(|text| policy.set_text(&text).is_ok());
+        if !is_read {
             out.note(
                 NoteTopic::Acl,
                 format!("{title}: denies everything now, because its rules cannot be read"),
             );
             self.unusable.extend([policy.id.clone(), policy.name.to_lowercase()]);
             let original = policy.rules.replace('\r', "").replace('\n', "\n# ");
-            format!("{}\n# In Consul:\n# {original}", ALL_RULES.replace("write", "deny"))
-        });
+            let denial = ALL_RULES.replace("write", "deny");
+            policy.rules = format!("{denial}\n# In Consul:\n# {original}");
+        }
         out.own("policy", &policy.id, &policy)
     }
 
@@ -155,10 +210,14 @@ impl Acls {
 
     pub(super) fn auth_method(&mut self, mut record: Value, out: &mut Output<'_>) {
         strip(&mut record);
-        // It only names the tokens of logins.
-        record.as_object_mut().and_then(|fields| fields.remove("TokenNameFormat"));
         match method::imported(record.to_string().as_bytes()) {
-            Ok(method) => drop(self.methods.insert(method.name.clone(), method)),
+            Ok(method) => {
+                if method.name_format != text(&record, "TokenNameFormat") {
+                    let note = format!("auth method {:?}: TokenNameFormat left out", method.name);
+                    out.note(NoteTopic::Harmless, note);
+                }
+                self.methods.insert(method.name.clone(), method);
+            }
             Err(why) => {
                 let name = text(&record, "Name");
                 out.note(NoteTopic::Login, format!("auth method {name:?}: left out: {why}"));
@@ -172,14 +231,6 @@ impl Acls {
         self.bindings.entry(text(&record, "AuthMethod").into()).or_default().push(record);
     }
 
-    fn merged_mesh_rules(&self, grants: &Grants, roles: &[String]) -> [Option<Access>; 2] {
-        let all = grants.policies.iter().chain(roles).filter_map(|id| self.mesh_rules.get(id));
-        // In Consul, this template also has `mesh = "read"`.
-        let is_gateway = grants.templates.iter().any(|t| t.template_name == "builtin/api-gateway");
-        let own = [is_gateway.then_some(Access::Read), None];
-        all.fold(own, |sum, next| [sum[0].max(next[0]), sum[1].max(next[1])])
-    }
-
     /// Why grants cannot be taken over. `others`: further IDs on which they depend.
     fn obstacle(&self, grants: &Grants, others: &[String]) -> Option<String> {
         let services = grants.services.iter().map(|s| &s.service_name);
@@ -191,16 +242,12 @@ impl Acls {
         if let Some(id) = ids.find(|id| self.unusable.contains(*id)) {
             return Some(format!("the rules of {id} cannot be taken over"));
         }
-        let mesh_rules = self.merged_mesh_rules(grants, others);
-        if let [Some(Access::Read | Access::Deny), Some(Access::Write)] = mesh_rules {
-            let why = "operator would grant what the mesh rule of another policy withholds";
-            return Some(why.into());
-        }
         grants.templates.iter().find_map(|template| Some(template.rules().err()?.to_string()))
     }
 
     pub(super) fn finish(mut self, out: &mut Output<'_>) -> io::Result<()> {
         let (deny_all, mut is_used) = (derived_id(DENY_ALL), false);
+        let mut role_grants = BTreeMap::new();
         for mut role in std::mem::take(&mut self.roles) {
             if let Some(why) = self.obstacle(&role.grants, &[]) {
                 out.note(
@@ -210,8 +257,8 @@ impl Acls {
                 self.unusable.extend([role.id.clone(), role.name.to_lowercase()]);
                 (role.grants, is_used) = (Grants::only(&deny_all), true);
             }
-            self.mesh_rules.insert(role.id.clone(), self.merged_mesh_rules(&role.grants, &[]));
             out.own("role", &role.id, &role)?;
+            role_grants.insert(role.id, role.grants);
         }
         for mut token in std::mem::take(&mut self.tokens) {
             let others = [&token.roles[..], std::slice::from_ref(&token.accessor)].concat();
@@ -221,6 +268,14 @@ impl Acls {
                     format!("token {}: denies everything now: {why}", token.accessor),
                 );
                 (token.grants, token.roles, is_used) = (Grants::only(&deny_all), Vec::new(), true);
+            }
+            let of_roles = token.roles.iter().filter_map(|id| role_grants.get(id));
+            if let Some(grants) = narrowed(std::iter::once(&token.grants).chain(of_roles)) {
+                let change = "has the grants of its roles in place of the roles, because Consul \
+                              limits a repeated identity or templated policy to some datacenters";
+                out.note(NoteTopic::Acl, format!("token {}: {change}", token.accessor));
+                token.grants = grants;
+                token.roles.clear();
             }
             out.own("token", &token.accessor, &token)?;
         }

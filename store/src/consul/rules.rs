@@ -1,50 +1,58 @@
 //! Rewrites the rules of a policy if quorate would refuse them, or grant more than Consul.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
 use super::output::NoteTopic;
 use crate::{
-    access::{Access, NAMED, Rules},
+    access::{NAMED, Rules},
     text::{Entry, Tree, hcl},
 };
 
+/// How the Consul that has stored some rules reads them. The default is today's free Consul.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Dialect {
+    /// Whether it is the syntax before Consul 1.4, in which each name is a prefix.
+    pub(super) is_legacy: bool,
+    /// Whether blocks for namespaces and partitions have an effect.
+    pub(super) is_enterprise: bool,
+    /// Whether this Consul is too old to know the rule `mesh`.
+    pub(super) ignores_mesh: bool,
+}
+
 #[derive(Default)]
 struct Rewriter {
-    /// Whether it is the syntax before Consul 1.4, in which each name is a prefix.
-    is_legacy: bool,
-    /// Whether `mesh` withholds what `operator` grants here.
-    limits_mesh: bool,
+    dialect: Dialect,
+    /// The rules with names.
     lines: Vec<String>,
+    /// The last value of each rule without a name, which is the value that Consul obeys.
+    unnamed: BTreeMap<String, String>,
+    /// The rules without a name that have to deny, whatever their last value is.
+    denied: BTreeSet<String>,
     changes: Changes,
 }
 
 type Changes = BTreeSet<(NoteTopic, String)>;
 
 /// The rules to store, and what has changed in them. `None`: they cannot be read.
-pub(super) fn convert(text: &str, is_legacy: bool) -> Option<(String, Changes)> {
+pub(super) fn rewrite(text: &str, dialect: Dialect) -> Option<(String, Changes)> {
     // In Consul, a carriage return ends no comment.
     let lines = text.split("\r\n").map(|line| line.replace('\r', " "));
     let text = lines.collect::<Vec<_>>().join("\r\n");
     let tree = hcl::parse(&text).ok()?;
-    let of_mesh = mesh(&text).filter(|_| !is_legacy);
-    let limits_mesh = of_mesh.is_some_and(|access| access != Access::Write);
-    let mut rewriter = Rewriter { is_legacy, limits_mesh, ..Rewriter::default() };
+    let mut rewriter = Rewriter { dialect, ..Rewriter::default() };
     rewriter.block(&tree, false)?;
-    rewriter.lines.extend(of_mesh.map(|access| format!("mesh = {:?}", access.name())));
-    let rewritten = rewriter.lines.join("\n");
+    let Rewriter { mut lines, mut unnamed, denied, changes, .. } = rewriter;
+    unnamed.extend(denied.into_iter().map(|key| (key, "deny".into())));
+    lines.extend(unnamed.iter().map(|(key, access)| format!("{key} = {access:?}")));
+    let rewritten = lines.join("\n");
     let rules = Rules::parse(&rewritten).ok()?;
-    let is_same = Rules::parse(&text).is_ok_and(|original| original == rules);
-    Some((if is_same { text } else { rewritten }, rewriter.changes))
-}
-
-/// What the rule `mesh` of a policy says.
-pub(super) fn mesh(text: &str) -> Option<Access> {
-    let tree = hcl::parse(text).ok()?;
-    let rules = entries(&tree)?.into_iter().filter(|entry| entry.key.eq_ignore_ascii_case("mesh"));
-    let last = rules.filter_map(word).next_back()?;
-    [Access::Read, Access::Write, Access::Deny].into_iter().find(|access| access.name() == last)
+    // The text of a legacy token is stored as it is.
+    let original =
+        if dialect.is_legacy { Rules::parse(&text) } else { Rules::parse_written(&text) };
+    let is_same = original.is_ok_and(|original| original == rules);
+    Some((if is_same { text } else { rewritten }, changes))
 }
 
 /// The entries of a block, which JSON can have as a list of objects.
@@ -58,7 +66,11 @@ fn entries(tree: &Tree) -> Option<Vec<&Entry>> {
 
 fn word(entry: &Entry) -> Option<String> {
     let Tree::Text(text) = entry.value.clone().single() else { return None };
-    Some(text.to_ascii_lowercase())
+    Some(text)
+}
+
+fn has_capitals(text: &str) -> bool {
+    text.bytes().any(|byte| byte.is_ascii_uppercase())
 }
 
 impl Rewriter {
@@ -70,10 +82,16 @@ impl Rewriter {
     fn block(&mut self, tree: &Tree, denies: bool) -> Option<()> {
         for entry in entries(tree)? {
             let key = entry.key.to_ascii_lowercase();
-            let kind = key.strip_suffix("_prefix").filter(|_| !self.is_legacy).unwrap_or(&key);
+            let kind =
+                key.strip_suffix("_prefix").filter(|_| !self.dialect.is_legacy).unwrap_or(&key);
             if NAMED.contains(&kind) {
                 entries(&entry.value)?.iter().try_for_each(|item| self.item(&key, item, denies))?;
             } else if matches!(kind, "namespace" | "partition") {
+                if !self.dialect.is_enterprise {
+                    let note = format!("the rules in {key} have no effect, as in Consul");
+                    self.changes.insert((NoteTopic::Harmless, note));
+                    continue;
+                }
                 for scope in entries(&entry.value)? {
                     let name = scope.key.to_ascii_lowercase();
                     let applies = name == "default" || kind != key && "default".starts_with(&name);
@@ -93,19 +111,24 @@ impl Rewriter {
     /// A rule without a name.
     fn single(&mut self, key: &str, entry: &Entry, denies: bool) -> Option<()> {
         match key {
-            "acl" | "keyring" | "operator" => {
-                let mut access = if denies { "deny".into() } else { word(entry)? };
-                if key == "operator" && access == "write" && self.limits_mesh {
-                    self.note("operator only reads now, because of its mesh rule");
-                    access = "read".into();
+            "mesh" if self.dialect.ignores_mesh || self.dialect.is_legacy => {
+                let note = "the rule \"mesh\" is left out, because this Consul ignores it";
+                self.changes.insert((NoteTopic::Harmless, note.into()));
+            }
+            "acl" | "keyring" | "mesh" | "operator" => {
+                let access = word(entry)?;
+                if denies {
+                    self.denied.insert(key.into());
+                } else if has_capitals(&access) {
+                    let note = format!("{key} = {access:?} is left out, because Consul ignores it");
+                    self.changes.insert((NoteTopic::Harmless, note));
+                    self.unnamed.remove(key);
+                } else {
+                    self.unnamed.insert(key.into(), access);
                 }
-                self.lines.push(format!("{key} = {access:?}"));
             }
             // The default for a whole namespace.
             "policy" if denies => return None,
-            "mesh" if denies => self.lines.push("mesh = \"deny\"".into()),
-            // Only the last one counts.
-            "mesh" => {}
             _ => {
                 // What these rules are about does not exist here.
                 let is_harmless = matches!(key, "peering" | "identity" | "identity_prefix");
@@ -117,13 +140,13 @@ impl Rewriter {
     }
 
     fn item(&mut self, key: &str, item: &Entry, mut denies: bool) -> Option<()> {
-        let (head, mut body) = (format!("{key} {}", Value::from(&*item.key)), String::new());
+        let head = format!("{key} {}", Value::from(&*item.key));
+        let mut policy = String::new();
+        let mut intentions = String::new();
         for entry in entries(&item.value)? {
             match entry.key.to_ascii_lowercase().as_str() {
-                "intentions" if word(entry)?.is_empty() => {}
-                name @ ("policy" | "intentions") => {
-                    body += &format!("{name} = {:?} ", word(entry)?)
-                }
+                "policy" => policy = word(entry)?,
+                "intentions" => intentions = word(entry)?,
                 "sentinel" => {
                     self.note(format!("{head} denies now, because it needs Sentinel"));
                     denies = true;
@@ -131,8 +154,26 @@ impl Rewriter {
                 name => self.note(format!("the field {name:?} has no effect")),
             }
         }
-        let body = if denies { "policy = \"deny\" " } else { &body };
-        self.lines.push(format!("{head} {{ {body}}}"));
+        if denies {
+            policy = "deny".into();
+            intentions.clear();
+        }
+        // Consul obeys a value with capitals, but recognizes only lower case where it derives the
+        // permission for intentions, and where it merges two rules for the same name.
+        if has_capitals(&policy) && intentions.is_empty() && key.starts_with("service") {
+            intentions = "deny".into();
+        }
+        for value in [&policy, &intentions].into_iter().filter(|value| has_capitals(value)) {
+            self.note(format!("{value:?} in {head} can now override other rules for that name"));
+        }
+        let ignores_case = !key.starts_with("key") && !key.starts_with("event");
+        if ignores_case && has_capitals(&item.key) {
+            self.note(format!("{head} also applies to {:?}", item.key.to_ascii_lowercase()));
+        }
+        if !intentions.is_empty() {
+            intentions = format!("intentions = {intentions:?} ");
+        }
+        self.lines.push(format!("{head} {{ policy = {policy:?} {intentions}}}"));
         Some(())
     }
 }

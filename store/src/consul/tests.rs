@@ -210,7 +210,7 @@ fn rules_never_allow_more() {
         let (acls, notes) = acls(&[
             (17, token),
             (19, json!({ "ID": "o", "Name": "open", "Rules": open })),
-            (19, json!({ "ID": "p", "Name": "odd", "Rules": rules })),
+            (19, json!({ "ID": "p", "Name": "odd", "Rules": rules, "Namespace": "default" })),
             (23, json!({ "ID": "r", "Name": "role", "Policies": [{ "ID": "p" }] })),
         ]);
         let may = |key| acls.who("s", 0).unwrap().may(Kind::Key, key, Access::Write);
@@ -227,13 +227,19 @@ fn rules_never_allow_more() {
             false,
             r#"service "a" { policy = "read" }"#,
         ),
-        (r#"operator = "write" mesh = "read""#, false, "operator = \"read\"\nmesh = \"read\""),
-        (r#"mesh = "write" mesh = "read""#, false, r#"mesh = "read""#),
-        (r#"namespace "team" { acl = "write" }"#, false, ""),
+        (r#"acl = "read" acl = "WRITE""#, false, ""),
+        (r#"acl = "write" acl = "read""#, true, r#"acl = "read""#),
+        (
+            r#"service "a" { policy = "Read" }"#,
+            false,
+            r#"service "a" { policy = "Read" intentions = "deny" }"#,
+        ),
+        (r#"namespace "team" { acl = "write" }"#, false, r#"namespace "team" { acl = "write" }"#),
         ("# a\racl = \"write\"", false, "# a acl = \"write\""),
         (open, true, ""),
     ] {
-        assert_eq!(rules::convert(given, is_legacy).unwrap().0, want);
+        let dialect = rules::Dialect { is_legacy, ..rules::Dialect::default() };
+        assert_eq!(rules::rewrite(given, dialect).unwrap().0, want);
     }
 }
 
@@ -288,8 +294,10 @@ fn operator_does_not_override_the_mesh_rule_of_another_policy() {
             (19, json!({ "ID": "m", "Rules": format!("mesh = {mesh:?}") })),
             (23, json!({ "ID": "r", "Policies": [{ "ID": "m" }] })),
         ]);
-        assert_eq!(acls.who("s", 0).unwrap().may_whole(Whole::Operator, Access::Write), may_write);
-        assert_eq!(notes.contains("withholds"), !may_write, "{notes}");
+        let who = acls.who("s", 0).unwrap();
+        assert!(who.may_whole(Whole::Operator, Access::Write));
+        assert_eq!(who.check_mesh_write().is_ok(), may_write);
+        assert_eq!(notes, "");
     }
 }
 
@@ -305,9 +313,37 @@ fn the_template_of_gateways_withholds_mesh_writes() {
         (23, json!({ "ID": "r", "TemplatedPolicies": gateway })),
     ]);
     for secret in ["own", "role"] {
-        assert!(!acls.who(secret, 0).unwrap().may_whole(Whole::Operator, Access::Write));
+        assert!(acls.who(secret, 0).unwrap().check_mesh_write().is_err());
     }
-    assert_eq!(notes.matches("withholds").count(), 2, "{notes}");
+    assert_eq!(notes, "");
+}
+
+#[test]
+fn a_repeated_identity_is_limited_to_the_datacenters_that_consul_gives_it() {
+    let template =
+        json!({ "TemplateName": "builtin/service", "TemplateVariables": { "Name": "web" } });
+    let identity = json!({ "ServiceName": "web" });
+    for (list, everywhere) in [("ServiceIdentities", identity), ("TemplatedPolicies", template)] {
+        let mut elsewhere = everywhere.clone();
+        elsewhere["Datacenters"] = json!(["dc2"]);
+        let rules = r#"acl = "read" service_prefix "" { policy = "read" }"#;
+        let (acls, notes) = acls(&[
+            (17, json!({ "SecretID": "s", list: [elsewhere], "Roles": [{ "ID": "r" }] })),
+            (19, json!({ "ID": "p", "Rules": rules })),
+            (23, json!({ "ID": "r", list: [everywhere], "Policies": [{ "ID": "p" }] })),
+        ]);
+        let who = acls.who("s", 0).unwrap();
+        assert!(!who.may(Kind::Service, "web", Access::Write), "{list}");
+        assert!(who.may_whole(Whole::Acl, Access::Read), "{list}");
+        assert!(notes.contains("in place of the roles"), "{notes}");
+    }
+}
+
+#[test]
+fn a_rule_that_matches_more_names_is_named() {
+    let rules = r#"service "Web" { policy = "write" } key "App" { policy = "write" }"#;
+    let (_, notes) = acls(&[(19, json!({ "ID": "p", "Name": "p", "Rules": rules }))]);
+    assert_eq!(notes, r#"policy "p": service "Web" also applies to "web""#);
 }
 
 #[test]

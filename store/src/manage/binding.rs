@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    names::is_name,
+    names::Named,
     request::{
         Manage, Managed, PlanContext, Planned, Then, answer, content, decoding, indexed,
         is_sent_back, save,
@@ -60,8 +60,10 @@ impl BindType {
     fn accepts(self, name: &str) -> bool {
         match self {
             Self::Service | Self::Node => is_identity(name),
-            Self::Role => is_name(name, 256),
-            Self::Policy => is_name(name, 128) || name == Policy::read_only().name,
+            Self::Role => Named::Role.objection(name).is_none(),
+            Self::Policy => {
+                Named::Policy.objection(name).is_none() || name == Policy::read_only().name
+            }
             // See `Binding::template`.
             Self::TemplatedPolicy => true,
         }
@@ -132,7 +134,9 @@ impl Binding {
         }
         let gift = BindType::parse(&self.kind).ok_or(BindingError::UnknownType)?;
         let name = method.fill(&self.name, somebody)?;
-        if !gift.accepts(&name) {
+        // A slash in a claim would let its owner choose `builtin/global-read-only`.
+        let has_claimed_slash = name.contains('/') && !self.name.contains('/');
+        if has_claimed_slash || !gift.accepts(&name) {
             return Err(BindingError::InvalidName { kind: self.kind.clone(), name });
         }
         Ok(Some((gift, name)))

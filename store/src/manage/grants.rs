@@ -109,6 +109,8 @@ impl Given {
         templates.dedup();
         services.sort_by(|a, b| a.service_name.cmp(&b.service_name));
         nodes.sort_by(|a, b| (&a.node_name, &a.datacenter).cmp(&(&b.node_name, &b.datacenter)));
+        services.dedup();
+        nodes.dedup();
         Ok(Grants { policies, services, nodes, templates })
     }
 }

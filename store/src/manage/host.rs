@@ -363,6 +363,7 @@ fn credentials(
         description: format!("What root and the proxy may do on {node}"),
         rules,
         datacenters: Vec::new(),
+        written: None,
     };
     grants.policies.retain(|policy| *policy != accessor);
     grants.policies.insert(0, id.clone());

@@ -19,14 +19,16 @@ type FieldLimit = (&'static str, &'static str, usize);
 
 const DESCRIPTION: FieldLimit = ("description", "Description", MAX_DESCRIPTION_BYTES);
 const DISPLAY_NAME: FieldLimit = ("display_name", "DisplayName", MAX_DESCRIPTION_BYTES);
+const TOKEN_NAME: FieldLimit = ("name", "Name", MAX_DESCRIPTION_BYTES);
+const NAME_FORMAT: FieldLimit = ("name_format", "TokenNameFormat", MAX_DESCRIPTION_BYTES);
 const BIND_NAME: FieldLimit = ("name", "BindName", MAX_NAME_BYTES);
 
 /// The kinds of records: the name in the Raft log and in errors, the quota in MiB, and the fields.
 const KINDS: [(&str, &str, usize, &[FieldLimit]); 8] = [
-    ("token", "tokens", 128, &[DESCRIPTION]),
+    ("token", "tokens", 128, &[DESCRIPTION, TOKEN_NAME]),
     ("policy", "policies", 64, &[DESCRIPTION]),
     ("role", "roles", 16, &[DESCRIPTION]),
-    ("method", "auth methods", 16, &[DESCRIPTION, DISPLAY_NAME]),
+    ("method", "auth methods", 16, &[DESCRIPTION, DISPLAY_NAME, NAME_FORMAT]),
     ("binding", "binding rules", 16, &[DESCRIPTION, BIND_NAME]),
     ("query", "prepared queries", 16, &[("Name", "Name", MAX_NAME_BYTES)]),
     ("intention", "intentions", 128, &[]),

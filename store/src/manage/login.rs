@@ -99,6 +99,7 @@ pub(super) fn login(cx: &PlanContext<'_>, request: &Manage) -> Planned {
             .map_err(Managed::wrong)?;
     }
     let token = Token {
+        name: method.token_name(somebody).map_err(|e| Managed::failed(e.to_string()))?,
         accessor: request.id(0),
         secret: request.id(1),
         description,

@@ -26,7 +26,8 @@ pub(super) fn json(entry: &Entry, with_config: bool) -> Value {
     add_unless_empty(&mut json, "DisplayName", m.display_name);
     add_unless_empty(&mut json, "Description", m.description);
     add_unless_empty(&mut json, "TokenLocality", m.locality);
-    if m.lifetime > 0 && with_config {
+    add_unless_empty(&mut json, "TokenNameFormat", m.name_format);
+    if m.lifetime > 0 {
         json["MaxTokenTTL"] = go_duration(Duration::from_millis(m.lifetime)).into();
     }
     if with_config {
@@ -53,6 +54,7 @@ fn parse(body: &[u8]) -> Result<(Method, Duration), reader::BodyError> {
             "displayname" => return field.read_into(&mut m.display_name),
             "description" => return field.read_into(&mut m.description),
             "tokenlocality" => return field.read_into(&mut m.locality),
+            "tokennameformat" => return field.read_into(&mut m.name_format),
             "maxtokenttl" => {
                 lifetime = field.duration()?.unwrap_or_default();
                 m.lifetime = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
@@ -87,11 +89,15 @@ fn problem(m: &Method, lifetime: Duration) -> Option<String> {
     }
 }
 
-/// Checks a method of Consul without asking its provider. Consul can allow longer lifetimes.
+/// Checks a method of Consul without asking its provider.
 pub(crate) fn imported(body: &[u8]) -> Result<Method, reader::BodyError> {
-    let (method, _) = parse(body)?;
+    let (mut method, _) = parse(body)?;
     problem(&method, Duration::ZERO)
         .map_or_else(|| method.parse_config().map(drop), |why| Err(why.into()))?;
+    // A format that quorate cannot fill in is no reason to refuse logins.
+    if method.token_name(&method.anybody()).is_err() {
+        method.name_format.clear();
+    }
     Ok(method)
 }
 
@@ -117,6 +123,9 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         return Err(Managed::failed(problem));
     }
     m.parse_config().map_err(|e| Managed::failed(format!("Invalid Auth Method: {e}")))?;
+    if let Err(e) = m.token_name(&m.anybody()) {
+        return Err(Managed::failed(format!("Invalid Auth Method: invalid TokenNameFormat: {e}")));
+    }
     if request.identity(&m).is_none() {
         return ask_provider(m, None);
     }

@@ -57,23 +57,57 @@ pub(super) fn rule(name: &str, longest: usize) -> String {
     }
 }
 
+/// A kind of record that has an ID and a unique name.
+#[derive(Clone, Copy)]
+pub(super) enum Named {
+    Policy,
+    Role,
+}
+
+impl Named {
+    const fn title(self) -> &'static str {
+        match self {
+            Self::Policy => "Policy",
+            Self::Role => "Role",
+        }
+    }
+
+    /// Why a client cannot give this name to a record.
+    pub(super) fn objection(self, name: &str) -> Option<String> {
+        match self {
+            Self::Role if is_name(name, 256) => None,
+            Self::Role => Some(rule(name, 256)),
+            Self::Policy
+                if name.starts_with('/') || name.to_lowercase().starts_with("builtin/") =>
+            {
+                Some("Names cannot be prefixed with '/' or 'builtin/'".into())
+            }
+            Self::Policy if is_name(&name.replacen('/', "-", 1), 128) => None,
+            Self::Policy if name.contains('/') => Some(rule(name, 128) + ", with a single '/'"),
+            Self::Policy => Some(rule(name, 128)),
+        }
+    }
+}
+
 /// Checks the ID and the name of a policy or role that a client writes. Returns the ID, and the
-/// entry if there is one. `what`: `Policy` or `Role`, and the length of its longest name. `owner`:
-/// the ID of the one that has this name.
+/// entry if there is one. `owner`: the ID of the record that has this name.
 pub(super) fn identify<'a>(
     cx: &PlanContext<'a>,
     (request, creates): (&Manage, bool),
-    (what, longest): (&str, usize),
+    named: Named,
     (name, owner): (&str, Option<String>),
 ) -> Result<(String, Option<&'a Entry>), Managed> {
+    let what = named.title();
     let kind = what.to_lowercase();
     let id = if creates { request.id(0) } else { request.item.clone() };
     let known = cx.entry(&kind, &id);
     let problem = match () {
         () if name.is_empty() => format!("Invalid {what}: no Name is set"),
-        // A name from Consul can have a slash.
-        () if !is_name(name, longest) && owner.as_ref() != Some(&id) => {
-            format!("Invalid {what}: invalid Name. {}", rule(name, longest))
+        // An imported record keeps any name.
+        () if owner.as_ref() != Some(&id)
+            && let Some(why) = named.objection(name) =>
+        {
+            format!("Invalid {what}: invalid Name. {why}")
         }
         () if !is_uuid(&id) => format!("{what} ID invalid UUID"),
         () if !creates && known.is_none() => format!("cannot find {kind} {id}"),

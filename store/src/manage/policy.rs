@@ -4,17 +4,14 @@ use serde_json::{Value, json};
 
 use super::{
     host_record::check_policy,
-    names::{identify, remove, rename},
+    names::{Named, identify, remove, rename},
     request::{
         Manage, Managed, Plan, PlanContext, Planned, Then, add_unless_empty, answer, content,
         decoding, hashed, is_sent_back, put,
     },
 };
 use crate::{
-    access::{
-        Rules,
-        records::{MANAGEMENT, Policy},
-    },
+    access::records::{MANAGEMENT, Policy},
     state::{
         Entry,
         own::{READ_ONLY, key},
@@ -26,7 +23,7 @@ pub(super) fn json(entry: &Entry, with_rules: bool) -> Value {
     let p: Policy = content(entry);
     let mut json = json!({ "ID": p.id, "Name": p.name, "Description": p.description });
     if with_rules {
-        json["Rules"] = p.rules.into();
+        json["Rules"] = p.text().into();
     } else {
         json["Datacenters"] = Value::Null;
     }
@@ -34,17 +31,38 @@ pub(super) fn json(entry: &Entry, with_rules: bool) -> Value {
     hashed(json, entry)
 }
 
+/// The entry of `builtin/global-read-only`, unless an import has put that policy into the log.
+fn unstored(cx: &PlanContext<'_>) -> Option<Entry> {
+    if cx.entry("policy", READ_ONLY).is_some() {
+        return None;
+    }
+    let value = json!(Policy::read_only()).to_string().into();
+    Some(Entry { value, create_index: 1, modify_index: 1, ..Entry::default() })
+}
+
 pub(super) fn list(cx: &PlanContext<'_>) -> Planned {
-    answer(&cx.entries("policy").map(|entry| json(entry, false)).collect())
+    let mut all: Vec<Value> = cx.entries("policy").map(|entry| json(entry, false)).collect();
+    all.extend(unstored(cx).map(|entry| json(&entry, false)));
+    all.sort_by(|a, b| a["ID"].as_str().cmp(&b["ID"].as_str()));
+    answer(&all.into())
+}
+
+/// A policy with its rules, as clients see it.
+pub(super) fn find(cx: &PlanContext<'_>, id: &str) -> Option<Value> {
+    match cx.entry("policy", id) {
+        Some(entry) => Some(json(entry, true)),
+        None if id == READ_ONLY => Some(json(&unstored(cx)?, true)),
+        None => None,
+    }
+}
+
+/// Newer clients look at the status, and older ones at the last words.
+fn unknown() -> Managed {
+    Managed { status: 404, body: "Requested policy does not exist: ACL not found".into() }
 }
 
 pub(super) fn read(cx: &PlanContext<'_>, id: &str) -> Planned {
-    if id == READ_ONLY && cx.entry("policy", id).is_none() {
-        let value = json!(Policy::read_only()).to_string().into();
-        let entry = Entry { value, create_index: 1, modify_index: 1, ..Entry::default() };
-        return answer(&json(&entry, true));
-    }
-    answer(&json(cx.entry("policy", id).ok_or_else(Managed::not_found)?, true))
+    answer(&find(cx, id).ok_or_else(unknown)?)
 }
 
 /// The ID of the policy with a name.
@@ -55,7 +73,9 @@ pub(super) fn by_name(cx: &PlanContext<'_>, name: &str) -> Option<String> {
 }
 
 pub(super) fn read_by_name(cx: &PlanContext<'_>, name: &str) -> Planned {
-    read(cx, &by_name(cx, name).ok_or_else(Managed::not_found)?)
+    // The Go client escapes a name twice. The slash is the only character that this changes.
+    let name = name.to_ascii_lowercase().replace("%2f", "/");
+    read(cx, &by_name(cx, &name).ok_or_else(unknown)?)
 }
 
 from_object!(Policy {
@@ -76,7 +96,7 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage, creates: bool) -> Pl
     }
     refuse_read_only(&request.item)?;
     let name = (p.name.as_str(), by_name(cx, &p.name));
-    let (id, known) = identify(cx, (request, creates), ("Policy", 128), name)?;
+    let (id, known) = identify(cx, (request, creates), Named::Policy, name)?;
     p.id = id;
     let old: Option<Policy> = known.map(content);
     if let Some(old) = old.as_ref().filter(|_| p.id == MANAGEMENT)
@@ -87,9 +107,15 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage, creates: bool) -> Pl
             "Changing the {what} for the builtin global-management policy is not permitted"
         )));
     }
-    if let Err(e) = Rules::parse(&p.rules) {
-        let (line, what) = (e.line(&p.rules), e.what);
-        return Err(Managed::failed(format!("Invalid Policy: line {line} of Rules: {what}")));
+    let text = std::mem::take(&mut p.rules);
+    if let Some(old) = old.as_ref().filter(|old| old.text() == text) {
+        // An earlier version may have read this text differently. A change of the description
+        // must not change any permission.
+        p.rules.clone_from(&old.rules);
+        p.written.clone_from(&old.written);
+    } else if let Err(e) = p.set_text(&text) {
+        let line = e.line(&text);
+        return Err(Managed::failed(format!("Invalid Policy: line {line} of Rules: {}", e.what)));
     }
     check_policy(cx, &p.id, Some(&p))?;
     let mut ops = rename("policy", old.as_ref().map(|old| old.name.as_str()), Some(&p.name));

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{
     grants::{self, Given},
-    names::{identify, rename},
+    names::{Named, identify, rename},
     request::{
         Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, decoding, hashed, put,
     },
@@ -65,7 +65,7 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         return Err(Managed::wrong("Role ID in URL and payload do not match"));
     }
     let (creates, name) = (request.item.is_empty(), (r.name.as_str(), by_name(cx, &r.name)));
-    let (id, known) = identify(cx, (request, creates), ("Role", 256), name)?;
+    let (id, known) = identify(cx, (request, creates), Named::Role, name)?;
     (r.id, r.grants) = (id, given.resolve(cx, "role")?);
     let old = known.map(|entry| content::<Role>(entry).name);
     let mut ops = rename("role", old.as_deref(), Some(&r.name));

@@ -108,7 +108,11 @@ routes! {
     /// Says whose token the caller has.
     ReadOwnToken {} -> OwnToken =
     GET "/v1/acl/token/self" Token, ShowsTokens, Repeatable, Acls, Here =>
-        |cx, _| token::own(cx).map(Step::Plan), "the token of the request";
+        |cx, r| token::own(cx, r).map(Step::Plan), "the token of the request";
+    /// Says how the copy of the primary datacenter's tokens is.
+    ReadReplication {} -> Value =
+    GET "/v1/acl/replication" Public, ShowsTokens, Repeatable, Acls, Here =>
+        |cx, _| primary::status(cx).map(Step::Plan), "whether tokens come from another datacenter";
     /// Creates the first token.
     BootstrapAcls {} -> Value =
     PUT "/v1/acl/bootstrap" Public, Changes, Copied, Acls, Primary =>
@@ -301,8 +305,8 @@ routes! {
         "the config entries of a kind, or the one with a kind and a name";
     DELETE "/v1/config/{*kind}" Token, Deletes, Copied, Rules, Primary => config::remove,
         "delete a config entry; `?cas=`";
-    // Consul would show the private key of its CA.
-    GET "/v1/connect/ca/configuration" Operator(Read), Shows, Stays, Replicated, Here =>
+    // The permission is that of Consul, which shows the private key of its CA here.
+    GET "/v1/connect/ca/configuration" Operator(Write), ShowsTokens, Stays, Replicated, Here =>
         |cx, _| ca::read(cx), "how certificates for services are signed";
     PUT "/v1/connect/ca/configuration" Operator(Write), Changes, Copied, Replicated, Here =>
         ca::write, "change it";
@@ -318,12 +322,10 @@ routes! {
         intention::remove_exact, "delete it";
     PUT "/v1/operator/autopilot/configuration" Operator(Write), Changes, Stays, Servers, Here =>
         |cx, r| autopilot::write(cx.state, r), "change it; `?cas=`";
-    GET "/v1/acl/replication" Public, ShowsTokens, Repeatable, Acls, Here =>
-        |cx, _| primary::status(cx), "whether tokens come from another datacenter";
     GET "/v1/acl/tokens" Acl(Read), ShowsTokens, Repeatable, Acls, Both => token::list,
-        "all tokens; `?policy=`, `?role=`";
+        "all tokens; `?policy=`, `?role=`, `?authmethod=`, `?servicename=`";
     GET "/v1/acl/token/{*accessor}" Acl(Read), ShowsTokens, Repeatable, Acls, Both =>
-        |cx, r| token::read(cx, &r.item), "one token";
+        |cx, r| token::read(cx, r, &r.item), "one token; `?expanded` adds its policies and roles";
     PUT "/v1/acl/token" Acl(Write), Changes, Copied, Acls,
         PrimaryUnless(token::is_for_here) => token::create, "create a token";
     PUT "/v1/acl/token/{*accessor}" Acl(Write), Updates, Copied, Acls,
@@ -538,7 +540,7 @@ pub(crate) fn finish(cx: &PlanContext<'_>, then: &Then) -> Managed {
     // Somebody may have deleted it at once.
     let Some(entry) = cx.state.own().get(key) else { return Managed::not_found() };
     match key.split('/').nth(1) {
-        Some("token") => token::show(cx, entry, then),
+        Some("token") => Managed::json(&token::show(cx, entry, then)),
         Some("role") => Managed::json(&role::json(cx, entry)),
         Some("method") => Managed::json(&method::json(entry, true)),
         Some("binding") => Managed::json(&binding::json(entry)),

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::request::{Manage, Managed, Planned, answer, decoding};
+use super::request::{Manage, Managed, Planned, add_unless_empty, answer, decoding};
 use crate::{
     access::templates::{TEMPLATES, Template, TemplatedPolicy, Variables},
     encoding::hex,
@@ -41,11 +41,17 @@ pub(super) fn read(name: &str) -> Planned {
 pub(super) fn preview(request: &Manage) -> Planned {
     let body = if request.body.is_empty() { b"null" } else { &request.body[..] };
     let variables = reader::parse(body).map_err(decoding("Variables"))?;
-    let rules = TemplatedPolicy::new(request.item.clone(), variables).rules();
-    let rules = rules.map_err(Managed::wrong)?;
+    answer(&synthetic_policy(&TemplatedPolicy::new(request.item.clone(), variables))?)
+}
+
+/// A templated policy in the form of an ordinary policy.
+pub(super) fn synthetic_policy(policy: &TemplatedPolicy) -> Result<Value, Managed> {
+    let rules = policy.rules().map_err(Managed::wrong)?;
     let id = hex(&Sha256::digest(&rules)[..16]);
-    answer(&json!({
+    let mut json = json!({
         "ID": id, "Name": format!("synthetic-policy-{id}"),
-        "Description": format!("The rules of {}", request.item), "Rules": rules,
-    }))
+        "Description": format!("The rules of {}", policy.template_name), "Rules": rules,
+    });
+    add_unless_empty(&mut json, "Datacenters", &policy.datacenters);
+    Ok(json)
 }

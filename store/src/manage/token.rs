@@ -8,17 +8,19 @@ use serde_json::{Value, json};
 use super::{
     grants::{self, Given, Link, resolve},
     host_record::{EnrolledHost, check_policy, check_token},
+    policy,
     request::{
         Manage, Managed, Plan, PlanContext, Planned, Then, add_unless_empty, answer, content,
         decoding, delete, done, hashed, put, save,
     },
-    role,
+    role, template,
 };
 use crate::{
     access::{
         Access, Whole, initial,
-        records::{ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Token, is_uuid},
+        records::{ANONYMOUS, Grants, MANAGEMENT, OLD_MANAGEMENT, Role, Token, is_uuid},
         revocations::Reason,
+        templates,
     },
     encoding::rfc3339,
     state::{
@@ -32,10 +34,11 @@ use crate::{
 const HIDDEN: &str = "<hidden>";
 /// The beginning of IDs that have a meaning of their own.
 const RESERVED: &str = "00000000-0000-0000-0000-0000000000";
-/// The shortest and the longest lifetime that a token can have.
-const LIFETIMES: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(24 * 3600)];
+/// The shortest and the longest lifetime that a token can have. Go clients cannot read a duration
+/// of more than about 292 years.
+const LIFETIMES: [Duration; 2] = [Duration::from_secs(60), Duration::from_nanos(u64::MAX / 2)];
 
-/// The limit that a lifetime exceeds, such as `more than 24h0m0s`.
+/// The limit that a lifetime exceeds, such as `less than 1m0s`.
 pub(super) fn passed_limit(lifetime: Duration) -> Option<String> {
     let [shortest, longest] = LIFETIMES;
     match lifetime {
@@ -45,15 +48,11 @@ pub(super) fn passed_limit(lifetime: Duration) -> Option<String> {
     }
 }
 
-/// A token as clients see it. Lists have no secrets.
-fn json(cx: &PlanContext<'_>, t: &Token, entry: &Entry, secret: Option<String>) -> Value {
-    let mut json = json!({ "AccessorID": t.accessor });
-    if let Some(secret) = secret {
-        add_unless_empty(&mut json, "Rules", &t.rules);
-        json["SecretID"] = secret.into();
-    } else {
-        add_unless_empty(&mut json, "Legacy", !t.rules.is_empty());
-    }
+/// What all answers say about a token.
+fn json(cx: &PlanContext<'_>, t: &Token, entry: &Entry, shows_secret: bool) -> Value {
+    let secret = if shows_secret { &t.secret } else { HIDDEN };
+    let mut json = json!({ "AccessorID": t.accessor, "SecretID": secret });
+    add_unless_empty(&mut json, "Name", &t.name);
     json["Description"] = t.description.clone().into();
     grants::show(cx, &t.grants, &mut json);
     add_unless_empty(&mut json, "Roles", grants::links(&t.roles, |id| cx.acls.role_name(id)));
@@ -64,19 +63,42 @@ fn json(cx: &PlanContext<'_>, t: &Token, entry: &Entry, secret: Option<String>) 
     hashed(json, entry)
 }
 
-/// The answer with a token. `then` says whether its secret is shown to anybody. That of the first
+/// A single token. `then` says whether its secret is shown to anybody. That of the first
 /// token is shown twice, as in Consul.
-pub(super) fn show(cx: &PlanContext<'_>, entry: &Entry, then: &Then) -> Managed {
+pub(super) fn show(cx: &PlanContext<'_>, entry: &Entry, then: &Then) -> Value {
     let t: Token = content(entry);
     let may_see = !matches!(then, Then::Show(_))
         || cx.who.may_whole(Whole::Acl, Access::Write)
         || cx.acls.accessor(cx.secret) == Some(&t.accessor);
-    let secret = if may_see { t.secret.clone() } else { HIDDEN.to_owned() };
-    let mut json = json(cx, &t, entry, Some(secret.clone()));
+    let mut json = json(cx, &t, entry, may_see);
+    add_unless_empty(&mut json, "Rules", &t.rules);
     if matches!(then, Then::ShowFirst(_)) {
-        json["ID"] = secret.into();
+        json["ID"] = t.secret.into();
     }
-    Managed::json(&json)
+    json
+}
+
+/// Adds everything that gives a token its permissions, for `?expanded`.
+fn expand(cx: &PlanContext<'_>, token: Token, json: &mut Value) {
+    let roles: Vec<&Entry> = token.roles.iter().filter_map(|id| cx.entry("role", id)).collect();
+    let of_roles = roles.iter().map(|entry| content::<Role>(entry).grants);
+    let mut policies = Vec::new();
+    for given in std::iter::once(token.grants).chain(of_roles) {
+        let stored = given.policies.iter().filter_map(|id| policy::find(cx, id));
+        let synthetic = given.as_templates().filter_map(|t| template::synthetic_policy(&t).ok());
+        stored.chain(synthetic).for_each(|policy| grants::add(&mut policies, policy));
+    }
+    json["ExpandedPolicies"] = policies.into();
+    json["ExpandedRoles"] = roles.iter().map(|entry| role::json(cx, entry)).collect();
+    json["AgentACLDefaultPolicy"] = if cx.acls.switch().denies { "deny" } else { "allow" }.into();
+    // Consul's word for what agents do without servers: they go on with their replicas.
+    json["AgentACLDownPolicy"] = "extend-cache".into();
+}
+
+/// Whether the token itself has the identity of a service. As in Consul, its roles do not count.
+fn is_for_service(token: &Token, name: &str) -> bool {
+    let mut all = token.grants.as_templates();
+    all.any(|t| t.template_name == templates::SERVICE && t.variable().eq_ignore_ascii_case(name))
 }
 
 /// The token with an accessor, if it has not expired.
@@ -94,26 +116,38 @@ pub(super) fn list(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         has("policy", &t.grants.policies)
             && has("role", &t.roles)
             && has("authmethod", std::slice::from_ref(&t.method))
+            && request.parameter("servicename").is_none_or(|name| is_for_service(t, name))
     };
+    let shows_secrets = cx.who.may_whole(Whole::Acl, Access::Write);
     let all = cx.entries("token").filter_map(|entry| {
         let t: Token = content(entry);
-        let is_shown = !t.is_expired(cx.now) && is_wanted(&t);
-        is_shown.then(|| json(cx, &t, entry, None))
+        if t.is_expired(cx.now) || !is_wanted(&t) {
+            return None;
+        }
+        let mut json = json(cx, &t, entry, shows_secrets);
+        add_unless_empty(&mut json, "Legacy", !t.rules.is_empty());
+        Some(json)
     });
     answer(&all.collect())
 }
 
-pub(super) fn read(cx: &PlanContext<'_>, accessor: &str) -> Planned {
-    let (entry, _) = find(cx, accessor).ok_or_else(Managed::not_found)?;
-    Ok(Plan::Answer(show(cx, entry, &Then::Show(key("token", accessor)))))
+pub(super) fn read(cx: &PlanContext<'_>, request: &Manage, accessor: &str) -> Planned {
+    let (entry, token) = find(cx, accessor).ok_or_else(Managed::not_found)?;
+    let mut json = show(cx, entry, &Then::Show(key("token", accessor)));
+    // Everybody may read the own token, but not the rules of its policies.
+    let is_expanded = request.query.iter().any(|(name, _)| name == "expanded");
+    if is_expanded && cx.who.may_whole(Whole::Acl, Access::Read) {
+        expand(cx, token, &mut json);
+    }
+    answer(&json)
 }
 
 /// The token of the request itself.
-pub(super) fn own(cx: &PlanContext<'_>) -> Planned {
+pub(super) fn own(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     if cx.secret.is_empty() {
         return Err(Managed::not_found());
     }
-    read(cx, cx.who.accessor())
+    read(cx, request, cx.who.accessor())
 }
 
 /// The secret that somebody has chosen for the first token.
@@ -178,6 +212,8 @@ fn parse(body: &[u8]) -> Result<Wanted, reader::BodyError> {
         match name {
             "accessorid" => return field.read_into(&mut t.accessor),
             "secretid" => return field.read_into(&mut t.secret),
+            "name" => return field.read_into(&mut t.name),
+            "authmethodnamespace" if field.value == "default" => {}
             "description" => return field.read_into(&mut t.description),
             "local" => return field.read_into(&mut t.is_local),
             "authmethod" => return field.read_into(&mut t.method),
@@ -312,10 +348,10 @@ pub(super) fn change(cx: &PlanContext<'_>, request: &Manage) -> Planned {
             } else if let Some(host) = EnrolledHost::owner_of(cx, accessor) {
                 check_token(cx, &host, Some(&new))?;
             }
-            let (description, grants, roles) = (new.description, new.grants, new.roles);
+            let Token { name, description, grants, roles, .. } = new;
             // Its own rules end.
             let (kind, rules) = Default::default();
-            let token = Token { description, grants, roles, kind, rules, ..old };
+            let token = Token { name, description, grants, roles, kind, rules, ..old };
             return save(key("token", accessor), &token, Some(entry), Then::Show);
         }
     };
@@ -335,9 +371,10 @@ fn copy(cx: &PlanContext<'_>, request: &Manage, accessor: &str) -> Planned {
     }
     let given = wanted.token.description;
     let description = if given.is_empty() { old.description.clone() } else { given };
+    let name = if wanted.token.name.is_empty() { old.name.clone() } else { wanted.token.name };
     let (accessor, secret) = (request.id(0), request.id(1));
     let (created, kind) = (cx.now, String::new());
-    let token = Token { accessor, secret, description, created, kind, ..old };
+    let token = Token { accessor, secret, name, description, created, kind, ..old };
     save(key("token", &token.accessor), &token, None, Then::Show)
 }
 

@@ -344,7 +344,7 @@ impl<C> Server<C> {
                 name: "global-management".into(),
                 description: "Builtin Policy that grants unlimited access".into(),
                 rules: ALL_RULES.into(),
-                datacenters: Vec::new(),
+                ..Policy::default()
             };
             ops.push(put(key("policy", MANAGEMENT), &policy, None));
         }

@@ -29,6 +29,10 @@ pub(crate) enum Acl {
     Update(Thing),
     Clone,
     SetAgentToken,
+    ListTemplates,
+    ReadTemplate,
+    /// Show the rules that a templated policy has with a variable.
+    PreviewTemplate,
     /// Show policies that allow what programs do.
     Suggest,
     /// Rewrite old rules.
@@ -74,8 +78,37 @@ const GRANTS: &[Flag] = &[
         "Node identity: the permissions that this node's agent needs. May be repeated.",
     ),
     many("templated-policy", "name", "Templated policy, such as builtin/dns. May be repeated."),
-    one("var", "name:value", "The variable of the templated policies, such as name:web."),
+    many(
+        "templated-policy-file",
+        "file",
+        "File with templated policies, in HCL or JSON. May be repeated.",
+    ),
+    VARIABLE,
 ];
+
+const VARIABLE: Flag =
+    one("var", "name:value", "The variable of the templated policies, such as name:web.");
+const TEMPLATE_NAME: &[Flag] = &[one("name", "name", "Name of the templated policy.")];
+const TEMPLATE_META: &[Flag] = &[switch("meta", "Also show the schema and the template's text.")];
+const PREVIEW: &[Flag] =
+    &[VARIABLE, one("file", "file", "File with one templated policy, in HCL or JSON.")];
+
+const CHANGE_TEMPLATES: &[Flag] = &[
+    many("append-templated-policy", "name", "Add a templated policy. May be repeated."),
+    many(
+        "append-templated-policy-file",
+        "file",
+        "Add the templated policies in a file. May be repeated.",
+    ),
+    many("replace-templated-policy", "name", "Replace all templated policies. May be repeated."),
+    many(
+        "replace-templated-policy-file",
+        "file",
+        "Replace all templated policies with those in a file. May be repeated.",
+    ),
+];
+
+const TOKEN_NAME: &[Flag] = &[one("name", "name", "Name of the token. It need not be unique.")];
 
 const ROLES: &[Flag] = &[
     many("role-id", "id", "ID of a role. May be repeated."),
@@ -85,7 +118,7 @@ const ROLES: &[Flag] = &[
 const NEW_TOKEN: &[Flag] = &[
     one("accessor", "uuid", "Accessor ID of the token. Default: a random UUID."),
     one("secret", "uuid", "Secret ID of the token. Default: a random UUID."),
-    one("expires-ttl", "time", "TTL of the token, 1m to 24h. Default: no expiry."),
+    one("expires-ttl", "time", "TTL of the token, at least 1m. Default: no expiry."),
     switch("local", "Create a local token, valid only in this datacenter."),
 ];
 
@@ -110,12 +143,13 @@ const MERGE: &[Flag] = &[
 const METHOD: &[Flag] = &[
     one("name", "name", "Name of the auth method."),
     one("display-name", "text", "Display name of the auth method."),
-    one("max-token-ttl", "time", "TTL of its tokens, 1m to 24h. Default: no expiry."),
+    one("max-token-ttl", "time", "TTL of its tokens, at least 1m. Default: no expiry."),
     one(
         "token-locality",
         "local|global",
         "Whether its tokens are local, or valid in all datacenters. Default local.",
     ),
+    one("token-name-format", "text", "Name of its tokens. ${value.NAME} interpolates a claim."),
     one("config", "json|@file|-", "Configuration of the auth method, in JSON."),
     one("kubernetes-host", "url", "For type kubernetes: URL of the API server."),
     one("kubernetes-ca-cert", "pem|@file", "CA certificate of the Kubernetes API server."),
@@ -173,6 +207,8 @@ const fn acl(name: &'static str, action: Acl, flags: &'static [&'static [Flag]])
 }
 
 const OWN_TOKEN: &[Flag] = &[switch("self", "Show the token that this command uses.")];
+const EXPANDED: &[Flag] =
+    &[switch("expanded", "Also show the rules of its policies, roles and identities.")];
 
 pub(super) const ROWS: &[Spec] = &[
     acl("acl auth-method create", Acl::Create(Thing::Method), &[METHOD_TYPE, METHOD, DESCRIPTION]),
@@ -195,18 +231,29 @@ pub(super) const ROWS: &[Spec] = &[
     acl("acl role delete", Acl::Delete(Thing::Role), &[ID, NAME]),
     acl("acl role list", Acl::List(Thing::Role), &[]),
     acl("acl role read", Acl::Read(Thing::Role), &[ID, NAME]),
-    acl("acl role update", Acl::Update(Thing::Role), &[ID, NAME, DESCRIPTION, GRANTS, NO_MERGE]),
+    acl(
+        "acl role update",
+        Acl::Update(Thing::Role),
+        &[ID, NAME, DESCRIPTION, GRANTS, CHANGE_TEMPLATES, NO_MERGE],
+    ),
     acl("acl set-agent-token", Acl::SetAgentToken, &[]).takes(Any("<kind> <token>")),
     acl("acl suggest", Acl::Suggest, &[SUGGEST_DIR, FORMAT]),
+    acl("acl templated-policy list", Acl::ListTemplates, &[FORMAT]),
+    acl("acl templated-policy preview", Acl::PreviewTemplate, &[TEMPLATE_NAME, PREVIEW, FORMAT]),
+    acl("acl templated-policy read", Acl::ReadTemplate, &[TEMPLATE_NAME, TEMPLATE_META, FORMAT]),
     acl("acl token clone", Acl::Clone, &[ACCESSOR, DESCRIPTION, FORMAT]),
-    acl("acl token create", Acl::Create(Thing::Token), &[DESCRIPTION, GRANTS, ROLES, NEW_TOKEN]),
+    acl(
+        "acl token create",
+        Acl::Create(Thing::Token),
+        &[DESCRIPTION, GRANTS, ROLES, NEW_TOKEN, TOKEN_NAME],
+    ),
     acl("acl token delete", Acl::Delete(Thing::Token), &[ACCESSOR]),
     acl("acl token list", Acl::List(Thing::Token), &[]),
-    acl("acl token read", Acl::Read(Thing::Token), &[ACCESSOR, OWN_TOKEN]),
+    acl("acl token read", Acl::Read(Thing::Token), &[ACCESSOR, OWN_TOKEN, EXPANDED]),
     acl(
         "acl token update",
         Acl::Update(Thing::Token),
-        &[ACCESSOR, DESCRIPTION, GRANTS, ROLES, MERGE],
+        &[ACCESSOR, DESCRIPTION, GRANTS, ROLES, MERGE, CHANGE_TEMPLATES, TOKEN_NAME],
     ),
     acl("acl translate-rules", Acl::Translate, &[TRANSLATE]).takes(Any("<rules|@file|->")),
     acl("login", Acl::Login, &[LOGIN]),

@@ -25,7 +25,9 @@ fn text(object: &Object, name: &str) -> String {
 }
 
 /// These fields are left out if they have no value.
-const OPTIONAL: [&str; 8] = [
+const OPTIONAL: [&str; 10] = [
+    "Name",
+    "TokenNameFormat",
     "SecretID",
     "Auth Method",
     "Expiration Time",
@@ -40,12 +42,18 @@ const OPTIONAL: [&str; 8] = [
 /// is its title without spaces.
 fn fields(thing: Thing, object: &Object, with_meta: bool) -> Vec<(&'static str, String)> {
     let own: &[&str] = match thing {
-        Thing::Token => &["AccessorID", "SecretID", "Description", "Local", "Auth Method"],
+        Thing::Token => &["AccessorID", "SecretID", "Name", "Description", "Local", "Auth Method"],
         Thing::Policy => &["ID", "Name", "Description", "Datacenters"],
         Thing::Role => &["ID", "Name", "Description"],
-        Thing::Method => {
-            &["Name", "Type", "DisplayName", "Description", "MaxTokenTTL", "TokenLocality"]
-        }
+        Thing::Method => &[
+            "Name",
+            "Type",
+            "DisplayName",
+            "Description",
+            "MaxTokenTTL",
+            "TokenLocality",
+            "TokenNameFormat",
+        ],
         Thing::Rule => {
             &["ID", "AuthMethod", "Description", "BindType", "BindName", "BindVars", "Selector"]
         }
@@ -109,7 +117,10 @@ fn grants(object: &Object, indent: &str) -> String {
 
 /// A line for each field. `width`: that of the titles.
 fn aligned(all: Vec<(&str, String)>, indent: &str, width: usize) -> String {
-    let line = |(title, value)| format!("{indent}{:width$}{value}\n", format!("{title}:"));
+    let line = |(title, value): (&str, String)| {
+        let gap = if title.len() >= width { " " } else { "" };
+        format!("{indent}{:width$}{value}\n", format!("{title}:{gap}"))
+    };
     all.into_iter().map(line).collect()
 }
 
@@ -126,7 +137,55 @@ pub(super) fn one(thing: Thing, object: &Object, with_meta: bool) -> String {
     } else if thing == Thing::Policy || !rules.is_empty() {
         let _ = writeln!(out, "Rules:\n{rules}");
     }
-    out + &grants(object, "")
+    out + &grants(object, "") + &expansion(object, with_meta)
+}
+
+/// What `-expanded` adds to a token.
+fn expansion(token: &Object, with_meta: bool) -> String {
+    let mut out = String::new();
+    if !token.contains_key("ExpandedPolicies") {
+        return out;
+    }
+    for (field, title, thing) in
+        [("ExpandedRoles", "Role", Thing::Role), ("ExpandedPolicies", "Policy", Thing::Policy)]
+    {
+        let all = token.get(field).and_then(Value::as_array);
+        for object in all.into_iter().flatten().filter_map(Value::as_object) {
+            let _ = writeln!(out, "\n{title}:");
+            for line in one(thing, object, with_meta).lines() {
+                let _ = writeln!(out, "   {line}");
+            }
+        }
+    }
+    let defaults = vec![
+        ("Resolved By Agent", text(token, "ResolvedByAgent")),
+        ("Default Policy", text(token, "AgentACLDefaultPolicy")),
+        ("Down Policy", text(token, "AgentACLDownPolicy")),
+    ];
+    out + "\n" + &aligned(defaults, "", 19)
+}
+
+/// A templated policy, and how to use it.
+pub(super) fn template(object: &Object, with_meta: bool) -> String {
+    let name = text(object, "TemplateName");
+    let schema = text(object, "Schema");
+    let head = vec![("Name", name.clone()), ("Description", text(object, "Description"))];
+    let mut out = aligned(head, "", 17);
+    let mut example = format!("quorate acl token create -templated-policy {name}");
+    if schema.is_empty() {
+        out += "Input variables: None\n";
+    } else {
+        out += "Input variables:\n\tName: String - Required\n";
+        example += " -var name:NAME";
+    }
+    let _ = writeln!(out, "Example usage:\n\t{example}");
+    if with_meta {
+        if !schema.is_empty() {
+            let _ = writeln!(out, "Schema:\n{schema}\n");
+        }
+        let _ = writeln!(out, "Raw Template:\n{}", text(object, "Template"));
+    }
+    out
 }
 
 /// All of a kind.

@@ -176,6 +176,15 @@ impl AclResolver {
         self.is_on(&self.copy())
     }
 
+    /// Whether a request is allowed if no rule speaks of it. Without ACLs, it is.
+    pub fn allows_by_default(&self) -> bool {
+        let copy = self.copy();
+        if copy.is_usable() {
+            return copy.book.allows_by_default();
+        }
+        !self.is_on(&copy) || self.config.switch.is_some_and(|switch| !switch.denies)
+    }
+
     /// Whether the leader has confirmed the copy in this run. A saved one may lack new tokens.
     #[doc(hidden)]
     pub fn is_confirmed(&self) -> bool {
@@ -261,21 +270,38 @@ impl AclResolver {
         let caller = self.caller(caller);
         let start = Instant::now();
         loop {
-            match self.known(caller.secret()) {
+            let who = match self.known(caller.secret()) {
+                Err(AccessError::Unknown) => self.look_up(&caller).await,
+                who => who,
+            };
+            match who {
                 // Access control was turned on a moment ago, or the agent has just started.
                 Err(AccessError::NoCopy(_)) if start.elapsed() < CATCH_UP_TIMEOUT => {
                     sleep(ACL_POLL_INTERVAL).await
-                }
-                // Without a leader, nothing is newer than the copy.
-                Err(AccessError::Unknown) if self.store.known_leader().is_some() => {
-                    return self.ask(&caller).await;
                 }
                 who => return who,
             }
         }
     }
 
-    /// The same for DNS, which has no time to ask the leader. `None`: nobody can be identified.
+    /// Finds the owner of a token that the copy lacks.
+    async fn look_up(&self, caller: &Caller) -> Result<Who, AccessError> {
+        // This comes first: the tokens may arrive just after the leader has refused this one.
+        let awaited = self.awaited_primary().await;
+        // Without a leader, nothing is newer than the copy.
+        if self.store.known_leader().is_some()
+            && let Ok(who) = self.ask(caller).await
+        {
+            return Ok(who);
+        }
+        let Some(primary) = awaited else { return Err(AccessError::Unknown) };
+        Err(AccessError::NoCopy(format!(
+            "this datacenter waits for those of {primary}, see /v1/acl/replication"
+        )))
+    }
+
+    /// The same as [`AclResolver::who`] for DNS, which has no time to ask the leader. `None`:
+    /// nobody can be identified.
     pub(crate) fn somebody(&self, caller: &Caller) -> Option<Who> {
         self.known(caller.secret()).ok()
     }

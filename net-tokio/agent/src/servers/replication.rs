@@ -28,6 +28,8 @@ const UNKNOWN_TOKEN_TTL: Duration = Duration::from_secs(10);
 const MAX_UNKNOWN_TOKENS: usize = 1024;
 /// Time after which a partial copy answers a read alone.
 const PRIMARY_READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// The parameters that select what a read of tokens, policies or roles returns.
+const READ_PARAMETERS: [&str; 5] = ["policy", "role", "authmethod", "servicename", "expanded"];
 /// Marks [`CompareUsedAcls`] as the request of a server. Agents forward no such header of a client,
 /// and version 0.5 ignores it.
 const REPLICA_HEADER: &str = "x-quorate-replica";
@@ -150,7 +152,7 @@ impl Store {
         };
         // The client's agent blocks and filters.
         let mut request = request.clone();
-        request.query.retain(|(name, _)| matches!(name.as_str(), "policy" | "role" | "authmethod"));
+        request.query.retain(|(name, _)| READ_PARAMETERS.contains(&name.as_str()));
         match timeout(PRIMARY_READ_TIMEOUT, self.ask_primary(caller, &primary, &request)).await {
             Ok(there) => scope.merge(here, there),
             Err(_) => here,

@@ -38,9 +38,6 @@ pub(crate) async fn answer(
         _ => return ask(handle, route, call).await,
     };
     let is_config = route.subject == Subject::Rules;
-    if is_config && call.query.get("filter").is_some() {
-        return Err(ApiError::Parameter("config entries cannot be filtered; omit 'filter'".into()));
-    }
     // As in Consul, a refusal comes at once, and only a missing config entry is waited for.
     let will_wait = call.query.blocking()?.is_some();
     if will_wait && !is_config {
@@ -81,7 +78,15 @@ async fn ask(handle: &AgentHandle, route: &Route, call: &Call<'_>) -> Result<Rep
         handle.access().catch_up().await;
     }
     let reply = match serde_json::from_str::<Value>(&managed.body) {
-        Ok(value) if status.is_success() => call.reply(&value),
+        Ok(mut value) if status.is_success() => {
+            // Each agent resolves tokens from its own replica.
+            if value.get("ExpandedPolicies").is_some()
+                && let Some(local) = handle.view().local()
+            {
+                value["ResolvedByAgent"] = local.record.name.as_str().into();
+            }
+            call.reply(&value)
+        }
         _ if managed.body.is_empty() => Reply::empty(status),
         _ => Reply::text(Content::Text, managed.body),
     };

@@ -70,7 +70,7 @@ impl AclState {
     /// Whether a service may connect to another one.
     pub fn may_connect(&self, source: &str, destination: &str) -> bool {
         let rule = self.intentions.deciding(source, destination);
-        let default = self.connects.unwrap_or(!self.switch.is_on || !self.switch.denies);
+        let default = self.connects.unwrap_or_else(|| self.allows_by_default());
         rule.map_or(default, |rule| rule.allows)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use store::access::Caller;
+use store::{access::Caller, manage::ops::ReadReplication};
 use tokio::time::{Instant, sleep};
 
 use super::{ACL_POLL_INTERVAL, AclResolver};
@@ -47,6 +47,24 @@ impl AclResolver {
     #[doc(hidden)]
     pub const fn is_secondary(&self) -> bool {
         self.config.primary.is_some()
+    }
+
+    /// The primary datacenter, while this datacenter has never got tokens from there. Until then, a
+    /// token that is unknown here may be valid, and clients do not retry after "ACL not found".
+    pub(super) async fn awaited_primary(&self) -> Option<&str> {
+        let primary = self.config.primary.as_deref()?;
+        if self.copy().book.has_global_token() {
+            return None;
+        }
+        // A whole copy would contain the replication token itself.
+        if self.tokens().replication.is_some() || self.store.known_leader().is_none() {
+            return Some(primary);
+        }
+        // A partial copy stays empty until somebody uses a valid token.
+        match self.store.run(&Caller::Anybody, ReadReplication {}).await {
+            Ok(Ok(status)) if status["Enabled"] == false || status["ReplicatedIndex"] != 0 => None,
+            _ => Some(primary),
+        }
     }
 
     /// Copies what another datacenter keeps for all, while this server leads.

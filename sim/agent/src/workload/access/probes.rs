@@ -417,8 +417,11 @@ impl Generator<'_> {
             9 => {
                 let body =
                     json!({"Target": name, "ClientCertURI": "spiffe://a/ns/default/dc/dc1/svc/a"});
-                probe("POST /v1/agent/connect/authorize", [need("service", name, Write)])
-                    .body(&body)
+                probe(
+                    "POST /v1/agent/connect/authorize",
+                    [need("service", name, Write), need("intention", name, Read)],
+                )
+                .body(&body)
             }
             _ => probe("PUT /v1/coordinate/update", [need("node", EXTERNAL_NODE, Write)])
                 .body(&json!({"Node": EXTERNAL_NODE, "Coord": {"Vec": [0, 0, 0, 0, 0, 0, 0, 0]}})),

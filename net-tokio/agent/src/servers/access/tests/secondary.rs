@@ -6,7 +6,7 @@ use quorate_catalog::view::Status;
 use store::{
     manage::{
         UNKNOWN_TOKEN,
-        ops::{FollowAcls, FollowMesh},
+        ops::{FollowAcls, FollowMesh, ReadReplication},
     },
     server::Response,
 };
@@ -60,4 +60,29 @@ async fn many_changes_are_copied_in_quick_rounds_with_pauses() {
     applied.retain(|(_, request)| request.news.is_some());
     assert_eq!(applied.len(), 5);
     assert!(applied.windows(2).all(|pair| pair[1].0 - pair[0].0 >= ACL_POLL_INTERVAL));
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_token_is_called_unknown_before_the_primary_has_answered() {
+    let _host = TestHost::install();
+    for has_token in [true, false] {
+        let agent = secondary(has_token);
+        let status = |index| managed(200, json!({ "Enabled": true, "ReplicatedIndex": index }));
+        agent.know(&[switch(true)]);
+        agent.answer(&ReadOwnToken::ROUTE, Response::Denied(UNKNOWN_TOKEN.into()));
+        agent.answer(&ReadReplication::ROUTE, status(0));
+        let gate = agent.handle.access();
+        let stranger = Caller::new(OTHER_SECRET);
+        let refusal = gate.who(&stranger).await.unwrap_err().to_string();
+        assert!(refusal.contains("waits for those of dc0"), "{refusal}");
+
+        if has_token {
+            let copy = || agent.know(&[switch(true), token("a", SECRET)]);
+            let (who, _) = timed_with(gate.who(&Caller::new(SECRET)), 500, copy).await;
+            assert_eq!(who.unwrap().accessor(), "a");
+        } else {
+            agent.answer(&ReadReplication::ROUTE, status(7));
+        }
+        assert_eq!(gate.who(&stranger).await.unwrap_err(), AccessError::Unknown);
+    }
 }
