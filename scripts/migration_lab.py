@@ -4,6 +4,8 @@ import functools
 import http.client
 import json
 import os
+import re
+import shlex
 import ssl
 import subprocess
 import sys
@@ -101,12 +103,20 @@ def find_programs() -> None:
         os.environ["XTABLES_LIBDIR"] = f"{libraries}/xtables"
 
 
-def create_hosts() -> None:
+@functools.cache
+def consul_release() -> tuple[int, ...]:
+    """The first two numbers of Consul's version."""
+    shown = subprocess.check_output(["consul", "version"], text=True)
+    return tuple(map(int, re.findall(r"\d+", shown)[:2]))
+
+
+def create_hosts(consul: str) -> None:
     """Only this script sees what is written to /etc, /run and /var/lib."""
     script = f"""mount -t tmpfs none {HOME}; cd {HOME}; mkdir bin etc work
         mount -t overlay none /etc -o lowerdir=/etc,upperdir=etc,workdir=work
         mount -t tmpfs none /run; mount -t tmpfs none /var/lib
         for name in iptables ip6tables; do ln -s "$(command -v $name-legacy)" bin/$name; done
+        ln -s {shlex.quote(consul)} bin/consul
         ip link add switch up type bridge
         for n in 100 101; do ip address add 10.0.0.$n/24 dev switch; done
         for n in {" ".join(map(str, HOSTS))}; do
@@ -125,9 +135,10 @@ def create_hosts() -> None:
 
 def start_consul(n: int) -> None:
     name = f"dc1-{'server' if n in SERVERS else 'client'}-consul-0"
+    grpc = "grpc_tls" if consul_release() >= (1, 14) else "grpc"
     Path(f"{n}.hcl").write_text(f"""
         node_name = "n{n}" data_dir = "consul-{n}" bind_addr = "10.0.0.{n}" client_addr = "0.0.0.0"
-        ports {{ http = -1 https = {PUBLIC} grpc = 8502 }}
+        ports {{ http = -1 https = {PUBLIC} {grpc} = 8502 }}
         retry_join = ["10.0.0.1", "10.0.0.2"] retry_interval = "1s"
         {"server = true bootstrap_expect = 3" if n in SERVERS else ""}
         ca_file = "{CA}" cert_file = "{name}.pem" key_file = "{name}-key.pem"

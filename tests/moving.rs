@@ -73,9 +73,13 @@ fn a_data_directory_is_adopted_once() {
         |id, kind| json!({ "Check": { "CheckID": id, "ServiceID": "web" }, "ChkType": kind });
     let state =
         |id, end: u64| json!({ "CheckID": id, "Status": "passing", "Output": "", "Expires": end });
+    let locality = json!({ "Region": "eu", "Zone": "a" });
     for (name, content) in [
         ("serf/local.snapshot", Value::Null),
-        ("services/1", json!({ "Service": { "ID": "web", "Service": "web" } })),
+        (
+            "services/1",
+            json!({ "Service": { "ID": "web", "Service": "web", "Locality": locality } }),
+        ),
         ("services/2", json!({ "Service": { "ID": "db", "Service": "db", "Namespace": "team" } })),
         ("checks/1", check("fresh", json!({ "TTL": "1h" }))),
         ("checks/2", check("stale", json!({ "TTL": "1h", "Status": "passing" }))),
@@ -98,6 +102,7 @@ fn a_data_directory_is_adopted_once() {
     agent.line("not adopted from Consul: check \"script\"", SOON);
     agent.kill();
     let mut agent = spec().start();
+    assert_eq!(get(&agent, "agent/service/web")["Locality"], locality);
     let checks = get(&agent, "agent/checks");
     let statuses = ["fresh", "stale", "script"].map(|id| checks[id]["Status"].clone());
     assert_eq!(statuses, ["passing", "critical", "critical"]);
@@ -267,4 +272,75 @@ fn an_interrupted_finish_says_that_the_handover_goes_on() {
     finish.interrupt();
     finish.line("Interrupted: the handover goes on", SOON);
     assert_eq!(finish.process.wait(SOON), Some(1));
+}
+
+#[test]
+fn inspect_sums_up_the_keys_by_prefix() {
+    let Some(lab) = lab!() else { return };
+    let agent = server(&lab).start();
+    for (key, bytes) in [("a/b/c", 5), ("a/b/d", 15), ("a/e", 1533), ("z", 400_000)] {
+        send(&agent, "PUT", &format!("kv/{key}"), &"x".repeat(bytes));
+    }
+    let own = lab.path("own.snap").display().to_string();
+    agent.run(&["snapshot", "save", &format!("-token={MANAGEMENT}"), &own]);
+    let inspect = |flags: &str, file: &str| {
+        let words = ["snapshot", "inspect"].into_iter().chain(flags.split_whitespace());
+        quorate(&Vec::from_iter(words.chain([file])))
+    };
+    let usual = inspect("", &own).stdout;
+    for (flags, want) in [
+        ("", "z 1 390.6KB a/e 1 1.5KB a/b 2 30B Total 392.2KB"),
+        ("-kvdepth=1 -kvfilter=a/b", "a 2 30B Total 30B"),
+        ("-kvdepth=9 -kvfilter=a/b", "a/b/d 1 20B a/b/c 1 10B Total 30B"),
+        ("-kvfilter=none", "Total 0"),
+    ] {
+        let out = inspect(&format!("-kvdetails {flags}"), &own).stdout;
+        let table = out.strip_prefix(&usual).unwrap().replace("----", "");
+        let words = Vec::from_iter(table.split_whitespace());
+        assert_eq!(words.join(" "), format!("Key Name Count Size {want}"));
+    }
+    for (file, key, bytes) in [(&*own, "a/e", 1536), (SNAPSHOT, "app/binary", 13)] {
+        let out = inspect(&format!("-format=json -kvdetails -kvfilter={key}"), file).stdout;
+        let shown: Value = serde_json::from_str(&out).unwrap();
+        assert_eq!(shown["StatsKV"], json!([{ "Name": key, "Sum": bytes, "Count": 1 }]));
+        assert_eq!(shown["Stats"][0], json!({ "Name": "KVS", "Count": 4 }));
+        let index = format!("Index         {}\n", shown["Meta"]["Index"]);
+        assert!(inspect("", file).stdout.contains(&index), "{shown}");
+    }
+    for wrong in ["-format=xml", "-kvdetails -kvdepth=-1"] {
+        assert_eq!(inspect(wrong, &own).code, Some(1), "{wrong}");
+    }
+    assert!(inspect("-kvdepth=1", &own).stderr.contains("no effect without -kvdetails"));
+}
+
+#[test]
+fn the_flags_of_newer_commands_take_effect() {
+    let Some(lab) = lab!() else { return };
+    let agent = lab.agent("one", "127.0.0.11").server().start();
+    let run = |line: &str| agent.run(&Vec::from_iter(line.split(' ')));
+    let ok = |line: &str| {
+        let out = run(line);
+        assert_eq!(out.code, Some(0), "{line}: {out:?}");
+        out.stdout
+    };
+    ok("services register -name=web -socket=/run/web");
+    assert_eq!(get(&agent, "agent/service/web")["SocketPath"], "/run/web");
+    assert!(ok("watch -type=nodes -filter=Node==one").contains("\"one\""));
+    assert_eq!(ok("watch -type=nodes -filter=Node==two").trim(), "[]");
+    assert!(run("force-leave -wan -evict two").stderr.contains("takes no -wan"));
+    assert!(run("peering list").stderr.contains("exists in Consul, but not"));
+
+    let entry = |name: &str| json!({ "Kind": "service-defaults", "Name": name }).to_string();
+    for name in ["a", "b", "c"] {
+        send(&agent, "PUT", "config", &entry(name));
+    }
+    let delete = format!("config delete -filename={}", lab.write("a.json", &entry("a")).display());
+    assert_eq!(run(&format!("{delete} -name=b")).code, Some(1));
+    ok(&delete);
+    assert_eq!(ok("config list -kind=service-defaults -filter=Name!=c"), "b\n");
+
+    let state = ok("operator autopilot state");
+    for line in ["      Name:            one\n", "      Status:          leader\n"] {
+        assert!(state.contains(line), "{state}");
+    }
 }

@@ -2,6 +2,7 @@
 //! `scripts/try-migrate` has a real, older Consul.
 
 mod copies;
+mod protections;
 
 use std::{
     fs,
@@ -150,6 +151,10 @@ struct State {
     checks: Vec<Value>,
     other_members: Vec<Value>,
     has_failed_server: bool,
+    /// The paths of all writes so far.
+    writes: Vec<String>,
+    /// The tokens, whose number is their index. Without any, ACLs are off.
+    tokens: Vec<Value>,
     /// Whether a snapshot is being sent. It ends when that is cleared.
     is_stuck: Option<bool>,
 }
@@ -168,6 +173,14 @@ impl State {
                 },
                 "xDS": { "SupportedProxies": { "envoy": ["1.35.3", "1.34.7"] } },
             }),
+            "agent/services" => {
+                self.services.iter().map(|s| (s["ID"].as_str().unwrap(), s.clone())).collect()
+            }
+            "acl/token/self" => json!(self.tokens.first()),
+            "acl/tokens" => json!(self.tokens),
+            _ if path.starts_with("acl/token/") => json!(
+                self.tokens.iter().find(|token| token["AccessorID"] == path["acl/token/".len()..])
+            ),
             "agent/checks" => json!({ "ttl": self.checks.first() }),
             "internal/ui/nodes" => {
                 let (services, checks) = (&self.services, &self.checks);
@@ -189,7 +202,7 @@ impl State {
     }
 }
 
-/// A Consul server without ACLs, as far as a migration asks it.
+/// A Consul server, as far as a migration asks it.
 #[derive(Clone)]
 struct Consul(Arc<Mutex<State>>, PathBuf);
 
@@ -248,10 +261,14 @@ impl Consul {
         reader.read_exact(&mut vec![0; length.unwrap_or(0)]).ok()?;
         let path = head.first()?.split([' ', '?']).nth(1)?.strip_prefix("/v1/")?;
         let mut state = self.state();
-        let (index, mut body) = (state.index, state.read(path).to_string().into_bytes());
+        if head[0].starts_with("PUT") {
+            state.writes.push(path.into());
+        }
+        let index = state.index + if path == "acl/tokens" { state.tokens.len() as u64 } else { 0 };
+        let mut body = state.read(path).to_string().into_bytes();
         let status = match path {
             "operator/autopilot/health" if state.has_failed_server => 429,
-            _ if path.starts_with("acl/") => 401,
+            _ if path.starts_with("acl/") && state.tokens.is_empty() => 401,
             _ => 200,
         };
         if path == "snapshot" {
@@ -321,7 +338,9 @@ fn an_ordinary_cluster_needs_no_force_and_keeps_its_root() {
     consul.register(json!({ "ID": "web", "Service": "web", "Ports": ports, "AI": { "Role": "" } }));
     has_service(&agent, "web");
     let status = succeeds(&agent, "status");
-    for part in ["differences: 0", "Consul version: 1.22.3 (only 1.8.7 was", "not persist tokens"] {
+    for part in
+        ["differences: 0", "Consul version: 1.22.3 (only 1.8.7, 1.14.11 were", "not persist tokens"]
+    {
         assert!(status.contains(part), "{part}: {status}");
     }
     assert!(!status.contains("Losses") && !status.contains("Protocol"), "{status}");
@@ -484,7 +503,8 @@ fn the_name_format_of_tokens_costs_no_auth_method() {
     fs::write(&file, snapshot(&records)).unwrap();
     let shown = crate::support::quorate(&["snapshot", "inspect", file.to_str().unwrap()]).stdout;
     assert!(shown.contains("\"other\": left out: the method is left out"), "{shown}");
-    assert!(!shown.contains("\"named\""), "{shown}");
+    let named = Vec::from_iter(shown.lines().filter(|line| line.contains("\"named\"")));
+    assert_eq!(named, ["  auth method \"named\": TokenNameFormat left out"]);
 }
 
 #[test]
@@ -526,6 +546,9 @@ fn todays_records_are_imported_and_a_mesh_rule_counts() {
     let agent = lab.agent("one", IP).server().arg(acl).start();
     let restore = ["snapshot", "restore", &format!("-token={MANAGEMENT}"), file.to_str().unwrap()];
     eventually("it is restored", SOON, || agent.run(&restore).code == Some(0));
+    eventually("the locality is kept", SOON, || {
+        agent.get("/v1/health/service/db").json()[0]["Service"]["Locality"]["Zone"] == "a"
+    });
     let entry = r#"{"Kind": "proxy-defaults", "Name": "global"}"#;
     for (secret, status) in [("n", 200), ("t", 200), ("m", 200), ("v", 200), ("r", 403), ("b", 403)]
     {

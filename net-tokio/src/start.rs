@@ -75,6 +75,8 @@ use tls::Tls;
 use wan::Wan;
 
 pub use address_watch::ChooseAddrs;
+#[doc(hidden)]
+pub use adopt::adoption_warnings;
 pub use config::{AgentConfig, ServerConfig};
 pub use error::{Service, StartError};
 pub use pool::PoolConfig;

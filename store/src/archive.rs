@@ -44,6 +44,10 @@ const MAX_META_BYTES: u64 = 384 << 20;
 /// Size of the part of [`Extras`] in one copy of [`META`], before base64.
 const EXTRAS_PART_BYTES: usize = 512 << 10;
 
+/// Size of the start of an archive that has the first copy of `meta.json`.
+#[doc(hidden)]
+pub const FIRST_META_BYTES: u64 = 2 * EXTRAS_PART_BYTES as u64;
+
 /// What a restore needs besides the state. Versions up to 0.4.0 neither write nor read it. It is
 /// encoded in postcard, and grows with fields at its end.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -258,6 +262,15 @@ pub(crate) fn unpack_converting(
         .split_once("\"Index\":")
         .and_then(|(_, rest)| rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok());
     Ok(index.unwrap_or(0))
+}
+
+/// The first copy of `meta.json`, with which the snapshots of both quorate and Consul begin.
+/// Only [`unpack`] verifies it.
+#[doc(hidden)]
+pub fn read_meta(start: &[u8]) -> Option<serde_json::Value> {
+    let mut archive = Archive::new(GzDecoder::new(start));
+    let file = archive.entries().ok()?.raw(true).next()?.ok()?;
+    serde_json::from_reader(io::BufReader::new(file.take(FIRST_META_BYTES))).ok()
 }
 
 /// The extras in all copies of [`META`]. `None`: there are none.

@@ -10,15 +10,20 @@
 //! - `records` reads the state, and passes each record on by its type.
 //! - `acl`, `ca`, `mesh` and `nodes` convert them.
 //! - `rules` rewrites policies that would mean something else here.
+//! - `proxies` finds the settings of proxies that stop working.
 //! - `output` collects the parts and the report.
+//! - `caveats` has the warnings that are about no single record.
 //! - `msgpack` decodes a record.
 
 mod acl;
 mod ca;
+#[doc(hidden)]
+pub mod caveats;
 mod mesh;
 mod msgpack;
 mod nodes;
 mod output;
+mod proxies;
 mod records;
 mod rules;
 #[cfg(test)]
@@ -36,6 +41,8 @@ use crate::{
 #[doc(hidden)]
 pub use output::NoteTopic;
 pub use output::Report;
+#[doc(hidden)]
+pub use proxies::{ignored_settings, missing_feature};
 pub use records::convert;
 
 /// What a snapshot has besides the state.

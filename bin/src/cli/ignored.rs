@@ -21,14 +21,18 @@ const ROWS: &[Row] = &[
     }),
     (
         "services register",
-        &["address", "meta", "port", "tag", "tagged-address"],
+        &["address", "meta", "port", "socket", "tag", "tagged-address"],
         "with files",
         |p| !p.operands().is_empty(),
     ),
+    ("snapshot inspect", &["kvdepth", "kvfilter"], "without -kvdetails", |p| !p.is_on("kvdetails")),
     ("tls ca create", &["additional-name-constraint"], "without -name-constraint", |p| {
         !p.is_on("name-constraint")
     }),
     ("tls cert create", &["node"], "without -server", |p| !p.is_on("server")),
+    ("watch", &["filter"], FOR_TYPE, |p| {
+        has_other_type(p, &["nodes", "services", "service", "checks"])
+    }),
     ("watch", &["key"], FOR_TYPE, |p| has_other_type(p, &["key"])),
     ("watch", &["name"], FOR_TYPE, |p| has_other_type(p, &["event"])),
     ("watch", &["passingonly", "tag"], FOR_TYPE, |p| has_other_type(p, &["service"])),

@@ -61,6 +61,7 @@ pub(crate) enum Ask {
     Acme,
     AutopilotShow,
     AutopilotChange,
+    AutopilotState,
     CatalogDatacenters,
     CatalogNodes,
     CatalogServices,
@@ -196,7 +197,20 @@ pub(crate) static COMMANDS: LazyLock<Vec<Spec>> = LazyLock::new(|| {
 });
 
 /// Consul's commands that quorate does not have.
-pub(crate) const MISSING: &[&str] = &["connect expose", "debug", "exec"];
+pub(crate) const MISSING: &[&str] = &[
+    "connect expose",
+    "connect redirect-traffic",
+    "debug",
+    "exec",
+    "operator usage",
+    "operator utilization",
+    "peering",
+    "resource",
+    "services export",
+    "services exported-services",
+    "snapshot decode",
+    "troubleshoot",
+];
 
 /// Finds a command by its name.
 #[cfg(test)]

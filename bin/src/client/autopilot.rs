@@ -6,7 +6,11 @@ use super::{
     error::{CommandResult, Context as _, refuse},
     http::Client,
 };
-use crate::{cli::parse::Parsed, output, text::printable};
+use crate::{
+    cli::parse::Parsed,
+    output,
+    text::{self, printable},
+};
 
 const CONFIGURATION: &str = "/v1/operator/autopilot/configuration";
 
@@ -20,6 +24,20 @@ const NAMES: [&str; 8] = [
     "RedundancyZoneTag",
     "DisableUpgradeMigration",
     "UpgradeVersionTag",
+];
+
+/// What `state` shows of a server.
+const SERVER_LABELS: [&str; 10] = [
+    "Name",
+    "Address",
+    "Version",
+    "Status",
+    "Node Type",
+    "Node Status",
+    "Healthy",
+    "Last Contact",
+    "Last Term",
+    "Last Index",
 ];
 
 async fn settings(p: &Parsed, client: &Client) -> CommandResult<Map<String, Value>> {
@@ -43,6 +61,41 @@ fn lines(found: &Map<String, Value>) -> String {
         format!("{name} = {value}\n")
     };
     NAMES.iter().map(line).collect()
+}
+
+/// Prints the health and the role of each server.
+pub(super) async fn state(p: &Parsed, client: &Client) -> CommandResult {
+    let is_json = p.wants_json()?;
+    let answer = client.get::<Value>(&p.with_query("/v1/operator/autopilot/state", &[])).await;
+    let state = answer.context("Error querying Autopilot state")?;
+    Ok(output::print(&if is_json { format!("{state:#}\n") } else { state_lines(&state) }))
+}
+
+fn state_lines(state: &Value) -> String {
+    // A field has the name of its label, without the spaces.
+    let line = |of: &Value, label: &str, width: usize| {
+        let value = match &of[label.replace(' ', "")] {
+            Value::String(text) => text.clone(),
+            Value::Null => "0".into(),
+            other => other.to_string(),
+        };
+        format!("{:width$}{value}", format!("{label}:"))
+    };
+    let labels = ["Healthy", "Failure Tolerance", "Optimistic Failure Tolerance", "Leader"];
+    let mut lines = labels.map(|label| line(state, label, 30)).to_vec();
+    lines.push("Voters:".into());
+    let voters = state["Voters"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    lines.extend(voters.map(|id| format!("   {id}")));
+    lines.push("Servers:".into());
+    for (id, server) in state["Servers"].as_object().into_iter().flatten() {
+        lines.push(format!("   {id}"));
+        lines.extend(SERVER_LABELS.map(|label| format!("      {}", line(server, label, 17))));
+        if let Some(meta) = server["Meta"].as_object().filter(|meta| !meta.is_empty()) {
+            lines.push("      Meta".into());
+            lines.extend(meta.iter().map(|(key, value)| format!("         {key:?}: {value}")));
+        }
+    }
+    text::lines(lines)
 }
 
 /// Changes the settings that have a flag, unless somebody else changes them at the same time.

@@ -29,7 +29,14 @@ pub(super) async fn command(what: Document, p: &Parsed, client: &Client) -> Comm
     if what == Document::Write {
         return write(p, client, index).await;
     }
-    let flag = |name| p.given(name).ok_or_else(|| format!("Must specify the -{name} parameter"));
+    let entry = p.given("filename").map(read).transpose().context("Failed to load data")?;
+    if entry.is_some() && p.given("kind").or(p.given("name")).is_some() {
+        return refuse("Cannot specify -filename with -kind or -name");
+    }
+    let flag = |name| match &entry {
+        Some(entry) => text_field(entry, name).ok_or_else(|| format!("The entry has no {name}")),
+        None => p.given(name).ok_or_else(|| format!("Must specify the -{name} parameter")),
+    };
     let kind = flag("kind")?;
     let name = if what == Document::List { "" } else { flag("name")? };
     let path = format!("{PATH}/{}/{}", escape(kind), escape(name));
@@ -53,7 +60,7 @@ pub(super) async fn command(what: Document, p: &Parsed, client: &Client) -> Comm
 }
 
 async fn list(p: &Parsed, client: &Client, kind: &str) -> CommandResult {
-    let path = p.with_query(&format!("{PATH}/{}", escape(kind)), &[]);
+    let path = p.with_query(&format!("{PATH}/{}", escape(kind)), &[("filter", p.given("filter"))]);
     let answer = client.get::<Vec<Value>>(&path).await;
     let all = answer.context(format!("Error listing config entries for kind {kind:?}"))?;
     Ok(output::print(&lines(all.iter().filter_map(|entry| entry["Name"].as_str()))))
@@ -66,10 +73,7 @@ async fn write(p: &Parsed, client: &Client, index: Option<&str>) -> CommandResul
         );
     };
     let entry = read(file).context("Failed to load data")?;
-    let named = |wanted: &str| {
-        let found = entry.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted));
-        found.and_then(|(_, value)| value.as_str()).unwrap_or_default()
-    };
+    let named = |wanted| text_field(&entry, wanted).unwrap_or_default();
     let shown = format!("{}/{}", named("kind"), named("name"));
     let path = p.with_query(PATH, &[("cas", index)]);
     let answer = client.put(&path, Value::Object(entry).to_string()).await;
@@ -79,6 +83,11 @@ async fn write(p: &Parsed, client: &Client, index: Option<&str>) -> CommandResul
         }
         _ => refuse(format!("Config entry not updated: {shown}")),
     }
+}
+
+fn text_field<'a>(entry: &'a Map<String, Value>, wanted: &str) -> Option<&'a str> {
+    let (_, value) = entry.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted))?;
+    value.as_str().filter(|text| !text.is_empty())
 }
 
 /// The entry in a file, in HCL or JSON. `-` is standard input.

@@ -48,6 +48,15 @@ impl Parsed {
         refuse(self.spec.wrong_usage(what))
     }
 
+    /// Whether `-format` is `json` rather than `pretty`.
+    pub(super) fn wants_json(&self) -> CommandResult<bool> {
+        match self.given("format") {
+            None | Some("pretty") => Ok(false),
+            Some("json") => Ok(true),
+            Some(other) => refuse(format!("Unknown format: {other}; use pretty or json")),
+        }
+    }
+
     /// The only operand, if there is one.
     pub(super) fn operand(&self) -> CommandResult<Option<&str>> {
         let all = self.operands();

@@ -133,6 +133,7 @@ async fn dispatch(ask: Ask, p: &Parsed, client: &Client) -> CommandResult {
         Ask::Acl(what) => acl::command(what, p, client).await,
         Ask::AutopilotShow => autopilot::show(p, client).await,
         Ask::AutopilotChange => autopilot::change(p, client).await,
+        Ask::AutopilotState => autopilot::state(p, client).await,
         Ask::RaftPeers => raft::list(p, client).await,
         Ask::RaftRecover => raft::recover(p, client).await,
         Ask::RaftRemove => raft::remove(p, client).await,
@@ -191,10 +192,13 @@ async fn force_leave(p: &Parsed, client: &Client) -> CommandResult {
         return p.wrong_usage("The name of one member must be specified.");
     };
     if p.is_on("evict") {
+        if p.is_on("wan") {
+            return p.wrong_usage("-evict removes a host of this datacenter, so it takes no -wan.");
+        }
         return hosts::evict(client, name).await;
     }
-    let prune = if p.is_on("prune") { "?prune" } else { "" };
-    let path = format!("/v1/agent/force-leave/{}{prune}", escape(name));
+    let switches = ["prune", "wan"].map(|name| (name, p.is_on(name).then_some("1")));
+    let path = p.with_query(&format!("/v1/agent/force-leave/{}", escape(name)), &switches);
     let still_votes = raft::stays_voter(client, name).await;
     let said = client.put(&path, "").await;
     let said = said.context("Error force leaving")?;

@@ -1,6 +1,8 @@
 //! `snapshot inspect`, `snapshot restore` and `snapshot save`: copies of what servers
 //! keep.
 
+mod usage;
+
 use std::{
     collections::BTreeMap,
     io::{self, BufReader, Read, Write as _},
@@ -15,11 +17,12 @@ use hyper::{Method, body::Bytes};
 use net_tokio::base::persist::random_id;
 use quorate_core::catalog::RecordKind;
 use quorate_host::fs::{self, File};
+use serde_json::{Value, json};
 use store::{
     access::NOBODY,
-    archive::{Extras, Joined},
+    archive::{self, Extras, FIRST_META_BYTES, Joined},
     consul::{self, Origin},
-    state::{Contents, State},
+    state::{Contents, State, migration::parse_losses},
 };
 
 use super::{
@@ -30,6 +33,7 @@ use super::{
     user_file,
 };
 use crate::{cli::parse::Parsed, config::layout, output, text};
+use usage::KeyUsage;
 
 const PATH: &str = "/v1/snapshot";
 const CORRUPT: &str = "Error verifying snapshot";
@@ -37,19 +41,20 @@ const CORRUPT: &str = "Error verifying snapshot";
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// Number of parts that wait to be checked.
 const MAX_QUEUED_CHUNKS: usize = 4;
-/// What `inspect` calls the kinds of the cluster's own records.
-const KINDS: [(&str, &str); 11] = [
-    ("token", "ACL tokens"),
-    ("policy", "ACL policies"),
-    ("role", "ACL roles"),
-    ("method", "Auth methods"),
-    ("binding", "Binding rules"),
-    ("query", "Prepared queries"),
-    ("intention", "Intentions"),
-    ("config", "Config entries"),
-    ("address", "Virtual addresses"),
-    ("acme", "ACME accounts"),
-    ("authority", "Service CAs"),
+/// What `inspect` calls the kinds of the cluster's own records, in its text and in JSON. The
+/// latter are Consul's names, as far as it has such records.
+const KINDS: [(&str, &str, &str); 11] = [
+    ("token", "ACL tokens", "ACLToken"),
+    ("policy", "ACL policies", "ACLPolicy"),
+    ("role", "ACL roles", "ACLRole"),
+    ("method", "Auth methods", "ACLAuthMethod"),
+    ("binding", "Binding rules", "ACLBindingRule"),
+    ("query", "Prepared queries", "PreparedQuery"),
+    ("intention", "Intentions", "Intention"),
+    ("config", "Config entries", "ConfigEntry"),
+    ("address", "Virtual addresses", "ServiceVirtualIP"),
+    ("acme", "ACME accounts", "ACMEAccount"),
+    ("authority", "Service CAs", "ConnectCA"),
 ];
 
 /// What a snapshot contains.
@@ -62,12 +67,38 @@ struct Inventory {
     extras: Option<Extras>,
     /// What a restore leaves out or changes, if it is from Consul.
     notes: Vec<String>,
+    /// The names of the losses among the notes.
+    losses: Vec<&'static str>,
 }
 
 impl Inventory {
+    fn count(&self, kind: &str) -> usize {
+        self.kinds.get(kind).copied().unwrap_or(0)
+    }
+
+    /// The document of Consul's `-format=json`. `meta` is the archive's `meta.json`.
+    fn json(&self, meta: &Value, usage: Option<&KeyUsage<'_>>) -> Value {
+        let mut counts = vec![("KVS", self.contents.keys), ("Session", self.contents.sessions)];
+        counts.push(("Register", self.extras.as_ref().map_or(0, |extras| extras.external.len())));
+        counts.extend(KINDS.map(|(kind, _, name)| (name, self.count(kind))));
+        counts.retain(|(_, count)| *count > 0);
+        let stats = counts.iter().map(|(name, count)| json!({ "Name": name, "Count": count }));
+        let shown =
+            ["ID", "Size", "Index", "Term", "Version"].map(|name| (name, meta[name].clone()));
+        json!({
+            "Meta": Value::from_iter(shown),
+            "Stats": Value::from_iter(stats),
+            "StatsKV": usage.map(KeyUsage::groups),
+            "TotalSize": meta["Size"],
+            "TotalSizeKV": usage.map_or(0, KeyUsage::total),
+            "Notes": self.notes,
+            "Losses": self.losses,
+        })
+    }
+
     /// A line for each kind of thing besides keys and sessions.
     fn details(&self) -> String {
-        let own = KINDS.map(|(kind, name)| (name, Some(self.kinds.get(kind).map_or(0, |n| *n))));
+        let own = KINDS.map(|(kind, name, _)| (name, Some(self.count(kind))));
         let extras = self.extras.as_ref();
         let external = |kind: RecordKind| {
             extras.map(|e| e.external.iter().filter(|record| record.0 == kind.0).count())
@@ -126,38 +157,83 @@ pub(super) fn scan<T>(
     Ok((index, origin, found))
 }
 
+/// As [`State::inventory`], and adds each KV key to `usage`. A pipe can be read only once, so two
+/// threads share the parts.
+fn measure(
+    parts: Iter<'_, Bytes>,
+    usage: &mut KeyUsage<'_>,
+) -> Option<(Contents, BTreeMap<String, usize>)> {
+    let (copies, copied) = sync_channel(MAX_QUEUED_CHUNKS);
+    thread::scope(|scope| {
+        let counting = scope.spawn(move || State::inventory(copied.into_iter()));
+        // The other thread ends early for a snapshot of Consul, whose report has the numbers.
+        let parts = parts.inspect(move |part| drop(copies.send(part.clone())));
+        State::scan_keys(parts, |key, entry| usage.add(&key, entry.value.len()))?;
+        counting.join().ok()?
+    })
+}
+
 /// What a snapshot contains.
 fn verified(input: impl Read + Send) -> CommandResult<Inventory> {
-    let (index, origin, found) = scan(input, |parts| State::inventory(parts))?;
+    verified_with(input, None)
+}
+
+fn verified_with(
+    input: impl Read + Send,
+    usage: Option<&mut KeyUsage<'_>>,
+) -> CommandResult<Inventory> {
+    let (index, origin, found) = scan(input, |parts| match usage {
+        Some(usage) => measure(parts, usage),
+        None => State::inventory(parts),
+    })?;
+    let mut losses = Vec::new();
     let (found, extras, notes) = match origin {
         Some(Origin::Consul(mut report)) => {
             let extras = net_tokio::http::consul_extras(&mut report);
+            losses.extend(report.losses());
             let contents = Contents { keys: report.keys, sessions: report.sessions };
-            (Some((contents, report.kinds.clone())), Some(extras), report.notes().collect())
+            (Some((contents, report.kinds.clone())), Some(extras), report.lines().collect())
         }
         Some(Origin::Quorate(extras)) => (found, Some(extras), Vec::new()),
         None => (found, None, Vec::new()),
     };
     let (contents, kinds) = found.ok_or("its content cannot be read").context(CORRUPT)?;
-    Ok(Inventory { index, contents, kinds, extras, notes })
+    Ok(Inventory { index, contents, kinds, extras, notes, losses })
 }
 
 /// Shows what a file contains. No agent is needed.
 pub(crate) fn inspect(p: &Parsed) -> CommandResult {
+    let is_json = p.wants_json()?;
+    let mut usage = KeyUsage::from_flags(p)?;
     // What is missing of this limit has been read.
     let mut input = BufReader::new(open(p)?).take(u64::MAX);
-    let found = verified(&mut input)?;
+    let mut start = Vec::new();
+    input.by_ref().take(FIRST_META_BYTES).read_to_end(&mut start).context(CORRUPT)?;
+    let found = verified_with(start.as_slice().chain(&mut input), usage.as_mut())?;
+    if is_json {
+        let meta = archive::read_meta(&start).ok_or("it does not begin with meta.json");
+        let shown = found.json(&meta.context(CORRUPT)?, usage.as_ref());
+        return Ok(output::print(&format!("{:#}\n", text::escape_all(shown))));
+    }
+    let mut details = found.details();
+    if !found.losses.is_empty() {
+        details.extend(["Losses: ", &found.losses.join(", "), "\n"]);
+    }
+    if let Some(usage) = usage {
+        details.extend(["\n", &usage.table()]);
+    }
     let size = u64::MAX - input.limit() + io::copy(&mut input, &mut io::sink()).unwrap_or(0);
     let (index, Contents { keys, sessions }) = (found.index, found.contents);
     Ok(output::print(&format!(
         "Size          {size}\nIndex         {index}\nKeys          {keys}\n\
-         Sessions      {sessions}\n\n{}",
-        found.details()
+         Sessions      {sessions}\n\n{details}"
     )))
 }
 
 /// Replaces everything that servers keep.
 pub(super) async fn restore(p: &Parsed, client: &Client) -> CommandResult {
+    // A wrong name must not use up the ACL bootstrap.
+    parse_losses(&p.many("accept").join(",")).context("Error")?;
     match p.is_on("bootstrap") {
         true => restore_new(p, client, open(p)?).await?,
         false => restore_with_token(p, client, open(p)?).await?,
@@ -171,7 +247,8 @@ pub(super) async fn restore(p: &Parsed, client: &Client) -> CommandResult {
 }
 
 async fn upload(p: &Parsed, client: &Client, file: File) -> CommandResult<()> {
-    let sent = client.upload(&p.with_query(PATH, &[]), file, TIMEOUT).await;
+    let path = p.with_query(PATH, &[("accept", Some(&p.many("accept").join(",")))]);
+    let sent = client.upload(&path, file, TIMEOUT).await;
     let notes = sent.context("Error restoring snapshot")?;
     output::note(differences(String::from_utf8_lossy(&notes).lines()).trim_start());
     Ok(())
@@ -234,9 +311,9 @@ async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> CommandResu
 /// Creates the first token, and returns a client that sends it.
 async fn bootstrap(p: &Parsed, client: &Client, secret: &str) -> Result<Client, HttpError> {
     let (client, path) = (client.clone().with_token(NOBODY), "/v1/acl/bootstrap");
-    let body = serde_json::json!({ "BootstrapSecret": secret }).to_string();
+    let body = json!({ "BootstrapSecret": secret }).to_string();
     let created = client.put(&p.with_query(path, &[]), body).await?;
-    let created: serde_json::Value = serde_json::from_slice(&created).unwrap_or_default();
+    let created: Value = serde_json::from_slice(&created).unwrap_or_default();
     Ok(client.with_token(created["SecretID"].as_str().unwrap_or(NOBODY)))
 }
 

@@ -105,6 +105,7 @@ fn subject(p: &Parsed) -> CommandResult<Subject> {
         passing_only: passing_only.transpose()?,
         state: text("state"),
         name: text("name"),
+        filter: text("filter"),
         ..Subject::default()
     })
 }

@@ -7,12 +7,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use net_tokio::{certificates::tls::TlsError, services::LocalError};
+use net_tokio::{
+    certificates::tls::TlsError,
+    services::LocalError,
+    start::{AgentConfig, adoption_warnings},
+};
 use quorate_host::{
     fs,
     net::check_local,
     user::{self, User},
 };
+use store::consul::caveats::Caveat;
 
 use super::{
     addr::{AddrError, Host},
@@ -51,7 +56,9 @@ pub(crate) fn validate(
             return Err(ConfigError::Local(e));
         }
     }
-    let (mut plan, addresses) = plan_anywhere(settings, host)?;
+    let (mut plan, addresses) = plan_anywhere(settings.clone(), host)?;
+    let changes = changes_from_consul(&settings, &plan.agent).into_iter();
+    plan.warnings.extend(changes.map(|change| format!("after a move from Consul: {change}")));
     for e in plan.agent.services.mistakes() {
         match e {
             LocalError::CheckOfNothing(..) => plan.warnings.push(format!(
@@ -79,6 +86,23 @@ pub(crate) fn validate(
         None => warnings.extend(obstacles(&plan)),
     }
     Ok(warnings)
+}
+
+/// What clients notice if Consul has run with these settings so far.
+fn changes_from_consul(settings: &Settings, agent: &AgentConfig) -> Vec<String> {
+    // The files of `init` and `join` were never Consul's.
+    if agent.enrollment.is_on() {
+        return Vec::new();
+    }
+    let mut changes = adoption_warnings(agent);
+    let has_grpc_tls = !agent.grpc.tls_addrs.is_empty();
+    if settings.wants_certificate && (has_grpc_tls || !agent.http.https_addrs.is_empty()) {
+        changes.push(Caveat::AutoEncrypt.to_string());
+    }
+    if has_grpc_tls && settings.grpc_tls_port.is_none() {
+        changes.push(Caveat::GrpcTls.to_string());
+    }
+    changes
 }
 
 /// Reads the files with certificates. Returns warnings. `or_else` decides what is only a warning.

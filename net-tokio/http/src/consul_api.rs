@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
     time::Duration,
 };
 
@@ -9,7 +10,7 @@ use hyper::{HeaderMap, StatusCode, body::Bytes};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use store::{
-    consul::{NoteTopic, Report},
+    consul::NoteTopic,
     live_acls::{self, AclKind},
     state::{Key, migration::is_for_logins},
 };
@@ -31,6 +32,7 @@ const LEFT: u64 = 3;
 /// Policies and auth methods by path. Their lists lack the content, but show which have changed.
 pub(crate) type RecordCache = BTreeMap<String, Value>;
 pub(crate) type Entries = BTreeMap<Key, Bytes>;
+pub(crate) type Notes = BTreeSet<(NoteTopic, String)>;
 
 pub(crate) fn consul_index(headers: &HeaderMap) -> Option<u64> {
     headers.get("x-consul-index")?.to_str().ok()?.parse().ok()
@@ -172,21 +174,27 @@ impl ConsulApi<'_> {
         Ok(cache[&path].clone())
     }
 
-    /// Adds all roles and policies to some records. Returns their entries and notes.
+    /// Adds all roles and policies to some records. Returns the entries of all, and the notes
+    /// that these records cause.
     pub(crate) async fn convert(
         self,
-        mut records: Vec<(AclKind, Value)>,
+        records: Vec<(AclKind, Value)>,
         cache: &mut RecordCache,
-    ) -> Result<(Entries, Report), MigrationError> {
+    ) -> Result<(Entries, Notes), MigrationError> {
         if records.is_empty() {
             return Ok(Default::default());
         }
-        records.extend(self.acl_list("roles").await?.into_iter().map(|r| (AclKind::Role, r)));
-        for stub in self.acl_list("policies").await? {
+        let roles = self.acl_list("roles").await?;
+        let mut grants = Vec::from_iter(roles.into_iter().map(|role| (AclKind::Role, role)));
+        let mut stubs = self.acl_list("policies").await?;
+        // As in a snapshot, global-management comes first. It shows which rules this Consul knows.
+        stubs.sort_by(|a, b| text(&a["ID"]).cmp(text(&b["ID"])));
+        for stub in stubs {
             let path = format!("acl/policy/{}", text(&stub["ID"]));
-            records.push((AclKind::Policy, self.complete(path, &stub, cache).await?));
+            grants.push((AclKind::Policy, self.complete(path, &stub, cache).await?));
         }
-        let converted = quorate_host::thread::spawn_blocking(move || live_acls::convert(&records));
+        let converted =
+            quorate_host::thread::spawn_blocking(move || convert_with(records, &grants));
         Ok(converted.await.map_err(failed)?.map_err(failed)?)
     }
 
@@ -194,18 +202,35 @@ impl ConsulApi<'_> {
     pub(crate) async fn logins(
         self,
         cache: &mut RecordCache,
-    ) -> Result<(Entries, Vec<String>), MigrationError> {
+    ) -> Result<(Entries, Notes), MigrationError> {
         let rules = self.acl_list("binding-rules").await?.into_iter();
         let mut records = Vec::from_iter(rules.map(|rule| (AclKind::BindingRule, rule)));
         for stub in self.acl_list("auth-methods").await? {
             let path = format!("acl/auth-method/{}", text(&stub["Name"]));
             records.push((AclKind::AuthMethod, self.complete(path, &stub, cache).await?));
         }
-        let (mut entries, report) = self.convert(records, cache).await?;
+        let (mut entries, notes) = self.convert(records, cache).await?;
         entries.retain(|key, _| is_for_logins(key));
-        let notes = report.notes_with_topics().filter(|(topic, _)| *topic == NoteTopic::Login);
-        Ok((entries, notes.map(|(_, note)| note).collect()))
+        Ok((entries, notes))
     }
+}
+
+/// Converts `records` with the roles and policies in `grants`. The notes that `grants` cause by
+/// themselves are left out, because each change of a role or a policy leads to a snapshot.
+fn convert_with(
+    mut records: Vec<(AclKind, Value)>,
+    grants: &[(AclKind, Value)],
+) -> io::Result<(Entries, Notes)> {
+    records.extend_from_slice(grants);
+    let (entries, report) = live_acls::convert(&records)?;
+    let mut notes = Notes::from_iter(report.notes_with_topics());
+    if !notes.is_empty() {
+        let (_, of_grants) = live_acls::convert(grants)?;
+        for note in of_grants.notes_with_topics() {
+            notes.remove(&note);
+        }
+    }
+    Ok((entries, notes))
 }
 
 async fn successful(path: &str, sent: ConsulResponse) -> Result<ConsulResponse, MigrationError> {

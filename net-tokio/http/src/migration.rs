@@ -51,7 +51,7 @@ use crate::{
     consul_api::{ConsulApi, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT, consul_index, text},
     error::ApiError,
     forward,
-    handlers::txn,
+    handlers::{consul::rehearsal, txn},
     query::Query,
     reply::Reply,
     router::plain_uri,
@@ -213,11 +213,37 @@ impl Bridge {
             if how != Forwarding::Both {
                 return own.await;
             }
-            let _unfinished = self.registrations.read().await;
-            let relayed = self.relay(handle, request).await;
-            let is_accepted = relayed.as_ref().is_ok_and(|reply| reply.status.is_success());
-            if is_accepted || self.has_finished(handle).await { own.await } else { relayed }
+            self.change_both(handle, request, own).await
         })
+    }
+
+    /// Makes a change at the Consul agent, and then at this one.
+    ///
+    /// A client does not deregister what was refused, so a registration must not fail once Consul
+    /// has it. Its definition is therefore checked first. If this agent still refuses it, Consul's
+    /// answer counts: the copy of Consul's registrations tries again, and names what it cannot add.
+    async fn change_both(
+        &self,
+        handle: &AgentHandle,
+        request: Forwarded<'_>,
+        own: ReplyFuture<'_>,
+    ) -> Result<Reply, ApiError> {
+        let (route, _, _, body) = request;
+        let rehearsal = rehearsal(route.pattern);
+        if let Some(rehearse) = rehearsal {
+            rehearse(handle, body)?;
+        }
+        let _unfinished = self.registrations.read().await;
+        let relayed = self.relay(handle, request).await;
+        let is_accepted = relayed.as_ref().is_ok_and(|reply| reply.status.is_success());
+        if !is_accepted && !self.has_finished(handle).await {
+            return relayed;
+        }
+        let reply = own.await;
+        if reply.is_err() && rehearsal.is_some() && !self.has_finished(handle).await {
+            return relayed;
+        }
+        reply
     }
 
     /// Lets Consul answer, which checks the caller's token.

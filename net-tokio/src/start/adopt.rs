@@ -19,6 +19,7 @@ use quorate_catalog::record::CheckStatus;
 use quorate_host::{clock, fs};
 use quorate_http::{consul_check, consul_service};
 use serde_json::Value;
+use store::consul::{caveats::Caveat, ignored_settings};
 
 use super::{config::AgentConfig, error::StartError};
 
@@ -160,6 +161,33 @@ pub(super) fn read(consul: &Path) -> Result<Registrations, StartError> {
         checks.push(check);
     }
     Ok(Registrations { services, checks, reports, unreported, refused })
+}
+
+/// What an agent would lose of the Consul agent whose data directory its settings name. Empty:
+/// they name none.
+#[doc(hidden)]
+pub fn adoption_warnings(config: &AgentConfig) -> Vec<String> {
+    let dir = config.consul_data_dir.as_ref().or(config.data_dir.as_ref());
+    let Some(consul) = dir.filter(|dir| fs::exists(dir.join(SERF_SNAPSHOT))) else {
+        return Vec::new();
+    };
+    let found = match read(consul) {
+        Ok(found) => found,
+        Err(e) => return vec![e.to_string()],
+    };
+    let mut warnings =
+        Vec::from_iter(found.refused.iter().map(|why| format!("not adopted: {why}")));
+    for service in found.services.iter().chain(&config.services.services) {
+        let proxy = service.sidecar.as_deref().unwrap_or(service);
+        for (_, note) in ignored_settings(&proxy.record.extra("Proxy").unwrap_or_default()) {
+            warnings.push(format!("proxy {:?}: {note}", proxy.id));
+        }
+    }
+    let has_acls = config.access.switch.is_some_and(|switch| switch.is_on);
+    if has_acls && !config.access.keeps_tokens {
+        warnings.push(Caveat::UnsavedTokens.to_string());
+    }
+    warnings
 }
 
 /// Registers the services and checks, before other members hear of this agent.

@@ -9,7 +9,11 @@ use super::{
     msgpack::{field, text},
     output::{NoteTopic, Output, derived_id},
 };
-use crate::{authority::Root, manage::ca};
+use crate::{
+    authority::Root,
+    manage::ca,
+    text::reader::{is_empty, plain_name},
+};
 
 /// How the public keys begin, in DER, whose private keys can sign here: P-256, P-384, P-521,
 /// Ed25519, and RSA with 2048, 3072 and 4096 bits. Consul also has P-224.
@@ -82,6 +86,11 @@ impl Ca {
                 (root.key, root.created) = (text(state, "PrivateKey").into(), since);
             }
             out.own("authority", &root.id, &root)?;
+        }
+        for (name, value) in self.config["Config"].as_object().into_iter().flatten() {
+            if plain_name(name).starts_with("csrmax") && !is_empty(value) {
+                out.note(NoteTopic::Harmless, format!("CA configuration: {name} has no effect"));
+            }
         }
         match ca::imported(field(&self.config, "Config")?) {
             Ok(settings) => out.own("ca", "", &settings)?,

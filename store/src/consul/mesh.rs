@@ -8,6 +8,7 @@ use serde_json::{Map, Value, json};
 use super::{
     msgpack::{field, strip, text},
     output::{NoteTopic, Output, derived_id},
+    proxies::ignored_settings,
 };
 use crate::{
     intentions::{ALL, Intention},
@@ -21,10 +22,12 @@ const MAX_COPIED_BYTES: usize = 64 << 20;
 
 #[derive(Default)]
 pub(super) struct Mesh {
-    /// Memory of the intentions.
+    /// Memory of the intentions and the notes.
     pub(super) bytes: u64,
     /// By destination and source, in lower case.
     intentions: BTreeMap<[String; 2], Intention>,
+    /// The notes about defaults without effect. They are losses only if some proxy uses them.
+    ignored: Vec<(NoteTopic, String)>,
 }
 
 /// Whether one of these fields names a namespace or partition that is not the default one.
@@ -162,8 +165,16 @@ impl Mesh {
         let Ok(settings) = config::settings(&kind) else {
             let note = format!("config entry {id:?}: left out, because quorate lacks this kind");
             out.note(topic_of_missing(&kind, &entry), note);
+            if kind == "mesh" {
+                note_mesh_protections(&entry, out);
+            }
             return Ok(());
         };
+        for (topic, note) in ignored_settings(&entry) {
+            let note = format!("config entry {id:?}: {note}");
+            self.bytes += (note.len() + size_of::<String>()) as u64;
+            self.ignored.push((topic, note));
+        }
         // Consul derives the protocol of proxy-defaults from its `Config`, and never shows it.
         let is_derived = |name: &str| name == "Protocol" && kind == "proxy-defaults";
         let is_setting = |name: &str| !matches!(name, "Kind" | "Name") && !is_derived(name);
@@ -182,7 +193,25 @@ impl Mesh {
     }
 
     pub(super) fn finish(self, out: &mut Output<'_>) -> io::Result<()> {
+        let has_proxies = !out.report.proxied.is_empty();
+        for (topic, note) in self.ignored {
+            out.note(if has_proxies { topic } else { NoteTopic::Harmless }, note);
+        }
         self.intentions.values().try_for_each(|rule| out.own("intention", &rule.id, rule))
+    }
+}
+
+/// Says what the entry `mesh` has protected, which its kind does not tell.
+fn note_mesh_protections(entry: &Value, out: &mut Output<'_>) {
+    for (name, effect) in [
+        ("TLS", "Envoy accepts TLS 1.2 and later, with its default cipher suites"),
+        ("HTTP", "proxies neither remove headers nor normalize paths"),
+        ("TransparentProxy", "services can connect to destinations outside the mesh"),
+    ] {
+        if !is_empty(&entry[name]) {
+            let note = format!("config entry \"mesh/\": {name} is left out: {effect}");
+            out.note(NoteTopic::ConfigEntry, note);
+        }
     }
 }
 

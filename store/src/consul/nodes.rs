@@ -8,8 +8,9 @@ use serde_json::{Value, json};
 use super::{
     msgpack::{strip, tenant, text},
     output::{NoteTopic, Output},
+    proxies::{ignored_settings, missing_feature},
 };
-use crate::text::{duration::go_duration, reader::is_empty};
+use crate::text::duration::go_duration;
 
 #[derive(Default)]
 pub(super) struct Nodes {
@@ -35,6 +36,11 @@ impl Nodes {
             return out.note(NoteTopic::Tenant, format!("catalog entry with {tenant}: left out"));
         }
         self.check_proxy(&record["Service"], out);
+        if record["Service"]["ID"] == "consul" {
+            let version = text(&record["Service"]["Meta"], "version").to_owned();
+            self.bytes += memory(&version);
+            out.report.versions.insert(version);
+        }
         for name in ["Interval", "Timeout", "TTL", "DeregisterCriticalServiceAfter"] {
             if let Some(time) = record.pointer_mut(&format!("/Check/Definition/{name}"))
                 && let Some(nanoseconds @ 1..) = time.as_u64()
@@ -53,7 +59,7 @@ impl Nodes {
         self.registrations.push(body);
     }
 
-    /// Names a proxy that would get no configuration.
+    /// Names a proxy that would get no configuration, or ignore a part of it.
     fn check_proxy(&mut self, service: &Value, out: &mut Output<'_>) {
         let (kind, proxy) = (text(service, "Kind"), &service["Proxy"]);
         let name = text(service, "Service");
@@ -62,9 +68,14 @@ impl Nodes {
             out.note(NoteTopic::Gateway, note);
         } else if kind == "connect-proxy" {
             self.sidecar = Some(text(service, "ID").into());
-            if proxy["Mode"] == "transparent" || !is_empty(&proxy["EnvoyExtensions"]) {
-                let why = "quorate has no transparent proxy and no Envoy extensions";
+            let destination = text(proxy, "DestinationServiceName").to_owned();
+            self.bytes += memory(&destination);
+            out.report.proxied.insert(destination);
+            if let Some(why) = missing_feature(kind, proxy) {
                 out.note(NoteTopic::Proxy, format!("proxy {name:?}: gets no configuration; {why}"));
+            }
+            for (topic, note) in ignored_settings(proxy) {
+                out.note(topic, format!("proxy {name:?}: {note}"));
             }
         }
     }

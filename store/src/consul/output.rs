@@ -1,18 +1,22 @@
 //! What a conversion produces: the parts for the log, and the report.
 
-use std::{collections::BTreeMap, io};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
 
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
+use super::caveats::{self, Caveat, TRIED};
 use crate::{
     archive::{PART_BYTES, PartSink},
     encoding::encode,
     state::{
         SessionId,
         import::{IMPORT, Record},
-        migration::Fence,
+        migration::{CALLER_IDENTITY, Fence},
         own::key,
     },
 };
@@ -22,7 +26,7 @@ const MAX_NOTES: usize = 10_000;
 const AGENTS_PER_NOTE: usize = 10;
 const MAX_NOTE_CHARS: usize = 400;
 
-/// What a note is about. During a live migration, an operator accepts a loss by its topic.
+/// What a note is about. An operator accepts a loss by its topic.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NoteTopic {
@@ -30,6 +34,8 @@ pub enum NoteTopic {
     /// An auth method or a binding rule.
     Login,
     Ca,
+    /// No proxy replaces the `X-Forwarded-Client-Cert` of callers any more.
+    CallerIdentity,
     ConfigEntry,
     /// A sidecar without an agent.
     Dataplane,
@@ -41,6 +47,8 @@ pub enum NoteTopic {
     Peering,
     /// A sidecar that needs a feature which quorate lacks.
     Proxy,
+    /// A limit or a log of a proxy that has no effect.
+    ProxySetting,
     Query,
     /// A record of a namespace, a partition or a peer.
     Tenant,
@@ -56,6 +64,7 @@ impl NoteTopic {
             Self::Acl => "acls",
             Self::Login => "auth-methods",
             Self::Ca => "ca",
+            Self::CallerIdentity => CALLER_IDENTITY,
             Self::ConfigEntry => "config-entries",
             Self::Dataplane => "dataplane",
             Self::ExternalNode => "external-nodes",
@@ -65,6 +74,7 @@ impl NoteTopic {
             Self::Key => "keys",
             Self::Peering => "peering",
             Self::Proxy => "proxy-features",
+            Self::ProxySetting => "proxy-settings",
             Self::Query => "queries",
             Self::Tenant => "tenancy",
             Self::Other => "other",
@@ -89,6 +99,10 @@ pub struct Report {
     pub agents: Vec<String>,
     /// With the number of records that each is about.
     notes: BTreeMap<(String, NoteTopic), u64>,
+    /// The names of the services that have a sidecar.
+    pub(super) proxied: BTreeSet<String>,
+    /// The versions of Consul's servers.
+    pub(super) versions: BTreeSet<String>,
 }
 
 impl Report {
@@ -115,7 +129,44 @@ impl Report {
         self.notes_with_topics().map(|(_, note)| note).chain(agents)
     }
 
-    /// The same without those about agents.
+    /// The notes and the caveats, as `snapshot inspect` and a restore show them.
+    #[doc(hidden)]
+    pub fn lines(&self) -> impl Iterator<Item = String> {
+        self.notes().chain(self.caveats().into_iter().map(|caveat| format!("Warning: {caveat}")))
+    }
+
+    fn caveats(&self) -> BTreeSet<Caveat> {
+        let mut found = BTreeSet::new();
+        if self.keys > 0 {
+            found.insert(Caveat::KeyPaths);
+        }
+        if self.sessions > 0 {
+            found.insert(Caveat::Sessions);
+        }
+        for version in &self.versions {
+            if !TRIED.contains(&version.as_str()) {
+                found.insert(Caveat::UntriedVersion);
+            }
+            if !self.proxied.is_empty() {
+                found.extend(caveats::of_sidecars(version, None));
+            }
+        }
+        found
+    }
+
+    /// The names under which an operator accepts the notes.
+    #[doc(hidden)]
+    pub fn losses(&self) -> BTreeSet<&'static str> {
+        self.notes.keys().filter_map(|(_, topic)| topic.loss()).collect()
+    }
+
+    /// The names of the services that have a sidecar.
+    #[doc(hidden)]
+    pub const fn proxied(&self) -> &BTreeSet<String> {
+        &self.proxied
+    }
+
+    /// The notes without those about agents.
     #[doc(hidden)]
     pub fn notes_with_topics(&self) -> impl Iterator<Item = (NoteTopic, String)> {
         self.notes.iter().map(|((note, topic), count)| match count {

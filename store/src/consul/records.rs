@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::{
     acl::Acls,
     ca::Ca,
+    caveats::Caveat,
     mesh::Mesh,
     msgpack::{self, Packed, field, strip, tenant, text},
     nodes::Nodes,
@@ -49,13 +50,15 @@ const CONFIG_ENTRY: u8 = 22;
 const ROLE: u8 = 23;
 const BINDING_RULE: u8 = 25;
 const AUTH_METHOD: u8 = 27;
+/// There is one for each datacenter of a WAN federation.
+const FEDERATION_STATE: u8 = 30;
 const VIRTUAL_IP: u8 = 32;
 const PEERING: u8 = 35;
 const RESOURCE: u8 = 42;
 /// Consul's bookkeeping: tombstones, coordinates, the old ACL bootstrap, unfinished writes,
-/// federation states, system metadata, free virtual IPs, the names of services by kind, the CAs
+/// system metadata, free virtual IPs, the names of services by kind, the CAs
 /// and secrets of peerings, the census for licenses, and feature gates.
-const INTERNAL: [u8; 12] = [5, 6, 11, 29, 30, 31, 33, 34, 38, 40, 44, 45];
+const INTERNAL: [u8; 11] = [5, 6, 11, 29, 31, 33, 34, 38, 40, 44, 45];
 /// Consul adds this to a type that a server may ignore.
 const IGNORABLE: u8 = 128;
 
@@ -81,6 +84,7 @@ const fn title(kind: u8) -> Option<&'static str> {
 struct Conversion {
     last_index: u64,
     kept_bytes: u64,
+    datacenters: usize,
     sessions: BTreeSet<SessionId>,
     acls: Acls,
     ca: Ca,
@@ -120,6 +124,9 @@ pub(super) fn convert_fenced(
             return Err(io::Error::other(why));
         }
     }
+    if all.datacenters > 1 {
+        out.note(NoteTopic::Federation, Caveat::Federation.to_string());
+    }
     all.nodes.finish_node(&mut out);
     all.acls.finish(&mut out)?;
     all.mesh.finish(&mut out)?;
@@ -152,6 +159,10 @@ impl Conversion {
     ) -> io::Result<()> {
         if kind == KEY {
             return self.key(record, out);
+        }
+        if kind % IGNORABLE == FEDERATION_STATE {
+            self.datacenters += 1;
+            return Ok(());
         }
         let Some(title) = title(kind) else {
             skip(kind, record, out);
@@ -220,6 +231,10 @@ impl Conversion {
             out.note(NoteTopic::Key, format!("KV key \"{key}\": left out, because it is no UTF-8"));
             return Ok(());
         };
+        if let Some((start, _)) = key.split_once("//") {
+            let note = format!("KV key below \"{start}//\": kept, and read only with both slashes");
+            out.note(NoteTopic::Harmless, note);
+        }
         // Sessions come before keys.
         let holder: String = field(&record, "Session")?;
         let session = holder.parse().ok().filter(|id| self.sessions.contains(id));
@@ -275,8 +290,9 @@ fn skip(kind: u8, record: Packed, out: &mut Output<'_>) {
             (NoteTopic::Harmless, "virtual IP: left out; the service gets another one".into())
         }
         PEERING => {
-            let note = format!("cluster peering {:?}: left out", text(&record.json(), "Name"));
-            (NoteTopic::Peering, note)
+            let message = record.into_bytes().unwrap_or_default();
+            let name = String::from_utf8_lossy(member(&message, 2).unwrap_or_default());
+            (NoteTopic::Peering, format!("cluster peering {name:?}: left out"))
         }
         RESOURCE => resource(&record.into_bytes().unwrap_or_default()),
         64..IGNORABLE => {

@@ -371,7 +371,17 @@ fn only_nodes_with_the_check_of_an_agent_are_left_out() {
 fn each_loss_can_be_accepted() {
     use NoteTopic::*;
     let records = [Acl, Login, Ca, ConfigEntry, ExternalNode, Intention, Key, Query];
-    let features = [Dataplane, Federation, Gateway, Peering, Proxy, Tenant, Other];
+    let features = [
+        Dataplane,
+        Federation,
+        Gateway,
+        Peering,
+        Proxy,
+        Tenant,
+        Other,
+        CallerIdentity,
+        ProxySetting,
+    ];
     for name in records.into_iter().chain(features).map(|topic| topic.loss().unwrap()) {
         assert_eq!(crate::state::migration::parse_losses(name).unwrap(), [name]);
     }

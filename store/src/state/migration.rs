@@ -27,13 +27,16 @@ pub(crate) const FINISHED: &str = "migration-finished";
 /// The name of differences between the catalogs.
 #[doc(hidden)]
 pub const CATALOG: &str = "catalog";
+/// The name for applications that can no longer trust `X-Forwarded-Client-Cert`.
+#[doc(hidden)]
+pub const CALLER_IDENTITY: &str = "caller-identity";
 /// All that an operator can accept: the topics of notes, and what the check of a host finds.
 #[doc(hidden)]
 #[rustfmt::skip]
-pub const LOSSES: [&str; 18] = [
-    "acls", "auth-methods", "auto-encrypt", "ca", CATALOG, "config-entries", "dataplane", "envoy",
-    "external-nodes", "gateways", "intentions", "keys", "other", "peering", "proxy-features",
-    "queries", "tenancy", "wan-federation",
+pub const LOSSES: [&str; 20] = [
+    "acls", "auth-methods", "auto-encrypt", "ca", CALLER_IDENTITY, CATALOG, "config-entries",
+    "dataplane", "envoy", "external-nodes", "gateways", "intentions", "keys", "other", "peering",
+    "proxy-features", "proxy-settings", "queries", "tenancy", "wan-federation",
 ];
 
 /// A name that is not among [`LOSSES`].

@@ -76,6 +76,7 @@ const REGISTER: &[Flag] = &[
     one("id", "id", "Service ID, unique on its node. Default: the name."),
     one("address", "address", "Address of the instance. Default: that of the node."),
     one("port", "port", "Port of the instance."),
+    one("socket", "path", "Unix socket of the instance, instead of an address and a port."),
     many("tag", "tag", "Tag of the instance. May be repeated."),
     many("meta", "key=value", "Metadata of the instance. May be repeated."),
     many(
@@ -117,6 +118,11 @@ const WATCH: &[Flag] = &[
         "Health check status, for the type checks: passing, warning, critical or any.",
     ),
     one("name", "name", "Name of the event, for the type event."),
+    one(
+        "filter",
+        "expression",
+        "Filter expression, for the types nodes, services, service and checks.",
+    ),
     switch("shell", "Run the handler with $SHELL or /bin/sh. Default true."),
     one("key", "key", "KV key, for the type key."),
     one("prefix", "prefix", "KV prefix, for the type keyprefix."),
@@ -185,6 +191,7 @@ const WHY: &[Flag] = &[one(
 const PRUNE: &[Flag] = &[
     switch("prune", "Remove the member from the member list at once."),
     switch("evict", "Remove an enrolled host for good, even a live one. Rotates the gossip key."),
+    WAN,
 ];
 
 const KEYRING: &[Flag] = &[
@@ -357,8 +364,16 @@ const SUGGEST: &[Flag] = &[
     switch("loopback", "Include ports on the loopback address, for the host proxy."),
 ];
 
-const RESTORE: &[Flag] =
-    &[switch("bootstrap", "Restore onto new servers with ACLs that have no token yet.")];
+const RESTORE: &[Flag] = &[
+    switch("bootstrap", "Restore onto new servers with ACLs that have no token yet."),
+    many("accept", "name", "Accept a loss that 'snapshot inspect' names. May be repeated."),
+];
+
+const INSPECT: &[Flag] = &[
+    switch("kvdetails", "Also show the number and size of the KV keys, by prefix."),
+    one("kvdepth", "number", "With -kvdetails: path segments of a prefix. Default 2."),
+    one("kvfilter", "prefix", "With -kvdetails: count only the keys with this prefix."),
+];
 
 pub(super) const ROWS: &[Spec] = &[
     ask("catalog datacenters", Ask::CatalogDatacenters, &[READ]),
@@ -387,6 +402,7 @@ pub(super) const ROWS: &[Spec] = &[
     ask("monitor", Ask::Monitor, &[MONITOR]),
     ask("operator autopilot get-config", Ask::AutopilotShow, &[READ]),
     ask("operator autopilot set-config", Ask::AutopilotChange, &[AUTOPILOT, READ]),
+    ask("operator autopilot state", Ask::AutopilotState, &[FORMAT, READ]),
     ask("operator bootstrap status", Ask::Operator, &[]),
     ask("operator raft list-peers", Ask::RaftPeers, &[READ]),
     ask("operator raft recover", Ask::RaftRecover, &[RECOVER]),
@@ -397,7 +413,7 @@ pub(super) const ROWS: &[Spec] = &[
     ask("services deregister", Ask::Deregister, &[DEREGISTER, READ]).takes(Any("[file...]")),
     ask("services register", Ask::Register, &[REGISTER, READ]).takes(Any("[file...]")),
     ask("services suggest", Ask::Suggest, &[SUGGEST]),
-    run("snapshot inspect", Action::SnapshotInspect, &[]).takes(Any("<file>")),
+    run("snapshot inspect", Action::SnapshotInspect, &[INSPECT, FORMAT]).takes(Any("<file>")),
     ask("snapshot restore", Ask::SnapshotRestore, &[RESTORE, READ]).takes(Any("<file>")),
     ask("snapshot save", Ask::SnapshotSave, &[READ]).takes(Any("<file>")),
     run("tls ca create", Action::CreateCa, &[CA]),

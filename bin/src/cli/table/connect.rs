@@ -52,6 +52,10 @@ const KIND: &[Flag] = &[one(
     "Kind of config entry: service-intentions, service-defaults or proxy-defaults.",
 )];
 const NAME: &[Flag] = &[one("name", "name", "Name of the config entry.")];
+const FILENAME: &[Flag] =
+    &[one("filename", "file", "File with the config entry, instead of -kind and -name.")];
+const FILTER: &[Flag] =
+    &[one("filter", "expression", "Filter expression, such as 'Protocol == http'.")];
 const CAS: &[Flag] = &[
     switch("cas", "Check-and-set: only if the entry's ModifyIndex is -modify-index."),
     one("modify-index", "index", "The ModifyIndex of the entry, for -cas."),
@@ -120,8 +124,8 @@ const PAIR: Operands = Any("<source> <destination>");
 pub(super) const ROWS: &[Spec] = &[
     ask("acme", Ask::Acme, &[]),
     ask("certificate", Ask::Certificate, &[FILES]).takes(Any("<service>")),
-    ask("config delete", Ask::Config(Document::Delete), &[KIND, NAME, CAS, READ]),
-    ask("config list", Ask::Config(Document::List), &[KIND, READ]),
+    ask("config delete", Ask::Config(Document::Delete), &[KIND, NAME, FILENAME, CAS, READ]),
+    ask("config list", Ask::Config(Document::List), &[KIND, FILTER, READ]),
     ask("config read", Ask::Config(Document::Read), &[KIND, NAME, READ]),
     ask("config write", Ask::Config(Document::Write), &[CAS, READ]).takes(Any("<file|->")),
     ask("connect ca get-config", Ask::CaShow, &[READ]),

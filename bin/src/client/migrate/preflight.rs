@@ -100,7 +100,8 @@ impl Findings {
         let verdict = match found.is_tried {
             true => "tried".into(),
             false => {
-                format!("only {} was tried; rehearse in a test cluster", found.tried.join(", "))
+                let verb = if found.tried.len() == 1 { "was" } else { "were" };
+                format!("only {} {verb} tried; rehearse in a test cluster", found.tried.join(", "))
             }
         };
         let _ = writeln!(out, "Consul version: {versions} ({verdict})");

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 use store::{
-    mesh::{ENVOY_OVERRIDES, UPSTREAM, Unsupported},
-    text::reader::{BodyError, Field, is_empty},
+    mesh::UPSTREAM,
+    text::reader::{BodyError, Field},
 };
 
 use super::ServiceDefinition;
@@ -14,40 +14,7 @@ use super::ServiceDefinition;
 /// Names the first feature that a service needs and quorate lacks, and says what to do. `kind` and
 /// `proxy` are the fields `Kind` and `Proxy` of its registration.
 pub fn missing_feature(kind: &str, proxy: &Value) -> Option<String> {
-    let lacks = |what: &str, advice: &str| Some(format!("quorate has no {what}; {advice}"));
-    if let Some(kind) = kind.strip_suffix("-gateway") {
-        let advice = match kind {
-            "mesh" => "let the proxies of all datacenters reach each other directly",
-            "terminating" => "give the service a proxy of its own",
-            _ => "let a program such as Traefik or nginx connect to the service",
-        };
-        return lacks(&format!("{kind} gateways"), advice);
-    }
-    if proxy["Mode"] == "transparent" {
-        return Some(Unsupported::TransparentProxy.to_string());
-    }
-    if !is_empty(&proxy["EnvoyExtensions"]) {
-        return Some(Unsupported::EnvoyExtensions.to_string());
-    }
-    let upstreams = proxy["Upstreams"].as_array().map_or(&[][..], Vec::as_slice);
-    for upstream in upstreams {
-        if !is_empty(&upstream["DestinationPort"]) {
-            let advice = "remove destination_port, and register that port as a service of its own";
-            return lacks("named ports in upstreams", advice);
-        }
-        let is_other = |name: &str| !is_empty(&upstream[name]) && upstream[name] != "default";
-        let mode = [upstream, proxy].into_iter().find_map(|of| of["MeshGateway"]["Mode"].as_str());
-        if !is_empty(&upstream["DestinationPeer"]) {
-            return Some(Unsupported::Peering.to_string());
-        } else if is_other("DestinationNamespace") || is_other("DestinationPartition") {
-            return Some(Unsupported::Namespaces.to_string());
-        } else if !is_empty(&upstream["Datacenter"]) && matches!(mode, Some("local" | "remote")) {
-            return lacks("mesh gateways", "set the mode of mesh_gateway to \"none\"");
-        }
-    }
-    let is_set =
-        |name: &&str| upstreams.iter().chain([proxy]).any(|of| !is_empty(&of["Config"][name]));
-    Some(Unsupported::EnvoyOverride(ENVOY_OVERRIDES.into_iter().find(is_set)?).to_string())
+    store::consul::missing_feature(kind, proxy)
 }
 
 /// Fails if a proxy would leave an upstream out, or ignore one of its settings.

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use store::{
     access::{Access, Caller, Kind},
     archive::{Extras, Joined},
-    consul::{self, NoteTopic, Origin},
+    consul::{self, NoteTopic, Origin, caveats::Caveat},
     manage::ops::{MoveHost, MoveHostBack, ReadLosses, RecheckLosses},
     state::migration::{Fence, Phase},
 };
@@ -32,7 +32,7 @@ use crate::{
     bridge::{Bridge, ask_leader, failed, token_for_consul},
     budget::Budget,
     call::Call,
-    consul_api::{ConsulApi, MigrationError, REQUEST_TIMEOUT, RecordCache, items, text},
+    consul_api::{ConsulApi, MigrationError, Notes, REQUEST_TIMEOUT, RecordCache, items, text},
     error::ApiError,
     permit::{Permission, Permit},
     query::Query,
@@ -71,15 +71,23 @@ pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply,
             progress = bridge.progress(server).await?;
         }
         shown["Obstacle"] = json!(checked.as_ref().err());
-        let mut losses = BTreeMap::new();
-        let of_host = checked.unwrap_or(None);
-        losses.extend(of_host.map(|why| ("auto-encrypt".to_owned(), why)));
-        let of_records = "records are left out or changed; 'quorate migrate status' lists them";
-        if progress.has_losses {
-            losses.extend(loss_names(server).await.into_iter().map(|name| (name, of_records)));
+        let services = match &agent {
+            Ok(_) => consul.read("agent/services").await?,
+            Err(_) => Value::Null,
+        };
+        let mut losses = preflight::sidecar_losses(server, &services);
+        if let Ok(Some(caveat)) = checked {
+            losses.insert("auto-encrypt".into(), caveat.to_string());
         }
-        let risks = [of_host, progress.has_losses.then_some(of_records)];
-        shown["Risks"] = risks.into_iter().flatten().collect();
+        let mut risks = Vec::from_iter(losses.values().cloned());
+        if progress.has_losses {
+            let of_records = "records are left out or changed; 'quorate migrate status' lists them";
+            for name in loss_names(server).await {
+                losses.entry(name).or_insert_with(|| of_records.into());
+            }
+            risks.push(of_records.into());
+        }
+        shown["Risks"] = json!(risks);
         shown["Losses"] = json!(losses);
         if let Ok(agent) = &agent {
             let members = consul.read("agent/members").await.unwrap_or_default();
@@ -141,7 +149,7 @@ async fn check_agent(
     server: &ServerState,
     consul: ConsulApi<'_>,
     agent: &Value,
-) -> Result<Option<&'static str>, ApiError> {
+) -> Result<Option<Caveat>, ApiError> {
     let bridge = consul.0;
     let has_other_default = has_other_default_token(server, bridge).await?;
     let (config, grpc) = (&agent["DebugConfig"], &server.info.grpc);
@@ -180,9 +188,7 @@ async fn check_agent(
         _ if refuses_writes => "refuses writes from this host; see allow_write_http_from".into(),
         _ if has_other_protocol => "has gRPC without TLS; give quorate ports.grpc_tls = -1".into(),
         _ if has_tls && config["AutoEncryptTLS"] == true => {
-            return Ok(Some(
-                "with auto_encrypt, clients of TLS ports must trust quorate's agent CA",
-            ));
+            return Ok(Some(Caveat::AutoEncrypt));
         }
         _ => return Ok(None),
     };
@@ -303,6 +309,7 @@ pub(crate) async fn differences_of_hosts(
         permit: &Permit::check(Permission::Filtered, handle, caller, "").await?,
         past: handle.history(),
         filter: None,
+        central_config: None,
         has_hidden: &AtomicBool::new(false),
         budget: &Budget::single(),
     };
@@ -370,7 +377,7 @@ pub(crate) async fn read_snapshot(
     consul: ConsulApi<'_>,
     fence: Option<Fence>,
     parts: mpsc::Sender<(Bytes, bool)>,
-    logins: Vec<String>,
+    logins: Notes,
 ) -> Result<Inventory, MigrationError> {
     let began = Instant::now();
     let (response, _connection) = consul.get("snapshot").await?;
@@ -388,14 +395,15 @@ pub(crate) async fn read_snapshot(
     let (extras, mut hosts) = (consul_extras(&mut report), consul.hosts().await?);
     // An agent that has just restarted may not know all members yet.
     hosts.extend(report.agents.drain(..).map(|name| name.to_lowercase()));
+    // For these two topics, Consul's API knows more than its snapshot.
+    let is_read_live =
+        |topic: &NoteTopic| matches!(topic, NoteTopic::Login | NoteTopic::Federation);
+    // The set puts the harmless notes last.
+    let mut notes = logins;
+    notes.extend(report.notes_with_topics().filter(|(topic, _)| !is_read_live(topic)));
     if consul.read::<Vec<String>>("catalog/datacenters").await?.len() > 1 {
-        let note = "WAN federation: moved hosts do not reach Consul's other datacenters";
-        report.note_about(NoteTopic::Federation, note);
+        notes.insert((NoteTopic::Federation, Caveat::Federation.to_string()));
     }
-    let mut notes = Vec::from_iter(logins.into_iter().map(|note| (NoteTopic::Login, note)));
-    notes.extend(report.notes_with_topics().filter(|(topic, _)| *topic != NoteTopic::Login));
-    // The harmless ones come last.
-    notes.sort();
     let losses = BTreeSet::from_iter(notes.iter().filter_map(|(topic, _)| topic.loss()));
     let line = |(topic, note): &(NoteTopic, String)| match topic.loss() {
         Some(name) => format!("{note} [{name}]"),

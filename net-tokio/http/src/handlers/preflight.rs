@@ -1,25 +1,17 @@
-//! What an operator should know of a Consul agent before its host moves, but what stops no move.
+//! What an operator should know of a Consul agent before its host moves.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_agent::handle::AgentHandle;
 use serde_json::{Value, json};
+#[doc(hidden)]
+pub use store::consul::caveats::OLDEST_ENVOY;
+use store::consul::{
+    caveats::{self, Caveat, TRIED, release},
+    ignored_settings,
+};
 
 use crate::consul_api::{items, text};
-
-/// The versions from which `scripts/try-migrate` has moved a cluster.
-const TRIED: [&str; 1] = ["1.8.7"];
-/// The oldest Envoy that can use the resources of quorate.
-#[doc(hidden)]
-pub const OLDEST_ENVOY: (u32, u32) = (1, 23);
-/// The first Consul whose sidecars use incremental xDS.
-const DELTA_XDS: (u32, u32) = (1, 10);
-
-/// The first two numbers of a version such as `1.21.4+ent`.
-fn release(version: &str) -> Option<(u32, u32)> {
-    let mut numbers = version.split('.').map(str::parse);
-    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
-}
 
 /// Whether it has ACLs, and does not write the tokens to disk that it gets over HTTP.
 pub(super) fn forgets_tokens(agent: &Value) -> bool {
@@ -31,23 +23,27 @@ pub(super) fn forgets_tokens(agent: &Value) -> bool {
 }
 
 /// Consul refuses older Envoys than those that it lists, and Nomad starts the newest of them.
-fn envoy_warnings(agent: &Value) -> Vec<String> {
-    let mut warnings = Vec::new();
+fn envoy_warnings(agent: &Value) -> Vec<Caveat> {
     let supported = items(&agent["xDS"]["SupportedProxies"]["envoy"]);
     let oldest = supported.filter_map(|version| release(text(version))).min();
-    if oldest.is_none_or(|oldest| oldest < OLDEST_ENVOY) {
-        let (major, minor) = OLDEST_ENVOY;
-        warnings.push(format!(
-            "this Consul accepts an Envoy before {major}.{minor}, which quorate refuses; check the \
-             version of each sidecar, also in containers"
-        ));
+    caveats::of_sidecars(text(&agent["Config"]["Version"]), oldest)
+}
+
+/// An example of each loss that the sidecars of this host have, by its name. They may be younger
+/// than the last snapshot. `services` is Consul's `/v1/agent/services`, which has the settings from
+/// config entries merged in, but shows only what the token may read.
+pub(super) fn sidecar_losses(handle: &AgentHandle, services: &Value) -> BTreeMap<String, String> {
+    let of_consul = services.as_object().into_iter().flatten();
+    let of_consul = of_consul.map(|(_, service)| service["Proxy"].clone());
+    let registry = handle.local().registry();
+    let own = registry.services().values().filter_map(|service| service.record.extra("Proxy"));
+    let mut losses = BTreeMap::new();
+    for (topic, note) in of_consul.chain(own).flat_map(|proxy| ignored_settings(&proxy)) {
+        if let Some(name) = topic.loss() {
+            losses.insert(name.to_owned(), format!("a sidecar of this host: {note}"));
+        }
     }
-    if release(text(&agent["Config"]["Version"])).is_some_and(|version| version < DELTA_XDS) {
-        let why = "an Envoy that this Consul has started uses no incremental xDS; restart it after \
-                   the move, with 'quorate connect envoy'";
-        warnings.push(why.into());
-    }
-    warnings
+    losses
 }
 
 /// `agent` and `members`: Consul's `/v1/agent/self` and `/v1/agent/members`.
@@ -66,10 +62,10 @@ pub(super) fn examine(handle: &AgentHandle, agent: &Value, members: &Value) -> V
     let may_have_envoy = has_sidecars && ports.iter().any(|list| items(list).next().is_some());
     let mut warnings = if may_have_envoy { envoy_warnings(agent) } else { Vec::new() };
     if forgets_tokens(agent) {
-        let why = "Consul does not persist tokens from 'consul acl set-agent-token', so quorate \
-                   lacks them; if you set the default or DNS token that way, repeat it at quorate";
-        warnings.push(why.into());
+        warnings.push(Caveat::UnsavedTokens);
     }
+    warnings.push(Caveat::KeyPaths);
+    let warnings = Vec::from_iter(warnings.iter().map(Caveat::to_string));
     json!({
         "IsTried": !versions.is_empty() && versions.iter().all(|version| TRIED.contains(version)),
         "Versions": versions, "Tried": TRIED, "MayHaveEnvoy": may_have_envoy, "Warnings": warnings,

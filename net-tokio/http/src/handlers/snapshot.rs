@@ -2,6 +2,7 @@
 //! they are written and read in parts.
 
 use std::{
+    cell::OnceCell,
     io::{self, BufWriter, Write},
     sync::{Arc, OnceLock},
     time::Duration,
@@ -25,9 +26,12 @@ use quorate_host::thread::{self, spawn_blocking};
 use store::{
     access::{Caller, NOBODY},
     archive::{self, Extras, Joined},
-    consul::{self, Origin},
+    consul::{self, NoteTopic, Origin, Report, caveats::Caveat},
     manage::ops::ReadMigration,
-    state::{Answer, Command, KEEPS_ACLS, Outcome, Query, State, migration::Phase},
+    state::{
+        Answer, Command, KEEPS_ACLS, Outcome, Query, State,
+        migration::{CALLER_IDENTITY, Phase, parse_losses},
+    },
 };
 use tokio::{io::DuplexStream, sync::mpsc, time::timeout};
 
@@ -109,12 +113,14 @@ pub(crate) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
 
 /// `PUT /v1/snapshot`. The reply has a line for what it has left out of a snapshot of Consul.
 pub(crate) async fn restore(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let accepted = parse_losses(&Vec::from_iter(call.query.all("accept")).join(","));
+    let accepted = accepted.map_err(|e| ApiError::Parameter(e.to_string()))?;
     let (body, pause) = match call.upload.and_then(|upload| Some((upload.take()?, upload.pause))) {
         Some((body, pause)) => (Either::Left(body), pause),
         None => (Either::Right(Full::new(Bytes::copy_from_slice(call.body))), Duration::MAX),
     };
     // It goes on if the client leaves after it has sent everything.
-    let restored = replace(handle.clone(), call.caller.clone(), body, pause);
+    let restored = replace(handle.clone(), call.caller.clone(), accepted, body, pause);
     let notes = tokio::spawn(restored).await.map_err(ApiError::internal)??;
     let mut text = String::new();
     for note in &notes {
@@ -134,6 +140,7 @@ pub(crate) async fn restore(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
 async fn replace(
     handle: AgentHandle,
     caller: Caller,
+    accepted: Vec<&'static str>,
     body: impl Body<Data = Bytes> + Unpin,
     pause: Duration,
 ) -> Result<Vec<String>, ApiError> {
@@ -141,22 +148,31 @@ async fn replace(
     let (parts, unpacked) = thread::channel(MAX_QUEUED_PARTS);
     let extras = Arc::new(OnceLock::new());
     let found = Arc::clone(&extras);
+    let agent = handle.clone();
     let unpacking = thread::spawn_consumer(received, move |received| {
         let archive = Joined::new(received);
-        let take = |part, is_last| thread::send(&parts, (part, is_last));
+        let refused = OnceCell::new();
+        // The report comes before the last part, without which nothing changes.
+        let take = |part, is_last| refused.get().is_none() && thread::send(&parts, (part, is_last));
         let mut notes = Vec::new();
         let read = consul::unpack(archive, take, |origin| match origin {
             Origin::Quorate(extras) => drop(found.set(extras)),
             Origin::Consul(mut report) => {
                 drop(found.set(consul_extras(&mut report)));
-                notes.extend(report.notes());
+                if let Err(e) = check_caller_identity(&agent, &report, &accepted) {
+                    drop(refused.set(e));
+                }
+                if report.kinds.contains_key("token") && !agent.access().is_controlled() {
+                    notes.push(format!("Warning: {}", Caveat::AclsOff));
+                }
+                notes.extend(report.lines());
             }
         });
-        (read, notes)
+        refused.into_inner().map_or(Ok((read, notes)), Err)
     });
     let writing = write(&handle, &caller, unpacked, &extras);
     let (fed, written) = tokio::join!(feed(body, sender, pause), writing);
-    let (read, notes) = unpacking.await.map_err(ApiError::internal)?;
+    let (read, notes) = unpacking.await.map_err(ApiError::internal)??;
     // The first thing that went wrong.
     match (written?, read) {
         (Outcome::Done, Ok(_)) => {}
@@ -175,6 +191,29 @@ async fn replace(
     let changes = external::replacement(&handle.view(), &extras.external);
     let changes = changes.ok_or_else(|| failed("one of their records is too long".into()))?;
     writer::replace(&handle, changes).await.map(|()| notes).map_err(|e| failed(e.to_string()))
+}
+
+/// Fails if applications would take a caller's own text for its identity, unless that is accepted.
+///
+/// That concerns a cluster which replaces Consul: it has one of Consul's hosts, or a proxy for one
+/// of its services. Any other cluster, such as one for a rehearsal, gets only the notes.
+fn check_caller_identity(
+    handle: &AgentHandle,
+    report: &Report,
+    accepted: &[&str],
+) -> Result<(), ApiError> {
+    let view = handle.view();
+    let has_host = report.agents.iter().any(|name| view.member_by_name(name).is_some());
+    let has_proxy = report.proxied().iter().any(|name| view.services.secure(name).is_some());
+    if accepted.contains(&CALLER_IDENTITY) || !(has_host || has_proxy) {
+        return Ok(());
+    }
+    let example = report.notes_with_topics().find(|(topic, _)| *topic == NoteTopic::CallerIdentity);
+    let Some((_, example)) = example else { return Ok(()) };
+    Err(ApiError::Parameter(format!(
+        "nothing is restored: {example}; 'quorate snapshot inspect' lists all such services. If \
+         none trusts that header, use 'quorate snapshot restore -accept={CALLER_IDENTITY}'"
+    )))
 }
 
 /// Why the servers have refused an intact archive.

@@ -16,6 +16,7 @@ use quorate_host::thread;
 use serde_json::{Value, json};
 use store::{
     access::Caller,
+    consul::caveats::Caveat,
     live_acls::AclKind,
     server::{Call, Request, Response},
     state::{
@@ -31,7 +32,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::tags;
 use crate::{
     bridge::{Bridge, failed},
-    consul_api::{ConsulApi, Entries, MigrationError, RecordCache, text},
+    consul_api::{ConsulApi, Entries, MigrationError, Notes, RecordCache, text},
     error::ApiError,
     handlers::{
         migration::{Inventory, differences_of_hosts, read_snapshot},
@@ -258,7 +259,8 @@ impl<'a> Attempt<'a> {
         let tokens = consul.last_index(&[TOKENS]).await?;
         let index = consul.last_index(&COPIED).await?;
         if is_stalled && let Some(own) = consul.token("self").await? {
-            // The servers accept a snapshot only with a token that they know.
+            // The servers accept a snapshot only with a token that they know. That snapshot
+            // has the notes about the token.
             let (mut new, _) =
                 consul.convert(vec![(AclKind::Token, own)], &mut memory.records).await?;
             new.retain(|key, _| key.starts_with("acl/"));
@@ -338,16 +340,18 @@ impl<'a> Attempt<'a> {
             };
             records.push((AclKind::Token, token));
         }
-        let (mut new, _) = self.consul().convert(records, cache).await?;
+        let (mut new, notes) = self.consul().convert(records, cache).await?;
         new.retain(|key, _| key.starts_with("acl/token/") || !own.contains_key(key));
         new.retain(|key, _| key.starts_with("acl/"));
         let is_gone =
             |key: &Key| key.strip_prefix("acl/token/").is_some_and(|id| !listed.contains(id));
-        self.change(own.into_keys().filter(is_gone).collect(), new).await.map(|()| true)
+        self.change(own.into_keys().filter(is_gone).collect(), new).await?;
+        // Only a snapshot brings notes into the status, and counts them as losses.
+        Ok(notes.is_empty())
     }
 
     /// Copies auth methods and binding rules. Returns the notes about them.
-    async fn copy_logins(&self, cache: &mut RecordCache) -> Result<Vec<String>, MigrationError> {
+    async fn copy_logins(&self, cache: &mut RecordCache) -> Result<Notes, MigrationError> {
         let (mut new, notes) = self.consul().logins(cache).await?;
         let own = own_entries(self.handle, "acl/").await?;
         let gone = own.keys().filter(|key| is_for_logins(key) && !new.contains_key(*key));
@@ -509,8 +513,7 @@ impl<'a> Attempt<'a> {
     ) -> Result<(), MigrationError> {
         let Inventory { has_tokens, extras, shown, .. } = found;
         if has_tokens && !self.handle.access().is_controlled() {
-            let why = "Consul has ACL tokens; set acl.enabled on quorate's servers";
-            return Err(failed(why).into());
+            return Err(failed(Caveat::AclsOff).into());
         }
         self.change(Vec::new(), [(REPORT.into(), shown.to_string().into())].into()).await?;
         let view = self.handle.view();

@@ -1,0 +1,101 @@
+//! What an operator must know before a move, although no record is lost.
+//!
+//! A live migration finds these by asking Consul's agent. A move by snapshot finds them in the
+//! snapshot and in the configuration files. Both take the texts and the versions from here.
+
+use std::fmt;
+
+/// The versions from which `scripts/try-migrate` and `scripts/try-import` have moved a cluster.
+pub const TRIED: [&str; 2] = ["1.8.7", "1.14.11"];
+/// The oldest Envoy that can use the resources of quorate.
+pub const OLDEST_ENVOY: (u32, u32) = (1, 23);
+/// The first Consul that refuses all older Envoys.
+const REFUSES_OLD_ENVOY: (u32, u32) = (1, 16);
+/// The first Consul whose sidecars use incremental xDS.
+const DELTA_XDS: (u32, u32) = (1, 10);
+
+/// A change that only the operator can judge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Caveat {
+    AclsOff,
+    AutoEncrypt,
+    Federation,
+    GrpcTls,
+    KeyPaths,
+    NoDeltaXds,
+    OldEnvoy,
+    Sessions,
+    UnsavedTokens,
+    UntriedVersion,
+}
+
+/// The first two numbers of a version such as `1.21.4+ent`.
+pub fn release(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
+
+/// The caveats for the sidecars of a version of Consul. `oldest_envoy` is the oldest one that this
+/// Consul accepts, which only a running agent tells.
+pub fn of_sidecars(version: &str, oldest_envoy: Option<(u32, u32)>) -> Vec<Caveat> {
+    let consul = release(version);
+    let accepts_old_envoy = match oldest_envoy {
+        Some(oldest) => oldest < OLDEST_ENVOY,
+        None => consul.is_none_or(|consul| consul < REFUSES_OLD_ENVOY),
+    };
+    let mut caveats = Vec::new();
+    if accepts_old_envoy {
+        caveats.push(Caveat::OldEnvoy);
+    }
+    if consul.is_some_and(|consul| consul < DELTA_XDS) {
+        caveats.push(Caveat::NoDeltaXds);
+    }
+    caveats
+}
+
+impl fmt::Display for Caveat {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::AclsOff => {
+                f.write_str("Consul has ACL tokens; set acl.enabled on quorate's servers")
+            }
+            Self::AutoEncrypt => {
+                f.write_str("with auto_encrypt, clients of TLS ports must trust quorate's agent CA")
+            }
+            Self::Federation => {
+                f.write_str("WAN federation: moved hosts do not reach Consul's other datacenters")
+            }
+            Self::GrpcTls => f.write_str(
+                "ports.grpc has TLS here, but none in Consul 1.14 and later; if sidecars connect \
+                 without TLS, set ports.grpc_tls = -1",
+            ),
+            Self::KeyPaths => f.write_str(
+                "Consul reads the KV path a//b as a/b, but in quorate these are two keys; remove \
+                 doubled slashes from templates and clients, or they find nothing",
+            ),
+            Self::NoDeltaXds => f.write_str(
+                "an Envoy that this Consul has started uses no incremental xDS; restart it after \
+                 the move, with 'quorate connect envoy'",
+            ),
+            Self::OldEnvoy => write!(
+                f,
+                "this Consul accepts an Envoy before {}.{}, which quorate refuses; check the \
+                 version of each sidecar, also in containers",
+                OLDEST_ENVOY.0, OLDEST_ENVOY.1
+            ),
+            Self::Sessions => f.write_str(
+                "a session ends after the restore if its node is missing, or one of its health \
+                 checks is critical",
+            ),
+            Self::UnsavedTokens => f.write_str(
+                "Consul does not persist tokens from 'consul acl set-agent-token', so quorate \
+                 lacks them; if you set the default or DNS token that way, repeat it at quorate",
+            ),
+            Self::UntriedVersion => write!(
+                f,
+                "a move was tried only from Consul {}; rehearse in a test cluster",
+                TRIED.join(" and ")
+            ),
+        }
+    }
+}
