@@ -45,6 +45,7 @@ mod logs;
 mod monitoring;
 mod moving;
 mod names;
+mod newer_clients;
 mod outages;
 mod permissions;
 mod picture;

@@ -31,5 +31,5 @@ pub mod base {
 /// What the agent knows of the cluster: members, services, checks and events.
 pub mod catalog {
     pub use quorate_agent::catalog::{changes, events, published};
-    pub use quorate_catalog::{consul, doctor, record, url, view};
+    pub use quorate_catalog::{consul, doctor, locality, record, url, view};
 }

@@ -20,8 +20,11 @@ pub enum Unsupported {
     /// Peers and sameness groups.
     #[error("quorate has no cluster peering; name a datacenter in the upstream instead of a peer")]
     Peering,
-    /// Namespaces and admin partitions.
-    #[error("quorate has no namespaces and partitions; use only \"default\"")]
+    /// Namespaces and admin partitions. Clients match Consul's words in the parentheses.
+    #[error(
+        "quorate has no namespaces and partitions; use only \"default\" (Namespaces is a Consul \
+         Enterprise feature)"
+    )]
     Namespaces,
     /// Layer 7: paths, headers, JWTs and rates of requests.
     #[error("quorate does not look into HTTP, so it has no L7 rules; allow or deny connections")]

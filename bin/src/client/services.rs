@@ -3,6 +3,7 @@
 
 use std::{path::Path, process::ExitCode};
 
+use net_tokio::catalog::locality::Localities;
 use net_tokio::services::{AddressFields, Fields, ServiceFields, Slot};
 use serde_json::{Map, Value, json};
 
@@ -18,13 +19,20 @@ pub(super) async fn register(p: &Parsed, client: &Client) -> CommandResult {
     let all = match (files.is_empty(), has_flags) {
         (true, false) => refuse("Service registration requires at least one argument or flags."),
         (false, true) => refuse("Service registration requires arguments or -id, not both."),
-        (true, true) => from_flags(p).map(|service| vec![service]),
+        (true, true) => from_flags(p).map(|service| vec![(service, Localities::default())]),
         (false, false) => from_files(&files).map(|settings| settings.given_services),
     }?;
     let path = p.with_query("/v1/agent/service/register", &[]);
-    for service in all {
+    for (service, localities) in all {
         let name = service.name.clone().unwrap_or_default();
-        let answer = client.put(&path, body(service).to_string()).await;
+        let mut body = body(service);
+        if let Some(locality) = localities.service {
+            body["Locality"] = json!(locality);
+        }
+        if let Some(locality) = localities.sidecar {
+            body["Connect"]["SidecarService"]["Locality"] = json!(locality);
+        }
+        let answer = client.put(&path, body.to_string()).await;
         answer.context(format!("Error registering service \"{name}\""))?;
         output::print(&format!("Registered service: {name}\n"));
     }
@@ -94,6 +102,7 @@ fn from_flags(p: &Parsed) -> CommandResult<ServiceFields> {
         user: text("user"),
         unit: text("unit"),
         address: text("address"),
+        socket_path: text("socket"),
         port: p.one("port").map_or(Ok(None), port)?,
         tags: p.many("tag").into_iter().map(str::to_owned).collect(),
         meta: pairs("meta")?,
@@ -202,11 +211,11 @@ mod tests {
         let text = r#"service { name = "api" port = 1 connect { native = true
             sidecar_service { proxy { upstreams { destination_name = "db" } } } } }"#;
         settings.add_text(Path::new("api.hcl"), Format::Hcl, text).unwrap();
-        let with_proxy = body(settings.given_services.remove(1));
+        let with_proxy = body(settings.given_services.remove(1).0);
         let upstreams = json!({"Upstreams": [{"DestinationName": "db"}]});
         let connect = json!({"Native": true, "SidecarService": {"Checks": [], "Proxy": upstreams}});
         assert_eq!(with_proxy["Connect"], connect);
-        let body = body(settings.given_services.remove(0));
+        let body = body(settings.given_services.remove(0).0);
         assert_eq!((&body["Name"], &body["Port"]), (&json!("web"), &json!(80)));
         let check = &body["Checks"][0];
         assert_eq!(check["Http"], "http://localhost");

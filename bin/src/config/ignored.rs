@@ -36,7 +36,6 @@ pub(crate) const CONNECT: Ignored = on("use a feature of its service mesh that q
     "connect.proxy", "connect.proxy_defaults",
     "connect.test_ca_leaf_root_change_spread",
     "connect.virtual_ip_cidr_v4", "connect.virtual_ip_cidr_v6",
-    "locality",
     "ports.expose_max_port", "ports.expose_min_port",
     "ports.proxy_max_port", "ports.proxy_min_port", "xds",
 ]);

@@ -22,6 +22,7 @@ mod values;
 
 use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
 
+use net_tokio::catalog::locality::Locality;
 use net_tokio::{
     base::text::key_bytes,
     services::{CheckSettings, OUTPUT_LIMIT, Scripts},
@@ -112,7 +113,10 @@ impl Plan {
         server::check_limits(&agent)?;
         server::plan(&mut agent.server)?;
         server::check_snapshots(&agent, &mut cx)?;
-        (agent.label, agent.meta) = (label(&s)?, Pairs::new(s.node_meta.clone())?);
+        agent.label = label(&s)?;
+        let locality = Locality::new(s.region.as_deref(), s.zone.as_deref());
+        let locality = locality.into_iter().flat_map(Locality::into_meta);
+        agent.meta = Pairs::new(s.node_meta.iter().cloned().chain(locality))?;
         dns::plan(&s, &mut cx, &mut agent)?;
         pool::join(&s, &mut cx, &mut agent.pool)?;
         agent.access.switch = server::access(&s, &mut cx)?;

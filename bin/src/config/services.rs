@@ -1,5 +1,6 @@
 //! Reads the definitions of services and checks in configuration files.
 
+use net_tokio::catalog::locality::{Localities, Locality};
 use net_tokio::services::{
     CheckDefinition, CheckFields, PortFields, ServiceDefinition, ServiceFields, proxy_settings,
 };
@@ -27,6 +28,7 @@ fn skip<S>(_: &mut S, _: Found<'_>) -> Result<(), ConfigError> {
 #[derive(Default)]
 struct Service {
     fields: ServiceFields,
+    localities: Localities,
     /// The only tag, as in older versions of Consul.
     tag: Option<String>,
     /// The service behind this proxy, as in older versions of Consul.
@@ -45,7 +47,7 @@ const SERVICE: Keys<Service> = (&[
     key("check", Objects(add_own_checks)),
     key("checks", Objects(add_own_checks)),
     key("connect", Objects(add_connect)),
-    key("locality", Objects(Service::ignore)),
+    key("locality", Objects(add_locality)),
     key("namespace", Objects(refuse)),
     key("partition", Objects(refuse)),
     key("ports", Objects(add_ports)),
@@ -109,6 +111,7 @@ pub(super) fn add_services(settings: &mut Settings, found: Found<'_>) -> Result<
         }
         let wrong = |what| ConfigError::Definition { place: place.clone(), what };
         let definition = ServiceDefinition::new(usable).map_err(wrong)?;
+        let definition = definition.with_localities(&service.localities);
         let (id, number) = (definition.id.clone(), settings.services.len());
         if let Some((first, index)) = settings.defined.services.get(&id) {
             // The same file may be read twice, or definitions copied.
@@ -124,7 +127,7 @@ pub(super) fn add_services(settings: &mut Settings, found: Found<'_>) -> Result<
             settings.warnings.push(format!("{place}: an upstream of '{id}' is not valid: {why}"));
         }
         settings.services.push(definition);
-        settings.given_services.push(fields);
+        settings.given_services.push((fields, service.localities));
         settings.defined.services.insert(id, (place, number));
         for (index, at) in service.checks_at.into_iter().enumerate() {
             define_check(settings, source.place(at), (Some(number), index))?;
@@ -193,6 +196,22 @@ fn add_token(service: &mut Service, found: Found<'_>) -> Result<(), ConfigError>
     Ok(())
 }
 
+#[derive(Default)]
+struct LocalityFields {
+    region: Option<String>,
+    zone: Option<String>,
+}
+
+const LOCALITY: Keys<LocalityFields> =
+    (&[key("region", One(|l| &mut l.region)), key("zone", One(|l| &mut l.zone))], |_| None);
+
+fn add_locality(service: &mut Service, found: Found<'_>) -> Result<(), ConfigError> {
+    let mut given = LocalityFields::default();
+    Found { name: "service.locality", ..found }.read(LOCALITY, &mut given)?;
+    service.localities.service = Locality::new(given.region.as_deref(), given.zone.as_deref());
+    Ok(())
+}
+
 /// Adds named ports.
 fn add_ports(service: &mut Service, found: Found<'_>) -> Result<(), ConfigError> {
     let ports = found.each::<PortFields>("service.ports", (&[], |p| Some(p)))?;
@@ -245,6 +264,7 @@ fn add_connect(service: &mut Service, found: Found<'_>) -> Result<(), ConfigErro
     }
     if let Some(sidecar) = connect.sidecar {
         service.idle.extend(sidecar.idle);
+        service.localities.sidecar = sidecar.localities.service;
         service.tokens.extend(sidecar.tokens);
         service.fields.sidecar = Some(Box::new(sidecar.fields));
     }
@@ -265,11 +285,6 @@ fn add_sidecar(connect: &mut Connect, found: Found<'_>) -> Result<(), ConfigErro
 }
 
 impl Service {
-    fn ignore(&mut self, found: Found<'_>) -> Result<(), ConfigError> {
-        self.idle.push((&ignored::CONNECT, found.name.to_owned(), found.value));
-        Ok(())
-    }
-
     /// Adds what was given under names of older versions of Consul.
     fn complete(mut self) -> Self {
         if self.fields.tags.is_empty() {

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
+use net_tokio::catalog::locality::Localities;
 use net_tokio::{
     enrollment::Invitation,
     services::{CheckDefinition, ServiceDefinition, ServiceFields},
@@ -33,6 +34,8 @@ pub(crate) struct Settings {
     pub(crate) node_name: Option<String>,
     pub(crate) node_id: Option<String>,
     pub(crate) node_meta: Vec<(String, String)>,
+    pub(crate) region: Option<String>,
+    pub(crate) zone: Option<String>,
     pub(crate) datacenter: Option<String>,
     pub(crate) primary_datacenter: Option<String>,
     pub(crate) bind_addr: Option<String>,
@@ -124,7 +127,7 @@ pub(crate) struct Settings {
     pub(crate) check_output_max_size: Option<i64>,
     pub(crate) services: Vec<ServiceDefinition>,
     /// The same as they were given.
-    pub(crate) given_services: Vec<ServiceFields>,
+    pub(crate) given_services: Vec<(ServiceFields, Localities)>,
     /// The tokens in them.
     pub(crate) service_tokens: Vec<Secret>,
     /// Definitions of checks that belong to no service in the same definition.

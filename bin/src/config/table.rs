@@ -85,6 +85,8 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
         .at_once()
         .flag("node-meta", "key:value")
         .help("Metadata of the node. May be repeated."),
+    setting("locality.region", One(|s| &mut s.region)).at_once(),
+    setting("locality.zone", One(|s| &mut s.zone)).at_once(),
     setting("datacenter", One(|s| &mut s.datacenter))
         .flag("datacenter", "name")
         .help("Datacenter of the agent. Default dc1."),

@@ -26,4 +26,5 @@ mod updates;
 pub use endpoints::{local, reach, wait_for_instances};
 pub use error::ProxyConfigError;
 pub use setup::{Wanted, full_setup, setup};
+pub use sidecar::merge_central_config;
 pub use updates::News;

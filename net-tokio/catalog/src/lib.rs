@@ -13,6 +13,7 @@
 //! - [`consul`] derives Consul's tags from a member's record.
 //! - [`view`] is the member list for readers, with external nodes.
 //! - [`topics`] names what blocking queries wait for.
+//! - [`locality`] is the region and zone of a node or service.
 //! - [`record`] is the content of services and checks in the catalog, and [`url`] reads addresses.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 #![forbid(unsafe_code)]
@@ -23,6 +24,7 @@ pub mod doctor;
 pub mod events;
 pub mod history;
 pub mod lead;
+pub mod locality;
 pub mod prepared;
 pub mod record;
 pub mod services;

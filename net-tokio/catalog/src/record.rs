@@ -210,6 +210,33 @@ impl CheckRecord {
         let more = ahead.and_then(|ahead| postcard::to_allocvec(&ahead).ok());
         Self { more: more.unwrap_or_default(), ..self }
     }
+
+    /// Sets the details, which are encoded behind the stamp. Set the stamp first.
+    #[must_use]
+    pub fn with_details(self, details: &CheckDetails) -> Self {
+        if *details == CheckDetails::default() {
+            return self;
+        }
+        let no_stamp = 0_u64.wrapping_sub(self.since).cast_signed();
+        let stamp = postcard::from_bytes(&self.more).unwrap_or(no_stamp);
+        Self { more: postcard::to_allocvec(&(stamp, details)).unwrap_or_default(), ..self }
+    }
+
+    /// The details. They are empty if an agent of version 0.6 or older has written the record.
+    pub fn details(&self) -> CheckDetails {
+        postcard::from_bytes::<(i64, CheckDetails)>(&self.more).unwrap_or_default().1
+    }
+}
+
+/// Fields of a check that are only shown.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckDetails {
+    /// Such as `10s`. Empty if the check does not run by itself.
+    pub interval: String,
+    /// How long one run may take, such as `5s`, or empty.
+    pub timeout: String,
+    /// The port on which a proxy exposes an external check, or 0.
+    pub exposed_port: u16,
 }
 
 /// The stamp in an encoded [`CheckRecord`], or 0.
@@ -368,6 +395,18 @@ mod tests {
         let again = ServiceRecord::decode(&read.encode().unwrap()).unwrap();
         assert_eq!((again.port, again.more), (81, vec![7, 8, 9]));
         assert_eq!(ServiceRecord::decode(&web.encode().unwrap()), Some(web));
+    }
+
+    #[test]
+    fn the_details_of_a_check_leave_its_stamp_alone() {
+        let details = CheckDetails { interval: "10s".into(), ..CheckDetails::default() };
+        for stamp in [0, 5, 1000] {
+            let check = CheckRecord { since: 900, ..CheckRecord::default() }.with_stamp(stamp);
+            assert_eq!(check.details(), CheckDetails::default());
+            let body = check.with_details(&details).encode().unwrap();
+            assert_eq!(stamp_of(&body), stamp);
+            assert_eq!(CheckRecord::decode(&body).unwrap().details(), details);
+        }
     }
 
     fn texts<const N: usize>(texts: [&str; N]) -> [String; N] {

@@ -207,6 +207,15 @@ pub fn names_in(issued: &str) -> Vec<String> {
 /// The CAs of other datacenters by their names, in PEM.
 type Others = BTreeMap<String, String>;
 
+/// What the client of an HTTPS connection speaks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HttpVersion {
+    /// HTTP/1.0 or HTTP/1.1.
+    Http1,
+    /// HTTP/2.
+    Http2,
+}
+
 /// The certificates for one purpose.
 pub struct Certificates {
     settings: TlsSettings,
@@ -353,12 +362,36 @@ impl Certificates {
         &self,
         stream: TcpStream,
     ) -> io::Result<(Box<dyn Duplex>, Option<PeerCertificate>)> {
-        let server = self.loaded.load().server.clone();
-        let server = server.ok_or_else(|| io::Error::other("there is no certificate"))?;
+        let server = self.server_config()?;
         let accepted =
             timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(server).accept(stream)).await??;
         let peer = accepted.get_ref().1.peer_certificates().and_then(<[_]>::first).cloned();
         Ok((Box::new(accepted), peer.map(PeerCertificate)))
+    }
+
+    /// Accepts an HTTPS connection, and agrees with the client on the version of HTTP.
+    ///
+    /// # Errors
+    /// The handshake failed, or took too long.
+    pub async fn accept_https(
+        &self,
+        stream: TcpStream,
+    ) -> io::Result<(Box<dyn Duplex>, HttpVersion)> {
+        let mut config = ServerConfig::clone(&*self.server_config()?);
+        // The handshake fails if a client names protocols, but none of these.
+        config.alpn_protocols = ["h2", "http/1.1", "http/1.0"].map(Vec::from).into();
+        let acceptor = TlsAcceptor::from(Arc::new(config));
+        let accepted = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
+        let version = match accepted.get_ref().1.alpn_protocol() {
+            Some(b"h2") => HttpVersion::Http2,
+            _ => HttpVersion::Http1,
+        };
+        Ok((Box::new(accepted), version))
+    }
+
+    fn server_config(&self) -> io::Result<Arc<ServerConfig>> {
+        let config = self.loaded.load().server.clone();
+        config.ok_or_else(|| io::Error::other("there is no certificate"))
     }
 
     /// Begins TLS on a connection. `name` is the one that the other side must have a certificate

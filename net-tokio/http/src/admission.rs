@@ -36,8 +36,8 @@ const REBINDABLE: &str = "Access is restricted: a foreign web page could use thi
 
 /// Where answers with [`Effect::ShowsTokens`] have secrets, as JSON pointers.
 const SECRET_FIELDS: [&str; 3] = ["/SecretID", "/Token", "/Query/Token"];
-/// The secret in the `Config` of an auth method, whose keys keep the spelling of their author.
-const SECRET_SETTING: &str = "serviceaccountjwt";
+/// The secrets in the `Config` of an auth method or CA, whose keys keep their author's spelling.
+const SECRET_SETTINGS: [&str; 2] = ["serviceaccountjwt", "privatekey"];
 const HIDDEN: &str = "<hidden>";
 
 /// What a client gets of the answer.
@@ -144,7 +144,7 @@ impl Admitted {
             }
             let config = item.get_mut("Config").and_then(Value::as_object_mut);
             for (name, value) in config.into_iter().flatten() {
-                if plain_name(name) == SECRET_SETTING {
+                if SECRET_SETTINGS.contains(&&*plain_name(name)) {
                     *value = HIDDEN.into();
                 }
             }

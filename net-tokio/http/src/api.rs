@@ -12,6 +12,7 @@ use hyper::{HeaderMap, Method, StatusCode, Uri, header::ACCEPT, http::request::P
 use quorate_agent::{catalog::history::History, handle::AgentHandle, pool::near};
 use quorate_base::{
     counters::{HttpCounters, count},
+    limit::ConnectionLimit,
     task::BoxFuture,
 };
 use quorate_catalog::{topics::Topic, view::View};
@@ -42,7 +43,7 @@ use crate::{
     permit::{self, Permit},
     query,
     readers::Readers,
-    reply::{ReadMeta, Reply},
+    reply::{Content, ReadMeta, Reply},
     router::{self, RouteMatch, find, plain, plain_uri},
     routes::{self, Flag, Handler, Route, ViewHandler},
     state::{ServerState, until_stopped},
@@ -68,6 +69,8 @@ pub(crate) struct Api {
     pub(crate) counters: Arc<HttpCounters>,
     cache: Arc<Cache>,
     pub(super) memory: RequestMemory,
+    /// Limits the open requests on all HTTP/2 connections.
+    pub(super) http2_requests: ConnectionLimit,
     /// What ACME clients have ordered.
     orders: Orders,
     /// Whether its only clients are the watches of this agent.
@@ -92,8 +95,17 @@ impl Api {
         let counters = Arc::clone(&config.metrics.http);
         let (cache, memory) = (Arc::default(), RequestMemory::new());
         let (started, readers) = (Instant::now(), Readers::new());
+        let http2_requests = ConnectionLimit::new(config.max_connections).per_address(usize::MAX);
         let state = ServerState { handle, config, started, readers, stop };
-        Self { state, counters, cache, memory, orders: Orders::default(), is_for_watches: false }
+        Self {
+            state,
+            counters,
+            cache,
+            memory,
+            http2_requests,
+            orders: Orders::default(),
+            is_for_watches: false,
+        }
     }
 
     /// Refuses a request without reading all of it, so the connection has to be closed.
@@ -154,6 +166,10 @@ impl Api {
                 Reply::moved(format!("{path}/{query}"))
             }
             RouteMatch::Unknown if path.starts_with("/ui") && !self.config.ui => ui::is_off(),
+            RouteMatch::Unknown if path.starts_with("/v1/") => {
+                let text = "Invalid URL path: not a recognized HTTP API endpoint";
+                Reply { status: StatusCode::NOT_FOUND, ..Reply::text(Content::Text, text) }
+            }
             RouteMatch::Unknown | RouteMatch::Found(..) => Reply::empty(StatusCode::NOT_FOUND),
         }
     }
@@ -219,6 +235,7 @@ impl Api {
                 permit,
                 past,
                 filter,
+                central_config: None,
                 has_hidden,
                 budget,
             };
@@ -305,7 +322,14 @@ impl Api {
                 let Some(place) = place else { return Ok(reply) };
                 compute(self, call, filtering(reply, place)).await
             }
-            Handler::Manage(route) => Box::pin(leader::answer(self, route, call)).await,
+            Handler::Manage(route) => {
+                let reply = Box::pin(leader::answer(self, route, call)).await?;
+                // One route serves both a list of config entries and a single entry.
+                if filter.is_none() || !reply.body.starts_with(b"[") {
+                    return Ok(reply);
+                }
+                compute(self, call, filtering(reply, "")).await
+            }
         }
     }
 
@@ -319,6 +343,7 @@ impl Api {
     ) -> Result<Reply, ApiError> {
         check_member(&self.view())?;
         let at = call.query.moment("at")?;
+        let is_merged = call.query.has("merge-central-config");
         let distances = match call.query.get("near") {
             Some(_) => self.distances().await.ok(),
             None => None,
@@ -331,14 +356,16 @@ impl Api {
                 None => None,
             };
             let view = sorted.as_ref().unwrap_or(view);
+            let call = &Call { central_config: is_merged.then_some(handle), ..*call };
             let Some(at) = at else { return Ok(read(view, &handle.info, call)) };
             let view = history::view_at(call, view, &topic, at)?;
             Ok(read(&view, &handle.info, &Call { past: &History::new(view.local_id), ..*call }))
         };
         // A cached reply may be older than the client accepts.
         let is_too_old = call.query.max_age()?.is_some_and(|max_age| self.view().age() > max_age);
-        // Distances change all the time, and nobody asks twice about the past.
-        match call.query.has("near") || call.query.has("at") || is_too_old {
+        // Distances and config entries change without the view, and nobody asks twice about the
+        // past.
+        match call.query.has("near") || call.query.has("at") || is_merged || is_too_old {
             true => compute(self, call, Arc::new(work)).await,
             false => self.cached(index, call, Arc::new(work)).await,
         }

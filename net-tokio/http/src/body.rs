@@ -5,7 +5,7 @@ use store::text::reader;
 
 use crate::error::ApiError;
 
-pub(super) use store::text::reader::{BodyError, Field, each, is_empty};
+pub(super) use store::text::reader::{BodyError, Field, check_tenancy, each, is_empty};
 
 pub(super) fn object(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
     reader::object(body).map_err(|e| ApiError::Body(format!("Request decode failed: {e}")))
@@ -28,23 +28,13 @@ pub(super) fn registered(
     mut take: impl FnMut(&str, Field<'_>) -> Result<bool, BodyError>,
 ) -> Result<(), BodyError> {
     each(fields, |name, field| {
-        let (given, is_empty) = (field.name, is_empty(&field.value));
-        let is_default = field.value.as_str().is_some_and(|v| v.eq_ignore_ascii_case("default"));
-        match name {
-            "namespace" | "partition" if is_empty || is_default => {}
-            "namespace" | "partition" => {
-                let feature = if name == "namespace" { "Namespaces" } else { "Partitions" };
-                return Err(format!(
-                    "Invalid field {given:?} - {feature} are a Consul Enterprise feature; \
-                     quorate has none, so remove the field"
-                )
-                .into());
-            }
-            _ if take(name, field)? || is_empty => {}
-            _ => tracing::warn!(
+        let given = field.name;
+        let is_empty = is_empty(&field.value);
+        if !check_tenancy(name, &field)? && !take(name, field)? && !is_empty {
+            tracing::warn!(
                 field = %given, subject = %what,
                 "field ignored: {given:?} of a {what} (quorate does not have it)"
-            ),
+            );
         }
         Ok(true)
     })

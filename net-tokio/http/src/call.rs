@@ -41,6 +41,8 @@ pub(crate) struct Call<'a> {
     pub(crate) past: &'a History,
     /// The filter, if the handler applies it.
     pub(crate) filter: Option<&'a TimedFilter>,
+    /// With `?merge-central-config`, the agent whose config entries complete the listed proxies.
+    pub(crate) central_config: Option<&'a AgentHandle>,
     /// Becomes true when something is left out because of the caller's permissions.
     pub(crate) has_hidden: &'a AtomicBool,
     /// What the handler may still do.

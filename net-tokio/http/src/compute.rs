@@ -160,6 +160,7 @@ impl Job {
             permit: &self.permit,
             past: self.handle.history(),
             filter: self.filter.as_ref(),
+            central_config: None,
             has_hidden: &AtomicBool::new(false),
             budget,
         };

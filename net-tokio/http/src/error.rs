@@ -92,7 +92,8 @@ pub enum ApiError {
     /// A namespace, partition, peer or sameness group.
     #[error(
         "there are no {what} here, and all clients share the same keys and services; leave out \
-         '{name}', which is '{value}'"
+         '{name}', which is '{value}'{}",
+        if *what == "peers" { "" } else { " (it asks for a Consul Enterprise feature)" }
     )]
     Place {
         /// What does not exist.
@@ -307,7 +308,9 @@ impl ApiError {
             | Self::NotPrepared(NotPrepared::Unknown)
             | Self::NoToken(_)
             | Self::UnknownServiceId(_)
-            | Self::Local(LocalError::UnknownService(_)) => StatusCode::NOT_FOUND,
+            | Self::Local(LocalError::UnknownService(_) | LocalError::Nothing(_)) => {
+                StatusCode::NOT_FOUND
+            }
             Self::BodyTimeout => StatusCode::REQUEST_TIMEOUT,
             Self::Local(e) if is_invalid(e) => StatusCode::BAD_REQUEST,
             Self::BodyBroken | Self::Restoring => StatusCode::BAD_REQUEST,

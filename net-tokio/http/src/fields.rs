@@ -43,10 +43,18 @@ pub(crate) const MEMBER: &[Field] = fields! {
 /// A rule for who may connect to whom.
 pub(crate) const INTENTION: &[Field] = fields! {
     ID, Description, SourceNS, SourceName, DestinationNS, DestinationName, SourceType, Action: Text;
-    DefaultAddr: Text;
+    DefaultAddr, SourcePeer, SourcePartition, DestinationPartition, SourceSamenessGroup: Text;
     DefaultPort: Number;
     Meta: Map;
     Precedence, CreateIndex, ModifyIndex: Number;
+};
+
+/// A config entry of any supported kind.
+pub(crate) const CONFIG_ENTRY: &[Field] = fields! {
+    Kind, Name, Protocol, Mode, MutualTLSMode: Text;
+    Meta: Map;
+    MeshGateway: Object(GATEWAY);
+    Sources: List(&[Field("Name", Text), Field("Action", Text), Field("Description", Text)]);
 };
 
 pub(crate) const NODE: &[Field] = fields! {
@@ -128,7 +136,7 @@ pub(crate) const CATALOG_SERVICE: &[Field] = fields! {
 pub(crate) const CHECK: &[Field] = fields! {
     Node, CheckID, Name, Status, Notes, Output, ServiceID, ServiceName: Text;
     ServiceTags: Texts;
-    Type: Text;
+    Type, Interval, Timeout: Text;
     ExposedPort: Number;
     PeerName: Text;
 };

@@ -21,6 +21,9 @@ use crate::memory::HeadMemory;
 /// as long.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// What Go accepts in the target of a request, and hyper does not.
+const NEEDS_ESCAPE: &[u8] = b"\"<>`";
+
 /// The beginning of a response that asks for the body.
 const CONTINUE_PREFIX: &[u8] = b"HTTP/1.1 100";
 
@@ -45,16 +48,23 @@ pub(super) struct ClientIo<'a, T> {
 fn escaped(request: &[u8]) -> Option<Vec<u8>> {
     let end = request.iter().position(|&b| b == b'\r')?;
     let (line, rest) = request.split_at(end);
-    let is_wrong = |b: &u8| b"\"<>`".contains(b);
-    if !line.ends_with(b" HTTP/1.1") || !line.iter().any(is_wrong) {
+    if !line.ends_with(b" HTTP/1.1") || !line.iter().any(|byte| NEEDS_ESCAPE.contains(byte)) {
         return None;
     }
-    let mut out = Vec::with_capacity(request.len() + 64);
-    for b in line {
-        if is_wrong(b) { out.extend(format!("%{b:02X}").bytes()) } else { out.push(*b) }
+    Some([&escape_target(line), rest].concat())
+}
+
+/// Percent-encodes the characters of a path and query that hyper would refuse.
+pub(super) fn escape_target(target: &[u8]) -> Vec<u8> {
+    let mut escaped = Vec::with_capacity(target.len());
+    for byte in target {
+        if NEEDS_ESCAPE.contains(byte) {
+            escaped.extend(format!("%{byte:02X}").bytes());
+        } else {
+            escaped.push(*byte);
+        }
     }
-    out.extend(rest);
-    Some(out)
+    escaped
 }
 
 impl<'a, T> ClientIo<'a, T> {

@@ -26,6 +26,7 @@
 //! - `state` is what handlers can need of the server.
 //! - `config` has its settings.
 //! - `bridge` connects to Consul.
+//! - `lenient_http2` repairs requests that the HTTP/2 library would refuse.
 //! - `socket` and `io` are its listeners and connections.
 //! - `memory` limits what open requests hold, and `readers` what large responses do.
 //! - `error` has the errors, with their status codes.
@@ -51,6 +52,7 @@ mod forward;
 mod gzip;
 mod handlers;
 mod io;
+mod lenient_http2;
 mod list;
 mod memory;
 mod migration;
@@ -90,6 +92,8 @@ pub use handlers::local::GRPC_ADDRESSES;
 pub use handlers::preflight::OLDEST_ENVOY;
 pub use handlers::session::{LONGEST_TTL, SHORTEST_TTL};
 pub use ipnet::IpNet;
+#[doc(hidden)]
+pub use lenient_http2::lenient_http2;
 pub use routes::routes_as_markdown;
 pub use server::{HttpServer, HttpStreams};
 pub use socket::{Accepted, Acceptor, Listener, SocketFile, UnixSocket};

@@ -32,6 +32,18 @@ const NOMAD_METHOD: &str = "nomad";
 /// A user and a unit. See [`programs`].
 type Programs = (Option<String>, Option<String>);
 
+/// Why a caller may not register a service at this agent.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RegistrationDenied {
+    #[error(transparent)]
+    Rule(#[from] Denied),
+    #[error(
+        "{1}. That is needed only because the host proxy could reach another service at this \
+         address and port {0}; register the IP address of your own container, or use another port"
+    )]
+    Port(u16, Denied),
+}
+
 /// A caller, and the node whose services and checks it wants to change.
 #[derive(Clone, Copy)]
 pub(super) struct Ownership<'a> {
@@ -135,7 +147,7 @@ impl Ownership<'_> {
         &self,
         service: &ServiceDefinition,
         is_nomad: bool,
-    ) -> Result<(), Denied> {
+    ) -> Result<(), RegistrationDenied> {
         let all = || [service].into_iter().chain(service.sidecar.as_deref());
         let mut own: Vec<&str> = all().map(|one| one.id.as_str()).collect();
         // A proxy can be registered before the instance that it follows.
@@ -147,7 +159,8 @@ impl Ownership<'_> {
             self.claim_listeners(&one.id, &one.record)?;
             // With a sidecar, the ports of a Nomad service are inside its allocation.
             if !is_nomad || service.sidecar.is_none() {
-                self.claim_port(&one.id, &one.record, is_nomad)?;
+                self.claim_port(&one.id, &one.record, is_nomad)
+                    .map_err(|denied| RegistrationDenied::Port(one.record.port, denied))?;
                 self.claim_proxy_ports(&one.id, &one.record)?;
             }
             for check in &one.checks {
@@ -326,11 +339,11 @@ pub(super) fn permit_read(handle: &AgentHandle, who: &Who, id: &str) -> Result<(
 }
 
 /// Fails if the caller may not make a change to the services and checks of this agent.
-pub(super) fn permit_local(
+pub(super) fn permit_local<E: From<Denied>>(
     handle: &AgentHandle,
     (who, caller): (&Who, &Caller),
-    change: impl FnOnce(&Ownership<'_>) -> Result<(), Denied>,
-) -> Result<(), Denied> {
+    change: impl FnOnce(&Ownership<'_>) -> Result<(), E>,
+) -> Result<(), E> {
     if !who.is_controlled() {
         return Ok(());
     }

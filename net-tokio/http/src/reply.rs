@@ -323,6 +323,7 @@ pub(super) fn write_json<T: Serialize>(
 
 const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
 const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
+const QUERY_BACKEND: HeaderName = HeaderName::from_static("x-consul-query-backend");
 const FILTERED: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
 const LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
 
@@ -355,6 +356,7 @@ impl From<Reply> for Response<Full<Bytes>> {
             if meta.index > 0 {
                 headers.insert(INDEX, HeaderValue::from(meta.index));
             }
+            headers.insert(QUERY_BACKEND, HeaderValue::from_static("blocking-query"));
             headers.insert(KNOWN_LEADER, HeaderValue::from_static(leader));
             headers.insert(LAST_CONTACT, HeaderValue::from(meta.last_contact_ns() / 1_000_000));
         }

@@ -15,6 +15,9 @@ pub struct Server {
     pub leader: bool,
     pub protocol_version: String,
     pub voter: bool,
+    /// The end of its log, or 0 if the server did not answer.
+    #[serde(default)]
+    pub last_index: u64,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

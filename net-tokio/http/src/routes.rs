@@ -189,7 +189,7 @@ routes! {
     GET "/v1/agent/host" Whole(Operator, Read), Shows, Stays, Host [NoNamespaces] =>
         run!(host::show), "the host: memory, CPUs, disk";
     GET "/v1/agent/metrics" Agent(Read), Shows, Stays, Host [NoNamespaces] => run!(metrics::show),
-        "counters and gauges; `?format=prometheus`";
+        "counters and gauges; as text with `?format=prometheus`, or with Prometheus's `Accept`";
     GET "/v1/agent/connect/ca/roots" Public, Shows, Stays, Host => run!(ca::roots),
         "the authorities that sign for services, and for agents; `?pem=true`; blocking";
     GET "/v1/connect/ca/roots" Public, Shows, Stays, Dc => run!(ca::roots), "the same";
@@ -231,7 +231,7 @@ routes! {
     PUT "/v1/agent/force-leave/{node}" Whole(Operator, Write), Changes, Stays, Host
         [NoNamespaces] => run!(leave::force),
         "mark a failed member as left; `?prune` also removes it from the list, and `?evict` even \
-         a live enrolled host";
+         a live enrolled host; `?wan` affects only the WAN pool";
     GET "/v1/agent/services" Filtered, Shows, Stays, Host => run!(local::services),
         filter list(fields::SERVICE), "the services of this agent";
     GET "/v1/agent/service/{*id}" ServiceId(Read), Shows, Stays, Host => run!(local::service),
@@ -369,6 +369,8 @@ routes! {
     GET "/v1/operator/autopilot/health" Whole(Operator, Read), Shows, Stays, Dc [NoNamespaces] =>
         shared!(autopilot::health),
         "whether these servers are alive and have the latest data; 429 if not";
+    GET "/v1/operator/autopilot/state" Whole(Operator, Read), Shows, Stays, Dc [NoNamespaces] =>
+        shared!(autopilot::state), "the health, role and metadata of each server, by its ID";
     DELETE "/v1/operator/raft/peer" Whole(Operator, Write), Changes, Stays, Dc [NoNamespaces] =>
         shared!(raft::remove_peer), "remove one of these servers; `?id=` or `?address=`";
     POST "/v1/operator/raft/transfer-leader" Whole(Operator, Write), Changes, Stays, Dc
@@ -459,7 +461,10 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
             _ => &[],
         },
         handler: Handler::Manage(route),
-        filterable: None,
+        filterable: match (route.method, route.subject) {
+            ("GET", Subject::Rules) => list(fields::CONFIG_ENTRY),
+            _ => None,
+        },
         about: route.about,
     });
     own().into_iter().chain(managed).collect()

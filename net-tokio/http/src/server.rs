@@ -1,5 +1,7 @@
 //! The HTTP server: accepts connections, reads requests and sends replies, all with limits.
 
+mod http2;
+
 use std::{
     convert::Infallible,
     io,
@@ -15,7 +17,7 @@ use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::{
     Request, Response, Uri, Version,
     body::{Body, Bytes, Incoming},
-    header::CONTENT_ENCODING,
+    header::{CONNECTION, CONTENT_ENCODING, HeaderName, HeaderValue},
     http::request::Parts,
     server::conn::http1,
     service::service_fn,
@@ -28,7 +30,7 @@ use quorate_base::{
     task::{self, BoxFuture},
     transport::Duplex,
 };
-use quorate_certificates::tls::{Certificates, is_tls};
+use quorate_certificates::tls::{Certificates, HttpVersion, is_tls};
 use quorate_host::net::TcpStream;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt, DuplexStream, copy, sink},
@@ -69,6 +71,7 @@ const SNAPSHOT_TOO_LARGE: &str = "the snapshot has more than 1 GiB, and one data
                                   to pass it on; upgrade its agents, or ask a server there";
 /// The answer of the gRPC ports for a route that is not for proxies.
 const NOT_FOR_PROXIES: &str = "this port is only for proxies; use the HTTP port of the agent";
+const DEFAULT_ACL_POLICY: HeaderName = HeaderName::from_static("x-consul-default-acl-policy");
 /// Smallest buffer that hyper accepts.
 const MIN_HEAD_BYTES: usize = 8192;
 
@@ -274,7 +277,10 @@ async fn serve(stream: Accepted, from: IpAddr, api: Arc<Api>, _permit: Permit) {
     let (stream, ip, is_tls): (Box<dyn Duplex + '_>, _, _) = match stream {
         Accepted::Tcp(stream, None) => (Box::new(plain.insert(stream)), Some(from), false),
         Accepted::Tcp(stream, Some(tls)) => match Box::pin(begin_tls(stream, &tls)).await {
-            Ok(stream) => (stream, Some(from), true),
+            Ok((stream, HttpVersion::Http1)) => (stream, Some(from), true),
+            Ok((stream, HttpVersion::Http2)) => {
+                return Box::pin(http2::serve(stream, from, ends, api)).await;
+            }
             Err(e) => {
                 count(&api.counters.http_connections_broken);
                 tracing::debug!(error = %e, "https: connection failed: {e}");
@@ -292,9 +298,12 @@ async fn serve(stream: Accepted, from: IpAddr, api: Arc<Api>, _permit: Permit) {
 }
 
 /// Begins TLS, or tells a client that speaks plain HTTP what is wrong.
-async fn begin_tls(stream: TcpStream, tls: &Certificates) -> io::Result<Box<dyn Duplex>> {
+async fn begin_tls(
+    stream: TcpStream,
+    tls: &Certificates,
+) -> io::Result<(Box<dyn Duplex>, HttpVersion)> {
     if is_tls(&stream).await? {
-        return tls.accept(stream).await.map(|(stream, _)| stream);
+        return tls.accept_https(stream).await;
     }
     let _ = timeout(DRAIN_TIMEOUT, send_refusal(Box::new(stream), ApiError::NeedsTls)).await;
     Err(io::Error::other("the client speaks plain HTTP"))
@@ -335,7 +344,7 @@ async fn serve_stream(mut stream: Box<dyn Duplex + '_>, from: Peer, api: &Api) -
     let service = service_fn(|request| {
         // Not in the future: hyper goes on reading before it polls that.
         head.set_complete(true);
-        respond(api, from, &head, &ends_by_closing, request)
+        respond_http1(api, from, &head, &ends_by_closing, request)
     });
     let result = {
         let connection = http1::Builder::new()
@@ -365,18 +374,33 @@ async fn serve_stream(mut stream: Box<dyn Duplex + '_>, from: Peer, api: &Api) -
     ends_by_closing.load(Relaxed)
 }
 
-async fn respond(
+async fn respond_http1(
     api: &Api,
     from: Peer,
     head_memory: &HeadMemory<'_>,
     ends_by_closing: &AtomicBool,
     request: Request<Incoming>,
 ) -> Result<Response<ReplyBody>, Infallible> {
-    let (start, (head, body)) = (Instant::now(), request.into_parts());
+    let (head, body) = request.into_parts();
+    let mut response = respond(api, from, &head, body).await;
+    // HTTP/1.0 has no chunks, so only the end of the connection can end a streamed body.
+    if head.version == Version::HTTP_10 && matches!(response.body(), Either::Right(_)) {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        // With its default version, hyper would add `Connection: keep-alive`.
+        *response.version_mut() = Version::HTTP_10;
+        ends_by_closing.store(true, Relaxed);
+    }
+    head_memory.set_complete(false);
+    Ok(response)
+}
+
+/// Answers a request of any HTTP version.
+async fn respond(api: &Api, from: Peer, head: &Parts, body: Incoming) -> Response<ReplyBody> {
+    let start = Instant::now();
     let reply = match from {
-        Peer::Proxy(..) if !is_for_proxies(&head) => api.refuse(ApiError::Closed(NOT_FOR_PROXIES)),
-        _ if is_snapshot(&head.uri) => Box::pin(exchange(api, from, &head, body)).await,
-        Peer::Client(client) | Peer::Proxy(client) => answer(api, client, &head, body).await,
+        Peer::Proxy(..) if !is_for_proxies(head) => api.refuse(ApiError::Closed(NOT_FOR_PROXIES)),
+        _ if is_snapshot(&head.uri) => Box::pin(exchange(api, from, head, body)).await,
+        Peer::Client(client) | Peer::Proxy(client) => answer(api, client, head, body).await,
         Peer::Agent { .. } => api.refuse(ApiError::BodyBroken),
     };
     tracing::debug!(
@@ -394,13 +418,9 @@ async fn respond(
     );
     // The thread that streams a body also compresses it.
     let whole = (!reply.is_streamed_json()).then(|| reply.body.clone());
-    let lacks_chunks = reply.stream.is_some() && head.version == Version::HTTP_10;
-    let mut response = response(api, if lacks_chunks { reply.closing() } else { reply });
-    if lacks_chunks {
-        // With its default version, hyper would add `Connection: keep-alive`.
-        *response.version_mut() = Version::HTTP_10;
-        ends_by_closing.store(true, Relaxed);
-    }
+    let mut response = response(api, reply);
+    let policy = if api.access().allows_by_default() { "allow" } else { "deny" };
+    response.headers_mut().insert(DEFAULT_ACL_POLICY, HeaderValue::from_static(policy));
     for (name, value) in &api.config.headers {
         response.headers_mut().entry(name).or_insert_with(|| value.clone());
     }
@@ -412,8 +432,7 @@ async fn respond(
             _ => drop(response.headers_mut().remove(CONTENT_ENCODING)),
         }
     }
-    head_memory.set_complete(false);
-    Ok(response)
+    response
 }
 
 /// Without a route, a newer proxy gets the router's error.

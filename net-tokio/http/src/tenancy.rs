@@ -15,7 +15,7 @@ pub(super) fn check(route: &Route, query: &Query, headers: &HeaderMap) -> Result
         ("namespaces", &["ns", "namespace"], "x-consul-namespace"),
         ("partitions", &["partition", "ap"], "x-consul-partition"),
         ("peers", &["peer"], ""),
-        ("sameness groups", &["sg"], ""),
+        ("sameness groups", &["sameness-group", "sg"], ""),
     ];
     let skipped = usize::from(route.has(Flag::NoNamespaces));
     for (what, parameters, header) in PLACES.into_iter().skip(skipped) {

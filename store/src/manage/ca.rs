@@ -11,7 +11,7 @@ use super::{
     },
 };
 use crate::{
-    access::{Access, Kind, Who},
+    access::{Access, Kind, Who, Whole},
     authority::{Account, AcmeLeaf, Leaf, Made, Order, Root, acme_life, without_private_keys},
     state::{Op, own::key},
     text::{
@@ -92,6 +92,29 @@ impl Settings {
     fn given(&self) -> (String, String) {
         (self.text("rootcert"), self.text("privatekey"))
     }
+
+    /// Most callers read the settings without the operator's key. If they write the certificate
+    /// back as they have read it, the CA stays.
+    fn keep_key_of(&mut self, old: &Self) {
+        let (certificate, key) = self.given();
+        let (old_certificate, old_key) = old.given();
+        let is_sent_back = certificate == without_private_keys(&old_certificate)
+            && (key.is_empty() || key == old_key);
+        if certificate.is_empty() || !is_sent_back {
+            return;
+        }
+        self.config.retain(|name, _| !is_given(name));
+        self.config.extend(old.config.clone().into_iter().filter(|(name, _)| is_given(name)));
+    }
+}
+
+fn is_private_key(setting: &str) -> bool {
+    reader::plain_name(setting) == "privatekey"
+}
+
+/// Whether a setting has the operator's own certificate or key.
+fn is_given(setting: &str) -> bool {
+    is_private_key(setting) || reader::plain_name(setting) == "rootcert"
 }
 
 /// The record for the `Config` of Consul's CA.
@@ -99,8 +122,7 @@ pub(crate) fn imported(config: Map<String, Value>) -> Result<Value, BodyError> {
     let mut settings = Settings { config };
     if settings.given().0.is_empty() || settings.given().1.is_empty() {
         // Consul has created the other half, and the CA has both.
-        let is_given = |name: &str| matches!(name, "rootcert" | "privatekey");
-        settings.config.retain(|name, _| !is_given(&reader::plain_name(name)));
+        settings.config.retain(|name, _| !is_given(name));
     }
     settings.lifetimes().map(|_| json!(settings))
 }
@@ -265,11 +287,17 @@ pub(super) fn read(cx: &PlanContext<'_>) -> Planned {
             ("LeafCertTTL".to_owned(), "72h".into()),
             ("IntermediateCertTTL".to_owned(), "8760h".into()),
             ("RotationPeriod".to_owned(), "2160h".into()),
+            ("RootCertTTL".to_owned(), "87600h".into()),
         ]);
     }
-    config.retain(|name, _| reader::plain_name(name) != "privatekey");
-    for value in config.values_mut() {
-        if let Value::String(text) = value {
+    // Terraform plans a change unless it reads the key back. Only a token that could take the key
+    // from a snapshot gets it.
+    let shows_key = cx.who.is_controlled() && cx.who.may_whole(Whole::Acl, Access::Write);
+    config.retain(|name, _| shows_key || !is_private_key(name));
+    for (name, value) in &mut config {
+        if let Value::String(text) = value
+            && !is_private_key(name)
+        {
             *text = without_private_keys(text);
         }
     }
@@ -293,7 +321,7 @@ fn parse(body: &[u8]) -> Result<(String, Settings), BodyError> {
 
 /// Changes the settings. Another key of the operator is another CA.
 pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let (provider, wanted) =
+    let (provider, mut wanted) =
         parse(&request.body).map_err(|e| Managed::wrong(format!("Bad request: {e}")))?;
     if !matches!(provider.as_str(), "" | PROVIDER) {
         return Err(Managed::wrong(format!(
@@ -301,6 +329,7 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
              certificates itself (\"consul\")"
         )));
     }
+    wanted.keep_key_of(&settings(cx));
     let refuse = |e| Managed::wrong(format!("error configuring provider: {e}"));
     let lifetimes = wanted.lifetimes().map_err(|e| refuse(e.to_string()))?;
     if wanted.given().0.len() > MAX_ROOT_CERT_BYTES {
@@ -327,6 +356,22 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_same_certificate_keeps_the_hidden_key() {
+        let settings = |config| serde_json::from_value::<Settings>(json!({ "config": config }));
+        let old = settings(json!({ "root_cert": "a", "private_key": "secret" })).unwrap();
+        for (sent, key) in [
+            (json!({ "RootCert": "a" }), "secret"),
+            (json!({ "RootCert": "a", "PrivateKey": "new" }), "new"),
+            (json!({ "RootCert": "b" }), ""),
+            (json!({}), ""),
+        ] {
+            let mut sent = settings(sent).unwrap();
+            sent.keep_key_of(&old);
+            assert_eq!(sent.given().1, key);
+        }
+    }
 
     #[test]
     fn certificates_live_for_minutes_only_in_tests() {

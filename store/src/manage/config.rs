@@ -30,23 +30,41 @@ const GLOBAL: &str = "global";
 
 /// The settings that an entry of this kind can have.
 pub(crate) fn settings(kind: &str) -> Result<Settings, BodyError> {
-    let why = match kind {
-        INTENTIONS => return Ok(mesh::SERVICE_INTENTIONS),
-        SERVICE => return Ok(mesh::SERVICE_DEFAULTS),
-        PROXY => return Ok(mesh::PROXY_DEFAULTS),
+    match kind {
+        INTENTIONS => Ok(mesh::SERVICE_INTENTIONS),
+        SERVICE => Ok(mesh::SERVICE_DEFAULTS),
+        PROXY => Ok(mesh::PROXY_DEFAULTS),
+        _ => {
+            let why = why_unsupported(kind).map(|why| format!(" ({why})")).unwrap_or_default();
+            Err(format!("invalid config entry kind: {kind}{why}").into())
+        }
+    }
+}
+
+/// Why entries of a kind that Consul has cannot be written here.
+fn why_unsupported(kind: &str) -> Option<&'static str> {
+    Some(match kind {
         "service-router" | "service-splitter" | "service-resolver" | "http-route" | "tcp-route" => {
-            " (quorate does not route or split connections between services)"
+            "quorate does not route or split connections between services"
         }
-        "exported-services" | "sameness-group" => " (quorate has no cluster peering)",
-        "jwt-provider" => " (quorate does not look into HTTP)",
-        "mesh" => " (quorate has no settings for the whole mesh)",
-        "control-plane-request-limit" => " (only Consul Enterprise has it)",
+        "exported-services" | "sameness-group" => "quorate has no cluster peering",
+        "jwt-provider" => "quorate does not look into HTTP",
+        "mesh" => "quorate has no settings for the whole mesh",
+        "control-plane-request-limit" | "rate-limit" => "only Consul Enterprise has it",
         _ if kind.ends_with("-gateway") || kind.ends_with("-certificate") => {
-            " (quorate has no gateways)"
+            "quorate has no gateways"
         }
-        _ => "",
-    };
-    Err(format!("invalid config entry kind: {kind}{why}").into())
+        _ => return None,
+    })
+}
+
+/// Refuses a kind that Consul does not know either. Tools read and clean up all of Consul's kinds,
+/// and learn that the unsupported ones have no entries.
+fn check_kind(kind: &str) -> Result<(), Managed> {
+    if why_unsupported(kind).is_none() {
+        settings(kind).map_err(Managed::failed)?;
+    }
+    Ok(())
 }
 
 /// An entry that a client sends.
@@ -74,6 +92,8 @@ fn parse(body: &[u8]) -> Result<Sent, BodyError> {
     // An empty setting would hide that of `proxy-defaults`. In maps, every key says something.
     fields.retain(|name, value| match value.as_object() {
         Some(map) if name == "Config" || name == "Meta" => !map.is_empty(),
+        // These hide nothing, and Terraform plans a change unless it reads back what it wrote.
+        Some(_) if name == "AccessLogs" || name == "UpstreamConfig" => true,
         _ => !reader::is_empty(value),
     });
     Ok(Sent { kind, name, fields })
@@ -90,7 +110,9 @@ fn permit(cx: &PlanContext<'_>, kind: &str, name: &str, access: Access) -> Resul
 
 /// An entry as clients see it.
 fn json(kind: &str, name: &str, entry: &Entry) -> Value {
-    let mut found = json!({ "Kind": kind, "Name": name, "Expose": {}, "MeshGateway": {} });
+    let mut found = json!({
+        "Kind": kind, "Name": name, "Expose": {}, "MeshGateway": {}, "TransparentProxy": {},
+    });
     if kind == PROXY {
         found["Config"] = Value::Null;
     }
@@ -114,12 +136,13 @@ fn of_destination(cx: &PlanContext<'_>, name: &str) -> Option<Value> {
             "Name": r.source, "Action": r.action(), "Precedence": r.precedence(), "Type": "consul",
         });
         add_unless_empty(&mut source, "Description", &r.description);
+        // An intention that was written alone has a `Meta` of its own.
+        if r.position == 0 && !r.meta.is_empty() {
+            source["LegacyMeta"] = json!(r.meta);
+        }
         source
     };
-    // An entry that was never written as a whole shows the `Meta` of its first source.
-    let first = rules.iter().min_by_key(|r| r.position == 0)?;
-    let kept = rules.iter().map(|r| intention::entry_meta(cx, r)).find(|meta| !meta.is_empty());
-    let meta = kept.or_else(|| Some(first.meta.clone()).filter(|meta| !meta.is_empty()));
+    let meta = rules.iter().map(|r| intention::entry_meta(cx, r)).find(|meta| !meta.is_empty());
     let mut found = json!({
         "Kind": INTENTIONS,
         "Name": rules.first()?.destination,
@@ -143,7 +166,7 @@ fn find(cx: &PlanContext<'_>, kind: &str, name: &str) -> Option<Value> {
 /// `KIND` lists the entries of a kind, and `KIND/NAME` shows one.
 pub(super) fn read(cx: &PlanContext<'_>, item: &str) -> Planned {
     let (kind, name) = item.split_once('/').unwrap_or((item, ""));
-    settings(kind).map_err(Managed::failed)?;
+    check_kind(kind)?;
     if !name.is_empty() {
         permit(cx, kind, name, Access::Read)?;
         let body = format!("Config entry not found for {kind:?} / {name:?}");
@@ -181,7 +204,12 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Handled<bool> {
     let sent = parse(&request.body).map_err(decoding("Bad request: Request"))?;
     let Sent { kind, mut name, fields } = sent;
     if kind == PROXY {
-        // As in Consul, there is only one.
+        if !name.is_empty() && name != GLOBAL {
+            return Err(Managed::wrong(format!(
+                "invalid name ({name:?}), only {GLOBAL:?} is supported; use service-defaults \
+                 for one service"
+            )));
+        }
         GLOBAL.clone_into(&mut name);
     }
     if name.is_empty() {
@@ -234,7 +262,7 @@ pub(super) fn remove(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         let what = "Must provide both a kind and name to delete";
         return Err(Managed { status: 404, body: what.into() });
     };
-    settings(kind).map_err(Managed::failed)?;
+    check_kind(kind)?;
     permit(cx, kind, name, Access::Write)?;
     if is_outdated(cx, request, (kind, name))? {
         return answer(&false.into());

@@ -168,11 +168,8 @@ pub(super) fn pair(rule: &Intention) -> String {
     json!([rule.source, rule.destination]).to_string()
 }
 
-/// Writes a rule in the place of `old`.
+/// Writes a single rule in the place of `old`, and keeps the `Meta` of its config entry.
 fn replace(cx: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -> Vec<Op> {
-    rule.created = old.map_or(cx.now, |old| old.created);
-    // The same value again would keep its index.
-    rule.updated = cx.now + u64::from(old.is_some_and(|old| old.updated == cx.now));
     // A source of a config entry has the entry's `Meta`. With another one, it counts as written
     // alone.
     if let Some(old) = old
@@ -184,7 +181,7 @@ fn replace(cx: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -
         rule.position = old.position;
         rule.meta.clone_from(&old.meta);
     }
-    let mut ops = rename("intention", old.map(pair).as_deref(), Some(&pair(&rule)));
+    let mut ops = Vec::new();
     let mut new = Stored { rule, ..Stored::default() };
     match old {
         Some(old) if !crate::names::same(&old.destination, &new.rule.destination) => {
@@ -193,6 +190,16 @@ fn replace(cx: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -
         Some(old) if new.rule.position == 0 => new.entry_meta = entry_meta(cx, old),
         _ => {}
     }
+    ops.extend(store(cx, old, new));
+    ops
+}
+
+/// Writes a rule in the place of `old`.
+fn store(cx: &PlanContext<'_>, old: Option<&Intention>, mut new: Stored) -> Vec<Op> {
+    new.rule.created = old.map_or(cx.now, |old| old.created);
+    // The same value again would keep its index.
+    new.rule.updated = cx.now + u64::from(old.is_some_and(|old| old.updated == cx.now));
+    let mut ops = rename("intention", old.map(pair).as_deref(), Some(&pair(&new.rule)));
     ops.push(cx.put("intention", &new.rule.id, &new));
     ops
 }
@@ -318,14 +325,16 @@ pub(super) fn replace_all(
         // The same thing has other names there.
         let name = reader::take_field(&mut source, "name").unwrap_or(Value::Null);
         let kind = reader::take_field(&mut source, "type").unwrap_or(Value::Null);
-        for name in ["legacyid", "legacymeta", "legacycreatetime", "legacyupdatetime"] {
+        let own_meta = reader::take_field(&mut source, "legacymeta")
+            .filter(|meta| meta.as_object().is_some_and(|meta| !meta.is_empty()));
+        for name in ["legacyid", "legacycreatetime", "legacyupdatetime"] {
             reader::take_field(&mut source, name);
         }
         source.extend([
             ("SourceName".to_owned(), name),
             ("SourceType".to_owned(), kind),
             ("DestinationName".to_owned(), destination.into()),
-            ("Meta".to_owned(), meta.clone()),
+            ("Meta".to_owned(), own_meta.as_ref().unwrap_or(&meta).clone()),
         ]);
         let rule = read(cx, Value::Object(source).to_string().as_bytes())?;
         if !kept.insert(crate::names::key(&rule.source)) {
@@ -334,7 +343,13 @@ pub(super) fn replace_all(
         }
         let old = cx.acls.intentions().exact(&rule.source, destination);
         let id = old.map_or_else(|| request.id(n), |old| old.id.clone());
-        ops.extend(replace(cx, old, Intention { id, position: n as u64 + 1, ..rule }));
+        let mut new = Stored { rule: Intention { id, ..rule }, ..Stored::default() };
+        if own_meta.is_some() {
+            new.entry_meta = serde_json::from_value(meta.clone()).unwrap_or_default();
+        } else {
+            new.rule.position = n as u64 + 1;
+        }
+        ops.extend(store(cx, old, new));
     }
     let others = cx.acls.intentions().to(destination);
     let others = others.filter(|rule| !kept.contains(&crate::names::key(&rule.source)));

@@ -287,7 +287,8 @@ impl<C> Server<C> {
             let response = self.visible(&who, state, &waiting.query, index);
             self.reply(waiting.client, response);
         } else {
-            self.waiting.add(waiting);
+            let topic = state.waking_topic(&waiting.query);
+            self.waiting.add(topic, waiting);
         }
     }
 

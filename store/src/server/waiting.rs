@@ -34,8 +34,7 @@ impl<C> Default for WaitingQueries<C> {
 }
 
 impl<C> WaitingQueries<C> {
-    pub(super) fn add(&mut self, waiting: Waiting<C>) {
-        let topic = waiting.query.topic();
+    pub(super) fn add(&mut self, topic: Topic, waiting: Waiting<C>) {
         let length = length(&topic);
         let all = self.by_topic.entry(topic).or_default();
         if let (true, Some(length)) = (all.is_empty(), length) {
@@ -92,9 +91,16 @@ impl<C> WaitingQueries<C> {
 
     pub(super) fn take_all(&mut self, matches: impl Fn(&Waiting<C>) -> bool) -> Vec<Waiting<C>> {
         let topics: Vec<Topic> = self.by_topic.keys().cloned().collect();
-        let all = topics.iter().flat_map(|topic| self.take(topic));
-        let (taken, kept): (Vec<_>, Vec<_>) = all.partition(matches);
-        kept.into_iter().for_each(|waiting| self.add(waiting));
+        let mut taken = Vec::new();
+        for topic in topics {
+            for waiting in self.take(&topic) {
+                if matches(&waiting) {
+                    taken.push(waiting);
+                } else {
+                    self.add(topic.clone(), waiting);
+                }
+            }
+        }
         taken
     }
 }
@@ -124,7 +130,10 @@ mod tests {
             Query::Sessions(None),
         ];
         for (query, client) in queries.into_iter().zip(0..) {
-            all.add(Waiting { query, is_stale: false, after: 1, caller: Caller::Anybody, client });
+            all.add(
+                query.topic(),
+                Waiting { query, is_stale: false, after: 1, caller: Caller::Anybody, client },
+            );
         }
         let changes = Changes { keys: vec!["web/a".into()], ..Changes::default() };
         let mut woken: Vec<u32> = all.wake(&changes).iter().map(|w| w.client).collect();
@@ -141,7 +150,10 @@ mod tests {
         let mut all = WaitingQueries::default();
         for (key, is_stale, client) in [("a", true, 0), ("a", false, 1), ("b", false, 2)] {
             let query = Query::Key(key.into());
-            all.add(Waiting { query, is_stale, after: 1, caller: Caller::Anybody, client });
+            all.add(
+                query.topic(),
+                Waiting { query, is_stale, after: 1, caller: Caller::Anybody, client },
+            );
         }
         assert_eq!(all.wake(&Changes { keys: vec!["b".into()], ..Changes::default() }).len(), 1);
         assert_eq!(all.consistent, 1);
@@ -159,13 +171,10 @@ mod tests {
         ] {
             let mut all = WaitingQueries::default();
             for (query, client) in [(Query::Servers, "servers"), (Query::Access(1), "agent")] {
-                all.add(Waiting {
-                    query,
-                    is_stale: false,
-                    after: 1,
-                    caller: Caller::Anybody,
-                    client,
-                });
+                all.add(
+                    query.topic(),
+                    Waiting { query, is_stale: false, after: 1, caller: Caller::Anybody, client },
+                );
             }
             let changes = Changes { own: Vec::from_iter(own.map(Key::from)), ..Changes::default() };
             let woken = Vec::from_iter(all.wake(&changes).iter().map(|w| w.client));

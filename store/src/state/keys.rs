@@ -196,6 +196,7 @@ pub enum Outcome {
 
 /// Keys with their entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredTable")]
 pub struct Table {
     entries: SizedMap<Key, Entry>,
     /// The locked keys of each session.
@@ -206,6 +207,26 @@ pub struct Table {
     /// It is the last part of a snapshot, if any key expires.
     #[serde(skip)]
     pub(super) expiry: Expiry,
+    /// The highest index in `entries`, `deleted` and `forgotten`.
+    #[serde(skip)]
+    last_write: u64,
+}
+
+/// The fields of a [`Table`] that a snapshot has.
+#[derive(Deserialize)]
+struct StoredTable {
+    entries: SizedMap<Key, Entry>,
+    locks: BTreeSet<(SessionId, Key)>,
+    deleted: BTreeMap<Key, Deleted>,
+    forgotten: Deleted,
+}
+
+impl From<StoredTable> for Table {
+    fn from(StoredTable { entries, locks, deleted, forgotten }: StoredTable) -> Self {
+        let mut table = Self { entries, locks, deleted, forgotten, ..Self::default() };
+        table.last_write = table.last_write_below("");
+        table
+    }
 }
 
 /// What is remembered of a deleted key.
@@ -285,9 +306,44 @@ impl Table {
 
     /// The index of the last change of any key that begins with `prefix`. At least 1.
     pub fn index_of_tree(&self, prefix: &str) -> u64 {
+        self.last_write_below(prefix).max(1)
+    }
+
+    /// The index that a client gets with the keys below `prefix`.
+    ///
+    /// As in Consul, a prefix without keys has the index of the last write to any key. Spring Cloud
+    /// Consul depends on that. It watches its prefixes one after the other, most of them are empty,
+    /// and it would wait at each for a minute before it got to the one that has changed.
+    pub(super) fn index_of_listing(&self, prefix: &str) -> u64 {
+        if self.tree(prefix).next().is_none() {
+            return self.last_write.max(1);
+        }
+        self.index_of_tree(prefix)
+    }
+
+    /// The prefix whose changes wake a query that waits at `prefix`: itself if it has keys, and
+    /// otherwise the nearest folder around it that has some. So a write to `config/web/` wakes a
+    /// query at the empty `config/all/`, but the many writes to `vault/` do not.
+    pub(crate) fn watched_prefix<'a>(&self, prefix: &'a str) -> &'a str {
+        // Of all keys, one of the two neighbours shares the longest beginning with the prefix.
+        let mut before = self.entries.range::<str, _>((Bound::Unbounded, Bound::Excluded(prefix)));
+        let mut after = self.entries.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        let neighbours = before.next_back().into_iter().chain(after.next());
+        let shared = neighbours
+            .map(|(key, _)| key.bytes().zip(prefix.bytes()).take_while(|(a, b)| a == b).count())
+            .max()
+            .unwrap_or(0);
+        if shared == prefix.len() {
+            return prefix;
+        }
+        let slash = prefix.as_bytes()[..shared].iter().rposition(|byte| *byte == b'/');
+        slash.map_or("", |slash| &prefix[..=slash])
+    }
+
+    fn last_write_below(&self, prefix: &str) -> u64 {
         let live = self.tree(prefix).map(|(_, e)| e.modify_index);
         let deleted = within(&self.deleted, prefix).map(|(_, d)| d.index);
-        live.chain(deleted).max().unwrap_or(0).max(self.forgotten.index).max(1)
+        live.chain(deleted).max().unwrap_or(0).max(self.forgotten.index)
     }
 
     fn deleted(&self, key: &str) -> Deleted {
@@ -304,6 +360,7 @@ impl Table {
     ) -> Results {
         let (mut found, mut refused, mut undo) = (Vec::new(), Vec::new(), Undo::new());
         let mut ends = Vec::new();
+        let last_write = self.last_write;
         for (op, place) in ops.into_iter().zip(0..) {
             match op.verb {
                 Verb::Expire { after_ms, now_ms } => {
@@ -325,12 +382,16 @@ impl Table {
             changed.extend(undo.into_iter().map(|(key, _)| key));
             return Ok(found);
         }
+        // Tombstones are not taken back.
+        let tombstones = undo.iter().map(|(key, _)| self.deleted(key).index);
+        let last_write = tombstones.fold(last_write, u64::max);
         while let Some((key, before)) = undo.pop() {
             match before {
                 Some(entry) => self.put(key, entry),
                 None => drop(self.take(&key)),
             }
         }
+        self.last_write = last_write;
         Err(refused)
     }
 
@@ -452,6 +513,7 @@ impl Table {
         if let Some(session) = entry.session {
             self.locks.insert((session, key.clone()));
         }
+        self.last_write = self.last_write.max(entry.modify_index);
         self.entries.insert(key, entry);
     }
 
@@ -466,6 +528,7 @@ impl Table {
     fn delete(&mut self, index: u64, key: Key, undo: &mut Undo) {
         let Some(entry) = self.take(&key) else { return };
         self.deleted.insert(key.clone(), Deleted { index, lock_index: entry.lock_index });
+        self.last_write = self.last_write.max(index);
         undo.push((key, Some(entry)));
         if self.deleted.len() > MAX_TOMBSTONES {
             let mut all: Vec<u64> = self.deleted.values().map(|d| d.index).collect();
@@ -503,7 +566,8 @@ impl Table {
     pub(super) fn part(&self, is_meant: fn(&str) -> bool) -> Self {
         let entries = self.entries.iter().filter(|(key, _)| is_meant(key));
         let entries: BTreeMap<_, _> = entries.map(|(k, e)| (k.clone(), e.clone())).collect();
-        Self { entries: entries.into(), ..Self::default() }
+        let last_write = entries.values().map(|entry| entry.modify_index).max().unwrap_or(0);
+        Self { entries: entries.into(), last_write, ..Self::default() }
     }
 
     /// What turns the entries with some of the keys into those of a snapshot.
@@ -544,6 +608,7 @@ impl Table {
         self.deleted.extend(before.iter().map(|(key, e)| (key.clone(), deleted(e))));
         self.forgotten.index = index;
         (self.entries, self.locks, self.expiry) = (entries, old.locks, old.expiry);
+        self.last_write = self.last_write_below("");
     }
 }
 

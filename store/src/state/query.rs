@@ -111,9 +111,17 @@ impl State {
     pub fn index_of(&self, topic: &Topic) -> u64 {
         match topic {
             Topic::Key(key) => self.keys.index_of(key),
-            Topic::Tree(prefix) => self.keys.index_of_tree(prefix),
+            Topic::Tree(prefix) => self.keys.index_of_listing(prefix),
             Topic::Sessions => self.sessions.index(),
             Topic::All | Topic::Access => self.index.max(1),
+        }
+    }
+
+    /// The topic whose changes wake a blocking query.
+    pub(crate) fn waking_topic(&self, query: &Query) -> Topic {
+        match query.topic() {
+            Topic::Tree(prefix) => Topic::Tree(self.keys.watched_prefix(&prefix).into()),
+            topic => topic,
         }
     }
 

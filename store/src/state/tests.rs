@@ -195,6 +195,32 @@ fn an_index_rises_with_each_change_that_a_reader_can_see() {
 }
 
 #[test]
+fn an_empty_prefix_has_the_index_of_the_last_write_and_waits_at_its_folder() {
+    let mut log = Log::new();
+    for key in ["config/web/size", "config/gone/a", "config/é"] {
+        log.set(key, "x");
+    }
+    log.op("config/gone/a", Verb::Delete).unwrap();
+    log.set("vault/a", "x");
+    let last_write = log.state.index();
+    log.op("vault/a", Verb::Cas(text("y"), 0, 1)).unwrap_err();
+    let restarted = State::from_bytes(&log.state.to_bytes()).unwrap();
+    for keys in [log.state.keys(), restarted.keys()] {
+        for (prefix, index, watched) in [
+            ("config/web/", 2, "config/web/"),
+            ("config/w", 2, "config/w"),
+            ("config/web,prod/", last_write, "config/"),
+            ("config/gone/", last_write, "config/"),
+            ("config/è", last_write, "config/"),
+            ("other/a/", last_write, ""),
+        ] {
+            assert_eq!(keys.index_of_listing(prefix), index, "{prefix}");
+            assert_eq!(keys.watched_prefix(prefix), watched);
+        }
+    }
+}
+
+#[test]
 fn names_end_at_the_separator() {
     let mut log = Log::new();
     ["a/b/c", "a/b/d", "a/e", "ab", "b"].into_iter().for_each(|k| log.set(k, ""));

@@ -126,11 +126,35 @@ pub fn each(
     mut take: impl FnMut(&str, Field<'_>) -> Result<bool, BodyError>,
 ) -> Result<(), BodyError> {
     for (name, value) in fields {
-        if !take(&plain_name(&name), Field { name: &name, value })? {
+        let plain = plain_name(&name);
+        let field = Field { name: &name, value };
+        let tenancy = check_tenancy(&plain, &field);
+        if !take(&plain, field)? && !tenancy? {
             return Err(BodyError::UnknownField(name));
         }
     }
     Ok(())
+}
+
+/// Whether a field names a namespace, partition or peer. Clients can send these in any object.
+/// `plain` is the field's [`plain_name`].
+///
+/// # Errors
+/// It names another one than the default. If that were ignored, the request would change data that
+/// its sender did not mean.
+pub fn check_tenancy(plain: &str, field: &Field<'_>) -> Result<bool, BodyError> {
+    let is_default = || field.value.as_str().is_some_and(|v| v.eq_ignore_ascii_case("default"));
+    let why = match plain {
+        "namespace" | "partition" if is_default() => return Ok(true),
+        "namespace" => "Namespaces are a Consul Enterprise feature; quorate has none",
+        "partition" => "Partitions are a Consul Enterprise feature; quorate has none",
+        "peer" | "peername" | "samenessgroup" => "quorate has no cluster peering",
+        _ => return Ok(false),
+    };
+    if is_empty(&field.value) {
+        return Ok(true);
+    }
+    Err(format!("Invalid field {:?} - {why}, so remove the field", field.name).into())
 }
 
 /// What a field can contain. `null` means the default.

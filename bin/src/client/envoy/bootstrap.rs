@@ -270,8 +270,13 @@ fn sinks(proxy: &Proxy) -> CommandResult<Vec<Value>> {
 
 /// The tags of all metrics. Nomad adds the names of its job to them.
 fn tags(proxy: &Proxy) -> Value {
-    let given = proxy.config.get("envoy_stats_tags").and_then(Value::as_array);
-    let given = given.into_iter().flatten().filter_map(Value::as_str);
+    let given = match proxy.config.get("envoy_stats_tags") {
+        Some(Value::Array(tags)) => tags.as_slice(),
+        // Consul stores a list of one tag as a string.
+        Some(tag) => std::slice::from_ref(tag),
+        None => &[],
+    };
+    let given = given.iter().filter_map(Value::as_str);
     let given = given.map(|tag| tag.split_once('=').unwrap_or((tag, "1")));
     let own = ["local_cluster", "consul.source.service"].map(|name| (name, &*proxy.service));
     // Envoy refuses a name that occurs twice, and an empty value.

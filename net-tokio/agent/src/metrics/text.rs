@@ -29,6 +29,13 @@ impl Format {
         let is_older = weight(accepted, "text/plain") > weight(accepted, OPEN_METRICS);
         if is_older { Self::Prometheus } else { Self::OpenMetrics }
     }
+
+    /// Whether the header `Accept` asks for metrics as text. `text/plain` without a version does
+    /// not, because many clients of JSON send that.
+    pub fn is_requested(accepted: &str) -> bool {
+        let accepted = accepted.to_ascii_lowercase().replace(' ', "");
+        accepted.contains(OPEN_METRICS) || accepted.contains("text/plain;version=")
+    }
 }
 
 const OPEN_METRICS: &str = "application/openmetrics-text";

@@ -3,7 +3,20 @@
 use quorate_catalog::record::{PROXY, ServiceRecord};
 use quorate_proxy::plan::{Address, Destination, PATIENCE_MS, Sidecar, Upstream};
 use serde_json::Value;
-use store::{access::AclState, text::fields::plain_name};
+use store::{
+    access::AclState,
+    text::fields::{is_empty, plain_name},
+};
+
+/// The keys of a proxy's `Config` for which `service-defaults` has a setting of the same name.
+const SERVICE_CONFIG: [&str; 6] = [
+    "protocol",
+    "max_inbound_connections",
+    "local_connect_timeout_ms",
+    "local_request_timeout_ms",
+    "balance_inbound_connections",
+    "max_request_headers_kb",
+];
 
 /// The field of an object, however its name is written. In files, an object may be in a list.
 fn field<'a>(of: &'a Value, name: &str) -> &'a Value {
@@ -61,21 +74,35 @@ impl<'a> Defaults<'a> {
         places.find_map(|place| number(field(place, "connecttimeoutms"))).unwrap_or(PATIENCE_MS)
     }
 
-    /// Adds what a registration leaves out.
+    /// Adds what a registration leaves out: first from `service-defaults`, then from
+    /// `proxy-defaults`.
     fn complete(&self, settings: &mut Value) {
+        let for_service = SERVICE_CONFIG.map(|name| (name, field(self.service, &plain_name(name))));
+        let for_service = for_service.into_iter().filter(|(_, value)| !value.is_null());
         let for_all = field(self.proxy, "config");
         let for_all = for_all.as_object().or_else(|| for_all[0].as_object());
-        for (name, value) in for_all.into_iter().flatten() {
+        let for_all = for_all.into_iter().flatten().map(|(name, value)| (name.as_str(), value));
+        for (name, value) in for_service.chain(for_all) {
             let config = &settings["Config"];
-            if (config.is_null() || config.is_object()) && config[name].is_null() {
+            let is_unset = field(config, &plain_name(name)).is_null();
+            if is_unset && (config.is_null() || config.is_object()) {
                 settings["Config"][name] = value.clone();
             }
         }
         let mut exposed = [self.service, self.proxy].into_iter().map(|e| field(e, "expose"));
         let expose = exposed.find(|e| !e.is_null());
-        if let Some(expose) = expose.filter(|_| settings["Expose"].is_null()) {
+        if let Some(expose) = expose
+            && is_empty(&settings["Expose"])
+        {
             settings["Expose"] = crate::services::proxy_settings(expose.clone());
         }
+    }
+}
+
+/// Completes the field `Proxy` of a service with `Config` and `Expose` of the config entries.
+pub fn merge_central_config(acls: &AclState, settings: &mut Value) {
+    if let Some(service) = text(&settings["DestinationServiceName"]) {
+        Defaults::of(acls, &service).complete(settings);
     }
 }
 
@@ -124,8 +151,10 @@ mod tests {
             "Overrides": [{"Name": "db", "ConnectTimeoutMs": 200}],
         }});
         acls.set("acl/config/service-defaults/web", service.to_string().as_bytes());
-        let all =
-            json!({"Config": {"bind_address": "::", "bind_port": 1, "max_inbound_connections": 9}});
+        let all = json!({"Config": {
+            "bind_address": "::", "bind_port": 1, "max_inbound_connections": 9,
+            "local_connect_timeout_ms": 5,
+        }});
         acls.set("acl/config/proxy-defaults/global", all.to_string().as_bytes());
         let proxy = json!({
             "DestinationServiceName": "web", "LocalServiceSocketPath": "/run/web.sock",

@@ -115,7 +115,7 @@ async fn repeat(local: Weak<Local>, check: CheckDefinition, is_fresh: bool) {
     // Checks that were registered together do not stay together.
     let random = f64::from(random::u32().unwrap_or(0)) / f64::from(u32::MAX);
     let mut next = Instant::now() + check.interval.mul_f64(random);
-    let mut streak = Streak::default();
+    let mut streak = if is_fresh { Streak::complete(&check) } else { Streak::default() };
     // Programs that register themselves as healthy may not listen yet. Consul leaves them the same
     // time.
     if is_fresh && check.status == CheckStatus::Passing {
@@ -153,6 +153,11 @@ struct Streak {
 }
 
 impl Streak {
+    /// As in Consul, the first result of a check counts at once, whether it is good or bad.
+    const fn complete(check: &CheckDefinition) -> Self {
+        Self { good: check.success_before_passing, bad: check.failures_before_critical }
+    }
+
     /// Counts a result. Returns the new status, or `None` if the check waits for more results.
     fn add(
         &mut self,
@@ -161,10 +166,10 @@ impl Streak {
         result: CheckStatus,
     ) -> Option<CheckStatus> {
         if result != CheckStatus::Critical {
-            (self.good, self.bad) = (self.good + 1, 0);
+            (self.good, self.bad) = (self.good.saturating_add(1), 0);
             return (self.good >= check.success_before_passing).then_some(result);
         }
-        (self.good, self.bad) = (0, self.bad + 1);
+        (self.good, self.bad) = (0, self.bad.saturating_add(1));
         let warning = check.failures_before_warning;
         if self.bad >= check.failures_before_critical {
             Some(CheckStatus::Critical)
@@ -265,6 +270,8 @@ mod tests {
             ..CheckFields::default()
         };
         let check = CheckDefinition::new(fields).unwrap();
+        assert_eq!(Streak::complete(&check).add(&check, Critical, Passing), Some(Passing));
+        assert_eq!(Streak::complete(&check).add(&check, Passing, Critical), Some(Critical));
         let (mut streak, mut status) = (Streak::default(), Critical);
         for (result, want) in [
             // What is critical does not get better by a failure.

@@ -409,7 +409,7 @@ impl<'a> Lookup<'a> {
 
     /// The member's metadata as TXT records.
     fn meta(&self, m: &'a Member) -> impl Iterator<Item = Record> + use<'_, 'a> {
-        m.record.meta.iter().map(|(k, v)| {
+        m.given_meta().map(|(k, v)| {
             let text = meta_text(k, v).concat();
             // One string in a TXT record has at most 255 bytes (RFC 1035 §3.3).
             let mut chunks: Vec<&[u8]> = text.as_bytes().chunks(255).collect();

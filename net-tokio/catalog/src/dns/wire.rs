@@ -171,7 +171,7 @@ impl Reply<'_> {
             false => self.soa(),
         }
         let has_meta = q.kind != RecordType::SRV && zone.config.node_meta_txt;
-        for (key, value) in member.record.meta.iter().take_while(|_| has_meta) {
+        for (key, value) in member.given_meta().take_while(|_| has_meta) {
             let parts = meta_text(key, value);
             let length = u8::try_from(parts.iter().map(|part| part.len()).sum::<usize>()).ok()?;
             self.pointer(HEADER_BYTES);

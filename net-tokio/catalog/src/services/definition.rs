@@ -7,13 +7,16 @@ use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use store::limits::MAX_NAME_BYTES;
+use store::text::duration::go_duration;
 
 use super::{
+    AddressFields,
     fields::{CheckFields, ServiceFields},
     proxy,
 };
 use crate::{
-    record::{CheckStatus, NamedPort, ServiceRecord, TaggedAddress, Weights},
+    locality::Localities,
+    record::{CheckDetails, CheckStatus, NamedPort, ServiceRecord, TaggedAddress, Weights},
     services::listening,
 };
 
@@ -272,6 +275,11 @@ pub enum DefinitionError {
     Check { id: String, cause: Box<DefinitionError> },
 }
 
+/// The tagged addresses that an agent adds to a service with an IPv4 address.
+const IPV4_NAMES: [&str; 2] = ["lan_ipv4", "wan_ipv4"];
+/// The tagged addresses that an agent adds to a service with an IPv6 address.
+const IPV6_NAMES: [&str; 2] = ["lan_ipv6", "wan_ipv6"];
+
 impl ServiceDefinition {
     /// Checks the fields of a service, its checks and its proxy.
     ///
@@ -283,6 +291,28 @@ impl ServiceDefinition {
         let service = Self::alone(fields)?;
         let sidecar = sidecar.map(|of| proxy::sidecar(&service.id, &service.record, *of));
         Ok(Self { sidecar: sidecar.transpose()?.map(Box::new), ..service })
+    }
+
+    /// Checks a service that is written to the catalog. Only agents add tagged addresses.
+    ///
+    /// # Errors
+    /// The first [`DefinitionError`].
+    pub fn for_catalog(fields: ServiceFields) -> Result<Self, DefinitionError> {
+        let given: BTreeSet<_> = fields.tagged_addresses.iter().map(|(n, _)| n.clone()).collect();
+        let mut service = Self::new(fields)?;
+        service.record.tagged_addresses.retain(|address| given.contains(&address.name));
+        Ok(service)
+    }
+
+    /// Sets the locality of the service and of its sidecar, which inherits it by default.
+    #[must_use]
+    pub fn with_localities(mut self, localities: &Localities) -> Self {
+        let of_service = localities.service.as_ref();
+        self.record.set_locality(of_service);
+        if let Some(sidecar) = &mut self.sidecar {
+            sidecar.record.set_locality(localities.sidecar.as_ref().or(of_service));
+        }
+        self
     }
 
     /// The service without its proxy.
@@ -365,6 +395,30 @@ fn name_and_id(
 }
 
 impl ServiceFields {
+    /// Drops the tagged addresses that only repeat the address and port of `old`, if this
+    /// registration changes these.
+    ///
+    /// Agents add `lan_ipv4` and `wan_ipv4`, or the same for IPv6, and DNS prefers them. A client
+    /// that reads a service, changes its address and writes it again sends them back, so DNS would
+    /// keep the old address.
+    pub fn drop_outdated_addresses(&mut self, old: &ServiceRecord) {
+        let is_old = |address: &Option<String>, port: Option<i64>| {
+            address.as_ref() == Some(&old.address) && port.unwrap_or(0) == i64::from(old.port)
+        };
+        if is_old(&self.address, self.default_port()) {
+            return;
+        }
+        for names in [IPV4_NAMES, IPV6_NAMES] {
+            let is_outdated = |(name, at): &(String, AddressFields)| {
+                names.contains(&name.as_str()) && is_old(&at.address, at.port)
+            };
+            // One of the pair alone is the client's own choice.
+            if self.tagged_addresses.iter().filter(|one| is_outdated(one)).count() == names.len() {
+                self.tagged_addresses.retain(|one| !is_outdated(one));
+            }
+        }
+    }
+
     /// Checks `ports`, and marks the one that is [`ServiceFields::default_port`].
     ///
     /// # Errors
@@ -397,6 +451,18 @@ impl ServiceFields {
 }
 
 impl CheckDefinition {
+    /// What the HTTP API shows of its schedule.
+    pub fn details(&self) -> CheckDetails {
+        if self.interval.is_zero() {
+            return CheckDetails::default();
+        }
+        CheckDetails {
+            interval: go_duration(self.interval),
+            timeout: go_duration(self.timeout),
+            exposed_port: 0,
+        }
+    }
+
     /// A check that is critical as long as it exists.
     pub fn maintenance(id: String, name: &str, service_id: &str, notes: String) -> Self {
         Self {
@@ -472,7 +538,7 @@ fn with_families(
         if ip.is_unspecified() {
             return Err(DefinitionError::ServiceAddress(ip));
         }
-        let names = if ip.is_ipv4() { ["lan_ipv4", "wan_ipv4"] } else { ["lan_ipv6", "wan_ipv6"] };
+        let names = if ip.is_ipv4() { IPV4_NAMES } else { IPV6_NAMES };
         for name in names {
             if !tagged.iter().any(|t| t.name == name) {
                 let address = address.to_owned();

@@ -555,7 +555,10 @@ impl<R: Runtime> Registry<R> {
         }
         let check =
             self.checks.get(key.id()).filter(|c| !self.is_withheld(&c.definition.service_id))?;
-        record(&check.definition, &check.shown, check.since).with_stamp(check.stamp).encode().ok()
+        let record = record(&check.definition, &check.shown, check.since).with_stamp(check.stamp);
+        let detailed = record.clone().with_details(&check.definition.details());
+        // The details do not count towards the size limit of a check.
+        detailed.encode().or_else(|_| record.encode()).ok()
     }
 
     /// The checks whose tasks may have to be started or ended.

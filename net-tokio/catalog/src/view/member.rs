@@ -4,12 +4,16 @@ use std::{net::IpAddr, sync::Arc};
 
 use quorate_core::{NodeId, Record};
 
-use crate::record::NodeRecord;
+use crate::{
+    locality::{self, Locality},
+    record::NodeRecord,
+};
 
 /// The tag of a member with its IP address for those in other datacenters.
 pub const OUTSIDE_TAG: &str = "outside";
 /// Every node with an agent has this metadata in Consul, and programs compare it.
-const SEGMENT: (&str, &str) = ("consul-network-segment", "");
+const AGENT_META: [(&str, &str); 2] =
+    [("consul-network-segment", ""), ("consul-version", super::CONSUL_VERSION)];
 
 /// The name of a node's IP address of one version. Members have it as a tag.
 pub const fn version_tag(is_v4: bool) -> &'static str {
@@ -139,10 +143,25 @@ impl Member {
         [self.ip(), self.ip_of(true), self.ip_of(false)].into_iter().flatten()
     }
 
-    /// Its metadata.
+    /// Its metadata as the HTTP API shows it, with the keys that Consul adds for an agent.
     pub fn meta(&self) -> impl Iterator<Item = (&str, &str)> {
-        let own = self.external.is_none().then_some(SEGMENT);
-        own.into_iter().chain(self.record.meta.iter().filter(|(k, _)| *k != SEGMENT.0))
+        let added: &[_] = if self.external.is_none() { &AGENT_META } else { &[] };
+        let added = added.iter().copied().filter(|(key, _)| self.record.meta.get(key).is_none());
+        added.chain(self.given_meta())
+    }
+
+    /// The metadata that an operator has given it.
+    pub(crate) fn given_meta(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.record.meta.iter().filter(|(key, _)| !locality::META_KEYS.contains(key))
+    }
+
+    /// Its region and zone.
+    pub fn locality(&self) -> Option<Locality> {
+        if let Some(node) = &self.external {
+            return node.locality();
+        }
+        let [region, zone] = locality::META_KEYS.map(|key| self.record.meta.get(key));
+        Locality::new(region, zone)
     }
 
     /// Its IP address or host name.

@@ -1,6 +1,9 @@
 //! `/v1/agent` and `/v1/status`: members, this agent and the leader.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use hyper::StatusCode;
 use quorate_agent::{handle::AgentHandle, servers::access::AgentTokens};
@@ -85,9 +88,12 @@ fn debug_config(info: &AgentInfo) -> Value {
         Role::Server { expect, port, .. } => (expect, port),
         Role::Client => (0, 0),
     };
+    let listeners = info.http_addrs.iter().chain(&info.https_addrs).chain(&info.dns_addrs);
+    let client_addrs: BTreeSet<_> = listeners.map(|addr| addr.ip().to_string()).collect();
     json!({
         "AdvertiseAddrLAN": info.advertise.ip().to_string(),
         "BootstrapExpect": expect,
+        "ClientAddrs": client_addrs,
         "ConnectEnabled": true,
         "DNSAddrs": Vec::from_iter(dns),
         "DNSAltDomain": info.alt_domain.as_deref().unwrap_or_default(),

@@ -1,4 +1,4 @@
-//! `/v1/operator/autopilot/health`: how the servers that keep the store are doing.
+//! `/v1/operator/autopilot/health` and `state`: how the servers that keep the store are doing.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use quorate_catalog::{
     view::{Member, Status, View},
 };
 use quorate_core::BUILD_TAG;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use store::{
     manage::ops::ReadAutopilot,
     replica::{Autopilot, Position},
@@ -19,9 +19,27 @@ use store::{
 };
 
 use crate::{
-    bridge::token_for_consul, call::Call, consul_api::ConsulApi, error::ApiError,
-    handlers::kv::reading, reply::Reply, state::ServerState,
+    bridge::token_for_consul,
+    call::Call,
+    consul_api::ConsulApi,
+    error::ApiError,
+    handlers::{kv::reading, nodes::MetaJson},
+    reply::Reply,
+    state::ServerState,
 };
+
+/// The fields of a server that both formats have.
+const SHARED_FIELDS: [&str; 9] = [
+    "ID",
+    "Name",
+    "Address",
+    "Version",
+    "LastContact",
+    "LastTerm",
+    "LastIndex",
+    "Healthy",
+    "StableSince",
+];
 
 /// Whether all servers are healthy, and how many more voters may fail. `servers`: whether each one
 /// is healthy, and whether it votes.
@@ -57,6 +75,57 @@ async fn of_consul(server: &ServerState, call: &Call<'_>) -> Option<Value> {
 
 /// `GET /v1/operator/autopilot/health`. As in Consul, the status is 429 if a server is not healthy.
 pub(crate) async fn health(handle: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let health = examine(handle, call).await?;
+    let status =
+        if health["Healthy"] == true { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
+    Ok(Reply { status, ..call.reply(&health) })
+}
+
+/// `GET /v1/operator/autopilot/state`: the facts of [`health`] in Consul's newer format, always
+/// with status 200.
+pub(crate) async fn state(handle: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let health = examine(handle, call).await?;
+    let view = handle.view();
+    let mut leader = "";
+    let mut voters = Vec::new();
+    let mut servers = Map::new();
+    for server in health["Servers"].as_array().into_iter().flatten() {
+        let id = server["ID"].as_str().unwrap_or_default();
+        let mut status = "non-voter";
+        if server["Voter"] == true {
+            status = "voter";
+            voters.push(id);
+        }
+        if server["Leader"] == true {
+            status = "leader";
+            leader = id;
+        }
+        let member = id.parse().ok().and_then(|id| view.by_id(id));
+        let mut shown = json!({
+            "NodeStatus": member.map_or("unknown", |m| m.status.as_str()),
+            "ReadReplica": false,
+            "Status": status,
+            "Meta": member.map(MetaJson),
+            "NodeType": "voter",
+        });
+        for field in SHARED_FIELDS {
+            shown[field] = server[field].clone();
+        }
+        servers.insert(id.to_owned(), shown);
+    }
+    Ok(call.reply(&json!({
+        "Healthy": health["Healthy"],
+        "FailureTolerance": health["FailureTolerance"],
+        // Only Consul Enterprise computes it.
+        "OptimisticFailureTolerance": 0,
+        "Servers": servers,
+        "Leader": leader,
+        "Voters": voters,
+    })))
+}
+
+/// Asks all servers how they are, and returns the body of [`health`].
+async fn examine(handle: &ServerState, call: &Call<'_>) -> Result<Value, ApiError> {
     let reading = ReadOptions { blocking: None, ..reading(call)? };
     let (_, answer, _) = handle.store().query(call.caller, Query::Servers, reading).await?;
     let Answer::Servers(all) = answer else {
@@ -109,9 +178,7 @@ pub(crate) async fn health(handle: &ServerState, call: &Call<'_>) -> Result<Repl
         shown["FailureTolerance"] = limit.min(tolerance as u64).into();
         shown["Consul"] = consul;
     }
-    let status =
-        if shown["Healthy"] == true { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
-    Ok(Reply { status, ..call.reply(&shown) })
+    Ok(shown)
 }
 
 #[cfg(test)]

@@ -152,6 +152,7 @@ pub(crate) async fn authorize(handle: &AgentHandle, call: &Call<'_>) -> Result<R
     }
     let source = service_in(&client)?;
     call.who().check(Kind::Service, &target, Access::Write)?;
+    call.who().check(Kind::Intention, &target, Access::Read)?;
     let gate = handle.access();
     if !gate.has_copy() {
         gate.catch_up().await;

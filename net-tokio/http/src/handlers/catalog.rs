@@ -57,7 +57,8 @@ pub(crate) fn node_services(view: &View, _: &AgentInfo, call: &Call<'_>) -> Repl
     let node = found.and_then(|m| view.services.peek(m.record.id)).unwrap_or_default();
     let mut all = services(&node, call);
     all.sort_by_cached_key(|i| i.id().to_lowercase());
-    let all = all.into_iter().map(ServiceJson::new).filter(|json| call.accepts(json));
+    let all = all.into_iter().map(|instance| ServiceJson::requested(call, instance));
+    let all = all.filter(|json| call.accepts(json));
     let services = found.map(|_| Vec::from_iter(all));
     call.reply(&NodeServices { node: found.map(|m| NodeJson::new(view, m)), services })
 }

@@ -128,7 +128,10 @@ pub(crate) async fn update(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         match name {
             "node" => node = field.text()?.unwrap_or_default(),
             "coord" => new = Some(coordinate(field.object()?)?),
-            "segment" | "partition" | "datacenter" => {}
+            "segment" if !body::is_empty(&field.value) => {
+                return Err("there are no network segments; leave 'Segment' out".into());
+            }
+            "segment" | "datacenter" => {}
             _ => return Ok(false),
         }
         Ok(true)

@@ -1,18 +1,69 @@
 //! Reads services and checks in request bodies.
 
 use quorate_agent::services::{
-    CheckFields, Fields, Outcome, ServiceFields, Slot, WeightFields, proxy_settings,
+    CheckFields, Fields, Outcome, ServiceDefinition, ServiceFields, Slot, WeightFields,
+    proxy_settings,
 };
-use quorate_catalog::record::{CheckRecord, CheckStatus, NodeRecord};
+use quorate_catalog::{
+    locality::{Localities, Locality},
+    record::{CheckDetails, CheckRecord, CheckStatus, NodeRecord, ServiceRecord},
+};
 use serde_json::{Map, Value};
-use store::shape::{self, Shape};
+use store::{
+    mesh::Unsupported,
+    names,
+    shape::{self, Shape},
+    text::reader::plain_name,
+};
 
 use crate::{
     body::{BodyError, Field, is_empty, object, read, registered},
     error::ApiError,
 };
 
-/// Reads the body of `agent/service/register`.
+/// Reads and checks the body of `agent/service/register`. `registered` finds a service by its ID.
+pub(crate) fn agent_service(
+    body: &[u8],
+    registered: impl FnOnce(&str) -> Option<ServiceRecord>,
+) -> Result<ServiceDefinition, ApiError> {
+    let mut fields = service(body)?;
+    if let Some(old) = service_id(&fields).and_then(registered) {
+        fields.drop_outdated_addresses(&old);
+    }
+    let localities = localities(&object(body)?.into())?;
+    Ok(ServiceDefinition::new(fields)?.with_localities(&localities))
+}
+
+/// The ID of a service, which is its name by default.
+pub(crate) fn service_id(fields: &ServiceFields) -> Option<&str> {
+    fields.id.as_deref().or(fields.name.as_deref())
+}
+
+/// Finds a field of an object by its name in lower case and without underscores.
+fn member<'a>(object: &'a Value, name: &str) -> &'a Value {
+    let mut fields = object.as_object().into_iter().flatten();
+    fields.find(|(given, _)| plain_name(given) == name).map_or(&Value::Null, |(_, value)| value)
+}
+
+/// Reads the localities of a service, for which [`ServiceFields`] has no place.
+fn localities(service: &Value) -> Result<Localities, BodyError> {
+    let sidecar = member(member(service, "connect"), "sidecarservice");
+    let read = |of| locality(Field { name: "Locality", value: member(of, "locality").clone() });
+    Ok(Localities { service: read(service)?, sidecar: read(sidecar)? })
+}
+
+fn locality(field: Field<'_>) -> Result<Option<Locality>, BodyError> {
+    let mut region = String::new();
+    let mut zone = String::new();
+    registered("locality", field.object()?, |name, field| match name {
+        "region" => field.read_into(&mut region),
+        "zone" => field.read_into(&mut zone),
+        _ => Ok(false),
+    })?;
+    Ok(Locality::new(Some(&region), Some(&zone)))
+}
+
+/// Reads the fields in the body of `agent/service/register`.
 pub(crate) fn service(body: &[u8]) -> Result<ServiceFields, ApiError> {
     let mut fields = ServiceFields::default();
     let mut misplaced = None;
@@ -69,7 +120,12 @@ fn service_field(
             fields.proxy = Some(typed(&shape::PROXY, field.name, proxy_settings(field.value))?);
         }
         "connect" => connect(fields, field)?,
-        "proxy" | "token" => {}
+        // It has rate limits and approvals for requests, which nobody would enforce.
+        "ai" if !is_empty(&field.value) => {
+            return Err(format!("{}: {}", field.name, Unsupported::Http).into());
+        }
+        // `localities` reads the locality.
+        "proxy" | "token" | "locality" => {}
         _ => return set(fields, name, field),
     }
     Ok(true)
@@ -149,6 +205,7 @@ pub(crate) struct Registration {
     /// As in Consul, a transaction can write a node without an address.
     pub(crate) is_address_optional: bool,
     pub(crate) service: Option<ServiceFields>,
+    pub(crate) service_localities: Localities,
     /// The checks, with their IDs.
     pub(crate) checks: Vec<(String, CheckRecord)>,
     /// The service to remove.
@@ -160,6 +217,7 @@ pub(crate) struct Registration {
 /// Reads the body of `catalog/register` or `catalog/deregister`.
 pub(crate) fn registration(body: &[u8]) -> Result<Registration, ApiError> {
     let mut r = Registration::default();
+    let mut checks = Vec::new();
     registered("node", object(body)?, |name, field| {
         match name {
             "node" => r.node.name = field.text()?.unwrap_or_default(),
@@ -169,13 +227,13 @@ pub(crate) fn registration(body: &[u8]) -> Result<Registration, ApiError> {
             "nodemeta" => r.node.meta = field.pairs()?,
             "datacenter" => r.datacenter = field.text()?.unwrap_or_default(),
             "skipnodeupdate" => r.skip_node = field.flag()?.unwrap_or_default(),
-            "service" => r.service = catalog_service(field.object()?)?,
-            "check" => r.checks.extend(catalog_check(field.object()?)?),
-            "checks" => {
-                for check in field.objects()? {
-                    r.checks.extend(catalog_check(check)?);
-                }
+            "locality" => r.node.set_locality(locality(field)?.as_ref()),
+            "service" => {
+                r.service_localities = localities(&field.value)?;
+                r.service = catalog_service(field.object()?)?;
             }
+            "check" => checks.push(field.object()?),
+            "checks" => checks.extend(field.objects()?),
             "serviceid" => r.service_id = field.text()?.unwrap_or_default(),
             "checkid" => r.check_id = field.text()?.unwrap_or_default(),
             "token" | "writerequest" => {}
@@ -183,6 +241,9 @@ pub(crate) fn registration(body: &[u8]) -> Result<Registration, ApiError> {
         }
         Ok(true)
     })?;
+    for check in checks {
+        r.checks.extend(catalog_check(&r.node.name, check)?);
+    }
     Ok(r)
 }
 
@@ -214,8 +275,12 @@ fn with_given_types(proxy: &str) -> String {
     proxy.to_string()
 }
 
-fn catalog_check(object: Map<String, Value>) -> Result<Option<(String, CheckRecord)>, BodyError> {
+fn catalog_check(
+    node: &str,
+    object: Map<String, Value>,
+) -> Result<Option<(String, CheckRecord)>, BodyError> {
     let (mut id, mut check, mut kind) = (String::new(), CheckRecord::default(), "");
+    let mut details = CheckDetails::default();
     let is_given = !object.is_empty();
     registered("check", object, |name, field| {
         let text = |field: Field<'_>| field.text().map(Option::unwrap_or_default);
@@ -226,6 +291,18 @@ fn catalog_check(object: Map<String, Value>) -> Result<Option<(String, CheckReco
             "output" => check.output = text(field)?,
             "serviceid" => check.service_id = text(field)?,
             "type" => check.kind = text(field)?,
+            "interval" => details.interval = field.value.as_str().unwrap_or_default().to_owned(),
+            "timeout" => details.timeout = field.value.as_str().unwrap_or_default().to_owned(),
+            "exposedport" => {
+                let port = field.unsigned()?.unwrap_or_default().try_into();
+                details.exposed_port = port.map_err(|_| "ExposedPort must be at most 65535")?;
+            }
+            "node" => {
+                let own = text(field)?;
+                if !own.is_empty() && !names::same(&own, node) {
+                    return Err(format!("check node {own:?} does not match node {node:?}").into());
+                }
+            }
             "status" => {
                 let given = text(field)?;
                 check.status = status(if given.is_empty() { "critical" } else { &given })?;
@@ -233,14 +310,15 @@ fn catalog_check(object: Map<String, Value>) -> Result<Option<(String, CheckReco
             "definition" => {
                 let mut definition = field.object()?;
                 definition.retain(|_, value| !is_empty(value));
-                let has = |name: &str| definition.keys().any(|k| k.eq_ignore_ascii_case(name));
-                kind = ["http", "tcp"].into_iter().find(|name| has(name)).unwrap_or_default();
+                let has = |name: &str| definition.keys().any(|k| plain_name(k) == plain_name(name));
+                let kinds = ["grpc", "http", "tcp", "udp", "h2ping", "os_service"];
+                kind = kinds.into_iter().find(|name| has(name)).unwrap_or_default();
                 if !definition.is_empty() {
                     check.definition = typed(&shape::DEFINITION, name, definition.into())?;
                 }
             }
             // Clients send back what they have read.
-            "node" | "servicename" => drop(text(field)?),
+            "servicename" => drop(text(field)?),
             "servicetags" => drop(field.texts()?),
             "createindex" | "modifyindex" => {}
             _ => return Ok(false),
@@ -256,7 +334,7 @@ fn catalog_check(object: Map<String, Value>) -> Result<Option<(String, CheckReco
     if is_given && id.is_empty() {
         return Err("Missing check ID; set CheckID or Name".into());
     }
-    Ok(is_given.then_some((id, check)))
+    Ok(is_given.then_some((id, check.with_details(&details))))
 }
 
 fn status(name: &str) -> Result<CheckStatus, BodyError> {

@@ -5,7 +5,7 @@ use std::{borrow::Cow, sync::Arc};
 
 use quorate_agent::services::{Check as OwnCheck, Registry};
 use quorate_catalog::{
-    record::{CheckRecord, CheckStatus, ServiceRecord},
+    record::{CheckDetails, CheckRecord, CheckStatus, ServiceRecord},
     view::{AgentInfo, Check, Instance, Member, OfNode, View},
 };
 use quorate_core::{Standing, catalog::Body};
@@ -14,7 +14,6 @@ use serde_json::{Map, Value, json};
 use store::{
     access::{Access, Kind},
     shape,
-    text::duration::go_duration,
 };
 
 use crate::{
@@ -86,12 +85,9 @@ pub(crate) struct CheckJson<'a> {
     service_name: Cow<'a, str>,
     service_tags: Option<Tags<'a>>,
     r#type: Cow<'a, str>,
-    /// As in newer versions of Consul. Empty if the check does not run by itself. Other agents do
-    /// not know it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    interval: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    timeout: Option<String>,
+    interval: String,
+    timeout: String,
+    exposed_port: u16,
     definition: Map<String, Value>,
     create_index: u64,
     modify_index: u64,
@@ -103,7 +99,9 @@ pub(crate) struct CheckJson<'a> {
 impl<'a> CheckJson<'a> {
     /// A check of a member, or of one of its services.
     pub(crate) fn new(m: &'a Member, check: &'a Check, service: Option<&Instance>) -> Self {
-        let CheckRecord { name, notes, output, kind, definition, since, .. } = check.record();
+        let record = check.record();
+        let CheckDetails { interval, timeout, exposed_port } = record.details();
+        let CheckRecord { name, notes, output, kind, definition, since, .. } = record;
         let mut definition = serde_json::from_str(&definition).unwrap_or_else(|_| json!({}));
         // Version 0.5 stores any type.
         shape::DEFINITION.repair("", &mut definition);
@@ -122,20 +120,21 @@ impl<'a> CheckJson<'a> {
             service_name: service.name.into(),
             service_tags: Some(tags),
             r#type: kind.into(),
+            interval,
+            timeout,
+            exposed_port,
             definition: serde_json::from_value(definition).unwrap_or_default(),
             create_index: check.create_index,
             // Only agents set `since`. For other checks, `cas` must notice a new output, too.
             modify_index: if since == 0 { check.written } else { check.modify_index },
             written: check.written.max(owner),
-            ..Self::default()
         }
     }
 
     pub(crate) fn of_agent(registry: &'a Registry, node: &'a str, check: &'a OwnCheck) -> Self {
         let definition = &check.definition;
         let service = registry.services().get(&definition.service_id).map(|s| &s.record);
-        let runs = !definition.interval.is_zero();
-        let shown = |time| if runs { go_duration(time) } else { String::new() };
+        let CheckDetails { interval, timeout, .. } = definition.details();
         Self {
             node,
             id: &definition.id,
@@ -147,8 +146,8 @@ impl<'a> CheckJson<'a> {
             service_name: service.map_or("", |s| &s.name).into(),
             service_tags: Some(Tags::List(service.map_or(&[][..], |s| &s.tags))),
             r#type: definition.probe.kind().into(),
-            interval: Some(shown(definition.interval)),
-            timeout: Some(shown(definition.timeout)),
+            interval,
+            timeout,
             ..Self::default()
         }
     }
@@ -161,7 +160,7 @@ impl<'a> CheckJson<'a> {
         });
         let service_tags = self.service_tags.filter(|tags| !matches!(tags, Tags::List([])));
         let definition = definition.as_object().cloned().unwrap_or_default();
-        Self { service_tags, r#type: "".into(), interval: None, timeout: None, definition, ..self }
+        Self { service_tags, r#type: "".into(), definition, ..self }
     }
 
     /// Whether the member is alive. If not, the notes say who has noticed that.
@@ -241,6 +240,10 @@ pub(crate) fn node(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
 /// `GET /v1/health/state/STATE`.
 pub(crate) fn state(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let wanted = call.param;
+    // Java's clients still offer this state, which no check can have.
+    if wanted == "unknown" {
+        return List::new(call).end();
+    }
     if wanted != ANY && !STATES.contains(&wanted) {
         let known = format!("{ANY}, {}", STATES.join(", "));
         return ApiError::HealthState { given: wanted.to_owned(), known }.into();

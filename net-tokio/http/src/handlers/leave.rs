@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::{
     call::Call,
     error::ApiError,
+    handlers::join::is_wan,
     reply::{Content, Reply},
     state::{ServerState, until_stopped},
 };
@@ -201,6 +202,9 @@ async fn revoke_host(handle: &AgentHandle, call: &Call<'_>) -> Result<bool, ApiE
 
 /// `PUT /v1/agent/force-leave/{node}`.
 pub(crate) async fn force(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    if is_wan(call.query) {
+        return force_in_wan(handle, call).await;
+    }
     // The node's names are case-sensitive, but the view ignores case.
     let view = handle.view();
     let is_external = view.by_name(call.param).is_some_and(|m| m.external.is_some());
@@ -240,6 +244,23 @@ pub(crate) async fn force(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
         await_aliases(handle, call).await?;
     }
     Ok(Reply::empty(StatusCode::OK))
+}
+
+/// Removes a failed server from the WAN pool, and leaves its own datacenter alone.
+async fn force_in_wan(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    if call.query.has("evict") {
+        return Err(ApiError::Exclusive("wan", "evict"));
+    }
+    let Some(pool) = handle.datacenters() else {
+        return Err(ApiError::Parameter("this agent is not in the WAN pool; ask a server".into()));
+    };
+    let unknown = || ApiError::UnknownName(call.param.escape_debug().to_string());
+    let name = Name::new(call.param).map_err(|_| unknown())?;
+    match pool.force_leave(name.as_str(), handle.info.label.as_str(), prunes(call)).await {
+        Some(true) => Ok(Reply::empty(StatusCode::OK)),
+        Some(false) => stays(handle, call, &name, false),
+        None => Err(unknown()),
+    }
 }
 
 /// The answer for a member that is alive.

@@ -9,14 +9,16 @@ use std::{
 use hyper::{HeaderMap, StatusCode, body::Bytes, header::HeaderName};
 use quorate_agent::{
     handle::AgentHandle,
+    proxy_config::merge_central_config,
     services::{
         Check, CheckDefinition, Held, LocalError, NODE_MAINTENANCE, Outcome, Registry,
-        SERVICE_MAINTENANCE, Service, ServiceDefinition, endpoints::NOMAD,
+        SERVICE_MAINTENANCE, Service, endpoints::NOMAD,
     },
 };
 use quorate_base::task;
 use quorate_catalog::{
     record::{CheckStatus, ServiceRecord},
+    topics::Topic,
     view::GrpcInfo,
 };
 use serde::Serialize;
@@ -25,10 +27,7 @@ use store::{
     access::{Access, Kind},
     text::filter::parse_bool,
 };
-use tokio::{
-    sync::mpsc,
-    time::{Instant, timeout_at},
-};
+use tokio::{sync::mpsc, time::Instant};
 
 use crate::{
     call::Call,
@@ -54,7 +53,8 @@ fn done(changed: Result<(), LocalError>) -> Result<Reply, ApiError> {
 
 /// `PUT /v1/agent/service/register`.
 pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let service = ServiceDefinition::new(definition::service(call.body)?)?;
+    let registered = |id: &str| Some(handle.local().registry().services().get(id)?.record.clone());
+    let service = definition::agent_service(call.body, registered)?;
     let permit = |is_nomad| {
         permit_local(handle, (call.who(), call.caller), |own| {
             own.register_service(&service, is_nomad)
@@ -66,7 +66,10 @@ pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
             && permit(true).is_ok()
             && handle.access().with_book(|acls| is_from_nomad(acls, call.who()));
         if !is_permitted {
-            return Err(denied.into());
+            return Ok(Reply {
+                status: StatusCode::FORBIDDEN,
+                ..Reply::text(Content::Text, denied.to_string())
+            });
         }
     }
     if let Some(why) = service.missing_feature().or_else(|| service.invalid_upstream()) {
@@ -126,19 +129,30 @@ pub(crate) async fn report(
     status: CheckStatus,
 ) -> Result<Reply, ApiError> {
     let output = call.query.get("note").unwrap_or_default().to_owned();
-    done(handle.local().report_ttl(call.param, Outcome { status, output }).await)
+    report_ttl(handle, call.param, Outcome { status, output }).await
 }
 
 /// `PUT /v1/agent/check/update/ID`.
 pub(crate) async fn update(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    done(handle.local().report_ttl(call.param, definition::outcome(call.body)?).await)
+    report_ttl(handle, call.param, definition::outcome(call.body)?).await
+}
+
+/// An unknown check gets status 404, after which clients register their service again.
+async fn report_ttl(handle: &AgentHandle, id: &str, outcome: Outcome) -> Result<Reply, ApiError> {
+    match handle.local().report_ttl(id, outcome).await {
+        Err(e @ LocalError::NoTtl(_)) if !handle.local().registry().checks().contains_key(id) => {
+            // Older clients look for the text about the TTL.
+            Err(LocalError::Nothing(format!("check ID {id:?}: {e}")).into())
+        }
+        reported => done(reported),
+    }
 }
 
 /// The services of this agent that the caller may see.
 pub(crate) async fn services(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let registry = handle.local().registry();
     let services = registry.services().iter().filter(|(_, s)| call.sees_service(&s.record.name));
-    let services = services.map(|(id, s)| (id, ServiceJson::new(id, s)));
+    let services = services.map(|(id, s)| (id, ServiceJson::new(handle, id, s)));
     Ok(call.reply(&services.collect::<BTreeMap<_, _>>()))
 }
 
@@ -186,7 +200,8 @@ pub(crate) async fn maintain(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     done(handle.local().set_maintenance(service, enable, call.query.get("reason")).await)
 }
 
-/// `GET /v1/agent/service/ID`. With `?hash=`, it waits until the service has another one.
+/// `GET /v1/agent/service/ID`. A proxy is shown with its central settings, because `consul connect
+/// envoy` reads them here. With `?hash=`, the request waits until the service has another hash.
 pub(crate) async fn service(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let local = handle.local();
     let mut changes = local.changes();
@@ -194,6 +209,8 @@ pub(crate) async fn service(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
     let known = call.query.get("hash");
     loop {
         changes.borrow_and_update();
+        // Config entries share this topic with the intentions.
+        let entries_index = handle.changes().index(&Topic::Intentions);
         let (reply, hash) = {
             let registry = local.registry();
             let Some(service) = registry.services().get(call.param) else {
@@ -201,15 +218,22 @@ pub(crate) async fn service(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
             };
             // Another service may have got the ID in the meantime.
             call.who().check(Kind::Service, &service.record.name, Access::Read)?;
-            let mut json = ServiceJson::new(call.param, service);
+            let mut json = ServiceJson::new(handle, call.param, service);
+            if let Some(proxy) = &mut json.proxy {
+                handle.access().with_book(|acls| merge_central_config(acls, proxy));
+            }
             let hash = json.content_hash();
             json.content_hash = Some(&hash);
             let headers = json.proxy.is_some().then(|| grpc_header(&handle.info.grpc));
             (Reply { headers, ..call.reply(&json) }, hash)
         };
-        let is_new = known != Some(&hash);
-        if is_new || !matches!(timeout_at(end, changes.changed()).await, Ok(Ok(()))) {
+        let time_left = end - Instant::now();
+        if known != Some(&hash) || time_left.is_zero() {
             return Ok(reply.with_header("x-consul-contenthash", hash));
+        }
+        tokio::select! {
+            changed = changes.changed() => changed.map_err(|_| ApiError::Stopped)?,
+            () = handle.changes().wait(&Topic::Intentions, entries_index, time_left) => {}
         }
     }
 }
@@ -254,10 +278,13 @@ struct ServiceJson<'a> {
     proxy: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     connect: Option<Value>,
+    datacenter: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    locality: Option<Value>,
 }
 
 impl<'a> ServiceJson<'a> {
-    fn new(id: &'a str, service: &'a Service) -> Self {
+    fn new(handle: &'a AgentHandle, id: &'a str, service: &'a Service) -> Self {
         let s: &ServiceRecord = &service.record;
         let addresses = s.tagged_addresses.iter();
         let addresses = addresses.map(|t| (t.name.as_str(), AddressJson::new(&t.address, t.port)));
@@ -277,6 +304,8 @@ impl<'a> ServiceJson<'a> {
             content_hash: None,
             proxy: s.extra("Proxy").map(|settings| proxy(Some(settings), &[])),
             connect: s.extra("Connect"),
+            datacenter: handle.info.label.as_str(),
+            locality: s.extra("Locality"),
         }
     }
 
@@ -313,7 +342,17 @@ impl<'a> ServiceJson<'a> {
             ("Proxy", more(&self.proxy)),
             ("Connect", more(&self.connect)),
         ];
-        fields.extend(self.ports.is_some().then(|| ("Ports", more(&self.ports))));
+        // Consul 1.8 lacks these, so they count only if they are set.
+        let newer = [
+            ("Ports", &self.ports),
+            ("SocketPath", &self.socket_path),
+            ("Locality", &self.locality),
+        ];
+        for (name, value) in newer {
+            if value.is_some() {
+                fields.push((name, more(value)));
+            }
+        }
         format!("{:x}", of_object("AgentService", &fields))
     }
 }
@@ -341,12 +380,13 @@ fn health((status, reason): (StatusCode, &str), json: &impl Serialize, call: &Ca
 }
 
 /// A service with its checks.
-fn health_json(registry: &Registry, node: &str, id: &str, service: &Service) -> Value {
+fn health_json(handle: &AgentHandle, registry: &Registry, id: &str, service: &Service) -> Value {
+    let node = handle.info.name.as_str();
     let checks =
         registry.checks_for(id).map(|c| CheckJson::of_agent(registry, node, c).in_health());
     json!({
         "AggregatedStatus": aggregate(registry.checks_for(id)).1,
-        "Service": ServiceJson::new(id, service),
+        "Service": ServiceJson::new(handle, id, service),
         "Checks": Vec::from_iter(checks),
     })
 }
@@ -356,9 +396,9 @@ pub(crate) async fn health_of_name(
     handle: &AgentHandle,
     call: &Call<'_>,
 ) -> Result<Reply, ApiError> {
-    let (registry, node) = (handle.local().registry(), handle.info.name.as_str());
+    let registry = handle.local().registry();
     let named = registry.services().iter().filter(|(_, s)| s.record.name == call.param);
-    let json: Vec<_> = named.clone().map(|(id, s)| health_json(&registry, node, id, s)).collect();
+    let json: Vec<_> = named.clone().map(|(id, s)| health_json(handle, &registry, id, s)).collect();
     if json.is_empty() {
         let reason = &format!("ServiceName {} Not Found", call.param);
         return Ok(health((StatusCode::NOT_FOUND, reason), &json, call));
@@ -368,13 +408,13 @@ pub(crate) async fn health_of_name(
 
 /// `GET /v1/agent/health/service/id/ID`.
 pub(crate) async fn health_of_id(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let (registry, node) = (handle.local().registry(), handle.info.name.as_str());
+    let registry = handle.local().registry();
     let Some(service) = registry.services().get(call.param) else {
         let reason = &format!("ServiceId {} not found", call.param);
         let json = json!({ "AggregatedStatus": "critical", "Service": null, "Checks": null });
         return Ok(health((StatusCode::NOT_FOUND, reason), &json, call));
     };
-    let json = health_json(&registry, node, call.param, service);
+    let json = health_json(handle, &registry, call.param, service);
     Ok(health(aggregate(registry.checks_for(call.param)), &json, call))
 }
 
@@ -401,6 +441,8 @@ mod tests {
             content_hash: None,
             proxy: None,
             connect: None,
+            datacenter: "dc1",
+            locality: None,
         };
         assert_eq!(service.content_hash(), "6b13684bfe179e67");
         service.port = 8001;

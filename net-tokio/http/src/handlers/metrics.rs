@@ -32,11 +32,11 @@ pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply,
     let mut metrics = Snapshot::new(server, &*server.stats().await?, &server.config.metrics);
     metrics.pairs.retain(|pair| call.sees_end(&pair.source) && call.sees_end(&pair.destination));
     let format = match call.query.get("format") {
-        None => {
+        None if !Format::is_requested(call.accepted) => {
             let all = metrics.to_json(since_epoch(), server.started.elapsed());
             return Ok(call.reply(&all));
         }
-        Some("prometheus") => Format::preferred(call.accepted),
+        None | Some("prometheus") => Format::preferred(call.accepted),
         Some(other) => return Err(ApiError::Format(other.to_owned())),
     };
     Ok(reply(format, metrics.text(format).map_err(ApiError::internal)?))

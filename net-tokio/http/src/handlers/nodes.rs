@@ -2,7 +2,10 @@
 
 use std::{borrow::Cow, collections::BTreeMap};
 
-use quorate_catalog::view::{Member, Status, View};
+use quorate_catalog::{
+    locality::Locality,
+    view::{Member, Status, View},
+};
 use serde::{Serialize, Serializer};
 use store::names::order;
 
@@ -45,6 +48,8 @@ pub(crate) struct NodeJson<'a> {
     pub(crate) datacenter: &'a str,
     pub(crate) tagged_addresses: Option<BTreeMap<&'a str, Cow<'a, str>>>,
     pub(crate) meta: Option<MetaJson<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    locality: Option<Locality>,
     create_index: u64,
     pub(crate) modify_index: u64,
 }
@@ -66,6 +71,7 @@ impl<'a> NodeJson<'a> {
             datacenter: view.label.as_str(),
             tagged_addresses,
             meta: (m.external.is_none() || !m.record.meta.is_empty()).then_some(MetaJson(m)),
+            locality: m.locality(),
             create_index: m.create_index,
             modify_index: m.modify_index,
         }

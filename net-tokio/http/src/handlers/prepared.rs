@@ -13,6 +13,8 @@ use serde::Serialize;
 use serde_json::Value;
 use store::{access::Who, prepared::Prepared};
 
+use store::text::filter::parse_bool;
+
 use crate::{
     blocking::check_member,
     budget::ELEMENT,
@@ -80,7 +82,8 @@ pub(crate) async fn execute(server: &ServerState, call: &Call<'_>) -> Result<Rep
     if !server.is_complete(&server.view()) {
         return Err(ApiError::no_cluster(server));
     }
-    query.service.connect |= call.query.get("connect").is_some_and(|text| text != "false");
+    query.service.connect |=
+        call.query.get("connect").is_some_and(|text| parse_bool(text) != Some(false));
     if let Some(near) = call.query.get("near") {
         near.clone_into(&mut query.service.near);
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use hyper::StatusCode;
 use quorate_agent::{handle::AgentHandle, servers::ReadOptions};
-use quorate_catalog::view::{RAFT_PROTOCOL, View};
+use quorate_catalog::view::{RAFT_PROTOCOL, Status, View};
 use quorate_core::NodeId;
 use store::{
     manage::ops::TransferLeadership,
@@ -12,7 +12,7 @@ use store::{
     server::{Request, Response},
     state::{Answer, Query},
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     call::Call,
@@ -24,6 +24,8 @@ use crate::{
 
 /// Time for another server to take the lead.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Operators list the servers during an outage, so the list does not wait long for any of them.
+const LOG_END_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time between two looks at who leads.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -43,6 +45,7 @@ fn servers(view: &View, answer: Answer) -> Vec<Server> {
             leader: leader == Some(s.node),
             protocol_version: "3".into(),
             voter: s.is_voter,
+            last_index: 0,
         }
     };
     all.iter().map(json).collect()
@@ -96,8 +99,21 @@ pub(crate) async fn configuration(
 ) -> Result<Reply, ApiError> {
     let reading = ReadOptions { blocking: None, ..reading(call)? };
     let (_, answer, _) = handle.store().query(call.caller, Query::Servers, reading).await?;
-    let servers = servers(&handle.view(), answer);
+    let mut servers = servers(&handle.view(), answer);
+    for server in &mut servers {
+        server.last_index = last_index(handle, &server.id).await.unwrap_or(0);
+    }
     Ok(call.reply(&Configuration { servers, index: 0 }))
+}
+
+/// Asks a server for the end of its log. `None`: it does not answer in time.
+async fn last_index(handle: &AgentHandle, id: &str) -> Option<u64> {
+    let node = id.parse().ok()?;
+    if handle.view().by_id(node)?.status != Status::Alive {
+        return None;
+    }
+    let (end, _) = timeout(LOG_END_TIMEOUT, handle.store().log_end(node)).await.ok()??;
+    Some(end.index)
 }
 
 /// `DELETE /v1/operator/raft/peer`.

@@ -31,7 +31,7 @@ use store::{
 use crate::{
     call::Call,
     error::ApiError,
-    handlers::definition::{Registration, check_meta, registration},
+    handlers::definition::{Registration, check_meta, registration, service_id},
     ownership::{Ownership, registered_by_name},
     reply::Reply,
 };
@@ -85,7 +85,8 @@ pub(crate) fn records(
         records.push((node_key(&name).map_err(invalid)?, r.node.encode().map_err(invalid)?));
     }
     if let Some(service) = r.service {
-        let ServiceDefinition { id, record, .. } = ServiceDefinition::new(service)?;
+        let ServiceDefinition { id, record, .. } =
+            ServiceDefinition::for_catalog(service)?.with_localities(&r.service_localities);
         new_service = Some(id.clone());
         let key = RecordKey::service(&id).and_then(|key| key_on(&name, &key));
         records.push((key.map_err(invalid)?, record.encode().map_err(invalid)?));
@@ -117,7 +118,8 @@ fn records_for_agent(
     };
     let (mut records, mut new_service) = (Vec::new(), None);
     if let Some(service) = r.service {
-        let ServiceDefinition { id, record: new, .. } = ServiceDefinition::new(service)?;
+        let ServiceDefinition { id, record: new, .. } =
+            ServiceDefinition::for_catalog(service)?.with_localities(&r.service_localities);
         let key = RecordKey::service(&id).map_err(invalid)?;
         match of_node.and_then(|n| n.instance(&id)).filter(|_| is_own(&key)) {
             None => records.push(temporary(key, new.encode())?),
@@ -190,7 +192,7 @@ fn keeps_node(m: &Member, r: &Registration) -> bool {
     let content = |n: &NodeRecord| {
         let [meta, tagged] =
             [&n.meta, &n.tagged_addresses].map(|all| BTreeSet::from_iter(all.clone()));
-        (n.name.clone(), n.id.clone(), meta, tagged)
+        (n.name.clone(), n.id.clone(), meta, tagged, n.locality())
     };
     let is_same = |old: &NodeRecord| content(old) == content(&r.node);
     r.skip_node || m.address() == r.node.address && m.external.as_deref().is_none_or(is_same)
@@ -284,7 +286,7 @@ pub(crate) fn note_reads(view: &View, r: &Registration, draft: &mut Draft) {
 pub(crate) fn additions(
     call: &Call<'_>,
     view: &View,
-    r: Registration,
+    mut r: Registration,
     draft: &mut Draft,
 ) -> Result<Vec<Entry>, ApiError> {
     let known = registered_by_name(view, &r.node.name);
@@ -293,7 +295,12 @@ pub(crate) fn additions(
         "" => known.is_some(),
         _ => of_node.is_some_and(|n| n.instance(service).is_some()),
     };
-    r.service.iter().try_for_each(check_meta)?;
+    if let Some(service) = &mut r.service {
+        check_meta(service)?;
+        if let Some(old) = service_id(service).and_then(|id| of_node?.instance(id)) {
+            service.drop_outdated_addresses(&old.record());
+        }
+    }
     let mut writes = Vec::new();
     let records = match known.filter(|m| m.external.is_none()) {
         Some(m) => records_for_agent(view, m, r, exists)?,

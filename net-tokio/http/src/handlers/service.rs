@@ -1,11 +1,10 @@
 //! The services in `/v1/catalog` and `/v1/health`.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_agent::proxy_config::merge_central_config;
 use quorate_catalog::{
+    locality::Locality,
     record::{CheckStatus, NamedPort, ServiceRecord},
     view::{AgentInfo, Instance, Member, View},
 };
@@ -78,6 +77,8 @@ pub(crate) struct ServiceJson<'a> {
     ports: Vec<NamedPort>,
     weights: WeightsJson,
     enable_tag_override: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    locality: Option<Locality>,
     proxy: Value,
     connect: Value,
     create_index: u64,
@@ -85,12 +86,22 @@ pub(crate) struct ServiceJson<'a> {
 }
 
 impl<'a> ServiceJson<'a> {
+    /// Like [`Self::new`], but with the central settings of a proxy if the request asks for them.
+    pub(crate) fn requested(call: &Call<'_>, instance: &'a Instance) -> Self {
+        let mut json = Self::new(instance);
+        if let Some(agent) = call.central_config {
+            agent.access().with_book(|acls| merge_central_config(acls, &mut json.proxy));
+        }
+        json
+    }
+
     pub(crate) fn new(instance: &'a Instance) -> Self {
         let record = instance.record();
         Self {
             kind: record.extra("Kind"),
             socket_path: record.extra("SocketPath"),
             ports: record.ports(),
+            locality: record.locality(),
             id: instance.id(),
             proxy: proxy(
                 record.extra("Proxy"),
@@ -136,17 +147,9 @@ pub(crate) fn proxy(settings: Option<Value>, of_upstream: &[(&str, Value)]) -> V
     settings
 }
 
-/// The registered addresses, and the service's own one under the names for its IP version.
 fn tagged_addresses(record: &ServiceRecord) -> BTreeMap<String, AddressJson> {
-    let own = match record.address.parse() {
-        Ok(IpAddr::V4(_)) => &["lan_ipv4", "wan_ipv4"][..],
-        Ok(IpAddr::V6(_)) => &["lan_ipv6", "wan_ipv6"],
-        Err(_) => &[],
-    };
-    let own =
-        own.iter().map(|name| (name.to_string(), AddressJson::new(&record.address, record.port)));
-    let given = record.tagged_addresses.iter();
-    own.chain(given.map(|a| (a.name.clone(), AddressJson::new(&a.address, a.port)))).collect()
+    let all = record.tagged_addresses.iter();
+    all.map(|a| (a.name.clone(), AddressJson::new(&a.address, a.port))).collect()
 }
 
 /// A node with one of its services, in one object.
@@ -175,9 +178,14 @@ impl Serialize for CatalogService<'_> {
         if !service.ports.is_empty() {
             out.serialize_entry("ServicePorts", &service.ports)?;
         }
+        let socket_path = service.socket_path.as_ref().and_then(Value::as_str);
+        out.serialize_entry("ServiceSocketPath", socket_path.unwrap_or_default())?;
         out.serialize_entry("ServiceEnableTagOverride", &service.enable_tag_override)?;
         out.serialize_entry("ServiceProxy", &service.proxy)?;
         out.serialize_entry("ServiceConnect", &service.connect)?;
+        if let Some(locality) = &service.locality {
+            out.serialize_entry("ServiceLocality", locality)?;
+        }
         out.serialize_entry("CreateIndex", &service.create_index)?;
         out.serialize_entry("ModifyIndex", &service.modify_index)?;
         out.end()
@@ -195,7 +203,8 @@ pub(crate) struct ServiceEntry<'a> {
 
 impl<'a> ServiceEntry<'a> {
     pub(crate) fn new(view: &'a View, call: &Call<'_>, found: Found<'a>) -> Self {
-        let (node, service) = (NodeJson::new(view, found.member), ServiceJson::new(found.instance));
+        let node = NodeJson::new(view, found.member);
+        let service = ServiceJson::requested(call, found.instance);
         call.spend((found.node_checks.len() + found.instance.checks().len()) * LOOKUP);
         Self { node, service, checks: checks_of(view, call, found) }
     }
@@ -258,7 +267,8 @@ fn catalog_reply(wanted: Instances<'_>) -> Reply {
     }
     let mut list = List::new(wanted.call);
     wanted.visit_requested(&mut |Found { member, instance, .. }| {
-        list.push(&CatalogService(NodeJson::new(wanted.view, member), ServiceJson::new(instance)));
+        let service = ServiceJson::requested(wanted.call, instance);
+        list.push(&CatalogService(NodeJson::new(wanted.view, member), service));
     });
     list.end()
 }

@@ -67,6 +67,11 @@ fn nanoseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
+/// Accepts an unknown field, unless it asks for a namespace or partition.
+fn ignore(name: &str, field: &body::Field<'_>) -> Result<bool, body::BodyError> {
+    body::check_tenancy(name, field).map(|_| true)
+}
+
 /// Reads the body of `session/create`. Fields that are not known are ignored, as in Consul.
 fn definition(handle: &AgentHandle, body: &[u8]) -> Result<Session, ApiError> {
     let mut id = [0; 16];
@@ -108,9 +113,11 @@ fn definition(handle: &AgentHandle, body: &[u8]) -> Result<Session, ApiError> {
                     let id = value.get("ID").or_else(|| value.get("id")).and_then(Value::as_str);
                     let id = id.ok_or("ServiceChecks must be a list of objects with an ID")?;
                     s.service_checks.push(id.to_owned());
+                    let fields = value.as_object().cloned().unwrap_or_default();
+                    body::each(fields, |name, field| ignore(name, &field))?;
                 }
             }
-            _ => {}
+            _ => return ignore(name, &field),
         }
         Ok(true)
     })?;

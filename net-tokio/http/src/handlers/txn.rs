@@ -347,6 +347,7 @@ pub(crate) async fn repeat_in_catalog(
         permit: &Permit::check(Permission::HandlerChecks, handle, caller, "").await?,
         past: handle.history(),
         filter: None,
+        central_config: None,
         has_hidden: &AtomicBool::new(false),
         budget: &Budget::single(),
     };
