@@ -1,4 +1,5 @@
-//! Compares quorate with Consul 1.8.7. The requests and Consul's answers are in `tests/consul`.
+//! Compares quorate with Consul 1.14.11 and 1.8.7. The requests and Consul's answers are in
+//! `tests/consul`.
 
 use std::{path::Path, process::Command};
 

@@ -6,31 +6,20 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from . import statuses
 from .steps import Step
 
 # Each reason has a regular expression for "REQUEST | PLACE | quorate VALUE | consul VALUE".
 # "documented" refers to docs/compatibility.md. If the states differ for one of these reasons, the
-# sequence ends.
+# sequence ends. None of them excuses another status: statuses.py has the rules for that.
 ALLOWED = {
-    "documented: status and wording of errors": (
-        r"\| status \| quorate [45]\d\d .* \| consul [45]\d\d "
-    ),
-    "documented: a registration that changes nothing needs a token": (
-        r"/catalog/register .* as anonymous \| status \| quorate 403"
-    ),
     "documented: ACL rules and session nodes ignore letter case": (
         r"^\S+ \S*(WEB|DB|EXT|SELF|EDGE|GEO|/Q).* as \w+ \|"
-    ),
-    "documented: taking the ID of another's check needs its rights": (
-        '/(register|txn).*"Check.* quorate (403|409) .*lacks .*:write.* consul 200'
     ),
     "documented: agents need no token for their own requests": (
         "then /v1/(catalog|health|session).*its sync was blocked by ACLs"
     ),
-    "documented: who may not read a node does not learn whether it exists": (
-        r'"get".* as \w+ \| status \| quorate 200 .* consul 409 .*t exist'
-    ),
-    "Consul 1.8.7 panics, as in go-immutable-radix after a recursive delete": (
+    "Consul panics, as 1.8.7 does in go-immutable-radix after a recursive delete": (
         "consul does not answer.*quorate was running.*consul had exited"
     ),
     "in Consul, a check that is registered again is often critical for a moment, and ends sessions": (
@@ -43,23 +32,11 @@ ALLOWED = {
     "Consul keeps outdated names in checks (its issue 5631)": (
         r"/(register|txn).* \| then /v1/(agent/checks|health/state/any) \S*/ServiceName "
     ),
-    "Consul 1.8 matches the service filter of an event against IDs, not names": (
+    "Consul matches the service filter of an event against IDs, not names": (
         r"/event/fire/\S*service=\w.* \| then .* quorate \[{"
-    ),
-    "documented: a service or check needs the rights of its service, not only of its node": (
-        "/(deregister|check/register|txn).* quorate (403|409) .*lacks .*:write.* consul 200"
-    ),
-    "Consul checks the names in the deletion of something that does not exist": (
-        '/v1/txn .*"delete.* quorate 200 .* consul 409 .*(Permission denied|Must provide service name)'
     ),
     "Consul matches a template in any letter case, but cuts its name off only in the same one": (
         r"/query/\S*(WEB|GEO|Q)\S*/(execute|explain).* \| \S*/Service\S* \| "
-    ),
-    "Consul swallows the error of a cas on a missing node or service": (
-        '/v1/txn .*"cas".* quorate 409 .*Missing (node|service).* consul 200'
-    ),
-    "Consul 1.8 refuses get-tree without a prefix": (
-        '"get-tree", "Key": "".* consul 409 .*Must provide key'
     ),
     "newer Consul: `matches` is false for a missing key of a map": (
         r"filter=.*Meta\.env (not )?matches"
@@ -88,9 +65,6 @@ COSMETIC = {
     "any of the nodes with an address may answer for it": (
         r"PTR \| /Answer \| quorate .* ext\d\.node.* consul .* ext\d\.node"
     ),
-    "documented, checks have Interval and Timeout": (
-        r"/(Interval|Timeout) \| quorate .* \| consul null"
-    ),
     "documented, new output without a new status comes later": (
         r"/v1/(health|query)/.* \S*/Output \| "
     ),
@@ -100,6 +74,33 @@ COSMETIC = {
     "Consul drops Checks of a session if NodeChecks has the same": (
         r'/session/.* /\*/Checks \| quorate \["serfHealth"\] \| consul null'
     ),
+    "documented, nodes have the metadata consul-version of today's Consul": (
+        r'Meta(/consul-version \| quorate "[^"]+"| \| quorate {"consul-version": "[^"]+"})'
+        r" \| consul null"
+    ),
+}
+# Cosmetic differences from only one version of Consul.
+ONLY_WITH = {
+    "1.8": {
+        "fields of newer versions": (
+            r"/(Interval|Timeout|Datacenter|ResultsFilteredByACLs) \| quorate .* \| consul null"
+        ),
+        "newer versions list the secrets of tokens": (
+            r"/v1/acl/tokens.* /\*/SecretID \| quorate .* \| consul null"
+        ),
+    },
+    "1.14": {
+        "documented, no tagged address consul-virtual": (
+            r"TaggedAddresses(/consul-virtual \| quorate null"
+            r'| \| quorate null \| consul {"consul-virtual": {[^}]*}}) \| '
+        ),
+        "documented, the service consul has less metadata": (
+            r"Meta/(grpc_port|grpc_tls_port|read_replica) \| quorate null"
+        ),
+        "Consul knows no leader in a read-only transaction that it has refused": (
+            r"/v1/txn .* \| /KnownLeader \| quorate true \| consul null"
+        ),
+    },
 }
 
 
@@ -143,13 +144,16 @@ class Difference:
         values = f"quorate {self.ours} | consul {self.theirs}"
         return f"{self.step} | {self.place} | {values} | sent to the {self.step.agent}"
 
-    def reason(self) -> str | None:
-        """Why this is no fault."""
-        text, patterns = str(self), (ALLOWED | COSMETIC).items()
+    def reason(self, version: str) -> str | None:
+        """Why this difference from that version of Consul is no fault."""
+        if self.invariant == "status":
+            return statuses.reason(version, str(self.step), self.ours, self.theirs)
+        text = str(self)
+        patterns = (COSMETIC | ONLY_WITH[version] | ALLOWED).items()
         return next((reason for reason, pattern in patterns if re.search(pattern, text)), None)
 
-    def is_cosmetic(self) -> bool:
-        return self.reason() in COSMETIC
+    def is_cosmetic(self, version: str) -> bool:
+        return self.reason(version) in COSMETIC | ONLY_WITH[version]
 
     def is_two_refusals(self) -> bool:
         return self.invariant == "status" and "2" not in (self.ours[0], self.theirs[0])

@@ -49,6 +49,7 @@ class Generator:
         self.random, self.acls = random.Random(seed), has_acls(seed)
         self.agents = list(AGENTS) if seed % 4 >= 2 else ["server"]
         self.made = collections.defaultdict[str, list[str]](list)
+        self.destinations: dict[str, str] = {}
 
     def one(self, *options: Any) -> Any:
         return self.random.choice(options)
@@ -93,7 +94,7 @@ class Generator:
         }
         mesh: dict[str, Any] = self.one(
             *[{}] * 12,
-            {"Connect": {"Native": True}},
+            {"Connect": {"Native": True}, "Port": 80},
             {"Kind": "connect-proxy", "Port": 21000, "Proxy": proxy},
         )
         return (
@@ -308,7 +309,7 @@ class Generator:
         )
 
     def intention(self) -> Step:
-        return self.change(
+        step = self.change(
             "intention",
             "/v1/connect/intentions",
             {
@@ -318,6 +319,12 @@ class Generator:
             }
             | self.some(Description="d", Meta=self.meta()),
         )
+        # Newer Consul refuses another destination, which ends the sequence. So that is rare.
+        if step.bind:
+            self.destinations[f"{step.path}/<{step.bind}>"] = step.body["DestinationName"]
+        elif step.body and self.random.random() < 0.8:
+            step.body["DestinationName"] = self.destinations[step.path]
+        return step
 
     def event(self) -> Step:
         return Step(

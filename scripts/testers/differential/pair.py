@@ -1,6 +1,8 @@
 """Runs a sequence on both sides, and compares responses, states, blocking queries and races."""
 
+import re
 import select
+import subprocess
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -32,6 +34,13 @@ STATE = {
     "event": ["event/list"],
     "acl": ["acl/tokens", "acl/policies", "acl/roles"],
 }
+
+
+def version_of(consul: Path) -> str:
+    """The major and minor version of a binary of Consul. Empty for another program."""
+    out = subprocess.run([consul, "version"], capture_output=True, text=True, check=False)
+    found = re.match(r"Consul v?(\d+\.\d+)\.", out.stdout)
+    return found[1] if found else ""
 
 
 class Watch:
@@ -81,6 +90,7 @@ class Pair:
     def __init__(self, quorate: Path, consul: Path, acls: bool, known: KnownFailures) -> None:
         self.binaries, self.acls, self.known = (quorate, consul), acls, known
         self.settle, self.steps_run = SETTLE, 0
+        self.version = version_of(consul)
         self.start()
 
     def start(self) -> None:
@@ -97,7 +107,10 @@ class Pair:
 
     def is_explained(self, difference: Difference) -> bool:
         fault = self.known.fault(difference.invariant, self.message(difference))
-        return bool(fault or difference.reason())
+        return bool(fault or difference.reason(self.version))
+
+    def without_cosmetic(self, found: list[Difference]) -> list[Difference]:
+        return [difference for difference in found if not difference.is_cosmetic(self.version)]
 
     def ask(self, step: Step, ignores_status: bool = False) -> list[Difference]:
         """Compares the responses to one request."""
@@ -132,7 +145,7 @@ class Pair:
                 Difference("state", write, f"then {read.path} {d.place}", d.ours, d.theirs + note)
                 for d in found
             ]
-            found = [difference for difference in found if not difference.is_cosmetic()]
+            found = self.without_cosmetic(found)
             # A state that is only late can look like an explained difference.
             is_explained = all(map(self.is_explained, found))
             waited = time.monotonic() - start
@@ -183,8 +196,7 @@ class Pair:
             for number, step in enumerate(steps):
                 self.steps_run += 1
                 self.settle = QUICK_SETTLE if is_quick else SETTLE
-                found = self.compare_step(step)
-                found = [difference for difference in found if not difference.is_cosmetic()][:3]
+                found = self.without_cosmetic(self.compare_step(step))[:3]
                 if step.method == "WATCH":
                     watches.append(Watch(step, *self.sides))
                 # Different states follow from different responses, but not from two refusals.

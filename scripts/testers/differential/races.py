@@ -174,11 +174,11 @@ def run_round(side: Side, race: Race, agents: list[str], settle: float) -> dict[
     results = send_at_once(side, steps)
     won = {mark: r for mark, r in zip(marks, results) if r.status == 200 and r.body is not False}
     outcome: dict[str, Any] = {"winners": len(won)}
-    # Errors of a taken name have the status 400 or 500, as compatibility.md says.
-    refusals = (result.status for mark, result in zip(marks, results) if mark not in won)
-    outcome["refusals"] = sorted(
-        {400 if status == 500 and steps[0].bind else status for status in refusals}
-    )
+    refusals = {result.status for mark, result in zip(marks, results) if mark not in won}
+    # compatibility.md: the taken name of a prepared query is status 400, and 500 in Consul.
+    if race.contender is query and side.name == "consul" and refusals == {500}:
+        refusals = {400}
+    outcome["refusals"] = sorted(refusals)
 
     def is_settled() -> bool:
         outcome["state"] = wrong_marks(side, race, marks, list(won))

@@ -41,7 +41,7 @@ def shrink(
         if time.monotonic() > deadline:
             return False
         for number, found in list(pair.run(candidate, is_quick=True)):
-            if found.kind() == difference.kind() and not found.reason():
+            if found.kind() == difference.kind() and not found.reason(pair.version):
                 steps, difference = candidate[: number + 1], found
                 return True
         return False

@@ -59,7 +59,8 @@ def is_foreign(item: Any) -> bool:
         return False
     # Events outlive a wipe, and the first management token has a random ID.
     is_old_event = "LTime" in item and not item["ID"].startswith("<")
-    return is_old_event or "global-management" in str(item) or item.get("SourceName") == MARKER
+    is_builtin = "global-management" in str(item) or item.get("Name") == "builtin/global-read-only"
+    return is_old_event or is_builtin or item.get("SourceName") == MARKER
 
 
 class Side:
@@ -253,7 +254,7 @@ class Side:
 
     def normalise(self, step: Step, body: Any) -> Any:
         """Replaces IDs and addresses. Drops indexes, times, empty fields and accidental order."""
-        dropped = re.compile(r"(Create|Modify|Lock)Index|.*(Time|At|Hash)|What|Reason")
+        dropped = re.compile(r"(Create|Modify|Lock|)Index|.*(Time|At|Hash)|What|Reason")
 
         def walk(value: Any, key: str = "") -> Any:
             if isinstance(value, dict):
