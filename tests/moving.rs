@@ -328,6 +328,8 @@ fn the_flags_of_newer_commands_take_effect() {
     assert!(ok("watch -type=nodes -filter=Node==one").contains("\"one\""));
     assert_eq!(ok("watch -type=nodes -filter=Node==two").trim(), "[]");
     assert!(run("force-leave -wan -evict two").stderr.contains("takes no -wan"));
+    let unsent = quorate(&["force-leave", "-http-addr=127.0.0.11:18500", "-wan", "-prune", "x"]);
+    assert!(unsent.stderr.contains("/force-leave/x?prune&wan=1"), "{unsent:?}");
     assert!(run("peering list").stderr.contains("exists in Consul, but not"));
 
     let entry = |name: &str| json!({ "Kind": "service-defaults", "Name": name }).to_string();

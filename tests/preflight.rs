@@ -325,8 +325,8 @@ fn an_ordinary_cluster_needs_no_force_and_keeps_its_root() {
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let root = params.self_signed(&key).unwrap().pem();
     let defaults = json!({
-        "Kind": "proxy-defaults", "Name": "global", "Config": { "protocol": "http" },
-        "Protocol": "http", "Hash": 7,
+        "Kind": "proxy-defaults", "Name": "global", "Config": { "protocol": "tcp" },
+        "Protocol": "tcp", "Hash": 7,
     });
     consul.change(|state| {
         state.records = vec![(22, defaults), (22, json!({ "Kind": "mesh", "Hash": 7 }))];

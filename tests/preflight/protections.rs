@@ -94,7 +94,8 @@ fn both_routes_name_the_same_losses() {
     ] {
         let records = match place {
             "sidecar" => host("one", settings),
-            kind => [vec![entry(kind, settings)], host("one", json!({}))].concat(),
+            // Jobs that are stopped for the move have no sidecars.
+            kind => vec![entry(kind, settings)],
         };
         let saved = inspect(&save(&lab, &records));
         consul.change(|state| state.records = records);
@@ -199,6 +200,9 @@ fn the_status_names_a_token_that_was_created_after_the_start() {
     };
     let policy = json!({ "ID": "00000000-0000-0000-0000-000000000001", "Name": "all" });
     create(json!({ "AccessorID": "first", "SecretID": MANAGEMENT, "Policies": [policy] }));
+    create(
+        json!({ "AccessorID": "00000000-0000-0000-0000-000000000002", "SecretID": "anonymous" }),
+    );
     consul.state().records.push((19, policy));
     let status = || ask(&agent, MANAGEMENT, "GET", "/v1/quorate/migration", "").1;
     eventually("the token exists", SOON, || status().contains("not started"));
@@ -206,6 +210,14 @@ fn the_status_names_a_token_that_was_created_after_the_start() {
     let unknown = json!([{ "TemplateName": "builtin/new" }]);
     create(json!({ "AccessorID": "late", "SecretID": "s", "TemplatedPolicies": unknown }));
     eventually("it is named", SOON, || status().contains("token late: denies everything"));
+    // Consul would accept what this token registers.
+    for kind in ["service", "check"] {
+        let path = format!("/v1/agent/{kind}/register");
+        let body =
+            if kind == "check" { r#"{"Name": "a", "TTL": "1h"}"# } else { r#"{"Name": "a"}"# };
+        assert_eq!(ask(&agent, "s", "PUT", &path, body).0, 403);
+    }
+    assert_eq!(consul.state().writes, [""; 0]);
 }
 
 #[test]
@@ -246,4 +258,9 @@ fn validate_says_what_changes_on_a_host_of_consul() {
     for word in ["not adopted: service \"p\"", HEADER, "does not persist tokens"] {
         assert!(got.contains(word), "{word}: {got}");
     }
+    // With a node ID and without Serf's file, the directory is quorate's own.
+    fs::rename(lab.path("consul/serf/local.snapshot"), lab.path("consul/node-id")).unwrap();
+    assert!(
+        !warnings("auto_encrypt { tls = true } ports { https = 8501 }").contains("after a move")
+    );
 }

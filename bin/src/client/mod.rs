@@ -197,8 +197,13 @@ async fn force_leave(p: &Parsed, client: &Client) -> CommandResult {
         }
         return hosts::evict(client, name).await;
     }
-    let switches = ["prune", "wan"].map(|name| (name, p.is_on(name).then_some("1")));
-    let path = p.with_query(&format!("/v1/agent/force-leave/{}", escape(name)), &switches);
+    let query = match (p.is_on("prune"), p.is_on("wan")) {
+        (false, false) => "",
+        (true, false) => "?prune",
+        (false, true) => "?wan=1",
+        (true, true) => "?prune&wan=1",
+    };
+    let path = format!("/v1/agent/force-leave/{}{query}", escape(name));
     let still_votes = raft::stays_voter(client, name).await;
     let said = client.put(&path, "").await;
     let said = said.context("Error force leaving")?;

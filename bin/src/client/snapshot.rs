@@ -305,6 +305,9 @@ async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> CommandResu
         Err(HttpError::Status { code: 403, .. }) => {}
         Err(e) => eprintln!("Warning: run 'quorate acl bootstrap' if you have no token: {e}"),
     }
+    if restored.is_err() {
+        output::note("To try again, use that token in place of -bootstrap.\n");
+    }
     restored
 }
 

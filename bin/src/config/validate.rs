@@ -10,7 +10,7 @@ use std::{
 use net_tokio::{
     certificates::tls::TlsError,
     services::LocalError,
-    start::{AgentConfig, adoption_warnings},
+    start::{AgentConfig, adoption_warnings, is_settled},
 };
 use quorate_host::{
     fs,
@@ -91,7 +91,7 @@ pub(crate) fn validate(
 /// What clients notice if Consul has run with these settings so far.
 fn changes_from_consul(settings: &Settings, agent: &AgentConfig) -> Vec<String> {
     // The files of `init` and `join` were never Consul's.
-    if agent.enrollment.is_on() {
+    if agent.enrollment.is_on() || is_settled(agent) {
         return Vec::new();
     }
     let mut changes = adoption_warnings(agent);

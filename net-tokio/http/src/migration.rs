@@ -51,7 +51,7 @@ use crate::{
     consul_api::{ConsulApi, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT, consul_index, text},
     error::ApiError,
     forward,
-    handlers::{consul::rehearsal, txn},
+    handlers::{migration::rehearsal, txn},
     query::Query,
     reply::Reply,
     router::plain_uri,
@@ -220,7 +220,7 @@ impl Bridge {
     /// Makes a change at the Consul agent, and then at this one.
     ///
     /// A client does not deregister what was refused, so a registration must not fail once Consul
-    /// has it. Its definition is therefore checked first. If this agent still refuses it, Consul's
+    /// has it. It is therefore rehearsed here first. If this agent still refuses it, Consul's
     /// answer counts: the copy of Consul's registrations tries again, and names what it cannot add.
     async fn change_both(
         &self,
@@ -228,10 +228,13 @@ impl Bridge {
         request: Forwarded<'_>,
         own: ReplyFuture<'_>,
     ) -> Result<Reply, ApiError> {
-        let (route, _, _, body) = request;
-        let rehearsal = rehearsal(route.pattern);
+        let (route, _, caller, body) = request;
+        let rehearsal = rehearsal::of_route(route.pattern);
         if let Some(rehearse) = rehearsal {
-            rehearse(handle, body)?;
+            let who = handle.access().who(caller).await?;
+            if let Some(refusal) = rehearse(handle, &who, caller, body)? {
+                return Ok(refusal);
+            }
         }
         let _unfinished = self.registrations.read().await;
         let relayed = self.relay(handle, request).await;

@@ -163,6 +163,17 @@ pub(super) fn read(consul: &Path) -> Result<Registrations, StartError> {
     Ok(Registrations { services, checks, reports, unreported, refused })
 }
 
+/// Whether quorate has run in its data directory, and has no move from Consul ahead.
+#[doc(hidden)]
+pub fn is_settled(config: &AgentConfig) -> bool {
+    let Some(own) = &config.data_dir else { return false };
+    if config.consul_data_dir.is_none() {
+        return fs::exists(own.join("node-id")) && !fs::exists(own.join(SERF_SNAPSHOT));
+    }
+    fs::exists(own.join(FINISHED))
+        || fs::read(own.join(ADOPTED)).is_ok_and(|text| text != FOR_MIGRATION)
+}
+
 /// What an agent would lose of the Consul agent whose data directory its settings name. Empty:
 /// they name none.
 #[doc(hidden)]

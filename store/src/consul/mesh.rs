@@ -22,12 +22,10 @@ const MAX_COPIED_BYTES: usize = 64 << 20;
 
 #[derive(Default)]
 pub(super) struct Mesh {
-    /// Memory of the intentions and the notes.
+    /// Memory of the intentions.
     pub(super) bytes: u64,
     /// By destination and source, in lower case.
     intentions: BTreeMap<[String; 2], Intention>,
-    /// The notes about defaults without effect. They are losses only if some proxy uses them.
-    ignored: Vec<(NoteTopic, String)>,
 }
 
 /// Whether one of these fields names a namespace or partition that is not the default one.
@@ -171,9 +169,7 @@ impl Mesh {
             return Ok(());
         };
         for (topic, note) in ignored_settings(&entry) {
-            let note = format!("config entry {id:?}: {note}");
-            self.bytes += (note.len() + size_of::<String>()) as u64;
-            self.ignored.push((topic, note));
+            out.note(topic, format!("config entry {id:?}: {note}"));
         }
         // Consul derives the protocol of proxy-defaults from its `Config`, and never shows it.
         let is_derived = |name: &str| name == "Protocol" && kind == "proxy-defaults";
@@ -193,10 +189,6 @@ impl Mesh {
     }
 
     pub(super) fn finish(self, out: &mut Output<'_>) -> io::Result<()> {
-        let has_proxies = !out.report.proxied.is_empty();
-        for (topic, note) in self.ignored {
-            out.note(if has_proxies { topic } else { NoteTopic::Harmless }, note);
-        }
         self.intentions.values().try_for_each(|rule| out.own("intention", &rule.id, rule))
     }
 }

@@ -3,12 +3,8 @@
 use std::collections::BTreeSet;
 
 use hyper::body::Bytes;
-use quorate_agent::{
-    handle::AgentHandle,
-    services::{
-        CheckDefinition, NODE_MAINTENANCE, Registry, SERVICE_MAINTENANCE, ServiceDefinition,
-        Source, endpoints::NOMAD,
-    },
+use quorate_agent::services::{
+    CheckDefinition, NODE_MAINTENANCE, SERVICE_MAINTENANCE, ServiceDefinition,
 };
 use serde_json::{Value, json};
 use store::{
@@ -122,42 +118,6 @@ pub fn consul_check(file: &Value) -> Result<CheckDefinition, ApiError> {
     // As after a restart of Consul, the status of the registration does not count again.
     fields.remove("Status");
     Ok(CheckDefinition::new(definition::check(Value::from(fields).to_string().as_bytes())?)?)
-}
-
-/// Fails if this agent would refuse the definition in a body, and changes nothing.
-type Rehearsal = fn(&AgentHandle, &[u8]) -> Result<(), ApiError>;
-
-/// The rehearsal for a route that registers something with the agent.
-pub(crate) fn rehearsal(pattern: &str) -> Option<Rehearsal> {
-    match pattern {
-        "/v1/agent/service/register" => Some(rehearse_service),
-        "/v1/agent/check/register" => Some(rehearse_check),
-        _ => None,
-    }
-}
-
-fn empty_registry(handle: &AgentHandle) -> Registry {
-    let mut registry = Registry::new("");
-    registry.settings = handle.local().registry().settings;
-    registry
-}
-
-fn rehearse_service(handle: &AgentHandle, body: &[u8]) -> Result<(), ApiError> {
-    let service = definition::agent_service(body, |_| None)?;
-    // Nomad's services are registered with a warning instead.
-    if !service.id.starts_with(NOMAD)
-        && let Some(why) = service.missing_feature().or_else(|| service.invalid_upstream())
-    {
-        return Err(ApiError::Body(why));
-    }
-    Ok(empty_registry(handle).put_service(service, Source::Api, false)?)
-}
-
-fn rehearse_check(handle: &AgentHandle, body: &[u8]) -> Result<(), ApiError> {
-    let mut check = CheckDefinition::new(definition::check(body)?)?;
-    // Consul says whether the service exists.
-    check.service_id.clear();
-    Ok(empty_registry(handle).put_check(check, Source::Api)?)
 }
 
 #[cfg(test)]

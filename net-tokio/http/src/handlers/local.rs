@@ -12,7 +12,7 @@ use quorate_agent::{
     proxy_config::merge_central_config,
     services::{
         Check, CheckDefinition, Held, LocalError, NODE_MAINTENANCE, Outcome, Registry,
-        SERVICE_MAINTENANCE, Service, endpoints::NOMAD,
+        SERVICE_MAINTENANCE, Service, ServiceDefinition, endpoints::NOMAD,
     },
 };
 use quorate_base::task;
@@ -24,7 +24,7 @@ use quorate_catalog::{
 use serde::Serialize;
 use serde_json::{Value, json};
 use store::{
-    access::{Access, Kind},
+    access::{Access, Caller, Kind, Who},
     text::filter::parse_bool,
 };
 use tokio::{sync::mpsc, time::Instant};
@@ -55,22 +55,8 @@ fn done(changed: Result<(), LocalError>) -> Result<Reply, ApiError> {
 pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let registered = |id: &str| Some(handle.local().registry().services().get(id)?.record.clone());
     let service = definition::agent_service(call.body, registered)?;
-    let permit = |is_nomad| {
-        permit_local(handle, (call.who(), call.caller), |own| {
-            own.register_service(&service, is_nomad)
-        })
-    };
-    if let Err(denied) = permit(false) {
-        // The token is looked up last, which is slow, and only if that decides.
-        let is_permitted = service.id.starts_with(NOMAD)
-            && permit(true).is_ok()
-            && handle.access().with_book(|acls| is_from_nomad(acls, call.who()));
-        if !is_permitted {
-            return Ok(Reply {
-                status: StatusCode::FORBIDDEN,
-                ..Reply::text(Content::Text, denied.to_string())
-            });
-        }
+    if let Some(denied) = denial(handle, call.who(), call.caller, &service) {
+        return Ok(denied);
     }
     if let Some(why) = service.missing_feature().or_else(|| service.invalid_upstream()) {
         // Nomad would not show a refusal to the owner of the job, and would delay the
@@ -91,6 +77,27 @@ pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     }
     let (replaces, is_by_host) = (is_set("replace-existing-checks"), call.who().is_host());
     done(handle.local().register_by(service, replaces, is_by_host).await)
+}
+
+/// The reply to a caller who may not register this service.
+pub(super) fn denial(
+    handle: &AgentHandle,
+    who: &Who,
+    caller: &Caller,
+    service: &ServiceDefinition,
+) -> Option<Reply> {
+    let permit = |is_nomad| {
+        permit_local(handle, (who, caller), |own| own.register_service(service, is_nomad))
+    };
+    let denied = permit(false).err()?;
+    // The token is looked up last, which is slow, and only if that decides.
+    let is_permitted = service.id.starts_with(NOMAD)
+        && permit(true).is_ok()
+        && handle.access().with_book(|acls| is_from_nomad(acls, who));
+    if is_permitted {
+        return None;
+    }
+    Some(Reply { status: StatusCode::FORBIDDEN, ..Reply::text(Content::Text, denied.to_string()) })
 }
 
 /// `PUT /v1/agent/service/deregister/ID`.

@@ -1,5 +1,7 @@
 //! `/v1/agent/migration`: whether this host can move from Consul, and what would be lost.
 
+pub(crate) mod rehearsal;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,

@@ -1,0 +1,66 @@
+//! Finds out whether this agent would refuse a registration, without making it.
+
+use quorate_agent::{
+    handle::AgentHandle,
+    services::{CheckDefinition, Registry, Source, endpoints::NOMAD},
+};
+use store::access::{Caller, Who};
+
+use crate::{
+    error::ApiError,
+    handlers::{definition, local},
+    ownership::permit_local,
+    reply::Reply,
+};
+
+/// Returns the refusal, as an error or as a reply, that a caller would get for a body.
+type Rehearsal = fn(&AgentHandle, &Who, &Caller, &[u8]) -> Result<Option<Reply>, ApiError>;
+
+/// The rehearsal for a route that registers something with the agent.
+pub(crate) fn of_route(pattern: &str) -> Option<Rehearsal> {
+    match pattern {
+        "/v1/agent/service/register" => Some(rehearse_service),
+        "/v1/agent/check/register" => Some(rehearse_check),
+        _ => None,
+    }
+}
+
+fn empty_registry(handle: &AgentHandle) -> Registry {
+    let mut registry = Registry::new("");
+    registry.settings = handle.local().registry().settings;
+    registry
+}
+
+fn rehearse_service(
+    handle: &AgentHandle,
+    who: &Who,
+    caller: &Caller,
+    body: &[u8],
+) -> Result<Option<Reply>, ApiError> {
+    let service = definition::agent_service(body, |_| None)?;
+    if let Some(denied) = local::denial(handle, who, caller, &service) {
+        return Ok(Some(denied));
+    }
+    // Nomad's services are registered with a warning instead.
+    if !service.id.starts_with(NOMAD)
+        && let Some(why) = service.missing_feature().or_else(|| service.invalid_upstream())
+    {
+        return Err(ApiError::Body(why));
+    }
+    empty_registry(handle).put_service(service, Source::Api, false)?;
+    Ok(None)
+}
+
+fn rehearse_check(
+    handle: &AgentHandle,
+    who: &Who,
+    caller: &Caller,
+    body: &[u8],
+) -> Result<Option<Reply>, ApiError> {
+    let mut check = CheckDefinition::new(definition::check(body)?)?;
+    permit_local(handle, (who, caller), |own| own.register_check(&check))?;
+    // Consul says whether the service exists.
+    check.service_id.clear();
+    empty_registry(handle).put_check(check, Source::Api)?;
+    Ok(None)
+}
