@@ -560,3 +560,52 @@ fn only_an_explicit_setting_opens_a_cluster_again() {
         assert!(agent.process.wait(SOON).is_some());
     }
 }
+
+#[test]
+fn commands_show_and_assign_templated_policies() {
+    let Some(lab) = lab!() else { return };
+    let acl = format!("-hcl=acl {{ enabled = true tokens {{ master = \"{MANAGEMENT}\" }} }}");
+    let agent = lab.agent("one", "127.0.0.11").server().arg(acl).start();
+    let (secret, accessor) = token(&agent, "shop", r#"key "shop" { policy = "read" }"#);
+    let run = |command: &str| {
+        let line = format!("acl {command} -token={MANAGEMENT}");
+        let output = agent.run(&Vec::from_iter(line.split(' ')));
+        assert_eq!(output.code, Some(0), "{command}: {}", output.stderr);
+        output.stdout
+    };
+    let hcl = lab.write("one.hcl", r#"TemplatedPolicy "builtin/node" { Name = "a" }"#);
+    let two = r#"{"TemplatedPolicy": {"builtin/service": [{"Name": "b"}, {"Name": "c"}]}}"#;
+    let json = lab.write("two.json", two);
+    run("role create -name=r -templated-policy=builtin/service -var=name:old");
+    for update in ["role update -name=r".to_owned(), format!("token update -id={accessor}")] {
+        for (flags, want) in [
+            (format!("-replace-templated-policy-file={}", hcl.display()), "a"),
+            (format!("-append-templated-policy-file={}", json.display()), "abc"),
+            ("-append-templated-policy=builtin/node -var=Name:a".into(), "abc"),
+            ("-description=other".into(), "abc"),
+            ("-replace-templated-policy=builtin/service -var=name:d".into(), "d"),
+        ] {
+            let shown = run(&format!("{update} {flags} -format=json"));
+            let shown: Value = serde_json::from_str(&shown).unwrap();
+            let all = shown["TemplatedPolicies"].as_array().unwrap();
+            let names = all.iter().map(|one| one["TemplateVariables"]["name"].as_str().unwrap());
+            assert_eq!(String::from_iter(names), want, "{update} {flags}");
+        }
+    }
+    let expanded = format!("token read -expanded -id={accessor}");
+    for (command, want) in [
+        ("templated-policy list", "\nbuiltin/dns\n"),
+        ("templated-policy read -name=builtin/node -meta", r#"node "{{.Name}}""#),
+        ("templated-policy preview -name=builtin/node -var=name:x", r#"node "x""#),
+        ("templated-policy preview -name=builtin/dns", "query_prefix"),
+        (&format!("templated-policy preview -file={}", hcl.display()), r#"node "a""#),
+        (&expanded, r#"key "shop""#),
+        (&expanded, r#"service "d-sidecar-proxy""#),
+        (&expanded, "Resolved By Agent: one\nDefault Policy:    allow"),
+        ("token list -format=json", &secret),
+    ] {
+        let shown = run(command);
+        assert!(shown.contains(want), "{command}: {shown}");
+    }
+    assert!(!run("token list").contains(&secret));
+}

@@ -1,5 +1,7 @@
 //! What a token for another service, a deleted token, a read-only client and a web page cannot do.
 
+mod imported;
+
 use std::{
     io::{BufRead, BufReader, Read, Write},
     net::TcpStream,

@@ -244,10 +244,10 @@ impl AclState {
         Some(self.tokens.get(self.secrets.get(&hash(secret))?)?.is_local)
     }
 
-    /// Whether a token is valid in all datacenters, apart from the anonymous token.
+    /// Whether there is a token apart from the anonymous token.
     #[doc(hidden)]
-    pub fn has_global_token(&self) -> bool {
-        self.tokens.iter().any(|(accessor, token)| !token.is_local && accessor != ANONYMOUS)
+    pub fn has_tokens(&self) -> bool {
+        self.tokens.keys().any(|accessor| accessor != ANONYMOUS)
     }
 
     /// Everything that [`AclState::set`] has taken over. It stays as it is now, whatever follows.

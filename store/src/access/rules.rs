@@ -185,14 +185,22 @@ impl Rules {
     }
 
     /// Reads the text of a policy as the free Consul does: blocks for namespaces and partitions
-    /// have no effect, and the last one counts if a rule such as `acl` is repeated.
-    pub(crate) fn parse_written(text: &str) -> Result<Self, SyntaxError> {
+    /// have no effect, and the last one counts if a rule such as `acl` is repeated. Unlike there,
+    /// an earlier `deny` stays in force, and an empty value changes nothing.
+    ///
+    /// # Errors
+    /// As [`Rules::parse`].
+    #[doc(hidden)]
+    pub fn parse_written(text: &str) -> Result<Self, SyntaxError> {
         let mut entries = Vec::new();
         let mut unnamed = BTreeMap::new();
         for entry in top_level(text)? {
             let key = entry.key.to_ascii_lowercase();
             if key == "mesh" || WHOLES.iter().any(|(name, _)| *name == key) {
-                unnamed.insert(key, entry);
+                match access(&key, entry.at, entry.value.clone().single()) {
+                    Ok(Access::Read | Access::Write) => drop(unnamed.insert(key, entry)),
+                    _ => entries.push(entry),
+                }
             } else if !TENANT_BLOCKS.contains(&key.as_str()) {
                 entries.push(entry);
             }

@@ -166,7 +166,7 @@ impl Acls {
         };
         // This policy has the lowest ID, so it comes first. It has every rule that Consul knows.
         if policy.id == MANAGEMENT {
-            self.ignores_mesh = !policy.rules.contains("mesh");
+            self.ignores_mesh = !policy.rules.is_empty() && !policy.rules.contains("mesh");
         }
         let dialect = Dialect {
             is_legacy: field::<u64>(record, "Syntax")? != 0,

@@ -403,7 +403,8 @@ fn during_a_migration_only_the_current_fence_imports() {
         (Some((7, false)), false, 1),
     ] {
         let fence = fence.map(|(index, is_handover)| Fence { index, is_handover });
-        let (part, _) = records::convert_fenced(&mut &bin[..], &mut |_| Ok(()), fence).unwrap();
+        let options = ImportOptions { fence, holds_sidecars: false };
+        let (part, _) = records::convert_with(&mut &bin[..], &mut |_| Ok(()), options).unwrap();
         let command = Command::Restore { offset: 0, part, is_last: true };
         let (outcome, _) = state.apply(state.index() + 1, command);
         assert_eq!((outcome == Outcome::Done, state.keys().len()), (is_applied, keys), "{fence:?}");

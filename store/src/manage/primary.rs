@@ -23,10 +23,7 @@ use super::{
     ca::{self, CA},
     intention, names,
     operation::{Handled, Step},
-    request::{
-        Group, Manage, Managed, News, PlanContext, Planned, add_unless_empty, answer, content,
-        delete, mark,
-    },
+    request::{Group, Manage, Managed, News, PlanContext, Planned, answer, content, delete, mark},
     token,
 };
 use crate::{
@@ -363,12 +360,11 @@ pub(super) fn status(cx: &PlanContext<'_>) -> Planned {
     let (failed, why) = copying.failure.clone().unwrap_or_default();
     let index = cx.state.own().index_of_tree(ACL_PREFIX);
     let index = if copying.success > 0 { index } else { 0 };
-    let mut status = json!({
+    let status = json!({
         "Enabled": is_copy, "Running": is_copy, "SourceDatacenter": primary,
         "ReplicationType": if is_copy { "tokens" } else { "" },
         "ReplicatedIndex": index, "ReplicatedRoleIndex": index, "ReplicatedTokenIndex": index,
-        "LastSuccess": time(copying.success), "LastError": time(failed),
+        "LastSuccess": time(copying.success), "LastError": time(failed), "LastErrorMessage": why,
     });
-    add_unless_empty(&mut status, "LastErrorMessage", why);
     answer(&status)
 }

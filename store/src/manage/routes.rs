@@ -307,7 +307,7 @@ routes! {
         "delete a config entry; `?cas=`";
     // The permission is that of Consul, which shows the private key of its CA here.
     GET "/v1/connect/ca/configuration" Operator(Write), ShowsTokens, Stays, Replicated, Here =>
-        |cx, _| ca::read(cx), "how certificates for services are signed";
+        ca::read, "how certificates for services are signed";
     PUT "/v1/connect/ca/configuration" Operator(Write), Changes, Copied, Replicated, Here =>
         ca::write, "change it";
     POST "/v1/connect/intentions" Token, Changes, Copied, Rules, Primary => intention::create,

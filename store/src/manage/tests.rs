@@ -2,6 +2,7 @@
 
 mod acme;
 mod authority;
+mod clients;
 mod connections;
 mod hosts;
 mod invitations;
@@ -90,7 +91,11 @@ impl Cluster {
         body: &str,
     ) -> (u16, String) {
         self.random += 1;
+        let (item, query) = item.split_once('?').unwrap_or((item, ""));
+        let (path, query) = path.split_once('?').unwrap_or((path, query));
+        let query = query.split('&').filter_map(|pair| pair.split_once('='));
         let request = Manage {
+            query: query.map(|(name, value)| (name.into(), value.into())).collect(),
             method: method.into(),
             path: path.into(),
             item: item.into(),
@@ -267,7 +272,8 @@ fn only_those_who_may_change_tokens_see_secrets() {
     assert_eq!(&c.get(auditor, "GET", "token/self", "", "SecretID"), auditor);
     for secret in [root, auditor] {
         let (status, list) = c.ask(secret, "GET", "tokens", "");
-        assert!(status == 200 && !list.contains(root.as_str()) && !list.contains("SecretID"));
+        assert_eq!(status, 200);
+        assert_eq!(list.contains(root.as_str()), secret == root.as_str());
     }
     assert_eq!(c.ask("", "GET", "tokens", "").0, 403);
     assert_eq!(c.ask(auditor, "PUT", "token", wanted).0, 403);

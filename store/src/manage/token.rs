@@ -109,6 +109,11 @@ pub(super) fn find<'a>(cx: &PlanContext<'a>, accessor: &str) -> Option<(&'a Entr
 }
 
 pub(super) fn list(cx: &PlanContext<'_>, request: &Manage) -> Planned {
+    // Consul refuses any two filters. Clients of version 0.6 may combine the other three.
+    let is_given = |name| request.parameter(name).is_some();
+    if is_given("servicename") && ["policy", "role", "authmethod"].into_iter().any(is_given) {
+        return Err(Managed::failed("can only filter by one of servicename and the other filters"));
+    }
     let is_wanted = |t: &Token| {
         let has = |name, ids: &[String]| {
             request.parameter(name).is_none_or(|id| ids.iter().any(|known| known == id))

@@ -90,7 +90,9 @@ fn show(call: &Call<'_>, rule: Option<&Intention>) -> Result<Reply, ApiError> {
 pub(crate) async fn read(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     if !is_uuid(call.param) {
         let id = call.param.escape_debug();
-        return Err(ApiError::Parameter(format!("'{id}' is not the ID of an intention")));
+        return Err(ApiError::Parameter(format!(
+            "'{id}' is not the ID of an intention, which is a UUID"
+        )));
     }
     settle(handle, call).await?;
     handle.access().with_book(|acls| show(call, acls.intentions().get(call.param)))

@@ -8,7 +8,7 @@ use serde_json::Value;
 use store::{
     access::{Access, Caller, Kind, Whole},
     manage::{
-        Manage, Right, Route,
+        Manage, Right, Route, WITH_PRIVATE_KEY,
         ops::{Effect, Subject},
     },
 };
@@ -59,8 +59,12 @@ async fn ask(handle: &AgentHandle, route: &Route, call: &Call<'_>) -> Result<Rep
     }
     let mut random = [0; 32];
     random::fill(&mut random).map_err(ApiError::internal)?;
+    let item = match (route.method, route.pattern) {
+        ("GET", "/v1/connect/ca/configuration") => WITH_PRIVATE_KEY,
+        _ => call.param,
+    };
     let request = Manage {
-        item: call.param.to_owned(),
+        item: item.to_owned(),
         query: call.query.pairs.clone(),
         body: call.body.to_vec(),
         ..route.request(random)

@@ -181,7 +181,7 @@ fn check_wholes(model: &Model, who: &Who) -> Checked {
     let all = !model.below(Kind::Intention, "", Access::Write).contains(&false);
     let some = model.below(Kind::Intention, "", Access::Read).contains(&true);
     let got = [Access::Write, Access::Read].map(|access| who.may(Kind::Intention, "*", access));
-    ensure_eq!(got, [all, some || !model.switch.denies], "intentions for all services");
+    ensure_eq!(got, [all, some], "intentions for all services");
     Ok(())
 }
 
@@ -189,7 +189,7 @@ fn check_wholes(model: &Model, who: &Who) -> Checked {
 fn check_leader(c: &mut Cluster, model: &Model, token: &Value) -> Checked {
     let (mesh, operator) = (model.whole("mesh"), model.whole("operator"));
     let usual = mesh.or(operator).is_none() && !model.switch.denies;
-    let is_due = usual || [mesh, operator].contains(&Some(Access::Write));
+    let is_due = usual || mesh.or(operator) == Some(Access::Write);
     let entry = json!({"Kind": "proxy-defaults", "Name": "global"});
     let status = c.status(&text(token, "SecretID"), "PUT /v1/config", &entry)?;
     ensure_eq!(status, if is_due { 200 } else { 403 }, "proxy-defaults");

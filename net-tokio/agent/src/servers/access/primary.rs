@@ -53,7 +53,8 @@ impl AclResolver {
     /// token that is unknown here may be valid, and clients do not retry after "ACL not found".
     pub(super) async fn awaited_primary(&self) -> Option<&str> {
         let primary = self.config.primary.as_deref()?;
-        if self.copy().book.has_global_token() {
+        // Even a local token ends the wait: only a token of the primary can have led to it.
+        if self.copy().book.has_tokens() {
             return None;
         }
         // A whole copy would contain the replication token itself.

@@ -121,7 +121,8 @@ pub(super) fn replicate(w: &mut World, host: usize) -> Checked {
     w.pass(time + 2000)?;
     has_status(w, (far, &secret), "agent/self", 200)?;
     let status = w.get(far, "acl/replication")?;
-    let is_told = status["LastErrorMessage"].is_string() && status["SourceDatacenter"] == "dc1";
+    let is_told = status["LastErrorMessage"].as_str().is_some_and(|why| !why.is_empty())
+        && status["SourceDatacenter"] == "dc1";
     ensure!(is_told && status["Enabled"] == true, "the status is {status}");
     ensure!(status["ReplicatedIndex"] != 0, "the status is {status}");
     let warnings = w.logged(far, "tokens and policies of dc1 are not copied");

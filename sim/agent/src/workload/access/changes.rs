@@ -344,7 +344,7 @@ impl Round<'_> {
                 (new, json!({"SecretID": secret})),
                 (new, json!({"AccessorID": accessor})),
                 (new, json!({"SecretID": "guessable"})),
-                (new, json!({"ExpirationTTL": random.clone().pick(&["59s", "25h"])})),
+                (new, json!({"ExpirationTTL": random.clone().pick(&["59s", "2562048h"])})),
                 (new, json!({"AuthMethod": "nomad"})),
                 (new, json!({"ServiceIdentities": [{"ServiceName": "a\" {} service \"b"}]})),
                 (new, json!({"NodeIdentities": [{"NodeName": "a\"", "Datacenter": "dc1"}]})),

@@ -100,6 +100,20 @@ pub(super) struct Policy {
     pub(super) datacenter: Option<&'static str>,
 }
 
+impl Policy {
+    /// Of repeated rules without a name, the last one counts, and each one that denies.
+    fn rules_in_force(&self) -> Vec<Rule> {
+        let mut rules: Vec<Rule> = Vec::new();
+        for rule in &self.rules {
+            if WHOLES.contains(&rule.resource) {
+                rules.retain(|earlier| earlier.resource != rule.resource || earlier.level == Deny);
+            }
+            rules.push(rule.clone());
+        }
+        rules
+    }
+}
+
 /// What a token or a role has. Policies and roles are named by their numbers.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Grants {
@@ -156,7 +170,7 @@ impl Rights {
         let is_here = |only: Option<&str>| only.is_none_or(|only| only == dc);
         let grants = match record {
             Record::Policy(policy) if !is_here(policy.datacenter) => return,
-            Record::Policy(policy) => return self.rules.extend_from_slice(&policy.rules),
+            Record::Policy(policy) => return self.rules.extend(policy.rules_in_force()),
             Record::Role(grants) | Record::Token(grants) => grants,
         };
         for linked in grants.policies.iter().chain(&grants.roles).filter_map(|n| acls.get(n)) {
@@ -195,6 +209,10 @@ impl Rights {
             Need::Tree(resource, prefix) => (*resource, *prefix, Write),
             Need::Item(resource, name, level) => (*resource, name.as_str(), *level),
         };
+        let manages_acls = || self.allow(&Need::Item("acl", String::new(), Write));
+        if resource == "query" && needed == Read && manages_acls() {
+            return true;
+        }
         let (levels, name) = (self.levels(resource), spelling(resource, name));
         let is_tree = matches!(need, Need::Tree(..));
         if is_tree && levels.iter().any(|((_, n), level)| n.starts_with(&name) && *level != Write) {

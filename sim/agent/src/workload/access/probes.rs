@@ -494,7 +494,8 @@ impl Generator<'_> {
         let [read, write] = [Read, Write].map(|level| [need("acl", "", level)]);
         let lists = ["tokens", "policies", "roles", "auth-methods", "binding-rules", "suggestions"];
         let kind = self.random.pick(&["token", "policy", "role", "auth-method", "binding-rule"]);
-        let configuration = self.random.pick(&["operator/autopilot", "connect/ca"]);
+        let (configuration, to_read) =
+            self.random.pick(&[("operator/autopilot", Read), ("connect/ca", Write)]);
         let configuration = format!("/v1/{configuration}/configuration");
         let made = match self.random.between(0, 8) {
             0 => probe(format!("GET /v1/acl/{}", self.random.pick(&lists)), read),
@@ -503,7 +504,7 @@ impl Generator<'_> {
             3 => probe(format!("GET /v1/acl/token/{accessor}"), write).shows(secret),
             4 => probe(format!("GET /v1/acl/token/{accessor}"), read),
             5 => probe("GET /v1/acl/token/self", []),
-            6 => probe(format!("GET {configuration}"), [need("operator", "", Read)]),
+            6 => probe(format!("GET {configuration}"), [need("operator", "", to_read)]),
             7 => probe(format!("PUT {configuration}"), [need("operator", "", Write)])
                 .body(&json!([])),
             _ => return probe("GET /v1/snapshot", write).by(Decider::Both),
