@@ -327,7 +327,7 @@ const RECORDS: &[Input] = &[
     ("DisplayName", 4096, DESCRIPTION, |n| method("m", "DisplayName", n)),
     ("auth method name", 128, "invalid Name", |n| method(&text(n), "Description", 0)),
     ("binding rule", 4096, DESCRIPTION, |n| binding_rule("Description", &text(n))),
-    ("token TTL", 2_562_047, "2562047h", |n| {
+    ("token TTL", 2_562_047, "it is too long", |n| {
         put("acl/token", &json!({"ExpirationTTL": format!("{n}h")}))
     }),
     ("service identity", 256, "invalid name", |n| {
