@@ -65,13 +65,17 @@ fn dns_follows_a_service_that_is_read_changed_and_written_back() {
         node["Service"] = get(&agent, "/v1/catalog/node/far").1["Services"][name].take();
         assert_eq!(node["Service"]["TaggedAddresses"], tagged);
         node["Service"]["Address"] = "192.0.2.2".into();
-        put(&agent, "/v1/catalog/register", &node);
+        for _retry in 0..3 {
+            put(&agent, "/v1/catalog/register", &node);
+        }
     }
     put(&agent, "/v1/agent/service/register", &json!({"Name": "own", "Address": "192.0.2.1"}));
     let mut own = get(&agent, "/v1/agent/service/own").1;
     own["Name"] = own["Service"].take();
     own["Address"] = "192.0.2.2".into();
-    put(&agent, "/v1/agent/service/register", &own);
+    for _retry in 0..3 {
+        put(&agent, "/v1/agent/service/register", &own);
+    }
     for name in ["new", "old", "own"] {
         eventually(name, SOON, || {
             let answers = agent.dig(&format!("{name}.service.consul"), RecordType::A).answers();

@@ -120,12 +120,12 @@ fn metadata_can_be_larger_than_a_datagram() {
         let found = agent.get(&format!("/v1/catalog/nodes?node-meta={label}:{}", "x".repeat(500)));
         found.json()[0]["Meta"].as_object().map_or(0, serde_json::Map::len)
     };
-    // One more is there for programs that expect `consul-network-segment`.
-    assert_eq!(count(&two, "label-63"), 65);
-    eventually("the other agent has all labels", SOON, || count(&one, "label-63") == 65);
+    // Every agent also has `consul-network-segment` and `consul-version`.
+    assert_eq!(count(&two, "label-63"), 66);
+    eventually("the other agent has all labels", SOON, || count(&one, "label-63") == 66);
     write(2);
     assert_eq!(two.run(&["reload"]).code, Some(0));
-    eventually("labels are removed", SOON, || count(&one, "label-1") == 3);
+    eventually("labels are removed", SOON, || count(&one, "label-1") == 4);
     assert_eq!(count(&one, "label-63"), 0);
 }
 

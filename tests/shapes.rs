@@ -197,6 +197,7 @@ fn catalog_nodes_and_node() {
     },
     "Meta": {
       "consul-network-segment": "",
+      "consul-version": "1.8.7",
       "env": "test",
       "rack": "7"
     },
@@ -240,6 +241,9 @@ fn health_of_nodes() {
         "ServiceName": "",
         "ServiceTags": [],
         "Type": "",
+        "Interval": "",
+        "Timeout": "",
+        "ExposedPort": 0,
         "Definition": {},
         "CreateIndex": "<index>",
         "ModifyIndex": "<index>"
@@ -275,7 +279,9 @@ fn agent_self_and_info() {
     assert_eq!(value["Config"]["Server"], false);
     assert_eq!(value["Coord"]["Vec"].as_array().map(Vec::len), Some(8));
     assert_eq!(value["Member"], two.get("/v1/agent/members").json()[1]);
-    let meta = serde_json::json!({"consul-network-segment": "", "env": "test", "rack": "7"});
+    let meta = serde_json::json!({
+        "consul-network-segment": "", "consul-version": "1.8.7", "env": "test", "rack": "7",
+    });
     assert_eq!(value["Meta"], meta);
     for (section, values) in value["Stats"].as_object().expect("sections") {
         for (key, value) in values.as_object().expect("a section") {
@@ -341,7 +347,8 @@ fn methods_codes_and_layout() {
     let one = lab.agent("agent-one", "127.0.0.10").server().start();
     assert_eq!(one.get("/").body, "Consul Agent");
     let unknown = one.get("/v1/nothing/here");
-    assert_eq!((unknown.status, unknown.body.as_str()), (404, ""));
+    assert_eq!(unknown.status, 404);
+    assert_eq!(unknown.body, "Invalid URL path: not a recognized HTTP API endpoint");
     let wrong = one.put("/v1/agent/members");
     assert_eq!((wrong.status, wrong.header("allow")), (405, Some("OPTIONS,GET")));
     let options = one.request("OPTIONS", "/v1/agent/leave");

@@ -42,7 +42,9 @@ use crate::{
 pub use output::NoteTopic;
 pub use output::Report;
 #[doc(hidden)]
-pub use proxies::{ignored_settings, missing_feature};
+pub use proxies::{ignored_settings, missing_feature, why_held};
+#[doc(hidden)]
+pub use records::ImportOptions;
 pub use records::convert;
 
 /// What a snapshot has besides the state.
@@ -73,6 +75,17 @@ pub fn unpack(
 pub fn unpack_fenced(
     input: impl Read,
     fence: Option<Fence>,
+    take: impl FnMut(Bytes, bool) -> bool,
+    take_origin: impl FnMut(Origin),
+) -> Result<u64, ArchiveError> {
+    unpack_with(input, ImportOptions { fence, holds_sidecars: false }, take, take_origin)
+}
+
+/// As [`unpack`], with options for a snapshot of Consul.
+#[doc(hidden)]
+pub fn unpack_with(
+    input: impl Read,
+    options: ImportOptions,
     mut take: impl FnMut(Bytes, bool) -> bool,
     mut take_origin: impl FnMut(Origin),
 ) -> Result<u64, ArchiveError> {
@@ -85,7 +98,7 @@ pub fn unpack_fenced(
     };
     let take_extras = |extras| origin.set(origin.take().or(Some(Origin::Quorate(extras))));
     archive::unpack_converting(input, take, take_extras, &mut |state, sink| {
-        let (last, report) = records::convert_fenced(state, sink, fence)?;
+        let (last, report) = records::convert_with(state, sink, options)?;
         origin.set(Some(Origin::Consul(report)));
         Ok(Some(last))
     })

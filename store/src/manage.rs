@@ -78,6 +78,8 @@ mod tests;
 mod token;
 
 pub use crate::state::own::HOSTS;
+#[doc(hidden)]
+pub use ca::WITH_PRIVATE_KEY;
 pub use config::check_entry;
 pub use host::HostRequest;
 pub(crate) use host_memory::{forget_excess, remember_hosts};

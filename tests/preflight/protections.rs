@@ -1,6 +1,10 @@
 //! Neither a live migration nor a move by snapshot loses a protection silently.
 
-use std::fs;
+use std::{
+    fs,
+    io::{BufRead, BufReader, Write},
+    net::TcpStream,
+};
 
 use serde_json::{Value, json};
 
@@ -150,6 +154,32 @@ fn a_restore_under_consuls_hosts_or_sidecars_needs_the_loss_of_caller_identity_a
     let out = restore("one", "caller-identity");
     assert!(out.stderr.contains(HEADER) && out.stderr.contains("set acl.enabled"), "{out:?}");
     assert_eq!(agent.get("/v1/kv/?keys").json(), json!(["new"]));
+}
+
+#[test]
+fn after_a_restore_into_new_servers_http_sidecars_wait_until_the_loss_is_accepted() {
+    let Some(lab) = lab!() else { return };
+    let agent = lab.agent("one", IP).server().start();
+    eventually("a leader", SOON, || agent.request("PUT", "/v1/kv/old").status == 200);
+    let http = json!({ "Config": { "protocol": "http" } });
+    let out = agent.run(&["snapshot", "restore", &save(&lab, &host("other", http.clone()))]);
+    let accept = ["config", "delete", "-kind=unaccepted-loss", "-name=caller-identity"];
+    assert!(out.code == Some(0) && out.stderr.contains(&accept.join(" ")), "{out:?}");
+    let is_held = |proxy: &Value| {
+        let connect = json!({ "SidecarService": { "Proxy": proxy } });
+        let web = json!({ "Name": "web", "Port": 80, "Connect": connect });
+        put(&agent, "/v1/agent/service/register", &web);
+        let mut stream = TcpStream::connect(agent.http()).unwrap();
+        stream.set_read_timeout(Some(SOON)).unwrap();
+        let request = "GET /v1/quorate/proxy/setup?id=web-sidecar-proxy HTTP/1.0\r\n\r\n";
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut lines = BufReader::new(stream).lines().take(30).map(Result::unwrap);
+        let decisive = lines.find(|line| line.contains(HEADER) || line.contains("Changes"));
+        decisive.unwrap().contains(HEADER)
+    };
+    assert!(is_held(&http) && !is_held(&json!({})));
+    assert_eq!(agent.run(&accept).code, Some(0));
+    assert!(!is_held(&http));
 }
 
 #[test]

@@ -172,7 +172,8 @@ impl<'a> Write<'a> {
         if (acquire || release) && session.is_none() {
             return refuse("Error! Missing -session (required with -acquire and -release)");
         }
-        let index = cas_index(p, number(p, "modify-index")?)?;
+        // Without an index, `-cas` only creates the key.
+        let index = cas_index(p, number(p, "modify-index")?.or(cas.then_some(0)))?;
         let mut failed = "Error! Failed writing data".to_owned();
         if key.is_empty() {
             return Err("the key is empty").context(failed);

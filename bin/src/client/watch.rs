@@ -205,9 +205,8 @@ impl<'a> States<'a> {
                         return Some((index, state));
                     }
                     // A server that does not wait, or a cache in between, would be flooded.
-                    if self.known == known {
-                        sleep_until(began + RETRY.0).await;
-                    }
+                    let pause = if self.known == known { RETRY.0 } else { UNCHANGED_PAUSE };
+                    sleep_until(began + pause).await;
                 }
                 Err(e) if failed(&e) => {
                     self.failures += 1;
@@ -218,6 +217,10 @@ impl<'a> States<'a> {
         }
     }
 }
+
+/// The least time between two requests if only the index changes. That of a prefix without keys
+/// changes with each write to any key.
+const UNCHANGED_PAUSE: Duration = Duration::from_millis(100);
 
 /// The state as Consul's `watch` shows it: a single key is no list, and every key has a session.
 /// Programs get it in one line, because some read no more.

@@ -308,9 +308,11 @@ impl ApiError {
             | Self::NotPrepared(NotPrepared::Unknown)
             | Self::NoToken(_)
             | Self::UnknownServiceId(_)
-            | Self::Local(LocalError::UnknownService(_) | LocalError::Nothing(_)) => {
-                StatusCode::NOT_FOUND
-            }
+            | Self::Local(
+                LocalError::UnknownService(_)
+                | LocalError::Nothing(_)
+                | LocalError::CheckOfNothing(..),
+            ) => StatusCode::NOT_FOUND,
             Self::BodyTimeout => StatusCode::REQUEST_TIMEOUT,
             Self::Local(e) if is_invalid(e) => StatusCode::BAD_REQUEST,
             Self::BodyBroken | Self::Restoring => StatusCode::BAD_REQUEST,

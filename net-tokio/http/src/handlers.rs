@@ -10,7 +10,8 @@
 //! - `invitation` invites hosts, and `rotation` replaces the gossip key.
 //! - `migration` compares this agent with Consul, and records that its host has moved.
 //! - `preflight` has the warnings about a Consul agent.
-//! - `join`, `leave`, `keyring`, `event` and `datacenters` are about the gossip pools.
+//! - `leave` removes members.
+//! - `join`, `keyring`, `event` and `datacenters` are about the gossip pools.
 //! - `agent` describes this agent, and `local` has its services and health checks.
 //! - `txn`, `session`, `snapshot`, `raft` and `autopilot` ask the servers.
 //! - `kv` is the KV store, and `connections` shows which services connect to each other.

@@ -5,7 +5,7 @@
 //!
 //! `h2` resets such a stream before its caller sees it. So this module sits between the socket and
 //! the server. Header compression makes each request depend on the earlier ones, so *every* head is
-//! decoded here, with `h2`'s own decoder, and passed on uncompressed. Other frames stay as they are.
+//! decoded here, with `h2`'s own decoder, and passed on uncompressed. Other frames do not change.
 
 use std::{
     io,
@@ -29,6 +29,8 @@ const PREFACE_BYTES: usize = 24;
 const FRAME_HEAD_BYTES: usize = 9;
 /// The protocol's default, which neither of our servers raises.
 const MAX_PAYLOAD_BYTES: usize = 16 << 10;
+/// A frame of a few bytes can expand to a large head, so other tasks run after this much output.
+const BYTES_PER_TURN: usize = 64 << 10;
 
 const TYPE_HEADERS: u8 = 1;
 const TYPE_CONTINUATION: u8 = 9;
@@ -36,10 +38,12 @@ const FLAG_END_STREAM: u8 = 1;
 const FLAG_END_HEADERS: u8 = 4;
 
 /// Wraps a client's connection, from its first byte on, for a server that accepts heads of up to
-/// `max_head_bytes`.
+/// `max_head_bytes`. The first head that needs more than one frame makes the buffers grow for good.
+/// `may_grow` is asked for each such head, and can end the connection.
 pub fn lenient_http2<T: AsyncRead + AsyncWrite>(
     connection: T,
     max_head_bytes: usize,
+    may_grow: impl FnMut() -> bool + Send + 'static,
 ) -> impl AsyncRead + AsyncWrite + Unpin {
     let (reader, writer) = tokio::io::split(connection);
     let mut decoder = Codec::new(join(Queue::default(), sink()));
@@ -51,6 +55,8 @@ pub fn lenient_http2<T: AsyncRead + AsyncWrite>(
         input: BytesMut::new(),
         output: Queue::default(),
         decoder: Box::new(decoder),
+        may_grow: Box::new(may_grow),
+        expanded: 0,
     };
     join(reader, writer)
 }
@@ -91,6 +97,9 @@ struct RepairingReader<R> {
     /// What the server has not read yet.
     output: Queue,
     decoder: Box<Codec<Join<Queue, Sink>, Bytes>>,
+    may_grow: Box<dyn FnMut() -> bool + Send>,
+    /// Bytes of heads that were passed on since this reader last let other tasks run.
+    expanded: usize,
 }
 
 impl<R> RepairingReader<R> {
@@ -117,6 +126,11 @@ impl<R> RepairingReader<R> {
                 Expected::AnyFrame
             }
         };
+        let is_large = matches!(self.expected, Expected::Continuation)
+            || self.output.0.len() > FRAME_HEAD_BYTES + MAX_PAYLOAD_BYTES;
+        if is_large && !(self.may_grow)() {
+            return Err(io::ErrorKind::OutOfMemory.into());
+        }
         Ok(true)
     }
 
@@ -145,6 +159,7 @@ impl<R> RepairingReader<R> {
     }
 
     fn put_head(&mut self, stream: u32, mut flags: u8, mut fields: &[u8]) {
+        self.expanded += fields.len();
         let mut kind = TYPE_HEADERS;
         loop {
             let (payload, rest) = fields.split_at(fields.len().min(MAX_PAYLOAD_BYTES));
@@ -171,6 +186,11 @@ impl<R: AsyncRead + Unpin> AsyncRead for RepairingReader<R> {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         while self.output.0.is_empty() {
+            if self.expanded > BYTES_PER_TURN {
+                self.expanded = 0;
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
             if self.advance()? {
                 continue;
             }
@@ -263,7 +283,7 @@ mod tests {
         ];
         let (mut client, server) = duplex(4096);
         client.write_all(&sent.concat()).await.unwrap();
-        let mut server = h2::server::handshake(lenient_http2(server, 8192)).await.unwrap();
+        let mut server = h2::server::handshake(lenient_http2(server, 8192, || true)).await.unwrap();
         for stream in [1, 5] {
             let (request, respond) = server.accept().await.unwrap().unwrap();
             assert_eq!(respond.stream_id().as_u32(), stream);
@@ -277,7 +297,8 @@ mod tests {
         let (client, server) = duplex(1000);
         let (mut client, connection) = h2::client::handshake(client).await.unwrap();
         tokio::spawn(connection);
-        let mut server = h2::server::handshake(lenient_http2(server, 64 << 10)).await.unwrap();
+        let mut server =
+            h2::server::handshake(lenient_http2(server, 64 << 10, || true)).await.unwrap();
         for length in [0, 126, 127, 127, 128, 254, 255, 16_511, 60_000] {
             let value = "x".repeat(length);
             let request = hyper::Request::get("http://a/").header("b", &value).body(()).unwrap();
@@ -296,7 +317,7 @@ mod tests {
             for (kind, flags, payload) in &frames {
                 sent.extend(frame(*kind, *flags, 1, payload));
             }
-            let mut stream = lenient_http2(Cursor::new(sent), 200);
+            let mut stream = lenient_http2(Cursor::new(sent), 200, || true);
             let mut output = Vec::new();
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             let _ = runtime.block_on(stream.read_to_end(&mut output));

@@ -27,7 +27,7 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 type Reservation = Option<OwnedSemaphorePermit>;
 
 /// The memory that is left, with a permit for each byte.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct RequestMemory(Arc<Semaphore>);
 
 fn permits(bytes: usize) -> Option<u32> {

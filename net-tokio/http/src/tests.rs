@@ -146,12 +146,14 @@ const TWO_NODE: &str = concat!(
     r#"{"ID":"0b0b0b0b-0b0b-0b0b-0b0b-0b0b0b0b0b0b","Node":"agent-two","#,
     r#""Address":"127.0.0.11","Datacenter":"dc1","TaggedAddresses":{"lan":"127.0.0.11","#,
     r#""lan_ipv4":"127.0.0.11","wan":"127.0.0.11","wan_ipv4":"127.0.0.11"},"#,
-    r#""Meta":{"consul-network-segment":"","rack":"r1"},"CreateIndex":11,"ModifyIndex":12}"#,
+    r#""Meta":{"consul-network-segment":"","consul-version":"1.8.7","rack":"r1"},"#,
+    r#""CreateIndex":11,"ModifyIndex":12}"#,
 );
 const FAILED_CHECK: &str = concat!(
     r#"{"Node":"down","CheckID":"serfHealth","Name":"Serf Health Status","Status":"critical","#,
     r#""Notes":"","Output":"Agent not live or unreachable","ServiceID":"","ServiceName":"","#,
-    r#""ServiceTags":[],"Type":"","Definition":{},"CreateIndex":12,"ModifyIndex":13}"#,
+    r#""ServiceTags":[],"Type":"","Interval":"","Timeout":"","ExposedPort":0,"#,
+    r#""Definition":{},"CreateIndex":12,"ModifyIndex":13}"#,
 );
 
 fn names(json: &str, key: &str) -> Vec<String> {
@@ -327,7 +329,8 @@ async fn status_and_self() {
     );
     assert!(text.starts_with(config), "{text}");
     assert!(text.contains(&format!(r#""Member":{SERVER_JSON},"Stats":{{"#)), "{text}");
-    assert!(text.ends_with(r#""Meta":{"consul-network-segment":"","rack":"r0"}}"#), "{text}");
+    let meta = r#""Meta":{"consul-network-segment":"","consul-version":"1.8.7","rack":"r0"}}"#;
+    assert!(text.ends_with(meta), "{text}");
     let version = concat!(
         r#"{"SHA":"","BuildDate":"1970-01-01T00:00:01Z","HumanVersion":"1.8.7+quorate.0.1.0","#,
         r#""FIPS":""}"#,

@@ -158,7 +158,7 @@ const showEditor = (id, page) => {
 const content = (page, data) => [
   readOnly('tokens', may('acl', 'write')),
   (may('acl', 'write') || page.isDirty) && createForm('Create a token', page, fields(data),
-    field('ttl', 'TTL', { hint: 'From 1m to 24h. Empty: the token does not expire.' }),
+    field('ttl', 'TTL', { hint: 'At least 1m. Empty: the token does not expire.' }),
     choices('Scope', { type: 'checkbox', name: 'local' }, [['yes', 'Only this datacenter']])),
   filteredList('tokens', page, data.tokens, { row: row(data), texts,
     hosts: { owns: t => data.ofHosts.has(t.AccessorID), title: 'Tokens of hosts',

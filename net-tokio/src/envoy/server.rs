@@ -149,7 +149,7 @@ async fn serve_http2(
     let mut builder = h2::server::Builder::new();
     // The library refuses headers of exactly the size that it is given.
     builder.max_concurrent_streams(MAX_STREAMS).max_header_list_size(MAX_HEADER_BYTES + 1);
-    let stream = lenient_http2(stream, MAX_HEADER_BYTES as usize);
+    let stream = lenient_http2(stream, MAX_HEADER_BYTES as usize, || true);
     let Ok(connection) = timeout(IDLE_TIMEOUT, builder.handshake(stream)).await else {
         return Ok(());
     };

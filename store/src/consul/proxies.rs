@@ -1,10 +1,14 @@
 //! What a proxy does under Consul, and no longer does under quorate.
 
+use std::io;
+
 use serde_json::Value;
 
-use super::output::NoteTopic;
+use super::output::{NoteTopic, Output};
 use crate::{
+    access::AclState,
     mesh::{ENVOY_OVERRIDES, Unsupported},
+    state::migration::{CALLER_IDENTITY, UNACCEPTED_LOSS},
     text::reader::{is_empty, plain_name},
 };
 
@@ -46,6 +50,33 @@ pub fn missing_feature(kind: &str, proxy: &Value) -> Option<String> {
     let is_set =
         |name: &&str| upstreams.iter().chain([proxy]).any(|of| !is_empty(&of["Config"][name]));
     Some(Unsupported::EnvoyOverride(ENVOY_OVERRIDES.into_iter().find(is_set)?).to_string())
+}
+
+/// Records that nobody has accepted the loss of `X-Forwarded-Client-Cert`, if the snapshot has it.
+///
+/// A restore into new servers harms no application yet, so it is not refused. But Consul's hosts
+/// may join these servers later, and then [`why_held`] stops their sidecars.
+pub(super) fn hold_sidecars(out: &mut Output<'_>) -> io::Result<()> {
+    if !out.report.notes_with_topics().any(|(topic, _)| topic == NoteTopic::CallerIdentity) {
+        return Ok(());
+    }
+    out.note(NoteTopic::CallerIdentity, hold_message());
+    out.own("config", &format!("{UNACCEPTED_LOSS}/{CALLER_IDENTITY}"), &serde_json::Map::new())
+}
+
+/// Why a sidecar gets no configuration after a restore. `settings` is its `Proxy`, with the
+/// central settings.
+pub fn why_held(acls: &AclState, settings: &Value) -> Option<String> {
+    acls.config(UNACCEPTED_LOSS, CALLER_IDENTITY)?;
+    http_protocol(settings).map(|_| hold_message())
+}
+
+fn hold_message() -> String {
+    format!(
+        "sidecars with an HTTP protocol get no configuration, because their callers could forge \
+         X-Forwarded-Client-Cert; once no application trusts that header, run 'quorate config \
+         delete -kind={UNACCEPTED_LOSS} -name={CALLER_IDENTITY}'"
+    )
 }
 
 /// A note for each setting that quorate stores and ignores. `settings` is a config entry with

@@ -101,16 +101,16 @@ pub fn convert(
     state: &mut dyn Read,
     sink: &mut dyn FnMut(Bytes) -> io::Result<()>,
 ) -> io::Result<(Bytes, Report)> {
-    convert_fenced(state, sink, None)
+    convert_with(state, sink, ImportOptions::default())
 }
 
-pub(super) fn convert_fenced(
+pub(super) fn convert_with(
     state: &mut dyn Read,
     sink: &mut dyn FnMut(Bytes) -> io::Result<()>,
-    fence: Option<Fence>,
+    options: ImportOptions,
 ) -> io::Result<(Bytes, Report)> {
     let (mut state, mut out) =
-        (BufReader::with_capacity(64 << 10, state), Output::new(sink, fence));
+        (BufReader::with_capacity(64 << 10, state), Output::new(sink, options.fence));
     let mut all = Conversion::default();
     all.index(&msgpack::read(&mut state)?.0.json(), "LastIndex")?;
     while let Some(&kind) = state.fill_buf()?.first() {
@@ -131,7 +131,19 @@ pub(super) fn convert_fenced(
     all.acls.finish(&mut out)?;
     all.mesh.finish(&mut out)?;
     all.ca.finish(&mut out)?;
+    if options.holds_sidecars {
+        super::proxies::hold_sidecars(&mut out)?;
+    }
     out.finish(all.last_index)
+}
+
+/// What an import writes besides Consul's records.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ImportOptions {
+    /// Ties the import to a live migration.
+    pub fence: Option<Fence>,
+    /// Whether sidecars with an HTTP protocol wait until an operator accepts what they lose.
+    pub holds_sidecars: bool,
 }
 
 fn missing(name: &str) -> io::Error {

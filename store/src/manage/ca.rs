@@ -279,7 +279,11 @@ pub(super) fn prepare(cx: &PlanContext<'_>, request: &Manage) -> Result<Option<P
     })
 }
 
-pub(super) fn read(cx: &PlanContext<'_>) -> Planned {
+/// The `item` with which an agent asks for the configuration with its key. Agents of version 0.6
+/// would not hide the key from read-only clients, and a client cannot make them send this.
+pub const WITH_PRIVATE_KEY: &str = "with-private-key";
+
+pub(super) fn read(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let entry = cx.entry("ca", "");
     let mut config = settings(cx).config;
     if config.is_empty() {
@@ -292,7 +296,9 @@ pub(super) fn read(cx: &PlanContext<'_>) -> Planned {
     }
     // Terraform plans a change unless it reads the key back. Only a token that could take the key
     // from a snapshot gets it.
-    let shows_key = cx.who.is_controlled() && cx.who.may_whole(Whole::Acl, Access::Write);
+    let shows_key = request.item == WITH_PRIVATE_KEY
+        && cx.who.is_controlled()
+        && cx.who.may_whole(Whole::Acl, Access::Write);
     config.retain(|name, _| shows_key || !is_private_key(name));
     for (name, value) in &mut config {
         if let Value::String(text) = value
@@ -308,20 +314,30 @@ pub(super) fn read(cx: &PlanContext<'_>) -> Planned {
     }))
 }
 
-fn parse(body: &[u8]) -> Result<(String, Settings), BodyError> {
-    let (mut provider, mut settings) = (String::new(), Settings::default());
+/// A configuration that a client sends.
+#[derive(Default)]
+struct Sent {
+    provider: String,
+    settings: Settings,
+    /// The index of the configuration that the client has changed, or 0.
+    modify_index: u64,
+}
+
+fn parse(body: &[u8]) -> Result<Sent, BodyError> {
+    let mut sent = Sent::default();
     reader::each(reader::object(body)?, |name, field| match name {
-        "provider" => field.read_into(&mut provider),
-        "config" => field.read_into(&mut settings.config),
+        "provider" => field.read_into(&mut sent.provider),
+        "config" => field.read_into(&mut sent.settings.config),
+        "modifyindex" => field.read_into(&mut sent.modify_index),
         "state" | "forcewithoutcrosssigning" => Ok(true),
         _ => Ok(is_sent_back(name, &field.value)),
     })?;
-    Ok((provider, settings))
+    Ok(sent)
 }
 
 /// Changes the settings. Another key of the operator is another CA.
 pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let (provider, mut wanted) =
+    let Sent { provider, settings: mut wanted, modify_index } =
         parse(&request.body).map_err(|e| Managed::wrong(format!("Bad request: {e}")))?;
     if !matches!(provider.as_str(), "" | PROVIDER) {
         return Err(Managed::wrong(format!(
@@ -344,6 +360,14 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     }
     let mut ops = vec![cx.put("ca", "", &wanted)];
     let order = order(cx, request, &wanted, None);
+    // As in Consul, the index guards against a lost update, but does not hold up a rotation.
+    let is_outdated = modify_index > 0
+        && cx.entry("ca", "").is_some_and(|entry| entry.modify_index != modify_index);
+    if is_outdated && !order.replaces && wanted != settings(cx) {
+        return Err(Managed::failed(
+            "ModifyIndex did not match existing; read the configuration again, or remove the field",
+        ));
+    }
     if order.replaces {
         let Some(made) = made(request, &order) else {
             return Ok(Plan::Ask(Box::new(Question::Sign(order))));

@@ -18,7 +18,7 @@ use crate::{
     intentions::{ALL, Intention},
     mesh::{self, Settings},
     shape,
-    state::{Entry, State, own::key},
+    state::{Entry, State, migration::UNACCEPTED_LOSS, own::key},
     text::reader::{self, BodyError},
 };
 
@@ -41,7 +41,7 @@ pub(crate) fn settings(kind: &str) -> Result<Settings, BodyError> {
     }
 }
 
-/// Why entries of a kind that Consul has cannot be written here.
+/// Why entries of a known kind cannot be written here.
 fn why_unsupported(kind: &str) -> Option<&'static str> {
     Some(match kind {
         "service-router" | "service-splitter" | "service-resolver" | "http-route" | "tcp-route" => {
@@ -49,6 +49,7 @@ fn why_unsupported(kind: &str) -> Option<&'static str> {
         }
         "exported-services" | "sameness-group" => "quorate has no cluster peering",
         "jwt-provider" => "quorate does not look into HTTP",
+        UNACCEPTED_LOSS => "only the restore of a snapshot of Consul writes it",
         "mesh" => "quorate has no settings for the whole mesh",
         "control-plane-request-limit" | "rate-limit" => "only Consul Enterprise has it",
         _ if kind.ends_with("-gateway") || kind.ends_with("-certificate") => {
@@ -126,8 +127,7 @@ fn json(kind: &str, name: &str, entry: &Entry) -> Value {
 /// The intentions with one destination, as one entry.
 fn of_destination(cx: &PlanContext<'_>, name: &str) -> Option<Value> {
     let mut rules: Vec<&Intention> = cx.acls.intentions().to(name).collect();
-    // As they were written, and then those that were created one by one.
-    rules.sort_by_key(|r| (r.source == ALL, r.position == 0, r.position, &r.source));
+    rules.sort_by_cached_key(|r| (r.source == ALL, intention::place(cx, r), &r.source));
     let entries = rules.iter().filter_map(|r| cx.entry("intention", &r.id));
     let indexes = entries.map(|e| (e.create_index, e.modify_index));
     let (created, modified) = indexes.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;

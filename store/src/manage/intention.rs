@@ -36,6 +36,14 @@ struct Stored {
     /// The `Meta` of the entry, if the rule has another one.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     entry_meta: BTreeMap<String, String>,
+    /// Its place among the sources, if it has a `Meta` of its own and therefore no `position`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    place: Option<u64>,
+}
+
+/// Where a rule stands in its config entry. Those that were created one by one come last.
+pub(super) fn place(cx: &PlanContext<'_>, rule: &Intention) -> u64 {
+    if rule.position > 0 { rule.position } else { stored(cx, rule).place.unwrap_or(u64::MAX) }
 }
 
 fn stored(cx: &PlanContext<'_>, rule: &Intention) -> Stored {
@@ -187,7 +195,10 @@ fn replace(cx: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -
         Some(old) if !crate::names::same(&old.destination, &new.rule.destination) => {
             ops.extend(leave_entry(cx, old));
         }
-        Some(old) if new.rule.position == 0 => new.entry_meta = entry_meta(cx, old),
+        Some(old) if new.rule.position == 0 => {
+            new.entry_meta = entry_meta(cx, old);
+            new.place = stored(cx, old).place;
+        }
         _ => {}
     }
     ops.extend(store(cx, old, new));
@@ -345,6 +356,7 @@ pub(super) fn replace_all(
         let id = old.map_or_else(|| request.id(n), |old| old.id.clone());
         let mut new = Stored { rule: Intention { id, ..rule }, ..Stored::default() };
         if own_meta.is_some() {
+            new.place = Some(n as u64 + 1);
             new.entry_meta = serde_json::from_value(meta.clone()).unwrap_or_default();
         } else {
             new.rule.position = n as u64 + 1;

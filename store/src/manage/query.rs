@@ -111,13 +111,17 @@ pub(crate) fn has_session(state: &State, query: &Prepared) -> bool {
 
 /// Fails if the caller may not read or change a query.
 fn check(cx: &PlanContext<'_>, query: &Prepared, access: Access) -> Result<(), Denied> {
+    // As in Consul, whoever manages the ACLs sees all queries.
+    if access == Access::Read && cx.who.clone().unobserved().may_whole(Whole::Acl, Access::Write) {
+        return Ok(());
+    }
     query.ruled_name().map_or(Ok(()), |name| cx.who.check(Kind::Query, name, access))
 }
 
 /// Fails if the caller may not learn the ID of a query. Without a name, that is enough to use it.
 fn check_listed(cx: &PlanContext<'_>, query: &Prepared) -> Result<(), Denied> {
     match query.ruled_name() {
-        Some(name) => cx.who.check(Kind::Query, name, Access::Read),
+        Some(_) => check(cx, query, Access::Read),
         None => cx.who.check_whole(Whole::Acl, Access::Write),
     }
 }

@@ -33,7 +33,7 @@ impl Default for Autopilot {
         Self {
             cleanup_dead_servers: true,
             last_contact_threshold: Duration::from_secs(2),
-            max_trailing_logs: MAX_TRAILING_ENTRIES,
+            max_trailing_logs: 250,
             min_quorum: 0,
             server_stabilization_time: Duration::ZERO,
         }

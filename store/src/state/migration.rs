@@ -30,6 +30,9 @@ pub const CATALOG: &str = "catalog";
 /// The name for applications that can no longer trust `X-Forwarded-Client-Cert`.
 #[doc(hidden)]
 pub const CALLER_IDENTITY: &str = "caller-identity";
+
+/// The kind of the config entry that a restore leaves for a loss which nobody has accepted yet.
+pub(crate) const UNACCEPTED_LOSS: &str = "unaccepted-loss";
 /// All that an operator can accept: the topics of notes, and what the check of a host finds.
 #[doc(hidden)]
 #[rustfmt::skip]

@@ -16,6 +16,7 @@ use serde_json::Value;
 use store::{
     access::{AclState, Caller, Who},
     authority::Root,
+    consul::why_held,
 };
 use tokio::sync::watch;
 
@@ -200,6 +201,9 @@ impl SetupWatch {
                 let found = found.ok_or_else(|| ProxyConfigError::Unregistered(id.clone()))?;
                 let sidecar = sidecar::read(acls, found);
                 let sidecar = sidecar.ok_or_else(|| ProxyConfigError::NotProxy(id.clone()))?;
+                if let Some(why) = why_held(acls, &sidecar.settings) {
+                    return Err(ProxyConfigError::Certificate(why));
+                }
                 let service = add(&mut setup, acls, given_name(&sidecar), &sidecar.settings);
                 let behind = sidecar.settings["DestinationServiceID"].as_str().unwrap_or_default();
                 if let Some(known) = registry.services().get(behind) {
@@ -340,7 +344,7 @@ fn add_host(
         covered.insert((sidecar.service.clone(), behind.clone()));
         if known.source != services::Source::File {
             foreign.extend(behind.map(|id| (sidecar.service, id)));
-        } else if !claims.contains_key(id) {
+        } else if !claims.contains_key(id) && why_held(acls, &sidecar.settings).is_none() {
             add(setup, acls, given_name(&sidecar), &sidecar.settings);
             setup.sidecars.insert(id.clone(), sidecar);
         }

@@ -1,5 +1,7 @@
 //! Reads the registration of a proxy, with the defaults of config entries.
 
+use std::collections::BTreeSet;
+
 use quorate_catalog::record::{PROXY, ServiceRecord};
 use quorate_proxy::plan::{Address, Destination, PATIENCE_MS, Sidecar, Upstream};
 use serde_json::Value;
@@ -82,9 +84,12 @@ impl<'a> Defaults<'a> {
         let for_all = field(self.proxy, "config");
         let for_all = for_all.as_object().or_else(|| for_all[0].as_object());
         let for_all = for_all.into_iter().flatten().map(|(name, value)| (name.as_str(), value));
+        let own = settings["Config"].as_object().into_iter().flatten();
+        let own = own.filter(|(_, value)| !value.is_null());
+        let mut taken: BTreeSet<String> = own.map(|(name, _)| plain_name(name)).collect();
         for (name, value) in for_service.chain(for_all) {
             let config = &settings["Config"];
-            let is_unset = field(config, &plain_name(name)).is_null();
+            let is_unset = taken.insert(plain_name(name));
             if is_unset && (config.is_null() || config.is_object()) {
                 settings["Config"][name] = value.clone();
             }

@@ -5,12 +5,11 @@
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use store::limits::MAX_NAME_BYTES;
 use store::text::duration::go_duration;
 
 use super::{
-    AddressFields,
     fields::{CheckFields, ServiceFields},
     proxy,
 };
@@ -279,6 +278,8 @@ pub enum DefinitionError {
 const IPV4_NAMES: [&str; 2] = ["lan_ipv4", "wan_ipv4"];
 /// The tagged addresses that an agent adds to a service with an IPv6 address.
 const IPV6_NAMES: [&str; 2] = ["lan_ipv6", "wan_ipv6"];
+/// The field of [`ServiceRecord::extra`] that [`ServiceDefinition::replacing`] writes.
+const OUTDATED_ADDRESS: &str = "OutdatedAddress";
 
 impl ServiceDefinition {
     /// Checks the fields of a service, its checks and its proxy.
@@ -311,6 +312,41 @@ impl ServiceDefinition {
         self.record.set_locality(of_service);
         if let Some(sidecar) = &mut self.sidecar {
             sidecar.record.set_locality(localities.sidecar.as_ref().or(of_service));
+        }
+        self
+    }
+
+    /// Lets the tagged addresses follow a change of the address or port. `old` is the service that
+    /// this one replaces.
+    ///
+    /// Agents add `lan_ipv4` and `wan_ipv4`, or the same for IPv6, and DNS prefers them. A client
+    /// that reads a service, changes its address and writes it again sends them back, so DNS would
+    /// keep the old address. The record remembers what was outdated, because clients repeat their
+    /// registrations.
+    #[must_use]
+    pub fn replacing(mut self, old: Option<&ServiceRecord>) -> Self {
+        let Some(old) = old else { return self };
+        let record = &mut self.record;
+        let outdated = [Some(json!([old.address, old.port])), old.extra(OUTDATED_ADDRESS)];
+        for names in [IPV4_NAMES, IPV6_NAMES] {
+            let [lan, wan] = names.map(|name| {
+                let found = record.tagged_addresses.iter().find(|tagged| tagged.name == name)?;
+                Some(json!([found.address, found.port]))
+            });
+            // If the two differ, they are the client's own choice.
+            if lan != wan || !outdated.contains(&lan) {
+                continue;
+            }
+            let Some(sent) = lan.filter(|sent| *sent != json!([record.address, record.port]))
+            else {
+                continue;
+            };
+            let mut others = std::mem::take(&mut record.tagged_addresses);
+            others.retain(|tagged| !names.contains(&tagged.name.as_str()));
+            // The address has been checked already.
+            record.tagged_addresses =
+                with_families(others, &record.address, record.port).unwrap_or_default();
+            record.extra.push((OUTDATED_ADDRESS.to_owned(), sent.to_string()));
         }
         self
     }
@@ -395,30 +431,6 @@ fn name_and_id(
 }
 
 impl ServiceFields {
-    /// Drops the tagged addresses that only repeat the address and port of `old`, if this
-    /// registration changes these.
-    ///
-    /// Agents add `lan_ipv4` and `wan_ipv4`, or the same for IPv6, and DNS prefers them. A client
-    /// that reads a service, changes its address and writes it again sends them back, so DNS would
-    /// keep the old address.
-    pub fn drop_outdated_addresses(&mut self, old: &ServiceRecord) {
-        let is_old = |address: &Option<String>, port: Option<i64>| {
-            address.as_ref() == Some(&old.address) && port.unwrap_or(0) == i64::from(old.port)
-        };
-        if is_old(&self.address, self.default_port()) {
-            return;
-        }
-        for names in [IPV4_NAMES, IPV6_NAMES] {
-            let is_outdated = |(name, at): &(String, AddressFields)| {
-                names.contains(&name.as_str()) && is_old(&at.address, at.port)
-            };
-            // One of the pair alone is the client's own choice.
-            if self.tagged_addresses.iter().filter(|one| is_outdated(one)).count() == names.len() {
-                self.tagged_addresses.retain(|one| !is_outdated(one));
-            }
-        }
-    }
-
     /// Checks `ports`, and marks the one that is [`ServiceFields::default_port`].
     ///
     /// # Errors

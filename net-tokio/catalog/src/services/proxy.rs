@@ -37,7 +37,11 @@ pub fn proxy_settings(given: Value) -> Value {
     match given {
         Value::Array(items) => items.into_iter().map(proxy_settings).collect(),
         Value::Object(all) => {
-            let each = all.into_iter().filter(|(_, value)| !is_empty(value));
+            let each = all.into_iter().filter(|(name, value)| match value.as_object() {
+                // Each of its keys says something, also with `false` or 0.
+                Some(config) if name.eq_ignore_ascii_case(FREE) => !config.is_empty(),
+                _ => !is_empty(value),
+            });
             let each = each.map(|(name, value)| {
                 let known = NAMES.iter().find(|known| letters(known).eq(letters(&name)));
                 match known {

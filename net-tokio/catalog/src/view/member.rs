@@ -151,7 +151,7 @@ impl Member {
     }
 
     /// The metadata that an operator has given it.
-    pub(crate) fn given_meta(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn given_meta(&self) -> impl Iterator<Item = (&str, &str)> {
         self.record.meta.iter().filter(|(key, _)| !locality::META_KEYS.contains(key))
     }
 

@@ -163,8 +163,7 @@ pub(crate) async fn authorize(handle: &AgentHandle, call: &Call<'_>) -> Result<R
     let found: Value = gate.with_book(|acls| {
         let reason = match acls.intentions().deciding(source, &target) {
             Some(rule) => format!("Matched intention: {}", rule.shown()),
-            None if acls.is_on() => "Default behavior configured by ACLs".into(),
-            None => "ACLs disabled, access is allowed by default".into(),
+            None => "Default behavior configured by ACLs".into(),
         };
         json!({ "Authorized": acls.may_connect(source, &target), "Reason": reason })
     });

@@ -26,12 +26,10 @@ pub(crate) fn agent_service(
     body: &[u8],
     registered: impl FnOnce(&str) -> Option<ServiceRecord>,
 ) -> Result<ServiceDefinition, ApiError> {
-    let mut fields = service(body)?;
-    if let Some(old) = service_id(&fields).and_then(registered) {
-        fields.drop_outdated_addresses(&old);
-    }
+    let service = ServiceDefinition::new(service(body)?)?;
+    let old = registered(&service.id);
     let localities = localities(&object(body)?.into())?;
-    Ok(ServiceDefinition::new(fields)?.with_localities(&localities))
+    Ok(service.with_localities(&localities).replacing(old.as_ref()))
 }
 
 /// The ID of a service, which is its name by default.
@@ -206,6 +204,8 @@ pub(crate) struct Registration {
     pub(crate) is_address_optional: bool,
     pub(crate) service: Option<ServiceFields>,
     pub(crate) service_localities: Localities,
+    /// The service that has the same ID now.
+    pub(crate) replaced: Option<ServiceRecord>,
     /// The checks, with their IDs.
     pub(crate) checks: Vec<(String, CheckRecord)>,
     /// The service to remove.

@@ -99,7 +99,7 @@ pub(crate) async fn syntax(_: &AgentHandle, call: &Call<'_>) -> Result<Reply, Ap
     let error = match call.param {
         "hcl" => hcl::parse(text).err(),
         "json" => json::parse(text, LastComma::Refused).err(),
-        "rules" => Rules::parse(text).err(),
+        "rules" => Rules::parse_written(text).err(),
         other => {
             let what = format!("unknown format {other:?}; use hcl, json or rules");
             return Err(ApiError::Parameter(what));

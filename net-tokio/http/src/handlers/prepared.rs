@@ -1,6 +1,9 @@
 //! `GET /v1/query/NAME/execute`: what a prepared query finds.
 
-use std::{cmp::Reverse, sync::Arc};
+use std::{
+    cmp::Reverse,
+    sync::{Arc, atomic::Ordering},
+};
 
 use hyper::{HeaderMap, Method, Uri};
 use quorate_agent::{handle::AgentHandle, pool::near, servers::StoreError};
@@ -11,9 +14,11 @@ use quorate_catalog::{
 use quorate_host::random;
 use serde::Serialize;
 use serde_json::Value;
-use store::{access::Who, prepared::Prepared};
-
-use store::text::filter::parse_bool;
+use store::{
+    access::{Access, Kind, Who},
+    prepared::Prepared,
+    text::filter::parse_bool,
+};
 
 use crate::{
     blocking::check_member,
@@ -110,7 +115,18 @@ pub(crate) async fn execute(server: &ServerState, call: &Call<'_>) -> Result<Rep
     }
     let mut answer = serde_json::from_slice(&reply.body).map_err(ApiError::internal)?;
     fall_back(server, call, &query, &mut answer).await;
-    Ok(Reply { meta: reply.meta, ..call.reply(&answer) })
+    Ok(Reply { meta: reply.meta, is_filtered: reply.is_filtered, ..call.reply(&answer) })
+}
+
+/// Whether the service has an instance on a node that the query may not read.
+fn hides_nodes(view: &View, who: &Who, query: &Prepared) -> bool {
+    let wanted = &query.service;
+    let Some(service) = view.services.get_if(&wanted.service, wanted.connect, |_| true) else {
+        return false;
+    };
+    let who = who.clone().unobserved();
+    let mut nodes = service.instances().iter().filter_map(|instance| view.by_id(instance.node));
+    nodes.any(|node| !who.may(Kind::Node, node.record.name.as_str(), Access::Read))
 }
 
 /// What this datacenter has.
@@ -126,6 +142,10 @@ fn find(view: &View, call: &Call<'_>, query: &Prepared, who: &Who) -> Result<Rep
     }
     let view = last_resort.as_ref().unwrap_or(view);
     let mut found = instances(view, who, &query.service);
+    // ACLs come before the query's filters, or the header would say what hidden instances match.
+    let is_filtered = service
+        .is_some_and(|service| !who.may(Kind::Service, service.name(), Access::Read))
+        || who.is_controlled() && hides_nodes(view, who, query);
     if found.is_empty() {
         check_absence(view)?;
     }
@@ -142,6 +162,7 @@ fn find(view: &View, call: &Call<'_>, query: &Prepared, who: &Who) -> Result<Rep
     if !call.budget.is_on_event_loop() {
         to_json(&nodes, Layout::Compact, MAX_NODES_BYTES)?;
     }
+    call.has_hidden.store(is_filtered, Ordering::Relaxed);
     let meta = ReadMeta::new(view.index, view);
     let reply = call.reply(&Answer {
         service: name,

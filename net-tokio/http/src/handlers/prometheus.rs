@@ -61,7 +61,7 @@ impl<'a> ScrapeTarget<'a> {
         };
         let addresses = node.tagged_addresses.into_iter().flatten();
         addresses.for_each(|(k, v)| add(label!("tagged_address_"), k, v));
-        m.record.meta.iter().for_each(|(k, v)| add(label!("metadata_"), k, v.into()));
+        m.given_meta().for_each(|(k, v)| add(label!("metadata_"), k, v.into()));
         record.meta.iter().for_each(|(k, v)| add(label!("service_metadata_"), k, v.into()));
         Self { targets: [host_and_port(m, record)], labels }
     }

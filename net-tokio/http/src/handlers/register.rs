@@ -85,8 +85,9 @@ pub(crate) fn records(
         records.push((node_key(&name).map_err(invalid)?, r.node.encode().map_err(invalid)?));
     }
     if let Some(service) = r.service {
-        let ServiceDefinition { id, record, .. } =
-            ServiceDefinition::for_catalog(service)?.with_localities(&r.service_localities);
+        let ServiceDefinition { id, record, .. } = ServiceDefinition::for_catalog(service)?
+            .with_localities(&r.service_localities)
+            .replacing(r.replaced.as_ref());
         new_service = Some(id.clone());
         let key = RecordKey::service(&id).and_then(|key| key_on(&name, &key));
         records.push((key.map_err(invalid)?, record.encode().map_err(invalid)?));
@@ -118,8 +119,9 @@ fn records_for_agent(
     };
     let (mut records, mut new_service) = (Vec::new(), None);
     if let Some(service) = r.service {
-        let ServiceDefinition { id, record: new, .. } =
-            ServiceDefinition::for_catalog(service)?.with_localities(&r.service_localities);
+        let ServiceDefinition { id, record: new, .. } = ServiceDefinition::for_catalog(service)?
+            .with_localities(&r.service_localities)
+            .replacing(r.replaced.as_ref());
         let key = RecordKey::service(&id).map_err(invalid)?;
         match of_node.and_then(|n| n.instance(&id)).filter(|_| is_own(&key)) {
             None => records.push(temporary(key, new.encode())?),
@@ -295,10 +297,10 @@ pub(crate) fn additions(
         "" => known.is_some(),
         _ => of_node.is_some_and(|n| n.instance(service).is_some()),
     };
-    if let Some(service) = &mut r.service {
+    if let Some(service) = &r.service {
         check_meta(service)?;
         if let Some(old) = service_id(service).and_then(|id| of_node?.instance(id)) {
-            service.drop_outdated_addresses(&old.record());
+            r.replaced = Some(old.record());
         }
     }
     let mut writes = Vec::new();

@@ -91,6 +91,7 @@ impl<'a> ServiceJson<'a> {
         let mut json = Self::new(instance);
         if let Some(agent) = call.central_config {
             agent.access().with_book(|acls| merge_central_config(acls, &mut json.proxy));
+            call.spend(json.proxy["Config"].as_object().map_or(0, |all| all.len() * LOOKUP));
         }
         json
     }

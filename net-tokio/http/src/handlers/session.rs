@@ -23,14 +23,12 @@ use crate::{
     body::{self, Field},
     call::Call,
     error::ApiError,
-    handlers::kv::{holder, read, session_id},
+    handlers::kv::{holder, read},
     reply::{LazyList, Reply},
 };
 
 /// Lock delays below this number are seconds, and others nanoseconds.
 const SECONDS_BELOW: u64 = 1000;
-/// Length of an ID as text.
-const UUID_CHARS: usize = 36;
 /// Maximum number of health checks of a session. The leader watches each of them.
 const MAX_CHECKS: usize = 1024;
 const DEFAULT_LOCK_DELAY: Duration = Duration::from_secs(15);
@@ -208,10 +206,8 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
 
 /// `PUT /v1/session/destroy/ID`.
 pub(crate) async fn destroy(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    // As in Consul, any other text of this length is a session that does not exist.
-    let is_id = call.param.len() == UUID_CHARS;
-    let id = if is_id { holder(call.param) } else { session_id(call.param)? };
-    let sessions = vec![id];
+    // As in Consul, a text that is no ID is a session that does not exist.
+    let sessions = vec![holder(call.param)];
     handle.store().write(call.caller, Command::End { sessions, delays: Vec::new() }).await?;
     if handle.access().with_book(|acls| acls.queries().is_bound_to(call.param)) {
         handle.access().catch_up().await;

@@ -155,7 +155,9 @@ async fn replace(
         // The report comes before the last part, without which nothing changes.
         let take = |part, is_last| refused.get().is_none() && thread::send(&parts, (part, is_last));
         let mut notes = Vec::new();
-        let read = consul::unpack(archive, take, |origin| match origin {
+        let holds_sidecars = !accepted.contains(&CALLER_IDENTITY);
+        let options = consul::ImportOptions { fence: None, holds_sidecars };
+        let read = consul::unpack_with(archive, options, take, |origin| match origin {
             Origin::Quorate(extras) => drop(found.set(extras)),
             Origin::Consul(mut report) => {
                 drop(found.set(consul_extras(&mut report)));
@@ -196,7 +198,8 @@ async fn replace(
 /// Fails if applications would take a caller's own text for its identity, unless that is accepted.
 ///
 /// That concerns a cluster which replaces Consul: it has one of Consul's hosts, or a proxy for one
-/// of its services. Any other cluster, such as one for a rehearsal, gets only the notes.
+/// of its services. Any other cluster, such as one for a rehearsal, is restored, and holds back
+/// the sidecars that come later.
 fn check_caller_identity(
     handle: &AgentHandle,
     report: &Report,

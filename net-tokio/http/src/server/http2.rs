@@ -47,6 +47,9 @@ use crate::{
 const MAX_STREAMS: u32 = 250;
 /// hyper gets a reply in parts of this size, because it would buffer a larger one as a whole.
 const PART_BYTES: usize = 64 << 10;
+/// A quarter of the connection's window, so that a body that waits for memory does not block the
+/// other requests.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
 /// What the requests of one connection share.
 struct Connection {
@@ -70,12 +73,16 @@ pub(super) async fn serve(
     let api = &shared.api;
     let head_bytes = api.config.head_bytes.max(MIN_HEAD_BYTES);
     let service = service_fn(|request| ENDS.scope(ends, answer(Arc::clone(&shared), request)));
+    let memory = api.memory.clone();
+    let mut buffers = None;
+    let may_grow = move || buffers.get_or_insert_with(|| memory.reserve(4 * head_bytes)).is_ok();
     let mut connection = pin!(
         http2::Builder::new(TokioExecutor::new())
             .max_concurrent_streams(MAX_STREAMS)
             .max_header_list_size(u32::try_from(head_bytes).unwrap_or(u32::MAX))
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .max_send_buf_size(PART_BYTES)
-            .serve_connection(TokioIo::new(lenient_http2(stream, head_bytes)), service)
+            .serve_connection(TokioIo::new(lenient_http2(stream, head_bytes, may_grow)), service)
     );
     tokio::select! {
         result = connection.as_mut() => {
@@ -90,8 +97,12 @@ pub(super) async fn serve(
         () = until_stopped(api.stop.clone()) => {}
     }
     connection.as_mut().graceful_shutdown();
-    // The client may never confirm the shutdown.
-    let _ = timeout(api.config.shutdown_grace, connection).await;
+    // A request may have crossed the announcement, and the client may never confirm it.
+    tokio::select! {
+        _ = connection => {}
+        () = shared.stalled.notified() => {}
+        () = shared.until_idle(api.config.shutdown_grace) => {}
+    }
 }
 
 impl Connection {
@@ -153,7 +164,7 @@ async fn answer(
     let (mut head, body) = request.into_parts();
     move_authority_to_host(&mut head);
     let from = Peer::Client(Origin { ip: Some(connection.from), is_tls: true });
-    let request = OpenRequest::new(connection);
+    let request = Arc::new(OpenRequest::new(connection));
     let api = &request.connection.api;
     let admitted = match request.permit {
         Some(_) => api.memory.reserve(size_of_head(&head)),
@@ -185,13 +196,27 @@ fn size_of_head(head: &Parts) -> usize {
     fields.sum::<usize>() + head.uri.path_and_query().map_or(0, |target| target.as_str().len())
 }
 
-/// A reply that keeps its request counted until the client has made room for the last part.
+/// A reply that keeps its request counted until all of it is sent.
 struct CountedBody {
     body: ReplyBody,
     unsent: Bytes,
     /// Runs while hyper waits for the client.
     write_timer: Option<Task>,
-    request: OpenRequest,
+    request: Arc<OpenRequest>,
+}
+
+/// A part of a reply. hyper drops the body once it has the last part, and buffers that until the
+/// client has room for it. So each part keeps the request counted, and has a timeout of its own.
+struct Part {
+    bytes: Bytes,
+    _request: Arc<OpenRequest>,
+    _write_timer: Task,
+}
+
+impl AsRef<[u8]> for Part {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
 }
 
 impl Body for CountedBody {
@@ -211,7 +236,12 @@ impl Body for CountedBody {
         }
         self.write_timer = Some(self.request.write_timer());
         let length = self.unsent.len().min(PART_BYTES);
-        Poll::Ready(Some(Ok(Frame::data(self.unsent.split_to(length)))))
+        let part = Part {
+            bytes: self.unsent.split_to(length),
+            _request: Arc::clone(&self.request),
+            _write_timer: self.request.write_timer(),
+        };
+        Poll::Ready(Some(Ok(Frame::data(Bytes::from_owner(part)))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -286,7 +316,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_ends_if_it_is_idle_or_its_client_does_not_read() {
-        for (window, seconds) in [(9999, 100), (0, 10)] {
+        for (window, seconds) in [(9999, 100), (0, 10), (1, 10)] {
             let config = HttpConfig {
                 head_timeout: Duration::from_secs(100),
                 write_timeout: Duration::from_secs(10),

@@ -5,7 +5,11 @@ use super::*;
 #[tokio::test]
 async fn routing() {
     let rig = rig();
-    for path in ["/nope", "/v1", "/v1/agent", "/v1/agent/members/", "/v1/namespaces"] {
+    for path in ["/v1/agent", "/v1/agent/members/", "/v1/namespaces"] {
+        let text = "Invalid URL path: not a recognized HTTP API endpoint";
+        assert_eq!(rig.code(Method::GET, path).await, (404, text.into()), "{path}");
+    }
+    for path in ["/nope", "/v1"] {
         assert_eq!(rig.code(Method::GET, path).await, (404, String::new()), "{path}");
     }
     for path in ["/v1/acl/create", "/v1/acl/policy", "/v1/agent/token/default"] {

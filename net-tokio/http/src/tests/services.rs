@@ -96,14 +96,12 @@ async fn services_have_the_fields_of_consul() {
         r#"[{"ID":"0b0b0b0b-0b0b-0b0b-0b0b-0b0b0b0b0b0b","Node":"agent-two","#,
         r#""Address":"127.0.0.11","Datacenter":"dc1","TaggedAddresses":{"lan":"127.0.0.11","#,
         r#""lan_ipv4":"127.0.0.11","wan":"127.0.0.11","wan_ipv4":"127.0.0.11"},"#,
-        r#""NodeMeta":{"consul-network-segment":"","rack":"r1"},"ServiceKind":"","#,
-        r#""ServiceID":"w2","ServiceName":"Web","#,
+        r#""NodeMeta":{"consul-network-segment":"","consul-version":"1.8.7","rack":"r1"},"#,
+        r#""ServiceKind":"","ServiceID":"w2","ServiceName":"Web","#,
         r#""ServiceTags":["v1","Canary"],"ServiceAddress":"10.1.1.2","ServiceTaggedAddresses":{"#,
-        r#""lan_ipv4":{"Address":"10.1.1.2","Port":8080},"#,
-        r#""wan":{"Address":"192.0.2.3","Port":80},"#,
-        r#""wan_ipv4":{"Address":"10.1.1.2","Port":8080}},"#,
+        r#""wan":{"Address":"192.0.2.3","Port":80}},"#,
         r#""ServiceWeights":{"Passing":5,"Warning":2},"ServiceMeta":{"team":"a"},"#,
-        r#""ServicePort":8080,"ServiceEnableTagOverride":false,"#,
+        r#""ServicePort":8080,"ServiceSocketPath":"","ServiceEnableTagOverride":false,"#,
         r#""ServiceProxy":{"MeshGateway":{},"Expose":{}},"ServiceConnect":{},"#,
         r#""CreateIndex":30,"ModifyIndex":30}]"#,
     );
@@ -111,7 +109,7 @@ async fn services_have_the_fields_of_consul() {
     let list = rig.get("/v1/catalog/node-services/agent-two").await;
     let service = concat!(
         r#""Services":[{"ID":"w2","Service":"Web","Tags":["v1","Canary"],"Address":"10.1.1.2","#,
-        r#""TaggedAddresses":{"lan_ipv4":{"Address":"10.1.1.2","Port":8080},"#,
+        r#""TaggedAddresses":{"wan":{"Address":"192.0.2.3","Port":80}},"#,
     );
     assert!(list.contains(service), "{list}");
     let none = rig.get("/v1/catalog/node-services/nobody").await;
@@ -166,7 +164,8 @@ async fn checks_belong_to_a_service_or_a_node() {
     let ttl = concat!(
         r#"[{"Node":"agent-one","CheckID":"ttl","Name":"check ttl","Status":"warning","#,
         r#""Notes":"by hand","Output":"ok","ServiceID":"w3","ServiceName":"web","#,
-        r#""ServiceTags":["v1"],"Type":"ttl","Definition":{},"CreateIndex":30,"#,
+        r#""ServiceTags":["v1"],"Type":"ttl","Interval":"","Timeout":"","ExposedPort":0,"#,
+        r#""Definition":{},"CreateIndex":30,"#,
         r#""ModifyIndex":30}]"#,
     );
     assert_eq!(list, ttl);
