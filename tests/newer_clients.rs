@@ -69,7 +69,9 @@ fn dns_follows_a_service_that_is_read_changed_and_written_back() {
             put(&agent, "/v1/catalog/register", &node);
         }
     }
-    put(&agent, "/v1/agent/service/register", &json!({"Name": "own", "Address": "192.0.2.1"}));
+    let public = json!({"wan_ipv4": {"Address": "198.51.100.1"}});
+    let own = json!({"Name": "own", "Address": "192.0.2.1", "TaggedAddresses": public});
+    put(&agent, "/v1/agent/service/register", &own);
     let mut own = get(&agent, "/v1/agent/service/own").1;
     own["Name"] = own["Service"].take();
     own["Address"] = "192.0.2.2".into();

@@ -77,6 +77,21 @@ pub(crate) fn wrap<'a>(prefix: &str, words: impl Iterator<Item = &'a str>, width
     out + &line + "\n"
 }
 
+/// Indented JSON with a final line end. Hidden characters get JSON's own escapes, so the output is
+/// safe for a terminal, and means the same when it is written back.
+pub(crate) fn pretty_json(value: &Value) -> String {
+    let mut out = String::new();
+    for c in format!("{value:#}\n").chars() {
+        // A line end inside a string has been escaped already.
+        if c == '\n' || !is_hidden(c) {
+            out.push(c);
+        } else {
+            out.extend(c.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")));
+        }
+    }
+    out
+}
+
 /// Escapes hidden characters in all texts of a value.
 pub(crate) fn escape_all(value: Value) -> Value {
     match value {
@@ -127,6 +142,14 @@ pub(crate) fn query<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn printed_json_hides_nothing_and_can_be_read_back() {
+        let value = serde_json::json!({ "a\u{202e}": "b\n\u{1b}\u{9b}" });
+        let printed = pretty_json(&value);
+        assert!(printed.is_ascii() && !printed.contains('\u{1b}'), "{printed}");
+        assert_eq!(serde_json::from_str::<Value>(&printed).unwrap(), value);
+    }
 
     #[test]
     fn only_similar_words_are_suggested() {

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     cli::parse::Parsed,
     output,
-    text::{escape_all, table},
+    text::{pretty_json, table},
 };
 
 const PATH: &str = "/v1/connect/ca/configuration";
@@ -22,7 +22,7 @@ pub(super) async fn show(p: &Parsed, client: &Client) -> CommandResult {
     let mut found = answer.context("Error querying CA configuration")?;
     // As in Consul, it is only in the answer of the agent.
     found.as_object_mut().and_then(|f| f.remove("ForceWithoutCrossSigning"));
-    Ok(output::print(&format!("{:#}\n", escape_all(found))))
+    Ok(output::print(&pretty_json(&found)))
 }
 
 /// The settings in the file, or else the current ones, with the CA that the flags name.

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     cli::{parse::Parsed, table::Document},
     output,
-    text::{escape, escape_all, lines},
+    text::{escape, lines, pretty_json},
 };
 
 const PATH: &str = "/v1/config";
@@ -54,7 +54,7 @@ pub(super) async fn command(what: Document, p: &Parsed, client: &Client) -> Comm
         _ => {
             let answer = client.get_raw::<Value>(&p.with_query(&path, &[])).await;
             let found = answer.context(format!("Error reading config entry {kind}/{name}"))?;
-            Ok(output::print(&format!("{:#}\n", escape_all(found))))
+            Ok(output::print(&pretty_json(&found)))
         }
     }
 }

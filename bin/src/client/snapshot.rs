@@ -213,7 +213,7 @@ pub(crate) fn inspect(p: &Parsed) -> CommandResult {
     if is_json {
         let meta = archive::read_meta(&start).ok_or("it does not begin with meta.json");
         let shown = found.json(&meta.context(CORRUPT)?, usage.as_ref());
-        return Ok(output::print(&format!("{:#}\n", text::escape_all(shown))));
+        return Ok(output::print(&text::pretty_json(&shown)));
     }
     let mut details = found.details();
     if !found.losses.is_empty() {

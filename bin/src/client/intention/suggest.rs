@@ -11,7 +11,7 @@ use crate::{
         http::Client,
     },
     output,
-    text::{self, escape_all},
+    text::{self, pretty_json},
 };
 
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
@@ -19,7 +19,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let found: Value =
         client.get_raw(&p.with_query("/v1/quorate/suggestions", &[])).await.context(step)?;
     match p.given("format") {
-        Some("json") => return Ok(output::print(&format!("{:#}\n", escape_all(found)))),
+        Some("json") => return Ok(output::print(&pretty_json(&found))),
         None | Some("pretty") => {}
         Some(other) => return refuse(format!("Unknown format {other:?}; use pretty or json")),
     }

@@ -333,8 +333,13 @@ impl ServiceDefinition {
                 let found = record.tagged_addresses.iter().find(|tagged| tagged.name == name)?;
                 Some(json!([found.address, found.port]))
             });
-            // If the two differ, they are the client's own choice.
-            if lan != wan || !outdated.contains(&lan) {
+            // A service that moves to the other IP version may keep its old address on purpose.
+            let has_same_version = record
+                .address
+                .parse()
+                .is_ok_and(|ip: IpAddr| ip.is_ipv4() == (names == IPV4_NAMES));
+            let stale_names = if lan == wan { &names[..] } else { &names[..1] };
+            if (lan != wan && !has_same_version) || !outdated.contains(&lan) {
                 continue;
             }
             let Some(sent) = lan.filter(|sent| *sent != json!([record.address, record.port]))
@@ -342,7 +347,7 @@ impl ServiceDefinition {
                 continue;
             };
             let mut others = std::mem::take(&mut record.tagged_addresses);
-            others.retain(|tagged| !names.contains(&tagged.name.as_str()));
+            others.retain(|tagged| !stale_names.contains(&tagged.name.as_str()));
             // The address has been checked already.
             record.tagged_addresses =
                 with_families(others, &record.address, record.port).unwrap_or_default();

@@ -1,12 +1,12 @@
 //! Requests that the leader answers: the agent only passes them on.
 
 use hyper::StatusCode;
-use quorate_agent::handle::AgentHandle;
+use quorate_agent::{handle::AgentHandle, servers::access::AccessError};
 use quorate_catalog::topics::Topic;
 use quorate_host::random;
 use serde_json::Value;
 use store::{
-    access::{Access, Caller, Kind, Whole},
+    access::{Access, AclState, Caller, Kind, Whole},
     manage::{
         Manage, Right, Route, WITH_PRIVATE_KEY,
         ops::{Effect, Subject},
@@ -70,6 +70,7 @@ async fn ask(handle: &AgentHandle, route: &Route, call: &Call<'_>) -> Result<Rep
         ..route.request(random)
     };
     let caller = if route.right == Right::Public { &Caller::Anybody } else { call.caller };
+    await_first_tokens(handle, caller).await?;
     let (index, managed) = handle.store().manage(caller, request).await?;
     let status = StatusCode::from_u16(managed.status)
         .map_err(|_| ApiError::internal("the leader has sent an unknown status"))?;
@@ -99,6 +100,22 @@ async fn ask(handle: &AgentHandle, route: &Route, call: &Call<'_>) -> Result<Rep
     let lists_hosts = is_indexed && route.pattern == "/v1/quorate/hosts";
     let is_filtered = lists_hosts && hides_hosts(handle, caller).await?;
     Ok(Reply { status, meta, is_filtered, ..reply })
+}
+
+/// The leader of a new secondary datacenter would call a valid token unknown, because it has not
+/// copied any yet. This waits for that copy, or fails with an error after which clients retry.
+async fn await_first_tokens(handle: &AgentHandle, caller: &Caller) -> Result<(), AccessError> {
+    let access = handle.access();
+    if !access.is_secondary()
+        || caller.secret().is_empty()
+        || access.with_book(AclState::has_tokens)
+    {
+        return Ok(());
+    }
+    match access.who(caller).await {
+        Err(e @ AccessError::NoCopy(_)) => Err(e),
+        _ => Ok(()),
+    }
 }
 
 /// Whether ACLs hide hosts, or their services. The leader's answer has no place to say that.
