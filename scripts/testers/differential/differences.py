@@ -26,6 +26,10 @@ ALLOWED = {
         r'^PUT /v1/agent/check/register (?!.*"Status": "(passing|warning)")'
         r".* \| then /v1/session/list / \| quorate \[{"
     ),
+    "documented: Consul applies the ACL rules for a node's services to their IDs": (
+        r"/v1/catalog/node/.* as \w+ \| /Services(/\w+)? \| "
+        r'.*"ID": "(\w+)", "Service": "(?!\2")'
+    ),
     "two checks with one ID in a request: either may win": (
         r'/service/register.*"Checks": .*("CheckID": "[^"]+").*\1.* \| then '
     ),
@@ -83,7 +87,7 @@ COSMETIC = {
 ONLY_WITH = {
     "1.8": {
         "fields of newer versions": (
-            r"/(Interval|Timeout|Datacenter|ResultsFilteredByACLs) \| quorate .* \| consul null"
+            r"/(Interval|Timeout|Datacenter) \| quorate .* \| consul null"
         ),
         "newer versions list the secrets of tokens": (
             r"/v1/acl/tokens.* /\*/SecretID \| quorate .* \| consul null"
@@ -94,8 +98,17 @@ ONLY_WITH = {
             r"TaggedAddresses(/consul-virtual \| quorate null"
             r'| \| quorate null \| consul {"consul-virtual": {[^}]*}}) \| '
         ),
+        "documented, the version that quorate reports": (
+            r'Meta/version \| quorate "1\.8\.7" \| consul "1\.14\.'
+        ),
+        "documented, a check without an Interval or Timeout has an empty one": (
+            r'/(Interval|Timeout) \| quorate null \| consul "0s"'
+        ),
         "documented, the service consul has less metadata": (
             r"Meta/(grpc_port|grpc_tls_port|read_replica) \| quorate null"
+        ),
+        "documented, bodies do not repeat the query metadata": (
+            r"/v1/(query/|txn ).* \| /ResultsFilteredByACLs \| quorate null"
         ),
         "Consul knows no leader in a read-only transaction that it has refused": (
             r"/v1/txn .* \| /KnownLeader \| quorate true \| consul null"

@@ -80,6 +80,9 @@ RULES = {
     "Firing an event with an unknown token": [
         Rule("PUT /v1/event/fire/", UNKNOWN_TOKEN, "500 .*ACL not found"),
     ],
+    "A malformed catalog registration with an unknown token": [
+        Rule("PUT /v1/catalog/register", UNKNOWN_TOKEN, "400 Request decode failed"),
+    ],
     "Asking for something that does not exist with an unknown token": [
         Rule("(GET|WATCH) /v1/query/", UNKNOWN_TOKEN, "404 .*Query not found"),
     ],
