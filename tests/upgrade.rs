@@ -63,6 +63,16 @@ fn changes(place: &str, older: &Value, newer: &Value) -> Vec<String> {
     }
 }
 
+/// Today's answer without the built-in policy that version 0.6 listed only if it was stored.
+fn as_released(older: &Value, mut newer: Value) -> Value {
+    let Some(items) = newer.as_array_mut() else { return newer };
+    let is_read_only = |policy: &Value| policy["Name"] == "builtin/global-read-only";
+    if !older.as_array().is_some_and(|all| all.iter().any(is_read_only)) {
+        items.retain(|policy| !is_read_only(policy));
+    }
+    newer
+}
+
 /// Waits until the agent gives all answers that the file contains.
 fn answers_as(agent: &Agent, token: &str, file: &Path) {
     let answers = fs::read_to_string(file).expect("the answers");
@@ -73,7 +83,7 @@ fn answers_as(agent: &Agent, token: &str, file: &Path) {
         until("the answers are the same", SOON, || {
             let body = agent.get(&path).body;
             let newer = serde_json::from_str(&body).map_err(|_| format!("{path}: {body}"))?;
-            let changed = changes(&path, older, &newer);
+            let changed = changes(&path, older, &as_released(older, newer));
             if changed.is_empty() { Ok(()) } else { Err(changed.join("\n")) }
         });
     }

@@ -295,6 +295,7 @@ mod tests {
             ("a", "", ""),
             ("-flags=0x10 a -5", "flags=16", "-5"),
             ("-cas -modify-index=0 a x", "cas=0", "x"),
+            ("-cas a x", "cas=0", "x"),
             ("-acquire -session=s a x", "acquire=s", "x"),
             ("-release -session=s -base64 a eA==", "release=s", "x"),
         ] {
@@ -305,7 +306,6 @@ mod tests {
             "a b c",
             "/a b",
             "-base64 a %",
-            "-cas a b",
             "-modify-index=1 a b",
             "-acquire a b",
             "-acquire -release -session=s a b",

@@ -131,18 +131,23 @@ fn of_destination(cx: &PlanContext<'_>, name: &str) -> Option<Value> {
     let entries = rules.iter().filter_map(|r| cx.entry("intention", &r.id));
     let indexes = entries.map(|e| (e.create_index, e.modify_index));
     let (created, modified) = indexes.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
+    let mut meta = rules.iter().map(|r| intention::entry_meta(cx, r)).find(|meta| !meta.is_empty());
+    // Version 0.4 has stored the `Meta` of an entry only as that of each of its sources.
+    let first = &rules.first()?.meta;
+    if meta.is_none() && !first.is_empty() && rules.iter().all(|r| r.meta == *first) {
+        meta = Some(first.clone());
+    }
     let source = |r: &&Intention| {
         let mut source = json!({
             "Name": r.source, "Action": r.action(), "Precedence": r.precedence(), "Type": "consul",
         });
         add_unless_empty(&mut source, "Description", &r.description);
         // An intention that was written alone has a `Meta` of its own.
-        if r.position == 0 && !r.meta.is_empty() {
+        if r.position == 0 && !r.meta.is_empty() && meta.as_ref() != Some(&r.meta) {
             source["LegacyMeta"] = json!(r.meta);
         }
         source
     };
-    let meta = rules.iter().map(|r| intention::entry_meta(cx, r)).find(|meta| !meta.is_empty());
     let mut found = json!({
         "Kind": INTENTIONS,
         "Name": rules.first()?.destination,
