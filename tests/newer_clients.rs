@@ -14,7 +14,7 @@ const SOON: Duration = Duration::from_secs(30);
 
 fn server(lab: &Lab, settings: &str) -> Agent {
     let agent = lab.agent("one", "127.0.0.10").server().arg(format!("-hcl={settings}")).start();
-    agent.says("/v1/status/leader", r#""127.0.0.10:8300""#, SOON);
+    eventually("it is healthy", SOON, || get(&agent, "/v1/operator/autopilot/health").0 == 200);
     agent
 }
 
