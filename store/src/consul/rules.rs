@@ -82,8 +82,10 @@ impl Rewriter {
     fn block(&mut self, tree: &Tree, denies: bool) -> Option<()> {
         for entry in entries(tree)? {
             let key = entry.key.to_ascii_lowercase();
-            let kind =
-                key.strip_suffix("_prefix").filter(|_| !self.dialect.is_legacy).unwrap_or(&key);
+            let kind = match key.strip_suffix("_prefix") {
+                Some(kind) if !self.dialect.is_legacy => kind,
+                _ => &key,
+            };
             if NAMED.contains(&kind) {
                 entries(&entry.value)?.iter().try_for_each(|item| self.item(&key, item, denies))?;
             } else if matches!(kind, "namespace" | "partition") {

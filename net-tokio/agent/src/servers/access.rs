@@ -300,8 +300,8 @@ impl AclResolver {
         )))
     }
 
-    /// The same as [`AclResolver::who`] for DNS, which has no time to ask the leader. `None`:
-    /// nobody can be identified.
+    /// Resolves a token from this agent's replica alone, because DNS has no time to ask the leader.
+    /// Returns `None` if the replica lacks the token, or if there is no replica yet.
     pub(crate) fn somebody(&self, caller: &Caller) -> Option<Who> {
         self.known(caller.secret()).ok()
     }
