@@ -1,4 +1,4 @@
-# Alerting rules for Prometheus. docs/monitoring.md has the scrape job, and explains each alert.
+# Alerting rules for Prometheus. docs/guides/monitoring.md has the scrape job, and explains each alert.
 # An upgrade replaces this file, so copy it before you change a threshold.
 groups:
   - name: quorate

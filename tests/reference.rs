@@ -80,7 +80,7 @@ fn the_tables_are_those_of_the_code() {
     tables.push(("routes", endpoints()));
     tables.extend(findings::tables(&code()));
     let mut wrong = Vec::new();
-    for path in PAGES.map(|page| format!("docs/{page}.md")) {
+    for path in PAGES.map(|page| format!("docs/reference/{page}.md")) {
         let old = read(&path);
         let mut new = old.clone();
         for name in table::names(&old) {
@@ -98,7 +98,7 @@ fn the_tables_are_those_of_the_code() {
 
 #[test]
 fn the_notes_of_a_command_name_only_its_flags() {
-    let page = read("docs/commands.md");
+    let page = read("docs/reference/commands.md");
     let tables = quorate::reference::tables();
     let (_, commands) = tables.iter().find(|(name, _)| *name == "commands").unwrap();
     for (name, facts) in commands {
@@ -107,14 +107,14 @@ fn the_notes_of_a_command_name_only_its_flags() {
         for flag in table::code(&notes).filter(|code| code.starts_with('-') && !code.contains(' '))
         {
             let exists = facts.iter().any(|cell| table::code(cell).any(|known| known == flag));
-            assert!(exists, "docs/commands.md: '{name}' has no flag {flag}");
+            assert!(exists, "docs/reference/commands.md: '{name}' has no flag {flag}");
         }
     }
 }
 
 #[test]
 fn the_limits_are_those_of_the_code() {
-    let (path, owners) = ("docs/limits.md", read(limits::OWNERS));
+    let (path, owners) = ("docs/reference/limits.md", read(limits::OWNERS));
     let old = read(path);
     let new = limits::render(&old, &owners, &code()).unwrap_or_else(|wrong| panic!("{wrong}"));
     if let Some(wrong) = update(path, &old, &new) {

@@ -4,6 +4,7 @@
 mod ci;
 mod features;
 mod guarantees;
+mod manual;
 mod platforms;
 
 use std::{
@@ -243,7 +244,7 @@ fn the_simulator_is_deterministic() {
 #[test]
 fn the_paths_in_the_code_map_and_the_formats_exist() {
     let read = |page| fs::read_to_string(root().join(page)).expect("UTF-8");
-    let text = read("ARCHITECTURE.md") + &read("docs/formats.md");
+    let text = read("ARCHITECTURE.md") + &read("docs/internals/formats.md");
     let quoted = text.split('`').skip(1).step_by(2);
     let from_root = ["core/", "store/src/", "net-tokio/", "bin/", "sim/", "fuzz/"];
     let paths = quoted.filter(|q| from_root.iter().any(|dir| q.starts_with(dir)));
@@ -252,53 +253,6 @@ fn the_paths_in_the_code_map_and_the_formats_exist() {
     for path in paths {
         assert!(root().join(path).exists(), "{path} does not exist");
     }
-}
-
-/// The anchor that a web page gives to a heading.
-fn anchor(heading: &str) -> String {
-    let text = heading.trim_start_matches('#').trim().to_lowercase();
-    let kept = text.chars().filter(|c| c.is_alphanumeric() || [' ', '-', '_'].contains(c));
-    kept.map(|c| if c == ' ' { '-' } else { c }).collect()
-}
-
-/// The lines of a document without its examples.
-fn prose(text: &str) -> impl Iterator<Item = &str> {
-    let mut is_example = false;
-    text.lines().filter(move |line| {
-        let is_fence = line.trim_start().starts_with("```");
-        is_example ^= is_fence;
-        !is_example && !is_fence
-    })
-}
-
-/// Whether a document has a heading with this anchor. An empty one is its beginning.
-fn has_heading(path: &Path, wanted: &str) -> bool {
-    let Ok(text) = fs::read(path) else { return false };
-    let text = String::from_utf8_lossy(&text);
-    let mut headings = prose(&text).filter(|line| line.starts_with('#'));
-    wanted.is_empty() || headings.any(|line| anchor(line) == wanted)
-}
-
-#[test]
-fn links_between_documents_lead_to_a_heading() {
-    let root = root();
-    let documents = [&root, &root.join("docs")].map(|dir| fs::read_dir(dir).expect("a directory"));
-    let mut wrong = String::new();
-    for path in documents.into_iter().flatten().map(|entry| entry.expect("a file").path()) {
-        if path.extension().is_none_or(|end| end != "md") {
-            continue;
-        }
-        let text = fs::read_to_string(&path).expect("UTF-8");
-        let links = prose(&text).flat_map(|line| line.split("](").skip(1));
-        for link in links.filter_map(|rest| rest.split(')').next()) {
-            let (file, heading) = link.split_once('#').unwrap_or((link, ""));
-            let to = if file.is_empty() { path.clone() } else { path.with_file_name(file) };
-            if !file.contains("://") && !has_heading(&to, heading) {
-                let _ = writeln!(wrong, "{}: {link}", path.display());
-            }
-        }
-    }
-    assert!(wrong.is_empty(), "links that lead nowhere:\n{wrong}");
 }
 
 #[test]

@@ -148,7 +148,7 @@ fn the_tour_of_the_readme_and_the_tutorial() {
     let Some(_lab) = lab!(private) else { return };
     require(&["dig", "curl"]);
     follow("README.md", "## Quick tour", "## Documentation");
-    follow("docs/tutorial.md", "## Start a cluster", "## Add a health check");
+    follow("docs/getting-started/tutorial.md", "## Start a cluster", "## Add a health check");
 }
 
 /// The commands of Consul's own tutorial, with the program called `consul`.

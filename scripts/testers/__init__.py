@@ -1,1 +1,1 @@
-"""The modules of try-differential and try-nemesis. See docs/testers.md."""
+"""The modules of try-differential and try-nemesis. See docs/internals/testers.md."""

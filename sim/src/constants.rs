@@ -321,7 +321,7 @@ mod tests {
 
     #[test]
     fn the_docs_have_every_constant_with_its_value() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/constants.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/constants.md");
         let text = std::fs::read_to_string(path).unwrap();
         let rows: Vec<&str> = text.lines().filter(|l| l.starts_with("| `")).collect();
         assert_eq!(rows.len(), CONSTANTS.len());

@@ -1,4 +1,4 @@
-//! Replaces the numbers in `docs/limits.md` by the values of their constants.
+//! Replaces the numbers in `docs/reference/limits.md` by the values of their constants.
 //!
 //! Most constants are private, so this reads them from the source files.
 

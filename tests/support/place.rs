@@ -115,7 +115,8 @@ fn shared() -> Place {
     // Some systems, such as macOS, have only the address 127.0.0.1.
     if let Err(e) = TcpListener::bind((IpAddr::V4(Ipv4Addr::new(127, 0, 0, 10)), 0)) {
         panic!(
-            "cannot listen on 127.0.0.10 ({e}); docs/platforms.md says how to add such addresses"
+            "cannot listen on 127.0.0.10 ({e}); docs/reference/platforms.md says how to add \
+             such addresses"
         );
     }
     println!("namespaces are not available: waiting for the lock to use the host's 127.0.0.x");

@@ -1,4 +1,4 @@
-//! Checks that each guarantee in docs/guarantees.md names a check that exists.
+//! Checks that each guarantee in docs/internals/guarantees.md names a check that exists.
 
 use std::fs;
 
@@ -6,19 +6,19 @@ use super::{Source, root, sources};
 
 /// The pages of the manual whose guarantees the table lists.
 const PAGES: [&str; 7] = [
-    "store.md",
-    "services.md",
-    "architecture.md",
-    "access.md",
-    "proxy.md",
-    "secure-cluster.md",
-    "recovery.md",
+    "../guides/store.md",
+    "../guides/services.md",
+    "../concepts/architecture.md",
+    "../guides/access.md",
+    "../guides/proxy.md",
+    "../getting-started/secure-cluster.md",
+    "../guides/recovery.md",
 ];
 
 /// Where checks are looked up.
 struct Repository {
     sources: Vec<Source>,
-    /// The text of docs/simulator.md.
+    /// The text of docs/internals/simulator.md.
     simulator: String,
 }
 
@@ -75,7 +75,7 @@ impl Repository {
 }
 
 fn read(page: &str) -> String {
-    fs::read_to_string(root().join("docs").join(page)).expect("a page of the manual")
+    fs::read_to_string(root().join("docs/internals").join(page)).expect("a page of the manual")
 }
 
 /// The cells of a table's row. Other lines have none.
@@ -92,7 +92,7 @@ fn quoted(text: &str) -> impl Iterator<Item = &str> {
 #[test]
 fn each_guarantee_has_a_check() {
     let findings = Repository::read().findings(&read("guarantees.md"), &PAGES);
-    assert!(findings.is_empty(), "docs/guarantees.md:\n{}", findings.join("\n"));
+    assert!(findings.is_empty(), "docs/internals/guarantees.md:\n{}", findings.join("\n"));
 }
 
 #[test]

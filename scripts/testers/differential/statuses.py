@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/compatibility.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/reference/compatibility.md"
 
 
 @dataclass(frozen=True)
