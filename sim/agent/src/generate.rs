@@ -3,6 +3,7 @@
 mod drills;
 mod outages;
 mod procedures;
+mod profile;
 
 use crate::{
     random::Random,
@@ -11,6 +12,7 @@ use crate::{
 pub use drills::{LINK_FAULTS, generate_drills, generate_link_fault};
 pub use outages::{OUTAGE_GOALS, generate_outage};
 pub use procedures::generate_life;
+pub use profile::{FIRST_CONSUL_SEED, Profile};
 
 /// The steps during which a service must stay in DNS.
 pub(crate) const GENTLE: [Kind; 3] = [Kind::Upgrade, Kind::Reload, Kind::RotateKey];
@@ -31,9 +33,7 @@ const CHURN: [Kind; 9] = [
 /// Time after which all agents count their cluster as bootstrapped, in milliseconds.
 const BOOTSTRAPPED_MS: u64 = 6000;
 
-/// Lower seeds have neither Consul nor the operator.
-pub const FIRST_CONSUL_SEED: u64 = 1000;
-/// What only the other seeds reach.
+/// The steps that involve Consul. Only [`Profile::Operations`] generates them.
 pub const CONSUL_GOALS: &[&str] = &[
     "import",
     "migrate",
@@ -46,12 +46,19 @@ pub const CONSUL_GOALS: &[&str] = &[
     "consul-slow",
 ];
 
-/// The scenario of a seed. Each uses only a few kinds of steps, so that these meet each other.
-/// A dense one has more steps, more churn and shorter pauses: it finds races, but fewer timeouts.
+/// Calls [`generate_with_profile`] with the profile that earlier releases gave to this seed.
 pub fn generate(seed: u64, is_dense: bool) -> Scenario {
-    if seed >= FIRST_CONSUL_SEED && seed % 4 == 1 {
+    generate_with_profile(seed, Profile::of_released_seed(seed), is_dense)
+}
+
+/// The scenario of a seed. Each scenario uses only a few kinds of steps, so that they interact
+/// often. A dense scenario has more steps, more churn and shorter pauses: it finds more races, but
+/// fewer timeouts.
+pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Scenario {
+    if profile.has_operations() && seed % 4 == 1 {
         return generate_migration(seed);
-    } else if seed >= FIRST_CONSUL_SEED && seed % 4 == 2 {
+    }
+    if profile.has_operations() && seed % 4 == 2 {
         return procedures::generate(seed, if is_dense { 40 } else { 12 });
     }
     let mut random = Random::new(seed, "scenario");
@@ -98,7 +105,7 @@ pub fn generate(seed: u64, is_dense: bool) -> Scenario {
         scenario.steps = stale_copy(random.bits() as usize % scenario.members(), seed % 2 == 1);
     }
     add_steps(&mut scenario, &kinds, &mut random, is_dense);
-    if seed >= FIRST_CONSUL_SEED && seed.is_multiple_of(4) {
+    if profile.has_operations() && seed.is_multiple_of(4) {
         add_import(&mut scenario, &mut random);
     }
     scenario.steps.sort_by_key(|step| step.at_ms);
@@ -300,9 +307,15 @@ pub fn generate_diagnosis(seed: u64, has_fault: bool) -> Scenario {
     Scenario { servers, clients, seed, features, steps }
 }
 
-/// An ordinary scenario, after which `doctor` must find no fault.
+/// Calls [`generate_recovery_with_profile`] with the profile that earlier releases gave to this
+/// seed.
 pub fn generate_recovery(seed: u64) -> Scenario {
-    let mut scenario = generate(seed, false);
+    generate_recovery_with_profile(seed, Profile::of_released_seed(seed))
+}
+
+/// An ordinary scenario, after which `doctor` must find no fault.
+pub fn generate_recovery_with_profile(seed: u64, profile: Profile) -> Scenario {
+    let mut scenario = generate_with_profile(seed, profile, false);
     // An operator asks `doctor` at the end anyway.
     if scenario.has("operator") {
         return scenario;
@@ -393,6 +406,28 @@ fn stale_copy(host: usize, stays_full: bool) -> Vec<Step> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn released_seeds_keep_their_scenarios() {
+        for seed in (0..4).chain(996..1004).chain([u64::MAX - 1]) {
+            let profile = if seed < 1000 { Profile::Basic } else { Profile::Operations };
+            assert_eq!(generate(seed, false), generate_with_profile(seed, profile, false));
+            assert_eq!(generate_recovery(seed), generate_recovery_with_profile(seed, profile));
+        }
+    }
+
+    #[test]
+    fn the_profile_selects_the_features_whatever_the_size_of_the_seed() {
+        for first in [0, 1000, u64::MAX - 3] {
+            for (profile, is_expected) in [(Profile::Basic, false), (Profile::Operations, true)] {
+                let scenario = |offset| generate_with_profile(first + offset, profile, false);
+                let imports = scenario(0).steps.iter().any(|step| step.kind == Kind::Import);
+                assert_eq!(imports, is_expected, "{first}");
+                assert_eq!(scenario(1).has("consul"), is_expected, "{first}");
+                assert_eq!(scenario(2).has("operator"), is_expected, "{first}");
+            }
+        }
+    }
 
     #[test]
     fn generated_scenarios_read_back_and_have_every_step() {

@@ -10,16 +10,100 @@ use std::{
     },
 };
 
+use clap::{Args, ValueEnum};
 use sim_agent::{
-    CONSUL_GOALS, FIRST_CONSUL_SEED, Failure, INVARIANTS, OPERATOR_INVARIANTS, OUTAGE_GOALS,
-    Outcome, SCENARIOS, STEPS, Scenario, generate, generate_diagnosis, generate_drills,
-    generate_life, generate_link_fault, generate_outage, generate_recovery, known_failures,
+    CONSUL_GOALS, Failure, INVARIANTS, OPERATOR_INVARIANTS, OUTAGE_GOALS, Outcome, Profile,
+    SCENARIOS, STEPS, Scenario, generate_diagnosis, generate_drills, generate_life,
+    generate_link_fault, generate_outage, generate_recovery_with_profile, generate_with_profile,
+    known_failures,
 };
 
 use super::{Error, SeedFlags, find, out::print_lines, show, shown, stopwatch};
 
 /// A sweep of this many seeds must reach every step and every invariant.
 const COMPLETE_SWEEP: u64 = 100;
+
+/// The state of the clusters that `quorate doctor` has to diagnose.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum DoctorCase {
+    Faults,
+    Healthy,
+    Recovered,
+}
+
+/// The flags of `sim agent`.
+#[derive(Debug, Args)]
+pub(super) struct AgentFlags {
+    #[command(flatten)]
+    range: SeedFlags,
+    /// Features of the scenarios. Default: the profile that earlier releases gave to each seed.
+    #[arg(long, value_enum, value_name = "NAME")]
+    #[arg(conflicts_with_all = ["drills", "days", "links", "outages"])]
+    profile: Option<Profile>,
+    /// Folder for the scenarios that fail.
+    #[arg(long, value_name = "FOLDER", default_value = ".")]
+    keep: PathBuf,
+    /// Use more steps, more churn and shorter pauses, to find races.
+    #[arg(long)]
+    dense: bool,
+    /// Test `quorate doctor`: with one lasting fault per seed, with none, or after faults.
+    #[arg(long, value_enum, conflicts_with = "dense")]
+    doctor: Option<DoctorCase>,
+    /// Run drills: one situation of the manual at a time, without other clients.
+    #[arg(long, conflicts_with_all = ["dense", "doctor"])]
+    drills: bool,
+    /// Let each cluster live this long, with one action of an operator a day.
+    #[arg(long, conflicts_with_all = ["dense", "doctor", "drills"])]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=3650))]
+    days: Option<u64>,
+    /// Block one link or port of three servers and two clients. 210 seeds have all of them.
+    #[arg(long, conflicts_with_all = ["dense", "doctor", "drills", "days"])]
+    links: bool,
+    /// Cut groups of agents off from their cluster, and judge each of their answers.
+    #[arg(long, conflicts_with_all = ["dense", "doctor", "drills", "days", "links"])]
+    outages: bool,
+    /// Skip the seeds whose cluster lacks this feature, such as invite.
+    #[arg(long, value_name = "FEATURE")]
+    only: Option<String>,
+    /// Count the failures in tests/known-failures.txt, too.
+    #[arg(long)]
+    strict: bool,
+    /// List the steps of scenario files, and run nothing.
+    #[arg(long)]
+    pub(super) words: bool,
+}
+
+impl AgentFlags {
+    fn profile_of(&self, seed: u64) -> Profile {
+        self.profile.unwrap_or_else(|| Profile::of_released_seed(seed))
+    }
+
+    fn scenario(&self, seed: u64) -> Scenario {
+        if let Some(days) = self.days {
+            return generate_life(seed, days);
+        }
+        let profile = self.profile_of(seed);
+        match self.doctor {
+            Some(DoctorCase::Faults) => generate_diagnosis(seed, true),
+            Some(DoctorCase::Healthy) => generate_diagnosis(seed, false),
+            Some(DoctorCase::Recovered) => generate_recovery_with_profile(seed, profile),
+            None if self.drills => generate_drills(seed),
+            None if self.links => generate_link_fault(seed),
+            None if self.outages => generate_outage(seed),
+            None => generate_with_profile(seed, profile, self.dense),
+        }
+    }
+
+    /// Whether the sweep has only one kind of scenario, and so cannot reach every goal.
+    const fn is_specialized(&self) -> bool {
+        self.doctor.is_some()
+            || self.drills
+            || self.days.is_some()
+            || self.links
+            || self.outages
+            || self.only.is_some()
+    }
+}
 
 /// Whether a file is a scenario of this layer.
 pub(super) fn is_scenario(path: &Path) -> bool {
@@ -40,35 +124,28 @@ pub(super) fn words() -> Result<bool, Error> {
 }
 
 /// Runs generated scenarios, and saves those that fail. Returns true if none does.
-pub(super) fn sweep(
-    range: &SeedFlags,
-    keep: &Path,
-    is_dense: bool,
-    (mode, days): (Option<&str>, Option<u64>),
-    only: Option<&str>,
-    is_strict: bool,
-) -> Result<bool, Error> {
-    let generate = |seed| match mode {
-        Some("drills") => generate_drills(seed),
-        Some("links") => generate_link_fault(seed),
-        Some("outages") => generate_outage(seed),
-        Some("recovered") => generate_recovery(seed),
-        Some(mode) => generate_diagnosis(seed, mode == "faults"),
-        None => days.map_or_else(|| generate(seed, is_dense), |days| generate_life(seed, days)),
-    };
-    let SeedFlags { seeds, first, jobs, max_failures } = *range;
+pub(super) fn sweep(flags: &AgentFlags) -> Result<bool, Error> {
+    let ignores_profile = matches!(flags.doctor, Some(DoctorCase::Faults | DoctorCase::Healthy));
+    if ignores_profile && flags.profile.is_some() {
+        return Err("--profile cannot be used with --doctor faults or --doctor healthy".into());
+    }
+    let SeedFlags { seeds, first, jobs, max_failures } = flags.range;
+    let only = flags.only.as_deref();
     find::silence_panics();
-    let (began, next, failures) = (stopwatch(), AtomicU64::new(0), AtomicUsize::new(0));
+    let began = stopwatch();
+    let next = AtomicU64::new(0);
+    let failures = AtomicUsize::new(0);
     let all = Mutex::new(Vec::new());
     let work = || {
         while failures.load(Relaxed) < max_failures
             && let Some(seed) = Some(next.fetch_add(1, Relaxed)).filter(|n| *n < seeds)
         {
-            let scenario = generate(first.wrapping_add(seed));
+            let scenario = flags.scenario(first.wrapping_add(seed));
             if only.is_some_and(|feature| !scenario.has(feature)) {
                 continue;
             }
-            let outcome = judge(sim_agent::run(&scenario, false), is_strict, days.is_some());
+            let outcome =
+                judge(sim_agent::run(&scenario, false), flags.strict, flags.days.is_some());
             failures.fetch_add(usize::from(outcome.failure.is_some()), Relaxed);
             let mut all = all.lock().unwrap_or_else(PoisonError::into_inner);
             all.push((first.wrapping_add(seed), outcome));
@@ -76,7 +153,9 @@ pub(super) fn sweep(
     };
     std::thread::scope(|scope| (0..find::threads(jobs)).for_each(|_| drop(scope.spawn(work))));
     let mut all = all.into_inner().unwrap_or_else(PoisonError::into_inner);
-    if let Some(feature) = only.filter(|_| all.is_empty()) {
+    if let Some(feature) = only
+        && all.is_empty()
+    {
         return Err(format!("none of these seeds has the feature {feature}"));
     }
     all.sort_by_key(|(seed, _)| *seed);
@@ -89,17 +168,15 @@ pub(super) fn sweep(
         all.iter().fold(0_u64, |hash, (_, outcome)| hash.rotate_left(1) ^ outcome.hash)
     );
     for (seed, failure) in all.iter().filter_map(|(seed, o)| Some((seed, o.failure.as_ref()?))) {
-        let path = keep.join(format!("seed-{seed}.agent"));
-        write(&path, &generate(*seed).to_string())?;
+        let path = flags.keep.join(format!("seed-{seed}.agent"));
+        write(&path, &flags.scenario(*seed).to_string())?;
         println!("seed {seed}: {}: {}", failure.invariant, failure.message);
         println!("  shrink: sim shrink {0}\n  events: sim render {0}", shown(&path));
     }
     print_known(&all);
-    let missed = missed_goals(&all, first);
-    let is_incomplete = mode.or(only).is_none()
-        && days.is_none()
-        && all.len() as u64 >= COMPLETE_SWEEP
-        && !missed.is_empty();
+    let missed = missed_goals(&all, flags.profile_of(first));
+    let is_incomplete =
+        !flags.is_specialized() && all.len() as u64 >= COMPLETE_SWEEP && !missed.is_empty();
     if is_incomplete {
         println!("never reached: {}", missed.join(", "));
     }
@@ -119,19 +196,23 @@ fn judge(mut outcome: Outcome, is_strict: bool, needs_end: bool) -> Outcome {
     outcome
 }
 
-/// The steps and invariants that a sweep from the seed `first` has not reached.
-fn missed_goals(all: &[(u64, Outcome)], first: u64) -> Vec<&'static str> {
+/// The steps and invariants that `profile` can reach, but that no run of the sweep has reached.
+fn missed_goals(all: &[(u64, Outcome)], profile: Profile) -> Vec<&'static str> {
     let reached: BTreeSet<_> = all.iter().flat_map(|(_, o)| o.reached.iter().copied()).collect();
-    let goals = STEPS
+    let mut goals: Vec<_> = STEPS
         .iter()
         .map(|(word, _)| *word)
         .filter(|word| !["drill", "lead", "endure"].contains(word))
         .chain(INVARIANTS)
-        .filter(|goal| !OUTAGE_GOALS.contains(goal));
-    let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !CONSUL_GOALS.contains(goal));
-    let goals = goals.filter(|goal| first >= FIRST_CONSUL_SEED || !sim_agent::is_procedure(goal));
-    let goals = goals.chain(OPERATOR_INVARIANTS.into_iter().filter(|_| first >= FIRST_CONSUL_SEED));
-    goals.filter(|goal| !reached.contains(goal)).collect()
+        .filter(|goal| !OUTAGE_GOALS.contains(goal))
+        .collect();
+    if profile.has_operations() {
+        goals.extend(OPERATOR_INVARIANTS);
+    } else {
+        goals.retain(|goal| !CONSUL_GOALS.contains(goal) && !sim_agent::is_procedure(goal));
+    }
+    goals.retain(|goal| !reached.contains(goal));
+    goals
 }
 
 /// Prints which seeds have met each known failure.

@@ -12,6 +12,7 @@ use sim::{
     compare, constants, growth, regress,
     scenario::MAX_NODES,
     shrink,
+    store::{self, Profile},
     sweep::{self, Failed, Sweep},
 };
 
@@ -45,12 +46,15 @@ pub(super) fn threads(jobs: usize) -> usize {
 }
 
 /// Runs the replicated store with many seeds. Returns true if nothing failed.
-pub(super) fn store(range: &SeedFlags) -> Result<bool, Error> {
+pub(super) fn store(range: &SeedFlags, profile: Option<Profile>) -> Result<bool, Error> {
     let SeedFlags { seeds, first, jobs, max_failures } = *range;
+    let profile_of = |seed| profile.unwrap_or_else(|| Profile::of_released_seed(seed));
+    let run = |seed| store::run_with_profile(seed, profile_of(seed), &mut |_, _| {});
     silence_panics();
     let progress = bar(seeds);
     let began = stopwatch();
-    let report = sim::store::sweep(first, seeds, threads(jobs), max_failures, || progress.inc(1));
+    let report =
+        store::sweep_with(run, (first, seeds), threads(jobs), max_failures, || progress.inc(1));
     progress.finish_and_clear();
     println!(
         "{} seeds from {first}: {} failed; {} requests answered, {} events in {:.1} s",
@@ -62,9 +66,14 @@ pub(super) fn store(range: &SeedFlags) -> Result<bool, Error> {
     );
     for (seed, violation) in &report.failed {
         println!("seed {seed}: {}: {}", violation.rule, violation.what);
-        println!("  repeat: {REPEAT} store --first {seed} --events");
+        println!("  repeat: {REPEAT} {}", store_replay_arguments(*seed, profile_of(*seed)));
     }
     Ok(report.failed.is_empty())
+}
+
+/// The arguments of `sim` that replay one run of the store.
+fn store_replay_arguments(seed: u64, profile: Profile) -> String {
+    format!("store --profile {profile} --first {seed} --events")
 }
 
 /// Runs drills with many seeds. Returns true if nothing failed.
@@ -83,9 +92,8 @@ pub(super) fn drill(
             known.map(|_| Default::default()).ok_or(violation)
         })
     };
-    let report = sim::store::sweep_with(run, (first, seeds), threads(jobs), max_failures, || {
-        progress.inc(1)
-    });
+    let report =
+        store::sweep_with(run, (first, seeds), threads(jobs), max_failures, || progress.inc(1));
     progress.finish_and_clear();
     println!(
         "{} seeds from {first}: {} failed in {:.1} s, hash {:016x}",
@@ -103,8 +111,9 @@ pub(super) fn drill(
 }
 
 /// Prints every event of a run of the replicated store.
-pub(super) fn store_events(seed: u64) -> Result<bool, Error> {
-    let result = sim::store::run(seed, &mut |at, event| {
+pub(super) fn store_events(seed: u64, profile: Option<Profile>) -> Result<bool, Error> {
+    let profile = profile.unwrap_or_else(|| Profile::of_released_seed(seed));
+    let result = store::run_with_profile(seed, profile, &mut |at, event| {
         println!("{}.{:06} {event:?}", at / 1_000_000, at % 1_000_000);
     });
     match result {
@@ -153,7 +162,7 @@ pub(super) fn sweep(
             kept = Err(e);
         }
     }
-    // ProgramFlags memberlist's constants some goals cannot be met.
+    // With memberlist's constants, some goals cannot be met.
     let missed = if what.program.unbounded { Vec::new() } else { report.missed(aim) };
     if !missed.is_empty() {
         println!("goals that no run met: {}", missed.join(", "));
@@ -281,4 +290,23 @@ pub(super) fn growth(sizes: &[u32], names: &[String]) -> Result<bool, Error> {
         }
     }
     Ok(passes)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Parser, ValueEnum};
+
+    use super::*;
+    use crate::cli::{Cli, Command};
+
+    #[test]
+    fn the_command_after_a_failure_of_the_store_has_its_seed_and_profile() {
+        for &wanted in Profile::value_variants() {
+            let line = format!("sim {}", store_replay_arguments(7, wanted));
+            let command = Cli::try_parse_from(line.split(' ')).unwrap().command;
+            let Command::Store { range, profile, events: true } = command else { panic!("{line}") };
+            assert_eq!(range.first, 7);
+            assert_eq!(profile, Some(wanted));
+        }
+    }
 }

@@ -80,6 +80,9 @@ enum Command {
     Store {
         #[command(flatten)]
         range: SeedFlags,
+        /// Features of the runs. Default: the profile that earlier releases gave to each seed.
+        #[arg(long, value_enum, value_name = "NAME")]
+        profile: Option<sim::store::Profile>,
         /// Print every event of the first seed, and run no other.
         #[arg(long)]
         events: bool,
@@ -97,42 +100,7 @@ enum Command {
     },
     /// Generate clusters of whole agents with faults, and check what their users see.
     #[cfg(feature = "turmoil")]
-    Agent {
-        #[command(flatten)]
-        range: SeedFlags,
-        /// Folder for the scenarios that fail.
-        #[arg(long, value_name = "FOLDER", default_value = ".")]
-        keep: PathBuf,
-        /// Use more steps, more churn and shorter pauses, to find races.
-        #[arg(long)]
-        dense: bool,
-        /// Test `quorate doctor`: with one lasting fault per seed, with none, or after faults.
-        #[arg(long, value_parser = ["faults", "healthy", "recovered"])]
-        #[arg(conflicts_with = "dense")]
-        doctor: Option<String>,
-        /// Run drills: one situation of the manual at a time, without other clients.
-        #[arg(long, conflicts_with_all = ["dense", "doctor"])]
-        drills: bool,
-        /// Let each cluster live this long, with one action of an operator a day.
-        #[arg(long, conflicts_with_all = ["dense", "doctor", "drills"])]
-        #[arg(value_parser = clap::value_parser!(u64).range(1..=3650))]
-        days: Option<u64>,
-        /// Block one link or port of three servers and two clients. 210 seeds have all of them.
-        #[arg(long, conflicts_with_all = ["dense", "doctor", "drills", "days"])]
-        links: bool,
-        /// Cut groups of agents off from their cluster, and judge each of their answers.
-        #[arg(long, conflicts_with_all = ["dense", "doctor", "drills", "days", "links"])]
-        outages: bool,
-        /// Skip the seeds whose cluster lacks this feature, such as invite.
-        #[arg(long, value_name = "FEATURE")]
-        only: Option<String>,
-        /// Count the failures in tests/known-failures.txt, too.
-        #[arg(long)]
-        strict: bool,
-        /// List the steps of scenario files, and run nothing.
-        #[arg(long)]
-        words: bool,
-    },
+    Agent(agent::AgentFlags),
     /// Reduce a failing scenario to a few lines.
     Shrink {
         /// A scenario file.
@@ -281,24 +249,8 @@ fn for_agents(command: &Command) -> Option<Result<bool, Error>> {
         false => Ok(()),
     };
     Some(match command {
-        Command::Agent { words: true, .. } => agent::words(),
-        Command::Agent {
-            range,
-            keep,
-            dense,
-            doctor,
-            drills,
-            days,
-            links,
-            outages,
-            only,
-            strict,
-            ..
-        } => {
-            let mode = doctor.as_deref().or(drills.then_some("drills"));
-            let mode = mode.or(links.then_some("links")).or(outages.then_some("outages"));
-            agent::sweep(range, keep, *dense, (mode, *days), only.as_deref(), *strict)
-        }
+        Command::Agent(flags) if flags.words => agent::words(),
+        Command::Agent(flags) => agent::sweep(flags),
         Command::Run { files, trace, events, layer, run_flags }
             if matches!(layer, Layer::Turmoil) || files.iter().any(|f| agent::is_scenario(f)) =>
         {
@@ -328,13 +280,13 @@ fn for_others(command: Command) -> Result<bool, Error> {
             show::run(&files, trace.as_deref(), events, &run_flags)
         }
         #[cfg(feature = "turmoil")]
-        Command::Agent { .. } => unreachable!("it is for the agent layer"),
+        Command::Agent(_) => unreachable!("it is for the agent layer"),
         Command::Sweep { aim, range, keep, program_flags } => {
             find::sweep(aim, &range, keep.as_deref(), &program_flags)
         }
         Command::Drill { subject, strict, range } => find::drill(subject, &range, strict),
-        Command::Store { range, events: true } => find::store_events(range.first),
-        Command::Store { range, events: false } => find::store(&range),
+        Command::Store { range, profile, events: true } => find::store_events(range.first, profile),
+        Command::Store { range, profile, events: false } => find::store(&range, profile),
         Command::Shrink { file, seed, aim, keep, budget, program_flags } => {
             find::shrink(file.as_deref(), (aim, seed), keep, budget, &program_flags)
         }

@@ -18,7 +18,7 @@ use store::{
 };
 
 use super::{
-    Event, RECOVERED, STOP, World,
+    Event, Profile, RECOVERED, STOP, World,
     driver::{ATTEMPT_TIMEOUT, BLOCKING_TIMEOUT, Completion, PendingRequest, RETRY_INTERVAL},
     host::{AttemptId, Host},
     intentions::{DOCUMENTS, Document},
@@ -32,10 +32,6 @@ const MANAGEMENT: &str = "99999999-9999-4999-8999-999999999999";
 /// The number of the first caller. Those below are clients.
 const FIRST_CALLER: usize = 100;
 const AGENTS: usize = 3;
-/// Runs from this seed on also have rules between services.
-const FIRST_INTENTION_SEED: u64 = 36_700_000_000;
-/// The same for keys that expire.
-const FIRST_EXPIRY_SEED: u64 = 122_700_000_000;
 /// Number of tokens of an operator.
 const TOKENS_PER_OPERATOR: usize = 4;
 
@@ -92,9 +88,7 @@ pub(super) struct Agents {
     all: Vec<Agent>,
     callers: Vec<CallerState>,
     tokens: Tokens,
-    /// Whether operators also write rules between services.
-    has_rules: bool,
-    has_expiry: bool,
+    profile: Profile,
     /// The index of the latest answer to a read.
     seen: u64,
 }
@@ -110,15 +104,14 @@ const fn role(caller: usize) -> (usize, Role) {
 
 impl Agents {
     /// Four seeds in ten have agents.
-    pub(super) fn new(seed: u64) -> Self {
+    pub(super) fn new(seed: u64, profile: Profile) -> Self {
         let number = if matches!(seed % 10, 0 | 3 | 6 | 7) { AGENTS } else { 0 };
         Self {
             draws: Draws::new(seed, Purpose::Access, 0),
             all: (0..number).map(Agent::new).collect(),
             callers: (0..3 * number).map(|_| CallerState::default()).collect(),
             tokens: Tokens::default(),
-            has_rules: seed >= FIRST_INTENTION_SEED,
-            has_expiry: seed >= FIRST_EXPIRY_SEED,
+            profile,
             seen: 0,
         }
     }
@@ -138,7 +131,7 @@ impl Agents {
 
     /// Whether some keys expire.
     pub(super) const fn has_expiry(&self) -> bool {
-        self.has_expiry && self.is_on()
+        self.profile.has_ttls() && self.is_on()
     }
 
     /// What the configuration of all servers says.
@@ -271,7 +264,7 @@ impl Agents {
 
     /// The next change of an operator. Each of them changes only what it has created.
     fn change(&mut self, owner: usize) -> (Operation, Call) {
-        if self.has_rules && self.draws.percent(40) {
+        if self.profile.has_intentions() && self.draws.percent(40) {
             return self.change_rules(owner);
         }
         let settled = |p: &&Policy| p.owner == owner && p.since.is_some() && !p.is_deleted;

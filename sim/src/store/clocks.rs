@@ -14,8 +14,6 @@ use super::{
     host::{Host, OPERATOR},
 };
 
-/// Of the runs with keys that expire, those from this seed on have clock steps if the seed is odd.
-pub(super) const FIRST_SEED: u64 = 130_000_000_000;
 /// The wall clock at the start of a run, in milliseconds since 1970.
 const START_MS: u64 = 1_800_000_000_000;
 const HOUR_MS: i64 = 3_600_000;

@@ -1,7 +1,12 @@
 //! The replicated store in virtual time: servers with faulty networks, clocks and disks, and
 //! clients whose histories are checked.
 //!
-//! A run depends on nothing but its seed. [`run`] prints nothing; `sim store` does.
+//! This harness for a Raft cluster searches for interleavings that nobody has thought of: latencies
+//! are random, faults overlap, and some runs use the real storage engine. The outcome of a request
+//! is therefore not known in advance. To check the exact outcome, time or cost of one fault, write
+//! a drill (`sim/src/drill/raft/cluster.rs`).
+//!
+//! A run depends only on its seed and its [`Profile`]. [`run`] prints nothing; `sim store` does.
 
 mod agents;
 mod check;
@@ -12,6 +17,7 @@ mod driver;
 mod faults;
 mod host;
 mod intentions;
+mod profile;
 mod tokens;
 
 use std::{collections::BTreeMap, fmt, hash::Hasher};
@@ -29,6 +35,7 @@ pub use check::Violation;
 use client::Client;
 use faults::Fault;
 use host::{AttemptId, Host};
+pub use profile::Profile;
 
 use crate::{
     keyed::{Draws, Purpose},
@@ -145,7 +152,7 @@ pub fn sweep(
     sweep_with(|seed| run(seed, &mut |_, _| {}), (first, seeds), jobs, max_failures, progress)
 }
 
-/// The same for another kind of run.
+/// Like [`sweep`], but calls `run` for each seed.
 pub fn sweep_with(
     run: impl Fn(u64) -> Result<Report, Violation> + Sync + std::panic::RefUnwindSafe,
     (first, seeds): (u64, u64),
@@ -187,12 +194,24 @@ pub fn sweep_with(
     report
 }
 
+/// Calls [`run_with_profile`] with the profile that earlier releases gave to this seed.
+///
+/// # Errors
+/// Returns the first rule that the run has broken.
+pub fn run(seed: u64, watch: &mut dyn FnMut(u64, &dyn fmt::Debug)) -> Result<Report, Violation> {
+    run_with_profile(seed, Profile::of_released_seed(seed), watch)
+}
+
 /// Runs the store with this seed. `watch` sees every event with its time in microseconds.
 ///
 /// # Errors
-/// The first rule that was broken.
-pub fn run(seed: u64, watch: &mut dyn FnMut(u64, &dyn fmt::Debug)) -> Result<Report, Violation> {
-    let mut world = World::new(seed);
+/// Returns the first rule that the run has broken.
+pub fn run_with_profile(
+    seed: u64,
+    profile: Profile,
+    watch: &mut dyn FnMut(u64, &dyn fmt::Debug),
+) -> Result<Report, Violation> {
+    let mut world = World::new(seed, profile);
     let mut report = Report::default();
     while world.checks.violation.is_none()
         && let Some(((at, _), event)) = world.events.pop_first()
@@ -220,7 +239,7 @@ fn members(node: NodeId, voters: &[NodeId]) -> Members {
 }
 
 impl World {
-    fn new(seed: u64) -> Self {
+    fn new(seed: u64, profile: Profile) -> Self {
         let mut draws = Draws::new(seed, Purpose::Store, 0);
         let servers = match draws.below(100) {
             0..8 => 1,
@@ -230,7 +249,7 @@ impl World {
         };
         let is_model = !draws.percent(4);
         let voters: Vec<NodeId> = (0..servers).map(node).collect();
-        let agents = Agents::new(seed);
+        let agents = Agents::new(seed, profile);
         let drift = |draws: &mut Draws| 50_000 + draws.below(1_000) - 500;
         let host = |node: &NodeId| {
             Host::new(members(*node, &voters), drift(&mut draws), is_model, agents.version())
@@ -244,7 +263,7 @@ impl World {
             groups: vec![0; hosts.len()],
             hosts,
             clients: (0..5).map(|n| Client::new(n, n >= 3)).collect(),
-            has_clock_steps: agents.has_expiry() && seed >= clocks::FIRST_SEED && seed % 2 == 1,
+            has_clock_steps: profile.has_clock_steps() && agents.has_expiry() && seed % 2 == 1,
             long_key_since: None,
             agents,
             checks: Checks::default(),

@@ -30,6 +30,20 @@ fn a_seed_gives_the_same_run_each_time() {
 }
 
 #[test]
+fn a_profile_overrides_the_range_of_the_seed_and_is_never_ignored() {
+    let folder = tempfile::tempdir().unwrap();
+    for (flags, expected) in [
+        ("--first 1002 --only operator", "none of these seeds has the feature operator"),
+        ("--drills", "cannot be used with"),
+        ("--doctor healthy", "cannot be used with"),
+    ] {
+        let line = format!("agent --seeds 1 --profile basic {flags}");
+        let output = sim(folder.path(), &Vec::from_iter(line.split(' ')));
+        assert!(String::from_utf8_lossy(&output.stderr).contains(expected), "{output:?}");
+    }
+}
+
+#[test]
 fn a_file_is_run_and_drawn_and_a_wrong_line_is_named() {
     let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name);

@@ -1,8 +1,10 @@
 //! The replicated store: clients whose histories are checked, while servers fail.
 
-use sim::store::{run, sweep};
+use std::{collections::BTreeSet, path::Path};
 
-/// Seeds that have found a mistake, and what it was.
+use sim::store::{Profile, run, run_with_profile, sweep, sweep_with};
+
+/// Seeds that have found a bug, each with that bug. They run with [`Profile::of_released_seed`].
 const REGRESSIONS: &[(u64, &str)] = &[
     (220_111_744, "a server that had received nothing was allowed to vote"),
     (220_135_678, "a late question made a server drop a log that was complete"),
@@ -43,14 +45,15 @@ fn histories_are_linearizable_whatever_fails() {
 
 #[test]
 fn agents_decide_with_whole_rules_whatever_fails() {
-    let report = sweep(36_700_000_000, 20, 2, 5, || {});
+    let run = |seed| run_with_profile(seed, Profile::Intentions, &mut |_, _| {});
+    let report = sweep_with(run, (36_700_000_000, 20), 2, 5, || {});
     assert_eq!(report.failed, []);
 }
 
 #[test]
 fn a_clock_step_changes_no_ttl() {
     for seed in (130_000_000_000..130_000_000_030).filter(|seed| matches!(seed % 10, 3 | 7)) {
-        let result = run(seed, &mut |_, _| {});
+        let result = run_with_profile(seed, Profile::ClockSteps, &mut |_, _| {});
         assert!(result.is_ok(), "seed {seed}: {result:?}");
     }
 }
@@ -61,6 +64,33 @@ fn mistakes_do_not_come_back() {
         let result = run(*seed, &mut |_, _| {});
         assert!(result.is_ok(), "seed {seed} ({what}): {result:?}");
     }
+}
+
+/// The output of `sim store --events` with these further flags.
+fn trace(flags: &[&str]) -> Vec<u8> {
+    let output = super::sim(Path::new("."), &[&["store", "--events"], flags].concat());
+    assert!(output.status.success(), "{flags:?}");
+    output.stdout
+}
+
+#[test]
+fn a_released_seed_has_the_same_trace_with_and_without_its_profile() {
+    for (seed, profile) in [
+        ("3", "basic"),
+        ("36700000003", "intentions"),
+        ("122700000003", "ttl"),
+        ("130000000003", "clock-steps"),
+    ] {
+        let named = trace(&["--first", seed, "--profile", profile]);
+        assert!(named == trace(&["--first", seed]), "seed {seed} differs");
+    }
+}
+
+#[test]
+fn each_profile_gives_a_small_seed_another_trace() {
+    let profiles = ["basic", "intentions", "ttl", "clock-steps"];
+    let traces = profiles.map(|profile| trace(&["--first", "3", "--profile", profile]));
+    assert_eq!(BTreeSet::from(traces).len(), profiles.len());
 }
 
 #[test]

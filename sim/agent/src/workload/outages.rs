@@ -18,8 +18,8 @@ use crate::{cluster::service_of, random::Random, scenario::Kind};
 const UNNOTICED_LAG: Duration = Duration::from_secs(2);
 const WAIT: Duration = Duration::from_secs(4);
 
-/// A request, and whether its response shows a healthy instance.
-type Question<'a> = (&'a str, &'a dyn Fn(&Value) -> bool);
+/// An HTTP request, and a function that says whether its response shows a healthy instance.
+type HttpLookup<'a> = (&'a str, &'a dyn Fn(&Value) -> bool);
 
 impl User {
     /// Judges an answer about a service whose only instance is on the host `owner`.
@@ -68,14 +68,14 @@ impl User {
             let is_alive = |check: &Value| {
                 check["Node"] == format!("n{}", owner + 1) && check["CheckID"] == "serfHealth"
             };
-            let questions: [Question<'_>; 3] = [
+            let lookups: [HttpLookup<'_>; 3] = [
                 ("GET /v1/catalog/services", &|all| all.get(&service).is_some()),
                 ("POST /v1/query/execute", &|found| !ports(&found["Nodes"]).is_empty()),
                 ("GET /v1/health/state/passing?consistent", &|all| {
                     all.as_array().is_some_and(|all| all.iter().any(is_alive))
                 }),
             ];
-            let (request, has_instance) = random.pick(&questions);
+            let (request, has_instance) = random.pick(&lookups);
             let query = json!({"Service": {"Service": service}}).to_string();
             if let Ok(response) = self.client.ask(request, query).await {
                 self.judge_answer(owner, has_instance(&response.json()), request);

@@ -1,4 +1,9 @@
-//! Raft servers on a network without loss, whose gossip is as fast as a drill says.
+//! The Raft cluster of the drills, in which nothing fails unless the drill says so.
+//!
+//! Packets and disk writes take a fixed time, and the drill decides what gossip reports. A drill
+//! can therefore put close bounds on the time and the cost of one fault. The other harnesses
+//! cannot: `sim/src/store` has random latencies and overlapping faults, and in the store's unit
+//! tests (`store/src/replica/tests/cluster.rs`) packets and writes take no time.
 
 use std::{
     cell::RefCell,

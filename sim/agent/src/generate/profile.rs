@@ -1,0 +1,36 @@
+//! The named sets of features that a generated scenario can have.
+
+/// Selects the features of generated scenarios. Any seed works with any profile.
+///
+/// A new feature changes the scenario of every seed that has it. Give the feature a new profile, so
+/// that the seeds which have found bugs still replay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Profile {
+    /// Faults of processes, networks, disks and clocks, while clients use the cluster.
+    Basic,
+    /// Of four consecutive seeds, one imports a Consul snapshot, one migrates live from Consul, one
+    /// runs an operator's procedures, and one is as in `basic`.
+    Operations,
+}
+
+/// The first seed that has [`Profile::Operations`] if the caller names no profile.
+pub const FIRST_CONSUL_SEED: u64 = 1000;
+
+/// Earlier releases chose the profile by the size of the seed. Each row has the first seed of a
+/// range. The table only keeps recorded seeds replayable, so a new profile gets no row.
+const RELEASED_SEEDS: [(u64, Profile); 2] =
+    [(0, Profile::Basic), (FIRST_CONSUL_SEED, Profile::Operations)];
+
+impl Profile {
+    /// The profile with which `seed` runs if the caller names no profile.
+    pub fn of_released_seed(seed: u64) -> Self {
+        let row = RELEASED_SEEDS.into_iter().rfind(|(first, _)| *first <= seed);
+        let (_, profile) = row.expect("the first range begins at 0");
+        profile
+    }
+
+    /// Whether some scenarios import a Consul snapshot, migrate from Consul or have an operator.
+    pub const fn has_operations(self) -> bool {
+        matches!(self, Self::Operations)
+    }
+}
