@@ -20,7 +20,7 @@ use store::{
 use super::{
     Event, Profile, RECOVERED, STOP, World,
     driver::{ATTEMPT_TIMEOUT, BLOCKING_TIMEOUT, Completion, PendingRequest, RETRY_INTERVAL},
-    host::{AttemptId, Host},
+    host::{AttemptId, StoreHost},
     intentions::{DOCUMENTS, Document},
     tokens::{Broken, Change, Entries, ExpectedAcls, Policy, Token, Tokens, entries},
 };
@@ -486,7 +486,8 @@ impl World {
 
     /// The state of a host with everything. Copies are compared with it.
     pub(super) fn check_copies(&mut self) {
-        let newest = self.hosts.iter().filter_map(Host::replica).max_by_key(|r| r.state().index());
+        let newest =
+            self.hosts.iter().filter_map(StoreHost::replica).max_by_key(|r| r.state().index());
         let broken = newest.and_then(|replica| self.agents.on_end(replica.state()));
         if let Some((rule, what)) = broken {
             self.checks.fail(rule, what);

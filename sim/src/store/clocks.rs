@@ -11,7 +11,7 @@ use store::{
 use super::{
     Event, HEAL, World,
     faults::Fault,
-    host::{Host, OPERATOR},
+    host::{OPERATOR, StoreHost},
 };
 
 /// The wall clock at the start of a run, in milliseconds since 1970.
@@ -54,13 +54,13 @@ impl World {
 
     /// Writes the key with the long TTL, again and again until a server has it.
     pub(super) fn write_long_key(&mut self) {
-        let mut replicas = self.hosts.iter().filter_map(Host::replica);
+        let mut replicas = self.hosts.iter().filter_map(StoreHost::replica);
         if replicas.any(|replica| replica.state().keys().get(LONG_KEY).is_some()) {
             self.long_key_since = Some(self.now / 1000);
             return;
         }
         self.after(200_000, Event::Fault(Fault::WriteLongKey));
-        let Some(n) = self.hosts.iter().position(Host::leads) else { return };
+        let Some(n) = self.hosts.iter().position(StoreHost::leads) else { return };
         let expire = Verb::Expire { after_ms: LONG_TTL_MS, now_ms: 0 };
         let ops =
             [Verb::Cas("long".into(), 0, 0), expire].map(|verb| Op { key: LONG_KEY.into(), verb });
@@ -71,7 +71,7 @@ impl World {
     /// At the end, only the key with the long TTL is left, with the rest of it.
     pub(super) fn check_ttls(&mut self) {
         let Some(since) = self.long_key_since else { return };
-        let Some(n) = self.hosts.iter().position(Host::leads) else { return };
+        let Some(n) = self.hosts.iter().position(StoreHost::leads) else { return };
         let Some(expiry) = self.hosts[n].replica().map(|r| r.state().keys().expiry()) else {
             return;
         };

@@ -2,7 +2,7 @@
 
 use store::{replica::Replica, server::Request};
 
-use super::{Event, HEAL, World, client::Client, host::Host, members, node};
+use super::{Event, HEAL, World, client::Client, host::StoreHost, members, node};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
@@ -160,7 +160,7 @@ impl World {
                 self.hosts.iter_mut().for_each(|host| host.clock_error = error);
             }
             Fault::HandOver => {
-                if let Some(n) = self.hosts.iter().position(Host::leads) {
+                if let Some(n) = self.hosts.iter().position(StoreHost::leads) {
                     self.tell(n, Request::Retire);
                 }
             }
@@ -175,7 +175,7 @@ impl World {
         let n = self.hosts.len();
         let is_model = self.draws.percent(90);
         let (members, version) = (members(node(n), &self.voters), self.agents.version());
-        self.hosts.push(Host::new(members, 50_000, is_model, version));
+        self.hosts.push(StoreHost::new(members, 50_000, is_model, version));
         self.groups.push(0);
         self.after(0, Event::Fault(Fault::Start(n)));
     }
@@ -185,7 +185,7 @@ impl World {
     fn leave(&mut self, n: usize) {
         self.tell(n, Request::Leave);
         let node = self.hosts[n].node;
-        if let Some(leader) = self.hosts.iter().position(Host::leads).filter(|l| *l != n) {
+        if let Some(leader) = self.hosts.iter().position(StoreHost::leads).filter(|l| *l != n) {
             self.tell(leader, Request::Remove(node));
         }
         if self.hosts[n].server.is_some() && !self.hosts[n].votes() {

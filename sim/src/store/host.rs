@@ -20,7 +20,7 @@ pub(super) const OPERATOR: AttemptId = (usize::MAX, 0);
 
 /// A host with its process and its disk.
 #[derive(Debug)]
-pub(super) struct Host {
+pub(super) struct StoreHost {
     pub(super) node: NodeId,
     /// Number of starts. Events of earlier processes are ignored.
     pub(super) boot: u32,
@@ -56,7 +56,7 @@ pub(super) struct Host {
     checked: u64,
 }
 
-impl Host {
+impl StoreHost {
     pub(super) fn new(members: Members, tick: u64, is_model: bool, version: u8) -> Self {
         Self {
             node: members.local,

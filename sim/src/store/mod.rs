@@ -34,7 +34,7 @@ use check::Checks;
 pub use check::Violation;
 use client::Client;
 use faults::Fault;
-use host::{AttemptId, Host};
+use host::{AttemptId, StoreHost};
 pub use profile::Profile;
 
 use crate::{
@@ -107,7 +107,7 @@ struct World {
     events: BTreeMap<(u64, u64), Event>,
     draws: Draws,
     voters: Vec<NodeId>,
-    hosts: Vec<Host>,
+    hosts: Vec<StoreHost>,
     clients: Vec<Client>,
     agents: Agents,
     checks: Checks,
@@ -252,9 +252,9 @@ impl World {
         let agents = Agents::new(seed, profile);
         let drift = |draws: &mut Draws| 50_000 + draws.below(1_000) - 500;
         let host = |node: &NodeId| {
-            Host::new(members(*node, &voters), drift(&mut draws), is_model, agents.version())
+            StoreHost::new(members(*node, &voters), drift(&mut draws), is_model, agents.version())
         };
-        let hosts: Vec<Host> = voters.iter().map(host).collect();
+        let hosts: Vec<StoreHost> = voters.iter().map(host).collect();
         let mut world = Self {
             now: 0,
             sequence: 0,
@@ -351,7 +351,7 @@ impl World {
 
     /// The highest index that a server has applied.
     fn highest(&self) -> u64 {
-        let indexes = self.hosts.iter().filter_map(Host::replica);
+        let indexes = self.hosts.iter().filter_map(StoreHost::replica);
         indexes.map(|r| r.state().index()).max().unwrap_or(0)
     }
 

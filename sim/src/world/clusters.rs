@@ -2,7 +2,7 @@
 
 use quorate_core::{Command, JoinError, Name, PersistToken, Record, Role};
 
-use super::{World, host::Host, name};
+use super::{World, host::GossipHost, name};
 use crate::{
     invariants::{Invariant, Violation},
     scenario::StartOptions,
@@ -68,7 +68,7 @@ impl World {
     }
 
     /// The hosts of the cluster of `h`.
-    fn own_hosts(&self, h: usize) -> impl Iterator<Item = &Host> {
+    fn own_hosts(&self, h: usize) -> impl Iterator<Item = &GossipHost> {
         self.hosts[1..].iter().filter(move |o| o.is_foreign == self.hosts[h].is_foreign)
     }
 

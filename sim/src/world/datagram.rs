@@ -8,7 +8,7 @@ use quorate_core::wire;
 
 use super::{
     Injected, World,
-    host::{Host, Input, address, number_of},
+    host::{GossipHost, Input, address, number_of},
     queue::Plan,
 };
 use crate::{
@@ -278,7 +278,7 @@ impl World {
 }
 
 /// Keeps a packet for `replay`.
-fn remember(host: &mut Host, now: u64, to: u32, bytes: &[u8]) {
+fn remember(host: &mut GossipHost, now: u64, to: u32, bytes: &[u8]) {
     if host.history.len() >= HISTORY {
         host.history.pop_front();
     }

@@ -8,7 +8,7 @@ use std::{
 use quorate_core::{Counter, Event, LocalState, Node, Record, State};
 use siphasher::sip::SipHasher13;
 
-use super::{World, host::Host};
+use super::{World, host::GossipHost};
 use crate::{
     invariants::{Seen, Told},
     scenario::{GOALS, Goal},
@@ -219,7 +219,7 @@ impl World {
         let host = &self.hosts[owner];
         let well = host.well_since.max(self.hosts[h].well_since);
         let pair = (h as u32, owner as u32);
-        let running = |host: &Host| host.is_up() && !host.is_stopped(self.now);
+        let running = |host: &GossipHost| host.is_up() && !host.is_stopped(self.now);
         running(host)
             && self.paths.were_in_reach(self.now, &self.network, pair, well)
             && is_running(host)
@@ -321,7 +321,7 @@ impl World {
 }
 
 /// Is the node running, neither starting nor leaving?
-pub(super) fn is_running(host: &Host) -> bool {
+pub(super) fn is_running(host: &GossipHost) -> bool {
     let state = |n: &Node| n.local().state == LocalState::Running;
     host.node.as_ref().is_some_and(|n| state(n))
 }

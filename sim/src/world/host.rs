@@ -106,9 +106,9 @@ pub(super) struct Flapping {
     pub next: u64,
 }
 
-/// One host.
+/// A simulated machine whose agent runs only the gossip protocol.
 #[derive(Debug)]
-pub(super) struct Host {
+pub(super) struct GossipHost {
     pub process: Process,
     /// A wake-up is planned.
     pub waking: bool,
@@ -192,7 +192,7 @@ pub(super) struct Host {
     pub lost_at: u64,
 }
 
-impl Host {
+impl GossipHost {
     /// A host without a process.
     pub(super) fn new(number: u32, name: Name) -> Self {
         Self {

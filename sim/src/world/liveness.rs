@@ -246,7 +246,7 @@ impl World {
 
     /// Do network, processors and disks work at this moment?
     fn is_calm(&self) -> bool {
-        let disturbed = |h: &super::host::Host| {
+        let disturbed = |h: &super::host::GossipHost| {
             h.is_up() && (h.is_stopped(self.now) || h.share.is_starved(self.now))
                 || h.disk.is_full()
         };

@@ -45,7 +45,7 @@ use crate::{
     trace::{Event, Fact, Kind, Sink, Trace},
 };
 pub use forge::Injected;
-use host::{Host, Process};
+use host::{GossipHost, Process};
 use queue::{Plan, Queue};
 
 /// How to run a scenario.
@@ -203,7 +203,7 @@ pub struct World {
     keyed: Keyed,
     network: Network,
     /// Hosts by number. Index 0 is unused.
-    hosts: Vec<Host>,
+    hosts: Vec<GossipHost>,
     /// All members so far: ID and host.
     identities: Vec<(NodeId, u32)>,
     /// The indexes of those that belong to the second cluster.
@@ -275,7 +275,7 @@ impl World {
             queue: Queue::default(),
             keyed,
             network: Network::default(),
-            hosts: (0..=highest).map(|n| Host::new(n, name(n))).collect(),
+            hosts: (0..=highest).map(|n| GossipHost::new(n, name(n))).collect(),
             identities: Vec::new(),
             foreign: BTreeSet::new(),
             claims: Arc::default(),

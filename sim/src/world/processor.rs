@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 use super::{
     World,
-    host::{Host, Input},
+    host::{GossipHost, Input},
     queue::Plan,
 };
 use crate::{
@@ -120,7 +120,7 @@ fn exponential(bits: u64, mean: u64) -> u64 {
     u64::try_from(drawn).unwrap_or(u64::MAX).min(mean * LONGEST)
 }
 
-impl Host {
+impl GossipHost {
     /// Does the process have a CPU of its own?
     fn is_free(&self, now: u64, cores: &Cores) -> bool {
         cores.count == 0 && !self.share.is_starved(now) && self.share.busy_until <= now

@@ -8,7 +8,7 @@ mod tests;
 
 use quorate_core::{LocalState, State, Version};
 
-use super::{Span, World, host::Host, queue::Plan};
+use super::{Span, World, host::GossipHost, queue::Plan};
 use crate::{
     checks::{Wrong, check_of, is_asked, wrong},
     scenario::{Condition, Expect, Held, Line, NodeSet, Viewers},
@@ -237,7 +237,7 @@ impl World {
 
     /// Do all running nodes that can reach each other agree?
     fn converged(&self, first: usize) -> Result<(), Wrong> {
-        let starting = |h: &Host| {
+        let starting = |h: &GossipHost| {
             let state = h.node.as_ref().map(|n| n.local().state);
             !h.is_stopped(self.now) && state == Some(LocalState::Starting)
         };

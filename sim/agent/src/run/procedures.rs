@@ -42,7 +42,7 @@ pub(super) use access::new_agent_ca;
 use audit::Subject;
 use machines::CommandLine;
 pub(super) use machines::SETTINGS;
-use model::{Host, Model, REAP_HOURS, State, Terms};
+use model::{HostModel, Model, REAP_HOURS, State, Terms};
 
 /// The invariants that only this feature checks. docs/simulator.md says what they mean.
 pub const OPERATOR_INVARIANTS: [&str; 12] = [
@@ -79,7 +79,7 @@ struct Operator {
     /// One for each of the world's programs.
     command_lines: Vec<CommandLine>,
     /// The previous disk of each machine.
-    old_disks: BTreeMap<usize, (Disk, Host)>,
+    old_disks: BTreeMap<usize, (Disk, HostModel)>,
     /// Snapshots, the latest one last.
     backups: Vec<(Vec<u8>, State)>,
     /// The scheduled snapshots of a former cluster, by machine.
@@ -333,9 +333,9 @@ impl Operator {
             host.is_confirmed &= has_quorum;
             host.hours_down += if host.is_up() { 0 } else { hours };
         }
-        let is_reaped = |host: &Host| host.is_enrolled() && host.hours_down >= REAP_HOURS;
+        let is_reaped = |host: &HostModel| host.is_enrolled() && host.hours_down >= REAP_HOURS;
         for machine in self.model.machines(is_reaped).into_iter().filter(|_| has_quorum) {
-            let Host { name, token, .. } = self.host(machine).clone();
+            let HostModel { name, token, .. } = self.host(machine).clone();
             let grant = self.model.state.grants.get(&token);
             if grant.is_none_or(|grant| !grant.terms.is_ephemeral) {
                 continue;
@@ -358,7 +358,7 @@ impl Operator {
     /// A stray server may vote, so it does not outlast a fault either.
     fn put_strays_away(&mut self, step: Step) -> Option<()> {
         use Kind::{Crash, Doctor, Evict, Heal, Isolate, Join, Poweroff, Restart};
-        let stays = |model: &Model, machine: usize, host: &Host| match step.kind {
+        let stays = |model: &Model, machine: usize, host: &HostModel| match step.kind {
             Restart | Heal => true,
             Join => machine == step.host,
             Evict => machine == step.host && model.has_expired(host),
@@ -366,7 +366,7 @@ impl Operator {
             Crash | Poweroff | Isolate => !host.terms.is_server,
             _ => false,
         };
-        let is_stray = |host: &Host| !host.is_enrolled() && host.is_up();
+        let is_stray = |host: &HostModel| !host.is_enrolled() && host.is_up();
         for machine in self.model.machines(is_stray) {
             if !stays(&self.model, machine, &self.model.hosts[&machine]) {
                 self.put_away(machine)?;

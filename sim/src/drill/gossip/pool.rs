@@ -39,7 +39,7 @@ enum Input {
     Written(Box<Persist>),
 }
 
-pub(super) struct Host {
+pub(super) struct PoolHost {
     pub(super) node: Option<Box<Node>>,
     /// Its field `durable` is the disk.
     pub(super) config: Config,
@@ -60,7 +60,7 @@ pub(super) struct Host {
 pub(super) struct Pool {
     pub(super) draws: Draws,
     pub(super) now: u64,
-    pub(super) hosts: Vec<Host>,
+    pub(super) hosts: Vec<PoolHost>,
     /// What all catalogs must have.
     pub(super) model: Records,
     pub(super) tuning: Arc<Tuning>,
@@ -125,8 +125,18 @@ impl Pool {
         let config = client(n, &mut self.draws, tuning, limits)?;
         let (node, index, events, cost, is_cut, is_deaf, resets, streams) = Default::default();
         let cluster = ClusterIdentity::default();
-        let host =
-            Host { node, config, cluster, index, events, cost, is_cut, is_deaf, resets, streams };
+        let host = PoolHost {
+            node,
+            config,
+            cluster,
+            index,
+            events,
+            cost,
+            is_cut,
+            is_deaf,
+            resets,
+            streams,
+        };
         self.hosts.push(host);
         Ok(n)
     }

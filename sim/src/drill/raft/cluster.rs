@@ -49,7 +49,7 @@ pub(super) struct Cost {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Host {
+pub(super) struct ServerHost {
     pub(super) server: Option<Server<u64>>,
     pub(super) disk: Option<Image>,
     writing: VecDeque<Write>,
@@ -85,7 +85,7 @@ pub(super) struct Host {
 pub(super) struct Cluster {
     pub(super) draws: Draws,
     pub(super) now: u64,
-    pub(super) hosts: Vec<Host>,
+    pub(super) hosts: Vec<ServerHost>,
     /// Number of initial voters. Each drill ends with as many servers.
     pub(super) size: usize,
     pub(super) control: Control,
@@ -187,7 +187,11 @@ impl Cluster {
     /// Starts a server with an empty disk.
     pub(super) fn add(&mut self) -> usize {
         let phase = self.draws.below(TICK / STEP) * STEP;
-        self.hosts.push(Host { protocol: PROTOCOL_VERSIONS.1, phase, ..Host::default() });
+        self.hosts.push(ServerHost {
+            protocol: PROTOCOL_VERSIONS.1,
+            phase,
+            ..ServerHost::default()
+        });
         self.start(self.hosts.len() - 1);
         self.hosts.len() - 1
     }

@@ -8,7 +8,7 @@ use quorate_core::StreamId;
 use super::{
     super::{
         World,
-        host::{Host, OnStream},
+        host::{GossipHost, OnStream},
         queue::Side,
     },
     Chunk, Conn, End, push_bytes,
@@ -30,7 +30,7 @@ pub(in crate::world) struct RecordedStream {
     bytes: Vec<u8>,
 }
 
-impl Host {
+impl GossipHost {
     /// The node opens a stream to host `to`. Begins a recording.
     pub(in crate::world) fn records_stream(&mut self, id: StreamId, to: u32, now: u64) {
         if self.recorded_streams.len() >= STREAMS {

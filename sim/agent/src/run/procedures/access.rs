@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{
     Operator,
     machines::{MANAGEMENT_TOKEN, RETRY_INTERVAL},
-    model::{ALLOWED_SERVICES, Host},
+    model::{ALLOWED_SERVICES, HostModel},
 };
 use crate::cluster::MANAGEMENT;
 
@@ -186,7 +186,7 @@ impl Operator {
     }
 
     /// A service in a configuration file is in DNS exactly if the host may register it.
-    fn define_service(&mut self, machine: usize, host: &Host) -> Option<()> {
+    fn define_service(&mut self, machine: usize, host: &HostModel) -> Option<()> {
         self.write(machine, SERVICE_FILE, "service { name = \"cache\", port = 1 }\n");
         let is_allowed = self.model.allows(host, "cache");
         if is_allowed {
@@ -212,7 +212,7 @@ impl Operator {
         let others = self.model.machines(|host| self.model.works(host));
         let other = others.into_iter().rfind(|other| *other != machine);
         let Some((host, other)) = self.working_host(machine).zip(other) else { return Some(()) };
-        let Host { name, port, .. } = self.host(other).clone();
+        let HostModel { name, port, .. } = self.host(other).clone();
         let service = json!({"ID": "extra", "Service": "web", "Port": port});
         let registration = json!({"Node": name, "SkipNodeUpdate": true, "Service": service});
         let removal = json!({"Node": name, "ServiceID": "extra"}).to_string();

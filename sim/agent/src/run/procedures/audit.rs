@@ -15,7 +15,7 @@ use tokio::{task::spawn_local, time::timeout};
 use super::{
     Operator, PATIENCE, SHORT_PATIENCE, is_known,
     machines::RETRY_INTERVAL,
-    model::{Grant, Host, Model, REAP_HOURS, Status},
+    model::{Grant, HostModel, Model, REAP_HOURS, Status},
 };
 use crate::{
     client::{Client, Response},
@@ -104,7 +104,7 @@ fn voters(configuration: &Value, model: &Model, node_ids: &[String]) -> BTreeSet
         let mut peers = items(&configuration["Servers"]);
         peers.any(|peer| peer["Voter"] == true && peer["ID"] == *node_ids[*machine])
     };
-    let enrolled = model.machines(Host::is_enrolled).into_iter();
+    let enrolled = model.machines(HostModel::is_enrolled).into_iter();
     enrolled.filter(votes).map(|machine| model.hosts[&machine].name.clone()).collect()
 }
 
@@ -226,13 +226,14 @@ impl Audit {
         let key = |machine: usize| {
             (model.hosts[&machine].name.clone(), self.addresses[machine].to_string())
         };
-        let is_wanted = |host: &Host| model.works(host);
+        let is_wanted = |host: &HostModel| model.works(host);
         if let Some(lacking) = model.machines(is_wanted).iter().find(|m| !alive.contains(&key(**m)))
         {
             let why = format!("it is no live member at n{}", machine + 1);
             return Err(self.of_host("host-works", *lacking, &why));
         }
-        let allowed: Vec<_> = model.machines(Host::may_be_member).into_iter().map(key).collect();
+        let allowed: Vec<_> =
+            model.machines(HostModel::may_be_member).into_iter().map(key).collect();
         if let Some((name, address)) = alive.iter().find(|member| !allowed.contains(member)) {
             let message = format!("{name} at {address} is a live member at n{}", machine + 1);
             return Err(of_cluster("removed-host")(message));
@@ -243,8 +244,9 @@ impl Audit {
 
     async fn check_mesh(&self, machine: usize) -> Verdict {
         let (model, client) = (&self.model, &self.clients[machine]);
-        let is_db = |host: &Host| host.is_up() && host.services.contains("db");
-        let is_due = |host: &Host| model.works(host) && (host.is_confirmed || model.has_quorum());
+        let is_db = |host: &HostModel| host.is_up() && host.services.contains("db");
+        let is_due =
+            |host: &HostModel| model.works(host) && (host.is_confirmed || model.has_quorum());
         let is_sure = matches!(&model.machines(is_db)[..], [db] if is_due(&model.hosts[db]));
         if self.has_mesh && is_sure && model.hosts[&machine].sidecar() == "web" {
             let (connects, is_allowed) =
@@ -271,10 +273,10 @@ impl Audit {
                 }
             }
             // An agent in doubt lists instances on failed hosts, but only if it finds no others.
-            let is_alive = |host: &Host| model.works(host) && found.contains(&host.port);
+            let is_alive = |host: &HostModel| model.works(host) && found.contains(&host.port);
             let is_last_resort =
                 model.may_be_in_doubt(machine) && !model.hosts.values().any(is_alive);
-            let has = |host: &Host, port: u16| {
+            let has = |host: &HostModel, port: u16| {
                 let is_spared = host.may_be_failed() && is_last_resort;
                 (host.may_be_member() || is_spared)
                     && host.port == port
@@ -291,7 +293,7 @@ impl Audit {
 
     /// A host that is locked out gets no connection through the mesh.
     async fn check_strays(&self) -> Verdict {
-        let is_out = |host: &Host| {
+        let is_out = |host: &HostModel| {
             host.status == Status::LockedOut
                 && host.is_up()
                 && !self.model.lost.contains(&host.token)
@@ -313,7 +315,8 @@ impl Audit {
         let (model, listed) = (&self.model, listed.map_err(of_cluster("voters"))?);
         let mut others: Vec<_> = items(&listed["Servers"]).collect();
         let voters = voters(&listed, model, &self.node_ids);
-        let is_server = |host: &Host| host.terms.is_server && (host.is_enrolled() || host.is_up());
+        let is_server =
+            |host: &HostModel| host.terms.is_server && (host.is_enrolled() || host.is_up());
         for machine in model.machines(is_server) {
             let host = &model.hosts[&machine];
             let own = others.iter().position(|peer| peer["ID"] == *self.node_ids[machine]);
@@ -408,7 +411,7 @@ impl Operator {
 
     /// Notes which dead servers autopilot has removed.
     pub(super) fn observe_voters(&mut self) -> Option<()> {
-        let is_reaped = |host: &Host| host.terms.is_server && host.hours_down >= REAP_HOURS;
+        let is_reaped = |host: &HostModel| host.terms.is_server && host.hours_down >= REAP_HOURS;
         let model = &self.model;
         let may_shrink = model.voters.len() > MIN_QUORUM || model.hosts.values().any(is_reaped);
         if may_shrink
@@ -424,7 +427,7 @@ impl Operator {
     /// Waits for the new votes of servers that have lost their logs. If the others are no quorum,
     /// only the cluster knows whether such a vote has come before the fault.
     pub(super) fn await_votes(&mut self) -> Option<()> {
-        let is_awaited = |host: &Host| host.is_enrolled() && host.is_up() && host.awaits_vote;
+        let is_awaited = |host: &HostModel| host.is_enrolled() && host.is_up() && host.awaits_vote;
         for machine in self.model.machines(is_awaited) {
             let host = self.host(machine).clone();
             let is_due = self.model.has_quorum() && self.model.works(&host);
@@ -451,7 +454,7 @@ impl Operator {
     /// A server that was removed votes no more. After a known failure, the operator helps.
     pub(super) fn expect_no_vote(&mut self, name: &str) -> Option<()> {
         let (end, ids) = (self.world.now() + REMOVAL_TIME, self.node_ids());
-        let enrolled = self.model.machines(Host::is_enrolled);
+        let enrolled = self.model.machines(HostModel::is_enrolled);
         let is_removed = |peer: &&Value| {
             peer["Node"] == "(unknown)" && enrolled.iter().all(|m| peer["ID"] != *ids[*m])
         };

@@ -11,7 +11,7 @@ use super::{
     hosts::BOOT_TIME,
     is_known,
     machines::SERVERS,
-    model::{Defect, Grant, Host, REAP_HOURS, Status, Terms},
+    model::{Defect, Grant, HostModel, REAP_HOURS, Status, Terms},
 };
 use crate::{cluster::MANAGEMENT, run::doctor::LOCAL_SNAPSHOTS};
 
@@ -123,7 +123,7 @@ impl Operator {
             self.await_votes()?;
             self.settle()?;
         }
-        for clone in self.model.machines(Host::is_up) {
+        for clone in self.model.machines(HostModel::is_up) {
             self.observe_clone(clone)?;
         }
         let mut all = self.model.machines(|_| true);
@@ -158,7 +158,8 @@ impl Operator {
                     || is_hidden && down.iter().any(|name| finding.explains(name, Defect::Down))
             };
             let flags = format!("-token={MANAGEMENT}");
-            let is_reaped = |host: &Host| host.terms.is_server && host.hours_down >= REAP_HOURS;
+            let is_reaped =
+                |host: &HostModel| host.terms.is_server && host.hours_down >= REAP_HOURS;
             let what = match self.model.hosts.values().any(is_reaped) {
                 true => "a loss of the quorum that has lasted three days",
                 false => "the loss of the quorum",
@@ -174,7 +175,7 @@ impl Operator {
     }
 
     /// The fault that `doctor` has to name. `None`: the manual does not say that it can see it.
-    fn visible_fault(&self, host: &Host, defect: Defect) -> Option<String> {
+    fn visible_fault(&self, host: &HostModel, defect: Defect) -> Option<String> {
         let is_reaped = host.hours_down >= REAP_HOURS;
         let has_record = self.model.state.records.contains_key(&host.name);
         let is_replaced = host.terms.is_server && !self.model.voters.contains(&host.name);
@@ -200,7 +201,13 @@ impl Operator {
     }
 
     /// Lets `doctor` name one defect, and repairs it.
-    fn treat(&mut self, machine: usize, host: &Host, defect: Defect, is_gone: bool) -> Option<()> {
+    fn treat(
+        &mut self,
+        machine: usize,
+        host: &HostModel,
+        defect: Defect,
+        is_gone: bool,
+    ) -> Option<()> {
         if host.is_founder && self.has_enrolled_itself(machine, host, defect)? {
             return Some(());
         }
@@ -243,7 +250,12 @@ impl Operator {
     }
 
     /// The founder creates its own tokens again, unless they were revoked.
-    fn has_enrolled_itself(&mut self, machine: usize, host: &Host, defect: Defect) -> Option<bool> {
+    fn has_enrolled_itself(
+        &mut self,
+        machine: usize,
+        host: &HostModel,
+        defect: Defect,
+    ) -> Option<bool> {
         let lost = match (defect, &host.management) {
             (Defect::NoToken, _) => &host.token,
             (Defect::NoManagementToken, Some(secret)) => secret,
@@ -257,7 +269,7 @@ impl Operator {
         let has_token = self.is_valid(lost)?;
         if has_token && defect == Defect::NoToken {
             let terms = Terms { is_limited: false, ..host.terms };
-            self.model.enroll(&Host { terms, ..host.clone() });
+            self.model.enroll(&HostModel { terms, ..host.clone() });
             // That has taken it for a former host with its name.
             self.host(machine).status = Status::Enrolled;
         } else if has_token {
@@ -322,7 +334,7 @@ impl Operator {
     /// Nothing is broken, so `doctor` finds no fault. It advises three servers exactly if there are
     /// fewer, and a copy of the snapshots only after the first day.
     fn expect_silence(&mut self) -> Option<()> {
-        let is_stray = |h: &Host| !h.is_enrolled() && h.is_up() || h.is_copy() && h.is_running;
+        let is_stray = |h: &HostModel| !h.is_enrolled() && h.is_up() || h.is_copy() && h.is_running;
         for machine in self.model.machines(is_stray) {
             self.put_away(machine)?;
         }
@@ -355,7 +367,7 @@ impl Operator {
         if self.owes_key {
             self.rotate_key()?;
         }
-        let is_alone = self.model.machines(Host::is_enrolled).len() == 1;
+        let is_alone = self.model.machines(HostModel::is_enrolled).len() == 1;
         let size = if is_alone { " in a cluster of one host" } else { "" };
         let (began, mut has_waited) = (self.world.now(), false);
         loop {

@@ -11,7 +11,7 @@ use super::{
     audit::EXPIRY_MARGIN,
     is_known,
     machines::{HOST_TOKEN, MANAGEMENT_TOKEN, RETRY_INTERVAL, SETTINGS},
-    model::{ALLOWED_SERVICES, Defect, Host, Invitation, Status, Terms},
+    model::{ALLOWED_SERVICES, Defect, HostModel, Invitation, Status, Terms},
 };
 use crate::{
     cluster::{DB_PORT, INVITATION_FILE, MANAGEMENT, UPSTREAM_PORT, WEB_PORT},
@@ -88,10 +88,10 @@ impl Operator {
     }
 
     /// A host that is not set up yet.
-    fn new_host(&mut self, name: String, terms: Terms) -> Host {
+    fn new_host(&mut self, name: String, terms: Terms) -> HostModel {
         self.installations += 1;
         let (port, agent_ca) = (WEB_PORT + self.installations, self.model.agent_ca);
-        Host { name, terms, port, agent_ca, is_connected: true, ..Host::default() }
+        HostModel { name, terms, port, agent_ca, is_connected: true, ..HostModel::default() }
     }
 
     /// The host name of a machine, unless another host has that node name.
@@ -104,7 +104,7 @@ impl Operator {
     }
 
     /// Takes a host into the model that `init` or `join` has set up, and starts it.
-    fn admit(&mut self, machine: usize, mut host: Host) {
+    fn admit(&mut self, machine: usize, mut host: HostModel) {
         host.token = self.read(machine, HOST_TOKEN).unwrap_or_default();
         host.management = self.read(machine, MANAGEMENT_TOKEN);
         (host.status, host.is_adrift) = (Status::Enrolled, false);
@@ -131,7 +131,7 @@ impl Operator {
         self.insist(machine, &line)?;
         self.model.voters = [name.clone()].into();
         let host = self.new_host(name, Terms { is_server: true, ..Terms::default() });
-        self.admit(machine, Host { is_founder: true, ..host });
+        self.admit(machine, HostModel { is_founder: true, ..host });
         Some(())
     }
 
@@ -194,7 +194,7 @@ impl Operator {
     }
 
     /// Runs `join` for a host until it succeeds. Returns false after a known failure.
-    pub(super) fn join(&mut self, machine: usize, mut host: Host) -> Option<bool> {
+    pub(super) fn join(&mut self, machine: usize, mut host: HostModel) -> Option<bool> {
         // A rotation that is repeated after its last write takes a second use.
         let (invitation, flag) = match self.rotates {
             true => {
@@ -243,7 +243,7 @@ impl Operator {
     }
 
     /// Does what an error of `join` says, or waits. Returns false if the operator cannot.
-    fn follow_error(&mut self, machine: usize, host: &mut Host, error: &str) -> Option<bool> {
+    fn follow_error(&mut self, machine: usize, host: &mut HostModel, error: &str) -> Option<bool> {
         let name = host.name.clone();
         if error.contains("mistyped") && self.paste > 0 {
             let how =
@@ -282,7 +282,7 @@ impl Operator {
         if !self.host(machine).services.is_empty() {
             return Some(());
         }
-        let has_db = |host: &Host| host.is_enrolled() && host.services.contains("db");
+        let has_db = |host: &HostModel| host.is_enrolled() && host.services.contains("db");
         let is_db = self.has_mesh && self.model.machines(has_db).is_empty();
         let mut all = vec![json!({"name": "web", "port": self.host(machine).port})];
         if is_db {
@@ -352,7 +352,7 @@ impl Operator {
         let ttl = if mistake == 1 { Duration::from_secs(1) } else { HOUR };
         let Invitation { id, mut token, .. } = self.invite(client, 1, ttl)?;
         let named = |is_up: bool| {
-            let fits = |h: &Host| if is_up { self.model.works(h) } else { h.terms.is_server };
+            let fits = |h: &HostModel| if is_up { self.model.works(h) } else { h.terms.is_server };
             let all = self.model.machines(|h| fits(h) && h.is_up() == is_up && self.model.knows(h));
             all.last().map(|machine| self.model.hosts[machine].name.clone())
         };
@@ -408,7 +408,7 @@ impl Operator {
         self.insist(foreign, &format!("join -node={name} {token}"))?;
         self.model.invitations.last_mut()?.uses_left = Some(0);
         let host = self.new_host(name.into(), terms);
-        self.model.enroll(&Host { token: self.read(foreign, HOST_TOKEN)?, ..host });
+        self.model.enroll(&HostModel { token: self.read(foreign, HOST_TOKEN)?, ..host });
         self.disk(foreign).uninstall(Path::new(SETTINGS));
         Some(())
     }

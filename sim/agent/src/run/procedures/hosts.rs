@@ -7,7 +7,7 @@ use tokio::{sync::oneshot, time::sleep};
 use super::{
     Operator,
     machines::{Output, RETRY_INTERVAL, SERVERS},
-    model::{Defect, Host, Status, Terms},
+    model::{Defect, HostModel, Status, Terms},
 };
 use crate::{cluster::MANAGEMENT, disk::Disk, process::VPN_FILE};
 
@@ -17,19 +17,19 @@ pub(super) const BOOT_TIME: Duration = Duration::from_secs(8);
 
 impl Operator {
     /// The enrolled host on a machine, if the quorum outlasts it.
-    pub(super) fn spare_host(&self, machine: usize) -> Option<Host> {
+    pub(super) fn spare_host(&self, machine: usize) -> Option<HostModel> {
         let host = self.model.hosts.get(&machine).filter(|host| host.is_enrolled());
         host.filter(|_| self.model.can_spare(machine)).cloned()
     }
 
     /// The host on a machine, if it works.
-    pub(super) fn working_host(&self, machine: usize) -> Option<Host> {
+    pub(super) fn working_host(&self, machine: usize) -> Option<HostModel> {
         self.model.hosts.get(&machine).filter(|host| self.model.works(host)).cloned()
     }
 
     /// Switches a stray off, and removes the member that it may have become.
     pub(super) fn put_away(&mut self, machine: usize) -> Option<()> {
-        let Host { name, terms, status, .. } = self.host(machine).clone();
+        let HostModel { name, terms, status, .. } = self.host(machine).clone();
         let may_vote = terms.is_server && status == Status::Removed;
         if may_vote && self.model.has_quorum() {
             self.run(machine, &format!("leave -token={MANAGEMENT}"))?;
@@ -277,7 +277,7 @@ impl Operator {
     /// A host gets another `node_name`, and keeps its files. It restarts before `join` (0), or
     /// before `join -rotate` (1), or only afterwards (2).
     pub(super) fn rename(&mut self, machine: usize, how: i64) -> Option<()> {
-        let Some(Host { name: old, .. }) = self.working_host(machine) else { return Some(()) };
+        let Some(HostModel { name: old, .. }) = self.working_host(machine) else { return Some(()) };
         let new = format!("renamed{}", self.writes);
         self.edit_settings(machine, |text| text.replace(&format!("{old:?}"), &format!("{new:?}")));
         if how < 2 {
@@ -314,7 +314,9 @@ impl Operator {
 
     /// A host gets an empty disk, and joins as before (0), with another name (1) or role (2).
     pub(super) fn reinstall(&mut self, machine: usize, how: i64) -> Option<()> {
-        let Some(Host { name, mut terms, .. }) = self.spare_host(machine) else { return Some(()) };
+        let Some(HostModel { name, mut terms, .. }) = self.spare_host(machine) else {
+            return Some(());
+        };
         self.stop(machine)?;
         self.wipe(machine);
         if how == 1 {
@@ -362,7 +364,7 @@ impl Operator {
         let mut disk = self.disk(original).clone();
         disk.lose_power(&mut self.world.random);
         self.attach_disk(machine, disk);
-        self.model.hosts.insert(machine, Host { status: Status::Clone, ..host });
+        self.model.hosts.insert(machine, HostModel { status: Status::Clone, ..host });
         self.start(machine);
         self.world.wait(RETRY_INTERVAL)
     }
@@ -370,7 +372,7 @@ impl Operator {
     /// Learns whether a clone has taken the place of its original. It keeps that when the original
     /// returns.
     pub(super) fn observe_clone(&mut self, machine: usize) -> Option<()> {
-        let Host { name, has_run_alone, .. } = self.host(machine).clone();
+        let HostModel { name, has_run_alone, .. } = self.host(machine).clone();
         let mut is_member = false;
         if let Some(server) = self.model.live_voters().pop().filter(|_| has_run_alone) {
             let address = self.world.leases[machine].to_string();
@@ -385,8 +387,8 @@ impl Operator {
 
     /// A free machine boots from the disk that a client had before it was wiped.
     pub(super) fn boot_old(&mut self, former: usize, machine: usize) -> Option<()> {
-        let is_void = |host: &Host| !self.model.state.grants.contains_key(&host.token);
-        let fits = |(_, host): &&(_, Host)| !host.terms.is_server && is_void(host);
+        let is_void = |host: &HostModel| !self.model.state.grants.contains_key(&host.token);
+        let fits = |(_, host): &&(_, HostModel)| !host.terms.is_server && is_void(host);
         let old = self.old_disks.get(&former).filter(fits).cloned();
         let Some((disk, mut host)) = old.filter(|_| self.vacate(machine)) else { return Some(()) };
         self.old_disks.remove(&former);
@@ -395,7 +397,7 @@ impl Operator {
             status @ (Status::LockedOut | Status::Elsewhere) => status,
             _ => Status::Removed,
         };
-        self.model.hosts.insert(machine, Host { is_connected: true, ..host });
+        self.model.hosts.insert(machine, HostModel { is_connected: true, ..host });
         self.start(machine);
         self.world.wait(BOOT_TIME)
     }
@@ -403,7 +405,7 @@ impl Operator {
     /// A client moves to another cluster. The operator first tries `join` alone.
     pub(super) fn move_out(&mut self, machine: usize) -> Option<()> {
         let host = self.spare_host(machine).filter(|host| !host.terms.is_server);
-        let is_reachable = |host: &Host| self.model.defect(host) != Some(Defect::Down);
+        let is_reachable = |host: &HostModel| self.model.defect(host) != Some(Defect::Down);
         let Some(host) = host.filter(is_reachable) else { return Some(()) };
         let foreign = self.world.scenario.members();
         self.wipe(foreign);
@@ -415,7 +417,7 @@ impl Operator {
         self.wipe(machine);
         self.insist(machine, &line)?;
         let (name, services) = (self.world.machines[machine].name.clone(), [].into());
-        let moved = Host { name, services, status: Status::Elsewhere, ..host.clone() };
+        let moved = HostModel { name, services, status: Status::Elsewhere, ..host.clone() };
         self.model.hosts.insert(machine, moved);
         self.start(machine);
         self.insist(machine, "services register -name=web -port=1")?;

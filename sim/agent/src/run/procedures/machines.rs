@@ -15,7 +15,7 @@ use quorate_host::simulated::{Host as _, Signal};
 
 use super::{
     Operator, PATIENCE,
-    model::{Host, REAP_HOURS, Status},
+    model::{HostModel, REAP_HOURS, Status},
 };
 use crate::{
     cluster::DATA_DIR,
@@ -125,7 +125,7 @@ impl Operator {
         self.write(machine, &format!("/etc/quorate.d/own-{key}.hcl"), setting);
     }
 
-    pub(super) fn host(&mut self, machine: usize) -> &mut Host {
+    pub(super) fn host(&mut self, machine: usize) -> &mut HostModel {
         self.model.hosts.get_mut(&machine).expect("the machine is set up")
     }
 

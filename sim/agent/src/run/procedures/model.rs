@@ -103,9 +103,9 @@ pub(super) enum Status {
     Elsewhere,
 }
 
-/// The installation on a machine.
+/// What the reference model knows about the installation of quorate on one machine.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Host {
+pub(super) struct HostModel {
     pub(super) name: String,
     pub(super) terms: Terms,
     pub(super) status: Status,
@@ -138,7 +138,7 @@ pub(super) struct Host {
     pub(super) repair: Option<String>,
 }
 
-impl Host {
+impl HostModel {
     pub(super) const fn is_up(&self) -> bool {
         self.is_running && self.is_connected
     }
@@ -203,7 +203,7 @@ impl fmt::Display for Defect {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Model {
     /// By machine. An empty one has none.
-    pub(super) hosts: BTreeMap<usize, Host>,
+    pub(super) hosts: BTreeMap<usize, HostModel>,
     pub(super) state: State,
     /// The tokens that were valid before a restore or an expiry, and the names of their records.
     remembered: (BTreeMap<String, Grant>, BTreeMap<String, String>),
@@ -228,7 +228,7 @@ pub(super) struct Model {
 
 impl Model {
     /// The machines whose hosts have a property.
-    pub(super) fn machines(&self, has: impl Fn(&Host) -> bool) -> Vec<usize> {
+    pub(super) fn machines(&self, has: impl Fn(&HostModel) -> bool) -> Vec<usize> {
         self.hosts.iter().filter(|(_, host)| has(host)).map(|(machine, _)| *machine).collect()
     }
 
@@ -238,13 +238,13 @@ impl Model {
     }
 
     /// Whether the cluster knows the tokens of a host.
-    pub(super) fn knows(&self, host: &Host) -> bool {
+    pub(super) fn knows(&self, host: &HostModel) -> bool {
         host.secrets().all(|secret| self.state.grants.contains_key(secret))
     }
 
     /// `None`: it works, or does not belong to the cluster.
-    pub(super) fn defect(&self, host: &Host) -> Option<Defect> {
-        let is_clone = |other: &Host| other.is_running && other.is_rival_of(host);
+    pub(super) fn defect(&self, host: &HostModel) -> Option<Defect> {
+        let is_clone = |other: &HostModel| other.is_running && other.is_rival_of(host);
         let grant = self.state.grants.get(&host.token);
         match host.status {
             Status::Enrolled if !host.is_up() => Some(Defect::Down),
@@ -258,13 +258,13 @@ impl Model {
         }
     }
 
-    pub(super) fn works(&self, host: &Host) -> bool {
+    pub(super) fn works(&self, host: &HostModel) -> bool {
         host.is_enrolled() && self.defect(host).is_none()
     }
 
     /// Whether the servers may have neither a record nor a member for a host, after a restore. The
     /// leader prunes a failed one with the name of a former record.
-    pub(super) fn may_be_forgotten(&self, host: &Host) -> bool {
+    pub(super) fn may_be_forgotten(&self, host: &HostModel) -> bool {
         let may_be_pruned = self.state.ended.values().any(|name| *name == host.name);
         !self.state.records.contains_key(&host.name)
             && !host.is_confirmed
@@ -272,7 +272,7 @@ impl Model {
     }
 
     /// Whether a host has lost its record by its expiry, and nobody has removed or replaced it.
-    pub(super) fn has_expired(&self, host: &Host) -> bool {
+    pub(super) fn has_expired(&self, host: &HostModel) -> bool {
         let is_reaped = |one: &Revoked| one.secret == host.token && one.history == REAPED;
         self.remembered.1.contains_key(&host.token)
             && self.revoked.iter().any(is_reaped)
@@ -280,12 +280,12 @@ impl Model {
     }
 
     /// Whether the policy of a host lets it register a service.
-    pub(super) fn allows(&self, host: &Host, service: &str) -> bool {
+    pub(super) fn allows(&self, host: &HostModel, service: &str) -> bool {
         let grant = self.state.grants.get(&host.token);
         grant.is_some_and(|grant| !grant.terms.is_limited || ALLOWED_SERVICES.contains(&service))
     }
 
-    fn votes(&self, host: &Host) -> bool {
+    fn votes(&self, host: &HostModel) -> bool {
         host.is_enrolled() && host.terms.is_server && self.voters.contains(&host.name)
     }
 
@@ -311,15 +311,15 @@ impl Model {
     /// Whether the agent on a machine has no quorum of servers, or hears nobody at all.
     pub(super) fn may_be_in_doubt(&self, machine: usize) -> bool {
         let mut others = self.hosts.iter().filter(|(other, _)| **other != machine).map(|(_, h)| h);
-        !self.has_quorum() || !others.any(Host::may_be_member)
+        !self.has_quorum() || !others.any(HostModel::may_be_member)
     }
 
     /// A clone whose original is down has taken its place, as a host that has moved does.
     /// `is_member`: the servers list it, which they may only if the original has been down.
     pub(super) fn promote_clone(&mut self, machine: usize, is_member: bool) {
         let clone = self.hosts[&machine].clone();
-        let has_yielded = |h: &Host| !h.is_up() || is_member && clone.has_run_alone;
-        let is_original = |h: &Host| h.is_enrolled() && has_yielded(h) && clone.is_rival_of(h);
+        let has_yielded = |h: &HostModel| !h.is_up() || is_member && clone.has_run_alone;
+        let is_original = |h: &HostModel| h.is_enrolled() && has_yielded(h) && clone.is_rival_of(h);
         if let Some(original) = self.machines(is_original).pop() {
             self.hosts.entry(original).and_modify(|host| host.status = clone.status);
             self.hosts.entry(machine).and_modify(|host| host.status = Status::Enrolled);
@@ -328,27 +328,27 @@ impl Model {
 
     /// Notes what a step means for the strays, and what they do to the hosts that are down.
     pub(super) fn note_strays(&mut self) {
-        let all: Vec<Host> = self.hosts.values().cloned().collect();
+        let all: Vec<HostModel> = self.hosts.values().cloned().collect();
         for host in self.hosts.values_mut() {
             // What removes the original, or gives it new secrets, ends those of its copies.
             if host.is_copy() && !all.iter().any(|h| h.is_enrolled() && h.token == host.token) {
                 host.status = Status::Removed;
             }
-            let is_absent = |h: &Host| h.is_enrolled() && !h.is_up() && host.is_rival_of(h);
+            let is_absent = |h: &HostModel| h.is_enrolled() && !h.is_up() && host.is_rival_of(h);
             let is_alone = host.is_up() && all.iter().any(is_absent);
             host.has_run_alone = host.is_copy() && (host.has_run_alone || is_alone);
         }
     }
 
     /// Gives a host the record under its name.
-    pub(super) fn record(&mut self, host: &Host) {
+    pub(super) fn record(&mut self, host: &HostModel) {
         self.lost.remove(&host.token);
         let old = self.state.records.insert(host.name.clone(), host.token.clone());
         self.state.ended.extend(old.filter(|old| *old != host.token).zip(Some(host.name.clone())));
     }
 
     /// Adds the tokens of a host. Other ones with its name end.
-    pub(super) fn enroll(&mut self, host: &Host) {
+    pub(super) fn enroll(&mut self, host: &HostModel) {
         let is_own = |secret: &String| host.secrets().any(|own| own == secret);
         self.revoke(|s, g| g.node == host.name && !is_own(s), "another host has taken its name");
         self.record(host);
@@ -471,8 +471,9 @@ impl Model {
     }
 
     /// Who a message is about, with what sets this host apart. Known failures are matched by it.
-    pub(super) fn describe(&self, host: &Host) -> String {
-        let is_namesake = |h: &Host| h.name == host.name && h.port != host.port && h.is_running;
+    pub(super) fn describe(&self, host: &HostModel) -> String {
+        let is_namesake =
+            |h: &HostModel| h.name == host.name && h.port != host.port && h.is_running;
         let remark = match &host.repair {
             Some(repair) => format!(", {repair}"),
             None if self.hosts.values().any(is_namesake) => ", whose old VM runs again".into(),
@@ -480,7 +481,9 @@ impl Model {
                 ", which was down while the agent CA changed".into()
             }
             None if host.agent_ca < self.agent_ca => ", which is older than the agent CA".into(),
-            None if self.machines(Host::is_up).len() == 1 => ", the only host that is up".into(),
+            None if self.machines(HostModel::is_up).len() == 1 => {
+                ", the only host that is up".into()
+            }
             None => String::new(),
         };
         format!("{}{remark}", host.name)
@@ -493,7 +496,8 @@ mod tests {
 
     fn add(model: &mut Model, machine: usize, name: &str) {
         let (name, token) = (name.to_owned(), format!("secret {machine}"));
-        let host = Host { name, token, is_running: true, is_connected: true, ..Host::default() };
+        let host =
+            HostModel { name, token, is_running: true, is_connected: true, ..HostModel::default() };
         model.enroll(&host);
         model.hosts.insert(machine, host);
     }
@@ -531,10 +535,10 @@ mod tests {
         let mut model = Model::default();
         add(&mut model, 0, "a");
         let original = model.hosts[&0].clone();
-        model.hosts.insert(1, Host { status: Status::Clone, ..original.clone() });
+        model.hosts.insert(1, HostModel { status: Status::Clone, ..original.clone() });
         model.promote_clone(1, true);
         assert_eq!(model.holder("a"), Some(0));
-        model.hosts.insert(0, Host { is_connected: false, ..original });
+        model.hosts.insert(0, HostModel { is_connected: false, ..original });
         model.promote_clone(1, false);
         model.note_strays();
         assert_eq!((model.holder("a"), model.hosts[&0].status), (Some(1), Status::Clone));

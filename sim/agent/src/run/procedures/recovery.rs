@@ -13,7 +13,7 @@ use super::{
     access::REACTION_TIME,
     enrollment::RETAINED,
     machines::RETRY_INTERVAL,
-    model::{Defect, Grant, Host, State, Status, Terms},
+    model::{Defect, Grant, HostModel, State, Status, Terms},
 };
 use crate::cluster::{DATA_DIR, MANAGEMENT, SNAPSHOT_DIR, SNAPSHOT_FILE};
 
@@ -263,7 +263,7 @@ impl Operator {
     pub(super) fn lose_raft_log(&mut self, machine: usize) -> Option<()> {
         let host = self.working_host(machine).filter(|host| host.terms.is_server);
         let servers = self.model.machines(|host| host.is_enrolled() && host.terms.is_server);
-        let is_alone = |host: &Host| host.is_founder && servers == [machine];
+        let is_alone = |host: &HostModel| host.is_founder && servers == [machine];
         let Some(host) = host.filter(|host| is_alone(host) || self.model.can_spare(machine)) else {
             return Some(());
         };
