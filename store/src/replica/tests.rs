@@ -1,6 +1,7 @@
 //! Replicas that talk to each other directly, for cases that the simulator meets rarely.
 
 mod clocks;
+pub(crate) mod cluster;
 mod elections;
 mod messages;
 mod probes;
@@ -12,17 +13,14 @@ mod transfers;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::{ClusterId, NodeId};
+use quorate_core::NodeId;
 
 use super::*;
 use crate::state::{
     Command, Op, Outcome, Servers, Verb,
     tests::{session, set},
 };
-
-fn node(n: u8) -> NodeId {
-    NodeId::from_random([n; 16])
-}
+use cluster::{RaftNode, TestCluster, log_id, node};
 
 const FIRST: Position = Position { term: 1, index: 1 };
 
@@ -35,109 +33,83 @@ fn settings(n: u8) -> Settings {
     }
 }
 
-/// Servers with a perfect network and disk.
+type Cluster = TestCluster<Replica>;
+
 #[derive(Default)]
-struct Cluster {
-    replicas: BTreeMap<NodeId, Replica>,
-    replies: Vec<Reply>,
-    /// Nothing that these write is ever finished.
-    full_disks: BTreeSet<NodeId>,
-    /// Whether writes wait that say what is committed.
-    delays_commits: bool,
-    delayed: Vec<(NodeId, u64)>,
+pub(crate) struct ReplicaDriver {
+    /// The replicas that have asked to be replaced, because they are outdated or recover alone.
     replaced: Vec<NodeId>,
-    /// The part of a snapshot at this offset never arrives.
-    lost_part: Option<u64>,
-    /// The health of all sessions, if it is not good.
-    health: Option<Health>,
-    /// Packets from and to these are lost.
-    cut: BTreeSet<NodeId>,
-    /// All packets with their receivers, also the lost ones.
-    sent: Vec<(NodeId, Packet)>,
-    writes: Vec<(NodeId, Write)>,
+}
+
+impl RaftNode for Replica {
+    type Output = Output;
+    type Replies = Vec<Reply>;
+    type Driver = ReplicaDriver;
+
+    fn on_tick(&mut self, session_health: Health) {
+        self.tick(&|_| session_health);
+        probes::check_timeout(self);
+    }
+
+    fn on_packet(&mut self, packet: Packet) {
+        self.receive(packet);
+        probes::check_timeout(self);
+    }
+
+    fn on_written(&mut self, token: u64) {
+        self.written(token);
+    }
+
+    fn next_output(&mut self) -> Option<Output> {
+        self.poll()
+    }
+
+    fn dispatch(cluster: &mut Cluster, from: NodeId, output: Output) {
+        match output {
+            Output::Send(to, packet) => cluster.transmit(from, to, *packet),
+            Output::Write(write) => cluster.persist(from, *write),
+            Output::Snapshot(_) => {}
+            Output::Reply(_, reply) => cluster.replies.push(reply),
+            Output::Replace(image, Why::Accepted) => {
+                let n = (1..).find(|n| node(*n) == from).unwrap();
+                cluster.start(*image, n);
+                let presence = cluster.nodes.keys().map(|id| (*id, Presence::Alive)).collect();
+                cluster.at(from).set_presence(presence);
+            }
+            Output::Replace(..) => cluster.driver.replaced.push(from),
+            Output::TooOld => panic!("{from} is too old"),
+        }
+    }
 }
 
 impl Cluster {
-    /// The initial voters.
+    /// Starts `count` initial voters. No tick has passed yet.
     fn of(count: u8) -> Self {
         let mut cluster = Self::default();
         (1..=count).for_each(|n| cluster.start(voter_of(count, n, FIRST), n));
         cluster
     }
 
-    /// Tells all replicas who is there, and that everybody has the newest version.
-    fn know(&mut self, presence: &BTreeMap<NodeId, Presence>) {
-        for replica in self.replicas.values_mut() {
+    /// Tells all replicas the gossip status of each server, and that all run the newest version.
+    fn set_gossip(&mut self, presence: &BTreeMap<NodeId, Presence>) {
+        for replica in self.nodes.values_mut() {
             replica.set_presence(presence.clone());
             probes::check_timeout(replica);
             replica.set_versions(presence.keys().map(|id| (*id, u8::MAX)).collect());
         }
     }
 
-    fn at(&mut self, node: NodeId) -> &mut Replica {
-        self.replicas.get_mut(&node).unwrap()
-    }
-
     fn leader(&mut self) -> &mut Replica {
-        self.replicas.values_mut().find(|r| r.is_serving()).unwrap()
+        self.nodes.values_mut().find(|r| r.is_serving()).unwrap()
     }
 
     fn start(&mut self, mut image: Image, n: u8) {
         image.start(u64::from(n));
-        self.replicas.insert(node(n), Replica::new(image, settings(n)));
-    }
-
-    /// Lets this number of ticks pass, and does everything that the replicas want.
-    fn run(&mut self, ticks: u32) {
-        let health = self.health.unwrap_or(Health::Good);
-        for _ in 0..ticks {
-            self.replicas.values_mut().for_each(|r| r.tick(&|_| health));
-            self.replicas.values().for_each(probes::check_timeout);
-            self.settle();
-        }
-    }
-
-    fn settle(&mut self) {
-        while let Some((from, output)) =
-            self.replicas.iter_mut().find_map(|(id, r)| r.poll().map(|o| (*id, o)))
-        {
-            self.record(from, &output);
-            match output {
-                Output::Send(to, _) if self.cut.contains(&from) || self.cut.contains(&to) => {}
-                Output::Send(to, packet) => {
-                    let is_lost = |offset| self.lost_part == Some(offset);
-                    if !matches!(packet.body, Body::Part { offset, .. } if is_lost(offset))
-                        && let Some(replica) = self.replicas.get_mut(&to)
-                    {
-                        replica.receive(*packet);
-                        probes::check_timeout(replica);
-                    }
-                }
-                Output::Write(_) if self.full_disks.contains(&from) => {}
-                Output::Write(write) if self.delays_commits && write.hard.is_some() => {
-                    self.delayed.push((from, write.token));
-                }
-                Output::Write(write) => self.at(from).written(write.token),
-                Output::Snapshot(_) => {}
-                Output::Reply(_, reply) => self.replies.push(reply),
-                Output::Replace(image, Why::Accepted) => {
-                    let n = (1..).find(|n| node(*n) == from).unwrap();
-                    self.start(*image, n);
-                    let presence = self.replicas.keys().map(|id| (*id, Presence::Alive)).collect();
-                    self.at(from).set_presence(presence);
-                }
-                Output::Replace(..) => self.replaced.push(from),
-                Output::TooOld => panic!("{from} is too old"),
-            }
-        }
+        self.nodes.insert(node(n), Replica::new(image, settings(n)));
     }
 }
 
-fn log_id() -> LogId {
-    LogId { cluster: ClusterId::from_random([9; 16]), recovery: (0, 0) }
-}
-
-/// The disk of voter `n`, whose log begins after this snapshot.
+/// The disk of voter `n` out of `count`. Its log begins after a snapshot at the position `at`.
 fn voter_of(count: u8, n: u8, at: Position) -> Image {
     let voters: Vec<NodeId> = (1..=count).map(node).collect();
     let mut image = Image::of_first_voter(node(n), log_id(), u64::from(n), &voters).unwrap();
@@ -154,7 +126,7 @@ fn alive(count: u8) -> BTreeMap<NodeId, Presence> {
 /// Three servers that know of each other that they are alive. One of them leads.
 fn three_alive() -> Cluster {
     let mut cluster = Cluster::of(3);
-    cluster.know(&alive(3));
+    cluster.set_gossip(&alive(3));
     cluster.run(60);
     cluster
 }
@@ -167,7 +139,8 @@ fn a_log_that_diverges_at_exactly_the_index_of_the_snapshot_is_replaced() {
     let mut follower = voter_of(2, 2, FIRST);
     for index in 2..=14 {
         let at = Position { term: 2, index };
-        let (data, servers) = (Bytes::new(), Bytes::new());
+        let data = Bytes::new();
+        let servers = Bytes::new();
         follower.entries.insert(index, LogEntry { at, data, servers });
     }
     follower.hard.term = 3;
@@ -178,7 +151,7 @@ fn a_log_that_diverges_at_exactly_the_index_of_the_snapshot_is_replaced() {
     cluster.at(node(1)).propose(Ticket(1), &set("a", "1"));
     cluster.run(5);
     assert!(matches!(cluster.replies[..], [Reply::Applied(_, Outcome::Found(_))]));
-    let value = |n| cluster.replicas[&node(n)].state().keys().get("a").map(|e| e.value.clone());
+    let value = |n| cluster.nodes[&node(n)].state().keys().get("a").map(|e| e.value.clone());
     assert_eq!((value(1), value(2)), (Some("1".into()), Some("1".into())));
 }
 
@@ -187,7 +160,7 @@ fn without_the_others_a_write_is_refused_or_its_outcome_is_unknown() {
     let mut cluster = Cluster::of(2);
     cluster.run(40);
     let leader = cluster.leader().identity.node;
-    cluster.replicas.retain(|id, _| *id == leader);
+    cluster.nodes.retain(|id, _| *id == leader);
     let command = Command::Keys(Vec::new());
     cluster.at(leader).propose(Ticket(1), &command);
     cluster.run(100);
@@ -196,38 +169,39 @@ fn without_the_others_a_write_is_refused_or_its_outcome_is_unknown() {
     assert_eq!(cluster.replies, [Reply::Unknown, Reply::Refused(Refusal::NotLeader)]);
 }
 
-/// A service that stops removes its checks. Its locks must not wait for anything then.
+/// A service that stops deregisters its checks, and its locks must then be released at once. A
+/// check that the leader has never seen may still be on its way, so its session gets more time.
 #[test]
 fn a_session_ends_at_once_when_a_check_is_removed_but_not_while_it_is_unknown() {
     for (known_first, ticks, ends) in [(true, 20, true), (false, 20, false), (false, 300, true)] {
         let mut cluster = Cluster::of(1);
         cluster.run(60);
         if !known_first {
-            cluster.health = Some(Health::CheckMissing);
+            cluster.session_health = Health::CheckMissing;
         }
         let create = Command::CreateSession(Box::new(session(1)));
         cluster.at(node(1)).propose(Ticket(1), &create);
         cluster.run(20);
-        assert_eq!(cluster.replicas[&node(1)].state().sessions().iter().count(), 1);
-        cluster.health = Some(Health::CheckMissing);
+        assert_eq!(cluster.nodes[&node(1)].state().sessions().iter().count(), 1);
+        cluster.session_health = Health::CheckMissing;
         cluster.run(ticks);
-        let left = cluster.replicas[&node(1)].state().sessions().iter().count();
+        let left = cluster.nodes[&node(1)].state().sessions().iter().count();
         assert_eq!(left == 0, ends, "known before: {known_first}, missing for {ticks} ticks");
     }
 }
 
-/// Only a leader measures time. A new one does not know when a delay has begun.
+/// Only the leader times a lock delay, so a new leader cannot know how much of it has passed.
 #[test]
 fn a_lock_delay_begins_anew_with_a_new_leader() {
     let mut cluster = three_alive();
     let mut holder = session(1);
     holder.lock_delay_ns = 5_000_000_000;
     let verb = Verb::Lock(Bytes::new(), 0, holder.id);
-    let (sessions, delays) = (vec![holder.id], Vec::new());
+    let sessions = vec![holder.id];
     for command in [
         Command::CreateSession(Box::new(holder)),
         Command::Keys(vec![Op { key: "lock".into(), verb }]),
-        Command::End { sessions, delays },
+        Command::End { sessions, delays: Vec::new() },
     ] {
         cluster.leader().propose(Ticket::NONE, &command);
         cluster.run(1);
@@ -245,10 +219,10 @@ fn another_server_takes_over_when_the_disk_of_the_leader_is_full() {
     let mut cluster = Cluster::of(3);
     cluster.run(40);
     let first = cluster.leader().identity.node;
-    cluster.full_disks.insert(first);
+    cluster.stalled_disks.insert(first);
     let command = set("a", "1");
     cluster.at(first).propose(Ticket(1), &command);
-    // The others are not enough while one of them is down.
+    // The leader does not hand over while a follower is down, because one server is no quorum.
     let alive = |n| (node(n), Presence::Alive);
     let down = |n| (node(n), Presence::Failed);
     let others: Vec<u8> = (1..=3).filter(|n| node(*n) != first).collect();
@@ -260,7 +234,7 @@ fn another_server_takes_over_when_the_disk_of_the_leader_is_full() {
     cluster.run(1);
     let second = cluster.leader().identity.node;
     assert_ne!(first, second);
-    // The first server does not learn what became of the write.
+    // The former leader's disk is still full, so it never learns the outcome of the write.
     cluster.run(200);
     assert_eq!(cluster.replies, [Reply::Unknown]);
     cluster.replies.clear();
@@ -271,10 +245,10 @@ fn another_server_takes_over_when_the_disk_of_the_leader_is_full() {
 
 #[test]
 fn servers_with_full_disks_do_not_ask_each_other_without_end() {
-    let full_disks = [node(1), node(2)].into();
-    let mut cluster = Cluster { full_disks, ..Cluster::of(2) };
+    let stalled_disks = [node(1), node(2)].into();
+    let mut cluster = Cluster { stalled_disks, ..Cluster::of(2) };
     cluster.run(10);
-    assert!(cluster.replicas.values().all(|r| !r.is_serving()));
+    assert!(cluster.nodes.values().all(|r| !r.is_serving()));
 }
 
 #[test]
@@ -287,21 +261,22 @@ fn a_removed_server_takes_part_until_another_one_has_that_on_disk() {
     leader.remove_server(other);
     cluster.run(20);
     assert!(cluster.leader().state().servers().was_removed(other));
-    // If the leader restarts now, it needs the vote of the other one.
-    assert_eq!(cluster.replaced, []);
+    // The leader's disk does not yet say that the removal is committed. After a restart, the leader
+    // would need the vote of the removed server, which therefore must keep its replica.
+    assert_eq!(cluster.driver.replaced, []);
     assert_eq!(cluster.leader().kept_voters(), [node(1), node(2)]);
     for (from, token) in std::mem::take(&mut cluster.delayed) {
         cluster.at(from).written(token);
     }
     cluster.run(20);
     assert_eq!(cluster.leader().kept_voters(), [node(3 - other as u8)]);
-    assert_eq!(cluster.replaced, [node(other as u8)]);
+    assert_eq!(cluster.driver.replaced, [node(other as u8)]);
 }
 
 #[test]
 fn a_restarted_server_knows_what_the_cluster_keeps_for_itself() {
     let mut cluster = Cluster::of(2);
-    cluster.know(&alive(2));
+    cluster.set_gossip(&alive(2));
     cluster.run(40);
     cluster.delays_commits = true;
     let ops = || vec![Op { key: "a".into(), verb: Verb::Set("1".into(), 0) }];
@@ -319,9 +294,9 @@ fn a_read_needs_a_server_that_is_in_no_newer_term() {
     let mut cluster = Cluster::of(3);
     cluster.run(40);
     let leader = cluster.leader().identity.node;
-    let other = cluster.replicas.values().find(|r| !r.is_serving()).unwrap();
+    let other = cluster.nodes.values().find(|r| !r.is_serving()).unwrap();
     let ack = other.ack().unwrap();
-    cluster.replicas.retain(|id, _| *id == leader);
+    cluster.nodes.retain(|id, _| *id == leader);
     let newer = Ack { term: ack.term + 1, ..ack };
     let replica = cluster.at(leader);
     replica.confirm_read(Ticket(1), Some(newer));
@@ -336,13 +311,14 @@ fn a_new_kind_of_command_needs_servers_that_know_it() {
     let replica = cluster.at(node(1));
     let new = RELEASED + 1;
     replica.set_presence([(node(2), Presence::Failed), (node(3), Presence::Alive)].into());
-    // A server in the log matters although it is down, and so does one that is about to join.
+    // Server 2 counts although it is down, because it is a voter. Server 3 counts because it is
+    // about to join.
     replica.set_versions([(node(1), new), (node(2), RELEASED), (node(3), RELEASED)].into());
     assert_eq!(replica.outdated(RELEASED), []);
     assert_eq!(replica.outdated(new), [node(2), node(3)]);
     replica.set_versions([(node(1), new), (node(2), new), (node(3), new)].into());
     assert_eq!(replica.outdated(new), []);
-    // The second server was replaced.
+    // Gossip has forgotten server 2, as after a replacement. Its last known version still counts.
     replica.set_versions([(node(1), new), (node(3), new)].into());
     assert_eq!(replica.outdated(new), []);
 }
@@ -350,7 +326,7 @@ fn a_new_kind_of_command_needs_servers_that_know_it() {
 #[test]
 fn a_server_of_unknown_version_blocks_only_what_the_log_lacks() {
     let mut cluster = Cluster::of(3);
-    cluster.know(&alive(3));
+    cluster.set_gossip(&alive(3));
     cluster.run(40);
     let op = Op { key: "acl/token/a".into(), verb: Verb::Set("{}".into(), 0) };
     cluster.leader().propose(Ticket(1), &Command::Own(vec![op]));
@@ -361,22 +337,22 @@ fn a_server_of_unknown_version_blocks_only_what_the_log_lacks() {
     assert_eq!(leader.outdated(RELEASED + 2), [node(3)]);
 }
 
-/// It would block new kinds of commands.
+/// A dead non-voter that stayed in the Raft configuration would block new kinds of commands.
 #[test]
 fn a_server_that_dies_before_it_votes_is_removed() {
     let mut cluster = Cluster::of(3);
-    cluster.know(&alive(4));
+    cluster.set_gossip(&alive(4));
     cluster.run(40);
     let leader = cluster.leader().identity.node;
     cluster.start(Image::empty(node(4), log_id(), 4), 4);
     cluster.at(node(4)).set_presence(alive(4));
     let is_in_log = |c: &Cluster| {
-        let servers = c.replicas[&leader].state().servers();
+        let servers = c.nodes[&leader].state().servers();
         servers.iter().any(|(_, s)| s.node == node(4))
     };
     cluster.run(5);
     assert!(is_in_log(&cluster));
-    cluster.replicas.remove(&node(4));
+    cluster.nodes.remove(&node(4));
     cluster.at(leader).set_presence(alive(3));
     cluster.run(300);
     assert!(!is_in_log(&cluster));
@@ -391,7 +367,7 @@ fn an_operator_decides_when_servers_vote_and_when_they_go() {
         (r#"{"server_stabilization_time": {"secs": 60, "nanos": 0}}"#, false, false),
     ] {
         let mut cluster = Cluster::of(3);
-        cluster.know(&alive(4));
+        cluster.set_gossip(&alive(4));
         cluster.run(40);
         let leader = cluster.leader();
         let verb = Verb::Set(Bytes::from_static(wanted.as_bytes()), 0);
@@ -401,13 +377,13 @@ fn an_operator_decides_when_servers_vote_and_when_they_go() {
         cluster.start(Image::empty(node(4), log_id(), 4), 4);
         cluster.at(node(4)).set_presence(alive(4));
         let votes = |c: &Cluster, n: u8| {
-            let servers = c.replicas[&leader].state().servers();
+            let servers = c.nodes[&leader].state().servers();
             servers.iter().any(|(_, s)| s.node == node(n) && s.is_voter)
         };
         cluster.run(100);
         assert_eq!(votes(&cluster, 4), votes_soon, "{wanted}");
         let failed = (1..=3).find(|n| node(*n) != leader).unwrap();
-        cluster.replicas.remove(&node(failed));
+        cluster.nodes.remove(&node(failed));
         let mut rest = alive(4);
         rest.insert(node(failed), Presence::Failed);
         cluster.at(leader).set_presence(rest);
@@ -463,50 +439,52 @@ fn the_log_in_memory_has_a_limit_and_those_behind_it_get_a_snapshot() {
     for n in 1..=3 {
         let mut image = voter_of(3, n, FIRST);
         image.start(u64::from(n));
-        cluster.replicas.insert(node(n), Replica::new(image, Settings { seed: n.into(), ..big }));
+        cluster.nodes.insert(node(n), Replica::new(image, Settings { seed: n.into(), ..big }));
     }
     cluster.run(60);
     let leader = cluster.leader().identity.node;
-    let late = cluster.replicas.keys().copied().find(|id| *id != leader).unwrap();
-    let behind = cluster.replicas.remove(&late).unwrap();
+    let late = cluster.nodes.keys().copied().find(|id| *id != leader).unwrap();
+    let behind = cluster.nodes.remove(&late).unwrap();
     for n in 0..40 {
         let command = set(&format!("k{n}"), vec![n; 500]);
         cluster.at(leader).propose(Ticket::NONE, &command);
         cluster.run(2);
     }
-    let log = cluster.replicas[&leader].raft.as_ref().unwrap().store();
+    let log = cluster.nodes[&leader].raft.as_ref().unwrap().store();
     assert!(log.bytes <= 3000 && log.new_bytes > 20_000, "{} {}", log.bytes, log.new_bytes);
-    cluster.replicas.insert(late, behind);
+    cluster.nodes.insert(late, behind);
     cluster.run(100);
-    assert_eq!(cluster.replicas[&late].state().keys().len(), 40);
+    assert_eq!(cluster.nodes[&late].state().keys().len(), 40);
 }
 
-/// Three servers, and the one of them that has the first 200 bytes of a snapshot with four keys.
+/// Returns a cluster of three, and the ID of a follower whose snapshot transfer is stuck after 200
+/// bytes. The snapshot has four keys.
 fn stopped_in_a_snapshot() -> (Cluster, NodeId) {
     let mut cluster = three_alive();
     let leader = cluster.leader().identity.node;
-    let late = cluster.replicas.keys().copied().find(|id| *id != leader).unwrap();
-    let behind = cluster.replicas.remove(&late).unwrap();
+    let late = cluster.nodes.keys().copied().find(|id| *id != leader).unwrap();
+    let behind = cluster.nodes.remove(&late).unwrap();
     for n in 0..80 {
         cluster.leader().propose(Ticket::NONE, &set(&format!("k{}", n % 4), vec![n; 1500]));
         cluster.run(2);
     }
-    cluster.replicas.insert(late, behind);
+    cluster.nodes.insert(late, behind);
     cluster.lost_part = Some(200);
     cluster.run(10);
-    assert_eq!(cluster.replicas[&late].state().keys().len(), 0);
+    assert_eq!(cluster.nodes[&late].state().keys().len(), 0);
     (cluster, late)
 }
 
 #[test]
 fn a_snapshot_goes_on_where_the_follower_is_if_that_has_less_than_before() {
     let (mut cluster, late) = stopped_in_a_snapshot();
-    let (id, at) = (cluster.at(late).identity.id, cluster.leader().last());
-    // An answer from before it began again.
+    let id = cluster.at(late).identity.id;
+    let at = cluster.leader().last();
+    // A late acknowledgement from an earlier transfer claims 500 bytes. The follower has only 200.
     cluster.leader().on_received(id, at, 500);
     cluster.lost_part = None;
     cluster.run(10);
-    assert_eq!(cluster.replicas[&late].state().keys().len(), 4);
+    assert_eq!(cluster.nodes[&late].state().keys().len(), 4);
 }
 
 #[test]
@@ -542,15 +520,15 @@ fn a_leader_that_leaves_finishes_a_snapshot_first() {
 fn half_a_snapshot_is_dropped_after_some_time() {
     let mut cluster = Cluster::of(1);
     cluster.run(60);
-    // Each part begins that time anew.
+    // Each part restarts the timeout, so the unfinished restore survives both waits.
     for offset in [0, 100] {
         let part = Command::Restore { offset, part: vec![1; 100].into(), is_last: false };
         cluster.at(node(1)).propose(Ticket::NONE, &part);
         cluster.run(11_000);
-        assert_eq!(cluster.replicas[&node(1)].state().restoring() as u64, offset + 100);
+        assert_eq!(cluster.nodes[&node(1)].state().restoring() as u64, offset + 100);
     }
     cluster.run(2000);
-    assert_eq!(cluster.replicas[&node(1)].state().restoring(), 0);
+    assert_eq!(cluster.nodes[&node(1)].state().restoring(), 0);
 }
 
 #[test]
@@ -560,11 +538,11 @@ fn a_clock_step_rewrites_the_deadlines_of_up_to_16_mib_of_keys() {
     const TTL: u64 = 600_000;
     for (excess, deadline) in [(0, START + STEP + TTL), (1, START + TTL)] {
         let mut cluster = Cluster::of(1);
-        cluster.know(&alive(1));
+        cluster.set_gossip(&alive(1));
         cluster.at(node(1)).set_clocks(START, 0);
         cluster.run(60);
         for n in 0..256 {
-            // A key counts 24 bytes more.
+            // Each key counts as its length plus 24 bytes, so 256 keys make 16 MiB plus `excess`.
             let bytes = (64 << 10) - 24 + if n == 0 { excess } else { 0 };
             let key = format!("{n:03}{}", "k".repeat(bytes - 3));
             let verbs = [Verb::Set(Bytes::new(), 0), Verb::Expire { after_ms: TTL, now_ms: START }];

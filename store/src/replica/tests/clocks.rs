@@ -1,11 +1,11 @@
-//! The time by which keys expire, when wall clocks step or differ.
+//! Tests of the clock by which keys expire, when wall clocks step or differ between servers.
 
 use super::{probes::entry, *};
 
 const START: u64 = 1_800_000_000_000;
 const HOUR: u64 = 3_600_000;
 
-/// Writes a key that lives for two days from each of these times.
+/// A command that sets the key `ttl`, and gives it a TTL of two days once for each time in `times`.
 fn with_ttl(times: &[u64]) -> Command {
     let ttls = times.iter().map(|now_ms| Verb::Expire { after_ms: 48 * HOUR, now_ms: *now_ms });
     let verbs = [Verb::Set(Bytes::new(), 0)].into_iter().chain(ttls);
@@ -15,14 +15,14 @@ fn with_ttl(times: &[u64]) -> Command {
 /// Three servers whose clocks show [`START`].
 fn at_start() -> Cluster {
     let mut cluster = Cluster::led_by_first(3);
-    for replica in cluster.replicas.values_mut() {
+    for replica in cluster.nodes.values_mut() {
         replica.set_clocks(START, 0);
     }
     cluster.run(1);
     cluster
 }
 
-/// Lets the wall clock of a server step. Returns whether it goes by the new time a tick later.
+/// Steps the wall clock of server `n`. Returns whether its expiry clock has followed a tick later.
 fn follows_a_step(cluster: &mut Cluster, n: u8, wall: u64) -> bool {
     cluster.server(n).set_clocks(wall, 0);
     cluster.run(1);
@@ -41,7 +41,7 @@ fn a_leader_without_deadlines_follows_its_wall_clock_unless_a_write_may_add_one(
 #[test]
 fn a_follower_without_deadlines_follows_its_wall_clock_unless_it_may_lack_one() {
     let mut cluster = at_start();
-    cluster.full_disks.insert(node(3));
+    cluster.stalled_disks.insert(node(3));
     cluster.write(&set("a", "1"));
     cluster.run(30);
     assert!(follows_a_step(&mut cluster, 2, START + HOUR));
@@ -65,7 +65,8 @@ fn a_clock_that_keeps_stepping_costs_one_entry_for_each_review() {
 
 #[test]
 fn a_rebase_from_before_the_start_does_not_move_the_clock_again() {
-    let (mut cluster, mut image) = (Cluster::default(), voter_of(1, 1, FIRST));
+    let mut cluster = Cluster::default();
+    let mut image = voter_of(1, 1, FIRST);
     let rebase = with_ttl(&[START - 23 * HOUR, START - 24 * HOUR]);
     image.entries.insert(2, entry(2, rebase.to_bytes()));
     cluster.start(image, 1);

@@ -23,10 +23,10 @@ fn each_term_and_each_start_has_another_election_timeout() {
 #[test]
 fn the_first_living_voter_follows_a_failed_leader_at_once() {
     let mut cluster = Cluster::led_by_first(3);
-    cluster.replicas.remove(&node(1));
+    cluster.nodes.remove(&node(1));
     let mut presence = alive(3);
     presence.insert(node(1), Presence::Failed);
-    cluster.know(&presence);
+    cluster.set_gossip(&presence);
     assert!(cluster.run_until(|c| c.server(2).is_serving()) <= 3);
 }
 
@@ -35,10 +35,10 @@ fn a_leader_is_not_its_own_successor() {
     let mut cluster = Cluster::led_by_first(3);
     let mut presence = alive(3);
     presence.insert(node(2), Presence::Failed);
-    cluster.know(&presence);
+    cluster.set_gossip(&presence);
     assert!(!cluster.leader().disk_failed(), "one other server is no quorum");
     presence.insert(node(3), Presence::Failed);
-    cluster.know(&presence);
+    cluster.set_gossip(&presence);
     assert!(!cluster.leader().hand_over(None));
 }
 

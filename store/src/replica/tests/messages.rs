@@ -10,8 +10,13 @@ use super::{
 #[test]
 fn a_message_keeps_its_fields_on_the_way_to_the_library() {
     let sent = message(MsgAppendResponse, 3, |m| {
-        (m.log_term, m.index, m.commit, m.commit_term) = (4, 5, 6, 7);
-        (m.request_snapshot, m.reject, m.reject_hint) = (8, true, 9);
+        m.log_term = 4;
+        m.index = 5;
+        m.commit = 6;
+        m.commit_term = 7;
+        m.request_snapshot = 8;
+        m.reject = true;
+        m.reject_hint = 9;
         m.context = "context".into();
     });
     assert_eq!(RaftMessage::from_raft(&sent.to_raft().unwrap()), Some(*sent));
@@ -30,7 +35,10 @@ fn a_message_that_makes_no_sense_is_ignored() {
     ] {
         let at = Position { index: last.index + 1 + gap, ..last };
         let append = message(MsgAppend, term, |m| {
-            (m.from, m.to, m.log_term, m.index) = (from, to, last.term, last.index);
+            m.from = from;
+            m.to = to;
+            m.log_term = last.term;
+            m.index = last.index;
             m.entries.push(LogEntry { at, ..entry(0, "") }.to_raft());
         });
         cluster.tell(1, 2, Body::Raft(append));
@@ -43,7 +51,11 @@ fn a_follower_knows_how_far_it_is_behind_before_it_has_the_entries() {
     let mut cluster = Cluster::led_by_first(3);
     let Position { term, index } = cluster.server(2).last();
     let end = index + 100;
-    let append = message(MsgAppend, term, |m| (m.log_term, m.index, m.commit) = (term, end, end));
+    let append = message(MsgAppend, term, |m| {
+        m.log_term = term;
+        m.index = end;
+        m.commit = end;
+    });
     cluster.tell(1, 2, Body::Raft(append));
     assert_eq!(cluster.server(2).behind(), 100);
 }
@@ -61,7 +73,8 @@ fn a_follower_begins_anew_if_a_heartbeat_names_an_entry_that_it_has_lost() {
 fn a_shorter_log_is_outdated_unless_a_newer_leader_has_written_it() {
     let mut cluster = Cluster::led_by_first(3);
     cluster.write(&set("a", "1"));
-    let (last, start) = (cluster.server(2).last(), cluster.server(2).identity.start);
+    let last = cluster.server(2).last();
+    let start = cluster.server(2).identity.start;
     for (term, answer) in
         [(last.term, Body::Outdated(start, last.index)), (last.term + 1, Body::Confirmed(start))]
     {
@@ -73,17 +86,17 @@ fn a_shorter_log_is_outdated_unless_a_newer_leader_has_written_it() {
 #[test]
 fn a_start_is_confirmed_when_the_earlier_writes_are_on_disk() {
     let mut cluster = Cluster::led_by_first(3);
-    cluster.full_disks.insert(node(2));
+    cluster.stalled_disks.insert(node(2));
     cluster.write(&set("a", "1"));
-    let (last, start) = (cluster.server(3).last(), cluster.server(3).identity.start);
+    let last = cluster.server(3).last();
+    let start = cluster.server(3).identity.start;
     assert_eq!(cluster.tell(3, 2, Body::Ask(last)), []);
-    let (_, write) = cluster.writes.iter().rfind(|(by, _)| *by == node(2)).unwrap();
-    let token = write.token;
-    cluster.server(2).written(token);
+    cluster.resume_disk(node(2));
     assert!(bodies(outputs(cluster.server(2))).contains(&Body::Confirmed(start)));
 }
 
-/// Otherwise, a simulation would depend on a hash table of the library.
+/// The `raft` crate emits messages in the order of a hash table. The replica sorts them, so that
+/// simulations do not depend on that order.
 #[test]
 fn messages_leave_in_the_order_of_the_servers() {
     let write = |leader: &mut Replica| leader.propose(Ticket::NONE, &set("a", "1"));

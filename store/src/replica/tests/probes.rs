@@ -1,11 +1,12 @@
-//! Gives single inputs to the servers of a cluster, and looks at what they do.
+//! Helpers that give a single input to one replica of a cluster, and return its outputs.
 
 use raft::eraftpb::{Message, MessageType};
 
 use super::*;
 
-/// The library replaces the election timeout by a random one. After each input, it has to have
-/// the one that the seed gives for its term and role.
+/// Asserts that the `raft` crate uses the election timeout that the replica has derived from its
+/// seed. The crate draws a random timeout of its own whenever its term or role changes, which would
+/// make simulations nondeterministic.
 pub(super) fn check_timeout(replica: &Replica) {
     let Some(raft) = replica.raft.as_ref().map(|node| &node.raft) else { return };
     assert_eq!(replica.timeout.drawn_for, Some((raft.term, raft.state)));
@@ -33,7 +34,9 @@ pub(super) fn message(
 ) -> Box<RaftMessage> {
     let mut message = Message::default();
     message.set_msg_type(kind);
-    (message.from, message.to, message.term) = (1, 2, term);
+    message.from = 1;
+    message.to = 2;
+    message.term = term;
     change(&mut message);
     Box::new(RaftMessage::from_raft(&message).unwrap())
 }
@@ -44,50 +47,23 @@ pub(super) fn entry(index: u64, data: impl Into<Bytes>) -> LogEntry {
 }
 
 impl Cluster {
-    /// Servers that have just elected the first one.
+    /// Starts `count` voters, and runs until server 1 is their leader.
     pub(super) fn led_by_first(count: u8) -> Self {
         let mut cluster = Self::of(count);
-        cluster.know(&alive(count));
+        cluster.set_gossip(&alive(count));
         cluster.run(10);
         assert!(cluster.server(1).is_serving());
         cluster.sent.clear();
         cluster
     }
 
-    pub(super) fn server(&mut self, n: u8) -> &mut Replica {
-        self.at(node(n))
-    }
-
-    pub(super) fn cut_off(&mut self, servers: &[u8]) {
-        self.cut = servers.iter().copied().map(node).collect();
-    }
-
-    pub(super) fn record(&mut self, from: NodeId, output: &Output) {
-        match output {
-            Output::Send(to, packet) => self.sent.push((*to, (**packet).clone())),
-            Output::Write(write) => self.writes.push((from, (**write).clone())),
-            _ => {}
-        }
-    }
-
-    /// Lets the leader write, and a tick pass.
+    /// Proposes `command` at the leader, and lets one tick pass.
     pub(super) fn write(&mut self, command: &Command) {
         self.leader().propose(Ticket::NONE, command);
         self.run(1);
     }
 
-    /// Returns the number of ticks that it has taken.
-    pub(super) fn run_until(&mut self, is_done: impl Fn(&mut Self) -> bool) -> u32 {
-        for ticks in 0..1000 {
-            if is_done(self) {
-                return ticks;
-            }
-            self.run(1);
-        }
-        panic!("it does not happen");
-    }
-
-    /// Gives a packet to a server. Returns what it wants then, which nobody carries out.
+    /// Delivers one packet, and returns the receiver's outputs without carrying them out.
     pub(super) fn tell(&mut self, from: u8, to: u8, body: Body) -> Vec<Output> {
         let packet = self.server(from).packet(body);
         let replica = self.server(to);

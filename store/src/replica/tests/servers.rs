@@ -1,4 +1,4 @@
-//! Servers that are removed, and one that continues alone.
+//! Tests of removing servers from Raft, and of recovering with one server after a loss of quorum.
 
 use raft::eraftpb::MessageType::MsgHeartbeat;
 
@@ -8,9 +8,9 @@ use super::{
 };
 use crate::{encoding::encode, state::ServerChange};
 
-/// Tells the leader what membership says about one of the servers. The others are alive.
+/// Tells the leader that gossip reports `presence` for server `n`, and all other servers as alive.
 fn report(cluster: &mut Cluster, n: u8, presence: Presence) {
-    let mut all = alive(cluster.replicas.len() as u8);
+    let mut all = alive(cluster.nodes.len() as u8);
     all.insert(node(n), presence);
     cluster.server(1).set_presence(all);
 }
@@ -21,7 +21,7 @@ fn a_removed_server_and_those_who_wait_learn_of_it_at_once() {
     cluster.leader().take_changes();
     cluster.leader().remove_server(3);
     cluster.run_until(|c| c.leader().state().servers().was_removed(3));
-    assert_eq!(cluster.replaced, [node(3)]);
+    assert_eq!(cluster.driver.replaced, [node(3)]);
     assert!(cluster.leader().take_changes().all);
 }
 
@@ -51,7 +51,7 @@ fn a_leader_that_inherits_its_own_removal_steps_down() {
     cluster.run_until(|c| c.server(1).state().servers().was_removed(1));
     assert_eq!(cluster.server(1).role(), Some(Role::Follower));
     cluster.run_until(|c| c.server(2).is_serving() || c.server(3).is_serving());
-    assert_eq!(cluster.replaced, [node(1)]);
+    assert_eq!(cluster.driver.replaced, [node(1)]);
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn a_voter_goes_when_membership_forgets_it_as_a_failed_one() {
 fn a_leader_remembers_nothing_of_a_removed_server() {
     let mut cluster = Cluster::led_by_first(3);
     cluster.start(Image::empty(node(4), log_id(), 4), 4);
-    cluster.know(&alive(4));
+    cluster.set_gossip(&alive(4));
     cluster.run_until(|c| c.leader().state().servers().voters().count() == 4);
     report(&mut cluster, 4, Presence::Left);
     cluster.run_until(|c| c.leader().state().servers().was_removed(4));

@@ -7,7 +7,7 @@ use super::{
     *,
 };
 
-/// The only voter, with these commands from index 2 on. All are committed.
+/// Starts a single voter whose log has `commands` as committed entries, from index 2 on.
 fn alone_with(commands: &[Vec<u8>]) -> Replica {
     let mut image = voter_of(1, 1, FIRST);
     for (index, data) in (2..).zip(commands) {
@@ -32,7 +32,8 @@ fn a_server_that_is_too_old_takes_part_in_nothing() {
     assert_eq!((replica.ack(), outputs(&mut replica)), (None, Vec::new()));
 }
 
-/// How many of the writes of server 2 for this number of entries contain its vote.
+/// Commits `entries` entries. Returns how many of server 2's disk writes in that time include the
+/// hard state (term, vote and commit index).
 fn votes_written_with(cluster: &mut Cluster, entries: usize) -> usize {
     cluster.writes.clear();
     (0..entries).for_each(|_| cluster.write(&set("a", "1")));
@@ -82,7 +83,7 @@ fn the_library_gets_the_entries_that_fit_and_at_least_one() {
         (1000, None, 100..=100),
         (1000, Some(2500), 2..=2),
         (1000, Some(10), 1..=1),
-        // An entry takes memory even without data.
+        // An entry takes memory even without data, so the limit also applies to empty entries.
         (0, Some(1000), 2..=50),
     ] {
         let found = log_with(bytes).entries(2, 102, limit, GetEntriesContext::empty(false));

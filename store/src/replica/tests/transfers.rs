@@ -58,7 +58,7 @@ fn a_former_leader_gives_up_its_snapshot_and_the_entries_after_it() {
 #[test]
 fn a_follower_calls_no_election_while_it_writes_a_snapshot() {
     let mut cluster = with_third_behind(Some(200));
-    cluster.full_disks.insert(node(3));
+    cluster.stalled_disks.insert(node(3));
     cluster.lost_part = None;
     cluster.run_until(|c| c.server(3).state().keys().get("large").is_some());
     cluster.cut_off(&[3]);
@@ -69,7 +69,8 @@ fn a_follower_calls_no_election_while_it_writes_a_snapshot() {
 #[test]
 fn a_follower_joins_only_the_parts_of_one_snapshot_and_each_one_once() {
     let mut cluster = Cluster::led_by_first(3);
-    let (term, mut state) = (cluster.leader().term() + 1, cluster.leader().state().clone());
+    let term = cluster.leader().term() + 1;
+    let mut state = cluster.leader().state().clone();
     state.apply(60, set("a", "1"));
     let data = Bytes::from(state.to_bytes());
     let total = data.len();
@@ -81,8 +82,11 @@ fn a_follower_joins_only_the_parts_of_one_snapshot_and_each_one_once() {
         ("its beginning", 60, 0..30, 30),
         ("its end", 60, 30..total, total),
     ] {
-        let (at, message) = (Position { term, index }, message(MsgSnapshot, term, |_| {}));
-        let (total, offset, part) = (total as u64, range.start as u64, data.slice(range));
+        let at = Position { term, index };
+        let message = message(MsgSnapshot, term, |_| {});
+        let total = total as u64;
+        let offset = range.start as u64;
+        let part = data.slice(range);
         let answers = bodies(cluster.tell(1, 2, Body::Part { message, at, total, offset, part }));
         assert_eq!(answers, [Body::Received { at, bytes: has as u64 }], "{what}");
     }

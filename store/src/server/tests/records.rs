@@ -1,4 +1,5 @@
-//! What a leader writes without being asked, and what agents get of the cluster's own records.
+//! Tests of the internal records, such as tokens and prepared queries: how the leader maintains
+//! them in the background, and how agents replicate them.
 
 use super::*;
 use crate::{
@@ -23,7 +24,8 @@ fn create_query(alone: &mut Cluster, session: &str) -> u16 {
 
 /// A server that has just ended the session of a prepared query, as it does after its TTL.
 fn with_ended_query() -> Cluster {
-    let (mut alone, id) = (Cluster::alone(), session(1).id);
+    let mut alone = Cluster::alone();
+    let id = session(1).id;
     alone.ask(Request::Write(Command::CreateSession(Box::new(session(1)))), 1, 0);
     assert_eq!(create_query(&mut alone, &id.to_string()), 200);
     alone.replica().propose(Ticket::NONE, &Command::End { sessions: vec![id], delays: Vec::new() });
@@ -52,7 +54,7 @@ fn the_name_of_an_ended_query_is_free_at_once_and_a_read_writes_nothing() {
 fn the_use_of_an_initial_secret_is_written_together_with_its_token() {
     let mut alone = initial::start(None);
     alone.first().control.management = Some("another".into());
-    alone.step_until(|alone| alone.servers[&node(1)].ledger.acls.accessor("another").is_some());
+    alone.step_until(|alone| alone.nodes[&node(1)].ledger.acls.accessor("another").is_some());
     assert_eq!(record_use(alone.replica().state(), "another"), None);
 }
 
@@ -60,7 +62,7 @@ fn the_use_of_an_initial_secret_is_written_together_with_its_token() {
 fn a_slow_disk_does_not_get_the_same_repair_with_each_tick() {
     let mut alone = initial::start(None);
     let before = alone.replica().last().index;
-    alone.slow = Some(node(1));
+    alone.stalled_disks.insert(node(1));
     alone.first().control.management = Some("another".into());
     alone.run(50);
     let entries = alone.replica().last().index - before;
@@ -69,7 +71,7 @@ fn a_slow_disk_does_not_get_the_same_repair_with_each_tick() {
 
 #[test]
 fn a_restored_revocation_takes_effect_once_the_leader_can_write_it() {
-    let mut alone = Cluster::controlled(1);
+    let mut alone = Cluster::with_acls(1);
     let [entry, saved] = revocations::keys("host");
     alone.replica().write_own([put(saved, &Revocation::default(), None)]);
     for (protocol, is_written) in [(RELEASED, false), (PROTOCOL_VERSIONS.1, true)] {
@@ -83,7 +85,7 @@ fn a_restored_revocation_takes_effect_once_the_leader_can_write_it() {
 
 #[test]
 fn an_agent_waits_for_changes_of_access_and_gets_only_those() {
-    let mut alone = Cluster::controlled(1);
+    let mut alone = Cluster::with_acls(1);
     let version = alone.first().ledger.version();
     let client = alone.send(read(Query::Access(version), Some(version)), 1, 0);
     for key in ["authority/1", "acl/role/a"] {
@@ -116,14 +118,14 @@ fn a_copy_from_a_lost_log_is_replaced_although_the_new_one_has_its_id_and_indexe
 
 #[test]
 fn a_copy_fits_every_server_of_its_log_and_outlasts_another_default_policy() {
-    let mut cluster = Cluster::controlled(3);
+    let mut cluster = Cluster::with_acls(3);
     let copy = cluster.first().ledger.version();
-    for server in cluster.servers.values_mut() {
+    for server in cluster.nodes.values_mut() {
         server.settings.seed += 10;
         server.control.switch = Some(Switch { is_on: true, ..Switch::default() });
     }
     cluster.run(100);
-    for server in cluster.servers.values_mut() {
+    for server in cluster.nodes.values_mut() {
         server.read_ledger();
         assert!(!server.ledger.acls.switch().denies);
         assert_eq!(server.ledger.version() >> INDEX_BITS, copy >> INDEX_BITS);
@@ -141,8 +143,8 @@ fn a_server_remembers_what_it_allows_only_by_default() {
         Vec::from_iter(control.seen.take().into_iter().map(|(_, need)| need.name))
     };
     assert_eq!(write(&mut alone, &first), ["a"]);
-    // A server that runs takes another configuration at once.
-    let server = alone.servers.remove(&node(1)).unwrap().with_control(second.clone());
-    alone.servers.insert(node(1), server);
+    // A running server uses a new `Control` at once, so the next write is recorded in `second`.
+    let server = alone.nodes.remove(&node(1)).unwrap().with_control(second.clone());
+    alone.nodes.insert(node(1), server);
     assert_eq!(write(&mut alone, &second), ["a"]);
 }

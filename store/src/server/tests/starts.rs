@@ -1,12 +1,12 @@
-//! A replica starts, or takes the place of another one.
+//! Tests of how a server starts its replica, and replaces the replica in a recovery.
 
 use super::*;
 
 fn recover(cluster: &mut Cluster, id: NodeId) {
-    cluster.servers.get_mut(&id).unwrap().request(Request::Recover.into(), 0);
+    cluster.at(id).request(Request::Recover.into(), 0);
     cluster.run(60);
     assert_eq!(cluster.replies.remove(&0), Some(Response::Done));
-    assert!(cluster.servers[&id].replica().unwrap().is_serving());
+    assert!(cluster.nodes[&id].replica().unwrap().is_serving());
 }
 
 #[test]
@@ -32,7 +32,7 @@ fn a_new_replica_asks_to_join_without_news_from_membership() {
 #[test]
 fn a_server_without_a_replica_refuses_each_attempt() {
     let server = Server::new(None, Members::new(node(1)), Settings::new(1));
-    let mut cluster = Cluster { servers: [(node(1), server)].into(), ..Cluster::default() };
+    let mut cluster = Cluster { nodes: [(node(1), server)].into(), ..Cluster::default() };
     for doubts in [0, 1] {
         assert_eq!(cluster.ask(set("1"), 1, doubts), Response::NotLeader);
     }
@@ -41,10 +41,10 @@ fn a_server_without_a_replica_refuses_each_attempt() {
 #[test]
 fn servers_that_continue_alone_at_the_same_time_have_different_logs() {
     let mut two = Cluster::new(2, &Control::default());
-    two.isolate(node(1));
+    two.cut_off(&[1]);
     let [one, other] = [1, 2].map(|n| {
         recover(&mut two, node(n));
-        two.servers[&node(n)].replica().unwrap().identity().log_id
+        two.nodes[&node(n)].replica().unwrap().identity().log_id
     });
     assert_ne!(one, other);
 }
@@ -68,7 +68,8 @@ fn a_recovery_skips_the_lost_fencing_tokens_before_anybody_asks() {
 #[test]
 fn a_client_that_waits_for_a_lock_is_dropped_with_the_replica() {
     let mut alone = Cluster::alone();
-    let (old, new) = (Session { lock_delay_ns: 500_000_000, ..session(1) }, session(2));
+    let old = Session { lock_delay_ns: 500_000_000, ..session(1) };
+    let new = session(2);
     let [first, second] = [old.id, new.id].map(|id| op("a", Verb::Lock("1".into(), 0, id)));
     let end = Command::End { sessions: vec![old.id], delays: Vec::new() };
     for session in [old, new] {
