@@ -1,5 +1,5 @@
-//! Strings and vectors with a maximum length. That of a vector is checked before memory is
-//! allocated: postcard alone would decode a count of four billion from five bytes.
+//! Strings and vectors with a maximum length. The length of a vector is checked before memory is
+//! allocated, because five bytes of postcard input can announce four billion elements.
 
 use alloc::{string::String, vec::Vec};
 use core::{fmt, marker::PhantomData, ops::Deref};
@@ -36,7 +36,7 @@ impl<T, const N: usize> BoundedVec<T, N> {
     /// Takes `v` if it has at most `N` elements.
     ///
     /// # Errors
-    /// [`TooLong`].
+    /// Fails if `v` has more than `N` elements.
     pub fn new(v: Vec<T>) -> Result<Self, TooLong> {
         TooLong::check(v.len(), N).map(|()| Self(v))
     }
@@ -60,7 +60,8 @@ impl<T, const N: usize> BoundedVec<T, N> {
         all.chunks(N).map(|part| Self(part.to_vec()))
     }
 
-    /// The same with at least one part, and whether each is the last one.
+    /// Splits a list like [`Self::parts`], and says for each part whether it is the last one. An
+    /// empty list gives one empty part.
     pub(crate) fn parts_with_last(all: &[T]) -> impl Iterator<Item = (Self, bool)>
     where
         T: Clone,
@@ -127,7 +128,7 @@ impl<const N: usize> BoundedString<N> {
     /// Takes `s` if it has at most `N` bytes.
     ///
     /// # Errors
-    /// [`TooLong`].
+    /// Fails if `s` has more than `N` bytes.
     pub fn new(s: impl Into<String>) -> Result<Self, TooLong> {
         let s = s.into();
         TooLong::check(s.len(), N).map(|()| Self(s))
@@ -170,7 +171,7 @@ impl<const N: usize> BoundedBytes<N> {
     /// Takes `v` if it has at most `N` bytes.
     ///
     /// # Errors
-    /// [`TooLong`].
+    /// Fails if `v` has more than `N` bytes.
     pub fn new(v: Vec<u8>) -> Result<Self, TooLong> {
         TooLong::check(v.len(), N).map(|()| Self(v))
     }

@@ -20,14 +20,15 @@ const MAX_IDS: usize = 8;
 /// both, so that a member that was down in the meantime is still recognized.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterIdentity {
-    /// Sorted. The first one is the cluster ID. Empty until the node has met another one.
+    /// The IDs of all clusters that have merged into this one, sorted. The lowest is the cluster
+    /// ID. Empty until the node has met another node.
     pub(crate) ids: BoundedVec<u64, MAX_IDS>,
     /// Whether servers of the cluster have formed a bootstrap quorum.
     pub(crate) is_bootstrapped: bool,
-    /// Whether this node has created the cluster, as the first one that another one joined.
+    /// Whether this node has created the cluster ID, when it accepted the cluster's first join.
     pub(crate) is_founder: bool,
-    /// The cluster IDs that this node has used before, the latest one first. `ids` may be too full
-    /// for them.
+    /// The cluster IDs that this node has used before, the latest one first. They are kept
+    /// separately because a full `ids` drops its highest entries.
     pub(crate) former: BoundedVec<u64, MAX_IDS>,
 }
 
@@ -82,15 +83,16 @@ impl ClusterStamp {
 /// Why an agent opens a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Intent {
-    /// It expects a member of its cluster at that address.
+    /// The agent expects a member of its own cluster at the address.
     Member,
-    /// The address is one of its join addresses: `retry_join`, `start_join` or discovery.
+    /// The address is one of the agent's join addresses: `retry_join`, `start_join` or discovery.
     AutoJoin,
-    /// The same, and most of its join addresses belong to another cluster.
+    /// The address is a join address, and most of the agent's join addresses have turned out to
+    /// belong to another cluster.
     Fallback,
     /// An operator has asked for the join.
     Join,
-    /// It knows from another gossip pool that this agent has the address.
+    /// The agent knows from another gossip pool that the node with this ID has the address.
     Node(NodeId),
 }
 
@@ -99,7 +101,7 @@ pub enum Intent {
 pub struct ClusterHello {
     /// The IDs of the sender's cluster. Empty: it has none.
     pub ids: BoundedVec<u64, MAX_IDS>,
-    /// Whether servers of that cluster have formed a bootstrap quorum.
+    /// Whether servers of the sender's cluster have formed a bootstrap quorum.
     pub is_bootstrapped: bool,
     /// Whether the sender is a client whose servers are all gone.
     pub is_orphan: bool,
@@ -115,7 +117,8 @@ mod tests {
 
     #[test]
     fn the_lowest_ids_stay_in_whatever_order_clusters_merge() {
-        let (mut up, mut down) = (ClusterIdentity::default(), ClusterIdentity::default());
+        let mut up = ClusterIdentity::default();
+        let mut down = ClusterIdentity::default();
         (0..20).for_each(|id| up.add(&[id, id]));
         (0..20).rev().for_each(|id| down.add(&[id]));
         assert_eq!(up.ids, down.ids);

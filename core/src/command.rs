@@ -31,18 +31,19 @@ pub enum Command {
     ForceLeave {
         /// The member's name.
         name: Name,
-        /// Remove it from the list at once instead of after the tombstone timeout.
+        /// Whether to remove the member from the list at once instead of after the tombstone
+        /// timeout.
         prune: bool,
     },
     /// This host has another address now: announce it. It must be one that others can reach.
     SetAddr(SocketAddr),
-    /// This process may be a copy of another one: draw other random numbers from now on, and
-    /// encrypt with another key.
+    /// Reseed the random generator and derive a new datagram key. Use it when this process may be a
+    /// copy of another one, as in a cloned VM, which would repeat random numbers and nonces.
     Reseed([u8; 32]),
-    /// Suspect a member that counts as alive, because an operator says that it is gone. One that is
-    /// alive refutes it, and loses nothing. Others are unknown or gone already: nothing happens.
+    /// Suspect a live member because an operator says that it is gone. A member that still runs
+    /// refutes the suspicion. Nothing happens if the member is unknown, has failed or has left.
     Suspect(NodeId),
-    /// Send an event to all members. [`crate::Event::User`] follows here, too.
+    /// Send an event to all members. This node also reports it, as [`crate::Event::User`].
     UserEvent {
         /// The event's name, 1 to 128 bytes.
         name: String,
@@ -81,8 +82,8 @@ pub enum Command {
     AutoJoin {
         /// The gossip address of any member.
         addr: SocketAddr,
-        /// Whether most join addresses have failed like that. A node that has left or has lost its
-        /// servers then follows them.
+        /// Whether most join addresses have failed with [`crate::JoinError::OtherCluster`]. A node
+        /// that has left or has lost its servers may then enter that other cluster.
         is_fallback: bool,
     },
     /// Like [`Command::Join`], unless an agent of another cluster has taken the address.
@@ -103,9 +104,9 @@ pub enum CommandOutcome {
     Joining(JoinId),
     /// An event is being sent.
     Fired {
-        /// Its ID.
+        /// The event's ID.
         id: EventId,
-        /// Its Lamport time.
+        /// The event's Lamport time.
         time: u64,
     },
     /// A keyring operation has begun.

@@ -34,9 +34,10 @@ pub struct Config {
     pub keys: Option<Keyring>,
     /// Client or server.
     pub role: Role,
-    /// Tags that the agent publishes, as far as they are [`Pairs::fitting`].
+    /// Tags that the agent publishes. Only those that fit are gossiped, see [`Pairs::fitting`].
     pub tags: Pairs,
-    /// Metadata that the operator publishes, as far as it is [`Pairs::fitting`].
+    /// Metadata that the operator publishes. Only the pairs that fit are gossiped, see
+    /// [`Pairs::fitting`].
     pub meta: Pairs,
     /// The state an earlier run left on disk, or [`Durable::new`].
     pub durable: Durable,
@@ -54,7 +55,7 @@ pub struct Tuning {
     /// Time between two heartbeats, and the shortest one between two regular probes (SWIM's
     /// protocol period).
     pub probe_interval: Duration,
-    /// Time to wait for an ack before helpers and a stream are tried.
+    /// Time to wait for an ack before indirect probes and a TCP connection are tried.
     pub probe_timeout: Duration,
     /// Number of times an unanswered ping is resent within each probe timeout, until the probe
     /// ends.
@@ -93,7 +94,8 @@ pub struct Tuning {
     pub gossip_interval: Duration,
     /// Number of members contacted in each gossip round.
     pub gossip_fanout: usize,
-    /// How many of them are the next members in the order of IDs. The others are random.
+    /// How many targets of a gossip round are this node's successors in the order of IDs. The other
+    /// targets are random.
     pub ring_targets: usize,
     /// Each update is sent `retransmit_mult * ceil(log10(members + 1))` times.
     pub retransmit_mult: u32,
@@ -121,8 +123,8 @@ pub struct Tuning {
     pub tombstone_timeout: Duration,
     /// Maximum duration of an exchange over a stream.
     pub stream_timeout: Duration,
-    /// A stream for a join or an exchange that is not connected after this long is opened again
-    /// beside the first. Zero turns this off.
+    /// If the stream of a join or an exchange has not connected after this long, a second
+    /// connection is tried in parallel. Zero turns this off.
     pub connect_hedge: Duration,
     /// Maximum duration of a leave, confirmed or not.
     pub leave_timeout: Duration,
@@ -142,7 +144,7 @@ pub struct Tuning {
 pub struct TimeoutRange {
     /// Timeout with enough confirmations.
     pub min: Duration,
-    /// Timeout without any.
+    /// Timeout without any confirmation.
     pub max: Duration,
 }
 
@@ -229,7 +231,8 @@ impl Tuning {
             probe_timeout: Duration::from_millis(1200),
             unreachable: TimeoutRange::millis(6000, 15_000),
             silent: Duration::ZERO,
-            // Half of it is the time to answer a report that the server has failed.
+            // Reports that a suspected server has failed are ignored for half of this time. Over a
+            // WAN, its refutation needs that long.
             refused_grace: Duration::from_secs(4),
             isolated_after: Duration::from_secs(8),
             gossip_interval: Duration::from_millis(500),
@@ -243,7 +246,7 @@ impl Tuning {
     /// Checks that the values fit together. [`Node::new`](crate::Node::new) does this, too.
     ///
     /// # Errors
-    /// [`ConfigError::Tuning`] names the values that do not.
+    /// Fails with [`ConfigError::Tuning`], which names the values that do not fit together.
     pub fn check(&self) -> Result<(), ConfigError> {
         if self.probe_interval.is_zero() || self.gossip_interval.is_zero() {
             return Err(ConfigError::Tuning("probe and gossip intervals must not be zero"));
@@ -271,7 +274,8 @@ pub struct Limits {
     pub datagram_bytes: usize,
     /// Number of members in the list, in any state.
     pub members: usize,
-    /// Further places for live servers. Without them, a full list could cost Raft its quorum.
+    /// Number of live servers that are accepted beyond `members`. Without this reserve, a full list
+    /// could cost Raft its quorum.
     pub server_reserve: usize,
     /// Number of removed members whose version is remembered.
     pub tombstones: usize,

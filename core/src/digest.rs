@@ -1,7 +1,8 @@
 //! A digest of the member list: 256 buckets of keyed 64-bit hashes, updated with every change. One
 //! number tells two nodes whether their lists are equal, and 256 tell them where they differ.
 //!
-//! Invariant: it equals the digest of all members' (ID, version, standing), computed from scratch.
+//! Invariant: the incrementally updated digest equals the digest of every member's ID, version and
+//! state, computed from scratch.
 
 use alloc::boxed::Box;
 use core::hash::Hasher;
@@ -96,12 +97,12 @@ impl Digest {
         self.root = self.root.wrapping_sub(f.hash);
     }
 
-    /// The whole list in one number.
+    /// The hash of the whole list: the sum of all buckets.
     pub(crate) const fn root(&self) -> u64 {
         self.root
     }
 
-    /// The buckets that differ from these, one bit each.
+    /// A bitmap of the buckets whose hashes differ from `theirs`.
     pub(crate) fn differing(&self, theirs: &[u64]) -> [u64; 4] {
         let mut bits = [0; 4];
         for (i, own) in self.buckets.iter().enumerate() {
@@ -112,7 +113,7 @@ impl Digest {
         bits
     }
 
-    /// The list in 256 numbers.
+    /// The hashes of the 256 buckets.
     pub(crate) fn buckets(&self) -> &[u64; BUCKETS] {
         &self.buckets
     }
@@ -127,7 +128,8 @@ mod tests {
         let id = |n| NodeId::from_bytes([n; 16]);
         let v = |incarnation| Version { generation: 1, incarnation };
         let of = |n, i, state| Fingerprint::new(id(n), v(i), state);
-        let (mut a, mut b) = (Digest::default(), Digest::default());
+        let mut a = Digest::default();
+        let mut b = Digest::default();
         for n in 0..50 {
             a.add(of(n, 0, State::Alive));
             b.add(of(49 - n, 7, State::Alive));

@@ -13,7 +13,8 @@ pub struct PersistToken(pub(crate) u64);
 
 /// Something to write to stable storage (with fsync) before the token is handed back.
 ///
-/// A later one replaces an earlier one. Packets that depend on it wait for the token.
+/// A later `Persist` supersedes an earlier one. Packets that depend on the state are held back
+/// until the token returns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Persist {
     /// To be handed back once the state is on disk.
@@ -24,7 +25,7 @@ pub struct Persist {
     pub keys: Option<Keyring>,
 }
 
-/// The state that survives a crash. The driver keeps it whole: the old one or the new one.
+/// The state that survives a crash. The driver must replace it atomically.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Durable {
     /// The node's ID.
@@ -46,7 +47,8 @@ pub struct Durable {
 impl Durable {
     /// The state of a node that has never run.
     pub fn new(id: NodeId) -> Self {
-        let (peers, bootstrap) = (Arc::default(), Memory::blank());
+        let peers = Arc::default();
+        let bootstrap = Memory::blank();
         Self { id, generation: 0, left: false, peers, keys_proven: false, bootstrap }
     }
 }

@@ -90,7 +90,7 @@ pub enum JoinError {
     WrongLabel {
         /// The member that answered.
         name: Name,
-        /// Its datacenter.
+        /// The datacenter of the member that answered.
         label: Label,
     },
     /// Another live member uses this node's name.
@@ -103,7 +103,7 @@ pub enum JoinError {
         name: Name,
         /// The member that uses it.
         holder: NodeId,
-        /// That member's address.
+        /// The address of the member that uses the name.
         addr: SocketAddr,
     },
     /// Another live member uses this node's ID.
@@ -114,7 +114,7 @@ pub enum JoinError {
     IdTaken {
         /// The ID.
         id: NodeId,
-        /// That member's address.
+        /// The address of the member that uses the ID.
         addr: SocketAddr,
     },
     /// There is no common protocol version.

@@ -15,8 +15,8 @@ use crate::{
 
 /// Something that happened.
 ///
-/// Invariant (S7): the events of one member alternate between `Alive` and down (`Failed`, `Left`,
-/// or `Failed` and later `Left`), and replaying them gives the live members.
+/// Invariant (S7 in the protocol): the events of one member alternate between `Alive` and down
+/// (`Failed`, `Left`, or `Failed` and later `Left`). Replaying the events gives the live members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A member is new, or back.
@@ -35,7 +35,7 @@ pub enum Event {
         record: Arc<Record>,
         /// The member that suspects it.
         by: NodeId,
-        /// What that member found.
+        /// What the probe of the suspecting member found.
         evidence: Evidence,
     },
     /// A suspected member refuted the suspicion.
@@ -60,9 +60,9 @@ pub enum Event {
     },
     /// This node was suspected or reported as gone, and refuted it.
     Refuted {
-        /// The member that reported it.
+        /// The member that suspected this node, or reported it as gone.
         by: NodeId,
-        /// The version of this node that refutes it.
+        /// This node's new version, which overrides the claim.
         version: Version,
     },
     /// A join ended.
@@ -76,7 +76,7 @@ pub enum Event {
     },
     /// The leave is complete: enough members know of it, no other member is there, or time is up.
     LeaveFinished {
-        /// Number of members that confirmed it.
+        /// Number of members that confirmed the leave.
         confirmed: usize,
     },
     /// A member may not join, because a live one at another address has its name or its ID. Both
@@ -84,23 +84,23 @@ pub enum Event {
     Refused {
         /// The member that may not join.
         record: Arc<Record>,
-        /// The one that has its name or ID.
+        /// The live member that already has the name or the ID.
         holder: NodeId,
-        /// The address of that one.
+        /// The address of `holder`.
         addr: SocketAddr,
     },
-    /// Two live members use the same name, or the same ID. Both were reached.
+    /// Two members use the same name or the same ID, and both have shown that they are alive.
     NameConflict {
         /// The member that keeps the name in DNS, or the ID.
         holder: Arc<Record>,
-        /// The other one.
+        /// The member that loses the name or the ID.
         other: Arc<Record>,
     },
     /// A keyring operation ended.
     KeyringFinished {
         /// The operation.
         id: KeyringId,
-        /// Its result on each member.
+        /// The result of the operation on each member.
         report: Box<KeyringReport>,
     },
     /// An agent encrypts with a key that this node does not have, or the other way round. This is
@@ -114,7 +114,7 @@ pub enum Event {
     Degraded {
         /// The member.
         record: Arc<Record>,
-        /// Whether it is degraded now.
+        /// Whether the member can now be reached only indirectly.
         degraded: bool,
     },
     /// The process was stopped or short of CPU; timeouts were extended.

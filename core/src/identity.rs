@@ -11,7 +11,8 @@ use siphasher::sip::SipHasher13;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NodeId([u8; 16]);
 
-/// The order of the bytes. Numbers are compared several times faster.
+/// Orders IDs by their bytes. Comparing them as big-endian numbers gives that order several times
+/// faster.
 impl Ord for NodeId {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
@@ -143,7 +144,7 @@ macro_rules! text_type {
             /// Checks a text.
             ///
             /// # Errors
-            /// [`NameError`]: it is empty or too long, or contains a space or control character.
+            /// Fails if the text is empty or too long, or contains a space or control character.
             pub fn new(s: impl Into<String>) -> Result<Self, NameError> {
                 let s = s.into();
                 check(&s, $max)?;

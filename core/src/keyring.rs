@@ -38,7 +38,7 @@ pub enum KeyFailure {
 pub struct KeyringReport {
     /// Number of live members, this one included.
     pub members: usize,
-    /// The members that did not do it, sorted by name, and the reasons.
+    /// The members that did not carry out the operation, sorted by name, each with the reason.
     pub failures: Vec<(Name, NodeId, KeyFailure)>,
     /// Whether the operation was cancelled before any keyring changed.
     pub cancelled: bool,
@@ -49,9 +49,10 @@ pub struct KeyringReport {
 }
 
 impl fmt::Display for KeyringReport {
-    /// One line: how many members did it, and which ones did not and why.
+    /// One line that says how many members succeeded, and which ones failed and why.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (all, bad) = (self.members, self.failures.len());
+        let all = self.members;
+        let bad = self.failures.len();
         if self.cancelled {
             f.write_str("nothing was changed")?;
         } else {
@@ -65,12 +66,12 @@ impl fmt::Display for KeyringReport {
 }
 
 impl KeyringReport {
-    /// Whether all live members did it.
+    /// Whether all live members have carried out the operation.
     pub fn is_complete(&self) -> bool {
         self.failures.is_empty()
     }
 
-    /// Counts a member's keys, the primary one first.
+    /// Adds one member's keys to the counts. The first of `keys` is its primary key.
     pub(crate) fn count(&mut self, keys: &[Key]) {
         let add = |to: &mut Vec<(Key, usize)>, key: &Key| {
             let place = to.binary_search_by_key(&key.id(), |k| k.0.id());
@@ -80,6 +81,8 @@ impl KeyringReport {
             }
         };
         keys.iter().for_each(|k| add(&mut self.keys, k));
-        keys.first().into_iter().for_each(|k| add(&mut self.primary, k));
+        if let Some(primary) = keys.first() {
+            add(&mut self.primary, primary);
+        }
     }
 }

@@ -10,11 +10,11 @@ use crate::{identity::Version, record::State};
 /// How a claim compares to the one that is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// It is stronger.
+    /// The incoming claim overrides the known one.
     Newer,
-    /// It says the same.
+    /// Both claims have the same version and state.
     Same,
-    /// It is weaker. Its sender is out of date.
+    /// The known claim overrides the incoming one, whose sender is out of date.
     Older,
 }
 
@@ -76,7 +76,7 @@ mod tests {
 
     fn claim() -> impl Strategy<Value = (Version, State)> {
         let states = [State::Alive, State::Suspect, State::Failed, State::Left];
-        // Small numbers, so that many are equal.
+        // Small numbers, so that two random claims often have the same version.
         let version =
             (0u64..3, 0u32..3).prop_map(|(g, i)| Version { generation: g, incarnation: i });
         (version, prop::sample::select(states.to_vec()))

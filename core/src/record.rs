@@ -73,7 +73,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// Whether it is a server.
+    /// Whether the role is that of a server.
     pub const fn is_server(self) -> bool {
         matches!(self, Self::Server { .. })
     }
@@ -101,11 +101,12 @@ pub enum PairsError {
 
 /// Sorted `key = value` pairs, at most [`Pairs::MAX`].
 ///
-/// A member's record travels in a datagram beside a ping. So it has only [`Pairs::fitting`], and
-/// other members refuse a record with more.
+/// A member's record must fit into a datagram beside a ping. A record therefore carries only the
+/// subset that [`Pairs::fitting`] returns, and other members refuse a record with more.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Pairs(
-    /// Their number, then each key and value behind its length. A number is one character.
+    /// All pairs in one string: their count, then each key and value preceded by its length. Each
+    /// number is stored as one `char`. `None` if there are no pairs.
     Option<Arc<str>>,
 );
 
@@ -136,8 +137,8 @@ impl Pairs {
     /// Sorts and checks the pairs.
     ///
     /// # Errors
-    /// [`PairsError`]: an invalid, repeated or too long key, a value that is too long, or too many
-    /// pairs.
+    /// Fails if a key is invalid, repeated or too long, if a value is too long, or if there are too
+    /// many pairs.
     pub fn new<K, V>(pairs: impl IntoIterator<Item = (K, V)>) -> Result<Self, PairsError>
     where
         K: Into<String>,
@@ -158,8 +159,9 @@ impl Pairs {
         Ok(out)
     }
 
-    /// Their number and lengths are within the limits.
+    /// Stores pairs in one string. The caller must have checked their count and lengths.
     fn pack<'a>(all: impl ExactSizeIterator<Item = (&'a str, &'a str)>) -> Self {
+        debug_assert!(all.len() <= Self::MAX);
         if all.len() == 0 {
             return Self(None);
         }
@@ -203,7 +205,8 @@ impl Pairs {
         let mut rest = self.0.as_deref().unwrap_or_default();
         let count = take_number(&mut rest);
         let mut next = move || {
-            let (len, part) = (take_number(&mut rest), rest);
+            let len = take_number(&mut rest);
+            let part = rest;
             rest = &part[len..];
             &part[..len]
         };
@@ -302,9 +305,9 @@ pub enum Statement {
     Alive,
     /// The member did not answer a probe.
     Suspect {
-        /// The member that probed it.
+        /// The member that ran the probe.
         by: NodeId,
-        /// What that member found.
+        /// What the probe found instead of an answer.
         evidence: Evidence,
         /// Number of helpers that got no answer either, or [`Statement::SILENT`], or
         /// [`Statement::EXITED`].
@@ -319,18 +322,18 @@ pub enum Statement {
     Left {
         /// The member itself, or the agent that was given `force-leave`.
         by: NodeId,
-        /// Whether to remove it from the list at once.
+        /// Whether to remove the member from the list at once.
         prune: bool,
     },
 }
 
 impl Statement {
-    /// In place of a number of confirmations: the member had a good network, has missed a
-    /// heartbeat, and no helper reaches it. Older versions take it for many confirmations.
+    /// A special value of `confirmations`: the member had a good network, has missed a heartbeat,
+    /// and no helper reaches it. Older versions read the value as many confirmations.
     pub const SILENT: u8 = u8::MAX;
-    /// In place of a number of confirmations: the member's host has closed a liveness connection,
-    /// and then refused a new one, so the process has exited. A refusal alone may come from a
-    /// firewall. Older versions take it for many confirmations.
+    /// A special value of `confirmations`: the member's host has closed a liveness connection and
+    /// then refused a new one, so the process has exited. A refusal alone may come from a firewall.
+    /// Older versions read the value as many confirmations.
     pub const EXITED: u8 = u8::MAX - 1;
 
     /// The state that is claimed.
@@ -343,7 +346,7 @@ impl Statement {
         }
     }
 
-    /// The member that made the claim; `None` for one about itself.
+    /// The member that made the claim. `None` for `Alive`, which only the member itself claims.
     pub const fn by(self) -> Option<NodeId> {
         match self {
             Self::Alive => None,

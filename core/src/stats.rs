@@ -52,9 +52,9 @@ counters! {
     DropCoordinate = "drop_coordinate",
     /// Pings that were meant for another node ID.
     WrongTarget = "wrong_target",
-    /// Answers that no question waited for.
+    /// Replies that match no pending request.
     StrayReply = "stray_reply",
-    /// Corrections that were not sent because of the rate limit.
+    /// Answers to outdated claims that were not sent because of the rate limit.
     CorrectionsWithheld = "corrections_withheld",
     /// Claims that were weaker than the known one.
     StaleClaim = "stale_claim",
@@ -66,9 +66,9 @@ counters! {
     GossipDisplaced = "gossip_displaced",
     /// User events seen for the first time.
     UserEvents = "user_events",
-    /// Events and queries that are older than all remembered ones.
+    /// User events that are older than all remembered ones.
     OldEvents = "old_events",
-    /// Events and queries with an implausibly late Lamport time.
+    /// User events with an implausibly late Lamport time.
     ImplausibleEvents = "implausible_events",
     /// Removed members whose version is no longer remembered, because there were too many.
     TombstonesDropped = "tombstones_dropped",
@@ -100,13 +100,13 @@ counters! {
     FailuresDeclared = "failures_declared",
     /// Suspicions and other claims about this node that it refuted.
     Refutations = "refutations",
-    /// Exchanges completed.
+    /// Exchanges of member lists completed.
     Syncs = "syncs",
     /// Comparisons of the catalog with that of another member.
     CatalogSyncs = "catalog_syncs",
     /// Streams that stalled, broke the protocol or exceeded the limit.
     StreamsDropped = "streams_dropped",
-    /// Datagrams, events and queries that were dropped because a queue was full.
+    /// Datagrams and user events that were dropped because a queue was full.
     QueueOverflow = "queue_overflow",
     /// Membership events that were dropped because nobody took them.
     EventsLost = "events_lost",
@@ -116,9 +116,10 @@ counters! {
     JoinsHeld = "joins_held",
     /// Joins that got the member list from another agent, because many came at the same time.
     JoinsReferred = "joins_referred",
-    /// Returns of members that fail so often that their suspicion timeouts are extended.
+    /// Times a failed member came back after flapping so often that its suspicion timeouts are
+    /// extended.
     FlapsDamped = "flaps_damped",
-    /// Members that became degraded.
+    /// Members that became reachable only through other members or over streams.
     Degradations = "degradations",
     /// Datagrams and streams of another cluster.
     DropCluster = "drop_cluster",

@@ -1,4 +1,4 @@
-//! Byte streams (TCP) between two members, as the node and its driver speak of them.
+//! The events and actions with which a node and its driver handle TCP streams between members.
 
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -19,7 +19,7 @@ impl StreamId {
         Self(n << 1)
     }
 
-    /// Was it accepted (rather than opened) here?
+    /// Whether the other side has opened the stream.
     pub const fn is_accepted(self) -> bool {
         self.0 & 1 == 1
     }

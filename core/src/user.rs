@@ -55,13 +55,13 @@ pub type Payload = BoundedVec<u8, EVENT_BYTES>;
 pub struct UserEvent {
     /// Lamport time. It is higher than that of every event its origin knew.
     pub time: u64,
-    /// Its ID.
+    /// The event's random ID.
     pub id: EventId,
-    /// The member that sent it.
+    /// The member that sent the event.
     pub origin: NodeId,
-    /// Its name.
+    /// The event's name.
     pub name: EventName,
-    /// Its payload.
+    /// The event's payload.
     pub payload: Payload,
 }
 
@@ -71,7 +71,7 @@ impl UserEvent {
         !self.name.is_empty() && self.name.len() + self.payload.len() <= EVENT_BYTES
     }
 
-    /// Time and ID, ordered by age.
+    /// The event's Lamport time and ID. Sorting by this key puts older events first.
     pub const fn key(&self) -> (u64, EventId) {
         (self.time, self.id)
     }

@@ -84,11 +84,11 @@ impl fmt::Debug for ClusterId {
 pub struct Voter {
     /// The server's ID.
     pub id: NodeId,
-    /// The instance ID of its disk. After losing its disk, it counts as another server.
+    /// The instance ID of the server's disk. After losing its disk, a server counts as another one.
     pub instance: u64,
     /// The promise epoch of the server for this attempt.
     pub epoch: u64,
-    /// Its address for traffic between servers (port 8300) when the attempt began.
+    /// The server's RPC address (port 8300) at the time when the attempt began.
     pub addr: SocketAddr,
 }
 
@@ -129,14 +129,18 @@ impl Ballot {
 /// The outcome of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Outcome {
-    /// Its servers become the voters.
+    /// The servers of the attempt become the voters.
     Commit,
-    /// It is given up, and its servers can promise another one.
+    /// The attempt is given up, and its servers can promise another one.
     Abort,
 }
 
 /// The highest round that a server has seen, and the last outcome that it has accepted.
-type Vote = (Ballot, Option<(Ballot, Outcome)>);
+#[derive(Clone, Copy)]
+struct Vote {
+    ballot: Ballot,
+    accepted: Option<(Ballot, Outcome)>,
+}
 
 /// A server's state in the agreement.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -154,9 +158,9 @@ pub enum Stage {
     },
     /// The quorum exists.
     Final {
-        /// Its voters.
+        /// The committed attempt, which lists the initial voters.
         attempt: Arc<Attempt>,
-        /// Whether this server is one of them.
+        /// Whether this server is one of the initial voters.
         voter: bool,
     },
     /// The disk is older than what other members know of this server. It may have forgotten a
@@ -190,7 +194,7 @@ impl Memory {
     fn promised(&self, cluster: ClusterId) -> Option<Vote> {
         match &self.stage {
             Stage::Promised { attempt, ballot, accepted } if attempt.cluster == cluster => {
-                Some((*ballot, *accepted))
+                Some(Vote { ballot: *ballot, accepted: *accepted })
             }
             _ => None,
         }
@@ -203,7 +207,8 @@ impl Memory {
         }
     }
 
-    /// Whether this proves that voter `v` never promised the attempt, or that it was aborted.
+    /// Whether this state, reported by voter `v`, proves that the attempt with the ID `cluster`
+    /// cannot commit: the voter never promised it, or it was aborted.
     fn vetoes(&self, cluster: ClusterId, v: &Voter) -> bool {
         let elsewhere = self.attempt().is_some_and(|a| a.cluster != cluster);
         self.instance == v.instance && (self.epoch > v.epoch || self.epoch == v.epoch && elsewhere)
@@ -219,7 +224,7 @@ pub(crate) struct Agreement {
     expect: usize,
     /// The state on disk.
     memory: Memory,
-    /// The last known state of the others.
+    /// The last state that each other server has reported.
     heard: BTreeMap<NodeId, Memory>,
 }
 
@@ -270,7 +275,8 @@ impl Agreement {
         }
     }
 
-    /// Follows an existing quorum. The new epoch ends attempts that include this server.
+    /// Follows a quorum that another server reports as final. Beginning a new epoch vetoes all open
+    /// attempts that include this server.
     fn learn(&self) -> Option<Memory> {
         let finals = self.heard.values().filter_map(|m| match &m.stage {
             Stage::Final { attempt, .. } => Some(attempt),
@@ -299,6 +305,11 @@ impl Agreement {
         Some(self.stay(Stage::Promised { attempt, ballot, accepted: None }))
     }
 
+    /// The next Paxos step of a server that has promised `attempt`, or `None` if it has to wait.
+    ///
+    /// A known decision comes first, then an outcome that another voter has accepted, then a higher
+    /// round. Only if there is none of these may the server choose an outcome itself. Invariant:
+    /// the server never returns to a lower round, and accepts at most one outcome in each round.
     fn progress(
         &self,
         attempt: &Arc<Attempt>,
@@ -312,29 +323,34 @@ impl Agreement {
         if decided == Some(Outcome::Abort) || self.is_vetoed(attempt) {
             return Some(self.next_epoch(Stage::Free));
         }
-        let promised = |ballot, accepted| {
+        let promised = |next_ballot, accepted| {
+            debug_assert!(next_ballot >= ballot, "a server never returns to a lower round");
             let attempt = Arc::clone(attempt);
-            Some(self.stay(Stage::Promised { attempt, ballot, accepted }))
+            Some(self.stay(Stage::Promised { attempt, ballot: next_ballot, accepted }))
         };
-        // Other servers have accepted an outcome or a higher round.
-        let told = self.votes(attempt).filter_map(|v| v.1).max_by_key(|a| a.0);
-        if let Some((b, outcome)) = told
+        // Catch up with voters that have accepted an outcome, or have joined a higher round.
+        let latest = self.votes(attempt).filter_map(|v| v.accepted).max_by_key(|(round, _)| *round);
+        if let Some((b, outcome)) = latest
             && b >= ballot
             && accepted.is_none_or(|(own, _)| own < b)
         {
             return promised(b, Some((b, outcome)));
         }
-        let highest = self.votes(attempt).map(|v| v.0).max().unwrap_or(ballot);
+        let highest = self.votes(attempt).map(|v| v.ballot).max().unwrap_or(ballot);
         if highest > ballot {
             return promised(highest, accepted);
         }
-        // It is this server's turn to accept an outcome.
-        let next = if ballot == Ballot::ZERO {
+        // In round 0, every voter may choose the outcome. In a later round, only the round's owner
+        // may.
+        let may_choose = if ballot == Ballot::ZERO {
             accepted.is_none() && self.all_promised(attempt)
         } else {
             ballot.owner == self.me && accepted.is_none_or(|(own, _)| own < ballot)
         };
-        let outcome = self.outcome_at(attempt, ballot).filter(|_| next)?;
+        if !may_choose {
+            return None;
+        }
+        let outcome = self.outcome_at(attempt, ballot)?;
         promised(ballot, Some((ballot, outcome)))
     }
 
@@ -343,21 +359,28 @@ impl Agreement {
         if ballot == Ballot::ZERO {
             return Some(Outcome::Commit);
         }
-        let there = || self.votes(attempt).filter(|v| v.0 == ballot);
-        if !attempt.majority(there().count()) {
+        let joined = || self.votes(attempt).filter(|v| v.ballot == ballot);
+        if !attempt.majority(joined().count()) {
             return None;
         }
-        let bound = there().filter_map(|v| v.1).max_by_key(|a| a.0).map(|a| a.1);
-        let free = if self.all_promised(attempt) { Outcome::Commit } else { Outcome::Abort };
-        Some(bound.unwrap_or(free))
+        // An outcome of an earlier round may have been decided, so this round must repeat it.
+        let earlier = joined().filter_map(|v| v.accepted).max_by_key(|(round, _)| *round);
+        match earlier {
+            Some((_, outcome)) => Some(outcome),
+            None if self.all_promised(attempt) => Some(Outcome::Commit),
+            None => Some(Outcome::Abort),
+        }
     }
 
     /// The outcome that a majority accepted in the same round.
     fn decided(&self, attempt: &Attempt) -> Option<Outcome> {
-        self.votes(attempt).filter_map(|v| v.1).find_map(|a| {
-            let same = self.votes(attempt).filter(|v| v.1 == Some(a)).count();
-            attempt.majority(same).then_some(a.1)
-        })
+        for (round, outcome) in self.votes(attempt).filter_map(|v| v.accepted) {
+            let agreeing = self.votes(attempt).filter(|v| v.accepted == Some((round, outcome)));
+            if attempt.majority(agreeing.count()) {
+                return Some(outcome);
+            }
+        }
+        None
     }
 
     /// The votes of the servers that promised the attempt.
@@ -388,18 +411,21 @@ impl Agreement {
         let free = matches!(self.memory.stage, Stage::Free);
         let own = attempt.voter(self.me)?;
         let current = own.instance == self.memory.instance && own.epoch == self.memory.epoch;
-        let right = attempt.voters.len() == self.expect;
+        if !free || !current || attempt.voters.len() != self.expect {
+            return None;
+        }
         let attempt = Arc::new(attempt);
         let stage = Stage::Promised { attempt, ballot: Ballot::ZERO, accepted: None };
-        (free && current && right).then(|| self.stay(stage))
+        Some(self.stay(stage))
     }
 
     /// Begins a new round to determine the outcome of the promised attempt.
     pub(crate) fn recover(&self) -> Option<Memory> {
         let Stage::Promised { attempt, ballot, accepted } = &self.memory.stage else { return None };
-        let highest = self.votes(attempt).map(|v| v.0).max().unwrap_or(*ballot);
+        let highest = self.votes(attempt).map(|v| v.ballot).max().unwrap_or(*ballot);
         let ballot = Ballot { round: highest.round.checked_add(1)?, owner: self.me };
-        let (attempt, accepted) = (Arc::clone(attempt), *accepted);
+        let attempt = Arc::clone(attempt);
+        let accepted = *accepted;
         Some(self.stay(Stage::Promised { attempt, ballot, accepted }))
     }
 

@@ -28,27 +28,28 @@ type ServerKnowledge = [Option<Number>; 4];
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct World {
-    /// All that each server ever had on disk, in order. The last one is still there.
-    told: Vec<Vec<Number>>,
+    /// For each server, every state that it has had on disk, in order. The last one is its current
+    /// state.
+    histories: Vec<Vec<Number>>,
     proposals: u32,
 }
 
-/// How much may happen.
+/// Limits that keep the explored state space finite.
 #[derive(Clone, Copy)]
 struct Bounds {
     servers: u8,
     expect: u8,
-    /// Number of servers that expect no number. They are the last ones.
+    /// Number of servers without a `bootstrap_expect` value. They have the highest indexes.
     without: u8,
     proposals: u32,
     rounds: u32,
     /// Steps (writes to a disk) from the start.
     depth: u32,
-    /// States to look at, at most; the rest of the last depth is left out, and that is said.
+    /// Maximum number of states to explore. The report says so if this limit ends the search.
     states: usize,
 }
 
-/// One number is compared much faster than four.
+/// Packs four state numbers into one cache key, because one number is compared much faster.
 fn packed(known: &ServerKnowledge) -> u64 {
     known.iter().fold(0, |all, n| all << 16 | n.map_or(0xffff, u64::from))
 }
@@ -60,28 +61,28 @@ fn id(i: usize) -> NodeId {
 impl World {
     /// What is on the disk of server `i`.
     fn now(&self, i: usize) -> Number {
-        *self.told[i].last().unwrap()
+        *self.histories[i].last().unwrap()
     }
 
     /// What is on all disks.
     fn disks(&self) -> ServerKnowledge {
-        core::array::from_fn(|i| (i < self.told.len()).then(|| self.now(i)))
+        core::array::from_fn(|i| (i < self.histories.len()).then(|| self.now(i)))
     }
 
-    fn write(&self, i: usize, (proposed, memory): (bool, Number)) -> Self {
+    fn write(&self, i: usize, proposed: bool, memory: Number) -> Self {
         let mut next = self.clone();
-        next.told[i].push(memory);
+        next.histories[i].push(memory);
         next.proposals += u32::from(proposed);
         next
     }
 
-    /// All that server `i` may know.
+    /// Every combination of states that server `i` may have heard from the other servers.
     fn knowledge(&self, i: usize) -> Vec<ServerKnowledge> {
         let mut all = vec![[None; 4]];
         all[0][i] = Some(self.now(i));
-        for j in (0..self.told.len()).filter(|j| *j != i) {
+        for j in (0..self.histories.len()).filter(|j| *j != i) {
             for k in 0..all.len() {
-                for m in &self.told[j] {
+                for m in &self.histories[j] {
                     let mut more = all[k];
                     more[j] = Some(*m);
                     all.push(more);
@@ -92,8 +93,8 @@ impl World {
     }
 }
 
-/// The agreement within some bounds. What was computed once for a server is used in all worlds in
-/// which it knows the same.
+/// The model checker. It caches the possible steps of a server, and reuses them in all worlds in
+/// which that server has the same knowledge.
 struct Model {
     bounds: Bounds,
     /// All states that any server had on disk.
@@ -101,13 +102,14 @@ struct Model {
     numbers: BTreeMap<(u64, u64), Number>,
     /// What a server may write next, and whether that is a proposal.
     writes: BTreeMap<(u64, usize, u32), Vec<(bool, Number)>>,
-    /// The result of [`Model::lively`].
+    /// The result of [`Model::check_liveness`].
     ends: BTreeMap<(u32, ServerKnowledge), Result<(), &'static str>>,
 }
 
 impl Model {
     fn new(bounds: Bounds) -> Self {
-        let (memories, numbers) = (Vec::new(), BTreeMap::new());
+        let memories = Vec::new();
+        let numbers = BTreeMap::new();
         Self { bounds, memories, numbers, writes: BTreeMap::new(), ends: BTreeMap::new() }
     }
 
@@ -126,8 +128,8 @@ impl Model {
 
     fn start(&mut self) -> World {
         let blank = |i| Memory { instance: u64::from(i) + 1, ..Memory::blank() };
-        let told = (0..self.bounds.servers).map(|i| vec![self.number(blank(i))]).collect();
-        World { told, proposals: 0 }
+        let histories = (0..self.bounds.servers).map(|i| vec![self.number(blank(i))]).collect();
+        World { histories, proposals: 0 }
     }
 
     fn server(&self, i: usize, known: &ServerKnowledge) -> Agreement {
@@ -160,7 +162,8 @@ impl Model {
         s.propose(Attempt { cluster, voters: BoundedVec::truncated(voters) })
     }
 
-    /// All that server `i` may write next if it knows this.
+    /// Every state that server `i` may write next if it knows `known`, and whether that write is a
+    /// proposal.
     fn writes(&self, i: usize, proposals: u32, known: &ServerKnowledge) -> Vec<(bool, Memory)> {
         let b = &self.bounds;
         let s = self.server(i, known);
@@ -176,7 +179,7 @@ impl Model {
 
     fn successors(&mut self, w: &World) -> Vec<World> {
         let mut all = Vec::new();
-        for i in 0..w.told.len() {
+        for i in 0..w.histories.len() {
             let mut writes = BTreeSet::new();
             for known in w.knowledge(i) {
                 let at = (packed(&known), i, w.proposals);
@@ -187,14 +190,14 @@ impl Model {
                 }
                 writes.extend(&self.writes[&at]);
             }
-            all.extend(writes.into_iter().map(|m| w.write(i, m)));
+            all.extend(writes.into_iter().map(|(proposed, m)| w.write(i, proposed, m)));
         }
         all
     }
 
     fn finals(&self, w: &World) -> Vec<&Arc<Attempt>> {
         let mut all: Vec<&Arc<Attempt>> = Vec::new();
-        for m in w.told.iter().flatten() {
+        for m in w.histories.iter().flatten() {
             if let Stage::Final { attempt, .. } = &self.memory(*m).stage
                 && !all.contains(&attempt)
             {
@@ -204,7 +207,8 @@ impl Model {
         all
     }
 
-    /// S11, and why it holds.
+    /// Checks that no two quorums share a voter (invariant S11), and the two lemmas behind that:
+    /// all voters have promised a final attempt, and none of them has released it.
     fn check(&self, w: &World) -> Result<(), &'static str> {
         let finals = self.finals(w);
         for (k, a) in finals.iter().enumerate() {
@@ -212,10 +216,10 @@ impl Model {
                 return Err("two final sets share a server");
             }
             for v in a.voters.iter() {
-                let i = (0..w.told.len()).find(|i| id(*i) == v.id).unwrap();
+                let i = (0..w.histories.len()).find(|i| id(*i) == v.id).unwrap();
                 let of_it =
                     |m: &Number| self.memory(*m).attempt().is_some_and(|m| m.cluster == a.cluster);
-                let mut after = w.told[i].iter().skip_while(|m| !of_it(m)).peekable();
+                let mut after = w.histories[i].iter().skip_while(|m| !of_it(m)).peekable();
                 if after.peek().is_none() {
                     return Err("final without the promise of all");
                 }
@@ -227,7 +231,8 @@ impl Model {
         Ok(())
     }
 
-    /// From here on all that are in `up` hear each other and nothing goes wrong.
+    /// Continues a world without further faults: the servers in `up` always hear each other's
+    /// current state. Returns the resulting world.
     fn settle(&mut self, mut w: World, up: &[usize]) -> World {
         for turn in 0..60 {
             let informed = |model: &Self, w: &World, i: usize| {
@@ -237,7 +242,7 @@ impl Model {
             };
             for &i in up {
                 while let Some(m) = informed(self, &w, i).step() {
-                    w = w.write(i, (false, self.number(m)));
+                    w = w.write(i, false, self.number(m));
                 }
             }
             let stage = |i: usize| &self.memory(w.now(i)).stage;
@@ -249,30 +254,32 @@ impl Model {
                 up.iter().filter(|i| matches!(stage(**i), Stage::Free)).copied().collect();
             let expect = usize::from(self.bounds.expect);
             if free.len() >= expect {
-                let (i, others) = (free[0], &free[1..expect]);
+                let i = free[0];
+                let others = &free[1..expect];
                 if let Some(m) = self.propose(i, &informed(self, &w, i), others, w.proposals) {
-                    w = w.write(i, (true, self.number(m)));
+                    w = w.write(i, true, self.number(m));
                 }
             } else if let Some(&i) = bound
                 && turn % 5 == 4
                 && let Some(m) = informed(self, &w, i).recover()
             {
-                w = w.write(i, (false, self.number(m)));
+                w = w.write(i, false, self.number(m));
             }
         }
         w
     }
 
-    /// Once those who are left hear each other, all of them agree on one quorum: with all servers
-    /// up, and with any one of them gone for good and as many as are expected left. This depends
-    /// only on what is on the disks.
-    fn lively(&mut self, w: &World) -> Result<(), &'static str> {
+    /// Checks liveness: once the running servers hear each other, they agree on one quorum. This is
+    /// tried with all servers up, and with each single server lost as long as enough remain. The
+    /// result depends only on the disks and the number of proposals, so it is cached.
+    fn check_liveness(&mut self, w: &World) -> Result<(), &'static str> {
         let at = (w.proposals, w.disks());
         if let Some(end) = self.ends.get(&at) {
             return *end;
         }
-        let all = 0..w.told.len();
-        let groups = (0..=w.told.len()).map(|gone| all.clone().filter(|i| *i != gone).collect());
+        let all = 0..w.histories.len();
+        let groups =
+            (0..=w.histories.len()).map(|gone| all.clone().filter(|i| *i != gone).collect());
         let large = |up: &Vec<usize>| up.len() >= usize::from(self.bounds.expect);
         let groups: Vec<Vec<usize>> = groups.filter(large).collect();
         let end = groups.iter().try_for_each(|up| self.agree(w, up));
@@ -327,7 +334,7 @@ fn key(w: &impl Hash) -> (u64, u64) {
     (a.finish(), b.finish())
 }
 
-/// Breadth first, so that a fault comes with the shortest way to it.
+/// Explores the state space breadth first, so that a violation is found at its lowest depth.
 fn walk(b: &Bounds, settle: bool) -> Walk {
     let mut model = Model::new(*b);
     let first = model.start();
@@ -345,7 +352,7 @@ fn walk(b: &Bounds, settle: bool) -> Walk {
                 out.finals += usize::from(!model.finals(&w).is_empty());
                 out.fault = model.check(&w).err();
                 if settle && out.fault.is_none() {
-                    out.fault = model.lively(&w).err();
+                    out.fault = model.check_liveness(&w).err();
                 }
                 out.complete = out.states < b.states;
                 if out.fault.is_some() || !out.complete {
@@ -408,7 +415,7 @@ fn four_servers_at_expect_three() {
     assert_eq!(w.fault, None);
 }
 
-/// One attempt and up to two rounds of asking: small enough to be walked to its end.
+/// With one attempt and one recovery round, the state space is small enough to explore completely.
 #[test]
 fn one_attempt_to_the_end() {
     let b = Bounds { proposals: 1, rounds: 1, states: 2_000_000, ..THREE };

@@ -15,7 +15,7 @@ pub enum BootstrapState {
     /// The node is no server, and knows of no quorum yet.
     #[default]
     Client,
-    /// The server has no `expect` value and waits for one that has.
+    /// The server has no `bootstrap_expect` value, and waits for a server that has one.
     Joining,
     /// Too few servers are in contact, or none of them has made a proposal yet.
     Waiting,
@@ -46,8 +46,8 @@ impl fmt::Display for BootstrapState {
 pub struct QuorumVoter {
     /// The server.
     pub id: NodeId,
-    /// Its address for traffic between servers (port 8300): the current one, or the one it had when
-    /// the quorum was formed.
+    /// The server's RPC address (port 8300). If the member list no longer has the server, this is
+    /// its address when the quorum was formed.
     pub addr: SocketAddr,
 }
 
@@ -65,7 +65,7 @@ pub struct Quorum {
 pub struct BootstrapStatus {
     /// The node's progress.
     pub state: BootstrapState,
-    /// Number of servers it expects. 0 if others decide that.
+    /// Number of servers that this node expects. 0 if it has no `bootstrap_expect` value.
     pub expect: u8,
     /// Names of the servers in contact that expect the same number or none, this one included.
     /// Empty once the quorum exists.
@@ -76,7 +76,7 @@ pub struct BootstrapStatus {
     pub awaited: Vec<(NodeId, Option<Name>)>,
     /// The quorum, once it exists.
     pub quorum: Option<Quorum>,
-    /// Whether this node is one of its voters.
+    /// Whether this node is a voter of the bootstrap quorum.
     pub voter: bool,
 }
 
@@ -94,20 +94,21 @@ impl BootstrapStatus {
 /// Why two servers cannot bootstrap together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BootstrapConflict {
-    /// They have different `-bootstrap-expect` values, so neither counts the other.
+    /// The two servers have different `-bootstrap-expect` values, so neither counts the other.
     Expect {
         /// The value of this server.
         ours: u8,
         /// The value of the other server.
         theirs: u8,
     },
-    /// Each belongs to a quorum of its own.
+    /// The two servers belong to different quorums.
     Cluster {
         /// The quorum of this server.
         ours: ClusterId,
         /// The quorum of the other one.
         theirs: ClusterId,
     },
-    /// Other members know more of this server's past than its own disk does. It is no voter.
+    /// This server's disk is older than what other members know of it, as after a restore from a
+    /// backup. The server may have forgotten a promise, so it does not become an initial voter.
     Stale,
 }

@@ -1,5 +1,6 @@
-//! The copy of the catalog for the disk: owner, newest change and records of each set. Packed
-//! records are encoded like the others, one set at a time.
+//! The copy of the catalog that is saved on disk. For each owner, it has the newest change and the
+//! records. Packed records are unpacked for encoding, one owner at a time, so packing does not
+//! affect the format.
 
 use alloc::vec::Vec;
 
@@ -17,7 +18,8 @@ use crate::identity::NodeId;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CatalogCopy {
     sets: Vec<(NodeId, Top, Copied)>,
-    /// The owners that were down. Version 0.6 ends before it, and [`CatalogDecoder`] reads both.
+    /// The owners that were known to be down. A copy written by version 0.6 lacks this field, and
+    /// [`CatalogDecoder`] reads copies with and without it.
     #[serde(skip_serializing_if = "Vec::is_empty", skip_deserializing)]
     down: Vec<NodeId>,
 }
@@ -25,7 +27,8 @@ pub struct CatalogCopy {
 #[derive(Clone, Debug)]
 enum Copied {
     Plain(Vec<Entry>),
-    /// Their hash was verified.
+    /// Packed records. Their hash was verified when they were packed, so a restore does not check
+    /// it again.
     Packed(PackedRecords),
 }
 
@@ -46,7 +49,7 @@ impl PartialEq for Copied {
 
 impl Eq for Copied {}
 
-/// Is encoded like a [`super::Body`].
+/// Borrowed record content, with the same encoding as a [`super::Body`].
 struct BodyRef<'a>(&'a [u8]);
 
 impl Serialize for BodyRef<'_> {
@@ -80,13 +83,15 @@ pub struct CatalogDecoder {
     count: Option<usize>,
     plain_bytes: usize,
     templates: Templates,
-    /// What is not decoded yet, and the length at which that is tried again.
+    /// Input that is not decoded yet.
     waiting: Vec<u8>,
+    /// Decoding is tried again when `waiting` has this length. The length doubles, so that a large
+    /// incomplete set is not parsed again for every piece of input.
     retry_len: usize,
 }
 
 impl CatalogDecoder {
-    /// Takes the next bytes.
+    /// Feeds the next piece of the encoded copy to the decoder.
     pub fn push(&mut self, bytes: &[u8]) {
         self.waiting.extend_from_slice(bytes);
         if self.waiting.len() >= self.retry_len {
@@ -94,7 +99,7 @@ impl CatalogDecoder {
         }
     }
 
-    /// `None`: the bytes do not begin with a copy.
+    /// Returns the decoded copy, or `None` if the input was incomplete or invalid.
     pub fn finish(mut self) -> Option<CatalogCopy> {
         self.decode();
         self.copy.down = postcard::from_bytes(&self.waiting).unwrap_or_default();
@@ -106,12 +111,14 @@ impl CatalogDecoder {
         if self.count.is_none()
             && let Ok((count, after)) = postcard::take_from_bytes(rest)
         {
-            (self.count, rest) = (Some(count), after);
+            self.count = Some(count);
+            rest = after;
         }
         while Some(self.copy.sets.len()) < self.count
             && let Ok((next, after)) = postcard::take_from_bytes::<(_, _, Vec<Entry>)>(rest)
         {
-            let ((owner, top, entries), mut set) = (next, PackedSet::default());
+            let (owner, top, entries) = next;
+            let mut set = PackedSet::default();
             let bytes = total_size(&entries);
             let packs = self.plain_bytes >= PACKED_FROM_BYTES && is_packable(owner, bytes);
             if packs && set.learn(top, true, &entries, &mut self.templates).is_some() {
@@ -128,7 +135,8 @@ impl CatalogDecoder {
 }
 
 impl Catalog {
-    /// What to keep on disk. It copies no content.
+    /// A snapshot of the catalog to save on disk. It shares the contents of the records instead of
+    /// copying them.
     pub fn copy(&self) -> CatalogCopy {
         let copy = |(id, set): (&NodeId, &Replica)| {
             let packed = set.packed().cloned().map(Copied::Packed);
@@ -187,7 +195,7 @@ mod tests {
         assert_eq!(core::iter::from_fn(|| catalog.next_change(false)?.body).count(), 120);
     }
 
-    /// Owners with one record each, filled with this byte.
+    /// An encoded copy in which each owner has one record, filled with `byte`.
     fn encoded(owners: u8, byte: u8) -> Vec<u8> {
         let all = [(RecordKey::service("web").unwrap(), Body::new(vec![byte; 1000]).ok())];
         let set = |n| (NodeId::from_bytes([n; 16]), Top::of(1, &all), &all[..]);

@@ -1,12 +1,13 @@
 //! Delta encoding of a record against a similar one, its template: LZ77 (Ziv and Lempel 1977)
 //! with the template as a preset dictionary. Deltas exist only in memory.
 //!
-//! A delta repeats: number of literal bytes, those bytes, length of a copy, and its position in the
-//! template followed by the text. A length of 0 ends it. Numbers are LEB128.
+//! A delta is a sequence of steps. Each step has the number of literal bytes, those bytes, the
+//! length of a run to copy, and the position of that run in the concatenation of template and text.
+//! A run length of 0 ends the delta. Numbers are LEB128.
 
 use alloc::vec::Vec;
 
-/// Bytes of the shortest copy.
+/// Minimum length of a run that is copied, in bytes. Shorter matches are stored as literals.
 const MIN_COPY: usize = 4;
 /// The table of positions has 2 to the power of this many slots.
 const TABLE_BITS: u32 = 9;
@@ -20,7 +21,8 @@ pub(super) fn write_number(mut n: usize, out: &mut Vec<u8>) {
 }
 
 pub(super) fn read_number(rest: &mut &[u8]) -> usize {
-    let (mut n, mut shift) = (0, 0);
+    let mut n = 0;
+    let mut shift = 0;
     while let Some(byte) = rest.split_off_first() {
         n |= usize::from(byte & 0x7f) << shift;
         if *byte < 0x80 {
@@ -53,13 +55,17 @@ fn common_prefix(a: &[u8], b: &[u8]) -> usize {
 
 /// Appends the delta of a text. `window` has the template, and the text from `start` on.
 pub(super) fn encode(window: &[u8], start: usize, out: &mut Vec<u8>) {
-    // Positions are only hints, so it does not matter that large ones are cut.
+    // A hash table from four bytes to their position. Each match is verified, so truncating a
+    // position to 16 bits does no harm.
     let mut table = [0_u16; 1 << TABLE_BITS];
     for (at, bytes) in window[..start].windows(MIN_COPY).enumerate() {
         table[slot(word(bytes, 0))] = at as u16;
     }
-    // `aligned`: where the template goes on if the literals replace as many of its bytes.
-    let (mut at, mut literals, mut aligned) = (start, start, 0);
+    // Similar records mostly differ in fields of equal length. `aligned` is the position at which
+    // the template continues under that assumption, and is tried besides the hint from the table.
+    let mut at = start;
+    let mut literals = start;
+    let mut aligned = 0;
     while at + MIN_COPY <= window.len() {
         let next = word(window, at);
         let copy = |from: usize| match from < at && word(window, from) == next {
@@ -69,11 +75,13 @@ pub(super) fn encode(window: &[u8], start: usize, out: &mut Vec<u8>) {
             false => 0,
         };
         let hint = usize::from(table[slot(next)]);
-        let (near, far) = (copy(aligned), if hint == aligned { 0 } else { copy(hint) });
+        let near = copy(aligned);
+        let far = if hint == aligned { 0 } else { copy(hint) };
         let (len, from) = if near >= far { (near, aligned) } else { (far, hint) };
         if len < MIN_COPY {
             table[slot(next)] = at as u16;
-            (at, aligned) = (at + 1, aligned + 1);
+            at += 1;
+            aligned += 1;
             continue;
         }
         write_number(at - literals, out);
@@ -113,9 +121,10 @@ mod tests {
 
     use super::*;
 
-    /// Returns the size of the delta.
+    /// Asserts that a text survives encoding and decoding, and returns the size of its delta.
     fn round_trip(template: &[u8], text: &[u8]) -> usize {
-        let (mut delta, mut out) = (Vec::new(), alloc::vec![7]);
+        let mut delta = Vec::new();
+        let mut out = alloc::vec![7];
         encode(&[template, text].concat(), template.len(), &mut delta);
         let mut rest = &delta[..];
         decode(template, &mut rest, &mut out);
@@ -146,7 +155,8 @@ mod tests {
         assert!(round_trip(b"other", &[a, a].concat()) < a.len() + 25);
     }
 
-    /// The table has fewer slots than this template has positions.
+    /// The hash table has fewer slots than this template has positions, so the delta is only small
+    /// if the encoder resumes at the aligned position after each changed byte.
     #[test]
     fn the_template_goes_on_behind_each_changed_field() {
         let template = noise(1600);

@@ -20,26 +20,27 @@ impl RecordKind {
     pub const SERVICE: Self = Self(1);
     /// A check.
     pub const CHECK: Self = Self(2);
-    /// A node without an agent. Shared, see [`is_shared`](super::is_shared).
+    /// An external node, which runs no agent. The record is shared: it belongs to no agent, see
+    /// [`is_shared`](super::is_shared).
     pub const NODE: Self = Self(3);
-    /// Asks an agent to remove a service or check. Shared.
+    /// A shared record that asks an agent to remove a service or check.
     pub const REMOVAL: Self = Self(4);
-    /// The agent stops without leaving.
+    /// Announces that the owning agent stops without leaving the cluster.
     pub const STOPPING: Self = Self(5);
     /// What a server says about the store: who leads, and who votes.
     pub const LEAD: Self = Self(6);
-    /// Asks an agent to give a service other tags. Shared. Since version 0.3.
+    /// A shared record that asks an agent to change the tags of a service. Since version 0.3.
     pub const TAGS: Self = Self(7);
     /// Metadata that does not fit into a member's record. Since version 0.3.
     pub const META: Self = Self(8);
-    /// A service or check that others have registered on a node with an agent. Shared. Since
-    /// version 0.3.
+    /// A shared record with a service or check that was registered through the catalog API on a
+    /// node that runs an agent. Since version 0.3.
     pub const TEMPORARY: Self = Self(9);
-    /// Where a node without an agent is, as others have measured it. Shared. Since version 0.3.
+    /// A shared record with the network coordinate of an external node. Since version 0.3.
     pub const COORDINATE: Self = Self(10);
 
-    /// Whether the cluster itself needs such records. They are few and small, and have room in a
-    /// full catalog.
+    /// Whether the cluster itself needs records of this kind. They are few and small, so even a
+    /// full catalog accepts them.
     pub(crate) const fn is_needed(self) -> bool {
         matches!(self, Self::REMOVAL | Self::STOPPING | Self::LEAD | Self::TAGS | Self::META)
     }
@@ -66,18 +67,18 @@ impl RecordKey {
         Ok(Self { kind, id: id.into() })
     }
 
-    /// As [`RecordKey::new`], for a service instance.
+    /// The key of the service instance with this ID.
     ///
     /// # Errors
-    /// As [`RecordKey::new`].
+    /// Fails if the ID has more than [`RecordKey::MAX_ID`] bytes.
     pub fn service(id: &str) -> Result<Self, TooLong> {
         Self::new(RecordKind::SERVICE, id)
     }
 
-    /// As [`RecordKey::new`], for a check.
+    /// The key of the check with this ID.
     ///
     /// # Errors
-    /// As [`RecordKey::new`].
+    /// Fails if the ID has more than [`RecordKey::MAX_ID`] bytes.
     pub fn check(id: &str) -> Result<Self, TooLong> {
         Self::new(RecordKind::CHECK, id)
     }
@@ -124,7 +125,7 @@ impl Body {
     /// Takes encoded content.
     ///
     /// # Errors
-    /// [`TooLong`]: it has more than [`Body::MAX`] bytes.
+    /// Fails if the content has more than [`Body::MAX`] bytes.
     pub fn new(bytes: Vec<u8>) -> Result<Self, TooLong> {
         TooLong::check(bytes.len(), Self::MAX)?;
         Ok(Self(bytes.into()))

@@ -66,12 +66,13 @@ use crate::{
 
 /// Maximum number of services and checks that an agent may own.
 pub const OWN_RECORDS: usize = 16_384;
-/// Number of records that an agent may own besides, for what the cluster needs to know of it and
-/// for maintenance modes.
+/// Number of records that an agent may own on top of [`OWN_RECORDS`]. They are reserved for
+/// internal records and for maintenance modes.
 pub const RESERVED_RECORDS: usize = 256;
 
-/// Records are packed once the catalog has this many bytes, or this part of a low limit.
+/// Records are packed once the catalog has this many bytes.
 const PACKED_FROM_BYTES: usize = 4 << 20;
+/// Packing begins earlier if the catalog reaches its size limit divided by this number.
 const PACKED_FROM_PART: usize = 64;
 /// Larger sets are not packed, because each change unpacks all of their records.
 const MAX_PACKED_BYTES: usize = 512 << 10;
@@ -89,9 +90,9 @@ pub struct TooManyRecords(pub usize);
 pub struct RecordChange {
     /// The agent that owns the record.
     pub owner: NodeId,
-    /// Its name.
+    /// The record's kind and ID.
     pub key: RecordKey,
-    /// Its content. `None`: it is gone.
+    /// The record's content, or `None` if the record was removed.
     pub body: Option<Body>,
 }
 
@@ -100,7 +101,7 @@ pub struct RecordChange {
 pub struct Records {
     /// The owner.
     pub owner: NodeId,
-    /// Its newest change.
+    /// The owner's newest change.
     pub top: Top,
     /// Whether `entries` are all records. Otherwise they are the latest changes. If a receiver
     /// needs more than those, it asks the sender.
@@ -111,20 +112,20 @@ pub struct Records {
     pub entries: BoundedVec<Entry, 4096>,
 }
 
-/// What news of an owner's records meant.
+/// The result of [`Catalog::learn`]: how received records relate to the local copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Learned {
-    /// They are newer, and the copy is up to date with them.
+    /// The records are newer, and were applied to the local copy.
     New,
-    /// They are what the copy has.
+    /// The local copy already has these records.
     Known,
-    /// They are older than the copy.
+    /// The records are older than the local copy.
     Outdated,
-    /// They are newer, but earlier changes are missing here.
+    /// The records are newer, but cannot be applied because the local copy lacks earlier changes.
     Incomplete,
-    /// They are about this agent, which did not write them.
+    /// The records name this agent as their owner, but it did not write them.
     Disputed,
-    /// There is no room for them.
+    /// The records would exceed the size limit of the catalog.
     Full,
 }
 
@@ -141,9 +142,10 @@ pub struct Catalog {
     bytes: usize,
     /// Records that the driver has not been told of.
     changed: BTreeSet<(NodeId, RecordKey)>,
-    /// Owners of packed records, of which the driver has been told none.
+    /// New owners with packed records, none of which has been reported to the driver yet.
     unreported: BTreeSet<NodeId>,
-    /// The packed records that the driver is being told of.
+    /// The unpacked records of the owner whose changes are being reported, so that they are not
+    /// unpacked again for each change.
     reporting: Option<(NodeId, UnpackedRecords)>,
     synced: bool,
     /// Shared records that were removed, the oldest first.
@@ -221,7 +223,7 @@ impl Catalog {
 
     /// The records of an agent, in no particular order. It unpacks like [`Catalog::get`].
     pub fn records(&self, owner: NodeId) -> impl Iterator<Item = (&RecordKey, &Body)> {
-        let waiting = Some(&self.own.waiting).filter(|_| owner == self.me);
+        let waiting = if owner == self.me { Some(&self.own.waiting) } else { None };
         let is_replaced = move |key| waiting.is_some_and(|w| w.contains_key(key));
         let published = self.sets.get(&owner).into_iter().flat_map(|s| s.set().iter());
         let waiting = waiting.into_iter().flatten().filter_map(|(k, b)| Some((k, b.as_ref()?)));
@@ -238,8 +240,8 @@ impl Catalog {
         self.bytes
     }
 
-    /// Estimated memory in bytes that registrations may still take. The last part of the `limit` is
-    /// for those that several agents accept at the same moment.
+    /// Estimated memory in bytes that registrations may still take. A sixteenth of `limit` is held
+    /// back, because several agents may accept registrations at the same moment.
     pub(crate) const fn room(&self, limit: usize) -> usize {
         (limit - limit / 16).saturating_sub(self.bytes)
     }
@@ -255,7 +257,8 @@ impl Catalog {
         self.digest.root()
     }
 
-    /// The digest by owner.
+    /// The catalog's digest with its buckets, which narrow down the owners in which two catalogs
+    /// differ.
     pub(crate) const fn buckets(&self) -> &Digest {
         &self.digest
     }
@@ -294,7 +297,8 @@ impl Catalog {
         Some(RecordChange { owner, key, body })
     }
 
-    /// Offers the packed records of new owners. Those that are taken count as reported.
+    /// Passes the packed records of each new owner to `take`. If `take` returns `true`,
+    /// [`Self::next_change`] does not report those records one by one.
     pub(crate) fn report_packed(&mut self, mut take: impl FnMut(NodeId, &PackedRecords) -> bool) {
         self.unreported.retain(|owner| {
             !self.sets.get(owner).and_then(Replica::packed).is_some_and(|all| take(*owner, all))
@@ -303,7 +307,7 @@ impl Catalog {
 
     // ---- changing ----
 
-    /// Changes a set in plain form, and whatever depends on it.
+    /// Unpacks the records of an owner and changes them, see [`Self::change_replica`].
     fn change(
         &mut self,
         owner: NodeId,
@@ -312,6 +316,11 @@ impl Catalog {
         self.change_replica(owner, |set, _| set.as_plain(change))
     }
 
+    /// Applies `change` to the records of an owner. `change` returns the keys that it has changed,
+    /// or `None` if it has refused the change. In that case the result is `false`.
+    ///
+    /// Every write to `sets` goes through this function, which keeps the digest and the byte count
+    /// equal to the sums over all sets, and queues the changed keys for the driver.
     fn change_replica(
         &mut self,
         owner: NodeId,
@@ -319,7 +328,8 @@ impl Catalog {
     ) -> bool {
         self.reporting = None;
         let set = self.sets.entry(owner).or_default();
-        let (old, bytes) = (fingerprint(owner, set), set.bytes());
+        let old = fingerprint(owner, set);
+        let bytes = set.bytes();
         let changed = change(set, &mut self.templates);
         if bytes == 0 && set.bytes() > 0 && set.packed().is_some() {
             self.unreported.insert(owner);
@@ -361,8 +371,8 @@ impl Catalog {
         }
     }
 
-    /// This agent has compared its copy with that of another one. From now on, it keeps the records
-    /// of these owners only.
+    /// Marks the catalog as compared with that of another agent. The first call also drops the
+    /// records of all owners that `keep` rejects.
     pub(crate) fn synced(&mut self, keep: impl Fn(NodeId) -> bool) {
         if !core::mem::replace(&mut self.synced, true) {
             let others: Vec<NodeId> = self.owners().filter(|id| !keep(*id)).collect();
@@ -370,8 +380,13 @@ impl Catalog {
         }
     }
 
-    /// Takes what another agent says about an owner, unless more than `limit` bytes would be in
-    /// use.
+    /// Applies records that another agent has sent about `owner`, unless the catalog would then
+    /// exceed `limit` bytes.
+    ///
+    /// `entries` are all of the owner's records if `whole` is set, and otherwise its latest
+    /// changes. They are applied only if the result has the hash in `top`, so the copy is always a
+    /// set that the owner has published. Other agents never change the content of this agent's own
+    /// records.
     pub(crate) fn learn(
         &mut self,
         owner: NodeId,
@@ -394,7 +409,7 @@ impl Catalog {
         }
         let known = self.sets.get(&owner);
         let replaced = if whole { known.map_or(0, Replica::bytes) } else { 0 };
-        let kept = known.filter(|_| !whole);
+        let kept = if whole { None } else { known };
         let fits = has_room(self.bytes - replaced, &entries, |_| None, limit)
             || kept.is_some_and(|set| has_room(self.bytes, &entries, set.finder(), limit));
         if !fits {
@@ -417,7 +432,7 @@ impl Catalog {
     /// What to tell an agent that knows the records of an owner up to the change `after`.
     pub(crate) fn tell(&self, owner: NodeId, after: u64) -> Vec<Records> {
         let set = self.sets.get(&owner);
-        let changes = set.filter(|_| after > 0).and_then(|s| s.changes(after));
+        let changes = if after > 0 { set.and_then(|s| s.changes(after)) } else { None };
         let whole = changes.is_none();
         let entries = changes.or_else(|| set.map(Replica::entries)).unwrap_or_default();
         let top = self.top(owner);
@@ -426,7 +441,8 @@ impl Catalog {
             Records { owner, top, whole, more: true, entries }
         };
         let mut parts = Vec::new();
-        let (mut next, mut bytes) = (Vec::new(), 0);
+        let mut next = Vec::new();
+        let mut bytes = 0;
         for e in entries {
             let size = own::encoded(&e);
             if bytes + size > PART_BYTES || next.len() == BoundedVec::<Entry, 4096>::MAX {
@@ -449,7 +465,9 @@ fn has_room(
     old: impl Fn(&RecordKey) -> Option<Body>,
     limit: usize,
 ) -> bool {
-    let (mut more, mut less, mut is_needed) = (0, 0, true);
+    let mut more = 0;
+    let mut less = 0;
+    let mut is_needed = true;
     for (key, body) in entries {
         less += old(key).map_or(0, |old| size(key, &old));
         more += body.as_ref().map_or(0, |new| size(key, new));
@@ -463,8 +481,12 @@ const PART_BYTES: usize = 65_536;
 
 /// What a set adds to the digest: nothing if it is a removed shared record, which may be forgotten.
 fn fingerprint(owner: NodeId, set: &Replica) -> Option<Fingerprint> {
-    let counts = set.top().number > 0 && !(set.len() == 0 && is_shared(owner));
-    counts.then(|| Fingerprint::of_records(owner, set.top().number, set.top().hash))
+    let top = set.top();
+    let is_tombstone = set.len() == 0 && is_shared(owner);
+    if top.number == 0 || is_tombstone {
+        return None;
+    }
+    Some(Fingerprint::of_records(owner, top.number, top.hash))
 }
 
 pub(crate) fn total_size(entries: &[Entry]) -> usize {

@@ -17,9 +17,10 @@ use crate::{bounded::BoundedVec, identity::NodeId, time::Instant};
 
 /// Number of changes that may be published at once.
 const BURST: u32 = 32;
-/// Time until another change may be published after that: a millisecond for each member, within
-/// this range. Up to 1,000 members, an agent so hears at most 1,000 announcements per second. The
-/// longer time also lies between two disputes.
+/// Shortest and longest time between two publications once the burst is used up. Within this range,
+/// the time is one millisecond per member, so in a cluster of up to 1,000 members an agent receives
+/// at most 1,000 announcements per second. An answer to a disputed change always waits for the
+/// longest time.
 const PACE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 /// An announcement repeats the changes since the last pause of this length, as far as they fit. So
 /// it does not matter in which order announcements arrive.
@@ -34,9 +35,9 @@ const GENERATION: u64 = 1 << 28;
 pub(crate) enum Publication {
     /// There is nothing to publish.
     Nothing,
-    /// It has to wait until then.
+    /// The rate limit allows the next publication at this time.
     Later(Instant),
-    /// Other agents have to be told this.
+    /// The changes were published, and this announcement must be gossiped.
     Announce(Records),
 }
 
@@ -44,18 +45,21 @@ pub(crate) enum Publication {
 pub(super) struct OwnRecords {
     /// Changes that are not published yet.
     pub(super) waiting: BTreeMap<RecordKey, Option<Body>>,
-    /// The burst is used up at this time, minus [`BURST`] times the pace.
+    /// When the token bucket of the rate limit is full again. Each publication moves this time on
+    /// by one pace.
     spent: Instant,
     /// When the last change was published.
     published: Instant,
-    /// The number before the latest changes without a pause.
+    /// The number of the last change before the current burst. Announcements repeat the changes
+    /// after it.
     before: u64,
     /// The highest number that another process with this agent's ID has used.
     disputed: Option<u64>,
 }
 
 impl OwnRecords {
-    /// Others know a change of this agent that it did not write, or does not remember.
+    /// Notes that other agents have a change with this agent's ID that it did not write, or does
+    /// not remember. The next publication overrides it with a higher number.
     pub(super) fn dispute(&mut self, number: u64) {
         self.disputed = self.disputed.max(Some(number));
     }
@@ -105,7 +109,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Publishes what waits, if it may be published now in a cluster of this many members.
+    /// Publishes the pending changes, if the rate limit for a cluster of this size allows it now.
     pub(crate) fn publish(&mut self, now: Instant, generation: u64, members: usize) -> Publication {
         if self.own.waiting.is_empty() && self.own.disputed.is_none() {
             return Publication::Nothing;
@@ -132,7 +136,8 @@ impl Catalog {
         self.change(self.me, |set| {
             set.publish(number, changes);
             if disputed.is_some() {
-                // What others have is unknown, so only the whole set helps them.
+                // This agent does not know which records the others have, so it must send them the
+                // whole set instead of single changes.
                 set.forget_history();
             }
             Some(Vec::new())
@@ -140,7 +145,8 @@ impl Catalog {
         Publication::Announce(self.announcement(self.me, self.own.before))
     }
 
-    /// The changes of an owner after a number, as far as the latest fit into a datagram.
+    /// An announcement of an owner's changes after the number `after`. It has only as many of the
+    /// latest changes as fit into a datagram.
     pub(super) fn announcement(&self, owner: NodeId, after: u64) -> Records {
         let changes = self.sets.get(&owner).and_then(|s| s.set().changes(after));
         let mut changes = changes.unwrap_or_default();
@@ -148,12 +154,13 @@ impl Catalog {
         for (number, e) in &changes {
             *sizes.entry(*number).or_default() += encoded(e);
         }
-        // Changes with the same number belong together.
+        // Changes with the same number were published together, so include all of them or none.
         let mut room = ANNOUNCED_BYTES;
         let mut first = u64::MAX;
         for (number, size) in sizes.into_iter().rev() {
             let Some(rest) = room.checked_sub(size) else { break };
-            (room, first) = (rest, number);
+            room = rest;
+            first = number;
         }
         changes.retain(|(number, _)| *number >= first);
         let entries = BoundedVec::truncated(changes.into_iter().map(|c| c.1).collect());

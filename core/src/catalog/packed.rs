@@ -14,7 +14,8 @@ use super::{
 /// Maximum size of a template in bytes.
 const MAX_TEMPLATE_BYTES: usize = 2048;
 
-/// ID and body of a record. The box makes the pointer, of which each record has one, half as large.
+/// The ID and body of the record against which similar records are encoded. Each record points to
+/// its template, and the inner `Box` makes that a thin pointer of half the size.
 type Template = Arc<Box<[u8]>>;
 
 /// The templates, by the hash of a record's kind and first field: the name of a service or check.
@@ -22,7 +23,8 @@ type Template = Arc<Box<[u8]>>;
 #[derive(Debug, Default)]
 pub(super) struct Templates {
     all: BTreeMap<u64, Template>,
-    /// Their number after unused ones were last removed.
+    /// Number of templates after the last removal of unused ones. The next removal runs when the
+    /// number has doubled.
     used: usize,
 }
 
@@ -44,11 +46,11 @@ impl Templates {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecordRef<'a> {
-    /// Its kind.
+    /// The record's kind.
     pub kind: RecordKind,
-    /// Its ID.
+    /// The record's ID.
     pub id: &'a str,
-    /// Its content.
+    /// The record's content.
     pub body: &'a [u8],
 }
 
@@ -57,12 +59,12 @@ impl<'a> RecordRef<'a> {
         Self { kind: key.kind, id: key.id(), body }
     }
 
-    /// A copy of its key.
+    /// A copy of the record's key.
     pub fn to_key(self) -> RecordKey {
         RecordKey { kind: self.kind, id: self.id.into() }
     }
 
-    /// A copy of its content.
+    /// A copy of the record's content.
     pub fn to_body(self) -> Body {
         Body(self.body.into())
     }
@@ -74,7 +76,7 @@ pub struct PackedRecords(Arc<Deltas>);
 
 #[derive(Debug, Default)]
 struct Deltas {
-    /// One for each record.
+    /// The template of each record.
     templates: Box<[Template]>,
     /// For each record: kind, length of the ID, and the delta of ID and body.
     bytes: Box<[u8]>,
@@ -83,20 +85,23 @@ struct Deltas {
 }
 
 impl PackedRecords {
-    /// The records are sorted by key.
+    /// Packs records, which must be sorted by key.
     pub(super) fn new(records: &[RecordRef<'_>], templates: &mut Templates) -> Self {
         Self::default().repack(&UnpackedRecords::default(), records, templates)
     }
 
-    /// The same, but it reuses the deltas of records that are in `old`, the unpacked `self`.
+    /// Packs `records`, and reuses the deltas of those that have not changed. `old` must be the
+    /// result of `self.unpack()`.
     pub(super) fn repack(
         &self,
         old: &UnpackedRecords,
         records: &[RecordRef<'_>],
         templates: &mut Templates,
     ) -> Self {
+        debug_assert_eq!(old.deltas.len(), self.len());
         let text_bytes = records.iter().map(|r| r.id.len() + r.body.len()).sum();
-        let (mut bytes, mut window) = (Vec::with_capacity(text_bytes), Vec::new());
+        let mut bytes = Vec::with_capacity(text_bytes);
+        let mut window = Vec::new();
         let mut known = old.iter().enumerate().peekable();
         let pack = |record: &RecordRef<'_>| {
             while known.next_if(|(_, r)| (r.kind, r.id) < (record.kind, record.id)).is_some() {}
@@ -123,18 +128,21 @@ impl PackedRecords {
         self.0.templates.len()
     }
 
-    /// What they count against the limit of the catalog: as much as on agents that do not pack.
+    /// The size that counts against the catalog's limit. It is the unpacked size, so that agents
+    /// agree on it whether or not they pack.
     pub(super) fn bytes(&self) -> usize {
         self.0.text_bytes + OVERHEAD * self.len()
     }
 
-    /// Decodes all of them.
+    /// Decodes all records.
     pub fn unpack(&self) -> UnpackedRecords {
-        let (mut text, mut rest) = (Vec::with_capacity(self.0.text_bytes), &self.0.bytes[..]);
+        let mut text = Vec::with_capacity(self.0.text_bytes);
+        let mut rest = &self.0.bytes[..];
         let mut deltas = Vec::with_capacity(self.len());
         let unpack = |template: &Template| {
             deltas.push(self.0.bytes.len() - rest.len());
-            let (start, kind) = (text.len(), RecordKind(read_number(&mut rest) as u8));
+            let start = text.len();
+            let kind = RecordKind(read_number(&mut rest) as u8);
             let body = start + read_number(&mut rest);
             delta::decode(template, &mut rest, &mut text);
             (kind, [start, body, text.len()])
@@ -163,7 +171,7 @@ pub struct UnpackedRecords {
 
 impl UnpackedRecords {
     fn at(&self, &(kind, [id, body, end]): &(RecordKind, [usize; 3])) -> RecordRef<'_> {
-        // It was a `str` before it was packed.
+        // This cannot fail, because the ID was a `str` before it was packed.
         let id = str::from_utf8(&self.text[id..body]).unwrap_or_default();
         RecordRef { kind, id, body: &self.text[body..end] }
     }

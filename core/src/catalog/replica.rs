@@ -19,19 +19,22 @@ pub(super) enum Replica {
     Packed(PackedSet),
 }
 
-/// Follows the rules of a [`Set`]. Whoever has missed more than one change gets all records.
+/// A [`Set`] in packed form. It remembers only its last change, so an agent that has missed more
+/// than one change is sent all records.
 #[derive(Debug, Default)]
 pub(super) struct PackedSet {
     top: Top,
     pub(super) records: PackedRecords,
-    /// The number before the last change, and its keys in postcard.
+    /// The change number before the last change, and the postcard-encoded keys that the last change
+    /// touched.
     last: (u64, Box<[u8]>),
-    /// For callers that want references. The agent is none of them.
+    /// An unpacked copy, made on demand for methods that return references, such as `Catalog::get`.
+    /// The agent avoids those methods to save memory.
     pub(super) unpacked: OnceBox<Set>,
 }
 
 impl PackedSet {
-    /// The records have this hash.
+    /// The caller must have verified that `records` have the hash in `top`.
     pub(super) fn new(top: Top, records: PackedRecords) -> Self {
         Self { top, records, last: (top.number, Box::default()), unpacked: OnceBox::new() }
     }
@@ -42,7 +45,10 @@ impl PackedSet {
         set
     }
 
-    /// As [`Set::learn`].
+    /// Applies changes or a whole set, with the same results as [`Set::learn`].
+    ///
+    /// The stored records and `entries` are both sorted by key, so one pass merges them and updates
+    /// the hash. The set is replaced only if that hash equals the owner's.
     pub(super) fn learn(
         &mut self,
         top: Top,
@@ -56,7 +62,8 @@ impl PackedSet {
         let unpacked = self.records.unpack();
         let mut known = unpacked.iter().peekable();
         let mut records = Vec::with_capacity(known.len() + entries.len());
-        let (mut changed, mut hash) = (Vec::with_capacity(entries.len()), self.top.hash);
+        let mut changed = Vec::with_capacity(entries.len());
+        let mut hash = self.top.hash;
         for entry in entries.iter().map(Some).chain([None]) {
             let place = entry.map(|(key, _)| (key.kind, key.id()));
             while let Some(other) = known.next_if(|r| place.is_none_or(|p| (r.kind, r.id) < p)) {
@@ -133,7 +140,8 @@ impl Replica {
         }
     }
 
-    /// Packed records take the memory of both forms from now on, until they change.
+    /// The records in plain form. Packed records are unpacked and cached, so they take the memory
+    /// of both forms until they change.
     pub(super) fn set(&self) -> &Set {
         match self {
             Self::Plain(set) => set,
@@ -141,7 +149,7 @@ impl Replica {
         }
     }
 
-    /// Changes it in plain form.
+    /// Converts the replica to plain form, and applies `change`.
     pub(super) fn as_plain<T>(&mut self, change: impl FnOnce(&mut Set) -> T) -> T {
         let mut set = match core::mem::take(self) {
             Self::Plain(set) => set,
@@ -162,7 +170,7 @@ impl Replica {
         }
     }
 
-    /// Looks up many records.
+    /// Returns a lookup function that unpacks the records only once, however often it is called.
     pub(super) fn finder(&self) -> impl Fn(&RecordKey) -> Option<Body> {
         let unpacked = self.packed().map(PackedRecords::unpack);
         move |key| match &unpacked {
@@ -199,7 +207,8 @@ mod tests {
     #[test]
     fn a_packed_set_remembers_only_a_small_change() {
         for (count, is_remembered) in [(MAX_REMEMBERED, true), (MAX_REMEMBERED + 1, false)] {
-            let (mut set, mut templates) = (PackedSet::default(), Templates::default());
+            let mut set = PackedSet::default();
+            let mut templates = Templates::default();
             for number in [1, 2] {
                 let key = |id| RecordKey::service(&format!("{id:03}")).unwrap();
                 let body = Body::new(vec![number]).ok();
@@ -215,8 +224,10 @@ mod tests {
         fn a_packed_set_learns_and_tells_what_a_plain_one_does(
             steps in prop::collection::vec((0u8..4, 0u8..8, 0u8..4), 1..60),
         ) {
-            let (mut owner, mut plain) = (Replica::default(), Set::default());
-            let (mut packed, mut templates) = (PackedSet::default(), Templates::default());
+            let mut owner = Replica::default();
+            let mut plain = Set::default();
+            let mut packed = PackedSet::default();
+            let mut templates = Templates::default();
             for (number, (how, id, body)) in (1..).zip(steps) {
                 let key = RecordKey::service(&format!("web-{id}")).unwrap();
                 let change = vec![(key, (body > 0).then(|| Body::new(vec![body; 9]).unwrap()))];
@@ -224,7 +235,9 @@ mod tests {
                 if how == 0 {
                     continue;
                 }
-                let (top, whole, mut behind) = (owner.top(), how == 1, plain.clone());
+                let top = owner.top();
+                let whole = how == 1;
+                let mut behind = plain.clone();
                 let entries = if whole { owner.entries() } else { change };
                 let found = packed.learn(top, whole, &entries, &mut templates);
                 let mut wanted = plain.learn(top, whole, entries);

@@ -33,7 +33,7 @@ pub type Entry = (RecordKey, Option<Body>);
 pub struct Top {
     /// The number of the change. 0: the owner has never published anything.
     pub number: u64,
-    /// Hash of all records after it.
+    /// Hash of all of the owner's records after the change.
     #[serde(with = "postcard::fixint::le")]
     pub hash: u64,
 }
@@ -47,7 +47,7 @@ impl Top {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Stored {
-    /// The number of the change that wrote it, or a higher one.
+    /// The number of the change that wrote the record, or a higher number.
     number: u64,
     body: Body,
 }
@@ -55,7 +55,8 @@ struct Stored {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Set {
     top: Top,
-    /// All changes after this number can be told one by one.
+    /// The changes after this number are known individually. An agent that is further behind needs
+    /// the whole set.
     since: u64,
     records: BTreeMap<RecordKey, Stored>,
     /// Removed records, with the numbers of their removals.
@@ -122,7 +123,7 @@ impl Set {
         records
     }
 
-    /// The owner changes its records.
+    /// Applies changes that this agent makes itself, as the change with this number.
     pub(super) fn publish(&mut self, number: u64, changes: Vec<Entry>) {
         let top = Top { number, hash: self.hash_after(&changes) };
         self.take(top, changes);
@@ -175,7 +176,7 @@ impl Set {
         changed
     }
 
-    /// From now on, only later changes can be told one by one.
+    /// Forgets the individual changes so far. Agents that lack one of them are sent the whole set.
     pub(super) fn forget_history(&mut self) {
         self.since = self.top.number;
         self.removed.clear();
@@ -217,7 +218,8 @@ mod tests {
 
     #[test]
     fn a_copy_that_missed_a_change_refuses_the_next_one() {
-        let (mut owner, mut copy) = (Set::default(), Set::default());
+        let mut owner = Set::default();
+        let mut copy = Set::default();
         owner.publish(1, vec![entry(1, 1), entry(2, 1)]);
         assert_eq!(copy.learn(owner.top(), false, vec![entry(2, 1)]), None);
         assert_eq!(copy, Set::default());
@@ -229,17 +231,20 @@ mod tests {
         assert!(copy.iter().eq(owner.iter()));
     }
 
-    /// The record that came and went in between is unknown to the copy.
+    /// A record may have been added and removed between changes 1 and 3. The copy would not know
+    /// it, and so could not pass on its removal.
     #[test]
     fn a_copy_that_took_the_whole_set_cannot_tell_earlier_changes() {
-        let (all, mut copy) = (vec![entry(1, 1)], Set::default());
+        let all = vec![entry(1, 1)];
+        let mut copy = Set::default();
         copy.learn(Top::of(3, &all), true, all).unwrap();
         assert_eq!((copy.changes(2), copy.changes(3)), (None, Some(vec![])));
     }
 
     #[test]
     fn only_a_limited_number_of_removals_is_remembered() {
-        let (mut set, kept) = (Set::default(), REMOVED_KEPT as u8);
+        let mut set = Set::default();
+        let kept = REMOVED_KEPT as u8;
         set.publish(1, (0..=kept).map(|n| entry(n, 1)).collect());
         set.publish(2, (0..kept).map(|n| entry(n, 0)).collect());
         assert_eq!(set.changes(1).unwrap().len(), REMOVED_KEPT);
@@ -248,13 +253,14 @@ mod tests {
     }
 
     proptest! {
-        /// Copies that take some changes, deltas or the whole set are always a published set, and
-        /// can tell others what they know.
+        /// Whichever changes, deltas or whole sets a copy receives, it equals a set that the owner
+        /// has published, and can bring other copies up to date.
         #[test]
         fn a_copy_is_always_a_set_that_the_owner_published(
             steps in prop::collection::vec((0u8..5, 0u8..6, 0u8..4), 1..200),
         ) {
-            let (mut owner, mut copies) = (Set::default(), [Set::default(), Set::default()]);
+            let mut owner = Set::default();
+            let mut copies = [Set::default(), Set::default()];
             let mut published = vec![owner.clone()];
             for (what, n, body) in steps {
                 match what {

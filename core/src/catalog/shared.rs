@@ -17,8 +17,8 @@ use crate::identity::NodeId;
 /// brings back the oldest ones.
 pub(super) const MAX_TOMBSTONES: usize = 4096;
 
-/// The first half of the owner IDs. They are version 8 UUIDs (RFC 9562 §5.8), those of agents are
-/// not.
+/// The first half of the owner ID of every shared record. It makes those IDs version 8 UUIDs (RFC
+/// 9562 §5.8), which sets them apart from the IDs of agents.
 const PREFIX: [u8; 8] = *b"quorat\x80\0";
 
 /// The owner ID of a shared record.
@@ -37,29 +37,29 @@ pub fn is_shared(owner: NodeId) -> bool {
     owner.as_bytes().starts_with(&PREFIX)
 }
 
-/// The numbers of [`SharedRecord::next_number`] are multiples of this. Those between them are left
-/// for agents that only count on from their copy.
+/// [`SharedRecord::next_number`] returns multiples of this step. The numbers in between are left
+/// for agents that write a record by adding 1 to the number in their copy.
 const NUMBER_STEP: u64 = 1 << 16;
 
 /// A version of a shared record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedRecord {
-    /// Its name.
+    /// The record's kind and ID.
     pub key: RecordKey,
     /// The number of the change. 0: there has been none.
     pub number: u64,
-    /// `None`: it is removed.
+    /// The record's content, or `None` if the record is removed.
     pub body: Option<Body>,
 }
 
 impl SharedRecord {
-    /// The number of a change after `last`. With the time in it, it also exceeds the numbers of
-    /// tombstones that the writer does not have.
+    /// The number for the change that follows `last`. It grows with the time, so that it also
+    /// exceeds the numbers of tombstones that the writer does not have.
     pub fn next_number(last: u64, now_ms: u64) -> u64 {
         (last / NUMBER_STEP + 1).max(now_ms).saturating_mul(NUMBER_STEP)
     }
 
-    /// Whether it has another content than `other`, and gossip prefers it.
+    /// Whether this version differs from `other` in content, and wins over it in gossip.
     pub fn supersedes(&self, other: &Self) -> bool {
         self.body != other.body && self.top() > other.top()
     }
@@ -82,10 +82,13 @@ impl Catalog {
         SharedRecord { number: self.top(owner).number, body: self.find(owner, &key), key }
     }
 
-    /// Takes a version if it is newer, and has room. Returns what other agents have to be told.
+    /// Stores a version of a shared record if it is newer than the local one and fits within
+    /// `limit`. Returns the announcement to gossip.
     pub(crate) fn merge(&mut self, record: SharedRecord, limit: usize) -> Option<Records> {
-        let (owner, top) = (shared_owner(&record.key), record.top());
-        let (last, entries) = (self.top(owner), vec![(record.key, record.body)]);
+        let owner = shared_owner(&record.key);
+        let top = record.top();
+        let last = self.top(owner);
+        let entries = vec![(record.key, record.body)];
         if top <= last || !has_room(self.bytes, &entries, |key| self.find(owner, key), limit) {
             return None;
         }

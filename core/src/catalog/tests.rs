@@ -18,7 +18,7 @@ fn packing() -> Catalog {
     Catalog { packed_from: 0, ..Catalog::new(id(0)) }
 }
 
-/// After the change with this number, an owner has two records with this body.
+/// Tells the catalog that `owner` has two records with this body, as of the change `number`.
 fn learn(catalog: &mut Catalog, owner: u8, number: u64, body: u8) -> Learned {
     let all = vec![entry("a", body), entry("b", body)];
     catalog.learn(id(owner), Top::of(number, &all), true, all, usize::MAX)

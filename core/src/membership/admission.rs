@@ -42,13 +42,15 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// What to do with a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Screened {
-    /// Handle its messages.
+    /// The datagram is from this cluster: handle its messages.
     Admitted,
-    /// Drop it.
+    /// The datagram is from another cluster: drop it.
     Foreign,
-    /// Drop it. It pings this node, so an exchange should find out whether they belong together.
+    /// Another cluster pings this very node. Drop the datagram, and start an exchange to find out
+    /// whether the two clusters belong together.
     ForeignPing,
-    /// Drop it. It answers a probe: an exchange should find out who has taken that address.
+    /// An agent of another cluster answers a probe in place of its target. Start an exchange to
+    /// find out who has taken the target's address.
     ForeignNotMe(NotMe),
 }
 
@@ -59,13 +61,15 @@ pub(crate) struct Admission {
     /// Whether this node had members but no cluster ID at the last tick.
     lacked_id: bool,
     reported: Option<Instant>,
-    /// The servers before this node left, until it lists one again. Its saved peers lose them as
-    /// soon as it meets a client, but a successor is recognized by their names.
+    /// The servers that this node knew before it left, kept until its member list has a server
+    /// again. A replacement server is recognized by their names, and the saved peers are
+    /// overwritten as soon as this node meets a client.
     former_servers: Vec<Arc<Record>>,
 }
 
 impl Admission {
-    /// This node takes part from now on. A quorum of an earlier run counts at once.
+    /// Called when the node starts to run. If an earlier run has saved a quorum, the cluster counts
+    /// as bootstrapped at once.
     pub(crate) fn start(&mut self, cx: &mut Context, memory: &Memory) {
         self.started = cx.now;
         if cx.durable.left {
@@ -77,11 +81,14 @@ impl Admission {
         }
     }
 
-    /// Runs every few seconds. The delays are intended: a node that has met only older agents
-    /// waits for an ID that others may have, and servers that start together can still merge.
+    /// Runs every few seconds: creates a missing cluster ID, and notes that the cluster is
+    /// bootstrapped. Both happen late on purpose. A node that has met only older agents may still
+    /// receive an ID from others, and servers that start together can merge only until both count
+    /// as bootstrapped.
     pub(crate) fn on_tick(&mut self, cx: &mut Context, members: &Members, has_quorum: bool) {
         let lacks_id = is_enabled(cx) && self.identity.id().is_none() && !members.is_empty();
-        if core::mem::replace(&mut self.lacked_id, lacks_id) && lacks_id {
+        let lacked_id = core::mem::replace(&mut self.lacked_id, lacks_id);
+        if lacked_id && lacks_id {
             let id = cx.rng.u64();
             self.merge(cx, &[id], false);
         }
@@ -94,7 +101,8 @@ impl Admission {
         }
     }
 
-    /// A client does not wait for the tick: it may be restarted with other join addresses by then.
+    /// On a client, notes that the cluster is bootstrapped without waiting for [`Self::on_tick`],
+    /// because the client may be restarted with other join addresses before then.
     pub(crate) fn note_quorum(&mut self, cx: &mut Context, members: &Members, has_quorum: bool) {
         let is_news = has_quorum && !self.identity.is_bootstrapped;
         if is_news && is_enabled(cx) && !members.me().role.is_server() {
@@ -122,7 +130,8 @@ impl Admission {
         }
     }
 
-    /// A stream with the agent at `addr` was refused because it belongs to another cluster.
+    /// Counts a stream that was refused because the agent at `addr` belongs to another cluster, and
+    /// reports it at a limited rate.
     pub(crate) fn report(&mut self, cx: &mut Context, addr: SocketAddr) {
         cx.count(Counter::DropCluster);
         if self.reported.is_none_or(|at| cx.now.since(at) >= REPORT_INTERVAL) {
@@ -133,16 +142,21 @@ impl Admission {
 
     // ---- datagrams ----
 
-    /// The stamp for a datagram to this member, or to an address.
+    /// The stamp that names this cluster in a datagram to the member `to`, or to a bare address.
+    /// `None` if there is no cluster ID, or if either side is too old for stamps.
     pub(crate) fn stamp(
         &self,
         cx: &Context,
         members: &Members,
         to: Option<NodeId>,
     ) -> Option<Message> {
-        // An agent of any version may have the address of a member that is gone.
+        // Only a live member's version counts, because an agent of any version may have taken the
+        // address of one that is gone.
         let is_old = |id| members.is_live(id) && members.version_with(cx, id) < Some(CLUSTER_IDS);
-        let cluster = self.identity.id().filter(|_| is_enabled(cx) && !to.is_some_and(is_old))?;
+        if !is_enabled(cx) || to.is_some_and(is_old) {
+            return None;
+        }
+        let cluster = self.identity.id()?;
         let pair = to.map_or(0, |to| pair(members.my_id(), to));
         Some(Message::ClusterStamp(ClusterStamp { cluster, pair }))
     }
@@ -152,7 +166,8 @@ impl Admission {
         Message::ClusterStamp(ClusterStamp { cluster: self.identity.id().unwrap_or(0), pair: 0 })
     }
 
-    /// Looks at the stamp of a datagram. A ping of another cluster for another member is answered.
+    /// Decides from a datagram's stamp whether it comes from this cluster. If another cluster pings
+    /// an earlier owner of this address, the ping is answered with `NotMe`.
     pub(crate) fn screen(
         &mut self,
         cx: &mut Context,
@@ -160,7 +175,10 @@ impl Admission {
         from: SocketAddr,
         body: &[u8],
     ) -> Screened {
-        let Some(stamp) = wire::cluster_stamp(body).filter(|_| is_enabled(cx)) else {
+        if !is_enabled(cx) {
+            return Screened::Admitted;
+        }
+        let Some(stamp) = wire::cluster_stamp(body) else {
             return Screened::Admitted;
         };
         if self.identity.has_any(&[stamp.cluster]) {
@@ -190,7 +208,8 @@ impl Admission {
 
     // ---- streams that this node opens ----
 
-    /// What precedes the `Hello`. `intent`: that of an exchange, or `None` for other streams.
+    /// The `ClusterHello` to send before the `Hello`. `intent` says why an exchange was opened, and
+    /// is `None` for other streams.
     pub(crate) fn greeting(
         &mut self,
         cx: &mut Context,
@@ -198,20 +217,29 @@ impl Admission {
         id: StreamId,
         intent: Option<Intent>,
     ) -> Option<Message> {
-        let to = cx.streams.get(&id).filter(|_| is_enabled(cx))?.remote;
+        if !is_enabled(cx) {
+            return None;
+        }
+        let to = cx.streams.get(&id)?.remote;
         if matches!(intent, Some(Intent::Join | Intent::Node(_) | Intent::Fallback)) {
             self.forget_if_departed(cx, members);
         }
         // Clients leave at each shutdown. One that restarts looks for its own cluster first.
         let is_returning = has_departed(cx, members) && self.identity.id().is_some();
         let former = || self.former_servers.iter().find(|r| r.addr == to).map(|r| &**r);
-        let addressee = intent.and_then(|_| known_at(cx, members, to).or_else(former));
-        // A server with the name and the address of a lost client replaces no server.
+        let addressee =
+            if intent.is_some() { known_at(cx, members, to).or_else(former) } else { None };
+        // Ask to be taken over only where a server is expected. A foreign server that happens to
+        // have the name and address of a lost client must not adopt this node.
         let seeks_server =
             intent == Some(Intent::Fallback) || addressee.is_some_and(|r| r.role.is_server());
+        let intent = match intent {
+            Some(intent) if !is_returning => intent,
+            _ => Intent::Member,
+        };
         let hello = ClusterHello {
             is_orphan: seeks_server && self.is_orphan(cx, members),
-            ..self.hello(intent.filter(|_| !is_returning).unwrap_or(Intent::Member), addressee)
+            ..self.hello(intent, addressee)
         };
         cx.streams.get_mut(&id)?.cluster = Some(Box::new(hello.clone()));
         Some(Message::ClusterHello(hello))
@@ -238,8 +266,9 @@ impl Admission {
             && cx.now.since(self.started) >= STARTUP_GRACE
     }
 
-    /// The other side has admitted this node. A new agent joins several addresses at once, and may
-    /// have entered another cluster since it has greeted this one.
+    /// Merges cluster IDs after the other side has admitted this node. A new agent joins several
+    /// addresses at once, and may have entered another cluster since it sent its greeting. In that
+    /// case the conditions for a merge are checked again.
     pub(crate) fn on_admitted(
         &mut self,
         cx: &mut Context,
@@ -289,7 +318,8 @@ impl Admission {
             Purpose::Catalog => is_listed,
             _ => theirs.addressee.as_ref().is_some_and(|a| a.0 == me.id),
         };
-        // One side's memory is not enough between two clusters: a host may have been moved.
+        // If both sides have a cluster ID, each must know the other, because a host that only one
+        // side remembers may have been moved to another cluster.
         let belongs = match (self.identity.id(), theirs.ids.first()) {
             (Some(_), Some(_)) => is_for_me && is_listed,
             (None, Some(_)) => is_for_me,
@@ -310,9 +340,10 @@ impl Admission {
 
     /// Whether this node replaces a member that the other side has lost, with an empty disk.
     ///
-    /// It must have that member's name, or answer for most join addresses. That alone proves
-    /// little: clouds derive names from addresses. So it must not have joined an existing cluster,
-    /// and bootstrapped servers take over only the clients that have no server left.
+    /// This node must have that member's name, or the other side must have found another cluster at
+    /// most of its join addresses. That alone proves little, because clouds derive names from
+    /// addresses. So this node must also not have joined an existing cluster, and a bootstrapped
+    /// server takes over only clients that have no server left.
     fn is_successor(
         &self,
         cx: &Context,
@@ -328,8 +359,11 @@ impl Admission {
         } else {
             is_waiting || self.identity.is_founder
         };
-        has_name && is_waiting && !has_quorum
-            || (has_name || theirs.intent == Intent::Fallback) && takes_over
+        if has_name && is_waiting && !has_quorum {
+            return true;
+        }
+        let is_sought = has_name || theirs.intent == Intent::Fallback;
+        is_sought && takes_over
     }
 
     /// The other side was admitted and is served: both belong to one cluster from now on. Returns
@@ -341,7 +375,8 @@ impl Admission {
         id: StreamId,
     ) -> Option<Message> {
         let theirs = cx.streams.get_mut(&id)?.cluster.take()?;
-        // With a new ID, its quorum would be a second cluster, which the first one refuses.
+        // A bootstrapped server that has left keeps its cluster ID here. With a new ID, its quorum
+        // would count as a second cluster, which the original one refuses.
         let brings_quorum = members.me().role.is_server()
             && self.identity.is_bootstrapped
             && !theirs.is_bootstrapped;
@@ -385,7 +420,7 @@ fn known_at<'a>(cx: &'a Context, members: &'a Members, addr: SocketAddr) -> Opti
     listed.map(|m| &*m.claim.record).or_else(saved)
 }
 
-/// See [`ClusterStamp::pair`].
+/// The hash of sender and receiver for [`ClusterStamp::pair`].
 fn pair(from: NodeId, to: NodeId) -> u64 {
     xxhash_rust::xxh3::xxh3_64([*from.as_bytes(), *to.as_bytes()].as_flattened())
 }

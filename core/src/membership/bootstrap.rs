@@ -29,9 +29,9 @@ use crate::{
 
 /// Time between two reports while servers wait for a quorum.
 const REPORT_EVERY: Duration = Duration::from_millis(250);
-/// Time between two checks for new servers once the quorum exists, and maximum number of checks per
-/// server.
+/// Time between two rounds of reports to new servers, once the quorum exists.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// Once the quorum exists, a server that never answers gets at most this many reports.
 const MAX_CHECKS: u8 = 10;
 /// A server is in contact if its last answer is not older than this.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -53,14 +53,14 @@ const STALLED_STEP: Duration = Duration::from_millis(250);
 const MAX_REPORTS: usize = 32;
 /// Maximum number of answers between two rounds.
 const MAX_ANSWERS: u32 = 128;
-/// Time between two questions of a node that does not take part. It doubles from the first value to
-/// the second until there is an answer.
+/// Time between two requests for the quorum by a node that does not take part in the agreement. It
+/// doubles from the first value to the second until the quorum is known.
 const OBSERVER_WAIT: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
-/// Time between two questions once the quorum is known.
+/// Time between two requests by a node that does not take part, once it knows the quorum.
 const OBSERVER_REFRESH: Duration = Duration::from_secs(60);
 /// Number of recent cookies that are accepted. Each round has its own.
 const MAX_COOKIES: usize = 8;
-/// Servers without a number take part in a quorum of others from this protocol version on.
+/// From this protocol version on, a server without `bootstrap_expect` can be an initial voter.
 const WITHOUT_NUMBER: u8 = 4;
 /// Maximum number of conflicts that are reported per server.
 const MAX_CONFLICTS: usize = 8;
@@ -68,9 +68,9 @@ const MAX_CONFLICTS: usize = 8;
 /// A live server.
 #[derive(Debug, Default)]
 struct Peer {
-    /// Its last cookie.
+    /// The last cookie that the server has sent. Reports to it echo this cookie.
     cookie: Cookie,
-    /// When it last answered.
+    /// When the server last echoed a recent cookie of this node.
     answered: Option<Instant>,
     checks: u8,
     conflicts: Vec<BootstrapConflict>,
@@ -119,7 +119,7 @@ const fn server_addr(r: &Record) -> Option<SocketAddr> {
 }
 
 impl Bootstrap {
-    /// `memory`: the state on disk; `fresh`: whether the disk was empty.
+    /// Continues from `memory`, the state on disk. `fresh` says whether the disk was empty.
     pub(crate) fn new(me: NodeId, role: Role, memory: Memory, fresh: bool) -> Self {
         Self {
             agreement: Agreement::new(me, expected(role), memory),
@@ -149,9 +149,11 @@ impl Bootstrap {
         self.agreement.memory()
     }
 
-    /// This node takes part from now on.
+    /// Called when the node starts to run. A server sends its first reports.
     pub(crate) fn start(&mut self, cx: &mut Context, members: &Members) {
-        (self.started, self.progress, self.candidates_since) = (cx.now, cx.now, cx.now);
+        self.started = cx.now;
+        self.progress = cx.now;
+        self.candidates_since = cx.now;
         if members.me().role.is_server() {
             self.on_timer(cx, members);
         }
@@ -206,7 +208,8 @@ impl Bootstrap {
         if is_final { CHECK_EVERY } else { REPORT_EVERY }
     }
 
-    /// A node that does not take part asks one server.
+    /// Asks one random server for the quorum, on a node that does not take part in the agreement.
+    /// Returns the time until the next round.
     fn observer_round(&mut self, cx: &mut Context, members: &Members) -> Duration {
         let servers: Vec<NodeId> = self.peers.keys().copied().collect();
         for id in cx.rng.pick(&servers, 1, |_| true) {
@@ -217,8 +220,8 @@ impl Bootstrap {
         if self.is_unsure(members) { wait } else { OBSERVER_REFRESH }
     }
 
-    /// Whether this node knows no quorum, or is a client that has it from none of the live servers.
-    /// After the loss of all servers, those have another one.
+    /// Whether this node should keep asking for the quorum: it knows none, or it is a client that
+    /// no live server has answered. Servers that replace all earlier ones have a different quorum.
     fn is_unsure(&self, members: &Members) -> bool {
         let is_client = !members.me().role.is_server();
         self.memory().stage == Stage::Free
@@ -230,7 +233,7 @@ impl Bootstrap {
         cx.timers.set_earlier(Timer::Bootstrap, cx.now + OBSERVER_WAIT.0);
     }
 
-    /// A member changed: keeps the list of live servers.
+    /// Updates the list of live servers after a member has changed.
     pub(crate) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &Change) {
         let id = c.id();
         if c.moved() {
@@ -290,7 +293,7 @@ impl Bootstrap {
         let id = r.from.id;
         let record = members.get(id).filter(|m| m.is_live()).map(|m| Arc::clone(&m.claim.record));
         // A report from an earlier run may contain promises that the server has forgotten.
-        let current = |r_: &Arc<Record>| r.from.version.generation >= r_.version.generation;
+        let current = |known: &Arc<Record>| r.from.version.generation >= known.version.generation;
         let Some(record) = record.filter(current) else {
             cx.count(Counter::StrayReply);
             return;
@@ -299,7 +302,9 @@ impl Bootstrap {
             let answers = r.echo != 0 && self.cookies.contains(&r.echo);
             if let Some(peer) = self.peers.get_mut(&id) {
                 peer.cookie = r.cookie;
-                peer.answered = if answers { Some(cx.now) } else { peer.answered };
+                if answers {
+                    peer.answered = Some(cx.now);
+                }
             }
             if answers {
                 self.on_memory(cx, members, &record, r.memory);
@@ -320,12 +325,14 @@ impl Bootstrap {
         memory: Memory,
     ) {
         let me = members.me().role;
-        let (ours, theirs) = (expected(me), expected(server.role));
+        let ours = expected(me);
+        let theirs = expected(server.role);
         match (&self.memory().stage, &memory.stage) {
             (Stage::Final { attempt: a, .. }, Stage::Final { attempt: b, .. })
                 if a.cluster != b.cluster && me.is_server() =>
             {
-                let (ours, theirs) = (a.cluster, b.cluster);
+                let ours = a.cluster;
+                let theirs = b.cluster;
                 self.conflict(cx, server, BootstrapConflict::Cluster { ours, theirs });
             }
             (Stage::Final { .. }, _) | (_, Stage::Final { .. }) => {}
@@ -355,8 +362,8 @@ impl Bootstrap {
 
     // ---- the agreement ----
 
-    /// Other members know a generation of this node that its disk does not. It may also have
-    /// forgotten a promise.
+    /// Called when other members know a newer generation of this node than its disk has. The disk
+    /// may then also lack a promise, so the server withdraws from the agreement.
     pub(crate) fn on_stale_disk(&mut self, cx: &mut Context, members: &Members) {
         if members.me().role.is_server() && !self.fresh {
             self.stale = true;
@@ -380,7 +387,8 @@ impl Bootstrap {
         self.update_status(cx, members);
     }
 
-    /// A write is on disk.
+    /// Continues the agreement once the write with `token` is on disk. Only now may other servers
+    /// hear of the new state.
     pub(crate) fn persisted(&mut self, cx: &mut Context, members: &Members, token: PersistToken) {
         let Some((_, memory)) = self.writing.take_if(|w| w.0 <= token) else { return };
         if matches!(self.memory().stage, Stage::Promised { .. }) && memory.stage == Stage::Free {
@@ -393,7 +401,8 @@ impl Bootstrap {
         };
         self.agreement.written(memory);
         if stale {
-            let (server, conflict) = (Arc::clone(members.me()), BootstrapConflict::Stale);
+            let server = Arc::clone(members.me());
+            let conflict = BootstrapConflict::Stale;
             cx.event(Event::BootstrapConflict { server, conflict });
         }
         self.progress = cx.now;
@@ -409,8 +418,9 @@ impl Bootstrap {
         answered.is_some_and(|at| now.since(at) <= CONTACT_TIMEOUT)
     }
 
-    /// Servers in contact that expect as many servers as this one, or no number, sorted by ID.
-    fn alike(&self, now: Instant, members: &Members) -> impl Iterator<Item = NodeId> {
+    /// The servers in contact whose `bootstrap_expect` equals this server's or is unset, sorted by
+    /// ID.
+    fn compatible_servers(&self, now: Instant, members: &Members) -> impl Iterator<Item = NodeId> {
         let expect = expected(members.me().role);
         let peers = self.peers.keys().copied().filter(move |id| self.in_contact(now, *id));
         peers.filter(move |id| {
@@ -433,7 +443,8 @@ impl Bootstrap {
             let memory = self.agreement.heard_of(*id);
             memory.is_some_and(|m| m.stage == Stage::Free && m.instance != 0)
         };
-        let mut candidates: Vec<NodeId> = self.alike(cx.now, members).filter(free).collect();
+        let mut candidates: Vec<NodeId> =
+            self.compatible_servers(cx.now, members).filter(free).collect();
         candidates.push(me);
         candidates.sort_unstable();
         if candidates != self.candidates {
@@ -467,8 +478,8 @@ impl Bootstrap {
     }
 
     fn voter(&self, members: &Members, id: NodeId) -> Option<Voter> {
-        let own = (id == members.my_id()).then(|| self.memory());
-        let memory = own.or_else(|| self.agreement.heard_of(id))?;
+        let memory =
+            if id == members.my_id() { self.memory() } else { self.agreement.heard_of(id)? };
         let addr = server_addr(&members.claim(id)?.record)?;
         Some(Voter { id, instance: memory.instance, epoch: memory.epoch, addr })
     }
@@ -505,8 +516,10 @@ impl Bootstrap {
 
     fn current_status(&self, now: Instant, members: &Members) -> BootstrapStatus {
         let memory = self.memory();
-        let (me, role) = (members.my_id(), members.me().role);
-        let (expect, server) = (expected(role), role.is_server());
+        let me = members.my_id();
+        let role = members.me().role;
+        let expect = expected(role);
+        let server = role.is_server();
         let name = |id: NodeId| members.claim(id).map(|c| c.record.name.clone());
         let (state, quorum, voter) = match &memory.stage {
             Stage::Final { attempt, voter } => {
@@ -521,7 +534,7 @@ impl Bootstrap {
         let mut contact = Vec::new();
         let mut awaited = Vec::new();
         if server && quorum.is_none() && expect > 0 {
-            contact = self.alike(now, members).chain([me]).filter_map(name).collect();
+            contact = self.compatible_servers(now, members).chain([me]).filter_map(name).collect();
             contact.sort_unstable();
         }
         if let Stage::Promised { attempt, .. } = &memory.stage {

@@ -1,11 +1,13 @@
-//! The rate of anti-entropy. In a large cluster, some update is always on its way, so digests
-//! always differ. And a comparison takes time in proportion to the size of the cluster.
+//! The rate limit for anti-entropy. A large cluster needs one, because some update is always on its
+//! way there, so digests always differ, and a comparison takes time in proportion to the cluster's
+//! size.
 
 use core::time::Duration;
 
 use crate::time::Instant;
 
-/// Time between two comparisons for each member or owner: 10 s for 100,000.
+/// The time between two comparisons grows by this much per member or owner. 100,000 of them give 10
+/// s.
 const INTERVAL_PER_ENTRY: Duration = Duration::from_micros(100);
 /// Number of comparisons that need not wait after a quiet time.
 const BURST: u32 = 8;
@@ -20,7 +22,7 @@ pub(super) struct ComparisonBudget {
 }
 
 impl ComparisonBudget {
-    /// A comparison of this many entries begins.
+    /// Charges the bucket for a comparison of this many entries.
     pub(super) fn spend(&mut self, now: Instant, entries: usize) {
         let interval = INTERVAL_PER_ENTRY * u32::try_from(entries).unwrap_or(u32::MAX);
         self.full_at = self.full_at.max(now) + interval;
@@ -38,7 +40,13 @@ mod tests {
             let mut budget = ComparisonBudget::default();
             let tries = (0..1200).map(|n| Instant::ZERO + Duration::from_millis(50) * n);
             tries
-                .filter(|&now| (now >= budget.next).then(|| budget.spend(now, members)).is_some())
+                .filter(|&now| {
+                    let is_allowed = now >= budget.next;
+                    if is_allowed {
+                        budget.spend(now, members);
+                    }
+                    is_allowed
+                })
                 .count()
         };
         assert_eq!([500, 100_000].map(per_minute), [1200, 13]);

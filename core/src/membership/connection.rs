@@ -1,4 +1,5 @@
-//! The state of one stream, and the part that owns it. `streams` has the rules.
+//! The state of one stream, and which part of the node owns it. `streams.rs` opens, reads and
+//! closes streams.
 
 use alloc::boxed::Box;
 use core::net::SocketAddr;
@@ -13,19 +14,19 @@ use crate::{
 /// The part that a stream belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Owner {
-    /// The stream was accepted, and its first message will decide.
+    /// Another member has opened the stream, and its `Hello` will decide the owner.
     Unknown,
-    /// `exchange`.
+    /// A join, or a comparison of member lists (`exchange`).
     Exchange,
-    /// `detect`: a probe.
+    /// The TCP fallback of the probe with this cookie (`detect`).
     Probe(Cookie),
-    /// `detect`: a liveness connection with this member.
+    /// A liveness connection with this member (`detect`).
     Liveness(NodeId),
-    /// `keyring`.
+    /// A keyring operation (`keyrings`).
     Keyring,
-    /// `sharing`.
+    /// A comparison or fetch of catalog records (`sharing`).
     Catalog,
-    /// Opened beside this stream, because that one does not connect.
+    /// A parallel attempt to connect, opened because the given stream has not connected yet.
     Hedge(StreamId),
 }
 
@@ -36,14 +37,15 @@ pub(crate) struct Stream {
     /// Whether messages wait in the buffer until the owner has decided something.
     pub(crate) paused: bool,
     pub(super) reader: FrameReader,
-    /// Progress with the heads that both sides begin with.
+    /// Whether this side has sent the header with which each side begins a stream.
     pub(super) head_sent: bool,
     pub(super) head_received: bool,
     /// The other side belongs to another datacenter.
     pub(super) foreign: bool,
     /// Encrypts what this side sends.
     pub(super) cipher: Option<StreamCipher>,
-    /// The key of an encrypted stream, and this side's part of the stream keys.
+    /// On an encrypted stream: the ID of the gossip key, and this side's salt for deriving the
+    /// stream keys.
     pub(super) key: Option<(KeyId, Salt)>,
     pub(super) connected: bool,
     pub(super) hedges: u32,

@@ -1,4 +1,5 @@
-//! What the parts of a node share: time, configuration, timers, counters, streams, and the way out.
+//! What the parts of a node share: time, configuration, timers, counters, streams and output
+//! queues.
 //!
 //! A part owns its state and reads the member list. It never calls another part. Whatever another
 //! part has to do, it leaves here as an [`Action`], which `Node` carries out as soon as the part
@@ -54,11 +55,12 @@ pub(crate) enum Origin {
 /// Why a member is probed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
-    /// It is the next one in turn. The result changes the local health score.
+    /// It is the member's turn for a regular probe. The result changes the local health score.
     Regular,
-    /// Something suggests that it may have failed.
+    /// Something suggests that the member may have failed.
     Doubt,
-    /// To tell it something and to compare digests. No answer means nothing.
+    /// To deliver updates to the member and to compare digests. A missing answer causes no
+    /// suspicion.
     Contact,
     /// To find out whether this node is cut off. Helpers are asked, but nobody is suspected.
     RollCall,
@@ -67,7 +69,7 @@ pub(crate) enum Reason {
 /// Work for another part.
 #[derive(Debug)]
 pub(crate) enum Action {
-    /// Weigh a claim.
+    /// Compare a claim with the known one, and store it if it is stronger.
     Learn(Arc<Packed>, Origin),
     /// Send a claim of this node about itself to everybody.
     Spread(Arc<Packed>),
@@ -75,7 +77,7 @@ pub(crate) enum Action {
     Withdraw(NodeId),
     /// Spread an event or query, which is encoded already.
     SpreadEvent(EventKey, Arc<[u8]>),
-    /// Another member sent an event or query that is known here.
+    /// Another member sent an event that is known here. That counts towards its retransmit limit.
     EventReceived(EventKey),
     /// A member has answered only over a stream, so no digest of its catalog arrives.
     MissDigest(NodeId),
@@ -93,7 +95,8 @@ pub(crate) enum Action {
     Raise,
     /// Spread records of this owner, which are encoded already.
     SpreadRecords(NodeId, Arc<[u8]>),
-    /// Another member sent records of this owner that are known here.
+    /// Another member sent records of this owner that are known here. That counts towards their
+    /// retransmit limit.
     RecordsReceived(NodeId),
 }
 
@@ -110,14 +113,14 @@ pub(crate) enum Outgoing {
     Claim { about: NodeId },
     /// This server's state in the bootstrap agreement.
     BootstrapReport { id: NodeId, echo: Cookie },
-    /// Updates only.
+    /// A datagram that contains nothing but queued updates.
     Gossip { id: NodeId, topic: Topic },
     /// The answer to a ping of another cluster.
     Refusal { not_me: NotMe },
 }
 
 impl Outgoing {
-    /// The member that it is meant for, unless it goes to whoever has an address.
+    /// The member that the datagram is meant for. `None` if only an address is known.
     pub(super) const fn receiver(&self) -> Option<NodeId> {
         match self {
             Self::Ping { target: id, .. }
@@ -130,15 +133,16 @@ impl Outgoing {
     }
 }
 
-/// Number of corrections per [`CORRECTIONS_PER`], so that a storm of old claims does not cause a
-/// storm of answers.
+/// Maximum number of outdated claims that are answered with the current one per
+/// [`CORRECTIONS_PER`], so that a storm of old claims does not cause a storm of answers.
 const CORRECTIONS: u32 = 32;
-/// Time between two reports of agents with another key, and for which their addresses are kept.
+/// Minimum time between two reports of a gossip key mismatch, and how long a mismatch is
+/// remembered.
 const KEYS_PAUSE: Duration = Duration::from_secs(60);
-/// Maximum number of these addresses.
+/// Maximum number of addresses for which a gossip key mismatch is remembered.
 const KEYS_ADDRS: usize = 128;
 const CORRECTIONS_PER: Duration = Duration::from_millis(200);
-/// Number of events for which memory is kept while none wait.
+/// Capacity to which the event queue shrinks when it is empty.
 const EVENTS_KEPT: usize = 16;
 
 #[derive(Debug)]
@@ -155,7 +159,7 @@ pub(crate) struct Context {
     pub(crate) envelope: Envelope,
     pub(crate) streams: BTreeMap<StreamId, Stream>,
     pub(super) streams_opened: u64,
-    /// Until then, this node has only the first parts of a long member list.
+    /// While a join receives a long member list: the deadline for its next part.
     pub(super) list_expected_until: Instant,
     /// The address of the live member that had this node's ID when it was refused.
     pub(super) id_holder: Option<SocketAddr>,
@@ -172,7 +176,7 @@ pub(crate) struct Context {
     events_lost: u64,
     /// When an agent with another key was reported last.
     keys_reported: Option<Instant>,
-    /// When the agents at these addresses have shown last that they have another key.
+    /// For each address, when its agent last used a gossip key that does not match.
     other_keys: BTreeMap<SocketAddr, Instant>,
 }
 
@@ -253,7 +257,8 @@ impl Context {
         self.send(to, Outgoing::Message { message, piggyback: None });
     }
 
-    /// Whether another correction may be sent now.
+    /// Whether the rate limit allows another answer to an outdated claim. If so, the answer is
+    /// counted.
     pub(crate) fn may_correct(&mut self) -> bool {
         if self.now >= self.corrections_refill {
             self.corrections_left = CORRECTIONS;
@@ -277,10 +282,12 @@ impl Context {
         }
     }
 
-    /// Another agent has another key.
+    /// Notes that the agent at `addr` uses a gossip key that does not match, and reports it at a
+    /// limited rate.
     pub(crate) fn report_keys(&mut self, addr: SocketAddr) {
         if self.other_keys.len() >= KEYS_ADDRS {
-            // Those that still send are back with their next packet.
+            // Clearing loses little, because an agent that still sends is added again with its next
+            // packet.
             self.other_keys.clear();
         }
         self.other_keys.insert(addr, self.now);
@@ -300,7 +307,7 @@ impl Context {
 
     pub(super) fn next_event(&mut self) -> Option<Event> {
         self.events.pop_front().or_else(|| {
-            // The list of a join brings thousands at once.
+            // A join can queue thousands of events at once, so release that memory.
             self.events.shrink_to(EVENTS_KEPT);
             let count = core::mem::take(&mut self.events_lost);
             (count > 0).then_some(Event::Lost { count })

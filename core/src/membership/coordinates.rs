@@ -33,7 +33,7 @@ const SHORTEST_NS: i64 = 1000;
 /// The pull to the origin is one second at this distance, in seconds, and falls with its square.
 const GRAVITY_S: i64 = 150;
 
-/// What the acks of a member said.
+/// A member's last coordinate, and the latest round trips to it.
 #[derive(Debug)]
 struct Peer {
     place: Place,
@@ -72,7 +72,8 @@ impl Coordinates {
         self.peers.remove(&id);
     }
 
-    /// A member sent its coordinate with an ack. `round_trip`: how long that took, if it counts.
+    /// Stores the coordinate from a member's ack, and moves this node's own coordinate if the ack
+    /// came with a usable `round_trip`.
     pub(crate) fn on_ack(
         &mut self,
         cx: &mut Context,
@@ -84,7 +85,12 @@ impl Coordinates {
             return;
         }
         let ns = round_trip.map(|d| i64::try_from(d.as_nanos()).unwrap_or(i64::MAX));
-        let Some(other) = place.coordinate().filter(|_| ns.is_none_or(|ns| ns <= MAX_NS)) else {
+        let is_plausible = ns.is_none_or(|ns| ns <= MAX_NS);
+        if !is_plausible {
+            cx.count(Counter::DropCoordinate);
+            return;
+        }
+        let Some(other) = place.coordinate() else {
             cx.count(Counter::DropCoordinate);
             return;
         };
@@ -223,7 +229,8 @@ mod tests {
         let n = 20;
         let rtt = matrix(n);
         let of = |rounds| errors(&run(n, rounds, &rtt), n, 20 * MS, &rtt);
-        let (early, late) = (of(10), of(400));
+        let early = of(10);
+        let late = of(400);
         let mid = |v: &Vec<i64>| (v[v.len() / 2], v[v.len() * 9 / 10]);
         assert!(mid(&late).0 <= 10 && mid(&late).1 <= 20, "{:?}", mid(&late));
         assert!(mid(&early).0 > mid(&late).0, "{:?} {:?}", mid(&early), mid(&late));
@@ -240,7 +247,8 @@ mod tests {
 
     #[test]
     fn one_late_answer_does_not_move_a_node() {
-        let (mut c, mut rng) = (Coordinates::default(), Random::new([3; 32]));
+        let mut c = Coordinates::default();
+        let mut rng = Random::new([3; 32]);
         (0..40).for_each(|_| c.measure(&mut rng, id(1), &Coordinate::ORIGIN, 10 * MS));
         let before = c.own();
         c.measure(&mut rng, id(1), &Coordinate::ORIGIN, 5000 * MS);
@@ -248,8 +256,8 @@ mod tests {
         assert!(moved < 20 * MS, "by {moved} ns");
     }
 
-    /// The answer to a repeated ping may belong to the first one. Other probes are sent to members
-    /// that seem slow.
+    /// The ack after a repeated ping may answer the first ping, so its round trip is ambiguous.
+    /// Irregular probes go to members that seem slow, so they would skew the estimate.
     #[test]
     fn only_the_first_ping_of_a_regular_probe_measures_a_round_trip() {
         let mut w = World::joined(2);

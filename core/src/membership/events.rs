@@ -28,7 +28,8 @@ use crate::{
 /// An event this far ahead of the clock is ignored, so that one damaged or forged event cannot use
 /// up the clock.
 const MAX_AHEAD: u64 = 1 << 32;
-/// The limit for the events of the first exchange, since the cluster may be old.
+/// The highest Lamport time that is accepted in the first exchange. It is far above [`MAX_AHEAD`],
+/// because a new node's clock is 0 and the cluster may be old.
 const MAX_AHEAD_AT_JOIN: u64 = 1 << 62;
 
 #[derive(Debug, Default)]
@@ -63,7 +64,8 @@ impl Events {
         self.window.digest()
     }
 
-    /// An exchange with another member has ended.
+    /// Notes that an exchange with another member has ended. Events from later exchanges are
+    /// reported.
     pub(crate) const fn joined(&mut self) {
         self.joined = true;
     }
@@ -100,7 +102,8 @@ impl Events {
             return Err(CommandError::EventsBusy(queued));
         }
         let time = self.clock.checked_add(1).ok_or(CommandError::EventClock)?;
-        let (id, payload) = (EventId::from_bytes(cx.rng.salt()), BoundedVec::truncated(payload));
+        let id = EventId::from_bytes(cx.rng.salt());
+        let payload = BoundedVec::truncated(payload);
         self.receive(cx, UserEvent { time, id, origin, name, payload }, true);
         Ok(CommandOutcome::Fired { id, time })
     }

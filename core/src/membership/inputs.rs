@@ -34,7 +34,9 @@ impl Node {
         if matches!(cx.state, LocalState::Starting | LocalState::Left) {
             return;
         }
-        cx.envelope.encryptor_mut().into_iter().for_each(|e| e.set_arrival(now, from));
+        if let Some(encryptor) = cx.envelope.encryptor_mut() {
+            encryptor.set_arrival(now, from);
+        }
         let body = match cx.envelope.open(bytes) {
             Ok(body) => body,
             Err(e) => {
@@ -53,7 +55,8 @@ impl Node {
         };
         self.detect.check_delay(cx, &self.members, true);
         self.run_actions();
-        let (cx, members) = (&mut self.cx, &self.members);
+        let cx = &mut self.cx;
+        let members = &self.members;
         let screened = self.admission.screen(cx, members, from, &body);
         if screened != Screened::Admitted {
             if let Screened::ForeignNotMe(n) = &screened {
@@ -90,7 +93,8 @@ impl Node {
             }
             return true;
         }
-        let (cx, members) = (&mut self.cx, &mut self.members);
+        let cx = &mut self.cx;
+        let members = &mut self.members;
         let Ok(decoded) = Message::decode(tag, body) else { return false };
         let Some(m) = decoded else {
             cx.count(Counter::UnknownTag);
@@ -99,7 +103,7 @@ impl Node {
         match m {
             Message::Ping(p) => {
                 let place = Place::from(&self.coordinates.own());
-                let place = Some(place).filter(|_| cx.config.tuning.coordinates);
+                let place = if cx.config.tuning.coordinates { Some(place) } else { None };
                 let root = members.digest().root().wrapping_add(self.events.digest());
                 self.detect.on_ping(cx, members, from, &p, root, place);
             }
@@ -132,7 +136,7 @@ impl Node {
         let cx = &mut self.cx;
         let answered = self.detect.on_ack(cx, &self.members, from, a, by_stream);
         if let (Some(answered), Some(place)) = (answered, place) {
-            let round_trip = answered.round_trip.filter(|_| answered.regular);
+            let round_trip = if answered.regular { answered.round_trip } else { None };
             self.coordinates.on_ack(cx, answered.target, place, round_trip);
         }
     }
@@ -153,11 +157,13 @@ impl Node {
     }
 
     fn on_timer(&mut self, t: Timer) {
-        let (cx, members, detect) = (&mut self.cx, &mut self.members, &mut self.detect);
+        let cx = &mut self.cx;
+        let members = &mut self.members;
+        let detect = &mut self.detect;
         self.admission.note_quorum(cx, members, self.bootstrap.status().quorum.is_some());
         match t {
             Timer::Gossip(Topic::Membership) => self.spread.on_timer(cx, members),
-            Timer::Gossip(Topic::Catalog) => self.records.on_timer(cx, members),
+            Timer::Gossip(Topic::Catalog) => self.catalog_spread.on_timer(cx, members),
             Timer::Publish => self.sharing.publish(cx, members),
             Timer::Compare => self.sharing.on_compare_timer(cx, members),
             Timer::CatchUp => self.sharing.catch_up(cx, members),
@@ -176,7 +182,7 @@ impl Node {
             Timer::Rejoin => self.life.on_rejoin_timer(cx, members),
             Timer::Join(id) => self.exchange.on_join_timer(cx, members, id),
             Timer::JoinStorm => {
-                let waiting = self.exchange.on_crowd_timer(cx);
+                let waiting = self.exchange.on_join_storm_timer(cx);
                 self.resume_joins(waiting);
             }
             Timer::Leave => self.life.on_leave_timer(cx, members),
@@ -246,7 +252,7 @@ impl Node {
         if let Some(Owner::Probe(cookie)) = self.cx.streams.get(&id).map(|s| s.owner) {
             self.detect.probes.on_connected(&mut self.cx, &self.members, cookie);
         }
-        // The first message on an encrypted stream depends on the other side's head.
+        // An encrypted stream is greeted later, because its keys depend on the other side's header.
         if !self.cx.send_encrypted_head(id) {
             self.greet(id);
         }
@@ -275,7 +281,7 @@ impl Node {
             Owner::Unknown | Owner::Hedge(_) => return,
         };
         let record = (**self.members.me()).clone();
-        let intent = (owner == Owner::Exchange).then(|| self.exchange.intent(id));
+        let intent = if owner == Owner::Exchange { Some(self.exchange.intent(id)) } else { None };
         let cluster = self.admission.greeting(&mut self.cx, &self.members, id, intent);
         let mut say = Vec::from_iter(cluster);
         say.push(Message::Hello(Hello { purpose, record }));
@@ -304,10 +310,12 @@ impl Node {
 
     /// Handles a message. Returns whether the stream has done its work.
     fn on_stream_message(&mut self, id: StreamId, m: Message) -> Result<bool, JoinError> {
-        let (cx, members) = (&mut self.cx, &mut self.members);
+        let cx = &mut self.cx;
+        let members = &mut self.members;
         let is_enabled = admission::is_enabled(cx);
         let Some(s) = cx.streams.get_mut(&id) else { return Ok(false) };
-        let (owner, remote) = (s.owner, s.remote);
+        let owner = s.owner;
+        let remote = s.remote;
         match (owner, m) {
             (_, Message::ClusterHello(_)) if !is_enabled => {}
             (Owner::Unknown, Message::ClusterHello(theirs)) => s.cluster = Some(theirs.into()),
@@ -336,7 +344,8 @@ impl Node {
 
     /// The first message of another member on a stream.
     fn on_hello(&mut self, id: StreamId, h: Hello) {
-        let (cx, members) = (&mut self.cx, &mut self.members);
+        let cx = &mut self.cx;
+        let members = &mut self.members;
         if !self.admission.admits(cx, members, id, &h, self.bootstrap.status().quorum.is_some()) {
             return self.refuse_other_cluster(id, &h);
         }
@@ -349,7 +358,8 @@ impl Node {
             cx.close(id);
             return;
         }
-        // Whoever seeks an earlier member at the address of a clone would let that in unchecked.
+        // This node was refused as a clone. A member that looks for an earlier agent at this
+        // address would let it in unchecked, so refuse the stream and try a proper join.
         if cx.id_holder.is_some() && members.is_empty() && !exchange::is_full(h.purpose) {
             cx.say_last(id, Message::Reject(Reject::Unavailable));
             return self.exchange.on_invitation(cx, members, h.record.addr);
@@ -376,15 +386,18 @@ impl Node {
                 let mut say = Vec::from_iter(self.admission.on_accepted(cx, members, id));
                 say.push(Message::Welcome(Welcome { record }));
                 self.events.begin_exchange(exchange::is_full(purpose), &mut say);
-                say.extend(promise.filter(|_| exchange::is_full(purpose)));
+                if exchange::is_full(purpose) {
+                    say.extend(promise);
+                }
                 say.extend(rest);
                 cx.say(id, &say);
             }
         }
     }
 
-    /// Only exchanges are reported. Other streams are also refused for a moment while a merge
-    /// spreads, and an exchange follows if the difference stays.
+    /// Refuses a stream from another cluster. Only a refused exchange is reported to the operator.
+    /// Other streams are also refused for a moment while a merge spreads, and an exchange follows
+    /// if the cluster IDs keep differing.
     fn refuse_other_cluster(&mut self, id: StreamId, h: &Hello) {
         match h.purpose {
             Purpose::Join | Purpose::Sync | Purpose::Merge | Purpose::Referred => {
@@ -393,7 +406,7 @@ impl Node {
             _ => self.cx.count(Counter::DropCluster),
         }
         self.cx.say(id, &[Message::Reject(Reject::Cluster)]);
-        // A join that had to wait has a session.
+        // A join that had to wait already has a session, which `close_stream` ends as well.
         self.close_stream(id, Err(JoinError::Unavailable));
     }
 
@@ -413,7 +426,8 @@ impl Node {
         self.cx.count(Counter::DropLabel);
         match m {
             Message::Hello(_) if id.is_accepted() => {
-                let (name, label) = (self.members.me().name.clone(), self.cx.config.label.clone());
+                let name = self.members.me().name.clone();
+                let label = self.cx.config.label.clone();
                 self.cx.say_last(id, Message::Reject(Reject::Label { name, label }));
             }
             Message::Reject(r) => self.fail_stream(id, exchange::rejected(&self.members, r)),
@@ -448,14 +462,16 @@ impl Node {
     }
 
     fn on_stream_end(&mut self, id: StreamId, s: &Stream, result: Result<(), JoinError>) {
-        let (cx, members) = (&mut self.cx, &mut self.members);
+        let cx = &mut self.cx;
+        let members = &mut self.members;
         match s.owner {
             Owner::Exchange => {
                 let is_foreign = result == Err(JoinError::OtherCluster);
                 if is_foreign {
                     self.admission.report(cx, s.remote);
                 }
-                if is_foreign || result.is_err() && !s.connected && !id.is_accepted() {
+                let failed_to_connect = result.is_err() && !s.connected && !id.is_accepted();
+                if is_foreign || failed_to_connect {
                     self.life.on_unreachable(cx, members, s.remote);
                 }
                 if let Err(error) = &result
@@ -482,7 +498,8 @@ impl Node {
     /// this cuts off those who still use it.
     ///
     /// # Errors
-    /// The key is the primary one, or is not in the keyring.
+    /// Fails if the node is not encrypted, or if the key is the primary one or is not in the
+    /// keyring.
     pub fn discard_key(&mut self, now: Instant, key: &wire::Key) -> Result<(), CommandError> {
         self.cx.now = now;
         self.keyrings.discard(&mut self.cx, key)?;

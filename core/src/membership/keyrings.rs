@@ -42,8 +42,9 @@ const MAX_CONTACTS: usize = 128;
 const MAX_IN_FLIGHT: usize = 16;
 /// Time for an answer. A member that does not answer is asked once more.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Members that still receive packets with the key to remove are asked again this often, and for
-/// this long. The last packets of a process that has died count for [`IN_USE`].
+/// Interval and total duration of the retries for members that refuse to remove a key because they
+/// still receive packets with it. The total exceeds [`IN_USE`], for which the last packets of a
+/// dead process count.
 const RETRY: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(12));
 
 type Answer = Result<Vec<Key>, KeyFailure>;
@@ -86,7 +87,7 @@ pub(crate) struct Keyrings {
     running: Option<Operation>,
     unsaved: Vec<(PersistToken, Waiter)>,
     /// The member at the other end of each stream that this node opened.
-    members: BTreeMap<StreamId, NodeId>,
+    targets: BTreeMap<StreamId, NodeId>,
     /// Keys that were removed. Streams that depend on them are closed.
     pub(super) removed: Vec<KeyId>,
 }
@@ -148,7 +149,7 @@ impl Keyrings {
         Ok(Some(cx.persist()))
     }
 
-    /// Removes a key, whoever still encrypts with it.
+    /// Removes a key, even if members still encrypt with it.
     pub(super) fn discard(&mut self, cx: &mut Context, key: &Key) -> Result<(), CommandError> {
         let encryptor = cx.envelope.encryptor_mut().ok_or(CommandError::NotEncrypted)?;
         let mut ring = encryptor.ring().clone();
@@ -160,7 +161,8 @@ impl Keyrings {
         Ok(())
     }
 
-    /// As [`Keyrings::change`]. Removing a key that is not there succeeds.
+    /// Changes this node's keyring as part of a cluster-wide operation. Removing an absent key
+    /// succeeds, so that the operation can be repeated.
     fn carry_out(
         &mut self,
         cx: &mut Context,
@@ -214,7 +216,8 @@ impl Keyrings {
                 return self.end(cx, members, false);
             }
             if r.waiting.is_empty() && r.asked.is_empty() {
-                // This includes members that joined in the meantime.
+                // Queue all live members without an answer, including any that joined during the
+                // round.
                 let all = members.live_ids().iter().copied().chain([members.my_id()]);
                 r.waiting.extend(all.filter(|id| !r.answers.contains_key(id)));
                 if r.waiting.is_empty() {
@@ -244,7 +247,7 @@ impl Keyrings {
             return;
         }
         match members.addr(id).and_then(|to| cx.open(to, Owner::Keyring, ANSWER_TIMEOUT)) {
-            Some(stream) => drop(self.members.insert(stream, id)),
+            Some(stream) => drop(self.targets.insert(stream, id)),
             None => self.answered(id, Err(KeyFailure::NoAnswer(JoinError::Unavailable))),
         }
     }
@@ -256,10 +259,12 @@ impl Keyrings {
         }
     }
 
-    /// All members have answered, or will not. Returns whether there is nothing to do for now.
+    /// Evaluates a round after its last answer or timeout. Returns `false` if the next round can
+    /// begin at once, and `true` if the operation has ended or waits for a retry.
     fn end_round(&mut self, cx: &mut Context, members: &Members) -> bool {
         let Some(r) = &mut self.running else { return true };
-        // A member that left does not matter. One that failed may come back without the key.
+        // Ignore errors of members that have left. Those of failed members count, because they may
+        // come back without the key.
         let left = |id: NodeId| members.get(id).is_none_or(|m| m.state() == State::Left);
         r.answers.retain(|id, a| a.is_ok() || *id == members.my_id() || !left(*id));
         if r.checking {
@@ -312,7 +317,7 @@ impl Keyrings {
 
     /// The target and the request of a stream that this node opened.
     pub(crate) fn greeting(&self, id: StreamId) -> Option<(NodeId, Message)> {
-        Some((*self.members.get(&id)?, Message::KeyRequest(self.running.as_ref()?.request())))
+        Some((*self.targets.get(&id)?, Message::KeyRequest(self.running.as_ref()?.request())))
     }
 
     /// A member wants to see or change this node's keyring.
@@ -341,7 +346,7 @@ impl Keyrings {
         id: StreamId,
         m: Message,
     ) -> Result<bool, JoinError> {
-        match (self.members.get(&id).copied(), m) {
+        match (self.targets.get(&id).copied(), m) {
             (None, Message::KeyRequest(op)) => {
                 let reply = match self.carry_out(cx, members, &op) {
                     Ok(Some(token)) => {
@@ -375,7 +380,7 @@ impl Keyrings {
         id: StreamId,
         result: Result<(), JoinError>,
     ) {
-        let Some(member) = self.members.remove(&id) else { return };
+        let Some(member) = self.targets.remove(&id) else { return };
         if let Some(r) = &mut self.running
             && r.asked.remove(&member)
         {

@@ -30,7 +30,7 @@ const SAVE_AFTER: Duration = Duration::from_secs(1);
 const SAVED_PEERS: usize = 128;
 /// Number of saved peers that are contacted at the same time after a restart.
 const REJOIN_PARALLEL: usize = 3;
-/// Time between two attempts. It doubles from the first value to the second.
+/// Time between two attempts to reach saved peers. It doubles from the first value to the second.
 const REJOIN_WAIT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(2));
 /// Maximum time between two searches for members to remove.
 const REAP_EVERY: Duration = Duration::from_secs(30);
@@ -53,7 +53,7 @@ pub(crate) struct Life {
     /// Peers of an earlier run that were not met in this one.
     peers: Vec<Arc<Record>>,
     rejoin_wait: Duration,
-    /// Peers that cannot be found are given up then.
+    /// When to stop looking for saved peers.
     rejoin_until: Instant,
     /// Whether a member has refused this node because of its name, its ID or its gossip key.
     was_refused: bool,
@@ -61,7 +61,7 @@ pub(crate) struct Life {
 }
 
 impl Life {
-    /// This node takes part from now on.
+    /// Starts the timers for reconnecting and reaping, and contacts the peers of the last run.
     pub(crate) fn start(&mut self, cx: &mut Context, members: &Members) {
         let me = members.me();
         if !cx.durable.left || cx.config.rejoin_after_leave {
@@ -86,7 +86,8 @@ impl Life {
         for m in members.iter() {
             unknown.remove(&m.addr());
         }
-        // One that is alive has only moved. One that was removed would return as failed.
+        // Stop looking for a peer that is alive at another address, and for one that was removed: a
+        // failed contact would list it again.
         let is_known = |id: NodeId| members.is_live(id) || members.tombstone(id).is_some();
         let missed = |p: &Arc<Record>| alone || unknown.contains(&p.addr) && !is_known(p.id);
         self.peers.retain(|p| missed(p) && cx.now < self.rejoin_until);
@@ -100,8 +101,8 @@ impl Life {
         self.rejoin_wait = (self.rejoin_wait * 2).min(REJOIN_WAIT.1);
     }
 
-    /// Nobody answers at an address. A peer of an earlier run that was there has failed, unless
-    /// another member knows better or has taken its name.
+    /// Called when no agent of this cluster answers at `addr`. A saved peer with that address is
+    /// listed as failed, unless it is in the list already or another member has its name.
     pub(crate) fn on_unreachable(&self, cx: &mut Context, members: &Members, addr: SocketAddr) {
         if !cx.is_running() {
             return;
@@ -118,7 +119,8 @@ impl Life {
         }
     }
 
-    /// An exchange that this node has begun has failed.
+    /// Remembers whether an exchange that this node began was refused because of its name, its ID
+    /// or its gossip key.
     pub(crate) const fn on_exchange_failed(&mut self, error: &JoinError) {
         use JoinError::{IdTaken, Key, NameTaken};
         self.was_refused |= matches!(error, NameTaken { .. } | IdTaken { .. } | Key);
@@ -129,10 +131,10 @@ impl Life {
         self.peers.iter().map(|peer| peer.id).collect()
     }
 
-    /// Lists the peers of an earlier run as failed that are no members yet. Behind a firewall,
-    /// waiting for each connection to time out would take minutes.
+    /// Lists all saved peers that have not been met yet as failed. Behind a firewall, waiting for
+    /// each connection to time out would take minutes.
     ///
-    /// A node that was refused is not cut off. It would ping the members that it lists as failed,
+    /// A node that was refused does not do this. It would ping the members that it lists as failed,
     /// and so enter the cluster without the checks of a join.
     pub(crate) fn fail_unmet_peers(&self, cx: &mut Context, members: &Members) {
         if self.was_refused && members.live_ids().is_empty() {
@@ -166,12 +168,18 @@ impl Life {
     /// cause a write for each change. Failed members and peers of an earlier run that were not met
     /// share the remaining places, in the order of their IDs.
     pub(crate) fn save_peers(&self, cx: &mut Context, members: &Members) {
-        // A node that left before has joined again.
+        // Having a live member ends an earlier leave, and proves that the keyring is right.
         let joined = cx.is_running() && !members.live_ids().is_empty();
-        let mut news = joined && core::mem::take(&mut cx.durable.left);
-        news |= joined && !core::mem::replace(&mut cx.durable.keys_proven, true);
+        let flags_changed = joined && (cx.durable.left || !cx.durable.keys_proven);
+        if joined {
+            cx.durable.left = false;
+            cx.durable.keys_proven = true;
+        }
         let saved: BTreeSet<NodeId> = cx.durable.peers.iter().map(|p| p.id).collect();
-        if !news && saved.len() == SAVED_PEERS && saved.iter().all(|id| members.is_live(*id)) {
+        if !flags_changed
+            && saved.len() == SAVED_PEERS
+            && saved.iter().all(|id| members.is_live(*id))
+        {
             return;
         }
         let record = |m: &Member| Arc::clone(&m.claim.record);
@@ -191,7 +199,7 @@ impl Life {
         peers.sort_by_key(|p| p.id);
         let same = |(a, b): (&Arc<Record>, &Arc<Record>)| a.id == b.id && !differs(a, b);
         let old = &cx.durable.peers;
-        if news || peers.len() != old.len() || !peers.iter().zip(old.iter()).all(same) {
+        if flags_changed || peers.len() != old.len() || !peers.iter().zip(old.iter()).all(same) {
             cx.durable.peers = Arc::new(BoundedVec::truncated(peers));
             cx.persist();
         }
@@ -208,8 +216,10 @@ impl Life {
 
     pub(crate) fn on_reap_timer(&self, cx: &mut Context, members: &Members) {
         self.arm_reap(cx);
-        let (now, t) = (cx.now, &cx.config.tuning);
-        let (failed, left) = (t.reconnect_timeout, t.tombstone_timeout);
+        let now = cx.now;
+        let t = &cx.config.tuning;
+        let failed = t.reconnect_timeout;
+        let left = t.tombstone_timeout;
         for m in members.gone().take_while(|m| now.since(m.since) >= failed.min(left)) {
             let timeout = if m.state() == State::Failed { failed } else { left };
             if now.since(m.since) >= timeout {
@@ -218,7 +228,7 @@ impl Life {
         }
     }
 
-    /// An operator says that a failed member has left. A live one refutes that.
+    /// Marks a member as left on an operator's command. A member that still runs refutes that.
     pub(crate) fn force_leave(
         &mut self,
         cx: &mut Context,
@@ -229,7 +239,8 @@ impl Life {
         // If several members have the name, the failed one is meant.
         let order = |m: &&Member| (m.state() == State::Failed, m.state());
         let Some(m) = members.named(&name).max_by_key(order) else {
-            // One that was reaped may still be saved, and would return as failed after a restart.
+            // A reaped member may still be among the saved peers, and would return as failed after
+            // a restart. Prune it there, too.
             let is_pruned = |p: &Arc<Record>| prune && p.name.eq_ignore_case(&name);
             if cx.durable.peers.iter().any(is_pruned) {
                 self.peers.retain(|p| !is_pruned(p));
@@ -245,18 +256,21 @@ impl Life {
         };
         declare(cx, m, Statement::Left { by: members.my_id(), prune });
         if prune {
-            // It may have left already. Then the claim is not news.
+            // If the member has left already, the claim changes nothing, so remove the member
+            // explicitly.
             cx.act(Action::Remove(m.claim.id()));
         }
-        // After a crash it would be back as failed, and nobody may be left to correct that.
+        // Save the peers at once. Otherwise a crash would bring the member back as failed, and no
+        // other member may be left to correct that.
         cx.timers.set(Timer::SavePeers, cx.now);
         Ok(())
     }
 
-    /// An operator says that a member is gone, which counts as alive here.
+    /// Suspects a live member, because an operator says that it is gone.
     pub(crate) fn suspect(cx: &mut Context, members: &Members, id: NodeId) {
         let Some(m) = members.get(id).filter(|m| m.claim.is_live()) else { return };
-        let (by, evidence) = (members.my_id(), Evidence::Unreachable);
+        let by = members.my_id();
+        let evidence = Evidence::Unreachable;
         declare(cx, m, Statement::Suspect { by, evidence, confirmations: 0 });
     }
 
@@ -309,7 +323,7 @@ impl Life {
         cx.event(Event::LeaveFinished { confirmed: l.confirmed });
     }
 
-    /// Another member leaves and asks for a confirmation.
+    /// Learns that another member leaves, and sends it the confirmation that it waits for.
     pub(crate) fn on_leave(&self, cx: &mut Context, members: &Members, from: SocketAddr, l: Leave) {
         let id = l.claim.id();
         let own = matches!(l.claim.statement, Statement::Left { by, prune: false } if by == id);

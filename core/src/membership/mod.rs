@@ -124,7 +124,8 @@ pub struct Node {
     members: Members,
     own: Own,
     detect: Detector,
-    /// `None` until [`Node::judge_view`].
+    /// Judges whether failed members are down or this node is cut off. `None` until
+    /// [`Node::judge_view`] turns that on.
     trust: Option<Trust>,
     spread: Spread,
     exchange: Exchange,
@@ -134,7 +135,7 @@ pub struct Node {
     coordinates: Coordinates,
     life: Life,
     sharing: Sharing,
-    records: Spread,
+    catalog_spread: Spread,
 }
 
 impl Node {
@@ -145,7 +146,8 @@ impl Node {
     /// [`ConfigError`]: the address cannot be reached, or values do not fit together.
     pub fn new(config: Config, seed: [u8; 32], now: Instant) -> Result<Self, ConfigError> {
         config.check()?;
-        let (tags, meta) = (config.tags.fitting(), config.meta.fitting());
+        let tags = config.tags.fitting();
+        let meta = config.meta.fitting();
         let config = Config { tags, meta, ..config };
         let mut rng = Random::new(seed);
         let limit = config.limits.members;
@@ -185,7 +187,7 @@ impl Node {
             coordinates: Coordinates::default(),
             life: Life::default(),
             sharing,
-            records: Spread::new(Topic::Catalog),
+            catalog_spread: Spread::new(Topic::Catalog),
         })
     }
 
@@ -255,7 +257,7 @@ impl Node {
         &self.cx.stats
     }
 
-    /// Whether its disk names other members.
+    /// Whether the node has saved peers to contact after a restart.
     #[doc(hidden)]
     pub fn has_saved_peers(&self) -> bool {
         !self.cx.durable.peers.is_empty()
@@ -352,7 +354,8 @@ impl Node {
     }
 
     fn run_command(&mut self, c: Command) -> Result<CommandOutcome, CommandError> {
-        let (cx, members) = (&mut self.cx, &mut self.members);
+        let cx = &mut self.cx;
+        let members = &mut self.members;
         let mut join = |addr, intent| {
             self.exchange.join(cx, members, addr, intent).map(CommandOutcome::Joining)
         };
@@ -409,9 +412,12 @@ impl Node {
 
     // ---- claims and changes ----
 
-    /// Weighs a claim about a member or this node.
+    /// Applies a claim about another member if it is stronger than the known one, and refutes a
+    /// wrong claim about this node.
     fn learn(&mut self, claim: &Arc<Packed>, origin: Origin) {
-        let (cx, members, id) = (&mut self.cx, &mut self.members, claim.id());
+        let cx = &mut self.cx;
+        let members = &mut self.members;
+        let id = claim.id();
         if id == members.my_id() {
             if claim.version().generation > cx.durable.generation {
                 self.bootstrap.on_stale_disk(cx, members);
@@ -448,7 +454,8 @@ impl Node {
 
     /// Tells all parts what changed about a member.
     fn on_change(&mut self, c: &Change) {
-        let (cx, members) = (&mut self.cx, &mut self.members);
+        let cx = &mut self.cx;
+        let members = &mut self.members;
         if c.spreads() {
             self.spread.push(cx, c.id(), Arc::clone(c.after.message()));
         }
@@ -475,7 +482,8 @@ impl Node {
 
     /// Removes a failed or left member from the list.
     fn remove(&mut self, id: NodeId) {
-        let (cx, members) = (&mut self.cx, &mut self.members);
+        let cx = &mut self.cx;
+        let members = &mut self.members;
         if members.is_live(id) {
             return;
         }
@@ -489,8 +497,8 @@ impl Node {
         }
     }
 
-    /// Carries out what the parts have left to do. What an action leaves in turn comes before the
-    /// next one.
+    /// Runs the queued actions depth first: the actions that one of them queues run before the next
+    /// one.
     fn run_actions(&mut self) {
         for action in core::mem::take(&mut self.cx.actions) {
             self.run_action(action);
@@ -499,7 +507,8 @@ impl Node {
     }
 
     fn run_action(&mut self, action: Action) {
-        let (cx, members) = (&mut self.cx, &mut self.members);
+        let cx = &mut self.cx;
+        let members = &mut self.members;
         match action {
             Action::Learn(claim, origin) => self.learn(&claim, origin),
             Action::Spread(claim) => {
@@ -524,8 +533,8 @@ impl Node {
                 self.exchange.compare(&mut self.cx, &self.members, with, root, own);
             }
             Action::Raise => self.own.raise(cx, members),
-            Action::SpreadRecords(owner, message) => self.records.push(cx, owner, message),
-            Action::RecordsReceived(owner) => self.records.received(cx, members, owner),
+            Action::SpreadRecords(owner, message) => self.catalog_spread.push(cx, owner, message),
+            Action::RecordsReceived(owner) => self.catalog_spread.received(cx, members, owner),
         }
     }
 
@@ -542,7 +551,7 @@ impl Node {
         self.close_streams_without_key();
         if self.cx.state != LocalState::Starting {
             self.spread.flush(&mut self.cx, &self.members);
-            self.records.flush(&mut self.cx, &self.members);
+            self.catalog_spread.flush(&mut self.cx, &self.members);
         }
         self.cx.stats.queued_claims = self.spread.queued_claims();
     }
@@ -569,7 +578,8 @@ impl Node {
 
     /// The first generation is on disk: this node takes part from now on.
     fn start(&mut self, version: Version) {
-        let (cx, members) = (&mut self.cx, &mut self.members);
+        let cx = &mut self.cx;
+        let members = &mut self.members;
         cx.state = LocalState::Running;
         publish(cx, members, version);
         self.admission.start(cx, self.bootstrap.memory());
@@ -581,7 +591,8 @@ impl Node {
     }
 
     fn begin_leave(&mut self) {
-        let (cx, members) = (&mut self.cx, &mut self.members);
+        let cx = &mut self.cx;
+        let members = &mut self.members;
         cx.state = LocalState::Leaving;
         cx.revision += 1;
         publish_leave(cx, members);
@@ -599,7 +610,7 @@ impl Node {
 
     fn end_leave(&mut self) {
         self.run_actions();
-        // One more round, for members that nobody else tells.
+        // Gossip the leave once more, for members that would not hear of it otherwise.
         self.spread.flush(&mut self.cx, &self.members);
         for id in self.cx.streams_where(|_| true) {
             self.fail_stream(id, JoinError::Leaving);

@@ -45,10 +45,12 @@ impl Node {
     }
 
     fn write(&mut self, o: Outgoing, buf: &mut Vec<u8>) {
-        let (cx, members) = (&self.cx, &self.members);
+        let cx = &self.cx;
+        let members = &self.members;
         match o {
             Outgoing::Ping { target, cookie } => {
-                let (from, mark) = (members.sender(), wire::Mark::new(cookie, target));
+                let from = members.sender();
+                let mark = wire::Mark::new(cookie, target);
                 let ping = wire::Ping { cookie, from, target: mark, root: self.digest() };
                 wire::append_message(&Message::Ping(ping), buf);
                 if let Some(m) = members.get(target).filter(|m| m.state() != State::Alive)
@@ -57,14 +59,16 @@ impl Node {
                     buf.extend_from_slice(m.claim.message());
                     let own = members.my_claim().message();
                     if !m.is_live() && buf.len() + own.len() <= cx.datagram_room() {
-                        // The target may hold this node for gone, too.
+                        // After a partition, the target may list this node as failed, too, so add
+                        // this node's own claim.
                         buf.extend_from_slice(own);
                     }
                 }
                 self.piggyback(target, buf);
             }
             Outgoing::Heartbeat { id, next_ms, steady } => {
-                let (from, root) = (members.sender(), self.digest());
+                let from = members.sender();
+                let root = self.digest();
                 let heartbeat = wire::Heartbeat { from, root, next_ms, steady };
                 wire::append_message(&Message::Heartbeat(heartbeat), buf);
                 self.piggyback(id, buf);
@@ -78,7 +82,9 @@ impl Node {
             Outgoing::Refusal { not_me } => wire::append_message(&Message::NotMe(not_me), buf),
             Outgoing::Claim { about } => {
                 let claim = members.claim(about).or_else(|| members.last_claim(about));
-                claim.into_iter().for_each(|c| buf.extend_from_slice(c.message()));
+                if let Some(claim) = claim {
+                    buf.extend_from_slice(claim.message());
+                }
             }
             Outgoing::BootstrapReport { id, echo } => {
                 let report = self.bootstrap.report(cx, members, id, echo);
@@ -89,7 +95,7 @@ impl Node {
             }
             Outgoing::Gossip { id, topic: Topic::Catalog } => {
                 if sharing::understands(cx, members, id) {
-                    self.records.fill(cx, members, id, buf);
+                    self.catalog_spread.fill(cx, members, id, buf);
                 }
             }
         }
@@ -105,7 +111,7 @@ impl Node {
         }
     }
 
-    /// The limits that it was created with.
+    /// The limits that the node was created with.
     pub fn limits(&self) -> &Limits {
         &self.cx.config.limits
     }

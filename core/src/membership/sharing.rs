@@ -53,25 +53,26 @@ use crate::{
 const CATALOG_VERSION: u8 = 2;
 /// Size of a digest message in bytes.
 pub(super) const DIGEST_BYTES: usize = 27;
-/// Number of owners in one request. At most two are open, since the answers wait in memory.
+/// Number of owners in one request. At most two requests are outstanding, since the answers wait in
+/// memory.
 const BATCH: usize = 64;
 /// Maximum number of streams on which this node compares or fetches records.
 const MAX_STREAMS: usize = 3;
 /// A stream that this node opened ends if nothing arrives for this long.
 pub(super) const STALL: Duration = Duration::from_secs(3);
-/// Time from a digest that differs until the catalogs are compared. A change that is on its way
-/// needs less.
+/// Time between receiving a different digest and comparing the catalogs. A change that is still
+/// being gossiped arrives sooner, and makes the comparison unnecessary.
 const COMPARE_DELAY: Duration = Duration::from_millis(250);
 /// Time until the next comparison after one that changed nothing.
 const COMPARE_BACKOFF: Duration = Duration::from_secs(1);
-/// A node whose catalog is full asks for further owners in one comparison per this time.
+/// A node whose catalog is full asks for the records of new owners only this often.
 const FULL_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Longest time until a node tries another member for its first comparison.
 const CATCH_UP_AGAIN: Duration = Duration::from_millis(200);
 /// A node expects records for this long after its join has told it that there are some.
 const EXPECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A join tells that from this protocol version on.
+/// From this protocol version on, the answer to a join says whether the cluster has records.
 const EXPECT_VERSION: u8 = 4;
 
 /// An exchange of records on one stream.
@@ -81,7 +82,8 @@ struct Session {
     remote: SocketAddr,
     /// This node's digest when it began to compare.
     compared: Option<u64>,
-    /// What the other side has, until all of it has arrived.
+    /// The newest change of each owner on the other side, collected until the last `Tops` message
+    /// arrives.
     theirs: Option<BTreeMap<NodeId, Top>>,
     /// Owners to ask for, and whether all of their records are needed.
     wanted: BTreeMap<NodeId, bool>,
@@ -106,12 +108,13 @@ pub(crate) struct Sharing {
     differing: Option<CatalogDigest>,
     /// When the last comparison ended, if it changed nothing.
     fruitless: Option<Instant>,
-    /// Until then, this node knows that others have records, although it has not compared yet.
+    /// Until this time, the node knows from its join that the cluster has records, and does not
+    /// offer its own catalog as complete.
     expects_until: Instant,
     budget: ComparisonBudget,
-    /// How often records had no room.
+    /// Number of times that received records were dropped because the catalog was full.
     drops: u64,
-    /// See [`FULL_BACKOFF`].
+    /// Until this time, comparisons ask for no new owners, because the catalog is full.
     full_until: Instant,
 }
 
@@ -133,7 +136,8 @@ fn is_kept(members: &Members, owner: NodeId) -> bool {
 
 impl Session {
     fn new(remote: SocketAddr) -> Self {
-        let (wanted, asked) = (BTreeMap::new(), BTreeMap::new());
+        let wanted = BTreeMap::new();
+        let asked = BTreeMap::new();
         Self { remote, compared: None, theirs: None, wanted, asked, done: false, is_unsure: false }
     }
 
@@ -182,7 +186,9 @@ impl Sharing {
             return Err(CommandError::CatalogFull);
         }
         for (key, body) in entries {
-            self.catalog.share(key, body).into_iter().for_each(|r| announce(cx, r));
+            if let Some(records) = self.catalog.share(key, body) {
+                announce(cx, records);
+            }
         }
         Ok(())
     }
@@ -209,7 +215,8 @@ impl Sharing {
         from: SocketAddr,
         r: Records,
     ) {
-        let (owner, known) = (r.owner, self.catalog.top(r.owner));
+        let owner = r.owner;
+        let known = self.catalog.top(r.owner);
         if r.top == known {
             return cx.act(Action::RecordsReceived(owner));
         }
@@ -227,7 +234,8 @@ impl Sharing {
         }
     }
 
-    /// Takes records of another member. `parts` arrived before them.
+    /// Applies received records. `parts` has the entries from earlier messages of the same
+    /// transfer.
     fn learn(
         &mut self,
         cx: &mut Context,
@@ -255,7 +263,7 @@ impl Sharing {
         learned
     }
 
-    /// A member left, or was removed from the list.
+    /// Drops the records of a member that has left or was removed from the list.
     pub(crate) fn forget(&mut self, owner: NodeId) {
         self.catalog.forget(owner);
         self.announced.remove(&owner);
@@ -314,14 +322,17 @@ impl Sharing {
     pub(crate) fn digest(&self, cx: &Context, members: &Members, to: NodeId) -> Option<Message> {
         let root = self.catalog.digest();
         let digest = CatalogDigest { from: members.my_id(), root };
-        (root != 0 && understands(cx, members, to)).then_some(Message::CatalogDigest(digest))
+        if root == 0 || !understands(cx, members, to) {
+            return None;
+        }
+        Some(Message::CatalogDigest(digest))
     }
 
     pub(crate) fn on_digest(&mut self, cx: &mut Context, members: &Members, d: CatalogDigest) {
         if d.root == self.catalog.digest() {
             self.differing = None;
-            // After a restart, this node may not know all members yet. Their records must not
-            // vanish then: `catch_up` follows.
+            // Equal digests count as the first comparison, but only if all owners are known
+            // members. After a restart some may be unknown, and then `catch_up` compares later.
             let is_first = !self.catalog.is_synced() && !self.expects_records(cx.now);
             if is_first && self.catalog.owners().all(|id| is_kept(members, id)) {
                 self.catalog.synced(|_| true);
@@ -337,7 +348,8 @@ impl Sharing {
         }
     }
 
-    /// Without datagrams, only a comparison shows whether a member has other records.
+    /// Schedules a comparison with a member whose datagrams do not arrive. Its digest is unknown,
+    /// so it is assumed to differ.
     pub(crate) fn miss_digest(&mut self, cx: &mut Context, members: &Members, from: NodeId) {
         if understands(cx, members, from) {
             self.on_digest(cx, members, CatalogDigest { from, root: !self.catalog.digest() });
@@ -362,7 +374,7 @@ impl Sharing {
         let (before, after) = members.live_ids().split_at(cx.rng.below(members.live_ids().len()));
         match after.iter().chain(before).find(|id| understands(cx, members, **id)) {
             Some(id) => self.compare(cx, members, *id),
-            // This agent has the only view of the services.
+            // No live member supports the catalog, so there is nothing to catch up with.
             None => self.mark_synced(members),
         }
     }
@@ -398,8 +410,9 @@ impl Sharing {
         if opened >= MAX_STREAMS || cx.is_busy() || !cx.is_running() {
             return false;
         }
-        let id = cx.open(s.remote, Owner::Catalog, STALL);
-        id.map(|id| self.sessions.insert(id, s)).is_some()
+        let Some(id) = cx.open(s.remote, Owner::Catalog, STALL) else { return false };
+        self.sessions.insert(id, s);
+        true
     }
 
     // ---- streams ----
@@ -413,9 +426,10 @@ impl Sharing {
         Some(Message::Buckets(BoundedVec::truncated(self.catalog.buckets().buckets().to_vec())))
     }
 
-    /// A member wants to compare or fetch records.
+    /// Accepts a stream on which a member wants to compare or fetch records.
     pub(crate) fn on_hello(&mut self, cx: &mut Context, members: &Members, id: StreamId) {
-        // Others may know this node before its join has ended.
+        // Other members may ask before this node's own join has ended. Its empty catalog must not
+        // pass for a complete one.
         let is_joining = !self.catalog.is_synced() && members.is_empty();
         let is_unsure = is_joining || self.expects_records(cx.now);
         if let Some(s) = cx.streams.get_mut(&id) {
@@ -457,7 +471,8 @@ impl Sharing {
         Ok(self.proceed(cx, id))
     }
 
-    /// The other side has these changes.
+    /// Handles the other side's newest change of each owner, and notes which owners to ask for.
+    /// After the last such message, the opener answers with the owners for which it is ahead.
     fn on_tops(&mut self, cx: &mut Context, members: &Members, id: StreamId, t: &Tops) {
         let mut disputed = false;
         let is_full = cx.now < self.full_until && self.catalog.is_synced();
@@ -465,18 +480,23 @@ impl Sharing {
         let Some(s) = self.sessions.get_mut(&id) else { return };
         for (owner, top) in t.items.iter() {
             let known = self.catalog.top(*owner);
-            if *top > known && *owner == members.my_id() {
+            if *top <= known {
+                continue;
+            }
+            let is_skipped = only_known && known.number == 0;
+            if *owner == members.my_id() {
                 self.catalog.learn(*owner, *top, false, Vec::new(), usize::MAX);
                 disputed = true;
-            } else if *top > known && is_kept(members, *owner) && !(only_known && known.number == 0)
-            {
+            } else if is_kept(members, *owner) && !is_skipped {
                 s.wanted.insert(*owner, false);
             }
         }
         if let Some(theirs) = &mut s.theirs {
             theirs.extend(t.items.iter().copied());
         }
-        if let Some(theirs) = s.theirs.take_if(|_| t.last) {
+        if t.last
+            && let Some(theirs) = s.theirs.take()
+        {
             let is_newer = |(owner, top): &(NodeId, Top)| {
                 is_set(&t.bits, bucket(*owner)) && theirs.get(owner) < Some(top)
             };
@@ -505,10 +525,13 @@ impl Sharing {
             }
             return;
         }
-        let (owner, top, whole) = (r.owner, r.top, r.whole);
+        let owner = r.owner;
+        let top = r.top;
+        let whole = r.whole;
         let was_synced = self.catalog.is_synced();
         match self.learn(cx, members, r, parts) {
-            // Others may lack it, too. They know the rest of what this node has just learned.
+            // Other members may have missed this change, too, so announce its number. What the
+            // first comparison brings is new only to this node.
             Learned::New if was_synced => {
                 let entries = BoundedVec::default();
                 announce(cx, Records { owner, top, whole: false, more: false, entries });
@@ -529,7 +552,11 @@ impl Sharing {
         }
     }
 
-    /// Asks for the next records. The opener says when it has all, and then the other side.
+    /// Asks for the next records, or sends the final message once all have arrived. Returns whether
+    /// the stream can be closed.
+    ///
+    /// Each side must answer requests until the other has everything. So the opener sends `Done`
+    /// first, exactly once, and the other side ends the stream only after that.
     fn proceed(&mut self, cx: &mut Context, id: StreamId) -> bool {
         let Some(s) = self.sessions.get_mut(&id) else { return false };
         if s.theirs.is_some() {
@@ -540,7 +567,8 @@ impl Sharing {
         {
             cx.say(id, &[m]);
         }
-        if !s.asked.is_empty() || id.is_accepted() != s.done {
+        let may_finish = if id.is_accepted() { s.done } else { !s.done };
+        if !s.asked.is_empty() || !may_finish {
             return false;
         }
         s.done = true;
@@ -552,7 +580,7 @@ impl Sharing {
 
     pub(crate) fn on_end(&mut self, cx: &mut Context, members: &Members, id: StreamId, ok: bool) {
         let Some(s) = self.sessions.remove(&id) else { return };
-        if let Some(before) = s.compared.filter(|_| ok) {
+        if ok && let Some(before) = s.compared {
             cx.count(Counter::CatalogSyncs);
             self.mark_synced(members);
             self.fruitless = (before == self.catalog.digest()).then_some(cx.now);
@@ -576,10 +604,13 @@ fn ask(catalog: &Catalog, s: &mut Session) -> Option<Message> {
         s.asked.insert(owner, Vec::new());
         next.push((owner, if whole { 0 } else { catalog.top(owner).number }));
     }
-    (!next.is_empty()).then(|| Message::WantRecords(BoundedVec::truncated(next)))
+    if next.is_empty() {
+        return None;
+    }
+    Some(Message::WantRecords(BoundedVec::truncated(next)))
 }
 
-/// Changes in as few messages as possible, at least one.
+/// Splits the newest changes of owners into as few `Tops` messages as possible, but at least one.
 fn tops(bits: [u64; 4], all: &[(NodeId, Top)]) -> Vec<Message> {
     let message = |(items, last)| Message::Tops(Tops { bits, items, last });
     BoundedVec::parts_with_last(all).map(message).collect()

@@ -87,10 +87,13 @@ impl Context {
 
     /// A stream has not connected yet: tries another one beside it.
     pub(super) fn on_hedge_timer(&mut self, id: StreamId) {
-        let busy = self.is_busy();
-        let Some(s) = self.streams.get_mut(&id).filter(|_| !busy) else { return };
+        if self.is_busy() {
+            return;
+        }
+        let Some(s) = self.streams.get_mut(&id) else { return };
         s.hedges += 1;
-        let (to, hedges) = (s.remote, s.hedges);
+        let to = s.remote;
+        let hedges = s.hedges;
         if self.open(to, Owner::Hedge(id), self.config.tuning.stream_timeout).is_some() {
             self.arm_hedge(id, hedges);
         }
@@ -129,7 +132,8 @@ impl Context {
     fn say_encrypted_head(&mut self, id: StreamId, key: KeyId) -> Salt {
         let salt = self.rng.salt();
         if let Some(s) = self.streams.get_mut(&id) {
-            (s.key, s.head_sent) = (Some((key, salt)), true);
+            s.key = Some((key, salt));
+            s.head_sent = true;
         }
         let bytes = wire::encrypted_stream_head(&self.config.label, key, &salt);
         self.write(id, bytes);
@@ -172,11 +176,13 @@ impl Context {
         }
     }
 
-    /// Both heads are there. Either both sides are encrypted and have the opener's key, or none is.
-    /// Returns whether the opener can send its first message now.
+    /// Derives the stream keys once the other side's header has arrived. Fails unless both sides
+    /// have the opener's gossip key, or neither is encrypted. Returns whether this node has opened
+    /// an encrypted stream, and must now send its first message.
     fn agree_on_encryption(&mut self, id: StreamId) -> Result<bool, JoinError> {
         let Some(s) = self.streams.get(&id) else { return Ok(false) };
-        let (theirs, ours) = (s.reader.key(), s.key);
+        let theirs = s.reader.key();
+        let ours = s.key;
         let key = match (self.keyring(), theirs) {
             (None, None) => return Ok(false),
             (Some(ring), Some((key, _))) => ring.get(key).cloned(),

@@ -93,13 +93,13 @@ pub(super) fn datagram(label: &str, messages: &[Message]) -> Vec<u8> {
     bytes
 }
 
-/// What a process does.
+/// The state of a host's agent process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Process {
     Running,
-    /// It is stopped. Its kernel accepts connections and keeps what arrives.
+    /// The process is stopped. Its kernel accepts connections and buffers what arrives.
     Paused,
-    /// It has exited. Its kernel refuses connections.
+    /// The process has exited. Its kernel refuses connections.
     Dead,
 }
 
@@ -115,7 +115,7 @@ pub(super) struct Host {
     pub(super) process: Process,
     /// What the node reported.
     pub(super) events: Vec<Event>,
-    /// What waits for a paused process.
+    /// The inputs that have arrived while the process was paused.
     inbox: Vec<Input>,
 }
 
@@ -134,7 +134,7 @@ impl Host {
 /// One end of a stream: a host and its ID of the stream.
 pub(super) type End = (usize, StreamId);
 
-/// See the module documentation.
+/// A set of hosts and the network between them, in virtual time.
 #[derive(Default)]
 pub(super) struct World {
     pub(super) now: Instant,
@@ -150,7 +150,7 @@ pub(super) struct World {
     pub(super) firewall: Option<(usize, usize)>,
     /// The catalog on the disk of each host, and its own records.
     pub(super) catalogs: BTreeMap<NodeId, (catalog::CatalogCopy, Vec<catalog::Entry>)>,
-    /// The cluster on the disk of each host.
+    /// The cluster identity on the disk of each host.
     pub(super) clusters: BTreeMap<NodeId, ClusterIdentity>,
     /// Sender, receiver and name of every message in a datagram, since the test cleared it.
     pub(super) sent: Vec<(usize, SocketAddr, &'static str)>,
@@ -170,7 +170,7 @@ impl World {
         w
     }
 
-    /// A cluster in which everything has calmed down.
+    /// A cluster of `n` hosts that have joined, and have finished gossiping about it.
     pub(super) fn joined(n: usize) -> Self {
         Self::cluster((0..n).map(config))
     }
@@ -228,7 +228,8 @@ impl World {
 
     /// A paused process runs again. It reads what has arrived before it handles its timers.
     pub(super) fn resume(&mut self, i: usize) {
-        let (now, host) = (self.now, &mut self.hosts[i]);
+        let now = self.now;
+        let host = &mut self.hosts[i];
         host.process = Process::Running;
         for input in core::mem::take(&mut host.inbox) {
             host.take(now, input);
@@ -259,7 +260,7 @@ impl World {
         })
     }
 
-    /// A join that ends at once.
+    /// Joins host `i` to host `to` and returns the result. Panics if the join needs time to pass.
     pub(super) fn join(&mut self, i: usize, to: usize) -> Result<usize, JoinError> {
         let join = self.begin_join(i, to);
         self.join_result(i, join).expect("the join has not ended")
@@ -282,7 +283,7 @@ impl World {
         self.hosts[i].node.handle_datagram(self.now, from, &datagram("dc1", messages));
     }
 
-    /// What a host has queued to send or spread is lost.
+    /// Discards the datagrams and gossip updates that a host has queued.
     pub(super) fn discard_output(&mut self, i: usize) {
         self.hosts[i].node.spread = super::Spread::default();
         self.hosts[i].node.cx.datagrams.clear();
@@ -346,7 +347,7 @@ impl World {
         self.hosts.iter().position(here)
     }
 
-    /// Moves everything until nothing moves.
+    /// Delivers packets and completes disk writes until no host has any output left.
     pub(super) fn drain(&mut self) {
         let mut wire = VecDeque::new();
         loop {
@@ -374,7 +375,9 @@ impl World {
 
     /// Takes the outputs of a host. Returns whether there were any besides datagrams.
     fn collect(&mut self, i: usize, wire: &mut VecDeque<(usize, SocketAddr, Vec<u8>)>) -> bool {
-        let (now, mut buf, mut any) = (self.now, Vec::new(), false);
+        let now = self.now;
+        let mut buf = Vec::new();
+        let mut any = false;
         while let Some(p) = self.hosts[i].node.poll_persist() {
             self.hosts[i].node.handle_persisted(now, p.token);
             any = true;

@@ -43,7 +43,7 @@ pub(crate) enum Timer {
     Rejoin,
     /// Try a join again.
     Join(JoinId),
-    /// Send the member list to a crowd of new agents.
+    /// Send the member list to the agents that were gathered in a join storm.
     JoinStorm,
     /// A stream takes too long.
     Stream(StreamId),
@@ -73,7 +73,7 @@ pub(crate) enum Timer {
     Restart,
     /// Begin a roll call, or end the running one.
     RollCall,
-    /// A member that has refuted its failure counts like any other again.
+    /// End the `Standing::Returned` of a member that has refuted its failure.
     Returned(NodeId),
     /// Save with the catalog that a member is down.
     Down(NodeId),
@@ -97,6 +97,7 @@ impl Timers {
             self.due.remove(&(old, t));
         }
         self.due.insert((at, t));
+        debug_assert_eq!(self.due.len(), self.deadlines.len());
     }
 
     /// Sets a deadline unless the timer is running.
@@ -106,7 +107,7 @@ impl Timers {
         }
     }
 
-    /// Sets a deadline, or moves it forward.
+    /// Sets a deadline, unless the timer already has an earlier one.
     pub(crate) fn set_earlier(&mut self, t: Timer, at: Instant) {
         if self.deadline(t).is_none_or(|old| at < old) {
             self.set(t, at);

@@ -13,7 +13,7 @@ pub(crate) type EventKey = (u64, EventId);
 pub(crate) enum Seen {
     Never,
     Before,
-    /// It is older than all remembered ones, so this is unknown.
+    /// The event is older than all in the full window, so it may or may not have been seen.
     TooOld,
 }
 
@@ -41,10 +41,10 @@ fn hash(key: &EventKey) -> u64 {
 
 impl<T> Window<T> {
     pub(crate) fn seen(&self, key: &EventKey) -> Seen {
-        let oldest = self.items.first_key_value().filter(|_| self.items.len() >= EVENT_WINDOW);
-        match oldest {
+        let is_full = self.items.len() >= EVENT_WINDOW;
+        match self.items.first_key_value() {
             _ if self.items.contains_key(key) => Seen::Before,
-            Some((oldest, _)) if key < oldest => Seen::TooOld,
+            Some((oldest, _)) if is_full && key < oldest => Seen::TooOld,
             _ => Seen::Never,
         }
     }
@@ -60,7 +60,8 @@ impl<T> Window<T> {
         }
     }
 
-    /// Equal for equal contents. 0 if the window is empty.
+    /// A hash of the keys in the window, independent of their order of arrival. 0 if the window is
+    /// empty.
     pub(crate) const fn digest(&self) -> u64 {
         self.digest
     }
@@ -84,7 +85,8 @@ mod tests {
             seed in any::<u64>(),
         ) {
             let take = |all: &[(u64, u8)]| {
-                let (mut w, mut new) = (Window::default(), BTreeSet::new());
+                let mut w = Window::default();
+                let mut new = BTreeSet::new();
                 for (time, n) in all {
                     let key = (*time, EventId::from_bytes([*n; 16]));
                     if w.seen(&key) == Seen::Never {

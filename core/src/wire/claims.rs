@@ -36,7 +36,7 @@ impl Packed {
     /// Decodes the body of a claim message.
     ///
     /// # Errors
-    /// [`MessageError::Body`].
+    /// Fails if `body` is not the canonical encoding of a valid claim.
     pub fn decode(body: &[u8]) -> Result<Arc<Self>, MessageError> {
         let claim: Claim = strict::decode(body).ok_or(MessageError::Body(CLAIM))?;
         Ok(Self::with_body(claim, body))
@@ -48,7 +48,7 @@ impl Packed {
     }
 
     fn with_body(claim: Claim, body: &[u8]) -> Arc<Self> {
-        // Records are bounded: a claim is far below 64 KiB.
+        // The length fits into 16 bits, because all fields of a record are bounded.
         let [l0, l1] = u16::try_from(body.len()).unwrap_or(u16::MAX).to_le_bytes();
         let message = [CLAIM, l0, l1].iter().chain(body).copied().collect();
         let fingerprint = Fingerprint::new(claim.id(), claim.version(), claim.state());
@@ -66,7 +66,8 @@ impl Packed {
         &self.message[3..]
     }
 
-    /// Tags and metadata of a claim that nobody else has yet, to replace them by equal ones.
+    /// Mutable access to the tags and metadata, so that they can be replaced by shared equal ones.
+    /// `None` if other references to the claim exist.
     pub(crate) fn pairs_mut(self: &mut Arc<Self>) -> Option<[&mut Pairs; 2]> {
         let record = Arc::get_mut(&mut Arc::get_mut(self)?.claim.record)?;
         Some([&mut record.tags, &mut record.meta])
@@ -97,7 +98,7 @@ pub trait SharedClaims: Debug + Send + Sync {
     /// Returns what [`Packed::decode`] returns, but may reuse an earlier result.
     ///
     /// # Errors
-    /// [`MessageError::Body`].
+    /// Fails if `body` is not the canonical encoding of a valid claim.
     fn decode(&self, body: &[u8]) -> Result<Arc<Packed>, MessageError>;
 }
 
@@ -126,12 +127,12 @@ impl ClaimList {
         lists.into_iter().filter(|b| !b.is_empty()).filter_map(list).collect()
     }
 
-    /// Whether it is so long that another one may follow.
+    /// Whether the list is nearly full, so that another list may follow it.
     pub(crate) fn is_long(&self) -> bool {
         self.0.len() > Self::MAX_BYTES / 8 * 7
     }
 
-    /// The encoded claims in order. Nothing follows an error.
+    /// The encoded claims in order. The iterator ends after the first error.
     pub fn bodies(&self) -> impl Iterator<Item = Result<&[u8], MessageError>> {
         let mut rest: &[u8] = &self.0;
         core::iter::from_fn(move || {

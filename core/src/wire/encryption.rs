@@ -28,11 +28,12 @@ pub const SALT_BYTES: usize = 16;
 pub(super) const ENCRYPTION_HEAD_BYTES: usize = 4 + SALT_BYTES + 8;
 /// Number of counters below the newest one that are still accepted.
 const WINDOW: u64 = 1024;
-/// Number of senders with a cipher and a window. Of quieter ones, only the highest counter is kept.
+/// Maximum number of senders for which a cipher and a replay window are kept. For senders that were
+/// heard less recently, only the highest counter is kept.
 const MAX_ACTIVE_PEERS: usize = 4096;
 /// Number of earlier boot IDs that a node recognizes as its own.
 const MAX_OLD_BOOT_IDS: usize = 16;
-/// Number of words in a window.
+/// Number of 64-bit words in the bitmap of a replay window.
 const WORDS: usize = (WINDOW / 64) as usize;
 
 /// Random bytes that are never used again: a boot ID, or one side's part of a stream's keys.
@@ -82,7 +83,7 @@ impl Key {
     /// Takes 16, 24 or 32 bytes.
     ///
     /// # Errors
-    /// [`KeyError::Length`].
+    /// Fails with [`KeyError::Length`] for any other length.
     pub fn new(bytes: &[u8]) -> Result<Self, KeyError> {
         match bytes.len() {
             16 | 24 | 32 => Ok(Self(bytes.to_vec())),
@@ -142,7 +143,7 @@ impl Keyring {
     /// Adds a key. Nothing changes if it is there already.
     ///
     /// # Errors
-    /// [`KeyError::Full`].
+    /// Fails with [`KeyError::Full`] if the keyring already has [`Keyring::MAX`] keys.
     pub fn install(&mut self, key: Key) -> Result<(), KeyError> {
         if self.keys().any(|k| *k == key) {
             return Ok(());
@@ -157,7 +158,7 @@ impl Keyring {
     /// Makes a key of the keyring the primary one.
     ///
     /// # Errors
-    /// [`KeyError::Unknown`].
+    /// Fails with [`KeyError::Unknown`] if the key is not in the keyring.
     pub fn use_key(&mut self, key: &Key) -> Result<(), KeyError> {
         let at = self.keys().position(|k| k == key).ok_or(KeyError::Unknown)?;
         self.0[..=at].rotate_right(1);
@@ -167,7 +168,7 @@ impl Keyring {
     /// Removes a key.
     ///
     /// # Errors
-    /// [`KeyError::Unknown`], [`KeyError::Primary`].
+    /// Fails if the key is not in the keyring, or is the primary key.
     pub fn remove(&mut self, key: &Key) -> Result<(), KeyError> {
         let at = self.keys().position(|k| k == key).ok_or(KeyError::Unknown)?;
         if at == 0 {
@@ -198,7 +199,7 @@ fn decrypt(c: &ChaCha20Poly1305, counter: u64, head: &[u8], body: &mut [u8], tag
     c.decrypt_inout_detached(&nonce(counter).into(), head, InOutBuf::from(body), &tag).is_ok()
 }
 
-/// The counters of a sender that were seen.
+/// The replay window of one sender: which of its latest counters have been seen.
 #[derive(Clone, Debug, Default)]
 struct Window {
     /// The highest counter seen. Counters begin at 1.
@@ -237,19 +238,19 @@ impl Window {
 #[derive(Debug)]
 struct Peer {
     key: KeyId,
-    /// `None` after the key was removed.
+    /// The cipher derived for this sender. `None` after its key was removed from the keyring.
     cipher: Option<ChaCha20Poly1305>,
     window: Window,
-    /// When its last datagram arrived, and from which address.
+    /// When the sender's last datagram arrived, and from which address.
     heard: (Instant, SocketAddr),
 }
 
 /// Why a datagram cannot be decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DecryptError {
-    /// It was encrypted with an unknown key, or changed on the way.
+    /// The datagram was encrypted with an unknown key, or changed on the way.
     Key,
-    /// It was received before, or is too old to tell.
+    /// The datagram was received before, or is older than the replay window.
     Replay,
 }
 
@@ -257,12 +258,14 @@ pub enum DecryptError {
 pub struct Encryptor {
     ring: Keyring,
     boot: Salt,
-    /// Those before it, see [`Encryptor::restart`].
+    /// This node's earlier boot IDs, so that replays of its own datagrams are still recognized
+    /// after an [`Encryptor::restart`].
     earlier: Vec<Salt>,
     counter: u64,
     cipher: ChaCha20Poly1305,
     peers: BTreeMap<Salt, Peer>,
-    /// The highest counter of each other sender, and when it was last heard.
+    /// For each sender that was evicted from `peers`: its highest counter, and when it was last
+    /// heard.
     quiet: BTreeMap<Salt, (u64, Instant)>,
     peers_max: usize,
     /// Time and sender of the datagrams that are opened next.
@@ -291,13 +294,15 @@ fn split_datagram(head: usize, bytes: &mut Vec<u8>) -> Option<(KeyId, Salt, u64,
 }
 
 impl Encryptor {
-    /// `boot` must be random. Counters are remembered for at most `peers_max` senders.
+    /// Creates an encryptor. The boot ID `boot` must be random, or nonces would repeat. Counters
+    /// are remembered for at most `peers_max` senders.
     pub fn new(ring: Keyring, boot: Salt, peers_max: usize) -> Self {
         let cipher = ring.keys().next().map(|k| datagram_cipher(k, &boot));
-        // A keyring is never empty.
+        // The fallback key is never used, because a keyring is never empty.
         let cipher = cipher.unwrap_or_else(|| ChaCha20Poly1305::new(&[0; 32].into()));
         let arrival = (Instant::ZERO, SocketAddr::from(([0; 4], 0)));
-        let (earlier, peers) = (Vec::new(), BTreeMap::new());
+        let earlier = Vec::new();
+        let peers = BTreeMap::new();
         Self {
             ring,
             boot,
@@ -329,7 +334,8 @@ impl Encryptor {
         if let Some(key) = ring.keys().next() {
             self.cipher = datagram_cipher(key, &self.boot);
         }
-        // Keys derived from a removed key go with it. The counters seen with it stay.
+        // Drop the ciphers that were derived from a removed key. The replay windows stay, because a
+        // sender's counter continues under its next key.
         for p in self.peers.values_mut().filter(|p| ring.get(p.key).is_none()) {
             p.cipher = None;
         }
@@ -355,7 +361,7 @@ impl Encryptor {
 
     /// Appends key ID, boot ID and counter.
     pub(super) fn begin(&mut self, out: &mut Vec<u8>) {
-        // No process sends 2^64 datagrams.
+        // The counter cannot saturate and repeat a nonce, because no process sends 2^64 datagrams.
         self.counter = self.counter.saturating_add(1);
         out.extend_from_slice(&self.ring.primary().0);
         out.extend_from_slice(&self.boot);
@@ -370,6 +376,10 @@ impl Encryptor {
     }
 
     /// Decrypts everything after the first `head` bytes in place and removes the tag.
+    ///
+    /// A sender is identified by its boot ID. It may be known with this key, known with another key
+    /// during a rotation, evicted to `quiet`, or new. In all cases, state changes only after the
+    /// tag is verified, and no counter of a remembered sender is accepted twice.
     pub(super) fn open(&mut self, head: usize, bytes: &mut Vec<u8>) -> Result<(), DecryptError> {
         let (id, boot, counter, tag) = split_datagram(head, bytes).ok_or(DecryptError::Key)?;
         let known = self.peers.get(&boot).filter(|p| p.key == id);
@@ -391,13 +401,15 @@ impl Encryptor {
             }
         };
         if let (Some(cipher), Some(p)) = (&fresh, self.peers.get_mut(&boot)) {
-            // The same sender with another key: its counters go on.
+            // A known sender uses another key. Its counter continues, so its replay window still
+            // applies.
             if !p.window.is_new(counter) {
                 return Err(DecryptError::Replay);
             }
             // A late datagram does not mean that the key is in use again.
             if counter > p.window.highest {
-                (p.key, p.cipher) = (id, Some(cipher.clone()));
+                p.key = id;
+                p.cipher = Some(cipher.clone());
             }
         } else if let Some(cipher) = fresh {
             let highest = self.quiet.get(&boot).map_or(0, |(highest, _)| *highest);
@@ -406,7 +418,8 @@ impl Encryptor {
             }
             self.quiet.remove(&boot);
             self.make_room();
-            let (cipher, window) = (Some(cipher), Window { highest, seen: [u64::MAX; WORDS] });
+            let cipher = Some(cipher);
+            let window = Window { highest, seen: [u64::MAX; WORDS] };
             self.peers.insert(boot, Peer { key: id, cipher, window, heard: self.arrival });
         }
         if let Some(p) = self.peers.get_mut(&boot) {
@@ -429,7 +442,8 @@ impl Encryptor {
     }
 }
 
-/// Takes a sixteenth of the senders, so that the search is rare.
+/// Removes and returns the sixteenth of the senders that were heard least recently. Evicting many
+/// at once keeps the sorting rare.
 fn take_oldest<T>(all: &mut BTreeMap<Salt, T>, heard: fn(&T) -> Instant) -> Vec<(Salt, T)> {
     let mut order: Vec<_> = all.iter().map(|(boot, sender)| (heard(sender), *boot)).collect();
     order.sort_unstable();

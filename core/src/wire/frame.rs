@@ -52,7 +52,7 @@ pub fn checksum(frame: &[u8]) -> [u8; CHECKSUM_BYTES] {
     lower_half(xxh3_64(frame))
 }
 
-/// The checksum of a datagram. It is stored between the two parts.
+/// The checksum of a datagram. It is stored between `head` and `body`.
 fn datagram_checksum(head: &[u8], body: &[u8]) -> [u8; CHECKSUM_BYTES] {
     lower_half(xxh3_64(head).rotate_left(32) ^ xxh3_64(body))
 }
@@ -64,7 +64,7 @@ const fn lower_half(hash: u64) -> [u8; CHECKSUM_BYTES] {
 
 fn head(mode: u8, label: &Label) -> Vec<u8> {
     let text = label.as_str().as_bytes();
-    // A label has at most 64 bytes.
+    // The length fits into one byte, because a label has at most 64 bytes.
     let len = u8::try_from(text.len()).unwrap_or(u8::MAX);
     [MAGIC, FORMAT, mode, len].iter().chain(text).copied().collect()
 }
@@ -100,7 +100,7 @@ pub struct Envelope {
 }
 
 impl Envelope {
-    /// For packets of this datacenter.
+    /// Creates an envelope for the datacenter `label`. Without an encryptor, it uses checksums.
     pub fn new(label: Label, encryptor: Option<Encryptor>) -> Self {
         let mode = if encryptor.is_some() { MODE_ENCRYPTED } else { MODE_PLAIN };
         Self { head: head(mode, &label), label, encryptor }
@@ -111,7 +111,7 @@ impl Envelope {
         self.encryptor.as_ref()
     }
 
-    /// As [`Envelope::encryptor`].
+    /// Mutable access to the encryption state, if the node is encrypted.
     pub const fn encryptor_mut(&mut self) -> Option<&mut Encryptor> {
         self.encryptor.as_mut()
     }
@@ -174,7 +174,10 @@ pub fn peek_datagram(ring: Option<&Keyring>, bytes: &[u8]) -> Option<Vec<u8>> {
     }
     let head = bytes.len() - rest.len() + ENCRYPTION_HEAD_BYTES;
     let mut out = bytes.to_vec();
-    encryption::peek(ring?, head, &mut out).then(|| out.split_off(head))
+    if !encryption::peek(ring?, head, &mut out) {
+        return None;
+    }
+    Some(out.split_off(head))
 }
 
 /// Begins an unencrypted datagram. Append messages, then call [`finish_datagram`].
@@ -272,10 +275,11 @@ impl FrameReader {
         self.buf.len() - self.taken
     }
 
-    /// The other side's label, once its head is complete.
+    /// The other side's datacenter, or `None` until its stream header is complete.
     ///
     /// # Errors
-    /// [`HeadError::NotOurs`].
+    /// Fails with [`HeadError::NotOurs`] if the stream does not begin with a header of this
+    /// protocol.
     pub fn label(&mut self) -> Result<Option<&[u8]>, HeadError> {
         if self.label.is_none() {
             let known: &[u8] = &[MAGIC, FORMAT];
@@ -316,6 +320,7 @@ impl FrameReader {
     /// Marks the next `n` bytes as taken.
     fn take(&mut self, n: usize) {
         self.taken += n;
+        debug_assert!(self.taken <= self.buf.len());
         if self.taken * 2 >= self.buf.len() {
             #[cfg(test)]
             {
@@ -349,7 +354,8 @@ impl FrameReader {
             {
                 return Err(MessageError::Encrypted);
             }
-            let (frame, head) = (&buf[4 + sum..][..len], &buf[4..4 + sum]);
+            let frame = &buf[4 + sum..][..len];
+            let head = &buf[4..4 + sum];
             if sum > 0 && checksum(frame) != head {
                 return Err(MessageError::Body(frame[0]));
             }
@@ -372,7 +378,9 @@ mod tests {
         for _ in 0..frames {
             append_frame(&Message::KeepAlive(()), &mut bytes);
         }
-        let (mut r, mut taken, mut held) = (FrameReader::default(), 0, 0);
+        let mut r = FrameReader::default();
+        let mut taken = 0;
+        let mut held = 0;
         for part in bytes.chunks(chunk) {
             r.push(part);
             held = held.max(r.buf.len());

@@ -22,7 +22,7 @@ use crate::{
     user::{EVENT_WINDOW, EventId, UserEvent},
 };
 
-/// A random number that links an answer to its question. Always 8 bytes on the wire.
+/// A random number that links a reply to its request. Always 8 bytes on the wire.
 pub type Cookie = u64;
 
 /// The target of a ping in 8 bytes: SipHash-1-3 of its ID, keyed by the ping's cookie. Another
@@ -42,9 +42,9 @@ impl Mark {
 /// The sender of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sender {
-    /// Its ID.
+    /// The sender's node ID.
     pub id: NodeId,
-    /// Its current version.
+    /// The sender's current version.
     pub version: Version,
 }
 
@@ -85,7 +85,7 @@ pub struct Ack {
     pub cookie: Cookie,
     /// The version of the member that answered.
     pub version: Version,
-    /// Digest of its member list; 0 when relayed.
+    /// Digest of the answering member's list; 0 if a helper has relayed the ack.
     #[serde(with = "postcard::fixint::le")]
     pub root: u64,
 }
@@ -119,7 +119,7 @@ pub struct ProbeRequest {
     pub from: Sender,
     /// The member to probe.
     pub target: NodeId,
-    /// Its address.
+    /// The target's gossip address.
     pub addr: SocketAddr,
     /// Time the sender waits for the answer, in milliseconds.
     pub budget_ms: u32,
@@ -146,7 +146,7 @@ pub struct Nack {
     pub cookie: Cookie,
     /// The helper.
     pub from: NodeId,
-    /// What it found.
+    /// What the helper's probe found instead of an answer.
     pub reason: NackReason,
 }
 
@@ -175,7 +175,7 @@ pub struct LeaveAck {
 pub struct BootstrapReport {
     /// The sender.
     pub from: Sender,
-    /// To be returned, so that the sender knows that both directions work.
+    /// The receiver echoes this cookie, so that the sender knows that both directions work.
     #[serde(with = "postcard::fixint::le")]
     pub cookie: Cookie,
     /// The receiver's last cookie; 0 if there is none yet.
@@ -199,19 +199,19 @@ pub enum Purpose {
         /// Returned in the ack.
         #[serde(with = "postcard::fixint::le")]
         cookie: Cookie,
-        /// The target.
+        /// The member that is being probed.
         target: NodeId,
     },
     /// Merge two clusters by exchanging the differences between their lists.
     Merge,
     /// Stay open, so that each side notices when the other's process exits.
     Liveness {
-        /// The target.
+        /// The member that is asked to observe the sender.
         target: NodeId,
     },
     /// List or change the keyring.
     Keys {
-        /// The target.
+        /// The member whose keyring is meant.
         target: NodeId,
     },
     /// Compare and exchange records of the catalog.
@@ -243,14 +243,14 @@ pub enum Reject {
     Label {
         /// The sender's name.
         name: Name,
-        /// Its datacenter.
+        /// The sender's datacenter.
         label: Label,
     },
     /// Another live member has the name, or the ID.
     NameTaken {
-        /// That member.
+        /// The member that has the name or the ID.
         holder: NodeId,
-        /// Its address.
+        /// The holder's gossip address.
         addr: SocketAddr,
     },
     /// There is no common protocol version.
@@ -282,18 +282,18 @@ pub struct Mismatch {
 pub struct Summary {
     /// The member.
     pub id: NodeId,
-    /// Its version.
+    /// The member's version.
     pub version: Version,
-    /// Its state.
+    /// The member's state.
     pub state: State,
 }
 
 /// The members in differing buckets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summaries {
-    /// Some of the members.
+    /// The members in this message. A long list is split over several messages.
     pub items: BoundedVec<Summary, 1024>,
-    /// Whether these are the last ones.
+    /// Whether this is the last message of the list.
     pub last: bool,
 }
 
@@ -301,7 +301,7 @@ pub struct Summaries {
 /// failed or left there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forgotten {
-    /// Version and state at that time.
+    /// Each member's version and state at the time of its removal.
     pub items: BoundedVec<Summary, 1024>,
 }
 
@@ -327,9 +327,9 @@ pub struct CatalogDigest {
 pub struct Tops {
     /// The buckets that differ, one bit each.
     pub bits: [u64; 4],
-    /// Some of the owners.
+    /// Owners with their newest changes. A long list is split over several messages.
     pub items: BoundedVec<(NodeId, Top), 1024>,
-    /// Whether these are the last ones.
+    /// Whether this is the last message of the list.
     pub last: bool,
 }
 
@@ -356,7 +356,7 @@ macro_rules! messages {
             /// Decodes a body strictly; `None` for a tag that this version does not know.
             ///
             /// # Errors
-            /// [`MessageError::Body`].
+            /// Fails if `body` is not the canonical encoding of a message with this tag.
             pub fn decode(tag: u8, body: &[u8]) -> Result<Option<Self>, MessageError> {
                 match tag {
                     $($tag => strict::decode(body)

@@ -41,7 +41,7 @@ pub use message::{
 };
 pub use strict::MessageError;
 
-/// The messages of a datagram as (tag, body) pairs. Nothing follows an error.
+/// The messages of a datagram as (tag, body) pairs. The iterator ends after the first error.
 pub fn bodies(mut rest: &[u8]) -> impl Iterator<Item = Result<(u8, &[u8]), MessageError>> {
     core::iter::from_fn(move || {
         if rest.is_empty() {
@@ -58,7 +58,8 @@ pub fn bodies(mut rest: &[u8]) -> impl Iterator<Item = Result<(u8, &[u8]), Messa
     })
 }
 
-/// The decoded messages of a datagram. Unknown tags give `None`. Nothing follows an error.
+/// The decoded messages of a datagram. Unknown tags give `None`. The iterator ends after the first
+/// error.
 pub fn messages(body: &[u8]) -> impl Iterator<Item = Result<Option<Message>, MessageError>> {
     let mut broken = false;
     bodies(body).map_while(move |b| {
@@ -73,7 +74,8 @@ pub fn messages(body: &[u8]) -> impl Iterator<Item = Result<Option<Message>, Mes
 
 /// The tag of [`ClusterStamp`].
 const CLUSTER_STAMP: u8 = 41;
-/// The tags of `Ack`, `PlacedAck`, `CatalogDigest` and `Heartbeat`.
+/// The tags of the messages that need no cluster stamp: `Ack`, `PlacedAck`, `CatalogDigest` and
+/// `Heartbeat`.
 const INERT: [u8; 4] = [2, 14, 36, 39];
 
 /// The stamp among the messages of a datagram.
@@ -82,8 +84,8 @@ pub(crate) fn cluster_stamp(messages: &[u8]) -> Option<ClusterStamp> {
     strict::decode(body)
 }
 
-/// Whether these messages could affect an agent that does not know their sender. Most datagrams of
-/// a quiet cluster cannot.
+/// Whether a datagram needs a cluster stamp, because its messages could affect an agent that does
+/// not know the sender. Most datagrams of a quiet cluster need none.
 pub(crate) fn needs_stamp(messages: &[u8]) -> bool {
     bodies(messages).map_while(Result::ok).any(|(tag, _)| !INERT.contains(&tag))
 }

@@ -14,7 +14,7 @@ pub enum MessageError {
     /// The message ends before its length says.
     #[error("the message is truncated")]
     Truncated,
-    /// The body does not decode, or not from its only encoding.
+    /// The body of the message with this tag is invalid, or is not in the canonical encoding.
     #[error("the body of a message with tag {0} is invalid")]
     Body(u8),
     /// An encrypted frame was changed, left out or moved.
@@ -34,7 +34,8 @@ impl Flavor for Compare<'_> {
     }
 
     fn try_push(&mut self, data: u8) -> postcard::Result<()> {
-        // Called for each byte of an ID, so it does not go through `try_extend`.
+        // This runs for each byte of an ID, so it avoids the slower slice comparison of
+        // `try_extend`.
         match self.0.split_first() {
             Some((first, rest)) if *first == data => {
                 self.0 = rest;

@@ -36,7 +36,8 @@ fn memory() -> Memory {
 
 /// One sample of every message.
 pub(crate) fn samples() -> Vec<Message> {
-    let (r, id) = (record(1), NodeId::from_bytes([2; 16]));
+    let r = record(1);
+    let id = NodeId::from_bytes([2; 16]);
     let from = Sender { id, version: r.version };
     let addr = "[::1]:8301".parse().unwrap();
     let ack = Ack { cookie: u64::MAX, version: r.version, root: 7 };
@@ -166,7 +167,9 @@ fn the_largest_bootstrap_report_fits_a_datagram() {
     let id = NodeId::from_bytes([2; 16]);
     let version = Version { generation: u64::MAX, incarnation: u32::MAX };
     let from = Sender { id, version };
-    let (cookie, echo, ask) = (u64::MAX, u64::MAX, true);
+    let cookie = u64::MAX;
+    let echo = u64::MAX;
+    let ask = true;
     let report = BootstrapReport { from, cookie, echo, ask, memory: memory() };
     let head = stream_head(&Label::new("x".repeat(Label::MAX)).unwrap());
     let mut out = Vec::new();
@@ -224,10 +227,11 @@ fn a_number_has_one_encoding() {
 
 #[test]
 fn a_ping_and_its_answer_are_small() {
-    // An idle cluster sends little else.
+    // These sizes matter, because pings and acks are much of an idle cluster's traffic.
     let id = NodeId::from_bytes([0xff; 16]);
     let version = Version { generation: 100, incarnation: 100 };
-    let (cookie, root) = (u64::MAX, u64::MAX);
+    let cookie = u64::MAX;
+    let root = u64::MAX;
     let from = Sender { id, version };
     let ping = Message::Ping(Ping { cookie, from, target: Mark::new(cookie, id), root });
     assert_eq!(datagram(&[ping]).len(), 56);

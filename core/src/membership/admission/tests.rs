@@ -1,4 +1,5 @@
-//! Hosts 0 to 2 are production, and the others are test.
+//! Tests that two clusters stay apart. Hosts 0 to 2 form a production cluster, and the other hosts
+//! a test cluster.
 
 use crate::membership::tests::*;
 

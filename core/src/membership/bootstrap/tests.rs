@@ -90,7 +90,7 @@ fn one_server_with_a_number_is_enough() {
     add(&mut w, server(2, 3), 0);
     w.run(secs(2));
     assert!((0..3).all(|i| voters(&w, i) == [0, 1, 2]));
-    // Those that have the number come first.
+    // Servers with a `bootstrap_expect` value are preferred as voters.
     let mut w = servers(&[0, 3, 3, 3]);
     w.run(secs(3));
     assert!((0..4).all(|i| voters(&w, i) == [1, 2, 3]));
@@ -118,7 +118,8 @@ fn two_quorums_that_meet_stay_apart_and_report_the_conflict() {
         w.join(i, to).unwrap();
     }
     w.run(secs(2));
-    let (a, b) = (quorum(&w, 0).unwrap(), quorum(&w, 3).unwrap());
+    let a = quorum(&w, 0).unwrap();
+    let b = quorum(&w, 3).unwrap();
     w.join(0, 3).unwrap();
     w.run(secs(5));
     for i in 0..6 {
@@ -129,13 +130,14 @@ fn two_quorums_that_meet_stay_apart_and_report_the_conflict() {
     }
 }
 
-/// Otherwise an old packet could contain a promise that its sender has forgotten.
+/// An old report must not count, because it could contain a promise that its sender has forgotten.
 #[test]
 fn a_report_counts_only_with_a_recent_cookie_and_from_the_current_run() {
     for (recent, current) in [(false, true), (true, false), (true, true)] {
         let mut w = servers(&[3, 3]);
         w.run(secs(1));
-        let (node, sender) = (&w.hosts[0].node, w.own(1));
+        let node = &w.hosts[0].node;
+        let sender = w.own(1);
         let asked = node.bootstrap.report(&node.cx, &node.members, sender.id, 0).cookie;
         let voter = Voter { id: sender.id, instance: 1, epoch: 0, addr: addr(1) };
         let voters = BoundedVec::new(vec![voter]).unwrap();
@@ -160,7 +162,7 @@ fn a_server_with_a_restored_disk_makes_no_promise_but_follows_a_quorum() {
     let mut w = servers(&[3, 3]);
     w.run(secs(1));
     let old = w.hosts[1].node.cx.durable.clone();
-    // It ran three more times after the backup was made.
+    // The server runs three more times, and is then restored from the backup `old`.
     let later = Durable { generation: old.generation + 3, ..old.clone() };
     for durable in [later, old] {
         w.kill(1);

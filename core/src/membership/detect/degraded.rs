@@ -27,12 +27,13 @@ impl Degraded {
         self.0.iter().filter(|(_, n)| **n >= DEGRADED_AFTER_PROBES).map(|(id, _)| *id)
     }
 
-    /// A member that was answered for by others is probed again before the round continues.
+    /// A member that has missed a direct ack, but not often enough to be degraded. It is probed
+    /// next, to settle the matter.
     pub(crate) fn next_doubtful(&self) -> Option<NodeId> {
         self.0.iter().find(|(_, n)| **n < DEGRADED_AFTER_PROBES).map(|(id, _)| *id)
     }
 
-    /// A regular probe was answered, directly or not.
+    /// Counts an answered probe, and reports if the member has become degraded or has recovered.
     pub(crate) fn answered(
         &mut self,
         cx: &mut Context,
@@ -46,7 +47,8 @@ impl Degraded {
         if after > 0 {
             self.0.insert(id, after);
         }
-        let (was, is) = (before >= DEGRADED_AFTER_PROBES, after >= DEGRADED_AFTER_PROBES);
+        let was = before >= DEGRADED_AFTER_PROBES;
+        let is = after >= DEGRADED_AFTER_PROBES;
         if was != is {
             cx.stats.degraded = self.iter().count();
             if is {
@@ -57,7 +59,8 @@ impl Degraded {
         }
     }
 
-    /// A member did not answer at all. That settles doubts about the way it answers.
+    /// Resets the count of a member that did not answer at all, unless it is degraded already.
+    /// Complete silence says nothing about the direct path.
     pub(crate) fn silent(&mut self, id: NodeId) {
         if self.0.get(&id).is_some_and(|n| *n < DEGRADED_AFTER_PROBES) {
             self.0.remove(&id);

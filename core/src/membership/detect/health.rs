@@ -9,12 +9,12 @@ pub(crate) fn scaled(cx: &Context, d: Duration) -> Duration {
     d * (cx.stats.awareness + 1)
 }
 
-/// Something suggests that this node is slow.
+/// Worsens the local health score, because something suggests that this node is slow.
 pub(crate) fn worse(cx: &mut Context) {
     cx.stats.awareness = (cx.stats.awareness + 1).min(cx.config.tuning.awareness_max);
 }
 
-/// A regular probe was answered.
+/// Improves the local health score, because a regular probe was answered.
 pub(crate) const fn better(cx: &mut Context) {
     cx.stats.awareness = cx.stats.awareness.saturating_sub(1);
 }

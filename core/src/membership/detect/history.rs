@@ -10,7 +10,8 @@ use crate::{identity::NodeId, time::Instant};
 
 /// A flap is forgotten after this long without another one, and a refutation as well.
 const DECAY: Duration = Duration::from_secs(60);
-/// Maximum number of flaps that count, so that calm returns within this many times [`DECAY`].
+/// Maximum number of flaps that count, so that a member's timeouts are back to normal within this
+/// many times [`DECAY`].
 const MAX_FLAPS: u32 = 6;
 /// Maximum number of members in the history.
 const MAX_MEMBERS: usize = 4096;
@@ -48,22 +49,25 @@ impl History {
         Some(self.0.entry(id).or_default())
     }
 
-    /// A member came back after it had failed. Returns its number of flaps.
+    /// Counts a flap: a member has come back after it had failed. Returns its number of recent
+    /// flaps.
     pub(crate) fn came_back(&mut self, now: Instant, id: NodeId) -> u32 {
         self.entry(now, id).map_or(0, |t| {
-            (t.flaps, t.last_flap) = ((t.flaps(now) + 1).min(MAX_FLAPS), now);
+            t.flaps = (t.flaps(now) + 1).min(MAX_FLAPS);
+            t.last_flap = now;
             t.flaps
         })
     }
 
-    /// A member is suspected. Its flaps are not forgotten in the meantime.
+    /// Restarts the decay of a member's flaps, because it is suspected again.
     pub(crate) fn suspected(&mut self, now: Instant, id: NodeId) {
         if let Some(t) = self.0.get_mut(&id) {
-            (t.flaps, t.last_flap) = (t.flaps(now), now);
+            t.flaps = t.flaps(now);
+            t.last_flap = now;
         }
     }
 
-    /// A member said that it is alive after all.
+    /// Notes that a member has refuted a suspicion, so that it counts as slow for a while.
     pub(crate) fn refuted(&mut self, now: Instant, id: NodeId) {
         if let Some(t) = self.entry(now, id) {
             t.refuted = Some(now);
@@ -90,7 +94,8 @@ mod tests {
 
     #[test]
     fn one_flap_is_forgotten_per_minute_without_suspicion() {
-        let (mut h, start) = (History::default(), Instant::from_nanos(5));
+        let mut h = History::default();
+        let start = Instant::from_nanos(5);
         let counted: alloc::vec::Vec<u32> = (0..8).map(|_| h.came_back(start, id(1))).collect();
         assert_eq!(counted, [1, 2, 3, 4, 5, 6, 6, 6]);
         let flaps = |h: &History, minutes| h.of(start + DECAY * minutes, id(1)).0;
@@ -103,7 +108,8 @@ mod tests {
 
     #[test]
     fn a_refutation_counts_for_a_minute_and_the_history_is_limited() {
-        let (mut h, start) = (History::default(), Instant::from_nanos(5));
+        let mut h = History::default();
+        let start = Instant::from_nanos(5);
         h.refuted(start, id(1));
         assert!(h.of(start + Duration::from_secs(59), id(1)).1);
         assert!(!h.of(start + DECAY, id(1)).1);

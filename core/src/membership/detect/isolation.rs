@@ -1,8 +1,8 @@
 //! Isolation: a node that hears from no other member probably has a network problem of its own.
 //!
-//! It may be right to declare the others failed, so it does. But it keeps pinging one member after
-//! another, so that it notices at once when the problem ends. Then it tells only the suspected
-//! members themselves, and they refute.
+//! An isolated node still declares the others failed, because they may really be down. But it keeps
+//! pinging one member after another, so that it notices at once when the problem ends. It then
+//! stops gossiping its suspicions and tells only the suspected members, which refute them.
 
 use core::time::Duration;
 
@@ -33,7 +33,7 @@ impl Isolation {
         self.isolated
     }
 
-    /// Members should be heard from now on.
+    /// Starts the timer after which a node that has heard no member counts as isolated.
     pub(crate) fn start(&mut self, cx: &mut Context) {
         self.last_heard = cx.now;
         let after = cx.config.tuning.isolated_after;
@@ -42,7 +42,7 @@ impl Isolation {
         }
     }
 
-    /// This node did not listen for a while.
+    /// Discounts a time in which this process was paused and could not hear anybody.
     pub(crate) fn shift(&mut self, by: Duration) {
         self.last_heard = self.last_heard + by;
     }
@@ -67,19 +67,23 @@ impl Isolation {
 
     pub(crate) fn on_timer(&mut self, cx: &mut Context, members: &Members) {
         let t = &cx.config.tuning;
-        let (due, next) = (self.last_heard + t.isolated_after, cx.now + t.probe_interval);
+        let due = self.last_heard + t.isolated_after;
+        let next = cx.now + t.probe_interval;
         if cx.now < due || !cx.is_running() {
             cx.timers.set(Timer::Isolation, due.max(next));
             return;
         }
         cx.timers.set(Timer::Isolation, next);
         self.isolated = true;
-        let (live, missing) = (members.live_ids().len(), members.missing_count());
+        let live = members.live_ids().len();
+        let missing = members.missing_count();
         let target: Option<NodeId> = if cx.rng.below(live + missing) < live {
             members.random_live(&mut cx.rng, 1, |_| true).pop()
         } else {
             members.random_missing(&mut cx.rng, |_| true)
         };
-        target.into_iter().for_each(|id| cx.act(Action::Probe(id, Reason::Contact)));
+        if let Some(id) = target {
+            cx.act(Action::Probe(id, Reason::Contact));
+        }
     }
 }

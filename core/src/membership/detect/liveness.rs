@@ -42,7 +42,8 @@ const MISSED_KEEP_ALIVES: u32 = 3;
 /// Maximum number of probes after broken streams per probe interval, since many streams can
 /// break at once.
 const PROBES_AFTER_BREAK: u32 = 8;
-/// An observer expects the next heartbeat within this margin: from a steady member, and others.
+/// How late a heartbeat may be. The first value is for a steady member, which has had no packet
+/// loss or delay lately, and the second for any other member.
 const MARGIN: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(400));
 /// Members understand heartbeats from this protocol version on. Before, they are pinged instead.
 const HEARTBEAT_VERSION: u8 = 4;
@@ -53,16 +54,17 @@ struct Observer {
     stream: StreamId,
     /// The observer's generation, once it has accepted.
     accepted: Option<u64>,
-    /// When it had its last heartbeat, or accepted.
+    /// When the observer was last sent a heartbeat or, before the first one, when it accepted.
     served: Instant,
 }
 
 /// A member that this node observes.
 #[derive(Clone, Copy, Debug)]
 struct Observed {
-    /// The stream that it opened.
+    /// The liveness connection, which the observed member has opened.
     stream: StreamId,
-    /// Whether its last heartbeat has arrived, and said that it is steady.
+    /// Whether the member's last heartbeat has arrived, and reported no recent packet loss or
+    /// delay.
     steady: bool,
 }
 
@@ -95,7 +97,8 @@ impl Liveness {
         self.observed.contains_key(&id)
     }
 
-    /// Those that have not accepted are replaced by the next best ones until they are asked again.
+    /// The members that should observe this node: those with the highest [`weight`]. Members that
+    /// did not accept are skipped until `retry_at`.
     fn best_observers(&self, cx: &Context, members: &Members) -> Vec<NodeId> {
         let me = members.my_id();
         let available = members.live_ids().iter().filter(|id| !self.unavailable.contains(id));
@@ -171,7 +174,8 @@ impl Liveness {
         let again = cx.now + wait;
         cx.timers.set_if_idle(Timer::Observers, again);
         if self.unavailable.is_empty() {
-            (self.retry_at, self.backoff) = (again, wait);
+            self.retry_at = again;
+            self.backoff = wait;
         }
         if let Some(id) = observer.filter(|id| !self.unavailable.contains(id)) {
             self.unavailable.push(id);
@@ -210,7 +214,8 @@ impl Liveness {
 
     // ---- the observing side ----
 
-    /// A member wants to be observed. `target`: the ID that it wants to reach.
+    /// Accepts or refuses a member's request to observe it. `target` is the node that the member
+    /// expects at this address.
     pub(crate) fn on_hello(
         &mut self,
         cx: &mut Context,
@@ -237,7 +242,7 @@ impl Liveness {
         }
         cx.say(id, &[Message::Watching(members.sender())]);
         expect_keep_alive(cx, id);
-        wait_long(cx, from.id);
+        set_default_deadline(cx, from.id);
     }
 
     pub(crate) fn on_heartbeat(&mut self, cx: &mut Context, h: &Heartbeat) {
@@ -248,23 +253,25 @@ impl Liveness {
         cx.timers.set(Timer::Overdue(h.from.id), cx.now + next + margin);
     }
 
-    /// A live member pinged this node. Older ones do that in place of heartbeats.
+    /// Counts a ping as a heartbeat if the observed member's version is too old to send heartbeats.
     pub(crate) fn on_ping(&self, cx: &mut Context, members: &Members, from: NodeId) {
         if self.observes(from) && members.version_with(cx, from) < Some(HEARTBEAT_VERSION) {
-            wait_long(cx, from);
+            set_default_deadline(cx, from);
         }
     }
 
-    /// A member was not heard in time. Returns whether it was steady until now, if it is observed.
+    /// Handles an overdue heartbeat. Returns whether the member was steady until now, or `None` if
+    /// this node does not observe it.
     pub(crate) fn on_overdue(&mut self, cx: &mut Context, id: NodeId) -> Option<bool> {
         let o = self.observed.get_mut(&id)?;
-        wait_long(cx, id);
+        set_default_deadline(cx, id);
         Some(core::mem::take(&mut o.steady))
     }
 
     // ---- both sides ----
 
-    /// Returns whether the stream has ended as agreed.
+    /// Handles a message on a liveness connection. Returns whether the other side has closed the
+    /// connection on purpose.
     pub(crate) fn on_message(
         &mut self,
         cx: &mut Context,
@@ -273,10 +280,11 @@ impl Liveness {
     ) -> Result<bool, JoinError> {
         match m {
             Message::Watching(s) if !id.is_accepted() => {
-                // Another member may have answered.
+                // Check the ID, because another member may have taken the observer's address.
                 let asked = self.observers.get_mut(&s.id).filter(|o| o.stream == id);
                 let o = asked.ok_or(JoinError::NotQuorate)?;
-                (o.accepted, o.served) = (Some(s.version.generation), cx.now);
+                o.accepted = Some(s.version.generation);
+                o.served = cx.now;
                 self.backoff = Duration::ZERO;
                 cx.timers.stop(Timer::Stream(id));
                 cx.timers.set_if_idle(Timer::KeepAlive, cx.now + KEEP_ALIVE);
@@ -307,7 +315,8 @@ impl Liveness {
         } else {
             let accepted = self.observers.get(&other).is_some_and(|o| o.accepted.is_some());
             self.observers.retain(|_, o| o.stream != id);
-            self.retry_later(cx, Some(other).filter(|_| !accepted));
+            let unavailable = if accepted { None } else { Some(other) };
+            self.retry_later(cx, unavailable);
             accepted
         };
         if !established || on_purpose {
@@ -321,23 +330,27 @@ impl Liveness {
         Some(other)
     }
 
-    /// A new probe interval begins.
+    /// Resets the limit on probes after broken streams, at the start of a probe interval.
     pub(crate) const fn refill(&mut self) {
         self.probes_started = 0;
     }
 
     pub(crate) fn on_change(&mut self, cx: &mut Context, members: &Members, c: &Change) {
-        let (id, generation) = (c.id(), c.after.version().generation);
+        let id = c.id();
+        let generation = c.after.version().generation;
         if !c.is_live() || c.restarted() {
             // Streams of an earlier run are dead, whether or not this node was told.
-            self.observed.remove(&id).into_iter().for_each(|o| dismiss(cx, o.stream));
+            if let Some(o) = self.observed.remove(&id) {
+                dismiss(cx, o.stream);
+            }
             let old = |o: &Observer| !c.is_live() || o.accepted.is_some_and(|g| g < generation);
             if let Some(o) = self.observers.get(&id).copied().filter(old) {
                 self.observers.remove(&id);
                 o.dismiss(cx);
             }
         }
-        if (c.is_live() != c.was_live() || c.restarted()) && self.may_change(cx, members, id) {
+        let has_new_status = c.is_live() != c.was_live() || c.restarted();
+        if has_new_status && self.may_change(cx, members, id) {
             Self::arm(cx);
         }
     }
@@ -372,8 +385,9 @@ fn expect_keep_alive(cx: &mut Context, id: StreamId) {
     cx.timers.set(Timer::Stream(id), cx.now + KEEP_ALIVE * MISSED_KEEP_ALIVES);
 }
 
-/// Expects to hear from an observed member within two turns. Older members need that long.
-fn wait_long(cx: &mut Context, id: NodeId) {
+/// Sets the deadline for an observed member that has not announced its next heartbeat: two rounds
+/// over all its observers. Members of older versions need that long.
+fn set_default_deadline(cx: &mut Context, id: NodeId) {
     let t = &cx.config.tuning;
     let turns = 2 * u32::try_from(t.observers).unwrap_or(1);
     let wait = health::scaled(cx, t.probe_interval * turns + MARGIN.1);

@@ -57,16 +57,16 @@ pub(crate) struct Detector {
     pub(super) degraded: Degraded,
     pub(super) isolation: Isolation,
     delays: Delays,
-    /// The member that had its turn last. Turns follow the ring of IDs from a random place on.
+    /// The target of the last regular probe. Probes follow the ring of IDs from a random start.
     probed: Option<NodeId>,
     /// Whether the next regular probe is left out, because the last one went well.
     may_rest: bool,
-    /// When a packet was lost or slow, or this process was.
+    /// When this node last saw a lost or slow packet, or ran late itself.
     troubled: Option<Instant>,
 }
 
 impl Detector {
-    /// This node takes part from now on.
+    /// Starts the timers for probes and for isolation.
     pub(crate) fn start(&mut self, cx: &mut Context) {
         // Nodes that start together should not all probe at the same time.
         let first = cx.rng.part_of(cx.config.tuning.probe_interval);
@@ -128,7 +128,8 @@ impl Detector {
 
     // ---- messages ----
 
-    /// A ping arrived. `root`: this node's digest; `place`: its coordinate.
+    /// Answers a ping. The ack carries this node's digest `root` and coordinate `place` only if the
+    /// sender is a live member.
     pub(crate) fn on_ping(
         &mut self,
         cx: &mut Context,
@@ -138,7 +139,8 @@ impl Detector {
         root: u64,
         place: Option<Place>,
     ) {
-        let (id, cookie) = (p.from.id, p.cookie);
+        let id = p.from.id;
+        let cookie = p.cookie;
         if members.addr(id) == Some(from) {
             self.heard(cx, members);
         }
@@ -149,11 +151,14 @@ impl Detector {
         }
         let known = members.is_at(id, from);
         let ack = Ack { cookie, version: members.me().version, root: if known { root } else { 0 } };
-        let message = match place.filter(|_| known && members.takes_placed_acks(cx, p.from)) {
-            Some(place) => Message::PlacedAck(PlacedAck { ack, place }),
-            None => Message::Ack(ack),
+        let message = match place {
+            Some(place) if known && members.takes_placed_acks(cx, p.from) => {
+                Message::PlacedAck(PlacedAck { ack, place })
+            }
+            _ => Message::Ack(ack),
         };
-        cx.send(from, Outgoing::Message { message, piggyback: Some(id).filter(|_| known) });
+        let piggyback = if known { Some(id) } else { None };
+        cx.send(from, Outgoing::Message { message, piggyback });
         correct_sender(cx, members, from, p.from);
         if known {
             self.liveness.on_ping(cx, members, id);
@@ -178,7 +183,8 @@ impl Detector {
         }
     }
 
-    /// An ack arrived. `by_stream`: over the stream of a probe.
+    /// Handles an ack, which came over the probe's TCP stream if `by_stream` is set. Returns the
+    /// probe's result if the ack came from its target's address.
     pub(crate) fn on_ack(
         &mut self,
         cx: &mut Context,
@@ -195,7 +201,7 @@ impl Detector {
         let directly = known && !by_stream;
         if answered.regular {
             health::better(cx);
-            let round_trip = answered.round_trip.filter(|_| directly);
+            let round_trip = if directly { answered.round_trip } else { None };
             self.may_rest = round_trip.is_some() && cx.stats.awareness == 0;
             let slow = cx.config.tuning.probe_interval / SLOW_RTT_DIVISOR;
             if round_trip.is_none_or(|took| took > slow) {
@@ -209,7 +215,7 @@ impl Detector {
         if known {
             cx.act(Action::Compare { with: id, root: a.root });
         }
-        Some(answered).filter(|_| known)
+        if known { Some(answered) } else { None }
     }
 
     // ---- changes ----
@@ -261,8 +267,9 @@ impl Detector {
         }
     }
 
-    /// Checks whether this process was stopped, or short of CPU. `before_reading`: only for a long
-    /// pause, which has to be noticed before the packets that have arrived in the meantime.
+    /// Checks whether this process was stopped or short of CPU, and extends the deadlines if so.
+    /// With `before_reading`, only a long pause counts, which must be handled before the packets
+    /// that arrived during it.
     pub(crate) fn check_delay(
         &mut self,
         cx: &mut Context,
@@ -289,7 +296,8 @@ impl Detector {
         self.isolation.shift(by);
     }
 
-    /// The process was paused. No member is suspected for that; a few are contacted first.
+    /// Recovers from a pause of this process. Running probes are cancelled, so that no member is
+    /// suspected because of the pause, and a few members are pinged to catch up.
     fn resume(&mut self, cx: &mut Context, members: &Members, pause: Duration) {
         cx.count(Counter::Pauses);
         cx.renew_key();
@@ -320,8 +328,8 @@ fn is_unmet(members: &Members, id: NodeId) -> bool {
     members.get(id).is_some_and(|m| m.state() == State::Alive && !m.verified)
 }
 
-/// A member that is suspected or gone here sends a packet, or somebody at another address has its
-/// ID: the sender should hear what is known here.
+/// Sends the sender of a packet the known claim about itself, so that it can refute it. This
+/// happens if the sender is listed as suspected or gone, or with another address.
 fn correct_sender(cx: &mut Context, members: &Members, to: SocketAddr, s: Sender) {
     if let Some(m) = members.get(s.id)
         && (m.state() != State::Alive || m.addr() != to)

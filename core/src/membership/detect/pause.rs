@@ -8,14 +8,16 @@ use core::time::Duration;
 
 use crate::time::Instant;
 
-/// Maximum credit for delays. It grows by half of the time that passes.
+/// Maximum total by which short delays may extend deadlines. This credit refills by half a second
+/// per second.
 const MAX_DELAY_CREDIT: Duration = Duration::from_secs(30);
-/// Credit for pauses: the cost of one, and the maximum. It grows with time.
+/// The token bucket for pauses: the cost of one pause, and the bucket's size. It refills by one
+/// second per second.
 const PAUSE_CREDIT: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(64));
 
 #[derive(Debug, Default)]
 pub(crate) struct Delays {
-    /// The used part of each credit.
+    /// The used part of [`MAX_DELAY_CREDIT`], as of `updated`.
     spent: Duration,
     updated: Instant,
     pause_spent: Duration,
@@ -57,7 +59,8 @@ mod tests {
 
     #[test]
     fn delays_extend_deadlines_until_the_credit_is_used_up() {
-        let (now, mut d) = (Instant::ZERO + SECS(100), Delays::default());
+        let now = Instant::ZERO + SECS(100);
+        let mut d = Delays::default();
         let granted = [20, 20, 1].map(|delay| d.extension(now, SECS(delay)).as_secs());
         assert_eq!(granted, [20, 10, 0]);
         assert_eq!(d.extension(now + SECS(8), SECS(20)), SECS(4), "half of the time that passed");
@@ -70,7 +73,8 @@ mod tests {
 
     #[test]
     fn a_process_that_is_always_late_has_no_pauses() {
-        let (mut now, mut d) = (Instant::ZERO + SECS(100), Delays::default());
+        let mut now = Instant::ZERO + SECS(100);
+        let mut d = Delays::default();
         let mut pauses = 0;
         for _ in 0..100 {
             now = now + SECS(2);

@@ -1,5 +1,5 @@
-//! Probes: a ping, then helpers and a stream (SWIM §4.1). A probe for another member is one of
-//! them.
+//! Probes (SWIM §4.1): first a direct ping, then indirect pings through other members, the helpers,
+//! and a TCP stream. This module also runs the probes for which this node is a helper.
 //!
 //! What a probe finds instead of an ack is evidence: see [`Evidence`]. A refused connection alone
 //! proves nothing. Together with an independent second one, it ends the probe at once.
@@ -35,7 +35,8 @@ const MAX_PROBES: usize = 1024;
 const BUDGET_MS: (u32, u32) = (50, 10_000);
 /// An urgent probe repeats its ping this many times per probe interval.
 const URGENT_PINGS: u32 = 20;
-/// It asks helpers after this many of those pings, and gives them the time of that many.
+/// Two times of an urgent probe, in intervals between its pings: when it asks helpers, and how long
+/// they then have to answer.
 const URGENT_STEPS: (u32, u32) = (3, 6);
 
 /// The member that wants the result of a probe.
@@ -58,16 +59,18 @@ struct Probe {
     helpers: Vec<NodeId>,
     nacks: Vec<(NodeId, NackReason)>,
     stream: Option<StreamId>,
-    /// What the stream found.
+    /// What the probe's own TCP connection has shown about the target.
     found: Option<NackReason>,
     /// Whether the stream was reset and opened again.
     reopened: bool,
     /// Whether a liveness connection to the target broke before: its kernel has answered once
     /// already.
     after_break: bool,
-    /// Whether the target's host closed that connection in order, which no firewall does.
+    /// Whether the target's host closed the liveness connection in an orderly way. No firewall does
+    /// that, so it suggests that the process has exited.
     after_close: bool,
-    /// See the module documentation.
+    /// Whether a steady target has missed a heartbeat. The probe then pings faster and may end
+    /// early.
     urgent: bool,
 }
 
@@ -123,7 +126,7 @@ impl Probes {
         let end = health::scaled(cx, cx.config.tuning.probe_interval);
         cx.timers.set(Timer::ProbeEnd(cookie), cx.now + end);
         cx.send(m.addr(), Outgoing::Ping { target, cookie });
-        // A slow process gets slower with each packet it has to read.
+        // Do not repeat pings to an unresponsive member: each packet makes a slow process slower.
         if !is_unresponsive(m) {
             self.arm_repeat(cx, cookie);
         }
@@ -181,20 +184,26 @@ impl Probes {
     pub(crate) fn start_urgent(&mut self, cx: &mut Context, members: &Members, id: NodeId) {
         let is_alive = members.get(id).is_some_and(|m| !is_unresponsive(m));
         let Some(cookie) = self.start(cx, members, id, Reason::Doubt) else { return };
-        let Some(p) = self.0.get_mut(&cookie).filter(|_| is_alive) else { return };
+        if !is_alive {
+            return;
+        }
+        let Some(p) = self.0.get_mut(&cookie) else { return };
         p.urgent = true;
-        let (step, (late, budget)) = (urgent_step(cx), URGENT_STEPS);
+        let step = urgent_step(cx);
+        let (late, budget) = URGENT_STEPS;
         cx.timers.set(Timer::ProbeLate(cookie), cx.now + step * late);
         cx.timers.set(Timer::ProbeSilent(cookie), cx.now + step * (late + budget));
         self.arm_repeat(cx, cookie);
     }
 
-    /// A member was heard, so it has not fallen silent.
+    /// Turns the urgent probes of a member into ordinary ones, because a packet from it has
+    /// arrived.
     pub(crate) fn heard(&mut self, id: NodeId) {
         self.0.values_mut().filter(|p| p.target == id).for_each(|p| p.urgent = false);
     }
 
-    /// The helpers of an urgent probe have had their time.
+    /// Fails an urgent probe early if all helpers have reported, and nothing has reached the
+    /// target. Otherwise the probe goes on as an ordinary one.
     pub(crate) fn on_silent_timer(&mut self, cx: &mut Context, members: &Members, cookie: Cookie) {
         let Some(p) = self.0.get_mut(&cookie) else { return };
         p.urgent &= p.stream.is_some()
@@ -208,22 +217,24 @@ impl Probes {
     }
 
     fn arm_repeat(&self, cx: &mut Context, cookie: Cookie) {
-        let urgent = self.0.get(&cookie).filter(|p| p.urgent).map(|p| {
-            // In a small cluster, more pings take the place of helpers.
-            let asked = u32::try_from(p.helpers.len()).unwrap_or(u32::MAX);
-            let lacking = if p.late { cx.config.tuning.indirect_checks - asked } else { 0 };
-            urgent_step(cx) / (1 + 3 * lacking)
-        });
         let t = &cx.config.tuning;
-        let usual = || (t.ping_repeats > 0).then(|| t.probe_timeout / (t.ping_repeats + 1));
-        if let Some(after) = urgent.or_else(usual) {
-            let after = health::scaled(cx, after);
-            cx.timers.set(Timer::ProbeRepeat(cookie), cx.now + after);
-        }
+        let after = match self.0.get(&cookie) {
+            Some(p) if p.urgent => {
+                // In a small cluster, more pings take the place of helpers.
+                let asked = u32::try_from(p.helpers.len()).unwrap_or(u32::MAX);
+                let lacking = if p.late { t.indirect_checks - asked } else { 0 };
+                urgent_step(cx) / (1 + 3 * lacking)
+            }
+            _ if t.ping_repeats > 0 => t.probe_timeout / (t.ping_repeats + 1),
+            _ => return,
+        };
+        let after = health::scaled(cx, after);
+        cx.timers.set(Timer::ProbeRepeat(cookie), cx.now + after);
     }
 
-    /// Repeats an unanswered ping: a lost packet is the likeliest reason for silence. If the member
-    /// has left, a process that was started after it must not take the ping for an invitation.
+    /// Repeats an unanswered ping, because a lost packet is the likeliest reason for silence. A
+    /// member that has left is not pinged again: the ping would draw its restarted process back
+    /// into the cluster.
     pub(crate) fn on_repeat(&mut self, cx: &mut Context, members: &Members, cookie: Cookie) {
         let has_left = |id| members.get(id).is_some_and(|m| m.state() == State::Left);
         let Some(p) = self.0.get(&cookie).filter(|p| !has_left(p.target)) else { return };
@@ -234,7 +245,9 @@ impl Probes {
     /// There is no ack yet: asks helpers and opens a stream, for the rest of the interval.
     pub(crate) fn on_late(&mut self, cx: &mut Context, members: &Members, cookie: Cookie) {
         let Some(p) = self.0.get_mut(&cookie) else { return };
-        let (target, addr, urgent) = (p.target, p.addr, p.urgent);
+        let target = p.target;
+        let addr = p.addr;
+        let urgent = p.urgent;
         if members.get(target).is_none_or(|m| m.state() == State::Left) {
             self.end(cx, cookie);
             return;
@@ -255,10 +268,12 @@ impl Probes {
             cx.send(to, Outgoing::Message { message, piggyback: Some(*id) });
         }
         let stream = cx.open(addr, Owner::Probe(cookie), rest);
-        (p.late, p.helpers, p.stream) = (true, helpers, stream);
+        p.late = true;
+        p.helpers = helpers;
+        p.stream = stream;
     }
 
-    /// Time is up.
+    /// Fails a probe that has got no ack by its deadline.
     pub(crate) fn on_end(
         &mut self,
         cx: &mut Context,
@@ -276,8 +291,8 @@ impl Probes {
             _ => false,
         };
         if counts && !isolated {
-            // However many nacks are missing, they are one hint that this node is slow itself. If
-            // it is isolated, they say nothing.
+            // Missing nacks suggest that this node is slow itself. They count once, however many
+            // are missing, and not at all while the node is isolated.
             health::worse(cx);
         }
         p.fail(cx, members, p.evidence());
@@ -301,7 +316,8 @@ impl Probes {
         all.into_iter().for_each(|cookie| drop(self.end(cx, cookie)));
     }
 
-    /// An ack arrived. `by_stream`: over the stream of a probe.
+    /// Ends the probe that an ack answers, and relays the ack if another member has asked for the
+    /// probe. `by_stream` says that it came over TCP.
     pub(crate) fn on_ack(
         &mut self,
         cx: &mut Context,
@@ -327,11 +343,12 @@ impl Probes {
             }
         }
         let first = a.cookie & REPEATED == 0;
-        let round_trip = first.then(|| cx.now.since(p.started));
+        let round_trip = if first { Some(cx.now.since(p.started)) } else { None };
         Some(Answered { target: p.target, regular: reason == Reason::Regular, round_trip })
     }
 
-    /// Another member is at that address, so the process that was known there is gone.
+    /// Handles a `NotMe`: another node answers at the target's address, so the target's process is
+    /// gone.
     pub(crate) fn on_not_me(&mut self, cx: &mut Context, members: &Members, n: &NotMe) {
         let cookie = n.cookie & !REPEATED;
         let Some(p) = self.0.get(&cookie).filter(|p| p.target != n.from.id) else { return };
@@ -342,7 +359,7 @@ impl Probes {
         }
     }
 
-    /// A helper got no answer either.
+    /// Records a helper's report that it got no answer from the target either.
     pub(crate) fn on_nack(&mut self, cx: &mut Context, members: &Members, n: &Nack) {
         let Some(p) = self.0.get_mut(&n.cookie).filter(|p| p.helpers.contains(&n.from)) else {
             cx.count(Counter::StrayReply);
@@ -378,7 +395,8 @@ impl Probes {
     ) {
         let Some(p) = self.0.get_mut(&cookie) else { return };
         if e == StreamError::Reset && !p.reopened {
-            (p.reopened, p.found) = (true, None);
+            p.reopened = true;
+            p.found = None;
             let limit = health::scaled(cx, cx.config.tuning.probe_interval);
             let stream = cx.open(p.addr, Owner::Probe(cookie), limit);
             p.stream = stream;
@@ -421,7 +439,7 @@ impl Probes {
 
     // ---- probes for other members ----
 
-    /// A member asks this node to probe another one.
+    /// Starts an indirect probe that another member has asked for.
     pub(crate) fn on_request(
         &mut self,
         cx: &mut Context,
@@ -460,7 +478,8 @@ impl Probes {
         if let Requester::Member { to, cookie, reported } = &mut p.requester
             && !core::mem::replace(reported, true)
         {
-            let (to, nack) = (*to, Nack { cookie: *cookie, from: members.my_id(), reason });
+            let to = *to;
+            let nack = Nack { cookie: *cookie, from: members.my_id(), reason };
             cx.reply(to, Message::Nack(nack));
         }
     }
@@ -483,8 +502,8 @@ impl Probe {
         self.late && self.helpers.is_empty() && self.found == Some(NackReason::Refused)
     }
 
-    /// Without helpers, a broken liveness connection and a refusal count as two answers of the
-    /// kernel.
+    /// Whether two independent signs show that the process is gone. If there are no helpers, a
+    /// broken liveness connection takes the place of the second refusal.
     fn is_certain(&self) -> bool {
         self.refused_twice() || self.after_break && self.refused_without_helpers()
     }

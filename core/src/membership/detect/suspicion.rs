@@ -20,8 +20,8 @@ use crate::{
     wire::Packed,
 };
 
-/// One in this many members sends a final probe to an unresponsive member. Packets do not help a
-/// slow process.
+/// The number of final probes is divided by this for an unresponsive member, because more packets
+/// do not help a slow process.
 const UNRESPONSIVE_FINAL_PROBES: usize = 8;
 /// Probe intervals after which the first suspecting member tells the suspected one again.
 const REMINDER: u32 = 2;
@@ -33,14 +33,16 @@ struct Suspicion {
     /// Number of helpers of the first suspecting member that got no answer either, or
     /// [`Statement::SILENT`].
     confirmations: u8,
-    /// The members that suspect it, the first one first.
+    /// The members that have reported the suspicion, in the order of arrival.
     by: Vec<NodeId>,
     /// Whether the final probe is over.
     final_probe: bool,
 }
 
 impl Suspicion {
-    /// Whether this node repeats its probe. If it was cut off, nobody else knows of the suspicion.
+    /// Whether this node keeps probing the suspected member. It does if it was the first to find
+    /// the member unreachable: if this node was cut off, nobody else knows of the suspicion and
+    /// could tell the member.
     fn is_repeated(&self, members: &Members) -> bool {
         self.evidence == Evidence::Unreachable && self.by.first() == Some(&members.my_id())
     }
@@ -69,7 +71,9 @@ impl Suspicions {
         let id = c.id();
         if let Statement::Suspect { by, evidence, confirmations } = c.after.statement {
             self.history.suspected(cx.now, id);
-            let (started, by, final_probe) = (cx.now, alloc::vec![by], false);
+            let started = cx.now;
+            let by = alloc::vec![by];
+            let final_probe = false;
             self.all.insert(id, Suspicion { started, evidence, confirmations, by, final_probe });
             self.set_timers(cx, members, id);
         } else {
@@ -86,7 +90,8 @@ impl Suspicions {
         }
     }
 
-    /// Another member reports the same suspicion. Returns whether that is news.
+    /// Adds another member's report to a running suspicion, which may change its timeout. Returns
+    /// whether the report adds anything, and should be gossiped.
     pub(crate) fn confirm(&mut self, cx: &mut Context, members: &Members, claim: &Claim) -> bool {
         let Statement::Suspect { by, evidence, confirmations } = claim.statement else {
             return false;
@@ -96,7 +101,9 @@ impl Suspicions {
         let stronger = weight(evidence, confirmations) > weight(s.evidence, s.confirmations);
         let another = !s.by.contains(&by) && s.by.len() <= k;
         if stronger {
-            (s.evidence, s.started, s.final_probe) = (evidence, cx.now, false);
+            s.evidence = evidence;
+            s.started = cx.now;
+            s.final_probe = false;
             s.confirmations = s.confirmations.max(confirmations);
         }
         if another {
@@ -157,12 +164,13 @@ impl Suspicions {
         }
     }
 
-    /// A suspicion was not refuted in time.
+    /// Declares a member failed, because it has not refuted a suspicion in time.
     pub(crate) fn on_timeout(&mut self, cx: &mut Context, members: &Members, id: NodeId) {
         self.stop(cx, id);
         let Some(m) = members.get(id).filter(|m| m.state() == State::Suspect) else { return };
         cx.count(Counter::FailuresDeclared);
-        let (record, to) = (m.claim.record.clone(), m.addr());
+        let record = m.claim.record.clone();
+        let to = m.addr();
         let statement = Statement::Failed { by: members.my_id() };
         cx.act(Action::Learn(Packed::new(Claim { record, statement }), Origin::Own));
         // If the member is alive after all, it should be the first to know.

@@ -90,7 +90,7 @@ fn confirmations_by_other_members_shorten_a_suspicion() {
             let claim = w.claim(5, suspicion(by, Evidence::Unreachable, 0));
             w.learn(0, claim, Origin::Datagram(addr(by)));
         }
-        // Nobody else declares the failure first.
+        // Cut off the other members, so that none of them declares the failure before n0.
         w.cut.extend(1..5);
         time_to_failure(&mut w, 5).as_millis()
     };
@@ -132,7 +132,7 @@ fn a_process_that_is_paused_for_ten_seconds_is_suspected_but_not_failed() {
 /// A suspicion runs on n0 while n0 does not run itself. The answer waits in its socket.
 #[test]
 fn deadlines_that_pass_during_a_pause_do_not_cause_a_failure() {
-    // The first one is short enough to count as a lack of CPU.
+    // The first pause is short enough to count as a lack of CPU.
     for (pause, pauses) in [(1600, 0), (3500, 1), (20_000, 1)] {
         let mut w = World::joined(5);
         Arc::make_mut(&mut w.hosts[0].node.cx.config.tuning).pause_threshold = secs(3);
@@ -153,7 +153,8 @@ fn deadlines_that_pass_during_a_pause_do_not_cause_a_failure() {
 fn a_node_that_is_always_late_still_finds_out_who_is_gone() {
     for late in [ms(1400), ms(1600)] {
         let mut w = World::joined(3);
-        (w.hosts[1].process, w.hosts[2].process) = (Process::Dead, Process::Dead);
+        w.hosts[1].process = Process::Dead;
+        w.hosts[2].process = Process::Dead;
         let start = w.now;
         while w.state(0, 1) != Some(State::Failed) {
             assert!(w.now.since(start) < secs(300), "late by {late:?}");
@@ -165,7 +166,7 @@ fn a_node_that_is_always_late_still_finds_out_who_is_gone() {
     }
 }
 
-/// It is probably suspected and has little time to refute that.
+/// After a long pause, a node is probably suspected and has little time to refute that.
 #[test]
 fn after_a_long_pause_a_node_says_that_it_is_alive_before_it_reads() {
     for (pause, bytes, incarnation) in [
@@ -199,7 +200,8 @@ fn a_lost_ping_is_repeated_before_helpers_are_asked() {
 fn one_refused_connection_proves_nothing_but_a_helper_can_confirm_it() {
     let mut w = World::joined(4);
     w.stop_probes();
-    let (cookie, now) = (probe(&mut w, 1), w.now);
+    let cookie = probe(&mut w, 1);
+    let now = w.now;
     let node = &mut w.hosts[0].node;
     node.detect.probes.on_late(&mut node.cx, &node.members, cookie);
     while let Some(action) = node.poll_stream() {
@@ -222,7 +224,7 @@ fn a_member_that_missed_a_refutation_probes_once_more_before_it_declares_a_failu
     let claim = w.claim(1, suspicion(2, Evidence::Unreachable, 2));
     w.learn(0, claim, Origin::Own);
     w.discard_output(0);
-    // Nor does it compare its list with others.
+    // Keep n0 from comparing member lists, so that only the final probe can bring the refutation.
     w.hosts[0].node.cx.timers.stop(Timer::Settle);
     w.run(secs(6));
     assert_eq!((w.state(0, 1), w.events(0, is_failed)), (Some(State::Alive), 0));
@@ -293,7 +295,7 @@ fn an_idle_member_sends_a_heartbeat_per_second_and_half_as_many_pings() {
         let heartbeats = if observers.contains(&id(i)) { 22 } else { 0 };
         assert_eq!((w.sent(0, i, "Heartbeat"), w.sent(0, i, "Ping")), (heartbeats, 3), "to n{i}");
     }
-    // Of these, only pings name the cluster.
+    // Pings carry a cluster stamp, while heartbeats and acks do not.
     assert_eq!(w.sent.extract_if(.., |s| s.2 == "ClusterStamp").count(), 12 * 33);
     assert_eq!(w.sent.len(), 12 * 66 * 2, "with the acks, each sends two packets per second");
 }
@@ -341,7 +343,8 @@ fn helpers_probe_for_members_only_and_up_to_a_limit() {
     w.cut.insert(2);
     let request = |cookie, from| {
         let from = Sender { id: id(from), version: version(1, 0) };
-        let (target, addr) = (id(2), addr(2));
+        let target = id(2);
+        let addr = addr(2);
         Message::ProbeRequest(ProbeRequest { cookie, from, target, addr, budget_ms: 1000 })
     };
     w.send(0, addr(9), &[request(1, 9)]);
@@ -352,7 +355,7 @@ fn helpers_probe_for_members_only_and_up_to_a_limit() {
     assert_eq!((w.count(0, Counter::Relays), w.count(0, Counter::RelaysDropped)), (limit, 5));
 }
 
-/// Each packet makes a slow process slower.
+/// Pings are not repeated here, because each packet makes a slow process slower.
 #[test]
 fn a_process_that_accepts_connections_but_does_not_answer_gets_few_pings() {
     let mut w = World::joined(3);
@@ -376,7 +379,7 @@ fn a_ping_for_another_member_is_answered_with_the_name_of_the_receiver() {
     w.send(0, addr(1), &[Message::Ping(wire::Ping { cookie: 8, from, target, root: 0 })]);
     w.drain();
     assert_eq!((w.count(0, Counter::WrongTarget), w.sent(0, 1, "NotMe")), (1, 1));
-    // An answer like this to a question that was never asked means nothing.
+    // A `NotMe` that answers no running probe is ignored.
     w.send(0, addr(1), &[Message::NotMe(NotMe { cookie: 8, from })]);
     assert_eq!(w.alive(0), 1);
 }
@@ -425,7 +428,8 @@ fn a_connection_that_is_reset_while_a_process_exits_is_opened_once_more() {
     let mut w = World::joined(2);
     let liveness = w.peers.keys().find(|end| end.0 == 0).unwrap().1;
     w.hosts[1].process = Process::Dead;
-    let (now, node) = (w.now, &mut w.hosts[0].node);
+    let now = w.now;
+    let node = &mut w.hosts[0].node;
     let opened = |node: &mut Node| {
         let mut actions = core::iter::from_fn(|| node.poll_stream());
         actions.find_map(|a| match a {

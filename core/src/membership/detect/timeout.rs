@@ -3,9 +3,10 @@
 //! [`suspicion_timeout`] is the only place that decides this. The table in its test shows all
 //! cases.
 //!
-//! A steady host that loses power is so marked failed within 1.9 s: an observer misses a heartbeat
-//! within 1.1 s, its probe takes 0.45 s, and the suspicion 0.35 s. For other hosts, these times are
-//! 1.4 s, 1 s, and 1.5 s with two confirmations, which are usual.
+//! With the defaults, a steady host that loses power is marked failed within 1.9 s: an observer
+//! misses a heartbeat within 1.1 s, its probe takes 0.45 s, and the suspicion 0.35 s. For a host
+//! with recent packet loss or delays, these steps take 1.4 s, 1 s and, with the usual two
+//! confirmations, 1.5 s.
 
 use core::time::Duration;
 
@@ -19,7 +20,7 @@ const MAX_EXTENSION: Duration = Duration::from_secs(30);
 /// Number of flaps before suspicion timeouts are extended. A member that fails repeatedly should
 /// not keep all others busy.
 pub(crate) const FREE_FLAPS: u32 = 2;
-/// Factor for each further flap.
+/// Each flap beyond [`FREE_FLAPS`] multiplies the suspicion timeout by this factor.
 const FLAP_FACTOR: u32 = 4;
 /// Factor for an unresponsive member that lately refuted a suspicion: it is slow rather than dead.
 const SLOW_FACTOR: u32 = 4;
@@ -29,7 +30,7 @@ const SLOW_FACTOR: u32 = 4;
 pub(crate) struct Case {
     /// What the suspecting member found.
     pub(crate) evidence: Evidence,
-    /// Number of other members that found the same.
+    /// Number of other members that have confirmed the suspicion.
     pub(crate) confirmations: u32,
     /// Whether the member was steady, and then fell silent.
     pub(crate) silent: bool,
@@ -61,7 +62,8 @@ pub(crate) fn suspicion_timeout(t: &Tuning, c: &Case) -> Duration {
 /// memberlist's curve: `max - (max - min) * ln(c + 1) / ln(k + 1)` with `c` of `k` confirmations.
 fn confirmed(t: &Tuning, range: TimeoutRange, c: &Case) -> Duration {
     let scale = |d| if t.timeout_by_size { times_log10(d, c.members) } else { d };
-    let (min, max) = (scale(range.min), scale(range.max));
+    let min = scale(range.min);
+    let max = scale(range.max);
     // A small cluster does not have enough members to confirm.
     let others = u32::try_from(c.members).unwrap_or(u32::MAX).saturating_sub(2);
     let k = t.suspicion_confirmations.min(others);
@@ -72,7 +74,7 @@ fn confirmed(t: &Tuning, range: TimeoutRange, c: &Case) -> Duration {
     max.saturating_sub(part).max(min)
 }
 
-// Integers, because a result must not depend on a platform's floats.
+// The logarithms below use integers, because a result must not depend on a platform's floats.
 
 /// 1 in the fixed-point format of [`log2`].
 const ONE: u64 = 1 << 16;

@@ -58,7 +58,7 @@ fn a_new_member_lists_earlier_events_but_reports_only_later_ones() {
     assert_eq!(reported(&w, 3), ["after"]);
     assert!(w.hosts[3].node.recent_events().map(|(_, reported)| reported).eq([false, true]));
     assert_eq!(fire(&mut w, 3, "own"), 3, "its clock follows the cluster's");
-    // The same holds if the cluster joins the new member.
+    // A new member also reports no earlier events if an old member begins the join.
     w.start(config(4));
     w.join(0, 4).unwrap();
     w.run(secs(2));

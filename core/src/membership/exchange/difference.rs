@@ -22,12 +22,12 @@ use crate::{
     wire::{ClaimList, Forgotten, Message, Mismatch, Packed, Summaries, Summary, Want},
 };
 
-/// The opener's progress.
+/// The state of a comparison, on the side that has opened the stream.
 #[derive(Debug, Default)]
 pub(crate) struct Difference {
     /// The buckets that differ, one bit each.
     buckets: [u64; 4],
-    /// Members in those buckets that the other side knows.
+    /// The members in the differing buckets that the other side knows.
     known_there: BTreeSet<NodeId>,
     wanted: Vec<NodeId>,
     offered: Vec<Arc<Packed>>,
@@ -55,7 +55,10 @@ pub(crate) fn answer_buckets(members: &Members, theirs: &[u64]) -> Vec<Message> 
     let bits = members.digest().differing(theirs);
     let summary = |c: &Arc<Packed>| {
         let differs = is_set(&bits, c.fingerprint().bucket());
-        differs.then(|| Summary { id: c.id(), version: c.version(), state: c.state() })
+        if !differs {
+            return None;
+        }
+        Some(Summary { id: c.id(), version: c.version(), state: c.state() })
     };
     let removed: Vec<Summary> = members.tombstones().filter_map(summary).collect();
     let here: Vec<Summary> = members.claims().filter_map(summary).collect();

@@ -49,7 +49,8 @@ impl Exchange {
         members: &Members,
         id: StreamId,
         h: Hello,
-        (holder, addr): (NodeId, SocketAddr),
+        holder: NodeId,
+        addr: SocketAddr,
     ) {
         let held = |s: &&Session| matches!(s.kind, Kind::Held { .. });
         if holder == members.my_id() || self.sessions.values().filter(held).count() >= MAX_HELD {
@@ -61,7 +62,7 @@ impl Exchange {
         self.pause(cx, id, Kind::Held { hello: Box::new(h), holder });
     }
 
-    /// A member answered: it keeps its name.
+    /// Refuses the joins that wait for the name or the ID of `holder`, which keeps both.
     pub(crate) fn refuse_held(&mut self, cx: &mut Context, members: &Members, holder: NodeId) {
         let waits = |k: &Kind| matches!(k, Kind::Held { holder: h, .. } if *h == holder);
         for (id, hello) in self.take_paused(cx, waits) {
@@ -84,8 +85,8 @@ impl Exchange {
         })
     }
 
-    /// The holder of a name or ID is not known to be alive or gone in time. Returns whether a join
-    /// waited.
+    /// Handles the timeout of a stream. If a join waits on it for a probe of the holder, the probe
+    /// was inconclusive and the join is refused. Returns whether a join was waiting.
     pub(crate) fn on_held_timeout(
         &mut self,
         cx: &mut Context,

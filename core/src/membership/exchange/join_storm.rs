@@ -28,16 +28,17 @@ const REFERRAL_VERSION: u8 = 4;
 const FANOUT: usize = 8;
 /// Joins are answered at once as long as their lists have fewer claims than this per second.
 const CLAIMS_PER_SECOND: u32 = 16_384;
-/// A crowd has gathered if nobody has come for the first time, or after the second one.
+/// Gathering ends when no agent has joined for the first duration, and at the latest after the
+/// second.
 const GATHER: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1));
 const SECOND: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct JoinStorm {
-    /// The agents of the crowd that gathers here, in the order in which they came.
+    /// The agents whose joins are being gathered, in the order of arrival.
     gathered: Vec<SocketAddr>,
     began: Instant,
-    /// The lists that were sent use up the rate until then.
+    /// The time until which the lists sent so far use up the rate of [`CLAIMS_PER_SECOND`].
     spent: Instant,
     /// Whether a join has brought this node a list since it was alone.
     pub(super) has_list: bool,
@@ -52,22 +53,22 @@ impl Exchange {
         id: StreamId,
         h: Hello,
     ) -> bool {
-        let crowd = &mut self.crowd;
-        let place = crowd.gathered.len();
-        let is_crowded = place > 0 || crowd.spent > cx.now + SECOND || cx.is_busy();
+        let storm = &mut self.storm;
+        let place = storm.gathered.len();
+        let is_crowded = place > 0 || storm.spent > cx.now + SECOND || cx.is_busy();
         let version = common_version(cx.config.tuning.protocol, h.record.protocol);
-        let source = (place / FANOUT).checked_sub(1).map(|at| crowd.gathered[at]);
+        let source = (place / FANOUT).checked_sub(1).map(|at| storm.gathered[at]);
         let has_room = place < cx.config.limits.members && source != Some(h.record.addr);
         if !is_crowded || version < Some(REFERRAL_VERSION) || !has_room {
             let claims = u32::try_from(members.live_count()).unwrap_or(u32::MAX);
-            crowd.spent = crowd.spent.max(cx.now) + SECOND / CLAIMS_PER_SECOND * claims;
+            storm.spent = storm.spent.max(cx.now) + SECOND / CLAIMS_PER_SECOND * claims;
             return true;
         }
         if place == 0 {
-            crowd.began = cx.now;
+            storm.began = cx.now;
         }
-        crowd.gathered.push(h.record.addr);
-        cx.timers.set(Timer::JoinStorm, (cx.now + GATHER.0).min(crowd.began + GATHER.1));
+        storm.gathered.push(h.record.addr);
+        cx.timers.set(Timer::JoinStorm, (cx.now + GATHER.0).min(storm.began + GATHER.1));
         match source {
             Some(source) => {
                 cx.count(Counter::JoinsReferred);
@@ -81,14 +82,14 @@ impl Exchange {
     /// Whether this node is alone, and has asked for a list.
     pub(super) fn expects_list(&self) -> bool {
         let mut opened = self.sessions.iter().filter(|(id, _)| !id.is_accepted());
-        !self.crowd.has_list && opened.any(|(_, s)| matches!(s.kind, Kind::Full | Kind::Referred))
+        !self.storm.has_list && opened.any(|(_, s)| matches!(s.kind, Kind::Full | Kind::Referred))
     }
 
-    /// The crowd has gathered. Takes the joins that get the list from here.
-    pub(crate) fn on_crowd_timer(&mut self, cx: &mut Context) -> Vec<(StreamId, Hello)> {
-        // More may follow, and they are a crowd at once.
-        self.crowd.spent = self.crowd.spent.max(cx.now + SECOND + GATHER.0);
-        self.crowd.gathered = Vec::new();
+    /// Ends the gathering of joins. Returns those that get the member list directly from this node.
+    pub(crate) fn on_join_storm_timer(&mut self, cx: &mut Context) -> Vec<(StreamId, Hello)> {
+        // Keep the rate limit exhausted for a moment, so that further joins are gathered, too.
+        self.storm.spent = self.storm.spent.max(cx.now + SECOND + GATHER.0);
+        self.storm.gathered = Vec::new();
         let is_first = |k: &Kind| matches!(k, Kind::Waiting(h) if h.purpose == Purpose::Join);
         let mut first = self.take_paused(cx, is_first);
         first.iter_mut().for_each(|(_, hello)| hello.purpose = Purpose::Referred);

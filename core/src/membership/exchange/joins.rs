@@ -53,7 +53,8 @@ impl Joins {
         }
     }
 
-    /// An attempt has ended. `is_referred`: at another address than the operator's.
+    /// Retries or finishes a join after an attempt has ended. `is_referred` says that the attempt
+    /// went to a member to which this node was referred.
     pub(super) fn on_end(
         &mut self,
         cx: &mut Context,
@@ -120,12 +121,14 @@ impl Exchange {
     }
 
     pub(crate) fn on_join_timer(&mut self, cx: &mut Context, members: &Members, id: JoinId) {
-        if let Some(join) = self.joins.running.get(&id).filter(|_| cx.is_running()) {
+        if cx.is_running()
+            && let Some(join) = self.joins.running.get(&id)
+        {
             self.contact(cx, members, join.addr, Some(id));
         }
     }
 
-    /// This node has left.
+    /// Fails all running joins, because this node has left.
     pub(crate) fn give_up(&mut self, cx: &mut Context) {
         for id in self.joins.ids() {
             self.joins.finish(cx, id, Err(JoinError::Leaving));

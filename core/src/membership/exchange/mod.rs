@@ -35,7 +35,7 @@ use crate::{
 
 /// Maximum time between two exchanges that change nothing.
 const LONGEST_WAIT: Duration = Duration::from_secs(10);
-/// Shortest time between two joins of a node that others inform without having been asked.
+/// Minimum time between the last exchange and one that [`Exchange::on_invitation`] begins.
 const MIN_INVITATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An exchange on one stream.
@@ -44,7 +44,7 @@ struct Session {
     kind: Kind,
     /// The join that waits for the result.
     join: Option<JoinId>,
-    /// Whether other members here may lack what this exchange brings.
+    /// Whether to gossip what the exchange brings, because other members may lack it.
     spread: bool,
     /// Number of live members learned.
     learned: usize,
@@ -56,7 +56,8 @@ impl Session {
         Self { kind, join: None, spread: true, learned: 0 }
     }
 
-    /// A part of a long list has arrived. The next one has as much time.
+    /// Extends the deadlines after a part of a long member list, so that the next part gets a full
+    /// stream timeout.
     fn on_long_list(&self, cx: &mut Context, id: StreamId, has_list: bool) {
         let deadline = cx.now + cx.config.tuning.stream_timeout;
         if self.learned < cx.config.limits.members {
@@ -73,8 +74,9 @@ enum Kind {
     /// Both sides send their complete lists.
     Full,
     /// The other side has answered a join with the address of the member that will send the list.
-    Sent(SocketAddr),
-    /// This node has opened the stream to get the list from that member.
+    ReferredTo(SocketAddr),
+    /// This node was referred to another member, and has opened the stream to get the list from
+    /// there.
     Referred,
     /// This node opened the stream to exchange differences.
     Differences(Box<Difference>),
@@ -82,7 +84,8 @@ enum Kind {
     Serve,
     /// A join under the name or the ID of `holder`, which is being probed.
     Held { hello: Box<Hello>, holder: NodeId },
-    /// A join that waits for the list: until a crowd has gathered, or until this node has it.
+    /// A join that waits for the member list: until a join storm has been gathered, or until this
+    /// node has the list itself.
     Waiting(Box<Hello>),
 }
 
@@ -90,7 +93,7 @@ enum Kind {
 pub(crate) struct Exchange {
     sessions: BTreeMap<StreamId, Session>,
     joins: Joins,
-    crowd: JoinStorm,
+    storm: JoinStorm,
     /// This node's digest after the last input.
     root: u64,
     /// When the digest changed last.
@@ -108,7 +111,7 @@ pub(crate) struct Exchange {
 impl Exchange {
     // ---- beginning ----
 
-    /// This node takes part from now on.
+    /// Starts the timer for full exchanges, and the joins that were requested during startup.
     pub(crate) fn start(&mut self, cx: &mut Context, members: &Members) {
         self.arm_full_sync(cx, members);
         self.start_joins(cx, members);
@@ -123,15 +126,18 @@ impl Exchange {
         join: Option<JoinId>,
     ) {
         let alone = members.live_ids().is_empty();
-        self.crowd.has_list &= !alone;
+        self.storm.has_list &= !alone;
         let full = alone || cx.config.tuning.digest_quiet.is_zero();
         let kind = if full { Kind::Full } else { Kind::Differences(Box::default()) };
         self.open(cx, to, Session { kind, join, spread: !alone, learned: 0 });
     }
 
-    /// This node knows nobody, but hears of others: its address is that of a failed member. It
-    /// joins, and does not just believe what it hears: it may have the ID of another live member.
-    /// An agent with another cluster ID is contacted in the same way, and then admits it or not.
+    /// Begins an exchange with an agent that has sent an unexpected datagram.
+    ///
+    /// A node that knows nobody receives gossip if it has the address of a failed member. It joins
+    /// instead of believing the gossip, because only a join checks whether a live member has its
+    /// ID. An agent with another cluster ID is contacted in the same way, and decides whether to
+    /// admit this node.
     pub(crate) fn on_invitation(&mut self, cx: &mut Context, members: &Members, by: SocketAddr) {
         if self.sessions.is_empty()
             && cx.is_running()
@@ -143,7 +149,7 @@ impl Exchange {
     }
 
     fn open(&mut self, cx: &mut Context, to: SocketAddr, s: Session) -> Option<StreamId> {
-        // An agent without a cluster has more patience.
+        // A repair can be tried with another member soon, so it gets a shorter timeout than a join.
         let is_repair = s.join.is_none() && s.spread;
         let limit = if is_repair { STALL } else { cx.config.tuning.stream_timeout };
         let Some(id) = cx.open(to, Owner::Exchange, limit) else {
@@ -154,7 +160,8 @@ impl Exchange {
         Some(id)
     }
 
-    /// Another stream has connected before the first one.
+    /// Moves a session from the stream `first` to a parallel attempt `id` that has connected
+    /// sooner.
     pub(crate) fn replace_stream(&mut self, first: StreamId, id: StreamId) {
         if let Some(s) = self.sessions.remove(&first) {
             self.sessions.insert(id, s);
@@ -177,8 +184,8 @@ impl Exchange {
         }
     }
 
-    /// A member asks for an exchange. Returns what to say after the messages about events, or
-    /// `None` if it was refused or referred, or has to wait.
+    /// Handles a member's request for an exchange. Returns the messages about members with which
+    /// the answer ends, or `None` if the request was refused or referred, or has to wait.
     pub(crate) fn on_hello(
         &mut self,
         cx: &mut Context,
@@ -187,8 +194,8 @@ impl Exchange {
         h: Hello,
     ) -> Option<Vec<Message>> {
         let enters = h.purpose != Purpose::Sync;
-        if enters && let Some(holder) = holder_of(members, &h.record) {
-            self.hold(cx, members, id, h, holder);
+        if enters && let Some((holder, addr)) = holder_of(members, &h.record) {
+            self.hold(cx, members, id, h, holder, addr);
             return None;
         }
         if h.purpose == Purpose::Referred && self.expects_list() {
@@ -208,14 +215,17 @@ impl Exchange {
             return Some(Vec::new());
         }
         self.sessions.insert(id, Session::of(Kind::Full));
-        let is_served = h.purpose == Purpose::Referred || self.gets_list_now(cx, members, id, h);
-        is_served.then(|| all_claims(members))
+        if h.purpose != Purpose::Referred && !self.gets_list_now(cx, members, id, h) {
+            return None;
+        }
+        Some(all_claims(members))
     }
 
     /// Lets a join wait. What else arrives on its stream stays unread.
     fn pause(&mut self, cx: &mut Context, id: StreamId, kind: Kind) {
         if let Some(s) = cx.streams.get_mut(&id) {
-            (s.paused, s.owner) = (true, Owner::Exchange);
+            s.paused = true;
+            s.owner = Owner::Exchange;
         }
         self.sessions.insert(id, Session::of(kind));
     }
@@ -255,7 +265,8 @@ impl Exchange {
                 if record.id == members.my_id() {
                     return Err(JoinError::Myself);
                 }
-                // A copy of a live member may run at the address of a failed one.
+                // Refuse an agent that has the ID of a live member at another address. A clone of
+                // that member may have taken the address of a failed one.
                 if holder_of(members, &record).is_some_and(|(holder, _)| holder == record.id) {
                     return Err(JoinError::Unavailable);
                 }
@@ -266,7 +277,7 @@ impl Exchange {
             (_, Message::Claims(all)) => {
                 s.learned += learn_all(cx, members, &all, s.spread)?;
                 if all.is_long() {
-                    s.on_long_list(cx, id, self.crowd.has_list);
+                    s.on_long_list(cx, id, self.storm.has_list);
                 }
             }
             (_, Message::Forgotten(f)) => {
@@ -286,7 +297,7 @@ impl Exchange {
                 cx.say(id, &say);
             }
             (Kind::Full, Message::Refer(to)) if !id.is_accepted() => {
-                s.kind = Kind::Sent(to);
+                s.kind = Kind::ReferredTo(to);
                 return Ok(true);
             }
             (Kind::Full | Kind::Referred | Kind::Differences(_), Message::Done(())) => {
@@ -306,9 +317,10 @@ impl Exchange {
         stream: &Stream,
         result: Result<(), JoinError>,
     ) -> bool {
-        let (addr, complete) = (stream.remote, result.is_ok());
+        let addr = stream.remote;
+        let complete = result.is_ok();
         let Some(s) = self.sessions.remove(&id) else { return complete };
-        if let Kind::Sent(to) = s.kind {
+        if let Kind::ReferredTo(to) = s.kind {
             self.open(cx, to, Session { kind: Kind::Referred, ..s });
             return false;
         }
@@ -316,10 +328,11 @@ impl Exchange {
             cx.count(Counter::Syncs);
         }
         if complete && !id.is_accepted() {
-            self.crowd.has_list |= matches!(s.kind, Kind::Full | Kind::Referred);
+            self.storm.has_list |= matches!(s.kind, Kind::Full | Kind::Referred);
             cx.list_expected_until = Instant::ZERO;
         }
-        // A copy says the same about itself, so only a third member counts.
+        // Both the original and its clone claim to hold the ID, so only a refusal by a third member
+        // shows that this node is the clone.
         if let Err(JoinError::IdTaken { addr: holder, .. }) = result
             && holder != addr
         {
@@ -333,7 +346,8 @@ impl Exchange {
             JoinError::NameTaken { holder, addr, .. } | JoinError::IdTaken { id: holder, addr },
         ) = result
         {
-            // Nobody waits for the result: this node looks for the members that it knew.
+            // This exchange was a rejoin of saved peers, for which no command waits, so report the
+            // refusal as an event.
             cx.event(Event::Refused { record: Arc::clone(members.me()), holder, addr });
         } else if result == Err(JoinError::Key) {
             cx.report_keys(addr);
@@ -365,7 +379,8 @@ impl Exchange {
         }
     }
 
-    /// Nothing has changed for a while: a ping brings back a digest to compare.
+    /// Once the member list has been quiet for a while, pings a random member, whose ack brings a
+    /// digest to compare.
     pub(crate) fn on_settle_timer(&mut self, cx: &mut Context, members: &Members) {
         let due = (self.last_change + cx.config.tuning.digest_quiet).max(self.not_before);
         let due = due.max(self.budget.next);
@@ -394,12 +409,14 @@ impl Exchange {
         if cx.has_partial_list() || cx.now < self.budget.next {
             return;
         }
-        // Under packet loss, something always changes, and that is when differences stay longest.
-        // The pause grows with the list, since the cost of a comparison does, too.
+        // While the list is changing, gossip will probably close the difference, so wait. But
+        // compare after `pause` anyway: under packet loss, changes never stop and differences stay
+        // longest. The pause grows with the list, as does the cost of a comparison.
         let changing = cx.now < self.last_change + quiet;
         let n = u64::try_from(members.live_count()).unwrap_or(u64::MAX);
         let pause = (quiet * 8).max(Duration::from_millis(n));
-        if changing && cx.now < self.last_sync + pause || cx.now < self.not_before {
+        let waits_for_quiet = changing && cx.now < self.last_sync + pause;
+        if waits_for_quiet || cx.now < self.not_before {
             self.arm_settle(cx, members);
             return;
         }
@@ -460,12 +477,15 @@ pub(crate) fn refusal(cx: &Context, h: &Hello) -> Option<Reject> {
         return Some(Reject::Unavailable);
     }
     let common = common_version((min, max), h.record.protocol);
-    common.is_none().then_some(Reject::Incompatible { min, max })
+    if common.is_none() {
+        return Some(Reject::Incompatible { min, max });
+    }
+    None
 }
 
-/// A member sent its own record on a stream.
+/// Learns the record that a member has sent about itself at the start of a stream.
 pub(crate) fn introduce(cx: &mut Context, record: Record, remote: SocketAddr, spread: bool) {
-    // From its own address, nobody else can have sent it.
+    // A stream from the IP address in the record shows that the member itself has sent it.
     let proven = record.addr.ip() == remote.ip();
     let origin = if proven { Origin::Introduction { spread } } else { Origin::Stream { spread } };
     let id = record.id;

@@ -27,14 +27,15 @@ fn a_join_that_cannot_work_fails_with_the_reason() {
     assert_eq!(w.join(0, 1), Err(JoinError::Stream(StreamError::TimedOut)));
     w.cut.clear();
     w.hosts[1].node.command(w.now, Command::Leave).unwrap();
-    // It closes streams without an answer, like an agent that has too many.
+    // An agent that has left closes streams without an answer, like one that has too many streams.
     let join = w.begin_join(0, 1);
     w.run(ms(3100));
     assert_eq!(w.join_result(0, join), Some(Err(JoinError::Stream(StreamError::Reset))));
     assert!((0..5).all(|i| w.alive(i) == 0));
 }
 
-/// 200 agents join through the first one at once. The last 19 are a crowd.
+/// 200 agents join through the first one at once. The last 19 exceed its rate limit, and are
+/// handled as a join storm.
 fn crowd(last: Config) -> (World, Vec<JoinId>) {
     let mut w = World::new(200);
     w.start(last);
@@ -113,7 +114,7 @@ fn a_cloned_host_is_refused_while_the_original_is_alive() {
         matches!(e, Event::Refused { record, holder, addr: at }
             if (record.addr, *holder, *at) == (addr(4), id(3), addr(3)))
     };
-    // It tries the members that the original knew, and is told why nobody lets it in.
+    // The clone contacts the members that the original knew, and is told why they refuse it.
     w.run(secs(5));
     assert!(w.events(4, refused) > 0);
     assert!((0..3).any(|i| w.events(i, refused) > 0));
@@ -125,7 +126,7 @@ fn a_cloned_host_is_refused_while_the_original_is_alive() {
         assert_eq!((w.alive(i), w.member(i, 3).unwrap().record.addr), (3, addr(3)), "n{i}");
         assert_eq!(w.events(i, |e| matches!(e, Event::Updated { .. })), 0, "n{i}");
     }
-    // Without the original, it is a host that has moved.
+    // Once the original is gone, the clone counts as the same member at a new address.
     w.kill(3);
     w.run(secs(30));
     assert!((0..3).all(|i| w.member(i, 3).unwrap().record.addr == addr(4)));
@@ -148,7 +149,7 @@ fn a_clone_in_the_place_of_a_known_member_is_refused_as_well() {
     assert!((0..3).all(|i| w.member(i, 3).unwrap().record.addr == addr(4)));
 }
 
-/// Nobody has told it whom to join.
+/// The restarted host has no join address and no saved peers, so the others must contact it.
 #[test]
 fn a_host_that_has_lost_its_disk_is_found_by_the_others() {
     let mut w = World::joined(5);
@@ -174,7 +175,8 @@ fn a_restarted_host_with_a_new_address_joins_once_the_old_one_was_probed() {
 fn a_waiting_join_ends_in_time_and_keeps_little_in_memory() {
     let mut w = World::joined(4);
     w.start(Config { name: name(3), ..config(4) });
-    // Its host answers for a paused process. So nobody can tell whether it is gone.
+    // The kernel accepts connections for a paused process, so a probe cannot tell whether the
+    // holder of the name is gone.
     w.pause(3);
     let join = w.begin_join(4, 0);
     w.run(ms(7900));
@@ -183,7 +185,9 @@ fn a_waiting_join_ends_in_time_and_keeps_little_in_memory() {
     assert!(matches!(w.join_result(4, join), Some(Err(JoinError::NameTaken { .. }))));
     w.begin_join(4, 0);
     let (_, end) = w.peers.iter().find(|(from, to)| from.0 == 4 && to.0 == 0).unwrap();
-    let (now, id, node) = (w.now, end.1, &mut w.hosts[0].node);
+    let now = w.now;
+    let id = end.1;
+    let node = &mut w.hosts[0].node;
     let open = node.open_streams();
     (0..300).for_each(|_| node.handle_stream(now, id, StreamEvent::Data(&[0; 4096])));
     assert_eq!(node.open_streams(), open - 1);
@@ -202,7 +206,8 @@ fn a_waiting_join_does_not_begin_again_when_another_member_goes() {
     assert_eq!(w.count(0, Counter::JoinsHeld), 1);
 }
 
-/// Agents that are referred to it wait for that list.
+/// The node must know that it expects a member list, so that it lets agents that are referred to it
+/// wait for that list.
 #[test]
 fn a_node_that_is_alone_again_expects_a_list_from_its_next_join() {
     let mut w = World::joined(2);
@@ -278,8 +283,8 @@ proptest! {
         second in list(false),
     ) {
         let w = merged([first, second]);
-        // A failure that one side did not know of counts as a suspicion first. `Left` holds for all
-        // incarnations.
+        // Compare loosely: a failure that one side did not know of counts as a suspicion first, and
+        // `Left` holds for all incarnations of a generation.
         let listed = |i: usize| -> Vec<(NodeId, u64, Option<u32>)> {
             let others = w.hosts[i].node.members().filter(|m| m.record.id > id(2));
             let incarnation = |m: &Member| {
@@ -331,7 +336,8 @@ fn a_member_that_was_removed_on_one_node_is_removed_on_all() {
 
 #[test]
 fn summaries_are_answered_once() {
-    let (w, mut difference) = (World::new(1), Difference::default());
+    let w = World::new(1);
+    let mut difference = Difference::default();
     let mut answer = |items| {
         let summaries = Summaries { items: BoundedVec::truncated(items), last: true };
         let say = difference.on_summaries(&w.hosts[0].node.members, &summaries);

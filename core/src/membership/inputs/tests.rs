@@ -22,7 +22,8 @@ fn a_datagram_of_another_datacenter_changes_nothing() {
 #[test]
 fn bytes_of_other_protocols_are_counted_and_change_nothing() {
     let mut w = World::joined(2);
-    let (now, before) = (w.now, w.hosts[0].node.revision());
+    let now = w.now;
+    let before = w.hosts[0].node.revision();
     let node = &mut w.hosts[0].node;
     let open = node.open_streams();
     for (n, bytes) in [&b"Q"[..], b"GET / HTTP/1.1\r\n\r\n", &[0xff; 1400]].iter().enumerate() {
@@ -93,14 +94,15 @@ fn message() -> impl Strategy<Value = Message> {
     prop_oneof![2 => message_about_members(), 1 => prop::sample::select(samples())]
 }
 
-/// Messages that fit together: few members, cookies and versions.
+/// Messages drawn from few members, cookies and versions, so that they often refer to each other.
 fn message_about_members() -> impl Strategy<Value = Message> {
     let numbers = prop_oneof![0u64..4, Just(u64::MAX), Just(1 << 40)];
     let cookie = 0u64..4;
     (0u8..8, 0usize..12, numbers, statement(), cookie).prop_map(
         |(what, i, n, statement, cookie)| {
             let version = version(n, u32::try_from(n).unwrap_or(u32::MAX));
-            let (from, target) = (Sender { id: id(i), version }, id(i / 2));
+            let from = Sender { id: id(i), version };
+            let target = id(i / 2);
             let claim = Claim { record: record(i, version).into(), statement };
             let record = record(i, version);
             match what {
@@ -112,7 +114,8 @@ fn message_about_members() -> impl Strategy<Value = Message> {
                 4 => Message::Ack(Ack { cookie, version, root: n }),
                 5 => Message::Nack(Nack { cookie, from: id(i), reason: NackReason::Refused }),
                 6 => {
-                    let (addr, budget_ms) = (addr(i), u32::MAX);
+                    let addr = addr(i);
+                    let budget_ms = u32::MAX;
                     Message::ProbeRequest(ProbeRequest { cookie, from, target, addr, budget_ms })
                 }
                 _ => Message::Hello(Hello { purpose: Purpose::Probe { cookie, target }, record }),
@@ -141,7 +144,8 @@ fn step() -> impl Strategy<Value = Step> {
         StreamEvent::Failed(StreamError::Refused),
         StreamEvent::Failed(StreamError::Reset),
     ];
-    let (bytes, target) = (prop::collection::vec(any::<u8>(), 0..60), id(0));
+    let bytes = prop::collection::vec(any::<u8>(), 0..60);
+    let target = id(0);
     let purposes = vec![
         Purpose::Join,
         Purpose::Sync,
@@ -194,10 +198,18 @@ fn take(node: &mut Node, now: Instant, n: usize, step: Step) {
 fn outputs(steps: Vec<Step>) -> String {
     let mut c = config(0);
     let limits = Arc::make_mut(&mut c.limits);
-    (limits.members, limits.tombstones, limits.streams, limits.joins) = (6, 4, 8, 4);
+    limits.members = 6;
+    limits.tombstones = 4;
+    limits.streams = 8;
+    limits.joins = 4;
     limits.server_reserve = 0;
-    (limits.transmits, limits.events, limits.queued_claims, limits.relays) = (16, 16, 4, 4);
-    let (mut now, mut buf, mut out) = (Instant::from_nanos(1), Vec::new(), String::new());
+    limits.transmits = 16;
+    limits.events = 16;
+    limits.queued_claims = 4;
+    limits.relays = 4;
+    let mut now = Instant::from_nanos(1);
+    let mut buf = Vec::new();
+    let mut out = String::new();
     let limits = Arc::clone(&c.limits);
     let mut node = Node::new(c, [7; 32], now).unwrap();
     for (n, step) in steps.into_iter().enumerate() {
@@ -210,7 +222,7 @@ fn outputs(steps: Vec<Step>) -> String {
         assert!(node.open_streams() <= limits.streams);
         assert!(node.cx.datagrams.len() <= limits.transmits);
         assert!(node.stats().queued_claims <= limits.queued_claims);
-        // A driver may be slow.
+        // Drain the outputs only after every third input, as a slow driver would.
         if n % 3 > 0 {
             continue;
         }

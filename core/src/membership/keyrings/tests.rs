@@ -27,7 +27,7 @@ fn operate(w: &mut World, i: usize, op: KeyOp) -> KeyringReport {
     panic!("the operation does not end")
 }
 
-/// The hosts that did not do it, and why.
+/// The hosts on which the operation failed, each with the reason.
 fn failures(r: &KeyringReport) -> Vec<(&str, &KeyFailure)> {
     r.failures.iter().map(|(name, _, why)| (name.as_str(), why)).collect()
 }
@@ -120,7 +120,8 @@ fn a_member_that_does_not_answer_is_named_and_nothing_is_changed_without_it() {
 fn a_member_confirms_a_change_after_it_is_on_disk() {
     let mut w = cluster(1);
     w.command(0, Command::InstallKey(key(2))).unwrap();
-    let (now, node) = (w.now, &mut w.hosts[0].node);
+    let now = w.now;
+    let node = &mut w.hosts[0].node;
     node.command(now, Command::Keyring(KeyOp::Use(key(2)))).unwrap();
     assert_eq!(node.poll_event(), None);
     let p = node.poll_persist().unwrap();
@@ -132,7 +133,8 @@ fn a_member_confirms_a_change_after_it_is_on_disk() {
 #[test]
 fn one_operation_runs_at_a_time_and_a_leave_ends_it() {
     let mut w = cluster(3);
-    let (now, node) = (w.now, &mut w.hosts[0].node);
+    let now = w.now;
+    let node = &mut w.hosts[0].node;
     node.command(now, Command::Keyring(KeyOp::List)).unwrap();
     let again = node.command(now, Command::Keyring(KeyOp::List));
     assert_eq!(again, Err(CommandError::KeyringBusy));
@@ -156,7 +158,9 @@ fn an_unencrypted_node_has_no_keyring_and_accepts_no_key() {
     let hello = Hello { purpose: Purpose::Keys { target: id(0) }, record: (*w.own(1)).clone() };
     wire::append_frame(&Message::Hello(hello), &mut bytes);
     wire::append_frame(&Message::KeyRequest(KeyOp::Install(key(1))), &mut bytes);
-    let (now, stream, node) = (w.now, StreamId::accepted(900), &mut w.hosts[0].node);
+    let now = w.now;
+    let stream = StreamId::accepted(900);
+    let node = &mut w.hosts[0].node;
     node.handle_stream(now, stream, StreamEvent::Accepted { from: addr(1) });
     node.handle_stream(now, stream, StreamEvent::Data(&bytes));
     assert!(!node.cx.streams.contains_key(&stream) && node.keyring().is_none());
@@ -187,7 +191,7 @@ fn a_node_that_missed_a_change_reports_that_its_key_differs() {
     w.kill(3);
     w.run(secs(15));
     assert!(operate(&mut w, 0, KeyOp::Remove(key(1))).failures.is_empty());
-    // Nobody has asked this node to join, so no failed join says why it is alone.
+    // No join was requested, so there is no join error. Only the event says why the node is alone.
     w.restart(3, again(&w));
     w.run(secs(5));
     assert_eq!((w.alive(3), w.events(3, differs)), (0, 1));

@@ -49,7 +49,7 @@ fn after_a_crash_a_node_finds_its_cluster_from_disk_but_not_after_a_leave() {
     }
 }
 
-/// A ping to the old process was lost, and would be repeated.
+/// A ping to the old process is lost. Repeating it would draw the new process into the cluster.
 #[test]
 fn a_node_that_leaves_and_starts_again_at_once_stays_out_of_the_cluster() {
     let mut w = World::joined(3);
@@ -77,7 +77,7 @@ fn after_a_power_cut_a_member_that_does_not_come_back_is_listed_as_failed() {
         assert_eq!((w.alive(i), w.state(i, 3)), (2, Some(State::Failed)), "n{i}");
         assert_eq!(w.member(i, 3).unwrap().record.name, name(3));
     }
-    // It may come back later.
+    // The missing member can still come back later.
     w.restart(3, Config { durable: Durable { generation: 1, ..Durable::new(id(3)) }, ..config(3) });
     w.run(secs(30));
     assert!((0..4).all(|i| w.alive(i) == 3));
@@ -113,7 +113,7 @@ fn with_saved_peers(seed: u8) -> Node {
     node
 }
 
-/// The saved peers to which a node opens streams until then. None of them answers.
+/// The saved peers to which a node opens streams up to the time `until`. None of them answers.
 fn contacted(node: &mut Node, until: Duration) -> BTreeSet<SocketAddr> {
     while let Some(at) = node.poll_timeout().filter(|at| *at <= Instant::ZERO + until) {
         node.handle_timeout(at);
@@ -268,7 +268,8 @@ fn members_are_removed_when_they_have_been_gone_for_long_and_old_claims_do_not_r
     let configs = (0..5).map(|i| {
         let mut c = config(i);
         let t = Arc::make_mut(&mut c.tuning);
-        (t.reconnect_timeout, t.tombstone_timeout) = (secs(40), secs(20));
+        t.reconnect_timeout = secs(40);
+        t.tombstone_timeout = secs(20);
         c
     });
     let mut w = World::cluster(configs);

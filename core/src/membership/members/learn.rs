@@ -65,13 +65,13 @@ impl Change {
         self.before.as_ref().is_some_and(|b| b.record.addr != self.after.record.addr)
     }
 
-    /// Whether it can matter to members with the same name.
+    /// Whether the change can affect who holds a name: the member came, went or was renamed.
     pub(crate) fn may_free_name(&self) -> bool {
         let renamed = |b: &Arc<Packed>| b.record.name != self.after.record.name;
         self.is_live() != self.was_live() || self.before.as_ref().is_some_and(renamed)
     }
 
-    /// Whether other members should hear of it from this node.
+    /// Whether this node should gossip the change.
     pub(crate) const fn spreads(&self) -> bool {
         use Origin::{Introduction, Stream};
         !matches!(self.origin, Stream { spread: false } | Introduction { spread: false })
@@ -147,7 +147,8 @@ impl Members {
                 cx.act(Action::Probe(claim.id(), Reason::Contact));
                 return self.store(cx, &suspicion, Origin::Stream { spread: false });
             }
-            // The member has not had the time to answer.
+            // Ignore the report if the suspicion is so recent that the member could not have
+            // refuted it yet.
             let since = self.get(claim.id()).map_or(cx.now, |m| m.since);
             if cx.now.since(since) < cx.config.tuning.refused_grace / 2 {
                 return Verdict::Ignored;
@@ -176,8 +177,8 @@ impl Members {
         {
             cx.count(Counter::StaleClaim);
             if !claim.is_live() {
-                // Its sender may have missed that the member was removed. If it has the same
-                // tombstone, the two would correct each other without end.
+                // Correct the sender, which may have missed the removal, but only if its claim is
+                // older. Two nodes with the same tombstone would correct each other without end.
                 let is_older = compare((version, state), claim.rank()) == Order::Older;
                 return if is_older { Verdict::Outdated } else { Verdict::Ignored };
             }
@@ -206,13 +207,14 @@ impl Members {
 
     /// Makes room by removing the member that has been gone for longest.
     fn make_room(&self, cx: &mut Context) -> bool {
-        let oldest = self.gone().next().map(|m| m.claim.id());
-        oldest.into_iter().for_each(|id| cx.act(Action::Remove(id)));
-        oldest.is_some()
+        let Some(oldest) = self.gone().next() else { return false };
+        cx.act(Action::Remove(oldest.claim.id()));
+        true
     }
 }
 
-/// Reports a change to the driver (S7).
+/// Reports a change to the driver, such that replaying the events gives the live members (invariant
+/// S7).
 fn report(cx: &mut Context, c: &Change) {
     let record = || Arc::clone(&c.after.record);
     match (&c.before, c.was_live(), c.is_live()) {

@@ -1,8 +1,8 @@
 //! A sorted map for keys that are spread evenly, such as IDs and hashes.
 //!
-//! The first bits of a key say in which part it is, and each part is a short sorted vector. That
-//! needs less memory than a tree, and fewer accesses to it. IDs that somebody has numbered by hand
-//! share a part, and each new one moves the others there.
+//! The first bits of a key select its part, and each part is a short sorted vector. That needs less
+//! memory and fewer memory accesses than a tree. IDs that were numbered by hand all fall into one
+//! part, where an insertion takes linear time.
 
 use alloc::vec::Vec;
 
@@ -13,7 +13,7 @@ const SPLIT_THRESHOLD: usize = 16;
 
 /// The key of a [`List`].
 pub(super) trait Key: Copy + Ord {
-    /// Its first bits. A greater key never has a smaller number.
+    /// The key's first 32 bits. A greater key never has a smaller head.
     fn head(self) -> u32;
 }
 
@@ -24,7 +24,7 @@ impl Key for NodeId {
     }
 }
 
-/// A hash, and a member that has it.
+/// The key of the name index: the hash of a name, and a member with that name.
 impl Key for (u32, NodeId) {
     fn head(self) -> u32 {
         self.0
@@ -33,7 +33,7 @@ impl Key for (u32, NodeId) {
 
 #[derive(Debug)]
 pub(super) struct List<K, V> {
-    /// Their number is a power of two.
+    /// The entries, split by the first bits of their keys. The number of parts is a power of two.
     parts: Vec<Vec<(K, V)>>,
     len: usize,
 }
@@ -55,7 +55,7 @@ impl<K: Key, V> List<K, V> {
         Self { parts: alloc::vec![Vec::new()], len: 0 }
     }
 
-    /// The part of a key, and its place there or the one that it would have.
+    /// The index of a key's part, and the result of a binary search for the key in that part.
     fn find(&self, key: K) -> (usize, Result<usize, usize>) {
         let n = part_of(key.head(), self.parts.len());
         (n, self.parts[n].binary_search_by_key(&key, |entry| entry.0))
@@ -88,6 +88,7 @@ impl<K: Key, V> List<K, V> {
     }
 
     fn halve(&mut self) {
+        debug_assert!(self.parts.len().is_power_of_two());
         let number = 2 * self.parts.len();
         for mut first in core::mem::replace(&mut self.parts, Vec::with_capacity(number)) {
             let stays = |entry: &(K, V)| part_of(entry.0.head(), number).is_multiple_of(2);
@@ -108,12 +109,12 @@ impl<K: Key, V> List<K, V> {
         self.len
     }
 
-    /// In the order of their keys.
+    /// All values, in the order of their keys.
     pub(super) fn values(&self) -> impl Iterator<Item = &V> {
         self.parts.iter().flatten().map(|(_, value)| value)
     }
 
-    /// The keys that begin like this, in order.
+    /// The keys whose first 32 bits are `head`, in order.
     pub(super) fn with_head(&self, head: u32) -> impl Iterator<Item = K> {
         let part = &self.parts[part_of(head, self.parts.len())];
         part.iter().map(|entry| entry.0).filter(move |key| key.head() == head)
@@ -136,7 +137,8 @@ mod tests {
 
     use super::*;
 
-    /// Heads from the whole range, and some that many keys share.
+    /// Random keys. Their first 32 bits are either arbitrary, or one of a few values that many keys
+    /// share.
     fn key() -> impl Strategy<Value = (u32, NodeId)> {
         let head = prop_oneof![any::<u32>(), 0u32..3, Just(u32::MAX)];
         (head, 0u8..20).prop_map(|(head, n)| (head, NodeId::from_bytes([n; 16])))
@@ -146,7 +148,8 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
         fn it_does_what_a_map_does(steps in prop::collection::vec((key(), 0u8..5), 0..400)) {
-            let (mut list, mut map) = (List::new(), BTreeMap::new());
+            let mut list = List::new();
+            let mut map = BTreeMap::new();
             for (n, (key, what)) in steps.into_iter().enumerate() {
                 if what == 0 {
                     prop_assert_eq!(list.remove(key), map.remove(&key));

@@ -1,6 +1,7 @@
 //! The member list, and what is derived from it: who is alive, who holds a name, the digest.
 //!
-//! Invariant: everything derived follows `all` and `me` at every change. Nothing else writes to it.
+//! Invariant: the indexes, counts and digest are updated with every change of `all` and `me`, and
+//! always equal what could be computed from those two fields.
 
 mod learn;
 mod list;
@@ -31,13 +32,13 @@ use crate::{
 /// A known member.
 #[derive(Debug)]
 pub(crate) struct Member {
-    /// The strongest claim about it.
+    /// The strongest known claim about the member.
     pub(crate) claim: Arc<Packed>,
-    /// When it entered its state.
+    /// When the member entered its current state.
     pub(crate) since: Instant,
     /// Whether this node has reached it since it became alive.
     pub(crate) verified: bool,
-    /// Its position among the live members or the missing ones, if it is one of them.
+    /// The member's index in `Members::live` or `Members::missing`, if it is in one of them.
     position: u32,
 }
 
@@ -78,7 +79,7 @@ pub(crate) struct Members {
     failed: usize,
     /// Failed and left members, by the time at which they entered that state.
     gone: BTreeSet<(Instant, NodeId)>,
-    /// Tags and metadata that were seen lately. Many members have the same.
+    /// Recently seen tags and metadata, so that members with equal ones share one allocation.
     pairs: BTreeSet<Pairs>,
     /// Members by the hash of their name.
     names: List<(u32, NodeId), ()>,
@@ -87,16 +88,17 @@ pub(crate) struct Members {
     digest: Digest,
     bytes: usize,
     tombstones: BTreeMap<NodeId, Tombstone>,
-    /// The same by time.
+    /// The tombstones ordered by age, so that the oldest can be dropped.
     tombstone_times: BTreeSet<(Instant, NodeId)>,
     revision: u64,
     /// Members that the driver has not been told of since they changed.
     changed: BTreeSet<NodeId>,
-    /// Where claims are decoded, if other nodes of this process use them, too.
+    /// A cache of decoded claims that the nodes of one process share, to save memory in
+    /// simulations.
     pub(super) shared: Option<Arc<dyn SharedClaims>>,
 }
 
-/// Number of different tags and metadata that new members are compared with.
+/// Maximum number of entries in `Members::pairs`, the cache for sharing equal tags and metadata.
 const MAX_SHARED_PAIRS: usize = 4096;
 /// Acks can carry a coordinate from this protocol version on.
 const PLACED_ACKS: u8 = 2;
@@ -163,7 +165,8 @@ impl Members {
             self.digest.remove(self.me.fingerprint());
         }
         self.digest.add(me.fingerprint());
-        (self.me, self.announced) = (me, true);
+        self.me = me;
+        self.announced = true;
         self.revision += 1;
     }
 
@@ -177,7 +180,8 @@ impl Members {
         core::iter::once(&self.me).chain(self.all.values().map(|m| &m.claim))
     }
 
-    /// Decodes a claim, or finds it if it is the known one: gossip repeats itself.
+    /// Decodes a claim. Gossip mostly repeats known claims, so the stored one is returned if it has
+    /// the same bytes.
     pub(crate) fn decode(&mut self, body: &[u8]) -> Result<Arc<Packed>, MessageError> {
         if let Some(shared) = &self.shared {
             return shared.decode(body);
@@ -359,7 +363,8 @@ impl Members {
             verified: false,
             position: 0,
         });
-        if claim.is_live() && !was_live || is_missing(claim) {
+        let becomes_live = claim.is_live() && !was_live;
+        if becomes_live || is_missing(claim) {
             let list = if claim.is_live() { &mut self.live } else { &mut self.missing };
             m.position = list.len() as u32;
             reserve_one(list);
@@ -388,9 +393,11 @@ impl Members {
         self.failed -= usize::from(m.state() == State::Failed);
         self.bytes -= m.claim.message().len();
         self.gone.remove(&(m.since, id));
-        if m.is_live() && !stays_live || is_missing(&m.claim) {
+        let stops_being_live = m.is_live() && !stays_live;
+        if stops_being_live || is_missing(&m.claim) {
             let list = if m.is_live() { &mut self.live } else { &mut self.missing };
             let position = m.position;
+            debug_assert_eq!(list[position as usize], id);
             list.swap_remove(position as usize);
             if let Some(moved) = list.get(position as usize).and_then(|id| self.all.get_mut(*id)) {
                 moved.position = position;

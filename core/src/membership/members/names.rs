@@ -25,7 +25,7 @@ impl Record {
 }
 
 impl Members {
-    /// A member answered from its address, so it exists.
+    /// Marks a member as reached, and continues the name conflicts that waited for its answer.
     pub(crate) fn verified(&mut self, cx: &mut Context, id: NodeId) {
         let Some(m) = self.all.get_mut(id).filter(|m| m.is_live()) else { return };
         if !core::mem::replace(&mut m.verified, true) {
@@ -37,23 +37,26 @@ impl Members {
         }
     }
 
-    /// A member appeared, changed or went away. Other members with its name may have to go.
+    /// Resolves name conflicts after a member has appeared, changed or gone.
+    ///
+    /// A host that has lost its disk comes back with its old name and a new ID. Its failed entry is
+    /// removed, but only once the new member has answered a probe, so that a mere claim cannot
+    /// displace a member. If both are listed as alive, a conflict is reported only after both have
+    /// answered.
     pub(crate) fn settle_name(&mut self, cx: &mut Context, id: NodeId) {
         let Some(m) = self.all.get(id) else { return };
         let hash = m.claim.name_hash();
         if hash != self.me.name_hash() && self.with_name_hash(hash).all(|other| other == id) {
             return;
         }
-        let (live, verified, record) = (m.is_live(), m.verified, Arc::clone(&m.claim.record));
+        let live = m.is_live();
+        let verified = m.verified;
+        let record = Arc::clone(&m.claim.record);
         let mine = self.me().name.eq_ignore_case(&record.name);
-        let others: Vec<(NodeId, bool, bool)> = self
-            .named(&record.name)
-            .map(|o| (o.claim.id(), o.is_live(), o.verified))
-            .filter(|o| o.0 != id)
-            .collect();
+        let others: Vec<_> = self.named(&record.name).filter(|o| o.claim.id() != id).collect();
         if !live {
-            // Another member has taken its place.
-            if mine || others.iter().any(|o| o.1 && o.2) {
+            // Remove a member that is gone if a live one has taken its name.
+            if mine || others.iter().any(|o| o.is_live() && o.verified) {
                 cx.act(Action::Remove(id));
             }
             return;
@@ -62,9 +65,11 @@ impl Members {
             cx.act(Action::Probe(id, Reason::Contact));
             return;
         }
-        for (other, live, _) in others {
+        let others: Vec<_> = others.iter().map(|o| (o.claim.id(), o.is_live())).collect();
+        for (other, live) in others {
             if live {
-                // It may be gone: a process that lost its disk comes back with a new ID.
+                // Probe the other member first: it may be an earlier run of the same host, which
+                // has lost its disk and now has a new ID.
                 self.contested.insert(other);
                 cx.act(Action::Probe(other, Reason::Doubt));
             } else {
@@ -84,7 +89,8 @@ impl Members {
         for two in others.chain(me) {
             let first = one.name_order() < two.name_order();
             let (holder, other) = if first { (one, two) } else { (two, one) };
-            let (holder, other) = (Arc::clone(holder), Arc::clone(other));
+            let holder = Arc::clone(holder);
+            let other = Arc::clone(other);
             cx.event(Event::NameConflict { holder, other });
         }
     }

@@ -19,7 +19,8 @@ use crate::{
     wire::Packed,
 };
 
-/// Minimum time between two unasked signs of life.
+/// Minimum time after the last refutation before [`Own::raise`] raises the incarnation without a
+/// claim to refute.
 const RAISE_AGAIN: Duration = Duration::from_secs(30);
 
 /// The state behind this node's record.
@@ -41,7 +42,8 @@ pub(crate) struct Own {
 #[derive(Debug)]
 struct Other {
     addr: SocketAddr,
-    /// The generation that this node began to replace it. A copy goes above it in turn.
+    /// The generation that this node began in order to override the other record. A running copy
+    /// would answer with a higher one.
     begun: u64,
     /// Whether the conflict was reported.
     reported: bool,
@@ -55,7 +57,8 @@ impl Own {
             return false;
         }
         let me = members.me();
-        let (mine, theirs) = (me.version, claim.version());
+        let mine = me.version;
+        let theirs = claim.version();
         if !is_refutable(mine, theirs) {
             cx.count(Counter::ImplausibleClaim);
             return false;
@@ -68,7 +71,8 @@ impl Own {
             return false;
         }
         if theirs.generation > mine.generation {
-            // It is about an earlier run that the disk does not know of, or it is wrong.
+            // The claim is wrong, or is about an earlier run that the disk does not know of. Either
+            // way, only a higher generation overrides it.
             self.new_generation(cx, theirs.generation);
             return false;
         }
@@ -83,8 +87,10 @@ impl Own {
     /// way to a higher generation. A copy of it answers with a still higher one. Then this node
     /// leaves the ID to the copy, so that the two do not replace each other forever.
     fn replace(&mut self, cx: &mut Context, members: &Members, claim: &Claim) {
-        let (theirs, addr) = (claim.version().generation, claim.record.addr);
-        // That one was there first, so this node is the copy.
+        let theirs = claim.version().generation;
+        let addr = claim.record.addr;
+        // A third member has said that the agent at `addr` had the ID first. This node is the copy,
+        // and does not compete.
         if cx.id_holder == Some(addr) {
             return;
         }
@@ -92,7 +98,8 @@ impl Own {
             let wins = theirs == o.begun && members.me().addr < addr;
             if theirs >= o.begun && !wins {
                 if !core::mem::replace(&mut o.reported, true) {
-                    let (holder, other) = (Arc::clone(&claim.record), Arc::clone(members.me()));
+                    let holder = Arc::clone(&claim.record);
+                    let other = Arc::clone(members.me());
                     cx.event(Event::NameConflict { holder, other });
                 }
                 return;
@@ -103,14 +110,17 @@ impl Own {
     }
 
     fn refute(&mut self, cx: &mut Context, members: &mut Members, claim: &Claim) {
-        let (mine, theirs) = (members.me().version, claim.version());
-        // `Left` is final for its generation. So is an incarnation so high that members who missed
-        // the claim would not believe its refutation.
+        let mine = members.me().version;
+        let theirs = claim.version();
+        // A higher incarnation is not always enough. `Left` is final for its generation, and
+        // members that missed the claim would not believe a very large step. Both cases need a new
+        // generation.
         let step = theirs.incarnation.saturating_sub(mine.incarnation);
-        let within = claim.state() != State::Left && step < LARGEST_STEP.incarnation;
-        let next = theirs.incarnation.max(mine.incarnation).checked_add(1).filter(|_| within);
+        let needs_generation = claim.state() == State::Left || step >= LARGEST_STEP.incarnation;
+        let highest = theirs.incarnation.max(mine.incarnation);
+        let next = if needs_generation { None } else { highest.checked_add(1) };
         if next.is_none() && self.pending.is_some() {
-            // The answer is on its way to the disk.
+            // A new generation is already being written to disk, and will refute the claim.
             return;
         }
         cx.count(Counter::Refutations);
@@ -160,7 +170,8 @@ impl Own {
         }
     }
 
-    /// After the first exchange, this node knows who had its name before.
+    /// Sets the name epoch, which ranks members with the same name. This happens after the first
+    /// exchange, when the node knows who had its name before.
     pub(crate) fn settle_name_epoch(&mut self, cx: &mut Context, members: &mut Members) {
         if self.has_name_epoch || !cx.is_running() {
             return;
@@ -182,14 +193,16 @@ impl Own {
         if let Some((_, generation)) = self.pending.filter(|p| p.1 > above) {
             return Version { generation, incarnation: 0 };
         }
-        // `Config::check` and `is_refutable` keep it far from the end.
+        // The generation cannot saturate in practice: `Config::check` and `is_refutable` reject
+        // values near the maximum.
         let generation = cx.durable.generation.max(above).saturating_add(1);
         cx.durable.generation = generation;
         self.pending = Some((cx.persist(), generation));
         Version { generation, incarnation: 0 }
     }
 
-    /// A write is on disk. Returns the version that may be used from now on.
+    /// Returns the first version of the pending generation, if the write with `token` has put that
+    /// generation on disk.
     pub(crate) fn persisted(&mut self, token: PersistToken) -> Option<Version> {
         let (_, generation) = self.pending.take_if(|p| p.0 <= token)?;
         Some(Version { generation, incarnation: 0 })
@@ -202,7 +215,8 @@ fn alive(record: Record) -> Arc<Packed> {
 
 /// Publishes this node's record at a new version, with the current tags, metadata and address.
 pub(crate) fn publish(cx: &mut Context, members: &mut Members, version: Version) {
-    let (tags, meta) = (cx.config.tags.clone(), cx.config.meta.clone());
+    let tags = cx.config.tags.clone();
+    let meta = cx.config.meta.clone();
     let record =
         Record { version, tags, meta, addr: cx.config.addr, ..Record::clone(members.me()) };
     members.set_me(alive(record));
@@ -212,7 +226,8 @@ pub(crate) fn publish(cx: &mut Context, members: &mut Members, version: Version)
 /// Announces that this node leaves.
 pub(crate) fn publish_leave(cx: &mut Context, members: &mut Members) {
     let by = members.my_id();
-    let (record, statement) = (Arc::clone(members.me()), Statement::Left { by, prune: false });
+    let record = Arc::clone(members.me());
+    let statement = Statement::Left { by, prune: false };
     members.set_me(Packed::new(Claim { record, statement }));
     cx.act(Action::Spread(Arc::clone(&members.me)));
 }

@@ -7,7 +7,7 @@ use crate::{digest::Digest, membership::tests::*};
 
 // ---- claims about other members ----
 
-/// Everything that is derived from the list is what it would be if it were computed again.
+/// Asserts that the indexes, counts and digest equal what can be computed from the member list.
 fn check_derived(m: &Members) {
     let ids = |want: fn(&Packed) -> bool| -> Vec<NodeId> {
         m.all.values().filter(|m| want(&m.claim)).map(|m| m.claim.id()).collect()
@@ -31,7 +31,8 @@ fn check_derived(m: &Members) {
 }
 
 fn statement() -> impl Strategy<Value = Statement> {
-    let (by, evidence) = (id(99), Evidence::Unreachable);
+    let by = id(99);
+    let evidence = Evidence::Unreachable;
     prop::sample::select(vec![
         Statement::Alive,
         Statement::Suspect { by, evidence, confirmations: 0 },
@@ -143,7 +144,8 @@ proptest! {
             Order::Same | Order::Older => a,
         });
         for (at, all) in [first, second].into_iter().enumerate() {
-            // Reported failures would count as suspicions first.
+            // Use `Origin::Own`, because failures that others report would count as suspicions
+            // first.
             all.into_iter().for_each(|claim| w.learn(at, claim, Origin::Own));
         }
         w.join(1, 0).unwrap();
@@ -208,7 +210,8 @@ fn a_version_that_its_member_could_not_refute_is_ignored() {
     assert_eq!(w.own(1).version, version(1, 0));
 }
 
-/// All others missed how it got there. Gossip alone would not convince them.
+/// The member's generation jumps further than the others believe from gossip, so they must take it
+/// from the member itself.
 #[test]
 fn a_member_is_believed_about_itself_however_far_ahead_it_is() {
     let mut w = World::joined(3);
@@ -228,7 +231,8 @@ fn a_member_is_believed_about_itself_however_far_ahead_it_is() {
 fn a_full_list_makes_room_for_new_members_by_dropping_those_gone_longest() {
     let mut c = config(0);
     let limits = Arc::make_mut(&mut c.limits);
-    (limits.members, limits.tombstones) = (4, 2);
+    limits.members = 4;
+    limits.tombstones = 2;
     let mut w = World::of([c]);
     for i in 50..53 {
         w.learn(0, forged(i), Origin::Own);
@@ -254,9 +258,11 @@ fn a_full_list_makes_room_for_new_members_by_dropping_those_gone_longest() {
 
 #[test]
 fn a_claim_that_a_live_node_is_gone_is_refuted_above_its_version() {
-    let (by, evidence) = (id(9), Evidence::Unreachable);
+    let by = id(9);
+    let evidence = Evidence::Unreachable;
     let suspect = Statement::Suspect { by, evidence, confirmations: 0 };
-    let (failed, left) = (Statement::Failed { by }, Statement::Left { by, prune: false });
+    let failed = Statement::Failed { by };
+    let left = Statement::Left { by, prune: false };
     for (claimed, statement, refuted) in [
         (version(1, 0), suspect, version(1, 1)),
         (version(1, 0), failed, version(1, 1)),
@@ -371,7 +377,7 @@ fn two_live_members_with_one_name_both_stay_and_all_report_the_same_holder() {
     }
 }
 
-/// While n3 is cut off, n2 takes over its name. Its lower ID does not matter.
+/// While n3 is cut off, n2 joins under its name. n3 keeps the name although n2 has the lower ID.
 #[test]
 fn the_member_that_had_a_name_first_keeps_it() {
     let successor = Config { name: name(3), ..config(2) };
@@ -416,7 +422,8 @@ fn a_member_that_was_never_reached_takes_no_name() {
     let mut w = World::joined(4);
     w.kill(3);
     w.run(secs(1));
-    // One is alive, one has failed. By their IDs, both names would go to the unknown members.
+    // Forge members with the names of n2, which is alive, and n3, which has failed. The forged IDs
+    // are lower, so by ID alone they would win both names.
     for i in [2, 3] {
         let id = NodeId::from_bytes((i as u128).to_be_bytes());
         let record = Record { id, addr: addr(9), ..record(i, version(1, 0)) };
@@ -449,7 +456,7 @@ fn two_live_members_with_one_id_do_not_replace_each_other_forever() {
         w.hosts[0].events.clear();
         w.run(secs(60));
         assert_eq!(w.hosts[0].events, [], "the list has come to rest");
-        // When the other one stops, this one takes its place.
+        // When the member that has kept the ID stops, the loser takes its place.
         w.kill(4 - loser);
         w.run(secs(30));
         assert_eq!(w.member(0, 1).unwrap().record.addr, addr(loser));

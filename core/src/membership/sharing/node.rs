@@ -42,12 +42,12 @@ impl Node {
         self.sharing.first_comparison().is_some()
     }
 
-    /// Fails as [`Command::SetShared`] would, and writes nothing.
+    /// Checks whether [`Command::SetShared`] would accept these entries, without writing them.
     #[doc(hidden)]
     pub fn check_shared(&mut self, now: Instant, entries: &[Entry]) -> Result<(), CommandError> {
         self.command(now, Command::SetShared { entries: Vec::new() })?;
         let has_room = self.sharing.catalog.can_share(entries, self.cx.config.limits.catalog_bytes);
-        has_room.then_some(()).ok_or(CommandError::CatalogFull)
+        if has_room { Ok(()) } else { Err(CommandError::CatalogFull) }
     }
 
     /// Takes those versions of shared records that are newer, and spreads them.
@@ -78,7 +78,8 @@ impl Node {
         self.sharing.catalog.packed_from = bytes;
     }
 
-    /// How often records of others had no room: that part of [`crate::Counter::DropFull`].
+    /// Number of times that records of other agents were dropped because the catalog was full.
+    /// [`crate::Counter::DropFull`] includes these drops.
     pub const fn catalog_drops(&self) -> u64 {
         self.sharing.drops
     }

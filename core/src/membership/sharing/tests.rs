@@ -44,7 +44,7 @@ fn known(w: &World, at: usize, of: usize) -> Vec<Entry> {
     all
 }
 
-/// Hosts that know the same as the owner.
+/// The hosts whose copy of the records of host `of` is up to date.
 fn informed(w: &World, of: usize) -> Vec<usize> {
     let own = known(w, of, of);
     (0..w.hosts.len()).filter(|i| known(w, *i, of) == own).collect()
@@ -103,7 +103,8 @@ fn a_burst_of_changes_is_published_together() {
     assert_eq!(informed(&w, 0), [0, 1, 2], "in a small cluster, the others follow soon");
 }
 
-/// Otherwise it would say that there is no such service.
+/// An agent that took an empty catalog for complete would answer that existing services do not
+/// exist.
 #[test]
 fn a_new_agent_does_not_take_the_empty_catalog_of_another_new_one_for_complete() {
     let mut w = World::joined(2);
@@ -169,7 +170,7 @@ fn services_of_a_member_that_left_do_not_come_back() {
     w.command(1, Command::Leave).unwrap();
     w.run(secs(5));
     assert_eq!(known(&w, 0, 1), []);
-    // A member that has not heard of it yet still tells them.
+    // A member that has not heard of the owner's leave still gossips its records.
     let late: Vec<Message> = late.into_iter().map(Message::Records).collect();
     w.send(0, addr(3), &late);
     assert_eq!(known(&w, 0, 1), []);
@@ -252,7 +253,8 @@ fn announced_records_are_not_asked_for_again_after_their_owner_has_left() {
     let mut w = World::joined(3);
     w.pause(1);
     for number in [1, 2] {
-        let (top, entries) = (Top { number, hash: 7 }, BoundedVec::default());
+        let top = Top { number, hash: 7 };
+        let entries = BoundedVec::default();
         let news = Records { owner: id(2), top, whole: false, more: false, entries };
         w.send(0, addr(1), &[Message::Records(news)]);
     }
@@ -274,11 +276,12 @@ fn compare(w: &mut World) -> End {
 #[test]
 fn the_opener_says_once_that_it_is_done_and_still_answers_requests() {
     let mut w = World::joined(2);
-    // Nobody hears of this change.
+    // Change the catalog directly, so that the change is not gossiped.
     let catalog = &mut w.hosts[0].node.sharing.catalog;
     catalog.edit(vec![(key("a"), service(1))], false).unwrap();
     catalog.publish(w.now, 1, 2);
-    let (end, mut reader) = (compare(&mut w), wire::FrameReader::default());
+    let end = compare(&mut w);
+    let mut reader = wire::FrameReader::default();
     assert_eq!(informed(&w, 0), [0, 1]);
     reader.push(&w.written[&end]);
     reader.label().unwrap();
@@ -330,7 +333,7 @@ fn shared(w: &World, id: &str) -> Vec<Option<Body>> {
 #[test]
 fn every_member_may_write_a_shared_record_and_it_outlives_the_writer() {
     let mut w = World::joined(5);
-    // At the same time.
+    // Two members write the same record at the same time.
     w.command(1, share("a", service(1))).unwrap();
     w.command(2, share("a", service(2))).unwrap();
     w.command(2, share("b", large(2))).unwrap();
@@ -350,8 +353,8 @@ fn every_member_may_write_a_shared_record_and_it_outlives_the_writer() {
 fn a_merged_record_is_spread_at_once_and_repeated_later() {
     let mut w = World::joined(3);
     w.now = w.now + ms(90);
-    let (record, node) =
-        (SharedRecord { key: key("a"), number: 1, body: service(1) }, &mut w.hosts[0].node);
+    let record = SharedRecord { key: key("a"), number: 1, body: service(1) };
+    let node = &mut w.hosts[0].node;
     node.merge_shared(w.now, vec![record]);
     assert!(node.cx.timers.deadline(Timer::Gossip(Topic::Catalog)) > Some(w.now));
     w.drain();
@@ -385,7 +388,7 @@ fn a_full_catalog_takes_removals_and_what_the_cluster_needs() {
     let ids: Vec<String> = (0..100).map(|n| format!("{n}")).collect();
     let full = ids.iter().find(|id| w.command(0, share(id, large(1))).is_err()).unwrap();
     assert_eq!(w.command(0, share(full, large(1))), Err(CommandError::CatalogFull));
-    // All of them or none.
+    // A write is refused as a whole, even if one of its records would fit.
     let entries = vec![(key("small"), service(1)), (key(full), large(1))];
     assert_eq!(w.command(0, Command::SetShared { entries }), Err(CommandError::CatalogFull));
     assert_eq!(shared(&w, "small"), [None, None]);
@@ -398,7 +401,7 @@ fn a_full_catalog_takes_removals_and_what_the_cluster_needs() {
     w.run(secs(1));
     assert_eq!(shared(&w, "0"), [large(2), large(2)]);
     assert_eq!(w.hosts[0].node.catalog().get(id(1), &lead), large(3).as_ref());
-    // The record of the leader takes room, too, and so do the traces of removed ones.
+    // Remove several records to make room for one, because the leader's record takes room, too.
     for id in ["0", "1", "2"] {
         w.command(1, share(id, None)).unwrap();
     }
@@ -407,7 +410,8 @@ fn a_full_catalog_takes_removals_and_what_the_cluster_needs() {
     assert_eq!(shared(&w, full), [large(1), large(1)]);
 }
 
-/// A comparison would count, although this node could keep the records of only a few owners.
+/// A comparison would mark the catalog as synced, although this node could keep only the records of
+/// the few owners that it knows so far.
 #[test]
 fn nothing_is_compared_while_a_long_member_list_arrives() {
     let mut node = World::new(1).hosts.remove(0).node;
@@ -418,12 +422,13 @@ fn nothing_is_compared_while_a_long_member_list_arrives() {
     let head = wire::stream_head(&config(0).label);
     node.handle_stream(now, join, StreamEvent::Data(&head));
     let claims = Vec::from_iter((1000..7000_u128).map(|n| {
-        let (id, name) = (NodeId::from_bytes(n.to_le_bytes()), name(n as usize));
+        let id = NodeId::from_bytes(n.to_le_bytes());
+        let name = name(n as usize);
         let record = Record { protocol: PROTOCOL_VERSIONS, ..Record::of_client(id, name, addr(1)) };
         Packed::new(Claim { record: record.into(), statement: Statement::Alive })
     }));
     let lists = wire::ClaimList::pack(claims.iter().map(|claim| &**claim));
-    // All of them together take longer than a stream may.
+    // The parts of the list together take longer than the stream timeout.
     for message in lists.into_iter().map(Message::Claims).chain([Message::Done(())]) {
         now = now + secs(4);
         while let Some(at) = node.poll_timeout().filter(|at| *at <= now) {

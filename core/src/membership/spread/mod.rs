@@ -20,8 +20,8 @@ use super::{
 };
 use crate::{identity::NodeId, stats::Counter, user::EVENT_QUEUE};
 
-/// The first repeats of a new update follow after this part of the gossip interval, because one
-/// round leaves some members without it.
+/// The first repeats of a new update follow after the gossip interval divided by this number,
+/// because one round leaves some members without the update.
 const FIRST_REPEAT: u32 = 8;
 /// With more updates than this, as in a mass join, each is sent in two rounds only. That reaches
 /// all but one member in 400 (`1 - exp(-6)`), and digests find those.
@@ -47,7 +47,7 @@ pub(crate) struct Spread {
     immediate_rounds: u32,
 }
 
-/// `mult * ceil(log10(n + 1))`.
+/// How often an update is sent in a cluster of `n` members: `mult * ceil(log10(n + 1))`.
 pub(crate) fn retransmit_limit(mult: u32, n: usize) -> u32 {
     mult * (n.checked_ilog10().unwrap_or(0) + 1)
 }
@@ -110,14 +110,15 @@ impl Spread {
         if t.count_received && few { limit.min(two_rounds(cx)) } else { limit }
     }
 
-    /// A member sent an update that this node knows: it spreads it, too.
+    /// Counts a known update that another member has sent towards its retransmit limit, since that
+    /// member spreads it, too.
     pub(crate) fn received(&mut self, cx: &Context, members: &Members, about: NodeId) {
         if cx.config.tuning.count_received && self.members.len() > 0 {
             self.members.received(about, two_rounds(cx), self.limit(cx, members));
         }
     }
 
-    /// A member sent an event that this node knows.
+    /// Counts a known event that another member has sent towards its retransmit limit.
     pub(crate) fn received_event(&mut self, cx: &Context, members: &Members, key: EventKey) {
         if cx.config.tuning.count_received {
             self.events.received(key, two_rounds(cx), self.limit(cx, members));
@@ -139,16 +140,18 @@ impl Spread {
         self.events.fill(None, room, limit, datagram);
     }
 
-    /// A regular round, also to one member that failed lately: it may be able to refute that.
+    /// Runs a regular gossip round. It also goes to one recently failed member, which may still be
+    /// able to refute its failure.
     pub(crate) fn on_timer(&mut self, cx: &mut Context, members: &Members) {
         self.immediate_rounds = 0;
-        let (now, keep) = (cx.now, cx.config.tuning.gossip_to_failed);
+        let now = cx.now;
+        let keep = cx.config.tuning.gossip_to_failed;
         let failed = match self.topic {
             Topic::Membership => members.random_missing(&mut cx.rng, |m| now.since(m.since) < keep),
             Topic::Catalog => None,
         };
-        // If nobody is left who needs an update, it goes. Members that come later find out by their
-        // digest.
+        // Drop the updates that no remaining member needs. Members that come later catch up by
+        // comparing digests.
         match members.live_ids() {
             [] => {
                 self.events.clear();
@@ -165,7 +168,9 @@ impl Spread {
             return;
         }
         self.round(cx, members);
-        failed.into_iter().for_each(|id| self.gossip_to(cx, members, id));
+        if let Some(id) = failed {
+            self.gossip_to(cx, members, id);
+        }
         cx.timers.set(Timer::Gossip(self.topic), cx.now + self.next_round(cx));
     }
 
@@ -181,7 +186,8 @@ impl Spread {
 
     fn round(&mut self, cx: &mut Context, members: &Members) {
         let sent = self.members.least_sent().into_iter().chain(self.events.least_sent()).min();
-        (self.members.has_news, self.events.has_news) = (false, false);
+        self.members.has_news = false;
+        self.events.has_news = false;
         for id in targets(cx, members, sent.unwrap_or(0)) {
             self.gossip_to(cx, members, id);
         }
@@ -205,7 +211,8 @@ fn two_rounds(cx: &Context) -> u32 {
 /// way short (`RingCast`: Voulgaris and van Steen 2007, "Hybrid Dissemination").
 fn targets(cx: &mut Context, members: &Members, sent: u32) -> Vec<NodeId> {
     let t = &cx.config.tuning;
-    let (k, ring) = (t.gossip_fanout, t.ring_targets.min(t.gossip_fanout));
+    let k = t.gossip_fanout;
+    let ring = t.ring_targets.min(t.gossip_fanout);
     let round = sent as usize / k.max(1);
     let followers = members.followers(members.my_id());
     let mut to: Vec<NodeId> = followers.skip(round % 2 * ring).take(ring).collect();

@@ -7,7 +7,7 @@ use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
 
 /// Maximum number of updates that are considered for one datagram.
 const MAX_SCANNED: usize = 64;
-/// No update is shorter, in bytes.
+/// Minimum size of an encoded update in bytes. A datagram with less room is full.
 const MIN_UPDATE_BYTES: usize = 40;
 
 /// How often an update was sent, and its position among those that were sent as often.
@@ -48,6 +48,7 @@ impl<K: Copy + Ord> Queue<K> {
             self.places.remove(&most_sent);
         }
         self.order.insert(place, (key, message));
+        debug_assert_eq!(self.places.len(), self.order.len());
         self.has_news = true;
         has_room
     }
@@ -66,7 +67,8 @@ impl<K: Copy + Ord> Queue<K> {
         self.order.first_key_value().map(|(place, _)| place.0)
     }
 
-    /// Another member sent this update here. That counts as having sent it, after `min` times.
+    /// Counts receiving an update as one transmission, but only after this node has sent it `min`
+    /// times itself.
     pub(crate) fn received(&mut self, key: K, min: u32, limit: u32) {
         if self.places.get(&key).is_some_and(|place| place.0 >= min) {
             self.count_sent(key, limit);
@@ -75,13 +77,13 @@ impl<K: Copy + Ord> Queue<K> {
 
     fn count_sent(&mut self, key: K, limit: u32) {
         let Some(place) = self.places.get_mut(&key) else { return };
-        match self.order.remove(place).filter(|_| place.0 + 1 < limit) {
-            Some(update) => {
+        match self.order.remove(place) {
+            Some(update) if place.0 + 1 < limit => {
                 self.pushed += 1;
                 *place = (place.0 + 1, self.pushed);
                 self.order.insert(*place, update);
             }
-            None => drop(self.places.remove(&key)),
+            _ => drop(self.places.remove(&key)),
         }
     }
 
@@ -114,7 +116,7 @@ mod tests {
         q.push(key, Arc::from([key; SIZE]), limit)
     }
 
-    /// The keys of the updates that are sent in `n` places.
+    /// Fills a datagram that has room for `n` updates, and returns their keys.
     fn sent(q: &mut Queue<u8>, skip: u8, n: usize, limit: u32) -> Vec<u8> {
         let mut out = Vec::new();
         q.fill(Some(skip), n * SIZE, limit, &mut out);
@@ -158,7 +160,8 @@ mod tests {
         fn every_update_is_sent_as_often_as_the_limit_says(
             steps in prop::collection::vec((0u8..4, 0u8..12), 0..200),
         ) {
-            let (limit, min) = (5, 2);
+            let limit = 5;
+            let min = 2;
             let mut q = Queue::default();
             let mut model: BTreeMap<u8, u32> = BTreeMap::new();
             for (what, n) in steps {

@@ -75,7 +75,8 @@ fn a_withdrawn_update_is_not_sent_any_more() {
     w.learn(0, forged(50), Origin::Own);
     w.learn(0, forged(51), Origin::Own);
     w.act(0, Action::Withdraw(id(50)));
-    let (node, mut sent) = (&mut w.hosts[0].node, Vec::new());
+    let node = &mut w.hosts[0].node;
+    let mut sent = Vec::new();
     node.spread.fill(&node.cx, &node.members, id(1), &mut sent);
     assert_eq!(sent, Packed::new(forged(51)).message()[..]);
 }
@@ -85,7 +86,8 @@ fn an_update_that_comes_back_is_sent_less_often_unless_that_is_turned_off() {
     let times_sent = |count_received| {
         let tuning = Arc::new(Tuning { count_received, retransmit_mult: 20, ..Tuning::default() });
         let mut node = World::of([Config { tuning, ..config(0) }]).hosts.remove(0).node;
-        let (mut spread, mut sent) = (super::Spread::default(), Vec::new());
+        let mut spread = super::Spread::default();
+        let mut sent = Vec::new();
         spread.push(&mut node.cx, id(2), Arc::from([0]));
         for _ in 0..30 {
             spread.fill(&node.cx, &node.members, id(1), &mut sent);

@@ -12,7 +12,8 @@ fn agents_with_different_keys_refuse_each_other_with_the_reason() {
     assert!((0..3).all(|i| w.alive(i) == 0 && w.hosts[i].node.open_streams() == 0));
 }
 
-/// Number of recorded stream ends from which a new node learns something, and of all.
+/// Replays what was written at each stream end to a new node. Returns how many replays taught the
+/// node something, and how many there were.
 fn replayed(w: &World, c: &Config) -> (usize, usize) {
     let teaches = |((by, stream), bytes): (&End, &Vec<u8>)| {
         let mut node = Node::new(c.clone(), [9; 32], w.now).unwrap();
@@ -44,8 +45,8 @@ fn an_encrypted_stream_shows_nothing_and_cannot_be_replayed() {
         ids.any(|id| w.written.values().any(|bytes| bytes.windows(16).any(|part| part == id)))
     };
     assert_eq!((shows_ids(&plain), shows_ids(&secret)), (true, false));
-    let ((taught, _), (none, ends)) =
-        (replayed(&plain, &config(9)), replayed(&secret, &encrypted(9, 1)));
+    let (taught, _) = replayed(&plain, &config(9));
+    let (none, ends) = replayed(&secret, &encrypted(9, 1));
     assert!(taught > 10, "this test would not notice a replay");
     assert!(none == 0 && ends > 20, "{none} of {ends}");
 }
@@ -57,7 +58,8 @@ fn a_recorded_or_unencrypted_datagram_changes_nothing_in_an_encrypted_cluster() 
     w.send(0, addr(1), &[Message::Claim(failed.clone())]);
     assert_eq!((w.state(0, 1), w.count(0, Counter::DropKey)), (Some(State::Alive), 1));
     w.learn(1, failed, Origin::Own);
-    let (now, mut buf) = (w.now, Vec::new());
+    let now = w.now;
+    let mut buf = Vec::new();
     while let Some(t) = w.hosts[1].node.poll_transmit(now, &mut buf) {
         let to = (0..3).find(|i| addr(*i) == t.to).unwrap();
         for replays in 0..3 {
@@ -72,7 +74,8 @@ fn a_recorded_or_unencrypted_datagram_changes_nothing_in_an_encrypted_cluster() 
 #[test]
 fn open_streams_are_limited_and_end_by_their_deadline() {
     let mut w = World::joined(2);
-    let (now, limit) = (w.now, Limits::default().streams);
+    let now = w.now;
+    let limit = Limits::default().streams;
     let open = w.hosts[0].node.open_streams();
     for n in 0..400 {
         let accepted = StreamEvent::Accepted { from: addr(1) };
@@ -87,7 +90,8 @@ fn open_streams_are_limited_and_end_by_their_deadline() {
 
 /// Streams that n0 opens until `d` is over, and when, in milliseconds. No kernel answers.
 fn opened(w: &mut World, d: Duration) -> Vec<(StreamId, u128)> {
-    let (start, mut all) = (w.now, Vec::new());
+    let start = w.now;
+    let mut all = Vec::new();
     let node = &mut w.hosts[0].node;
     loop {
         while let Some(action) = node.poll_stream() {
@@ -114,8 +118,9 @@ fn a_join_that_does_not_connect_is_tried_again_beside_the_first_connection() {
     let mut w = joining();
     let all = opened(&mut w, secs(9));
     assert_eq!(all.iter().map(|o| o.1).collect::<Vec<_>>(), [0, 500, 1500, 3500]);
-    // The third one connects first and takes over. The others end.
-    let (now, node) = (w.now, &mut w.hosts[0].node);
+    // The third attempt connects first and takes over. The other attempts are aborted.
+    let now = w.now;
+    let node = &mut w.hosts[0].node;
     node.handle_stream(now, all[2].0, StreamEvent::Connected);
     assert!(node.cx.streams.keys().eq([&all[2].0]));
     let out: Vec<StreamAction> = core::iter::from_fn(|| node.poll_stream()).collect();
@@ -125,7 +130,7 @@ fn a_join_that_does_not_connect_is_tried_again_beside_the_first_connection() {
     node.handle_stream(now, all[2].0, StreamEvent::Failed(StreamError::TimedOut));
     w.drain();
     assert_eq!(w.events(0, |e| matches!(e, Event::JoinFinished { .. })), 1);
-    // A refusal is an answer.
+    // A refused connection is a definite answer, so all parallel attempts end.
     let mut w = joining();
     let all = opened(&mut w, secs(2));
     let refused = StreamEvent::Failed(StreamError::Refused);

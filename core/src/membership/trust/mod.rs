@@ -49,8 +49,9 @@ const HEALING_TIME: Duration = Duration::from_secs(3);
 /// Members that fall silent within this time of each other have probably lost a switch or got a
 /// firewall rule, and their services may still work.
 const GROUP_WINDOW: Duration = Duration::from_secs(10);
-/// The failures of such a group are confirmed only after this time. Serf takes up to 24 s for a
-/// suspicion, so a shorter time would empty a service in outages that Consul rides out.
+/// The failures of members that fall silent together are confirmed only after this time. Serf takes
+/// up to 24 s for a suspicion, so a shorter time would empty a service in outages that Consul rides
+/// out.
 const GROUP_PATIENCE: Duration = Duration::from_secs(30);
 /// A member is saved as down only after this time, because all agents may be restarting together.
 const REMEMBER_AFTER: Duration = Duration::from_secs(10);
@@ -64,16 +65,17 @@ const SPREAD_PER_MEMBER: Duration = Duration::from_micros(200);
 /// How the services of a member count in lookups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Standing {
-    /// As its state in the member list says.
+    /// The member's state in the member list decides whether its instances count.
     Certain,
-    /// It has failed, and the agent does not know yet whom it still hears. Its instances count as
-    /// before, because the others that seem alive may be just as silent.
+    /// The member has failed, and no roll call has shown yet whom the agent still hears. Its
+    /// instances count as before, because the members that seem alive may be just as silent.
     Pending,
-    /// It has failed, but may only be out of this agent's reach. Its instances count if a lookup
-    /// would find nothing otherwise.
+    /// The member has failed, but may only be out of this agent's reach. Its instances count if a
+    /// lookup would find nothing otherwise.
     Silent,
-    /// It has just refuted its failure, so a partition is healing. Its instances count, but do not
-    /// displace silent ones yet: the first member to be heard again would get all the traffic.
+    /// The member has just refuted its failure, so a partition is healing. Its instances count, but
+    /// do not displace silent ones yet: the first member to be heard again would get all the
+    /// traffic.
     Returned,
 }
 
@@ -81,9 +83,11 @@ pub enum Standing {
 #[derive(Debug)]
 struct Unconfirmed {
     noticed: Instant,
-    /// Only a roll call that begins this late confirms it, so that the member can still answer.
+    /// Only a roll call that begins at or after this time confirms the failure, so that the member
+    /// has time to answer.
     due: Instant,
-    /// It is [`Standing::Certain`] only if an earlier run of this agent has confirmed the failure.
+    /// How the member's instances count meanwhile. This is [`Standing::Certain`] only if an earlier
+    /// run of this agent has confirmed the failure.
     standing: Standing,
 }
 
@@ -97,7 +101,7 @@ pub(crate) struct Trust {
     unconfirmed: BTreeMap<NodeId, Unconfirmed>,
     /// The member that has last fallen silent, and when.
     last_silence: Option<(NodeId, Instant)>,
-    /// Until then, a member that fails belongs to a group.
+    /// A member that fails before this time counts as part of a group, and gets [`GROUP_PATIENCE`].
     group_until: Instant,
     /// Suspected or failed members whose process an observer has seen exit.
     exited: BTreeSet<NodeId>,
@@ -169,7 +173,8 @@ impl Trust {
         !catalog.is_synced() && now < self.started + NETWORK_START_TIME
     }
 
-    /// Whom the agent hears by a roll call, or by the member list if there is none.
+    /// Counts the members and voters that the agent hears, according to `roll_call` or else to the
+    /// member list.
     fn tally(&self, members: &Members, roll_call: Option<&RollCall>) -> Tally {
         let is_heard = |id: NodeId| {
             id == members.my_id() || roll_call.map_or(members.is_live(id), |c| c.has_heard(id))
@@ -179,8 +184,9 @@ impl Trust {
         };
         let live = members.live_count();
         let heard = roll_call.map_or(live, |call| call.heard(members));
-        // An agent that is alone leaves out the members that were down before its restart. With
-        // other members, it has too many inputs to count the failures at each of them.
+        // An agent that is alone does not count members as silent that were down before its
+        // restart. With other live members, this function runs too often to scan all failures each
+        // time.
         let unconfirmed = match live {
             1 => self.unconfirmed.values().filter(|f| f.standing != Standing::Certain).count(),
             _ => self.unconfirmed.len(),
@@ -201,7 +207,8 @@ impl Trust {
 
     // ---- inputs ----
 
-    /// An agent that has lost the records of its servers still misses them, so no list is empty.
+    /// Replaces the voters. An empty list is ignored, because an agent that has lost the records of
+    /// its servers must still notice that it cannot hear them.
     fn set_voters(&mut self, cx: &mut Context, voters: Vec<NodeId>) {
         if !voters.is_empty() && voters != self.voters {
             self.voters = voters;
@@ -209,7 +216,8 @@ impl Trust {
         }
     }
 
-    /// A claim was weighed. It may carry evidence even if it has not changed the member list.
+    /// Confirms a failure if the claim says that an observer saw the process exit. That evidence
+    /// counts even if the claim has not changed the member list.
     pub(crate) fn on_claim(&mut self, cx: &mut Context, members: &mut Members, claim: &Claim) {
         let Statement::Suspect { confirmations: Statement::EXITED, .. } = claim.statement else {
             return;
@@ -285,7 +293,7 @@ impl Trust {
         }
     }
 
-    /// A member was removed from the list.
+    /// Drops the state about a member that was removed from the list.
     pub(crate) fn forget(&mut self, cx: &mut Context, id: NodeId) {
         self.unconfirmed.remove(&id);
         self.exited.remove(&id);
@@ -293,7 +301,7 @@ impl Trust {
         self.request_roll_call(cx, cx.now);
     }
 
-    /// A member has answered a probe, directly or through another member.
+    /// Counts a member's answer to a probe, direct or indirect, for the running roll call.
     pub(crate) fn on_answer(&mut self, id: NodeId) {
         if let Some(call) = &mut self.roll_call {
             call.on_answer(id);
@@ -311,7 +319,8 @@ impl Trust {
         }
     }
 
-    /// Draws the conclusions from an input.
+    /// Runs after each input: ends a roll call whose result is clear, ends the doubt if no failure
+    /// is unconfirmed, and updates what a restarted agent knows.
     pub(crate) fn review(&mut self, cx: &mut Context, members: &mut Members, catalog: &Catalog) {
         if let Some(call) = &self.roll_call
             && (call.is_over(members) || self.tally(members, Some(call)).can_judge())
@@ -341,7 +350,8 @@ impl Trust {
         let is_majority = tally.heard > self.restart.missing.len() && catalog.is_synced();
         // A single server is a quorum by itself, but that tells it nothing about the others.
         let should_wait = !self.restart.missing.is_empty() && self.may_lack_network(now, catalog);
-        self.voters.is_empty() || tally.hears_quorum() && !should_wait || lists_voter && is_majority
+        let has_quorum = tally.hears_quorum() && !should_wait;
+        self.voters.is_empty() || has_quorum || (lists_voter && is_majority)
     }
 
     // ---- roll calls ----
@@ -386,6 +396,11 @@ impl Trust {
         cx.timers.set(Timer::RollCall, cx.now + cx.config.tuning.probe_interval);
     }
 
+    /// Evaluates the running roll call, and schedules the next one if it could change anything.
+    ///
+    /// An agent that hears enough of the cluster confirms the failures that are due. One that does
+    /// not is in doubt, and confirms none. Right after a doubt has ended, no standing changes,
+    /// because the members behind the healed partition need time to refute their failures.
     fn end_roll_call(&mut self, cx: &mut Context, members: &mut Members, catalog: &Catalog) {
         let Some(call) = self.roll_call.take() else { return };
         cx.timers.stop(Timer::RollCall);
@@ -417,7 +432,9 @@ impl Trust {
         }
     }
 
-    /// A roll call has shown whom the agent hears. It says nothing about failures after it `began`.
+    /// Applies the result of a roll call to the failures that were noticed before it `began`. A
+    /// failure that is due is confirmed if the agent `can_judge`. Other pending failures become
+    /// silent.
     fn apply(&mut self, cx: &mut Context, members: &mut Members, began: Instant, can_judge: bool) {
         let mut confirmed = Vec::new();
         for (id, failure) in &mut self.unconfirmed {
@@ -451,7 +468,8 @@ impl Trust {
 impl Unconfirmed {
     fn new(cx: &Context, c: &Change, was_down: bool) -> Self {
         let wait = match c.before.as_ref().map(|before| before.statement) {
-            // Its host answers, so one more ping is enough to see whether a firewall has opened.
+            // The member's host refuses connections, so it is reachable, and one more ping is
+            // enough to see whether a firewall has opened.
             Some(Statement::Suspect { evidence: Evidence::Refused, .. }) => ROLL_CALL_GAP,
             Some(_) => cx.config.tuning.probe_interval,
             // A saved peer, which may have been restarted together with this agent.

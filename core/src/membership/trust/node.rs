@@ -47,7 +47,8 @@ impl Node {
         self.trust.as_ref().is_none_or(|trust| trust.has_seen_cluster)
     }
 
-    /// The members of the last run have had their time to come back.
+    /// Ends the wait for the members of the last run, and lists those that have not come back as
+    /// failed.
     pub(in crate::membership) fn on_restart_timer(&mut self) {
         let is_first = self.trust.as_ref().is_some_and(|trust| !trust.has_listed_peers);
         if is_first && !self.cx.has_partial_list() {

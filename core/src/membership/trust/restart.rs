@@ -1,8 +1,9 @@
 //! Whether an agent knows enough to answer after a restart.
 //!
-//! It has the copy of the catalog from its last run, but an empty member list, and an instance
-//! counts only if its owner is a member. So it gives no answers until each owner of a service is
-//! accounted for: met again, reported by others, or listed as failed from the saved peers.
+//! A restarted agent has the copy of the catalog from its last run, but an empty member list, and
+//! an instance counts only if its owner is a member. So the agent gives no answers until each owner
+//! of a service is accounted for: met again, reported by others, or listed as failed from the saved
+//! peers.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -21,11 +22,11 @@ pub(super) const RETURN_TIME: Duration = Duration::from_secs(2);
 /// How much of its cluster an agent knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Knowledge {
-    /// It has just restarted, and knows more within seconds. Requests should wait.
+    /// The agent has just restarted, and will know more within seconds. Requests should wait.
     Starting,
-    /// It knows that its cluster has services which it cannot list. Lookups must fail.
+    /// The agent knows that its cluster has services which it cannot list. Lookups must fail.
     Partial,
-    /// It knows of no service that is missing in its view.
+    /// The agent knows of no service that is missing in its view.
     #[default]
     Complete,
 }
@@ -47,7 +48,8 @@ impl Restart {
         Self { knowledge, missing: owners, has_usable_copy, with_cluster_since: None }
     }
 
-    /// Runs after each input, so it looks only as far as the first owner that is still missing.
+    /// Checks whether the agent's knowledge is complete now. This runs after each input, so it
+    /// stops at the first owner that is still missing.
     ///
     /// An owner that was pruned meanwhile is never accounted for. It is given up once the agent
     /// `is_with_cluster` for long enough to have received what the others know.

@@ -3,7 +3,7 @@
 /// Whom an agent hears. It always hears itself.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tally {
-    /// Members that have not left, including those that are known to be down.
+    /// Number of members that have not left, including those that are known to be down.
     pub(super) members: usize,
     pub(super) heard: usize,
     /// Members that are neither heard nor known to be down.
@@ -19,11 +19,13 @@ impl Tally {
     /// that the other is gone. That is the side with a quorum of the servers, however small it is.
     /// If no side can have a quorum, it is the side with most members.
     pub(super) const fn can_judge(&self) -> bool {
-        // No third member could ever confirm the failure.
+        // With at most two members, the agent must judge alone: no third member could ever confirm
+        // the failure.
         if self.members <= 2 {
             return true;
         }
-        // A single server is a quorum by itself, but its own cable is the likelier fault.
+        // An agent that hears none of several members is probably cut off itself. That holds even
+        // for a single server, which is a quorum on its own.
         if self.heard == 1 && self.silent > 1 {
             return false;
         }

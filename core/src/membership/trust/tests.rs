@@ -26,7 +26,7 @@ fn is_in_doubt(w: &World, at: usize) -> bool {
     w.hosts[at].node.in_doubt_since().is_some()
 }
 
-/// Runs for a minute, during which the host `at` takes no other for down.
+/// Runs for a minute, and asserts that host `at` never confirms another host as down.
 fn run_without_verdict(w: &mut World, at: usize) {
     for _ in 0..1200 {
         w.run(ms(50));

@@ -141,7 +141,7 @@ fn streams_have_a_key_per_direction_and_an_order() {
 }
 
 proptest! {
-    /// The window agrees with a list of all that came.
+    /// The replay window gives the same answers as a set of all counters that were received.
     #[test]
     fn the_window_takes_each_once(counters in prop::collection::vec(1_u64..3000, 1..400)) {
         let mut w = Window::default();
@@ -168,7 +168,8 @@ fn a_sender_that_was_quiet_among_thousands_cannot_be_replayed() {
         from.finish(ENCRYPTION_HEAD_BYTES, &mut bytes);
         bytes
     };
-    let (mut receiver, mut first) = (sender(0), sender(1));
+    let mut receiver = sender(0);
+    let mut first = sender(1);
     let mut open = |bytes: &Vec<u8>| receiver.open(ENCRYPTION_HEAD_BYTES, &mut bytes.clone());
     let [old, late, new] = [(); 3].map(|()| send(&mut first));
     assert_eq!(open(&old), Ok(()));

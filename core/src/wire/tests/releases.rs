@@ -13,7 +13,8 @@ const RELEASES: [(&str, &str); 4] = [
 
 /// Messages with the variants that [`samples`] lacks.
 fn variants() -> Vec<Message> {
-    let (id, addr) = (NodeId::from_bytes([2; 16]), ([10, 0, 0, 9], 8301).into());
+    let id = NodeId::from_bytes([2; 16]);
+    let addr = ([10, 0, 0, 9], 8301).into();
     let claim = |statement| Message::Claim(Claim { record: Arc::new(record(1)), statement });
     let suspect = |evidence| Statement::Suspect { by: id, evidence, confirmations: 1 };
     let hello = |purpose| Message::Hello(Hello { purpose, record: record(1) });
@@ -28,7 +29,8 @@ fn variants() -> Vec<Message> {
         Message::BootstrapReport(BootstrapReport { from, cookie: 5, echo: 6, ask: false, memory })
     };
     let key = || Key::new(&[1; 16]).unwrap();
-    let (label, name) = (Label::new("dc2").unwrap(), Name::new("agent-two").unwrap());
+    let label = Label::new("dc2").unwrap();
+    let name = Name::new("agent-two").unwrap();
     let client = Record {
         meta: Pairs::new([("rack", "7")]).unwrap(),
         name_epoch: 8,
@@ -84,8 +86,8 @@ fn cluster_variants() -> impl Iterator<Item = Message> {
     hellos.into_iter().chain([Message::Reject(Reject::Cluster)])
 }
 
-/// If this fails, do not change the files: members of these versions cannot read the message any
-/// more. Leave it as it was, and add another one.
+/// If this test fails, released versions can no longer read a message. Do not update the recorded
+/// files: restore the message's encoding, and add a new message instead.
 #[test]
 fn messages_of_every_release_are_the_same() {
     let line = |m: Message| {
