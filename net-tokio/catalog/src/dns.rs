@@ -43,14 +43,14 @@ pub struct DnsConfig {
     /// Datacenters that answer for a service without a healthy instance in this one, the nearest
     /// first (`fallback_datacenters`).
     pub fallback_datacenters: Vec<String>,
-    /// Whether the last answer of another datacenter counts while that cannot be reached
-    /// (`allow_stale`).
+    /// Whether to answer from old data while another datacenter cannot be reached, or while this
+    /// agent may be cut off (`allow_stale`).
     pub allow_stale: bool,
-    /// The greatest age of such an answer (`max_stale`).
+    /// The maximum age of the data in a stale answer (`max_stale`).
     pub max_stale: Duration,
     /// DNS servers for other domains. They are tried in this order.
     pub recursors: Vec<SocketAddr>,
-    /// Timeout for each of them (`recursor_timeout`).
+    /// Timeout for each recursor (`recursor_timeout`).
     pub recursor_timeout: Duration,
 }
 
@@ -94,7 +94,8 @@ impl ServiceTtl {
         Self(table)
     }
 
-    /// The TTL of a service: that of its name, or else that of the longest matching beginning.
+    /// The TTL of a service: the entry for its exact name, or else the entry with the longest
+    /// matching prefix.
     pub fn of(&self, name: &str) -> u32 {
         let length = |key: &str| match key.strip_suffix('*') {
             None => key.eq_ignore_ascii_case(name).then_some(usize::MAX),
@@ -122,7 +123,7 @@ pub struct SoaConfig {
 }
 
 impl SoaConfig {
-    /// Refresh, retry and expiry. They are signed in a record.
+    /// The refresh, retry and expiry times, as the signed numbers that an SOA record has.
     fn timers(&self) -> [i32; 3] {
         [self.refresh_s, self.retry_s, self.expire_s].map(|s| i32::try_from(s).unwrap_or(i32::MAX))
     }

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::ServiceRecord;
 
-/// Largest size of a compiled pattern. It is small because the driver compiles patterns between
-/// two packets.
+/// Maximum size of a compiled pattern. It is small because patterns are compiled on the gossip
+/// task, where they delay packets.
 const COMPILED_BYTES: usize = 64 << 10;
 
 /// A user event.
@@ -21,7 +21,7 @@ pub struct FiredEvent {
     pub name: String,
     /// The payload.
     pub payload: Vec<u8>,
-    /// The agents that should receive it.
+    /// The filters that select the agents which receive the event.
     pub filters: Filters,
     /// The version of the event's format, currently 1.
     pub version: u8,
@@ -86,7 +86,7 @@ impl Filters {
     /// Checks all patterns.
     ///
     /// # Errors
-    /// The first [`FilterError`].
+    /// Fails if a pattern is invalid, or if there is a tag filter without a service filter.
     pub fn check(&self) -> Result<(), FilterError> {
         if !self.tag.is_empty() && self.service.is_empty() {
             return Err(FilterError::TagWithoutService);
@@ -139,11 +139,13 @@ impl EventBody {
 
     /// Combines filters and a payload.
     pub fn new(f: &Filters, payload: Vec<u8>) -> Self {
-        let (node, service, tag) = (f.node.clone(), f.service.clone(), f.tag.clone());
+        let node = f.node.clone();
+        let service = f.service.clone();
+        let tag = f.tag.clone();
         Self { version: Self::VERSION, node, service, tag, payload }
     }
 
-    /// What the sender has given.
+    /// The payload, as the application has sent it.
     pub fn payload(&self) -> &[u8] {
         &self.payload
     }
@@ -154,22 +156,25 @@ impl EventBody {
         postcard::to_allocvec(self).unwrap_or_default()
     }
 
-    /// `None`: the bytes are damaged, or of another version.
+    /// Decodes an event's content. Returns `None` if the bytes are damaged, or have another format
+    /// version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let all = postcard::take_from_bytes::<Self>(bytes).ok();
         all.filter(|(w, rest)| w.version == Self::VERSION && rest.is_empty()).map(|(w, _)| w)
     }
 
-    /// For whom the event is.
+    /// The filters that select the agents which receive the event.
     pub fn filters(&self) -> Filters {
         let Self { node, service, tag, .. } = self.clone();
         Filters { node, service, tag }
     }
 
-    /// The event that had this content.
+    /// Combines this content with the ID, name and time of the gossiped event that carried it.
     pub fn into_event(self, e: &UserEvent) -> FiredEvent {
         let filters = self.filters();
-        let (id, name, time) = (e.id, e.name.as_str().to_owned(), e.time);
+        let id = e.id;
+        let name = e.name.as_str().to_owned();
+        let time = e.time;
         FiredEvent { id, name, payload: self.payload, filters, version: self.version, time }
     }
 }

@@ -26,7 +26,7 @@ pub use log::{Log, STEP, Span};
 pub enum What {
     /// A user event.
     Event(EventId),
-    /// Who leads the store. The node is always the same one.
+    /// The Raft leader. All such changes have the same `Key::node`, whichever server leads.
     Leader,
     /// The node itself.
     Node,
@@ -37,68 +37,70 @@ pub enum What {
 /// Names a change.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key {
-    /// In seconds since 1970.
+    /// The time of the change, in seconds since 1970.
     pub at: u64,
     /// What has changed.
     pub what: What,
-    /// The node that it belongs to.
+    /// The node that the change belongs to.
     pub node: NodeId,
 }
 
-/// The state before and after a change. `None`: it did not exist.
+/// The state of a node or record before and after a change. `None` means that it did not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     /// The record before the change.
     pub before: Option<Body>,
-    /// The record after it.
+    /// The record after the change.
     pub after: Option<Body>,
 }
 
-/// The state of a node. It may grow at its end.
+/// The state of a node in the history. New fields must be added at the end, where older versions
+/// ignore them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NodeState {
     /// The member's record.
     pub record: Record,
-    /// Whether it has failed.
+    /// Whether the node has failed.
     pub has_failed: bool,
-    /// What was registered, if it is a node without an agent.
+    /// The registration of an external node. `None` for a node that runs an agent.
     pub host: Option<NodeRecord>,
 }
 
 impl NodeState {
-    /// `None`: it has left, or there is none.
+    /// Encodes the state of a member. Returns `None` if there is no member, or if it has left.
     pub fn of(member: Option<&Member>) -> Option<Body> {
         let m = member.filter(|m| m.status != Status::Left)?;
-        // The rest of the version changes without a visible difference.
+        // Leave out the incarnation, which changes without a visible difference.
         let version = Version { generation: m.record.version.generation, incarnation: 0 };
         let record = Record { version, name_epoch: 0, ..Record::clone(&m.record) };
         encode(&Self { record, has_failed: !m.is_passing(), host: m.external.as_deref().cloned() })
     }
 
-    /// Reads it from an entry of the history.
+    /// Decodes the state of a node from an entry of the history.
     pub fn decode(body: &Body) -> Option<Self> {
         postcard::take_from_bytes(body).ok().map(|(state, _)| state)
     }
 }
 
-/// A user event. It may grow at its end.
+/// A user event in the history. New fields must be added at the end, where older versions ignore
+/// them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct EventState {
-    /// Its name.
+    /// The event's name.
     pub name: String,
-    /// The beginning.
+    /// The first bytes of the event's payload.
     pub payload: Vec<u8>,
-    /// For whom it was sent.
+    /// The filters that selected the event's receivers.
     pub filters: Filters,
 }
 
 impl EventState {
-    /// Reads it from an entry of the history.
+    /// Decodes an event from an entry of the history.
     pub fn decode(body: &Body) -> Option<Self> {
         postcard::take_from_bytes(body).ok().map(|(event, _)| event)
     }
 
-    /// The name, with those for whom it was sent.
+    /// The event's name with its filters, such as `deploy to service web`.
     pub fn title(&self) -> String {
         let to = |what, pattern: &str| match pattern {
             "" => String::new(),
@@ -109,7 +111,7 @@ impl EventState {
     }
 }
 
-/// A state as a part of a [`Change`]. `None`: it is too large.
+/// Encodes a state for a [`Change`]. Returns `None` if it is too large for a record.
 pub fn encode(state: &impl Serialize) -> Option<Body> {
     Body::new(postcard::to_allocvec(state).ok()?).ok()
 }

@@ -22,7 +22,7 @@ pub const LEAD: RecordKind = RecordKind::LEAD;
 const FOLLOW_SUCCESSORS: &str =
     "if new servers have replaced them, this agent follows those within a minute; otherwise, ";
 
-/// The record in which a server says this.
+/// The catalog record with which a server publishes its [`Lead`].
 pub fn record(lead: &Lead) -> Result<(RecordKey, Option<Body>), TooLong> {
     Ok((RecordKey::new(LEAD, "")?, Some(Body::new(lead.encode())?)))
 }
@@ -30,8 +30,9 @@ pub fn record(lead: &Lead) -> Result<(RecordKey, Option<Body>), TooLong> {
 /// What the view says about the servers.
 pub fn members(view: &View) -> Members {
     let bootstrap = view.bootstrap();
-    let (leads, voters) = (view.leads(), view.voters());
-    // One may have become a client.
+    let leads = view.leads();
+    let voters = view.voters();
+    // A voter or former leader may have been restarted as a client, so look those up, too.
     let others = leads.keys().chain(&voters).filter_map(|id| view.member(*id));
     let all = view.servers().chain(others);
     let member = |m: &view::Member| Member {
@@ -61,7 +62,8 @@ pub fn cluster(view: &View) -> Option<ClusterId> {
     if view.local()?.record.role.is_server() {
         return view.bootstrap().quorum.as_ref().map(|quorum| quorum.cluster);
     }
-    // A client learns the quorum of new servers up to a minute after their leader.
+    // After all servers were replaced, a client sees their leader up to a minute before it learns
+    // their quorum. So fall back to any live server that is serving.
     let any = || view.leads().iter().find(|(id, lead)| lead.is_serving && view.is_alive(**id));
     view.lead().map(|(_, lead)| lead).or_else(|| any().map(|(_, lead)| lead))?.cluster
 }
@@ -76,35 +78,43 @@ pub fn broken_disks(view: &View) -> Option<String> {
     let broken = view.leads().iter().filter(|(_, lead)| lead.disk_failed);
     let broken = broken.filter_map(|(id, _)| view.by_id(*id));
     let names: Vec<String> = broken.map(|m| m.record.name.to_string()).collect();
-    (!names.is_empty()).then(|| format!("these cannot write to their disks: {}", names.join(", ")))
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!("these cannot write to their disks: {}", names.join(", ")))
 }
 
-/// Since when keys cannot be changed, in seconds since 1970, and why. `None`: they can, or it is
-/// only a matter of time, or no servers have ever kept any. The time is 0 if it is unknown.
-/// `health_index`: that of the latest change of a member's health.
+/// Since when the store has been unable to write, in seconds since 1970 (0 if unknown), and why.
+/// Returns `None` if writes work, if an election will fix it, or if there has never been a quorum.
+/// `health_index` gives the index of the latest change of a member's health.
 pub fn outage(view: &View, health_index: impl Fn(&view::Member) -> u64) -> Option<(u64, String)> {
     let Some(obstacle) = members(view).obstacle() else {
         let voters = view.voters();
         let has_failed_disk = |id| view.leads().get(&id).is_some_and(|lead| lead.disk_failed);
         let writes = |id: &&NodeId| view.is_alive(**id) && !has_failed_disk(**id);
         let is_enough = 2 * voters.iter().filter(writes).count() > voters.len();
-        return broken_disks(view).filter(|_| !is_enough).map(|why| (0, why));
+        if is_enough {
+            return None;
+        }
+        return broken_disks(view).map(|why| (0, why));
     };
     let Obstacle::Majority { voters, empty, down, .. } = &obstacle else { return None };
     let lost = empty.iter().chain(down).filter_map(|id| view.by_id(*id));
-    // Other agents may remember an earlier time than this one, and DNS waits for a restart.
+    // For a failed server, the health index may give an earlier time, which other agents remember.
+    // A server that has announced a restart still passes, so only its status shows when it went
+    // down.
     let index = |m: &view::Member| match m.is_passing() {
         true => m.status_index,
         false => m.status_index.min(health_index(m)),
     };
     let mut times: Vec<u64> = lost.map(|m| changed_at(index(m)).as_secs()).collect();
     times.sort_unstable();
-    // The one that made it half of them.
+    // The outage began with the loss that brought the missing servers to half of the voters.
     let since = times.get((voters - 1) / 2).or(times.last());
     Some((since.copied().unwrap_or_default(), explain(view, &obstacle)))
 }
 
-/// Explains it to an operator, with what to do.
+/// Explains to an operator why no leader can be elected, and what to do.
 pub fn explain(view: &View, obstacle: &Obstacle) -> String {
     let (cause, advice) = cause_and_advice(view, obstacle);
     format!("{cause}; {advice}")
@@ -128,9 +138,11 @@ pub(crate) fn cause_and_advice(view: &View, obstacle: &Obstacle) -> (String, Str
         names
     };
     let lost = empty.len() + down.len();
-    let (whole, empty, down) = (names(whole), names(empty), names(down));
+    let whole = names(whole);
+    let empty = names(empty);
+    let down = names(down);
     if empty.is_empty() {
-        // This host may be the one that is cut off.
+        // If no other member is alive, this host may be the one that is cut off.
         let is_other = |m: &view::Member| m.record.id != view.local_id && m.status == Status::Alive;
         let advice = match view.members().any(is_other) {
             true => "start them again",

@@ -16,9 +16,9 @@ const FIELD: &str = "Locality";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Locality {
-    /// Such as `eu-west-1`.
+    /// The region, such as `eu-west-1`.
     pub region: String,
-    /// Such as `eu-west-1a`.
+    /// The availability zone, such as `eu-west-1a`.
     pub zone: String,
 }
 

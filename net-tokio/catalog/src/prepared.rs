@@ -15,7 +15,8 @@ use crate::{
 /// The check that says whether the agent of a node is alive.
 const ALIVE: &str = "serfHealth";
 
-/// The instances that somebody finds here, with their nodes, in the order of the nodes in the view.
+/// The instances that a prepared query finds in this datacenter and that `who` may read, with their
+/// nodes, in the view's order of nodes.
 pub fn instances<'a>(
     view: &'a View,
     who: &Who,
@@ -26,22 +27,24 @@ pub fn instances<'a>(
     let Some(service) = service else { return Vec::new() };
     let all = service.instances().iter().filter_map(|i| Some((view.by_id(i.node)?, Arc::clone(i))));
     let all = all.filter(|(_, i)| !wanted.connect || sees(&i.record().name));
-    let mut found: Vec<_> = all.filter(|(m, i)| fits(view, who, (m, i), wanted)).collect();
+    let mut found: Vec<_> = all.filter(|(m, i)| fits(view, who, m, i, wanted)).collect();
     found.sort_by_cached_key(|(m, _)| view.place(m.record.id));
     found
 }
 
-/// [`View::last_resort`] for a prepared query.
+/// The view to answer from if a prepared query finds instances only on silent members. See
+/// [`View::last_resort`].
 pub fn last_resort(view: &View, who: &Who, wanted: &Wanted) -> Option<View> {
     view.last_resort(|view, candidates| {
         for (_, instance) in instances(view, who, wanted) {
-            // The query has decided which health is good enough.
+            // `instances` has already applied the query's health rules, so every result counts as
+            // passing.
             candidates.add(instance.node, CheckStatus::Passing);
         }
     })
 }
 
-fn fits(view: &View, who: &Who, (m, i): (&Member, &Instance), wanted: &Wanted) -> bool {
+fn fits(view: &View, who: &Who, m: &Member, i: &Instance, wanted: &Wanted) -> bool {
     let record = i.record();
     let has = |tag: &str| record.tags.iter().any(|known| known.eq_ignore_ascii_case(tag));
     let has_tag = |tag: &String| tag.strip_prefix('!').map_or_else(|| has(tag), |tag| !has(tag));
@@ -56,7 +59,7 @@ fn fits(view: &View, who: &Who, (m, i): (&Member, &Instance), wanted: &Wanted) -
         && health(view, m, i, wanted.ignore_check_ids.as_deref().unwrap_or_default()) <= worst
 }
 
-/// The worst status of the checks that count.
+/// The worst status among the checks of an instance and its node, except those with `ignored` IDs.
 pub fn health(view: &View, m: &Member, i: &Instance, ignored: &[String]) -> CheckStatus {
     if ignored.is_empty() {
         return view.health(i);

@@ -24,7 +24,7 @@ pub enum CheckStatus {
     /// The check passes with a warning. The instance counts as healthy unless only passing ones
     /// are asked for.
     Warning,
-    /// The check fails. Also what a status of a later version is taken for.
+    /// The check fails. An unknown status from a later version is also read as critical.
     #[default]
     Critical,
 }
@@ -67,20 +67,20 @@ pub struct TaggedAddress {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NamedPort {
-    /// Its name. Case does not matter.
+    /// The port's name. Case does not matter.
     pub name: String,
-    /// Its number.
+    /// The port number.
     pub port: u16,
-    /// Whether clients get it if they do not name a port.
+    /// Whether clients get this port if they do not name one.
     pub default: bool,
 }
 
 /// Share of an instance in SRV answers and load balancing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Weights {
-    /// While all checks pass.
+    /// The weight while all checks pass.
     pub passing: u32,
-    /// While a check warns.
+    /// The weight while a check has a warning.
     pub warning: u32,
 }
 
@@ -90,18 +90,19 @@ impl Default for Weights {
     }
 }
 
-/// A service instance. Its ID is in the key. Name and tags come first, and are also read alone.
+/// A service instance. Its ID is in the record's key. Name and tags must stay the first fields,
+/// because the index decodes them without the rest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceRecord {
     /// The service's name.
     pub name: String,
-    /// Its tags, in the order of the registration.
+    /// The instance's tags, in the order of the registration.
     pub tags: Vec<String>,
-    /// Its address, maybe a host name. Empty: that of the node.
+    /// The instance's IP address or host name. If it is empty, the node's address applies.
     pub address: String,
-    /// Its port; 0 if there is none.
+    /// The instance's port; 0 if there is none.
     pub port: u16,
-    /// Addresses for clients elsewhere.
+    /// Alternative addresses, such as `wan` or `lan_ipv6`.
     pub tagged_addresses: Vec<TaggedAddress>,
     /// Metadata, sorted by key.
     pub meta: Vec<(String, String)>,
@@ -109,7 +110,7 @@ pub struct ServiceRecord {
     pub weights: Weights,
     /// Whether the tags may be changed through the catalog.
     pub enable_tag_override: bool,
-    /// Further fields that are only shown, such as `Kind` or `Proxy`: name, and value as JSON.
+    /// Optional fields of Consul's API, such as `Kind` or `Proxy`: the name, and the value as JSON.
     pub extra: Vec<(String, String)>,
     /// Fields of a later version, encoded.
     #[serde(skip)]
@@ -117,33 +118,34 @@ pub struct ServiceRecord {
 }
 
 impl ServiceRecord {
-    /// A field that is only shown, such as `Kind`.
+    /// Parses one of the optional fields in `extra`, such as `Kind`.
     pub fn extra(&self, name: &str) -> Option<Value> {
         let found = self.extra.iter().find(|(known, _)| known == name);
         found.and_then(|(_, json)| serde_json::from_str(json).ok())
     }
 
-    /// Its named ports. They are among the further fields, which older versions keep and pass on.
+    /// The instance's named ports. They are stored in `extra`, which older versions keep and pass
+    /// on.
     pub fn ports(&self) -> Vec<NamedPort> {
         self.extra("Ports").and_then(|all| serde_json::from_value(all).ok()).unwrap_or_default()
     }
 
-    /// Whether it is neither a proxy nor a gateway.
+    /// Whether the service is neither a proxy nor a gateway.
     pub fn is_ordinary(&self) -> bool {
         self.name != HOST_PROXY && self.extra("Kind").is_none_or(|kind| kind == "typical")
     }
 
-    /// Whether only the proxy of its host can accept encrypted connections for the instance with
-    /// this ID. `covered`: what the other proxies of its node are for: the name of a service in
-    /// lower case, and an ID, or none for all of its instances.
+    /// Whether the instance with this ID depends on the host's proxy to accept mesh connections.
+    /// `covered` lists what the node's other proxies serve: a service name in lower case, with an
+    /// instance ID or with `None` for all its instances.
     pub fn needs_host_proxy(&self, id: &str, covered: &BTreeSet<(String, Option<String>)>) -> bool {
         let has = |id| covered.contains(&(self.name.to_ascii_lowercase(), id));
         let has_own = self.offers().is_some() || has(None) || has(Some(id.to_owned()));
         (self.port > 0 || self.extra("SocketPath").is_some()) && self.is_ordinary() && !has_own
     }
 
-    /// The service to which clients with certificates connect here: that behind a proxy, or this
-    /// one if it uses certificates itself.
+    /// The service for which this instance accepts mesh connections: the destination of a proxy, or
+    /// the instance's own service if it is Connect-native.
     pub fn offers(&self) -> Option<String> {
         if self.extra.is_empty() {
             return None;
@@ -152,20 +154,21 @@ impl ServiceRecord {
             let settings = self.extra("Proxy")?;
             return Some(settings["DestinationServiceName"].as_str()?.to_owned());
         }
-        (self.extra("Connect")?["Native"] == true).then(|| self.name.clone())
+        let is_native = self.extra("Connect")?["Native"] == true;
+        if is_native { Some(self.name.clone()) } else { None }
     }
 }
 
 /// A node without an agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Its ID, a UUID, or empty.
+    /// The node's ID, a UUID, or empty.
     pub id: String,
-    /// Its IP address or host name.
+    /// The node's IP address or host name.
     pub address: String,
-    /// Addresses for certain clients, by name.
+    /// Alternative addresses by name, such as `wan`.
     pub tagged_addresses: Vec<(String, String)>,
     /// Metadata, sorted by key. Version 0.2.0 ignores a node with more than
     /// [`Pairs::RECORD_BYTES`], so the rest is encoded behind the other fields.
@@ -180,7 +183,8 @@ pub struct NodeRecord {
 pub struct CheckRecord {
     /// The check's name.
     pub name: String,
-    /// The instance that it checks. Empty: the node, and so all its instances.
+    /// The ID of the checked instance. Empty for a node check, which applies to all instances on
+    /// the node.
     pub service_id: String,
     /// The result of the last run.
     #[serde(with = "status")]
@@ -201,13 +205,17 @@ pub struct CheckRecord {
 }
 
 impl CheckRecord {
-    /// Sets the stamp, after `since`. It is higher than all earlier ones of the node whenever a
-    /// check is new, becomes critical or recovers. So a session cannot miss a short failure.
+    /// Sets the check's stamp: a number that rises whenever the check is created, becomes critical
+    /// or recovers. Sessions compare it, so that they cannot miss a short failure. Set `since`
+    /// first, because the stamp is stored relative to it.
     #[doc(hidden)]
     pub fn with_stamp(self, stamp: u64) -> Self {
-        // The difference takes one byte for most checks.
-        let ahead = Some(stamp.wrapping_sub(self.since).cast_signed()).filter(|_| stamp > 0);
-        let more = ahead.and_then(|ahead| postcard::to_allocvec(&ahead).ok());
+        if stamp == 0 {
+            return Self { more: Vec::new(), ..self };
+        }
+        // Store the difference from `since`, which takes only one byte for most checks.
+        let ahead = stamp.wrapping_sub(self.since).cast_signed();
+        let more = postcard::to_allocvec(&ahead);
         Self { more: more.unwrap_or_default(), ..self }
     }
 
@@ -228,10 +236,10 @@ impl CheckRecord {
     }
 }
 
-/// Fields of a check that are only shown.
+/// Fields of a check that the HTTP API shows, but that have no effect on health.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckDetails {
-    /// Such as `10s`. Empty if the check does not run by itself.
+    /// The time between two runs, such as `10s`. Empty if the check does not run periodically.
     pub interval: String,
     /// How long one run may take, such as `5s`, or empty.
     pub timeout: String,
@@ -251,7 +259,7 @@ pub(crate) struct ServiceRef<'a> {
     /// Name and tags, encoded.
     pub(crate) head: &'a [u8],
     pub(crate) address: &'a str,
-    /// The whole record, if it has further fields.
+    /// The whole encoded record, if its `extra` is not empty.
     with_extra: Option<&'a [u8]>,
 }
 
@@ -271,11 +279,12 @@ impl<'a> ServiceRef<'a> {
     }
 }
 
-/// The same of a [`CheckRecord`].
+/// What the index needs of a [`CheckRecord`], borrowed from its encoding.
 #[derive(Deserialize)]
 pub(crate) struct CheckRef<'a> {
     _name: &'a [u8],
-    /// Empty also if no instance can have this ID.
+    /// The ID of the checked instance. Empty for a node check, and if the ID is too long to be
+    /// valid.
     pub(crate) service_id: &'a str,
     #[serde(with = "status")]
     pub(crate) status: CheckStatus,
@@ -324,15 +333,15 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Vec<u8>)> {
 macro_rules! codec {
     ($($record:ident)+) => {$(
         impl $record {
-            /// The content of a record with these fields.
+            /// Encodes the fields as the body of a catalog record.
             ///
             /// # Errors
-            /// [`TooLong`]: they take more than [`Body::MAX`] bytes.
+            /// Fails if the encoding takes more than [`Body::MAX`] bytes.
             pub fn encode(&self) -> Result<Body, TooLong> {
                 encode(self, &self.more)
             }
 
-            /// Reads the content of a record. `None` if it is something else.
+            /// Decodes the body of a catalog record. Returns `None` if it is invalid.
             pub fn decode(body: &[u8]) -> Option<Self> {
                 decode(body).map(|(fields, more)| Self { more, ..fields })
             }
@@ -343,10 +352,10 @@ macro_rules! codec {
 codec! { ServiceRecord CheckRecord }
 
 impl NodeRecord {
-    /// The content of a record with these fields.
+    /// Encodes the node as the body of a catalog record.
     ///
     /// # Errors
-    /// [`TooLong`]: they take more than [`Body::MAX`] bytes.
+    /// Fails if the encoding takes more than [`Body::MAX`] bytes.
     pub fn encode(&self) -> Result<Body, TooLong> {
         let mut room = Pairs::RECORD_BYTES;
         let (meta, rest): (Vec<_>, Vec<_>) = self.meta.iter().cloned().partition(|(k, v)| {
@@ -362,7 +371,7 @@ impl NodeRecord {
         encode(&Self { meta, ..self.clone() }, &more)
     }
 
-    /// Reads the content of a record. `None` if it is something else.
+    /// Decodes the body of a catalog record. Returns `None` if it is invalid.
     pub fn decode(body: &[u8]) -> Option<Self> {
         let (mut node, more): (Self, _) = decode(body)?;
         if !more.is_empty() {
@@ -432,7 +441,8 @@ mod tests {
         };
         let [name, service_id, notes, output, kind, definition] =
             texts(["ping", "web-1", "n", "out", "http", "{}"]);
-        let (status, since) = (CheckStatus::Warning, 1_800_000_000);
+        let status = CheckStatus::Warning;
+        let since = 1_800_000_000;
         let check = CheckRecord {
             name,
             service_id,

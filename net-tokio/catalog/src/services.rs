@@ -1,8 +1,8 @@
 //! Definitions of services and health checks, as operators and applications give them.
 //!
-//! - [`fields`] has what they ask for, and [`definition`] checks it.
-//! - [`proxy`] has the rules for sidecars, and [`unsupported`] what of Consul's mesh is refused.
-//! - [`registry`] has those of this agent, and [`output`] shortens what its checks print.
+//! - [`fields`] has the raw fields of a registration, and [`definition`] validates them.
+//! - [`proxy`] has the rules for sidecars, and [`unsupported`] refuses missing mesh features.
+//! - [`registry`] has this agent's services and checks, and [`output`] shortens check output.
 
 pub mod definition;
 pub mod error;

@@ -9,7 +9,7 @@ use quorate_core::{
 
 use crate::view::{AgentInfo, Member, Status, View};
 
-/// The role of its server.
+/// The role of the test cluster's server.
 pub const SERVER: Role = Role::Server { port: 8300, expect: 1, bootstrap: false };
 
 /// A member whose ID and address end with `last`.
@@ -24,7 +24,8 @@ pub fn member(name: &str, last: u8, role: Role, status: Status) -> Member {
             format!("127.0.0.{last}:8301").parse().unwrap(),
         )
     };
-    let (create_index, modify_index) = (u64::from(last), u64::from(last) + 1);
+    let create_index = u64::from(last);
+    let modify_index = u64::from(last) + 1;
     Member {
         create_index,
         modify_index,
@@ -53,7 +54,7 @@ pub fn view(index: u64) -> View {
     view
 }
 
-/// What the server says about itself.
+/// The [`AgentInfo`] of the test cluster's server.
 pub fn info() -> AgentInfo {
     AgentInfo {
         encrypted: false,

@@ -15,8 +15,9 @@ use quorate_core::NodeId;
 
 /// Distance between two indexes of an agent. The remainder identifies the agent.
 pub const STEP: u64 = 1024;
-/// Unit of time in an index, and the beginning of 2026, from which it counts. Programs in Lua print
-/// a number with 14 digits, and all indexes stay below 10^14 until 2056.
+/// An index counts time in units of `UNIT_MS` since `START_MS`, the beginning of 2026. That keeps
+/// indexes below 10^14 until 2056, which matters because clients in Lua print only 14 digits of a
+/// number.
 const UNIT_MS: u64 = 10;
 const START_MS: u64 = 1_767_225_600_000;
 const INDEX_LIMIT: u64 = 100_000_000_000_000;
@@ -43,20 +44,21 @@ pub enum Topic {
     Services,
     /// One service: its instances and their nodes.
     Instances(String),
-    /// The same with all checks.
+    /// One service: its instances, their nodes and all their checks.
     Service(String),
-    /// The instances to which clients of a service connect with certificates, with all checks.
+    /// The mesh endpoints of one service (proxies and Connect-native instances), with all their
+    /// checks.
     Connect(String),
     /// All services with their instances and checks. It changes with each [`Topic::Service`], and
     /// with [`Topic::Checks`] and [`Topic::Nodes`].
     AllInstances,
-    /// What agents were asked to remove or to change.
+    /// The requests to agents to remove a service or check, or to change tags.
     Removals,
     /// Network coordinates.
     Coordinates,
-    /// Who may connect to whom.
+    /// The intentions, which say which services may connect to which.
     Intentions,
-    /// The same, and who was seen to connect to whom.
+    /// The intentions, and the connections that were observed between services.
     Pairs,
     /// User events. They have indexes of their own, see
     /// `EventLog::index`.
@@ -64,8 +66,8 @@ pub enum Topic {
 }
 
 impl Topic {
-    /// All of the ACL replica, with the prepared queries. A new variant would break other crates,
-    /// and no node has this name.
+    /// The topic for the ACL replica, including prepared queries. It is a node with an impossible
+    /// name, because a new variant would break other crates.
     pub fn acls() -> Self {
         Self::Node("\0acls".into())
     }
@@ -90,12 +92,12 @@ impl Topic {
         Self::Service(name.to_ascii_lowercase())
     }
 
-    /// The instances to which clients of the service with this name connect with certificates.
+    /// The mesh endpoints of the service with this name.
     pub fn connect(name: &str) -> Self {
         Self::Connect(name.to_ascii_lowercase())
     }
 
-    /// Whether there is one topic for each name.
+    /// Whether the topic is about a single named node or service.
     pub const fn is_named(&self) -> bool {
         matches!(
             self,
@@ -111,7 +113,7 @@ impl Topic {
 /// The topics that one update has changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Touched(
-    /// Each with whether its name still exists.
+    /// Each topic, and whether the node or service that it names still exists.
     pub Vec<(Topic, bool)>,
 );
 
@@ -131,7 +133,7 @@ impl Touched {
         self.0.push((topic, false));
     }
 
-    /// Whether it has a topic.
+    /// Whether the update contains this topic with this flag.
     #[cfg(feature = "testing")]
     pub fn contains(&self, entry: &(Topic, bool)) -> bool {
         self.0.contains(entry)
@@ -192,15 +194,17 @@ pub fn next_index(index: u64, since_epoch: Duration) -> u64 {
     index.saturating_add(STEP).max(time_part(since_epoch).saturating_add(index % STEP))
 }
 
-/// The index of something that has been known since `index`, but is `since` that second since 1970.
-/// Clocks of other agents may be a little wrong.
+/// Backdates `index`, at which this agent learned of a change, to the second `since` at which the
+/// change happened. It does so only if that was more than 10 s earlier, because the clocks of other
+/// agents may be a little wrong.
 pub fn index_at(index: u64, since: u64) -> u64 {
     let at = |second| time_part(Duration::from_secs(second));
     let is_old = since > 0 && at(since.saturating_add(10)) < index;
     if is_old { at(since) + index % STEP } else { index }
 }
 
-/// The index of a change at this second since 1970, for the agent with this other `index`.
+/// The index of a change at this second since 1970. `index` is any index of the same agent, and
+/// supplies the bits that identify it.
 pub fn index_of(index: u64, second: u64) -> u64 {
     time_part(Duration::from_secs(second)) + index % STEP
 }

@@ -9,10 +9,10 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_enco
 /// What is wrong with a URL, or with `host:port`.
 #[derive(Debug, thiserror::Error)]
 pub enum UrlError {
-    /// It is like `localhost:80/health`, or has another scheme.
+    /// The URL has no scheme, like `localhost:80/health`, or one other than HTTP and HTTPS.
     #[error("the URL must begin with http:// or https://")]
     NoScheme,
-    /// It cannot be parsed.
+    /// The URL cannot be parsed.
     #[error("invalid URL: {0}")]
     Syntax(#[from] http::uri::InvalidUri),
     /// The host is missing.
@@ -26,7 +26,8 @@ pub enum UrlError {
     Port(String),
 }
 
-/// Characters that must not be in a URL. Other programs take them as they are.
+/// Characters that are invalid in a URL. Other programs accept them, so they are escaped instead of
+/// refused.
 const MUST_ESCAPE: &AsciiSet = &CONTROLS
     .add(b' ')
     .add(b'"')
@@ -64,9 +65,9 @@ pub fn resolve(base: &Uri, reference: &str) -> String {
             (authority, without_dots(path))
         }
         None if absolute.is_some() => return reference.to_owned(),
-        None if rest.is_empty() => match base.query().filter(|_| query.is_empty()) {
-            Some(kept) => (here, format!("{}?{kept}", base.path())),
-            None => (here, base.path().to_owned()),
+        None if rest.is_empty() => match base.query() {
+            Some(kept) if query.is_empty() => (here, format!("{}?{kept}", base.path())),
+            _ => (here, base.path().to_owned()),
         },
         None if rest.starts_with('/') => (here, without_dots(rest)),
         None => {
@@ -93,19 +94,19 @@ fn without_dots(path: &str) -> String {
     format!("/{}", kept.join("/"))
 }
 
-/// Where a URL leads.
+/// The scheme, host and port of a URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin {
     /// The name or address. An IPv6 address is in brackets.
     pub host: String,
-    /// A number, unless the URL is invalid.
+    /// The port as it is written. It is a number unless the URL is invalid.
     pub port: String,
     /// Whether the scheme is `https`.
     pub is_tls: bool,
 }
 
 impl Origin {
-    /// That of an `http` or `https` URL.
+    /// The origin of an `http` or `https` URL.
     pub fn of(url: &Uri) -> Result<Self, UrlError> {
         match url.scheme_str().map(str::to_ascii_lowercase).as_deref() {
             Some("http") => Self::with_port(url, "80", false),
@@ -114,10 +115,11 @@ impl Origin {
         }
     }
 
-    /// `default`: the port if the URL has none.
+    /// The origin of a URL with any scheme. `default` is the port to use if the URL has none.
     pub fn with_port(url: &Uri, default: &str, is_tls: bool) -> Result<Self, UrlError> {
         let host = url.host().ok_or(UrlError::NoHost)?.to_owned();
-        // The library has no port if the number is too large.
+        // Read the port from the text, because `Uri::port` treats a number that is too large like a
+        // missing port.
         let port =
             match authority(url).strip_prefix(&*host).map_or("", |rest| rest.trim_matches(':')) {
                 "" => default,
@@ -138,7 +140,7 @@ pub fn authority(url: &Uri) -> &str {
     whole.rsplit_once('@').map_or(whole, |(_, address)| address)
 }
 
-/// The user and the password in a URL. Special characters have codes there.
+/// The percent-decoded user and password in a URL.
 pub fn credentials(url: &Uri) -> Option<(Vec<u8>, Vec<u8>)> {
     let (both, _) = url.authority()?.as_str().rsplit_once('@')?;
     let (user, password) = both.split_once(':').unwrap_or((both, ""));
@@ -146,7 +148,7 @@ pub fn credentials(url: &Uri) -> Option<(Vec<u8>, Vec<u8>)> {
     Some((decoded(user), decoded(password)))
 }
 
-/// The credentials in a URL, as the value of a header.
+/// The credentials in a URL, as the value of an `Authorization: Basic` header.
 pub fn basic(url: &Uri) -> Option<HeaderValue> {
     let (user, password) = credentials(url)?;
     let code = STANDARD.encode([&user[..], b":", &password].concat());
@@ -155,16 +157,22 @@ pub fn basic(url: &Uri) -> Option<HeaderValue> {
     Some(value)
 }
 
-/// Where a URL, which may be invalid, has its password. A user without one is a token.
+/// The byte range of the password in a URL, which may be invalid. A user name without a password
+/// counts as the secret, because it may be a token.
 fn secret(url: &str) -> Option<Range<usize>> {
     let scheme = url.find("://").filter(|at| !url[..*at].contains(['/', '@']));
     let start = scheme.map_or(0, |at| at + "://".len());
     let rest = &url[start..];
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    // What follows the colon is no port, but a password with one of these characters.
+    // If no port follows the colon, `authority` has ended early, at a `/`, `?` or `#` inside the
+    // password.
     let is_cut = !authority.starts_with('[')
         && authority.split_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err());
-    let end = authority.rfind('@').or_else(|| rest.rfind('@').filter(|_| is_cut))?;
+    let end = match authority.rfind('@') {
+        Some(end) => end,
+        None if is_cut => rest.rfind('@')?,
+        None => return None,
+    };
     Some(start + rest[..end].find(':').map_or(0, |at| at + 1)..start + end)
 }
 
@@ -173,13 +181,13 @@ pub fn masked(url: &str) -> String {
     masked_in(url, url)
 }
 
-/// The same for a text that contains the URL, or its beginning.
+/// Replaces the password of `url` with `***` wherever the URL, or its beginning, occurs in `text`.
 pub fn masked_in(text: &str, url: &str) -> String {
     let Some(Range { start, end }) = secret(url) else { return text.to_owned() };
     text.replace(&url[..=end], &format!("{}***@", &url[..start]))
 }
 
-/// Splits `host:port`. Without a host, it is this one.
+/// Splits `host:port`. An empty host means `localhost`.
 pub fn host_and_port(target: &str) -> Result<(&str, u16), UrlError> {
     let (host, port) = target.rsplit_once(':').ok_or(UrlError::NoPort)?;
     let port = port.parse().map_err(|_| UrlError::Port(port.to_owned()))?;

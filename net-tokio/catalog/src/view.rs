@@ -48,7 +48,8 @@ pub use members::Place;
 pub(crate) use server::server_service;
 pub use server::{CONSUL_VERSION, RAFT_PROTOCOL, Replaced, SERF_PROTOCOL, SERVER_SERVICE};
 
-/// The label of the pool in which the servers of all datacenters are. No datacenter has this name.
+/// The label of the WAN gossip pool, which has the servers of all datacenters. No datacenter has
+/// this name.
 pub const ALL_DATACENTERS: &str = "*";
 
 /// The members and the catalog at one moment.
@@ -61,7 +62,7 @@ pub struct View {
     /// The datacenter.
     pub label: Label,
     members: Arc<Members>,
-    /// The members in the order that a request wants.
+    /// The order from [`View::sorted_by`], such as by distance. `None` means the default order.
     sorted: Option<Arc<Sorted>>,
     /// The nodes without an agent.
     pub hosts: Hosts,
@@ -69,15 +70,15 @@ pub struct View {
     pub services: Services,
     /// Whether this agent has compared its services with those of another one since its start.
     pub is_synced: bool,
-    /// Bytes that new services and checks may take, about.
+    /// Approximate number of bytes that the catalog has left for new services and checks.
     pub room: usize,
-    /// What agents were asked to remove.
+    /// The services and checks that their agents were asked to remove.
     pub removals: Removals,
-    /// What tags agents should give their services.
+    /// The tag overrides that agents were asked to apply to their services.
     pub tags: Tags,
-    /// What others have registered on nodes with an agent.
+    /// The services and checks that were registered through the catalog API on nodes with an agent.
     pub temporary: Temporary,
-    /// Where the nodes without an agent are.
+    /// The network coordinates of external nodes.
     pub coordinates: Located,
     knowledge: Knowledge,
     doubt: Option<Duration>,
@@ -86,7 +87,8 @@ pub struct View {
     catalog_digest: u64,
 }
 
-/// Names a member list. It is equal only to itself.
+/// Identifies one version of the member list. Two values are equal only if they refer to the same
+/// allocation.
 #[derive(Clone, Debug)]
 pub struct MembersVersion(Weak<Members>);
 
@@ -133,7 +135,8 @@ impl View {
         self.sorted = None;
     }
 
-    /// Changes whenever something else than the services and nodes without an agent changes.
+    /// A value that changes with the members and with what the servers report, but not with
+    /// services or external nodes.
     pub fn members_version(&self) -> MembersVersion {
         MembersVersion(Arc::downgrade(&self.members))
     }
@@ -143,7 +146,7 @@ impl View {
     #[must_use]
     pub fn sorted_by(&self, mut order: impl FnMut(&Member, &Member) -> std::cmp::Ordering) -> Self {
         let placed = self.coordinates.keys().filter_map(|id| self.hosts.get(*id));
-        let placed = placed.map(|host| Arc::new(host.clone()));
+        let placed = placed.map(|node| Arc::new(node.clone()));
         let mut list: Vec<_> = self.members.iter().cloned().chain(placed).collect();
         list.sort_by(|a, b| order(a, b));
         Self { sorted: Some(Arc::new(Sorted::new(list))), ..self.clone() }
@@ -172,8 +175,8 @@ impl View {
     /// All members: servers first, then by name.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         let sorted = self.sorted.iter().flat_map(|sorted| sorted.list.iter());
-        let usual = self.sorted.is_none().then(|| self.members.iter()).into_iter().flatten();
-        sorted.chain(usual).map(|m| &**m)
+        let usual = if self.sorted.is_none() { Some(self.members.iter()) } else { None };
+        sorted.chain(usual.into_iter().flatten()).map(|m| &**m)
     }
 
     /// All members by ID, and then all nodes without an agent. In this order, a lookup for each
@@ -197,7 +200,8 @@ impl View {
         self.members.count(status)
     }
 
-    /// The nodes whose names may end with a dot and these labels. Letter case does not matter.
+    /// The nodes whose names end with a dot and these labels, ignoring case. The index uses hashes,
+    /// so the result may include other nodes.
     pub fn nodes_below(&self, labels: &str) -> impl Iterator<Item = &Member> {
         self.members.below(labels).chain(self.hosts.below(labels))
     }
@@ -217,7 +221,8 @@ impl View {
         self.member(id).or_else(|| self.hosts.get(id))
     }
 
-    /// The place of a node in the order of this view. External nodes that have none share the last.
+    /// A sort key for a node's position in this view. External nodes without a position all sort
+    /// last.
     pub fn place(&self, id: NodeId) -> Place {
         Place::new(&self.members, self.sorted.as_deref(), id)
     }
@@ -241,7 +246,7 @@ impl View {
         alive.or_else(|| self.hosts.by_ip(ip)).or(member)
     }
 
-    /// Whether a node has an IPv6 address, or a host name.
+    /// Whether any node has an IPv6 address, or a host name.
     pub fn has_ipv6(&self) -> bool {
         self.members.has_ipv6() || self.hosts.has_ipv6()
     }
@@ -265,9 +270,9 @@ impl View {
         self.services.node_status(id)
     }
 
-    /// How many instances of each service pass, warn and fail, by its name in lower case. Only
-    /// those count whose node the caller `sees`. It reads only the records of the other nodes, and
-    /// of those with a problem.
+    /// How many instances of each service pass, warn and fail, by the service's name in lower case.
+    /// Only instances on nodes that the caller `sees` count. To stay fast, it starts from the
+    /// totals, and reads the records only of nodes that are hidden or have a problem.
     pub fn health_counts(
         &self,
         sees: &dyn Fn(Option<&Member>) -> bool,
@@ -276,7 +281,8 @@ impl View {
         let mut all: BTreeMap<_, _> = all.collect();
         for (id, totals) in self.services.all_totals().filter(|(_, totals)| totals.instances > 0) {
             let node = self.by_id(id);
-            let (is_seen, is_up) = (sees(node), node.is_some_and(Member::is_passing));
+            let is_seen = sees(node);
+            let is_up = node.is_some_and(Member::is_passing);
             if is_seen && is_up && !totals.has_failing {
                 continue;
             }
@@ -313,7 +319,7 @@ impl View {
         }
     }
 
-    /// Sets what a server says about the store. `None`: nothing.
+    /// Sets or removes the Raft status that a server has published.
     pub fn set_lead(&mut self, server: NodeId, lead: Option<Lead>) {
         let leads = &mut Arc::make_mut(&mut self.members).leads;
         match lead {
@@ -322,7 +328,7 @@ impl View {
         }
     }
 
-    /// What all servers say about the store.
+    /// The Raft status that each server has published.
     pub fn leads(&self) -> &Leads {
         &self.members.leads
     }
@@ -332,7 +338,7 @@ impl View {
         self.members.bootstrap.quorum.as_ref().map(|quorum| quorum.cluster)
     }
 
-    /// The server that leads the store, with what it says about that.
+    /// The Raft leader, with the status that it has published.
     pub fn lead(&self) -> Option<(NodeId, &Lead)> {
         leader(&self.members.leads, self.cluster(), |id| self.is_alive(id))
     }
@@ -360,16 +366,17 @@ impl View {
         }
     }
 
-    /// The servers that vote: as the servers say, or those that have agreed to begin.
+    /// The Raft voters as the servers report them, or else the voters of the bootstrap quorum.
     pub fn voters(&self) -> Vec<NodeId> {
         let quorum = self.members.bootstrap.quorum.iter();
         let first = quorum.flat_map(|q| &q.voters).map(|v| v.id);
         current_voters(&self.members.leads, self.cluster(), first, |id| self.is_alive(id))
     }
 
-    /// Whether this server has to stay for the others, which count its vote.
+    /// Whether this server must keep running, because other servers count it as a voter.
     pub fn is_needed(&self) -> bool {
-        let (own, voters) = (self.local_id, self.voters());
+        let own = self.local_id;
+        let voters = self.voters();
         let presence = |id| match self.by_id(id).map(|m| m.status) {
             Some(Status::Alive) => Presence::Alive,
             Some(Status::Failed) => Presence::Failed,
@@ -428,8 +435,7 @@ pub struct AgentInfo {
     pub domain: String,
     /// A second DNS domain.
     pub alt_domain: Option<String>,
-    /// Whether answers of other datacenters get the addresses for hosts outside
-    /// (`translate_wan_addrs`).
+    /// Whether answers from other datacenters have WAN addresses (`translate_wan_addrs`).
     pub translates: bool,
     /// The DNS addresses in use.
     pub dns_addrs: Vec<SocketAddr>,
@@ -481,7 +487,8 @@ mod tests {
             let view = View::new(1, id, Label::new("dc1").unwrap(), members.to_vec());
             view.by_name("TWIN").map(|m| m.record.addr.ip().to_string())
         };
-        let (first, later) = (member(5, 0, Status::Alive), member(2, 1, Status::Alive));
+        let first = member(5, 0, Status::Alive);
+        let later = member(2, 1, Status::Alive);
         assert_eq!(found(&[first.clone(), later.clone()]).as_deref(), Some("127.0.0.5"));
         assert_eq!(found(&[later.clone(), first]).as_deref(), Some("127.0.0.5"));
         let gone = member(5, 0, Status::Failed);

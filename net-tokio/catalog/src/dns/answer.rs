@@ -36,7 +36,7 @@ pub struct Question<'a> {
     pub class: DNSClass,
 }
 
-/// Further input of an answer.
+/// What an answer depends on besides the zone, the view and the question.
 #[derive(Clone, Copy, Debug)]
 pub struct Context {
     /// The maximum size of the reply.
@@ -45,7 +45,7 @@ pub struct Context {
     pub is_complete: bool,
     /// Seconds since 1970, used as the serial number of the SOA record.
     pub now_unix_s: u32,
-    /// Whether the answer has the addresses for hosts outside.
+    /// Whether to answer with WAN addresses, for a client in another datacenter.
     pub is_outside: bool,
     /// Determines the random order of service instances.
     pub seed: u64,
@@ -71,7 +71,7 @@ pub struct Answer {
     pub authorities: Vec<Record>,
     /// Related records that save the client another query.
     pub additionals: Vec<Record>,
-    /// For which clients the records are meant, and why there are none (RFC 7871 and 8914).
+    /// EDNS options: the client subnet (RFC 7871) and extended DNS errors (RFC 8914).
     pub options: Vec<EdnsOption>,
 }
 
@@ -82,7 +82,8 @@ pub enum Outcome {
     Reply(Answer),
     /// Forward the query to the recursors.
     Forward,
-    /// Let this datacenter answer. If nobody knows it, send this reply.
+    /// Forward the query to the named datacenter. If that datacenter is unknown, send the given
+    /// reply.
     Pass(String, Answer),
     /// Let the nearest datacenter answer that has a healthy instance. If none has, send this reply.
     FallBack(Answer),
@@ -106,8 +107,9 @@ impl Answer {
     }
 }
 
-/// Answers a question from the view. `who` asks: what that one may not read does not exist.
-/// `prepared`: the prepared query that the question is about, if that is known already.
+/// Answers a question from the view. Nodes and services that the ACLs hide from `who` are treated
+/// as nonexistent. `prepared` is the prepared query that the question names, if the caller has
+/// looked it up already.
 pub fn answer(
     zone: &Zone,
     view: &View,
@@ -129,7 +131,7 @@ pub fn answer(
     match zone.parse(q.name) {
         ParsedName::Outside => outside(),
         ParsedName::Reverse(ip) => {
-            reverse(zone, view, (q, ip), cx, who).map_or_else(outside, Outcome::Reply)
+            reverse(zone, view, q, ip, cx, who).map_or_else(outside, Outcome::Reply)
         }
         ParsedName::Inside(domain, apex, target) => {
             Lookup { zone, view, domain, apex, q, cx, who }.inside(target, prepared)
@@ -142,7 +144,8 @@ pub fn answer(
 fn reverse(
     zone: &Zone,
     view: &View,
-    (q, ip): (Question<'_>, IpAddr),
+    q: Question<'_>,
+    ip: IpAddr,
     cx: Context,
     who: &Who,
 ) -> Option<Answer> {
@@ -151,7 +154,8 @@ fn reverse(
         Some(member) => (node_name(zone, zone.main(), member)?, config.node_ttl_s),
         None => {
             let instance = view.services.by_ip(ip)?;
-            let (service, node) = (instance.record().name, view.by_id(instance.node)?);
+            let service = instance.record().name;
+            let node = view.by_id(instance.node)?;
             if !who.may(Kind::Service, &service, Access::Read) || !sees(who, node) {
                 return None;
             }
@@ -165,7 +169,8 @@ fn reverse(
             let data = RData::PTR(PTR(name));
             reply.answers.push(Record::from_rdata(q.name.clone(), ttl_s, data));
         }
-        // The agent knows nothing about the names around this one.
+        // The SOA record is for this very name, because the agent has no authority over the rest of
+        // the reverse zone.
         RecordType::SOA => reply.answers.push(soa(zone, zone.main(), q.name.clone(), cx)),
         _ => reply.authorities.push(soa(zone, zone.main(), q.name.clone(), cx)),
     }
@@ -175,21 +180,26 @@ fn reverse(
 fn soa(zone: &Zone, domain: &Domain, owner: Name, cx: Context) -> Record {
     let below = |label| domain.child([label]).unwrap_or_else(|| domain.apex.clone());
     let [server, mailbox] = ["ns", "hostmaster"].map(below);
-    let ([refresh, retry, expire], ttl_s) = (zone.config.soa.timers(), zone.config.soa.min_ttl_s);
+    let [refresh, retry, expire] = zone.config.soa.timers();
+    let ttl_s = zone.config.soa.min_ttl_s;
     let data = SOA::new(server, mailbox, cx.now_unix_s, refresh, retry, expire, ttl_s);
     Record::from_rdata(owner, ttl_s, RData::SOA(data))
 }
 
 /// The IP address of a member for this type of question. `None`: it has a host name.
 pub(super) fn node_ip(cx: &Context, m: &Member, kind: RecordType) -> Option<IpAddr> {
-    let outside = m.outside().filter(|_| cx.is_outside);
+    let outside = if cx.is_outside { m.outside() } else { None };
     let outside = outside.and_then(|text| text.parse().ok());
-    outside.or_else(|| version(kind).and_then(|is_v4| m.ip_of(is_v4))).or_else(|| m.ip())
+    outside.or_else(|| asks_for_ipv4(kind).and_then(|is_v4| m.ip_of(is_v4))).or_else(|| m.ip())
 }
 
 /// Whether a question is about IPv4 addresses (`true`) or IPv6 addresses. `None`: neither.
-pub(super) fn version(kind: RecordType) -> Option<bool> {
-    matches!(kind, RecordType::A | RecordType::AAAA).then_some(kind == RecordType::A)
+pub(super) fn asks_for_ipv4(kind: RecordType) -> Option<bool> {
+    match kind {
+        RecordType::A => Some(true),
+        RecordType::AAAA => Some(false),
+        _ => None,
+    }
 }
 
 /// The full DNS name of a member. `None` if its name is not valid in DNS.
@@ -198,14 +208,14 @@ pub(super) fn node_name(zone: &Zone, domain: &Domain, m: &Member) -> Option<Name
     domain.child(parts.chain(["node", zone.datacenter.as_str()]))
 }
 
-/// The name of a host. `None` if it is not valid in DNS.
+/// Parses a host name. `None` if it is not valid in DNS.
 pub(super) fn host_name(text: &str) -> Option<Name> {
     let labels = text.trim_end_matches('.').split('.');
     Name::from_labels(labels.map(str::as_bytes)).ok()
 }
 
-/// The parts of a TXT record with metadata. RFC 1464 requires `key=value`. As in Consul, keys with
-/// the prefix `rfc1035-` are left out.
+/// The parts of a TXT record with metadata, which form `key=value` (RFC 1464). As in Consul, a key
+/// with the prefix `rfc1035-` gives only the value.
 pub(super) fn meta_text<'a>(key: &'a str, value: &'a str) -> [&'a str; 3] {
     match key.get(..8) {
         Some(prefix) if prefix.eq_ignore_ascii_case("rfc1035-") => ["", "", value],
@@ -220,7 +230,7 @@ pub fn address(name: Name, ttl_s: u32, ip: IpAddr) -> Record {
 
 /// Whether a question of this type asks for this kind of address.
 pub fn wants(kind: RecordType, ip: IpAddr) -> bool {
-    kind == RecordType::ANY || version(kind) == Some(ip.is_ipv4())
+    kind == RecordType::ANY || asks_for_ipv4(kind) == Some(ip.is_ipv4())
 }
 
 /// A question about a name in one of the agent's domains.
@@ -228,14 +238,14 @@ pub(super) struct Lookup<'a> {
     pub zone: &'a Zone,
     pub view: &'a View,
     pub domain: &'a Domain,
-    /// How many of the last labels of the name are the nearest [`QueryTarget::Apex`].
+    /// Number of labels at the end of the name that form the nearest [`QueryTarget::Apex`].
     pub apex: usize,
     pub q: Question<'a>,
     pub cx: Context,
     pub who: &'a Who,
 }
 
-/// Whether somebody may read a node.
+/// Whether the ACLs let `who` read this node.
 pub(super) fn sees(who: &Who, m: &Member) -> bool {
     who.may(Kind::Node, m.record.name.as_str(), Access::Read)
 }
@@ -252,7 +262,8 @@ impl<'a> Lookup<'a> {
             };
         }
         let found = match &target {
-            // Some instances are not enough: a load balancer would drop all others.
+            // An incomplete view gives no answer, because a load balancer would drop the instances
+            // that a partial answer lacks.
             QueryTarget::Service(_) | QueryTarget::Prepared(_) if !cx.is_complete => None,
             _ if prepared.is_some() => prepared.and_then(|query| self.prepared(query)),
             QueryTarget::Apex => Some(self.apex()),
@@ -266,7 +277,10 @@ impl<'a> Lookup<'a> {
             | QueryTarget::Virtual(_)
             | QueryTarget::Nothing => None,
         };
-        let found = found.or_else(|| self.has_below(&target).then(Answer::found));
+        let found = match found {
+            None if self.has_below(&target) => Some(Answer::found()),
+            found => found,
+        };
         let knows_absence = cx.is_complete && !view.is_from_disk();
         let code = if knows_absence { ResponseCode::NXDomain } else { ResponseCode::ServFail };
         let mut reply = found.unwrap_or_else(|| Answer { code, ..Answer::found() });
@@ -278,7 +292,9 @@ impl<'a> Lookup<'a> {
             QueryTarget::Virtual(name) if self.who.may(Kind::Service, &name, Access::Read) => {
                 Outcome::Virtual(name, reply)
             }
-            // Another datacenter wants to know what its query finds here.
+            // A prepared query that was passed in is answered only from this datacenter, because
+            // another one may be asking what it finds here. An incomplete view forwards nothing
+            // either.
             _ if prepared.is_some() || !cx.is_complete => Outcome::Reply(reply),
             QueryTarget::Service(_) if falls_back => Outcome::FallBack(reply),
             QueryTarget::Elsewhere(name) => Outcome::Pass(name, reply),
@@ -321,8 +337,8 @@ impl<'a> Lookup<'a> {
         soa(self.zone, self.domain, owner, self.cx)
     }
 
-    /// Whether there are names below one that is nothing itself (RFC 8020). Resolvers that ask for
-    /// one label after the other would stop at it.
+    /// Whether a name without records has other names below it (RFC 8020). It must then not get
+    /// NXDOMAIN, which would stop resolvers that ask for one label after the other.
     pub(super) fn has_below(&self, target: &QueryTarget) -> bool {
         let is_below = |name: &str, above: &str| {
             let start = name.len().checked_sub(above.len() + 1);
@@ -350,8 +366,9 @@ impl<'a> Lookup<'a> {
         }
     }
 
-    /// Answers with the SOA record of a name that has all its names here. The domain itself also
-    /// has name servers. Elsewhere, they would lead resolvers away from the port that they know.
+    /// Answers for a zone apex, such as `consul` or `service.consul`, with its SOA record. Only the
+    /// domain itself also has NS records. Further down, they would lead resolvers away from the
+    /// port that they were configured with.
     fn apex(&self) -> Answer {
         let ttl_s = self.zone.config.node_ttl_s;
         let owner = self.q.name;
@@ -392,7 +409,7 @@ impl<'a> Lookup<'a> {
             }
             // Only a node without an agent can have a host name.
             None if self.q.kind != RecordType::TXT => {
-                let alias = host_name(&member.address()).map(|host| RData::CNAME(CNAME(host)));
+                let alias = host_name(&member.address()).map(|name| RData::CNAME(CNAME(name)));
                 let alias = alias.map(|a| Record::from_rdata(self.q.name.clone(), ttl_s, a));
                 reply.answers.extend(alias);
                 return Some(reply);
@@ -401,7 +418,7 @@ impl<'a> Lookup<'a> {
         }
         if matches!(self.q.kind, RecordType::TXT | RecordType::ANY) {
             reply.answers.extend(self.meta(member));
-        } else if version(self.q.kind).is_some() && self.zone.config.node_meta_txt {
+        } else if asks_for_ipv4(self.q.kind).is_some() && self.zone.config.node_meta_txt {
             reply.additionals.extend(self.meta(member));
         }
         Some(reply)

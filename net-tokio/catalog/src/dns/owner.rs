@@ -1,4 +1,5 @@
-//! Whose name a DNS name is. A certificate for it needs permission for all of its owners.
+//! Finds the nodes, services and prepared queries that a DNS name refers to: its owners. A
+//! certificate for the name needs permission for all of them.
 
 use hickory_proto::rr::Name;
 
@@ -20,12 +21,16 @@ pub enum Owner {
 }
 
 impl Zone {
-    /// The owners of a host name in this datacenter, whether they are healthy or not. Empty: DNS
-    /// cannot have this name. There are several if `a.b` is a service, and `a` a tag of `b`.
+    /// The owners of a DNS name in this datacenter, healthy or not. The list is empty if the agent
+    /// would never resolve the name. It has several entries if `a.b` is a service, and `a` is also
+    /// a tag of the service `b`.
     pub fn owners(&self, view: &View, name: &str) -> Vec<Owner> {
-        let is_host =
+        let is_valid =
             name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-        let parsed = Name::from_labels(name.split('.').map(str::as_bytes)).ok().filter(|_| is_host);
+        if !is_valid {
+            return Vec::new();
+        }
+        let parsed = Name::from_labels(name.split('.').map(str::as_bytes)).ok();
         let Some(ParsedName::Inside(_, _, target)) = parsed.map(|name| self.parse(&name)) else {
             return Vec::new();
         };
@@ -34,7 +39,7 @@ impl Zone {
                 let in_full = self.node_suffixes.iter().map(|suffix| format!("{node}{suffix}"));
                 let all = std::iter::once(node.clone()).chain(in_full);
                 let known = all.filter(|name| view.by_name(name).is_some()).collect();
-                or_else(known, &node).map(Owner::Node).collect()
+                known_or_usual(known, &node).map(Owner::Node).collect()
             }
             QueryTarget::Addr(ip) => {
                 let own = view.local().filter(|own| own.record.addr.ip() == ip);
@@ -49,8 +54,9 @@ impl Zone {
     }
 }
 
-/// The owners that the catalog has, or else the usual one, which may be registered later.
-fn or_else(mut known: Vec<String>, usual: &str) -> impl Iterator<Item = String> + use<> {
+/// The `known` owners without duplicates. If the catalog has none, it is the owner by the `usual`
+/// reading of the name, which may be registered later.
+fn known_or_usual(mut known: Vec<String>, usual: &str) -> impl Iterator<Item = String> + use<> {
     if known.is_empty() {
         known.push(usual.to_owned());
     }
@@ -62,7 +68,8 @@ fn or_else(mut known: Vec<String>, usual: &str) -> impl Iterator<Item = String> 
 fn services(view: &View, asked: &ServiceName) -> Vec<Owner> {
     let (text, is_secure) = match asked {
         ServiceName::Port(name, _) => return services(view, name),
-        // These are for SRV records, not for hosts.
+        // Names like `_web._tcp` are for SRV lookups, and are not host names that a certificate
+        // could have.
         ServiceName::Underscored { .. } => return Vec::new(),
         ServiceName::Plain(text) => (text, false),
         ServiceName::Secure(text) => (text, true),
@@ -76,5 +83,5 @@ fn services(view: &View, asked: &ServiceName) -> Vec<Owner> {
         }),
     };
     let known = readings(text).filter(exists).map(|(name, _)| name.to_owned()).collect();
-    or_else(known, text.rsplit('.').next().unwrap_or_default()).map(Owner::Service).collect()
+    known_or_usual(known, text.rsplit('.').next().unwrap_or_default()).map(Owner::Service).collect()
 }

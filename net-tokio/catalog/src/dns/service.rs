@@ -22,8 +22,8 @@ use store::{
 
 use super::{
     answer::{
-        Answer, Context, Lookup, Question, address, host_name, node_ip, node_name, sees, version,
-        wants,
+        Answer, Context, Lookup, Question, address, asks_for_ipv4, host_name, node_ip, node_name,
+        sees, wants,
     },
     zone::ServiceName,
 };
@@ -46,16 +46,12 @@ pub(super) struct Healthy<'a> {
     instance: &'a Instance,
     pub weight: u16,
     port: u16,
-    /// Its own IP address and port for hosts outside, if those count.
+    /// The instance's WAN address and port, if it has them and the client is in another datacenter.
     outside: Option<(IpAddr, u16)>,
 }
 
 impl<'a> Healthy<'a> {
-    fn new(
-        cx: &Context,
-        (member, instance): (&'a Member, &'a Instance),
-        status: CheckStatus,
-    ) -> Self {
+    fn new(cx: &Context, member: &'a Member, instance: &'a Instance, status: CheckStatus) -> Self {
         let outside = || {
             let all = instance.record().tagged_addresses;
             let wan = all.into_iter().find(|address| address.name == "wan")?;
@@ -66,11 +62,11 @@ impl<'a> Healthy<'a> {
         Self { member, instance, weight: instance.weight(status), port: instance.port, outside }
     }
 
-    /// Selects its port with this name. `None`: it has no such port.
+    /// Selects one of the instance's named ports. `None` if it has no port with this name.
     fn at_port(self, name: &str) -> Option<Self> {
         let all = self.instance.record().ports();
         let port = all.iter().find(|port| port.name.eq_ignore_ascii_case(name))?.port;
-        // The port for hosts outside stands for the default one.
+        // The WAN port replaces only the default port. Other named ports keep their numbers.
         let is_default = port == self.port;
         let outside = self.outside.map(|(ip, wan)| (ip, if is_default { wan } else { port }));
         Some(Self { port, outside, ..self })
@@ -80,9 +76,9 @@ impl<'a> Healthy<'a> {
         self.outside.map_or(self.port, |(_, port)| port)
     }
 
-    /// Its IP address for this type of question. `None`: it has a host name.
+    /// The instance's IP address for this type of question. `None` if its address is a host name.
     pub(super) fn ip(&self, cx: &Context, kind: RecordType) -> Option<IpAddr> {
-        let of_version = || self.instance.ip_of(version(kind)?);
+        let of_version = || self.instance.ip_of(asks_for_ipv4(kind)?);
         match self.instance.address {
             _ if self.outside.is_some() => self.outside.map(|(ip, _)| ip),
             _ if let Some(ip) = of_version() => Some(ip),
@@ -92,14 +88,16 @@ impl<'a> Healthy<'a> {
         }
     }
 
-    /// Its node, if the node's name leads to `ip`: as in Consul, that is only the usual address.
+    /// The instance's node, if the node's DNS name can be the SRV target for `ip`. As in Consul,
+    /// that needs an instance without an address of its own, and `ip` must be the node's main
+    /// address.
     pub(super) fn node_at(&self, ip: IpAddr) -> Option<&'a Member> {
         let has_own = !matches!(self.instance.address, Address::Node);
         Some(self.member).filter(|member| !has_own && member.ip() == Some(ip))
     }
 
-    /// Its host name, if it has no IP address. `None` if the name is not valid in DNS.
-    fn host(&self) -> Option<Name> {
+    /// The host name of an instance that has no IP address. `None` if it is not valid in DNS.
+    fn host_name(&self) -> Option<Name> {
         host_name(&match self.instance.address {
             Address::Host => self.instance.record().address,
             _ => self.member.address(),
@@ -108,15 +106,16 @@ impl<'a> Healthy<'a> {
 }
 
 impl<'a> Lookup<'a> {
-    /// `None`: no healthy instance has this name.
+    /// Answers a lookup of a service. Returns `None` if no healthy instance matches the name.
     pub(crate) fn service(&self, asked: &ServiceName) -> Option<Answer> {
         self.with_instances(asked, |all, ttl_s| self.records(all, ttl_s))
     }
 
-    /// [`View::last_resort`] for the name of a service.
+    /// The view to answer from if all healthy instances of a service are on silent members. See
+    /// [`View::last_resort`].
     pub(super) fn last_resort(&self, asked: &ServiceName) -> Option<View> {
         self.view.last_resort(|view, candidates| {
-            // Every instance has an SRV record, whatever kind of address it has.
+            // Ask for SRV records, because every instance has one, whatever kind of address it has.
             let q = Question { kind: RecordType::SRV, ..self.q };
             Lookup { view, q, ..*self }.with_instances(asked, |healthy, _| {
                 for found in healthy {
@@ -136,7 +135,8 @@ impl<'a> Lookup<'a> {
         write: impl FnOnce(&mut dyn Iterator<Item = Healthy<'_>>, u32) -> T,
     ) -> Option<T> {
         let ((service, all), port) = self.select(asked)?;
-        // A proxy is a service of its own.
+        // A `.connect` lookup finds proxies. Each is a service with its own name, and needs its own
+        // read permission.
         let is_secure = matches!(asked, ServiceName::Secure(_));
         let sees = |i: &Healthy<'_>| {
             !is_secure || self.who.may(Kind::Service, &i.instance.record().name, Access::Read)
@@ -157,10 +157,14 @@ impl<'a> Lookup<'a> {
             _ => false,
         };
         let ttl_s = self.zone.config.service_ttl.of(service.name());
-        Some(write(&mut healthy.take_while(|_| has_records), ttl_s))
+        if has_records {
+            Some(write(&mut healthy, ttl_s))
+        } else {
+            Some(write(&mut std::iter::empty(), ttl_s))
+        }
     }
 
-    /// `None`: a prepared query finds nothing here.
+    /// Answers a prepared query. Returns `None` if it finds no instance in this datacenter.
     pub(crate) fn prepared(&self, query: &Prepared) -> Option<Answer> {
         let found = instances(self.view, self.who, &query.service);
         let ttl = parse_duration(&query.dns.ttl).ok();
@@ -170,7 +174,7 @@ impl<'a> Lookup<'a> {
         );
         let all = found.iter().map(|(member, instance)| {
             let status = self.view.health(instance).min(CheckStatus::Warning);
-            Healthy::new(&self.cx, (member, instance), status)
+            Healthy::new(&self.cx, member, instance, status)
         });
         let all: Vec<_> = all.collect();
         match query.service.near.as_str() {
@@ -194,13 +198,13 @@ impl<'a> Lookup<'a> {
             ServiceName::Port(name, port) => return Some((self.select(name)?.0, Some(port))),
             ServiceName::Underscored { name, tag } => {
                 self.instances(name, tag.as_deref()).or_else(|| {
-                    // `_NAME._TAG._TAG`
+                    // Try the form with several tags: `_NAME._TAG._TAG`.
                     let (name, tags) = name.split_once("._")?;
                     self.instances(name, tags.split("._").chain(tag.as_deref()))
                 })
             }
             ServiceName::Plain(text) => self.tagged(text),
-            // As in Consul, a tag does not matter.
+            // As in Consul, a `.connect` lookup ignores the tag.
             ServiceName::Secure(text) => {
                 let service = readings(text).find_map(|(name, _)| self.readable(name, true));
                 service.map(|service| (service, Cow::Borrowed(service.instances())))
@@ -220,7 +224,10 @@ impl<'a> Lookup<'a> {
             readings(text).find_map(|(name, tags)| {
                 let tags = tags.filter(|tags| tags.contains('.'))?;
                 let (unknown, tags) = split_tags(self.readable(name, false)?, tags);
-                unknown.is_empty().then(|| self.instances(name, tags))?
+                if !unknown.is_empty() {
+                    return None;
+                }
+                self.instances(name, tags)
             })
         })
     }
@@ -248,24 +255,26 @@ impl<'a> Lookup<'a> {
         is_below: impl Fn(&str, &str) -> bool,
     ) -> bool {
         let sees = |name: &str| self.who.may(Kind::Service, name, Access::Read);
-        // `TAG.NAME`, of which the tag has further labels in front.
+        // `above` may be `TAG.NAME`, where `TAG` is only the end of a tag that contains dots.
         let mut tagged =
             readings(above).filter_map(|(name, tag)| self.readable(name, false).zip(tag));
         let is_end = |(service, tag): (&Service, &str)| {
-            // Whole tags can follow it.
+            // Complete tags may stand between the partial tag and the name, so also try without
+            // them.
             let (unknown, _) = split_tags(service, tag);
             service.tags().any(|t| is_below(t, tag) || is_below(t, unknown))
         };
         if tagged.any(is_end) {
             return true;
         }
-        // `_tcp.NAME`, with the name of a port in front.
+        // `above` may be the `_tcp.NAME` of `_PORT._tcp.NAME`.
         if let Some((_, all)) = without_protocol(above).and_then(|name| self.tagged(name))
             && all.iter().any(|i| !i.record().ports().is_empty())
         {
             return true;
         }
-        // `NAME._TAG`, of which the name has further labels in front.
+        // `above` may be `NAME` or `NAME._TAG`, where `NAME` is only the end of a service name that
+        // contains dots.
         let name = above.rsplit_once('.').filter(|(_, tag)| tag.starts_with('_'));
         let name = name.map_or(above, |(name, _)| name);
         self.view.services.listings_below(name).any(|s| is_below(s.name(), name) && sees(s.name()))
@@ -274,17 +283,19 @@ impl<'a> Lookup<'a> {
     /// The healthy instances in random order. The chance to be next is proportional to the weight.
     /// Those without a weight come last. `heaviest` is the highest weight, or more.
     ///
-    /// Most answers contain only a few instances. So the first ones of a long list are drawn: an
-    /// instance counts with a chance of its weight to the highest one. Only if too many draws fail,
-    /// all instances are looked at.
+    /// Most answers contain only a few instances, so the first ones of a long list are found by
+    /// rejection sampling: a random instance is accepted with the probability `weight / heaviest`.
+    /// The remaining instances are scanned only once the draws are used up.
     fn healthy<'i>(
         &'i self,
         all: &'i Instances,
         heaviest: u16,
     ) -> impl Iterator<Item = Healthy<'i>> {
         let length = all.len();
-        let (mut seed, mut draws) = (self.cx.seed, length / 8);
-        let (mut drawn, mut rest) = (BTreeSet::new(), None);
+        let mut seed = self.cx.seed;
+        let mut draws = length / 8;
+        let mut drawn = BTreeSet::new();
+        let mut rest = None;
         std::iter::from_fn(move || {
             while draws > 0 {
                 draws -= 1;
@@ -307,11 +318,14 @@ impl<'a> Lookup<'a> {
         let only_passing = self.zone.config.only_passing;
         let worst = if only_passing { CheckStatus::Passing } else { CheckStatus::Warning };
         let status = self.view.health(instance);
-        let member = self.view.by_id(instance.node).filter(|_| status <= worst)?;
-        sees(self.who, member).then(|| Healthy::new(&self.cx, (member, instance), status))
+        let member = self.view.by_id(instance.node)?;
+        if status > worst || !sees(self.who, member) {
+            return None;
+        }
+        Some(Healthy::new(&self.cx, member, instance, status))
     }
 
-    /// The number of instances in an answer. If there are more, the answer is truncated.
+    /// The maximum number of instances in an answer. If there are more, the answer is truncated.
     pub(super) fn limit(&self) -> usize {
         let fitting = usize::from(self.cx.max_bytes / RECORD_BYTES);
         match self.cx.max_bytes {
@@ -325,7 +339,8 @@ impl<'a> Lookup<'a> {
     fn addresses<'i>(&self, all: impl Iterator<Item = Healthy<'i>>, ttl_s: u32) -> Answer {
         let owner = || self.q.name.clone();
         let mut reply = Answer::found();
-        let (mut seen, mut alias) = (BTreeSet::new(), None);
+        let mut seen = BTreeSet::new();
+        let mut alias = None;
         let most = self.zone.config.a_record_limit.unwrap_or(usize::MAX);
         for i in all {
             match i.ip(&self.cx, self.q.kind) {
@@ -339,20 +354,23 @@ impl<'a> Lookup<'a> {
                         break;
                     }
                 }
-                None if alias.is_none() => alias = i.host(),
+                None if alias.is_none() => alias = i.host_name(),
                 _ => {}
             }
         }
-        if let Some(host) = alias.filter(|_| reply.answers.is_empty()) {
-            reply.answers.push(Record::from_rdata(owner(), ttl_s, RData::CNAME(CNAME(host))));
+        if reply.answers.is_empty()
+            && let Some(alias) = alias
+        {
+            reply.answers.push(Record::from_rdata(owner(), ttl_s, RData::CNAME(CNAME(alias))));
         }
         reply
     }
 
-    /// Answers with ports and names, and with the addresses of these names.
+    /// Answers with SRV records, and adds the addresses of their targets.
     fn targets<'i>(&self, all: impl Iterator<Item = Healthy<'i>>, ttl_s: u32) -> Answer {
         let mut reply = Answer::found();
-        let (mut seen, mut named) = (BTreeSet::new(), BTreeSet::new());
+        let mut seen = BTreeSet::new();
+        let mut named = BTreeSet::new();
         for i in all {
             let Some((target, ip)) = self.target(&i) else { continue };
             if !seen.insert((target.clone(), i.port())) {
@@ -376,7 +394,7 @@ impl<'a> Lookup<'a> {
     /// The name that leads to an instance, and its address: that of the node, unless the instance
     /// has an address of its own.
     fn target(&self, i: &Healthy<'_>) -> Option<(Name, Option<IpAddr>)> {
-        let Some(ip) = i.ip(&self.cx, self.q.kind) else { return Some((i.host()?, None)) };
+        let Some(ip) = i.ip(&self.cx, self.q.kind) else { return Some((i.host_name()?, None)) };
         let node = i.node_at(ip).and_then(|node| node_name(self.zone, self.domain, node));
         let name = node.or_else(|| {
             let hex = match ip {
@@ -435,7 +453,7 @@ fn by_weight<'i>(
         // Each of several exponential variables is the smallest one with a chance proportional to
         // its rate (Efraimidis and Spirakis).
         let time = uniform(&mut seed).ln().abs() / f64::from(i.weight.max(1));
-        // Positive numbers are sorted like their bits.
+        // `f64` is not `Ord`, but the bits of positive floats have the same order as their values.
         Reverse((i.weight == 0, time.to_bits(), at))
     };
     let mut order: BinaryHeap<_> = all.iter().enumerate().map(key).collect();

@@ -1,8 +1,9 @@
 //! The hot path: reads A, AAAA and SRV queries for nodes and services, and writes their replies
 //! straight into a buffer. It leaves everything unusual to [`answer`](super::answer()) and hickory.
 //!
-//! Invariant: a reply from here has the same flags and records as one from there. Only more SRV
-//! records may fit, because hickory compresses no more than the first names.
+//! Invariant: a reply from the hot path has the same flags and records as one from the general
+//! path. It may only have room for more SRV records, because hickory compresses just the first
+//! names of a message.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -25,7 +26,7 @@ const OPT_BYTES: usize = 11;
 /// Size of a record without its data, if its name is a pointer.
 const RECORD_HEAD_BYTES: usize = 12;
 const MAX_NAME_BYTES: usize = 255;
-/// Compression pointers have 14 bits.
+/// Longer replies are left to the general path, because a compression pointer has only 14 bits.
 const MAX_REPLY_BYTES: usize = 0x3fff;
 
 /// A section of a reply. The value is the place of its count in the header.
@@ -36,7 +37,8 @@ enum Section {
     Additional = 10,
 }
 
-/// A usual query.
+/// A query that the hot path can handle: one A, AAAA or SRV question, and no EDNS option but a
+/// cookie.
 #[derive(Debug)]
 pub struct Query<'a> {
     /// The header and the question.
@@ -45,18 +47,20 @@ pub struct Query<'a> {
     kind: RecordType,
     /// The largest UDP reply that the client takes. `None`: the query has no EDNS.
     pub edns_bytes: Option<u16>,
-    /// The first byte of the EDNS flags, with nothing but DO.
+    /// The first byte of the query's EDNS flags, masked to the DO (DNSSEC OK) bit.
     dnssec_ok: u8,
 }
 
 impl<'a> Query<'a> {
-    /// `None`: the packet is something else.
+    /// Parses a packet. Returns `None` if it is not a query for the hot path.
     pub fn parse(packet: &'a [u8]) -> Option<Self> {
-        // QR and the opcode are 0.
+        // Match a standard query (QR and opcode 0) with one question, and no answer or authority
+        // records.
         let [_, _, ..=0x07, _, 0, 1, 0, 0, 0, 0, 0, additionals, question @ ..] = packet else {
             return None;
         };
-        // Without the header, a compression pointer has nothing to point to.
+        // Decode without the header, so that a compressed name fails: its pointer has nothing to
+        // point to.
         let mut decoder = BinDecoder::new(question);
         let name = Name::read(&mut decoder).ok()?;
         let (start, rest) = packet.split_at_checked(HEADER_BYTES + decoder.index() + 4)?;
@@ -73,8 +77,9 @@ impl<'a> Query<'a> {
         Some(Self { start, name, kind: u16::from(kind).into(), edns_bytes, dnssec_ok })
     }
 
-    /// Writes the reply into the empty `out`. `udp_bytes` is the size that its OPT record names.
-    /// `None`: the answer is unusual, and `out` is of no use.
+    /// Writes the reply into the empty `out`. `udp_bytes` is the payload size to advertise in its
+    /// OPT record. Returns `None` if the general path must answer. The caller must then discard
+    /// `out`.
     pub fn reply(
         &self,
         (zone, view, who): (&Zone, &View, &Who),
@@ -83,14 +88,16 @@ impl<'a> Query<'a> {
         out: &mut Vec<u8>,
     ) -> Option<()> {
         let ParsedName::Inside(domain, apex, target) = zone.parse(&self.name) else { return None };
-        // There must be room for `hostmaster` in front of the domain.
+        // Very long domains are left to the general path, because the SOA record puts `hostmaster`
+        // in front of the domain.
         if !cx.is_complete || view.is_from_disk() || domain.apex.len() > MAX_NAME_BYTES / 2 {
             return None;
         }
         let q = Question { name: &self.name, kind: self.kind, class: DNSClass::IN };
         let lookup = Lookup { zone, view, domain, apex, q, cx, who };
         out.extend_from_slice(self.start);
-        // QR and AA with the query's RD; RA with the query's CD.
+        // Header flags: set QR and AA, set RA if there are recursors, and keep the query's RD and
+        // CD.
         out[2] = 0x84 | out[2] & 0x01;
         out[3] = u8::from(!zone.config.recursors.is_empty()) << 7 | out[3] & 0x10;
         out[HEADER_BYTES - 1] = 0;
@@ -109,7 +116,7 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Servers may ignore a cookie (RFC 7873).
+/// Whether the EDNS options are empty or just a cookie, which servers may ignore (RFC 7873).
 fn is_cookie_or_empty(options: &[u8]) -> bool {
     match options {
         [0, 10, 0, length @ 8..=40, cookie @ ..] => cookie.len() == usize::from(*length),
@@ -125,7 +132,7 @@ const fn address_record_bytes(ip: IpAddr) -> usize {
 struct Reply<'a> {
     lookup: &'a Lookup<'a>,
     out: &'a mut Vec<u8>,
-    /// Without the OPT record.
+    /// The maximum size of the reply, not counting the OPT record.
     max_bytes: usize,
 }
 
@@ -165,13 +172,17 @@ impl Reply<'_> {
 
     fn node(&mut self, member: &Member) -> Option<()> {
         let Lookup { zone, q, cx, .. } = self.lookup;
-        let (ip, ttl_s) = (node_ip(cx, member, q.kind)?, zone.config.node_ttl_s);
+        let ip = node_ip(cx, member, q.kind)?;
+        let ttl_s = zone.config.node_ttl_s;
         match wants(q.kind, ip) {
             true => self.address(Section::Answer, HEADER_BYTES, ttl_s, ip),
             false => self.soa(),
         }
         let has_meta = q.kind != RecordType::SRV && zone.config.node_meta_txt;
-        for (key, value) in member.given_meta().take_while(|_| has_meta) {
+        if !has_meta {
+            return Some(());
+        }
+        for (key, value) in member.given_meta() {
             let parts = meta_text(key, value);
             let length = u8::try_from(parts.iter().map(|part| part.len()).sum::<usize>()).ok()?;
             self.pointer(HEADER_BYTES);
@@ -204,10 +215,12 @@ impl Reply<'_> {
     fn targets<'i>(&mut self, all: impl Iterator<Item = Healthy<'i>>, ttl_s: u32) -> Option<()> {
         let Lookup { q, cx, .. } = self.lookup;
         let mut written = BTreeSet::new();
-        let (mut additionals, mut additional_bytes) = (Vec::new(), 0);
+        let mut additionals = Vec::new();
+        let mut additional_bytes = 0;
         let mut name = Vec::with_capacity(MAX_NAME_BYTES);
         for instance in all {
-            let (ip, port) = (instance.ip(cx, q.kind)?, instance.port());
+            let ip = instance.ip(cx, q.kind)?;
+            let port = instance.port();
             let node = instance.node_at(ip).map(|member| member.record.name.as_str());
             if written.contains(&(ip, node, port)) {
                 continue;
@@ -223,7 +236,9 @@ impl Reply<'_> {
             self.head(Section::Answer, RecordType::SRV, ttl_s, 6 + name.len());
             self.out.extend([1, instance.weight, port].map(u16::to_be_bytes).as_flattened());
             written.insert((ip, node, port));
-            additionals.extend(is_new.then_some((self.out.len(), ip)));
+            if is_new {
+                additionals.push((self.out.len(), ip));
+            }
             // RFC 2782 forbids compression here.
             self.out.extend_from_slice(&name);
             if self.is_full_sample() {
@@ -260,40 +275,46 @@ impl Reply<'_> {
             && self.out.len() + bytes <= self.max_bytes
     }
 
-    /// Whether it does not matter if there are further instances.
+    /// Whether the answer is full and needs no TC flag, so that looking for another instance is
+    /// pointless.
     fn is_full_sample(&self) -> bool {
         !self.lookup.zone.config.enable_truncate && !self.has_room(0)
     }
 
-    /// Leaves out the further instances. `None`: not even one has fitted.
+    /// Ends an answer that has no room for more instances, and sets the TC flag if that is enabled.
+    /// Returns `None` if not even one instance has fitted.
     fn cut(&mut self) -> Option<()> {
         self.out[2] |= u8::from(self.lookup.zone.config.enable_truncate) << 1;
         (self.count(Section::Answer) > 0).then_some(())
     }
 
-    /// Must follow the question directly.
+    /// Writes the SOA record of a negative answer. It must be the first record, because its name is
+    /// copied from the end of the question.
     fn soa(&mut self) {
         let Lookup { zone, domain, apex, q, cx, .. } = self.lookup;
-        let (soa, owner) = (&zone.config.soa, self.out.len());
+        let soa = &zone.config.soa;
+        let owner = self.out.len();
         let below = q.name.iter().len() - apex;
         let start = (0..below).fold(HEADER_BYTES, |at, _| at + 1 + usize::from(self.out[at]));
         self.out.extend_from_within(start..owner - 4);
-        // No length of a label is a capital letter.
+        // Lowercasing cannot change the length bytes: they are at most 63, and `A` is 65.
         self.out[owner..].make_ascii_lowercase();
         let domain = self.out.len() - 1 - domain.labels.iter().map(|l| l.len() + 1).sum::<usize>();
-        let hosts: [&[u8]; 2] = [b"\x02ns", b"\x0ahostmaster"];
+        let labels: [&[u8]; 2] = [b"\x02ns", b"\x0ahostmaster"];
         let [refresh, retry, expire] = soa.timers().map(i32::cast_unsigned);
         let numbers = [cx.now_unix_s, refresh, retry, expire, soa.min_ttl_s].map(u32::to_be_bytes);
-        let length = hosts.iter().map(|host| host.len() + 2).sum::<usize>() + size_of_val(&numbers);
+        let length =
+            labels.iter().map(|label| label.len() + 2).sum::<usize>() + size_of_val(&numbers);
         self.head(Section::Authority, RecordType::SOA, soa.min_ttl_s, length);
-        for host in hosts {
-            self.out.extend_from_slice(host);
+        for label in labels {
+            self.out.extend_from_slice(label);
             self.pointer(domain);
         }
         self.out.extend(numbers.as_flattened());
     }
 
-    /// `name`: the place of the record's name in the reply.
+    /// Writes an A or AAAA record. `name` is the offset of an earlier occurrence of its name in the
+    /// reply.
     fn address(&mut self, section: Section, name: usize, ttl_s: u32, ip: IpAddr) {
         let (kind, data): (_, &[u8]) = match ip {
             IpAddr::V4(ip) => (RecordType::A, &ip.octets()),
@@ -325,7 +346,7 @@ impl Reply<'_> {
     }
 }
 
-/// The label of an address below `addr`.
+/// Writes an IP address in hexadecimal, as the first label of `HEX.addr.DATACENTER.DOMAIN`.
 fn hex_address(ip: IpAddr, buffer: &mut [u8; 32]) -> &[u8] {
     let (bits, digits) = match ip {
         IpAddr::V4(ip) => (ip.to_bits().into(), &mut buffer[..8]),

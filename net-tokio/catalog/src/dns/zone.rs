@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{DnsConfig, ServiceTtl, SoaConfig};
 use crate::view::AgentInfo;
 
-/// Kinds of names that no datacenter can be called.
+/// The labels that select a kind of lookup. They are never read as the name of a datacenter.
 const KINDS: [&str; 4] = ["node", "service", "addr", "query"];
 
 /// The transport of a query.
@@ -46,11 +46,13 @@ pub struct Domain {
 /// The agent's domains and DNS settings.
 #[derive(Clone, Debug)]
 pub struct Zone {
-    /// Reverse lookups return names in the first domain.
+    /// The main domain, followed by the alternative one. Reverse lookups return names in the main
+    /// domain.
     domains: Vec<Domain>,
     /// The name of the datacenter, in lower case.
     pub datacenter: String,
-    /// What follows a host's name in DNS, for hosts whose own name contains that already.
+    /// Suffixes such as `.node.consul`. Lookups also try them, to find nodes whose own name already
+    /// ends with one.
     pub(super) node_suffixes: Vec<String>,
     /// Settings of the DNS server.
     pub config: DnsConfig,
@@ -78,7 +80,7 @@ pub enum QueryTarget {
     /// The domain itself, a datacenter, or a kind of names such as `service`. All names below it
     /// are answered here, so it has an SOA record of its own.
     Apex,
-    /// A name that only has others below it.
+    /// A name without records that has other names below it: an empty non-terminal.
     Empty,
     /// A node. The name is in lower case.
     Node(String),
@@ -90,18 +92,19 @@ pub enum QueryTarget {
     Prepared(String),
     /// The virtual address of a service. The name is in lower case.
     Virtual(String),
-    /// Something in this datacenter.
+    /// A name in another datacenter. The string is that datacenter.
     Elsewhere(String),
-    /// This datacenter, if there is one.
+    /// The apex of another datacenter, such as `dc2.consul`. It exists only if that datacenter
+    /// does.
     Datacenter(String),
     /// A name that cannot exist.
     Nothing,
 }
 
-/// Where a name belongs.
-enum Place {
+/// The datacenter that a name refers to.
+enum Location {
     Here,
-    /// In this datacenter.
+    /// Another datacenter, with this name.
     There(String),
     Nowhere,
 }
@@ -118,9 +121,9 @@ pub enum ServiceName {
         /// The tag, unless it is a protocol.
         tag: Option<String>,
     },
-    /// `[TAG.]NAME` before `connect`: where clients with certificates connect.
+    /// `[TAG.]NAME` before `connect`: the mesh endpoints of a service.
     Secure(String),
-    /// One of the first two, followed by `PORT.port`: the port with this name.
+    /// A `Plain` or `Underscored` name followed by `PORT.port`, which selects a named port.
     Port(Box<Self>, String),
 }
 
@@ -222,8 +225,8 @@ impl Zone {
         reverse(&labels).map_or(ParsedName::Outside, ParsedName::Reverse)
     }
 
-    /// What labels before the domain mean, and how many are below the nearest
-    /// [`QueryTarget::Apex`].
+    /// Parses the labels before the domain. Returns how many of them are below the nearest
+    /// [`QueryTarget::Apex`], and what they refer to.
     fn target(&self, labels: &[&[u8]]) -> (usize, QueryTarget) {
         // A dot inside a label is not a separator. No valid name contains one.
         let texts: Option<Vec<&str>> = labels
@@ -244,13 +247,16 @@ impl Zone {
             return None;
         }
         let Some((port, front)) = labels[..at].split_last() else {
-            let is_place = !matches!(self.place(rest), Place::Nowhere);
-            return (is_place && !rest.iter().any(is_kind)).then_some((1, QueryTarget::Empty));
+            let is_place = !matches!(self.place(rest), Location::Nowhere);
+            if !is_place || rest.iter().any(is_kind) {
+                return None;
+            }
+            return Some((1, QueryTarget::Empty));
         };
         let (below, target) = self.without_port(&[front, rest].concat());
         match target {
             QueryTarget::Datacenter(_) if front.is_empty() => Some((labels.len(), target)),
-            // The kind is behind `port`.
+            // The kind, such as `service`, comes after `port`, so `port` is just part of a name.
             _ if below > front.len() || rest.iter().any(is_kind) => None,
             QueryTarget::Service(
                 name @ (ServiceName::Plain(_) | ServiceName::Underscored { .. }),
@@ -265,7 +271,8 @@ impl Zone {
         }
     }
 
-    /// As [`Zone::target`], for a name without a port.
+    /// Parses the labels before the domain of a name that has no `PORT.port`. The result is that of
+    /// [`Zone::target`].
     fn without_port(&self, texts: &[&str]) -> (usize, QueryTarget) {
         let nothing = (texts.len(), QueryTarget::Nothing);
         let kind = texts.iter().rposition(|t| KINDS.contains(t));
@@ -274,11 +281,12 @@ impl Zone {
         let Some(at) = kind else { return self.without_kind(texts) };
         let parts = &texts[..at];
         let target = match (self.place(&texts[at + 1..]), texts[at], parts) {
-            (Place::Nowhere, ..) => return nothing,
-            // The proxy would take it for a service of this datacenter.
-            (Place::There(_), "virtual", _) => return nothing,
-            // An address is the same everywhere.
-            (Place::There(datacenter), kind, _) if kind != "addr" => {
+            (Location::Nowhere, ..) => return nothing,
+            // Virtual IPs of other datacenters are not served, because the local proxy would take
+            // them for services of this datacenter.
+            (Location::There(_), "virtual", _) => return nothing,
+            // An `addr` name contains its own answer, so it need not be forwarded.
+            (Location::There(datacenter), kind, _) if kind != "addr" => {
                 QueryTarget::Elsewhere(datacenter)
             }
             (.., []) => QueryTarget::Apex,
@@ -295,15 +303,15 @@ impl Zone {
         (at, target)
     }
 
-    /// The place of the kind in `[TAG.]NAME.connect` or `NAME.virtual`. A datacenter can have
-    /// these names, too.
+    /// The position of the label `kind` in `[TAG.]NAME.connect` or `NAME.virtual`. `None` if the
+    /// label is missing, or stands for a datacenter with that name.
     fn mesh_kind(&self, labels: &[&str], kind: &str) -> Option<usize> {
         let at = labels.iter().rposition(|label| *label == kind)?;
         let is_service = at > 0 && labels[at - 1].starts_with('_');
         (!is_service && self.datacenter != kind).then_some(at)
     }
 
-    /// Whether a name in a domain ends with this datacenter.
+    /// Whether a name has an explicit datacenter before its domain, as in `web.service.dc1.consul`.
     pub(super) fn names_datacenter(&self, domain: &Domain, name: &Name) -> bool {
         let below = usize::from(name.num_labels()).saturating_sub(domain.labels.len());
         let from_end = |n| below.checked_sub(n).and_then(|at| name.iter().nth(at));
@@ -315,22 +323,22 @@ impl Zone {
         })
     }
 
-    /// The datacenter that the labels after the kind name. Names for several teams also have a
-    /// namespace (`ns`) and a partition (`ap`). Here, everything is in `default`.
-    fn place(&self, labels: &[&str]) -> Place {
+    /// The datacenter that the labels after the kind refer to. Names of Consul Enterprise can also
+    /// have a namespace (`ns`) and a partition (`ap`), of which only `default` exists here.
+    fn place(&self, labels: &[&str]) -> Location {
         let named = match labels {
             [dc] => Some(*dc),
             _ => {
                 let is_known = |pair: &[&str]| matches!(pair, [_, "dc"] | ["default", "ns" | "ap"]);
                 if !labels.chunks(2).all(is_known) {
-                    return Place::Nowhere;
+                    return Location::Nowhere;
                 }
                 labels.chunks(2).find(|pair| pair[1] == "dc").map(|pair| pair[0])
             }
         };
         match named {
-            Some(dc) if dc != self.datacenter => Place::There(dc.to_owned()),
-            _ => Place::Here,
+            Some(dc) if dc != self.datacenter => Location::There(dc.to_owned()),
+            _ => Location::Here,
         }
     }
 
@@ -338,22 +346,23 @@ impl Zone {
     fn without_kind(&self, labels: &[&str]) -> (usize, QueryTarget) {
         let below = labels.iter().take_while(|label| label.starts_with('_')).count();
         let target = match (&labels[..below], self.place(&labels[below..])) {
-            // The rest of a name that ends with a namespace, a partition or `dc1.dc`.
+            // A name such as `dc.consul` exists without records, because `dc1.dc.consul` is below
+            // it. The same holds for `ns` and `ap`.
             ([], _)
                 if let [word @ ("dc" | "ns" | "ap"), rest @ ..] = labels
                     && *word != self.datacenter
                     && rest.len().is_multiple_of(2)
-                    && !matches!(self.place(rest), Place::Nowhere) =>
+                    && !matches!(self.place(rest), Location::Nowhere) =>
             {
                 return (1, QueryTarget::Empty);
             }
-            ([], Place::Here) => QueryTarget::Apex,
-            ([], Place::There(datacenter)) => {
+            ([], Location::Here) => QueryTarget::Apex,
+            ([], Location::There(datacenter)) => {
                 return (labels.len(), QueryTarget::Datacenter(datacenter));
             }
-            ([_, ..], Place::There(datacenter)) => QueryTarget::Elsewhere(datacenter),
-            ([_], Place::Here) => QueryTarget::Empty,
-            ([_, _, ..], Place::Here) => service(&labels[..below]),
+            ([_, ..], Location::There(datacenter)) => QueryTarget::Elsewhere(datacenter),
+            ([_], Location::Here) => QueryTarget::Empty,
+            ([_, _, ..], Location::Here) => service(&labels[..below]),
             _ => {
                 let is_here = labels.last().is_some_and(|last| *last == self.datacenter);
                 return (labels.len() - usize::from(is_here), QueryTarget::Nothing);
@@ -395,7 +404,7 @@ fn service(parts: &[&str]) -> QueryTarget {
         [name @ .., last]
             if parts.len() > 1 && last.starts_with('_') && parts[0].starts_with('_') =>
         {
-            let tag = (*last != "_tcp").then(|| last[1..].to_owned());
+            let tag = if *last == "_tcp" { None } else { Some(last[1..].to_owned()) };
             ServiceName::Underscored { name: name.join(".")[1..].to_owned(), tag }
         }
         _ => ServiceName::Plain(parts.join(".")),
@@ -418,7 +427,10 @@ fn encoded_address(hex: &str) -> Option<IpAddr> {
 fn reverse(labels: &[&[u8]]) -> Option<IpAddr> {
     let octet = |label: &[u8]| -> Option<u8> {
         let is_decimal = label.iter().all(u8::is_ascii_digit);
-        std::str::from_utf8(label).ok().filter(|_| is_decimal)?.parse().ok()
+        if !is_decimal {
+            return None;
+        }
+        std::str::from_utf8(label).ok()?.parse().ok()
     };
     match *labels {
         [d, c, b, a, b"in-addr", b"arpa"] => {

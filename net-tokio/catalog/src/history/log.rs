@@ -1,7 +1,8 @@
 //! The latest changes, in the order of their times.
 //!
-//! Two agents that know the same changes have the same log: of two entries that follow each other
-//! and say the same about something, the earlier one counts.
+//! Agents notice a change at slightly different times, but two agents that know the same changes
+//! must have the same log. So if consecutive entries give a node or record the same state, only the
+//! earlier one is kept.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,50 +15,52 @@ use siphasher::sip::SipHasher13;
 
 use super::{Change, Key, NodeState, What};
 
-/// Bytes in memory, about. The oldest changes make room for new ones.
+/// Approximate limit on the memory of the log. The oldest changes make room for new ones.
 const MAX_BYTES: usize = 15 << 20;
 /// Bytes that a change takes besides its content.
 const OVERHEAD: usize = 400;
-/// Changes are compared in steps of so many seconds.
+/// Agents compare their logs in time slots of this many seconds.
 pub const STEP: u64 = 10;
 
-/// A check that fails within so many seconds around the return of its node fails because of that.
+/// A check that fails within this many seconds of its node's return is attributed to the node's
+/// outage.
 const REJOIN_SECONDS: u64 = 60;
 
-/// Times from the first to before the second one, in seconds since 1970.
+/// A time range in seconds since 1970. The start is included, and the end is not.
 pub type Span = (u64, u64);
 
 type Entry<'a> = (&'a Key, &'a Change);
 
-/// The first possible change at some time.
+/// The lowest possible key at the time `at`, as a bound for range queries.
 fn first(at: u64) -> Key {
     Key { at, what: What::Event(EventId::from_bytes([0; 16])), node: NodeId::from_bytes([0; 16]) }
 }
 
-/// See the module documentation.
+/// The latest changes of nodes, records and the leader, and user events, ordered by time.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
     changes: BTreeMap<Key, Change>,
-    /// The times of all changes of each thing.
+    /// An index of `changes` by what has changed, and then by time.
     times: BTreeSet<(What, NodeId, u64)>,
-    /// The sum of the hashes of all changes in each step.
+    /// The sum of the hashes of all changes in each time slot of [`STEP`] seconds.
     sums: BTreeMap<u64, u64>,
     bytes: usize,
-    /// From when on nothing is missing, in seconds since 1970.
+    /// The time from which the log is complete, in seconds since 1970.
     pub since: u64,
     /// Whether old changes were removed to make room.
     is_full: bool,
-    /// Who leads the store.
+    /// The current Raft leader, encoded as in a [`Change`].
     pub leader: Option<Body>,
-    /// When this agent knew what there is.
+    /// When this run of the agent first had a complete view, in seconds since 1970.
     pub ready: Option<u64>,
-    /// The time before that of which an earlier run knows nothing.
+    /// When the knowledge of the agent's earlier run ends. Changes from then until `ready` were
+    /// missed.
     pub gap: Option<u64>,
     /// Whether there is a file for the changes.
     pub is_saved: bool,
-    /// What the file lacks. `None`: removed.
+    /// The entries that are not yet written to the history file. `None` removes an entry.
     pub news: Vec<(Key, Option<Change>)>,
-    /// Is woken when the file lacks something.
+    /// Wakes the task that writes `news` to the history file.
     pub saver: Option<Waker>,
 }
 
@@ -68,11 +71,13 @@ fn hash(key: &Key, change: &Change) -> u64 {
 }
 
 fn size(change: &Change) -> usize {
-    // The state before is usually that after an earlier change, and in memory only once.
+    // Only `after` counts, because `before` usually shares its memory with the `after` of an
+    // earlier change.
     OVERHEAD + change.after.as_ref().map_or(0, |body| body.len())
 }
 
-/// `None`: this is no state of a node.
+/// Whether an encoded [`NodeState`] is that of a failed node. `None` if the body is missing or is
+/// no node state.
 fn has_failed(body: &Option<Body>) -> Option<bool> {
     Some(NodeState::decode(body.as_ref()?)?.has_failed)
 }
@@ -87,7 +92,7 @@ impl Log {
         }
         if let Some(earlier) = self.changes.get(&key) {
             change.before = earlier.before.clone();
-            // In the same second, it has become what it was before.
+            // Two changes in the same second have cancelled each other out.
             if change.before == change.after {
                 return self.remove(&key);
             }
@@ -99,7 +104,8 @@ impl Log {
     fn make_room(&mut self) {
         while self.bytes > MAX_BYTES {
             let Some(oldest) = self.changes.keys().next().cloned() else { break };
-            (self.since, self.is_full) = (oldest.at + 1, true);
+            self.since = oldest.at + 1;
+            self.is_full = true;
             self.take(&oldest);
         }
     }
@@ -111,24 +117,30 @@ impl Log {
         times.filter_map(|(what, node, at)| self.changes.get_key_value(&Key { at, what, node }))
     }
 
-    /// The second since 1970 at which a node has failed that has not come back. 0: it is unknown.
+    /// When the current failure of a node began, in seconds since 1970. 0 if the log has no such
+    /// failure.
     pub fn failed_since(&self, node: NodeId) -> u64 {
         let latest = self.changes_of(&What::Node, node).rev();
         let failed = latest.take_while(|(_, change)| has_failed(&change.after) == Some(true));
         failed.last().map_or(0, |(key, _)| key.at)
     }
 
-    /// Since which second a node was away that has come back around this `second`.
+    /// If a node came back within a minute of `second`: when its absence began.
     pub fn away_before(&self, node: NodeId, second: u64) -> Option<u64> {
         let is_up = |body| has_failed(body) == Some(false);
         let changes = self.changes_of(&What::Node, node).rev();
         let changes = changes.map(|(key, c)| (key.at, is_up(&c.before), is_up(&c.after)));
         let mut changes = changes.skip_while(|(at, was_up, is_up)| {
-            *at > second + REJOIN_SECONDS || *at + REJOIN_SECONDS >= second && (*was_up || !*is_up)
+            let is_too_late = *at > second + REJOIN_SECONDS;
+            let came_back = !*was_up && *is_up;
+            is_too_late || (*at + REJOIN_SECONDS >= second && !came_back)
         });
         let (at, was_up, is_up) = changes.next()?;
         let is_return = at + REJOIN_SECONDS >= second && !was_up && is_up;
-        let away = changes.take_while(|(_, _, is_up)| is_return && !is_up);
+        if !is_return {
+            return None;
+        }
+        let away = changes.take_while(|(_, _, is_up)| !is_up);
         away.map(|(at, ..)| at).last()
     }
 
@@ -168,7 +180,7 @@ impl Log {
         }
     }
 
-    /// Removes the changes of something that repeat what the one before them says.
+    /// Removes the changes of one node or record that only repeat the state of the previous change.
     fn tidy(&mut self, what: &What, node: NodeId) {
         let all: Vec<_> = self.changes_of(what, node).collect();
         let runs = all.chunk_by(|(_, a), (_, b)| a.after == b.after);
@@ -182,14 +194,15 @@ impl Log {
         self.changes.range(first(from)..first(to.max(from)))
     }
 
-    /// A number for the changes in a span. If two logs have the same, so are the changes. Both
-    /// times are multiples of `STEP`.
+    /// A checksum of the changes in a span, with which two agents compare their logs. Both ends
+    /// must be multiples of `STEP`.
     pub fn sum(&self, (from, to): Span) -> u64 {
         let sums = self.sums.range(from / STEP..to.max(from) / STEP);
         sums.fold(0, |all, (_, sum)| all.wrapping_add(*sum))
     }
 
-    /// From when on to ask others for changes. What has made room for later ones is not missed.
+    /// The earliest time for which to ask other agents for changes. Changes that were dropped for
+    /// lack of room are not fetched again.
     pub fn wanted(&self) -> u64 {
         if self.is_full { self.since.next_multiple_of(STEP) } else { 0 }
     }
@@ -199,8 +212,8 @@ impl Log {
         self.gap.zip(self.ready).unwrap_or_default()
     }
 
-    /// Replaces the changes in a span, apart from those that `keeps` chooses. `since`: from when on
-    /// nothing is missing in the new ones.
+    /// Replaces the changes in a span with `new` from another agent, except those that `keeps`
+    /// selects. `since` is the time from which that agent's log is complete.
     pub fn adopt(
         &mut self,
         span: Span,
@@ -283,7 +296,8 @@ mod tests {
         let record = Record::of_client(node, name, ([127, 0, 0, 1], 8301).into());
         let state =
             |has_failed| encode(&NodeState { record: record.clone(), has_failed, host: None });
-        let (up, down) = (state(false), state(true));
+        let up = state(false);
+        let down = state(true);
         let mut log = Log::default();
         let changes = [(100, None, &up), (1000, up.clone(), &down), (1500, down.clone(), &up)];
         for (at, before, after) in changes {
@@ -326,7 +340,8 @@ mod tests {
                 let seen = changes.iter().filter(|c| c.3 == 2 || c.3 == by);
                 log(&seen.map(|(at, id, value, _)| (at + delay, *id, *value)).collect::<Vec<_>>())
             };
-            let (mut a, mut b) = (seen(0, 0), seen(1, delay));
+            let mut a = seen(0, 0);
+            let mut b = seen(1, delay);
             let all = (0, 50);
             let copy = |log: &Log| log.all().map(|(k, c)| (k.clone(), c.clone())).collect();
             a.adopt(all, 0, copy(&b), |_| true);

@@ -39,7 +39,7 @@ impl Log {
     /// What [`restore`] needs to take the view `now` back to this time, in seconds since 1970.
     ///
     /// # Errors
-    /// When the history begins.
+    /// Fails if the history does not reach back to `at`. The error is the time at which it begins.
     pub fn states_at(&self, now: &View, at: u64) -> Result<PastStates, u64> {
         if at < self.since || self.since == 0 {
             return Err(self.since);
@@ -52,17 +52,18 @@ impl Log {
     }
 }
 
-/// Gives everything in a view another state, with the index at which that has begun.
+/// A copy of the view `now` in which nodes and records have their earlier `states`.
 pub fn restore(now: &View, states: PastStates) -> View {
-    let (mut view, mut records) = (now.clone(), Vec::new());
+    let mut view = now.clone();
+    let mut records = Vec::new();
     for (what, id, body, index) in states {
         match what {
             What::Node => {
                 let member = body.as_ref().and_then(|body| restored(body, index));
                 let offer = member.as_ref().filter(|m| m.external.is_none());
                 records.extend(server_service(id, offer).map(|change| (change, index)));
-                let is_host = member.as_ref().is_some_and(|m| m.external.is_some());
-                if is_host || now.hosts.get(id).is_some() {
+                let is_external = member.as_ref().is_some_and(|m| m.external.is_some());
+                if is_external || now.hosts.get(id).is_some() {
                     view.hosts.set(id, member);
                 } else {
                     view.set_member(id, member);
@@ -72,9 +73,10 @@ pub fn restore(now: &View, states: PastStates) -> View {
             What::Event(_) | What::Leader => {}
         }
     }
-    let (nodes, mut services) = (view.clone(), std::mem::take(&mut view.services));
+    let nodes = view.clone();
+    let mut services = std::mem::take(&mut view.services);
     let name = |id| nodes.by_id(id).map(|m| m.record.name.to_string());
-    // What appears anew has the time of its change.
+    // Remove the records first, so that each is created again with the index of its earlier change.
     let gone = records.iter().map(|(change, _)| RecordChange { body: None, ..change.clone() });
     services.apply(gone.collect(), now.index, name, &mut Touched::default());
     for (change, index) in records {
@@ -84,7 +86,7 @@ pub fn restore(now: &View, states: PastStates) -> View {
     view
 }
 
-/// The node with this state.
+/// Rebuilds a node from an encoded [`NodeState`], with all its indexes set to `index`.
 pub(super) fn restored(body: &Body, index: u64) -> Option<Member> {
     let NodeState { record, has_failed, host } = NodeState::decode(body)?;
     let status = if has_failed { Status::Failed } else { Status::Alive };

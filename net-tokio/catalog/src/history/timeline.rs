@@ -8,7 +8,7 @@ use store::names::{canonical, key};
 use super::{Change, Key, Log, Span, What, past::restored};
 use crate::view::{Member, SERVER_SERVICE, View, server_service};
 
-/// Number of changes that are looked at: the latest ones.
+/// A timeline is computed from at most this many of the latest changes.
 const MAX_CHANGES: usize = 20_000;
 
 /// The number of instances that pass, warn and fail.
@@ -27,19 +27,21 @@ fn name_of(node: Option<&Member>) -> &str {
     node.map_or("", |m| m.record.name.as_str())
 }
 
-/// Undoes the changes of one node, the latest first. So only one node is in memory at a time.
+/// Undoes the changes of one node, the latest first, and adds their effect on each service's counts
+/// to `all`. Working node by node keeps only one node unpacked at a time.
 fn undo(now: &View, id: NodeId, changes: &[&(Key, Change)], sees: SeesNode<'_>, all: &mut Deltas) {
     let earlier = |(key, change): &&(Key, Change)| {
-        let body = change.before.as_ref().filter(|_| key.what == What::Node);
+        let body = if key.what == What::Node { change.before.as_ref() } else { None };
         let node = body.and_then(|body| restored(body, 0));
         let offer = server_service(id, node.as_ref().filter(|m| m.external.is_none()));
         (node, offer.and_then(|offer| offer.body))
     };
     let earlier: Vec<_> = changes.iter().map(earlier).collect();
     let records = now.services.records_on(id);
-    let (mut node, mut outline) = (now.by_id(id), records.outline());
-    let (mut was_seen, mut after) =
-        (sees(name_of(node)), outline.health(node.is_some_and(Member::is_passing)));
+    let mut node = now.by_id(id);
+    let mut outline = records.outline();
+    let mut was_seen = sees(name_of(node));
+    let mut after = outline.health(node.is_some_and(Member::is_passing));
     let mut steps = changes.iter().zip(&earlier).peekable();
     while let Some(((Key { at, what, .. }, change), (member, offer))) = steps.next() {
         match what {
@@ -70,13 +72,14 @@ fn undo(now: &View, id: NodeId, changes: &[&(Key, Change)], sees: SeesNode<'_>, 
                 seconds.entry(*at).or_default()[*health as usize] += sign;
             }
         }
-        (was_seen, after) = (is_seen, before);
+        was_seen = is_seen;
+        after = before;
     }
 }
 
 impl Log {
-    /// The changes of nodes and records after a second, the latest first. Also returns from when on
-    /// they are complete.
+    /// Returns the time from which the result is complete, and the changes of nodes and records
+    /// after the second `from`, the latest first.
     pub fn state_changes(&self, from: u64) -> (u64, Vec<(Key, Change)>) {
         let mut from = from.max(self.since);
         let copy = |(key, change): (&Key, &Change)| (key.clone(), change.clone());
@@ -92,7 +95,8 @@ impl Log {
     }
 }
 
-/// All services in a span. `now`: the current view. `changes`: see [`Log::state_changes`].
+/// The health timeline of each service in a span. It is computed backwards from the current view
+/// `now`, with the `changes` from [`Log::state_changes`].
 pub fn rows(
     now: &View,
     (from, to): Span,
@@ -108,7 +112,9 @@ pub fn rows(
     let row = |(name, mut counts): (String, Counts)| {
         let mut states = Vec::new();
         for (at, delta) in deltas.remove(&name).unwrap_or_default().into_iter().rev() {
-            states.extend((delta != [0; 3] && at < to).then_some((at, counts)));
+            if delta != [0; 3] && at < to {
+                states.push((at, counts));
+            }
             counts = std::array::from_fn(|n| counts[n].saturating_add_signed(-delta[n]));
         }
         states.push((from, counts));

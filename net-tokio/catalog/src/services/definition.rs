@@ -1,6 +1,6 @@
 //! Services and checks as their owner defines them, in configuration files or over HTTP.
 //!
-//! [`ServiceDefinition`] and [`CheckDefinition`] have all defaults, and were checked.
+//! A [`ServiceDefinition`] or [`CheckDefinition`] is validated, and has all defaults filled in.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -35,11 +35,11 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub struct ServiceDefinition {
     /// Unique among the services of this node.
     pub id: String,
-    /// What the catalog tells about it.
+    /// The record that is published in the catalog.
     pub record: ServiceRecord,
-    /// Its checks.
+    /// The instance's health checks.
     pub checks: Vec<CheckDefinition>,
-    /// The proxy that is registered with it.
+    /// The sidecar proxy that is registered together with the instance.
     pub sidecar: Option<Box<ServiceDefinition>>,
 }
 
@@ -52,11 +52,11 @@ pub struct CheckDefinition {
     pub name: String,
     /// Notes for people.
     pub notes: String,
-    /// The service instance that it checks. Empty: the node.
+    /// The ID of the checked service instance. Empty for a node check.
     pub service_id: String,
     /// The status until the first result.
     pub status: CheckStatus,
-    /// How to find the status out.
+    /// The type of the check, with its target.
     #[serde(with = "stored")]
     pub probe: Probe,
     /// Time between two runs. Unused for TTL and alias checks.
@@ -67,7 +67,8 @@ pub struct CheckDefinition {
     pub output_max_size: usize,
     /// Number of consecutive good results before the status becomes passing. 0 means 1.
     pub success_before_passing: u32,
-    /// Number of consecutive failures before the status becomes warning. 0: it does not.
+    /// Number of consecutive failures before the status becomes warning. With 0, failures cause no
+    /// warning.
     #[serde(default)]
     pub failures_before_warning: u32,
     /// Number of consecutive failures before the status becomes critical. 0 means 1.
@@ -95,7 +96,7 @@ pub enum Probe {
     },
     /// A TCP connection to `host:port`.
     Tcp(String),
-    /// The same with a TLS handshake.
+    /// A TCP connection to `host:port`, followed by a TLS handshake.
     TcpTls { target: String, tls: Tls },
     /// An empty datagram to `host:port`. Any answer passes.
     Udp(String),
@@ -112,14 +113,15 @@ pub enum Probe {
     H2Ping { target: String, use_tls: bool, tls: Tls },
     /// A program with its arguments. Exit code 0 passes, and 1 is a warning.
     Script(Vec<String>),
-    /// The same in a Docker container.
+    /// A program that runs in a Docker container. Exit code 0 passes, and 1 is a warning.
     Docker { container: String, args: Vec<String> },
     /// The status of another service, or of a node. Empty names mean this node, or no service.
     Alias { node: String, service: String },
-    /// Critical as long as it exists.
+    /// A maintenance mode: the check is critical as long as it exists.
     #[default]
     Maintenance,
-    /// Docker or Nomad runs it, and the agent copies the result. It is never in `services.json`.
+    /// Docker or Nomad runs the check, and the agent copies the result. Such a check is never saved
+    /// in `services.json`.
     Copied,
     /// Whether the Windows service with this name runs.
     OsService(String),
@@ -160,7 +162,7 @@ impl Probe {
         }
     }
 
-    /// How it verifies certificates, if it can use TLS.
+    /// The TLS settings, if this type of check can use TLS.
     pub const fn tls(&self) -> Option<&Tls> {
         match self {
             Self::Http { tls, .. }
@@ -171,14 +173,15 @@ impl Probe {
         }
     }
 
-    /// Whether it runs a program that its definition names.
+    /// Whether the check runs a program that its definition names.
     pub const fn is_script(&self) -> bool {
         matches!(self, Self::Script(_) | Self::Docker { .. })
     }
 }
 
-/// How a probe is saved. Agents before version 0.3 can read none of the file if it has a probe that
-/// they do not know. For them, each later one must look like an alias of the node.
+/// How a probe is saved. An agent before version 0.3 rejects the whole file if it contains an
+/// unknown type of probe. To allow a downgrade, newer types are saved as an alias check of the
+/// node, with the real probe in the field `instead_of`.
 mod stored {
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
     use serde_json::{Value, json};
@@ -285,7 +288,7 @@ impl ServiceDefinition {
     /// Checks the fields of a service, its checks and its proxy.
     ///
     /// # Errors
-    /// The first [`DefinitionError`].
+    /// Fails if a field of the service, of a check or of the sidecar is missing or invalid.
     pub fn new(mut fields: ServiceFields) -> Result<Self, DefinitionError> {
         proxy::check(&fields)?;
         let sidecar = fields.sidecar.take();
@@ -294,10 +297,11 @@ impl ServiceDefinition {
         Ok(Self { sidecar: sidecar.transpose()?.map(Box::new), ..service })
     }
 
-    /// Checks a service that is written to the catalog. Only agents add tagged addresses.
+    /// Validates a service that is registered through the catalog API. Unlike an agent's own
+    /// services, it gets no automatic tagged addresses.
     ///
     /// # Errors
-    /// The first [`DefinitionError`].
+    /// Fails if a field of the service, of a check or of the sidecar is missing or invalid.
     pub fn for_catalog(fields: ServiceFields) -> Result<Self, DefinitionError> {
         let given: BTreeSet<_> = fields.tagged_addresses.iter().map(|(n, _)| n.clone()).collect();
         let mut service = Self::new(fields)?;
@@ -348,7 +352,7 @@ impl ServiceDefinition {
             };
             let mut others = std::mem::take(&mut record.tagged_addresses);
             others.retain(|tagged| !stale_names.contains(&tagged.name.as_str()));
-            // The address has been checked already.
+            // This cannot fail, because the address was validated when the definition was created.
             record.tagged_addresses =
                 with_families(others, &record.address, record.port).unwrap_or_default();
             record.extra.push((OUTDATED_ADDRESS.to_owned(), sent.to_string()));
@@ -356,9 +360,10 @@ impl ServiceDefinition {
         self
     }
 
-    /// The service without its proxy.
+    /// Validates a service and its checks, and ignores its sidecar.
     pub(super) fn alone(fields: ServiceFields) -> Result<Self, DefinitionError> {
-        let (ports, number) = (fields.named_ports()?, fields.default_port());
+        let ports = fields.named_ports()?;
+        let number = fields.default_port();
         let (name, id) = name_and_id(fields.name, fields.id)?;
         range("the number of tags", i64::try_from(fields.tags.len()).ok(), 0, MAX_TAGS, 0)?;
         let port = |port: Option<i64>| range("port", port, 0, 65_535, 0);
@@ -377,12 +382,15 @@ impl ServiceDefinition {
         ];
         let connect = connect.into_iter().filter_map(|(name, value)| Some((name.into(), value?)));
         let connect: serde_json::Map<_, _> = connect.collect();
+        let ports = if ports.is_empty() { None } else { serde_json::to_string(&ports).ok() };
+        let connect =
+            if connect.is_empty() { None } else { Some(Value::from(connect).to_string()) };
         let extra = [
             ("Kind", fields.kind.map(text)),
             ("SocketPath", fields.socket_path.map(text)),
             ("Proxy", fields.proxy),
-            ("Ports", serde_json::to_string(&ports).ok().filter(|_| !ports.is_empty())),
-            ("Connect", (!connect.is_empty()).then(|| Value::from(connect).to_string())),
+            ("Ports", ports),
+            ("Connect", connect),
         ];
         let extra = extra.into_iter().filter_map(|(name, json)| Some((name.to_owned(), json?)));
         let extra = extra.collect();
@@ -423,7 +431,8 @@ impl ServiceDefinition {
     }
 }
 
-/// The name and the ID of a service. They are limited early, because each check gets a copy.
+/// Validates the name and the ID of a service. Their length is checked first, because each of the
+/// service's checks gets a copy of them.
 fn name_and_id(
     name: Option<String>,
     id: Option<String>,
@@ -439,9 +448,11 @@ impl ServiceFields {
     /// Checks `ports`, and marks the one that is [`ServiceFields::default_port`].
     ///
     /// # Errors
-    /// A port without a valid number, two ports with the same name, or two defaults.
+    /// Fails if a port has no valid number, or if two ports have the same name or are both the
+    /// default.
     pub fn named_ports(&self) -> Result<Vec<NamedPort>, DefinitionError> {
-        let (mut all, mut names) = (Vec::<NamedPort>::new(), BTreeSet::new());
+        let mut all = Vec::<NamedPort>::new();
+        let mut names = BTreeSet::new();
         let mut marked: Option<usize> = None;
         for given in &self.ports {
             let name = given.name.clone().unwrap_or_default();
@@ -457,7 +468,8 @@ impl ServiceFields {
             }
             all.push(NamedPort { name, port, default: false });
         }
-        // Several names can have the same number.
+        // Several names can have the default port number. Prefer the one that was marked as the
+        // default.
         let number = self.default_port();
         let is_default = |at: &usize| Some(all[*at].port.into()) == number;
         if let Some(at) = marked.into_iter().chain(0..all.len()).find(is_default) {
@@ -468,7 +480,7 @@ impl ServiceFields {
 }
 
 impl CheckDefinition {
-    /// What the HTTP API shows of its schedule.
+    /// The check's interval and timeout, as the HTTP API shows them.
     pub fn details(&self) -> CheckDetails {
         if self.interval.is_zero() {
             return CheckDetails::default();
@@ -491,15 +503,16 @@ impl CheckDefinition {
         }
     }
 
-    /// Checks the fields of a check.
+    /// Validates the fields of a health check, and fills in the defaults.
     ///
     /// # Errors
-    /// The first [`DefinitionError`].
+    /// Fails if a field is missing or invalid, or if the fields do not describe exactly one type of
+    /// check.
     pub fn new(fields: CheckFields) -> Result<Self, DefinitionError> {
         let id = fields.id.clone().or_else(|| fields.name.clone());
         let id = id.ok_or(DefinitionError::CheckName)?;
         let status = match fields.status.as_deref().unwrap_or_default() {
-            // Consul takes any word from files. GitLab writes this one.
+            // Consul accepts any status in configuration files, and GitLab's files say `failing`.
             "" | "failing" => CheckStatus::Critical,
             name => {
                 CheckStatus::named(name).ok_or_else(|| DefinitionError::Status(name.to_owned()))?
@@ -527,7 +540,8 @@ impl CheckDefinition {
             )?,
             deregister_after: fields.deregister_critical_service_after.filter(|t| !t.is_zero()),
         };
-        let (warning, critical) = (check.failures_before_warning, check.failures_before_critical);
+        let warning = check.failures_before_warning;
+        let critical = check.failures_before_critical;
         if warning > critical.max(1) {
             return Err(DefinitionError::Failures(warning, critical));
         }
@@ -628,12 +642,13 @@ fn probe(f: CheckFields) -> Result<(&'static str, Probe), DefinitionError> {
         ("listening", f.listening.map(Probe::Listening)),
         ("grpc", f.grpc.map(grpc)),
         ("h2ping", f.h2ping.map(h2ping)),
-        ("args", (!f.args.is_empty()).then_some(f.args).map(script)),
-        ("alias_service", has_alias.then(alias)),
+        ("args", if f.args.is_empty() { None } else { Some(script(f.args)) }),
+        ("alias_service", if has_alias { Some(alias()) } else { None }),
     ];
     let mut all = all.into_iter().filter_map(|(key, probe)| Some((key, probe?)));
     match (all.next(), all.next()) {
-        // Beside another type, version 0.4 has ignored it.
+        // `os_service` counts only if no other type is set. Version 0.4 ignored it beside another
+        // type, and such definitions must keep working.
         (None, _) => match f.os_service {
             Some(name) => Ok(("os_service", Probe::OsService(name))),
             None => Err(DefinitionError::NoType),
@@ -656,7 +671,10 @@ fn range<T: TryFrom<i64>>(
 ) -> Result<T, DefinitionError> {
     let Some(value) = value else { return Ok(default) };
     let wrong = || DefinitionError::Range(key, value, least, most);
-    T::try_from(value).ok().filter(|_| (least..=most).contains(&value)).ok_or_else(wrong)
+    if !(least..=most).contains(&value) {
+        return Err(wrong());
+    }
+    T::try_from(value).map_err(|_| wrong())
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ pub enum LocalError {
     /// The services and checks of all agents take too much memory.
     #[error("{}", CommandError::CatalogFull)]
     CatalogFull,
-    /// The checks of this agent take too much memory. The limit in MiB.
+    /// The checks of this agent take too much memory. The number is the limit in MiB.
     #[error(
         "the checks of this agent are too large; the limit is {0} MiB for all of them, so reduce \
          their Body, Header or OutputMaxSize"
@@ -55,7 +55,7 @@ pub enum LocalError {
     /// There is no such service or check to remove.
     #[error("Unknown {0}")]
     Nothing(String),
-    /// There is no such check, or it has another type.
+    /// There is no check with this ID, or it is not a TTL check.
     #[error("CheckID \"{0}\" does not have associated TTL")]
     NoTtl(String),
     /// A new service cannot be written to disk.
@@ -75,7 +75,7 @@ pub enum LocalError {
         /// Its format version.
         version: u32,
     },
-    /// The node refuses changes.
+    /// The gossip node has refused the change, for the given reason.
     #[error("{0}")]
     Node(String),
     /// The agent is shutting down.

@@ -1,5 +1,5 @@
-//! The fields of services and checks as somebody has given them: in a configuration file, over
-//! HTTP, or to a command. All of these know a field by its name and type here.
+//! The unvalidated fields of services and checks, from a configuration file, an HTTP request or a
+//! command. The parsers for all three look up the names and types of the fields here.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ pub enum Slot<'a> {
 
 /// Fields that can be found by their names.
 pub trait Fields {
-    /// All of them, with their names in files.
+    /// All fields, each with its name in configuration files.
     fn fields(&mut self) -> Vec<(&'static str, Slot<'_>)>;
 
     /// Finds a field. `TLSSkipVerify` and `tls_skip_verify` are the same name.
@@ -45,7 +45,8 @@ pub(super) fn letters(name: &str) -> impl Iterator<Item = u8> {
     name.bytes().filter(|b| *b != b'_').map(|b| b.to_ascii_lowercase())
 }
 
-/// Defines structures with [`Fields`]. Those behind `and` are read in a way of their own.
+/// Defines structs that implement [`Fields`]. The fields after `and` cannot be found by name, so
+/// each parser handles them itself.
 macro_rules! fields {
     ($(
         $(#[$about:meta])*
@@ -80,27 +81,29 @@ fields! {
         meta: Pairs,
         weights: Weights,
         enable_tag_override: Flag,
-        /// `connect-proxy` for a proxy. Others are only shown.
+        /// `connect-proxy` for a proxy, and unset for an ordinary service.
         kind: Text,
-        /// Only shown.
+        /// The Unix socket on which the service listens.
         socket_path: Text,
     } and {
         /// The settings of a proxy as JSON, see [`super::proxy_settings`].
         proxy: Option<String>,
-        /// Whether it uses certificates of services itself (`connect.native`).
+        /// Whether the service speaks the mesh's TLS itself, without a proxy (`connect.native`).
         native: bool,
-        /// The systemd unit whose connections are those of this service (`connect.unit`).
+        /// The systemd unit that runs the service. Its outgoing mesh connections get the service's
+        /// identity (`connect.unit`).
         unit: Option<String>,
-        /// The same for a user (`connect.user`).
+        /// The Unix user that runs the service. Its outgoing mesh connections get the service's
+        /// identity (`connect.user`).
         user: Option<String>,
-        /// The proxy that is registered with it (`connect.sidecar_service`).
+        /// The sidecar proxy to register together with the service (`connect.sidecar_service`).
         sidecar: Option<Box<ServiceFields>>,
         checks: Vec<CheckFields>,
-        /// Its named ports. Without `port`, the default one is the port of the service.
+        /// The service's named ports. If `port` is unset, the default among them takes its place.
         ports: Vec<PortFields>,
     }
 
-    /// An address of a service for some of its clients.
+    /// A tagged address of a service, such as `wan`.
     pub struct AddressFields {
         address: Text,
         port: Number,
@@ -137,16 +140,16 @@ fields! {
         tcp: Text,
         tcp_use_tls: Flag,
         udp: Text,
-        /// Only in quorate.
+        /// A local address on which a socket must be open. Consul has no such check.
         listening: Text,
         grpc: Text,
         grpc_use_tls: Flag,
         h2ping: Text,
-        /// The default is true.
+        /// Whether an `h2ping` check uses TLS. The default is true.
         h2ping_use_tls: Flag,
         args: Texts,
         docker_container_id: Text,
-        /// Only on Windows.
+        /// The name of a Windows service that must be running.
         os_service: Text,
         alias_node: Text,
         alias_service: Text,

@@ -21,7 +21,7 @@ impl Protocol {
     }
 }
 
-/// Reads `IP:PORT`, which `/tcp` or `/udp` can follow. `None`: it is something else.
+/// Parses `IP:PORT`, optionally followed by `/tcp` or `/udp`. Returns `None` for any other text.
 pub fn parse_target(text: &str) -> Option<(SocketAddr, Protocol)> {
     let (address, protocol) = match text.strip_suffix("/udp") {
         Some(address) => (address, Protocol::Udp),

@@ -2,10 +2,10 @@
 
 /// Size of the output that other agents see, in bytes.
 pub(super) const SHOWN_OUTPUT: usize = 300;
-/// Shortest time between two outputs, in seconds.
+/// Minimum time between two published outputs of a check whose status stays the same, in seconds.
 const MIN_UPDATE_SECONDS: u64 = 10;
 
-/// How the output of a program in Python begins if it has failed. The reason is its last line.
+/// The start of a Python traceback. The cause of the failure is in its last line.
 const TRACEBACK: &str = "Traceback ";
 
 /// How a line with an error begins, in lower case.
@@ -15,7 +15,8 @@ const ERRORS: [&str; 3] = ["error", "critical", "fatal"];
 pub fn gist(output: &str) -> &str {
     let mut lines = output.lines().map(str::trim).filter(|line| !line.is_empty());
     let Some(first) = lines.next() else { return "" };
-    // What follows may be a page, in which any word can stand.
+    // An HTTP check appends the response body after `Output:`. Do not search it, because a page can
+    // contain any word.
     if first.contains(" Output: ") {
         return first;
     }
@@ -29,11 +30,12 @@ pub fn gist(output: &str) -> &str {
     lines.find(|line| ERRORS.iter().any(|word| begins(line, word))).unwrap_or(first)
 }
 
-/// Whether others should see a new output of a check that is still not passing. Times are in
-/// seconds since 1970: when the check got its status, when others got an output, and now. The
-/// longer it lasts, the rarer that is, so that thousands of failing checks do not fill the network.
-pub(super) fn is_news((since, told, now): (u64, u64, u64), old: &str, new: &str) -> bool {
-    // Times, counters and IDs do not change the reason.
+/// Whether to publish a new output of a check that is still not passing. The check got its status
+/// at `since`, and its output was last published at `told`. Times are in seconds since 1970. The
+/// longer the status lasts, the rarer the updates, so that thousands of failing checks do not fill
+/// the network.
+pub(super) fn is_news(since: u64, told: u64, now: u64, old: &str, new: &str) -> bool {
+    // Ignore words with digits: times, counters and IDs change while the cause stays the same.
     fn words(text: &str) -> impl Iterator<Item = &str> {
         gist(text).split_whitespace().filter(|word| !word.contains(|c: char| c.is_ascii_digit()))
     }
@@ -41,11 +43,11 @@ pub(super) fn is_news((since, told, now): (u64, u64, u64), old: &str, new: &str)
     now.saturating_sub(told) >= MIN_UPDATE_SECONDS.max(age / 5) && !words(old).eq(words(new))
 }
 
-/// Cuts a text to at most `max` bytes, if possible after a whole word, and marks that. What counts
-/// in a traceback is its end.
+/// Cuts a text to at most `max` bytes, if possible after a whole word, and marks the cut with an
+/// ellipsis. A Python traceback keeps its first line and its end.
 pub(super) fn abridge(text: &mut String, max: usize) {
     const MARK: &str = " …";
-    /// Longest part of a word that is left out.
+    /// At most this many more bytes are dropped in order to end after a whole word.
     const MAX_CUT_BYTES: usize = 40;
     let first = text.lines().next().unwrap_or_default();
     if text.len() > max && first.starts_with(TRACEBACK) && first.len() < max / 2 {
@@ -94,13 +96,13 @@ mod tests {
     fn a_new_reason_is_told_and_a_new_number_is_not() {
         let refused = "HTTP GET http://10.0.0.7/: connection refused";
         let wrong = "HTTP GET http://10.0.0.7/: 503 Service Unavailable";
-        assert!(is_news((100, 100, 110), refused, wrong));
-        assert!(!is_news((100, 100, 109), refused, wrong), "too early");
-        assert!(!is_news((100, 100, 110), wrong, &wrong.replace("10.0", "10.1")));
-        assert!(!is_news((100, 100, 900), "disk full 91%", "disk full 92%"));
-        assert!(is_news((100, 100, 900), "disk full 91%", "database files corrupt"));
-        // After an hour, not more often than every twelve minutes.
-        assert!(!is_news((0, 3000, 3600), refused, wrong));
-        assert!(is_news((0, 2880, 3600), refused, wrong));
+        assert!(is_news(100, 100, 110, refused, wrong));
+        assert!(!is_news(100, 100, 109, refused, wrong), "too early");
+        assert!(!is_news(100, 100, 110, wrong, &wrong.replace("10.0", "10.1")));
+        assert!(!is_news(100, 100, 900, "disk full 91%", "disk full 92%"));
+        assert!(is_news(100, 100, 900, "disk full 91%", "database files corrupt"));
+        // After an hour of failing, the output is published at most every twelve minutes.
+        assert!(!is_news(0, 3000, 3600, refused, wrong));
+        assert!(is_news(0, 2880, 3600, refused, wrong));
     }
 }

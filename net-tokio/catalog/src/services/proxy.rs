@@ -14,9 +14,9 @@ use crate::record::{PROXY, ServiceRecord};
 
 /// The ID of the proxy that is registered together with a service ends with this.
 const SIDECAR: &str = "-sidecar-proxy";
-/// Marks such a proxy in the record, among the fields that are only shown.
+/// The field in `ServiceRecord::extra` that marks a proxy as the sidecar of a service.
 const MARK: &str = "Sidecar";
-/// What is in `Config` belongs to the proxy, and stays as it is.
+/// The setting whose content only the proxy interprets. Its keys are not normalized.
 const FREE: &str = "Config";
 const LOOPBACK: &str = "127.0.0.1";
 
@@ -38,7 +38,8 @@ pub fn proxy_settings(given: Value) -> Value {
         Value::Array(items) => items.into_iter().map(proxy_settings).collect(),
         Value::Object(all) => {
             let each = all.into_iter().filter(|(name, value)| match value.as_object() {
-                // Each of its keys says something, also with `false` or 0.
+                // Within `Config`, even `false` or 0 is meaningful, so only an empty `Config` is
+                // dropped.
                 Some(config) if name.eq_ignore_ascii_case(FREE) => !config.is_empty(),
                 _ => !is_empty(value),
             });
@@ -56,12 +57,13 @@ pub fn proxy_settings(given: Value) -> Value {
     }
 }
 
-/// The settings of the proxy that a service is, or an empty object.
+/// Parses the `Proxy` field of a service. A missing or invalid field gives an empty object.
 fn settings(proxy: Option<&String>) -> Map<String, Value> {
     proxy.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
 }
 
-/// Checks what a proxy needs.
+/// If the service is a proxy, checks that it has a destination and a port or socket, and is not
+/// Connect-native.
 pub(super) fn check(service: &ServiceFields) -> Result<(), DefinitionError> {
     if service.kind.as_deref() != Some(PROXY) {
         return Ok(());
@@ -91,7 +93,7 @@ pub(super) fn sidecar(
     }
     let mut settings = settings(given.proxy.as_ref());
     let is_socket = of.port == 0 && !settings.contains_key("LocalServicePort");
-    let socket = of.extra("SocketPath").filter(|_| is_socket);
+    let socket = if is_socket { of.extra("SocketPath") } else { None };
     let defaults = [
         ("DestinationServiceName", json!(of.name)),
         ("DestinationServiceID", json!(id)),
@@ -110,11 +112,15 @@ pub(super) fn sidecar(
     let mut checks = given.checks;
     if checks.is_empty() {
         let local = settings.get("LocalServiceAddress").and_then(Value::as_str);
-        let host = address.as_deref().or(local).unwrap_or(LOOPBACK).to_owned();
-        let host = if host.contains(':') { format!("[{host}]") } else { host };
+        let target_address = address.as_deref().or(local).unwrap_or(LOOPBACK).to_owned();
+        let target_address = if target_address.contains(':') {
+            format!("[{target_address}]")
+        } else {
+            target_address
+        };
         checks.push(CheckFields {
             name: Some("Connect Sidecar Listening".into()),
-            tcp: Some(format!("{host}:{port}")),
+            tcp: Some(format!("{target_address}:{port}")),
             interval: Some(std::time::Duration::from_secs(10)),
             ..CheckFields::default()
         });
@@ -144,7 +150,7 @@ pub fn sidecar_id(service: &str) -> String {
     format!("{service}{SIDECAR}")
 }
 
-/// Whether a service was registered together with another one.
+/// Whether a service was registered as the sidecar of another one.
 pub(crate) fn is_sidecar(record: &ServiceRecord) -> bool {
     record.extra.iter().any(|(name, _)| name == MARK)
 }
@@ -163,9 +169,9 @@ impl ServiceDefinition {
         }
         for check in &mut self.checks {
             if let Probe::Tcp(target) = &mut check.probe
-                && let Some(host) = target.strip_suffix(":0")
+                && let Some(target_address) = target.strip_suffix(":0")
             {
-                *target = format!("{host}:{port}");
+                *target = format!("{target_address}:{port}");
             }
         }
     }
@@ -192,7 +198,8 @@ mod tests {
 
     #[test]
     fn a_sidecar_gets_the_unix_socket_of_its_service() {
-        let (name, socket_path) = (Some("web".into()), Some("/run/web.sock".into()));
+        let name = Some("web".into());
+        let socket_path = Some("/run/web.sock".into());
         let sidecar = Some(Box::default());
         let service = ServiceFields { name, socket_path, sidecar, ..ServiceFields::default() };
         let sidecar = ServiceDefinition::new(service).unwrap().sidecar.unwrap();

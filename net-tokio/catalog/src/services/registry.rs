@@ -29,7 +29,7 @@ use ports::Ports;
 pub use discovered::{Found, SyncReport};
 pub use settings::{CheckSettings, Scripts, Source};
 
-/// The clocks and tasks of the program that has a registry.
+/// The clocks and tasks that the agent supplies to the registry, which has no IO of its own.
 pub trait Runtime: Debug + Default + 'static {
     /// A point on the monotonic clock.
     type Instant: Copy + Debug;
@@ -49,11 +49,12 @@ pub trait Runtime: Debug + Default + 'static {
 /// A service instance of this agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
-    /// What the catalog tells about it.
+    /// The record that is published in the catalog.
     pub record: ServiceRecord,
-    /// Where it comes from.
+    /// Where the service's definition comes from.
     pub source: Source,
-    /// The tags that it was registered with, if it got others through the catalog.
+    /// The tags that the service was registered with, if they were overridden through the catalog
+    /// API.
     pub first_tags: Option<Vec<String>>,
 }
 
@@ -69,42 +70,45 @@ pub struct Outcome {
 /// A check of this agent.
 #[derive(Debug)]
 pub struct Check<R: Runtime> {
-    /// Its definition.
+    /// The check's definition.
     pub definition: CheckDefinition,
-    /// Where it comes from.
+    /// Where the definition comes from.
     pub source: Source,
     /// The latest result.
     pub latest: Outcome,
     /// What other agents see: the status, and its latest reason in a few words.
     pub shown: Outcome,
     /// When `shown` changed, in seconds since 1970. 0: before the start of the agent.
-    told: u64,
+    published_at: u64,
     /// When the status changed to that of `shown`, in seconds since 1970.
     pub since: u64,
-    /// See [`CheckRecord::with_stamp`].
+    /// A number that rises when the check is created, becomes critical or recovers. See
+    /// [`CheckRecord::with_stamp`].
     #[doc(hidden)]
     pub stamp: u64,
-    /// When it was registered, or its application reported a result.
+    /// When the check was registered, or when its application last reported a result.
     pub reported: R::Instant,
-    /// When it became critical.
+    /// When the check became critical. `None` while it is not.
     pub critical_since: Option<R::Instant>,
-    /// It runs the check.
+    /// The task that runs the check.
     pub runner: Option<R::Task>,
-    /// It removes the service when the check was critical for too long.
+    /// The task that deregisters the service once the check has been critical for too long.
     pub removal: Option<R::Task>,
 }
 
 impl<R: Runtime> Check<R> {
     fn new(definition: CheckDefinition, source: Source) -> Self {
         let latest = Outcome { status: definition.status, output: String::new() };
-        let (shown, critical_since) = (latest.clone(), latest.critical_since::<R>(None));
-        let (reported, since) = (R::now(), R::unix_seconds());
+        let shown = latest.clone();
+        let critical_since = latest.critical_since::<R>(None);
+        let reported = R::now();
+        let since = R::unix_seconds();
         Self {
             definition,
             source,
             latest,
             shown,
-            told: since,
+            published_at: since,
             since,
             stamp: 0,
             reported,
@@ -118,12 +122,14 @@ impl<R: Runtime> Check<R> {
 impl Outcome {
     /// Since when a check with this result is critical.
     fn critical_since<R: Runtime>(&self, before: Option<R::Instant>) -> Option<R::Instant> {
-        let is_critical = self.status == CheckStatus::Critical;
-        is_critical.then(|| before.unwrap_or_else(R::now))
+        if self.status != CheckStatus::Critical {
+            return None;
+        }
+        Some(before.unwrap_or_else(R::now))
     }
 }
 
-/// A check has another status.
+/// A change of a check's published status or output.
 #[derive(Debug, PartialEq, Eq)]
 pub struct StatusChange {
     /// The status before.
@@ -132,7 +138,7 @@ pub struct StatusChange {
     pub new: Outcome,
 }
 
-/// See the module documentation.
+/// The services and checks of this agent, and which of them remain to be published or saved.
 #[derive(Debug, Default)]
 pub struct Registry<R: Runtime> {
     services: BTreeMap<String, Service>,
@@ -140,19 +146,21 @@ pub struct Registry<R: Runtime> {
     checks: Checks<R>,
     /// Settings for all checks.
     pub settings: CheckSettings,
-    /// Bytes that the catalog has left for new services and checks. `None`: it does not matter.
+    /// Bytes that the catalog has left for new services and checks. With `None`, no limit is
+    /// enforced.
     pub room: Option<usize>,
     /// Name of this node.
     pub node: String,
-    /// Records that the node has not been told of.
+    /// Changed records that have not been handed to the gossip node yet.
     unpublished: BTreeSet<RecordKey>,
     /// Services and checks that have changed since they were saved.
     unsaved: BTreeSet<RecordKey>,
     /// Checks that are new, or have another definition or status.
     unsettled: Vec<String>,
-    /// What an earlier run has left and nobody has registered again.
+    /// The services and checks that were restored from disk, and have not been registered again
+    /// since.
     restored: BTreeSet<RecordKey>,
-    /// The names of services from files and containers that it may announce. `None`: all.
+    /// The service names from files and containers that this host may publish. `None` allows all.
     allowed: Option<BTreeSet<String>>,
     /// The IDs of the services that a host's token has registered, and whether they are withheld.
     bound: BTreeMap<String, bool>,
@@ -177,13 +185,16 @@ impl<R: Runtime> Registry<R> {
 
     /// The checks of a service instance, and those of the node.
     pub fn checks_for(&self, service_id: &str) -> impl Iterator<Item = &Check<R>> {
-        let own = self.checks.of(service_id).filter(|_| !service_id.is_empty());
-        let mut all: Vec<_> = self.checks.of("").chain(own).collect();
+        let mut all: Vec<_> = self.checks.of("").collect();
+        if !service_id.is_empty() {
+            all.extend(self.checks.of(service_id));
+        }
         all.sort_by(|a, b| a.definition.id.cmp(&b.definition.id));
         all.into_iter()
     }
 
-    /// A check to change. It must keep its definition.
+    /// Mutable access to a check. The caller must not change its definition, on which the indexes
+    /// depend.
     pub fn check_mut(&mut self, id: &str) -> Option<&mut Check<R>> {
         self.checks.get_mut(id)
     }
@@ -192,7 +203,8 @@ impl<R: Runtime> Registry<R> {
     /// status. Others of the service stay, unless `replace_checks` is set.
     ///
     /// # Errors
-    /// [`LocalError`]. Nothing has changed then.
+    /// Fails if a record is too large, a check is not allowed on this agent, no sidecar port is
+    /// free, or a capacity limit is reached. Nothing has changed then.
     pub fn put_service(
         &mut self,
         service: ServiceDefinition,
@@ -216,14 +228,15 @@ impl<R: Runtime> Registry<R> {
         source: Source,
         replace_checks: bool,
     ) {
-        // Checks that Docker or Nomad has given an earlier service say nothing about this one.
+        // Drop the checks that Docker or Nomad has given an earlier service with this ID, because
+        // they say nothing about the new one.
         self.remove_checks_of(&id, |c| matches!(c.source, Source::Found(_)) && c.source != source);
         if replace_checks {
             self.remove_checks_of(&id, |c| !checks.iter().any(|new| new.id == c.definition.id));
         }
         self.restored.remove(&key);
         let service = Service { record, source, first_tags: None };
-        // Some programs register everything again and again.
+        // Save only real changes, because some programs repeat their registrations constantly.
         if self.services.get(&id) != Some(&service) {
             self.unsaved.insert(key.clone());
         }
@@ -256,7 +269,8 @@ impl<R: Runtime> Registry<R> {
     /// Adds or replaces a check. One that exists keeps its status.
     ///
     /// # Errors
-    /// [`LocalError`]. Nothing has changed then.
+    /// Fails if the check's service does not exist, the check is too large or not allowed on this
+    /// agent, or a capacity limit is reached. Nothing has changed then.
     pub fn put_check(&mut self, check: CheckDefinition, source: Source) -> Result<(), LocalError> {
         if !check.service_id.is_empty() && !self.services.contains_key(&check.service_id) {
             return Err(LocalError::of_nothing(&check));
@@ -267,7 +281,8 @@ impl<R: Runtime> Registry<R> {
         Ok(())
     }
 
-    /// Whether a check may exist.
+    /// Fails if a check's record could become too large, or if this agent may not or cannot run the
+    /// check.
     fn admit(&self, check: &CheckDefinition, source: Source) -> Result<(), LocalError> {
         let too_long = |e| LocalError::TooLong(check.id.clone(), e);
         RecordKey::check(&check.id).map_err(too_long)?;
@@ -290,14 +305,18 @@ impl<R: Runtime> Registry<R> {
         let mut check = Check::<R>::new(definition, source);
         let mut is_same = false;
         if let Some(old) = self.checks.remove(&id) {
-            // A TTL begins again with each registration.
+            // An unchanged check keeps its task. A TTL check does not, because each registration
+            // restarts its TTL.
             if old.definition == check.definition && !matches!(old.definition.probe, Probe::Ttl(_))
             {
                 check.runner = old.runner;
             }
             is_same = old.definition == check.definition && old.source == source;
-            (check.latest, check.shown) = (old.latest, old.shown);
-            (check.told, check.since, check.stamp) = (old.told, old.since, old.stamp);
+            check.latest = old.latest;
+            check.shown = old.shown;
+            check.published_at = old.published_at;
+            check.since = old.since;
+            check.stamp = old.stamp;
             check.critical_since = old.critical_since;
         } else {
             check.stamp = self.stamps.next(check.since);
@@ -318,7 +337,7 @@ impl<R: Runtime> Registry<R> {
         self.restored.extend(key);
     }
 
-    /// Whether it has this service or check.
+    /// Whether the registry has this service or check.
     pub fn has(&self, key: &RecordKey) -> bool {
         match key.kind {
             RecordKind::SERVICE => self.services.contains_key(key.id()),
@@ -336,7 +355,9 @@ impl<R: Runtime> Registry<R> {
     pub fn remove_service(&mut self, id: &str) -> bool {
         let Some(old) = self.services.remove(id) else { return false };
         self.ports.remove(old.record.port);
-        RecordKey::service(id).into_iter().for_each(|key| self.touch(key));
+        if let Ok(key) = RecordKey::service(id) {
+            self.touch(key);
+        }
         self.remove_checks_of(id, |_| true);
         let proxy = sidecar_id(id);
         if self.services.get(&proxy).is_some_and(|s| is_sidecar(&s.record)) {
@@ -363,7 +384,8 @@ impl<R: Runtime> Registry<R> {
         old.iter().for_each(|id| drop(self.remove_check(id)));
     }
 
-    /// The same for services. Returns the IDs of the removed ones.
+    /// Removes the services of a source, except those with these IDs. Returns the IDs of the
+    /// removed ones.
     fn retain_services(&mut self, source: Source, ids: &BTreeSet<&str>) -> Vec<String> {
         let own = self.services.iter().filter(|(_, s)| s.source == source).map(|(id, _)| id);
         let old: Vec<_> = own.filter(|id| !ids.contains(id.as_str())).cloned().collect();
@@ -371,7 +393,11 @@ impl<R: Runtime> Registry<R> {
         old
     }
 
-    /// Stores a result. Returns the change if others should know it.
+    /// Stores the result of a check. Returns the change if it is published.
+    ///
+    /// Every published change is gossiped to all agents. A new status is always published. With the
+    /// same status, only the output of a check that is not passing is: at once if none was
+    /// published yet, and otherwise at a limited rate if its wording has changed.
     pub fn report(&mut self, id: &str, mut outcome: Outcome) -> Option<StatusChange> {
         let check = self.checks.get_mut(id)?;
         if self.settings.discard_output {
@@ -380,16 +406,21 @@ impl<R: Runtime> Registry<R> {
         let old = check.latest.status;
         check.latest = outcome;
         check.critical_since = check.latest.critical_since::<R>(check.critical_since);
-        // The first result of a bad check has the reason.
+        // A new check starts as critical without output, so its first failure is news although the
+        // status stays.
         let has_reason = old != CheckStatus::Passing && !check.latest.output.is_empty();
         let is_same = check.latest.status == old;
         if is_same && !has_reason {
             return None;
         }
-        let (mut new, now) = (check.latest.clone(), R::unix_seconds());
+        let mut new = check.latest.clone();
+        let now = R::unix_seconds();
         abridge(&mut new.output, SHOWN_OUTPUT);
-        let (shown, times) = (&check.shown.output, (check.since, check.told, now));
-        if is_same && !shown.is_empty() && !is_news(times, shown, &new.output) {
+        let shown = &check.shown.output;
+        if is_same
+            && !shown.is_empty()
+            && !is_news(check.since, check.published_at, now, shown, &new.output)
+        {
             return None;
         }
         if !is_same {
@@ -398,7 +429,8 @@ impl<R: Runtime> Registry<R> {
                 check.stamp = self.stamps.next(now);
             }
         }
-        (check.shown, check.told) = (new.clone(), now);
+        check.shown = new.clone();
+        check.published_at = now;
         self.touch_check(id);
         self.unsettled.push(id.to_owned());
         Some(StatusChange { old, new })
@@ -425,7 +457,8 @@ impl<R: Runtime> Registry<R> {
             let output = format!("Service \"{service}\" is not registered with this agent");
             return outcome(CheckStatus::Critical, output);
         }
-        // Aliases of the node would depend on themselves.
+        // Skip this check and all node-level alias checks, which could otherwise depend on
+        // themselves.
         let counts = |c: &&Check<R>| {
             let c = &c.definition;
             c.id != alias && !(c.service_id.is_empty() && matches!(c.probe, Probe::Alias { .. }))
@@ -434,7 +467,8 @@ impl<R: Runtime> Registry<R> {
         match worst {
             None => outcome(CheckStatus::Passing, "No checks found.".into()),
             Some(Check { definition, latest, .. }) if latest.status != CheckStatus::Passing => {
-                let (name, output) = (&definition.name, &latest.output);
+                let name = &definition.name;
+                let output = &latest.output;
                 let output = format!("Aliased check \"{name}\" failing: {output}");
                 outcome(latest.status, output)
             }
@@ -448,7 +482,8 @@ impl<R: Runtime> Registry<R> {
             check.since = since;
             check.critical_since = shown.critical_since::<R>(check.critical_since);
             check.latest = shown.clone();
-            (check.shown, check.told) = (shown, 0);
+            check.shown = shown;
+            check.published_at = 0;
         }
     }
 
@@ -468,11 +503,13 @@ impl<R: Runtime> Registry<R> {
     }
 
     fn touch_check(&mut self, id: &str) {
-        RecordKey::check(id).into_iter().for_each(|key| self.touch(key));
+        if let Ok(key) = RecordKey::check(id) {
+            self.touch(key);
+        }
     }
 
-    /// Replaces everything that comes from files. What has not changed keeps its state. Returns
-    /// what is wrong with the definitions. Nothing has changed then.
+    /// Replaces all services and checks that come from files. Unchanged ones keep their state.
+    /// Returns the errors in the definitions. If validation finds any, nothing is changed.
     pub fn set_files(
         &mut self,
         services: Vec<ServiceDefinition>,
@@ -482,7 +519,7 @@ impl<R: Runtime> Registry<R> {
             Ok(services) => services,
             Err(e) => return vec![e],
         };
-        let mut errors = self.mistakes(&services, &checks);
+        let mut errors = self.validate_files(&services, &checks);
         if !errors.is_empty() {
             return errors;
         }
@@ -516,7 +553,7 @@ impl<R: Runtime> Registry<R> {
     }
 
     /// What is wrong with definitions in files.
-    fn mistakes(
+    fn validate_files(
         &self,
         services: &[ServiceDefinition],
         checks: &[CheckDefinition],
@@ -530,8 +567,8 @@ impl<R: Runtime> Registry<R> {
         };
         let alone = checks.iter().filter(move |c| !exists(&c.service_id));
         let long = services.iter().filter_map(|s| admit_service(s).err());
-        let crowd = self.room_for_files(services, checks).err();
-        refused.chain(alone.map(LocalError::of_nothing)).chain(long).chain(crowd).collect()
+        let too_many = self.room_for_files(services, checks).err();
+        refused.chain(alone.map(LocalError::of_nothing)).chain(long).chain(too_many).collect()
     }
 
     /// The records that have changed since the last call.
@@ -550,14 +587,18 @@ impl<R: Runtime> Registry<R> {
     /// [`Registry::put_service`] have checked the size.
     fn body(&self, key: &RecordKey) -> Option<Body> {
         if *key == RecordKey::service(key.id()).ok()? {
-            let service = self.services.get(key.id()).filter(|_| !self.is_withheld(key.id()))?;
+            if self.is_withheld(key.id()) {
+                return None;
+            }
+            let service = self.services.get(key.id())?;
             return service.record.encode().ok();
         }
         let check =
             self.checks.get(key.id()).filter(|c| !self.is_withheld(&c.definition.service_id))?;
         let record = record(&check.definition, &check.shown, check.since).with_stamp(check.stamp);
         let detailed = record.clone().with_details(&check.definition.details());
-        // The details do not count towards the size limit of a check.
+        // `admit` does not count the details towards the size limit, so leave them out if they do
+        // not fit.
         detailed.encode().or_else(|_| record.encode()).ok()
     }
 
@@ -569,12 +610,13 @@ impl<R: Runtime> Registry<R> {
     /// Ends all runners.
     pub fn stop(&mut self) {
         for check in self.checks.values_mut() {
-            (check.runner, check.removal) = (None, None);
+            check.runner = None;
+            check.removal = None;
         }
     }
 }
 
-/// The key of a service, if it may exist.
+/// The catalog key of a service. Fails if its ID or its record is too long.
 fn admit_service(service: &ServiceDefinition) -> Result<RecordKey, LocalError> {
     let key = service.record.encode().and_then(|_| RecordKey::service(&service.id));
     key.map_err(|e| LocalError::TooLong(service.id.clone(), e))

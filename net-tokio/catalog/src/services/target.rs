@@ -4,7 +4,7 @@ use super::Probe;
 use crate::url::{Origin, host_and_port, parse};
 
 impl Probe {
-    /// Why this check can never pass: its target is not complete. `None`: it may pass.
+    /// Says why the check can never pass, if its URL or `host:port` is malformed.
     pub fn fault(&self) -> Option<String> {
         let error = match self {
             Self::Http { url, .. } => parse(url).and_then(|url| Origin::of(&url)).err(),

@@ -48,7 +48,7 @@ fn check_upstreams(proxy: &Value) -> Result<(), BodyError> {
 }
 
 impl ServiceDefinition {
-    /// What [`missing_feature`] says about this service or its proxy.
+    /// Names the first mesh feature that this service or its sidecar needs and quorate lacks.
     pub fn missing_feature(&self) -> Option<String> {
         let [kind, proxy] =
             ["Kind", "Proxy"].map(|name| self.record.extra(name).unwrap_or_default());

@@ -8,7 +8,8 @@ use siphasher::sip::SipHasher13;
 use super::{Instance, Member, Status, View};
 use crate::topics::Topic;
 
-/// A service with more instances would take too long, and has the digest of the whole catalog.
+/// A service with more instances uses the digest of the whole catalog, because hashing them would
+/// take too long.
 const MAX_INSTANCES: usize = 10_000;
 
 /// A hash of several fields that is the same on every platform.
@@ -40,8 +41,9 @@ impl View {
         std::mem::replace(&mut self.catalog_digest, digest) != digest
     }
 
-    /// A number that changes whenever an answer about a topic of this view does. It may also change
-    /// with other topics. A service counts only if the caller `sees` it.
+    /// A digest that changes whenever the answer about `topic` does. It may also change with other
+    /// topics. A service that the caller may not see has the digest 0, like one that does not
+    /// exist.
     pub fn digest(&self, topic: &Topic, sees: impl FnOnce(&str) -> bool) -> u64 {
         let whole = self.catalog_digest.wrapping_add(self.members.digest);
         let service = match topic {

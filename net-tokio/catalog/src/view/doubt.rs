@@ -77,7 +77,8 @@ impl View {
         (found.best_silent < found.best_heard).then_some(with_silent)
     }
 
-    /// Whether another datacenter, which only servers can ask, may do better than the last resort.
+    /// Whether a failover to another datacenter is possible. It needs a live server to forward the
+    /// request.
     pub fn can_fail_over(&self) -> bool {
         self.live_servers().next().is_some()
     }
@@ -96,15 +97,15 @@ impl View {
     /// Sets [`View::knowledge`] and [`View::doubt`].
     pub fn set_trust(&mut self, knowledge: Knowledge, doubt: Option<Duration>) {
         if doubt.is_some() != self.doubt.is_some() {
-            // Replies are cached until the version of the member list changes.
+            // Give the member list a new `MembersVersion`, which invalidates cached replies.
             self.members = Arc::new((*self.members).clone());
         }
         self.knowledge = knowledge;
         self.doubt = doubt;
     }
 
-    /// Whether this agent is in doubt and has only the catalog from its disk. It may then tell what
-    /// it finds, but not that a service has no healthy instance.
+    /// Whether this agent may be cut off and has only the catalog from its disk. It may then return
+    /// the instances that it finds, but must not claim that a service has none.
     pub const fn is_from_disk(&self) -> bool {
         self.doubt.is_some() && !self.is_synced
     }

@@ -19,10 +19,11 @@ const KINDS: [RecordKind; 4] =
 
 fn records(view: &View) -> Vec<(RecordKey, Body)> {
     let mut all = Vec::new();
-    for host in view.hosts.iter() {
-        let Some(node) = &host.external else { continue };
-        let (id, name) = (host.record.id, node.name.as_str());
-        // All of these were records before, so none is too long.
+    for entry in view.hosts.iter() {
+        let Some(node) = &entry.external else { continue };
+        let id = entry.record.id;
+        let name = node.name.as_str();
+        // Encoding cannot fail, because these keys and bodies all came from valid records.
         all.extend(node_key(name).ok().zip(node.encode().ok()));
         let coordinate = view.coordinates.get(&id).and_then(|c| coordinate_body(c).ok());
         all.extend(coordinate_key(name).ok().zip(coordinate));

@@ -14,21 +14,22 @@ use super::{
     tree::Tree,
 };
 
-/// See the module documentation.
+/// The external nodes, which run no agent, indexed by ID, address and name.
 #[derive(Clone, Debug, Default)]
 pub struct Hosts {
     by_id: RedBlackTreeMapSync<NodeId, Member>,
     by_ip: Tree<(IpAddr, NodeId), u32>,
-    /// By the node ID that they were registered with.
+    /// An index by the node ID in the registration. The ID in `by_id` is derived from the name
+    /// instead.
     by_given_id: Tree<(NodeId, NodeId), u32>,
-    /// By [`suffix_keys`].
+    /// An index by the hashes of each name's suffixes, see [`suffix_keys`].
     by_suffix: Tree<(u32, NodeId), u32>,
-    /// Number of those that have an IPv6 address, or a host name.
+    /// Number of external nodes that have an IPv6 address, or a host name.
     with_ipv6: usize,
 }
 
 impl Hosts {
-    /// Sorted by ID.
+    /// All external nodes, sorted by ID.
     pub fn iter(&self) -> impl Iterator<Item = &Member> {
         counted(self.by_id.values())
     }
@@ -41,43 +42,47 @@ impl Hosts {
         self.by_id.get(&id)
     }
 
-    /// The one with this name. Its case does not matter.
+    /// The external node with this name, ignoring case.
     pub fn by_name(&self, name: &str) -> Option<&Member> {
         self.get(host_id(name)?)
     }
 
-    /// Those that were registered with this node ID. Version 0.5 allows several.
+    /// The external nodes that were registered with this node ID. There can be several, because
+    /// version 0.5 allowed that.
     #[doc(hidden)]
     pub fn with_given_id(&self, given: NodeId) -> impl Iterator<Item = &Member> {
         candidates(&self.by_given_id, given).filter_map(|id| self.get(id))
     }
 
-    /// Those whose names may end with a dot and these labels.
+    /// The external nodes whose names end with a dot and these labels, and any whose hash collides.
     pub(super) fn below(&self, labels: &str) -> impl Iterator<Item = &Member> {
         candidates(&self.by_suffix, suffix_key(labels)).filter_map(|id| self.get(id))
     }
 
-    /// The first one with this address.
+    /// The first external node with this address.
     pub fn by_ip(&self, ip: IpAddr) -> Option<&Member> {
         self.get(candidates(&self.by_ip, ip).next()?)
     }
 
-    /// Whether one has an IPv6 address, or a host name.
+    /// Whether any external node has an IPv6 address, or a host name.
     pub(crate) fn has_ipv6(&self) -> bool {
         self.with_ipv6 > 0
     }
 
     /// Adds, replaces or removes the node with this ID.
     pub fn set(&mut self, id: NodeId, new: Option<Member>) {
-        for (host, is_added) in [(self.by_id.get(&id), false), (new.as_ref(), true)] {
-            let Some(host) = host else { continue };
-            let suffixes = suffix_keys(host.record.name.as_str());
-            suffixes.for_each(|key| self.by_suffix.count((key, id), is_added));
-            host.ips().for_each(|ip| self.by_ip.count((ip, id), is_added));
-            if let Some(given) = host.external.as_ref().and_then(|node| node.id.parse().ok()) {
+        for (node, is_added) in [(self.by_id.get(&id), false), (new.as_ref(), true)] {
+            let Some(node) = node else { continue };
+            for key in suffix_keys(node.record.name.as_str()) {
+                self.by_suffix.count((key, id), is_added);
+            }
+            for ip in node.ips() {
+                self.by_ip.count((ip, id), is_added);
+            }
+            if let Some(given) = node.external.as_ref().and_then(|record| record.id.parse().ok()) {
                 self.by_given_id.count((given, id), is_added);
             }
-            if host.ip().is_none() || host.ips().any(|ip| ip.is_ipv6()) {
+            if node.ip().is_none() || node.ips().any(|ip| ip.is_ipv6()) {
                 self.with_ipv6 = if is_added { self.with_ipv6 + 1 } else { self.with_ipv6 - 1 };
             }
         }

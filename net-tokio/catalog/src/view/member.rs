@@ -9,13 +9,15 @@ use crate::{
     record::NodeRecord,
 };
 
-/// The tag of a member with its IP address for those in other datacenters.
+/// The tag in which a member publishes its WAN address, for clients in other datacenters.
 pub const OUTSIDE_TAG: &str = "outside";
-/// Every node with an agent has this metadata in Consul, and programs compare it.
+/// The metadata that Consul adds to every node with an agent. quorate adds it too, because clients
+/// compare it.
 const AGENT_META: [(&str, &str); 2] =
     [("consul-network-segment", ""), ("consul-version", super::CONSUL_VERSION)];
 
-/// The name of a node's IP address of one version. Members have it as a tag.
+/// The name of the tagged address for IPv4 or IPv6. Members publish that address in a tag with this
+/// name.
 pub const fn version_tag(is_v4: bool) -> &'static str {
     if is_v4 { "lan_ipv4" } else { "lan_ipv6" }
 }
@@ -62,7 +64,7 @@ impl Status {
 pub struct Member {
     /// The data that the member has published.
     pub record: Arc<Record>,
-    /// Its current status.
+    /// The member's current status.
     pub status: Status,
     /// Whether the member is suspected. Its status is still `Alive` then.
     pub suspect: bool,
@@ -76,14 +78,14 @@ pub struct Member {
     pub check_index: u64,
     /// The index at which the status last changed. The health may follow later.
     pub status_index: u64,
-    /// Whether its services count as before, although it has failed: it has announced a restart,
-    /// or its standing is [`quorate_core::Standing::Pending`].
+    /// Whether the member's services still count as before although it has failed, because it has
+    /// announced a restart, or its standing is [`quorate_core::Standing::Pending`].
     pub is_spared: bool,
     /// Whether this agent reaches the member only through other members or over TCP.
     pub is_degraded: bool,
-    /// Who has noticed its failure.
+    /// The member that has declared this one failed.
     pub failed_by: Option<NodeId>,
-    /// What was registered, if this is a node without an agent.
+    /// The registration of an external node. `None` for a node that runs an agent.
     pub external: Option<Arc<NodeRecord>>,
 }
 
@@ -112,7 +114,7 @@ impl Member {
         matches!(self.status, Status::Alive | Status::Leaving) || self.is_spared
     }
 
-    /// Its IP address. `None`: it has a host name. Only a node without an agent can have one.
+    /// The node's IP address. `None` for an external node whose address is a host name.
     pub fn ip(&self) -> Option<IpAddr> {
         match &self.external {
             Some(node) => node.address.parse().ok(),
@@ -120,42 +122,43 @@ impl Member {
         }
     }
 
-    /// Its IP address or host name for those in other datacenters, if that is another one.
+    /// The node's WAN address, for clients in other datacenters, if it has a separate one.
     pub fn outside(&self) -> Option<&str> {
         self.tagged_address(if self.external.is_some() { "wan" } else { OUTSIDE_TAG })
     }
 
-    /// A member has these addresses among its tags.
+    /// Looks up a tagged address: in the tags of a member, or in the registration of an external
+    /// node.
     fn tagged_address(&self, tag: &str) -> Option<&str> {
         let Some(node) = &self.external else { return self.record.tags.get(tag) };
         let found = node.tagged_addresses.iter().find(|(name, _)| name == tag);
         found.map(|(_, address)| address.as_str())
     }
 
-    /// Its IP address of this version. `None`: it has none.
+    /// The node's IPv4 or IPv6 address, if it has one.
     pub fn ip_of(&self, is_v4: bool) -> Option<IpAddr> {
         let given = self.tagged_address(version_tag(is_v4)).and_then(|text| text.parse().ok());
         given.or_else(|| self.ip()).filter(|ip| ip.is_ipv4() == is_v4)
     }
 
-    /// All its IP addresses. They can repeat.
+    /// All IP addresses of the node, possibly with duplicates.
     pub(super) fn ips(&self) -> impl Iterator<Item = IpAddr> {
         [self.ip(), self.ip_of(true), self.ip_of(false)].into_iter().flatten()
     }
 
-    /// Its metadata as the HTTP API shows it, with the keys that Consul adds for an agent.
+    /// The node's metadata as the HTTP API shows it, with the keys that Consul adds for an agent.
     pub fn meta(&self) -> impl Iterator<Item = (&str, &str)> {
         let added: &[_] = if self.external.is_none() { &AGENT_META } else { &[] };
         let added = added.iter().copied().filter(|(key, _)| self.record.meta.get(key).is_none());
         added.chain(self.given_meta())
     }
 
-    /// The metadata that an operator has given it.
+    /// The metadata that an operator has given the node.
     pub fn given_meta(&self) -> impl Iterator<Item = (&str, &str)> {
         self.record.meta.iter().filter(|(key, _)| !locality::META_KEYS.contains(key))
     }
 
-    /// Its region and zone.
+    /// The node's region and zone.
     pub fn locality(&self) -> Option<Locality> {
         if let Some(node) = &self.external {
             return node.locality();
@@ -164,7 +167,7 @@ impl Member {
         Locality::new(region, zone)
     }
 
-    /// Its IP address or host name.
+    /// The node's IP address or host name.
     pub fn address(&self) -> String {
         let external = self.external.as_ref().map(|node| node.address.clone());
         external.unwrap_or_else(|| self.record.addr.ip().to_string())

@@ -1,4 +1,5 @@
-//! The members, indexed for lookups. A change shares all others with the view before it.
+//! The members, indexed for lookups. After a change, the new view shares all unchanged members with
+//! the previous one.
 
 use std::{cmp::Reverse, collections::HashMap, net::IpAddr, sync::Arc};
 
@@ -42,8 +43,8 @@ impl Ord for Listed {
 pub(super) struct Members {
     list: Tree<Listed, ()>,
     by_id: Tree<NodeId, Arc<Member>>,
-    /// By [`name_key`] of the name, and of each end of it that begins with a dot. Several members
-    /// can have the same name or address.
+    /// An index by the [`name_key`] of each name, and of each of its suffixes that begins with a
+    /// dot. The key includes the ID, because several members can have the same name.
     by_name: Tree<(u32, NodeId), ()>,
     by_ip: Tree<(u32, NodeId), ()>,
     /// Number of members with an IPv6 address.
@@ -56,7 +57,8 @@ pub(super) struct Members {
     /// The sum of the digests of all members, and of their standings.
     pub(super) digest: u64,
     pub(super) bootstrap: BootstrapStatus,
-    /// What servers say about the store when they lead it. The latest term counts.
+    /// The Raft status that each server has published. If several claim to lead, the latest term
+    /// counts.
     pub(super) leads: Leads,
 }
 
@@ -80,7 +82,7 @@ fn name_key(name: impl Iterator<Item = u8>) -> u32 {
     name.fold(0x811c_9dc5, |h, b| (h ^ u32::from(b.to_ascii_lowercase())).wrapping_mul(0x0100_0193))
 }
 
-/// The hashes of all ends of a name that begin with a dot.
+/// The hashes of all suffixes of a name that begin with a dot.
 pub(super) fn suffix_keys(name: &str) -> impl Iterator<Item = u32> {
     name.match_indices('.').map(|(at, _)| suffix_key(&name[at + 1..]))
 }
@@ -108,7 +110,7 @@ pub(super) fn candidates<K: Copy + Ord, V: Clone>(
 }
 
 impl Members {
-    /// Servers come first. Sorted by name, then by ID.
+    /// All members: servers first, then by name, then by ID.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Member>> {
         counted(self.list.iter().map(|(listed, ())| &listed.0))
     }
@@ -129,7 +131,8 @@ impl Members {
         self.counts[status as usize]
     }
 
-    /// Of the members that match, the one that is found by the name or address that they share.
+    /// The matching member with the highest [`priority`], for a name or address that several
+    /// members share.
     fn best(
         &self,
         ids: impl Iterator<Item = NodeId>,
@@ -140,24 +143,24 @@ impl Members {
         all.max_by(|a, b| order(a).cmp(&order(b))).map(|m| &**m)
     }
 
-    /// The one with this name. Its case does not matter.
+    /// The member with this name, ignoring case.
     pub(super) fn by_name(&self, name: &str) -> Option<&Member> {
         let ids = candidates(&self.by_name, name_key(name.bytes()));
         self.best(ids, |m| m.record.name.as_str().eq_ignore_ascii_case(name))
     }
 
-    /// Those whose names may end with a dot and these labels.
+    /// The members whose names end with a dot and these labels, and any whose hash collides.
     pub(super) fn below(&self, labels: &str) -> impl Iterator<Item = &Member> {
         let ids = candidates(&self.by_name, suffix_key(labels));
         ids.filter_map(|id| self.get(id)).map(|m| &**m)
     }
 
-    /// The one with this address.
+    /// The member with this IP address.
     pub(super) fn by_ip(&self, ip: IpAddr) -> Option<&Member> {
         self.best(candidates(&self.by_ip, ip_key(ip)), |m| m.ips().any(|own| own == ip))
     }
 
-    /// Whether one has an IPv6 address.
+    /// Whether any member has an IPv6 address.
     pub(super) const fn has_ipv6(&self) -> bool {
         self.with_ipv6 > 0
     }
@@ -188,8 +191,12 @@ impl Members {
         let has_same_keys = (old.as_ref().zip(new.as_ref()))
             .is_some_and(|(a, b)| a.record.name == b.record.name && a.ips().eq(b.ips()));
         if !has_same_keys {
-            old.iter().for_each(|old| self.index(id, old, false));
-            new.iter().for_each(|new| self.index(id, new, true));
+            if let Some(old) = &old {
+                self.index(id, old, false);
+            }
+            if let Some(new) = &new {
+                self.index(id, new, true);
+            }
         }
         if let Some(old) = old {
             self.counts[old.status as usize] -= 1;
@@ -222,7 +229,7 @@ impl Members {
     }
 }
 
-/// The members in another order than usual.
+/// The members in an order that a request has asked for, such as by distance.
 #[derive(Debug)]
 pub(super) struct Sorted {
     pub(super) list: Vec<Arc<Member>>,
@@ -230,7 +237,8 @@ pub(super) struct Sorted {
 }
 
 impl Sorted {
-    /// `list` can have external nodes, too. They only get a place.
+    /// Takes a sorted list. External nodes in it get a position in `places`, but are not kept as
+    /// members.
     pub(super) fn new(mut list: Vec<Arc<Member>>) -> Self {
         let places = list.iter().enumerate().map(|(i, m)| (m.record.id, i)).collect();
         list.retain(|m| m.external.is_none());
@@ -238,7 +246,8 @@ impl Sorted {
     }
 }
 
-/// The place of a node in a list. Nodes without an agent share the last one.
+/// A sort key for the position of a node in a view. External nodes without a position all sort
+/// last.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place(usize, Option<Listed>);
 

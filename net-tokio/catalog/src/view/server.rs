@@ -12,7 +12,7 @@ use crate::record::ServiceRecord;
 
 /// The version of Consul that clients should see. Some refuse to work with older ones.
 pub const CONSUL_VERSION: &str = "1.8.7";
-/// Its name and ID.
+/// The name and the ID of the service that every server offers.
 pub const SERVER_SERVICE: &str = "consul";
 /// The Raft protocol of Consul 1.8.
 pub const RAFT_PROTOCOL: u8 = 3;
@@ -25,7 +25,8 @@ pub const SERF_PROTOCOL: (u8, u8, u8) = (1, 5, 2);
 pub struct Replaced(BTreeMap<NodeId, Body>);
 
 impl Replaced {
-    /// Takes note of a changed record. If it was removed, its owner offers its own service again.
+    /// Tracks registrations with the ID `consul`. If one is removed from a server, `changed` is
+    /// rewritten to restore the built-in service.
     pub fn take(&mut self, changed: &mut RecordChange, owner: Option<&Member>) {
         if changed.key.kind != RecordKind::SERVICE || changed.key.id() != SERVER_SERVICE {
             return;
@@ -38,22 +39,23 @@ impl Replaced {
         }
     }
 
-    /// Whether a member has registered such a service.
+    /// Whether a member has registered its own service with the ID `consul`.
     pub fn has(&self, owner: NodeId) -> bool {
         self.0.contains_key(&owner)
     }
 
-    /// What a changed member changes in the catalog. `None`: it is gone or has left.
+    /// The update of the service `consul` after a member has changed. `member` is `None` if the
+    /// member was removed.
     pub fn offer(&self, owner: NodeId, member: Option<&Member>) -> Option<RecordChange> {
         let own = server_service(owner, member)?;
         let is_listed = member.is_some_and(|m| m.status != Status::Left);
-        let registered = self.0.get(&owner).filter(|_| is_listed).cloned();
+        let registered = if is_listed { self.0.get(&owner).cloned() } else { None };
         Some(RecordChange { body: registered.or(own.body), ..own })
     }
 }
 
-/// What a member changes in the catalog: every server offers the service `consul`. `None`: the
-/// member is gone or has left.
+/// The built-in record of the service `consul` for a member. Its body is `None`, which removes the
+/// service, if the member is a client, has left or was removed.
 pub(crate) fn server_service(owner: NodeId, member: Option<&Member>) -> Option<RecordChange> {
     let member = member.filter(|m| m.status != Status::Left);
     let body = member.and_then(|m| {

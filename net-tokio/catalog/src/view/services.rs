@@ -52,15 +52,16 @@ pub struct Check {
     key: RecordKey,
     /// The record as it is gossiped.
     pub body: Body,
-    /// The instance that it checks. `None`: the node.
+    /// The checked instance, or `None` for a node check.
     service: Option<RecordKey>,
     /// The latest result.
     pub status: CheckStatus,
     /// The index at which the check appeared.
     pub create_index: u64,
-    /// The index at which it last changed, also if this agent has learned of that much later.
+    /// The index of the check's last change. It is backdated if this agent learned of the change
+    /// much later.
     pub modify_index: u64,
-    /// The index at which this agent has learned of its latest output.
+    /// The index at which this agent learned of the check's latest output.
     pub written: u64,
 }
 
@@ -75,30 +76,32 @@ impl Check {
         self.key.id()
     }
 
-    /// See [`CheckRecord::with_stamp`]. 0: it has none.
+    /// The number by which sessions notice a short failure, or 0 if the check has none. See
+    /// [`CheckRecord::with_stamp`].
     #[doc(hidden)]
     pub fn stamp(&self) -> u64 {
         crate::record::stamp_of(&self.body)
     }
 
-    /// The ID of the instance that it checks. Empty for a check of the node.
+    /// The ID of the checked instance. Empty for a node check.
     pub fn service_id(&self) -> &str {
         self.service.as_ref().map_or("", RecordKey::id)
     }
 
-    /// All fields.
+    /// Decodes the whole record.
     pub fn record(&self) -> CheckRecord {
         CheckRecord::decode(&self.body).unwrap_or_default()
     }
 }
 
-/// An instance that was added to a service, or removed. A change is both.
+/// The addition of an instance to a service, or its removal. An update is a removal followed by an
+/// addition.
 struct Move {
     instance: Arc<Instance>,
     is_added: bool,
-    /// Whether more than its checks has changed.
+    /// Whether the instance's own record has changed, and not just its checks.
     is_own: bool,
-    /// Whether its node is packed.
+    /// Whether the instance's node is stored in packed form.
     is_packed: bool,
 }
 
@@ -118,26 +121,27 @@ impl NodeChange {
     }
 }
 
-/// Moves by service: whether it is among the secure ones, and its name in lower case. Each has the
-/// name as it was written.
+/// Moves by service. The key says whether they are for the index of mesh endpoints, and has the
+/// service's name in lower case. The value has the name in its original case.
 type Moves = BTreeMap<(bool, String), (String, Vec<Move>)>;
 
-/// See the module documentation.
+/// The services and checks of all nodes, indexed by node, service name and address. Clones share
+/// what has not changed.
 #[derive(Clone, Debug, Default)]
 pub struct Services {
     nodes: Tree<NodeId, Arc<OfNode>>,
-    /// The other nodes.
+    /// The nodes whose records are stored in packed form. A node is either here or in `nodes`.
     packed: Tree<NodeId, Arc<PackedNode>>,
-    /// By name, in lower case.
+    /// The services by their names in lower case.
     services: Tree<Arc<str>, Arc<Service>>,
-    /// The instances to which clients connect with certificates, by the service that they reach:
-    /// proxies, and services that use certificates themselves.
+    /// The mesh endpoints (proxies and Connect-native instances), by the service for which they
+    /// accept connections.
     secure: Tree<Arc<str>, Arc<Service>>,
-    /// The keys of `services`, by [`suffix_keys`].
+    /// An index of the service names by the hashes of their suffixes, see [`suffix_keys`].
     by_suffix: Tree<(u32, String), u32>,
     /// Number of instances by the hash of their own address, and by node.
     addresses: Tree<(u32, NodeId), u32>,
-    /// The sum over `services`.
+    /// The total number of instances in `services`.
     instance_count: usize,
 }
 
@@ -152,7 +156,8 @@ impl Services {
         self.get_if(name, false, |_| true)
     }
 
-    /// As [`Services::get`] or [`Services::secure`]. It unpacks only what the caller `sees`.
+    /// The service with this name or, with `is_secure`, its mesh endpoints. Returns `None` without
+    /// unpacking anything if `sees` rejects the name.
     pub fn get_if(
         &self,
         name: &str,
@@ -160,7 +165,10 @@ impl Services {
         sees: impl FnOnce(&str) -> bool,
     ) -> Option<&Service> {
         let service = find(if is_secure { &self.secure } else { &self.services }, name)?;
-        sees(service.name()).then(|| self.complete(service, is_secure))
+        if !sees(service.name()) {
+            return None;
+        }
+        Some(self.complete(service, is_secure))
     }
 
     /// Whether there is an instance of this service, or a proxy for it.
@@ -168,12 +176,12 @@ impl Services {
         find(&self.services, name).or(find(&self.secure, name)).is_some()
     }
 
-    /// The instances to which clients of the service with this name connect with certificates.
+    /// The mesh endpoints of the service with this name: its proxies and Connect-native instances.
     pub fn secure(&self, name: &str) -> Option<&Service> {
         self.get_if(name, true, |_| true)
     }
 
-    /// What a node has registered. `None`: nothing.
+    /// The services and checks of a node, or `None` if it has none.
     pub fn of_node(&self, node: NodeId) -> Option<&OfNode> {
         let plain = self.nodes.get(&node).map(|n| &**n);
         plain.or_else(|| Some(self.packed.get(&node)?.whole(node)))
@@ -201,8 +209,8 @@ impl Services {
         offered.into_iter().for_each(|name| touched.change(Topic::Connect(name)));
     }
 
-    /// Takes changed records, and adds the topics whose answers have changed. `name` returns the
-    /// name of a node.
+    /// Applies changed records to the index, and adds the topics whose answers have changed to
+    /// `touched`. `name` returns the name of a node.
     pub fn apply(
         &mut self,
         changes: Vec<RecordChange>,
@@ -213,8 +221,9 @@ impl Services {
         self.apply_packed(changes, index, name, |_| None, touched);
     }
 
-    /// The same. `packed` returns the records of a node after the changes, if the catalog has
-    /// packed them. They are shared if they are what readers should see.
+    /// Applies changes like [`Services::apply`], and stores nodes in packed form where it can.
+    /// `packed` returns the catalog's packed records of a node after the changes. The index shares
+    /// them if they equal what readers should see.
     pub fn apply_packed<'a>(
         &mut self,
         changes: Vec<RecordChange>,
@@ -227,14 +236,15 @@ impl Services {
         for change in changes {
             by_node.entry(change.owner).or_default().push(change);
         }
-        let (mut moves, mut to_pack) = (Moves::default(), Vec::new());
+        let mut moves = Moves::default();
+        let mut to_pack = Vec::new();
         for (node, changes) in by_node {
             let change = self.change_node(node, changes, index, packed(node));
             self.follow(node, name(node), change, &mut moves, touched);
             to_pack.extend(packed(node).map(|records| (node, records)));
         }
-        for (key, (name, moves)) in moves {
-            self.change_service(key, &name, &moves, touched);
+        for ((is_secure, key), (name, moves)) in moves {
+            self.change_service(is_secure, key, &name, &moves, touched);
         }
         to_pack.into_iter().for_each(|(node, records)| self.pack_node(node, records, index));
     }
@@ -253,6 +263,7 @@ impl Services {
             return change;
         }
         self.unpack_node(id);
+        debug_assert!(self.packed.get(&id).is_none(), "a node is either packed or plain");
         let old = self.nodes.get(&id).cloned().unwrap_or_default();
         let change = NodeChange::new(id, old, changes, index);
         if change.new.instances.is_empty() && change.new.checks.is_empty() {
@@ -277,19 +288,25 @@ impl Services {
         let mut is_own = false;
         let mut find = node.instances.finder();
         for key in concerned.iter().flatten() {
-            let (before, now) = (old.instance(key.id()), find(key.id()));
+            let before = old.instance(key.id());
+            let now = find(key.id());
             if before.map(Arc::as_ptr) == now.map(Arc::as_ptr) {
                 continue;
             }
             let same_body = before.zip(now).is_some_and(|(a, b)| a.body == b.body);
             is_own |= !same_body;
-            // A check shows the name and the tags of its service.
+            // Answers about a check include the name and tags of its service, so they change with
+            // the service.
             let checks = [before, now].into_iter().flatten().any(|i| !i.checks.is_empty());
             checks_changed |= !same_body && checks;
             let [old_ip, new_ip] = [before, now].map(|i| i.and_then(|i| i.ip()));
             if old_ip != new_ip {
-                old_ip.into_iter().for_each(|ip| self.addresses.count((ip_key(ip), id), false));
-                new_ip.into_iter().for_each(|ip| self.addresses.count((ip_key(ip), id), true));
+                if let Some(ip) = old_ip {
+                    self.addresses.count((ip_key(ip), id), false);
+                }
+                if let Some(ip) = new_ip {
+                    self.addresses.count((ip_key(ip), id), true);
+                }
             }
             for (instance, is_added) in [(before, false), (now, true)] {
                 let Some(instance) = instance else { continue };
@@ -323,9 +340,10 @@ impl Services {
     /// Changes the service with this name, which is created or removed if need be.
     fn edit<T>(&mut self, is_secure: bool, name: &str, edit: impl FnOnce(&mut Service) -> T) -> T {
         let all = if is_secure { &mut self.secure } else { &mut self.services };
-        let (key, mut new) = (store::names::canonical(name), None);
+        let key = store::names::canonical(name);
+        let mut new = None;
         let service = match all.get_mut(&*key) {
-            // It is copied only if a reader may still have it.
+            // The service is copied only if an older view still shares it.
             Some(service) => Arc::make_mut(service),
             None => new.insert(Service::new(name.to_owned())),
         };
@@ -349,7 +367,8 @@ impl Services {
 
     fn change_service(
         &mut self,
-        (is_secure, key): (bool, String),
+        is_secure: bool,
+        key: String,
         name: &str,
         moves: &[Move],
         touched: &mut Touched,
@@ -374,7 +393,7 @@ impl Services {
     }
 }
 
-/// The service with this name, in any case.
+/// The service with this name, ignoring case.
 fn find<'a>(all: &'a Tree<Arc<str>, Arc<Service>>, name: &str) -> Option<&'a Service> {
     let found = all.get(name);
     found.or_else(|| all.get(&*store::names::canonical(name))).map(|s| &**s)

@@ -83,20 +83,24 @@ pub fn tags_key((owner, key): &RecordOnNode) -> Result<RecordKey, TooLong> {
 /// New tags for a service of an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewTags {
-    /// The generation in which the agent had the service.
+    /// The agent's generation at the time of the request.
     pub generation: u64,
-    /// The tags that it may have had. If it has others, it was registered again, and that counts.
+    /// The tag lists that this request replaces. If the service has any other tags, it was
+    /// registered again since, and that registration wins.
     pub from: Vec<Vec<String>>,
     /// The new tags.
     pub to: Vec<String>,
 }
 
 impl NewTags {
-    /// The service as readers should see it. `None`: as it is.
+    /// The service's record with the new tags. `None` if the request does not apply to it.
     fn apply(&self, body: &Body) -> Option<Body> {
         let record = ServiceRecord::decode(body)?;
         let counts = record.enable_tag_override && self.from.contains(&record.tags);
-        let tags = counts.then(|| self.to.clone())?;
+        if !counts {
+            return None;
+        }
+        let tags = self.to.clone();
         ServiceRecord { tags, ..record }.encode().ok()
     }
 }
@@ -114,7 +118,8 @@ enum About {
 }
 
 impl About {
-    /// `None` if it is of a later version.
+    /// Parses the key of a shared record. Returns `None` if it is malformed, or of a kind that only
+    /// a later version knows.
     fn new(key: &RecordKey) -> Option<Self> {
         match key.kind {
             RecordKind::NODE => Some(Self::Node),
@@ -153,29 +158,31 @@ fn entry(id: NodeId, node: NodeRecord) -> Option<Member> {
 /// All shared records that concern readers.
 #[derive(Debug, Default)]
 pub struct Shared {
-    /// The nodes without an agent, and those that have got one.
+    /// The registered external nodes, including any on which an agent has started since.
     pub nodes: BTreeMap<NodeId, Member>,
-    /// Where the nodes without an agent are.
+    /// The network coordinates of external nodes.
     pub coordinates: Located,
-    /// What agents should remove, and the generation in which they had it.
+    /// The services and checks that agents should remove, each with the agent's generation at the
+    /// time of the request.
     pub removals: Removals,
-    /// What tags agents should give their services.
+    /// The tag overrides that agents should apply to their services.
     pub tags: Tags,
-    /// What others have registered on nodes with an agent.
+    /// The services and checks that were registered through the catalog API on nodes with an agent.
     pub temporary: Temporary,
     /// Whether anything has changed that is not saved yet.
     pub has_news: bool,
 }
 
-/// See [`Shared::removals`].
+/// Requests to remove a service or check, each with the generation of its agent.
 pub(crate) type Removals = Requests<u64>;
-/// See [`Shared::tags`].
+/// Requests to override the tags of a service.
 pub(crate) type Tags = Requests<NewTags>;
-/// See [`Shared::coordinates`].
+/// The network coordinates of external nodes.
 pub(crate) type Located = RedBlackTreeMapSync<NodeId, Coordinate>;
-/// See [`Shared::temporary`].
+/// Services and checks that were registered through the catalog API on nodes with an agent.
 pub type Temporary = Requests<Body>;
-/// What concerns services and checks of agents. There can be many, so a change shares the others.
+/// A map whose keys are services and checks of agents. It can be large, so clones share their
+/// unchanged entries.
 pub(crate) type Requests<T> = RedBlackTreeMapSync<RecordOnNode, T>;
 
 /// What a change of shared records was about.
@@ -199,8 +206,9 @@ impl Shared {
 
     /// A service or check of an agent, as readers should see it.
     fn as_seen(&self, target: &RecordOnNode, body: Option<Body>) -> Option<Body> {
-        let Some(body) = body.filter(|_| !self.removals.contains_key(target)) else {
-            return self.temporary.get(target).cloned();
+        let body = match body {
+            Some(body) if !self.removals.contains_key(target) => body,
+            _ => return self.temporary.get(target).cloned(),
         };
         let other = self.tags.get(target).and_then(|tags| tags.apply(&body));
         Some(other.unwrap_or(body))
@@ -212,8 +220,10 @@ impl Shared {
         changes: Vec<RecordChange>,
         catalog: &Catalog,
     ) -> (Vec<RecordChange>, News) {
-        let (mut seen, mut news) = (Vec::with_capacity(changes.len()), News::default());
-        let (mut asked, mut replaced) = (BTreeSet::new(), BTreeSet::new());
+        let mut seen = Vec::with_capacity(changes.len());
+        let mut news = News::default();
+        let mut asked = BTreeSet::new();
+        let mut replaced = BTreeSet::new();
         for change in changes {
             let RecordChange { owner, key, body } = change;
             if !is_shared(owner) {
@@ -272,15 +282,16 @@ impl Shared {
     }
 }
 
-/// Changes a private copy of the view as a shared record will change the published one. What it
-/// changes gets an index that this agent never gives out.
+/// Applies a shared record to a private copy of the view, to see its effect before it is published.
+/// Changed entries get an index that this agent never gives out.
 #[doc(hidden)]
 pub fn anticipate(view: &mut View, key: &RecordKey, body: Option<Body>) {
     let index = view.index + 1;
     let ((owner, key), body) = match About::new(key) {
         Some(About::Node) => {
             let id = shared_owner(key);
-            let (old, new) = (view.hosts.get(id), body.and_then(|b| NodeRecord::decode(&b)));
+            let old = view.hosts.get(id);
+            let new = body.and_then(|b| NodeRecord::decode(&b));
             if old.and_then(|m| m.external.as_deref()) != new.as_ref() {
                 let create_index = old.map_or(index, |m| m.create_index);
                 let new = new.and_then(|node| entry(id, node));
@@ -314,12 +325,12 @@ pub(super) fn set<K: Clone + Ord, T>(all: &mut RedBlackTreeMapSync<K, T>, key: &
     }
 }
 
-/// What concerns the services and checks of an agent. `None`: of all agents.
+/// The entries about the services and checks of one agent, or of all agents if `agent` is `None`.
 pub fn of_agent<T>(
     all: &Requests<T>,
     agent: Option<NodeId>,
 ) -> impl Iterator<Item = (&RecordOnNode, &T)> {
-    // No key comes before that of a service without an ID.
+    // The range starts at a service with an empty ID, because no key sorts before that.
     let first = agent.and_then(|agent| Some((agent, RecordKey::service("").ok()?)));
     let start = first.map_or(Bound::Unbounded, Bound::Included);
     let found = all.range((start, Bound::Unbounded));
@@ -335,7 +346,8 @@ pub fn ask_for_tags(
 ) -> Result<(RecordKey, Body), TooLong> {
     let target = (agent.record.id, service.key().clone());
     let now = service.record().tags;
-    // If an earlier request is in effect, the agent may not have obeyed it yet.
+    // Readers may see the tags of an earlier request that the agent has not applied yet, so this
+    // request must also replace the tags before that one.
     let earlier = view.tags.get(&target).filter(|earlier| earlier.to == now);
     let mut from = earlier.map(|earlier| earlier.from.clone()).unwrap_or_default();
     if !from.contains(&now) {

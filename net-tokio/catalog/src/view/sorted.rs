@@ -1,4 +1,4 @@
-//! A list for values that share most of their content with older ones.
+//! A sorted copy-on-write list, whose clones share the parts that have not changed.
 
 use std::{
     cmp::Ordering::{self, Equal, Greater, Less},
@@ -41,7 +41,8 @@ impl<T: HasId> Sorted<T> {
         self.0[n].get(at.ok()?)
     }
 
-    /// The same for many IDs. It need not search for those that follow each other.
+    /// Returns a function that looks up IDs like [`Self::get`], but skips the search if an ID
+    /// directly follows the previous one.
     pub(super) fn finder<'a>(&'a self) -> impl FnMut(&str) -> Option<&'a Arc<T>> {
         let mut rest: &[Arc<T>] = &[];
         move |id| {
@@ -65,7 +66,7 @@ impl<T> Sorted<T> {
         counted(self.0.iter().flat_map(|part| part.iter()))
     }
 
-    /// Whether there are none.
+    /// Whether the list has no elements.
     pub const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -75,11 +76,13 @@ impl<T> Sorted<T> {
         self.0.iter().map(|part| part.len()).sum()
     }
 
-    /// The part to which an element belongs, and its place there or the one that it would have.
-    /// `None` if the list is empty. No part is.
+    /// The index of the part to which an element belongs, and the result of a binary search in that
+    /// part. Returns `None` if the list is empty. Invariant: no part is empty.
     fn find(&self, order: impl Fn(&T) -> Ordering) -> Option<(usize, Result<usize, usize>)> {
-        let (last, n) = (self.0.last()?, self.0.len() - 1);
-        // A new agent gets all elements in their order.
+        let last = self.0.last()?;
+        let n = self.0.len() - 1;
+        // Try the end first, because an agent that loads the catalog inserts the elements in
+        // ascending order.
         Some(match order(last.last()?) {
             Less => (n, Err(last.len())),
             Equal => (n, Ok(last.len() - 1)),
@@ -90,19 +93,20 @@ impl<T> Sorted<T> {
         })
     }
 
-    /// Whether there is an element at a place. `order` compares an element with this place.
+    /// Whether the list has an element for which `order` returns `Equal`.
     pub(super) fn has_at(&self, order: impl Fn(&T) -> Ordering) -> bool {
         self.find(order).is_some_and(|(_, at)| at.is_ok())
     }
 
-    /// As [`Sorted::write`], for a list in another order. `order` compares an element with the
-    /// place of the new one.
+    /// Replaces, inserts or removes an element in a list that is not sorted by ID alone. `order`
+    /// compares an element with the position to write.
     pub(super) fn write_at(&mut self, order: impl Fn(&T) -> Ordering, new: Option<Arc<T>>) {
         let Some((n, at)) = self.find(order) else {
             self.0.extend(new.map(|new| Arc::new(vec![new])));
             return;
         };
         let part = Arc::make_mut(&mut self.0[n]);
+        debug_assert!((1..=MAX_PART_LEN).contains(&part.len()));
         match (at, new) {
             (Ok(at), Some(new)) => part[at] = new,
             (Ok(at), None) => drop(part.remove(at)),
@@ -150,12 +154,13 @@ mod tests {
 
     #[test]
     fn it_does_what_a_map_does() {
-        let (mut all, mut map) = (Sorted::default(), BTreeMap::new());
+        let mut all = Sorted::default();
+        let mut map = BTreeMap::new();
         let mut number = 1_u32;
         for step in 0..6000 {
             number = number.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
             let id = (number >> 16).rem_euclid(700).to_string();
-            // It grows at first, and shrinks to nothing later.
+            // Additions get rarer with each step, so the list grows at first and shrinks later.
             let is_added = (number >> 8).rem_euclid(6000) > step;
             if is_added {
                 map.insert(id.clone(), step);

@@ -12,7 +12,8 @@ pub(super) struct Tree<K, V>(Arc<TreeNode<K, V>>);
 #[derive(Clone, Debug)]
 enum TreeNode<K, V> {
     Leaf(Vec<(K, V)>),
-    /// Each child with a lower bound of its keys. That of the first child does not count.
+    /// The children, each with a lower bound of its keys. The bound of the first child is never
+    /// read.
     Branch(Vec<(K, Tree<K, V>)>),
 }
 
@@ -32,8 +33,9 @@ fn child<K: Borrow<Q>, Q: Ord + ?Sized, T>(all: &[(K, T)], key: &Q) -> usize {
     all[1..].partition_point(|(first, _)| first.borrow() <= key)
 }
 
-/// Returns the second part of a node that was full.
+/// Inserts an entry into a node. A full node is split, and its second part is returned.
 fn insert_at<T>(all: &mut Vec<T>, at: usize, new: T) -> Option<Vec<T>> {
+    debug_assert!(all.len() <= MAX_NODE_LEN);
     if all.len() < MAX_NODE_LEN {
         if all.len() == all.capacity() {
             all.reserve_exact((all.len() + 1).min(8).min(MAX_NODE_LEN - all.len()));
@@ -41,7 +43,8 @@ fn insert_at<T>(all: &mut Vec<T>, at: usize, new: T) -> Option<Vec<T>> {
         all.insert(at, new);
         return None;
     }
-    // A new agent gets most entries in their order, which leaves nearly full nodes.
+    // An agent that loads the catalog inserts most entries in ascending order. Splitting near the
+    // end then leaves nearly full nodes instead of half-empty ones.
     let middle = if at == all.len() { MAX_NODE_LEN - 4 } else { MAX_NODE_LEN / 2 };
     let mut second = all.split_off(middle);
     match at.checked_sub(middle) {
@@ -85,14 +88,15 @@ impl<K: Ord + Clone, V: Clone> Tree<K, V> {
         self.upsert(key, |_| value);
     }
 
-    /// The same with a value that depends on the old one.
+    /// Adds or replaces an entry, whose value is computed from the old value.
     fn upsert(&mut self, key: K, value: impl FnOnce(Option<&V>) -> V) {
         if let Some(second) = self.insert_below(key, value) {
             self.0 = Arc::new(Branch(vec![(second.0.clone(), self.clone()), second]));
         }
     }
 
-    /// Returns a new sibling, if this node was full.
+    /// Inserts into this subtree. If its root had to be split, returns the new sibling with its
+    /// lowest key.
     fn insert_below(&mut self, key: K, value: impl FnOnce(Option<&V>) -> V) -> Option<(K, Self)> {
         match Arc::make_mut(&mut self.0) {
             Leaf(all) => match search(all, &key) {
@@ -134,7 +138,7 @@ impl<K: Ord + Clone, V: Clone> Tree<K, V> {
         }
     }
 
-    /// The entries of one leaf, beginning with the first one whose key is not before them.
+    /// The entries from the first key for which `is_before` is false to the end of that key's leaf.
     fn run(&self, is_before: &impl Fn(&K) -> bool) -> &[(K, V)] {
         match &*self.0 {
             Leaf(all) => &all[all.partition_point(|(key, _)| is_before(key))..],
@@ -159,7 +163,8 @@ impl<K: Ord + Clone, V: Clone> Tree<K, V> {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &(K, V)> {
-        let (mut root, mut waiting) = (Some(self), Vec::new());
+        let mut root = Some(self);
+        let mut waiting = Vec::new();
         let leaves = std::iter::from_fn(move || {
             loop {
                 match &*root.take().or_else(|| waiting.pop())?.0 {
@@ -178,7 +183,7 @@ impl<K: Ord + Clone> Tree<K, u32> {
         self.upsert(key, |count| count.map_or(number, |count| count + number));
     }
 
-    /// Adds or removes one.
+    /// Raises or lowers the count of a key by one. A key whose count reaches 0 is removed.
     pub(super) fn count(&mut self, key: K, is_added: bool) {
         if is_added {
             self.add(key, 1);
@@ -196,11 +201,13 @@ mod tests {
 
     #[test]
     fn it_does_what_a_map_does_and_clones_stay_as_they_were() {
-        let (mut tree, mut map, mut clones) = (Tree::default(), BTreeMap::new(), Vec::new());
+        let mut tree = Tree::default();
+        let mut map = BTreeMap::new();
+        let mut clones = Vec::new();
         let mut number = 1_u32;
         for step in 0..30_000 {
             number = number.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-            // Random keys, and in between all of them in order.
+            // Phases with random keys alternate with phases that go through all keys in order.
             let (key, is_added) = match step / 3000 {
                 2 | 6 => (step % 3000, step % 1000 == 500),
                 7 => (step % 3000, true),
@@ -216,7 +223,9 @@ mod tests {
             assert_eq!(tree.get(&key), map.get(&key));
             let next = tree.iter_from(key).map(|(k, v)| (k, v));
             assert!(next.take(2).eq(map.range(key..).take(2)));
-            clones.extend((step % 700 == 0).then(|| (tree.clone(), map.clone())));
+            if step % 700 == 0 {
+                clones.push((tree.clone(), map.clone()));
+            }
         }
         assert!(tree.is_empty());
         assert!(clones.into_iter().all(|(tree, map)| tree.iter().copied().eq(map)));

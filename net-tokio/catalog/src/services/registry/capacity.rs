@@ -12,7 +12,8 @@ use crate::services::{
 /// Maximum [`memory`] of all checks of an agent, in bytes.
 const MAX_CHECK_BYTES: usize = 256 << 20;
 
-/// Whether a check with this ID means a maintenance mode. Those have room of their own.
+/// Whether a check with this ID stands for a maintenance mode. Such checks have reserved room, so
+/// that a full agent can still enter maintenance.
 fn is_maintenance(check: &str) -> bool {
     let of_service = check.strip_prefix(SERVICE_MAINTENANCE);
     check == NODE_MAINTENANCE || of_service.is_some_and(|rest| rest.starts_with(':'))
@@ -60,7 +61,8 @@ impl<R: Runtime> Registry<R> {
             _ if count <= OWN_RECORDS => 0,
             [check] if services.is_empty() && is_maintenance(&check.id) => RESERVED_RECORDS / 2,
             _ => {
-                // They are beside each other.
+                // The IDs of all maintenance checks begin with `_`, so a short range scan finds
+                // them.
                 let near = self.checks.range(NODE_MAINTENANCE.to_owned()..).map(|(id, _)| id);
                 near.take_while(|id| id.starts_with('_')).filter(|id| is_maintenance(id)).count()
             }
@@ -69,7 +71,8 @@ impl<R: Runtime> Registry<R> {
             return Err(TooManyRecords(count).into());
         }
         let limited = || all().filter(|check| !is_maintenance(&check.id));
-        // What an earlier run has saved is restored without a limit.
+        // Without `room`, no memory limit applies, so that everything an earlier run has saved can
+        // be restored.
         if self.room.is_some() {
             self.check_memory(limited())?;
         }
@@ -77,7 +80,8 @@ impl<R: Runtime> Registry<R> {
         let most = (services.len() + all().count()) * 2 * Body::MAX;
         let Some(room) = self.room.filter(|room| *room < most) else { return Ok(()) };
         let size = |body: Option<Body>| body.map_or(0, |body| body.len() + RecordKey::MAX_ID);
-        let (mut old, mut new) = (0, 0);
+        let mut old = 0;
+        let mut new = 0;
         for service in services {
             old += size(RecordKey::service(&service.id).ok().and_then(|key| self.body(&key)));
             new += size(service.record.encode().ok());
@@ -95,7 +99,8 @@ impl<R: Runtime> Registry<R> {
         &self,
         checks: impl Iterator<Item = &'a CheckDefinition>,
     ) -> Result<(), LocalError> {
-        // Of several with the same ID, the last one counts.
+        // If several checks have the same ID, only the last one is registered, so count only that
+        // one.
         let checks: BTreeMap<_, _> = checks.map(|check| (&check.id, check)).collect();
         let new: usize = checks.values().copied().map(memory).sum();
         let old = checks.keys().filter_map(|id| self.checks.get(*id));

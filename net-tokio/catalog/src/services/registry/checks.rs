@@ -17,7 +17,7 @@ pub(super) fn memory(check: &CheckDefinition) -> usize {
 #[derive(Debug, Default)]
 pub(super) struct Checks<R: Runtime> {
     all: BTreeMap<String, Check<R>>,
-    /// The IDs of service and check. Checks of the node have an empty service.
+    /// An index of (service ID, check ID) pairs. Node checks have an empty service ID.
     of_service: BTreeSet<(String, String)>,
     bytes: usize,
 }
@@ -42,6 +42,7 @@ impl<R: Runtime> Checks<R> {
         self.bytes += memory(&check.definition);
         self.of_service.insert((check.definition.service_id.clone(), id.clone()));
         self.all.insert(id, check);
+        debug_assert_eq!(self.of_service.len(), self.all.len());
     }
 
     pub(super) fn remove(&mut self, id: &str) -> Option<Check<R>> {
@@ -51,12 +52,13 @@ impl<R: Runtime> Checks<R> {
         Some(check)
     }
 
-    /// A check to change. It must keep its definition.
+    /// Mutable access to a check. The caller must not change its definition, on which `of_service`
+    /// and `bytes` depend.
     pub(super) fn get_mut(&mut self, id: &str) -> Option<&mut Check<R>> {
         self.all.get_mut(id)
     }
 
-    /// As [`Checks::get_mut`], for all checks.
+    /// Mutable access to all checks. The caller must not change their definitions.
     pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Check<R>> {
         self.all.values_mut()
     }
@@ -68,11 +70,13 @@ impl<R: Runtime> Checks<R> {
     }
 }
 
-/// Gives out the stamps of checks. They follow the clock, so they also grow across a restart.
+/// Generates the stamps by which sessions notice that a check has failed in between. Stamps follow
+/// the wall clock, so they also grow across a restart.
 #[derive(Debug, Default)]
 pub(super) struct Stamps {
     latest: u64,
-    /// Whether the latest one is not published yet. Changes share it until then.
+    /// Whether `latest` is still unpublished. Until it is published, all changes get this same
+    /// stamp.
     is_open: bool,
 }
 
@@ -84,7 +88,7 @@ impl Stamps {
         self.latest
     }
 
-    /// Later changes get a stamp above all so far, and above this one.
+    /// Makes the next stamp higher than all earlier ones, and higher than `used`.
     pub(super) fn close(&mut self, used: u64) {
         *self = Self { latest: self.latest.max(used), is_open: false };
     }

@@ -1,4 +1,5 @@
-//! Services that another program runs. That program says which ones exist.
+//! Services that are discovered from another program, such as Docker or Nomad, which decides which
+//! of them exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,19 +11,19 @@ use crate::{
     services::{CheckDefinition, Probe, ServiceDefinition, output::shorten},
 };
 
-/// A service that a source has found.
+/// A service that was discovered from another program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
     /// The ID of the instance.
     pub id: String,
-    /// What the catalog gets.
+    /// The record to publish in the catalog.
     pub record: ServiceRecord,
-    /// Its health checks.
+    /// The instance's health checks.
     pub checks: Vec<CheckDefinition>,
-    /// Results of checks by their IDs. A check that is missing here keeps the one that it has.
+    /// Results of checks by their IDs. A check without an entry keeps its current result.
     #[serde(skip)]
     pub results: BTreeMap<String, Outcome>,
-    /// Its port as `host:port`, unless that is known to be for UDP.
+    /// The instance's `host:port`, unless the port is known to be for UDP.
     pub target: Option<String>,
     /// Whether the port is known to be for TCP.
     pub is_tcp: bool,
@@ -33,7 +34,7 @@ pub struct Found {
 }
 
 impl Found {
-    /// A service without results.
+    /// Creates a discovered service whose checks have no results yet.
     pub fn new(service: ServiceDefinition, target: Option<String>, is_tcp: bool) -> Self {
         let ServiceDefinition { id, record, checks, .. } = service;
         Self { id, record, checks, results: BTreeMap::new(), target, is_tcp, is_reachable: false }
@@ -67,9 +68,11 @@ impl<R: Runtime> Registry<R> {
     /// has another source stays as it is, even if it has the same ID.
     pub fn set_found(&mut self, source: Source, all: &[Found]) -> SyncReport {
         let mut done = SyncReport::default();
-        let (mut services, mut checks) = (BTreeSet::new(), BTreeSet::new());
+        let mut services = BTreeSet::new();
+        let mut checks = BTreeSet::new();
         for found in all {
-            let (id, name) = (found.id.as_str(), &found.record.name);
+            let id = found.id.as_str();
+            let name = &found.record.name;
             let is_new = !self.services.contains_key(id);
             let put = match services.contains(id) {
                 true => Err("two services have this ID; give each one its own".to_owned()),
@@ -79,7 +82,9 @@ impl<R: Runtime> Registry<R> {
                 Ok(()) => {
                     services.insert(id);
                     checks.extend(found.checks.iter().map(|check| check.id.as_str()));
-                    done.registered.extend(is_new.then(|| (name.clone(), id.to_owned())));
+                    if is_new {
+                        done.registered.push((name.clone(), id.to_owned()));
+                    }
                 }
                 Err(why) => done.refused.push(format!("service not registered: id={id}: {why}")),
             }
@@ -117,13 +122,15 @@ impl<R: Runtime> Registry<R> {
             return Err(format!("the check {id} belongs to another service; use another ID"));
         }
         found.checks.iter().try_for_each(|c| self.admit(c, source)).map_err(|e| e.to_string())?;
-        // A TTL would begin again if its check were registered again.
+        // Register only new or changed checks, because registering a TTL check again would restart
+        // its TTL.
         let is_news = |new: &&CheckDefinition| {
             self.checks.get(&new.id).is_none_or(|c| c.source == source && c.definition != **new)
         };
         let checks: Vec<_> = found.checks.iter().filter(is_news).cloned().collect();
         if !checks.is_empty() || known.is_none_or(|known| known.record != found.record) {
-            let (id, record) = (found.id.clone(), found.record.clone());
+            let id = found.id.clone();
+            let record = found.record.clone();
             let service = ServiceDefinition { id, record, checks, sidecar: None };
             self.put_service(service, source, false).map_err(|e| e.to_string())?;
         }

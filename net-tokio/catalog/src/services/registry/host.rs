@@ -1,6 +1,9 @@
-//! Services from files and containers come without a request that could be refused. An enrolled
-//! host keeps those out of the catalog that its tokens do not allow. So it does with what its own
-//! token has registered, and may not write any more.
+//! Withholds services from the catalog that an enrolled host may not publish.
+//!
+//! Services from files and containers come without a request that could be refused, so they are
+//! registered, but published only if the host's tokens allow their names. A service that was
+//! registered over HTTP with the host's own token is withheld once that token may no longer write
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,14 +13,16 @@ use super::{Registry, Runtime, Service, Source};
 use crate::services::{LocalError, ServiceDefinition};
 
 impl Service {
-    /// The names for which its host needs write access: its own, and that behind a proxy.
+    /// The service names for which the host needs write access: the service's own and, for a proxy,
+    /// its destination.
     fn needed_names(&self) -> Vec<String> {
         let proxy = self.record.extra("Proxy").unwrap_or_default();
         let behind = proxy["DestinationServiceName"].as_str().filter(|name| !name.is_empty());
         behind.into_iter().chain([self.record.name.as_str()]).map(String::from).collect()
     }
 
-    /// The same, if it is from a file or a container.
+    /// The [`Self::needed_names`] of a service from a file or a container. Empty for other
+    /// services.
     fn guarded_names(&self) -> Vec<String> {
         match self.source {
             Source::File | Source::Found(_) => self.needed_names(),
@@ -68,14 +73,15 @@ impl<R: Runtime> Registry<R> {
         &self.bound
     }
 
-    /// Sets them as an earlier run has left them. Call it before the services are restored.
+    /// Restores [`Self::bound`] from an earlier run. Call it before the services are restored.
     #[doc(hidden)]
     pub fn restore_bound(&mut self, bound: BTreeMap<String, bool>) {
         self.bound = bound;
     }
 
-    /// Withholds those that the host's token may not write. `None`: that is unknown, so they stay
-    /// as they are. Returns whether that changes the catalog.
+    /// Withholds the services in [`Self::bound`] that the host's token may not write. If
+    /// `may_write` is `None`, the permissions are unknown and nothing changes. Returns whether the
+    /// catalog changes.
     #[doc(hidden)]
     pub fn check_bound(&mut self, may_write: Option<impl Fn(&str) -> bool>) -> bool {
         let mut changed = Vec::new();
@@ -93,20 +99,21 @@ impl<R: Runtime> Registry<R> {
         !changed.is_empty()
     }
 
-    /// The names of the withheld ones.
+    /// The names of the services that the host's token has registered and may no longer write.
     #[doc(hidden)]
     pub fn refused_names(&self) -> BTreeSet<String> {
         let ids = self.bound.iter().filter(|(_, is_withheld)| **is_withheld);
         ids.filter_map(|(id, _)| Some(self.services.get(id)?.record.name.clone())).collect()
     }
 
-    /// The names that the services from files and containers need.
+    /// The service names for which the services from files and containers need write access.
     #[doc(hidden)]
     pub fn guarded_names(&self) -> BTreeSet<String> {
         self.services.values().flat_map(Service::guarded_names).collect()
     }
 
-    /// Sets which of these names this host may announce. Returns whether that changes the catalog.
+    /// Sets which of the [`Self::guarded_names`] this host may publish. Returns whether that
+    /// changes the catalog.
     #[doc(hidden)]
     pub fn set_allowed(&mut self, names: BTreeSet<String>) -> bool {
         if self.allowed.as_ref() == Some(&names) {

@@ -1,4 +1,5 @@
-//! The ports of this agent's services. Finding a free one does not depend on their number.
+//! The ports of this agent's services, as a bitmap, so that finding a free port does not get slower
+//! with more services.
 
 use std::collections::BTreeMap;
 

@@ -5,9 +5,9 @@
 pub enum Source {
     /// A configuration file. It is read again at each start and reload.
     File,
-    /// The HTTP API. It is kept in the data directory.
+    /// The HTTP API. The definition is saved in the data directory.
     Api,
-    /// The open HTTP request with this number. It is gone with it.
+    /// The open HTTP request with this number. The definition is removed when the request ends.
     Connection(u64),
     /// The program with this name, such as Docker.
     Found(&'static str),
@@ -16,13 +16,13 @@ pub enum Source {
 /// Which scripts may run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scripts {
-    /// None.
+    /// No script may run.
     #[default]
     Never,
-    /// Those in configuration files (`enable_local_script_checks`), and those of containers if
-    /// `docker.enable_script_checks` is set as well.
+    /// Scripts in configuration files may run (`enable_local_script_checks`). So may those of
+    /// containers, if `docker.enable_script_checks` is set as well.
     Files,
-    /// All (`enable_script_checks`).
+    /// All scripts may run (`enable_script_checks`).
     Always,
 }
 

@@ -25,7 +25,8 @@ impl Runtime for Frozen {
 type Registry = super::Registry<Frozen>;
 
 fn ttl(id: &str, seconds: u64) -> CheckFields {
-    let (id, ttl) = (Some(id.to_owned()), Some(Duration::from_secs(seconds)));
+    let id = Some(id.to_owned());
+    let ttl = Some(Duration::from_secs(seconds));
     CheckFields { id, ttl, ..CheckFields::default() }
 }
 
@@ -38,7 +39,7 @@ fn outcome(status: CheckStatus, output: &str) -> Outcome {
     Outcome { status, output: output.to_owned() }
 }
 
-/// What the node is told: IDs, and the status and output of checks. `None`: removed.
+/// Takes the changes to publish: IDs, with the status and output of checks. `None` marks a removal.
 fn told(registry: &mut Registry) -> Vec<(String, Option<String>)> {
     let changes = registry.take_changes().into_iter().map(|(key, body)| {
         let shown = body.map(|body| match CheckRecord::decode(&body) {
@@ -69,7 +70,7 @@ fn an_output_is_published_only_with_a_change_of_the_status() {
     );
     let short = format!("passing {} …", "é".repeat(SHOWN_OUTPUT / 2 - 2));
     assert_eq!(told(&mut registry), [entry("up", Some(&short))]);
-    // The reason is in the last line.
+    // A Python traceback keeps its last line, which has the cause.
     let trace = format!("Traceback (most recent call last):\n{}\nKeyError: 'a'", "x".repeat(999));
     assert!(registry.report("up", outcome(CheckStatus::Warning, trace.as_str())).is_some());
     let shown = registry.checks()["up"].shown.output.clone();
@@ -154,9 +155,10 @@ fn the_first_failure_of_a_check_is_published_with_its_reason() {
     assert_eq!(told(&mut registry), [entry("up", Some("critical refused"))]);
     registry.report("up", outcome(CheckStatus::Critical, "refused again"));
     assert_eq!(told(&mut registry), []);
-    // Others get another reason some time later. The check is critical for as long as before.
+    // After some time, the new output is published. The time since which the check is critical
+    // stays.
     let check = registry.checks.get_mut("up").unwrap();
-    let since = std::mem::replace(&mut check.told, 0);
+    let since = std::mem::replace(&mut check.published_at, 0);
     registry.report("up", outcome(CheckStatus::Critical, "refused again"));
     assert_eq!(told(&mut registry), [entry("up", Some("critical refused again"))]);
     assert!(registry.checks()["up"].since <= since);
@@ -164,7 +166,8 @@ fn the_first_failure_of_a_check_is_published_with_its_reason() {
 
 #[test]
 fn what_is_registered_again_no_longer_counts_as_restored() {
-    let (mut registry, key) = (Registry::default(), RecordKey::service("web"));
+    let mut registry = Registry::default();
+    let key = RecordKey::service("web");
     let is_restored = |r: &Registry| r.is_restored(key.as_ref().unwrap());
     registry.put_service(web(vec![]), Source::Api, false).unwrap();
     registry.mark_restored(key.clone());
@@ -198,7 +201,7 @@ fn what_has_no_room_is_not_kept() {
     let check = |id: &str| CheckDefinition::new(ttl(id, 9)).unwrap();
     let full = Err(TooManyRecords(OWN_RECORDS + 1).into());
     assert_eq!(registry.put_check(check("more"), Source::Api), full);
-    // What is there can be registered again, and the host can get a maintenance mode.
+    // A full registry still accepts existing checks again, and a maintenance mode.
     registry.put_check(check("1"), Source::Api).unwrap();
     registry.put_check(check("_node_maintenance"), Source::Api).unwrap();
     registry.put_check(check("2"), Source::Api).unwrap();
@@ -225,7 +228,8 @@ fn a_full_catalog_refuses_what_is_new() {
 }
 
 fn with_proxy(name: &str) -> ServiceDefinition {
-    let (name, sidecar) = (Some(name.to_owned()), Some(Box::default()));
+    let name = Some(name.to_owned());
+    let sidecar = Some(Box::default());
     ServiceDefinition::new(ServiceFields { name, sidecar, ..ServiceFields::default() }).unwrap()
 }
 
@@ -241,14 +245,14 @@ fn proxies_get_the_first_free_port_and_keep_it() {
     let other = ServiceFields { port: Some(21_001), ..ServiceFields::default() };
     let other = ServiceFields { name: Some("other".into()), ..other };
     let other = || ServiceDefinition::new(other.clone()).unwrap();
-    // Somebody else in the same file has the second port.
+    // The service `other` in the same file has the second sidecar port, so that port is skipped.
     let files = vec![with_proxy("web"), with_proxy("api"), other()];
     assert_eq!(registry.set_files(files, vec![]), []);
     assert_eq!(ports(&registry), [("api", 21_002), ("web", 21_000)]);
     let full = LocalError::NoPort("db-sidecar-proxy".into(), 21_000, 21_002);
     assert_eq!(registry.put_service(with_proxy("db"), Source::Api, false), Err(full));
     assert!(!registry.services().contains_key("db"));
-    // The order in the file does not matter later.
+    // On a reload, the sidecars keep their ports even if the order in the file has changed.
     registry.take_unsettled();
     let files = vec![with_proxy("api"), with_proxy("web")];
     assert_eq!(registry.set_files(files, vec![]), []);
@@ -262,14 +266,15 @@ fn proxies_get_the_first_free_port_and_keep_it() {
 fn a_proxy_goes_with_its_service() {
     let mut registry = Registry::default();
     registry.put_service(with_proxy("web"), Source::Api, false).unwrap();
-    // As in Consul, it stays if the service is registered again without it.
+    // As in Consul, the sidecar stays if its service is registered again without one.
     let name = Some("web".to_owned());
     let alone = ServiceDefinition::new(ServiceFields { name, ..ServiceFields::default() });
     registry.put_service(alone.unwrap(), Source::Api, false).unwrap();
     assert_eq!(ports(&registry), [("web", 21_000)]);
     assert!(registry.remove_service("web"));
     assert!(registry.services().is_empty() && registry.checks().is_empty());
-    // Somebody else has registered this one.
+    // A proxy that was registered separately stays when the service is removed, although it has a
+    // sidecar's ID.
     let mut own = with_proxy("web");
     let mut proxy = *own.sidecar.take().unwrap();
     proxy.record.extra.retain(|(name, _)| name != "Sidecar");

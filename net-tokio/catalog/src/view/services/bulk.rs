@@ -14,24 +14,28 @@ use crate::{
     view::SERVER_SERVICE,
 };
 
-/// Collects instances, so that each service is written in one go. Nodes are positions in `nodes`.
+/// Collects the instances of many nodes, so that each service is written only once. The other
+/// fields refer to a node by its position in `nodes`.
 #[derive(Debug, Default)]
 pub struct BulkLoad {
     nodes: Vec<(NodeId, Arc<PackedNode>)>,
-    /// By [`ServiceRef::head`].
+    /// The node of each instance, grouped by encoded name and tags ([`ServiceRef::head`]).
     instances: HashMap<Box<[u8]>, Vec<u32>>,
-    /// The same by the service that clients with certificates reach there.
+    /// The node of each mesh endpoint, grouped by the service that it leads to, and by its own
+    /// encoded name and tags.
     secure: HashMap<(String, Box<[u8]>), Vec<u32>>,
     addresses: Vec<(u32, u32)>,
 }
 
 impl BulkLoad {
-    /// Takes a node that the services do not have. `false`: its records need [`Services::apply`].
+    /// Adds a node that is not in the index yet. Returns `false` if its records cannot be loaded in
+    /// bulk, and must go through [`Services::apply`].
     pub fn add(&mut self, id: NodeId, records: &PackedRecords, index: u64) -> bool {
-        let (all, at) = (records.unpack(), self.nodes.len() as u32);
+        let all = records.unpack();
+        let at = self.nodes.len() as u32;
         let instances = all.iter().take_while(|r| r.kind == RecordKind::SERVICE);
         let instances: Option<Vec<_>> = instances
-            .map(|r| ServiceRef::decode(r.body).filter(|_| r.id != SERVER_SERVICE))
+            .map(|r| if r.id == SERVER_SERVICE { None } else { ServiceRef::decode(r.body) })
             .collect();
         let node = PackedNode::new(records, &all, index);
         let (Some(node), Some(instances)) = (node, instances) else { return false };
@@ -49,7 +53,8 @@ impl BulkLoad {
         true
     }
 
-    /// Adds the nodes, and the topics that change, except those of single nodes.
+    /// Writes the collected nodes into `services`. Adds the changed topics to `touched`, except the
+    /// topics of individual nodes.
     pub fn finish(mut self, services: &mut Services, touched: &mut Touched) {
         let id = |at: u32| self.nodes[at as usize].0;
         let own = self.instances.iter().map(|(head, nodes)| (None, head, nodes));

@@ -20,7 +20,7 @@ impl HasId for Instance {
     }
 }
 
-/// The first field of an encoded [`ServiceRecord`].
+/// Reads the service's name, which is the first field of an encoded [`ServiceRecord`].
 pub(super) fn service_name(body: &[u8]) -> &str {
     postcard::from_bytes(body).unwrap_or_default()
 }
@@ -28,18 +28,18 @@ pub(super) fn service_name(body: &[u8]) -> &str {
 /// The address of an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Address {
-    /// That of its node.
+    /// The instance uses the address of its node.
     Node,
-    /// An address of its own.
+    /// The instance has an IP address of its own.
     Ip(IpAddr),
-    /// A host name. It is in the record.
+    /// The instance has a host name, which must be read from its record.
     Host,
 }
 
 /// An instance of a service.
 #[derive(Clone, Debug)]
 pub struct Instance {
-    /// The node that offers it.
+    /// The node on which the instance is registered.
     pub node: NodeId,
     pub(super) key: RecordKey,
     /// The record as it is gossiped.
@@ -47,23 +47,25 @@ pub struct Instance {
     pub(super) checks: Box<[Arc<Check>]>,
     /// The index at which the instance appeared.
     pub create_index: u64,
-    /// The index at which it last changed. Its checks have their own.
+    /// The index at which the instance last changed. Changes of its checks do not count.
     pub modify_index: u64,
-    /// Where it is reached.
+    /// The address at which clients reach the instance.
     pub address: Address,
-    /// Its port, or 0.
+    /// The instance's port, or 0.
     pub port: u16,
     pub(super) weights: (u16, u16),
-    /// Whether the record has other addresses for IPv4 or IPv6.
+    /// Whether the record has a `lan_ipv4` or `lan_ipv6` address that differs from its main
+    /// address.
     pub(super) has_versions: bool,
-    /// Whether the record has further fields, as that of a proxy does.
+    /// Whether the record has fields in `extra`, as that of a proxy does.
     pub(super) has_extra: bool,
-    /// The worst status of its own checks.
+    /// The worst status of the instance's own checks.
     pub status: CheckStatus,
 }
 
 impl Instance {
-    /// `None` if the record cannot be read. `old` is the previous version of the instance.
+    /// Decodes an instance, or returns `None` if its record is invalid. It keeps the checks and the
+    /// create index of `old`, its previous version.
     pub(super) fn new(
         node: NodeId,
         key: RecordKey,
@@ -107,7 +109,7 @@ impl Instance {
         self.key.id()
     }
 
-    /// Its own IP address, if it has one.
+    /// The instance's own IP address, if it has one.
     pub(super) fn ip(&self) -> Option<IpAddr> {
         match self.address {
             Address::Ip(ip) => Some(ip),
@@ -115,7 +117,8 @@ impl Instance {
         }
     }
 
-    /// Its own IP address of this version, if one is registered beside the usual address.
+    /// The instance's `lan_ipv4` or `lan_ipv6` address, if it has such addresses besides its main
+    /// one.
     pub fn ip_of(&self, is_v4: bool) -> Option<IpAddr> {
         if !self.has_versions {
             return None;
@@ -125,17 +128,17 @@ impl Instance {
         found.address.parse().ok().filter(|ip: &IpAddr| ip.is_ipv4() == is_v4)
     }
 
-    /// All fields.
+    /// Decodes the whole record.
     pub fn record(&self) -> ServiceRecord {
         ServiceRecord::decode(&self.body).unwrap_or_default()
     }
 
-    /// The name of its service, without reading the other fields.
+    /// The name of the instance's service, read without decoding the other fields.
     pub fn service(&self) -> &str {
         service_name(&self.body)
     }
 
-    /// Whether it is in the service with this name. `is_secure`: see [`super::Services::secure`].
+    /// Whether this is an instance of `service` or, with `is_secure`, a mesh endpoint for it.
     pub fn is_in(&self, service: &str, is_secure: bool) -> bool {
         match is_secure {
             true => self.offers().is_some_and(|offered| same(&offered, service)),
@@ -143,33 +146,37 @@ impl Instance {
         }
     }
 
-    /// Whether it has a tag. Its case does not matter.
+    /// Whether the instance has a tag, ignoring case.
     pub fn has_tag(&self, tag: &str) -> bool {
         self.name_and_tags().1.iter().any(|own| own.eq_ignore_ascii_case(tag))
     }
 
-    /// The name of its service and its tags, without reading the other fields.
+    /// The service name and the tags, read without decoding the other fields.
     pub(super) fn name_and_tags(&self) -> (&str, Vec<&str>) {
         postcard::from_bytes(&self.body).unwrap_or_default()
     }
 
-    /// The service to which clients with certificates connect here.
+    /// The service for which this instance accepts mesh connections, if any.
     pub(super) fn offers(&self) -> Option<String> {
-        self.has_extra.then(|| self.record().offers())?
+        if !self.has_extra {
+            return None;
+        }
+        self.record().offers()
     }
 
-    /// The services that list it: its own, and with `true` the one that it offers.
+    /// The services under which the instance is indexed: its own (`false`), and the one for which
+    /// it is a mesh endpoint (`true`).
     pub(super) fn services(&self) -> impl Iterator<Item = (bool, Cow<'_, str>)> {
         let offered = self.offers().map(|name| (true, name.into()));
         [(false, self.name_and_tags().0.into())].into_iter().chain(offered)
     }
 
-    /// Its own checks, sorted by ID. Those of the node apply as well.
+    /// The instance's own checks, sorted by ID. The node's checks apply as well.
     pub fn checks(&self) -> &[Arc<Check>] {
         &self.checks
     }
 
-    /// The share of requests that it should get with this status.
+    /// The instance's load-balancing weight while it has this status.
     pub const fn weight(&self, status: CheckStatus) -> u16 {
         match status {
             CheckStatus::Passing => self.weights.0,

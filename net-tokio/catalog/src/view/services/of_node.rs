@@ -1,5 +1,5 @@
-//! The services and checks of one node. A change costs as much as what it concerns, however many
-//! others the node has.
+//! The services and checks of one node. The cost of a change depends on the records that it
+//! touches, and not on how many the node has.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,13 +24,13 @@ pub(super) type Concerned = BTreeSet<Option<RecordKey>>;
 /// The services and checks of a node.
 #[derive(Clone, Debug, Default)]
 pub struct OfNode {
-    /// Its services.
+    /// The node's service instances.
     pub instances: Sorted<Instance>,
     /// All checks, those of its services included.
     pub checks: Sorted<Check>,
     /// The checks that belong to no service. They count for all services.
     own: Sorted<Check>,
-    /// How many of those pass, warn and fail.
+    /// How many of the checks in `own` pass, warn and fail.
     counts: [usize; 3],
     /// Number of checks whose service does not exist.
     orphans: usize,
@@ -40,7 +40,8 @@ pub struct OfNode {
 type Written = [Option<Arc<Check>>; 2];
 
 impl OfNode {
-    /// Both lists are sorted by ID. A check comes with the position of its instance.
+    /// Builds a node from its instances and checks, both sorted by ID. Each check comes with the
+    /// position of its instance, if it has one.
     pub(super) fn assemble(
         mut instances: Vec<Instance>,
         checks: Vec<(Option<usize>, Arc<Check>)>,
@@ -70,7 +71,7 @@ impl OfNode {
         self.own.iter()
     }
 
-    /// The worst status of those.
+    /// The worst status of the checks that belong to no service.
     pub const fn status(&self) -> CheckStatus {
         match self.counts {
             [_, 0, 0] => CheckStatus::Passing,
@@ -84,8 +85,8 @@ impl OfNode {
         self.instances.get(id)
     }
 
-    /// Takes changed records. `old` is a copy of the state before. Returns what they concern, and
-    /// whether a check has changed.
+    /// Applies changed records. `old` is a copy of the node before the change. Returns the affected
+    /// instances, and whether any check has changed.
     pub(super) fn write(
         &mut self,
         old: &Self,
@@ -93,7 +94,8 @@ impl OfNode {
         changes: Vec<RecordChange>,
         index: u64,
     ) -> (Concerned, bool) {
-        let (mut concerned, mut written) = (Vec::new(), Vec::new());
+        let mut concerned = Vec::new();
+        let mut written = Vec::new();
         for RecordChange { key, body, .. } in changes {
             match key.kind {
                 RecordKind::SERVICE => {
@@ -120,18 +122,21 @@ impl OfNode {
         self.instances.write(key.id(), new.map(Arc::new));
     }
 
-    /// Returns the change, if there is one.
+    /// Writes or removes a check. Returns its old and new state, or `None` if nothing has changed.
     fn write_check(&mut self, key: RecordKey, body: Option<Body>, index: u64) -> Option<Written> {
-        let (id, old) = (key.id().to_owned(), self.checks.get(key.id()).cloned());
+        let id = key.id().to_owned();
+        let old = self.checks.get(key.id()).cloned();
         if old.as_ref().map(|old| &old.body) == body.as_ref() {
             return None;
         }
         let record = body.and_then(|b| Some((CheckRecord::decode(&b)?, b)));
-        // An agent that was away learns of changes later.
+        // Backdate a new status to the record's `since`, because an agent that was away learns of
+        // it late.
         let is_same =
             |record: &CheckRecord| old.as_ref().is_some_and(|old| old.status == record.status);
         let changed = |r: &CheckRecord| index_at(index, if is_same(r) { 0 } else { r.since });
-        // A new reason does not change since when the check fails.
+        // A change of only the output keeps `modify_index`, which tells since when the check has
+        // been failing.
         let has_new_reason = |record: &CheckRecord, old: &Check| {
             CheckRecord { output: record.output.clone(), ..old.record() } == *record
         };
@@ -144,7 +149,7 @@ impl OfNode {
             written: index,
             key,
             body,
-            // The instance's own key is the same text, but takes no more memory.
+            // Share the instance's key if possible, instead of allocating an equal one.
             service: match self.instance(&record.service_id) {
                 Some(instance) => Some(instance.key.clone()),
                 None => RecordKey::service(&record.service_id).ok().filter(|k| !k.id().is_empty()),
@@ -156,22 +161,33 @@ impl OfNode {
         let is_own = |check: &&Arc<Check>| check.service.is_none();
         let own = [&old, &new].map(|check| check.as_ref().filter(is_own));
         if let [Some(_), _] | [_, Some(_)] = own {
-            own[0].into_iter().for_each(|old| self.counts[old.status as usize] -= 1);
-            own[1].into_iter().for_each(|new| self.counts[new.status as usize] += 1);
+            if let Some(old) = own[0] {
+                self.counts[old.status as usize] -= 1;
+            }
+            if let Some(new) = own[1] {
+                self.counts[new.status as usize] += 1;
+            }
             self.own.write(&id, own[1].cloned());
         }
         Some([old, new])
     }
 
-    /// Gives these instances their checks.
+    /// Updates the checks and the status of the `concerned` instances.
+    ///
+    /// A check can arrive before its instance, or outlive it. `orphans` counts such checks, so that
+    /// a new instance has to search all checks of the node only if there are any. An instance whose
+    /// checks are unchanged keeps its `Arc`, because the caller detects changes by comparing
+    /// pointers.
     fn assign_checks(&mut self, old: &Self, concerned: &Concerned, written: &[Written]) {
         let ids = written.iter().filter_map(|[old, new]| old.as_ref().or(new.as_ref()));
         let changed: BTreeSet<&str> = ids.map(|check| check.id()).collect();
         let mut new: BTreeMap<&RecordKey, Vec<&Arc<Check>>> = BTreeMap::new();
-        // A check may have changed several times.
+        // A check may have changed several times in one batch, and only its last version counts.
         let is_last = |c: &&Arc<Check>| self.checks.get(c.id()).is_some_and(|l| Arc::ptr_eq(l, c));
         for check in written.iter().filter_map(|[_, new]| new.as_ref()).filter(is_last) {
-            check.service.iter().for_each(|key| new.entry(key).or_default().push(check));
+            if let Some(key) = &check.service {
+                new.entry(key).or_default().push(check);
+            }
         }
         if written.is_empty() && old.checks.is_empty() {
             return;

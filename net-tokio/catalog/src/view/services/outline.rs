@@ -6,7 +6,7 @@ use quorate_core::catalog::{RecordKind, UnpackedRecords};
 use super::{OfNode, instance::service_name};
 use crate::record::{CheckRef, CheckStatus, ServiceRef};
 
-/// What an [`Outline`] borrows from.
+/// The records of one node, packed or plain, from which an [`Outline`] borrows.
 #[derive(Debug)]
 pub struct NodeRecords<'a> {
     pub(super) packed: Option<UnpackedRecords>,
@@ -14,11 +14,12 @@ pub struct NodeRecords<'a> {
 }
 
 impl NodeRecords<'_> {
-    /// Reads them.
+    /// Builds the outline of the node's instances and checks.
     pub fn outline(&self) -> Outline<'_> {
         let mut all = Outline::default();
         for record in self.packed.iter().flat_map(UnpackedRecords::iter) {
-            let (id, body) = (record.id, record.body);
+            let id = record.id;
+            let body = record.body;
             match record.kind {
                 RecordKind::SERVICE => all.instances.push(InstanceOutline { id, body }),
                 RecordKind::CHECK => all.checks.extend(CheckOutline::new(id, body)),
@@ -39,14 +40,14 @@ impl NodeRecords<'_> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct InstanceOutline<'a> {
-    /// Its ID.
+    /// The instance's ID.
     pub id: &'a str,
-    /// Its encoded [`ServiceRecord`](crate::record::ServiceRecord).
+    /// The instance's encoded [`ServiceRecord`](crate::record::ServiceRecord).
     pub body: &'a [u8],
 }
 
 impl<'a> InstanceOutline<'a> {
-    /// The name of its service.
+    /// The name of the instance's service.
     pub fn service(self) -> &'a str {
         service_name(self.body)
     }
@@ -56,9 +57,9 @@ impl<'a> InstanceOutline<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CheckOutline<'a> {
-    /// Its ID.
+    /// The check's ID.
     pub id: &'a str,
-    /// Empty for a check of the node.
+    /// The ID of the checked instance. Empty for a node check.
     pub service_id: &'a str,
     /// The latest result.
     pub status: CheckStatus,
@@ -71,7 +72,7 @@ impl<'a> CheckOutline<'a> {
         Some(Self { id, service_id, status, body })
     }
 
-    /// Its name, notes and output.
+    /// The check's name, notes and output.
     pub fn texts(self) -> [&'a str; 3] {
         let (name, _, _, notes, output): (_, &[u8], u8, _, _) =
             postcard::from_bytes(self.body).unwrap_or_default();
@@ -79,13 +80,13 @@ impl<'a> CheckOutline<'a> {
     }
 }
 
-/// See the module documentation.
+/// The instances and checks of one node, borrowed from their encoded records.
 #[derive(Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Outline<'a> {
-    /// Sorted by ID.
+    /// The node's instances, sorted by ID.
     pub instances: Vec<InstanceOutline<'a>>,
-    /// Sorted by ID.
+    /// The node's checks, sorted by ID.
     pub checks: Vec<CheckOutline<'a>>,
 }
 
@@ -108,12 +109,13 @@ impl<'a> Outline<'a> {
         self.find(check.service_id).map_or("", |at| self.instances[at].service())
     }
 
-    /// Each instance with its [health](crate::view::View::health). `is_up`: whether the node is.
+    /// Each instance with its [health](crate::view::View::health). All are critical unless the node
+    /// `is_up`.
     pub fn health(&self, is_up: bool) -> Vec<(InstanceOutline<'a>, CheckStatus)> {
         let failing = || self.checks.iter().filter(|check| check.status != CheckStatus::Passing);
         let own = failing().filter(|check| check.service_id.is_empty()).map(|check| check.status);
-        let node = own.chain((!is_up).then_some(CheckStatus::Critical)).max();
-        let node = node.unwrap_or(CheckStatus::Passing);
+        let node =
+            if is_up { own.max().unwrap_or(CheckStatus::Passing) } else { CheckStatus::Critical };
         let mut all: Vec<_> = self.instances.iter().map(|i| (*i, node)).collect();
         for check in failing() {
             if let Ok(at) = self.find(check.service_id) {

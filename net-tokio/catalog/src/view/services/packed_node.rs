@@ -28,7 +28,8 @@ pub(super) struct Row<'a> {
 }
 
 impl Row<'_> {
-    /// Whether it is an instance in a `wanted` service. See [`Instance::is_in`].
+    /// Whether the row is an instance of a `wanted` service or, with `is_secure`, a mesh endpoint
+    /// for one.
     pub(super) fn is_instance(&self, is_secure: bool, wanted: &dyn Fn(&str) -> bool) -> bool {
         let RecordRef { kind, body, .. } = self.record;
         let offered = || ServiceRef::decode(body)?.offers();
@@ -60,9 +61,11 @@ fn rows(all: &UnpackedRecords, index: u64) -> Vec<Row<'_>> {
 #[derive(Clone, Debug, Default)]
 pub(super) struct PackedNode {
     pub(super) records: PackedRecords,
-    /// The index at which it was first packed.
+    /// The index at which the node was first packed. The indexes of its rows are derived from it by
+    /// default.
     index: u64,
-    /// The rows that have not appeared then, in postcard: position, and distances of the indexes.
+    /// The rows whose indexes differ from the default, encoded with postcard: each row's position,
+    /// and its three indexes as successive differences from `index`.
     other_indexes: Box<[u8]>,
     /// The worst status of the node's own checks, if it has any.
     pub(super) status: Option<CheckStatus>,
@@ -73,21 +76,29 @@ pub(super) struct PackedNode {
     /// Number of checks.
     pub(super) checks: u32,
     pub(super) whole: Unpacked<OfNode>,
-    /// See [`super::Services::notable_of`].
+    /// A cache of the node's own checks and its failing instances. See
+    /// [`super::Services::notable_of`].
     pub(super) notable: Unpacked<OfNode>,
 }
 
 impl PackedNode {
-    /// A node that appears at this index. `None`: it has records that are no services or checks.
+    /// A node that appears at this index. Returns `None` if it has no records, or any that are not
+    /// services or readable checks.
     pub(super) fn new(records: &PackedRecords, all: &UnpackedRecords, index: u64) -> Option<Self> {
         let rows = rows(all, index);
-        Self::of_rows(records, &rows, index).filter(|_| rows.len() == all.iter().len())
+        if rows.len() != all.iter().len() {
+            return None;
+        }
+        Self::of_rows(records, &rows, index)
     }
 
     fn of_rows(records: &PackedRecords, rows: &[Row<'_>], index: u64) -> Option<Self> {
         let own = rows.iter().filter(|row| row.group.is_empty());
         let instances = rows.partition_point(|row| row.record.kind == RecordKind::SERVICE);
-        (!rows.is_empty()).then(|| Self {
+        if rows.is_empty() {
+            return None;
+        }
+        Some(Self {
             instances: instances as u32,
             checks: (rows.len() - instances) as u32,
             records: records.clone(),
@@ -98,7 +109,8 @@ impl PackedNode {
         })
     }
 
-    /// `all`: its unpacked records.
+    /// The node's services and checks with their indexes. `all` must be the result of unpacking
+    /// `self.records`.
     pub(super) fn rows<'a>(&self, all: &'a UnpackedRecords) -> Vec<Row<'a>> {
         let mut rows = rows(all, self.index);
         let others: Vec<(usize, [i64; 3])> =
@@ -113,8 +125,11 @@ impl PackedNode {
         rows
     }
 
-    /// The node that consists of `part` and of the rows `rest`. `None`: `records` has something
-    /// else, for example because readers must not see one of them.
+    /// Packs a node that consists of the unpacked `part` and the unchanged rows `rest`.
+    ///
+    /// A packed node shares `records` with the catalog, and stores only the indexes itself. That is
+    /// correct only if readers should see exactly these records. Returns `None` if they differ, for
+    /// example because a pending removal hides one.
     pub(super) fn pack<'a>(
         records: &PackedRecords,
         index: u64,
@@ -122,7 +137,9 @@ impl PackedNode {
         rest: impl Iterator<Item = &'a Row<'a>>,
     ) -> Option<Self> {
         let all = records.unpack();
-        let (rows, mut others, mut rest) = (rows(&all, index), Vec::new(), rest.peekable());
+        let rows = rows(&all, index);
+        let mut others = Vec::new();
+        let mut rest = rest.peekable();
         let instances = part.instances.iter();
         let instances =
             instances.map(|i| (&i.key, &i.body, [i.create_index, i.modify_index, i.modify_index]));
@@ -133,7 +150,13 @@ impl PackedNode {
             let RecordRef { kind, id, body, .. } = row.record;
             let indexes = match rest.next_if(|other| other.record == row.record) {
                 Some(same) => same.indexes,
-                None => part.next().filter(|p| (p.0.kind, p.0.id(), &**p.1) == (kind, id, body))?.2,
+                None => {
+                    let (key, expected, indexes) = part.next()?;
+                    if key.kind != kind || key.id() != id || **expected != *body {
+                        return None;
+                    }
+                    indexes
+                }
             };
             if indexes != row.indexes {
                 let mut last = index;
@@ -176,7 +199,8 @@ impl PackedNode {
         self.notable.get_or(|| self.unpack_notable(id))
     }
 
-    /// Applies changes to the groups that they concern. `None`: the result is not `records`.
+    /// Applies changes, and unpacks only the groups that they touch. Returns `None` if the result
+    /// differs from `records`, so that the node cannot stay packed.
     pub(super) fn change(
         &self,
         id: NodeId,
@@ -191,7 +215,8 @@ impl PackedNode {
             packed.whole.value = Arc::clone(&change.new).into();
             return Some((packed, change));
         }
-        let (all, mut groups) = (self.records.unpack(), BTreeSet::new());
+        let all = self.records.unpack();
+        let mut groups = BTreeSet::new();
         for RecordChange { key, body, .. } in changes {
             if key.kind == RecordKind::CHECK {
                 let both = all.get(key).map(|old| old.body).into_iter().chain(body.as_deref());
@@ -208,11 +233,14 @@ impl PackedNode {
     }
 }
 
-/// The rows are sorted by key, so instances come before checks.
+/// Builds a plain node from rows. They must be sorted by key, which puts instances before their
+/// checks.
 fn unpack<'a>(node: NodeId, rows: impl Iterator<Item = &'a Row<'a>>) -> OfNode {
-    let (mut instances, mut checks) = (Vec::<Instance>::new(), Vec::new());
+    let mut instances = Vec::<Instance>::new();
+    let mut checks = Vec::new();
     for &Row { record, group, status, indexes: [create_index, modify_index, written] } in rows {
-        let (key, body) = (record.to_key(), record.to_body());
+        let key = record.to_key();
+        let body = record.to_body();
         if key.kind == RecordKind::SERVICE {
             let new = Instance::new(node, key, body, None, modify_index);
             instances.extend(new.map(|new| Instance { create_index, ..new }));
@@ -221,7 +249,8 @@ fn unpack<'a>(node: NodeId, rows: impl Iterator<Item = &'a Row<'a>>) -> OfNode {
         let at = instances.binary_search_by(|i| i.id().cmp(group)).ok();
         let service = match at {
             Some(at) => Some(instances[at].key.clone()),
-            None => RecordKey::service(group).ok().filter(|_| !group.is_empty()),
+            None if group.is_empty() => None,
+            None => RecordKey::service(group).ok(),
         };
         let check = Check { key, body, service, status, create_index, modify_index, written };
         checks.push((at, Arc::new(check)));

@@ -1,6 +1,7 @@
-//! Services in a large catalog. Most agents are asked for a few of them. So nodes stay packed, and
-//! a service only knows on which of them it has instances. The first reader unpacks those. From
-//! then on, changes keep them up to date, until nobody has read them for a while.
+//! Services in a large catalog. Most agents are asked for only a few services, so nodes stay
+//! packed, and a service only records on which nodes it has instances. The first reader of a
+//! service unpacks its instances. Changes then keep the unpacked copy up to date, until nobody has
+//! read it for a while.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,12 +28,12 @@ use crate::{
 pub struct ServiceListing<'a>(pub(super) &'a Service);
 
 impl<'a> ServiceListing<'a> {
-    /// As [`Service::name`].
+    /// The service's name, as it was written when the service appeared.
     pub fn name(self) -> &'a str {
         self.0.name()
     }
 
-    /// As [`Service::tags`].
+    /// The tags of all instances, packed or not, sorted and without duplicates.
     pub fn tags(self) -> Vec<&'a str> {
         let packed = self.0.packed.iter().flat_map(|p| p.tags.iter()).map(|(tag, _)| &**tag);
         let mut all: Vec<_> = self.0.tags().chain(packed).collect();
@@ -55,7 +56,7 @@ impl Services {
         self.services.iter().map(|(_, service)| ServiceListing(service))
     }
 
-    /// The same for [`Services::get`].
+    /// The service with this name, ignoring case. Unlike [`Services::get`], it unpacks nothing.
     pub fn listing(&self, name: &str) -> Option<ServiceListing<'_>> {
         find(&self.services, name).map(ServiceListing)
     }
@@ -72,7 +73,7 @@ impl Services {
         all
     }
 
-    /// The services whose names may end with a dot and these labels.
+    /// The services whose names end with a dot and these labels, and any whose hash collides.
     pub fn listings_below(&self, labels: &str) -> impl Iterator<Item = ServiceListing<'_>> {
         let hash = suffix_key(labels);
         let all = self.by_suffix.iter_from((hash, String::new()));
@@ -94,10 +95,12 @@ impl Services {
         status.unwrap_or(CheckStatus::Passing)
     }
 
-    /// As [`Services::of_node`], but it may lack instances whose checks all pass, and those checks.
+    /// A node's own checks, and at least its instances with a check that does not pass. Unlike
+    /// [`Services::of_node`], it leaves healthy instances packed.
     pub fn notable_of(&self, node: NodeId) -> Option<&OfNode> {
         match self.packed.get(&node) {
-            Some(p) => p.has_notable().then(|| p.notable(node)),
+            Some(packed) if packed.has_notable() => Some(packed.notable(node)),
+            Some(_) => None,
             None => self.of_node(node),
         }
     }
@@ -118,10 +121,11 @@ impl Services {
         }
     }
 
-    /// The services on a node, and those that they offer to clients with certificates. The names
-    /// are in lower case.
+    /// The names of the services on a node, and of the services for which it has mesh endpoints,
+    /// all in lower case.
     pub(crate) fn names_on(&self, node: NodeId) -> (BTreeSet<String>, BTreeSet<String>) {
-        let (mut names, mut offered) = (BTreeSet::new(), BTreeSet::new());
+        let mut names = BTreeSet::new();
+        let mut offered = BTreeSet::new();
         let mut add = |name: &str, offers: Option<String>| {
             names.insert(name.to_ascii_lowercase());
             offered.extend(offers.map(|name| name.to_ascii_lowercase()));
@@ -136,7 +140,8 @@ impl Services {
         (names, offered)
     }
 
-    /// The service with its instances on packed nodes.
+    /// The service with all its instances. Those on packed nodes are unpacked at the first call,
+    /// and cached.
     pub(super) fn complete<'a>(&self, service: &'a Service, is_secure: bool) -> &'a Service {
         let Some(packed) = &service.packed else { return service };
         let is_meant = |name: &str| same(name, service.name());
@@ -155,8 +160,9 @@ impl Services {
         })
     }
 
-    /// A reader that is still unpacking a service does so for the view before a change. If changes
-    /// come faster than that, each reader would begin again.
+    /// Unpacks a changed service if a reader is still unpacking it for an older view. The new view
+    /// would not get that reader's result, so under frequent changes every reader would have to
+    /// begin again.
     pub(super) fn complete_if_missed(&self, key: &str, is_secure: bool) {
         let all = if is_secure { &self.secure } else { &self.services };
         if let Some(service) = all.get(key)
@@ -166,7 +172,7 @@ impl Services {
         }
     }
 
-    /// As [`Services::iter`], for those with a matching name. It unpacks only their nodes.
+    /// The services with a `wanted` name, sorted by name. Only their nodes are unpacked.
     pub fn matching(&self, wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = &Service> {
         let all: Vec<_> = self.services.iter().filter(|(_, s)| wanted(s.name())).collect();
         self.complete_all(&all);
@@ -197,7 +203,8 @@ impl Services {
         }
     }
 
-    /// Packs a node, if these are its records. Readers see no difference.
+    /// Stores a node in packed form, if `records` equal its current services and checks. Readers
+    /// see no difference.
     pub(super) fn pack_node(&mut self, id: NodeId, records: &PackedRecords, index: u64) {
         if let Some(node) = self.nodes.get(&id).cloned()
             && let Some(packed) = PackedNode::pack(records, index, &node, [].iter())
@@ -208,7 +215,7 @@ impl Services {
         }
     }
 
-    /// The opposite.
+    /// Converts a packed node to plain form. Readers see no difference.
     pub(super) fn unpack_node(&mut self, id: NodeId) {
         if let Some(node) = self.packed.get(&id).map(|packed| packed.unpack(id, |_| true)) {
             self.packed.remove(&id);
@@ -232,11 +239,16 @@ impl Services {
     pub fn release_idle(&mut self) -> bool {
         let mut any = false;
         for (id, node) in self.packed.clone().iter() {
-            let (whole, notable) = (node.whole.is_idle(), node.notable.is_idle());
+            let whole = node.whole.is_idle();
+            let notable = node.notable.is_idle();
             if whole || notable {
                 let mut node = PackedNode::clone(node);
-                whole.then(|| node.whole.value.take());
-                notable.then(|| node.notable.value.take());
+                if whole {
+                    node.whole.value.take();
+                }
+                if notable {
+                    node.notable.value.take();
+                }
                 self.packed.insert(*id, Arc::new(node));
                 any = true;
             }

@@ -14,11 +14,11 @@ use crate::record::CheckStatus;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeTotals {
-    /// Number of its instances.
+    /// Number of the node's instances.
     pub instances: usize,
-    /// Number of its checks, those of its instances included.
+    /// Number of the node's checks, including those of its instances.
     pub checks: usize,
-    /// Whether one of those does not pass.
+    /// Whether any check on the node does not pass.
     pub has_failing: bool,
 }
 
@@ -29,19 +29,20 @@ impl NodeTotals {
     }
 
     const fn of_packed(node: &PackedNode) -> Self {
-        let (instances, checks) = (node.instances as usize, node.checks as usize);
+        let instances = node.instances as usize;
+        let checks = node.checks as usize;
         Self { instances, checks, has_failing: !node.is_passing }
     }
 }
 
 impl<'a> ServiceListing<'a> {
-    /// Number of its instances.
+    /// Number of the service's instances.
     pub fn instance_count(self) -> usize {
         self.0.len()
     }
 
-    /// Where its instances are, sorted by node and ID. `None` stands for all on a packed node,
-    /// which [`Services::peek_services`] reads.
+    /// The service's instances with their nodes, sorted by node and ID. A packed node has one entry
+    /// with `None`, and [`Services::peek_services`] reads its instances.
     pub fn places(self) -> Vec<(NodeId, Option<&'a Arc<Instance>>)> {
         let plain = self.0.instances().iter().map(|i| (i.node, Some(i)));
         let packed = self.0.packed.iter().flat_map(|p| p.nodes.iter()).map(|(id, _)| (*id, None));
@@ -57,7 +58,7 @@ impl Services {
         self.instance_count
     }
 
-    /// As [`Services::listing`], for [`Services::secure`].
+    /// The mesh endpoints of a service. Unlike [`Services::secure`], it unpacks nothing.
     pub fn secure_listing(&self, name: &str) -> Option<ServiceListing<'_>> {
         find(&self.secure, name).map(ServiceListing)
     }
@@ -68,7 +69,7 @@ impl Services {
         packed.or_else(|| Some(NodeTotals::of_plain(self.nodes.get(&node)?))).unwrap_or_default()
     }
 
-    /// Those of all nodes that have registered something.
+    /// The totals of every node that has a service or check.
     pub fn all_totals(&self) -> impl Iterator<Item = (NodeId, NodeTotals)> {
         let plain = self.nodes.iter().map(|(id, node)| (*id, NodeTotals::of_plain(node)));
         plain.chain(self.packed.iter().map(|(id, node)| (*id, NodeTotals::of_packed(node))))
@@ -83,17 +84,20 @@ impl Services {
         packed.whole.value.get().cloned().or_else(|| unpack(packed).map(Arc::new))
     }
 
-    /// As [`Services::of_node`].
+    /// The services and checks of a node. Unlike [`Services::of_node`], it does not cache what it
+    /// unpacks.
     pub fn peek(&self, node: NodeId) -> Option<Arc<OfNode>> {
         self.peek_with(node, |packed| Some(packed.unpack_all(node)))
     }
 
-    /// As [`Services::notable_of`].
+    /// A node's own checks and failing instances. Unlike [`Services::notable_of`], it does not
+    /// cache what it unpacks.
     pub fn peek_notable(&self, node: NodeId) -> Option<Arc<OfNode>> {
-        self.peek_with(node, |p| p.has_notable().then(|| p.unpack_notable(node)))
+        self.peek_with(node, |p| if p.has_notable() { Some(p.unpack_notable(node)) } else { None })
     }
 
-    /// As [`Services::own_checks`].
+    /// The checks of a node that belong to no service. Unlike [`Services::own_checks`], it does not
+    /// cache what it unpacks.
     pub fn peek_own_checks(&self, node: NodeId) -> Vec<Arc<Check>> {
         let own = |p: &PackedNode| p.status.map(|_| p.unpack(node, |row| row.group.is_empty()));
         self.peek_with(node, own).map_or_else(Vec::new, |n| n.own_checks().cloned().collect())

@@ -14,23 +14,24 @@ fn place(i: &Instance) -> (NodeId, &str) {
     (i.node, i.id())
 }
 
-/// Adds an instance, or removes the one at its place (`None`).
+/// Stores `new` at the position of `instance`, or removes that instance if `new` is `None`.
 fn write(all: &mut Instances, instance: &Instance, new: Option<&Arc<Instance>>) {
     all.write_at(|other| place(other).cmp(&place(instance)), new.cloned());
 }
 
-/// A service: all instances with the same name. Its case does not matter.
+/// A service: all instances with the same name, ignoring case.
 #[derive(Clone, Debug, Default)]
 pub struct Service {
     /// The name as its first instance was registered.
     name: String,
     instances: Instances,
-    /// Sorted by tag. Most services have few, for which a list takes less memory than a map.
+    /// The instances with each tag, sorted by tag. Most services have few tags, for which a list
+    /// takes less memory than a map.
     tags: Vec<(Arc<str>, Instances)>,
     /// Number of instances by weight.
     weights: BTreeMap<u16, usize>,
-    /// Number of those that have an IPv6 address or a host name of their own.
-    others: usize,
+    /// Number of instances that have an IPv6 address or a host name of their own.
+    non_ipv4_count: usize,
     /// The instances on packed nodes, which the other fields lack. Readers get a complete service.
     pub(super) packed: Option<Box<PackedInstances>>,
 }
@@ -38,12 +39,12 @@ pub struct Service {
 /// The instances of a service on packed nodes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PackedInstances {
-    /// Their number by node and by tag.
+    /// Number of packed instances on each node.
     pub(super) nodes: Tree<NodeId, u32>,
     pub(super) tags: Tree<Arc<str>, u32>,
-    /// The sum over `nodes`.
+    /// The total number of packed instances.
     pub(super) len: usize,
-    /// The service with all instances.
+    /// A cached copy of the service with all its instances unpacked.
     pub(super) complete: Unpacked<Service>,
 }
 
@@ -102,7 +103,7 @@ impl Service {
 
     /// Whether no instance has an IPv6 address or a host name of its own.
     pub const fn is_ipv4(&self) -> bool {
-        self.others == 0
+        self.non_ipv4_count == 0
     }
 
     /// The tags of all instances, sorted.
@@ -110,7 +111,8 @@ impl Service {
         self.tags.iter().map(|(tag, _)| &**tag)
     }
 
-    /// Adds or removes an instance. `is_packed`: whether its node is.
+    /// Adds or removes an instance. An instance on a packed node (`is_packed`) is only counted. A
+    /// cached unpacked copy of the service is kept up to date.
     pub(super) fn write(&mut self, instance: &Arc<Instance>, is_added: bool, is_packed: bool) {
         if is_packed {
             let packed = self.packed.get_or_insert_default();
@@ -130,11 +132,11 @@ impl Service {
         }
     }
 
-    /// Adds an instance that it does not have.
+    /// Adds an instance, which must not be in the service yet.
     pub(super) fn add(&mut self, instance: &Arc<Instance>) {
         write(&mut self.instances, instance, Some(instance));
         *self.weights.entry(heavier(instance)).or_default() += 1;
-        self.others += usize::from(!is_ipv4(instance));
+        self.non_ipv4_count += usize::from(!is_ipv4(instance));
         for tag in instance.name_and_tags().1 {
             let at = self.find(tag).unwrap_or_else(|at| {
                 self.tags.insert(at, (tag.into(), Instances::default()));
@@ -144,7 +146,7 @@ impl Service {
         }
     }
 
-    /// Removes an instance that it has.
+    /// Removes an instance, which must be in the service.
     pub(super) fn remove(&mut self, instance: &Instance) {
         write(&mut self.instances, instance, None);
         let weight = heavier(instance);
@@ -154,7 +156,7 @@ impl Service {
                 self.weights.remove(&weight);
             }
         }
-        self.others -= usize::from(!is_ipv4(instance));
+        self.non_ipv4_count -= usize::from(!is_ipv4(instance));
         for tag in instance.name_and_tags().1 {
             if let Ok(at) = self.find(tag) {
                 write(&mut self.tags[at].1, instance, None);

@@ -54,10 +54,11 @@ fn each_change_touches_only_the_answers_that_differ() {
             vec![web(&["a"]), passes.clone()],
             "Checks Instances(web) Node(one) NodeChecks(one) Service(web) Services",
         ),
-        // The same record again.
+        // Writing the same records again changes no topic.
         (vec![web(&["a"]), passes.clone()], ""),
         (vec![fails], "Checks NodeChecks(one) Service(web)"),
-        // The checks of a service show its tags.
+        // New tags also change the topics of checks, because answers about a check include its
+        // service's tags.
         (
             vec![web(&["b"])],
             "Checks Instances(web) Node(one) NodeChecks(one) Service(web) Services",
@@ -92,14 +93,17 @@ fn of_several_changes_of_a_check_the_last_one_counts() {
 
 #[test]
 fn a_check_that_this_agent_learns_late_keeps_its_time() {
-    let (mut all, then, hour) = (Services::default(), 1_800_000_000, 1_800_003_600);
+    let mut all = Services::default();
+    let then = 1_800_000_000;
+    let hour = 1_800_003_600;
     let at = |second: u64| index_at(u64::MAX, second);
     let check = |id: &str, since| {
         let record = CheckRecord { since, ..CheckRecord::default() };
-        let (owner, key) = (NODE, RecordKey::check(id).unwrap());
+        let owner = NODE;
+        let key = RecordKey::check(id).unwrap();
         RecordChange { owner, key, body: Some(record.encode().unwrap()) }
     };
-    // The clock of the third agent is wrong.
+    // The check `future` comes from an agent whose clock is an hour ahead.
     let changes = [check("new", hour - 1), check("old", then), check("future", hour + 3600)];
     apply(&mut all, at(hour), changes.into());
     let shown = |all: &Services, id: &str| {
@@ -183,15 +187,16 @@ fn a_new_reason_does_not_change_since_when_a_check_fails() {
         (3, CheckStatus::Warning, "503", 3),
     ] {
         let record = CheckRecord { status, output: output.into(), ..CheckRecord::default() };
-        let (owner, key) = (NODE, RecordKey::check("up").unwrap());
+        let owner = NODE;
+        let key = RecordKey::check("up").unwrap();
         apply(&mut all, index, vec![RecordChange { owner, key, body: record.encode().ok() }]);
         let check = all.of_node(NODE).unwrap().checks.get("up").unwrap();
         assert_eq!((check.record().output.as_str(), check.modify_index), (output, since));
     }
 }
 
-/// The number of things that are looked at when a node with so many services registers another one
-/// with a check, when that check fails, and when the service goes.
+/// Counts the elements that are visited on a node with `others` services: when it registers one
+/// more with a check, when that check fails, and when the service is removed.
 fn steps_of(web: fn(usize) -> RecordChange, others: usize) -> [usize; 3] {
     use CheckStatus::{Critical, Passing};
     let mut all = Services::default();
@@ -224,7 +229,8 @@ fn an_address_leads_to_a_service_that_still_has_it() {
     let mut all = Services::default();
     let ip = "10.1.2.3".parse().unwrap();
     let at = |id, address: &str| {
-        let (name, address) = ("web".to_owned(), address.to_owned());
+        let name = "web".to_owned();
+        let address = address.to_owned();
         let record = ServiceRecord { name, address, ..ServiceRecord::default() };
         let key = RecordKey::service(id).unwrap();
         RecordChange { owner: NODE, key, body: Some(record.encode().unwrap()) }
@@ -245,18 +251,19 @@ fn clients_with_certificates_find_proxies_and_native_services() {
         let key = RecordKey::service(id).unwrap();
         RecordChange { owner: NODE, key, body: Some(record.encode().unwrap()) }
     };
-    let (kind, native) = (("Kind", "\"connect-proxy\""), ("Connect", r#"{"Native": true}"#));
+    let kind = ("Kind", "\"connect-proxy\"");
+    let native = ("Connect", r#"{"Native": true}"#);
     let proxy = |id, name| with(id, "p", &[kind, ("Proxy", name)]);
     let of_db = || proxy("p", r#"{"DestinationServiceName": "DB"}"#);
     let mut all = Services::default();
     apply(&mut all, 1, vec![with("db", "db", &[]), with("n", "db", &[native]), of_db()]);
     assert_eq!(ids(all.secure("Db").unwrap().instances()), ["n", "p"]);
     assert_eq!(ids(all.get("db").unwrap().instances()), ["db", "n"]);
-    // A failing check of the node concerns both.
+    // A failing node check changes the topics of the services and of the mesh endpoints.
     let disk = || check(NODE, "disk", "", CheckStatus::Critical);
     let want = "Checks Connect(db) NodeChecks(one) Service(db) Service(p)";
     assert_eq!(apply(&mut all, 2, vec![disk()]), want);
-    // The proxy gets another service.
+    // The proxy's destination changes from `db` to `web`.
     let web = proxy("p", r#"{"DestinationServiceName": "web"}"#);
     let want = "Connect(db) Connect(web) Instances(p) Node(one) Service(p) Services";
     assert_eq!(apply(&mut all, 3, vec![web]), want);

@@ -1,4 +1,5 @@
-//! What a reader has unpacked. It stays while readers use it.
+//! A cache for a value that a reader has unpacked. It tracks reads, so that an idle value can be
+//! dropped.
 
 use std::sync::{
     Arc, OnceLock,
@@ -25,7 +26,8 @@ impl<T> Unpacked<T> {
         self.value.get_or_init(|| Arc::new(unpack()))
     }
 
-    /// Whether a reader has asked for it, maybe for the original of this clone.
+    /// Whether a reader has asked for the value, but it is not here. That happens if the cache was
+    /// cloned while the reader was still unpacking.
     pub(super) fn is_missed(&self) -> bool {
         self.value.get().is_none() && self.is_used.load(Relaxed)
     }

@@ -87,10 +87,13 @@ proptest! {
             (0u8..3, prop::collection::vec(entry(), 1..5), 0..12, 0u8..10), 1..40,
         ),
     ) {
-        let (mut plain, mut packed) = (Services::default(), Services::default());
+        let mut plain = Services::default();
+        let mut packed = Services::default();
         let mut sets = [(); 3].map(|()| BTreeMap::new());
         for (step, (n, entries, how, reader)) in (0..).zip(steps) {
-            let (owner, set, index) = (node(n), &mut sets[usize::from(n)], (1 << 42) + step * 1024);
+            let owner = node(n);
+            let set = &mut sets[usize::from(n)];
+            let index = (1 << 42) + step * 1024;
             let before = PackedRecords::from(&*set);
             let changes = BTreeMap::from_iter(entries).into_iter().map(|(key, body)| {
                 set.remove(&key);
@@ -99,13 +102,16 @@ proptest! {
             });
             let changes: Vec<_> = changes.collect();
             let records = PackedRecords::from(&*set);
-            let (name, mut wanted) = (|id: NodeId| Some(id.to_string()), Touched::default());
+            let name = |id: NodeId| Some(id.to_string());
+            let mut wanted = Touched::default();
             plain.apply(changes.clone(), index, name, &mut wanted);
-            let (mut bulk, mut found) = (BulkLoad::default(), Touched::default());
+            let mut bulk = BulkLoad::default();
+            let mut found = Touched::default();
             if how > 5 && !packed.has_node(owner) && bulk.add(owner, &records, index) {
                 bulk.finish(&mut packed, &mut found);
             } else {
-                // The catalog may not pack them, or may have other records than readers see.
+                // Three cases: the catalog has not packed the records (0), has packed other records
+                // than readers see (1), or has packed the same.
                 let source = |_| (how > 0).then_some(if how == 1 { &before } else { &records });
                 packed.apply_packed(changes, index, name, source, &mut found);
                 prop_assert_eq!(found.shown(), wanted.shown());
@@ -140,7 +146,7 @@ fn a_service_that_changes_while_it_is_unpacked_is_unpacked_afterwards() {
     };
     let mut all = Services::default();
     let web = add(&mut all, 0);
-    // These leave it packed.
+    // These lookups must not unpack the service.
     assert!(all.get_if("web", false, |_| false).is_none() && all.is_offered("web"));
     assert!(all.failing(all.listing("WEB").unwrap()).is_empty());
     assert!(web.packed.as_ref().unwrap().complete.value.get().is_none());
