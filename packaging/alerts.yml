@@ -1,4 +1,5 @@
-# Alerting rules for Prometheus. docs/guides/monitoring.md has the scrape job, and explains each alert.
+# Alerting rules for Prometheus. docs/guides/monitoring.md has the scrape job, and
+# docs/reference/metrics.md explains each alert.
 # An upgrade replaces this file, so copy it before you change a threshold.
 groups:
   - name: quorate

@@ -22,7 +22,7 @@ const SIGNPOSTS: [(&str, &str); 13] = [
     ("recovery.md", "loss-of-all-servers"),
     ("registration.md", "labels-and-environment-variables"),
     ("tls.md", "auto-encrypt"),
-    ("troubleshooting.md", "split-cluster"),
+    ("troubleshooting.md", "repair-a-split-cluster"),
 ];
 
 fn read(path: &Path) -> String {

@@ -262,7 +262,7 @@ class Cluster:
         server, start = self.hosts["s1"], now()
         is_same = wait_until(lambda: not self.differences(), 90, 2)
         self.note("diverged", server, "" if is_same else self.differences(), start)
-        # troubleshooting.md: a failed mesh connection can count for 100 s.
+        # diagnostics.md: a failed mesh connection can count for 100 s.
         start = now()
         for host in (self.hosts[slot] for slot in SERVERS):
             while (done := host.cli("doctor")).returncode and now() < start + 120:

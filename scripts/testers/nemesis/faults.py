@@ -298,7 +298,7 @@ class Nemesis:
         if not wait_until(lambda: host.has_clock_offset(offset), 60, 0.1):
             raise SetupError(f"{host.name}: libfaketime does not set the clock to {offset:+} s")
         if host.slot in SERVERS:
-            # store.md: running servers log a step of 1 s or more.
+            # kv.md: running servers log a step of 1 s or more.
             is_logged = wait_until(lambda: logged_steps() > before, 60, 0.1)
             problem = "" if is_logged else f"the step to {offset:+} s"
             self.cluster.note("step-not-logged", host, problem, start)

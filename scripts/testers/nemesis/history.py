@@ -24,7 +24,7 @@ MARGIN = 3.0  # for the start of a process, where the manual grants 10 s
 RECOVERY = 20.0  # for RECOVERY_WRITES writes after each fault
 RECOVERY_WRITES = 50
 # These are the manual's.
-GRACE = 10.0  # store.md, operating.md: a failed node keeps its sessions, a stopped one its DNS
+GRACE = 10.0  # consistency.md, operating.md: a node keeps its sessions and DNS for this long
 DETECTION = 34.0  # protocol.md: 4 s for an unreachable member, and 30 s more if it is flapping
 SESSION_TTL = 10.0  # a session lasts one to two times as long
 KEY_TTL = 3.0

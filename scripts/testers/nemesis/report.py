@@ -53,7 +53,7 @@ def circumstances(h: History, anomaly: Anomaly) -> Iterator[str]:
 
 
 def is_limit_of_older(h: History, anomaly: Anomaly) -> bool:
-    """services.md: with version 0.5, a write of an external node is only gossiped."""
+    """upgrades.md: with version 0.5, a write of an external node is only gossiped."""
     write = anomaly.ops[0]
     phase = h.phase_at(write.start)
     if phase.older_protocol >= EXTERNAL_NODES_IN_RAFT:

@@ -126,7 +126,7 @@ def check_register(h: History) -> Anomalies:
 def check_availability(h: History) -> Anomalies:
     def is_denied(op: Op, promised: Callable[[Phase], bool]) -> bool:
         """Whether a request hangs, or fails, while the promise applies."""
-        # store.md: requests wait during a failover, so only a fault that heals needs to settle.
+        # consistency.md: requests wait during a failover, so only a fault that heals needs to settle.
         has_failed = not op.ok and all(map(promised, h.during(op.start - SETTLE, op.end)))
         return has_failed or h.waited(op.start, op.end, promised) > PROMPT
 
@@ -280,7 +280,7 @@ def check_grants(h: History) -> Anomalies:
             refused = first(op for op in uses if not op["works"] and op.start > works[0].end)
             if not refused or kind == "mesh":
                 continue
-            # operating.md: after a crash, the copy can lack the last changes, but no deleted token.
+            # data-directory.md: a crash can lose the last changes, but revives no deleted token.
             recent = h.during(works[0].start, max(last.end, refused.end))
             has_crashed = any(p.down.get(host) == "killed" or host in p.full for p in recent)
             if not asked or refused.end < asked.start:
@@ -339,7 +339,7 @@ def check_instance(h: History, asked: list[Op], host: str, owner: str, app: list
 
     absences = [s for x in (owner, host) for s in h.spells(lambda p: x in p.down)]  # noqa: B023
     excuses = h.spells(is_hidden) + [(a, b) for a, b in absences if b - a > GRACE - MARGIN]
-    # operating.md: if all agents are down at once, the first one waits only 2 s for the others.
+    # outages.md: if all agents are down at once, the first one waits only 2 s for the others.
     excuses += h.spells(lambda p: len(p.down) == len(HOSTS))
 
     def is_excused(op: Op) -> bool:
@@ -364,7 +364,7 @@ def check_instance(h: History, asked: list[Op], host: str, owner: str, app: list
 
 
 def check_mesh(h: History) -> Anomalies:
-    """proxy.md: only the link between two hosts matters, not their agents or the servers."""
+    """service-mesh.md: only the link between two hosts matters, not their agents or the servers."""
     cuts = h.spells(lambda p: not p.linked(*CLIENTS) or p.is_behind(*CLIENTS))
     for op in (op for op in h.of("mesh") if not op.ok):
         since = op["since"] if op.f == "echo" else op.start
