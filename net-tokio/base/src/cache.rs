@@ -14,13 +14,13 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
 /// The limits of a cache.
 #[derive(Debug)]
 pub struct Capacity {
-    /// Most entries.
+    /// Maximum number of entries.
     pub entries: usize,
-    /// Most bytes of all entries.
+    /// Maximum total size of the entries, in bytes.
     pub bytes: usize,
     /// Time without use after which an entry makes room for others.
     pub idle: Duration,
-    /// For the log: what the cache holds, and what follows if it is full.
+    /// What the cache holds, for the warning that it is full.
     pub what: &'static str,
     /// What a full cache means, for the log.
     pub consequence: &'static str,
@@ -33,7 +33,7 @@ struct Slot<V> {
     used: Instant,
 }
 
-/// See the module documentation.
+/// A map with a [`Capacity`]. When it is full, it evicts idle entries or refuses new ones.
 #[derive(Debug)]
 pub struct BoundedCache<K, V> {
     capacity: &'static Capacity,
@@ -43,7 +43,7 @@ pub struct BoundedCache<K, V> {
     warned: Option<Instant>,
 }
 
-/// Whether something was last done longer ago than `interval`. Then it counts as done now.
+/// Whether `last` is unset or at least `interval` ago. If so, sets `last` to the current time.
 fn is_due(last: &mut Option<Instant>, interval: Duration) -> bool {
     let is_due = last.is_none_or(|at| at.elapsed() >= interval);
     if is_due {
@@ -58,14 +58,15 @@ impl<K: Ord, V> BoundedCache<K, V> {
         Self { capacity, slots: BTreeMap::new(), bytes: 0, swept: None, warned: None }
     }
 
-    /// An entry. That counts as a use.
+    /// Looks up an entry and marks it as used, which protects it from eviction.
     pub fn get(&mut self, key: &K) -> Option<&V> {
         let slot = self.slots.get_mut(key)?;
         slot.used = Instant::now();
         Some(&slot.value)
     }
 
-    /// Adds or replaces an entry of so many bytes. Returns whether it fits.
+    /// Adds or replaces an entry of size `bytes`, and returns whether it fits. The key's previous
+    /// value is removed in either case.
     pub fn insert(&mut self, key: K, value: V, bytes: usize) -> bool {
         self.bytes -= self.slots.remove(&key).map_or(0, |old| old.bytes);
         let fits = bytes <= self.capacity.bytes && self.make_room(bytes);
@@ -73,6 +74,7 @@ impl<K: Ord, V> BoundedCache<K, V> {
             self.bytes += bytes;
             self.slots.insert(key, Slot { value, bytes, used: Instant::now() });
         }
+        debug_assert!(self.bytes <= self.capacity.bytes);
         fits
     }
 

@@ -13,7 +13,7 @@ use tokio_rustls::rustls;
 
 use crate::task::BoxFuture;
 
-/// Time for which an address is tried alone.
+/// How long a connection attempt runs before the next address is tried in parallel.
 pub const HEAD_START: Duration = Duration::from_millis(250);
 
 /// Why there is no connection.
@@ -27,7 +27,7 @@ pub enum ConnectError {
         /// The system's error.
         cause: io::Error,
     },
-    /// No address has answered. These are the last one and its error.
+    /// No address accepted the connection. Reports the last address to which there is a route.
     #[error("{to}: {cause}")]
     Address {
         /// The address.
@@ -40,7 +40,7 @@ pub enum ConnectError {
 /// Connects to the first address of a host that answers before `end`.
 ///
 /// # Errors
-/// [`ConnectError`]
+/// Fails if the name does not resolve, or if no address accepts a connection in time.
 pub async fn connect(
     host: &str,
     port: u16,
@@ -50,10 +50,10 @@ pub async fn connect(
     stream.map_err(|cause| ConnectError::Lookup { host: host.to_owned(), cause })
 }
 
-/// The same, also on a simulated host.
+/// Like [`connect`], but returns a stream type that also works in the simulator.
 ///
 /// # Errors
-/// [`ConnectError`]
+/// Fails if the name does not resolve, or if no address accepts a connection in time.
 pub async fn open(host: &str, port: u16, end: Instant) -> Result<TcpStream, ConnectError> {
     let addrs = lookup(host, port, end).await;
     let addrs = addrs.map_err(|cause| ConnectError::Lookup { host: host.to_owned(), cause })?;
@@ -63,7 +63,8 @@ pub async fn open(host: &str, port: u16, end: Instant) -> Result<TcpStream, Conn
         connected.map_err(|cause| ConnectError::Address { to, cause })
     };
     first(&addrs, &attempt).await.map_err(|mut all| {
-        // The system puts addresses last to which this host has no route.
+        // The resolver sorts addresses without a route last. Their errors would hide the real
+        // cause, so report the last address that has a route.
         let has_route = |e: &ConnectError| {
             !matches!(e, ConnectError::Address { cause, .. }
             if cause.kind() == io::ErrorKind::NetworkUnreachable)
@@ -77,10 +78,14 @@ pub async fn open(host: &str, port: u16, end: Instant) -> Result<TcpStream, Conn
 pub(crate) async fn lookup(host: &str, port: u16, end: Instant) -> io::Result<Vec<SocketAddr>> {
     let found = timeout_at(end, lookup_host(host, port)).await;
     let found = found.map_err(|_| io::ErrorKind::TimedOut)??;
-    if found.is_empty() { Err(io::ErrorKind::NotFound.into()) } else { Ok(taking_turns(found)) }
+    if found.is_empty() {
+        Err(io::ErrorKind::NotFound.into())
+    } else {
+        Ok(interleave_families(found))
+    }
 }
 
-fn taking_turns(addrs: Vec<SocketAddr>) -> Vec<SocketAddr> {
+fn interleave_families(addrs: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let begins_with_v4 = addrs.first().is_some_and(SocketAddr::is_ipv4);
     let (mut next, mut other): (VecDeque<_>, VecDeque<_>) =
         addrs.into_iter().partition(|addr| addr.is_ipv4() == begins_with_v4);
@@ -97,7 +102,8 @@ fn taking_turns(addrs: Vec<SocketAddr>) -> Vec<SocketAddr> {
 /// The result of the first attempt that succeeds, or the errors in the order of the addresses.
 type First<'a, T, E> = BoxFuture<'a, Result<T, Vec<E>>>;
 
-/// Tries the addresses: the next one when the one before has failed, or after [`HEAD_START`].
+/// Runs `attempt` on each address until one succeeds. The next attempt starts when the previous one
+/// fails or has run for [`HEAD_START`]. Earlier attempts keep running and can still win.
 pub fn first<'a, T, E, F>(
     addrs: &'a [SocketAddr],
     attempt: &'a (impl Fn(SocketAddr) -> F + Sync),
@@ -147,44 +153,45 @@ pub struct TimedOut {
 /// Why `host:port` has no address, in Consul's words.
 #[derive(Debug, thiserror::Error)]
 pub enum ResolveError {
-    /// It cannot be parsed.
+    /// The text is not a valid `host:port`.
     #[error(transparent)]
     Syntax(#[from] UrlError),
     /// The lookup of this host has failed.
-    #[error("{}", no_host(.0, .1))]
+    #[error("{}", lookup_failure(.0, .1))]
     Lookup(String, io::Error),
 }
 
 /// Why there is no connection to a target, in Consul's words. Each variant begins with the target.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// It has no address.
+    /// The target does not resolve to an address.
     #[error("dial tcp {0}: {1}")]
     Resolve(String, ResolveError),
-    /// It has not answered in time.
+    /// The target did not answer in time.
     #[error("dial tcp {0}: i/o timeout")]
     Timeout(String),
-    /// It has refused the connection, or is unreachable.
+    /// The target refused the connection, or is unreachable.
     #[error("dial tcp {}: connect: {}", .0, words(.1, ToString::to_string))]
     Connect(String, io::Error),
 }
 
-/// The time for something with several steps.
+/// A deadline that all steps of an operation share.
 #[derive(Clone, Copy, Debug)]
 pub struct Limit {
-    /// When the time is over.
+    /// The deadline.
     pub end: Instant,
-    /// All of it, for errors.
+    /// The total time allowed, for error messages.
     pub time: Duration,
 }
 
 impl Limit {
-    /// Begins now.
+    /// Creates a deadline `time` from now.
     pub fn new(time: Duration) -> Self {
         Self { end: Instant::now() + time, time }
     }
 
-    /// Waits for a step. `missing`: what there is not in time.
+    /// Awaits `work` until the deadline. `missing` begins the error message, as in "no answer
+    /// within 5s".
     pub async fn wait<T>(
         self,
         missing: &'static str,
@@ -195,37 +202,39 @@ impl Limit {
     }
 }
 
-/// Connects to `host:port`. Without a host, it is this one.
+/// Connects to `host:port`. An empty host means localhost.
 ///
 /// # Errors
-/// Why there is no connection, in Consul's words.
+/// Fails if the target does not resolve, or does not accept a connection before the deadline.
 pub async fn dial(target: &str, limit: Limit) -> Result<TcpStream, DialError> {
     let unresolved = |e| DialError::Resolve(target.to_owned(), e);
     let (host, port) = host_and_port(target).map_err(|e| unresolved(ResolveError::Syntax(e)))?;
     open(host, port, limit.end).await.map_err(|e| match e {
         ConnectError::Lookup { host, cause } => unresolved(ResolveError::Lookup(host, cause)),
-        ConnectError::Address { cause, .. } if is_late(&cause) => DialError::Timeout(target.into()),
+        ConnectError::Address { cause, .. } if is_timeout(&cause) => {
+            DialError::Timeout(target.into())
+        }
         ConnectError::Address { cause, .. } => DialError::Connect(target.into(), cause),
     })
 }
 
-/// The addresses of `host:port`. Without a host, it is this one.
+/// Resolves `host:port`. An empty host means localhost.
 pub async fn resolve(target: &str, limit: Limit) -> Result<Vec<SocketAddr>, ResolveError> {
     let (host, port) = host_and_port(target)?;
     lookup(host, port, limit.end).await.map_err(|e| ResolveError::Lookup(host.to_owned(), e))
 }
 
-fn is_late(e: &io::Error) -> bool {
+fn is_timeout(e: &io::Error) -> bool {
     e.kind() == io::ErrorKind::TimedOut
 }
 
-fn no_host(host: &str, e: &io::Error) -> String {
+fn lookup_failure(host: &str, e: &io::Error) -> String {
     let why = match e {
-        e if is_late(e) => "i/o timeout",
+        e if is_timeout(e) => "i/o timeout",
         e if e.to_string().contains("emporary failure") => {
             "no such host, or the DNS servers of this host do not answer"
         }
-        // The C library has several messages for this.
+        // C libraries word an unknown name in several ways, so all other errors count as one.
         _ => "no such host",
     };
     format!("lookup {host}: {why}")
@@ -239,8 +248,8 @@ pub fn is_closed(e: &(dyn Error + 'static)) -> bool {
         || e.source().is_some_and(is_closed)
 }
 
-/// The innermost cause of an error, without the number that the system gives it. `tls`: the words
-/// for errors of TLS.
+/// Describes the innermost cause of an error, without the suffix "(os error N)". If the cause is a
+/// TLS error, `tls` describes it.
 pub fn words(e: &(dyn Error + 'static), tls: impl Fn(&rustls::Error) -> String) -> String {
     let mut cause = e;
     loop {
@@ -277,12 +286,12 @@ mod tests {
         ] {
             let found = addrs(found);
             let want: Vec<_> = want.iter().map(|place| found[*place]).collect();
-            assert_eq!(taking_turns(found), want);
+            assert_eq!(interleave_families(found), want);
         }
     }
 
-    /// The port is the time in milliseconds after which an address answers if it is even, and fails
-    /// if it is odd. 1 fails at once, and 0 does neither.
+    /// A fake connection attempt that takes as many milliseconds as the port number. Even ports
+    /// succeed and odd ports fail. Port 1 fails at once, and port 0 never finishes.
     async fn answer(to: SocketAddr) -> Result<u16, u16> {
         let port = to.port();
         match port {
@@ -299,7 +308,7 @@ mod tests {
             (&[0, 10][..], Ok(10), 260),
             (&[0, 0, 1, 10], Ok(10), 510),
             (&[1, 1, 10], Ok(10), 10),
-            // The first one is slower than its head start, but still the fastest.
+            // The first address takes longer than its head start, but still connects first.
             (&[300, 200], Ok(300), 300),
             (&[300, 1], Ok(300), 300),
             (&[301, 1, 999], Err(vec![301, 1, 999]), 250 + 999),

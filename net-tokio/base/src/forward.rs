@@ -39,9 +39,9 @@ impl Forwarder {
         Self { recursors, timeout, slots: Semaphore::new(MAX_FORWARDS) }
     }
 
-    /// Returns the first reply of a recursor that could answer. If none could, it is the first one
-    /// that says what is wrong with the query. `None` if there is none, or if too many queries are
-    /// waiting.
+    /// Returns the first NOERROR or NXDOMAIN reply of a recursor, or else the first reply that
+    /// rejects the query itself, such as FORMERR. Returns `None` if there is neither, or if too
+    /// many queries are waiting.
     pub async fn forward(&self, raw: &[u8], query: &Query) -> Option<Message> {
         let _slot = self.slots.try_acquire().ok()?;
         let mut complaint = None;
@@ -62,7 +62,8 @@ impl Forwarder {
         complaint
     }
 
-    /// Asks one of them. If it does not answer over TCP, the truncated reply counts.
+    /// Asks one recursor over UDP, and again over TCP if the reply is truncated. If TCP fails,
+    /// returns the truncated reply.
     async fn ask(&self, to: SocketAddr, raw: &[u8], query: &Query) -> io::Result<Message> {
         let reply = timeout(self.timeout, exchange(to, raw, query)).await??;
         let truncated = match reply {
@@ -80,7 +81,7 @@ impl Forwarder {
 
 enum Reply {
     Whole(Message),
-    /// `None`: it cannot be decoded.
+    /// A reply that did not fit in the datagram. Holds `None` if it cannot be decoded.
     Truncated(Option<Message>),
 }
 
@@ -123,11 +124,13 @@ async fn exchange(to: SocketAddr, raw: &[u8], query: &Query) -> io::Result<Reply
         let n = socket.recv(&mut buf).await?;
         let truncated = buf[..n].get(2).is_some_and(|flags| flags & 0x02 != 0);
         let same_id = buf[..n].get(..2) == Some(&id.to_be_bytes()[..]);
+        let is_cut_off = truncated || n == buf.len();
         match matching(&buf[..n], id, query) {
-            Some(m) if !truncated => return Ok(Reply::Whole(m)),
-            // A forged, late or damaged reply. The real one may still arrive.
-            None if !(same_id && (truncated || n == buf.len())) => {}
-            m => return Ok(Reply::Truncated(m)),
+            Some(m) if truncated => return Ok(Reply::Truncated(Some(m))),
+            Some(m) => return Ok(Reply::Whole(m)),
+            None if same_id && is_cut_off => return Ok(Reply::Truncated(None)),
+            // Ignore a forged, late or damaged reply, because the real one may still arrive.
+            None => {}
         }
     }
 }

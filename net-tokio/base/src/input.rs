@@ -8,15 +8,16 @@ use std::{
 
 use quorate_host::fs::File;
 
-/// The limit unless a kind of file has its own: the largest request body that an agent can accept.
+/// The default size limit for input. It equals the largest request body that an agent can accept.
 pub const MAX_INPUT_BYTES: u64 = 16 << 20;
 
-/// Everything that a source has.
+/// Reads `source` to its end.
 ///
 /// # Errors
-/// That of the source, or [`io::ErrorKind::FileTooLarge`] if it has more than `limit` bytes.
+/// Fails if reading fails, or with [`io::ErrorKind::FileTooLarge`] after more than `limit` bytes.
 pub fn read_limited(source: impl Read, limit: u64) -> io::Result<Vec<u8>> {
-    let (mut source, mut bytes) = (source.take(limit), Vec::new());
+    let mut source = source.take(limit);
+    let mut bytes = Vec::new();
     source.read_to_end(&mut bytes)?;
     let is_full = source.limit() == 0;
     if is_full && io::copy(&mut source.into_inner().take(1), &mut io::sink())? > 0 {
@@ -29,15 +30,15 @@ pub fn read_limited(source: impl Read, limit: u64) -> io::Result<Vec<u8>> {
 /// The content of a file of up to [`MAX_INPUT_BYTES`].
 ///
 /// # Errors
-/// As [`read_limited`].
+/// Fails if the file cannot be read or is too large.
 pub fn read_file(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     read_limited(File::open(path)?, MAX_INPUT_BYTES)
 }
 
-/// The same for a file in UTF-8.
+/// Reads a UTF-8 file of up to [`MAX_INPUT_BYTES`].
 ///
 /// # Errors
-/// As [`read_limited`], or it has another encoding.
+/// Fails if the file cannot be read, is too large, or is not valid UTF-8.
 pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
     io::read_to_string(&read_file(path)?[..])
 }

@@ -10,8 +10,9 @@
 //! - [`sockets`] waits for ports that are in use.
 //! - [`connect`] connects to hosts by name.
 //! - [`counters`] counts traffic that the node does not see, [`limit`] limits open connections.
-//! - [`input`] reads files up to a limit, and `cache` keeps answers up to one.
-//! - [`text`] decodes text from files and requests. `program` and `task` end with their owners.
+//! - [`input`] reads files up to a size limit, and `cache` is a cache of bounded size.
+//! - [`text`] decodes text from files and requests.
+//! - `program` and `task` run child processes and tasks that stop when their handle is dropped.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 #![forbid(unsafe_code)]
 
@@ -31,7 +32,7 @@ pub mod task;
 pub mod text;
 pub mod transport;
 
-/// Only for programs that were written for version 0.4.
+/// Kept so that programs written against version 0.4 still compile.
 #[doc(hidden)]
 pub mod memory {
     /// Does nothing.

@@ -39,7 +39,8 @@ pub struct ConnectionLimit {
 struct Open {
     total: usize,
     by_address: HashMap<IpAddr, usize>,
-    /// The connections that came while half of the total was in use.
+    /// Open connections per holder. Counts only those admitted while at least half of the total was
+    /// in use, because holders are not looked up before that.
     by_holder: HashMap<Holder, usize>,
 }
 
@@ -54,7 +55,7 @@ pub enum Holder {
 }
 
 impl Holder {
-    /// The holder of a connection with these ends.
+    /// Identifies who opened the connection from `from` to `to`.
     pub fn of(from: SocketAddr, to: SocketAddr) -> Self {
         user_between(from, to).map_or(Self::Address(from.ip().to_canonical()), Self::User)
     }
@@ -86,19 +87,30 @@ impl ConnectionLimit {
         self.admit_holder(from.to_canonical(), None)
     }
 
-    /// The same, but if one local user or remote address has filled the total, everybody else gets
-    /// an eighth more. `user` finds who has opened a connection on this host. It is asked from half
-    /// of the total on.
+    /// Like [`Self::admit`], but keeps one local user or remote address from locking out the rest.
+    ///
+    /// All local programs share the loopback address, so the limit per address cannot tell them
+    /// apart. If the total is reached and one holder has at least an eighth of it, smaller holders
+    /// may exceed the total by an eighth. `user` looks up the local user who opened the connection.
+    /// The lookup asks the kernel, so it runs only while at least half of the total is in use.
     #[doc(hidden)]
     pub fn admit_user(&self, from: IpAddr, user: impl FnOnce() -> Option<u32>) -> Option<Permit> {
         let from = from.to_canonical();
         let is_busy = self.open.locked().total >= self.total / 2;
-        let remote = (!from.is_loopback()).then_some(Holder::Address(from));
-        self.admit_holder(from, if is_busy { user().map(Holder::User).or(remote) } else { None })
+        if !is_busy {
+            return self.admit_holder(from, None);
+        }
+        let holder = match user() {
+            Some(user) => Some(Holder::User(user)),
+            None if from.is_loopback() => None,
+            None => Some(Holder::Address(from)),
+        };
+        self.admit_holder(from, holder)
     }
 
     fn admit_holder(&self, from: IpAddr, holder: Option<Holder>) -> Option<Permit> {
-        let (mut open, reserve) = (self.open.locked(), self.total / 8);
+        let mut open = self.open.locked();
+        let reserve = self.total / 8;
         let is_heavy = |count: &usize| *count >= reserve;
         let has_reserve = open.total >= self.total
             && open.by_holder.values().any(is_heavy)
@@ -118,7 +130,7 @@ impl ConnectionLimit {
     }
 }
 
-/// The user who has opened a connection from this host. Only Linux tells.
+/// The ID of the local user who opened an accepted connection. Available only on Linux.
 #[doc(hidden)]
 pub fn local_user(accepted: &TcpStream) -> Option<u32> {
     user_between(accepted.peer_addr().ok()?, accepted.local_addr().ok()?)
@@ -136,11 +148,12 @@ fn user_between(from: SocketAddr, to: SocketAddr) -> Option<u32> {
 pub struct LogLimit(Option<Instant>);
 
 impl LogLimit {
-    /// Whether to log it now: the first time, and then once a minute.
+    /// Whether to log the failure now: true the first time, and then once a minute.
     pub fn admits(&mut self) -> bool {
-        self.0.take_if(|at| at.elapsed() >= LOG_INTERVAL);
-        let is_due = self.0.is_none();
-        self.0.get_or_insert_with(Instant::now);
+        let is_due = self.0.is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
+        if is_due {
+            self.0 = Some(Instant::now());
+        }
         is_due
     }
 }
@@ -175,7 +188,7 @@ pub struct ConnectionCount(Arc<AtomicUsize>);
 pub struct CountedConnection(Arc<AtomicUsize>);
 
 impl ConnectionCount {
-    /// The number.
+    /// The number of open connections.
     pub fn get(&self) -> usize {
         self.0.load(SeqCst)
     }
@@ -206,7 +219,8 @@ mod tests {
     #[test]
     fn one_address_does_not_use_up_the_total() {
         let limit = ConnectionLimit::new(MAX_PER_ADDRESS + 2);
-        let (greedy, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        let greedy = IpAddr::from([10, 0, 0, 1]);
+        let other = IpAddr::from([10, 0, 0, 2]);
         let mut held: Vec<Permit> = (0..500).map_while(|_| limit.admit(greedy)).collect();
         assert_eq!(held.len(), MAX_PER_ADDRESS);
         assert!(limit.admit("::ffff:10.0.0.1".parse().unwrap()).is_none(), "the same address");
@@ -249,7 +263,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_failure_is_logged_once_a_minute() {
-        let (mut limit, mut lines) = (LogLimit::default(), Vec::new());
+        let mut limit = LogLimit::default();
+        let mut lines = Vec::new();
         for second in 0..150 {
             lines.extend(limit.admits().then_some(second));
             tokio::time::advance(Duration::from_secs(1)).await;

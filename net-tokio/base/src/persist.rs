@@ -11,12 +11,11 @@
 //! disk is full, a save overwrites the slot in place, which needs no more space. A crash then
 //! damages this slot only.
 //!
-//! Invariant: when a save returns, both slots carry the id, the generation and the part in the
-//! bootstrap agreement that were saved (a change of any is written to both). So a damaged slot
-//! costs at most what was not yet acknowledged, hence not yet seen by others: one generation.
-//! The load goes up by [`DAMAGE_STEP`] all the same, so that no single fault, nor a guess about
-//! which slot it hit, brings a generation back. Other fields (peers, `left`) may then be one save
-//! old.
+//! Invariant: when a save returns, both slots hold the saved node ID, generation and bootstrap
+//! state, because a change to any of these is written to both. A damaged slot can therefore lose
+//! only a generation that was not yet acknowledged, which no other member has seen. As a
+//! precaution, a load that finds a damaged slot still raises the generation by [`DAMAGE_STEP`], so
+//! that no generation is ever reused. Other fields (peers, `left`) may then be one save old.
 //!
 //! The format version in the state files covers the whole directory. The other files have none:
 //! Consul and people read and write `node-id` and the keyring as well, and `lock` is empty. Only
@@ -57,8 +56,8 @@ pub const DAMAGE_STEP: u64 = 2;
 const SLOTS: [&str; 2] = ["state.0", "state.1"];
 const NODE_ID: &str = "node-id";
 const LOCK: &str = "lock";
-/// The files that an agent replaces or does without if they are damaged, and the Raft data. The
-/// directory may also have files of others, so they are named.
+/// The files that must be readable at startup: the Raft data, and the files that an agent would
+/// discard as damaged. They are listed by name, because other programs may share the directory.
 const AGENT_FILES: [&str; 16] = [
     "access.json",
     "acl-tokens.json",
@@ -86,14 +85,14 @@ pub enum PersistError {
         "data directory: cannot {action} {}: {source}; {}", path.display(), io_advice(source, path)
     )]
     Io {
-        /// `read`, `write`, ...
+        /// The operation that failed, such as `read` or `write`.
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// Another agent runs on it.
+    /// Another agent holds the lock on the directory.
     #[error(
         "the data directory {} is in use by another agent (it holds {LOCK}); stop that one, or \
          choose another directory with -data-dir", path.display()
@@ -110,7 +109,7 @@ pub enum PersistError {
         /// The file.
         path: PathBuf,
     },
-    /// `node-id` and the slots are of two different nodes.
+    /// The file `node-id` and the state files hold different node IDs.
     #[error(
         "{} says {file}, but the state beside it belongs to {state}; if the state is right, give \
          -node-id={state}; if not, move {} and {} to another directory",
@@ -119,12 +118,12 @@ pub enum PersistError {
     Mismatch {
         /// The file `node-id`.
         path: PathBuf,
-        /// The id in it.
+        /// The node ID in the file `node-id`.
         file: NodeId,
-        /// The id in the slots.
+        /// The node ID in the state files.
         state: NodeId,
     },
-    /// No slot is readable though there was one.
+    /// State files exist, but all of them are damaged.
     #[error(
         "the state in {} is damaged ({}); put back a copy of state.0 or state.1, or move both \
          away to start over (the agent then learns its generation from the cluster it joins)",
@@ -143,12 +142,12 @@ pub enum PersistError {
         path.display(), format::VERSION
     )]
     Newer {
-        /// The state file that shows it.
+        /// The state file in the newer format.
         path: PathBuf,
-        /// Its format version.
+        /// The format version of the file.
         found: u32,
     },
-    /// The keyring file is not one.
+    /// The keyring file cannot be parsed.
     #[error(
         "{} is no keyring ({fault}); put back a copy of it, or move it away and give the key that \
          the cluster uses now with -encrypt", path.display()
@@ -156,16 +155,16 @@ pub enum PersistError {
     Keyring {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// What is wrong with the file.
         fault: KeyringFault,
     },
-    /// The state is larger than a slot may be.
+    /// The encoded state exceeds the size limit of a state file.
     #[error("a state of {0} bytes does not fit a slot of {max}", max = format::MAX_PAYLOAD)]
     TooLarge(usize),
-    /// The thread that writes did not come back.
+    /// The thread that writes the file panicked or was cancelled.
     #[error("the thread that saves the state ended: {0}")]
     Thread(String),
-    /// The system gives no random bytes for a new id.
+    /// The operating system provided no random bytes for a new node ID.
     #[error("the system gives no random bytes for a node id: {0}")]
     Random(random::Error),
 }
@@ -177,7 +176,8 @@ fn is_disk_full(e: &io::Error) -> bool {
 fn io_advice(e: &io::Error, path: &Path) -> String {
     let advice = match e.kind() {
         _ if is_disk_full(e) => "free some space there",
-        // Names of users in a container mean nothing on the host, where the directory is.
+        // On Unix, the advice names the user by number: the directory may be mounted into a
+        // container, whose user names mean nothing outside.
         io::ErrorKind::PermissionDenied => {
             let user = quorate_host::user::own_label();
             let directory = path.ancestors().find(|path| fs::is_dir(path)).unwrap_or(path);
@@ -202,27 +202,27 @@ fn io_advice(e: &io::Error, path: &Path) -> String {
     advice.to_owned()
 }
 
-/// Nobody should give these to the agent's user.
+/// Directories for which an error must never suggest a `chown` to the agent's user.
 const SYSTEM_DIRECTORIES: [&str; 10] =
     ["/", "/etc", "/home", "/opt", "/run", "/srv", "/usr", "/usr/local", "/var", "/var/lib"];
 
-/// What a slot on disk holds, as far as saves need it.
+/// The fields of a state file that decide which slots the next save has to write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Held {
+struct SlotSummary {
     sequence: u64,
     id: NodeId,
     generation: u64,
     bootstrap: Memory,
 }
 
-impl Held {
+impl SlotSummary {
     fn new(sequence: u64, state: &Durable) -> Self {
         let bootstrap = state.bootstrap.clone();
         Self { sequence, id: state.id, generation: state.generation, bootstrap }
     }
 }
 
-/// The newest readable state in a data directory. An agent may run on it.
+/// Reads the newest intact state without locking the data directory, so an agent may be running.
 #[doc(hidden)]
 pub fn peek_state(dir: &Path) -> Option<Durable> {
     let read = |name| {
@@ -244,45 +244,51 @@ pub fn is_emptied(dir: &Path) -> bool {
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    slots: [Option<Held>; 2],
+    slots: [Option<SlotSummary>; 2],
     /// The keyring as it is on disk.
     keys: Option<Keyring>,
     /// Whether keys stay off the disk.
     forgets_keys: bool,
     /// Whether the last save found no space.
     is_full: bool,
-    /// Locked as long as this lives; the lock goes with the process, however that ends.
+    /// Holds the directory's lock. The operating system also releases it if the process crashes.
     _lock: File,
 }
 
 impl DataDir {
-    /// Opens (and makes) the directory, locks it, and reads what is there. `node_id` overrides
-    /// the id on disk; the generation goes on from what was stored.
+    /// Creates the directory if necessary, locks it, and loads the state. `node_id` overrides the
+    /// ID on disk, but the stored generation is kept.
     ///
     /// # Errors
-    /// [`PersistError`]; nothing was changed.
+    /// Fails if the directory is inaccessible, locked, damaged, or written by a newer quorate.
     pub fn open(path: &Path, node_id: Option<NodeId>) -> Result<(Self, Durable), PersistError> {
         fs::create_dir_all(path).map_err(|e| io_error("create", path, e))?;
-        // Before locking, because that can create a file. And after it, because a newer quorate may
-        // have run in between.
+        // Check the version before locking, because locking can create a file in a directory that
+        // must stay untouched. Check again afterwards: a newer quorate may have run in between.
         refuse_newer(path)?;
         let lock = lock(path)?;
         refuse_newer(path)?;
         refuse_forbidden(path)?;
-        let (path, slots) = (path.to_owned(), [None, None]);
-        let mut dir =
-            Self { path, slots, keys: None, forgets_keys: false, is_full: false, _lock: lock };
+        let mut dir = Self {
+            path: path.to_owned(),
+            slots: [None, None],
+            keys: None,
+            forgets_keys: false,
+            is_full: false,
+            _lock: lock,
+        };
         dir.keys = dir.load_keys()?;
         let stored = dir.load_slots()?;
         let file_id = dir.read_node_id(node_id)?;
         let id = dir.settle_id(node_id, file_id, stored.as_ref())?;
-        // A keyring without a state does not come from a first start with a wrong key. Consul or an
-        // operator wrote it.
+        // A keyring without a state file was written by Consul or an operator, not by a first start
+        // with a mistyped key. Its keys therefore count as proven.
         let keys_proven = dir.keys.is_some();
         let mut durable = stored.unwrap_or_else(|| Durable { keys_proven, ..Durable::new(id) });
         durable.id = id;
         if file_id != Some(id) {
-            // The slots first: `settle_id` can finish a change that stops between the two.
+            // Write the slots before `node-id`, so that `settle_id` can finish a change of ID that
+            // a crash interrupts after the first slot.
             if dir.slots.iter().any(Option::is_some) {
                 dir.save(&durable)?;
             }
@@ -299,9 +305,10 @@ impl DataDir {
     /// Puts `state` on stable storage.
     ///
     /// # Errors
-    /// [`PersistError::Io`], [`PersistError::TooLarge`]: the state saved before is still there.
+    /// Fails if the state is too large or cannot be written. No acknowledged state is lost.
     pub fn save(&mut self, state: &Durable) -> Result<(), PersistError> {
-        // With its state alone, the first server would start again as the voter of an empty store.
+        // Do not recreate the state files in a directory that somebody has emptied. With them but
+        // without its Raft data, the first server would restart as the voter of an empty store.
         if is_emptied(&self.path) {
             let why = "the files of this agent were removed; see docs/recovery.md";
             return Err(io_error(
@@ -312,11 +319,15 @@ impl DataDir {
         }
         let first = self.newest().map_or(0, |slot| 1 - slot);
         self.write_slot(first, state)?;
-        let vital = |h: &Held| (h.id, h.generation) == (state.id, state.generation);
-        let agrees = |h: &Held| vital(h) && h.bootstrap == state.bootstrap;
+        let agrees = |held: &SlotSummary| {
+            held.id == state.id
+                && held.generation == state.generation
+                && held.bootstrap == state.bootstrap
+        };
         if !self.slots[1 - first].as_ref().is_some_and(agrees) {
             self.write_slot(1 - first, state)?;
         }
+        debug_assert!(self.slots.iter().all(|slot| slot.as_ref().is_some_and(agrees)));
         Ok(())
     }
 
@@ -329,7 +340,8 @@ impl DataDir {
     fn write_slot(&mut self, slot: usize, state: &Durable) -> Result<(), PersistError> {
         let last = self.slots.iter().flatten().map(|h| h.sequence).max().unwrap_or(0);
         let sequence = last.saturating_add(1);
-        let (path, bytes) = (self.path.join(SLOTS[slot]), format::encode(sequence, state)?);
+        let path = self.path.join(SLOTS[slot]);
+        let bytes = format::encode(sequence, state)?;
         match replace_file(&self.path, SLOTS[slot], &bytes, false) {
             Err(ref e @ PersistError::Io { ref source, .. })
                 if is_disk_full(source) && has_space(&path, bytes.len()) =>
@@ -346,11 +358,11 @@ impl DataDir {
                 self.is_full = false;
             }
         }
-        self.slots[slot] = Some(Held::new(sequence, state));
+        self.slots[slot] = Some(SlotSummary::new(sequence, state));
         Ok(())
     }
 
-    /// Reads both slots; the newest state, its generation raised if a slot is damaged.
+    /// Reads both slots and returns the newest state. Raises its generation if a slot is damaged.
     fn load_slots(&mut self) -> Result<Option<Durable>, PersistError> {
         let mut best: Option<(u64, Durable)> = None;
         let mut faults = Vec::new();
@@ -359,7 +371,7 @@ impl DataDir {
             let Some(bytes) = read_file(&path, format::MAX_BYTES)? else { continue };
             match format::decode(&bytes) {
                 Ok((sequence, state)) => {
-                    self.slots[i] = Some(Held::new(sequence, &state));
+                    self.slots[i] = Some(SlotSummary::new(sequence, &state));
                     if best.as_ref().is_none_or(|(s, _)| sequence > *s) {
                         best = Some((sequence, state));
                     }
@@ -390,7 +402,7 @@ impl DataDir {
         Ok(Some(state))
     }
 
-    /// The id in the file `node-id`. What is not a UUID is an error unless `given` replaces it.
+    /// Reads the file `node-id`. An invalid UUID is an error, unless a `given` ID overrides it.
     fn read_node_id(&self, given: Option<NodeId>) -> Result<Option<NodeId>, PersistError> {
         let path = self.path.join(NODE_ID);
         let Some(bytes) = read_file(&path, 256)? else { return Ok(None) };
@@ -427,7 +439,7 @@ impl DataDir {
     }
 }
 
-/// Replaces a file as a whole, on stable storage when this returns. `secret`: for its owner only.
+/// Replaces a file atomically and syncs it to disk. With `secret`, only its owner can read it.
 pub fn replace_file(
     dir: &Path,
     name: &str,
@@ -437,7 +449,7 @@ pub fn replace_file(
     replace_file_with(dir, name, secret, |file| file.write_all(bytes))
 }
 
-/// The same with a content that `write` writes piece by piece.
+/// Like [`replace_file`], but `write` streams the content into the file.
 pub fn replace_file_with(
     dir: &Path,
     name: &str,
@@ -446,7 +458,7 @@ pub fn replace_file_with(
 ) -> Result<(), PersistError> {
     let path = dir.join(name);
     let tmp = dir.join(format!("{name}.tmp"));
-    // What an earlier crash left behind may have other rights.
+    // A temporary file left by a crash may be readable by others, so do not reuse it for a secret.
     if secret
         && let Err(e) = fs::remove_file(&tmp)
         && e.kind() != io::ErrorKind::NotFound
@@ -463,7 +475,7 @@ pub fn replace_file_with(
     drop(f);
     let replace = || fs::rename(&tmp, &path).map_err(|e| io_error("replace", &path, e));
     if let Err(e) = written.and_then(|()| replace()) {
-        // On a full disk, other files need the space.
+        // Remove the partial file, because the disk may be full and other files need the space.
         let _ = fs::remove_file(&tmp);
         return Err(e);
     }
@@ -474,8 +486,8 @@ fn sync_dir(dir: &Path) -> Result<(), PersistError> {
     File::open(dir).and_then(|d| d.sync_all()).map_err(|e| io_error("sync", dir, e))
 }
 
-/// Gives a file that cannot be read another name, so that nothing replaces it. Returns what became
-/// of it.
+/// Renames an unreadable file, so that the next save does not overwrite it. Returns a phrase for
+/// the log, with the new name or the reason why renaming failed.
 pub fn set_aside(path: &Path) -> String {
     let name = |number: u32| {
         let mut name = path.as_os_str().to_owned();
@@ -489,13 +501,14 @@ pub fn set_aside(path: &Path) -> String {
     }
 }
 
-/// Whether a file has this number of bytes on a disk that may be full.
+/// Whether `bytes` fit in the space that a file already occupies, so that it can be overwritten on
+/// a full disk.
 fn has_space(path: &Path, bytes: usize) -> bool {
     let allocated = fs::metadata(path).map_or(0, |m| m.len.max(m.allocated));
     bytes as u64 <= allocated
 }
 
-/// Writes a file without a copy, on stable storage when this returns. A crash damages it.
+/// Overwrites a file in place and syncs it to disk. A crash during the write damages the file.
 fn overwrite(path: &Path, bytes: &[u8]) -> Result<(), PersistError> {
     let file = File::open_with(path, WriteOptions::IN_PLACE);
     let written = file.and_then(|mut file| {
@@ -509,7 +522,7 @@ fn overwrite(path: &Path, bytes: &[u8]) -> Result<(), PersistError> {
 /// A new random id.
 ///
 /// # Errors
-/// [`PersistError::Random`] if the system has none to give.
+/// Fails if the operating system provides no random bytes.
 pub fn random_id() -> Result<NodeId, PersistError> {
     let mut bytes = [0; 16];
     random::fill(&mut bytes).map_err(PersistError::Random)?;
@@ -531,7 +544,7 @@ fn refuse_newer(dir: &Path) -> Result<(), PersistError> {
 /// Fails if this user may not read a file of the agent, as after a run as root. That file is
 /// intact, so the agent must not take it for damaged.
 fn refuse_forbidden(dir: &Path) -> Result<(), PersistError> {
-    // A simulated disk has no owners.
+    // The simulator's disk has no permissions to check.
     if require_os().is_err() {
         return Ok(());
     }
@@ -547,7 +560,7 @@ fn refuse_forbidden(dir: &Path) -> Result<(), PersistError> {
 
 fn lock(dir: &Path) -> Result<File, PersistError> {
     let path = dir.join(LOCK);
-    // Whoever can read it can lock it, and keep the agent from starting.
+    // The lock file is private, because any user who can read it could lock out the agent.
     let options = WriteOptions { create: true, secret: true, ..WriteOptions::IN_PLACE };
     let file = File::open_with(&path, options).map_err(|e| io_error("create", &path, e))?;
     match file.try_lock().map_err(|e| io_error("lock", &path, e))? {
@@ -556,7 +569,8 @@ fn lock(dir: &Path) -> Result<File, PersistError> {
     }
 }
 
-/// At most `max` bytes and one more (so that an oversized file shows); `None` if there is none.
+/// Reads up to `max + 1` bytes, so that the caller can detect an oversized file. Returns `None` if
+/// the file does not exist.
 pub fn read_file(path: &Path, max: usize) -> Result<Option<Vec<u8>>, PersistError> {
     let file = match File::open(path) {
         Ok(f) => f,

@@ -10,11 +10,11 @@ use tokio::process::Child;
 pub struct Program(pub Child, Supervisor);
 
 impl Program {
-    /// Starts a program in a process group of its own, without input. `variables`: what its
-    /// environment has in addition. `output`: where its output and its errors go.
+    /// Starts a program in its own process group, without stdin. `variables` are added to its
+    /// environment, and `output` holds its stdout and stderr.
     ///
     /// # Errors
-    /// The system's error.
+    /// Fails if the operating system cannot start the program.
     pub fn start(
         program: &str,
         args: &[String],

@@ -29,15 +29,15 @@ use tracing::debug;
 
 use crate::forward::{MAX_FORWARDS, with_random_id};
 
-/// The DNS servers of this host.
+/// The file that lists the DNS servers of this host.
 pub const SERVERS: &str = "/etc/resolv.conf";
-/// The port of all servers in that file.
+/// The port of every server in `resolv.conf`, which has no syntax for ports.
 pub const PORT: u16 = 53;
 /// Maximum number of servers that are asked.
 const MAX_SERVERS: usize = 8;
 /// Time after which the next server is asked, too.
 const HEDGE_DELAY: Duration = Duration::from_millis(400);
-/// Time for the reply of each server. Programs wait for five seconds.
+/// Timeout for each server. It matches the five seconds for which resolvers wait by default.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_REPLY_BYTES: usize = 65_535;
 
@@ -46,7 +46,7 @@ const SERVER_FAILURE: u8 = 2;
 const NOT_IMPLEMENTED: u8 = 4;
 const REFUSED: u8 = 5;
 
-/// Passes queries on.
+/// Relays DNS queries that the agent cannot answer to the host's other DNS servers.
 #[derive(Debug)]
 pub struct Relay {
     file: PathBuf,
@@ -54,13 +54,14 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// `file`: has the form of `resolv.conf`.
+    /// Creates a relay to the servers in `file`, which has the format of `resolv.conf`.
     pub fn new(file: &Path) -> Self {
         Self { file: file.to_owned(), slots: Semaphore::new(MAX_FORWARDS) }
     }
 
-    /// The reply to a query. `ours` is that of the agent, which refuses names that are not its own.
-    /// It knows names for the addresses of its members, but those of other servers come first.
+    /// Answers a query. `ours` yields the agent's own reply, and the query is relayed if that reply
+    /// is REFUSED. Reverse lookups are relayed first, so that the names of members do not hide the
+    /// names that other DNS servers have for the same addresses.
     pub async fn reply(
         &self,
         query: &[u8],
@@ -82,7 +83,8 @@ impl Relay {
         self.ask(query, is_tcp).await.unwrap_or(ours)
     }
 
-    /// The reply of the first server that could answer, or else of any. `None`: there is none.
+    /// Relays a query, and returns the first usable reply, or else an error reply. Returns `None`
+    /// if no server replies or too many queries are waiting.
     async fn ask(&self, query: &[u8], is_tcp: bool) -> Option<Vec<u8>> {
         let _slot = self.slots.try_acquire().ok()?;
         let text = resolver_config().map(String::into_bytes);
@@ -93,15 +95,17 @@ impl Relay {
     }
 }
 
-/// Whether an address belongs to this host. Packets to such an address also come from it.
+/// Whether an address belongs to this host. The kernel picks a local address as its own source.
 fn is_here(server: SocketAddr) -> bool {
     server.ip().is_loopback() || source_for(server).is_ok_and(|source| source == server.ip())
 }
 
-/// Asks one server after the other, and waits for all that have been asked.
+/// Returns the first usable reply. The next server is asked after a failure or [`HEDGE_DELAY`],
+/// while the earlier ones can still answer.
 async fn first_reply(servers: Vec<SocketAddr>, query: &[u8], is_tcp: bool) -> Option<Vec<u8>> {
     let mut servers = servers.into_iter().take(MAX_SERVERS);
-    let (mut asked, mut failed) = (JoinSet::new(), None);
+    let mut asked = JoinSet::new();
+    let mut failed = None;
     loop {
         let next = servers.next();
         let time = if next.is_some() { HEDGE_DELAY } else { TIMEOUT };
@@ -191,7 +195,10 @@ fn is_reverse(query: &[u8]) -> bool {
 pub fn servers(text: &str) -> Vec<SocketAddr> {
     let server = |line: &str| {
         let mut words = line.split_whitespace();
-        let address = words.next().filter(|word| *word == "nameserver").and(words.next())?;
+        if words.next() != Some("nameserver") {
+            return None;
+        }
+        let address = words.next()?;
         if let Ok(ip) = address.parse::<IpAddr>() {
             return Some(SocketAddr::new(ip, PORT));
         }

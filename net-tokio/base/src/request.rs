@@ -1,7 +1,7 @@
 //! HTTP requests to other systems: for checks, watches and logins.
 //!
-//! - `proxy` knows which of them go through a proxy.
-//! - `error` says why one has no answer.
+//! - `proxy` decides which requests go through a proxy.
+//! - `error` says why a request failed.
 //! - `write_first` is a connection that reads nothing before it has written.
 
 mod error;
@@ -40,12 +40,12 @@ pub use error::{HandshakeError, SendError};
 
 /// Number of redirects that are followed, as in Go.
 const MAX_REDIRECTS: usize = 10;
-/// Headers that another host gets after a redirect. All others can be passwords.
+/// Headers that are kept on a redirect to another host. Any other header may hold credentials.
 const REDIRECT_SAFE_HEADERS: [&str; 5] =
     ["accept", "accept-encoding", "accept-language", "content-type", "user-agent"];
-/// Number of headers in an answer. Their total size has a limit in the library, too.
+/// Maximum number of headers in a response. hyper also limits their total size.
 const MAX_HEADERS: usize = 4000;
-/// Total size of the headers in an answer over HTTP/2, in bytes.
+/// Maximum total size of the headers in an HTTP/2 response, in bytes.
 const HEADER_BYTES: u32 = 400 << 10;
 
 /// A request.
@@ -59,10 +59,10 @@ pub struct Outgoing<'a> {
     pub headers: Vec<(String, Vec<String>)>,
     /// The body.
     pub body: Bytes,
-    /// Whether the answer can be a redirect.
+    /// Whether to return a redirect as the response instead of following it.
     pub disable_redirects: bool,
-    /// Whether it connects only to the host and port in `url`: it uses no proxy, and a redirect to
-    /// another place is the answer.
+    /// Whether the request may connect only to the host and port in `url`. It then uses no proxy,
+    /// and a redirect to anywhere else is returned as the response.
     pub is_confined: bool,
 }
 
@@ -75,8 +75,8 @@ pub struct Secured {
 }
 
 impl Secured {
-    /// Starts TLS on a connection to a host, which may be an address in brackets. `protocols`: as
-    /// in [`Secure::start`].
+    /// Runs the TLS handshake with `host`, which may be an IPv6 address in brackets. `protocols`
+    /// are the ALPN names to offer.
     pub async fn start(
         mut config: ClientConfig,
         stream: Box<dyn Duplex>,
@@ -94,11 +94,10 @@ impl Secured {
 
 /// How requests use TLS.
 pub trait Secure: Sync {
-    /// Starts TLS on a connection to a host. `protocols`: those that can be spoken inside, by their
-    /// names in ALPN.
+    /// Runs the TLS handshake with `host`. `protocols` are the ALPN names to offer.
     ///
     /// # Errors
-    /// Why there is no TLS.
+    /// Fails if the TLS settings are unusable, or if the handshake fails or times out.
     fn start(
         &self,
         stream: Box<dyn Duplex>,
@@ -107,18 +106,17 @@ pub trait Secure: Sync {
         limit: Limit,
     ) -> impl Future<Output = Result<Secured, HandshakeError>> + Send;
 
-    /// What an error after the start means.
+    /// Describes, for the user, a TLS error that occurs after the handshake.
     fn words(&self, e: &rustls::Error) -> String;
 }
 
-/// Becomes the answer to a request. The type of the future is hidden, because the compiler limits
-/// how deeply types are nested.
+/// The future of a response. It is boxed, because the compiler limits how deeply types are nested.
 type Sending<'a> = BoxFuture<'a, Result<(Response<Incoming>, Task), SendError>>;
 
-/// Sends a request, and follows redirects. The body arrives while the task runs.
+/// Sends a request, and follows redirects. Keep the returned task until the body has been read.
 ///
 /// # Errors
-/// Why there is no answer.
+/// Fails if the request is invalid, or if no valid response arrives before the deadline.
 pub fn send<'a>(outgoing: Outgoing<'a>, tls: &'a impl Secure, limit: Limit) -> Sending<'a> {
     Box::pin(async move {
         let none = Proxies::default();
@@ -138,11 +136,15 @@ async fn send_through(
     let mut at = url::parse(url)?;
     for _ in 0..=MAX_REDIRECTS {
         let is_tls = Origin::of(&at)?.is_tls;
-        let way = proxies.open(&at, tls, limit).await?;
-        let request = request(&at, &way, method, &headers, &body)?;
-        let sent = limit.wait("no answer", exchange(way.stream, way.is_http2, request)).await?;
+        let opened = proxies.open(&at, tls, limit).await?;
+        let request = request(&at, &opened, method, &headers, &body)?;
+        let sent =
+            limit.wait("no answer", exchange(opened.stream, opened.is_http2, request)).await?;
         let (response, connection) = sent.map_err(|e| reason(&e, is_tls, tls))?;
-        let Some(next) = redirect(&at, &response).filter(|_| !disable_redirects) else {
+        if disable_redirects {
+            return Ok((response, connection));
+        }
+        let Some(next) = redirect(&at, &response) else {
             return Ok((response, connection));
         };
         let next = next?;
@@ -169,7 +171,7 @@ pub async fn exchange(
     is_http2: bool,
     request: Request<Full<Bytes>>,
 ) -> hyper::Result<(Response<Incoming>, Task)> {
-    // The errors of the connections reach the senders as well.
+    // The connection task can drop its result, because hyper reports errors to `sender` as well.
     if is_http2 {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder.max_header_list_size(HEADER_BYTES);
@@ -181,7 +183,7 @@ pub async fn exchange(
     Ok((sender.send_request(request).await?, connection))
 }
 
-/// Sends requests over HTTP/1 on one connection, while the task runs.
+/// The sending half of an HTTP/1 connection, and the task that drives the connection.
 pub type Sender = (http1::SendRequest<Full<Bytes>>, Task);
 
 /// Begins HTTP/1 on a connection.
@@ -199,44 +201,45 @@ pub async fn begin_http1(stream: Box<dyn Duplex>) -> hyper::Result<Sender> {
 
 fn request(
     url: &Uri,
-    way: &HttpConnection,
+    opened: &HttpConnection,
     method: &str,
     headers: &[(String, Vec<String>)],
     body: &Bytes,
 ) -> Result<Request<Full<Bytes>>, SendError> {
     let given = |name: &str| headers.iter().find(|(given, _)| given.eq_ignore_ascii_case(name));
     let path = url.path_and_query().map_or("/", |p| p.as_str());
-    // The query can follow the host directly.
+    // A URL like `http://host?query` has no path, but the request target must begin with a slash.
     let slash = if path.starts_with('/') { "" } else { "/" };
     let mut host = url::authority(url);
     let mut whole = format!("{slash}{path}");
-    if way.is_http2 {
-        // There, the host is a part of the URL.
+    if opened.is_http2 {
+        // HTTP/2 has no `Host` header, so a configured value becomes the authority of the URL.
         host = given(HOST.as_str()).and_then(|(_, values)| values.first()).map_or(host, |v| v);
     }
-    if way.is_http2 || way.is_read_by_proxy {
+    if opened.is_http2 || opened.is_read_by_proxy {
         whole = format!("{}://{host}{whole}", url.scheme_str().unwrap_or("http"));
     }
     let mut request = Request::builder().method(method).uri(whole);
-    if !way.is_http2 {
+    if !opened.is_http2 {
         for (name, value) in [(HOST, host), (CONNECTION, "close")] {
             if given(name.as_str()).is_none() {
                 request = request.header(name, value);
             }
         }
     }
-    let authorization = url::basic(url).filter(|_| given(AUTHORIZATION.as_str()).is_none());
-    if let Some(value) = authorization {
+    if given(AUTHORIZATION.as_str()).is_none()
+        && let Some(value) = url::basic(url)
+    {
         request = request.header(AUTHORIZATION, value);
     }
-    if let Some(value) = &way.authorization {
+    if let Some(value) = &opened.authorization {
         request = request.header(PROXY_AUTHORIZATION, value);
     }
     let is_of_connection = |name: &str| {
         ["host", "connection", "keep-alive", "transfer-encoding", "upgrade"].contains(&name)
     };
     for (name, values) in headers {
-        if way.is_http2 && is_of_connection(&name.to_ascii_lowercase()) {
+        if opened.is_http2 && is_of_connection(&name.to_ascii_lowercase()) {
             continue;
         }
         for value in values {
@@ -256,7 +259,7 @@ pub fn redirect(from: &Uri, response: &Response<Incoming>) -> Option<Result<Uri,
     Some(url::parse(&whole).map_err(|e| SendError::Redirect(url::masked(&whole), e)))
 }
 
-/// Why there is no answer.
+/// Converts hyper's error into one that tells the user the likely cause.
 fn reason(e: &hyper::Error, is_tls: bool, tls: &impl Secure) -> SendError {
     if e.is_parse_too_large() {
         return SendError::TooManyHeaders(MAX_HEADERS);

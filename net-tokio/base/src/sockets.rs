@@ -19,7 +19,7 @@ pub fn reserve(addrs: Vec<SocketAddr>) {
     *RESERVED.get().locked() = addrs;
 }
 
-/// What [`reserve`] has got.
+/// The addresses last passed to [`reserve`].
 pub fn reserved() -> Vec<SocketAddr> {
     RESERVED.get().locked().clone()
 }

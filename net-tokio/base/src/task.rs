@@ -5,11 +5,11 @@ use std::pin::Pin;
 use tokio::task::JoinHandle;
 
 /// A future whose type is erased. The compiler copies the body of an `async fn`, and of all that it
-/// awaits, into each package that awaits it. An ordinary function that returns this ends that.
+/// awaits, into each package that awaits it. Returning a `BoxFuture` avoids these copies.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Like [`tokio::spawn`], whose code is compiled again for each type of future. It costs an
-/// allocation, so paths that run for each request use the original.
+/// Like [`tokio::spawn`], but boxes the future, so that tokio's task code is compiled only once.
+/// Boxing costs an allocation, so code that runs for each request calls tokio directly.
 pub fn spawn(work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
     tokio::spawn(Box::pin(work) as BoxFuture<'static, ()>)
 }

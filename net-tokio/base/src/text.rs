@@ -1,4 +1,4 @@
-//! What people save in files and programs send, in the forms that they give it.
+//! Text encodings: percent-encoding, Base64 keys, and files in UTF-8 or UTF-16.
 
 use std::borrow::Cow;
 
@@ -10,26 +10,26 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 pub use quorate_catalog::services::output::gist;
 
-/// Characters that need no code in a part of a URL, beside letters and digits.
-const PLAIN: &AsciiSet =
+/// The characters to percent-encode in a URL component: all but letters, digits and `-._~:`.
+const ESCAPED: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
 
-/// Writes a text as a part of a URL.
+/// Percent-encodes a URL component.
 pub fn escape(text: &str) -> String {
-    utf8_percent_encode(text, PLAIN).to_string()
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
-/// The bytes of an encryption key in Base64. As in Consul, the unused bits of the last character do
-/// not count: keys that people have typed often have some. Neither do line breaks.
+/// Decodes a gossip key from Base64. As in Consul, line breaks and the unused bits of the last
+/// character are ignored, because hand-typed keys often have those bits set.
 ///
 /// # Errors
-/// The text is not Base64.
+/// Fails if the text is not Base64.
 pub fn key_bytes(text: &str) -> Result<Vec<u8>, NoBase64> {
     let config = GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true);
     GeneralPurpose::new(&alphabet::STANDARD, config).decode(text.replace(['\r', '\n'], ""))
 }
 
-/// The bytes are not a text.
+/// The bytes are neither valid UTF-8 nor valid UTF-16.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the text is not valid UTF-8; save it as UTF-8")]
 pub struct DecodeError {
@@ -40,12 +40,13 @@ pub struct DecodeError {
 /// Decodes UTF-8, and UTF-16 as programs on Windows write it. The result has no byte order mark.
 ///
 /// # Errors
-/// [`DecodeError`]: another encoding, or a damaged text.
+/// Fails if the text has another encoding or is damaged.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
     match bytes {
         [0xff, 0xfe, units @ ..] => utf16(units, u16::from_le_bytes),
         [0xfe, 0xff, units @ ..] => utf16(units, u16::from_be_bytes),
-        // UTF-16 without a mark: the formats that quorate reads begin with an ASCII character.
+        // UTF-16 without a byte order mark shows as a zero byte in the first character, because all
+        // formats that quorate reads begin with ASCII.
         [1..=255, 0, ..] => utf16(bytes, u16::from_le_bytes),
         [0, 1..=255, ..] => utf16(bytes, u16::from_be_bytes),
         _ => match str::from_utf8(bytes) {

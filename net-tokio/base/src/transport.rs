@@ -10,7 +10,7 @@ pub trait Udp: Send + Sync + 'static {
     /// Reads the next datagram. If it is longer than `buf`, the rest is lost.
     ///
     /// # Errors
-    /// `WouldBlock` if there is none. After other errors, the socket can still be used.
+    /// Returns `WouldBlock` if no datagram is waiting. The socket stays usable after any error.
     fn try_recv_from(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)>;
 
     /// Sends one datagram.

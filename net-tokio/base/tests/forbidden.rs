@@ -14,8 +14,8 @@ use quorate_base::persist::DataDir;
 
 const NOBODY: u32 = 65_534;
 
-/// Gives a directory to another user, and goes on as that one. A new process would need the
-/// permission to execute this program.
+/// Gives a directory to the user `nobody`, and switches this process to that user. A child process
+/// would not work, because `nobody` may lack the permission to execute the test binary.
 fn become_nobody(dir: &Path) {
     for entry in fs::read_dir(dir).unwrap() {
         chown(entry.unwrap().path(), Some(NOBODY), None).unwrap();
@@ -26,7 +26,8 @@ fn become_nobody(dir: &Path) {
 
 #[test]
 fn a_file_that_this_user_may_not_read_stops_the_start() {
-    // Root reads everything, and its TMPDIR may be closed to others.
+    // Root can read any file, so the test switches to `nobody`, who may have no access to root's
+    // TMPDIR.
     let is_root = Uid::effective().is_root();
     let dir = if is_root { tempfile::tempdir_in("/tmp") } else { tempfile::tempdir() }.unwrap();
     let file = dir.path().join("services.json");

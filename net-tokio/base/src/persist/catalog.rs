@@ -1,7 +1,7 @@
 //! The copy of the catalog, from which an agent answers after a restart. It has the same header and
 //! checksum as a state file, but a format version of its own. If it is missing, damaged or of
-//! another version, the agent fetches the catalog from other members. Hosts without an agent are in
-//! no other file, so one that cannot be read is kept.
+//! another version, the agent fetches the catalog from other members. An unreadable copy is renamed
+//! rather than overwritten, because it may hold the only records of external nodes.
 
 use std::{
     io,
@@ -22,19 +22,20 @@ use tokio::{
 
 use super::{DataDir, format, replace_file_with, set_aside};
 
-/// The file.
+/// The name of the catalog's file in the data directory.
 pub const CATALOG: &str = "catalog";
-/// [`CatalogCopy`] may grow at its end without another version. Headers of versions below 3 are
-/// shorter.
+/// The format version. Appending fields to [`CatalogCopy`] needs no new version. Numbering starts
+/// at 3, because lower versions imply a shorter file header.
 const VERSION: u32 = 3;
-/// The time between two saves begins with this, and doubles while the catalog goes on changing. So
-/// the end of a deployment is on disk soon, and a busy cluster does not keep the disk busy.
+/// The initial time between two saves, which doubles while the catalog keeps changing. The result
+/// of a deployment thus reaches the disk soon, but a busy cluster does not keep the disk busy.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
-/// It doubles up to this.
+/// The limit up to which the time between two saves doubles.
 const INTERVAL: Duration = Duration::from_secs(60);
 /// Shortest time between two saves for each megabyte of a large catalog.
 const INTERVAL_PER_MB: Duration = Duration::from_secs(4);
-/// The same after a change that no other file contains, for each started megabyte.
+/// The delay, per started megabyte of the catalog, until a change that no other file holds is
+/// saved.
 const URGENT_INTERVAL_PER_MB: Duration = Duration::from_secs(1);
 /// Time until another attempt after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -43,7 +44,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 pub fn load_catalog(dir: &Path) -> Option<CatalogCopy> {
     let path = dir.join(CATALOG);
     let unusable = |why: &dyn std::fmt::Display| {
-        let (name, kept) = (path.display(), set_aside(&path));
+        let name = path.display();
+        let kept = set_aside(&path);
         tracing::info!(
             path = %name, error = %why,
             "fetching all services from other members: {name}: {why} ({kept})"
@@ -55,7 +57,7 @@ pub fn load_catalog(dir: &Path) -> Option<CatalogCopy> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return None,
         result => result.map_err(|e| unusable(&e)).ok()?,
     };
-    let copy = decoder.finish().filter(|_| version == VERSION);
+    let copy = if version == VERSION { decoder.finish() } else { None };
     if copy.is_none() {
         unusable(&"written by another version of quorate");
     }
@@ -78,9 +80,9 @@ pub(super) struct CatalogFile {
     next: Instant,
     /// The time from the next save to the one after it.
     interval: Duration,
-    /// After an error: not before.
+    /// The earliest time for another attempt after a failed save, even if the save is urgent.
     retry: Instant,
-    /// Says whether the copy is saved that is being written.
+    /// Receives whether the write in progress succeeded.
     writing: Option<oneshot::Receiver<bool>>,
 }
 
@@ -101,10 +103,12 @@ impl CatalogFile {
         match self.writing.as_mut().map(oneshot::Receiver::try_recv) {
             Some(Err(TryRecvError::Empty)) => return,
             Some(Ok(true)) | None => {}
-            // The disk may be full. The next copy is written even if nothing changes until then.
+            // The write failed, perhaps on a full disk. Record a digest that cannot match, so that
+            // the write is repeated even if the catalog does not change.
             Some(Ok(false) | Err(TryRecvError::Closed)) => {
                 self.saved = Some(!catalog.copy_digest());
-                (self.next, self.retry) = (now + RETRY_INTERVAL, now + RETRY_INTERVAL);
+                self.next = now + RETRY_INTERVAL;
+                self.retry = now + RETRY_INTERVAL;
             }
         }
         self.writing = None;
@@ -117,13 +121,13 @@ impl CatalogFile {
         }
     }
 
-    /// The catalog contains something that no other file has.
+    /// Brings the next save forward, because the catalog has a change that no other file holds.
     pub(super) fn hurry(&mut self, now: Instant, catalog: &Catalog) {
         let soon = now + URGENT_INTERVAL_PER_MB * megabytes(catalog).saturating_add(1);
         self.next = self.next.min(soon.max(self.retry));
     }
 
-    /// Starts to write, if the catalog has changed.
+    /// Starts a background write if the catalog has changed. Returns whether it started one.
     fn write(&mut self, catalog: &Catalog) -> bool {
         // An agent that has never seen a service needs no file.
         let digest = catalog.copy_digest();
@@ -131,7 +135,9 @@ impl CatalogFile {
             return false;
         }
         self.saved = Some(digest);
-        let (copy, path, dir) = (catalog.copy(), self.path.clone(), Arc::clone(&self.dir));
+        let copy = catalog.copy();
+        let path = self.path.clone();
+        let dir = Arc::clone(&self.dir);
         let (done, writing) = oneshot::channel();
         self.writing = Some(writing);
         spawn_blocking(move || {
@@ -142,7 +148,7 @@ impl CatalogFile {
                 tracing::warn!(error = %e, "the copy of the services is not saved: {e}");
             }
             drop(dir);
-            // Sending fails if the agent ends.
+            // The receiver is gone if the agent is shutting down.
             let _ = done.send(written.is_ok());
         });
         true
@@ -152,7 +158,7 @@ impl CatalogFile {
     pub(super) async fn finish(mut self, limit: Duration, catalog: Option<&Catalog>) {
         let written = async {
             if let Some(writing) = self.writing.take() {
-                // A panic in it was logged.
+                // If the write failed or panicked, a mismatching digest forces another one.
                 if writing.await != Ok(true) {
                     self.saved = catalog.map(|c| !c.copy_digest());
                 }

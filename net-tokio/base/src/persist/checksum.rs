@@ -13,10 +13,10 @@ use quorate_host::fs::File;
 use serde::Serialize;
 use siphasher::sip::SipHasher24;
 
-/// Number of hexadecimal digits.
+/// The number of hexadecimal digits in a checksum.
 const DIGITS: usize = 16;
 
-/// What stands before and after the digits at the end of a file.
+/// The syntax of a checksum at the end of a file: the text before and after its digits.
 #[derive(Clone, Copy, Debug)]
 pub struct Checksum(&'static str, &'static str);
 
@@ -26,9 +26,9 @@ pub struct Checksum(&'static str, &'static str);
 pub struct Damaged;
 
 impl Checksum {
-    /// The last field of an object.
+    /// A checksum written as the last field of a JSON object.
     pub const JSON: Self = Self("\"checksum\":\"", "\"}");
-    /// A line of its own.
+    /// A checksum written as a final comment line, as in PEM files.
     pub const LINE: Self = Self("# checksum ", "\n");
 
     const fn len(self) -> usize {
@@ -48,7 +48,7 @@ impl Checksum {
         end.starts_with(self.0.as_bytes()) && end.ends_with(self.1.as_bytes())
     }
 
-    /// The bytes before the checksum. `None`: there is no checksum.
+    /// Verifies the checksum and returns the content before it, or `None` if there is no checksum.
     pub fn verify(self, bytes: &[u8]) -> Result<Option<&[u8]>, Damaged> {
         let (content, end) = bytes.split_at(bytes.len().saturating_sub(self.len()));
         match self.is_trailer(end) {
@@ -58,7 +58,8 @@ impl Checksum {
         }
     }
 
-    /// The same for a file that is too large for the memory. Returns whether it has a checksum.
+    /// Like [`Self::verify`], without loading the file into memory. Returns whether the file has a
+    /// checksum.
     pub fn verify_file(self, file: &File) -> io::Result<bool> {
         let Some(length) = file.metadata()?.len.checked_sub(self.len() as u64) else {
             return Ok(false);
@@ -128,7 +129,7 @@ pub fn write_json(out: impl Write, value: &impl Serialize) -> io::Result<()> {
     hashed.out.write_all(Checksum::JSON.trailer(hashed.hasher.finish()).as_bytes())
 }
 
-/// The same into memory.
+/// Like [`write_json`], but returns the bytes.
 pub fn to_json(value: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     write_json(&mut bytes, value).map(|()| bytes)
@@ -147,7 +148,7 @@ mod tests {
 
     use super::*;
 
-    /// What an older version reads.
+    /// A file's content as an older version declares it, without a checksum field.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Rules {
         rules: Value,
@@ -173,7 +174,7 @@ mod tests {
     #[test]
     fn files_with_and_without_a_checksum_are_read() {
         assert_eq!(from_json::<Rules>(br#"{"rules":1}"#).unwrap().rules, 1);
-        // Later versions have to accept this one.
+        // Pins the checksum algorithm, because later versions must still accept these bytes.
         let empty = to_json(&json!({})).unwrap();
         assert_eq!(String::from_utf8_lossy(&empty), r#"{"checksum":"1feff59016264407"}"#);
         let text = format!("pem\n{}", Checksum::LINE.of(b"pem\n"));

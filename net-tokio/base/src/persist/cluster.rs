@@ -11,11 +11,12 @@ const CLUSTER: &str = "cluster";
 const VERSION: u32 = 3;
 
 impl DataDir {
-    /// The saved identity. `state`: what the state files beside it hold.
+    /// Loads the saved cluster identity. `state` is the content of the directory's state files.
     pub fn load_cluster(&self, state: &Durable) -> ClusterIdentity {
         let path = self.path.join(CLUSTER);
         if state.generation == 0 {
-            // The state was removed to start over. Usually, there is no such file.
+            // This is a first start, or an operator removed the state files to start over. In the
+            // second case, the agent must forget its former cluster too.
             let _ = fs::remove_file(&path);
             return ClusterIdentity::default();
         }

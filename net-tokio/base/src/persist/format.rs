@@ -31,33 +31,32 @@ use super::PersistError;
 /// The version that is written, for the whole data directory. Raise it when [`Durable`] is encoded
 /// differently, or when an older quorate must not use the directory for another reason.
 pub(super) const VERSION: u32 = 4;
-/// Length of the part that is the same in all versions from 3 on.
+/// Length of the start of the header, whose layout is fixed for all versions from 3 on.
 pub(super) const START: usize = 8 + 4 + 4;
-/// Bytes of a payload at most: all peers that a node saves, with the largest records, fit four
-/// times.
+/// Maximum payload size in bytes: four times what the largest list of saved peers needs.
 pub(super) const MAX_PAYLOAD: usize = 1 << 20;
-/// Bytes of a slot at most.
+/// Maximum size of a state file in bytes.
 pub(super) const MAX_BYTES: usize = HEAD + MAX_PAYLOAD + CHECKSUM;
 
 const MAGIC: [u8; 8] = *b"quorate\0";
 const HEAD: usize = START + 4 + 8;
 const CHECKSUM: usize = 8;
-/// The checksum finds damage, it does not prove an author: a fixed key will do.
+/// The SipHash key. It can be fixed, because the checksum only detects damage, not forgery.
 const KEY: [u8; 16] = *b"quorate state v1";
 
-/// What is wrong with a slot.
+/// What is wrong with a state file, or with another file in the same format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SlotFault {
-    /// Shorter or longer than it says.
+    /// The file is shorter or longer than its header says.
     #[error("cut short or overlong at {0} bytes")]
     Length(usize),
-    /// Does not begin as a slot does.
+    /// The file does not begin with the magic bytes.
     #[error("not a state file")]
     Magic,
     /// The checksum does not fit the bytes.
     #[error("the checksum is wrong")]
     Checksum,
-    /// The bytes are as they were written, but are not a state.
+    /// The checksum is correct, but the payload cannot be decoded.
     #[error("the content is not a state")]
     Payload,
 }
@@ -118,12 +117,13 @@ pub(super) fn seal_into<T: Serialize>(
 ) -> io::Result<()> {
     let len = postcard::serialize_with_flavor(content, Size::default()).ok();
     let len = len.and_then(|len| u32::try_from(len).ok()).ok_or(io::ErrorKind::FileTooLarge)?;
-    let (chunk, sum) = (head(version, len, 0), SipHasher24::new_with_key(&KEY));
+    let chunk = head(version, len, 0);
+    let sum = SipHasher24::new_with_key(&KEY);
     postcard::serialize_with_flavor(content, ChunkWriter { chunk, sum, file: Ok(file) })
         .map_err(|e| io::Error::other(e.to_string()))?
 }
 
-/// A file with this content.
+/// Encodes `content` with header and checksum. Fails if the payload exceeds `max` bytes.
 pub(super) fn seal<T: Serialize>(
     version: u32,
     sequence: u64,
@@ -134,7 +134,10 @@ pub(super) fn seal<T: Serialize>(
     let out = head(version, 0, sequence);
     let mut out = postcard::to_extend(content, out).map_err(|_| too_large(usize::MAX))?;
     let len = out.len() - HEAD;
-    let short = u32::try_from(len).ok().filter(|_| len <= max).ok_or(too_large(len))?;
+    if len > max {
+        return Err(too_large(len));
+    }
+    let short = u32::try_from(len).map_err(|_| too_large(len))?;
     out[START..START + 4].copy_from_slice(&short.to_le_bytes());
     let sum = checksum(&out);
     out.extend_from_slice(&sum.to_le_bytes());
@@ -145,7 +148,9 @@ pub(super) fn seal<T: Serialize>(
 /// to be intact. Returns the version.
 pub(super) fn unseal_from(mut file: impl Read, mut take: impl FnMut(&[u8])) -> io::Result<u32> {
     const CHUNK_BYTES: usize = 1 << 20;
-    let (mut sum, mut chunk, mut total) = (SipHasher24::new_with_key(&KEY), Vec::new(), 0);
+    let mut sum = SipHasher24::new_with_key(&KEY);
+    let mut chunk = Vec::new();
+    let mut total = 0;
     let mut read = |chunk: &mut Vec<u8>, wanted: usize, is_last: bool| {
         chunk.clear();
         total += file.by_ref().take(wanted as u64 + u64::from(is_last)).read_to_end(chunk)?;
@@ -182,13 +187,20 @@ pub(super) fn newer_version(start: &[u8]) -> Option<u32> {
 }
 
 pub(super) fn decode(bytes: &[u8]) -> Result<(u64, Durable), SlotFault> {
-    let (version, sequence, payload) = unseal(bytes)?;
+    let Unsealed { version, sequence, payload } = unseal(bytes)?;
     let state = decode_state(version, payload).ok_or(SlotFault::Payload)?;
     Ok((sequence, state))
 }
 
-/// The version, sequence number and payload of an intact file.
-pub(super) fn unseal(bytes: &[u8]) -> Result<(u32, u64, &[u8]), SlotFault> {
+/// The parts of a file whose checksum is correct.
+pub(super) struct Unsealed<'a> {
+    pub(super) version: u32,
+    pub(super) sequence: u64,
+    pub(super) payload: &'a [u8],
+}
+
+/// Verifies the header and checksum of a file, and splits the file into its parts.
+pub(super) fn unseal(bytes: &[u8]) -> Result<Unsealed<'_>, SlotFault> {
     let length = SlotFault::Length(bytes.len());
     let (magic, rest) = bytes.split_first_chunk::<8>().ok_or(length)?;
     if *magic != MAGIC {
@@ -196,7 +208,7 @@ pub(super) fn unseal(bytes: &[u8]) -> Result<(u32, u64, &[u8]), SlotFault> {
     }
     let (version, rest) = rest.split_first_chunk::<4>().ok_or(length)?;
     let version = u32::from_le_bytes(*version);
-    // The inverted copy needs no comparison here, because the checksum covers it.
+    // Skip the inverted copy of the version without comparing it: the checksum covers it.
     let inverted = if version < 3 { 0 } else { 4 };
     let rest = rest.get(inverted..).ok_or(length)?;
     let (len, rest) = rest.split_first_chunk::<4>().ok_or(length)?;
@@ -208,7 +220,7 @@ pub(super) fn unseal(bytes: &[u8]) -> Result<(u32, u64, &[u8]), SlotFault> {
     if checksum(&bytes[..bytes.len() - CHECKSUM]) != u64::from_le_bytes(*sum) {
         return Err(SlotFault::Checksum);
     }
-    Ok((version, u64::from_le_bytes(*sequence), payload))
+    Ok(Unsealed { version, sequence: u64::from_le_bytes(*sequence), payload })
 }
 
 /// Decodes a payload as its version encoded it.
@@ -252,7 +264,7 @@ impl Durable3 {
             id: self.id,
             generation: self.generation,
             left: self.left,
-            // Without the right keys, it would not have met anybody.
+            // An agent that has met peers must have had the right gossip keys.
             keys_proven: !peers.is_empty(),
             peers: Arc::new(BoundedVec::truncated(peers)),
             bootstrap: self.bootstrap,

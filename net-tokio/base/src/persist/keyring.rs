@@ -1,8 +1,8 @@
 //! The keyring file: a JSON list of keys in base64, the primary one first, as Consul writes
 //! `serf/local.keyring`. Readable by its owner only, and replaced as a whole.
 //!
-//! Its format has no place for a checksum, so that is in a file beside it. Operators and older
-//! versions change the keyring alone, so a wrong checksum causes only a warning.
+//! The format has no place for a checksum, so a second file holds it. Operators and older versions
+//! change the keyring without updating that file, so a wrong checksum causes only a warning.
 
 use std::path::Path;
 
@@ -15,27 +15,27 @@ use super::{
 };
 use crate::text;
 
-/// Where the keys are, in the data directory.
+/// The path of the keyring file, relative to the data directory.
 pub const KEYRING: &str = "serf/local.keyring";
 const FOLDER: &str = "serf";
 const FILE: &str = "local.keyring";
 const CHECKSUM: &str = "local.keyring.checksum";
-/// Bytes of the file at most: all keys with room for blanks.
+/// Maximum file size in bytes, enough for a full keyring with whitespace.
 const MAX_BYTES: usize = 4096;
 
-/// Why a file is no keyring. Never shows what is in it.
+/// Why a keyring file is invalid. The messages never quote the file, because it holds secrets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyringFault {
-    /// Not a JSON list of texts.
+    /// The file is not a JSON list of strings.
     #[error("it is not a JSON list of keys")]
     Json,
-    /// No key at all.
+    /// The list of keys is empty.
     #[error("it has no key")]
     Empty,
-    /// A text that is not base64; counted from 1.
+    /// The entry at this position, counted from 1, is not Base64.
     #[error("key {0} is not base64")]
     Base64(usize),
-    /// A text that is no key; counted from 1.
+    /// The entry at this position, counted from 1, is not a usable gossip key.
     #[error("key {0}: {1}")]
     Key(usize, KeyError),
 }
@@ -58,7 +58,7 @@ fn parse(bytes: &[u8]) -> Result<Keyring, KeyringFault> {
 
 fn print(ring: &Keyring) -> Vec<u8> {
     let keys: Vec<String> = ring.keys().map(|k| STANDARD.encode(k.reveal())).collect();
-    // A list of texts always prints.
+    // Serializing a list of strings cannot fail.
     let mut out = serde_json::to_vec_pretty(&keys).unwrap_or_default();
     out.push(b'\n');
     out
@@ -80,7 +80,7 @@ impl DataDir {
         Ok(Some(ring))
     }
 
-    /// Whether the checksum fits these keys, if there is one.
+    /// Whether the checksum file matches these keys. A missing checksum counts as a match.
     fn has_checksum_of(&self, ring: &Keyring) -> bool {
         let saved = read_file(&self.path.join(FOLDER).join(CHECKSUM), MAX_BYTES).ok().flatten();
         saved.is_none_or(|saved| saved == Checksum::LINE.of(&print(ring)).as_bytes())
@@ -104,10 +104,10 @@ impl DataDir {
         }
     }
 
-    /// Puts the keys on stable storage, unless they are there, or must not be.
+    /// Saves the keyring, unless it is unchanged or [`Self::forget_keys`] was called.
     ///
     /// # Errors
-    /// [`PersistError::Io`]: the keys saved before are still there.
+    /// Fails if the keyring file cannot be replaced. The file is never left half written.
     pub fn save_keys(&mut self, ring: &Keyring) -> Result<(), PersistError> {
         if self.forgets_keys {
             return Ok(());
@@ -119,7 +119,7 @@ impl DataDir {
             self.write_keys(&folder, ring)?;
         }
         if !fs::exists(folder.join(CHECKSUM)) {
-            // An agent also starts on a full disk. The next save tries it again.
+            // Ignore a failure, so that the agent can start on a full disk. The next save retries.
             let _ =
                 replace_file(&folder, CHECKSUM, Checksum::LINE.of(&print(ring)).as_bytes(), true);
         }
@@ -128,7 +128,7 @@ impl DataDir {
 
     fn write_keys(&mut self, folder: &Path, ring: &Keyring) -> Result<(), PersistError> {
         fs::create_dir_all(folder).map_err(|e| io_error("create", folder, e))?;
-        // Also where it was there: who made it may have died before this.
+        // Sync even if the folder existed: an earlier run may have crashed right after creating it.
         sync_dir(&self.path)?;
         replace_file(folder, FILE, &print(ring), true)?;
         self.keys = Some(ring.clone());

@@ -18,13 +18,15 @@ pub async fn on_thread<T: Send + 'static>(
     spawn_blocking(write).await.unwrap_or_else(|e| Err(PersistError::Thread(e.to_string())))
 }
 
-/// Runs `write` on a thread that may block, until it succeeds. It should write the latest content
-/// each time. `report` gets the first error.
+/// Runs `write` on a thread that may block, until it succeeds. `write` should fetch the latest
+/// content on each call. `report` gets the first error.
 pub async fn write_until_saved(
     write: impl Fn() -> Result<(), PersistError> + Send + Sync + 'static,
     report: impl FnOnce(PersistError),
 ) {
-    let (write, mut report, mut backoff) = (Arc::new(write), Some(report), FIRST_BACKOFF);
+    let write = Arc::new(write);
+    let mut report = Some(report);
+    let mut backoff = FIRST_BACKOFF;
     loop {
         let write = Arc::clone(&write);
         let Err(e) = on_thread(move || write()).await else { return };

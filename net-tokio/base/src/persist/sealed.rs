@@ -13,21 +13,21 @@ const MAX_BYTES: usize = 1 << 28;
 /// Why a file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SealedError {
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error(transparent)]
     Read(#[from] PersistError),
-    /// Its header or checksum is wrong.
+    /// The file's header or checksum is wrong.
     #[error("{0}")]
     Damaged(SlotFault),
-    /// It has another format.
+    /// The file has another format version, or its payload cannot be decoded.
     #[error("written by another version of quorate")]
     Version,
 }
 
-/// What is in a file of this version. `None`: there is no file.
+/// Reads a file that [`write_sealed`] wrote. Returns `None` if the file does not exist.
 ///
 /// # Errors
-/// Why it cannot be used.
+/// Fails if the file is unreadable or damaged, or if its format version is not `version`.
 pub fn read_sealed<T: DeserializeOwned>(
     path: &Path,
     version: u32,
@@ -35,16 +35,18 @@ pub fn read_sealed<T: DeserializeOwned>(
     let Some(bytes) = read_file(path, MAX_BYTES)? else {
         return Ok(None);
     };
-    let (found, _, payload) = format::unseal(&bytes).map_err(SealedError::Damaged)?;
-    let content = (found == version).then(|| postcard::take_from_bytes(payload).ok()).flatten();
-    let (content, _) = content.ok_or(SealedError::Version)?;
+    let file = format::unseal(&bytes).map_err(SealedError::Damaged)?;
+    if file.version != version {
+        return Err(SealedError::Version);
+    }
+    let (content, _) = postcard::take_from_bytes(file.payload).map_err(|_| SealedError::Version)?;
     Ok(Some(content))
 }
 
 /// Replaces a file, which only its owner can read. Returns its size in bytes.
 ///
 /// # Errors
-/// [`PersistError`]: the old one is still there.
+/// Fails if the content is too large or cannot be written. The file is never left half written.
 pub fn write_sealed<T: Serialize>(
     dir: &Path,
     name: &str,

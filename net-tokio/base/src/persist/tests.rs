@@ -1,4 +1,4 @@
-//! Crashes and damage at every byte, and what each costs: never an acknowledged generation.
+//! Tests that no crash or damage, at any byte of a state file, loses an acknowledged generation.
 
 use quorate_core::{
     Attempt, Ballot, BoundedVec, ClusterId, Command, Config, Instant, Memory, Name, Node, Pairs,
@@ -30,7 +30,7 @@ fn promise() -> Memory {
     Memory { instance: 7, epoch: 0, stage }
 }
 
-/// Opens, expecting it to work; the state found.
+/// Opens the data directory and returns its state. Panics on an error.
 fn load(path: &Path) -> Durable {
     DataDir::open(path, None).unwrap().1
 }
@@ -192,7 +192,7 @@ fn both_slots_damaged_is_an_error_that_names_them() {
     }
     let e = error(tmp.path());
     assert!(e.contains("state.0") && e.contains("state.1") && e.contains("damaged"), "{e}");
-    // The way out that it names.
+    // Follow the error's advice, and remove both files to start over.
     for slot in SLOTS {
         std::fs::remove_file(tmp.path().join(slot)).unwrap();
     }
@@ -223,7 +223,7 @@ fn node_id_flag_wins_and_the_generation_goes_on() {
 fn a_change_of_id_that_was_cut_short_is_finished() {
     let tmp = filled();
     let (mut dir, state) = DataDir::open(tmp.path(), None).unwrap();
-    // As `open` with another id does it, up to the first slot.
+    // Simulate an `open` with a new node ID that crashes after writing the first slot.
     let newest = dir.newest().unwrap();
     dir.write_slot(1 - newest, &Durable { id: id(7), ..state }).unwrap();
     drop(dir);
@@ -240,7 +240,7 @@ fn a_foreign_or_broken_node_id_is_said() {
     std::fs::write(&file, "whatever").unwrap();
     let e = error(tmp.path());
     assert!(e.contains("node-id holds no UUID"), "{e}");
-    // Gone altogether: the slots know it.
+    // If the file `node-id` is missing, the ID comes from the state files.
     std::fs::remove_file(&file).unwrap();
     assert_eq!(load(tmp.path()), durable(2));
 }
@@ -315,7 +315,7 @@ async fn the_writer_tries_again_and_acknowledges_only_what_is_saved() {
     assert!(early.is_err());
     std::fs::remove_dir(&blocker).unwrap();
     assert_eq!(writer.saved().await, p.token);
-    // The last one counts, and is on disk when `finish` returns.
+    // The state submitted last wins, and is on disk when `finish` returns.
     let last = Durable { left: true, ..p.state.clone() };
     writer.submit(p.clone());
     writer.submit(Persist { token: p.token, state: last.clone(), keys: None });

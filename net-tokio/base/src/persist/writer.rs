@@ -20,7 +20,7 @@ use crate::{limit::LogLimit, task};
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 
-/// The node's end of the background writer.
+/// The handle through which the gossip driver has its state saved in the background.
 #[derive(Debug)]
 pub struct Writer {
     queue: watch::Sender<Option<Persist>>,
@@ -48,13 +48,13 @@ impl Writer {
         self.cluster.send_replace(identity.clone());
     }
 
-    /// Saves `p` soon; one that still waits is replaced.
+    /// Queues `p` for saving. It replaces any state that is still queued.
     pub fn submit(&self, p: Persist) {
         self.queue.send_replace(Some(p));
     }
 
-    /// Saves a copy of the catalog in the background, at most once a minute.
-    /// `has_shared`: records that belong to no agent have changed, so it is urgent.
+    /// Saves a copy of the catalog in the background, if it has changed and a save is due.
+    /// `has_shared` makes the save urgent: it means that records which no agent owns have changed.
     pub fn save_catalog(&mut self, now: Instant, catalog: &Catalog, has_shared: bool) {
         if has_shared {
             self.catalog.hurry(now, catalog);
@@ -62,17 +62,17 @@ impl Writer {
         self.catalog.save(now, catalog);
     }
 
-    /// The next token that is on stable storage (tokens of replaced states never come).
-    /// Cancel safe. Never ends by itself.
+    /// Waits until a submitted state is on disk, and returns its token. States that were replaced
+    /// in the queue are never reported. Cancel safe.
     pub async fn saved(&mut self) -> PersistToken {
         match self.done.recv().await {
             Some(token) => token,
-            // The task only ends with the queue: a panic in it was logged by then.
+            // While the queue is open, the task can only end by a panic, which is already logged.
             None => std::future::pending().await,
         }
     }
 
-    /// Writes what waits and the catalog, for at most `limit`, then ends and unlocks the directory.
+    /// Saves the queued state and the catalog, waiting at most `limit`, and unlocks the directory.
     pub async fn finish(self, limit: Duration, catalog: Option<&Catalog>) {
         let Self { queue, mut done, mut task, catalog: file, .. } = self;
         drop(queue);
@@ -94,7 +94,9 @@ async fn run(
     cluster: watch::Receiver<ClusterIdentity>,
     done: mpsc::Sender<PersistToken>,
 ) {
-    let (mut pause, mut saved_cluster, mut log) = (FIRST_PAUSE, None, LogLimit::default());
+    let mut pause = FIRST_PAUSE;
+    let mut saved_cluster = None;
+    let mut log = LogLimit::default();
     let mut cluster_log = LogLimit::default();
     // An error of `changed` means that the sender is gone and everything was seen.
     while queue.changed().await.is_ok() {
@@ -104,21 +106,24 @@ async fn run(
             let identity = cluster.borrow().clone();
             if saved_cluster.as_ref() != Some(&identity) {
                 let saved = save_cluster(&dir, identity).await;
-                if let Some(e) = saved.as_ref().err().filter(|_| cluster_log.admits()) {
+                if let Err(e) = &saved
+                    && cluster_log.admits()
+                {
                     tracing::warn!(error = %e, "the cluster ID is not saved: {e}");
                 }
                 saved_cluster = saved.ok();
             }
             let dir = Arc::clone(&dir);
             let save = move || {
-                // A poisoned lock: the directory's state is as after a failed save.
+                // A poisoned lock is safe to use: a panic leaves `DataDir` as a failed save does.
                 let mut dir = dir.locked();
                 keys.iter().try_for_each(|k| dir.save_keys(k))?;
                 dir.save(&state)
             };
             match on_thread(save).await {
                 Ok(()) => {
-                    (pause, log) = (FIRST_PAUSE, LogLimit::default());
+                    pause = FIRST_PAUSE;
+                    log = LogLimit::default();
                     if done.send(token).await.is_err() {
                         return;
                     }
@@ -136,8 +141,8 @@ async fn run(
     }
 }
 
-/// Returns what is on disk. A failure does not hold up the state, which a full disk still takes:
-/// the next save tries again.
+/// Saves the cluster identity and returns it. After a failure the caller still saves the state,
+/// which works even on a full disk, and retries the identity with the next state.
 async fn save_cluster(
     dir: &Arc<Mutex<DataDir>>,
     identity: ClusterIdentity,

@@ -16,14 +16,14 @@ fn query(name: &str) -> Vec<u8> {
     message.metadata.id = 4711;
     message.metadata.authentic_data = true;
     message.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
-    // The code of an option that nobody knows: what clients and servers agree on is their business.
+    // An EDNS record with an unknown option, which the relay must pass on unchanged.
     let edns = [0, 0, 41, 16, 0, 0, 0, 0x80, 0, 0, 5, 0xff, 0xfe, 0, 1, 7];
     let mut packet = message.to_vec().unwrap();
     packet[11] = 1;
     [&packet[..], &edns].concat()
 }
 
-/// The reply of a server: the query with other flags, and something that only it understands.
+/// A fake reply: the query with response flags, and trailing bytes that the relay must preserve.
 fn reply(query: &[u8], code: ResponseCode) -> Vec<u8> {
     let mut reply = [query, b"tail"].concat();
     reply[2] |= 0x80;
@@ -108,7 +108,8 @@ async fn without_other_servers_the_agent_answers_alone() {
 fn packets_are_understood() {
     assert!(is_reverse(&query("7.0.0.10.in-addr.ARPA.")) && !is_reverse(&query("arpa.example.")));
     assert!(!is_reverse(&[0; 12]) && !is_reverse(&[]));
-    let (sent, other) = (query("example.com."), query("example.org."));
+    let sent = query("example.com.");
+    let other = query("example.org.");
     let good = reply(&sent, ResponseCode::NoError);
     assert!(answers(&good, &sent) && !answers(&good, &other) && !answers(&sent, &sent));
     let mut bare = good[..12].to_vec();

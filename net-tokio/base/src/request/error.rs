@@ -31,7 +31,7 @@ pub enum SendError {
     /// The method or a header is invalid.
     #[error("invalid request: {0}")]
     Request(hyper::http::Error),
-    /// There is no connection.
+    /// The TCP connection could not be opened.
     #[error(transparent)]
     Dial(#[from] DialError),
     /// A step has taken too long.
@@ -55,7 +55,7 @@ pub enum SendError {
     /// A redirect names this invalid URL.
     #[error("redirected to {0}: {1}")]
     Redirect(String, UrlError),
-    /// There are more redirects than this.
+    /// The number of redirects exceeded the given limit.
     #[error("stopped after {0} redirects")]
     TooManyRedirects(usize),
     /// The head of the answer is too large.

@@ -28,9 +28,11 @@ type Stream = Box<dyn Duplex>;
 
 #[derive(Debug, Default)]
 pub(super) struct Proxies {
-    /// For `http://`, and for `https://`.
-    each: [Option<Proxy>; 2],
-    /// Hosts without a proxy.
+    /// The proxy for `http://` URLs.
+    http: Option<Proxy>,
+    /// The proxy for `https://` URLs.
+    https: Option<Proxy>,
+    /// The destinations in `NO_PROXY`, which are reached directly.
     exceptions: Vec<Exception>,
 }
 
@@ -38,20 +40,20 @@ pub(super) struct Proxies {
 struct Proxy {
     target: Origin,
     is_socks: bool,
-    /// Its address, with the password.
+    /// The proxy's URL, including any credentials.
     url: Uri,
 }
 
-/// What `NO_PROXY` can have.
+/// An entry of `NO_PROXY`.
 #[derive(Debug)]
 enum Exception {
     All,
     Network(IpNet),
     Address(IpAddr, Option<String>),
-    /// The end of a name, from a dot on.
+    /// A domain suffix with its leading dot, such as `.example.com`.
     Domain {
         end: String,
-        /// Whether the name without the dot counts as well.
+        /// Whether the domain itself matches, and not only its subdomains.
         with_itself: bool,
         port: Option<String>,
     },
@@ -59,22 +61,23 @@ enum Exception {
 
 pub(super) struct HttpConnection {
     pub(super) stream: Stream,
-    /// Whether the server speaks HTTP/2 on it.
+    /// Whether the server chose HTTP/2 for this connection.
     pub(super) is_http2: bool,
-    /// Whether a proxy reads the request. It needs the whole URL.
+    /// Whether the request goes to an HTTP proxy without a tunnel, and so needs an absolute URL.
     pub(super) is_read_by_proxy: bool,
-    /// The password for that proxy.
+    /// The `Proxy-Authorization` header, if a proxy reads the request and needs credentials.
     pub(super) authorization: Option<HeaderValue>,
 }
 
 impl Proxies {
-    /// Those in the environment. They are read once, as in Go.
+    /// The proxies that the environment configures. The variables are read once, as in Go.
     pub(super) fn of_environment() -> &'static Self {
         static ALL: LazyLock<Proxies> = LazyLock::new(|| Proxies::new(process::variable));
         &ALL
     }
 
-    /// `variable` returns those of the environment. As in Go, one that is no proxy does not count.
+    /// Reads the proxy settings through `variable`, which looks up an environment variable. As in
+    /// Go, an invalid proxy URL is ignored.
     pub(super) fn new(variable: impl Fn(&str) -> Option<String>) -> Self {
         let get = |name: &str| {
             let mut both = [name.to_owned(), name.to_ascii_lowercase()].into_iter();
@@ -89,21 +92,23 @@ impl Proxies {
             };
             Proxy::parse(get(name)?.trim()).inspect_err(ignored).ok()
         };
-        // In programs that a web server starts, clients choose this variable.
+        // Ignore `HTTP_PROXY` under CGI, where a client can set it with a `Proxy` header (httpoxy).
         let http = if get("REQUEST_METHOD").is_some() { None } else { proxy("HTTP_PROXY") };
         let exceptions = get("NO_PROXY").unwrap_or_default();
         let exceptions = exceptions.split(',').filter_map(Exception::parse).collect();
-        Self { each: [http, proxy("HTTPS_PROXY")], exceptions }
+        Self { http, https: proxy("HTTPS_PROXY"), exceptions }
     }
 
-    /// The proxy for a request. There is none for this host itself.
+    /// The proxy for a request to `to`. Localhost and entries of `NO_PROXY` have none.
     fn find(&self, to: &Origin) -> Option<&Proxy> {
-        let proxy = self.each[usize::from(to.is_tls)].as_ref()?;
+        let proxy = if to.is_tls { self.https.as_ref()? } else { self.http.as_ref()? };
         let host = to.host.trim_matches(['[', ']']).to_ascii_lowercase();
         let ip: Option<IpAddr> = host.parse().ok();
         let is_here = host == "localhost" || ip.is_some_and(|ip| ip.to_canonical().is_loopback());
-        let is_exception = || self.exceptions.iter().any(|one| one.matches(&host, ip, &to.port));
-        (!is_here && !is_exception()).then_some(proxy)
+        if is_here || self.exceptions.iter().any(|one| one.matches(&host, ip, &to.port)) {
+            return None;
+        }
+        Some(proxy)
     }
 
     pub(super) async fn open(
@@ -136,7 +141,7 @@ impl Proxies {
 impl Proxy {
     fn parse(text: &str) -> Result<Self, String> {
         let whole = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
-        // The text can have a password.
+        // The error does not quote the text, which may contain a password.
         let url: Uri = whole.parse().map_err(|e| format!("this is no URL: {e}"))?;
         let scheme = url.scheme_str().map(str::to_ascii_lowercase);
         let target = match scheme.as_deref() {
@@ -148,7 +153,7 @@ impl Proxy {
         Ok(Self { target: target.map_err(|e| e.to_string())?, is_socks, url })
     }
 
-    /// Connects to the proxy. If the request is for TLS, the connection leads to its host.
+    /// Connects to the proxy. For SOCKS and for HTTPS requests, also opens a tunnel to `to`.
     async fn open(
         &self,
         to: &Origin,
@@ -170,7 +175,7 @@ impl Proxy {
     async fn tunnel(&self, stream: Stream, to: &Origin) -> Result<Stream, SendError> {
         let opened = http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = opened.map_err(|e| SendError::Tunnel(e.into()))?;
-        // Its errors reach the sender as well.
+        // The task can drop its result, because hyper reports errors to `sender` as well.
         let _connection = Task::start(async { drop(connection.with_upgrades().await) });
         let mut request =
             Request::builder().method(Method::CONNECT).uri(to.address()).header(HOST, to.address());
@@ -203,7 +208,7 @@ impl Proxy {
     }
 }
 
-/// A connection that is open already, in the form that the library expects.
+/// A connector that hands an already open connection to hyper's SOCKS client.
 struct Opened(Option<Stream>);
 
 impl Service<Uri> for Opened {
@@ -221,7 +226,7 @@ impl Service<Uri> for Opened {
 }
 
 impl Exception {
-    /// Reads a part of `NO_PROXY`. `None`: it is empty.
+    /// Parses an entry of `NO_PROXY`. Returns `None` if the entry names no host.
     fn parse(text: &str) -> Option<Self> {
         let text = text.trim().to_ascii_lowercase();
         if text == "*" {
@@ -230,7 +235,7 @@ impl Exception {
         if let Ok(network) = text.parse() {
             return Some(Self::Network(network));
         }
-        // An IPv6 address has colons, too.
+        // The last colon begins a port, unless it is part of an IPv6 address.
         let (host, port) = match text.rsplit_once(':') {
             Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, Some(port)),
             _ => (&*text, None),
@@ -310,7 +315,7 @@ mod tests {
             found(&[("HTTP_PROXY", " "), ("http_proxy", "d:1")], "http://c/").unwrap(),
             "d:1"
         );
-        // A web server makes it from a header of its client.
+        // Under CGI, `HTTP_PROXY` is ignored, because it may come from a client's `Proxy` header.
         assert_eq!(found(&[("REQUEST_METHOD", "GET"), both[0]], "http://c/"), None);
         for no_proxy in ["http://", "ftp://a", "DIRECT ONLY"] {
             assert_eq!(found(&[("HTTPS_PROXY", no_proxy)], "https://c/"), None, "{no_proxy}");

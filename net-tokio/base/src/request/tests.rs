@@ -18,7 +18,7 @@ use tokio_rustls::{
 
 use super::*;
 
-/// What a server has seen of a request: its version, URL, host and password.
+/// A handler that echoes the request's version, URL, host and credentials.
 async fn answer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let header = |name| request.headers().get(name).and_then(|v| v.to_str().ok()).unwrap_or("-");
     let seen = format!(
@@ -33,7 +33,7 @@ async fn answer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Inf
     Ok(Response::new(Full::from(seen)))
 }
 
-/// An HTTP proxy for tunnels that wants the password `u:p@ss`. It takes all hosts for this one.
+/// A CONNECT proxy that requires the credentials `u:p@ss`, and maps every host name to localhost.
 async fn tunnel(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let mut response = Response::new(Full::default());
     let password = request.headers().get(PROXY_AUTHORIZATION);
@@ -111,7 +111,8 @@ async fn serve_tls(protocol: &'static str) -> (u16, Trust, Task) {
     let task = Task::start(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let Ok(stream) = acceptor.accept(stream).await else { continue };
-            let (io, service) = (TokioIo::new(stream), service_fn(answer));
+            let io = TokioIo::new(stream);
+            let service = service_fn(answer);
             if protocol == "h2" {
                 let builder = conn::http2::Builder::new(TokioExecutor::new());
                 tokio::spawn(builder.serve_connection(io, service));
@@ -157,7 +158,7 @@ async fn a_proxy_gets_the_whole_url_and_its_own_password() {
     let want = "HTTP/1.1 http://a.example:81/?x=1 host a.example:81 auth Basic YTpi proxy Basic \
                 dTpwQHNz connection close";
     assert_eq!(seen, want);
-    // This host itself needs no proxy.
+    // Requests to localhost bypass the proxy.
     let seen = get(&format!("http://localhost:{port}/x"), &[], &proxies, &trust).await.unwrap();
     let want = format!("HTTP/1.1 /x host localhost:{port} auth - proxy - connection close");
     assert_eq!(seen, want);

@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::transport::Duplex;
 
 /// A connection that reads nothing before it has written. Small servers answer as soon as somebody
-/// connects, and the library takes that for an error.
+/// connects, and hyper treats a response that precedes the request as an error.
 pub(super) struct WriteFirst {
     stream: Box<dyn Duplex>,
     has_written: bool,
@@ -46,8 +46,11 @@ impl AsyncWrite for WriteFirst {
     ) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.stream).poll_write(cx, buf));
         self.has_written = true;
-        self.reader.take().into_iter().for_each(Waker::wake);
-        // A server that has answered already may be gone. Reading finds out.
+        if let Some(reader) = self.reader.take() {
+            reader.wake();
+        }
+        // The server may have answered and closed the connection already. Hide the write error, so
+        // that hyper goes on to read the response.
         let is_gone = |e: &io::Error| {
             use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset};
             matches!(e.kind(), BrokenPipe | ConnectionAborted | ConnectionReset)

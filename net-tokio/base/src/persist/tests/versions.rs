@@ -50,7 +50,8 @@ const NEWER: u32 = format::VERSION + 1;
 
 /// A state file of a newer quorate. Only its first 16 bytes have a known meaning.
 fn newer_file() -> Vec<u8> {
-    let (version, inverted) = (NEWER.to_le_bytes(), (!NEWER).to_le_bytes());
+    let version = NEWER.to_le_bytes();
+    let inverted = (!NEWER).to_le_bytes();
     [&b"quorate\0"[..], &version, &inverted, b"something else"].concat()
 }
 
@@ -86,7 +87,7 @@ fn a_newer_directory_is_refused_and_left_as_it_is() {
             file.display(),
             format::VERSION
         );
-        // With the other file as before the upgrade, then damaged.
+        // In the first round the other slot is intact, and in the second it is damaged.
         for _ in 0..2 {
             let before = files(tmp.path());
             for node_id in [None, Some(id(7))] {
@@ -158,7 +159,7 @@ proptest! {
         }
     }
 
-    /// Changed bytes below a checksum that fits them reach the decoder of the state.
+    /// Mutates a state file and repairs its checksum, so that the mutation reaches the decoder.
     #[test]
     fn any_state_is_refused_or_can_be_saved_again(
         sample in 0..SAMPLES.len(),

@@ -28,12 +28,13 @@ fn writer() -> (Writer, Node, Persist) {
 
 #[test]
 fn a_full_disk_takes_the_state_and_is_logged_once_each_time() {
-    let (host, log) = (TestHost::install(), Log::capture());
+    let host = TestHost::install();
+    let log = Log::capture();
     let (mut dir, _) = open();
     for time in 1..=2 {
         dir.save(&durable(1)).unwrap();
         host.state().is_full = true;
-        // It has no peers, so it is shorter.
+        // This state has no peers, so it fits in the space of the previous one.
         let state = Durable { generation: 2, ..Durable::new(id(1)) };
         dir.save(&state).unwrap();
         assert_eq!(peek_state(Path::new(DIR)), Some(state));
@@ -101,7 +102,8 @@ async fn after_a_success_the_pauses_are_short_again() {
 
 #[tokio::test(start_paused = true)]
 async fn a_writer_that_cannot_finish_says_so_and_unlocks_the_directory() {
-    let (host, log) = (TestHost::install(), Log::capture());
+    let host = TestHost::install();
+    let log = Log::capture();
     for is_broken in [false, true] {
         let (writer, _, state) = writer();
         host.state().is_read_only = is_broken;
@@ -135,7 +137,8 @@ async fn a_changing_catalog_is_saved_ever_less_often_or_soon_if_that_is_urgent()
     assert_eq!(saves, [5, 6, 8, 12, 20, 36, 68, 128, 141]);
 }
 
-/// Notes the size of each write. The one with this number fails.
+/// A writer that records the size of each write. The second field says which write fails, counted
+/// from 1.
 struct Sizes(Vec<usize>, usize);
 
 impl Write for Sizes {
