@@ -1,13 +1,13 @@
-//! What the checks of private parsers share. This module is no part of the public API.
+//! Helpers for fuzzing private parsers. This module is not part of the public API.
 
 use rcgen::{KeyPair, SigningKey as _};
 
-/// One kind of input.
+/// A parser under fuzzing: its checking function and its seed corpus.
 #[derive(Clone, Copy)]
 pub struct Parser {
     /// Returns whether the input is accepted. Panics if an invariant is broken.
     pub check: fn(&[u8]) -> bool,
-    /// Inputs that are accepted.
+    /// Returns valid inputs, from which the fuzzer starts.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
@@ -39,8 +39,9 @@ pub fn signed_der(mut outline: &[u8], key: &KeyPair) -> Vec<u8> {
     element(SEQUENCE, &[body, algorithm, element(0x03, &signature)].concat())
 }
 
-/// DER in which a constructed element has no length, and ends with a zero. So it stays valid when
-/// the fuzzer adds or removes elements. Octet strings with a sequence in them count as constructed.
+/// Converts DER to a form in which a constructed element has no length, but ends with a zero. This
+/// form stays valid when the fuzzer adds or removes elements. Octet strings that contain a sequence
+/// count as constructed.
 pub fn outline(mut der: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     while let [tag, first, rest @ ..] = der {
@@ -73,7 +74,7 @@ fn with_lengths(input: &mut &[u8], depth: u8) -> Vec<u8> {
     out
 }
 
-/// Whether bytes contain a name, in any case.
+/// Whether `bytes` contain `name`, ignoring ASCII case.
 pub fn mentions(bytes: &[u8], name: &str) -> bool {
     bytes.windows(name.len()).any(|part| part.eq_ignore_ascii_case(name.as_bytes()))
 }

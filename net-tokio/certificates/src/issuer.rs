@@ -1,14 +1,15 @@
-//! Issues certificates.
+//! Issues certificates to agents.
 //!
-//! A CA signs when all agents know it: one lifetime of a certificate after it came into the
-//! log. So another one can take its place without an outage.
+//! Agents learn of a new CA when they renew their certificates. A new CA therefore starts signing
+//! only one certificate lifetime after it entered the Raft log. By then all agents trust it, so the
+//! rotation causes no outage.
 
 use std::time::Duration;
 
 use rcgen::SubjectPublicKeyInfo;
 use serde::{Deserialize, Serialize};
 
-pub use crate::tls::host::now;
+pub use crate::tls::system::now;
 use crate::{
     names::is_reserved,
     tls::{Authority, CaError},
@@ -26,7 +27,7 @@ pub struct IssuerSettings {
 }
 
 impl Default for IssuerSettings {
-    /// Three days and ten years, as in Consul.
+    /// Certificates last three days and CAs ten years, as in Consul.
     fn default() -> Self {
         let day = Duration::from_secs(86_400);
         Self { lifetime: 3 * day, authority_lifetime: 3650 * day, authority: None }
@@ -36,24 +37,25 @@ impl Default for IssuerSettings {
 /// Signs certificates on a server.
 #[derive(Debug)]
 pub struct Issuer {
-    /// What the operator has set.
+    /// The lifetimes and the CA that the operator has configured.
     pub settings: IssuerSettings,
     /// The datacenter and the domain, such as `dc1.consul`.
     pub domain: String,
     /// The DNS domains of the cluster, such as `consul`.
     pub zones: Vec<String>,
-    /// Whether servers get certificates, too. If this one has its own, so should the others.
+    /// Whether servers are issued certificates too. If this server's certificate comes from the
+    /// operator, the other servers are expected to get theirs the same way.
     pub serves_servers: bool,
 }
 
-/// An agent's request for a certificate. Without a key, only for those of the CAs.
+/// An agent's request for a certificate. With an empty key, it asks only for the CA certificates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Application {
-    /// The public key, as in a certificate (DER).
+    /// The agent's public key, as `SubjectPublicKeyInfo` in DER.
     pub key: Vec<u8>,
     /// The names and addresses of the agent.
     pub names: Vec<String>,
-    /// Whether it is a server.
+    /// Whether the requesting agent is a server.
     pub is_server: bool,
 }
 
@@ -63,20 +65,21 @@ impl Application {
         Self { key: Vec::new(), names: Vec::new(), is_server: false }
     }
 
-    /// Whether it asks for the certificates of the CAs only.
+    /// Whether this request asks only for the CA certificates.
     pub const fn is_for_authorities(&self) -> bool {
         self.key.is_empty()
     }
 }
 
-/// A CA, and when it came into the log.
+/// The time at which a CA entered the Raft log, in seconds since 1970, and the CA.
 pub type StoredCa = (u64, Authority);
 
 impl Issuer {
-    /// Whether a CA has to be added to these, which are valid.
+    /// Whether a CA must be added to the valid ones in `known`: the operator's CA if it is missing,
+    /// or a generated one once the newest is past half of its lifetime.
     ///
     /// # Errors
-    /// That of the operator is not valid, and there is no other one.
+    /// Fails if the operator's CA is outside its validity period and `known` is empty.
     pub fn needs_another(&self, known: &[StoredCa]) -> Result<bool, CaError> {
         let Some(own) = &self.settings.authority else {
             return Ok(known.last().is_none_or(|(_, newest)| newest.is_old(now())));
@@ -88,7 +91,7 @@ impl Issuer {
         Ok(is_valid && known.iter().all(|(_, a)| a.certificate() != own.certificate()))
     }
 
-    /// Signs a certificate. Those of all CAs follow it.
+    /// Signs an agent's certificate. Returns it in PEM, followed by the certificates of all CAs.
     pub fn sign(
         &self,
         known: &[StoredCa],
@@ -122,7 +125,7 @@ mod tests {
         Application { key, names: names.iter().map(|n| (*n).to_owned()).collect(), is_server }
     }
 
-    /// The first certificate, and all CAs.
+    /// Splits the result of `sign` into the agent's certificate and the CA certificates.
     fn parts(signed: &str) -> (&str, &str) {
         const END: &str = "-----END CERTIFICATE-----\n";
         signed.split_at(signed.find(END).unwrap() + END.len())
@@ -136,7 +139,8 @@ mod tests {
             Issuer { settings, domain: "dc1.consul".into(), zones: vec![], serves_servers: true };
         let make =
             |age| (now() - age, Authority::create("dc1.consul", Duration::from_secs(900)).unwrap());
-        let (old, new) = (make(life + 5), make(life - 5));
+        let old = make(life + 5);
+        let new = make(life - 5);
         let signer = |known: &[StoredCa]| {
             let signed = issuer.sign(known, &application(&["a"], false)).unwrap();
             let (own, all) = parts(&signed);
@@ -146,7 +150,7 @@ mod tests {
         };
         assert_eq!(signer(&[old.clone(), new.clone()]), Some(0));
         assert_eq!(signer(&[old, make(life)]), Some(1));
-        // There is no other one.
+        // A new CA signs at once if it is the only one.
         assert_eq!(signer(&[new]), Some(0));
         assert!(issuer.sign(&[], &application(&[], false)).is_err());
     }
@@ -161,7 +165,8 @@ mod tests {
                 .needs_another(known)
                 .map_err(|e| e.to_string())
         };
-        let (expired, valid) = (make(0), make(900));
+        let expired = make(0);
+        let valid = make(900);
         assert!(
             needs(&expired, &[])
                 .unwrap_err()
@@ -195,7 +200,8 @@ mod tests {
         let settings = IssuerSettings::default();
         let issuer =
             Issuer { settings, domain: "dc1.consul".into(), zones: vec![], serves_servers: true };
-        let (now, day) = (quorate_host::clock::now(), Duration::from_secs(86_400));
+        let now = quorate_host::clock::now();
+        let day = Duration::from_secs(86_400);
         for (age, is_needed) in [(4, false), (6, true)] {
             let validity = now - day * age..now + day * (10 - age);
             let known = [(0, Authority::create_for("dc1.consul", validity).unwrap())];

@@ -2,13 +2,13 @@
 //!
 //! A module uses only those below it in this list:
 //!
-//! - [`renewal`] keeps the certificate of this agent new.
+//! - [`renewal`] renews the certificate of this agent.
 //! - `service` signs certificates for services.
 //! - [`issuer`] signs certificates for agents.
 //! - `succession` lets an agent CA vouch for the next one.
 //! - [`names`] says which names agents cannot have.
 //! - [`tls`] has the certificates for HTTPS and the server port.
-//! - `fuzzing` has what the checks of parsers share. The agent is built without it.
+//! - `fuzzing` has helpers for fuzzing parsers. The agent is built without it.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 #![forbid(unsafe_code)]
 

@@ -10,13 +10,14 @@ pub fn is_reserved(name: &str, zones: &[String], is_server: bool) -> bool {
     let is_of_service = |zone: &String| {
         let Some(rest) = name.strip_suffix(&format!(".{zone}")) else { return false };
         let labels: Vec<&str> = rest.split('.').collect();
-        // The last label that names a kind decides, as in DNS.
+        // As in the agent's DNS server, the last label such as `node` or `service` decides what
+        // kind of name this is.
         let kind = |label: &&str| *label == "node" || SERVICE_LABELS.contains(label);
         match labels.iter().rposition(kind).map(|at| &labels[..=at]) {
             Some(["consul", "service"]) => !is_server,
             Some([.., "node"]) => false,
             Some(_) => true,
-            // `_web._tcp.consul`
+            // An RFC 2782 name such as `_web._tcp.consul` names a service without such a label.
             None => rest.starts_with('_'),
         }
     };

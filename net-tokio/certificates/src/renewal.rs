@@ -18,15 +18,16 @@ use crate::{
     tls::{ISSUED, UNSAVED, is_due, names_in, new_key, reread},
 };
 
-/// Time between two looks.
+/// Time between two checks whether the certificate needs renewal.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// After many failures, the time between two looks is this number of times longer.
+/// The largest factor by which repeated failures stretch [`POLL_INTERVAL`].
 const MAX_PAUSE: u32 = 30;
-/// Number of failures before the log says why. An agent that starts knows no server yet.
+/// Number of failures before a warning is logged. The first few are normal, because an agent that
+/// has just started knows no server yet.
 const WARN_AFTER_FAILURES: u32 = 5;
 /// Shortest time between two renewals because a server has an unknown CA.
 const UNKNOWN_CA_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum size of the file in bytes.
+/// Maximum size of the file [`ISSUED`] in bytes.
 const MAX_BYTES: usize = 4 << 20;
 
 /// Certificates that the cluster issues (`auto_encrypt`).
@@ -34,11 +35,11 @@ const MAX_BYTES: usize = 4 << 20;
 pub struct AutoEncrypt {
     /// More names and addresses for the certificate (`dns_san`, `ip_san`).
     pub names: Vec<String>,
-    /// How a server issues them. `None`: it does not.
+    /// How this server issues certificates, or `None` if this agent issues none.
     pub issuer: Option<IssuerSettings>,
 }
 
-/// Keeps the certificate of an agent new.
+/// Renews an agent's certificate before it expires.
 pub struct Renewal<N, A> {
     /// The data directory.
     dir: PathBuf,
@@ -47,15 +48,16 @@ pub struct Renewal<N, A> {
     is_server: bool,
     /// The names and addresses of the agent.
     names: N,
-    /// Asks the cluster.
+    /// Sends an [`Application`] to the cluster, and returns the resulting certificates.
     apply: A,
-    /// What is in the file, without its checksum. Empty: it has to be replaced.
+    /// The content of the file [`ISSUED`] without its checksum. If empty, a renewal is due.
     saved: String,
-    /// What belongs into the file, with its checksum, while that cannot be written.
+    /// The new content of [`ISSUED`], with its checksum, as long as writing the file fails.
     unsaved: Option<Arc<str>>,
     /// Whether the log has said that the file is damaged.
     is_damaged: bool,
-    /// The names for which this process has asked last. The cluster may leave some out.
+    /// The names in the last successful request. The cluster omits reserved names from the
+    /// certificate, and asking for the same names again would not change that.
     asked: Vec<String>,
 }
 
@@ -66,28 +68,28 @@ where
     F: Future<Output = Result<String, E>>,
     E: Error,
 {
-    /// `names` has the names and addresses of the agent. `apply` returns what the cluster issues,
-    /// in PEM. For an application without a key, these are the CAs that this agent knows as
-    /// a server.
+    /// Creates the renewal task. `names` returns the agent's names and addresses. `apply` returns
+    /// what the cluster issues, in PEM. For an application without a key, a server returns the CAs
+    /// that it knows.
     pub fn new(dir: PathBuf, has_own: bool, is_server: bool, names: N, apply: A) -> Self {
-        let (saved, asked) = Default::default();
         Self {
             dir,
             has_own,
             is_server,
             names,
             apply,
-            saved,
+            saved: String::new(),
             unsaved: None,
             is_damaged: false,
-            asked,
+            asked: Vec::new(),
         }
     }
 
-    /// Never returns. `meets_unknown_ca` says whether a server and this agent do not know each
-    /// other's CAs, as after all servers were replaced.
+    /// Renews the certificate forever. `meets_unknown_ca` forces a renewal by reporting that a
+    /// server and this agent do not trust each other's CAs, as after all servers were replaced.
     pub async fn run(mut self, meets_unknown_ca: impl Fn() -> bool) {
-        let (mut failures, mut next) = (0, Instant::now());
+        let mut failures = 0;
+        let mut next = Instant::now();
         loop {
             self.load().await;
             if Instant::now() >= next && !self.has_own && meets_unknown_ca() {
@@ -107,8 +109,8 @@ where
         }
     }
 
-    /// Reads the file, because it may be damaged or removed while the agent runs. One without a
-    /// checksum stays in use until it is replaced.
+    /// Rereads the file [`ISSUED`], because it may be damaged or removed while the agent runs, or
+    /// retries a failed write. A file without a checksum stays in use until it is replaced.
     async fn load(&mut self) {
         let bytes = match self.unsaved.clone() {
             Some(text) => {
@@ -128,7 +130,9 @@ where
             Ok(None) if !is_whole => Err(Damaged),
             verified => verified,
         };
-        if let Some(e) = content.err().filter(|_| !self.is_damaged) {
+        if let Err(e) = content
+            && !self.is_damaged
+        {
             let path = self.dir.join(ISSUED);
             tracing::warn!(
                 path = %path.display(), error = %e,
@@ -178,12 +182,13 @@ where
             }
             UNSAVED.get().locked().insert(self.dir.join(ISSUED), Arc::downgrade(&text));
         }
-        self.unsaved = failure.map(|_| text);
+        self.unsaved = if failure.is_some() { Some(text) } else { None };
         reread();
     }
 
     async fn write(&self, text: &Arc<str>) -> Result<(), PersistError> {
-        let (dir, text) = (self.dir.clone(), Arc::clone(text));
+        let dir = self.dir.clone();
+        let text = Arc::clone(text);
         on_thread(move || replace_file(&dir, ISSUED, text.as_bytes(), true)).await
     }
 }

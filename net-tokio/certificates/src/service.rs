@@ -17,20 +17,21 @@ use crate::tls::{
     signer::{is_self_issued, key_id, parse},
 };
 
-/// The name of a service in its certificate, as in Consul.
+/// The SPIFFE URI that identifies a service in its certificate, as in Consul.
 pub fn uri(trust_domain: &str, datacenter: &str, service: &str) -> String {
     format!("spiffe://{trust_domain}/ns/default/dc/{datacenter}/svc/{service}")
 }
 
-/// Does what the leader of the store wants. `domain`: that of DNS names.
+/// Creates the CA or leaf certificate that the Raft leader has ordered, or both. `domain` is the
+/// cluster's DNS domain.
 ///
 /// # Errors
-/// The operator's certificate and key cannot sign, or the public key is none.
+/// Fails if the CA is missing or cannot sign, or if the leaf's public key is invalid.
 pub fn make(order: Order, domain: &str) -> Result<Made, CaError> {
     make_for_host(order, domain, None)
 }
 
-/// The same for an enrolled host, whose tag goes into the serial number.
+/// Like [`make`], but puts the tag of an enrolled host into the leaf's serial number.
 #[doc(hidden)]
 pub fn make_for_host(order: Order, domain: &str, host: Option<u64>) -> Result<Made, CaError> {
     let root = if order.replaces { Some(new_root(&order, domain)?) } else { None };
@@ -54,9 +55,11 @@ fn new_root(order: &Order, domain: &str) -> Result<Root, CaError> {
     };
     let signer = CaSigner::from_pem(&certificate, &key)?;
     check(&signer, domain)?;
-    // Without it, those who only know the old one accept the new one a moment later.
+    // A failure to cross-sign is not fatal. Peers that trust only the old CA then reject new
+    // certificates until they learn of the new CA, a moment later.
     let cross = order.current.as_ref().and_then(|old| cross(old, &signer).ok());
-    let (cross, (certificate, key)) = (cross.unwrap_or_default(), signer.to_pem());
+    let cross = cross.unwrap_or_default();
+    let (certificate, key) = signer.to_pem();
     Ok(Root {
         id: order.id.clone(),
         domain: trust_domain,
@@ -67,20 +70,21 @@ fn new_root(order: &Order, domain: &str) -> Result<Root, CaError> {
     })
 }
 
-/// A certificate and its key.
+/// Generates a self-signed service CA. Returns its certificate and its private key, in PEM.
 fn create(id: &str, trust_domain: &str, life: Duration) -> Result<(String, String), Error> {
     let key = new_key()?;
-    // No two CAs may have the same name.
+    // The ID makes the subject unique, because verifiers look up issuers by name.
     let mut params = for_authority(&format!("Quorate Service CA {id}"), life)?;
     params.subject_alt_names.push(SanType::URI(format!("spiffe://{trust_domain}").try_into()?));
     Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
 }
 
-/// Fails if clients would refuse what a CA signs. `domain`: that of DNS names.
+/// Fails if clients would reject the certificates that this CA signs for the DNS domain `domain`.
 fn check(signer: &CaSigner, domain: &str) -> Result<(), CaError> {
     for der in signer.chain() {
         let ca = parse(der)?;
-        let (name, valid) = (ca.subject(), ca.validity());
+        let name = ca.subject();
+        let valid = ca.validity();
         if !may_sign(&ca) {
             return Err(CaError::NotCa(name.to_string()));
         }
@@ -96,11 +100,15 @@ fn check(signer: &CaSigner, domain: &str) -> Result<(), CaError> {
 }
 
 /// The cross-certificate: the old CA signs the top of the new CA's chain. So there is one chain
-/// without branches for all clients, whichever of the CAs they trust. Empty: both chains meet.
+/// without branches for all clients, whichever of the CAs they trust. Returns an empty string if
+/// the two chains already share a CA.
 fn cross(old: &Root, new: &CaSigner) -> Result<String, CaError> {
     let old = CaSigner::from_pem(&old.certificate, &old.key)?;
     let is_shared = |der: &CertificateDer<'_>| old.chain().iter().any(|o| is_same_ca(o, der));
-    let Some(top) = new.chain().last().filter(|_| !new.chain().iter().any(is_shared)) else {
+    if new.chain().iter().any(is_shared) {
+        return Ok(String::new());
+    }
+    let Some(top) = new.chain().last() else {
         return Ok(String::new());
     };
     let top = parse(top)?;
@@ -121,19 +129,20 @@ fn expiry(certificate: &X509Certificate<'_>) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(seconds.try_into().unwrap_or(0))
 }
 
-/// When the first certificate in the chain of a CA expires.
+/// The earliest expiry of any certificate in a CA's chain. Fails if that time has passed.
 fn end_of(signer: &CaSigner) -> Result<SystemTime, CaError> {
     let ends = signer.chain().iter().filter_map(|der| parse(der).ok()).map(|ca| expiry(&ca));
     ends.min().filter(|end| *end > clock::now()).ok_or(CaError::Expired)
 }
 
-/// What a service sends behind its certificate: intermediate CAs, and the cross-certificate.
+/// The chain that follows a service's certificate: intermediate CAs and the cross-certificate.
 fn intermediates(root: &Root, signer: &CaSigner) -> Vec<CertificateDer<'static>> {
     let is_intermediate = |der: &&CertificateDer<'_>| parse(der).is_ok_and(|c| !is_self_issued(&c));
     let mut chain: Vec<_> = signer.chain().iter().filter(is_intermediate).cloned().collect();
     for cross in pem::certificates(&root.cross).unwrap_or_default() {
         if parse(&cross).is_ok_and(|cross| is_valid_now(cross.validity())) {
-            // Of two certificates for one CA, OpenSSL only tries the first.
+            // Put the cross-certificate before any other for the same CA, because OpenSSL tries
+            // only the first.
             let at = chain.iter().position(|der| is_same_ca(der, &cross));
             chain.insert(at.unwrap_or(chain.len()), cross);
         }
@@ -150,7 +159,8 @@ fn sign(
     host: Option<u64>,
 ) -> Result<String, CaError> {
     let signer = CaSigner::from_pem(&root.certificate, &root.key)?;
-    let (now, mut chain) = (clock::now(), intermediates(root, &signer));
+    let now = clock::now();
+    let mut chain = intermediates(root, &signer);
     let is_acme = !leaf.names.is_empty();
     let wanted_ms = if is_acme { acme_life(order.lifetimes.1) } else { order.lifetimes.1 };
     let left = end_of(&signer)?.duration_since(now).unwrap_or_default();
@@ -160,12 +170,13 @@ fn sign(
         false => for_service(root, &leaf.service, order, domain)?,
     };
     if let Some(host) = host {
-        // The end of a public key is random, and each certificate has a new one.
+        // Each certificate has a new key, so the key's last bytes make the serial number unique.
         let random = &leaf.key[leaf.key.len().saturating_sub(HOST_SERIAL_RANDOM_BYTES)..];
         let serial = [&[HOST_SERIAL_TAG][..], &host.to_be_bytes(), random].concat();
         params.serial_number = Some(SerialNumber::from_slice(&serial));
     }
-    // Clients would renew a certificate at once if most of its time were over.
+    // Backdate by at most a quarter of the lifetime. Otherwise a short-lived certificate would look
+    // nearly expired, and clients would renew it at once.
     params.not_before = (now - EARLY.min(life / 4)).into();
     params.not_after = (now + life).into();
     if is_acme && chain.is_empty() {
@@ -181,19 +192,20 @@ fn for_service(
     order: &Order,
     domain: &str,
 ) -> Result<CertificateParams, Error> {
-    let is_host = |name: &str| {
+    let is_dns_label = |name: &str| {
         let is_good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
         (1..64).contains(&name.len()) && name.chars().all(is_good)
     };
     let datacenter = &order.datacenter;
-    let names = match is_host(service) {
+    let names = match is_dns_label(service) {
         true => vec![
             format!("{service}.service.{domain}"),
             format!("{service}.service.{datacenter}.{domain}"),
             format!("{service}.virtual.{domain}"),
             format!("{service}.connect.{domain}"),
         ],
-        // Without a DNS name, OpenSSL takes the common name for one, such as `db.service.consul`.
+        // Add a harmless DNS name. Without any, OpenSSL falls back to the common name, and a
+        // service named `db.service.consul` could impersonate the service `db`.
         false if store::names::canonical(service).contains(&format!(".{domain}")) => {
             vec![format!("service.{domain}")]
         }
@@ -210,7 +222,7 @@ fn for_service(
 const HOST_SERIAL_TAG: u8 = 0x52;
 const HOST_SERIAL_RANDOM_BYTES: usize = 10;
 
-/// The tag of the host that has got a certificate.
+/// The tag of the enrolled host to which a certificate was issued, read from the serial number.
 #[doc(hidden)]
 pub fn host_of(certificate: &CertificateDer<'_>) -> Option<u64> {
     let parsed = parse(certificate).ok()?;
@@ -219,14 +231,14 @@ pub fn host_of(certificate: &CertificateDer<'_>) -> Option<u64> {
     (random.len() == HOST_SERIAL_RANDOM_BYTES).then_some(u64::from_be_bytes(*host))
 }
 
-/// The first byte of the serial number of certificates that tell their life in it.
+/// The first byte of a serial number that encodes the certificate's issue time and lifetime.
 const LIFETIME_SERIAL_TAG: u8 = 0x51;
 
-/// What the certificate of an ACME client says.
+/// The parameters of a certificate for an ACME client.
 fn for_acme(leaf: &Leaf, order: &Order, life: Duration) -> Result<CertificateParams, Error> {
     let common: String = leaf.service.chars().take(64).collect();
     let mut params = for_agent(leaf.names.clone(), &common, life)?;
-    // With more, it would open ports whose clients need a certificate.
+    // Leave out client authentication, or the certificate would open ports that use mutual TLS.
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let begin = clock::since_epoch().as_secs();
     let random = order.id.as_bytes().iter().copied().filter(u8::is_ascii_hexdigit).take(7);
@@ -275,7 +287,8 @@ mod tests {
         (now - validity.not_before.timestamp(), validity.not_after.timestamp() - now)
     }
 
-    /// Clients such as Caddy ask for the next certificate when two thirds of this time are over.
+    /// Backdating must be short, because clients such as Caddy renew a certificate after two thirds
+    /// of its validity period.
     #[test]
     fn a_certificate_is_not_old_when_it_is_new() {
         for (leaf_life, early, life) in [(60_000, 35, 140), (259_200_000, 3600, 604_800)] {
@@ -285,7 +298,7 @@ mod tests {
         }
     }
 
-    /// The renewal window follows from the lifetime in the serial number.
+    /// The lifetime in the serial number must be capped too, because it sets the renewal window.
     #[test]
     fn a_certificate_and_its_renewal_window_end_with_the_ca() {
         let (_, after) = validity((86_400_000, 259_200_000));

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::tls::{Authority, check_signed, names_in, pem, public_key, read_authority};
 
-/// An endorsement is made for one request.
+/// The validity of an endorsement. It can be short, because each request gets a new one.
 const LIFETIME: Duration = Duration::from_secs(3600);
 
-/// Both parts are in PEM.
+/// A successor CA's certificate, and the certificate by which an older CA vouches for it, in PEM.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Endorsement {
     successor: String,
@@ -19,7 +19,8 @@ pub struct Endorsement {
 }
 
 impl Endorsement {
-    /// `name`: that of the servers, such as `server.dc1.consul`. `None`: `by` cannot sign it.
+    /// Lets the CA `by` vouch for `successor`. `name` is the servers' TLS name, such as
+    /// `server.dc1.consul`. Returns `None` if signing fails.
     pub fn new(by: &Authority, successor: &Authority, name: &str) -> Option<Self> {
         let successor = read_authority(successor.certificate())?.pem;
         let key = SubjectPublicKeyInfo::from_der(&public_key(&successor)?).ok()?;
@@ -32,9 +33,12 @@ impl Endorsement {
         check_signed(trusted, &self.certificate).ok()?;
         let is_right = names_in(&self.certificate) == [name]
             && public_key(&self.certificate)? == public_key(&self.successor)?;
-        // Nothing vouches for certificates behind the first one.
+        if !is_right {
+            return None;
+        }
+        // The endorsement covers only the first certificate, so drop any that follow it.
         let all = pem::certificates(&self.successor).ok()?;
-        is_right.then(|| pem::bundle(&all[..1]))
+        Some(pem::bundle(&all[..1]))
     }
 }
 
@@ -61,7 +65,7 @@ mod tests {
         let both = [b.certificate(), c.certificate()].concat();
         assert_eq!(found(&[endorse(&a, &b), endorse(&other, &other), endorse(&b, &c)]), both);
         assert_eq!(found(&[endorse(&b, &c)]), "");
-        // Any client has such a certificate for a key of its choice.
+        // A client certificate is no endorsement: any client can get one for a key of its choice.
         assert_eq!(found(&[Endorsement::new(&a, &other, "client.dc1.consul").unwrap()]), "");
         let with = |successor: String| [Endorsement { successor, ..endorse(&a, &b) }];
         assert_eq!(found(&with(other.certificate().into())), "");

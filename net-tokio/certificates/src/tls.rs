@@ -10,10 +10,10 @@ mod direct;
 mod files;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz_tests;
-pub(crate) mod host;
 mod keys;
 pub mod pem;
 pub mod signer;
+pub(crate) mod system;
 mod verifier;
 
 use std::{
@@ -41,14 +41,14 @@ use tokio_rustls::{
 use x509_parser::prelude::GeneralName;
 
 use files::{Expiry, Files, ForCheck, client, is_valid, server};
-use host::now;
+use system::now;
 
 pub(crate) use ca::public_key;
 pub use ca::{Authority, EARLY, for_agent, for_authority, new_key};
 pub use ca::{IssuedAuthority, issued_authorities, read_authority};
 pub(crate) use direct::may_sign;
 pub use files::trusting;
-pub use host::{client_builder, is_valid_now, server_builder, trusted_by_host};
+pub use system::{client_builder, is_valid_now, server_builder, trusted_by_host};
 
 pub use ca_error::CaError;
 pub use diagnosis::{CLOSED, UNKNOWN_CA, words};
@@ -65,7 +65,7 @@ pub use verifier::{Anybody, CustomVerifier, lenient};
 /// The file in the data directory for what the cluster has issued: a key, its certificate, and
 /// those of all CAs.
 pub const ISSUED: &str = "certificates.pem";
-/// Time between two looks at the files.
+/// Time between two checks for changed certificate files.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The log warns this many days before a certificate expires.
@@ -74,29 +74,30 @@ const DAY: u64 = 86_400;
 /// The first byte of a connection with TLS.
 const FIRST_BYTE: u8 = 0x16;
 
-/// Wakes everybody who follows files.
+/// Wakes all tasks in [`Certificates::follow`], so that they reread their files.
 static REREAD: ProcessLocal<Notify> = ProcessLocal::new();
 
-/// What belongs into a file [`ISSUED`] that cannot be written, by its path. It counts instead.
+/// The new content of each [`ISSUED`] file that could not be written, by path. Readers use this
+/// content in place of the file, so that renewal works on a full disk.
 pub(crate) static UNSAVED: ProcessLocal<Mutex<BTreeMap<PathBuf, Weak<str>>>> = ProcessLocal::new();
 
-/// Lets this process look at the files of its certificates at once.
+/// Makes this process reread its certificate files now.
 pub fn reread() {
     REREAD.get().notify_waiters();
 }
 
-/// The files, and what they protect (`tls.https`, `tls.internal_rpc`).
+/// The certificate files and verification settings of one port (`tls.https`, `tls.internal_rpc`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsSettings {
     /// Certificates of CAs, in PEM (`ca_file`).
     pub ca_file: Option<PathBuf>,
-    /// A directory with such files (`ca_path`). It counts only without `ca_file`.
+    /// A directory of CA certificates in PEM (`ca_path`). Ignored if `ca_file` is set.
     pub ca_path: Option<PathBuf>,
-    /// Such certificates themselves.
+    /// Additional CA certificates, given directly as PEM text.
     pub ca_text: Option<String>,
-    /// The certificate of this agent, and those between it and its CA (`cert_file`).
+    /// The certificate of this agent, followed by any intermediate CAs (`cert_file`).
     pub cert_file: Option<PathBuf>,
-    /// Its private key (`key_file`).
+    /// The private key for `cert_file` (`key_file`).
     pub key_file: Option<PathBuf>,
     /// Whether TLS 1.2 is refused (`tls_min_version`).
     pub only_1_3: bool,
@@ -109,12 +110,12 @@ pub struct TlsSettings {
     /// Whether servers must have a certificate for `server.DATACENTER.DOMAIN`
     /// (`verify_server_hostname`). A client's certificate cannot serve as a server then.
     pub verify_server_hostname: bool,
-    /// Whether the CAs of this host count if no others are named.
+    /// Whether to use the operating system's trust store if no CA is configured.
     pub trusts_host: bool,
-    /// Whether any certificate of a server will do.
+    /// Whether to accept any server certificate without verifying it.
     pub skip_verify: bool,
     /// The file with what the cluster has issued to this agent (`auto_encrypt`). It need not exist
-    /// yet. A certificate in `cert_file` comes first.
+    /// yet. A certificate in `cert_file` takes precedence.
     pub issued: Option<PathBuf>,
     /// Whether agents without a certificate may connect in spite of `verify_incoming`, to ask for
     /// one.
@@ -122,24 +123,27 @@ pub struct TlsSettings {
 }
 
 impl TlsSettings {
-    /// Whether there are CAs of the operator.
+    /// Whether the operator has set `ca_file` or `ca_path`.
     pub const fn names_authorities(&self) -> bool {
         self.ca_file.is_some() || self.ca_path.is_some()
     }
 
-    /// Reads the files, to find what is wrong with them. Returns a warning if the certificate
-    /// expires soon, or if other agents will not accept it. `name`: the one that it needs.
+    /// Validates the files. Returns a warning if the certificate expires soon, or if other agents
+    /// will reject it. `name` is a host name for which the certificate must be valid.
     ///
     /// # Errors
-    /// [`TlsError`] names the file.
+    /// Fails if a file is unreadable or invalid, or if the files and settings do not fit together.
     pub fn check(&self, name: Option<&str>) -> Result<Option<String>, TlsError> {
-        let loaded = Loaded::new(self, &Others::default())?;
-        let problem = loaded.files.problem(name).filter(|_| self.verify_outgoing);
-        Ok(problem.or_else(|| loaded.warning(now()).map(|(_, line)| line)))
+        let loaded = Loaded::new(self, &RemoteCas::default())?;
+        let problem = loaded.files.problem(name);
+        if self.verify_outgoing && problem.is_some() {
+            return Ok(problem);
+        }
+        Ok(loaded.warning(now()).map(|(_, line)| line))
     }
 }
 
-/// What the files were good for when they were read last.
+/// The certificate files as last read, and the TLS configurations built from them.
 struct Loaded {
     files: Files,
     server: Option<Arc<ServerConfig>>,
@@ -147,18 +151,20 @@ struct Loaded {
 }
 
 impl Loaded {
-    fn new(settings: &TlsSettings, others: &Others) -> Result<Self, TlsError> {
+    fn new(settings: &TlsSettings, others: &RemoteCas) -> Result<Self, TlsError> {
         let files = Files::read(settings, others)?;
-        let (server, client) = (server(settings, &files)?, client(settings, &files, false)?);
+        let server = server(settings, &files)?;
+        let client = client(settings, &files, false)?;
         Ok(Self { files, server: server.map(Arc::new), client: client.map(Arc::new) })
     }
 
-    /// A line for the log if the certificate expires soon, with the number of days for which it is
-    /// right.
+    /// If the certificate expires soon, returns the threshold in [`WARNINGS`] that it has passed (0
+    /// once it has expired) and a line for the log.
     fn warning(&self, now: u64) -> Option<(u64, String)> {
         let Expiry { file, at, renewal } = self.files.expires.as_ref()?;
         let left = at.saturating_sub(now);
-        // The last chance is a third of its life before the end.
+        // A certificate from the cluster renews itself, so warn only in the last third of its
+        // lifetime, when the renewal is long overdue.
         if renewal.is_some_and(|renewal| left > renewal / 2) {
             return None;
         }
@@ -169,17 +175,18 @@ impl Loaded {
             1 => "expires tomorrow".to_owned(),
             days => format!("expires in {days} days"),
         };
-        Some((step * u64::from(left > 0), format!("certificate {when}: {}", file.display())))
+        let step = if left == 0 { 0 } else { step };
+        Some((step, format!("certificate {when}: {}", file.display())))
     }
 }
 
-/// Whether the first certificate in this text is valid now, and one of the CAs behind it.
+/// Whether the first certificate in this PEM text and at least one CA after it are valid now.
 pub fn is_usable(issued: &str) -> bool {
     let mut all = CertificateDer::pem_slice_iter(issued.as_bytes()).filter_map(Result::ok);
     all.next().is_some_and(|own| is_valid(&own)) && all.any(|ca| is_valid(&ca))
 }
 
-/// Whether it is time for another certificate than the first one in this text.
+/// Whether the first certificate in this PEM text needs renewal.
 pub(crate) fn is_due(issued: &str) -> bool {
     let certificate = CertificateDer::from_pem_slice(issued.as_bytes()).ok();
     let expiry = certificate.and_then(|der| Expiry::new(Path::new(""), &der, true));
@@ -205,9 +212,9 @@ pub fn names_in(issued: &str) -> Vec<String> {
 }
 
 /// The CAs of other datacenters by their names, in PEM.
-type Others = BTreeMap<String, String>;
+type RemoteCas = BTreeMap<String, String>;
 
-/// What the client of an HTTPS connection speaks.
+/// The HTTP version negotiated for an HTTPS connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HttpVersion {
     /// HTTP/1.0 or HTTP/1.1.
@@ -216,10 +223,10 @@ pub enum HttpVersion {
     Http2,
 }
 
-/// The certificates for one purpose.
+/// The reloadable certificates for one purpose, such as HTTPS or the server port.
 pub struct Certificates {
     settings: TlsSettings,
-    others: Mutex<Others>,
+    others: Mutex<RemoteCas>,
     loaded: ArcSwap<Loaded>,
 }
 
@@ -229,38 +236,39 @@ impl Certificates {
     /// Reads the files.
     ///
     /// # Errors
-    /// [`TlsError`] names the file.
+    /// Fails if a file is unreadable or invalid, or if the files and settings do not fit together.
     pub fn new(settings: TlsSettings) -> Result<Arc<Self>, TlsError> {
-        let loaded = ArcSwap::from_pointee(Loaded::new(&settings, &Others::default())?);
+        let loaded = ArcSwap::from_pointee(Loaded::new(&settings, &RemoteCas::default())?);
         Ok(Arc::new(Self { settings, others: Mutex::default(), loaded }))
     }
 
-    /// Also accepts what these CAs of another datacenter have signed.
+    /// Adds the CAs of another datacenter, in PEM, to the trusted ones.
     pub async fn trust(self: &Arc<Self>, datacenter: &str, cas: String) {
         if self.others.locked().get(datacenter) == Some(&cas) {
             return;
         }
         self.others.locked().insert(datacenter.to_owned(), cas);
-        let (same, others) = (Arc::clone(self), self.others.locked().clone());
-        let new = spawn_blocking(move || Loaded::new(&same.settings, &others));
-        // If the files do not fit together now, they are read again later.
+        let this = Arc::clone(self);
+        let others = self.others.locked().clone();
+        let new = spawn_blocking(move || Loaded::new(&this.settings, &others));
+        // A failure can be ignored, because `follow` reads the files again later.
         if let Ok(Ok(new)) = new.await {
             self.loaded.store(Arc::new(new));
         }
     }
 
-    /// The CAs that it trusts, in PEM.
+    /// The trusted CAs, in PEM.
     #[doc(hidden)]
     pub fn trusted(&self) -> String {
         pem::bundle(&self.loaded.load().files.cas)
     }
 
-    /// What the operator wants.
+    /// The settings from which the certificates were loaded.
     pub const fn settings(&self) -> &TlsSettings {
         &self.settings
     }
 
-    /// Seconds until the certificate expires. `None`: there is none.
+    /// Seconds until this agent's certificate expires, or `None` if it has no certificate.
     pub fn time_left(&self) -> Option<u64> {
         self.loaded.load().files.expires.as_ref().map(|e| e.at.saturating_sub(now()))
     }
@@ -270,16 +278,17 @@ impl Certificates {
     pub fn not_valid_yet(&self) -> Option<PathBuf> {
         let loaded = self.loaded.load();
         let (begin, _) = files::validity(loaded.files.own.as_ref()?.cert.first()?)?;
-        loaded.files.expires.as_ref().filter(|_| begin > now()).map(|own| own.file.clone())
+        let own = loaded.files.expires.as_ref()?;
+        if begin > now() { Some(own.file.clone()) } else { None }
     }
 
-    /// A line if the certificate expires soon.
+    /// A warning message if the certificate expires soon.
     pub fn warning(&self) -> Option<String> {
         self.loaded.load().warning(now()).map(|(_, line)| line)
     }
 
-    /// What a check needs: the verifier of a server that has a certificate of these CAs for
-    /// its host or for `name`, if there are any, and the certificate of this agent.
+    /// Returns what a health check needs for TLS: a verifier, if there are CAs, and this agent's
+    /// certificate. The verifier accepts a certificate for the dialed host name or for `name`.
     pub fn for_check(&self, name: &str) -> Result<ForCheck, TlsError> {
         let loaded = self.loaded.load();
         Ok((loaded.files.verifier(name)?, loaded.files.own.clone()))
@@ -287,43 +296,49 @@ impl Certificates {
 
     /// Reads changed files, and warns before the certificate expires. Never returns.
     pub async fn follow(self: Arc<Self>) {
-        let (mut told, mut refused) = (u64::MAX, None);
-        // From here on, no request is missed.
+        let mut warned_step = u64::MAX;
+        let mut refused = None;
+        // Subscribe before the first read, so that no call of `reread` is missed.
         let reread = REREAD.get();
         let mut requested = Box::pin(reread.notified());
         loop {
             let loaded = self.loaded.load_full();
             match loaded.warning(now()) {
-                Some((step, line)) if step < told => {
+                Some((step, line)) if step < warned_step => {
                     tracing::warn!("{line}");
-                    told = step;
+                    warned_step = step;
                 }
                 Some(_) => {}
-                None => told = u64::MAX,
+                None => warned_step = u64::MAX,
             }
-            // Whether it is time or a request makes no difference.
+            // Reread after the poll interval or on request, whichever comes first.
             let _ = timeout(FILE_POLL_INTERVAL, requested).await;
             requested = Box::pin(reread.notified());
-            let same = Arc::clone(&self);
+            let this = Arc::clone(&self);
             let others = self.others.locked().clone();
             let known = others.clone();
-            let read = move || Files::read(&same.settings, &known).map(|files| files.bytes);
+            let read = move || Files::read(&this.settings, &known).map(|files| files.bytes);
             let Ok(read) = spawn_blocking(read).await else { continue };
             if read.as_ref().is_ok_and(|bytes| *bytes == loaded.files.bytes) {
                 refused = None;
                 continue;
             }
-            // A good certificate stays until there is another one.
-            let problem = |new: &Loaded| match loaded.files.problem(None) {
-                None => new.files.problem(None),
-                Some(_) => None,
+            // Never replace a working certificate with one that other agents would reject.
+            let refuse_worse = |new: Loaded| {
+                if loaded.files.problem(None).is_none()
+                    && let Some(problem) = new.files.problem(None)
+                {
+                    return Err(problem);
+                }
+                Ok(new)
             };
             let new = Loaded::new(&self.settings, &others).map_err(|e| e.to_string());
-            match new.and_then(|new| problem(&new).map_or(Ok(new), Err)) {
+            match new.and_then(refuse_worse) {
                 Ok(new) => {
                     let is_lost = loaded.files.own.is_some() && new.files.own.is_none();
                     self.loaded.store(Arc::new(new));
-                    (told, refused) = (u64::MAX, None);
+                    warned_step = u64::MAX;
+                    refused = None;
                     if is_lost {
                         tracing::warn!("the certificate from the cluster is not valid any more");
                     } else {
@@ -347,17 +362,17 @@ impl Certificates {
         self.settings.issued.is_some() && self.loaded.load().server.is_none()
     }
 
-    /// Accepts a connection that has begun with TLS. Also returns whether the other side has a
-    /// certificate, if it needs one.
+    /// Runs the server side of a TLS handshake. The flag says whether the peer is admitted in full:
+    /// it has a verified certificate, or `verify_incoming` is off.
     ///
     /// # Errors
-    /// The handshake failed, or took too long.
+    /// Fails if this agent has no certificate, or if the handshake fails or times out.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<(Box<dyn Duplex>, bool)> {
         let (stream, peer) = self.accept_peer(stream).await?;
         Ok((stream, peer.is_some() || !self.settings.verify_incoming))
     }
 
-    /// The same, but returns the verified certificate of the other side.
+    /// Like [`Self::accept`], but returns the peer's verified certificate.
     pub async fn accept_peer(
         &self,
         stream: TcpStream,
@@ -372,13 +387,13 @@ impl Certificates {
     /// Accepts an HTTPS connection, and agrees with the client on the version of HTTP.
     ///
     /// # Errors
-    /// The handshake failed, or took too long.
+    /// Fails if this agent has no certificate, or if the handshake fails or times out.
     pub async fn accept_https(
         &self,
         stream: TcpStream,
     ) -> io::Result<(Box<dyn Duplex>, HttpVersion)> {
         let mut config = ServerConfig::clone(&*self.server_config()?);
-        // The handshake fails if a client names protocols, but none of these.
+        // List HTTP/1.0 too, because the handshake fails if a client's ALPN list has no match.
         config.alpn_protocols = ["h2", "http/1.1", "http/1.0"].map(Vec::from).into();
         let acceptor = TlsAcceptor::from(Arc::new(config));
         let accepted = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
@@ -394,11 +409,11 @@ impl Certificates {
         config.ok_or_else(|| io::Error::other("there is no certificate"))
     }
 
-    /// Begins TLS on a connection. `name` is the one that the other side must have a certificate
-    /// for, if names count at all.
+    /// Runs the client side of a TLS handshake. With `verify_server_hostname`, the server's
+    /// certificate must be valid for `name`.
     ///
     /// # Errors
-    /// The handshake failed, or took too long.
+    /// Fails if no CA is trusted yet, or if the handshake fails or times out.
     pub async fn connect(
         &self,
         stream: impl Duplex + 'static,
@@ -407,7 +422,8 @@ impl Certificates {
         self.begin(self.loaded.load().client.clone(), stream, name).await
     }
 
-    /// The same without the certificate of this agent, which may have expired.
+    /// Like [`Self::connect`], but does not present this agent's certificate, which may have
+    /// expired.
     pub async fn connect_as_stranger(
         &self,
         stream: TcpStream,
@@ -439,13 +455,13 @@ impl Certificates {
 pub struct PeerCertificate(CertificateDer<'static>);
 
 impl PeerCertificate {
-    /// Whether it is for this host name.
+    /// Whether the certificate is valid for this host name.
     pub fn has_name(&self, name: &str) -> bool {
         ServerName::try_from(name).is_ok_and(|name| direct::has_name(&self.0, &name))
     }
 }
 
-/// Whether the other side begins with TLS. It stays in the connection.
+/// Whether the peer starts a TLS handshake. Peeks at the first byte without consuming it.
 pub async fn is_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await??;
@@ -462,11 +478,12 @@ mod tests {
 
     use super::*;
 
-    /// Writes a certificate that expires in this many days, and half an hour. 0: it has expired.
+    /// Writes a certificate that expires in `days` days and half an hour, or an expired one for 0.
     fn write(dir: &Path, days: u64) {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
-        let (now, half_an_hour) = (SystemTime::now(), Duration::from_secs(1800));
+        let now = SystemTime::now();
+        let half_an_hour = Duration::from_secs(1800);
         let end = now + Duration::from_secs(days * DAY) + half_an_hour;
         params.not_after = if days == 0 { now - half_an_hour } else { end }.into();
         fs::write(dir.join("a.pem"), params.self_signed(&key).unwrap().pem()).unwrap();
@@ -477,7 +494,8 @@ mod tests {
     async fn changed_files_are_used_if_they_fit_together() {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), 3);
-        let (cert_file, key_file) = (dir.path().join("a.pem"), dir.path().join("a-key.pem"));
+        let cert_file = dir.path().join("a.pem");
+        let key_file = dir.path().join("a-key.pem");
         let settings = TlsSettings {
             cert_file: Some(cert_file.clone()),
             key_file: Some(key_file),
@@ -490,7 +508,8 @@ mod tests {
         tokio::spawn(Arc::clone(&certificates).follow());
         sleep(2 * FILE_POLL_INTERVAL).await;
         assert_eq!(days(), 3);
-        // Only one of the two files has arrived.
+        // Simulate a rotation in progress: the key is new, but the certificate is still the old
+        // one.
         let old = fs::read(&cert_file).unwrap();
         write(dir.path(), 90);
         let new = fs::read(&cert_file).unwrap();
@@ -502,7 +521,7 @@ mod tests {
         sleep(2 * FILE_POLL_INTERVAL).await;
         assert_eq!(days(), 90);
         assert_eq!(settings.check(None).unwrap(), None);
-        // An expired one does not replace it.
+        // An expired certificate does not replace a valid one.
         write(dir.path(), 0);
         sleep(2 * FILE_POLL_INTERVAL).await;
         assert_eq!(days(), 90);
@@ -528,10 +547,12 @@ mod tests {
                     Ok(later) => now + hours(later),
                     Err(_) => now - hours(n.unsigned_abs()),
                 };
-                (params.not_before, params.not_after) = (at(begin).into(), at(end).into());
+                params.not_before = at(begin).into();
+                params.not_after = at(end).into();
                 params
             };
-            let (key, root_key) = (new_key().unwrap(), new_key().unwrap());
+            let key = new_key().unwrap();
+            let root_key = new_key().unwrap();
             let root = made(for_authority("a", hours(1)).unwrap(), ca);
             let root_pem = root.self_signed(&root_key).unwrap().pem();
             let issuer = rcgen::Issuer::new(root, root_key);

@@ -17,11 +17,13 @@ fn authority() -> Authority {
 
 #[tokio::test(start_paused = true)]
 async fn an_unknown_ca_causes_a_renewal_every_ten_seconds() {
-    let (settings, known) = (IssuerSettings::default(), [(0, authority())]);
+    let settings = IssuerSettings::default();
+    let known = [(0, authority())];
     let issuer =
         Issuer { settings, domain: "dc1.consul".into(), zones: vec![], serves_servers: true };
     for (is_unknown, want) in [(false, 1), (true, 3)] {
-        let (dir, signed) = (tempfile::tempdir().unwrap(), Cell::new(0));
+        let dir = tempfile::tempdir().unwrap();
+        let signed = Cell::new(0);
         let apply = |application: Application| {
             if application.is_for_authorities() {
                 return ready(Ok(known[0].1.certificate().to_owned()));
@@ -37,7 +39,8 @@ async fn an_unknown_ca_causes_a_renewal_every_ten_seconds() {
 
 #[tokio::test]
 async fn an_agent_with_its_own_certificate_saves_only_the_cas() {
-    let (dir, cas) = (tempfile::tempdir().unwrap(), RefCell::new(String::new()));
+    let dir = tempfile::tempdir().unwrap();
+    let cas = RefCell::new(String::new());
     let apply = |application: Application| {
         assert!(application.is_for_authorities());
         ready(io::Result::Ok(cas.borrow().clone()))

@@ -14,13 +14,13 @@ use sha2::{Digest, Sha256};
 
 use super::{CaSigner, TlsError, check_signed, files::validity, now, pem, signer::parse};
 
-/// Validity begins this much earlier: the clocks of other hosts may be slow.
+/// How far certificates are backdated, because the clocks of other hosts may be behind.
 pub const EARLY: Duration = Duration::from_secs(60 * 60);
 
-/// Makes a key of the kind that Consul uses.
+/// Generates a P-256 key, the type that Consul uses.
 ///
 /// # Errors
-/// There are no random numbers.
+/// Fails if the operating system provides no random numbers.
 pub fn new_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
@@ -34,10 +34,10 @@ fn params(names: Vec<String>, name: &str, life: Duration) -> Result<CertificateP
     Ok(params)
 }
 
-/// What the certificate of a CA with this name says.
+/// The parameters of a CA certificate with the common name `name`.
 ///
 /// # Errors
-/// None with the names that there are.
+/// Does not fail in practice, because there are no alternative names to validate.
 pub fn for_authority(name: &str, life: Duration) -> Result<CertificateParams, Error> {
     let mut params = params(Vec::new(), name, life)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -49,10 +49,11 @@ pub fn for_authority(name: &str, life: Duration) -> Result<CertificateParams, Er
     Ok(params)
 }
 
-/// What the certificate of an agent says. `names`: its host names and addresses.
+/// The parameters of an agent's certificate. `names` are its host names and IP addresses, and
+/// `name` is its common name.
 ///
 /// # Errors
-/// A name has characters that certificates cannot have.
+/// Fails if one of `names` has characters that a certificate cannot hold.
 pub fn for_agent(
     names: Vec<String>,
     name: &str,
@@ -77,51 +78,52 @@ pub struct Authority {
 }
 
 impl std::fmt::Debug for Authority {
-    /// Without the key.
+    /// Omits the private key, so that it cannot reach a log.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Authority").field(&self.certificate).finish()
     }
 }
 
 impl Authority {
-    /// Makes one for this domain that lives for this time.
+    /// Generates an agent CA for `domain` that expires after `life`.
     pub fn create(domain: &str, life: Duration) -> Result<Self, Error> {
         Self::create_for(domain, clock::now() - EARLY..clock::now() + life)
     }
 
-    /// The same with the times at which it is valid.
+    /// Like [`Self::create`], with an explicit validity period.
     #[doc(hidden)]
     pub fn create_for(domain: &str, validity: Range<SystemTime>) -> Result<Self, Error> {
         let key = new_key()?;
         let id = clock::since_epoch().as_secs();
-        // No two CAs may have the same name.
+        // The timestamp sets the subject apart from earlier CAs: verifiers look up issuers by name.
         let name = format!("Quorate Agent CA {id} {domain}");
         let mut params = for_authority(&name, Duration::ZERO)?;
-        (params.not_before, params.not_after) = (validity.start.into(), validity.end.into());
+        params.not_before = validity.start.into();
+        params.not_after = validity.end.into();
         let made = params.self_signed(&key)?;
         let pem = format!("{}{}", key.serialize_pem(), made.pem());
         Self::from_pem(&pem).ok_or(Error::CouldNotParseCertificate)
     }
 
-    /// A CA of the operator.
+    /// Loads the operator's own CA from its certificate in PEM and its key.
     ///
     /// # Errors
-    /// [`TlsError::Authority`]: it cannot sign for agents.
+    /// Fails if the CA cannot sign certificates that agents would accept.
     pub fn new(certificate: &str, key: &KeyPair) -> Result<Self, TlsError> {
         Self::read(certificate, &key.serialize_pem())
     }
 
-    /// The same with a private key in PEM.
+    /// Like [`Self::new`], with the private key in PEM.
     ///
     /// # Errors
-    /// [`TlsError::Authority`]: it cannot sign for agents.
+    /// Fails if the CA cannot sign certificates that agents would accept.
     pub fn read(certificate: &str, key: &str) -> Result<Self, TlsError> {
         let wrong = |e: &dyn std::fmt::Display| TlsError::Authority(e.to_string());
         let (certificate, key) =
             CaSigner::from_pem(certificate, key).map_err(|e| wrong(&e))?.to_pem();
         let made = Self::from_pem(&(key + &certificate));
         let made = made.ok_or_else(|| wrong(&"root_cert has no certificate"))?;
-        // What it signs tells whether others will accept it.
+        // Sign and verify a test certificate, to find out now whether agents will accept this CA.
         let key = new_key().map_err(|e| wrong(&e))?;
         let signed = made.sign(&key, Vec::new(), "test", Duration::from_secs(60));
         check_signed(&made.certificate, &signed.map_err(|e| wrong(&e))?).map_err(|e| wrong(&e))?;
@@ -141,17 +143,17 @@ impl Authority {
         Some(Self { certificate: pem::bundle(&all), key: key.into(), begin, end })
     }
 
-    /// The key and the certificate.
+    /// The private key followed by the certificate, in PEM.
     pub fn to_pem(&self) -> String {
         format!("{}{}", self.key, self.certificate)
     }
 
-    /// Whether it is valid at this time, in seconds since 1970.
+    /// Whether the CA is valid at `now`, in seconds since 1970.
     pub fn is_valid(&self, now: u64) -> bool {
         (self.begin..self.end).contains(&now)
     }
 
-    /// Whether half of its life is over.
+    /// Whether half of the CA's lifetime is over.
     pub(crate) const fn is_old(&self, now: u64) -> bool {
         let begin = self.begin + EARLY.as_secs();
         now > begin + self.end.saturating_sub(begin) / 2
@@ -174,20 +176,20 @@ impl Authority {
     }
 }
 
-/// What clients learn about a certificate.
+/// The details of a certificate that the API shows to clients.
 #[derive(Clone)]
 pub struct IssuedAuthority {
     /// SHA-256 of the certificate.
     pub id: String,
     /// The common name.
     pub name: String,
-    /// When it becomes valid, in seconds since 1970.
+    /// The start of the validity period, in seconds since 1970.
     pub begin: u64,
-    /// When it expires.
+    /// The end of the validity period, in seconds since 1970.
     pub end: u64,
     /// The serial number.
     pub serial: Vec<u8>,
-    /// Names its key.
+    /// SHA-256 of the public key.
     pub key_id: String,
     /// The certificate in PEM.
     pub pem: String,
@@ -195,7 +197,7 @@ pub struct IssuedAuthority {
 
 /// The CAs in a file that the cluster has issued, if they are valid now.
 pub fn issued_authorities(issued: &str) -> Vec<IssuedAuthority> {
-    // A key comes with the certificate of this agent.
+    // If the file has a private key, its first certificate is the agent's own and not a CA.
     let has_own = issued.contains("PRIVATE KEY-----");
     let parts = issued.split_inclusive("-----END CERTIFICATE-----\n").skip(usize::from(has_own));
     let now = now();
@@ -208,10 +210,12 @@ pub(crate) fn public_key(text: &str) -> Option<Vec<u8>> {
     Some(parse(&all[0]).ok()?.public_key().raw.to_vec())
 }
 
-/// Reads the first certificate in a text. Whatever is no certificate is dropped.
+/// Describes the first certificate in a PEM text. The field `pem` keeps all certificates of the
+/// text, and drops everything else, such as keys.
 pub fn read_authority(text: &str) -> Option<IssuedAuthority> {
     let all = pem::certificates(text).ok()?;
-    let (der, parsed) = (&all[0], parse(&all[0]).ok()?);
+    let der = &all[0];
+    let parsed = parse(&all[0]).ok()?;
     let common = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
     let name = common.map_or_else(|| parsed.subject().to_string(), str::to_owned);
     let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<Vec<_>>().join(":");

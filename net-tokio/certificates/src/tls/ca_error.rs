@@ -21,7 +21,7 @@ pub enum CaError {
     /// A certificate cannot be parsed.
     #[error("a certificate is damaged ({0}); copy it again")]
     Damaged(nom::Err<X509Error>),
-    /// Key and certificates do not fit.
+    /// The private key matches none of the certificates.
     #[error("the private key belongs to none of the CA's certificates")]
     KeyMismatch,
     /// The private key is of an unsupported type.
@@ -39,7 +39,7 @@ pub enum CaError {
     /// The chain is longer than this limit.
     #[error("the CA's chain has more than {0} certificates")]
     ChainTooLong(usize),
-    /// This subject may not sign.
+    /// The certificate with this subject is not allowed to sign certificates.
     #[error(
         "the certificate of \"{0}\" is not that of a CA; it needs CA:TRUE in basicConstraints, \
          and keyCertSign if it has keyUsage"

@@ -5,10 +5,10 @@ use std::io;
 use quorate_base::connect::is_closed;
 use tokio_rustls::rustls::{AlertDescription, CertificateError, Error, OtherError};
 
-/// What is known if the other side says nothing.
+/// The diagnosis when the peer closes the connection without a TLS alert.
 pub const CLOSED: &str = "it closes the connection; see its log";
 
-/// Says what is wrong. "It" is the other side.
+/// Explains a failed TLS connection to the operator. In the message, "it" means the peer.
 pub fn words(e: &io::Error) -> String {
     let cause = e.get_ref().and_then(|e| e.downcast_ref::<Error>());
     match cause {
@@ -34,8 +34,8 @@ pub fn words(e: &io::Error) -> String {
 /// What is wrong with a certificate whose CA this agent does not trust.
 pub const UNKNOWN_CA: &str = "is not from an authority in ca_file, or one between them is missing";
 
-/// Whether it was refused for that. A trusted CA with the same name makes it a bad signature, or
-/// one for another type of key.
+/// Whether a certificate was rejected because its CA is not trusted. If a trusted CA happens to
+/// have the same name, rustls reports a bad signature or a wrong key type instead.
 pub const fn has_unknown_ca(e: &CertificateError) -> bool {
     matches!(
         e,
@@ -45,17 +45,18 @@ pub const fn has_unknown_ca(e: &CertificateError) -> bool {
     )
 }
 
-/// Whether a certificate was refused because it is one of a CA.
+/// Whether a peer's certificate was rejected for being a CA certificate, as self-signed ones often
+/// are.
 pub fn is_self_signed(e: &CertificateError) -> bool {
     is_other(e, &webpki::Error::CaUsedAsEndEntity)
 }
 
-/// Whether it was refused because its format is older than version 3.
+/// Whether a certificate was rejected for being older than X.509 version 3.
 pub fn has_old_version(e: &CertificateError) -> bool {
     is_other(e, &webpki::Error::UnsupportedCertVersion)
 }
 
-/// Whether it is this error of webpki, for which rustls has no variant.
+/// Whether `e` wraps `cause`, an error of webpki for which rustls has no variant.
 fn is_other(e: &CertificateError, cause: &webpki::Error) -> bool {
     matches!(e, CertificateError::Other(OtherError(e)) if e.downcast_ref() == Some(cause))
 }

@@ -1,6 +1,7 @@
-//! Certificates that the library refuses, and Consul takes: of version 1, as `openssl x509 -req`
-//! makes them, without host names in `subjectAltName`, and those that are their own CA.
-//! A CA in `ca_file` must have signed them directly, or they must be in that file.
+//! A fallback for certificates that Consul accepts and rustls rejects: X.509 version 1, as `openssl
+//! x509 -req` makes them, certificates without `subjectAltName`, and self-signed ones. The fallback
+//! builds no chains: a certificate must be in `ca_file`, or be signed directly by a CA in that
+//! file.
 
 use tokio_rustls::rustls::{
     DigitallySignedStruct, Error,
@@ -22,13 +23,13 @@ use super::signer::parse;
 /// What a certificate is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Side {
-    /// By the side that was called.
+    /// Authenticates the side that accepted the connection.
     Server,
-    /// By the side that calls.
+    /// Authenticates the side that opened the connection.
     Client,
 }
 
-/// CAs that sign certificates directly.
+/// The fallback verifier, which accepts certificates signed directly by a trusted CA.
 #[derive(Debug)]
 pub(super) struct Direct {
     pub(super) cas: Vec<CertificateDer<'static>>,
@@ -46,7 +47,10 @@ impl Direct {
         let Ok(own) = parse(certificate) else { return false };
         let now =
             i64::try_from(now.as_secs()).ok().and_then(|now| ASN1Time::from_timestamp(now).ok());
-        let Some(now) = now.filter(|now| own.validity().is_valid_at(*now)) else { return false };
+        let Some(now) = now else { return false };
+        if !own.validity().is_valid_at(now) {
+            return false;
+        }
         let is_known = |ca: &CertificateDer<'_>| {
             *ca == *certificate || parse(ca).is_ok_and(|ca| self.has_signed(&ca, &own, now))
         };
@@ -59,7 +63,7 @@ impl Direct {
         certificate: &X509Certificate<'_>,
         now: ASN1Time,
     ) -> bool {
-        // Nothing here would check to which names it is limited.
+        // The fallback does not evaluate name constraints, so it rejects any CA that has them.
         let is_limited = !ca.name_constraints().is_ok_and(|limits| limits.is_none());
         ca.subject().as_raw() == certificate.issuer().as_raw()
             && ca.validity().is_valid_at(now)
@@ -73,9 +77,10 @@ impl Direct {
             )
     }
 
-    /// What the library says about a signature in a handshake. If it does not take the certificate,
-    /// the key in it decides. `count`: number of algorithms that the scheme can stand for.
-    pub(super) fn or_owner(
+    /// Returns `verified`, the verdict of rustls on a handshake signature. If rustls rejected the
+    /// certificate, checks the signature against its public key here instead. `count` limits how
+    /// many of the scheme's algorithms are tried, because TLS 1.3 allows only the first.
+    pub(super) fn recheck(
         &self,
         verified: Result<HandshakeSignatureValid, Error>,
         certificate: &CertificateDer<'_>,
@@ -119,7 +124,7 @@ pub(super) fn is_signed(
     })
 }
 
-/// Whether all that a certificate demands is known, and allows this use.
+/// Whether the extended key usage allows `side`, and no critical extension is unknown.
 fn is_for(certificate: &X509Certificate<'_>, side: Side) -> bool {
     certificate.extensions().iter().all(|extension| match extension.parsed_extension() {
         ParsedExtension::ExtendedKeyUsage(usage) => {
@@ -136,7 +141,7 @@ fn is_for(certificate: &X509Certificate<'_>, side: Side) -> bool {
     })
 }
 
-/// Whether a certificate is for this host. Without `subjectAltName`, its common name counts.
+/// Whether a certificate is valid for `name`. Without `subjectAltName`, its common name counts.
 pub(super) fn has_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
     let parsed = ParsedCertificate::try_from(certificate);
     if parsed.is_ok_and(|parsed| verify_server_name(&parsed, name).is_ok()) {
@@ -187,10 +192,8 @@ mod tests {
 
     /// Lets two agents with the same settings speak to each other.
     async fn connect(settings: &TlsSettings, name: &str) -> Result<(), String> {
-        let (server, client) =
-            (Certificates::new(settings.clone()), Certificates::new(settings.clone()));
-        let (server, client) =
-            (server.map_err(|e| e.to_string())?, client.map_err(|e| e.to_string())?);
+        let server = Certificates::new(settings.clone()).map_err(|e| e.to_string())?;
+        let client = Certificates::new(settings.clone()).map_err(|e| e.to_string())?;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (accepted, _) = listener.accept().await.unwrap();
@@ -212,8 +215,9 @@ mod tests {
 
     #[tokio::test]
     async fn agents_take_the_certificates_that_consul_takes() {
-        const HOST: &str = "server.dc1.consul";
-        // Version 1, with a key that has no public half, and one that is its own CA.
+        const SERVER_NAME: &str = "server.dc1.consul";
+        // The cases: a version 1 certificate whose key file lacks the public key, and a self-signed
+        // certificate.
         for (ca, own, key) in
             [("ca.pem", "old.pem", "half-key.pem"), ("own.pem", "own.pem", "own-key.pem")]
         {
@@ -221,23 +225,25 @@ mod tests {
                 let loose = TlsSettings { only_1_3, ..settings(ca, own, key) };
                 assert_eq!(connect(&loose, "other").await, Ok(()), "{own}");
                 let strict = TlsSettings { verify_server_hostname: true, ..loose };
-                assert_eq!(connect(&strict, HOST).await, Ok(()), "{own}");
+                assert_eq!(connect(&strict, SERVER_NAME).await, Ok(()), "{own}");
                 let e = connect(&strict, "server.dc2.consul").await.unwrap_err();
                 assert!(e.contains("is not for server.dc2.consul"), "{e}");
             }
-            assert_eq!(settings(ca, own, key).check(Some(HOST)).unwrap(), None);
+            assert_eq!(settings(ca, own, key).check(Some(SERVER_NAME)).unwrap(), None);
         }
-        // Nobody that is trusted has signed it.
+        // The fallback still rejects a certificate that no trusted CA has signed.
         let e = connect(&settings("own.pem", "old.pem", "half-key.pem"), "other").await;
         assert!(e.unwrap_err().contains("must have signed it itself"));
         let other = settings("ca.pem", "old.pem", "own-key.pem");
         assert!(connect(&other, "other").await.unwrap_err().contains("belongs to another"));
     }
 
-    /// That of a CA does not count, as in the library: operators have chosen to trust it.
+    /// An unknown critical extension is fatal in a leaf. In a trusted CA it is ignored, as in
+    /// rustls, because the operator has chosen to trust that CA.
     #[test]
     fn a_certificate_that_demands_something_unknown_is_refused() {
-        let (hour, key) = (Duration::from_secs(3600), new_key().unwrap());
+        let hour = Duration::from_secs(3600);
+        let key = new_key().unwrap();
         let unknown = |is_critical| {
             let mut extension = CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]);
             extension.set_criticality(is_critical);

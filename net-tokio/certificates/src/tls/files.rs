@@ -20,14 +20,14 @@ use tokio_rustls::rustls::{
 };
 
 use super::{
-    EARLY, Others, TlsSettings, UNSAVED,
+    EARLY, RemoteCas, TlsSettings, UNSAVED,
     diagnosis::about,
     direct::Direct,
-    host::{client_builder, server_builder, trusted_by_host, unix_time},
     keys, now,
     pem::{self, PemError},
     signer::parse,
-    verifier::{Anybody, Clients, Names, Servers},
+    system::{client_builder, server_builder, trusted_by_host, unix_time},
+    verifier::{Anybody, ClientVerifier, Names, ServerVerifier},
 };
 
 /// Why certificates cannot be used.
@@ -41,12 +41,12 @@ pub enum TlsError {
         /// The system's error.
         cause: io::Error,
     },
-    /// A file has something else.
+    /// A file does not contain the expected certificate or key.
     #[error("{} has no {what} in PEM format", path.display())]
     Missing {
         /// The file.
         path: PathBuf,
-        /// What should be in it.
+        /// What the file should contain: `certificate` or `private key`.
         what: &'static str,
     },
     /// The key is protected by a password.
@@ -69,10 +69,10 @@ pub enum TlsError {
         /// The file of the key.
         key: PathBuf,
     },
-    /// A setting that needs CAs, without them.
+    /// The named setting needs a trusted CA, but none is configured.
     #[error("{0} needs the certificate of an authority; set ca_file, ca_path or auto_encrypt")]
     NoAuthority(&'static str),
-    /// A key that the library refuses.
+    /// rustls rejects the private key.
     #[error(
         "the key in {} cannot be used: {cause} (RSA keys need 2048 bits); make another one with \
          'openssl genrsa 2048', or the key and its certificate with 'tls cert create'",
@@ -81,7 +81,7 @@ pub enum TlsError {
     Key {
         /// The file of the key.
         key: PathBuf,
-        /// What the library says.
+        /// The error message of rustls.
         cause: String,
     },
     /// `verify_incoming` without a certificate of this agent.
@@ -90,10 +90,10 @@ pub enum TlsError {
     /// None of the cipher suites is supported.
     #[error("tls_cipher_suites has none that is supported; use some of {0}")]
     Ciphers(String),
-    /// The operator's own CA for certificates that the cluster issues.
+    /// The operator's own CA cannot issue certificates to agents.
     #[error("the authority in connect.ca_config cannot be used: {0}")]
     Authority(String),
-    /// The library refuses them.
+    /// rustls rejects the certificates for another reason.
     #[error("the certificates cannot be used: {0}")]
     Library(String),
 }
@@ -105,30 +105,31 @@ impl From<Error> for TlsError {
 }
 
 type Verifier = Arc<dyn ServerCertVerifier>;
-/// See [`super::Certificates::for_check`].
+/// The server verifier and the client certificate that a health check uses.
 pub(super) type ForCheck = (Option<Verifier>, Option<Arc<CertifiedKey>>);
 
-/// What the files contain.
+/// The parsed content of the files that [`TlsSettings`] names.
 pub(super) struct Files {
-    /// Everything, to notice changes.
+    /// The raw content of all sources, which is compared to detect changes.
     pub(super) bytes: Vec<Vec<u8>>,
     pub(super) cas: Vec<CertificateDer<'static>>,
     /// The certificate of this agent, with its key.
     pub(super) own: Option<Arc<CertifiedKey>>,
-    /// When that certificate expires.
+    /// When this agent's certificate expires.
     pub(super) expires: Option<Expiry>,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Expiry {
     pub(super) file: PathBuf,
-    /// In seconds since 1970.
+    /// The time of expiry, in seconds since 1970.
     pub(super) at: u64,
-    /// The cluster has issued it. Its agent should have another one this many seconds earlier.
+    /// How many seconds before expiry a renewal is due. Set only if the cluster issued the
+    /// certificate.
     pub(super) renewal: Option<u64>,
 }
 
-/// Whether the clock of this host is in the validity of a certificate.
+/// Whether a certificate is within its validity period now.
 pub(super) fn is_valid(certificate: &[u8]) -> bool {
     validity(certificate).is_some_and(|(begin, end)| (begin..end).contains(&now()))
 }
@@ -136,7 +137,8 @@ pub(super) fn is_valid(certificate: &[u8]) -> bool {
 /// When the validity of a certificate begins and ends, in seconds since 1970.
 pub(super) fn validity(certificate: &[u8]) -> Option<(u64, u64)> {
     let parsed = parse(certificate).ok()?;
-    let (begin, end) = (parsed.validity().not_before, parsed.validity().not_after);
+    let begin = parsed.validity().not_before;
+    let end = parsed.validity().not_after;
     Some((begin.timestamp().try_into().ok()?, end.timestamp().try_into().ok()?))
 }
 
@@ -155,7 +157,7 @@ fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
 
 fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let missing = || TlsError::Missing { path: path.to_owned(), what: "certificate" };
-    // People save such files on Windows, too.
+    // Accept UTF-16 and byte order marks, because the file may have been saved on Windows.
     let text = decode(bytes).map_err(|_| missing())?;
     pem::certificates(&text).map_err(|_| missing())
 }
@@ -169,10 +171,12 @@ fn key(path: &Path, bytes: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
 }
 
 impl Files {
-    pub(super) fn read(settings: &TlsSettings, others: &Others) -> Result<Self, TlsError> {
+    pub(super) fn read(settings: &TlsSettings, others: &RemoteCas) -> Result<Self, TlsError> {
         let mut cas = Vec::from_iter(settings.ca_file.clone());
-        // As in Consul, the file takes precedence.
-        if let (None, Some(dir)) = (&settings.ca_file, &settings.ca_path) {
+        // As in Consul, `ca_file` takes precedence over `ca_path`.
+        if settings.ca_file.is_none()
+            && let Some(dir) = &settings.ca_path
+        {
             let failed = |cause| TlsError::Read { path: dir.clone(), cause };
             cas = fs::read_dir(dir).map_err(failed)?;
             cas.sort();
@@ -185,7 +189,7 @@ impl Files {
             files.bytes.push(bytes);
         }
         for cas in others.values().chain(&settings.ca_text) {
-            // What cannot be read is no reason to lose the rest.
+            // Parse each certificate separately, so that a damaged one does not discard the rest.
             let read = cas.split_inclusive("END CERTIFICATE-----").map(pem::certificates);
             files.cas.extend(read.flatten().flatten());
             files.bytes.push(cas.clone().into_bytes());
@@ -201,7 +205,8 @@ impl Files {
         match (&settings.cert_file, &settings.key_file) {
             (None, None) => {}
             (Some(certificate_path), Some(key_path)) => {
-                let (certificate, secret) = (read(certificate_path)?, read(key_path)?);
+                let certificate = read(certificate_path)?;
+                let secret = read(key_path)?;
                 let chain = certificates(certificate_path, &certificate)?;
                 files.expires = Expiry::new(certificate_path, &chain[0], false);
                 let own = keys::certified(chain, &key(key_path, &secret)?);
@@ -214,38 +219,43 @@ impl Files {
         Ok(files)
     }
 
-    /// Adds what the cluster has issued: the key and the certificate of this agent, if it has none
-    /// of the operator, and those of all CAs. What has expired, is not valid yet or is
-    /// damaged counts as missing: this agent gets another one as if it were new.
+    /// Adds the file that the cluster has issued: the CA certificates, and this agent's key and
+    /// certificate if it has them. Anything damaged or outside its validity period counts as
+    /// missing, so that the agent requests a certificate as if it were new.
     fn add_issued(&mut self, path: &Path, bytes: Vec<u8>) {
-        let intact = Checksum::LINE.verify(&bytes).ok();
-        let Some(mut all) = intact.and_then(|_| certificates(path, &bytes).ok()) else {
+        if Checksum::LINE.verify(&bytes).is_err() {
+            return;
+        }
+        let Ok(mut all) = certificates(path, &bytes) else {
             return;
         };
         let own = key(path, &bytes).ok().map(|key| (all.remove(0), key));
         all.retain(|ca| is_valid(ca));
-        if let Some((own, key)) = own.filter(|(own, _)| is_valid(own) && !all.is_empty())
+        if let Some((own, key)) = own
+            && is_valid(&own)
+            && !all.is_empty()
             && let Ok(certified) = keys::certified(vec![own.clone()], &key)
         {
             self.expires = Expiry::new(path, &own, true);
             self.own = Some(Arc::new(certified));
         }
-        // The clock changes what the file is good for.
+        // Record which parts are valid now, so that an expiry counts as a change of the file.
         self.bytes.push(vec![u8::from(self.own.is_some()), u8::from(!all.is_empty())]);
         self.cas.extend(all);
         self.bytes.push(bytes);
     }
 
-    /// Why agents that trust the same CAs will not accept the certificate of this one.
-    /// `name`: the one that it needs.
+    /// Says why agents that trust the same CAs would reject this agent's certificate, if they
+    /// would. `name` is a host name for which the certificate must be valid.
     pub(super) fn problem(&self, name: Option<&str>) -> Option<String> {
-        let (own, Expiry { file, at, .. }) = (self.own.as_ref()?, self.expires.as_ref()?);
+        let own = self.own.as_ref()?;
+        let Expiry { file, at, .. } = self.expires.as_ref()?;
         if *at <= now() {
             return Some(format!("the certificate in {} has expired", file.display()));
         }
-        let names = if name.is_some() { Names::Host } else { Names::Any };
+        let names = if name.is_some() { Names::Dialed } else { Names::Any };
         let name = ServerName::try_from(name.unwrap_or("localhost")).ok()?;
-        let verifier = self.servers(names).ok()??;
+        let verifier = self.server_verifier(names).ok()??;
         let (own, others) = own.cert.split_first()?;
         let checked = verifier.verify_server_cert(own, others, &name, &[], unix_time());
         let why = match checked.err()? {
@@ -255,32 +265,37 @@ impl Files {
         Some(format!("the certificate in {} {why}", file.display()))
     }
 
-    /// Verifies servers with a certificate for their host or for `name`.
+    /// A verifier that accepts server certificates for the dialed host name or for `name`.
     pub(super) fn verifier(&self, name: &str) -> Result<Option<Verifier>, TlsError> {
-        // A node can have a name that no certificate has.
-        self.servers(ServerName::try_from(name.to_owned()).map_or(Names::Host, Names::HostOr))
+        // `name` is ignored if it is not a valid DNS name, which a node name need not be.
+        self.server_verifier(
+            ServerName::try_from(name.to_owned()).map_or(Names::Dialed, Names::DialedOr),
+        )
     }
 
-    /// Verifies servers. `None`: there are no CAs.
-    fn servers(&self, names: Names) -> Result<Option<Verifier>, TlsError> {
+    /// A verifier for server certificates, or `None` if there are no CAs.
+    fn server_verifier(&self, names: Names) -> Result<Option<Verifier>, TlsError> {
         let provider = keys::provider().into();
-        self.roots().map(|roots| servers(roots, self.cas.clone(), provider, names)).transpose()
+        self.roots()
+            .map(|roots| server_verifier(roots, self.cas.clone(), provider, names))
+            .transpose()
     }
 
-    /// The CAs. `None`: there are none.
+    /// The trusted CAs as a root store, or `None` if none is usable.
     fn roots(&self) -> Option<Arc<RootCertStore>> {
         Some(roots(self.cas.iter().cloned())).filter(|roots| !roots.is_empty())
     }
 }
 
-/// Those of the CAs that the library can parse.
+/// Builds a root store, skipping the CAs that rustls cannot parse.
 fn roots<'a>(cas: impl IntoIterator<Item = CertificateDer<'a>>) -> Arc<RootCertStore> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(cas);
     Arc::new(roots)
 }
 
-/// The algorithms. Those of TLS 1.3 cannot be chosen, as in Consul.
+/// The crypto provider, limited to `tls_cipher_suites`. As in Consul, that setting does not affect
+/// TLS 1.3.
 fn provider(settings: &TlsSettings) -> Result<Arc<CryptoProvider>, TlsError> {
     let mut provider = keys::provider();
     if !settings.cipher_suites.is_empty() {
@@ -301,9 +316,10 @@ fn versions(settings: &TlsSettings) -> &'static [&'static SupportedProtocolVersi
     if settings.only_1_3 { &ALL[..1] } else { &ALL }
 }
 
-/// What the library says about a certificate with its key.
+/// Adds the file names to an error of rustls about a certificate and its key.
 fn explained(certificate: &Path, key: &Path, e: Error) -> TlsError {
-    let (certificate, key) = (certificate.to_owned(), key.to_owned());
+    let certificate = certificate.to_owned();
+    let key = key.to_owned();
     match e {
         Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
             TlsError::Mismatch { certificate, key }
@@ -313,7 +329,7 @@ fn explained(certificate: &Path, key: &Path, e: Error) -> TlsError {
     }
 }
 
-/// For incoming connections. `None`: this agent has no certificate.
+/// The TLS configuration for incoming connections, or `None` if this agent has no certificate.
 pub(super) fn server(
     settings: &TlsSettings,
     files: &Files,
@@ -333,19 +349,22 @@ pub(super) fn server(
             verifier = verifier.allow_unauthenticated();
         }
         let library = verifier.build().map_err(|e| TlsError::Library(e.to_string()))?;
-        builder.with_client_cert_verifier(Arc::new(Clients { library, direct }))
+        builder.with_client_cert_verifier(Arc::new(ClientVerifier { library, direct }))
     } else {
         builder.with_no_client_auth()
     };
     let Some(own) = files.own.clone() else {
-        let needs = settings.verify_incoming.then_some(TlsError::NoCertificate("verify_incoming"));
-        return needs.map_or(Ok(None), Err);
+        if settings.verify_incoming {
+            return Err(TlsError::NoCertificate("verify_incoming"));
+        }
+        return Ok(None);
     };
     Ok(Some(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(own)))))
 }
 
-/// `cas`: those for [`Direct`].
-fn servers(
+/// Builds a verifier for server certificates. rustls uses `roots`, and the [`Direct`] fallback uses
+/// `cas`.
+fn server_verifier(
     roots: Arc<RootCertStore>,
     cas: Vec<CertificateDer<'static>>,
     provider: Arc<CryptoProvider>,
@@ -354,21 +373,21 @@ fn servers(
     let direct = Direct { cas, algorithms: provider.signature_verification_algorithms };
     let library = WebPkiServerVerifier::builder_with_provider(roots, provider).build();
     let library = library.map_err(|e| TlsError::Library(e.to_string()))?;
-    Ok(Arc::new(Servers { library, direct, names }))
+    Ok(Arc::new(ServerVerifier { library, direct, names }))
 }
 
-/// Verifies servers that are no agents. Their certificates need the name of their host.
+/// A verifier for servers other than agents. Their certificates must match the dialed host name.
 ///
 /// # Errors
-/// None of the CAs can be used.
+/// Fails if none of the CAs can be parsed.
 pub fn trusting(
     cas: Vec<CertificateDer<'static>>,
 ) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
-    servers(roots(cas.iter().cloned()), cas, keys::provider().into(), Names::Host)
+    server_verifier(roots(cas.iter().cloned()), cas, keys::provider().into(), Names::Dialed)
 }
 
-/// For outgoing connections. `None`: there is no CA to trust. `is_stranger`: without the
-/// certificate of this agent.
+/// The TLS configuration for outgoing connections, or `None` if there is no CA to trust. With
+/// `is_stranger`, this agent presents no client certificate.
 pub(super) fn client(
     settings: &TlsSettings,
     files: &Files,
@@ -376,17 +395,18 @@ pub(super) fn client(
 ) -> Result<Option<ClientConfig>, TlsError> {
     let mut provider = provider(settings)?;
     if settings.verify_outgoing {
-        // Agents prefer it wherever it is offered, and it takes ten times as long as the others.
+        // Do not offer P-384 to agents. They would pick it, and its key exchange takes ten times as
+        // long as the others.
         Arc::make_mut(&mut provider).kx_groups.retain(|g| g.name() != NamedGroup::secp384r1);
     }
     let builder =
         client_builder(Arc::clone(&provider)).with_protocol_versions(versions(settings))?;
-    let names = if settings.verify_server_hostname { Names::Host } else { Names::Any };
+    let names = if settings.verify_server_hostname { Names::Dialed } else { Names::Any };
     let verifier: Verifier = match files.roots() {
         _ if settings.skip_verify => Arc::new(Anybody(provider)),
-        Some(roots) => servers(roots, files.cas.clone(), provider, names)?,
+        Some(roots) => server_verifier(roots, files.cas.clone(), provider, names)?,
         None if settings.trusts_host => {
-            servers(roots(trusted_by_host()), files.cas.clone(), provider, names)?
+            server_verifier(roots(trusted_by_host()), files.cas.clone(), provider, names)?
         }
         None if settings.verify_outgoing && settings.issued.is_none() => {
             return Err(TlsError::NoAuthority("verify_outgoing"));
@@ -394,7 +414,8 @@ pub(super) fn client(
         None => return Ok(None),
     };
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
-    Ok(Some(match files.own.clone().filter(|_| !is_stranger) {
+    let own = if is_stranger { None } else { files.own.clone() };
+    Ok(Some(match own {
         Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
         None => builder.with_no_client_auth(),
     }))
@@ -403,8 +424,7 @@ pub(super) fn client(
 /// Checks that others will accept a certificate which this CA has signed. Both are in PEM.
 ///
 /// # Errors
-/// [`TlsError::Library`] says why they will not, for example because the CA may not sign for
-/// this name.
+/// Fails if the certificate does not verify, for example because of the CA's name constraints.
 pub fn check_signed(ca: &str, certificate: &str) -> Result<(), TlsError> {
     let library = |e: &dyn std::fmt::Display| TlsError::Library(e.to_string());
     let roots = roots(pem::certificates(ca).unwrap_or_default());
@@ -415,8 +435,8 @@ pub fn check_signed(ca: &str, certificate: &str) -> Result<(), TlsError> {
     checked.map(|_| ()).map_err(TlsError::from)
 }
 
-/// Whether the chain of a certificate leads to this CA. Both are in PEM. `None`: something else is
-/// wrong with them, such as the time.
+/// Whether the chain of a certificate leads to this CA. Both are in PEM. Returns `None` if
+/// verification fails for another reason, such as expiry.
 #[doc(hidden)]
 pub fn chains_to(ca: &str, certificate: &str) -> Option<bool> {
     let roots = roots(pem::certificates(ca).ok()?);

@@ -21,11 +21,11 @@ use super::{
     direct::{Direct, Side},
     is_signed_by, key_type, names_in, new_key, pem, provider,
     signer::parse,
-    verifier::{Names, Servers},
+    verifier::{Names, ServerVerifier},
 };
 use crate::fuzzing::{Parser, fixed_key, mentions, outline, signed_der};
 
-/// Certificates and keys.
+/// The fuzzed parsers of certificates and keys.
 pub const X509: [Parser; 5] = [
     Parser { check: text, seeds: || vec![OWN.concat().into(), OLD.concat().into()] },
     Parser { check: leaf, seeds: || leaves().iter().map(|der| body(der)).collect() },
@@ -34,14 +34,14 @@ pub const X509: [Parser; 5] = [
     Parser { check: public_key, seeds: || keys().map(|key| key.subject_public_key_info()).into() },
 ];
 
-const HOST: &str = "server.dc1.consul";
+const SERVER_NAME: &str = "server.dc1.consul";
 const NOW: u64 = 1_800_000_000;
 const OWN: [&str; 2] = [include_str!("examples/own.pem"), include_str!("examples/own-key.pem")];
 const OLD: [&str; 2] = [include_str!("examples/old.pem"), include_str!("examples/half-key.pem")];
 
 static KEY: LazyLock<KeyPair> = LazyLock::new(|| fixed_key(1));
 static CA: LazyLock<CertificateDer<'static>> = LazyLock::new(|| self_signed(&KEY));
-/// Has a name in `subjectAltName`, and none in its subject.
+/// An ordinary server certificate, with its host name only in `subjectAltName`.
 static LEAF: LazyLock<CertificateDer<'static>> = LazyLock::new(|| leaves().swap_remove(0));
 
 fn ca_params() -> CertificateParams {
@@ -60,9 +60,9 @@ fn keys() -> [KeyPair; 3] {
     [fixed_key(1), new_key().expect("a key"), p384.expect("a key")]
 }
 
-/// The first one is for the library, the others are for the fallback.
+/// Seed certificates. rustls accepts the first, and the others need the [`Direct`] fallback.
 fn leaves() -> Vec<CertificateDer<'static>> {
-    let mut usual = CertificateParams::new([HOST.into(), "10.0.0.1".into()]).expect("names");
+    let mut usual = CertificateParams::new([SERVER_NAME.into(), "10.0.0.1".into()]).expect("names");
     usual.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     usual.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     let mut as_ca = usual.clone();
@@ -75,7 +75,7 @@ fn leaves() -> Vec<CertificateDer<'static>> {
     [usual, as_ca, common_name].map(|params| sign(params).expect("a certificate").into()).into()
 }
 
-/// What the issuer of a certificate has signed.
+/// The signed part of a certificate (`TBSCertificate`), in the form that the fuzzer mutates.
 fn body(certificate: &[u8]) -> Vec<u8> {
     outline(parse(certificate).expect("a certificate").tbs_certificate.as_ref())
 }
@@ -102,10 +102,11 @@ fn is_current(certificate: &X509Certificate<'_>) -> bool {
     (validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&NOW.cast_signed())
 }
 
-/// A file in PEM. What is found in it can be written and read again.
+/// Fuzzes a PEM file. Any certificates and key found must survive encoding and parsing again.
 fn text(data: &[u8]) -> bool {
     let text = String::from_utf8_lossy(data);
-    let (certificates, key) = (pem::certificates(&text), pem::private_key(&text));
+    let certificates = pem::certificates(&text);
+    let key = pem::private_key(&text);
     if let Ok(all) = &certificates {
         assert_eq!(pem::certificates(&pem::bundle(all)), certificates);
     }
@@ -115,19 +116,19 @@ fn text(data: &[u8]) -> bool {
     certificates.is_ok() && key.is_ok()
 }
 
-/// The certificate of a server, with the signature of the CA.
+/// Fuzzes a server certificate, which is signed with the CA's key before it is verified.
 fn leaf(data: &[u8]) -> bool {
-    static VERIFIER: LazyLock<Servers> = LazyLock::new(|| {
+    static VERIFIER: LazyLock<ServerVerifier> = LazyLock::new(|| {
         let mut roots = RootCertStore::empty();
         roots.add(CA.clone()).expect("a CA");
         let library = WebPkiServerVerifier::builder_with_provider(roots.into(), provider().into());
         let library: Arc<_> = library.build().expect("a verifier");
-        Servers { library, direct: trusting(CA.clone()), names: Names::Host }
+        ServerVerifier { library, direct: trusting(CA.clone()), names: Names::Dialed }
     });
     static NAMESAKE: LazyLock<Direct> = LazyLock::new(|| trusting(self_signed(&fixed_key(3))));
     let der = CertificateDer::from(signed_der(data, &KEY));
     names_in(&pem::encode("CERTIFICATE", &der));
-    let host = ServerName::try_from(HOST).expect("a name");
+    let host = ServerName::try_from(SERVER_NAME).expect("a name");
     if VERIFIER.verify_server_cert(&der, &[], &host, &[], now()).is_err() {
         return false;
     }
@@ -149,7 +150,7 @@ fn leaf(data: &[u8]) -> bool {
     true
 }
 
-/// A certificate in `ca_file`.
+/// Fuzzes a CA certificate in `ca_file`. Only a valid CA with the right key may verify a leaf.
 fn ca(data: &[u8]) -> bool {
     let der = signed_der(data, &KEY);
     if !trusting(der.clone().into()).accepts(&LEAF, Side::Server, now()) {
@@ -175,13 +176,14 @@ fn ca_with_key(data: &[u8]) -> bool {
     let Ok(issued) = stored.sign(&CertificateParams::default(), &public) else { return false };
     let issued = pem::certificates(&issued).expect("PEM");
     let issued = parse(&issued[0]).expect("a certificate");
-    let (message, signature) = (issued.tbs_certificate.as_ref(), &issued.signature_value.data);
+    let message = issued.tbs_certificate.as_ref();
+    let signature = &issued.signature_value.data;
     assert!(is_signed_by(ca.public_key(), message, signature));
     assert_eq!(issued.issuer().as_raw(), ca.subject().as_raw());
     true
 }
 
-/// The public key for which somebody wants a certificate. That has exactly this key.
+/// Fuzzes the public key in a signing request. The issued certificate must hold exactly that key.
 fn public_key(data: &[u8]) -> bool {
     static SIGNER: LazyLock<CaSigner> = LazyLock::new(|| {
         CaSigner::from_pem(&pem::encode("CERTIFICATE", &CA), &KEY.serialize_pem()).expect("a CA")

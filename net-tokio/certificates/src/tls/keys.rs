@@ -1,5 +1,5 @@
-//! Keys and signatures. The library `ring` has no P-521, and refuses keys of elliptic curves
-//! without their public half, as Java and others write them.
+//! Keys and signatures. This module fills two gaps of `ring`: it has no P-521, and it rejects
+//! elliptic-curve private keys that omit the public key, as Java and others write them.
 
 use std::sync::{Arc, LazyLock};
 
@@ -54,7 +54,8 @@ fn with_p521() -> WebPkiSupportedAlgorithms {
     let new: [Algorithm; 3] = [&NEW[0], &NEW[1], &NEW[2]];
     #[allow(deprecated, reason = "as above")]
     let known = ring::default_provider().signature_verification_algorithms;
-    // With TLS 1.2, the name of a scheme stands for any curve.
+    // In TLS 1.2, an ECDSA scheme fixes only the hash and not the curve, so the schemes named after
+    // P-256 and P-384 must accept P-521 keys too.
     let mut mapping: Vec<(SignatureScheme, &'static [Algorithm])> = Vec::new();
     for &(scheme, all) in known.mapping {
         let more: &[Algorithm] = match scheme {
@@ -68,7 +69,7 @@ fn with_p521() -> WebPkiSupportedAlgorithms {
     WebPkiSupportedAlgorithms { all: [known.all, &new].concat().leak(), mapping: mapping.leak() }
 }
 
-/// Verifies signatures with keys on the curve P-521, and a hash.
+/// Verifies ECDSA signatures on the curve P-521 with one hash function.
 #[derive(Debug)]
 struct P521 {
     id: AlgorithmIdentifier,
@@ -101,8 +102,8 @@ fn verify(key: &[u8], hash: &[u8], signature: &Signature) -> Result<(), InvalidS
     key.verify_prehash(hash, signature).map_err(|_| InvalidSignature)
 }
 
-/// Verifies a signature of the algorithm ES512, which has two numbers of the same length. `key`: a
-/// point on the curve.
+/// Verifies a JOSE ES512 signature, which is `r` and `s` concatenated. `key` is a P-521 point in
+/// SEC1 encoding.
 pub fn verify_es512(key: &[u8], message: &[u8], signature: &[u8]) -> bool {
     let signature = Signature::from_slice(signature);
     signature.is_ok_and(|signature| verify(key, &Sha512::digest(message), &signature).is_ok())
@@ -112,7 +113,7 @@ pub fn verify_es512(key: &[u8], message: &[u8], signature: &[u8]) -> bool {
 #[derive(Clone)]
 struct P521Key(Arc<Secret>);
 
-// Without the key.
+// The `Debug` output omits the private key.
 store::shows!(P521Key {});
 
 impl SigningKey for P521Key {
@@ -142,10 +143,10 @@ impl Signer for P521Key {
     }
 }
 
-/// A certificate with its key, and those between it and its CA.
+/// Pairs a certificate chain with the private key of its first certificate.
 ///
 /// # Errors
-/// The key cannot be used, or belongs to another certificate.
+/// Fails if the key is unusable, or belongs to another certificate.
 pub(super) fn certified(
     chain: Vec<CertificateDer<'static>>,
     key: &PrivateKeyDer<'_>,
@@ -211,7 +212,7 @@ pub(super) fn to_pkcs8(
     vec![version, parts[0], AnyRef::new(Tag::OctetString, &inner)?].to_der().map(Zeroizing::new)
 }
 
-/// A secret number in the size of its curve. Some programs omit or add zeros in front.
+/// Pads a private scalar to `size` bytes, because some programs omit or add leading zeros.
 fn padded(scalar: &[u8], size: usize) -> Zeroizing<Vec<u8>> {
     let digits = &scalar[scalar.iter().take_while(|byte| **byte == 0).count()..];
     let mut whole = Zeroizing::new(vec![0; size.saturating_sub(digits.len())]);
@@ -219,7 +220,7 @@ fn padded(scalar: &[u8], size: usize) -> Zeroizing<Vec<u8>> {
     whole
 }
 
-/// The secret number in a key for an elliptic curve.
+/// The private scalar of an elliptic-curve key.
 fn scalar(key: &PrivateKeyDer<'_>) -> Option<Zeroizing<Vec<u8>>> {
     let sec1 = match key {
         PrivateKeyDer::Sec1(der) => der.secret_sec1_der(),
@@ -231,9 +232,10 @@ fn scalar(key: &PrivateKeyDer<'_>) -> Option<Zeroizing<Vec<u8>>> {
     Some(Zeroizing::new(EcPrivateKey::from_der(sec1).ok()?.private_key.to_vec()))
 }
 
-/// The key with this secret number and this public point. `None`: they do not belong together.
+/// Builds a signing key from a private scalar and its public point. Returns `None` if they do not
+/// form a key on a supported curve.
 fn on_curve(scalar: &[u8], point: &[u8]) -> Option<Arc<dyn SigningKey>> {
-    // The curve is known by the length of the point. Its first byte says how it is written.
+    // The point's length identifies the curve: it is one format byte and two coordinates.
     let size = point.len() / 2;
     let whole = padded(scalar, size);
     if size == P521_BYTES {

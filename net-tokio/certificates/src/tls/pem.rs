@@ -32,7 +32,7 @@ pub enum PemError {
 /// The label and the text of each block. `None`: the block has no end.
 fn blocks(text: &str) -> Vec<(String, Option<String>)> {
     let lines = text.split(['\n', '\r']).filter(|line| !line.trim_start().starts_with('#'));
-    // Environment variables and JSON that was quoted twice spell line breaks out.
+    // Environment variables and doubly quoted JSON may hold a literal `\n` for each line break.
     let text = lines.collect::<Vec<_>>().join("\n").replace("\\r", "\n").replace("\\n", "\n");
     let block = |rest: &str| {
         let (label, rest) = rest.split_once("-----").unwrap_or((rest, ""));
@@ -55,7 +55,8 @@ pub fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, PemError
     if all.is_empty() { Err(PemError::NoCertificate) } else { Ok(all) }
 }
 
-/// The first private key in a text: PKCS#8, PKCS#1 or SEC1. Its content decides, not its label.
+/// The first private key in a text. Its format (PKCS#8, PKCS#1 or SEC1) is detected from the
+/// content, because the PEM label may be wrong.
 pub(crate) fn private_key(text: &str) -> Result<PrivateKeyDer<'static>, PemError> {
     let found = blocks(text).into_iter().find(|(label, _)| label.ends_with("PRIVATE KEY"));
     let (label, body) = found.ok_or(PemError::NoKey)?;
@@ -65,8 +66,8 @@ pub(crate) fn private_key(text: &str) -> Result<PrivateKeyDer<'static>, PemError
     PrivateKeyDer::try_from(decode(body)?).map_err(|_| PemError::NoKey)
 }
 
-/// A file as PEM. DER and Java's keystores get a label by their structure. Secret stores add a
-/// layer of base64, which is removed. `None`: it is something else.
+/// Converts a file to PEM. DER and Java keystores are labelled according to their structure, and an
+/// outer layer of Base64, as secret stores add it, is removed. Returns `None` for any other format.
 pub fn armor(file: &[u8]) -> Option<String> {
     let armored = |bytes: &[u8]| match quorate_base::text::decode(bytes) {
         Ok(text) if text.contains("-----BEGIN ") => Some(text.into_owned()),
@@ -85,7 +86,8 @@ fn label(der: &[u8]) -> Option<&'static str> {
     if der.starts_with(&[0xfe, 0xed, 0xfe, 0xed]) {
         return Some("JKS");
     }
-    // The tag 2 is that of a version, and 6 that of an object identifier.
+    // The first element identifies the format. DER tag 2 is an integer, here a version number, and
+    // tag 6 is an object identifier.
     Some(match inside(der)? {
         [2, 1, 3, ..] => PKCS12,
         [2, ..] => "PRIVATE KEY",
@@ -95,13 +97,14 @@ fn label(der: &[u8]) -> Option<&'static str> {
     })
 }
 
-/// The error for a text, with the name of its form and the command that converts it.
+/// Explains why `text` is unusable. If it is in a known format other than PEM, names that format
+/// and the command that converts it.
 pub(crate) fn explain(text: &str, error: &PemError) -> String {
     let armored = armor(text.as_bytes()).unwrap_or_default();
     let label = blocks(&armored).into_iter().next().unwrap_or_default().0;
     let is_bare = !text.contains("-----BEGIN ");
     let (form, command) = match label.as_str() {
-        // JSON has replaced its bytes.
+        // A binary file was passed as a JSON string, which mangled it beyond identification.
         _ if is_bare && text.contains(['\0', '\u{fffd}']) => {
             return "is binary, such as DER or PKCS#12; convert it to PEM with 'openssl pkey', \
                     'openssl x509' or 'openssl pkcs12 -nodes'"
@@ -125,7 +128,7 @@ pub fn encode(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
 }
 
-/// Certificates in the strict form, and nothing else.
+/// Encodes certificates as consecutive PEM blocks in the strict form of RFC 7468.
 pub fn bundle(certificates: &[CertificateDer<'_>]) -> String {
     certificates.iter().map(|der| encode("CERTIFICATE", der)).collect()
 }
@@ -140,7 +143,8 @@ mod tests {
     #[test]
     fn the_layout_of_a_file_does_not_matter() {
         let plain = format!("{CERTIFICATE}{KEY}{CERTIFICATE}");
-        let (all, key) = (certificates(&plain).unwrap(), private_key(&plain).unwrap());
+        let all = certificates(&plain).unwrap();
+        let key = private_key(&plain).unwrap();
         assert_eq!(bundle(&all), CERTIFICATE.repeat(2));
         for text in [
             plain.replace('\n', "\r\n"),

@@ -85,10 +85,10 @@ impl rcgen::SigningKey for Placeholder<'_> {
 pub struct CaSigner {
     /// The certificate of the key, then its issuers in order, then all others that were given.
     certificates: Vec<CertificateDer<'static>>,
-    /// How many of them form the chain.
+    /// How many of the first `certificates` form the chain.
     chain_length: usize,
     key: Arc<dyn SigningKey>,
-    /// The key as PKCS#8 in PEM, the only form that version 0.4 reads from the log.
+    /// The key as PKCS#8 in PEM, the only form that version 0.4 reads from the Raft log.
     key_pem: String,
 }
 
@@ -96,7 +96,8 @@ impl CaSigner {
     /// Reads certificates in any order, and the private key of one of them.
     ///
     /// # Errors
-    /// What is wrong with them, and what to do.
+    /// Fails if the PEM is invalid, the key is unsupported or matches no certificate, or the chain
+    /// is too long.
     pub fn from_pem(certificates: &str, key: &str) -> Result<Self, CaError> {
         let mut all = pem::certificates(certificates)
             .map_err(|e| CaError::CertificatePem(pem::explain(certificates, &e)))?;
@@ -136,12 +137,12 @@ impl CaSigner {
     /// Signs a certificate for a public key (`SubjectPublicKeyInfo` in DER). Returns it in PEM.
     ///
     /// # Errors
-    /// The key is of a type that TLS does not accept, or `params` are not valid.
+    /// Fails if TLS does not accept the key's type, or if `params` are invalid.
     pub fn sign(&self, params: &CertificateParams, public_key: &[u8]) -> Result<String, CaError> {
         self.sign_as(params, public_key, None)
     }
 
-    /// The same with a subject in DER, which replaces that in `params`.
+    /// Like [`Self::sign`], but `subject`, in DER, replaces the subject in `params`.
     pub(crate) fn sign_as(
         &self,
         params: &CertificateParams,
@@ -162,7 +163,8 @@ impl CaSigner {
         let algorithm = AnyRef::new(Tag::Sequence, algorithm.as_ref()).map_err(encoding)?;
         let draft = parse(draft.der())?;
         let body = draft.tbs_certificate.as_ref();
-        // The places are those of `TBSCertificate` in RFC 5280, 4.1.
+        // Replace these fields of the draft's `TBSCertificate` (RFC 5280, 4.1): 2 is the signature
+        // algorithm, 3 the issuer, 5 the subject and 6 the public key.
         let mut fields: Vec<AnyRef<'_>> = der::Decode::from_der(body).map_err(encoding)?;
         fields[2] = algorithm;
         for (at, bytes) in [(3, Some(ca.subject().as_raw())), (5, subject), (6, Some(public_key))] {
@@ -171,7 +173,7 @@ impl CaSigner {
             }
         }
         let body = fields.to_der().map_err(encoding)?;
-        // A bit string begins with the number of its unused bits.
+        // A DER bit string begins with the number of its unused bits, here zero.
         let signature = [vec![0], signer.sign(&body)?].concat();
         let signature = AnyRef::new(Tag::BitString, &signature).map_err(encoding)?;
         let whole = vec![AnyRef::try_from(&body[..]).map_err(encoding)?, algorithm, signature];
@@ -183,10 +185,13 @@ impl CaSigner {
 fn sort_chain(all: &mut [CertificateDer<'static>]) -> Result<usize, CaError> {
     for length in 1..=MAX_CHAIN_CERTIFICATES {
         let last = parse(&all[length - 1])?;
+        if is_self_issued(&last) {
+            return Ok(length);
+        }
         let is_issuer = |der: &CertificateDer<'_>| {
             parse(der).is_ok_and(|next| next.subject().as_raw() == last.issuer().as_raw())
         };
-        let next = all[length..].iter().position(is_issuer).filter(|_| !is_self_issued(&last));
+        let next = all[length..].iter().position(is_issuer);
         let Some(next) = next else { return Ok(length) };
         all[length..=length + next].rotate_right(1);
     }
@@ -201,9 +206,12 @@ mod tests {
 
     /// A root with intermediate CAs, and the key of the last one.
     fn chain(length: usize) -> Result<CaSigner, CaError> {
-        let (mut all, mut secret, mut issuer) = (String::new(), String::new(), None);
+        let mut all = String::new();
+        let mut secret = String::new();
+        let mut issuer = None;
         for n in 0..length {
-            let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+            let mut params = CertificateParams::default();
+            let key = KeyPair::generate().unwrap();
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             params.distinguished_name.push(DnType::CommonName, format!("CA {n}"));
             let certificate = match &issuer {

@@ -1,4 +1,4 @@
-//! Accepts certificates that the library would refuse.
+//! Certificate verifiers that accept more than those of rustls.
 
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ use tokio_rustls::rustls::{
 
 use super::direct::{Direct, Side, has_name};
 
-/// The methods of a verifier about signatures: the library's, and then what [`Direct`] accepts.
+/// Implements a verifier's methods for handshake signatures by delegating to rustls. The optional
+/// argument names a field with a [`Direct`] fallback.
 macro_rules! signatures {
     ($($direct:ident)?) => {
         fn verify_tls12_signature(
@@ -26,7 +27,7 @@ macro_rules! signatures {
         ) -> Result<HandshakeSignatureValid, Error> {
             let verified = self.library.verify_tls12_signature(message, certificate, signature);
             $(let verified =
-                self.$direct.or_owner(verified, certificate, message, signature, usize::MAX);)?
+                self.$direct.recheck(verified, certificate, message, signature, usize::MAX);)?
             verified
         }
 
@@ -37,7 +38,7 @@ macro_rules! signatures {
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
             let verified = self.library.verify_tls13_signature(message, certificate, signature);
-            $(let verified = self.$direct.or_owner(verified, certificate, message, signature, 1);)?
+            $(let verified = self.$direct.recheck(verified, certificate, message, signature, 1);)?
             verified
         }
 
@@ -48,12 +49,12 @@ macro_rules! signatures {
 }
 
 type Answer = Result<(), Error>;
-/// Decides about a server's certificate. It also gets the intermediate ones, the host and the time.
+/// Verifies a server's certificate, given the intermediate CAs, the dialed name and the time.
 type Check = dyn Fn(&CertificateDer<'_>, &[CertificateDer<'_>], &ServerName<'_>, UnixTime) -> Answer
     + Send
     + Sync;
 
-/// Verifies servers with a check of its own. The library verifies only the handshake's signatures.
+/// Verifies server certificates with a custom function, and handshake signatures with rustls.
 #[doc(hidden)]
 pub struct CustomVerifier {
     pub library: Arc<WebPkiServerVerifier>,
@@ -77,8 +78,8 @@ impl ServerCertVerifier for CustomVerifier {
     signatures!();
 }
 
-/// Verifies servers. `appeal` decides about certificates that the library refuses. It looks at the
-/// dates first, then at the CA, and at the name last.
+/// Wraps `verifier` so that `appeal` can overrule a rejection. `appeal` sees only the first error:
+/// rustls checks the dates first, then the CA, and the name last.
 pub fn lenient<F>(verifier: Arc<WebPkiServerVerifier>, appeal: F) -> Arc<dyn ServerCertVerifier>
 where
     F: Fn(&CertificateDer<'_>, &ServerName<'_>, CertificateError) -> Result<(), Error>
@@ -89,7 +90,7 @@ where
     Arc::new(CustomVerifier {
         library: Arc::clone(&verifier),
         check: Box::new(move |certificate, others, name, now| {
-            // The library ignores OCSP responses.
+            // Pass no OCSP response, because rustls would ignore it.
             match verifier.verify_server_cert(certificate, others, name, &[], now) {
                 Err(Error::InvalidCertificate(e)) => appeal(certificate, name, e),
                 other => other.map(drop),
@@ -98,26 +99,26 @@ where
     })
 }
 
-/// For which host a server needs a certificate.
+/// The names for which a server's certificate may be issued.
 #[derive(Clone, Debug)]
 pub(super) enum Names {
-    /// For any, as in Consul without `verify_server_hostname`.
+    /// Any name, as in Consul without `verify_server_hostname`.
     Any,
-    /// For the one that the connection is for.
-    Host,
-    /// For that one, or for this one.
-    HostOr(ServerName<'static>),
+    /// Only the name that was dialed.
+    Dialed,
+    /// The name that was dialed, or the given one.
+    DialedOr(ServerName<'static>),
 }
 
-/// Verifies servers. Also accepts what [`Direct`] does.
+/// Verifies server certificates with rustls, and falls back to [`Direct`].
 #[derive(Debug)]
-pub(super) struct Servers {
+pub(super) struct ServerVerifier {
     pub(super) library: Arc<WebPkiServerVerifier>,
     pub(super) direct: Direct,
     pub(super) names: Names,
 }
 
-impl ServerCertVerifier for Servers {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -134,19 +135,21 @@ impl ServerCertVerifier for Servers {
             e,
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
         );
-        // The library looks at the name last.
+        // rustls checks the name last, so a name error means that the chain is valid. After any
+        // other error, the fallback has to verify the certificate.
         if !is_other_name && !self.direct.accepts(certificate, Side::Server, now) {
             return Err(Error::InvalidCertificate(e));
         }
         let is_named = match &self.names {
             Names::Any => true,
-            Names::Host => has_name(certificate, name),
-            Names::HostOr(other) => has_name(certificate, name) || has_name(certificate, other),
+            Names::Dialed => has_name(certificate, name),
+            Names::DialedOr(other) => has_name(certificate, name) || has_name(certificate, other),
         };
         if is_named {
             return Ok(ServerCertVerified::assertion());
         }
-        let (expected, presented) = (name.to_owned(), Vec::new());
+        let expected = name.to_owned();
+        let presented = Vec::new();
         let unnamed = CertificateError::NotValidForNameContext { expected, presented };
         Err(Error::InvalidCertificate(if is_other_name { e } else { unnamed }))
     }
@@ -154,14 +157,14 @@ impl ServerCertVerifier for Servers {
     signatures!(direct);
 }
 
-/// Verifies clients. Also accepts what [`Direct`] does.
+/// Verifies client certificates with rustls, and falls back to [`Direct`].
 #[derive(Debug)]
-pub(super) struct Clients {
+pub(super) struct ClientVerifier {
     pub(super) library: Arc<dyn ClientCertVerifier>,
     pub(super) direct: Direct,
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
         self.library.client_auth_mandatory()
     }

@@ -1,4 +1,4 @@
-//! What rustls needs of the host: the time, and the CAs that the host trusts.
+//! What rustls needs from the operating system or the simulator: the time and the trust store.
 
 use std::sync::Arc;
 
@@ -30,23 +30,23 @@ pub(crate) fn unix_time() -> UnixTime {
     UnixTime::since_unix_epoch(clock::since_epoch())
 }
 
-/// Whether a certificate is valid by that clock.
+/// Whether the wall clock is within a certificate's validity period.
 pub fn is_valid_now(validity: &Validity) -> bool {
     let now = i64::try_from(now()).unwrap_or(i64::MAX);
     ASN1Time::from_timestamp(now).is_ok_and(|now| validity.is_valid_at(now))
 }
 
-/// Begins the configuration of a client that uses that clock.
+/// Starts a rustls client configuration whose clock the simulator can control.
 pub fn client_builder(provider: Arc<CryptoProvider>) -> ConfigBuilder<ClientConfig, WantsVersions> {
     ClientConfig::builder_with_details(provider, Arc::new(WallClock))
 }
 
-/// The same for a server.
+/// Starts a rustls server configuration whose clock the simulator can control.
 pub fn server_builder(provider: Arc<CryptoProvider>) -> ConfigBuilder<ServerConfig, WantsVersions> {
     ServerConfig::builder_with_details(provider, Arc::new(WallClock))
 }
 
-/// The CAs that this host trusts. Reads files.
+/// The CAs in the operating system's trust store. Blocks while it reads them.
 pub fn trusted_by_host() -> Vec<CertificateDer<'static>> {
     trusted_cas().into_iter().map(CertificateDer::from).collect()
 }
