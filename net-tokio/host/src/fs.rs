@@ -50,7 +50,7 @@ pub struct File(Inner);
 #[derive(Debug)]
 enum Inner {
     Os(std::fs::File),
-    /// With the position of the next read or write.
+    /// A simulated file, and the position of its next read or write.
     Simulated(Box<dyn simulated::File>, AtomicU64),
 }
 
@@ -72,7 +72,8 @@ impl File {
         Self::with(path.as_ref(), Some(options))
     }
 
-    /// Opens what stands for a directory in [`File::try_lock`].
+    /// Opens the file through which [`File::try_lock`] locks a directory: the directory itself on
+    /// Unix, and a lock file in it on Windows.
     pub fn lock_of(dir: &Path) -> io::Result<Self> {
         match current() {
             Some(_) => Self::open(dir),
@@ -87,7 +88,7 @@ impl File {
         }))
     }
 
-    /// Its length and the like.
+    /// The file's length, type and modification time.
     pub fn metadata(&self) -> io::Result<Metadata> {
         match &self.0 {
             Inner::Os(file) => file.metadata().map(Metadata::from),
@@ -124,7 +125,7 @@ impl File {
         }
     }
 
-    /// Cuts or extends it.
+    /// Truncates or extends the file to `len` bytes.
     pub fn set_len(&self, len: u64) -> io::Result<()> {
         match &self.0 {
             Inner::Os(file) => file.set_len(len),
@@ -132,7 +133,7 @@ impl File {
         }
     }
 
-    /// `fsync`.
+    /// Flushes the file's data and metadata to disk (`fsync`).
     pub fn sync_all(&self) -> io::Result<()> {
         match &self.0 {
             Inner::Os(file) => sys::sync_all(file),
@@ -140,7 +141,7 @@ impl File {
         }
     }
 
-    /// `fdatasync`.
+    /// Flushes the file's data to disk (`fdatasync`).
     pub fn sync_data(&self) -> io::Result<()> {
         match &self.0 {
             Inner::Os(file) => file.sync_data(),
@@ -148,7 +149,7 @@ impl File {
         }
     }
 
-    /// Locks it until it is closed. Returns false if another process has the lock.
+    /// Locks the file until it is closed. Returns false if another process has the lock.
     pub fn try_lock(&self) -> io::Result<bool> {
         match &self.0 {
             Inner::Os(file) => match file.try_lock() {
@@ -236,7 +237,7 @@ pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
     }
 }
 
-/// What is known about a path. Follows links.
+/// The metadata of a file or directory. Follows symbolic links.
 pub fn metadata(path: impl AsRef<Path>) -> io::Result<Metadata> {
     match current() {
         Some(host) => host.metadata(path.as_ref()),
@@ -310,12 +311,12 @@ pub fn create_new(path: impl AsRef<Path>, mode: u32) -> io::Result<std::fs::File
     require_os().and_then(|()| sys::create_new(path.as_ref(), mode))
 }
 
-/// The IDs of a file's user and group. Not on Windows.
+/// The IDs of a file's user and group. Fails on Windows.
 pub fn owner(path: impl AsRef<Path>) -> io::Result<(u32, u32)> {
     require_os().and_then(|()| sys::owner(path.as_ref()))
 }
 
-/// Sets them, as far as they are given. It does not follow a link. Not on Windows.
+/// Changes a file's user, group or both, without following a symbolic link. Fails on Windows.
 pub fn chown(path: impl AsRef<Path>, user: Option<u32>, group: Option<u32>) -> io::Result<()> {
     require_os().and_then(|()| sys::chown(path.as_ref(), user, group))
 }
@@ -337,12 +338,15 @@ pub fn share_with(path: &Path, user: &str) -> io::Result<()> {
     set_mode(&file, if file.metadata()?.is_dir() { 0o750 } else { 0o640 })
 }
 
-/// For root, a directory in which the links of other users lead nowhere. `None`: this process has
-/// no such privileges, so it can use paths.
+/// If this process is root, opens `dir` so that other users' symbolic links cannot redirect its
+/// file operations. Returns `None` otherwise, because plain paths are then safe.
 #[doc(hidden)]
 pub fn guarded(dir: &Path) -> io::Result<Option<Directory>> {
     let is_root = require_os().is_ok() && sys::own_id() == Some(0);
-    is_root.then(|| Directory::find(dir, false)).transpose()
+    if !is_root {
+        return Ok(None);
+    }
+    Directory::find(dir, false).map(Some)
 }
 
 fn guarded_parent(path: &Path) -> io::Result<Option<(Directory, &OsStr)>> {
@@ -350,7 +354,7 @@ fn guarded_parent(path: &Path) -> io::Result<Option<(Directory, &OsStr)>> {
     Ok(guarded(dir)?.map(|dir| (dir, name)))
 }
 
-/// [`File::open`] in a directory that another user may own.
+/// Like [`File::open`], but safe for root in a directory that another user owns.
 #[doc(hidden)]
 pub fn open_guarded(path: &Path) -> io::Result<File> {
     match guarded_parent(path)? {
@@ -359,7 +363,7 @@ pub fn open_guarded(path: &Path) -> io::Result<File> {
     }
 }
 
-/// [`remove_file`] in such a directory.
+/// Like [`remove_file`], but safe for root in a directory that another user owns.
 #[doc(hidden)]
 pub fn remove_guarded(path: &Path) -> io::Result<()> {
     guarded_parent(path)?.map_or_else(|| remove_file(path), |(dir, name)| dir.remove_file(name))

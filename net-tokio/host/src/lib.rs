@@ -1,5 +1,5 @@
-//! The seam between the agent and its host. Each function here asks the operating system, unless
-//! the calling thread runs a simulation. `clippy.toml` keeps the other crates from going around it.
+//! The agent's only access to the operating system. Each function here calls the real system,
+//! unless the calling thread runs a simulation. `clippy.toml` forbids direct calls in other crates.
 //!
 //! The monotonic clock and timers are tokio's, which the simulator pauses and advances.
 //!
@@ -11,7 +11,7 @@
 //! - [`system`] describes the operating system, and [`user`] has its accounts.
 //! - [`clock`] is the wall clock, and [`random`] has random bytes.
 //! - `sys` has a module for each operating system. No other code knows which one it runs on.
-//! - `types` has what all of them take and return, and `sync` locks mutexes.
+//! - `types` has the types that all platforms share, and `sync` locks mutexes.
 //! - [`simulated`] is what a simulator implements.
 #![deny(unsafe_code)]
 

@@ -5,7 +5,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - `tcp`, `udp` and [`unix`] have the sockets. [`proxy`] and [`kernel`] serve the mesh proxy.
-//! - `bind` binds those of the operating system.
+//! - `bind` creates and binds the operating system's sockets.
 //! - `interfaces` has the addresses of this host.
 
 mod bind;
@@ -51,7 +51,7 @@ pub async fn lookup_host(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     }
 }
 
-/// The same, but it blocks the thread.
+/// Like [`lookup_host`], but blocks the thread.
 pub fn lookup_host_blocking(name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     match current() {
         Some(host) => resolve(&*host, name, port),

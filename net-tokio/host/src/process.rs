@@ -55,7 +55,7 @@ pub fn raise_file_limit() -> Option<u64> {
 /// Writes to standard output, and flushes it.
 ///
 /// # Errors
-/// The system's error, here and below.
+/// Fails if standard output cannot be written, for example because its pipe is closed.
 pub fn write_stdout(text: &str) -> io::Result<()> {
     let Some(host) = current() else {
         return io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush());
@@ -72,7 +72,8 @@ pub fn write_stderr(text: &str) -> io::Result<()> {
     }
 }
 
-/// The variable with an agent's invitation. The programs that it starts do not get it.
+/// The environment variable with an agent's invitation. It is a secret, so child processes do not
+/// inherit it.
 pub const INVITATION_VARIABLE: &str = "QUORATE_INVITATION";
 
 /// Starts a program.
@@ -81,7 +82,8 @@ pub fn spawn(command: &mut Command) -> io::Result<Child> {
     command.env_remove(INVITATION_VARIABLE).spawn()
 }
 
-/// The same with a way to stop it. `is_group`: it gets a process group of its own.
+/// Like [`spawn`], but also returns a [`Supervisor`] that can stop the program. With `is_group`,
+/// the program gets its own process group.
 pub fn spawn_supervised(command: &mut Command, is_group: bool) -> io::Result<(Child, Supervisor)> {
     require_os().and_then(|()| Supervisor::spawn(command.env_remove(INVITATION_VARIABLE), is_group))
 }
@@ -91,12 +93,12 @@ pub fn shell_command(line: &str) -> Command {
     command(sys::user_shell().as_deref().unwrap_or(SHELL[0]), &[SHELL[1], line])
 }
 
-/// What this process uses.
+/// The CPU time, memory and file descriptors that this process uses.
 pub fn usage() -> Usage {
     require_os().map(|()| sys::usage()).unwrap_or_default()
 }
 
-/// Only its resident memory, which is cheaper.
+/// The resident memory of this process. Cheaper than [`usage`].
 pub fn resident_bytes() -> Option<u64> {
     require_os().ok().and_then(|()| sys::resident_bytes())
 }
@@ -126,7 +128,7 @@ impl Signals {
         sys::SignalStream::new(signal).map(|signal| Self(Source::Os(signal)))
     }
 
-    /// The same for SIGQUIT, which neither Windows nor a simulation has.
+    /// Catches SIGQUIT. On Windows and in a simulation, the signal never arrives.
     pub fn catch_quit() -> io::Result<Self> {
         if current().is_some() {
             return Ok(Self(Source::Simulated(Arc::default())));
@@ -134,7 +136,7 @@ impl Signals {
         sys::SignalStream::quit().map(|signal| Self(Source::Os(signal)))
     }
 
-    /// Waits for the next one. Cancel safe.
+    /// Waits until the signal arrives. Cancel safe.
     pub async fn recv(&mut self) {
         match &mut self.0 {
             Source::Os(signal) => signal.recv().await,
@@ -143,17 +145,17 @@ impl Signals {
     }
 }
 
-/// A `static` of which each simulated process has its own.
+/// A `static` with a separate value for each simulated process.
 #[derive(Debug, Default)]
 pub struct ProcessLocal<T>(OnceLock<Arc<T>>);
 
 impl<T: Default + Send + Sync + 'static> ProcessLocal<T> {
-    /// One that begins with the default value.
+    /// Creates the variable. Each process starts with `T::default()`.
     pub const fn new() -> Self {
         Self(OnceLock::new())
     }
 
-    /// The value of this process.
+    /// The value that belongs to the calling process.
     pub fn get(&'static self) -> Arc<T> {
         let Some(host) = current() else { return Arc::clone(self.0.get_or_init(Arc::default)) };
         let mut locals = host.locals().locked();

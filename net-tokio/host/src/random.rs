@@ -6,23 +6,23 @@ pub use getrandom::Error;
 
 use crate::simulated::current;
 
-/// Fills a buffer.
+/// Fills a buffer with random bytes.
 ///
 /// # Errors
-/// The system has no random bytes, here and below.
+/// Fails if the operating system provides no random bytes.
 pub fn fill(bytes: &mut [u8]) -> Result<(), Error> {
     let Some(host) = current() else { return getrandom::fill(bytes) };
     host.fill_random(bytes);
     Ok(())
 }
 
-/// 32 bits.
+/// A random 32-bit number.
 pub fn u32() -> Result<u32, Error> {
     let mut bytes = [0; 4];
     fill(&mut bytes).map(|()| u32::from_le_bytes(bytes))
 }
 
-/// 64 bits.
+/// A random 64-bit number.
 pub fn u64() -> Result<u64, Error> {
     let mut bytes = [0; 8];
     fill(&mut bytes).map(|()| u64::from_le_bytes(bytes))

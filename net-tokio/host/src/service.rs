@@ -1,4 +1,4 @@
-//! The service manager: systemd, or that of Windows.
+//! Integration with systemd and the Windows service control manager.
 
 use std::{io, time::Duration};
 

@@ -29,7 +29,7 @@ pub fn install(finder: Option<Finder>) {
     FINDER.set(finder);
 }
 
-/// `None`: the operating system.
+/// The simulated host that this thread is running, or `None` on the real operating system.
 pub(crate) fn current() -> Option<Arc<dyn Host>> {
     FINDER.get().map(|find| find())
 }
@@ -37,7 +37,7 @@ pub(crate) fn current() -> Option<Arc<dyn Host>> {
 /// Guards what only an operating system has, such as netlink or Unix sockets.
 ///
 /// # Errors
-/// [`io::ErrorKind::Unsupported`] on a simulated host.
+/// Fails with [`io::ErrorKind::Unsupported`] in a simulation.
 pub fn require_os() -> io::Result<()> {
     match FINDER.get() {
         None => Ok(()),
@@ -45,7 +45,7 @@ pub fn require_os() -> io::Result<()> {
     }
 }
 
-/// The values of [`crate::process::ProcessLocal`]s, by the addresses of these.
+/// A process's values of all [`crate::process::ProcessLocal`]s, keyed by the address of the static.
 pub type Locals = Mutex<BTreeMap<usize, Arc<dyn Any + Send + Sync>>>;
 
 /// A simulated host, as one of its processes sees it.
@@ -58,7 +58,7 @@ pub trait Host: Disk + Network + Send + Sync {
     fn blocking_time(&self) -> Duration;
     /// The host name.
     fn name(&self) -> String;
-    /// Is notified when the process gets this signal.
+    /// The `Notify` that fires when the process gets this signal.
     fn signal(&self, signal: Signal) -> Arc<Notify>;
     /// Takes what the process writes to standard output or standard error.
     fn print(&self, text: &str);
@@ -88,11 +88,11 @@ pub struct Metadata {
     pub is_file: bool,
     /// Whether it is a directory.
     pub is_dir: bool,
-    /// Its length in bytes.
+    /// The length of the file in bytes.
     pub len: u64,
-    /// The bytes that it has on the disk.
+    /// The disk space that the file occupies, in bytes.
     pub allocated: u64,
-    /// Its inode.
+    /// The inode number, or 0 on Windows.
     pub inode: u64,
     /// The time of the last write.
     pub modified: Option<SystemTime>,
@@ -101,13 +101,13 @@ pub struct Metadata {
 /// How to open a file for writing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteOptions {
-    /// Whether it is read, too.
+    /// Whether the file is opened for reading too.
     pub read: bool,
-    /// Whether it is created if it is missing.
+    /// Whether a missing file is created.
     pub create: bool,
-    /// Whether its content is discarded.
+    /// Whether existing content is discarded.
     pub truncate: bool,
-    /// Whether each write goes to its end.
+    /// Whether each write goes to the end of the file.
     pub append: bool,
     /// Whether only its owner may use a new file.
     pub secret: bool,
@@ -116,7 +116,7 @@ pub struct WriteOptions {
 /// The file system of a simulated host. See [`crate::fs`].
 #[expect(missing_docs, reason = "as the functions of the same names in `fs`")]
 pub trait Disk {
-    /// `None` opens a file or directory for reading.
+    /// Opens a file. Without `write` options, opens a file or directory for reading.
     fn open(&self, path: &Path, write: Option<WriteOptions>) -> io::Result<Box<dyn File>>;
     fn metadata(&self, path: &Path) -> io::Result<Metadata>;
     fn read_dir(&self, path: &Path) -> io::Result<Vec<PathBuf>>;
@@ -143,7 +143,7 @@ pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Arc<dyn Stream>>> +
 
 /// The network of a simulated host. See [`crate::net`].
 pub trait Network {
-    /// The addresses of its one interface, `eth0`. Loopback is not among them.
+    /// The addresses of the host's only interface, `eth0`. Loopback is not among them.
     fn addresses(&self) -> Vec<IpAddr>;
     /// The addresses of a name.
     fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>>;
@@ -157,24 +157,24 @@ pub trait Network {
 
 /// A TCP listener.
 pub trait Listener: Debug + Send + Sync {
-    /// Its address.
+    /// The address to which the listener is bound.
     fn local_addr(&self) -> SocketAddr;
     /// The next connection.
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<Arc<dyn Stream>>>;
 }
 
-/// When a connection ends whose other host does not answer.
+/// A timeout that closes a connection whose peer does not answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timeout {
-    /// After this time without a packet, although it was probed.
+    /// Expires when no packet has arrived for this long, despite keepalive probes.
     Keepalive(Duration),
-    /// After this time without an acknowledgment of what was sent.
+    /// Expires when sent data has been unacknowledged for this long.
     Unacknowledged(Duration),
 }
 
 /// One end of a TCP connection. Dropping it closes it.
 pub trait Stream: Debug + Send + Sync {
-    /// Its own address and that of the other end.
+    /// The local address and the peer's address.
     fn ends(&self) -> (SocketAddr, SocketAddr);
     /// Reads. With `peek`, the bytes stay for the next read.
     fn poll_read(
@@ -183,7 +183,7 @@ pub trait Stream: Debug + Send + Sync {
         out: &mut ReadBuf<'_>,
         peek: bool,
     ) -> Poll<io::Result<()>>;
-    /// Writes.
+    /// Writes some of `bytes`, and returns how many.
     fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>>;
     /// Tells the other end that nothing more follows.
     fn shutdown(&self);
@@ -200,13 +200,13 @@ pub struct Received {
     pub len: usize,
     /// The sender.
     pub from: SocketAddr,
-    /// The local address to which it was sent, if the system tells it.
+    /// The local address to which the datagram was sent, if the system reports it.
     pub to: Option<IpAddr>,
 }
 
 /// A UDP socket. Sending never waits.
 pub trait Datagrams: Debug + Send + Sync {
-    /// Its address.
+    /// The address to which the socket is bound.
     fn local_addr(&self) -> SocketAddr;
     /// Waits for a datagram.
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<()>;

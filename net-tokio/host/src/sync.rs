@@ -1,10 +1,11 @@
-//! Locks that stay usable after a panic: it ends one task, and the others go on.
+//! Locking that ignores poisoning, so that a panic ends only one task and not all that share a
+//! lock.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Extends [`Mutex`].
+/// Adds locking that ignores poisoning to [`Mutex`].
 pub trait Lock<T> {
-    /// Locks it, also if it is poisoned.
+    /// Locks the mutex, even if it is poisoned.
     fn locked(&self) -> MutexGuard<'_, T>;
 }
 

@@ -1,5 +1,5 @@
-//! Threads. A simulated host has only one: there, blocking work is a task that takes virtual time,
-//! and then runs without a pause.
+//! Threads and blocking work. The simulator has only one thread, so there blocking work becomes a
+//! task that first sleeps for some virtual time, and then runs to completion.
 
 use std::{
     io,
@@ -49,12 +49,14 @@ impl<T> Future for Blocking<T> {
     }
 }
 
-/// Runs work that may block, such as disk access. It may wait for a task only with [`send`].
+/// Runs work that may block, such as disk access. Except through [`send`], the work must not wait
+/// for an async task, because that would deadlock the single-threaded simulator.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Blocking<T> {
     keeping_result(None, work)
 }
 
-/// The same for work that reads all items of a [`channel`].
+/// Like [`spawn_blocking`], for work that reads the items of a [`channel`]. In a simulation, the
+/// work starts only after all items have arrived.
 pub fn spawn_consumer<I: Send + 'static, T: Send + 'static>(
     mut items: mpsc::Receiver<I>,
     work: impl FnOnce(&mut dyn Iterator<Item = I>) -> T + Send + 'static,
@@ -82,7 +84,7 @@ fn keeping_result<T: Send + 'static>(
     Blocking { task: start(before, Box::new(work)), result }
 }
 
-/// `before`: what a simulated host waits for first.
+/// Starts blocking work. In a simulation, `before` is awaited first.
 fn start(before: Option<Work>, work: Box<dyn FnOnce() + Send>) -> JoinHandle<()> {
     if current().is_none() {
         return tokio::task::spawn_blocking(work);
@@ -97,7 +99,8 @@ fn start(before: Option<Work>, work: Box<dyn FnOnce() + Send>) -> JoinHandle<()>
     tokio::spawn(task)
 }
 
-/// A channel between blocking work and a task. On a simulated host, it has no limit.
+/// A channel between blocking work and a task. It is unbounded in a simulation, where a sender must
+/// never block.
 pub fn channel<T>(capacity: usize) -> (mpsc::Sender<T>, mpsc::Receiver<T>) {
     mpsc::channel(if current().is_some() { Semaphore::MAX_PERMITS } else { capacity })
 }
@@ -114,7 +117,7 @@ pub fn send<T>(to: &mpsc::Sender<T>, item: T) -> bool {
 /// [`before_blocking`].
 ///
 /// # Errors
-/// The system starts no thread.
+/// Fails if the operating system cannot start a thread.
 pub fn spawn(name: &str, work: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
     let work: Work = Box::pin(work);
     match current() {
@@ -133,7 +136,8 @@ impl Wake for Unpark {
 }
 
 fn block_on(work: Work) {
-    let (mut work, waker) = (pin!(work), Waker::from(Arc::new(Unpark(thread::current()))));
+    let mut work = pin!(work);
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
     while work.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
         thread::park();
     }
@@ -147,7 +151,7 @@ pub async fn sleep(time: Duration) {
     }
 }
 
-/// On a simulated host, takes the time of the blocking work that follows.
+/// In a simulation, sleeps for as long as the blocking work that follows is meant to take.
 pub async fn before_blocking() {
     if let Some(time) = current().map(|host| host.blocking_time()) {
         tokio::time::sleep(time).await;
@@ -158,7 +162,7 @@ pub async fn before_blocking() {
 /// each to a function, which returns false when the iterator is gone.
 ///
 /// # Errors
-/// The system starts no thread.
+/// Fails if the operating system cannot start a thread.
 pub fn produce<T: Send + 'static>(
     name: &str,
     capacity: usize,
@@ -179,16 +183,16 @@ pub fn produce<T: Send + 'static>(
 pub struct Worker(Option<thread::JoinHandle<()>>);
 
 impl Worker {
-    /// Starts it.
+    /// Starts a worker thread that runs `work`.
     ///
     /// # Errors
-    /// The host is simulated, or the system starts no thread.
+    /// Fails in a simulation, or if the operating system cannot start a thread.
     pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<Self> {
         require_os()?;
         Builder::new().name(name.into()).spawn(work).map(Some).map(Self)
     }
 
-    /// Ends its current or next pause.
+    /// Ends the worker's current or next [`Worker::pause`].
     pub fn wake(&self) {
         self.0.iter().for_each(|worker| worker.thread().unpark());
     }
@@ -202,8 +206,10 @@ impl Worker {
 impl Drop for Worker {
     fn drop(&mut self) {
         self.wake();
-        // During a panic, nobody may have told it to end.
-        if let Some(worker) = self.0.take().filter(|_| !thread::panicking()) {
+        // Do not wait during a panic, because the worker may never have been told to stop.
+        if let Some(worker) = self.0.take()
+            && !thread::panicking()
+        {
             let _ = worker.join();
         }
     }
@@ -212,7 +218,7 @@ impl Drop for Worker {
 /// Starts a thread with an event loop of its own, which never ends.
 ///
 /// # Errors
-/// The system's error.
+/// Fails if the runtime or its thread cannot be created.
 pub fn event_loop(name: &str) -> io::Result<Handle> {
     if current().is_some() {
         return Ok(Handle::current());

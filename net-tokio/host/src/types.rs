@@ -1,14 +1,14 @@
-//! What the modules of all operating systems take and return.
+//! The types that the implementations for all operating systems share.
 
 use std::{
     net::{Ipv6Addr, SocketAddr},
     time::Duration,
 };
 
-/// Something that not every system can do.
+/// A feature that not every operating system supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
-    /// A Raft log on disk.
+    /// Running as a server, with a Raft log on disk.
     Server,
     /// The service mesh proxy.
     Proxy,
@@ -40,65 +40,65 @@ pub enum Stop {
 /// What a service tells the service manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotifyState<'a> {
-    /// It has started, or has finished a reload.
+    /// The service has started, or has finished a reload.
     Ready,
     /// A reload begins.
     Reloading,
-    /// It shuts down.
+    /// The service is shutting down.
     Stopping,
     /// A text for operators.
     Status(&'a str),
     /// The start needs this much more time.
     ExtendTimeout(Duration),
-    /// Its event loop runs.
+    /// A keepalive, which shows that the service's event loop still runs.
     Watchdog,
-    /// Another process has taken over.
+    /// The process with this ID has taken over as the service's main process.
     MainPid(u32),
 }
 
-/// The state of another service.
+/// The state of a Windows service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServiceState {
-    /// It runs.
+    /// The service is running.
     Running,
-    /// It is starting, stopping, pausing or resuming.
+    /// The service is starting, stopping, pausing or resuming.
     Changing,
-    /// It is paused.
+    /// The service is paused.
     Paused,
-    /// It does not run.
+    /// The service is not running.
     Stopped,
 }
 
 /// What happens to a terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TerminalEvent {
-    /// Its window has another size.
+    /// The terminal's window was resized.
     Resized,
-    /// Ctrl-Z.
+    /// The user pressed Ctrl-Z.
     Suspended,
 }
 
-/// An account.
+/// A Unix user account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct User {
-    /// Its ID.
+    /// The user ID.
     pub id: u32,
-    /// The ID of its primary group.
+    /// The ID of the user's primary group.
     pub group: u32,
 }
 
 /// The size and use of a file system, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// Its size. Some network file systems report 0.
+    /// The size of the file system. Some network file systems report 0.
     pub total: u64,
-    /// What is not in use.
+    /// The free space, including what is reserved for root.
     pub free: u64,
-    /// The part of it that ordinary users may fill.
+    /// The free space that ordinary users may fill.
     pub available: u64,
 }
 
-/// What this process uses. `None`: the system does not say.
+/// The resource usage of this process. A field is `None` if the system does not report it.
 #[derive(Clone, Copy, Debug, Default)]
 #[allow(missing_docs, reason = "they have the names and meanings of Prometheus's metrics")]
 pub struct Usage {
@@ -116,7 +116,7 @@ pub struct Usage {
 pub struct Resources {
     /// Physical memory in bytes.
     pub memory: u64,
-    /// The part of it that programs can still get.
+    /// The memory that programs can still get, in bytes.
     pub available_memory: u64,
     /// Time since the boot.
     pub uptime: Duration,
@@ -125,11 +125,11 @@ pub struct Resources {
 /// A TCP socket that listens, or a UDP socket that is not connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListeningSocket {
-    /// Its own address and port.
+    /// The local address and port.
     pub address: SocketAddr,
-    /// The ID of the user who has created it. Only Linux tells this and the next.
+    /// The ID of the user who created the socket. Always 0 outside Linux.
     pub user: u32,
-    /// The number under which processes have it open.
+    /// The socket's inode, which identifies it among a process's open files. 0 outside Linux.
     pub inode: u64,
 }
 
@@ -138,7 +138,7 @@ pub struct ListeningSocket {
 pub enum Delivery {
     /// Nothing waits to be sent or acknowledged, so a reset would discard nothing.
     Complete,
-    /// Some wait. The number changes when the other end takes more.
+    /// Bytes are unsent or unacknowledged. The value is opaque, and changes with any progress.
     Pending(u64),
     /// The other host has stopped answering.
     Unanswered,
@@ -154,7 +154,7 @@ pub const SOURCES_V6: Ipv6Addr = Ipv6Addr::new(0xfd71, 0x756f, 0x7261, 0x7465, 0
 /// Who has opened a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owner {
-    /// `None`: the socket is closed, and some kernels then say that it was root.
+    /// The user ID, or `None` for a closed socket, which some kernels wrongly attribute to root.
     pub user: Option<u32>,
     /// The inode of the control group, or 0.
     pub group: u64,

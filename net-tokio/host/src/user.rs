@@ -23,8 +23,8 @@ pub fn name_of(id: u32) -> Option<String> {
     require_os().ok().and_then(|()| sys::user_name(id))
 }
 
-/// The file, or the directory above it, whose mode keeps a user from reading a path. `None`: there
-/// is none, or that is not known.
+/// The file or parent directory whose mode keeps `user` from reading `path`. Returns `None` if no
+/// such obstacle is known.
 #[doc(hidden)]
 pub fn closed_to(user: User, path: &Path) -> Option<PathBuf> {
     require_os().ok().and_then(|()| sys::closed_to(user, path))

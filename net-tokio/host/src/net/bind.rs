@@ -17,7 +17,7 @@ const BACKLOG: i32 = 1024;
 /// port. The agent uses [`super::TcpListener::bind`].
 ///
 /// # Errors
-/// The system's error.
+/// Fails if the address is in use or cannot be bound, and always in a simulation.
 pub fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
     let socket = bind(addr, Type::STREAM, Protocol::TCP)?;
     socket.listen(BACKLOG)?;
@@ -36,7 +36,7 @@ pub(super) fn bind(addr: SocketAddr, kind: Type, protocol: Protocol) -> io::Resu
             (socket, if all { any } else { addr })
         }
         Err(e) if addr.is_ipv6() => return Err(e),
-        // Also on hosts without IPv6.
+        // An IPv4 socket serves a specific IPv4 address, and `0.0.0.0` on a host without IPv6.
         _ => (Socket::new(Domain::IPV4, kind, Some(protocol))?, addr),
     };
     if kind == Type::STREAM {
@@ -53,11 +53,11 @@ pub fn bind_multicast(group: (Ipv4Addr, u16), own: IpAddr) -> io::Result<UdpSock
     require_os()?;
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_nonblocking(true)?;
-    // Other programs on this host listen there, too.
+    // Share the port, because other programs on this host may listen to the same group.
     socket.set_reuse_address(true)?;
-    // On Unix, this socket takes nothing that is sent to one of them alone.
+    // On Unix, bind the group's address, so as not to steal unicast packets from those programs.
     let ip = sys::multicast_bind_address(group.0);
-    // Windows checks the interface only on a bound socket.
+    // Bind before choosing the interface, because Windows validates it only on a bound socket.
     socket.bind(&SocketAddr::from((ip, group.1)).into())?;
     let network = match own {
         IpAddr::V4(own) if socket.set_multicast_if_v4(&own).is_ok() => own,

@@ -11,9 +11,9 @@ use crate::{simulated::current, sys};
 /// An interface, or one of its addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interface {
-    /// Its name.
+    /// The name of the interface, such as `eth0`.
     pub name: String,
-    /// Its state.
+    /// The flags of the interface, such as up or loopback.
     pub flags: InterfaceFlags,
     /// An IP address, with the length of its network's prefix.
     pub address: Option<(IpAddr, u8)>,
@@ -32,7 +32,7 @@ pub fn interfaces() -> Vec<Interface> {
     all.map(|(name, flags, address)| Interface { name, flags, address }).collect()
 }
 
-/// Tries to bind an address. [`io::ErrorKind::AddrNotAvailable`]: this host does not have it.
+/// Tries to bind `ip`. Fails with [`io::ErrorKind::AddrNotAvailable`] if it is not a local address.
 pub fn check_local(ip: IpAddr) -> io::Result<()> {
     match current() {
         Some(host) => host.bind_udp((ip, 0).into()).map(drop),
@@ -55,7 +55,7 @@ pub(super) fn any_for(to: SocketAddr) -> SocketAddr {
 pub fn source_for(to: SocketAddr) -> io::Result<IpAddr> {
     if let Some(host) = current() {
         let routed = host.addresses().into_iter().find(|own| own.is_ipv4() == to.is_ipv4());
-        let source = Some(to.ip()).filter(|ip| is_local(*ip)).or(routed);
+        let source = if is_local(to.ip()) { Some(to.ip()) } else { routed };
         return source.ok_or_else(|| io::ErrorKind::NetworkUnreachable.into());
     }
     let socket = UdpSocket::bind(any_for(to))?;

@@ -25,9 +25,9 @@ use crate::{
 /// A socket that accepts connections.
 #[derive(Debug)]
 pub enum TcpListener {
-    /// Of the operating system.
+    /// A listener of the operating system.
     Os(tokio::net::TcpListener),
-    /// Of a simulated host.
+    /// A listener in the simulator.
     Simulated(Box<dyn simulated::Listener>),
 }
 
@@ -40,7 +40,7 @@ impl TcpListener {
         }
     }
 
-    /// Its address.
+    /// The address to which the listener is bound.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Os(listener) => listener.local_addr(),
@@ -66,15 +66,15 @@ impl TcpListener {
 /// A connection.
 #[derive(Debug)]
 pub enum TcpStream {
-    /// Of the operating system.
+    /// A connection of the operating system.
     Os(tokio::net::TcpStream),
-    /// Of a simulated host.
+    /// A connection in the simulator.
     Simulated(Arc<dyn simulated::Stream>),
 }
 
-/// The direction of a connection that reads.
+/// The reading half of a connection.
 pub type ReadHalf = Box<dyn AsyncRead + Send + Sync + Unpin>;
-/// The direction of a connection that writes. Dropping it ends that direction.
+/// The writing half of a connection. Dropping it shuts down the sending direction.
 pub type WriteHalf = Box<dyn AsyncWrite + Send + Sync + Unpin>;
 
 impl TcpStream {
@@ -83,7 +83,8 @@ impl TcpStream {
         Self::connect_from(to, None).await
     }
 
-    /// The same from a certain address, if this host has it. Behind NAT, it has not.
+    /// Opens a connection from the address `source`. If this host does not have that address, as
+    /// behind NAT, the system chooses one.
     pub async fn connect_from(to: SocketAddr, source: Option<IpAddr>) -> io::Result<Self> {
         let source = source.filter(|ip| ip.is_ipv4() == to.is_ipv4());
         if let Some(connecting) = current().map(|host| host.connect(to, source)) {
@@ -102,7 +103,7 @@ impl TcpStream {
     /// The operating system's socket.
     ///
     /// # Errors
-    /// The host is simulated.
+    /// Fails if the connection is simulated.
     pub fn into_os(self) -> io::Result<tokio::net::TcpStream> {
         match self {
             Self::Os(stream) => Ok(stream),
@@ -110,7 +111,7 @@ impl TcpStream {
         }
     }
 
-    /// Its own address.
+    /// The local address of the connection.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Os(stream) => stream.local_addr(),
@@ -126,7 +127,7 @@ impl TcpStream {
         }
     }
 
-    /// Reads bytes, which stay for the next read.
+    /// Reads bytes without consuming them.
     pub async fn peek(&self, out: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Os(stream) => stream.peek(out).await,
@@ -138,7 +139,7 @@ impl TcpStream {
         }
     }
 
-    /// Sends small messages at once.
+    /// Sets `TCP_NODELAY`, so that small messages are sent at once.
     pub fn set_nodelay(&self) -> io::Result<()> {
         match self {
             Self::Os(stream) => stream.set_nodelay(true),
@@ -146,7 +147,7 @@ impl TcpStream {
         }
     }
 
-    /// Lets the other end get a reset when this is dropped.
+    /// Makes dropping the stream send a TCP reset.
     pub fn set_zero_linger(&self) -> io::Result<()> {
         match self {
             Self::Os(stream) => stream.set_zero_linger(),
@@ -157,8 +158,8 @@ impl TcpStream {
         }
     }
 
-    /// Sends small messages at once, and closes the connection after this time if the other host
-    /// does not answer at all.
+    /// Sets `TCP_NODELAY` and keepalives, so that the connection closes once the peer has been
+    /// unresponsive for `silence`.
     pub fn set_silence_timeout(&self, silence: Duration) -> io::Result<()> {
         match self {
             Self::Os(stream) => {
@@ -166,8 +167,8 @@ impl TcpStream {
                 let interval = (silence / 8).max(Duration::from_secs(1));
                 let keepalive = TcpKeepalive::new().with_time(silence / 2).with_interval(interval);
                 let set = |keepalive| SockRef::from(stream).set_tcp_keepalive(&keepalive);
-                // Only on Linux does the user timeout end the probes. Windows Server 2016 cannot
-                // limit their number.
+                // Limit the number of probes, because only on Linux does the user timeout end them.
+                // Windows Server 2016 rejects that limit, so retry without it.
                 set(keepalive.clone().with_retries(4)).or_else(|_| set(keepalive))?;
             }
             Self::Simulated(stream) => stream.set_timeout(Timeout::Keepalive(silence)),
@@ -185,7 +186,7 @@ impl TcpStream {
         }
     }
 
-    /// A way to set options after the stream was passed on. It keeps the connection open.
+    /// A handle for setting options after the stream has been moved. It keeps the connection open.
     pub fn options(&self) -> io::Result<SocketOptions> {
         match self {
             Self::Os(stream) => SockRef::from(stream).try_clone().map(SocketOptions::Os),
@@ -193,7 +194,7 @@ impl TcpStream {
         }
     }
 
-    /// Its two directions.
+    /// Splits the connection into its reading and writing halves.
     pub fn into_split(self) -> (ReadHalf, WriteHalf) {
         match self {
             Self::Os(stream) => {
@@ -207,17 +208,17 @@ impl TcpStream {
     }
 }
 
-/// See [`TcpStream::options`].
+/// A second handle to a connection, for setting its options. See [`TcpStream::options`].
 #[derive(Debug)]
 pub enum SocketOptions {
-    /// Of the operating system.
+    /// A duplicate of the operating system's socket.
     Os(socket2::Socket),
-    /// Of a simulated host.
+    /// A connection in the simulator.
     Simulated(Arc<dyn simulated::Stream>),
 }
 
 impl SocketOptions {
-    /// See [`TcpStream::set_user_timeout`].
+    /// Closes the connection if sent data stays unacknowledged for `time`.
     pub fn set_user_timeout(&self, time: Duration) -> io::Result<()> {
         match self {
             Self::Os(socket) => set_user_timeout(socket, time),

@@ -1,7 +1,7 @@
 //! UDP sockets.
 //!
 //! A host can have several addresses. A reply must leave from the one that was asked, because the
-//! client drops it otherwise. The system alone uses the first address of the route to the client.
+//! client drops it otherwise. By default, the system would pick the source address by the route.
 
 use std::{
     future::poll_fn,
@@ -33,7 +33,7 @@ impl DatagramSocket {
     /// Binds a socket.
     ///
     /// # Errors
-    /// The system's error.
+    /// Fails if the address is in use or cannot be bound.
     pub fn bind(addr: SocketAddr) -> io::Result<Self> {
         match current() {
             Some(host) => host.bind_udp(addr).map(Inner::Simulated).map(Self),
@@ -44,7 +44,7 @@ impl DatagramSocket {
     /// The tokio socket.
     ///
     /// # Panics
-    /// On a simulated host.
+    /// Panics in a simulation, which has no tokio sockets.
     pub const fn socket(&self) -> &UdpSocket {
         match &self.0 {
             Inner::Os(os) => &os.socket,
@@ -52,7 +52,7 @@ impl DatagramSocket {
         }
     }
 
-    /// Its address.
+    /// The address to which the socket is bound.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match &self.0 {
             Inner::Os(os) => os.socket.local_addr(),
@@ -68,10 +68,11 @@ impl DatagramSocket {
         }
     }
 
-    /// The same socket for threads. Afterwards, this one can only `recv` and `send`.
+    /// A handle through which threads use this socket in batches. The socket becomes blocking, so
+    /// afterwards only `recv` and `send` may be called on `self`.
     ///
     /// # Errors
-    /// This system has no batches, or the system's error.
+    /// Fails if `recvmmsg` is unavailable, as outside Linux, or if the socket cannot be duplicated.
     pub fn for_batches(&self) -> io::Result<sys::BatchSocket> {
         match &self.0 {
             Inner::Os(os) => sys::BatchSocket::new(&os.socket),
@@ -92,8 +93,8 @@ impl DatagramSocket {
     /// The length and the sender of the next datagram.
     ///
     /// # Errors
-    /// `WouldBlock` only if the kernel's buffer is empty. The runtime alone may report this too
-    /// early after the process was paused.
+    /// Returns `WouldBlock` only if the kernel's buffer is really empty. tokio's readiness flag is
+    /// not trusted, because it can be stale after the process was paused.
     pub fn try_recv_from(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         match &self.0 {
             Inner::Os(os) => sys::try_recv_from(&os.socket, buf),
@@ -198,9 +199,10 @@ impl UdpClient {
 #[derive(Debug)]
 struct OsSocket {
     socket: UdpSocket,
-    /// An IPv6 socket needs IPv4 addresses in their mapped form.
+    /// Whether this is an IPv6 socket, which needs IPv4 addresses in their mapped form.
     is_v6: bool,
-    /// Other sockets name no source address. On macOS, that would bind them to all addresses.
+    /// Whether the socket is bound to all addresses. Only then do sends name a source address,
+    /// because on macOS that would rebind any other socket to all addresses.
     is_wildcard: bool,
 }
 
@@ -216,8 +218,8 @@ impl OsSocket {
         use io::ErrorKind::{AddrNotAvailable, InvalidInput, NetworkUnreachable};
         // An address of the other family cannot be the source.
         let source = source.filter(|s| s.is_ipv4() == to.ip().to_canonical().is_ipv4());
-        let source = source.filter(|_| self.is_wildcard);
-        // What the system says about an address that this host does not have.
+        let source = if self.is_wildcard { source } else { None };
+        // These errors mean that this host no longer has the source address.
         let is_gone = |e: &io::Error| {
             matches!(e.kind(), AddrNotAvailable | InvalidInput | NetworkUnreachable)
         };
@@ -264,7 +266,7 @@ mod tests {
                 _ => &["127.0.0.1", "127.0.0.2"],
             };
             for to in asked.iter().map(|a| a.parse().unwrap()) {
-                // Other systems have only one loopback address.
+                // Skip addresses that cannot be bound: macOS, for one, lacks 127.0.0.2.
                 if std::net::UdpSocket::bind((to, 0)).is_ok() {
                     assert_eq!(answered_by(&server, to).await, to, "{any}");
                 }

@@ -41,7 +41,7 @@ pub const SYSLOG_SOCKET: &str = "/dev/log";
 pub const HAS_LOOPBACK_RANGE: bool = true;
 /// Whether socket options have the numbers of Linux, which Envoy's configuration contains.
 pub const HAS_LINUX_SOCKET_OPTIONS: bool = true;
-/// Opens a directory only to pass through it.
+/// The flag that opens a directory only for path lookups, which needs no read permission.
 pub(super) const SEARCH_ONLY: OFlags = OFlags::PATH;
 /// Whether a dual-stack socket takes an IPv4 source address as `IPV6_PKTINFO`.
 pub(super) const MAPS_SOURCE_ADDRESS: bool = true;
@@ -72,7 +72,7 @@ pub(crate) fn set_user_timeout(socket: &Socket, time: Duration) -> io::Result<()
 /// minute, and run out.
 pub fn defer_port_choice(socket: &TcpSocket) -> io::Result<()> {
     match setsockopt(socket, sockopt::IpBindAddressNoPort, &true) {
-        // Emulators lack the option.
+        // Carry on without the option, which emulators lack.
         Err(Errno::ENOPROTOOPT) => Ok(()),
         done => Ok(done?),
     }
@@ -85,11 +85,12 @@ pub fn allow_any_source(socket: &TcpSocket) -> io::Result<()> {
 
 /// Whether sockets have the option `TCP_RTO_MAX_MS`.
 pub fn has_rto_max() -> bool {
-    // Linux has got this setting together with the option.
+    // The sysctl reveals the socket option, because Linux added both in the same release.
     Path::new("/proc/sys/net/ipv4/tcp_rto_max_ms").exists()
 }
 
-/// A file that is never on a disk, with the path at which the next program inherits it.
+/// Creates an in-memory file with `text`. Also returns the path under which a program that this
+/// process executes can open it.
 pub fn in_memory(name: &str, text: &str) -> io::Result<(File, String)> {
     let mut file = File::from(memfd_create(name, MemfdFlags::empty())?);
     file.write_all(text.as_bytes())?;
@@ -102,12 +103,12 @@ pub fn in_memory(name: &str, text: &str) -> io::Result<(File, String)> {
 pub fn end_with_parent(command: &mut Command) {
     let parent = getpid();
     let arrange = move || -> io::Result<()> {
-        // A sandbox may forbid it.
+        // Ignore a failure, because a sandbox may forbid this call.
         let _ = set_parent_process_death_signal(Some(Signal::TERM));
         let is_orphan = getppid().is_some_and(|now| now != parent);
         if is_orphan { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(()) }
     };
-    // SAFETY: it only makes two system calls, and allocates nothing.
+    // SAFETY: the closure only makes two system calls, and allocates nothing.
     unsafe { command.pre_exec(arrange) };
 }
 
@@ -144,7 +145,8 @@ pub(crate) fn resident_bytes() -> Option<u64> {
 
 pub(crate) fn usage() -> Usage {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // The name of the program can contain spaces and brackets.
+    // Skip to the last parenthesis, because the program name before it can contain anything. The
+    // field numbers below are those of proc(5).
     let fields: Vec<&str> = stat.rsplit(") ").next().unwrap_or_default().split(' ').collect();
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
     let ticks = clock_ticks_per_second() as f64;

@@ -23,7 +23,7 @@ pub const SYSLOG_SOCKET: &str = "/var/run/syslog";
 pub const HAS_LOOPBACK_RANGE: bool = false;
 pub(super) const SEARCH_ONLY: OFlags = OFlags::empty();
 pub(super) const MAPS_SOURCE_ADDRESS: bool = false;
-/// The default refuses datagrams of more than 9,216 bytes.
+/// The UDP send buffer to ask for, because the default refuses datagrams above 9,216 bytes.
 pub(super) const UDP_SEND_BUFFER: Option<usize> = Some(128 << 10);
 const TCP_RXT_CONNDROPTIME: i32 = 0x80;
 const OPEN_MAX: u32 = 10_240;
@@ -44,7 +44,8 @@ pub const fn lacks(feature: Feature) -> Option<&'static str> {
 
 pub(crate) fn set_user_timeout(socket: &Socket, time: Duration) -> io::Result<()> {
     let seconds = i32::try_from(time.as_millis().div_ceil(1000)).unwrap_or(i32::MAX);
-    let (socket, value) = (socket.as_raw_fd(), (&raw const seconds).cast());
+    let socket = socket.as_raw_fd();
+    let value = (&raw const seconds).cast();
     // SAFETY: the value has four bytes.
     match unsafe { libc::setsockopt(socket, libc::IPPROTO_TCP, TCP_RXT_CONNDROPTIME, value, 4) } {
         0 => Ok(()),
@@ -56,16 +57,18 @@ pub(super) fn socket_address(name: &OsStr) -> io::Result<net::SocketAddr> {
     net::SocketAddr::from_pathname(name)
 }
 
-/// A value of the kernel, padded with zeros.
+/// Reads a sysctl into `N` bytes, padded with zeros.
 fn sysctl<const N: usize>(name: &CStr) -> Option<[u8; N]> {
-    let (mut value, mut size) = ([0_u8; N], N);
+    let mut value = [0_u8; N];
+    let mut size = N;
     let to = value.as_mut_ptr().cast();
     // SAFETY: the kernel writes at most `size` bytes.
     let code = unsafe { libc::sysctlbyname(name.as_ptr(), to, &mut size, ptr::null_mut(), 0) };
     (code == 0).then_some(value)
 }
 
-/// The hard limit is usually infinite, which the soft limit cannot be.
+/// The highest possible soft limit of open files. The hard limit is usually infinite, but macOS
+/// caps the soft limit at `kern.maxfilesperproc`.
 pub(super) fn max_open_files(hard_limit: Option<u64>) -> Option<u64> {
     let most = sysctl(c"kern.maxfilesperproc").map_or(OPEN_MAX, u32::from_ne_bytes);
     Some(hard_limit.unwrap_or(u64::MAX).min(most.into()))
@@ -85,7 +88,8 @@ pub(crate) fn resources() -> Option<Resources> {
 }
 
 fn task() -> Option<libc::proc_taskallinfo> {
-    let (id, size) = (process::id().cast_signed(), size_of::<libc::proc_taskallinfo>() as i32);
+    let id = process::id().cast_signed();
+    let size = size_of::<libc::proc_taskallinfo>() as i32;
     // SAFETY: the structure has only numbers, and the kernel writes at most `size` bytes.
     unsafe {
         let mut info: libc::proc_taskallinfo = mem::zeroed();
@@ -110,7 +114,8 @@ pub(crate) fn usage() -> Usage {
     }
 }
 
-/// The format of the kernel's own list is private, and changes between versions.
+/// Lists listening sockets with `netstat`, because the kernel's own list has a private format that
+/// changes between versions.
 pub(crate) fn listening_sockets(is_tcp: bool) -> io::Result<Vec<ListeningSocket>> {
     let protocol = if is_tcp { "tcp" } else { "udp" };
     let output = Command::new("/usr/sbin/netstat").args(["-anl", "-p", protocol]).output()?;

@@ -1,4 +1,4 @@
-//! Stands in for what only Linux has.
+//! Stubs for macOS and Windows of the features that only Linux has.
 
 use std::{fs::File, io, net::SocketAddr, time::Duration};
 

@@ -1,11 +1,11 @@
-//! Windows.
+//! The Windows implementation of the operating-system layer.
 
 mod absent;
 mod fs;
-mod host;
 mod net;
 mod process;
 mod service;
+mod system;
 mod terminal;
 mod udp;
 mod user;
@@ -13,14 +13,14 @@ mod user;
 use std::{ffi::OsStr, io, os::windows::ffi::OsStrExt as _};
 
 pub(crate) use self::udp::*;
-pub use self::{absent::*, fs::*, host::*, net::*, process::*, service::*, terminal::*, user::*};
+pub use self::{absent::*, fs::*, net::*, process::*, service::*, system::*, terminal::*, user::*};
 
-/// The result of a function that returns 0 after an error.
+/// Converts the result of a Win32 function that returns 0 on failure and sets the last error.
 fn check(result: i32) -> io::Result<()> {
     if result == 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// The result of a function that returns its error.
+/// Converts the result of a Win32 function that returns an error code, or 0 on success.
 fn check_code(code: u32) -> io::Result<()> {
     if code == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(code.cast_signed())) }
 }

@@ -1,5 +1,5 @@
-//! A UDP server's datagrams, several per system call. nix's `sendmmsg` cannot give each reply its
-//! own source address.
+//! Receives and sends several UDP datagrams per system call. This module calls libc directly,
+//! because nix's `sendmmsg` cannot give each reply its own source address.
 
 use std::{
     io,
@@ -21,20 +21,20 @@ use crate::{simulated::Received, sys::send_now};
 
 const BATCH_DATAGRAMS: usize = 16;
 
-/// A UDP socket for threads. It is in no event loop, which would wake up for each datagram.
+/// A blocking UDP socket for worker threads, which avoids an event loop's wakeup per datagram.
 #[derive(Debug)]
 pub struct BatchSocket(Socket);
 
 impl BatchSocket {
     pub(crate) fn new(socket: &UdpSocket) -> io::Result<Self> {
         let this = Self(SockRef::from(socket).try_clone()?);
-        // Sandboxes can lack the call or the flag.
-        // SAFETY: there is no header.
+        // Probe with an empty call, because a sandbox may lack `recvmmsg` or this flag.
+        // SAFETY: there are no headers, so the kernel accesses no memory.
         unsafe { this.recvmmsg(&mut [], libc::MSG_WAITFORONE) }?;
         this.0.set_nonblocking(false)?;
         match socket.local_addr()?.ip() {
             ip if ip.is_unspecified() => {}
-            // Replies can have only one source address.
+            // A socket bound to one address always replies from it, so it needs no packet info.
             IpAddr::V4(_) => setsockopt(socket, sockopt::Ipv4PacketInfo, &false)?,
             IpAddr::V6(_) => setsockopt(socket, sockopt::Ipv6RecvPacketInfo, &false)?,
         }
@@ -43,22 +43,24 @@ impl BatchSocket {
 
     /// Ends the waiting in [`Batch::receive`] and [`Batch::send`], now and in future.
     pub fn interrupt(&self) {
-        // Linux does it, and then reports that the socket is not connected.
+        // Ignore the error: Linux wakes the waiters, and then reports that UDP is not connected.
         let _ = self.0.shutdown(Shutdown::Both);
     }
 
     /// Sends one reply, without waiting.
     pub fn try_reply(&self, bytes: &[u8], request: Received) -> io::Result<()> {
         let send = |source| send_now(&self.0, bytes, request.from, source);
-        // The host may have lost the address.
+        // Retry without a source address, because the host may have lost the one that was asked.
         send(request.to).or_else(|_| send(None))
     }
 
     /// # Safety
     /// The headers point to memory of the stated sizes that nothing else uses.
     unsafe fn recvmmsg(&self, headers: &mut [mmsghdr], flags: i32) -> io::Result<usize> {
-        let (fd, first, count) = (self.0.as_raw_fd(), headers.as_mut_ptr(), headers.len() as u32);
-        // SAFETY: see above.
+        let fd = self.0.as_raw_fd();
+        let first = headers.as_mut_ptr();
+        let count = headers.len() as u32;
+        // SAFETY: the caller guarantees that the headers point to valid, exclusive memory.
         let received = unsafe { libc::recvmmsg(fd, first, count, flags as _, ptr::null_mut()) };
         Ok(Errno::result(received)? as usize)
     }
@@ -73,7 +75,7 @@ struct PacketInfo {
 
 /// The addresses of a datagram, as the kernel writes and reads them.
 struct Addresses {
-    /// `sockaddr_in` or `sockaddr_in6`.
+    /// The peer's address, as the bytes of a `sockaddr_in` or `sockaddr_in6`.
     peer: [u8; size_of::<libc::sockaddr_in6>()],
     local: PacketInfo,
 }
@@ -92,8 +94,8 @@ impl Addresses {
         SocketAddrV6::new(field::<16>(&self.peer, 8).into(), port, 0, scope).into()
     }
 
-    /// Also clears the index of the interface, so that the reply follows the routes. A link-local
-    /// source address needs it.
+    /// Returns the local address of a request, and clears its interface index so that the reply is
+    /// routed normally. A link-local address keeps the index, which it needs.
     fn take_local(&mut self) -> Option<IpAddr> {
         let PacketInfo { header, data } = &mut self.local;
         let (ip, index) = match (header.cmsg_level, header.cmsg_type) {
@@ -111,7 +113,8 @@ impl Addresses {
     fn attach(&mut self, header: &mut mmsghdr, part: &mut iovec, bytes: &mut [u8]) {
         *part = iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
         let header = &mut header.msg_hdr;
-        (header.msg_iov, header.msg_iovlen) = (part, 1);
+        header.msg_iov = part;
+        header.msg_iovlen = 1;
         header.msg_name = self.peer.as_mut_ptr().cast();
         header.msg_namelen = self.peer.len() as _;
         header.msg_control = (&raw mut self.local).cast();
@@ -125,24 +128,25 @@ pub struct Batch {
     received: Vec<Received>,
     replies: [Vec<u8>; BATCH_DATAGRAMS],
     addresses: [Addresses; BATCH_DATAGRAMS],
-    /// Their pointers are set before each system call.
+    /// The headers for `recvmmsg` and `sendmmsg`. Their pointers are set before each call.
     headers: [mmsghdr; BATCH_DATAGRAMS],
     parts: [iovec; BATCH_DATAGRAMS],
 }
 
 impl Batch {
-    /// Longer requests are cut.
+    /// Creates an empty batch. Requests longer than `max_request_bytes` will be truncated.
     pub fn new(max_request_bytes: usize) -> Self {
-        // SAFETY: they consist of numbers and raw pointers.
+        // SAFETY: these types consist of numbers and raw pointers, for which zero is valid.
         let (addresses, headers, parts) = unsafe { (zeroed(), zeroed(), zeroed()) };
-        let (requests, replies) = (vec![0; max_request_bytes * BATCH_DATAGRAMS], <_>::default());
+        let requests = vec![0; max_request_bytes * BATCH_DATAGRAMS];
+        let replies = <_>::default();
         Self { requests, received: Vec::new(), replies, addresses, headers, parts }
     }
 
-    /// Replaces the requests. Returns whether the batch is full.
+    /// Receives new requests in place of the previous ones. Returns whether the batch is full.
     ///
     /// # Errors
-    /// `WouldBlock` if there is none and `waits` is false, or the system's error.
+    /// Returns `WouldBlock` if no request is waiting and `waits` is false, or the socket's error.
     pub fn receive(&mut self, socket: &BatchSocket, waits: bool) -> io::Result<bool> {
         self.received.clear();
         let size = self.requests.len() / BATCH_DATAGRAMS;
@@ -201,8 +205,9 @@ impl Batch {
         if count == 0 {
             return 0;
         }
-        let (fd, flags) = (socket.0.as_raw_fd(), libc::MSG_NOSIGNAL as _);
-        // SAFETY: the first `count` headers have just been attached.
+        let fd = socket.0.as_raw_fd();
+        let flags = libc::MSG_NOSIGNAL as _;
+        // SAFETY: `attach` has just pointed the first `count` headers to live buffers.
         let sent = unsafe { libc::sendmmsg(fd, self.headers.as_mut_ptr(), count, flags) };
         usize::try_from(sent).unwrap_or(0)
     }

@@ -20,9 +20,9 @@ use super::delivery::silence;
 pub struct Connection {
     /// The address of this end.
     pub local: SocketAddr,
-    /// That of the other one.
+    /// The address of the other end.
     pub peer: SocketAddr,
-    /// A process that has the socket, and its descriptor.
+    /// The ID of a process that has the socket open, and its file descriptor there.
     owner: Option<(i32, i32)>,
 }
 
@@ -45,7 +45,7 @@ fn parse(line: &str) -> Option<Connection> {
 }
 
 impl Connection {
-    /// Lists them. It blocks the thread.
+    /// Lists all established TCP connections by running `ss`. Blocks the thread.
     pub fn all() -> io::Result<Vec<Self>> {
         let listed = Command::new("ss").args(["-Htnp", "state", "established"]).output();
         let listed = listed.ok().filter(|output| output.status.success());
@@ -53,7 +53,7 @@ impl Connection {
         Ok(String::from_utf8_lossy(&listed.stdout).lines().filter_map(parse).collect())
     }
 
-    /// `None`: it is closed, or no process has it.
+    /// Duplicates the socket from its process. Returns `None` if it is closed or has no process.
     fn socket(&self) -> io::Result<Option<Socket>> {
         let owner = self.owner.and_then(|(process, fd)| Some((Pid::from_raw(process)?, fd)));
         let Some((process, fd)) = owner else { return Ok(None) };
@@ -65,18 +65,18 @@ impl Connection {
             Err(Errno::SRCH | Errno::BADF) => return Ok(None),
             other => other.map(Socket::from).map_err(refused)?,
         };
-        // The descriptor may have got another use.
+        // Compare the addresses, because the descriptor may have been reused since `ss` ran.
         let read = |addr: io::Result<SockAddr>| addr.ok()?.as_socket().map(canonical);
         let ends = read(socket.local_addr()).zip(read(socket.peer_addr()));
         Ok((ends == Some((self.local, self.peer))).then_some(socket))
     }
 
-    /// Closes it, unless data has arrived within `time`. Returns whether it is closed.
+    /// Closes the connection, unless data has arrived within `time`. Returns whether it is closed.
     pub fn close_if_silent(&self, time: Duration) -> io::Result<bool> {
         let Some(socket) = self.socket()? else { return Ok(true) };
         let is_silent = silence(&socket) >= time;
         if is_silent {
-            // This fails only if it is closed already.
+            // The shutdown fails only if the connection is already closed.
             let _ = socket.shutdown(Shutdown::Both);
         }
         Ok(is_silent)
@@ -91,7 +91,8 @@ mod tests {
     fn the_name_of_a_process_does_not_confuse_the_list() {
         let line =
             r#"0 0 [::ffff:10.0.0.1]:8500 10.0.0.2%lo:4 users:((",pid=1,fd=2",pid=7,fd=9)) "#;
-        let (local, peer) = (([10, 0, 0, 1], 8500).into(), ([10, 0, 0, 2], 4).into());
+        let local = ([10, 0, 0, 1], 8500).into();
+        let peer = ([10, 0, 0, 2], 4).into();
         assert_eq!(parse(line), Some(Connection { local, peer, owner: Some((7, 9)) }));
         assert_eq!(parse("0 0 [::1]:1 [::1]:2").unwrap().owner, None);
     }

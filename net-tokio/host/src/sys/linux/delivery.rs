@@ -7,12 +7,14 @@ use tokio::net::TcpStream;
 
 use crate::types::Delivery;
 
-/// Retransmissions or window probes in a row that a dead host has missed. A receiver that
-/// does not read is probed only every two minutes, and one probe can get lost.
+/// How many retransmissions or window probes in a row a peer must miss to count as dead. Silence
+/// alone is not enough: a live peer that does not read is probed only every two minutes, and one
+/// probe can get lost.
 const MIN_MISSED: u8 = 3;
 const TCP_CLOSE: u8 = 7;
 
-/// The beginning of the kernel's `struct tcp_info`. That of glibc lacks the last field.
+/// The beginning of the kernel's `struct tcp_info`, declared here because glibc's version lacks
+/// `notsent_bytes`.
 #[repr(C)]
 #[derive(Default)]
 struct TcpInfo {
@@ -42,19 +44,22 @@ impl TcpInfo {
     }
 }
 
-/// What has become of the bytes that were written. `timeout`: the silence of a dead host.
+/// Whether the peer has acknowledged the bytes written to `stream`. A peer that misses packets and
+/// is silent for `timeout` counts as dead.
 pub fn delivery(stream: &TcpStream, timeout: Duration) -> Delivery {
     read(stream).delivery(timeout.as_millis() as u32)
 }
 
-/// The time since data has arrived.
+/// The time since data last arrived on a connection.
 pub(super) fn silence(stream: &impl AsRawFd) -> Duration {
     Duration::from_millis(read(stream).last_data_recv.into())
 }
 
 fn read(stream: &impl AsRawFd) -> TcpInfo {
-    let (mut info, mut size) = (TcpInfo::default(), size_of::<TcpInfo>() as libc::socklen_t);
-    let (socket, to) = (stream.as_raw_fd(), (&raw mut info).cast());
+    let mut info = TcpInfo::default();
+    let mut size = size_of::<TcpInfo>() as libc::socklen_t;
+    let socket = stream.as_raw_fd();
+    let to = (&raw mut info).cast();
     // SAFETY: the kernel writes at most `size` bytes, and all values of the fields are valid.
     // After an error they are 0, which means that nothing waits.
     unsafe { libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, to, &raw mut size) };

@@ -14,14 +14,14 @@ pub(crate) fn listening_sockets(is_tcp: bool) -> io::Result<Vec<Socket>> {
         let path = format!("/proc/net/{}{version}", if is_tcp { "tcp" } else { "udp" });
         let named = |e: io::Error| io::Error::new(e.kind(), format!("cannot read {path}: {e}"));
         let file = match File::open(&path) {
-            // IPv6 is turned off.
+            // The IPv6 table is missing if IPv6 is turned off.
             Err(e) if e.kind() == io::ErrorKind::NotFound && !version.is_empty() => continue,
             file => file.map_err(named)?,
         };
         for line in BufReader::new(file).lines().skip(1) {
             match parse(&line.map_err(named)?, is_tcp) {
                 Some(socket) => all.push(socket),
-                // Listeners come first. A busy host has millions of connections behind them.
+                // Stop at the first connection: listeners come first, and millions may follow.
                 None if is_tcp => break,
                 None => {}
             }
@@ -30,15 +30,16 @@ pub(crate) fn listening_sockets(is_tcp: bool) -> io::Result<Vec<Socket>> {
     Ok(all)
 }
 
-/// Reads a line of the list. `None`: it is a connection.
+/// Parses a line of `/proc/net/tcp` or `udp`. Returns `None` unless the socket is listening.
 fn parse(line: &str, is_tcp: bool) -> Option<Socket> {
     let words: Vec<_> = line.split_whitespace().collect();
     let [_, own, _, state, _, _, _, user, _, inode, ..] = words[..] else { return None };
-    if state != if is_tcp { "0A" } else { "07" } {
+    let listening_state = if is_tcp { "0A" } else { "07" };
+    if state != listening_state {
         return None;
     }
     let (ip, port) = own.split_once(':')?;
-    // Each four bytes are written as a number of this processor.
+    // The kernel prints the address as 32-bit words in native byte order.
     let mut bytes = Vec::new();
     for at in (0..ip.len()).step_by(8) {
         bytes.extend(u32::from_str_radix(ip.get(at..at + 8)?, 16).ok()?.to_ne_bytes());

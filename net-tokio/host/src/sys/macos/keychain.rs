@@ -15,9 +15,10 @@ const FOUNDATION: &CStr = c"/System/Library/Frameworks/CoreFoundation.framework/
 
 type Object = *const c_void;
 
-/// OpenSSL's variables replace the system's CAs, as on the other systems.
+/// The trusted CAs in DER. As on other systems, `SSL_CERT_FILE` and `SSL_CERT_DIR` override them.
 pub(crate) fn trusted_cas() -> Vec<Vec<u8>> {
-    let (file, dirs) = (env::var_os("SSL_CERT_FILE"), env::var_os("SSL_CERT_DIR"));
+    let file = env::var_os("SSL_CERT_FILE");
+    let dirs = env::var_os("SSL_CERT_DIR");
     if file.is_none() && dirs.is_none() {
         return anchors().unwrap_or_else(|| read("/etc/ssl/cert.pem".into()));
     }
@@ -32,7 +33,7 @@ fn read(path: PathBuf) -> Vec<Vec<u8>> {
 }
 
 /// # Safety
-/// `F` is the type of a pointer to this function.
+/// `F` must be the function pointer type of the symbol `name`.
 unsafe fn load<F>(library: &CStr, name: &CStr) -> Option<F> {
     // SAFETY: both names end with a zero, and the library is never unloaded.
     unsafe {
@@ -57,7 +58,8 @@ fn anchors() -> Option<Vec<Vec<u8>>> {
         let bytes: unsafe extern "C" fn(Object) -> *const u8 =
             load(FOUNDATION, c"CFDataGetBytePtr")?;
         let release: unsafe extern "C" fn(Object) = load(FOUNDATION, c"CFRelease")?;
-        let (mut array, mut all) = (ptr::null(), Vec::new());
+        let mut array = ptr::null();
+        let mut all = Vec::new();
         if copy_all(&mut array) != 0 || array.is_null() {
             return None;
         }

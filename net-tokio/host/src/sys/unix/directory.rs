@@ -30,7 +30,7 @@ use rustix::{
 const MAX_LINKS: u32 = 40;
 const NO_FOLLOW: OFlags = OFlags::NOFOLLOW.union(OFlags::CLOEXEC);
 const READ: OFlags = NO_FOLLOW.union(OFlags::DIRECTORY).union(OFlags::RDONLY);
-/// Passing through a directory needs no permission to list it.
+/// The flags for opening a directory on the way to another. On Linux, they need no read permission.
 const SEARCH: OFlags = READ.union(crate::sys::SEARCH_ONLY);
 
 /// An open directory.
@@ -47,7 +47,7 @@ impl Directory {
         Self(openat(CWD, start, SEARCH, Mode::empty())?).walk(path, creates, &mut 0)
     }
 
-    /// `links` counts the symbolic links that were followed.
+    /// Opens `path` one component at a time. `links` counts the symbolic links followed so far.
     fn walk(self, path: &Path, creates: bool, links: &mut u32) -> io::Result<Self> {
         path.iter().try_fold(self, |dir, name| {
             match statat(&dir.0, name, AtFlags::SYMLINK_NOFOLLOW) {
@@ -122,13 +122,15 @@ impl Directory {
         Ok(openat(&self.0, name, flags, Mode::RUSR | Mode::WUSR)?.into())
     }
 
-    /// Opens a regular file or a directory for reading. Only root's links lead elsewhere.
+    /// Opens a regular file or a directory for reading. Follows a symbolic link only if root owns
+    /// both the link and this directory.
     pub(crate) fn open_file(&self, name: &OsStr) -> io::Result<File> {
         let refuse = || {
             let why = "another user has put a link or a special file in its place; remove that";
             Err(io::Error::other(why))
         };
-        let (dir, entry) = (fstat(&self.0)?, statat(&self.0, name, AtFlags::SYMLINK_NOFOLLOW)?);
+        let dir = fstat(&self.0)?;
+        let entry = statat(&self.0, name, AtFlags::SYMLINK_NOFOLLOW)?;
         let is_link = FileType::from_raw_mode(entry.st_mode) == FileType::Symlink;
         if is_link && (dir.st_uid, entry.st_uid) != (0, 0) {
             return refuse();
@@ -152,17 +154,17 @@ impl Directory {
         group: Option<u32>,
     ) -> io::Result<()> {
         let temporary = format!("{name}.tmp");
-        // If it stays, the next call says so.
+        // Remove a leftover temporary file. If that fails, `create_file` reports the problem.
         let _ = self.remove_file(temporary.as_ref());
         let mut file = self.create_file(&temporary)?;
-        // A user keeps the files in a directory of their own.
+        // If the directory's owner also owned the old file, give the new file to that user.
         let user = fstat(&self.0)?.st_uid;
         if statat(&self.0, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|old| old.st_uid == user) {
             let _ = fchown(&file, Some(user), None);
         }
         let is_shared = group.is_some() && fchown(&file, None, group).is_ok();
         let mode = if is_shared { mode | 0o040 } else { mode };
-        // Some file systems have no modes.
+        // Ignore a failure, because some file systems have no modes.
         let _ = file.set_permissions(Permissions::from_mode(mode));
         let written = file.write_all(bytes).and_then(|()| file.sync_all());
         let renamed = written.and_then(|()| Ok(renameat(&self.0, &temporary, &self.0, name)?));

@@ -16,7 +16,7 @@ use crate::{simulated::WriteOptions, types::DiskSpace};
 
 /// Where an installed agent has its configuration.
 pub const CONFIG_DIR: &str = "/etc/quorate.d";
-/// Where it has its data.
+/// The data directory of an installed agent.
 pub const DATA_DIR: &str = "/var/lib/quorate";
 
 pub(crate) fn open(path: &Path, write: Option<WriteOptions>) -> io::Result<File> {
@@ -28,7 +28,7 @@ pub(crate) fn open(path: &Path, write: Option<WriteOptions>) -> io::Result<File>
     }
     let file = options.open(path)?;
     if write.is_some_and(|write| write.secret) {
-        // It may have existed with another mode. Some file systems have no modes.
+        // Tighten the mode in case the file existed. This fails on file systems without modes.
         let _ = file.set_permissions(Permissions::from_mode(0o600));
     }
     Ok(file)
@@ -71,17 +71,17 @@ pub(crate) fn chown(path: &Path, user: Option<u32>, group: Option<u32>) -> io::R
     fs::lchown(path, user, group)
 }
 
-/// Sets the user and the group of an open file, as far as they are given. Not on Windows.
+/// Changes the user, group or both of an open file. Fails on Windows.
 pub fn set_owner(file: &File, user: Option<u32>, group: Option<u32>) -> io::Result<()> {
     fs::fchown(file, user, group)
 }
 
-/// Sets the mode of an open file, whatever the umask is. Not on Windows.
+/// Sets the mode of an open file, whatever the umask is. Fails on Windows.
 pub fn set_mode(file: &File, mode: u32) -> io::Result<()> {
     file.set_permissions(Permissions::from_mode(mode))
 }
 
-/// Whether this process may write to a file, or create files in a directory. Nothing changes.
+/// Checks, without writing, that this process may write a file or create files in a directory.
 pub fn check_writable(path: &Path) -> io::Result<()> {
     let search = if path.is_dir() { Access::EXEC_OK } else { Access::empty() };
     Ok(access(path, Access::WRITE_OK | search)?)
@@ -98,7 +98,7 @@ pub(crate) fn lock_of(dir: &Path) -> io::Result<File> {
     File::open(dir)
 }
 
-/// Whatever the umask, other users cannot add files.
+/// Creates a directory and its parents. They are never world-writable, whatever the umask.
 pub(crate) fn create_dir_all(path: &Path) -> io::Result<()> {
     std::os::unix::fs::DirBuilderExt::mode(DirBuilder::new().recursive(true), 0o775).create(path)
 }

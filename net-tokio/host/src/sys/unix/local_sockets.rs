@@ -22,8 +22,8 @@ pub async fn connect(path: &Path) -> io::Result<UnixStream> {
 /// Binds a socket. A file that an earlier run has left is replaced.
 ///
 /// # Errors
-/// `AddrInUse` if a process listens on it, `AlreadyExists` if the file is not a socket, or the
-/// system's error.
+/// Fails with `AddrInUse` if a process listens on `path`, with `AlreadyExists` if the file is not a
+/// socket, or with the error of `bind`.
 pub fn bind(path: &Path) -> io::Result<UnixListener> {
     require_os()?;
     match fs::symlink_metadata(path) {

@@ -10,7 +10,7 @@ use nix::{ifaddrs::getifaddrs, net::if_::if_nametoindex, sys::socket::SockaddrSt
 use socket2::Socket;
 use tokio::net::{TcpSocket, TcpStream};
 
-/// The name, the state, and an address with the length of its prefix.
+/// An interface's name, its flags, and one of its addresses with the prefix length.
 type Interface = (String, InterfaceFlags, Option<(IpAddr, u8)>);
 
 pub(crate) fn interfaces() -> Vec<Interface> {
@@ -33,7 +33,8 @@ pub fn interface_index(name: &str) -> Option<u32> {
     if_nametoindex(name).ok()
 }
 
-/// The DNS servers of a system without `resolv.conf`, in the format of that file.
+/// The DNS servers in the format of `resolv.conf`, on systems that lack that file. Unix has the
+/// file, so this returns `None`.
 pub const fn resolver_config() -> Option<String> {
     None
 }

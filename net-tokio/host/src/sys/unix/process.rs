@@ -29,7 +29,7 @@ use crate::{
     types::{Stop, Usage},
 };
 
-/// The words before a command line that the system's shell runs.
+/// The program and flag that run a command line in the system's shell.
 pub const SHELL: [&str; 2] = ["/bin/sh", "-c"];
 /// What an operator types before the ID of a process to kill it.
 pub const KILL_COMMAND: &str = "kill -9";
@@ -53,7 +53,7 @@ pub fn detach(command: &mut process::Command) -> &mut process::Command {
     command.process_group(0)
 }
 
-/// Replaces this process by a program. Returns why that is not possible.
+/// Replaces this process with a program (`exec`). Returns only if that fails.
 pub fn replace_with(command: &mut process::Command) -> io::Error {
     command.exec()
 }
@@ -63,7 +63,7 @@ pub fn killed_by(status: ExitStatus) -> Option<i32> {
     status.signal()
 }
 
-/// Whether this process has begun with the signal of a lost terminal ignored, as after `nohup`.
+/// Whether this process ignores SIGHUP, as it does when started by `nohup`.
 pub fn ignores_hangup() -> bool {
     // SAFETY: zeros are a valid action, and without a new one the call only reads.
     unsafe {
@@ -100,7 +100,7 @@ pub(crate) fn limits() -> Usage {
 }
 
 pub(crate) fn read_clock(clock: libc::clockid_t) -> Duration {
-    // SAFETY: zeros are a valid time, and stay after an error.
+    // SAFETY: a zeroed `timespec` is valid, and `clock_gettime` writes only to it.
     let time = unsafe {
         let mut time: libc::timespec = mem::zeroed();
         libc::clock_gettime(clock, &mut time);
@@ -110,7 +110,8 @@ pub(crate) fn read_clock(clock: libc::clockid_t) -> Duration {
 }
 
 pub(crate) fn survive_stray_signals() -> io::Result<()> {
-    // The handlers stay. Unlike `SIG_IGN`, children do not inherit them.
+    // tokio's handlers stay installed after the streams are dropped. Unlike `SIG_IGN`, handlers are
+    // not inherited by child processes.
     let all = [SignalKind::user_defined1(), SignalKind::user_defined2(), SignalKind::alarm()];
     all.into_iter().try_for_each(|kind| unix::signal(kind).map(drop))
 }
@@ -139,7 +140,7 @@ impl SignalStream {
     }
 }
 
-/// Stops a child process. If that has a process group, it also stops what the child has started.
+/// Stops a child process, and with it the child's process group if it has its own.
 #[derive(Debug)]
 pub struct Supervisor {
     pid: Pid,
@@ -165,7 +166,7 @@ impl Supervisor {
             Stop::Terminate => Number::TERM,
             Stop::Kill => Number::KILL,
         };
-        // An error means that it has ended.
+        // An error means that the process has already ended.
         let _ = match self.is_group {
             true => kill_process_group(self.pid, signal),
             false => kill_process(self.pid, signal),
@@ -195,7 +196,7 @@ impl OutputPipe {
         self.0.read(out).await
     }
 
-    /// The same without waiting.
+    /// Like [`Self::read`], but returns `WouldBlock` instead of waiting.
     pub fn try_read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         self.0.try_read(out)
     }

@@ -22,11 +22,11 @@ const CMSG_BYTES: usize = rustix::cmsg_space!(ScmRights(1));
 
 /// A socket of any kind.
 pub type OwnedSocket = OwnedFd;
-/// A reference to one.
+/// A borrowed socket of any kind.
 pub type BorrowedSocket<'a> = BorrowedFd<'a>;
-/// See [`watch`].
+/// A listener that [`watch`] has registered with the tokio runtime.
 pub type WatchedListener = AsyncFd<Socket>;
-/// A connection to another process, which no runtime drives.
+/// A blocking Unix stream to another process, not registered with a tokio runtime.
 pub type BlockingUnixStream = UnixStream;
 
 /// Borrows a socket.
@@ -34,22 +34,22 @@ pub fn borrow(socket: &OwnedFd) -> BorrowedFd<'_> {
     socket.as_fd()
 }
 
-/// Lets the runtime of this thread say when a listener has connections. Another thread can then
-/// drive these, which the listeners of the runtime do not allow without more system calls.
+/// Registers a listener with this thread's runtime. Unlike with tokio's own listeners, accepted
+/// connections are not registered, so they move to another thread without extra system calls.
 ///
 /// # Errors
-/// Those of the system.
+/// Fails if the listener cannot be registered with the event loop.
 pub fn watch(listener: OwnedFd) -> io::Result<AsyncFd<Socket>> {
     // SAFETY: the socket owns its descriptor, and nobody replaces it.
     Ok(unsafe { AsyncFd::register_with_interest(listener.into(), Interest::READABLE) }?)
 }
 
-/// The next connection, which no runtime drives yet.
+/// Accepts the next connection, without registering it with a runtime.
 pub async fn accept(listener: &WatchedListener) -> io::Result<(Socket, SockAddr)> {
     listener.async_io(Interest::READABLE, Socket::accept).await
 }
 
-/// Another descriptor of a listener.
+/// Duplicates the file descriptor of a listener.
 pub fn duplicate(listener: &WatchedListener) -> io::Result<OwnedFd> {
     listener.as_fd().try_clone_to_owned()
 }
@@ -66,12 +66,12 @@ pub fn bind_unix(path: &str) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Lets the runtime drive a Unix socket that does not block.
+/// Registers a non-blocking Unix socket with the tokio runtime.
 pub fn unix_stream(socket: OwnedFd) -> io::Result<tokio::net::UnixStream> {
     tokio::net::UnixStream::from_std(socket.into())
 }
 
-/// Lets the runtime drive a connection between two processes.
+/// Makes a blocking Unix stream non-blocking, and registers it with the tokio runtime.
 pub fn drive(line: UnixStream) -> io::Result<tokio::net::UnixStream> {
     line.set_nonblocking(true)?;
     tokio::net::UnixStream::from_std(line)
@@ -83,14 +83,15 @@ pub fn run_with_stream(mut command: Command) -> io::Result<UnixStream> {
     command.stdin(OwnedFd::from(other)).status().map(|_| own)
 }
 
-/// The socket that is the input of this process.
+/// The socket that [`run_with_stream`] passed to this process as its standard input.
 pub fn inherited_stream() -> io::Result<UnixStream> {
     io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from)
 }
 
-/// Sends one byte with a copy of a socket.
+/// Passes a socket to another process, as `SCM_RIGHTS` on a message of one byte.
 pub fn send_socket(to: &UnixStream, socket: &OwnedFd) -> io::Result<()> {
-    let (mut room, one) = ([MaybeUninit::uninit(); CMSG_BYTES], [socket.as_fd()]);
+    let mut room = [MaybeUninit::uninit(); CMSG_BYTES];
+    let one = [socket.as_fd()];
     let mut control = SendAncillaryBuffer::new(&mut room);
     control.push(SendAncillaryMessage::ScmRights(&one));
     sendmsg(to, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;

@@ -49,13 +49,13 @@ fn line(state: NotifyState<'_>) -> String {
     }
 }
 
-/// The state of a Windows service. It blocks the thread.
+/// The state of a Windows service. Blocks the thread on Windows, and always fails on Unix.
 pub fn service_state(_name: &str) -> io::Result<ServiceState> {
     let why = lacks(Feature::OsServiceChecks).unwrap_or_default();
     Err(io::Error::new(io::ErrorKind::Unsupported, why))
 }
 
-/// The commands that register the agent as a service, where the binary has no package to do that.
+/// The commands that register the agent as a Windows service. Unix needs none.
 pub const fn install_commands(_config_dir: &Path) -> Option<String> {
     None
 }

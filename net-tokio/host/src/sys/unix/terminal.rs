@@ -19,7 +19,8 @@ pub fn has_terminal() -> bool {
     File::open("/dev/tty").is_ok()
 }
 
-/// Lets standard output understand escape sequences. Returns false if it is no terminal.
+/// Enables ANSI escape sequences, which needs no work on Unix. Returns false if standard output is
+/// not a terminal.
 pub fn enable_escapes() -> bool {
     io::stdout().is_terminal()
 }
@@ -35,7 +36,8 @@ pub fn suspend() {
 pub struct Terminal(Termios);
 
 impl Terminal {
-    /// `None`: standard output is no terminal, or one that cannot move its cursor.
+    /// Turns off echo. Returns `None` unless standard output is a terminal that can move its
+    /// cursor.
     pub fn open() -> Option<Self> {
         env::var("TERM").ok().filter(|name| !name.is_empty() && name != "dumb")?;
         let modes = tcgetattr(io::stdout()).ok()?;
@@ -45,7 +47,7 @@ impl Terminal {
         Some(Self(modes))
     }
 
-    /// Its columns and lines.
+    /// The terminal's size in columns and lines.
     pub fn size() -> Option<(usize, usize)> {
         tcgetwinsize(io::stdout()).map(|size| (size.ws_col.into(), size.ws_row.into())).ok()
     }
@@ -58,7 +60,7 @@ impl Drop for Terminal {
     }
 }
 
-/// What happens to the terminal.
+/// A stream of the terminal's resize and Ctrl-Z events.
 #[derive(Debug)]
 pub struct TerminalEvents {
     resized: unix::Signal,
@@ -66,13 +68,13 @@ pub struct TerminalEvents {
 }
 
 impl TerminalEvents {
-    /// Catches them from now on.
+    /// Starts catching SIGWINCH and SIGTSTP.
     pub fn catch() -> io::Result<Self> {
         let suspended = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
         Ok(Self { resized: signal(SignalKind::window_change())?, suspended })
     }
 
-    /// Waits for the next one. Cancel safe.
+    /// Waits for the next event. Cancel safe.
     pub async fn recv(&mut self) -> TerminalEvent {
         tokio::select! {
             _ = self.resized.recv() => TerminalEvent::Resized,

@@ -56,9 +56,9 @@ pub(crate) fn recv_now(socket: &UdpSocket, buf: &mut [u8]) -> io::Result<Receive
     let from = message.address.as_ref().and_then(socket_addr);
     let from = from.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?;
     let to = message.cmsgs()?.find_map(|c| match c {
-        // For a broadcast, this is the address of the interface.
+        // Prefer `ipi_spec_dst`, which is the interface's address even for a broadcast.
         ControlMessageOwned::Ipv4PacketInfo(i) => {
-            // macOS leaves it empty.
+            // macOS leaves `ipi_spec_dst` empty, so fall back to the packet's destination.
             let to = if i.ipi_spec_dst.s_addr == 0 { i.ipi_addr } else { i.ipi_spec_dst };
             Some(Ipv4Addr::from(to.s_addr.to_ne_bytes()).into())
         }
@@ -70,7 +70,7 @@ pub(crate) fn recv_now(socket: &UdpSocket, buf: &mut [u8]) -> io::Result<Receive
     Ok(Received { len: message.bytes, from, to: to.filter(|ip| !ip.is_multicast()) })
 }
 
-/// `to` has the family of the socket.
+/// Sends a datagram from `source` without waiting. `to` must be in the socket's address family.
 pub(crate) fn send_now(
     socket: &impl AsRawFd,
     bytes: &[u8],
@@ -94,7 +94,8 @@ pub(crate) fn send_now(
             Some(ControlMessage::Ipv6PacketInfo(&v6))
         }
     };
-    let (fd, flags) = (socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT);
+    let fd = socket.as_raw_fd();
+    let flags = MsgFlags::MSG_DONTWAIT;
     let to = SockaddrStorage::from(to);
     sendmsg(fd, &[IoSlice::new(bytes)], source.as_slice(), flags, Some(&to))?;
     Ok(())

@@ -28,7 +28,7 @@ pub fn own_label() -> String {
     geteuid().as_raw().to_string()
 }
 
-/// The command with which an operator gives a directory to that user.
+/// The command with which an operator gives a directory to the user of this process.
 pub fn chown_command(dir: &Path) -> String {
     format!("chown -R {} {}", own_label(), dir.display())
 }
@@ -62,7 +62,7 @@ pub(crate) fn closed_to(user: User, path: &Path) -> Option<PathBuf> {
             group if group == user.group || is_listed(group) => 3,
             _ => 0,
         };
-        // A POSIX ACL may allow more than the mode.
+        // Report a denial only if there is no POSIX ACL, which may allow more than the mode.
         (file.mode() >> shift) & wanted != wanted
             && getxattr(path, "system.posix_acl_access", &mut [0_u8; 1024]).is_err()
     };

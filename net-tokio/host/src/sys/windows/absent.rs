@@ -1,4 +1,4 @@
-//! What quorate lacks on Windows. Each way to get one of these types fails with advice.
+//! Stubs for the features that quorate lacks on Windows. Their constructors fail with advice.
 
 pub use std::os::windows::io::{BorrowedSocket, OwnedSocket};
 use std::{
@@ -44,7 +44,7 @@ fn unsupported<T>(why: &str) -> io::Result<T> {
     Err(io::Error::new(io::ErrorKind::Unsupported, why))
 }
 
-/// A socket that cannot exist.
+/// An uninhabited stand-in for the socket types that quorate does not support on Windows.
 #[derive(Debug)]
 pub struct Absent(Infallible);
 

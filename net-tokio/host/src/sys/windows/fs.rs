@@ -1,4 +1,4 @@
-//! Files. A private one has its access control list from the moment that it exists.
+//! Files on Windows. A private file gets its ACL at creation, so it is never readable by others.
 
 use std::{
     fs::{DirEntry, File, Metadata, OpenOptions},
@@ -39,16 +39,17 @@ pub(crate) fn open(path: &Path, write: Option<WriteOptions>) -> io::Result<File>
     let Some(WriteOptions { read, create, truncate, append, secret }) = write else {
         check_owners(path)?;
         return match File::open(path) {
-            // Only with the permission to write can it be flushed.
+            // Prefer to open a directory for writing, because only then can it be flushed.
             Err(_) if path.is_dir() => open_any(path, true).or_else(|_| open_any(path, false)),
             file => file,
         };
     };
     if secret {
-        match create.then(|| create_new(path, 0o600)) {
+        let created = if create { Some(create_new(path, 0o600)) } else { None };
+        match created {
             Some(Ok(file)) if !append => return Ok(file),
             Some(Err(e)) if e.kind() != ErrorKind::AlreadyExists => return Err(e),
-            // It may have existed with another list. Some file systems have none.
+            // Tighten the ACL in case the file existed. This fails on file systems without ACLs.
             _ => _ = make_private(path),
         }
     }
@@ -63,7 +64,7 @@ fn open_any(path: &Path, writes: bool) -> io::Result<File> {
     options.read(!writes).write(writes).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(path)
 }
 
-/// Windows cannot lock a directory.
+/// Opens a lock file in `dir`, because Windows cannot lock a directory itself.
 pub(crate) fn lock_of(dir: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).custom_flags(FILE_FLAG_DELETE_ON_CLOSE);
@@ -71,7 +72,8 @@ pub(crate) fn lock_of(dir: &Path) -> io::Result<File> {
 }
 
 fn make_private(path: &Path) -> io::Result<()> {
-    let (name, private) = (wide(path)?, Descriptor::private_file()?);
+    let name = wide(path)?;
+    let private = Descriptor::private_file()?;
     // SAFETY: the name ends with a zero, and the descriptor is valid.
     check(unsafe { SetFileSecurityW(name.as_ptr(), DACL_SECURITY_INFORMATION, private.0) })
 }
@@ -80,8 +82,10 @@ pub(crate) fn create_new(path: &Path, mode: u32) -> io::Result<File> {
     if mode & 0o007 != 0 {
         return File::create_new(path);
     }
-    let (name, private) = (wide(path)?, Descriptor::private_file()?);
-    let (access, flags) = (GENERIC_READ | GENERIC_WRITE, FILE_FLAG_OPEN_REPARSE_POINT);
+    let name = wide(path)?;
+    let private = Descriptor::private_file()?;
+    let access = GENERIC_READ | GENERIC_WRITE;
+    let flags = FILE_FLAG_OPEN_REPARSE_POINT;
     let share = FILE_SHARE_READ | FILE_SHARE_WRITE | FILE_SHARE_DELETE;
     let acl = private.attributes();
     // SAFETY: the name ends with a zero, the descriptor is valid, and nobody else has the handle.
@@ -93,12 +97,14 @@ pub(crate) fn create_new(path: &Path, mode: u32) -> io::Result<File> {
     }
 }
 
-/// In most places, a new directory would inherit that every user may add files to it.
+/// Creates directories with an explicit ACL, because the inherited one usually lets every user add
+/// files.
 pub(crate) fn create_dir_all(path: &Path) -> io::Result<()> {
     if path.as_os_str().is_empty() {
         return Ok(());
     }
-    let (path, acl) = (absolute(path)?, Descriptor::directory()?);
+    let path = absolute(path)?;
+    let acl = Descriptor::directory()?;
     let missing: Vec<_> = path.ancestors().take_while(|dir| !dir.is_dir()).collect();
     for dir in missing.into_iter().rev() {
         // SAFETY: the name ends with a zero, and the descriptor is valid.
@@ -108,9 +114,11 @@ pub(crate) fn create_dir_all(path: &Path) -> io::Result<()> {
     check_owners(&path)
 }
 
-/// Every user can add files below ProgramData, and would then control the configuration.
+/// Fails if an untrusted user owns `path` or one of its parents within quorate's ProgramData
+/// folder. Any user can create files in ProgramData, and could otherwise plant a configuration.
 fn check_owners(path: &Path) -> io::Result<()> {
-    let (path, home) = (absolute(path)?, HOME.to_ascii_lowercase());
+    let path = absolute(path)?;
+    let home = HOME.to_ascii_lowercase();
     let is_inside = |at: &&Path| Path::new(&at.as_os_str().to_ascii_lowercase()).starts_with(&home);
     for at in path.ancestors().take_while(is_inside).filter(|at| at.exists()) {
         if !has_trusted_owner(at)? {
@@ -125,23 +133,28 @@ fn check_owners(path: &Path) -> io::Result<()> {
 
 pub(crate) fn sync_all(file: &File) -> io::Result<()> {
     let Err(e) = file.sync_all() else { return Ok(()) };
-    // Not every file system flushes directories.
+    // Tolerate a refusal for a directory, because not every file system can flush one.
     let refusals = [ERROR_ACCESS_DENIED, ERROR_INVALID_FUNCTION, ERROR_NOT_SUPPORTED];
     let is_refused = e.raw_os_error().is_some_and(|code| refusals.contains(&code.cast_unsigned()));
     if is_refused && file.metadata()?.is_dir() { Ok(()) } else { Err(e) }
 }
 
-/// Repeats a transfer, which gets the number of bytes so far, until it has moved all. Unlike on
-/// Unix, that moves the position of the file, so it is restored.
+/// Calls `step` with the number of bytes done so far, until all `bytes` are transferred. Then
+/// restores the file position, which reads and writes at an offset move on Windows.
 fn transfer(
     mut file: &File,
     bytes: usize,
     stalled: ErrorKind,
     mut step: impl FnMut(usize) -> io::Result<usize>,
 ) -> io::Result<()> {
-    let (mut done, position) = (0, file.stream_position()?);
+    let mut done = 0;
+    let position = file.stream_position()?;
     while done < bytes {
-        done += Some(step(done)?).filter(|count| *count > 0).ok_or(stalled)?;
+        let count = step(done)?;
+        if count == 0 {
+            return Err(stalled.into());
+        }
+        done += count;
     }
     file.seek(SeekFrom::Start(position)).map(drop)
 }
@@ -175,7 +188,10 @@ pub fn check_writable(path: &Path) -> io::Result<()> {
 }
 
 pub(crate) fn disk_space(path: &Path) -> io::Result<DiskSpace> {
-    let (name, mut total, mut free, mut available) = (wide(path)?, 0, 0, 0);
+    let name = wide(path)?;
+    let mut total = 0;
+    let mut free = 0;
+    let mut available = 0;
     // SAFETY: the name ends with a zero.
     check(unsafe { GetDiskFreeSpaceExW(name.as_ptr(), &mut available, &mut total, &mut free) })?;
     Ok(DiskSpace { total, free, available })

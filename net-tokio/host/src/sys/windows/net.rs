@@ -81,7 +81,8 @@ pub(crate) fn interfaces() -> Vec<Interface> {
     all
 }
 
-/// An adapter lists its networks among single addresses and multicast ranges.
+/// The prefix length of the network of `ip`. An adapter's prefixes also include single addresses
+/// and multicast ranges, so this takes the shortest prefix that contains `ip`.
 fn prefix_length(adapter: &Adapter, ip: IpAddr) -> u8 {
     let common = |other: IpAddr| match (ip, other) {
         (IpAddr::V4(a), IpAddr::V4(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
@@ -99,17 +100,18 @@ pub fn interface_index(name: &str) -> Option<u32> {
 pub fn resolver_config() -> Option<String> {
     let adapters = get_adapters().ok()?;
     let servers = adapters.iter().filter(|adapter| is_up(adapter)).flat_map(Adapter::dns_servers);
-    // An adapter without servers names obsolete site-local addresses.
+    // Skip the placeholders in fec0::/16 that Windows lists for an adapter without DNS servers.
     let servers = servers.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.segments()[0] == 0xfec0));
     Some(servers.map(|ip| format!("nameserver {ip}\n")).collect())
 }
 
-/// Old connections block no port here, and `SO_REUSEADDR` would let others take it.
+/// Does nothing. On Windows, old connections block no port, and `SO_REUSEADDR` would let other
+/// programs take it.
 pub(crate) const fn allow_rebind(_: &Socket) -> io::Result<()> {
     Ok(())
 }
 
-/// Windows cannot bind the address of a group.
+/// Returns the wildcard address, because Windows cannot bind a multicast group's address.
 pub(crate) const fn multicast_bind_address(_group: Ipv4Addr) -> Ipv4Addr {
     Ipv4Addr::UNSPECIFIED
 }
@@ -128,14 +130,15 @@ pub(super) fn set_option(socket: SOCKET, level: i32, name: i32, value: u32) -> i
 }
 
 /// # Safety
-/// The control code takes and returns these types.
+/// `I` and `O` must be the input and output types of the ioctl `code`.
 pub(super) unsafe fn control<I, O>(
     socket: SOCKET,
     code: u32,
     input: &I,
     output: &mut O,
 ) -> io::Result<()> {
-    let (given, wanted) = (size_of::<I>() as u32, size_of::<O>() as u32);
+    let given = size_of::<I>() as u32;
+    let wanted = size_of::<O>() as u32;
     let from = from_ref(input).cast();
     let to = if wanted == 0 { null_mut() } else { from_mut(output).cast() };
     // SAFETY: the buffers have these sizes, and the call is over when it returns.
@@ -146,19 +149,20 @@ pub(super) unsafe fn control<I, O>(
 
 pub(crate) fn set_user_timeout(socket: &Socket, time: Duration) -> io::Result<()> {
     let seconds = u32::try_from(time.as_millis().div_ceil(1000)).unwrap_or(u32::MAX);
-    // Without the option, the system's own timeout counts.
+    // If Windows rejects the option, its default timeout applies.
     let _ = set_option(raw(socket), IPPROTO_TCP, TCP_MAXRT, seconds);
     Ok(())
 }
 
-/// Windows repeats a refused SYN for two seconds. Turning that off also gives up after a lost one,
-/// so an ordinary attempt follows then.
+/// Connects so that a refusal is reported at once. Windows normally repeats a refused SYN for two
+/// seconds, so the first attempt disables retransmissions. If it times out, as after a lost SYN, an
+/// ordinary attempt follows.
 pub(crate) async fn connect(
     new: impl Fn() -> io::Result<TcpSocket>,
     to: SocketAddr,
 ) -> io::Result<TcpStream> {
     let first = new()?;
-    // SAFETY: the input has the layout of the structure.
+    // SAFETY: the input has the layout of `TCP_INITIAL_RTO_PARAMETERS`.
     let set =
         unsafe { control(raw(&first), SIO_TCP_INITIAL_RTO, &NO_SYN_RETRANSMISSIONS, &mut ()) };
     match first.connect(to).await {
@@ -168,12 +172,13 @@ pub(crate) async fn connect(
 }
 
 pub(crate) fn listening_sockets(is_tcp: bool) -> io::Result<Vec<ListeningSocket>> {
-    // In words of four bytes: the size of a row, and the places of its address and port.
+    // For IPv4 and IPv6: the size of a row and the offsets of its address and port, in 32-bit
+    // words.
     let layouts = if is_tcp { [(6, 1, 2), (14, 0, 5)] } else { [(3, 0, 1), (7, 0, 5)] };
     let mut all = Vec::new();
     for (family, (size, ip, port)) in [AF_INET, AF_INET6].into_iter().zip(layouts) {
         let table = match socket_table(is_tcp, family.into()) {
-            // IPv6 is turned off.
+            // The IPv6 table is unavailable if IPv6 is turned off.
             Err(_) if family == AF_INET6 => continue,
             table => table?,
         };
@@ -190,7 +195,7 @@ pub(crate) fn listening_sockets(is_tcp: bool) -> io::Result<Vec<ListeningSocket>
     Ok(all)
 }
 
-/// The number of rows, and the rows.
+/// Reads the table of listening sockets as 32-bit words: the number of rows, and then the rows.
 fn socket_table(is_tcp: bool, family: u32) -> io::Result<Vec<u32>> {
     let mut size = 16 << 10;
     loop {

@@ -38,12 +38,12 @@ use crate::{simulated::Signal, types::Stop};
 
 pub const SHELL: [&str; 2] = ["cmd", "/C"];
 pub const KILL_COMMAND: &str = "taskkill /F /PID";
-/// tokio also uses one for each pipe to a child.
+/// Threads for blocking work. Windows needs many, because tokio uses one for each pipe to a child.
 pub const BLOCKING_THREADS: usize = 64;
 const PIPE_BYTES: u32 = 64 << 10;
 const PIPE_POLL_INTERVAL: Duration = Duration::from_millis(15);
 
-// The standard library keeps the handle of a child's thread to itself.
+// Used in place of `ResumeThread`, because the standard library hides a child's thread handle.
 #[link(name = "ntdll")]
 unsafe extern "system" {
     fn NtResumeProcess(process: HANDLE) -> i32;
@@ -58,7 +58,7 @@ pub fn command(program: &str, args: &[impl AsRef<str>]) -> Command {
         Path::new(program).file_stem().is_some_and(|name| name.eq_ignore_ascii_case("cmd"));
     let mut command = Command::new(program);
     match args {
-        // It removes the outer quotes, and does not know the escapes of other programs.
+        // Pass the line raw: `cmd` strips the outer quotes, and does not know the usual escapes.
         [flag, line] if is_cmd && flag.as_ref().eq_ignore_ascii_case("/C") => {
             command.raw_arg(format!("/C \"{}\"", line.as_ref()))
         }
@@ -134,7 +134,7 @@ impl Supervisor {
             OwnedHandle::from_raw_handle(job)
         };
         let group = if is_group { CREATE_NEW_PROCESS_GROUP } else { 0 };
-        // It must start nothing before it is in the job.
+        // Start the child suspended, so that it cannot spawn processes before it is in the job.
         let mut child = command.creation_flags(CREATE_SUSPENDED | group).spawn()?;
         let process = child.raw_handle().ok_or(ErrorKind::NotFound)?;
         // SAFETY: both handles are open.
@@ -150,7 +150,7 @@ impl Supervisor {
     }
 
     pub fn stop(&self, how: Stop) {
-        // Otherwise the console has sent it Ctrl-C, too.
+        // A child without its own group has already got Ctrl-C from the console, so let it exit.
         if self.is_group || how != Stop::Interrupt {
             // SAFETY: the handle is open.
             unsafe { TerminateJobObject(self.job.as_raw_handle(), 1) };
@@ -159,7 +159,8 @@ impl Supervisor {
 
     pub fn is_running(&self, child: &mut Child) -> bool {
         let mut info = JOBOBJECT_BASIC_ACCOUNTING_INFORMATION::default();
-        let (job, class) = (self.job.as_raw_handle(), JobObjectBasicAccountingInformation);
+        let job = self.job.as_raw_handle();
+        let class = JobObjectBasicAccountingInformation;
         let size = size_of_val(&info) as u32;
         // SAFETY: the handle is open, and the structure has this size.
         unsafe { QueryInformationJobObject(job, class, (&raw mut info).cast(), size, null_mut()) };
@@ -167,13 +168,15 @@ impl Supervisor {
     }
 }
 
-/// It is polled: a thread that waits would stay for as long as an orphan keeps the pipe open.
+/// Reads the output of child processes by polling. A blocking read would tie up a thread for as
+/// long as an orphan keeps the pipe open.
 #[derive(Debug)]
 pub struct OutputPipe(PipeReader);
 
 impl OutputPipe {
     pub fn new() -> io::Result<(Self, PipeWriter)> {
-        let (mut reader, mut writer) = (null_mut(), null_mut());
+        let mut reader = null_mut();
+        let mut writer = null_mut();
         // SAFETY: nobody else has the new handles.
         unsafe {
             check(CreatePipe(&mut reader, &mut writer, null(), PIPE_BYTES))?;
@@ -192,7 +195,8 @@ impl OutputPipe {
     }
 
     pub fn try_read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let (pipe, mut bytes) = (self.0.as_raw_handle(), 0);
+        let pipe = self.0.as_raw_handle();
+        let mut bytes = 0;
         // SAFETY: the handle is open, and all other results are optional.
         let peeked =
             unsafe { PeekNamedPipe(pipe, null_mut(), 0, null_mut(), &mut bytes, null_mut()) };

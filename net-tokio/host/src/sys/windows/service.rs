@@ -33,7 +33,7 @@ use windows_sys::Win32::System::EventLog::{
 use super::{check, user::is_in_user_session, wide};
 use crate::types::{NotifyState, ServiceState};
 
-/// The source in the event log. The service itself can have any name.
+/// The source name in the event log. The service may be installed under any other name.
 const NAME: &str = "quorate";
 /// Time that the manager is asked to wait for the next report.
 const WAIT_HINT: Duration = Duration::from_secs(30);
@@ -49,14 +49,14 @@ pub(super) static RELOAD: Notify = Notify::const_new();
 define_windows_service!(service_entry, service_main);
 
 pub fn run_service(work: impl FnOnce() -> ExitCode + Send + 'static) -> ExitCode {
-    // Asking the manager in vain can take ten seconds.
+    // An interactive process skips the service manager, which can take ten seconds to refuse it.
     if is_in_user_session() && !io::stdout().as_raw_handle().is_null() {
         return work();
     }
     *WORK.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(work));
     match service_dispatcher::start(NAME, service_entry) {
         Ok(()) => ExitCode::SUCCESS,
-        // The manager has not started this process.
+        // The service manager did not start this process, so run as an ordinary program.
         Err(_) => run_work(),
     }
 }
@@ -85,7 +85,7 @@ fn service_main(_: Vec<OsString>) {
     // If a report fails, there is nobody else to tell.
     let _ = report(State::StartPending, false);
     let code = catch_unwind(AssertUnwindSafe(run_work)).ok();
-    // After a failure, the manager may start it again. So a requested stop is none.
+    // Never report a requested stop as a failure, or the manager might restart the service.
     let _ = report(State::Stopped, code != Some(ExitCode::SUCCESS) && STOPS.load(Relaxed) == 0);
 }
 
@@ -131,12 +131,14 @@ pub(crate) fn write_stderr(text: &str) -> io::Result<()> {
     if STATUS.get().is_none() {
         return io::stderr().write_all(text.as_bytes());
     }
-    let (name, text) = (wide(NAME)?, wide(text)?);
+    let name = wide(NAME)?;
+    let text = wide(text)?;
     // SAFETY: both texts end with a zero, and the handle is closed after its last use.
     unsafe {
         let log = RegisterEventSourceW(null(), name.as_ptr());
         check((!log.is_null()).into())?;
-        let (kind, text) = (EVENTLOG_ERROR_TYPE, text.as_ptr());
+        let kind = EVENTLOG_ERROR_TYPE;
+        let text = text.as_ptr();
         let done = check(ReportEventW(log, kind, 0, 1, null_mut(), 1, 0, &text, null()));
         DeregisterEventSource(log);
         done
@@ -157,8 +159,9 @@ pub fn service_state(name: &str) -> io::Result<ServiceState> {
 
 pub fn install_commands(config_dir: &Path) -> Option<String> {
     let program = std::env::current_exe().ok()?;
-    // A backslash at the end would escape the quote.
-    let (program, dir) = (program.display(), config_dir.components().as_path().display());
+    // Strip a trailing backslash from the directory, because it would escape the closing quote.
+    let program = program.display();
+    let dir = config_dir.components().as_path().display();
     let log = r"-log-file=C:\ProgramData\quorate\agent.log";
     let line = format!(r#"\"{program}\" agent -config-dir=\"{dir}\" {log}"#);
     Some(format!(

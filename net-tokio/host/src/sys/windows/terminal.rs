@@ -17,18 +17,19 @@ pub fn has_terminal() -> bool {
 }
 
 pub fn enable_escapes() -> bool {
-    let (out, mut mode) = (io::stdout().as_raw_handle(), 0);
-    // SAFETY: both fail if the handle is no console.
+    let out = io::stdout().as_raw_handle();
+    let mut mode = 0;
+    // SAFETY: both calls fail cleanly if the handle is not a console.
     unsafe {
         GetConsoleMode(out, &mut mode) != 0
             && SetConsoleMode(out, mode | ENABLE_VIRTUAL_TERMINAL_PROCESSING) != 0
     }
 }
 
-/// Windows has no job control.
+/// Does nothing, because Windows has no job control.
 pub const fn suspend() {}
 
-/// A console echoes keys only while they are read.
+/// The console. Its echo need not be turned off, because it echoes keys only while they are read.
 #[derive(Debug)]
 pub struct Terminal(());
 
@@ -38,8 +39,9 @@ impl Terminal {
     }
 
     pub fn size() -> Option<(usize, usize)> {
-        let (out, mut info) = (io::stdout().as_raw_handle(), CONSOLE_SCREEN_BUFFER_INFO::default());
-        // SAFETY: it fails if the handle is no console.
+        let out = io::stdout().as_raw_handle();
+        let mut info = CONSOLE_SCREEN_BUFFER_INFO::default();
+        // SAFETY: the call fails cleanly if the handle is not a console.
         check(unsafe { GetConsoleScreenBufferInfo(out, &mut info) }).ok()?;
         let count = |first: i16, last: i16| usize::from(last.abs_diff(first)) + 1;
         let window = info.srWindow;

@@ -18,7 +18,7 @@ use windows_sys::Win32::Networking::WinSock::{
 use super::net::{check_socket, control, raw, set_option};
 use crate::simulated::Received;
 
-/// `WSARecvMsg`, which only a socket can name.
+/// The function `WSARecvMsg`, whose address must be queried through a socket at run time.
 static RECEIVE: OnceLock<LPFN_WSARECVMSG> = OnceLock::new();
 
 /// A control message with `IN_PKTINFO` or `IN6_PKTINFO`: an address, and an interface.
@@ -52,16 +52,17 @@ impl PacketInfo {
 }
 
 pub(crate) fn prepare_udp(socket: &UdpSocket, is_v6: bool) -> io::Result<()> {
-    let (socket, mut receive): (_, LPFN_WSARECVMSG) = (raw(socket), None);
-    // SAFETY: the first code returns this function, and the others take a flag.
+    let socket = raw(socket);
+    let mut receive: LPFN_WSARECVMSG = None;
+    // SAFETY: the first ioctl returns a pointer to `WSARecvMsg`, and the others take a 32-bit flag.
     unsafe {
         control(socket, SIO_GET_EXTENSION_FUNCTION_POINTER, &WSAID_WSARECVMSG, &mut receive)?;
-        // Otherwise an ICMP error about one datagram fails the next receive.
+        // Turn off reset reports, or an ICMP error about one datagram would fail the next receive.
         control(socket, SIO_UDP_CONNRESET, &0_u32, &mut ())?;
         let _ = control(socket, SIO_UDP_NETRESET, &0_u32, &mut ());
     }
     RECEIVE.get_or_init(|| receive);
-    // A dual-stack socket needs both. One for IPv6 alone refuses the first.
+    // A dual-stack socket needs both options. An IPv6-only socket refuses the IPv4 one harmlessly.
     let for_v4 = set_option(socket, IPPROTO_IP, IP_PKTINFO, 1);
     if is_v6 { set_option(socket, IPPROTO_IPV6, IPV6_PKTINFO, 1) } else { for_v4 }
 }
@@ -87,8 +88,9 @@ pub(crate) fn try_recv_from(socket: &UdpSocket, buf: &mut [u8]) -> io::Result<(u
 pub(crate) fn recv_now(socket: &UdpSocket, buf: &mut [u8]) -> io::Result<Received> {
     let receive = RECEIVE.get().copied().flatten().ok_or(ErrorKind::Unsupported)?;
     let mut data = WSABUF { len: buf.len() as u32, buf: buf.as_mut_ptr() };
-    // A dual-stack socket can get the address in both forms.
-    let (mut infos, mut len) = ([PacketInfo::default(); 2], 0);
+    // Leave room for two control messages: a dual-stack socket can get one per IP version.
+    let mut infos = [PacketInfo::default(); 2];
+    let mut len = 0;
     // SAFETY: all buffers have the sizes that the message names, and outlive the call.
     let ((), from) = unsafe {
         SockAddr::try_init(|name, name_length| {

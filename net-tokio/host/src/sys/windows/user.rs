@@ -25,7 +25,7 @@ use super::{check, check_code, wide};
 use crate::types::User;
 
 pub const ELEVATION_ADVICE: &str = "; run this command as an administrator";
-/// `GetCurrentProcessToken()`
+/// The pseudo handle of this process's access token, as `GetCurrentProcessToken()` returns it.
 const OWN_TOKEN: HANDLE = ptr::without_provenance_mut((-4_isize).cast_unsigned());
 const SYSTEM: &str = "S-1-5-18";
 const ADMINISTRATORS: &str = "S-1-5-32-544";
@@ -42,7 +42,7 @@ pub fn is_privileged() -> bool {
     token_number(TokenElevation) != 0
 }
 
-/// Services run in session 0.
+/// Whether this process runs outside session 0, and so cannot be a service.
 pub(super) fn is_in_user_session() -> bool {
     token_number(TokenSessionId) != 0
 }
@@ -76,7 +76,7 @@ pub(crate) const fn user_name(_: u32) -> Option<String> {
 }
 
 /// # Safety
-/// The pointer leads to a SID.
+/// `sid` must point to a valid SID.
 unsafe fn sid_text(sid: PSID) -> io::Result<String> {
     let mut text = null_mut();
     // SAFETY: the system allocates a text that ends with a zero. It is freed after its last use.
@@ -91,7 +91,8 @@ unsafe fn sid_text(sid: PSID) -> io::Result<String> {
 
 fn own_sid() -> io::Result<String> {
     let mut buffer = [0_u64; 32];
-    let (size, to) = (size_of_val(&buffer) as u32, buffer.as_mut_ptr());
+    let size = size_of_val(&buffer) as u32;
+    let to = buffer.as_mut_ptr();
     // SAFETY: the buffer is aligned, and gets the structure and the SID to which that points.
     unsafe {
         check(GetTokenInformation(OWN_TOKEN, TokenUser, to.cast(), size, &mut 0))?;
@@ -101,7 +102,9 @@ fn own_sid() -> io::Result<String> {
 
 /// Whether a file belongs to this user, the administrators or SYSTEM.
 pub(super) fn has_trusted_owner(path: &Path) -> io::Result<bool> {
-    let (name, mut sid, mut all) = (wide(path)?, null_mut(), Descriptor(null_mut()));
+    let name = wide(path)?;
+    let mut sid = null_mut();
+    let mut all = Descriptor(null_mut());
     // SAFETY: the name ends with a zero, and the SID is part of the descriptor, which outlives it.
     let owner = unsafe {
         check_code(GetNamedSecurityInfoW(
@@ -128,7 +131,8 @@ impl Descriptor {
         Self::new("", "")
     }
 
-    /// The same for a directory and all in it, but other users may list it.
+    /// Gives this user, administrators and SYSTEM full access to a directory and its content. Other
+    /// users may only list it.
     pub(super) fn directory() -> io::Result<Self> {
         Self::new("OICI", "(A;CI;FRFX;;;BU)")
     }
@@ -136,8 +140,9 @@ impl Descriptor {
     fn new(inheritance: &str, more: &str) -> io::Result<Self> {
         let full = [SYSTEM, ADMINISTRATORS, &own_sid()?]
             .map(|sid| format!("(A;{inheritance};FA;;;{sid})"));
-        // `P`: nothing is inherited from above.
-        let (text, mut new) = (wide(format!("D:P{}{more}", full.concat()))?, Self(null_mut()));
+        // The SDDL flag `P` keeps the ACL from inheriting entries of the parent directory.
+        let text = wide(format!("D:P{}{more}", full.concat()))?;
+        let mut new = Self(null_mut());
         // SAFETY: the text ends with a zero.
         check(unsafe { parse_sddl(text.as_ptr(), SDDL_REVISION_1, &mut new.0, null_mut()) })?;
         Ok(new)
@@ -151,7 +156,7 @@ impl Descriptor {
 
 impl Drop for Descriptor {
     fn drop(&mut self) {
-        // SAFETY: it is null, or comes from `LocalAlloc`.
+        // SAFETY: the pointer is null, or comes from `LocalAlloc`.
         unsafe { LocalFree(self.0) };
     }
 }

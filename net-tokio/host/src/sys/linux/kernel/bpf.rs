@@ -1,4 +1,8 @@
-//! The program in the kernel (`sk_lookup`), and the map with the socket of the proxy.
+//! The eBPF `sk_lookup` program that steers connections for virtual addresses to the proxy.
+//!
+//! The proxy cannot bind every port of every virtual address. Instead, this program hands all such
+//! connections to the one listener in its socket map. Root pins the program and the map, so that
+//! they outlive the proxy, and an unprivileged proxy only has to insert its listener.
 
 use std::{
     ffi::CString,
@@ -15,12 +19,12 @@ use nix::libc;
 use super::routes::{check_range, route};
 use crate::types::NETWORK;
 
-/// Where both are pinned. Only root can open the usual place, `/sys/fs/bpf`.
-const PLACE: &str = "/run/quorate-proxy";
+/// Where the program's link and the maps are pinned. The usual `/sys/fs/bpf` is open only to root.
+const PIN_DIR: &str = "/run/quorate-proxy";
 const NAMESPACE: &str = "/proc/self/ns/net";
 const FILE_SYSTEM: u32 = 0xcafe_4a11;
 
-// Commands, and kinds of things, from `linux/bpf.h`.
+// Commands, types and flags from `linux/bpf.h`.
 const MAP_CREATE: i32 = 0;
 const MAP_LOOKUP_ELEM: i32 = 1;
 const MAP_UPDATE_ELEM: i32 = 2;
@@ -34,19 +38,20 @@ const PROG_TYPE_SK_LOOKUP: u32 = 30;
 const ATTACH_SK_LOOKUP: u32 = 36;
 const NOEXIST: u64 = 1;
 
-/// Code, target and source registers, offset, and a number. A jump names the index where it leads.
+/// An eBPF instruction: opcode, destination register, source register, offset and immediate. The
+/// offset of a jump is the absolute index of its target, which `load_program` makes relative.
 pub(super) type Instruction = (u8, u8, u8, i16, i32);
 
-/// Two fields of 32 bits.
-const fn two(first: u32, second: u32) -> u64 {
+/// Packs two 32-bit fields of `bpf_attr` into one little-endian word.
+const fn pack(first: u32, second: u32) -> u64 {
     first as u64 | (second as u64) << 32
 }
 
-fn at<T: ?Sized>(value: *const T) -> u64 {
+fn address_of<T: ?Sized>(value: *const T) -> u64 {
     value.cast::<u8>().expose_provenance() as u64
 }
 
-fn number(fd: &impl AsRawFd) -> u32 {
+fn fd_number(fd: &impl AsRawFd) -> u32 {
     fd.as_raw_fd().cast_unsigned()
 }
 
@@ -58,35 +63,36 @@ unsafe fn call(command: i32, attributes: &[u64]) -> io::Result<i32> {
     }
     let mut all = [0_u64; 16];
     all[..attributes.len()].copy_from_slice(attributes);
-    // SAFETY: the size is that of the array, and the caller answers for the addresses in it.
+    // SAFETY: the size is that of the array, and the caller guarantees the addresses in it.
     let result =
         unsafe { libc::syscall(libc::SYS_bpf, command, all.as_mut_ptr(), size_of_val(&all)) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as i32) }
 }
 
 /// # Safety
-/// As [`call`], and the command returns a new descriptor.
+/// The addresses must be valid as for [`call`], and the command must return a new descriptor.
 unsafe fn create(command: i32, attributes: &[u64]) -> io::Result<OwnedFd> {
-    // SAFETY: the caller answers for both.
+    // SAFETY: the caller guarantees valid addresses, and a new descriptor that nobody else owns.
     unsafe { call(command, attributes).map(|fd| OwnedFd::from_raw_fd(fd)) }
 }
 
 pub(super) fn open(path: &str) -> io::Result<OwnedFd> {
     let path = CString::new(path)?;
     // SAFETY: the path ends with a zero, and lives until the end of this function.
-    unsafe { create(OBJ_GET, &[at(path.as_ptr())]) }
+    unsafe { create(OBJ_GET, &[address_of(path.as_ptr())]) }
 }
 
 pub(super) fn pin(fd: &OwnedFd, path: &str) -> io::Result<()> {
     let path = CString::new(path)?;
     // SAFETY: the path ends with a zero, and lives until the end of this function.
-    unsafe { call(OBJ_PIN, &[at(path.as_ptr()), number(fd).into()]) }.map(drop)
+    unsafe { call(OBJ_PIN, &[address_of(path.as_ptr()), fd_number(fd).into()]) }.map(drop)
 }
 
 /// Whether the network namespace of a link still exists.
 fn is_attached(link: &OwnedFd) -> io::Result<bool> {
     let mut info = [0_u32; 6];
-    let attributes = [two(number(link), size_of_val(&info) as u32), at(info.as_mut_ptr())];
+    let attributes =
+        [pack(fd_number(link), size_of_val(&info) as u32), address_of(info.as_mut_ptr())];
     // SAFETY: the kernel writes no more than the size that it is told.
     unsafe { call(OBJ_GET_INFO_BY_FD, &attributes) }?;
     Ok(info[4] != 0)
@@ -119,7 +125,7 @@ fn program(map: &OwnedFd) -> [Instruction; 26] {
         (0xbf, 8, 0, 0, 0),
         (0xbf, 1, 7, 0, 0),
         (0x85, 0, 0, 0, 86),                  // sk_release(socket)
-        (0x15, 8, 0, PASS, 0),                // it has the packet, unless that is UDP
+        (0x15, 8, 0, PASS, 0),                // pass if sk_assign worked; it fails for UDP
         (0xb7, 0, 0, 0, 0),                   // REFUSE
         (0x95, 0, 0, 0, 0),
         (0xb7, 0, 0, 0, 1),                   // PASS
@@ -128,9 +134,15 @@ fn program(map: &OwnedFd) -> [Instruction; 26] {
 }
 
 /// Creates a map whose keys and values have these sizes.
-pub(super) fn create_map(kind: u32, sizes: (usize, usize), entries: u32) -> io::Result<OwnedFd> {
+pub(super) fn create_map(
+    kind: u32,
+    key_bytes: usize,
+    value_bytes: usize,
+    entries: u32,
+) -> io::Result<OwnedFd> {
+    let attributes = [pack(kind, key_bytes as u32), pack(value_bytes as u32, entries)];
     // SAFETY: there is no address among the attributes.
-    unsafe { create(MAP_CREATE, &[two(kind, sizes.0 as u32), two(sizes.1 as u32, entries)]) }
+    unsafe { create(MAP_CREATE, &attributes) }
 }
 
 /// Reads a value of a map.
@@ -138,91 +150,108 @@ pub(super) fn create_map(kind: u32, sizes: (usize, usize), entries: u32) -> io::
 /// # Safety
 /// Key and value have the sizes with which the map was created.
 pub(super) unsafe fn lookup(map: &OwnedFd, key: &[u8], value: &mut [u8]) -> io::Result<()> {
-    let attributes = [number(map).into(), at(key.as_ptr()), at(value.as_mut_ptr())];
-    // SAFETY: the caller answers for the sizes.
+    let attributes =
+        [fd_number(map).into(), address_of(key.as_ptr()), address_of(value.as_mut_ptr())];
+    // SAFETY: the caller guarantees that key and value have the map's sizes.
     unsafe { call(MAP_LOOKUP_ELEM, &attributes) }.map(drop)
 }
 
-/// Loads a program of a kind, for a hook.
-pub(super) fn load_program((kind, hook): (u32, u32), all: &[Instruction]) -> io::Result<OwnedFd> {
+/// Loads an eBPF program with the program type `kind` and the expected attach type `hook`.
+pub(super) fn load_program(kind: u32, hook: u32, all: &[Instruction]) -> io::Result<OwnedFd> {
     let each = all.iter().zip(1..).map(|(&(code, target, source, offset, value), next)| {
         let offset: i16 = if matches!(code, 0x15 | 0x55) { offset - next } else { offset };
         let [low, high] = offset.to_le_bytes();
-        two(u32::from_le_bytes([code, target | source << 4, low, high]), value.cast_unsigned())
+        pack(u32::from_le_bytes([code, target | source << 4, low, high]), value.cast_unsigned())
     });
     let code: Vec<u64> = each.collect();
-    let kind = two(kind, code.len() as u32);
-    let (name, hook) = (u64::from_le_bytes(*b"quorate\0"), two(0, hook));
-    let attributes = [kind, at(code.as_ptr()), at(c"MIT".as_ptr()), 0, 0, 0, name, 0, hook];
+    let kind = pack(kind, code.len() as u32);
+    let name = u64::from_le_bytes(*b"quorate\0");
+    let hook = pack(0, hook);
+    let attributes =
+        [kind, address_of(code.as_ptr()), address_of(c"MIT".as_ptr()), 0, 0, 0, name, 0, hook];
     // SAFETY: the number of instructions is that of the list, and the license ends with a zero.
     unsafe { create(PROG_LOAD, &attributes) }
 }
 
 /// Loads the program for this network namespace. Returns its link, and the map.
 fn load() -> io::Result<(OwnedFd, OwnedFd)> {
-    let (map, namespace) = (create_map(MAP_TYPE_SOCKMAP, (4, 8), 1)?, File::open(NAMESPACE)?);
-    let program = load_program((PROG_TYPE_SK_LOOKUP, ATTACH_SK_LOOKUP), &program(&map))?;
-    let attributes = [two(number(&program), number(&namespace)), ATTACH_SK_LOOKUP.into()];
+    let map = create_map(MAP_TYPE_SOCKMAP, 4, 8, 1)?;
+    let namespace = File::open(NAMESPACE)?;
+    let program = load_program(PROG_TYPE_SK_LOOKUP, ATTACH_SK_LOOKUP, &program(&map))?;
+    let attributes = [pack(fd_number(&program), fd_number(&namespace)), ATTACH_SK_LOOKUP.into()];
     // SAFETY: there is no address among the attributes.
     Ok((unsafe { create(LINK_CREATE, &attributes) }?, map))
 }
 
-/// The files for this network namespace: the link, its map, and the map of who opens connections.
-pub(super) fn pins() -> io::Result<[String; 3]> {
+/// The paths at which the eBPF objects of one network namespace are pinned.
+pub(super) struct Pins {
+    /// The link that attaches the `sk_lookup` program to the namespace.
+    link: String,
+    /// The socket map with the proxy's listener.
+    map: String,
+    /// The map that records who opens each connection.
+    pub(super) openers: String,
+}
+
+pub(super) fn pins() -> io::Result<Pins> {
     let namespace = fs::metadata(NAMESPACE)?.ino();
-    Ok(["link", "map", "openers"].map(|name| format!("{PLACE}/{name}-{namespace}")))
+    let path = |name: &str| format!("{PIN_DIR}/{name}-{namespace}");
+    Ok(Pins { link: path("link"), map: path("map"), openers: path("openers") })
 }
 
 /// The user for whom this network namespace is prepared.
 pub(super) fn proxy_user() -> io::Result<u32> {
-    Ok(fs::metadata(&pins()?[1])?.uid())
+    Ok(fs::metadata(pins()?.map)?.uid())
 }
 
-/// Whether this process may connect from the addresses of client services.
+/// Whether this process may use the virtual address of a calling service as its source address.
 pub fn may_use_sources() -> bool {
     let own = rustix::process::geteuid();
     own.is_root() || proxy_user().is_ok_and(|user| user == own.as_raw())
 }
 
 fn is_mounted() -> bool {
-    rustix::fs::statfs(PLACE).is_ok_and(|found| found.f_type as u32 == FILE_SYSTEM)
+    rustix::fs::statfs(PIN_DIR).is_ok_and(|found| found.f_type as u32 == FILE_SYSTEM)
 }
 
 fn mount() -> io::Result<()> {
-    fs::create_dir_all(PLACE)?;
-    let (place, kind, options) = (CString::new(PLACE)?, c"bpf".as_ptr(), c"mode=0755".as_ptr());
+    fs::create_dir_all(PIN_DIR)?;
+    let place = CString::new(PIN_DIR)?;
+    let kind = c"bpf".as_ptr();
+    let options = c"mode=0755".as_ptr();
     // SAFETY: all texts end with a zero, and live until the end of this function.
     let result = unsafe { libc::mount(kind, place.as_ptr(), kind, 0, options.cast()) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-fn unpin(files: &[String]) -> io::Result<()> {
+fn unpin(pins: &Pins) -> io::Result<()> {
+    let files = [&pins.link, &pins.map, &pins.openers];
     let gone = |e: io::Error| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) };
     files.iter().try_for_each(|file| fs::remove_file(file).or_else(gone))
 }
 
-/// Prepares this network namespace, unless that was done. `user`: who may [`attach`] a socket
-/// beside root. Returns whether it was not prepared before.
+/// Sets up the program and the route for virtual addresses in this network namespace. Besides root,
+/// `user` may then [`attach`] a socket. Returns whether the program was newly loaded.
 ///
 /// # Errors
-/// This process is not root, or the kernel cannot do it. [`io::ErrorKind::AddrInUse`]: an address
-/// or a route of this host is in the range.
+/// Fails without root or kernel support, and with [`io::ErrorKind::AddrInUse`] if this host already
+/// has an address or a route in the virtual range.
 pub fn prepare(user: Option<u32>) -> io::Result<bool> {
     check_range()?;
     let files = pins()?;
-    // Another namespace may have had the same number.
-    let is_new = !open(&files[0]).and_then(|link| is_attached(&link)).unwrap_or(false);
+    // A pinned link may be left over from a deleted namespace that had the same inode number.
+    let is_new = !open(&files.link).and_then(|link| is_attached(&link)).unwrap_or(false);
     if is_new {
         let (link, map) = load()?;
         if !is_mounted() {
             mount()?;
         }
         unpin(&files)?;
-        pin(&map, &files[1])?;
-        pin(&link, &files[0])?;
+        pin(&map, &files.map)?;
+        pin(&link, &files.link)?;
     }
     if user.is_some() {
-        chown(&files[1], user, None)?;
+        chown(&files.map, user, None)?;
     }
     route(true).map(|()| is_new)
 }
@@ -230,14 +259,17 @@ pub fn prepare(user: Option<u32>) -> io::Result<bool> {
 /// Gives a listener all connections to virtual addresses, until it is closed.
 ///
 /// # Errors
-/// [`io::ErrorKind::NotFound`]: nobody has called [`prepare`]. [`io::ErrorKind::AlreadyExists`]:
-/// another listener has them.
+/// Fails with [`io::ErrorKind::NotFound`] if nobody has called [`prepare`], and with
+/// [`io::ErrorKind::AlreadyExists`] if another listener is attached.
 pub fn attach(listener: BorrowedFd<'_>) -> io::Result<()> {
-    let [_, file, _] = pins()?;
-    // The system call may be forbidden, which says less.
+    let file = pins()?.map;
+    // Look for the file first. If `bpf` is forbidden, its error would hide the missing setup.
     fs::metadata(&file)?;
-    let (map, key, value) = (open(&file)?, 0_u32, u64::from(number(&listener)));
-    let attributes = [number(&map).into(), at(&raw const key), at(&raw const value), NOEXIST];
+    let map = open(&file)?;
+    let key = 0_u32;
+    let value = u64::from(fd_number(&listener));
+    let attributes =
+        [fd_number(&map).into(), address_of(&raw const key), address_of(&raw const value), NOEXIST];
     // SAFETY: key and value have the sizes with which the map was created.
     unsafe { call(MAP_UPDATE_ELEM, &attributes) }.map(drop)
 }
@@ -246,13 +278,13 @@ pub fn attach(listener: BorrowedFd<'_>) -> io::Result<()> {
 /// would lose what they have mounted there.
 ///
 /// # Errors
-/// This process is not root.
+/// Fails if this process is not root.
 pub(super) fn remove() -> io::Result<()> {
     route(false)?;
     unpin(&pins()?)?;
     let is_pin = |entry: fs::DirEntry| entry.file_name().as_encoded_bytes().starts_with(b"link-");
-    if is_mounted() && !fs::read_dir(PLACE)?.flatten().any(is_pin) {
-        let place = CString::new(PLACE)?;
+    if is_mounted() && !fs::read_dir(PIN_DIR)?.flatten().any(is_pin) {
+        let place = CString::new(PIN_DIR)?;
         // SAFETY: the path ends with a zero. If this fails, an empty file system stays.
         unsafe { libc::umount2(place.as_ptr(), libc::MNT_DETACH) };
     }

@@ -1,4 +1,4 @@
-//! The parts of a prepared host that need more of the kernel than virtual addresses themselves.
+//! The optional parts of the setup for virtual addresses, which not every kernel supports.
 
 use std::{
     io,
@@ -44,10 +44,10 @@ pub fn prepare_extras() -> Vec<String> {
 /// Takes back what [`prepare`](bpf::prepare) and [`prepare_extras`] have done.
 ///
 /// # Errors
-/// This process is not root.
+/// Fails if this process is not root.
 pub fn remove() -> io::Result<()> {
     bpf::remove()?;
-    // Root can remove each of these if the kernel has let it be added.
+    // Ignore errors: for root, they only mean that the part was never added.
     let _ = (nftables::remove(), openers::remove(), routes::route_v6(false));
     routes::second_loopback(false)
 }

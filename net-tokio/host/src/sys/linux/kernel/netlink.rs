@@ -16,15 +16,15 @@ use rustix::net::{
 
 use super::Owner;
 
-/// Bytes before the content of a message.
+/// The size of a netlink message header (`nlmsghdr`) in bytes.
 const HEAD: usize = 16;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_CGROUP_ID: u16 = 21;
 /// The flags of a request that adds or replaces something.
 pub(super) const REPLACE: i32 = libc::NLM_F_ACK | libc::NLM_F_CREATE | libc::NLM_F_REPLACE;
 
-/// The socket of a thread for frequent requests.
-pub(super) type Kept = RefCell<Option<OwnedFd>>;
+/// A netlink socket that a thread keeps open for frequent requests.
+pub(super) type ThreadSocket = RefCell<Option<OwnedFd>>;
 
 pub(super) fn open(protocol: Option<Protocol>) -> io::Result<OwnedFd> {
     crate::simulated::require_os()?;
@@ -43,7 +43,7 @@ pub(super) fn octets(ip: IpAddr) -> (u8, Vec<u8>) {
     }
 }
 
-pub(super) fn message((kind, flags): (u16, i32), content: &[u8]) -> Vec<u8> {
+pub(super) fn message(kind: u16, flags: i32, content: &[u8]) -> Vec<u8> {
     let length = (HEAD + content.len()) as u32;
     let flags = (flags | libc::NLM_F_REQUEST) as u16;
     [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], content]
@@ -57,7 +57,7 @@ pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     all
 }
 
-/// An attribute that consists of others.
+/// Encodes an attribute that contains other attributes.
 pub(super) fn nested(kind: u16, parts: &[Vec<u8>]) -> Vec<u8> {
     attribute(kind | libc::NLA_F_NESTED as u16, &parts.concat())
 }
@@ -74,13 +74,14 @@ pub(super) fn find<const N: usize>(content: &[u8], start: usize, kind: u16) -> O
 fn content(answer: &[u8]) -> io::Result<&[u8]> {
     let is_error = bytes(answer, 4).map(u16::from_ne_bytes) == Some(libc::NLMSG_ERROR as u16);
     let length = bytes(answer, 0).map_or(0, u32::from_ne_bytes) as usize;
-    match bytes(answer, HEAD).map(i32::from_ne_bytes).filter(|code| is_error && *code < 0) {
-        Some(code) => Err(io::Error::from_raw_os_error(-code)),
-        None => Ok(answer.get(HEAD..length.min(answer.len())).unwrap_or_default()),
+    match bytes(answer, HEAD).map(i32::from_ne_bytes) {
+        Some(code) if is_error && code < 0 => Err(io::Error::from_raw_os_error(-code)),
+        _ => Ok(answer.get(HEAD..length.min(answer.len())).unwrap_or_default()),
     }
 }
 
-/// Sends messages, and returns the content of the first answer. The kernel has it ready at once.
+/// Sends messages, and returns the content of the first reply. There is no need to wait, because
+/// the kernel replies during the send.
 pub(super) fn ask(socket: &OwnedFd, request: &[u8]) -> io::Result<Vec<u8>> {
     send(socket, request, SendFlags::empty())?;
     let mut answer = [0; 1024];
@@ -88,9 +89,10 @@ pub(super) fn ask(socket: &OwnedFd, request: &[u8]) -> io::Result<Vec<u8>> {
     content(&answer[..length]).map(<[u8]>::to_vec)
 }
 
-/// The same on the socket of this thread.
+/// Like [`ask`], on the thread-local socket `kept`, which is opened on first use.
 pub(super) fn ask_kept(
-    (kept, protocol): (&'static LocalKey<Kept>, Option<Protocol>),
+    kept: &'static LocalKey<ThreadSocket>,
+    protocol: Option<Protocol>,
     request: &[u8],
 ) -> io::Result<Vec<u8>> {
     kept.with_borrow_mut(|kept| {
@@ -100,21 +102,22 @@ pub(super) fn ask_kept(
 }
 
 /// Changes a route, an address or a filter. `harmless`: errors that mean it is done already.
-pub(super) fn change(kind: (u16, i32), parts: &[Vec<u8>], harmless: &[i32]) -> io::Result<()> {
-    match ask(&open(None)?, &message(kind, &parts.concat())) {
+pub(super) fn change(kind: u16, flags: i32, parts: &[Vec<u8>], harmless: &[i32]) -> io::Result<()> {
+    match ask(&open(None)?, &message(kind, flags, &parts.concat())) {
         Err(e) if e.raw_os_error().is_some_and(|code| harmless.contains(&code)) => Ok(()),
         done => done.map(drop),
     }
 }
 
-/// Lists routes or the like, until `look` finds something.
+/// Dumps a kernel table, such as the routes, and returns the first result of `look` on an entry.
 pub(super) fn search<T>(
     kind: u16,
     request: &[u8],
     look: impl Fn(&[u8]) -> Option<T>,
 ) -> io::Result<Option<T>> {
-    let (socket, mut buffer) = (open(None)?, vec![0; 32 << 10]);
-    send(&socket, &message((kind, libc::NLM_F_DUMP), request), SendFlags::empty())?;
+    let socket = open(None)?;
+    let mut buffer = vec![0; 32 << 10];
+    send(&socket, &message(kind, libc::NLM_F_DUMP, request), SendFlags::empty())?;
     loop {
         let (length, _) = recv(&socket, &mut buffer[..], RecvFlags::DONTWAIT)?;
         let mut rest = &buffer[..length];
@@ -131,11 +134,11 @@ pub(super) fn search<T>(
     }
 }
 
-/// Who has opened the TCP socket with these two ends, or the one that listens on `own`.
-/// `interface`: where its packets arrive; any user can bind a socket to that one alone. `None`:
-/// there is no such socket in this network namespace.
+/// The owner of the TCP socket with these two ends, or of the listener on `own` if `other` is
+/// `None`. `interface` is where the packets arrive, which matters because any user can bind a
+/// socket to a single interface. Returns `None` if this network namespace has no such socket.
 pub fn owner(own: SocketAddr, other: Option<SocketAddr>, interface: u32) -> Option<Owner> {
-    thread_local!(static SOCKET: Kept = const { RefCell::new(None) });
+    thread_local!(static SOCKET: ThreadSocket = const { RefCell::new(None) });
     let (family, own_ip) = octets(own.ip());
     let (port, other_ip) = other.map_or((0, Vec::new()), |at| (at.port(), octets(at.ip()).1));
     let mut request = vec![family, libc::IPPROTO_TCP as u8, 0, 0, 255, 255, 255, 255];
@@ -143,15 +146,19 @@ pub fn owner(own: SocketAddr, other: Option<SocketAddr>, interface: u32) -> Opti
     for ip in [own_ip, other_ip] {
         request.extend(ip.into_iter().chain(iter::repeat(0)).take(16));
     }
-    // Any cookie.
+    // After the interface comes the socket cookie, where all ones match any socket.
     request.extend(interface.to_ne_bytes().into_iter().chain([255; 8]));
-    let request = message((SOCK_DIAG_BY_FAMILY, 0), &request);
-    let answer = ask_kept((&SOCKET, Some(SOCK_DIAG)), &request).ok()?;
-    // If there is no such connection, the kernel answers with a listener that would get it.
-    (bytes(&answer, 6)? == port.to_be_bytes()).then_some(())?;
+    let request = message(SOCK_DIAG_BY_FAMILY, 0, &request);
+    let answer = ask_kept(&SOCKET, Some(SOCK_DIAG), &request).ok()?;
+    // Check the peer's port: without such a connection, the kernel reports a listener instead.
+    if bytes(&answer, 6)? != port.to_be_bytes() {
+        return None;
+    }
     let [user, inode] = [64, 68].map(|at| bytes(&answer, at).map(u32::from_ne_bytes));
     let group = find(&answer, 72, INET_DIAG_CGROUP_ID).map_or(0, u64::from_ne_bytes);
-    Some(Owner { user: user.filter(|_| inode != Some(0)), group })
+    // A closed socket has no inode, and its user ID is not reliable.
+    let user = if inode == Some(0) { None } else { user };
+    Some(Owner { user, group })
 }
 
 #[cfg(test)]

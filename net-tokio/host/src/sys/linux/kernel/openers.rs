@@ -22,11 +22,12 @@ use super::{
 };
 use crate::types::NETWORK;
 
-/// Connections that the map remembers. Far fewer fit into the queue of the proxy's listener.
+/// The capacity of the map. It far exceeds the proxy's accept queue, so an entry lasts until its
+/// connection is accepted.
 const MAX_CONNECTIONS: u32 = 16_384;
-/// Both addresses and both ports, as in a packet.
+/// The size of a map key in bytes: both IPv4 addresses and both ports, in packet order.
 const KEY: usize = 12;
-/// The user and the control group, with 64 bits each.
+/// The size of a map value in bytes: the user ID and the cgroup ID, with 64 bits each.
 const VALUE: usize = 16;
 
 // From `linux/bpf.h`, `linux/pkt_sched.h` and `linux/pkt_cls.h`.
@@ -39,8 +40,8 @@ const TCA_BPF_NAME: u16 = 7;
 const TCA_BPF_FLAGS: u16 = 8;
 const DIRECT_ACTION: u32 = 1;
 
-/// The stack has the value at -56, the IP header at -40, and the TCP header at -20. So the key
-/// begins at -28.
+/// The `tc` program. Its stack holds the map value at -56, the IP header at -40, and the TCP header
+/// at -20. The addresses and ports are thus adjacent, and form the map key at -28.
 #[rustfmt::skip]
 fn program(map: &OwnedFd) -> [Instruction; 40] {
     const END: i16 = 38;
@@ -94,7 +95,7 @@ fn head(handle: u32, parent: u32, info: u32, kind: &[u8]) -> Vec<u8> {
     [fields, attribute(libc::TCA_KIND, kind)].concat()
 }
 
-/// The filter for IPv4 packets. Its priority is the number of the network.
+/// The header that identifies quorate's IPv4 filter. It uses [`NETWORK`] as its `tc` priority.
 fn filter() -> Vec<u8> {
     let protocol = (libc::ETH_P_IP as u16).to_be();
     head(1, EGRESS, u32::from(NETWORK) << 16 | u32::from(protocol), b"bpf\0")
@@ -102,31 +103,31 @@ fn filter() -> Vec<u8> {
 
 /// Adds or replaces the filter. `user`: who may read the map beside root.
 pub(super) fn add(user: u32) -> io::Result<()> {
-    let [.., file] = pins()?;
+    let file = pins()?.openers;
     let map = open(&file).or_else(|_| {
-        let map = create_map(MAP_TYPE_LRU_HASH, (KEY, VALUE), MAX_CONNECTIONS)?;
+        let map = create_map(MAP_TYPE_LRU_HASH, KEY, VALUE, MAX_CONNECTIONS)?;
         pin(&map, &file).map(|()| map)
     })?;
     chown(&file, Some(user), None)?;
-    let program = load_program((PROG_TYPE_SCHED_CLS, 0), &program(&map))?;
+    let program = load_program(PROG_TYPE_SCHED_CLS, 0, &program(&map))?;
     let queue = head(0xffff_0000, CLSACT, 0, b"clsact\0");
-    change((libc::RTM_NEWQDISC, libc::NLM_F_ACK | libc::NLM_F_CREATE), &[queue], &[])?;
+    change(libc::RTM_NEWQDISC, libc::NLM_F_ACK | libc::NLM_F_CREATE, &[queue], &[])?;
     let options = [
         attribute(TCA_BPF_FD, &program.as_raw_fd().to_ne_bytes()),
         attribute(TCA_BPF_NAME, b"quorate\0"),
         attribute(TCA_BPF_FLAGS, &DIRECT_ACTION.to_ne_bytes()),
     ];
-    change((libc::RTM_NEWTFILTER, REPLACE), &[filter(), nested(libc::TCA_OPTIONS, &options)], &[])
+    change(libc::RTM_NEWTFILTER, REPLACE, &[filter(), nested(libc::TCA_OPTIONS, &options)], &[])
 }
 
-/// Removes the filter. Its queue stays: it may have filters of others.
+/// Removes the filter. The qdisc stays, because other programs may have filters on it.
 pub(super) fn remove() -> io::Result<()> {
-    change((libc::RTM_DELTFILTER, libc::NLM_F_ACK), &[filter()], &[])
+    change(libc::RTM_DELTFILTER, libc::NLM_F_ACK, &[filter()], &[])
 }
 
 /// Who has opened a connection to a virtual address, even if it is closed.
 pub fn opener(from: SocketAddrV4, to: SocketAddrV4) -> Option<Owner> {
-    let [.., file] = pins().ok()?;
+    let file = pins().ok()?.openers;
     let ports = [from.port().to_be_bytes(), to.port().to_be_bytes()].concat();
     let key = [&from.ip().octets()[..], &to.ip().octets(), &ports].concat();
     let mut value = [0; VALUE];

@@ -10,7 +10,7 @@ use nix::{ifaddrs::getifaddrs, libc, net::if_::if_indextoname};
 
 use super::{
     LOOPBACK, SOURCES_V6,
-    netlink::{Kept, REPLACE, ask_kept, attribute, change, find, message, octets, search},
+    netlink::{REPLACE, ThreadSocket, ask_kept, attribute, change, find, message, octets, search},
 };
 use crate::types::NETWORK;
 
@@ -18,13 +18,14 @@ use crate::types::NETWORK;
 const ROUTE: usize = 12;
 /// Asks for the entry of the routing table, which has the interface of a local address.
 const RTM_F_FIB_MATCH: u32 = 0x2000;
-/// See [`second_loopback`].
+/// The extra loopback address 127.0.0.240, which [`second_loopback`] explains.
 const SECOND_LOOPBACK: [u8; 4] = [127, 0, 0, NETWORK];
 
 /// Adds or removes a route that makes a network local.
 fn local_route(network: IpAddr, length: u8, more: Vec<u8>, is_wanted: bool) -> io::Result<()> {
     let (family, network) = octets(network);
-    let (table, scope) = (libc::RT_TABLE_LOCAL, libc::RT_SCOPE_HOST);
+    let table = libc::RT_TABLE_LOCAL;
+    let scope = libc::RT_SCOPE_HOST;
     let parts = [
         vec![family, length, 0, 0, table, libc::RTPROT_STATIC, scope, libc::RTN_LOCAL, 0, 0, 0, 0],
         attribute(libc::RTA_DST, &network),
@@ -32,8 +33,8 @@ fn local_route(network: IpAddr, length: u8, more: Vec<u8>, is_wanted: bool) -> i
         more,
     ];
     match is_wanted {
-        true => change((libc::RTM_NEWROUTE, REPLACE), &parts, &[]),
-        false => change((libc::RTM_DELROUTE, libc::NLM_F_ACK), &parts, &[libc::ESRCH]),
+        true => change(libc::RTM_NEWROUTE, REPLACE, &parts, &[]),
+        false => change(libc::RTM_DELROUTE, libc::NLM_F_ACK, &parts, &[libc::ESRCH]),
     }
 }
 
@@ -43,7 +44,7 @@ pub(super) fn route(is_wanted: bool) -> io::Result<()> {
     local_route([NETWORK, 0, 0, 0].into(), 8, source, is_wanted)
 }
 
-/// The same for the source addresses of connections to `::1`.
+/// Adds or removes the local route for [`SOURCES_V6`], from which the proxy connects to `::1`.
 pub(super) fn route_v6(is_wanted: bool) -> io::Result<()> {
     local_route(SOURCES_V6.into(), 96, Vec::new(), is_wanted)
 }
@@ -55,7 +56,8 @@ fn addresses() -> io::Result<impl Iterator<Item = (Ipv4Addr, String)>> {
 }
 
 /// Adds or removes 127.0.0.240. If a host has no IPv4 address but 127.0.0.1, glibc withholds
-/// virtual addresses from programs that ask with `AI_ADDRCONFIG`. Other hosts do not get it.
+/// virtual addresses from programs that ask with `AI_ADDRCONFIG`. Only such a host gets the
+/// address.
 pub(super) fn second_loopback(is_wanted: bool) -> io::Result<()> {
     let parts = [
         vec![libc::AF_INET as u8, 8, 0, libc::RT_SCOPE_HOST],
@@ -64,8 +66,8 @@ pub(super) fn second_loopback(is_wanted: bool) -> io::Result<()> {
     ];
     match is_wanted {
         true if addresses()?.any(|(ip, _)| ip != Ipv4Addr::LOCALHOST) => Ok(()),
-        true => change((libc::RTM_NEWADDR, REPLACE), &parts, &[]),
-        false => change((libc::RTM_DELADDR, libc::NLM_F_ACK), &parts, &[libc::EADDRNOTAVAIL]),
+        true => change(libc::RTM_NEWADDR, REPLACE, &parts, &[]),
+        false => change(libc::RTM_DELADDR, libc::NLM_F_ACK, &parts, &[libc::EADDRNOTAVAIL]),
     }
 }
 
@@ -76,7 +78,7 @@ fn in_use(by: &str) -> io::Error {
 /// Checks that no interface has an address in the range of virtual addresses.
 ///
 /// # Errors
-/// [`io::ErrorKind::AddrInUse`], with the name of the interface.
+/// Fails with [`io::ErrorKind::AddrInUse`] if one has, and names the interface.
 pub fn check_addresses() -> io::Result<()> {
     match addresses()?.find(|(ip, _)| ip.octets()[0] == NETWORK) {
         Some((ip, name)) => Err(in_use(&format!("the interface {name} has the address {ip}"))),
@@ -84,28 +86,31 @@ pub fn check_addresses() -> io::Result<()> {
     }
 }
 
-/// The same for addresses and routes.
+/// Checks that neither an address nor a unicast route is in the range of virtual addresses.
 pub(super) fn check_range() -> io::Result<()> {
     check_addresses()?;
     let mut request = [0; ROUTE];
     request[0] = libc::AF_INET as u8;
     let found = search(libc::RTM_GETROUTE, &request, |route| {
-        let (length, kind) = (*route.get(1)?, *route.get(7)?);
+        let length = *route.get(1)?;
+        let kind = *route.get(7)?;
         let to: [u8; 4] = find(route, ROUTE, libc::RTA_DST)?;
-        (kind == libc::RTN_UNICAST && length >= 8 && to[0] == NETWORK).then(|| {
-            let index = find(route, ROUTE, libc::RTA_OIF).map(u32::from_ne_bytes);
-            let name = index.and_then(|index| if_indextoname(index).ok());
-            let through = name.map(|name| format!(" through {}", name.to_string_lossy()));
-            let (to, through) = (Ipv4Addr::from(to), through.unwrap_or_default());
-            format!("there is a route to {to}/{length}{through}")
-        })
+        if kind != libc::RTN_UNICAST || length < 8 || to[0] != NETWORK {
+            return None;
+        }
+        let index = find(route, ROUTE, libc::RTA_OIF).map(u32::from_ne_bytes);
+        let name = index.and_then(|index| if_indextoname(index).ok());
+        let through = name.map(|name| format!(" through {}", name.to_string_lossy()));
+        let to = Ipv4Addr::from(to);
+        let through = through.unwrap_or_default();
+        Some(format!("there is a route to {to}/{length}{through}"))
     })?;
     found.map_or(Ok(()), |by| Err(in_use(&by)))
 }
 
-/// The interface that has an address. `None`: it is not an address of this host.
+/// The index of the interface that has `ip`, or `None` if `ip` is not an address of this host.
 pub fn local_interface(ip: IpAddr) -> Option<u32> {
-    thread_local!(static SOCKET: Kept = const { RefCell::new(None) });
+    thread_local!(static SOCKET: ThreadSocket = const { RefCell::new(None) });
     if ip.is_loopback() {
         return Some(LOOPBACK);
     }
@@ -115,8 +120,10 @@ pub fn local_interface(ip: IpAddr) -> Option<u32> {
         RTM_F_FIB_MATCH.to_ne_bytes().into(),
         attribute(libc::RTA_DST, &ip),
     ];
-    let request = message((libc::RTM_GETROUTE, 0), &request.concat());
-    let route = ask_kept((&SOCKET, None), &request).ok()?;
-    (*route.get(7)? == libc::RTN_LOCAL).then_some(())?;
+    let request = message(libc::RTM_GETROUTE, 0, &request.concat());
+    let route = ask_kept(&SOCKET, None, &request).ok()?;
+    if *route.get(7)? != libc::RTN_LOCAL {
+        return None;
+    }
     find(&route, ROUTE, libc::RTA_OIF).map(u32::from_ne_bytes)
 }

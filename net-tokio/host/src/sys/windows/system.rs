@@ -20,11 +20,12 @@ use windows_sys::{
 use super::check;
 use crate::types::{Resources, Usage};
 
-/// Seconds from 1601 to 1970.
+/// Seconds from the Windows epoch, 1601, to the Unix epoch.
 const EPOCH_OFFSET: f64 = 11_644_473_600.0;
 
 pub(crate) fn host_name() -> String {
-    let (mut name, mut length) = ([0; 256], 256);
+    let mut name = [0; 256];
+    let mut length = 256;
     // SAFETY: the buffer has this length.
     let found = check(unsafe {
         GetComputerNameExW(ComputerNamePhysicalDnsHostname, name.as_mut_ptr(), &mut length)
@@ -35,7 +36,7 @@ pub(crate) fn host_name() -> String {
 pub fn kernel_version() -> [String; 2] {
     let size = size_of::<OSVERSIONINFOW>() as u32;
     let mut v = OSVERSIONINFOW { dwOSVersionInfoSize: size, ..Default::default() };
-    // SAFETY: the structure names its size.
+    // SAFETY: the structure's size field is set, so the call writes no further.
     unsafe { RtlGetVersion(&mut v) };
     let version = format!("{}.{}.{}", v.dwMajorVersion, v.dwMinorVersion, v.dwBuildNumber);
     [version, std::env::consts::ARCH.into()]
@@ -45,7 +46,8 @@ pub(crate) fn trusted_cas() -> Vec<Vec<u8>> {
     rustls_native_certs::load_native_certs().certs.iter().map(|der| der.to_vec()).collect()
 }
 
-/// The time of the boot, to 10 seconds. So a step of the clock looks like a boot, too.
+/// Uses the boot time, rounded to 10 seconds, as the boot ID. A step of the clock therefore looks
+/// like a reboot.
 pub(crate) fn boot_id() -> Option<String> {
     let boot = UNIX_EPOCH.elapsed().ok()?.checked_sub(resources()?.uptime)?;
     Some((boot.as_secs() / 10).to_string())
@@ -54,7 +56,7 @@ pub(crate) fn boot_id() -> Option<String> {
 pub(crate) fn resources() -> Option<Resources> {
     let size = size_of::<MEMORYSTATUSEX>() as u32;
     let mut status = MEMORYSTATUSEX { dwLength: size, ..Default::default() };
-    // SAFETY: the structure names its size.
+    // SAFETY: the structure's size field is set, so the call writes no further.
     let uptime = unsafe {
         check(GlobalMemoryStatusEx(&mut status)).ok()?;
         Duration::from_millis(GetTickCount64())
@@ -77,7 +79,7 @@ pub(crate) fn resident_bytes() -> Option<u64> {
 pub(crate) fn usage() -> Usage {
     let [mut start, mut end, mut kernel, mut user] = [FILETIME::default(); 4];
     let mut handles = 0;
-    // SAFETY: the handle is always valid.
+    // SAFETY: the handle of the current process is always valid.
     let (has_times, has_handles) = unsafe {
         let own = GetCurrentProcess();
         let times = GetProcessTimes(own, &mut start, &mut end, &mut kernel, &mut user);
