@@ -21,7 +21,7 @@ use tokio::io::DuplexStream;
 
 use crate::registration::{docker, nomad};
 
-/// The answers of Docker and Nomad.
+/// The fuzzed parsers of responses from Docker and Nomad.
 pub const REGISTRATION: [Parser; 2] =
     [docker::fuzz_tests::CONTAINER, nomad::fuzz_tests::ALLOCATION];
 
@@ -38,7 +38,7 @@ impl Answers for Snapshots {
     }
 }
 
-/// HTTP on a stream of the server port.
+/// Fuzzes the HTTP snapshot requests that arrive on a stream of the server port.
 pub fn snapshot_stream(server: HttpStreams, data: &[u8]) -> bool {
     quorate_agent::servers::fuzz_tests::snapshot_stream(Arc::new(Snapshots(server)), data)
 }

@@ -1,13 +1,13 @@
-//! Services that register themselves: those of containers, and those in Nomad's list.
+//! Automatic registration of the services of Docker containers and Nomad allocations.
 //!
 //! Each source has a task, which exists only if the source is configured. It finds out what runs on
 //! this host, and gives that to its registrar.
 //!
 //! A module uses only those below it in this list:
 //!
-//! - `docker` and `nomad` follow the two programs.
-//! - `registrar` registers what they find, and keeps it through their outages and the agent's.
-//! - `api` sends requests to them.
+//! - `docker` and `nomad` watch Docker and Nomad for services.
+//! - `registrar` registers those services, and keeps them while the source or the agent is down.
+//! - `api` is the HTTP client for both sources.
 //! - `config` has the settings.
 
 mod api;
@@ -44,8 +44,10 @@ impl Registration {
         settings: CheckSettings,
     ) -> Self {
         let registrar = |name, enabled: Option<bool>, has_scripts, allowed: &[String]| {
-            (enabled == Some(true))
-                .then(|| Registrar::restore(name, local, dir, settings, has_scripts, allowed))
+            if enabled != Some(true) {
+                return None;
+            }
+            Some(Registrar::restore(name, local, dir, settings, has_scripts, allowed))
         };
         let RegistrationConfig { docker, nomad } = config;
         let has_scripts = docker.enable_script_checks;
@@ -57,9 +59,14 @@ impl Registration {
 
     /// Starts to follow the sources.
     pub(crate) fn start(self, config: &RegistrationConfig, node: &NodeHandle) -> Vec<Task> {
-        let docker = |registrar| docker::follow(config.docker.clone(), node.clone(), registrar);
-        let nomad = |registrar| Task::start(nomad::follow(config.nomad.clone(), registrar));
-        self.docker.map(docker).map(Task::start).into_iter().chain(self.nomad.map(nomad)).collect()
+        let mut tasks = Vec::new();
+        if let Some(registrar) = self.docker {
+            tasks.push(Task::start(docker::follow(config.docker.clone(), node.clone(), registrar)));
+        }
+        if let Some(registrar) = self.nomad {
+            tasks.push(Task::start(nomad::follow(config.nomad.clone(), registrar)));
+        }
+        tasks
     }
 }
 

@@ -6,13 +6,13 @@
 //! A module uses only those below it in this list:
 //!
 //! - `sockets` binds all sockets.
-//! - `wan` is the pool of the servers of all datacenters, and `server` what else only servers have.
+//! - `wan` is the WAN gossip pool, and `server` starts the other parts that only servers have.
 //! - `migration` follows the Consul agent of this host during a live migration.
 //! - `adopt` reads the data directory of a Consul agent.
 //! - `config` has the settings of an agent.
 //! - `pool` is one gossip pool, and `tls` has the certificates.
-//! - `address_watch`, `join`, `clock_watch` and `history_writer` are tasks.
-//! - `error` says why it cannot start.
+//! - `address_watch`, `join`, `clock_watch` and `history_writer` are background tasks.
+//! - `error` says why an agent cannot start.
 
 mod address_watch;
 mod adopt;
@@ -34,17 +34,14 @@ mod tests;
 mod tls;
 mod wan;
 
-use std::{collections::BTreeSet, pin::Pin, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use quorate_agent::{
     dns::DnsServer,
     doctor::{Doctor, DoctorConfig},
     enrollment,
     handle::{AgentHandle, HandleConfig},
-    metrics::{
-        snapshot::Sources,
-        statsd::{self, Telemetry},
-    },
+    metrics::{snapshot::Sources, statsd},
     pool::{
         discover::{mdns, rendezvous},
         driver::stopping,
@@ -68,7 +65,7 @@ use tokio::{
 
 use crate::{envoy, registration::Registration};
 use address_watch::report_lost;
-use history_writer::{remember, save};
+use history_writer::{load_history, save};
 use pool::{Pool, StoredState};
 use sockets::Sockets;
 use tls::Tls;
@@ -86,22 +83,22 @@ pub use quorate_agent::snapshots::{FILE_PLACEHOLDER, SnapshotConfig};
 pub use quorate_certificates::renewal::AutoEncrypt;
 pub use tls::TlsConfig;
 
-/// Time to tell other members that this agent stops. Each is told several times.
+/// How long a stopping agent waits for gossip to spread its announcement.
 const GOODBYE_TIME: Duration = Duration::from_millis(100);
 /// Time for which a server that is a cluster by itself waits for its join addresses.
 const SINGLE_SERVER_WAIT: Duration = Duration::from_secs(2);
-/// The start goes on after this time, even if the node's task is stuck.
+/// The longest time that startup waits for the gossip node to find its cluster again.
 const MAX_START_WAIT: Duration = Duration::from_secs(3);
 
 /// A running agent. Dropping it stops it in the background, without leaving the cluster.
 pub struct Agent {
     handle: AgentHandle,
-    /// The first reason counts.
+    /// Why the agent has stopped. If there are several reasons, the first is kept.
     stopped: watch::Receiver<Option<Stopped>>,
     tasks: Vec<Task>,
-    /// Only on servers.
+    /// The Raft server, if this agent is a server.
     store: Option<StoreServer>,
-    ends: ShutdownHooks,
+    hooks: ShutdownHooks,
 }
 
 /// What is left to do for each part at a shutdown. Dropping it drops the parts.
@@ -114,7 +111,9 @@ impl ShutdownHooks {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.0.extend(part.map(|part| Box::pin(end(part)) as Pin<Box<_>>));
+        if let Some(part) = part {
+            self.0.push(Box::pin(end(part)));
+        }
     }
 }
 
@@ -123,23 +122,25 @@ impl Agent {
     /// Needs a tokio runtime with I/O and time.
     ///
     /// # Errors
-    /// [`StartError`]. Nothing keeps running then.
+    /// Fails if the configuration, a port or the data directory is unusable. Nothing keeps running
+    /// after a failure.
     pub async fn start(config: AgentConfig) -> Result<Self, StartError> {
         let mut agent = Self::begin(config).await?;
         agent.ready().await?;
         Ok(agent)
     }
 
-    /// The same, but a server may still read its keys when this returns, see [`Agent::ready`].
+    /// Like [`Agent::start`], but a server may still be loading its Raft data when this returns.
+    /// [`Agent::ready`] waits for that.
     ///
     /// # Errors
-    /// As [`Agent::start`].
+    /// Fails if the configuration, a port or the data directory is unusable.
     pub async fn begin(config: AgentConfig) -> Result<Self, StartError> {
         Self::begin_with(config, BTreeSet::new()).await
     }
 
-    /// The same with the tokens in its service definitions. The box keeps the whole agent from
-    /// being compiled again in the calling package.
+    /// Like [`Agent::begin`], with the ACL tokens from the configured service definitions. The
+    /// future is boxed, so that the calling package does not compile the whole agent again.
     #[doc(hidden)]
     #[inline(never)]
     pub fn begin_with(
@@ -153,24 +154,32 @@ impl Agent {
         mut config: AgentConfig,
         tokens: BTreeSet<String>,
     ) -> Result<Self, StartError> {
-        let (dir, consul) = (config.data_dir.clone(), adopt::identity(&config)?);
+        // Load the node's identity and keys from the data directory.
+        let dir = config.data_dir.clone();
+        let consul = adopt::identity(&config)?;
         let stored = StoredState::open(dir.clone(), config.node_id, config.forgets_keys).await?;
         wan::forget_keys(stored.dir.as_ref());
         config.enrollment.add_peers(&stored.durable);
-        let (configured, is_enrolled) = (config.keys.take(), config.enrollment.is_on());
+        let configured = config.keys.take();
+        let is_enrolled = config.enrollment.is_on();
         let has_left = stored.durable.left && !config.rejoin_after_leave;
         let has_run = stored.durable.generation > 0;
         config.keys = stored.keys(configured.clone(), is_enrolled);
+
+        // Load certificates and bind all sockets, so that mistakes show before gossip starts.
         let has_https = !config.http.https_addrs.is_empty();
         let tls = Tls::new(config.tls.clone(), has_https, !config.grpc.tls_addrs.is_empty())?;
         config.http.bridge = migration::bridge(&mut config, &tls)?;
         let sockets = Sockets::bind(&config, &tls)?;
+
+        // Create the gossip nodes and the handle. The nodes send nothing yet.
         let info = sockets.info(&config, stored.durable.id);
         let own = own_node(&config, &sockets, stored.durable.clone())?;
         let keys = Keys::new(tls.for_servers(&info, is_enrolled));
         keys.set_configured(configured.as_ref());
-        let (node, at) = (own.clone(), sockets.pool);
-        let pool = Pool::new(&config.pool, node, info.clone(), stored, at, keys.clone()).await?;
+        let pool =
+            Pool::new(&config.pool, own.clone(), info.clone(), stored, sockets.pool, keys.clone())
+                .await?;
         let wan = Wan::new(&config, own, info, sockets.wan, &keys).await?;
         let (handle, local, store) = AgentHandle::with(
             pool.joiner.node.clone(),
@@ -184,47 +193,59 @@ impl Agent {
                 datacenters: wan.as_ref().map(|wan| Arc::clone(&wan.all)),
             },
         );
+
+        // Start the background tasks, the local services and Raft.
         let expectation = expect_cluster(&handle, must_join(&pool, &config, has_left));
-        let (certificates, io) = (tls.all(), Arc::clone(&pool.driver.io));
+        let certificates = tls.all();
+        let io = Arc::clone(&pool.driver.io);
         let mut metrics = Sources { certificates, io, ..Sources::default() };
         let mut tasks = tls.start(&handle, dir.clone(), config.pool.choose_addrs.clone());
         tasks.extend(expectation);
         tasks.push(start_doctor(&handle, &pool, wan.as_ref(), &metrics, &mut config));
         tasks.push(Task::start(Arc::clone(handle.access()).follow(dir.clone())));
-        tasks.extend(remember(&handle, dir.clone()).await);
-        let local = start_services(&handle, local, &config, (tokens, has_run), &mut tasks).await;
-        let mut ends = ShutdownHooks::default();
-        ends.add(Some(local.map_err(StartError::Services)?), LocalTasks::finish);
+        tasks.extend(load_history(&handle, dir.clone()).await);
+        let local = start_services(&handle, local, &config, tokens, has_run, &mut tasks).await;
+        let mut hooks = ShutdownHooks::default();
+        hooks.add(Some(local.map_err(StartError::Services)?), LocalTasks::finish);
         adopt::services(consul, &handle, &config).await?;
         let store = server::start(&handle, &config, sockets.server, store).await?;
         tasks.extend(migration::tasks(&handle, &config).into_iter().flatten());
         tasks.extend(server::start_tasks(&handle, &config));
         tasks.extend(enrollment::start(&handle, &config.enrollment, &config.access));
-        tasks.extend(help_others(&pool, &config, sockets.rendezvous));
-        let may_move = config.pool.choose_addrs.is_some();
-        tasks.extend(may_move.then(|| Task::start(report_lost(Arc::clone(&handle.info)))));
+        tasks.extend(start_discovery(&pool, &config, sockets.rendezvous));
+        if config.pool.choose_addrs.is_some() {
+            tasks.push(Task::start(report_lost(Arc::clone(&handle.info))));
+        }
+
+        // Start gossip only now, so that other members see this agent with all its services.
         let (reason, stopped) = watch::channel(None);
         let pool = pool.start(move |why| reason.send_modify(|first| _ = first.get_or_insert(why)));
-        ends.add(Some(pool), |pool| async { report_abort(pool.finish().await) });
-        ends.add(wan.map(|wan| wan.start(&handle)), |wan| async { _ = wan.finish().await });
+        hooks.add(Some(pool), |pool| async { report_abort(pool.finish().await) });
+        hooks.add(wan.map(|wan| wan.start(&handle)), |wan| async { _ = wan.finish().await });
+
+        // Serve clients last. Until then, their requests wait in the bound sockets.
         until_started(&handle).await;
         let dns = sockets.dns.start(&handle, config.dns, config.http.max_connections)?;
         metrics.dns = dns.as_ref().map(DnsServer::counters);
-        ends.add(dns, DnsServer::shutdown);
-        let report = |to| Task::start(statsd::report(handle.clone(), metrics.clone(), to));
-        tasks.extend(Some(config.telemetry).filter(Telemetry::is_on).map(report));
-        config.http.doctor.iter().for_each(|doctor| doctor.scraper().offer(&metrics));
+        hooks.add(dns, DnsServer::shutdown);
+        if config.telemetry.is_on() {
+            let report = statsd::report(handle.clone(), metrics.clone(), config.telemetry);
+            tasks.push(Task::start(report));
+        }
+        if let Some(doctor) = &config.http.doctor {
+            doctor.scraper().offer(&metrics);
+        }
         let http = HttpConfig { data_dir: dir, metrics, ..config.http };
         let http = HttpServer::start_on(handle.clone(), sockets.http.listeners, http);
         tasks.extend(envoy::start(&handle, sockets.grpc.listeners, http.streams()));
-        ends.add(Some(http), HttpServer::shutdown);
-        Ok(Self { handle, stopped, tasks, store, ends })
+        hooks.add(Some(http), HttpServer::shutdown);
+        Ok(Self { handle, stopped, tasks, store, hooks })
     }
 
-    /// Waits until a server has read its keys. It is a member in the meantime. Cancel safe.
+    /// Waits until a server has loaded its Raft data. Gossip already runs meanwhile. Cancel safe.
     ///
     /// # Errors
-    /// [`StartError::Store`]: they cannot be read.
+    /// Fails with [`StartError::Store`] if the Raft data cannot be read.
     pub async fn ready(&mut self) -> Result<(), StartError> {
         match &mut self.store {
             Some(store) => store.opened().await.map_err(StartError::Store),
@@ -242,7 +263,7 @@ impl Agent {
     pub async fn stopped(&mut self) -> Stopped {
         match self.stopped.wait_for(Option::is_some).await {
             Ok(stopped) => stopped.clone().unwrap_or(Stopped::Shutdown),
-            // Both senders are gone without a reason: both tasks have panicked.
+            // The gossip and join tasks ended without reporting a reason, which means a panic.
             Err(_) => {
                 let reason = "internal error: the agent's tasks have stopped; see the log";
                 Stopped::Fatal { reason: reason.to_owned() }
@@ -257,7 +278,7 @@ impl Agent {
         self.shutdown_boxed().await;
     }
 
-    /// The box keeps this from being compiled again in the calling package.
+    /// Boxes the shutdown future, so that the calling package does not compile it again.
     #[inline(never)]
     fn shutdown_boxed(self) -> BoxFuture<'static, ()> {
         Box::pin(self.stop_parts())
@@ -266,13 +287,13 @@ impl Agent {
     async fn stop_parts(self) {
         if self.stopped.borrow().is_none() {
             self.handle.store().retire().await;
-            // Whether others have heard it does not matter for the shutdown.
+            // The shutdown continues even if the announcement cannot be sent in time.
             let _ = timeout(10 * GOODBYE_TIME, say_goodbye(&self.handle)).await;
         }
-        let Self { handle, tasks, store, mut ends, .. } = self;
+        let Self { handle, tasks, store, mut hooks, .. } = self;
         drop(tasks);
-        ends.add(store, StoreServer::finish);
-        ends.0.into_iter().collect::<JoinSet<()>>().join_all().await;
+        hooks.add(store, StoreServer::finish);
+        hooks.0.into_iter().collect::<JoinSet<()>>().join_all().await;
         save(handle.history()).await;
         handle.store().save_leaves().await;
     }
@@ -284,8 +305,8 @@ fn report_abort(has_finished: bool) {
     }
 }
 
-/// An agent whose configuration names others knows no cluster until it has joined them, unless it
-/// continues with the members and the catalog of its last run.
+/// Whether the agent has to join before it can answer lookups. That is so if join targets are
+/// configured, unless it can resume with the members and catalog of its last run.
 fn must_join(pool: &Pool, config: &AgentConfig, has_left: bool) -> bool {
     let names_others =
         retry::awaits(&pool.start_join, &pool.retry_join) || config.meeting_point.is_some();
@@ -294,16 +315,18 @@ fn must_join(pool: &Pool, config: &AgentConfig, has_left: bool) -> bool {
     names_others && (has_left || !has_copy)
 }
 
-/// Lets lookups fail until the agent has joined. For a single server, the task ends that wait.
+/// Makes lookups fail until the agent has joined. A server that can be a cluster by itself gets a
+/// task that ends this state after [`SINGLE_SERVER_WAIT`].
 fn expect_cluster(handle: &AgentHandle, must_join: bool) -> Option<Task> {
     let history = Arc::clone(handle.history());
     history.expect_cluster(must_join);
-    retry::is_whole(handle.info.role).then(|| {
-        Task::start(async move {
-            sleep(SINGLE_SERVER_WAIT).await;
-            history.expect_cluster(false);
-        })
-    })
+    if !retry::is_whole(handle.info.role) {
+        return None;
+    }
+    Some(Task::start(async move {
+        sleep(SINGLE_SERVER_WAIT).await;
+        history.expect_cluster(false);
+    }))
 }
 
 /// Lets requests wait in the sockets while the node is about to find its cluster again, so that a
@@ -317,7 +340,7 @@ async fn until_started(handle: &AgentHandle) {
     let _ = timeout(MAX_START_WAIT, started).await;
 }
 
-/// Lets this agent report to others, and its HTTP API ask them.
+/// Starts answering the `doctor` requests of other agents, and lets the HTTP API send its own.
 fn start_doctor(
     handle: &AgentHandle,
     pool: &Pool,
@@ -344,10 +367,13 @@ async fn start_services(
     handle: &AgentHandle,
     parts: LocalParts,
     config: &AgentConfig,
-    (tokens, has_run): (BTreeSet<String>, bool),
+    tokens: BTreeSet<String>,
+    has_run: bool,
     tasks: &mut Vec<Task>,
 ) -> Result<LocalTasks, LocalError> {
-    let (local, dir, files) = (handle.local(), config.data_dir.clone(), config.services.clone());
+    let local = handle.local();
+    let dir = config.data_dir.clone();
+    let files = config.services.clone();
     enrollment::set_service_tokens(handle, tokens);
     let guard =
         enrollment::ServiceGuard::open(handle, &config.enrollment, dir.clone(), has_run).await;
@@ -358,7 +384,7 @@ async fn start_services(
     Ok(local)
 }
 
-/// This agent's node in the pool of its datacenter.
+/// The configuration of this agent's node in the LAN gossip pool.
 fn own_node(
     config: &AgentConfig,
     sockets: &Sockets,
@@ -393,9 +419,13 @@ async fn say_goodbye(handle: &AgentHandle) {
     }
 }
 
-/// Starts the tasks that look for other agents, answer those which do the same, and watch the clock
-/// if gossip is encrypted.
-fn help_others(pool: &Pool, config: &AgentConfig, rendezvous: Option<DatagramSocket>) -> Vec<Task> {
+/// Starts the tasks for discovery by rendezvous, mDNS and meeting point. With encrypted gossip,
+/// also starts the task that watches for clock jumps.
+fn start_discovery(
+    pool: &Pool,
+    config: &AgentConfig,
+    rendezvous: Option<DatagramSocket>,
+) -> Vec<Task> {
     let mut tasks = Vec::from_iter(rendezvous.map(rendezvous::start));
     let services = retry::mdns_services(pool.start_join.iter().chain(&pool.retry_join));
     let joiner = pool.joiner.clone();

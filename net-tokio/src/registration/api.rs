@@ -21,19 +21,19 @@ use tokio::time::sleep;
 
 use super::config::Address;
 
-/// Time for a request that does not wait for a change.
+/// Timeout for a request that is not a blocking query.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two attempts to connect to a Unix socket whose accept queue is full.
 const BACKLOG_RETRY: Duration = Duration::from_millis(50);
-/// Largest answer, in bytes. Nomad repeats the whole job for each allocation.
+/// Maximum response size in bytes. It is large because Nomad repeats the job in each allocation.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Number of characters of an error's text that are shown.
 const MAX_ERROR_CHARS: usize = 200;
 
-/// How to reach a program.
+/// How to reach the API of Docker or Nomad.
 pub(super) struct ApiEndpoint {
     pub(super) address: Address,
-    /// For [`Address::Tls`]: the certificates, and the name of the server if it is not its host.
+    /// For [`Address::Tls`]: the certificates, and `tls_server_name` if it is set.
     pub(super) tls: Option<(Arc<Certificates>, Option<String>)>,
     /// The token for Nomad.
     pub(super) token: Option<HeaderValue>,
@@ -70,7 +70,7 @@ pub(super) enum FetchError {
     TooLarge,
 }
 
-/// Sends one request after the other, on the same connection while that works.
+/// An HTTP client that sends one request at a time, and reuses its connection if possible.
 pub(super) struct Client {
     api: Arc<ApiEndpoint>,
     open: Option<Sender>,
@@ -94,7 +94,8 @@ impl Client {
     ) -> Result<(T, u64), FetchError> {
         let limit = Limit::new(time);
         let response = self.begin(path, limit).await?;
-        // A Nomad client that shuts down ends its requests with success and an empty list.
+        // A Nomad client that shuts down answers pending requests with success and an empty list.
+        // Believing that list would deregister all services.
         if response.headers().get("x-nomad-knownleader").is_some_and(|known| known == "false") {
             self.open = None;
             return Err(FetchError::NoLeader);
@@ -136,7 +137,7 @@ impl Client {
             }
             request.body(Full::default()).map_err(|e| FetchError::Request(path.into(), e))
         };
-        // The program may have closed the last connection. Then a new one is worth a try.
+        // Try the previous connection first. If the server has closed it, open a new one below.
         if let Some(mut open) = self.open.take()
             && open.0.ready().await.is_ok()
             && let Ok(response) = open.0.send_request(request()?).await
@@ -155,9 +156,11 @@ impl Client {
         answer: Response<Incoming>,
         limit: Limit,
     ) -> Result<Vec<u8>, FetchError> {
-        // A connection with half an answer is of no use.
+        // Put the connection back only after the whole body is read. After an error or
+        // cancellation, it cannot be reused.
         let open = self.open.take();
-        let (mut body, mut bytes) = (answer.into_body(), Vec::new());
+        let mut body = answer.into_body();
+        let mut bytes = Vec::new();
         while limit.wait("no complete answer", read_more(&mut body, &mut bytes)).await?? {}
         self.open = open;
         Ok(bytes)
@@ -180,7 +183,7 @@ pub(super) async fn read_more(
 impl ApiEndpoint {
     async fn connect(&self, limit: Limit) -> Result<Box<dyn Duplex>, FetchError> {
         let target = match &self.address {
-            // A slow engine can have a full accept queue. The caller limits the time.
+            // Retry while a slow engine's accept queue is full. The caller's timeout ends the loop.
             Address::Unix(path) => loop {
                 match unix::connect(path).await {
                     Ok(stream) => return Ok(Box::new(stream)),
@@ -229,7 +232,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers one request with so many bytes.
+    /// Answers one request with a body of `bytes` zeros.
     async fn answer(listener: &UnixListener, bytes: usize) {
         let mut stream = BufReader::new(listener.accept().await.unwrap().0);
         while stream.read_line(&mut String::new()).await.unwrap() > "\r\n".len() {}
@@ -248,7 +251,7 @@ mod tests {
         let path = dir.path().join("socket");
         let listener = UnixListener::bind(&path).unwrap();
         let api = Arc::new(ApiEndpoint { address: Address::Unix(path), tls: None, token: None });
-        // Zeros are no JSON, which is noticed after all of them have arrived.
+        // A body within the limit is read in full, and only then fails as invalid JSON.
         for (bytes, want) in [
             (64 << 20, "unexpected answer to /"),
             ((64 << 20) + 1, "the answer has more than 67108864 bytes"),

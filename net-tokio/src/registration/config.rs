@@ -4,29 +4,30 @@ use std::{fmt, net::IpAddr, path::PathBuf};
 
 use hyper::http::uri::Authority;
 
-/// Where the agent finds services by itself.
+/// The sources from which the agent registers services automatically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegistrationConfig {
-    /// Containers.
+    /// Registration of Docker or Podman containers.
     pub docker: DockerConfig,
-    /// Nomad's list.
+    /// Registration of Nomad's native services.
     pub nomad: NomadConfig,
 }
 
 /// How containers are registered (`docker`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DockerConfig {
-    /// Whether they are registered at all. `None` means no.
+    /// Whether containers are registered. `None` means no.
     pub enabled: Option<bool>,
-    /// The engine. `None`: the first of the usual sockets that exists.
+    /// The address of the container engine. `None` means the first default socket that exists.
     pub address: Option<Address>,
-    /// The names that services may have. A `*` at the end stands for any rest. Empty: all.
+    /// The service names that may be registered. A trailing `*` matches any suffix, and an empty
+    /// list allows all names.
     pub allowed_services: Vec<String>,
     /// Whether labels and variables may define checks that run a command.
     pub enable_script_checks: bool,
     /// The keys of the variables that become metadata, such as `region` for `SERVICE_REGION`.
     pub env_meta: Vec<String>,
-    /// Whether a port needs a name in a label or variable.
+    /// Whether a port is registered only if a label or variable names its service.
     pub explicit: bool,
     /// Whether services get the addresses and ports of containers instead of published ones.
     pub internal: bool,
@@ -39,27 +40,29 @@ pub struct DockerConfig {
 /// How Nomad's services are registered (`nomad`).
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct NomadConfig {
-    /// Whether they are registered at all. `None` means no.
+    /// Whether Nomad's services are registered. `None` means no.
     pub enabled: Option<bool>,
     /// The Nomad client of this host. `None`: port 4646 of the loopback address.
     pub address: Option<Address>,
-    /// The names that services may have. A `*` at the end stands for any rest. Empty: all.
+    /// The service names that may be registered. A trailing `*` matches any suffix, and an empty
+    /// list allows all names.
     pub allowed_services: Vec<String>,
-    /// The authorities that sign Nomad's certificate, in PEM. `None`: those of the host.
+    /// The CAs that sign Nomad's certificate, in PEM. `None` means the system's trust store.
     pub ca_file: Option<PathBuf>,
     /// The certificate that the agent shows to Nomad, in PEM.
     pub cert_file: Option<PathBuf>,
-    /// Its private key, in PEM.
+    /// The private key for `cert_file`, in PEM.
     pub key_file: Option<PathBuf>,
     /// The name in Nomad's certificate. `None`: the host in `address`.
     pub tls_server_name: Option<String>,
-    /// The secret of a token of Nomad.
+    /// The secret ID of a Nomad ACL token.
     pub token: Option<String>,
-    /// A file with that secret. It is read again after each failed request.
+    /// A file with the secret ID of a Nomad ACL token. It is read again after a failed request.
     pub token_file: Option<PathBuf>,
     /// The namespaces whose services are registered. Empty, or with `*`: all.
     pub namespaces: Vec<String>,
-    /// The namespaces whose services keep their names. Empty: `default`. With `*`: all.
+    /// The namespaces whose services get no `-NAMESPACE` suffix. An empty list means `default`, and
+    /// `*` means all.
     pub plain_namespaces: Vec<String>,
 }
 
@@ -70,10 +73,10 @@ impl NomadConfig {
     }
 }
 
-// The text does not contain the token.
+// The `Debug` output omits the token.
 store::shows!(NomadConfig { enabled, address });
 
-/// Where a program answers HTTP.
+/// The address of the HTTP API of Docker or Nomad.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Address {
     /// At a Unix socket.
@@ -93,10 +96,13 @@ impl Address {
         let target = || {
             let target: Authority = rest.trim_end_matches('/').parse().ok()?;
             let is_whole = target.port_u16().is_some() && !target.host().is_empty();
-            (is_whole && !rest.contains('@')).then(|| target.to_string())
+            if !is_whole || rest.contains('@') {
+                return None;
+            }
+            Some(target.to_string())
         };
         match scheme {
-            "unix" => rest.starts_with('/').then(|| Self::Unix(rest.into())),
+            "unix" if rest.starts_with('/') => Some(Self::Unix(rest.into())),
             "tcp" | "http" => target().map(Self::Tcp),
             "https" => target().map(Self::Tls),
             _ => None,

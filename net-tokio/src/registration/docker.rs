@@ -1,12 +1,13 @@
 //! Follows the containers of Docker, or of Podman through its compatible socket.
 //!
-//! An event only says which container to inspect. The exception is its death, which counts at once.
+//! An event only queues a container for inspection, except that a dead container is deregistered at
+//! once. A periodic round inspects all containers, to repair what events have missed.
 //!
 //! A module uses only those below it in this list:
 //!
 //! - `services` computes the services of a container.
-//! - `check` computes the check that its labels ask for.
-//! - `container` is what the engine says about it.
+//! - `check` computes the check that a container's labels ask for.
+//! - `container` parses the engine's description of a container.
 //! - `labels` reads labels and variables.
 
 mod check;
@@ -49,9 +50,9 @@ use services::Host;
 pub use container::image_name;
 pub use labels::{Labels, PortLabels};
 
-/// The events of containers. Paths have no version, so that every engine takes its own.
+/// The stream of container events. The path names no API version, so each engine uses its own.
 const EVENTS_PATH: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%7D";
-/// Number of requests at the same time. A container that hangs must not delay the others.
+/// Maximum number of concurrent requests. Several run, so that a hung container delays no others.
 const MAX_CONCURRENT_REQUESTS: usize = 8;
 /// Longest time for which answers are collected, so that many containers make one change.
 const BATCH_TIME: Duration = Duration::from_secs(1);
@@ -91,19 +92,25 @@ pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut regis
     loop {
         let sockets = engine_sockets();
         let mut existing = sockets.iter().filter(|path| fs::exists(path));
-        let (first, second) = (existing.next(), existing.next());
-        if let (None, Some(first), Some(second)) = (&config.address, first, second)
+        let first = existing.next();
+        let second = existing.next();
+        if config.address.is_none()
+            && let Some(first) = first
+            && let Some(second) = second
             && fs::metadata(first).ok() != fs::metadata(second).ok()
         {
-            let (first, second) = (first.display(), second.display());
+            let first = first.display();
+            let second = second.display();
             tracing::warn!(
                 addr = %first,
                 "docker uses {first}, not {second}; set docker.address to choose"
             );
         }
-        // Another engine on this host must not take the place of one that restarts.
+        // Pin the first socket found, so that another engine cannot take over while this one
+        // restarts.
         config.address = config.address.or_else(|| first.cloned().map(Address::Unix));
-        // A socket in a directory that the agent may not enter explains more than a missing one.
+        // If no socket was found, try an inaccessible one first: its error is more helpful than
+        // "not found".
         let likely = sockets
             .iter()
             .find(|path| fs::metadata(path).is_err_and(|e| e.kind() != ErrorKind::NotFound))
@@ -136,21 +143,22 @@ pub fn engine_sockets() -> Vec<PathBuf> {
     dirs.flat_map(|dir| [dir.join("docker.sock"), dir.join("podman/podman.sock")]).collect()
 }
 
-/// The time from connecting to the engine until it fails to answer.
+/// The state of one connection to the engine's event stream. It is discarded on a failure.
 struct EngineSession<'a> {
     config: &'a DockerConfig,
     node: &'a NodeHandle,
     registrar: &'a mut Registrar,
     api: Arc<ApiEndpoint>,
-    /// See [`Host::separates_ipv6`].
+    /// Whether a binding to `0.0.0.0` excludes IPv6, as in Docker but not in Podman.
     separates_ipv6: bool,
     /// Containers that have to be inspected because of an event, the oldest first.
     changed: VecDeque<String>,
-    /// Those that the current comparison of all containers has not reached yet.
+    /// Containers that the current periodic round has not inspected yet.
     round: VecDeque<String>,
-    /// The two queues take turns, so that neither can starve the other.
+    /// Which queue was served last. `round` and `changed` alternate, so that neither starves.
     is_rounds_turn: bool,
-    /// Containers that use the network of another one, or wait for its service ID.
+    /// Containers that share another container's network or want its service ID. They are inspected
+    /// again whenever a container is removed.
     dependents: BTreeSet<String>,
     /// The latest request for each container. Answers to earlier ones are outdated.
     asked: BTreeMap<String, task::Id>,
@@ -161,14 +169,16 @@ struct EngineSession<'a> {
 
 impl EngineSession<'_> {
     async fn run(mut self) -> Result<Infallible, FetchError> {
-        // Events come first, so that nothing happens unseen between the list and them.
+        // Subscribe to events before listing the containers, so that no change falls in between.
         let mut client = Client::new(Arc::clone(&self.api));
         let (head, mut events) =
             client.begin(EVENTS_PATH, Limit::new(REQUEST_TIMEOUT)).await?.into_parts();
-        // A proxy before the socket may add its own name.
+        // Look at all `Server` headers, because a proxy in front of the socket may add its own.
         let mut servers = head.headers.get_all(SERVER).into_iter();
         self.separates_ipv6 = servers.any(|name| name.as_bytes().starts_with(b"Docker"));
-        let (mut bytes, mut is_listed, mut applied) = (Vec::new(), false, Instant::now());
+        let mut bytes = Vec::new();
+        let mut is_listed = false;
+        let mut applied = Instant::now();
         let mut resync = interval(RESYNC_INTERVAL);
         resync.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -183,7 +193,7 @@ impl EngineSession<'_> {
                     bytes.drain(..end);
                     self.registrar.apply();
                 }
-                // A slow engine needs longer than the interval for one round.
+                // Finish a round before starting the next: a slow engine may exceed the interval.
                 _ = resync.tick(), if self.round.is_empty() => {
                     self.signals.retain(|_, at| at.elapsed() < STOP_TIME);
                     let mut client = Client::new(Arc::clone(&self.api));
@@ -202,7 +212,8 @@ impl EngineSession<'_> {
             if is_listed && self.asked.is_empty() {
                 self.registrar.connected(&self.api.address);
             }
-            if self.changed.is_empty() && self.round.is_empty() || applied.elapsed() >= BATCH_TIME {
+            let is_idle = self.changed.is_empty() && self.round.is_empty();
+            if is_idle || applied.elapsed() >= BATCH_TIME {
                 self.registrar.apply();
                 applied = Instant::now();
             }
@@ -265,15 +276,16 @@ impl EngineSession<'_> {
         }
     }
 
-    /// Asks for as many of the waiting containers as it may.
+    /// Starts inspecting queued containers, up to [`MAX_CONCURRENT_REQUESTS`] at a time.
     fn inspect(&mut self) {
         while self.requests.len() < MAX_CONCURRENT_REQUESTS
             && let Some(id) = self.next()
         {
-            let (client, of) = (Client::new(Arc::clone(&self.api)), id.clone());
+            let client = Client::new(Arc::clone(&self.api));
+            let inspected = id.clone();
             let request = self.requests.spawn(async move {
-                let container = fetch(client, &of).await;
-                Answer::Container(of, container)
+                let container = fetch(client, &inspected).await;
+                Answer::Container(inspected, container)
             });
             self.asked.insert(id, request.id());
         }
@@ -340,7 +352,9 @@ impl EngineSession<'_> {
 async fn fetch(mut client: Client, id: &str) -> Result<Box<Container>, FetchError> {
     let path = |id: &str| format!("/containers/{}/json", escape(id));
     let mut container: Box<Container> = client.get(&path(id)).await?;
-    if let Some(owner) = container.network_owner().filter(|_| container.lacks_network()).map(path) {
+    if container.lacks_network()
+        && let Some(owner) = container.network_owner().map(path)
+    {
         match client.get(&owner).await {
             Ok(owner) => container.share_network(owner),
             Err(FetchError::Status { status: StatusCode::NOT_FOUND, .. }) => {}

@@ -38,24 +38,24 @@ use super::{
 };
 use services::{Allocation, Entry, Results};
 
-/// Time between two questions for the results of checks.
+/// Time between two polls for check results.
 const CHECK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which the servers may hold a request until something changes.
 const BLOCKING_WAIT: Duration = Duration::from_secs(60);
 /// Shortest time between two lists of allocations.
 const MIN_LIST_INTERVAL: Duration = Duration::from_millis(250);
-/// Time after a change of an allocation in which its services are read in each round. The client
-/// registers them on its own, a little before or after the change.
+/// For this long after an allocation changes, its services are read in every round. The Nomad
+/// client registers them separately, a little before or after the change.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// Largest file with a token, in bytes.
 const MAX_TOKEN_BYTES: usize = 1 << 16;
 
-/// What the first loop tells the second one.
+/// What the loop that lists allocations passes to the loop that polls check results.
 #[derive(Clone, Default)]
 struct Listing {
-    /// The allocations that run on this node, with the way to ask for more. `None`: not known yet.
+    /// The API endpoint and the allocations that run on this node, once a list has arrived.
     known: Option<(Arc<ApiEndpoint>, Arc<[Allocation]>)>,
-    /// Why they may be outdated.
+    /// Why the last attempt to list the allocations failed, if it did.
     failure: Option<String>,
 }
 
@@ -76,7 +76,7 @@ pub(super) async fn follow(config: NomadConfig, registrar: Registrar) {
         CheckPoller { config: &config, registrar, client: None, known: BTreeMap::new() };
     let results = async {
         loop {
-            // Whether it is time or there is news makes no difference.
+            // Poll after the interval or on a new list, whichever comes first.
             let _ = timeout(CHECK_POLL_INTERVAL, listings.changed()).await;
             let Listing { known, mut failure } = listings.borrow_and_update().clone();
             if let Some((api, allocations)) = &known {
@@ -134,9 +134,12 @@ fn open(config: &NomadConfig, address: Address) -> Result<ApiEndpoint, String> {
         trusts_host: true,
         ..TlsSettings::default()
     };
-    let tls = matches!(address, Address::Tls(_)).then(|| Certificates::new(settings));
-    let tls = tls.transpose().map_err(|e| e.to_string())?;
-    Ok(ApiEndpoint { address, tls: tls.map(|tls| (tls, config.tls_server_name.clone())), token })
+    let mut tls = None;
+    if matches!(address, Address::Tls(_)) {
+        let certificates = Certificates::new(settings).map_err(|e| e.to_string())?;
+        tls = Some((certificates, config.tls_server_name.clone()));
+    }
+    Ok(ApiEndpoint { address, tls, token })
 }
 
 /// Sends each new list of this node's allocations, until a request fails.
@@ -145,7 +148,8 @@ async fn list(
     address: &Address,
     sender: &watch::Sender<Listing>,
 ) -> Result<Infallible, FetchError> {
-    let (settings, address) = (config.clone(), address.clone());
+    let settings = config.clone();
+    let address = address.clone();
     let api = spawn_blocking(move || open(&settings, address)).await.map_err(|e| e.to_string());
     let api = Arc::new(api.flatten().map_err(FetchError::Config)?);
     let mut client = Client::new(Arc::clone(&api));
@@ -170,15 +174,17 @@ async fn list(
     }
 }
 
-/// What the servers have said about an allocation.
+/// What Nomad's servers last reported about an allocation.
 struct CachedAllocation {
-    /// The index of its last change, and when that was noticed.
-    changed: (u64, Instant),
-    /// Its services, and when they were read.
+    /// The index of the allocation's last change.
+    modify_index: u64,
+    /// When this agent first saw `modify_index`.
+    changed_at: Instant,
+    /// The allocation's service registrations, and when they were read.
     entries: Option<(Vec<Entry>, Instant)>,
 }
 
-/// The state of the second loop.
+/// The state of the loop that polls check results and updates the registrar.
 struct CheckPoller<'a> {
     config: &'a NomadConfig,
     registrar: Registrar,
@@ -205,22 +211,29 @@ impl CheckPoller<'_> {
         let (_, client) = self.client.get_or_insert_with(new);
         let mut has_servers = failure.is_none();
         for allocation in all {
-            let (id, namespace) = (escape(&allocation.id), escape(&allocation.namespace));
-            let changed = (allocation.modify_index, Instant::now());
+            let id = escape(&allocation.id);
+            let namespace = escape(&allocation.namespace);
+            let modify_index = allocation.modify_index;
+            let now = Instant::now();
             let known = self.known.entry(allocation.id.clone());
-            let known = known.or_insert(CachedAllocation { changed, entries: None });
-            if known.changed.0 != changed.0 {
-                known.changed = changed;
+            let known =
+                known.or_insert(CachedAllocation { modify_index, changed_at: now, entries: None });
+            if known.modify_index != modify_index {
+                known.modify_index = modify_index;
+                known.changed_at = now;
             }
             let is_fresh =
-                |at: Instant| at > known.changed.1 + SETTLE_TIME && at.elapsed() < RESYNC_INTERVAL;
+                |at: Instant| at > known.changed_at + SETTLE_TIME && at.elapsed() < RESYNC_INTERVAL;
             if has_servers && !known.entries.as_ref().is_some_and(|(_, at)| is_fresh(*at)) {
                 let path = format!("/v1/allocation/{id}/services?namespace={namespace}");
                 match client.get::<Option<_>>(&path).await {
                     Ok(list) => known.entries = Some((list.unwrap_or_default(), Instant::now())),
-                    // The next list will not have it.
+                    // The allocation is gone, and the next list will remove its services.
                     Err(FetchError::Status { status: StatusCode::NOT_FOUND, .. }) => {}
-                    Err(e) => (has_servers, *failure) = (false, Some(explain(e))),
+                    Err(e) => {
+                        has_servers = false;
+                        *failure = Some(explain(e));
+                    }
                 }
             }
             let Some((entries, _)) = &known.entries else { continue };

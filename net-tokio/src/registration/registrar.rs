@@ -1,4 +1,5 @@
-//! Registers what a source has found, and keeps it while the source or the agent is down.
+//! Registers the services found in Docker or Nomad (a source), and keeps them while the source or
+//! the agent is down.
 //!
 //! Only an answer of the source removes a service. While there is none, the registrar connects to
 //! the ports of the services, and marks those critical that are closed.
@@ -31,7 +32,7 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Time between two tests of the ports, while the source does not answer.
 const PORT_INTERVAL: Duration = Duration::from_secs(5);
-/// Time for one connection to a port.
+/// Timeout for connecting to a service's port.
 const PORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of ports that are tested at the same time.
 const MAX_CONCURRENT_PROBES: usize = 64;
@@ -40,31 +41,41 @@ const MAX_FILE_BYTES: usize = 64 << 20;
 /// Number of characters of a warning that are logged.
 const MAX_WARNING_CHARS: usize = 500;
 
-/// What a container or an allocation has.
+/// The services of one container or allocation.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Group {
     pub(super) services: Vec<Found>,
-    /// What is wrong with it, as lines for the log. Each is logged once.
+    /// Log lines about problems with the container or allocation. Each is logged once.
     #[serde(skip)]
     pub(super) warnings: BTreeSet<String>,
 }
 
-/// The content of the file. It grows with fields.
+/// The content of `docker-services.json` or `nomad-services.json`. Later versions may add fields.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct State {
-    /// Tells this start of the host from others. No service lives through a reboot.
+    /// The host's boot ID. State from an earlier boot is discarded, since no service survives a
+    /// reboot.
     boot: String,
-    /// By the ID of the container or allocation.
+    /// The services of each container or allocation, by its ID.
     groups: BTreeMap<String, Group>,
     /// Why ports are closed, by the IDs of their services.
     closed: BTreeMap<String, String>,
-    /// The IDs of services with the port of another one. A restart must not put them first.
+    /// The IDs of services refused for using another service's port. A restart does not restore
+    /// them, so that they cannot claim the port first.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     barred: BTreeSet<String>,
 }
 
-/// See the module documentation.
+/// A period in which the source does not answer.
+struct Outage {
+    /// The reasons that have been logged, so that none is repeated.
+    logged: BTreeSet<String>,
+    /// When the ports of the services are tested next.
+    next_test: Instant,
+}
+
+/// Keeps the agent's registry in step with the services of one source, Docker or Nomad.
 pub(super) struct Registrar {
     /// The name of the source, as in the configuration.
     name: &'static str,
@@ -74,15 +85,15 @@ pub(super) struct Registrar {
     state: State,
     /// When the registry has to be compared with `state`.
     due: Instant,
-    /// What the registry has refused the last time.
+    /// The warnings about refused services from the last `apply`, so that none is logged twice.
     refused: Vec<String>,
     /// Whether the source has answered since the start, or since the last outage.
     is_connected: bool,
-    /// The logged reasons of the current outage, and when the ports are tested next.
-    outage: Option<(BTreeSet<String>, Instant)>,
+    /// Set while the source does not answer.
+    outage: Option<Outage>,
     /// The services that have accepted a connection during the current outage.
     open: BTreeSet<String>,
-    /// Takes the content of the file.
+    /// The task that saves `state`, and the channel to it. `None` without a data directory.
     saver: Option<(watch::Sender<Vec<u8>>, Task)>,
 }
 
@@ -145,7 +156,7 @@ impl Registrar {
         self.state.groups.iter().find(|(_, group)| has_id(group)).map(|(owner, _)| owner.as_str())
     }
 
-    /// Replaces what a container or allocation has. It takes effect with [`Registrar::apply`].
+    /// Replaces the services of a container or allocation. Takes effect with [`Registrar::apply`].
     pub(super) fn set(&mut self, owner: &str, mut group: Group) {
         for found in
             group.services.extract_if(.., |found| !is_allowed(&self.allowed, &found.record.name))
@@ -170,13 +181,14 @@ impl Registrar {
     }
 
     /// Registers and saves all changes. Without changes, it does so once in [`RESYNC_INTERVAL`],
-    /// because somebody may have removed a service, or one that had its ID.
+    /// because somebody may have deregistered one of the services, or freed an ID that one needs.
     pub(super) fn apply(&mut self) {
         if Instant::now() < self.due {
             return;
         }
         self.due = Instant::now() + RESYNC_INTERVAL;
-        let (mut wanted, mut refused) = (self.wanted(), Vec::new());
+        let mut wanted = self.wanted();
+        let mut refused = Vec::new();
         let ids = |all: &[Found]| all.iter().map(|found| found.id.clone()).collect::<BTreeSet<_>>();
         let all = ids(&wanted);
         if !self.allowed.is_empty() {
@@ -210,11 +222,13 @@ impl Registrar {
         self.state.groups.values().flat_map(|g| &g.services).cloned().map(with_port).collect()
     }
 
-    /// Notes that the source has told everything.
+    /// Records that the source has delivered a complete list of services, which ends an outage.
     pub(super) fn connected(&mut self, address: &dyn std::fmt::Display) {
         if !self.is_connected {
             tracing::info!(by = %self.name, addr = %address, "{} connected: {address}", self.name);
-            (self.is_connected, self.outage, self.due) = (true, None, Instant::now());
+            self.is_connected = true;
+            self.outage = None;
+            self.due = Instant::now();
             self.state.closed.clear();
             self.open.clear();
         }
@@ -223,18 +237,20 @@ impl Registrar {
     /// Notes that the source does not answer, and tests the ports if it is time.
     pub(super) async fn lost(&mut self, why: &str) {
         self.is_connected = false;
-        let (told, next) = self
-            .outage
-            .get_or_insert_with(|| (BTreeSet::new(), Instant::now() + 2 * RETRY_INTERVAL));
-        // The text may differ each time, and must not fill the log or the memory.
-        if told.len() < 8 && told.insert(why.to_owned()) {
+        let outage = self.outage.get_or_insert_with(|| Outage {
+            logged: BTreeSet::new(),
+            next_test: Instant::now() + 2 * RETRY_INTERVAL,
+        });
+        // Log only a few reasons per outage, because the text may differ each time.
+        if outage.logged.len() < 8 && outage.logged.insert(why.to_owned()) {
             warn(&format!("cannot ask {}: {why} (its services stay; trying again)", self.name));
         }
-        if *next <= Instant::now() {
-            *next = Instant::now() + PORT_INTERVAL;
+        if outage.next_test <= Instant::now() {
+            outage.next_test = Instant::now() + PORT_INTERVAL;
             let closed = self.closed_ports().await;
             if !closed.keys().eq(self.state.closed.keys()) {
-                (self.state.closed, self.due) = (closed, Instant::now());
+                self.state.closed = closed;
+                self.due = Instant::now();
             }
         }
         self.apply();
@@ -244,32 +260,58 @@ impl Registrar {
     /// for UDP, or out of this host's reach, counts as closed only if it was open before.
     async fn closed_ports(&mut self) -> BTreeMap<String, String> {
         let all = self.state.groups.values().flat_map(|group| &group.services);
-        let blind = all.filter(|found| found.checks.iter().all(|c| c.probe == Probe::Copied));
-        let port = |f: &Found| Some((f.id.clone(), f.target.clone()?, f.is_tcp, f.is_reachable));
-        let ports: Vec<_> = blind.filter_map(port).collect();
-        let test = |(id, target, is_tcp, is_reachable): (String, String, bool, bool)| async move {
-            let mut error = dial(&target, Limit::new(PORT_TIMEOUT)).await.err();
-            if error.is_some() {
-                // An engine that starts sets up its ports again.
-                sleep(RETRY_INTERVAL).await;
-                error = dial(&target, Limit::new(PORT_TIMEOUT)).await.err();
-            }
-            let is_refused =
-                matches!(&error, Some(DialError::Connect(_, e)) if e.kind() == ConnectionRefused);
-            (id, is_tcp && (is_reachable || is_refused), error.map(|e| e.to_string()))
-        };
+        let unchecked = all.filter(|found| found.checks.iter().all(|c| c.probe == Probe::Copied));
+        let ports: Vec<_> = unchecked.filter_map(PortTest::of).collect();
         let mut closed = BTreeMap::new();
-        for some in ports.chunks(MAX_CONCURRENT_PROBES) {
-            let tests: JoinSet<_> = some.iter().cloned().map(test).collect();
-            for (id, is_sure, error) in tests.join_all().await {
-                match error {
-                    None => _ = self.open.insert(id),
-                    Some(why) if is_sure || self.open.contains(&id) => drop(closed.insert(id, why)),
-                    Some(_) => {}
+        for batch in ports.chunks(MAX_CONCURRENT_PROBES) {
+            let tests: JoinSet<_> = batch.iter().cloned().map(PortTest::run).collect();
+            for (port, error) in tests.join_all().await {
+                let Some(error) = error else {
+                    self.open.insert(port.service_id);
+                    continue;
+                };
+                if port.is_surely_closed(&error) || self.open.contains(&port.service_id) {
+                    closed.insert(port.service_id, error.to_string());
                 }
             }
         }
         closed
+    }
+}
+
+/// A connection test that stands in for a service's health while the source does not answer.
+#[derive(Clone)]
+struct PortTest {
+    service_id: String,
+    target: String,
+    is_tcp: bool,
+    is_reachable: bool,
+}
+
+impl PortTest {
+    fn of(found: &Found) -> Option<Self> {
+        Some(Self {
+            service_id: found.id.clone(),
+            target: found.target.clone()?,
+            is_tcp: found.is_tcp,
+            is_reachable: found.is_reachable,
+        })
+    }
+
+    /// Connects to the port. Returns the test, and the error if there was no connection.
+    async fn run(self) -> (Self, Option<DialError>) {
+        let mut error = dial(&self.target, Limit::new(PORT_TIMEOUT)).await.err();
+        if error.is_some() {
+            // Try once more, because a restarting engine closes published ports for a moment.
+            sleep(RETRY_INTERVAL).await;
+            error = dial(&self.target, Limit::new(PORT_TIMEOUT)).await.err();
+        }
+        (self, error)
+    }
+
+    fn is_surely_closed(&self, error: &DialError) -> bool {
+        let is_refused = matches!(error, DialError::Connect(_, e) if e.kind() == ConnectionRefused);
+        self.is_tcp && (self.is_reachable || is_refused)
     }
 }
 
@@ -282,7 +324,7 @@ fn is_allowed(allowed: &[String], name: &str) -> bool {
     allowed.is_empty() || allowed.iter().any(fits)
 }
 
-/// Logs a line that contains what strangers have written.
+/// Logs a warning that contains untrusted text, shortened and without control characters.
 fn warn(line: &str) {
     let line: String = line.chars().take(MAX_WARNING_CHARS).collect();
     tracing::warn!("{}", line.replace(char::is_control, " "));
@@ -301,7 +343,9 @@ fn load(path: &Path) -> Option<State> {
 /// Writes each new content to the file. Only its owner can read it: checks can contain passwords.
 async fn save(dir: PathBuf, file: String, mut content: watch::Receiver<Vec<u8>>) {
     while content.changed().await.is_ok() {
-        let (dir, name, latest) = (dir.clone(), file.clone(), content.clone());
+        let dir = dir.clone();
+        let name = file.clone();
+        let latest = content.clone();
         let write = move || {
             let bytes = latest.borrow().clone();
             replace_file(&dir, &name, &bytes, true)

@@ -16,7 +16,7 @@ use quorate_catalog::view::AgentInfo;
 use quorate_host::{net::check_local, thread::spawn_blocking};
 use tokio::time::sleep;
 
-/// Time between two checks. Other members need longer to declare this agent failed.
+/// Time between two checks of the address, shorter than it takes to declare this agent failed.
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Chooses the gossip addresses from the current addresses of this host. The choice is always the
@@ -25,7 +25,7 @@ pub trait ChooseAddrs: fmt::Debug + Send + Sync {
     /// Returns the address to listen on, and the one to advertise.
     ///
     /// # Errors
-    /// This host has no matching address now, or several. The text says which ones it has.
+    /// Fails if this host has no matching address, or several. The message lists its addresses.
     fn choose(&self) -> Result<(IpAddr, IpAddr), String>;
 
     /// All addresses at which clients can reach this host.
@@ -36,14 +36,14 @@ pub trait ChooseAddrs: fmt::Debug + Send + Sync {
         false
     }
 
-    /// Notes the address that the agent advertises, and may block for that. Returns whether the
-    /// host has had another one in an earlier run, which it would prefer.
+    /// Records the address that the agent advertises, and may block on the disk. Returns whether an
+    /// earlier run had another address, to which the agent should return if it can.
     fn remember(&self, _ip: IpAddr) -> bool {
         false
     }
 }
 
-/// Who reaches an address. The agent never moves to one with a smaller scope.
+/// From how far an address can be reached. The agent never moves to a smaller scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
     Loopback,
@@ -68,7 +68,7 @@ impl Scope {
 struct Current {
     addrs: Addrs,
     scope: Scope,
-    /// Whether the address may be a stopgap: the one before it can come back.
+    /// Whether the address may be a stopgap, to be given up if the previous one comes back.
     has_moved: bool,
 }
 
@@ -99,16 +99,22 @@ impl Addrs {
 enum Step {
     /// The address works.
     Stay,
-    /// Use these ones from now on.
+    /// Switch to these addresses.
     Move(Addrs),
     /// The address is gone, and the configuration leads to no other one.
     Lost(String),
 }
 
+/// Decides whether the agent keeps its address. `has` says whether this host has an address now.
+///
+/// While a DHCP lease is late, the best remaining address may be Docker's bridge or a link-local
+/// one, where no member could reach the agent. The agent therefore never moves to a smaller
+/// [`Scope`], and rather waits for its address to come back.
 fn step(current: Current, choice: &dyn ChooseAddrs, has: impl Fn(IpAddr) -> bool) -> Step {
     let Current { addrs: now, scope, has_moved } = current;
     let is_here = has(now.source());
-    // An agent that starts before the network has only the loopback address, or Docker's.
+    // Keep a working address, unless it may be a stopgap. An agent that starts before the network
+    // has only loopback or Docker's bridge, and must keep looking.
     if is_here && scope == Scope::Network && !has_moved {
         return Step::Stay;
     }
@@ -117,7 +123,7 @@ fn step(current: Current, choice: &dyn ChooseAddrs, has: impl Fn(IpAddr) -> bool
         Ok((bind, advertise)) => {
             let next =
                 Addrs { bind: with(now.bind, bind), advertise: with(now.advertise, advertise) };
-            // Members with the other version of IP would not reach it.
+            // Keep the IP version, because the other members may have no route for the other one.
             let is_alike = scope < Scope::Network || advertise.is_ipv4() == now.advertise.is_ipv4();
             let is_better = next != now
                 && is_alike
@@ -138,7 +144,8 @@ fn step(current: Current, choice: &dyn ChooseAddrs, has: impl Fn(IpAddr) -> bool
 pub(super) async fn report_lost(info: Arc<AgentInfo>) {
     let addrs = info.http_addrs.iter().chain(&info.dns_addrs).map(SocketAddr::ip);
     let addrs = addrs.filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
-    let (addrs, mut lost) = (addrs.collect::<BTreeSet<_>>(), BTreeSet::new());
+    let addrs = addrs.collect::<BTreeSet<_>>();
+    let mut lost = BTreeSet::new();
     while !addrs.is_empty() {
         sleep(ADDRESS_POLL_INTERVAL).await;
         for ip in &addrs {
@@ -157,7 +164,7 @@ pub(super) async fn report_lost(info: Arc<AgentInfo>) {
     }
 }
 
-/// Checks regularly whether this host still has the address of a node, and moves it if not.
+/// Regularly checks that this host still has the node's address, and moves the node if not.
 pub(super) async fn follow(
     node: NodeHandle,
     sockets: Relocation,
@@ -166,19 +173,22 @@ pub(super) async fn follow(
 ) {
     let is_fixed = || choice.choose() == Ok((addrs.bind.ip(), addrs.advertise.ip()));
     if !host_has(addrs.source()) && is_fixed() {
-        // Another device translates the address. Otherwise, it has gone during startup.
+        // A configured address that this host does not have is behind NAT, so there is nothing to
+        // watch. An automatically chosen one has vanished during startup, which the loop handles.
         return;
     }
     let has_moved = remember(&choice, addrs).await;
-    let (mut current, mut lost) = (Current { has_moved, ..Current::new(addrs, &*choice) }, None);
+    let mut current = Current { has_moved, ..Current::new(addrs, &*choice) };
+    let mut lost = None;
     let mut log = LogLimit::default();
     loop {
         sleep(ADDRESS_POLL_INTERVAL).await;
-        let (addrs, ip) = (current.addrs, current.addrs.source());
+        let addrs = current.addrs;
+        let ip = current.addrs.source();
         match step(current, &*choice, host_has) {
             Step::Stay => {
                 if lost.take().is_some() {
-                    // Binds nothing, so it cannot fail.
+                    // Without a new listen address, `move_to` binds nothing and cannot fail.
                     let _ = sockets.move_to(None, ip);
                     tracing::info!(addr = %ip, "address available again: {ip}");
                 }
@@ -205,15 +215,16 @@ pub(super) async fn follow(
                     }
                     continue;
                 }
-                let (old, new) = (addrs.advertise, next.advertise);
+                let old = addrs.advertise;
+                let new = next.advertise;
                 if node.set_addr(new).await.is_err() {
                     // The agent is leaving.
                     return;
                 }
                 tracing::info!(addr = %new, old_addr = %old, "address changed: {new} old={old}");
                 remember(&choice, next).await;
-                (current, lost) =
-                    (Current { has_moved: true, ..Current::new(next, &*choice) }, None);
+                current = Current { has_moved: true, ..Current::new(next, &*choice) };
+                lost = None;
             }
         }
     }
@@ -268,17 +279,18 @@ mod tests {
 
     #[test]
     fn the_address_is_followed_only_if_it_is_gone() {
-        let (old, new) = ("10.0.0.7", "10.0.0.8");
+        let old = "10.0.0.7";
+        let new = "10.0.0.8";
         let any = addrs("0.0.0.0", old);
         let to_new = Choice(Ok((ip("0.0.0.0"), ip(new))));
         assert_eq!(step(any, &to_new, |_| true), Step::Stay);
         let has_new = |a| a == ip(new);
         assert_eq!(step(any, &to_new, has_new), Step::Move(addrs("0.0.0.0", new)));
-        // A template for `bind_addr`
+        // With a template for `bind_addr`, the listening address moves too.
         let to_new = Choice(Ok((ip(new), ip(new))));
         assert_eq!(step(addrs(old, old), &to_new, has_new), Step::Move(addrs(new, new)));
 
-        // The configuration names the address, or the network is down.
+        // The address is lost if it is fixed in the configuration, or has no clear replacement.
         let fixed = Choice(Ok((ip(old), ip(old))));
         assert!(matches!(step(addrs(old, old), &fixed, |_| false), Step::Lost(_)));
         let loopback = Choice(Ok((ip("0.0.0.0"), ip("127.0.0.1"))));
@@ -289,7 +301,8 @@ mod tests {
 
     #[test]
     fn a_late_lease_does_not_move_the_agent_for_good() {
-        let (own, any) = ("10.0.0.7", "0.0.0.0");
+        let own = "10.0.0.7";
+        let any = "0.0.0.0";
         let to = |address| Choice(Ok((ip(any), ip(address))));
         for stopgap in [DOCKER, "169.254.3.7", "fd00::7"] {
             let got = step(addrs(any, own), &to(stopgap), |a| a != ip(own));
@@ -297,7 +310,7 @@ mod tests {
         }
         let back = Step::Move(addrs(any, own));
         assert_eq!(step(addrs(any, DOCKER), &to(own), |_| true), back);
-        // The address of a VPN has taken its place.
+        // An agent that has fallen back to a VPN's address returns to its own when it can.
         let moved = Current { has_moved: true, ..Current::new(addrs(any, "10.8.0.2"), &to(own)) };
         assert_eq!(super::step(moved, &to(own), |_| true), back);
     }

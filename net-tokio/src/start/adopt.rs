@@ -23,21 +23,22 @@ use store::consul::{caveats::Caveat, ignored_settings};
 
 use super::{config::AgentConfig, error::StartError};
 
-/// Says that it is done, so that a deregistered service does not come back.
+/// A marker file that prevents a second adoption, which would bring deregistered services back.
 const ADOPTED: &str = "consul-adopted";
-/// Its content if that was for a live migration. If none finishes, Consul has gone on alone.
+/// The content of [`ADOPTED`] after an adoption for a live migration. If that migration is
+/// abandoned, Consul's state moves on and must be adopted again.
 const FOR_MIGRATION: &[u8] = b"live";
-/// Says that the migration has finished, so that the agent knows it without a leader.
+/// A marker file for a finished migration, so that the agent knows this without asking a leader.
 pub(super) const FINISHED: &str = "consul-migrated";
 const TOKENS: &str = "acl-tokens.json";
-/// Every agent of Consul writes it, and no agent of quorate.
+/// A file that identifies Consul's data directory: Consul always writes it, and quorate never does.
 const SERF_SNAPSHOT: &str = "serf/local.snapshot";
 
 fn failed(path: &Path) -> impl Fn(io::Error) -> StartError {
     move |source| StartError::Adopt { path: path.into(), source }
 }
 
-/// `None`: there is no such file.
+/// Converts the result of reading `path`, mapping a missing file to `None`.
 fn optional<T>(path: &Path, read: io::Result<T>) -> Result<Option<T>, StartError> {
     match read {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -47,20 +48,23 @@ fn optional<T>(path: &Path, read: io::Result<T>) -> Result<Option<T>, StartError
 
 /// Whether the agent has adopted an earlier state, for a live migration that was given up.
 fn is_abandoned(config: &AgentConfig) -> bool {
-    let own = config.data_dir.as_ref().filter(|_| config.consul_addr.is_none());
-    own.is_some_and(|own| {
-        !fs::exists(own.join(FINISHED))
-            && fs::read(own.join(ADOPTED)).is_ok_and(|text| text == FOR_MIGRATION)
-    })
+    if config.consul_addr.is_some() {
+        return false;
+    }
+    let Some(own) = &config.data_dir else { return false };
+    !fs::exists(own.join(FINISHED))
+        && fs::read(own.join(ADOPTED)).is_ok_and(|text| text == FOR_MIGRATION)
 }
 
-/// Copies the files that a start needs first. Returns Consul's directory, unless it is adopted.
+/// Copies Consul's node ID, keyring and tokens, which startup needs first. Returns Consul's
+/// directory if its services still have to be adopted.
 pub(super) fn identity(config: &AgentConfig) -> Result<Option<PathBuf>, StartError> {
     let own = config.data_dir.as_deref();
-    let is_done = || own.is_some_and(|own| fs::exists(own.join(ADOPTED))) && !is_abandoned(config);
-    let Some(consul) = config.consul_data_dir.as_ref().filter(|_| !is_done()) else {
+    let Some(consul) = &config.consul_data_dir else { return Ok(None) };
+    let is_adopted = own.is_some_and(|own| fs::exists(own.join(ADOPTED)));
+    if is_adopted && !is_abandoned(config) {
         return Ok(None);
-    };
+    }
     let refuse = |why| Err(failed(consul)(io::Error::other(why)));
     if optional(consul, fs::metadata(consul.join(SERF_SNAPSHOT)))?.is_none() {
         return refuse("it has no serf/local.snapshot; name the data_dir of a Consul agent");
@@ -79,7 +83,7 @@ pub(super) fn identity(config: &AgentConfig) -> Result<Option<PathBuf>, StartErr
     for (name, _) in files.iter().filter(|(name, wanted)| *wanted && is_missing(*name)) {
         let path = consul.join(name);
         let Some(bytes) = optional(&path, read_file(&path))? else { continue };
-        // Before version 1.11, the recovery token had another name.
+        // Before Consul 1.11, the recovery token was called `agent_master`.
         let text =
             String::from_utf8_lossy(&bytes).replace("\"agent_master\":", "\"agent_recovery\":");
         let (dir, name) = name
@@ -91,7 +95,8 @@ pub(super) fn identity(config: &AgentConfig) -> Result<Option<PathBuf>, StartErr
     Ok(Some(consul.clone()))
 }
 
-/// The files of a directory. Consul can leave empty and temporary ones behind after a crash.
+/// Parses the JSON files in a directory. A crash of Consul can leave temporary files, which are
+/// skipped, and invalid ones, which are noted in `refused`.
 fn files(dir: &Path, refused: &mut Vec<String>) -> Result<Vec<Value>, StartError> {
     let mut all = Vec::new();
     for path in optional(dir, fs::read_dir(dir))?.unwrap_or_default() {
@@ -111,11 +116,13 @@ pub(super) fn result(file: &Value) -> Option<(String, Outcome)> {
     result_at(file, clock::since_epoch().as_secs())
 }
 
-/// The same at a Unix time.
+/// The last report of a TTL check, unless it has expired by the Unix time `now`.
 pub(super) fn result_at(file: &Value, now: u64) -> Option<(String, Outcome)> {
-    file["Expires"].as_u64().filter(|end| *end > now)?;
-    let (status, output) =
-        (CheckStatus::named(file["Status"].as_str()?)?, file["Output"].as_str()?.into());
+    if file["Expires"].as_u64()? <= now {
+        return None;
+    }
+    let status = CheckStatus::named(file["Status"].as_str()?)?;
+    let output = file["Output"].as_str()?.into();
     Some((file["CheckID"].as_str()?.into(), Outcome { status, output }))
 }
 
@@ -126,8 +133,8 @@ pub(super) struct Registrations {
     pub(super) checks: Vec<CheckDefinition>,
     /// The files with the last reports of TTL checks.
     pub(super) reports: Vec<Value>,
-    /// The TTL checks whose status may still be that of their registration, with its token. No
-    /// file says whether it is.
+    /// TTL checks that were registered as passing or warning and have no current report, each with
+    /// its ACL token. No file has their status, so Consul's API must be asked.
     pub(super) unreported: BTreeMap<String, String>,
     pub(super) refused: Vec<String>,
 }
@@ -135,7 +142,9 @@ pub(super) struct Registrations {
 pub(super) fn read(consul: &Path) -> Result<Registrations, StartError> {
     // A missing directory must not look like one without services.
     fs::metadata(consul).map_err(failed(consul))?;
-    let (mut services, mut checks, mut refused) = (Vec::new(), Vec::new(), Vec::new());
+    let mut services = Vec::new();
+    let mut checks = Vec::new();
+    let mut refused = Vec::new();
     for file in files(&consul.join("services"), &mut refused)? {
         match consul_service(&file) {
             Ok(service) => services.push(service),
@@ -163,7 +172,7 @@ pub(super) fn read(consul: &Path) -> Result<Registrations, StartError> {
     Ok(Registrations { services, checks, reports, unreported, refused })
 }
 
-/// Whether quorate has run in its data directory, and has no move from Consul ahead.
+/// Whether quorate has already run in its data directory, with no migration from Consul pending.
 #[doc(hidden)]
 pub fn is_settled(config: &AgentConfig) -> bool {
     let Some(own) = &config.data_dir else { return false };
@@ -174,8 +183,8 @@ pub fn is_settled(config: &AgentConfig) -> bool {
         || fs::read(own.join(ADOPTED)).is_ok_and(|text| text != FOR_MIGRATION)
 }
 
-/// What an agent would lose of the Consul agent whose data directory its settings name. Empty:
-/// they name none.
+/// Lists what would be lost in adopting the configured Consul data directory. The list is empty if
+/// none is configured.
 #[doc(hidden)]
 pub fn adoption_warnings(config: &AgentConfig) -> Vec<String> {
     let dir = config.consul_data_dir.as_ref().or(config.data_dir.as_ref());

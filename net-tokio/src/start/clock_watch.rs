@@ -1,8 +1,8 @@
 //! Notices that the clock of this host jumps.
 //!
-//! A virtual machine that continues from a saved state, or a copy of one, repeats what it has done
-//! since: its random numbers, and the keys and counters with which it encrypts gossip. Its clock
-//! jumps as soon as something sets it.
+//! A virtual machine that is restored or cloned from a snapshot repeats its random numbers, and the
+//! keys and nonces with which it encrypts gossip. Its clock jumps as soon as it is corrected, so a
+//! jump is the signal to reseed the node.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use tokio::time::{Instant, sleep};
 
 /// Time between two looks at the clock.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Programs that keep a clock right correct it by less.
+/// The smallest change that counts as a jump. Routine corrections by NTP are smaller.
 const MIN_CLOCK_JUMP: Duration = Duration::from_secs(1);
 
-/// Lets the node begin anew with random numbers and keys after each jump.
+/// Reseeds the gossip node after each clock jump, so that it derives new keys.
 pub(super) async fn follow(node: NodeHandle) {
     let start = Instant::now();
     let offset = || clock::since_epoch().saturating_sub(start.elapsed());
@@ -51,7 +51,7 @@ mod tests {
             quorate_agent::servers::access::AccessConfig::default(),
         );
         let _task = Task::start(follow(handle.node().clone()));
-        // The time of tokio runs ahead of the clock.
+        // Paused tokio time runs ahead of the wall clock, so each poll sees a jump.
         let mut seeds = Vec::new();
         while seeds.len() < 2 {
             if let Some(Request::Reseed { seed, reply }) = parts.requests.recv().await {

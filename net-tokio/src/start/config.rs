@@ -18,7 +18,7 @@ use store::{replica::Autopilot, server::Quotas};
 use super::{pool::PoolConfig, tls::TlsConfig};
 use crate::{envoy::GrpcConfig, registration::RegistrationConfig};
 
-/// The configuration of an agent. Each of its parts has one of its own.
+/// The configuration of an agent, including that of each of its parts.
 #[derive(Clone, Debug)]
 pub struct AgentConfig {
     /// The node's name (`-node`), unique among live members.
@@ -38,20 +38,20 @@ pub struct AgentConfig {
     pub pool: PoolConfig,
     /// The pool of the servers of all datacenters. `None`: this agent is not in it.
     pub wan: Option<PoolConfig>,
-    /// The IP address of this host for those in other datacenters (`-advertise-wan`). `None`: it is
-    /// that of `pool`.
+    /// This host's IP address for other datacenters (`-advertise-wan`). `None` means the address
+    /// that `pool` advertises.
     pub outside: Option<IpAddr>,
-    /// Its IP addresses for clients that need IPv4 or IPv6, if they are others than that of
-    /// `pool` (`advertise_addr_ipv4`, `advertise_addr_ipv6`). At most one of each.
+    /// Additional addresses for clients that need IPv4 or IPv6 (`advertise_addr_ipv4`,
+    /// `advertise_addr_ipv6`), at most one of each.
     pub versions: Vec<IpAddr>,
-    /// Whether services and nodes of other datacenters get the addresses for hosts outside
+    /// Whether services and nodes of other datacenters are returned with their WAN addresses
     /// (`translate_wan_addrs`).
     pub translates: bool,
     /// Directory for the agent's state (`-data-dir`). `None` stores nothing on disk.
     pub data_dir: Option<PathBuf>,
     /// The data directory of a Consul agent, to be adopted once (`-consul-data-dir`).
     pub consul_data_dir: Option<PathBuf>,
-    /// The URL of that agent during a live migration (`-consul-addr`).
+    /// The URL of this host's Consul agent during a live migration (`-consul-addr`).
     pub consul_addr: Option<String>,
     /// Metadata of the node (`-node-meta`).
     pub meta: Pairs,
@@ -67,21 +67,21 @@ pub struct AgentConfig {
     pub dns: DnsConfig,
     /// The HTTP server. The agent sets its data directory and counters.
     pub http: HttpConfig,
-    /// The ports for proxies.
+    /// The gRPC ports, from which Envoy gets its configuration.
     pub grpc: GrpcConfig,
-    /// Certificates.
+    /// The TLS certificates of all ports.
     pub tls: TlsConfig,
-    /// Who may do what (`acl`).
+    /// The ACL settings (`acl`).
     pub access: AccessConfig,
-    /// How it stays in a cluster that admits hosts by invitation (`enrollment`).
+    /// The settings for a cluster that admits hosts by invitation (`enrollment`).
     pub enrollment: EnrollmentConfig,
-    /// What only servers have.
+    /// The settings that apply only to servers.
     pub server: ServerConfig,
     /// Where metrics are sent (`telemetry`).
     pub telemetry: Telemetry,
     /// The services and checks of this node.
     pub services: LocalConfig,
-    /// Where it finds more of them (`docker`, `nomad`).
+    /// Automatic registration of services (`docker`, `nomad`).
     pub registration: RegistrationConfig,
     /// Address on which to answer agents that look for each other, UDP (`-rendezvous`).
     pub rendezvous: Option<SocketAddr>,
@@ -89,7 +89,7 @@ pub struct AgentConfig {
     pub meeting_point: Option<MeetingPoint>,
     /// Whether a restarted agent rejoins the cluster even after a leave (`-rejoin`).
     pub rejoin_after_leave: bool,
-    /// Limits of the protocol.
+    /// Limits of the gossip protocol.
     pub limits: Limits,
 }
 
@@ -98,16 +98,16 @@ pub struct AgentConfig {
 pub struct ServerConfig {
     /// The IP address on which the server port listens (`-bind`).
     pub bind: IpAddr,
-    /// How servers replace each other, until an operator says something else (`autopilot`).
+    /// The initial Autopilot settings, until an operator changes them at runtime (`autopilot`).
     pub autopilot: Autopilot,
-    /// The shortest time to live of a session (`session_ttl_min`). That of the leader counts.
+    /// The minimum TTL of a session (`session_ttl_min`). The leader's value applies.
     pub session_ttl_min: Duration,
-    /// Config entries in JSON, for a cluster that has none with their names
+    /// Config entries in JSON, each written only if no entry of its name exists
     /// (`config_entries.bootstrap`).
     pub entries: Vec<Vec<u8>>,
-    /// How large the KV store and the sessions may grow. Those of the leader count.
+    /// Size limits for the KV store and sessions. The leader's values apply.
     pub quotas: Quotas,
-    /// Number of RPC connections from all agents (`limits.rpc_max_conns`).
+    /// Maximum number of RPC connections from all agents (`limits.rpc_max_conns`).
     pub max_connections: usize,
     /// Scheduled snapshots (`snapshots`).
     pub snapshots: SnapshotConfig,
@@ -116,14 +116,16 @@ pub struct ServerConfig {
 }
 
 impl AgentConfig {
-    /// An address of HTTP, and one of gRPC, at which only ACLs restrict other hosts.
+    /// An HTTP address and a gRPC address, if any, that other hosts can use with no protection
+    /// other than ACLs.
     pub fn open_addrs(&self) -> [Option<SocketAddr>; 2] {
         let Self { http, grpc, tls, .. } = self;
         if !http.writers.is_empty() && http.writers.iter().all(|net| net.prefix_len() > 0) {
             return [None; 2];
         }
         let exposed = |plain: &[SocketAddr], tls: &[SocketAddr], needs_certificate: bool| {
-            let all = plain.iter().chain(tls.iter().filter(|_| !needs_certificate));
+            let tls = if needs_certificate { &[] } else { tls };
+            let all = plain.iter().chain(tls);
             all.copied().find(|addr| !addr.ip().to_canonical().is_loopback())
         };
         [
@@ -177,16 +179,17 @@ impl AgentConfig {
             rendezvous: None,
             meeting_point: None,
             rejoin_after_leave: false,
-            // Many, because one remote address may have `MAX_PER_ADDRESS` of them.
+            // The total is high, because one remote address may hold `MAX_PER_ADDRESS` streams.
             limits: Limits { streams: 20_480, ..Limits::default() },
         }
     }
 }
 
 impl Default for AgentConfig {
-    /// The same, named `agent`, in the datacenter `dc1`, on a free port of the loopback address.
+    /// A client named `agent` in the datacenter `dc1`, on a free loopback port.
     fn default() -> Self {
-        let (name, label) = (Name::new("agent"), Label::new("dc1"));
+        let name = Name::new("agent");
+        let label = Label::new("dc1");
         let addr = SocketAddr::from(([127, 0, 0, 1], 0));
         Self::new(name.expect("a valid name"), label.expect("a valid name"), addr)
     }

@@ -1,4 +1,4 @@
-//! Why an agent could not start, and why a running agent stopped.
+//! Why an agent could not start.
 
 use std::{io, net::SocketAddr, path::PathBuf};
 
@@ -24,9 +24,9 @@ pub enum Service {
     Http,
     /// HTTPS.
     Https,
-    /// Connections to servers, for keys and values.
+    /// The server port, for RPC and Raft.
     Server,
-    /// Questions of agents that look for each other.
+    /// Discovery requests from agents that look for each other.
     Rendezvous,
 }
 
@@ -45,7 +45,7 @@ impl Service {
         }
     }
 
-    /// The flags that set its address and port.
+    /// The flags that set the address and the port of this listener.
     pub const fn flags(self) -> (&'static str, &'static str) {
         match self {
             Self::GossipUdp | Self::GossipTcp => ("-bind", "-serf-lan-port"),
@@ -64,7 +64,7 @@ pub enum StartError {
     /// An address could not be bound.
     #[error("cannot listen on {addr} for {}: {}", service.name(), bind_advice(*service, source))]
     Bind {
-        /// The service that needs it.
+        /// The protocol for which the address is needed.
         service: Service,
         /// The address.
         addr: SocketAddr,
@@ -96,10 +96,10 @@ pub enum StartError {
     /// A service or check in the configuration is not accepted.
     #[error("services and checks: {0}")]
     Services(LocalError),
-    /// The file with keys and values cannot be used.
+    /// The Raft database, `store.redb`, cannot be used.
     #[error("cannot use store.redb in the data directory: {0}")]
     Store(DiskError),
-    /// The protocol refuses the configuration.
+    /// The gossip protocol rejects its configuration.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The build version cannot be used as a tag.
@@ -108,7 +108,7 @@ pub enum StartError {
     /// An address to join is invalid.
     #[error("invalid address in {setting}: {reason}")]
     JoinTarget {
-        /// `start_join`, `retry_join`, or one of those for other datacenters.
+        /// The setting: `start_join`, `retry_join`, or one of their `_wan` variants.
         setting: String,
         /// What is wrong with the address.
         reason: String,
@@ -116,10 +116,10 @@ pub enum StartError {
     /// The system provides no random data.
     #[error("cannot get random data from the operating system: {0}")]
     Random(random::Error),
-    /// A server cannot start.
+    /// One of the agent's listeners, such as the DNS server, cannot start.
     #[error("cannot start the {} server: {reason}", service.name())]
     Server {
-        /// The server.
+        /// The protocol that the listener serves.
         service: Service,
         /// The cause.
         reason: String,

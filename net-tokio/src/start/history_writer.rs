@@ -1,4 +1,4 @@
-//! Keeps what has changed in the cluster.
+//! Loads and saves the history of changes in the cluster.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -9,14 +9,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// Time between two writes while there is always something new.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
-/// After a quiet time, so many writes follow each other without a pause.
+/// The number of writes that may follow each other without a pause, after a quiet period.
 const MAX_WRITE_BURST: u32 = 5;
 /// Time until another attempt after an error.
 const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
-/// Reads what an earlier run remembers, also the certificates of services. Returns the tasks that
-/// save later changes, and compare them with what the leader remembers.
-pub(super) async fn remember(handle: &AgentHandle, dir: Option<PathBuf>) -> Vec<Task> {
+/// Loads the history and the service certificates of an earlier run. Returns the tasks that keep
+/// both up to date and save them.
+pub(super) async fn load_history(handle: &AgentHandle, dir: Option<PathBuf>) -> Vec<Task> {
     let store = Arc::clone(handle.store());
     let mut tasks = vec![
         Task::start(Arc::clone(&store).follow_history()),
@@ -25,11 +25,11 @@ pub(super) async fn remember(handle: &AgentHandle, dir: Option<PathBuf>) -> Vec<
     let Some(dir) = dir else { return tasks };
     let history = Arc::clone(handle.history());
     let same = Arc::clone(&history);
-    // It fails only if it panics, which is in the log.
     let open = move || {
         same.open(dir.clone());
         store.leaves.open(dir);
     };
+    // The task fails only by a panic, which is already logged.
     let _ = spawn_blocking(open).await;
     tasks.push(Task::start(save_all(history)));
     tasks
@@ -38,7 +38,8 @@ pub(super) async fn remember(handle: &AgentHandle, dir: Option<PathBuf>) -> Vec<
 /// Writes changes soon after they have happened. Never returns.
 async fn save_all(history: Arc<History>) {
     let news = history.news();
-    // The writes so far are enough until then, at the usual pace.
+    // The rate limit: each write moves `until` forward by one interval, and the task sleeps until
+    // then. After a quiet period, `until` lies a few intervals in the past, which allows a burst.
     let mut until = None;
     loop {
         news.notified().await;
@@ -57,7 +58,7 @@ async fn save_all(history: Arc<History>) {
 /// Writes what is new. Returns whether everything is saved.
 pub(super) async fn save(history: &Arc<History>) -> bool {
     let history = Arc::clone(history);
-    // As above.
+    // A panic is already logged, and counts as a failed save.
     spawn_blocking(move || history.save()).await.unwrap_or(false)
 }
 
@@ -77,10 +78,11 @@ mod tests {
     };
     use quorate_certificates::tls::Authority;
 
-    /// This agent's service has changed for the n-th time.
+    /// Records the n-th change of a service of this agent.
     fn change(history: &History, n: u8) {
         let owner = NodeId::from_bytes([1; 16]);
-        let (key, body) = (RecordKey::service("web").unwrap(), Body::new(vec![n]).ok());
+        let key = RecordKey::service("web").unwrap();
+        let body = Body::new(vec![n]).ok();
         let mut changes = history.at(Duration::from_secs(1000 + u64::from(n)), true).unwrap();
         changes.records(&Services::default(), &[RecordChange { owner, key, body }]);
     }
@@ -96,12 +98,12 @@ mod tests {
         let mut sizes = std::collections::BTreeSet::new();
         for n in 0..250 {
             change(&history, n);
-            // Time stands still while a thread writes.
+            // This waits for any write, because paused time does not advance while a thread runs.
             sleep(Duration::from_millis(10)).await;
             sizes.insert(size());
             assert!(size() > 0, "the first change waits for nothing");
         }
-        // The burst, and one in each second after it.
+        // Expect the initial burst of writes, and then one per second.
         assert!((6..=8).contains(&sizes.len()), "{sizes:?}");
         sleep(WRITE_INTERVAL).await;
         let read = History::new(NodeId::from_bytes([1; 16]));
@@ -112,7 +114,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_news_is_written_and_a_failure_is_repeated_after_a_pause() {
         let place = tempfile::tempdir().unwrap();
-        let (dir, history) = (place.path(), Arc::new(History::new(NodeId::from_bytes([1; 16]))));
+        let dir = place.path();
+        let history = Arc::new(History::new(NodeId::from_bytes([1; 16])));
         history.know_own();
         history.open(dir.to_owned());
         let _task = Task::start(save_all(Arc::clone(&history)));
@@ -129,12 +132,13 @@ mod tests {
 
     #[tokio::test]
     async fn the_certificates_of_services_are_remembered_too() {
-        let (place, life) = (tempfile::tempdir().unwrap(), Duration::from_secs(86_400));
+        let place = tempfile::tempdir().unwrap();
+        let life = Duration::from_secs(86_400);
         let certificate = Authority::create("web", life).unwrap();
         let saved = vec![("web", "key", certificate.certificate(), "root", 1_u64)];
         write_sealed(place.path(), "service-certificates", 3, &saved).unwrap();
         let (handle, _parts) = AgentHandle::new(info(), view(20), AccessConfig::default());
-        let _tasks = remember(&handle, Some(place.path().to_owned())).await;
+        let _tasks = load_history(&handle, Some(place.path().to_owned())).await;
         assert!(handle.store().leaves.has("web"));
     }
 }

@@ -13,16 +13,16 @@ use quorate_agent::{
 use quorate_catalog::view::{ALL_DATACENTERS, Member, Status};
 use quorate_core::Label;
 
-/// The end of the names of settings for this pool.
+/// The suffix of this pool's settings, as in `retry_join_wan`. It is empty for the LAN pool.
 pub(super) fn suffix(pool: &Label) -> &'static str {
     if pool.as_str() == ALL_DATACENTERS { "_wan" } else { "" }
 }
 
-/// Joins others in a pool.
+/// Joins other agents in one gossip pool.
 #[derive(Clone)]
 pub(super) struct Joiner {
     pub(super) node: NodeHandle,
-    /// Those of the pool.
+    /// The gossip keys of the pool.
     pub(super) keys: Keys,
 }
 
@@ -69,7 +69,7 @@ impl Join for Joiner {
         others.map(|m| m.record.addr).collect()
     }
 
-    /// Among those of all datacenters, servers of the own one do not count.
+    /// Whether no other member is alive. In the WAN pool, servers of this datacenter do not count.
     fn is_alone(&self) -> bool {
         let view = self.node.view();
         let is_near = |m: &Member| match view.label.as_str() {
@@ -92,13 +92,15 @@ impl Join for Joiner {
     }
 
     fn looked(&self, why: Option<String>) {
-        // The only voter is a cluster, too. The servers that it has once joined may be gone.
+        // A sole voter is a complete cluster, so finding nobody is not a problem: the servers in
+        // its join list may have been removed.
         let view = self.node.view();
         let is_only_voter = view.lead().is_some_and(|(_, lead)| lead.voters == [view.local_id]);
         if is_only_voter {
             self.found_only_itself();
         }
-        let why = why.filter(|_| !is_only_voter && !is_whole(self.node.info.role));
+        let needs_others = !is_only_voter && !is_whole(self.node.info.role);
+        let why = if needs_others { why } else { None };
         self.node.history().looked(why);
     }
 

@@ -1,4 +1,4 @@
-//! What the tasks that look for other agents make of a view, with a fake node in paused time.
+//! Tests of how the join tasks react to the member list, with a fake node and paused time.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -94,7 +94,7 @@ async fn a_server_joins_those_of_its_datacenter_that_are_not_alive_in_the_wan_po
     let addr = |text: &str| text.parse::<SocketAddr>().unwrap();
     let server = |last: u8, at: &str| {
         let mut server = member(&format!("s{last}"), last, ONE_OF_THREE, Status::Alive);
-        // Its address in the datacenter has changed since it has made the tag.
+        // The tag is made with an outdated LAN address, to show that the join uses the current one.
         let (name, value) = wan::tag(addr(at), [10, 0, 0, last].into());
         Arc::make_mut(&mut server.record).tags = Pairs::new([(name, value.as_str())]).unwrap();
         server

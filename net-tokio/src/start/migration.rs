@@ -1,5 +1,5 @@
-//! This host during a live migration: until the handover, it has the registrations of its Consul
-//! agent. It reads them from the data directory, so it needs no token of its own.
+//! This host's part in a live migration. Until the handover, the agent mirrors the registrations of
+//! the local Consul agent. It reads them from Consul's data directory, so it needs no ACL token.
 
 use std::{
     collections::BTreeSet,
@@ -36,7 +36,7 @@ use super::{
     tls::Tls,
 };
 
-/// The address of `packaging/names`, which Consul does not have.
+/// The DNS address that `packaging/names` sets up. Consul never uses it, so it needs no redirect.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 86);
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// While the data directory has this file, Consul's ports stay free for it after the handover, too.
@@ -44,7 +44,7 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPS_PORTS: &str = "consul-keeps-ports";
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The way to Consul, if this agent takes part in a migration.
+/// Creates the bridge to the local Consul agent, if this agent takes part in a live migration.
 pub(super) fn bridge(
     config: &mut AgentConfig,
     tls: &Tls,
@@ -64,8 +64,9 @@ pub(super) fn bridge(
     let phase = if fs::exists(dir.join(FINISHED)) { Phase::Finished } else { Phase::NotStarted };
     let keeps_ports = phase != Phase::Finished || fs::exists(dir.join(KEEPS_PORTS));
     let mut own = config.http.addrs.iter().chain(&config.http.https_addrs);
-    let redirect = own.any(|own| own.port() == port).then(|| add_ports(config, port));
-    if let Some(redirect) = redirect.as_ref().filter(|_| keeps_ports) {
+    let shares_ports = own.any(|own| own.port() == port);
+    let redirect = if shares_ports { Some(add_ports(config, port)) } else { None };
+    if keeps_ports && let Some(redirect) = &redirect {
         let has_sockets = !config.http.sockets.is_empty() || !config.grpc.sockets.is_empty();
         if has_sockets && phase != Phase::Finished {
             return Err(refused(
@@ -78,14 +79,15 @@ pub(super) fn bridge(
     Ok(Some(Arc::new(bridge.with_consul_user(consul_user))))
 }
 
-/// Adds a second port to each address that Consul has.
+/// For each address that Consul still occupies, adds a second port to which traffic is redirected.
 fn add_ports(config: &mut AgentConfig, consul_port: u16) -> Redirect {
     let add = |addrs: &mut Vec<SocketAddr>| {
         let shared = Vec::from_iter(addrs.iter().copied().filter(|addr| addr.ip() != RESOLVER));
         addrs.extend(shared.iter().copied().map(Redirect::target));
         shared
     };
-    let (http, grpc) = (&mut config.http, &mut config.grpc);
+    let http = &mut config.http;
+    let grpc = &mut config.grpc;
     let api = [&mut http.addrs, &mut http.https_addrs, &mut grpc.addrs, &mut grpc.tls_addrs];
     Redirect { api: api.map(add).concat(), dns: add(&mut config.dns.addrs), consul_port }
 }
@@ -112,7 +114,7 @@ fn start(handle: &AgentHandle, config: &AgentConfig) -> Option<Task> {
     }))
 }
 
-/// Lets the listeners take Consul's ports, as soon as this file is gone.
+/// Lets the listeners take Consul's ports as soon as the file `marker` is gone.
 async fn release_ports(marker: PathBuf) {
     while fs::exists(&marker) {
         sleep(RELEASE_POLL_INTERVAL).await;
@@ -126,20 +128,28 @@ pub(super) fn tasks(handle: &AgentHandle, config: &AgentConfig) -> [Option<Task>
 
 /// Tells `doctor` and the metrics how Consul is doing.
 fn watch(handle: &AgentHandle, config: &AgentConfig) -> Option<Task> {
-    let (bridge, handle) = (config.http.bridge.clone()?, handle.clone());
+    let bridge = config.http.bridge.clone()?;
+    let handle = handle.clone();
     Some(Task::start(async move { bridge.watch_health(&handle).await }))
 }
 
+/// Mirrors Consul's services, checks and TTL reports into the local registry, until the migration
+/// has finished.
 async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
-    // Consul's files are stale if the migration has finished while this agent was down.
+    // First confirm that the migration is still running. If it finished while this agent was down,
+    // Consul's files are stale and must not be copied.
     while !bridge.is_needed(handle).await && bridge.phase() != Phase::Finished {
         sleep(SYNC_INTERVAL).await;
     }
-    let (local, mut unexpired) = (handle.local(), BTreeSet::new());
-    let (mut last, mut last_count, mut warned) = (Registrations::default(), None, BTreeSet::new());
+    let local = handle.local();
+    let mut unexpired = BTreeSet::new();
+    let mut last = Registrations::default();
+    let mut last_count = None;
+    let mut warned = BTreeSet::new();
     let count = || {
         let registry = local.registry();
-        // A reload gives definitions back to their files.
+        // Count definitions from files too: a reload hands mirrored ones back to their files
+        // without changing the totals, and they must then be aligned again.
         let of_services = registry.services().values().map(|service| service.source);
         let sources = of_services.chain(registry.checks().values().map(|check| check.source));
         let of_files = sources.filter(|source| *source == Source::File).count();
@@ -147,9 +157,10 @@ async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
     };
     loop {
         sleep(SYNC_INTERVAL).await;
-        // Registrations must not wait for Consul's answer.
+        // Ask Consul before taking the lock, so that registrations do not wait for its answer.
         let statuses = bridge.check_results(&last.unreported).await;
-        let (_alone, path) = (bridge.registrations.write().await, consul.to_owned());
+        let _exclusive = bridge.registrations.write().await;
+        let path = consul.to_owned();
         let Ok(read) = spawn_blocking(move || adopt::read(&path)).await else { continue };
         let mut errors = Vec::new();
         match (bridge.phase(), read) {
@@ -157,8 +168,10 @@ async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
             (_, Err(e)) => errors.push(e.to_string()),
             (_, Ok(mut now)) => {
                 errors.append(&mut now.refused);
-                if (&now.services, &now.checks, count())
-                    != (&last.services, &last.checks, last_count)
+                let has_registry_changed = count() != last_count;
+                if now.services != last.services
+                    || now.checks != last.checks
+                    || has_registry_changed
                 {
                     local.align_since(&last.services, &now.services, &now.checks);
                     last_count = count();
@@ -168,7 +181,7 @@ async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
                 }
                 repeat_reports(local, &now.reports, &mut unexpired).await;
                 for (id, result) in statuses {
-                    // A report may have come since, and the check may be gone.
+                    // Drop Consul's answer if the check has since got a report or been removed.
                     if now.unreported.contains_key(&id) && !unexpired.contains(&id) {
                         let _ = local.report_ttl(&id, result).await;
                     }
@@ -187,7 +200,7 @@ async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
 /// with a varying delay, and Vault sends them just in time.
 async fn repeat_reports(local: &Arc<Local>, files: &[Value], unexpired: &mut BTreeSet<String>) {
     let before = std::mem::take(unexpired);
-    // `Expires` is rounded down, and the files were read a moment ago.
+    // Allow two extra seconds, because `Expires` is rounded down and the files are a moment old.
     let now = clock::since_epoch().as_secs().saturating_sub(2);
     for file in files {
         let (id, result) = match (adopt::result_at(file, now), file["CheckID"].as_str()) {
@@ -200,7 +213,7 @@ async fn repeat_reports(local: &Arc<Local>, files: &[Value], unexpired: &mut BTr
             }
             _ => continue,
         };
-        // Consul can keep the file of a check that is gone.
+        // Ignore an unknown check: Consul can keep the state file of one that was deregistered.
         let _ = local.report_ttl(&id, result).await;
     }
 }

@@ -40,8 +40,8 @@ use super::{
 /// Time for a node to stop at a shutdown. After it, its task is aborted.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The settings of a gossip pool. In the names of their keys and flags, `wan` stands for the pool
-/// of all datacenters.
+/// The settings of a gossip pool. The field comments name the flags of the LAN pool, and those of
+/// the WAN pool have `wan` in their names.
 #[derive(Clone, Debug)]
 pub struct PoolConfig {
     /// Address to listen on, UDP and TCP (`-bind`, `-serf-lan-port`). Port 0 chooses a free port
@@ -54,8 +54,8 @@ pub struct PoolConfig {
     pub choose_addrs: Option<Arc<dyn ChooseAddrs>>,
     /// Only hosts in these networks may be members (`serf_lan_allowed_cidrs`). Empty: all.
     pub allowed: Vec<IpNet>,
-    /// Addresses to join once, at startup (`-join`). The agent stops if no join succeeds, but not
-    /// for other datacenters.
+    /// Addresses to join once, at startup (`-join`). If no join of the LAN pool succeeds, the agent
+    /// stops. For the WAN pool, it only warns.
     pub start_join: Vec<String>,
     /// Addresses to join in repeated rounds, until a join succeeds (`-retry-join`).
     pub retry_join: Vec<String>,
@@ -91,8 +91,8 @@ pub(super) struct PoolSockets {
 }
 
 impl PoolSockets {
-    /// `allowed`: the setting with the networks of members. An error comes with whether it concerns
-    /// UDP.
+    /// Binds the pool's UDP and TCP sockets. `allowed` is the name of the pool's CIDR setting, for
+    /// messages. The flag in an error is true if the UDP socket failed.
     pub(super) fn bind(
         config: &PoolConfig,
         allowed: &'static str,
@@ -118,7 +118,7 @@ pub(super) struct StoredState {
 }
 
 impl StoredState {
-    /// Reads it from disk. Without a directory, the node begins anew.
+    /// Loads the state from the directory `path`. Without a directory, returns a fresh state.
     pub(super) async fn open(
         path: Option<PathBuf>,
         node_id: Option<NodeId>,
@@ -126,7 +126,8 @@ impl StoredState {
     ) -> Result<Self, StartError> {
         let Some(path) = path else {
             let id = node_id.map_or_else(random_id, Ok)?;
-            let (durable, cluster) = (Durable::new(id), ClusterIdentity::default());
+            let durable = Durable::new(id);
+            let cluster = ClusterIdentity::default();
             return Ok(Self { dir: None, durable, cluster, catalog: None });
         };
         let open = move || {
@@ -142,7 +143,7 @@ impl StoredState {
 
     /// Chooses between the keyring of the directory, which contains the latest keys of the cluster,
     /// and the `given` key of `-encrypt`. A saved keyring that never worked may be the result of a
-    /// typing error, so it gives way to `-encrypt`. An enrolled agent only begins with that key.
+    /// typing error, so it gives way to `-encrypt`. An enrolled agent always prefers the saved one.
     pub(super) fn keys(&self, given: Option<Keyring>, is_enrolled: bool) -> Option<Keyring> {
         let Some((dir, stored)) = self.dir.as_ref().and_then(|d| Some((d, d.keys()?))) else {
             return given;
@@ -169,7 +170,7 @@ impl StoredState {
     }
 }
 
-/// This agent in a pool, before it starts.
+/// This agent's membership in a gossip pool, prepared but not yet running.
 pub(super) struct Pool {
     pub(super) joiner: Joiner,
     pub(super) driver: Parts<GossipStreams, TokioClock>,
@@ -181,8 +182,8 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    /// Creates the node `own`, and saves its state. `info`: what this agent says about itself.
-    /// `keys` follow those of the pool.
+    /// Creates the gossip node from `own`, and saves its state. `info` describes this agent, and
+    /// `keys` is kept in step with the pool's keyring.
     pub(super) async fn new(
         config: &PoolConfig,
         own: Config,
@@ -206,8 +207,11 @@ impl Pool {
         if own.addr.ip().is_multicast() {
             return Err(ConfigError::Address(own.addr).into());
         }
-        let (clock, label, meta) = (TokioClock::new(), own.label.clone(), own.meta.clone());
-        // The other half is for streams that this agent opens.
+        let clock = TokioClock::new();
+        let label = own.label.clone();
+        let meta = own.meta.clone();
+        // Incoming streams may use half of the limit. The rest is for streams that this agent
+        // opens.
         let accepted_max = own.limits.streams / 2;
         let mut seed = [0; 32];
         random::fill(&mut seed).map_err(StartError::Random)?;
@@ -217,16 +221,17 @@ impl Pool {
         if let Some(copy) = stored.catalog {
             node.restore_catalog(copy);
         }
-        // The metadata that the node's own record has no room for.
+        // Metadata that does not fit in the node's member record goes into a catalog record.
         let changes = meta_entry(&meta).into_iter().collect();
         if let Err(e) = node.command(clock.now(), Command::SetRecords { changes, replace: false }) {
             tracing::warn!(error = %e, "node_meta is incomplete in the catalog: {e}");
         }
-        // The time since 1970 at which the clock was zero.
+        // The Unix time at which the monotonic clock was zero.
         let origin = clock::since_epoch().saturating_sub(clock.now().since(Instant::ZERO));
         let publisher = Publisher::with_keys(&mut node, label, origin, keys.clone());
         let (mut handle, requests) = NodeHandle::new(info, publisher.published().clone());
-        (handle.join_port, handle.allowed) = (addrs.bind.port(), config.allowed[..].into());
+        handle.join_port = addrs.bind.port();
+        handle.allowed = config.allowed[..].into();
         let driver = Parts {
             node,
             clock,
@@ -241,31 +246,34 @@ impl Pool {
             events: Arc::clone(handle.events()),
         };
         let policy = RetryPolicy { interval: config.retry_interval, max: config.retry_max };
-        let (joiner, choose_addrs) = (Joiner { node: handle, keys }, config.choose_addrs.clone());
+        let joiner = Joiner { node: handle, keys };
+        let choose_addrs = config.choose_addrs.clone();
         Ok(Self { joiner, driver, start_join, retry_join, policy, addrs, choose_addrs })
     }
 
-    /// Starts the node's task, joins others, and follows the address of this host. `tell` hears why
-    /// the task has stopped, and that no join has succeeded.
-    pub(super) fn start(self, tell: impl Fn(Stopped) + Send + Sync + 'static) -> RunningPool {
-        let (node, sockets) = (self.joiner.node.clone(), self.driver.udp.relocation());
+    /// Starts the node's task, the joins, and the watch on this host's address. `report` is called
+    /// with the reason when the node's task stops, or when joining has failed for good.
+    pub(super) fn start(self, report: impl Fn(Stopped) + Send + Sync + 'static) -> RunningPool {
+        let node = self.joiner.node.clone();
+        let sockets = self.driver.udp.relocation();
         let follow = |choice| Task::start(follow(node, sockets, self.addrs, choice));
         let mut tasks = Vec::from_iter(self.choose_addrs.map(follow));
         let (stop, stopping) = oneshot::channel();
-        let (tell, driver) = (Arc::new(tell), Driver::new(self.driver));
-        let hear = Arc::clone(&tell);
-        // A task of its own, so that a panic has a reason as well.
+        let report = Arc::new(report);
+        let driver = Driver::new(self.driver);
+        let report_exit = Arc::clone(&report);
+        // The driver runs in a task of its own, so that a second task can report its panic.
         let node = tokio::spawn(driver.run(stopping));
         let abort = node.abort_handle();
         let driver = task::spawn(async move {
-            hear(node.await.unwrap_or_else(|e| Stopped::Fatal {
+            report_exit(node.await.unwrap_or_else(|e| Stopped::Fatal {
                 reason: format!("internal error in the agent's main task: {e}"),
             }));
         });
         let joining = retry::run(self.joiner, self.start_join, self.retry_join, self.policy);
         tasks.push(Task::start(async move {
             if let Some(stopped) = joining.await {
-                tell(stopped);
+                report(stopped);
             }
         }));
         RunningPool { stop, driver, abort, tasks }
@@ -280,7 +288,8 @@ async fn first_save(
 ) -> Result<Disk, StartError> {
     let Some(mut dir) = dir else { return Ok(Disk::None) };
     if let Some(p) = node.poll_persist() {
-        let (state, keys) = (p.state, p.keys);
+        let state = p.state;
+        let keys = p.keys;
         dir = on_thread(move || {
             keys.iter().try_for_each(|k| dir.save_keys(k))?;
             dir.save(&state).map(|()| dir)
@@ -291,7 +300,7 @@ async fn first_save(
     Ok(Disk::Writer(Writer::start(dir)))
 }
 
-/// This agent in a pool. Dropping it stops it.
+/// This agent's running node in a gossip pool. Dropping the value stops the node.
 #[derive(Debug)]
 pub(super) struct RunningPool {
     stop: oneshot::Sender<()>,

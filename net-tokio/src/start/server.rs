@@ -1,4 +1,4 @@
-//! What only servers have: keys and values, sessions and locks, and answers for other agents.
+//! Starts the parts that only servers have: Raft, snapshots, and the handler of forwarded requests.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,11 +21,12 @@ use super::{
     error::{Service, StartError},
 };
 
-/// Time for a server to read its keys before it becomes a member. So a file that cannot be read is
-/// found first. A large one takes longer, and others should not take that for a failure.
+/// How long a server waits for its Raft data to load before it starts gossip. An unreadable file
+/// usually fails within this time. A large one continues in the background, so that other members
+/// do not declare the server failed.
 const STORE_OPEN_WAIT: Duration = Duration::from_millis(500);
 
-/// Starts the server of the store. `listener`: the server port. Clients have none.
+/// Starts the Raft server on `listener`, the server port. Does nothing on a client, which has none.
 pub(super) async fn start(
     handle: &AgentHandle,
     config: &AgentConfig,
@@ -84,7 +85,7 @@ struct ForwardedRequests {
     dns: Arc<dns::Responder>,
 }
 
-/// What answers agents that pass questions on.
+/// Creates the handler for HTTP and DNS requests that other agents forward to this server.
 fn answers(config: &AgentConfig, handle: &AgentHandle) -> Result<Arc<dyn Answers>, StartError> {
     let failed =
         |e: dns::ZoneError| StartError::Server { service: Service::DnsUdp, reason: e.to_string() };

@@ -1,4 +1,4 @@
-//! What a whole agent keeps of its services and checks.
+//! Tests of which services and checks an agent keeps across restarts and crashes.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -12,7 +12,8 @@ const FILE: &str = "services.json";
 const JOURNAL: &str = "services.journal";
 
 async fn agent(dir: &Path, services: LocalConfig) -> Agent {
-    let (name, label) = (Name::new("one").unwrap(), Label::new("dc1").unwrap());
+    let name = Name::new("one").unwrap();
+    let label = Label::new("dc1").unwrap();
     let config = AgentConfig::new(name, label, "127.0.0.1:0".parse().unwrap());
     let config = AgentConfig { data_dir: Some(dir.to_owned()), services, ..config };
     Agent::start(config).await.unwrap()
@@ -57,7 +58,7 @@ async fn a_restart_brings_back_services_with_their_status() {
     }
     first.shutdown().await;
 
-    // This was long ago.
+    // Backdate the saved status changes, to see that a restart keeps their times.
     let file = dir.path().join(FILE);
     let mut saved: serde_json::Value =
         serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
@@ -75,11 +76,11 @@ async fn a_restart_brings_back_services_with_their_status() {
         assert!(registry.checks().values().all(|c| c.latest == passing() && c.since == 1000));
     }
     second.shutdown().await;
-    // A service in a file is gone with the file.
+    // A service from a configuration file is gone once the configuration no longer has it.
     let third = agent(dir.path(), LocalConfig::default()).await;
     let local = Arc::clone(third.handle().local());
     assert_eq!(local.registry().services().len(), 2);
-    // The proxy is still that of its service.
+    // After the restarts, the sidecar is still deregistered together with its service.
     local.deregister("api").await.unwrap();
     assert!(local.registry().services().is_empty());
     third.shutdown().await;
@@ -115,7 +116,7 @@ async fn a_crash_loses_no_change_that_was_answered() {
     let copy = crashed(dir.path());
     assert_eq!(ids_after_start(copy.path()).await, ["a", "c", "d"]);
 
-    // A line that is not complete was not answered.
+    // A torn last line of the journal is ignored, because its change was never acknowledged.
     let copy = crashed(dir.path());
     let journal = copy.path().join(JOURNAL);
     let mut lines = std::fs::read(&journal).unwrap();
@@ -123,13 +124,13 @@ async fn a_crash_loses_no_change_that_was_answered() {
     std::fs::write(&journal, lines).unwrap();
     assert_eq!(ids_after_start(copy.path()).await, ["a", "c", "d"]);
 
-    // A version without a journal has written the file since.
+    // The journal is ignored if an older version, which has none, has rewritten the file.
     let copy = crashed(dir.path());
     let old = "{\"version\":1,\"services\":{},\"checks\":[],\"results\":{}}";
     std::fs::write(copy.path().join(FILE), old).unwrap();
     assert!(ids_after_start(copy.path()).await.is_empty());
 
-    // Such a version finds everything after an orderly end.
+    // After a clean shutdown the file is complete, so an older version needs no journal.
     first.shutdown().await;
     let saved: serde_json::Value = serde_json::from_slice(&file()).unwrap();
     let services = saved["services"].as_object().unwrap();
@@ -154,7 +155,8 @@ async fn the_file_is_up_to_date_soon_after_a_change() {
 async fn tags_from_the_catalog_stay_until_the_next_registration() {
     let dir = tempfile::tempdir().unwrap();
     let web = |name: &str, tag: &str| {
-        let (name, tags) = (Some(name.to_owned()), vec![tag.to_owned()]);
+        let name = Some(name.to_owned());
+        let tags = vec![tag.to_owned()];
         let fields =
             ServiceFields { name, tags, enable_tag_override: Some(true), ..Default::default() };
         ServiceDefinition::new(fields).unwrap()
@@ -171,7 +173,7 @@ async fn tags_from_the_catalog_stay_until_the_next_registration() {
         local.set_tags(id, vec!["master".into()]).await.unwrap();
     }
     assert_eq!(tags(&local), ["master", "master"]);
-    // Nothing in the file has changed.
+    // Reloading an unchanged definition keeps the overridden tags.
     assert_eq!(local.reload(files("slave")).await, []);
     assert_eq!(tags(&local), ["master", "master"]);
     first.shutdown().await;
@@ -194,7 +196,7 @@ async fn long_outputs_of_applications_are_shortened() {
     local.register(service("web", vec![check]), false).await.unwrap();
     let output = "0123456789abcdefghij".to_owned();
     local.report_ttl("a", Outcome { output, ..passing() }).await.unwrap();
-    // The text is Consul's.
+    // The truncation notice has Consul's wording.
     let want = "0123456789 ... (captured 10 of 20 bytes)";
     assert_eq!(local.registry().checks()["a"].latest.output, want);
     agent.shutdown().await;
@@ -217,7 +219,8 @@ async fn a_file_of_a_newer_version_is_left_alone() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join(FILE);
     std::fs::write(&file, "{\"version\": 2, \"other\": 1}").unwrap();
-    let (name, label) = (Name::new("one").unwrap(), Label::new("dc1").unwrap());
+    let name = Name::new("one").unwrap();
+    let label = Label::new("dc1").unwrap();
     let config = AgentConfig::new(name, label, "127.0.0.1:0".parse().unwrap());
     let config = AgentConfig { data_dir: Some(dir.path().to_owned()), ..config };
     let e = Agent::start(config).await.err().unwrap().to_string();

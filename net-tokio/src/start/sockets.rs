@@ -1,4 +1,4 @@
-//! Binds all sockets of an agent, so that a busy port ends the start.
+//! Binds all sockets of an agent up front, so that a busy port makes startup fail.
 
 use std::{io, net::SocketAddr, sync::Arc};
 
@@ -39,13 +39,14 @@ pub(super) struct Sockets {
 pub(super) struct DnsSockets {
     udp: Vec<DatagramSocket>,
     tcp: Vec<TcpListener>,
-    /// The addresses of these sockets.
+    /// The addresses to which `udp` and `tcp` are bound.
     addrs: Vec<SocketAddr>,
     /// Addresses that another program uses.
     busy: Vec<SocketAddr>,
 }
 
-/// There may be none, because the gRPC ports use the HTTP server, too.
+/// The HTTP and HTTPS listeners. The HTTP server starts even without any, because the gRPC ports
+/// use it too.
 pub(super) struct HttpSockets {
     pub(super) listeners: Vec<Acceptor>,
     addrs: Vec<SocketAddr>,
@@ -58,8 +59,8 @@ pub(super) struct GrpcSockets {
     info: GrpcInfo,
 }
 
-/// The addresses that another program uses, for example Consul before a move. The agent takes them
-/// when they are free. It needs another address until then, so a single one is never in the list.
+/// The addresses that another program uses, such as Consul before a migration. The agent binds them
+/// once they are free. If all are busy, returns none, so that binding fails and reports the error.
 fn busy(service: Service, addrs: &[SocketAddr]) -> Vec<SocketAddr> {
     let is_busy = |addr: &&SocketAddr| {
         reserved().contains(addr)
@@ -83,7 +84,7 @@ fn failed(service: Service, addr: SocketAddr) -> impl FnOnce(io::Error) -> Start
     move |source| StartError::Bind { service, addr, source }
 }
 
-/// Also returns the address with the port that was chosen.
+/// Binds a listener. Also returns its address, in which port 0 is replaced by the actual port.
 fn listen(addr: SocketAddr, tls: Option<&Arc<Certificates>>) -> io::Result<(Acceptor, SocketAddr)> {
     let listener = TcpListener::bind(addr)?;
     let bound = SocketAddr::new(addr.ip(), listener.local_addr()?.port());
@@ -104,8 +105,8 @@ impl DnsSockets {
         Ok(all)
     }
 
-    /// Starts the DNS server, if there are sockets for it. A low limit of open files has reduced
-    /// `http_connections`, and reduces those of DNS in proportion.
+    /// Starts the DNS server, if there are sockets for it. If a low limit of open files has reduced
+    /// `http_connections`, the limit of DNS connections shrinks in proportion.
     pub(super) fn start(
         self,
         handle: &AgentHandle,
@@ -117,8 +118,8 @@ impl DnsSockets {
         }
         let failed =
             |e: DnsError| StartError::Server { service: Service::DnsUdp, reason: e.to_string() };
-        let (of_dns, of_http) =
-            (quorate_agent::dns::MAX_CONNECTIONS, quorate_http::MAX_CONNECTIONS);
+        let of_dns = quorate_agent::dns::MAX_CONNECTIONS;
+        let of_http = quorate_http::MAX_CONNECTIONS;
         let most = of_dns * http_connections.clamp(256, of_http) / of_http;
         let server = DnsServer::start_limited(handle.clone(), config, self.udp, self.tcp, most);
         let mut server = server.map_err(failed)?;
@@ -141,7 +142,8 @@ impl HttpSockets {
 }
 
 impl GrpcSockets {
-    /// Never fails: version 0.3.0 has started with these settings, and did not listen.
+    /// Binds the gRPC ports. Failures are only logged, because version 0.3.0 ignored these
+    /// settings, and a configuration that worked then must still start.
     fn bind(config: &GrpcConfig, tls: Option<&Arc<Certificates>>) -> Self {
         let mut all = Self::default();
         all.info.addrs = config.addrs.iter().filter_map(|at| all.add(*at, None)).collect();
@@ -165,7 +167,8 @@ impl GrpcSockets {
         all
     }
 
-    /// Returns the address with the port that was chosen.
+    /// Adds a listener, which waits if its port is busy. Returns its address, or `None` on an
+    /// error.
     fn add(&mut self, addr: SocketAddr, tls: Option<&Arc<Certificates>>) -> Option<SocketAddr> {
         let waiting = || (Acceptor::Busy(addr, OnceCell::new(), tls.cloned()), addr);
         let bound = if reserved().contains(&addr) { Ok(waiting()) } else { listen(addr, tls) };
@@ -200,7 +203,7 @@ impl Sockets {
         Pairs::new(build.chain(port).chain(outside).chain(versions))
     }
 
-    /// What this agent says about itself.
+    /// Describes this agent, with the addresses that are actually bound.
     pub(super) fn info(&self, config: &AgentConfig, id: NodeId) -> AgentInfo {
         AgentInfo {
             encrypted: config.keys.is_some(),
@@ -228,7 +231,8 @@ impl Sockets {
             let service = if is_udp { Service::GossipUdp } else { Service::GossipTcp };
             failed(service, config.pool.bind)(e)
         })?;
-        let (addr, advertise) = (pool.addrs.bind, pool.addrs.advertise);
+        let addr = pool.addrs.bind;
+        let advertise = pool.addrs.advertise;
         tracing::debug!(%addr, %advertise, "gossip socket bound: {addr} advertise={advertise}");
         let dns = DnsSockets::bind(&config.dns.addrs)?;
         let http = HttpSockets::bind(&config.http, tls.https.as_ref())?;

@@ -68,7 +68,8 @@ async fn until(a: &Agent, name: &str, want: Status) -> Member {
 
 /// A cluster of two agents.
 async fn pair() -> (Agent, Agent) {
-    let (a, b) = (start("n1").await, start("n2").await);
+    let a = start("n1").await;
+    let b = start("n2").await;
     a.handle().join(gossip(&b)).await.unwrap();
     until(&a, "n2", Status::Alive).await;
     until(&b, "n1", Status::Alive).await;
@@ -90,7 +91,7 @@ async fn three_agents_join_and_one_leaves() {
     let started = Instant::now();
     let confirmed = b.handle().leave().await.unwrap();
     assert!(confirmed > 0);
-    // It still answers for a short time, and lists itself as left.
+    // The agent that left still answers for a short time, and lists itself as left.
     assert_eq!(status(&b, "n2"), Some(Status::Left));
     assert_eq!(b.stopped().await, Stopped::Left { confirmed });
     assert!(started.elapsed() < TIMEOUT);
@@ -120,7 +121,8 @@ async fn a_single_agent_leaves_at_once() {
 async fn no_waiting_task_keeps_an_old_view() {
     let mut c = config("n1");
     c.http.addrs = vec![(Ipv4Addr::LOCALHOST, 0).into()];
-    let (a, b) = (Agent::start(c).await.unwrap(), start("n2").await);
+    let a = Agent::start(c).await.unwrap();
+    let b = start("n2").await;
     let first = std::sync::Arc::downgrade(&a.handle().view());
     a.handle().join(gossip(&b)).await.unwrap();
     found("the catalog", || a.handle().view().is_synced.then_some(())).await;
@@ -158,7 +160,8 @@ async fn an_agent_rejoins_after_a_crash_but_not_after_a_leave() {
     let tmp = tempfile::tempdir().unwrap();
     let a = start("n1").await;
     let b = Agent::start(on_disk("n2", tmp.path(), 0)).await.unwrap();
-    let (id, port) = (b.handle().info.id, gossip(&b).port());
+    let id = b.handle().info.id;
+    let port = gossip(&b).port();
     let empty = saved_bytes(tmp.path());
     b.handle().join(gossip(&a)).await.unwrap();
     let first = until(&a, "n2", Status::Alive).await.record.version.generation;
@@ -214,7 +217,7 @@ async fn an_agent_knows_the_key_that_it_uses() {
     a.shutdown().await;
 }
 
-/// All members would believe for a moment that it has left, and drop its services.
+/// If `force-leave` marked a live member as left, all members would briefly drop its services.
 #[tokio::test]
 async fn a_living_member_is_never_marked_as_left() {
     let (a, b) = pair().await;
@@ -224,7 +227,7 @@ async fn a_living_member_is_never_marked_as_left() {
     }
     let after = until(&a, "n2", Status::Alive).await.record.version;
     assert!(after > before);
-    // A member that comes back after a leave has the next generation.
+    // The generation is unchanged, which shows that n2 did not leave and come back.
     assert_eq!(after.generation, before.generation);
     b.shutdown().await;
     a.shutdown().await;
@@ -392,7 +395,8 @@ async fn the_member_list_is_complete_after_dropped_events() {
     use quorate_core::{Claim, NodeId, Record, Statement, Version};
     let mut c = config("n1");
     c.limits.events = 16;
-    let (a, b) = (Agent::start(c).await.unwrap(), start("other").await);
+    let a = Agent::start(c).await.unwrap();
+    let b = start("other").await;
     a.handle().join(gossip(&b)).await.unwrap();
     let mut envelope = Envelope::new(Label::new("dc1").unwrap(), None);
     let mut datagram = Vec::new();
@@ -434,7 +438,8 @@ async fn an_agent_that_is_to_join_waits_for_the_services_of_others() {
 }
 
 fn service(id: &str) -> ServiceDefinition {
-    let (id, name) = (Some(id.to_owned()), Some("web".to_owned()));
+    let id = Some(id.to_owned());
+    let name = Some("web".to_owned());
     ServiceDefinition::new(ServiceFields { id, name, ..ServiceFields::default() }).unwrap()
 }
 
@@ -448,7 +453,8 @@ async fn until_copied(dir: &Path, id: &str) {
 async fn services_of_other_agents_survive_a_restart_without_them() {
     let dir = tempfile::tempdir().unwrap();
     let keeps = || AgentConfig { data_dir: Some(dir.path().to_owned()), ..config("n2") };
-    let (a, b) = (start("n1").await, Agent::start(keeps()).await.unwrap());
+    let a = start("n1").await;
+    let b = Agent::start(keeps()).await.unwrap();
     a.handle().join(gossip(&b)).await.unwrap();
     a.handle().local().register(service("web-of-n1"), false).await.unwrap();
     until_copied(dir.path(), "web-of-n1").await;
@@ -461,14 +467,15 @@ async fn services_of_other_agents_survive_a_restart_without_them() {
     for id in ["web-of-n1", "web-of-n2"] {
         until_copied(dir.path(), id).await;
     }
-    // A damaged copy costs a transfer, not the start.
+    // A damaged copy of the catalog does not prevent the start.
     std::fs::write(dir.path().join(CATALOG), "damaged").unwrap();
     Agent::start(keeps()).await.unwrap().shutdown().await;
 }
 
 #[tokio::test]
 async fn agents_that_restart_at_the_same_time_know_the_services_of_each_other() {
-    let (dir, mut configs) = (tempfile::tempdir().unwrap(), ["n1", "n2"].map(config));
+    let dir = tempfile::tempdir().unwrap();
+    let mut configs = ["n1", "n2"].map(config);
     let mut agents = Vec::new();
     for c in &mut configs {
         c.data_dir = Some(dir.path().join(c.name.as_str()));
@@ -483,7 +490,8 @@ async fn agents_that_restart_at_the_same_time_know_the_services_of_each_other() 
     }
     let [first, second] = configs;
     let (first, second) = tokio::join!(Agent::start(first), Agent::start(second));
-    let (first, second) = (first.unwrap(), second.unwrap());
+    let first = first.unwrap();
+    let second = second.unwrap();
     let view = second.handle().view();
     let n1 = view.by_name("n1").expect("n2 answers requests before it has found n1");
     assert!(n1.is_passing() && view.services.of_node(n1.record.id).is_some());

@@ -17,16 +17,16 @@ use super::{address_watch::ChooseAddrs, error::StartError};
 /// The certificates of an agent.
 #[derive(Clone, Debug, Default)]
 pub struct TlsConfig {
-    /// Those for HTTPS (`tls.https`).
+    /// The TLS settings for HTTPS (`tls.https`).
     pub https: TlsSettings,
-    /// Those for proxies (`tls.grpc`).
+    /// The TLS settings for the gRPC port (`tls.grpc`).
     pub grpc: TlsSettings,
-    /// Those for the server port (`tls.internal_rpc`).
+    /// The TLS settings for the server port (`tls.internal_rpc`).
     pub servers: TlsSettings,
-    /// Whether checks use those of `servers`, and a name that servers may have in theirs instead of
-    /// their host's (`enable_agent_tls_for_checks`, `server_name`).
+    /// If set, health checks use the certificates of `servers` (`enable_agent_tls_for_checks`). The
+    /// value is an additional name to accept in a checked server's certificate (`server_name`).
     pub for_checks: Option<String>,
-    /// Those that the cluster issues (`auto_encrypt`). They need a data directory, and
+    /// Certificates that the cluster issues (`auto_encrypt`). They need a data directory, and
     /// [`TlsSettings::issued`] says where they are used.
     pub auto_encrypt: Option<AutoEncrypt>,
 }
@@ -40,15 +40,18 @@ pub(super) struct Tls {
 }
 
 impl Tls {
-    /// `has_https`, `has_grpc`: whether the agent listens for these with TLS.
+    /// Loads the certificates, sharing them between ports with equal settings. `has_https` and
+    /// `has_grpc` say whether the agent has such TLS listeners.
     pub(super) fn new(
         config: TlsConfig,
         has_https: bool,
         has_grpc: bool,
     ) -> Result<Self, StartError> {
-        let read = |settings: &TlsSettings, is_needed| {
-            let wanted = is_needed && *settings != TlsSettings::default();
-            wanted.then(|| Certificates::new(settings.clone())).transpose().map_err(StartError::Tls)
+        let read = |settings: &TlsSettings, is_needed: bool| {
+            if !is_needed || *settings == TlsSettings::default() {
+                return Ok(None);
+            }
+            Certificates::new(settings.clone()).map(Some).map_err(StartError::Tls)
         };
         let https = read(&config.https, has_https)?;
         let servers = match &https {
@@ -74,19 +77,19 @@ impl Tls {
         all
     }
 
-    /// For checks, if they may use any.
+    /// The certificates for health checks, if `enable_agent_tls_for_checks` is set.
     pub(super) fn for_checks(&self) -> Option<CheckTls> {
         let certificates = self.servers.clone()?;
         self.config.for_checks.clone().map(|name| CheckTls { certificates, name })
     }
 
-    /// For Consul's HTTPS port.
+    /// The certificates for connecting to Consul's HTTPS port during a live migration.
     pub(super) fn for_consul(&self) -> Option<CheckTls> {
         let certificates = self.https.clone().or_else(|| self.servers.clone())?;
         Some(CheckTls { certificates, name: String::new() })
     }
 
-    /// For the server port.
+    /// The certificates for the server port, and the issuer if this server signs for agents.
     pub(super) fn for_servers(&self, info: &AgentInfo, is_enrolled: bool) -> Option<ServerTls> {
         let certificates = self.servers.clone()?;
         let domain = format!("{}.{}", info.label, info.domain);
@@ -107,10 +110,14 @@ impl Tls {
     ) -> Vec<Task> {
         let mut tasks: Vec<_> =
             self.all().into_iter().map(|tls| Task::start(tls.follow())).collect();
-        if let (Some(auto), Some(_), Some(dir)) = (self.config.auto_encrypt, self.servers, dir) {
+        if let Some(auto) = self.config.auto_encrypt
+            && self.servers.is_some()
+            && let Some(dir) = dir
+        {
             let has_own = self.config.servers.cert_file.is_some();
-            let (own, store) = (handle.clone(), Arc::clone(handle.store()));
-            let names = move || names(&own, &auto.names, host.as_deref());
+            let agent = handle.clone();
+            let store = Arc::clone(handle.store());
+            let names = move || names(&agent, &auto.names, host.as_deref());
             let apply = move |application| {
                 let store = Arc::clone(&store);
                 async move { store.certify(&application).await }
@@ -125,14 +132,15 @@ impl Tls {
     }
 }
 
-/// What others call this host, with the addresses at which HTTPS listens. `more`: names and
-/// addresses that the operator has added. `host` knows the addresses of this host.
+/// The names for this agent's certificate: localhost, the node's name and address, the addresses of
+/// its TLS listeners, and `more`, which the operator has added. `host` lists this host's addresses
+/// for listeners on a wildcard.
 fn names(handle: &AgentHandle, more: &[String], host: Option<&dyn ChooseAddrs>) -> Vec<String> {
     let view = handle.view();
     let own = view.local().map(|m| (m.record.name.to_string(), m.record.addr.ip()));
     let mut names = vec!["localhost".to_owned(), "127.0.0.1".to_owned(), "::1".to_owned()];
     if let Some((name, ip)) = own {
-        // Names of hosts have no other characters.
+        // Include the node name only if it is usable as a DNS name.
         if name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {
             names.push(name);
         }
@@ -145,7 +153,7 @@ fn names(handle: &AgentHandle, more: &[String], host: Option<&dyn ChooseAddrs>) 
             names.extend(host.all().iter().map(IpAddr::to_string));
         }
     }
-    // An address can be written in several ways.
+    // Normalize IP addresses, so that they compare equal to those read from a certificate.
     let given = more.iter().map(|name| (name, name.parse::<IpAddr>()));
     names.extend(given.map(|(name, ip)| ip.map_or_else(|_| name.clone(), |ip| ip.to_string())));
     names.sort();

@@ -28,20 +28,24 @@ use super::{
     pool::{Pool, PoolSockets, RunningPool, StoredState},
 };
 
-/// The tag of a server with the address on which it listens for the pool. Others in its datacenter
-/// join it there.
+/// The LAN tag in which a server announces its WAN gossip address, so that the other servers of its
+/// datacenter can join it there.
 const ADDRESS_TAG: &str = "wan";
 /// The directory with the state of the pool, inside the data directory.
 const DIRECTORY: &str = "wan";
-/// Time between two looks for servers of this datacenter that are not in the pool.
+/// Time between two checks for servers of this datacenter that are not in the WAN pool.
 const SERVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A server belongs to another cluster if it is unknown here for so many looks.
+/// A WAN member that claims this datacenter but is missing from the LAN pool for this many polls is
+/// reported as belonging to another cluster.
 const FOREIGN_SERVER_POLLS: u32 = 10;
 
-/// Binds the sockets of the pool. `None`: this agent is not in the pool. A server works without it,
-/// for example if another program uses the port.
+/// Binds the sockets of the WAN pool. Returns `None` if this agent takes no part in it. A failure,
+/// such as a busy port, is only logged, because a server works without the WAN pool.
 pub(super) fn bind(config: &AgentConfig) -> Option<PoolSockets> {
-    let wan = config.wan.as_ref().filter(|_| config.role.is_server())?;
+    if !config.role.is_server() {
+        return None;
+    }
+    let wan = config.wan.as_ref()?;
     let failed = |(_, e): &_| {
         tracing::info!(
             addr = %wan.bind, error = %e,
@@ -53,32 +57,33 @@ pub(super) fn bind(config: &AgentConfig) -> Option<PoolSockets> {
     PoolSockets::bind(wan, "serf_wan_allowed_cidrs").inspect_err(failed).ok()
 }
 
-/// What the other servers of this datacenter have to know: where this one listens for the pool.
-/// `usual`: where it listens for its own datacenter. That address can change, and is not repeated.
-pub(super) fn tag(mut at: SocketAddr, usual: IpAddr) -> (&'static str, String) {
-    if at.ip() == usual {
+/// Builds the [`ADDRESS_TAG`] for the WAN address `at`. If its IP equals `lan_ip`, the LAN address,
+/// the tag holds a wildcard instead, so that it stays right when the LAN address changes.
+pub(super) fn tag(mut at: SocketAddr, lan_ip: IpAddr) -> (&'static str, String) {
+    if at.ip() == lan_ip {
         at.set_ip(Ipv4Addr::UNSPECIFIED.into());
     }
     (ADDRESS_TAG, at.to_string())
 }
 
-/// Without its keyring, this agent begins with the key of `-encrypt`, also in the pool.
+/// Removes the saved WAN keyring if the LAN keyring is gone, so that both pools start over with the
+/// key of `-encrypt`.
 pub(super) fn forget_keys(dir: Option<&DataDir>) {
     if let Some(dir) = dir.filter(|dir| dir.keys().is_none()) {
-        // Usually, there is no such file.
+        // Ignore the error, because the file usually does not exist.
         let _ = fs::remove_file(dir.path().join(DIRECTORY).join(KEYRING));
     }
 }
 
-/// This server in the pool, before it starts.
+/// This server's membership in the WAN pool, prepared but not yet running.
 pub(super) struct Wan {
     pub(super) all: Arc<Datacenters>,
     pub(super) pool: Pool,
 }
 
 impl Wan {
-    /// `own` and `info`: this agent in its datacenter. `keys`: those of the server port. `None`:
-    /// this agent is not in the pool.
+    /// Derives the WAN node from `own` and `info`, which describe this agent in the LAN pool.
+    /// `keys` are those of the server port. Returns `None` if this agent is not in the WAN pool.
     pub(super) async fn new(
         config: &AgentConfig,
         own: Config,
@@ -140,7 +145,7 @@ impl Wan {
     }
 }
 
-/// The usual constants count if those of `gossip_wan` do not fit together.
+/// Returns the `gossip_wan` settings, or the WAN defaults if the settings are inconsistent.
 fn tuning(given: &Tuning) -> Tuning {
     let Err(e) = given.check() else { return given.clone() };
     tracing::warn!(error = %e, "gossip_wan has no effect: {e}");
@@ -148,8 +153,8 @@ fn tuning(given: &Tuning) -> Tuning {
     Tuning { protocol, coordinates, reconnect_timeout, ..Tuning::wan() }
 }
 
-/// The role of a server, for the pool. There, all nodes are clients, because nobody may take them
-/// for the servers of one datacenter.
+/// Encodes a server's role as a WAN tag. All WAN nodes have the role of a client, so that the
+/// gossip protocol does not take them for the servers of one datacenter.
 fn server_tag(role: Role) -> String {
     match role {
         Role::Server { port, expect, bootstrap } => format!("{port} {expect} {bootstrap}"),
@@ -159,10 +164,12 @@ fn server_tag(role: Role) -> String {
 
 /// Joins the other servers of this datacenter, which may know more datacenters.
 pub(super) async fn meet_neighbours(handle: AgentHandle, all: Arc<Datacenters>) {
-    // How long each server has been a stranger.
+    // WAN members that claim this datacenter but are not in the LAN pool, each with the number of
+    // consecutive polls that found it so.
     let mut strangers = BTreeMap::<NodeId, u32>::new();
     loop {
-        let (here, pool) = (handle.view(), all.node().view());
+        let here = handle.view();
+        let pool = all.node().view();
         handle.history().note_silent(all.silent(here.label.as_str()));
         let is_stranger = |m: &&Member| {
             m.status == Status::Alive
@@ -189,7 +196,7 @@ pub(super) async fn meet_neighbours(handle: AgentHandle, all: Arc<Datacenters>) 
             Some((SocketAddr::new(ip, at.port()), m.record.id))
         });
         for (addr, id) in addrs.collect::<Vec<_>>() {
-            // The next look repeats it.
+            // Ignore a failed join, because the next poll tries again.
             let _ = all.node().join_node(addr, id).await;
         }
         sleep(SERVER_POLL_INTERVAL).await;

@@ -8,13 +8,14 @@ use store::text::duration::parse_duration;
 
 use super::labels::{Label, PortLabels};
 
-/// The kinds of checks. Of several, the first one counts, as in Registrator.
+/// The kinds of checks, in order of precedence if labels ask for several, as in Registrator.
 const KINDS: [&str; 7] = ["http", "https", "cmd", "script", "ttl", "tcp", "grpc"];
-/// Default time between two runs.
+/// The default interval of a check.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Takes the number in `SERVICE_CHECK_PORT`, and whether the label of the check names the service's
-/// port. `None`: the check is meant for other ports.
+/// Finds the address to which a check connects. Its arguments are the value of
+/// `SERVICE_CHECK_PORT`, and whether the check's label names a port. Returns `None` if the check
+/// applies only to the container's other ports.
 type Locate<'a> = dyn Fn(Option<u16>, bool) -> Result<Option<SocketAddr>, PortError> + 'a;
 
 /// Why a check cannot connect to a port.
@@ -37,11 +38,11 @@ pub(super) enum LabelError {
     ScriptsDisabled { label: String },
 }
 
-/// What a check is about.
+/// The service for which a check is built.
 pub(super) struct CheckTarget<'a> {
     /// Where the service listens.
     pub(super) at: SocketAddr,
-    /// The ID of its container.
+    /// The ID of the service's container.
     pub(super) container: &'a str,
     /// Whether the check may run a command.
     pub(super) has_scripts: bool,
@@ -49,26 +50,33 @@ pub(super) struct CheckTarget<'a> {
     pub(super) locate: &'a Locate<'a>,
 }
 
-/// Uses all labels about checks. `None`: they ask for no check.
+/// Builds a check from the `SERVICE_CHECK_*` labels, and removes them from `labels`. Returns `None`
+/// if they ask for no check on this port.
 pub(super) fn of(
     labels: &mut PortLabels<'_>,
-    of: &CheckTarget<'_>,
+    service: &CheckTarget<'_>,
 ) -> Result<Option<CheckFields>, LabelError> {
     let mut take = |key: &str| labels.take(&format!("check_{key}"));
     let kinds = KINDS.map(|kind| Some((kind, take(kind).filter(Label::is_on)?)));
-    let methods = [take("http_method"), take("https_method")];
-    let (interval, timeout, status) = (take("interval"), take("timeout"), take("initial_status"));
+    let http_method = take("http_method");
+    let https_method = take("https_method");
+    let interval = take("interval");
+    let timeout = take("timeout");
+    let status = take("initial_status");
     let port = take("port");
     let is_on = |label: Option<Label<'_>>| Some(label?.is_on());
-    let (grpc_use_tls, tls_skip_verify) =
-        (is_on(take("grpc_use_tls")), is_on(take("tls_skip_verify")));
-    // A service is removed with its container, and must not be removed before.
+    let grpc_use_tls = is_on(take("grpc_use_tls"));
+    let tls_skip_verify = is_on(take("tls_skip_verify"));
+    // Accept and ignore this label: a service must stay registered as long as its container runs.
     take("deregister_after");
     let Some((kind, label)) = kinds.into_iter().flatten().min_by_key(|(_, l)| !l.is_for_port)
     else {
-        // One that is left is probably the kind, with a mistake in its name.
+        // No label names a kind of check, so a remaining check label is probably a misspelled kind.
         let advice = "use a check such as SERVICE_CHECK_HTTP or SERVICE_CHECK_TCP";
-        return labels.any_for_check().map_or(Ok(None), |label| Err(wrong(label, advice)));
+        return match labels.any_for_check() {
+            Some(label) => Err(wrong(label, advice)),
+            None => Ok(None),
+        };
     };
     if let Some(status) = status.filter(|status| CheckStatus::named(status.value).is_none()) {
         return Err(wrong_value(status, "use passing, warning or critical"));
@@ -81,21 +89,26 @@ pub(super) fn of(
         tls_skip_verify,
         ..CheckFields::default()
     };
-    let Some(at) = target(kind, label, port, of)? else { return Ok(None) };
+    let Some(at) = target(kind, label, port, service)? else { return Ok(None) };
     match kind {
-        "http" => request(&mut check, "http", at, label, methods[0])?,
-        "https" => request(&mut check, "https", at, label, methods[1].or(methods[0]))?,
-        "ttl" => (check.ttl, check.interval) = (Some(duration(label)?), None),
+        "http" => request(&mut check, "http", at, label, http_method)?,
+        "https" => request(&mut check, "https", at, label, https_method.or(http_method))?,
+        "ttl" => {
+            check.ttl = Some(duration(label)?);
+            check.interval = None;
+        }
         "tcp" => check.tcp = Some(at.to_string()),
         "grpc" => check.grpc = Some(at.to_string()),
-        _ if !of.has_scripts => {
+        _ if !service.has_scripts => {
             return Err(LabelError::ScriptsDisabled { label: label.name.to_string() });
         }
         _ => {
             let command = label.value.replace("$SERVICE_IP", &at.ip().to_string());
             let command = command.replace("$SERVICE_PORT", &at.port().to_string());
             check.args = vec!["/bin/sh".into(), "-c".into(), command];
-            check.docker_container_id = (kind == "cmd").then(|| of.container.to_owned());
+            if kind == "cmd" {
+                check.docker_container_id = Some(service.container.to_owned());
+            }
         }
     }
     let whole = CheckDefinition::new(CheckFields { name: Some(kind.into()), ..check.clone() });
@@ -105,21 +118,22 @@ pub(super) fn of(
     }
 }
 
-/// The address that a check is about. `port`: the label `SERVICE_CHECK_PORT`.
+/// The address that a check tests. `port` is the label `SERVICE_CHECK_PORT`.
 fn target(
     kind: &str,
     label: Label<'_>,
     port: Option<Label<'_>>,
-    of: &CheckTarget<'_>,
+    service: &CheckTarget<'_>,
 ) -> Result<Option<SocketAddr>, LabelError> {
-    if kind == "ttl" || matches!(kind, "cmd" | "script") && port.is_none() {
-        return Ok(Some(of.at));
+    let is_command = matches!(kind, "cmd" | "script");
+    if kind == "ttl" || (is_command && port.is_none()) {
+        return Ok(Some(service.at));
     }
     let number = |port: Label<'_>| {
         let number = port.value.parse::<u16>().ok().filter(|number| *number != 0);
         number.ok_or_else(|| wrong_value(port, "use the number of a port inside the container"))
     };
-    let found = (of.locate)(port.map(number).transpose()?, label.is_for_port);
+    let found = (service.locate)(port.map(number).transpose()?, label.is_for_port);
     found.map_err(|e| wrong(port.unwrap_or(label), &e.to_string()))
 }
 
@@ -130,7 +144,7 @@ fn request(
     path: Label<'_>,
     method: Option<Label<'_>>,
 ) -> Result<(), LabelError> {
-    // Anything else could name another host.
+    // Without a leading slash, a value like `@example.com/` would point the URL at another server.
     if !path.value.starts_with('/') {
         return Err(wrong(path, "use a path that begins with a slash, such as /health"));
     }
@@ -139,7 +153,8 @@ fn request(
     }
     check.http = Some(format!("{scheme}://{at}{}", path.value));
     check.method = method.map(|method| method.value.to_ascii_uppercase());
-    // Version 0.4 follows the redirects of a saved check to any address.
+    // Version 0.4 follows the redirects of a saved check to any address. In case of a downgrade,
+    // disable them for methods that can change something.
     check.disable_redirects = Some(!matches!(check.method.as_deref(), None | Some("GET" | "HEAD")));
     Ok(())
 }
@@ -149,7 +164,8 @@ fn duration(label: Label<'_>) -> Result<Duration, LabelError> {
     time.ok_or_else(|| wrong_value(label, "use a time with a unit, such as 10s"))
 }
 
-/// All hosts see this text, so it does not have the value of a variable.
+/// The error for an invalid label. It becomes check output that all hosts see, so it omits the
+/// value of an environment variable, which may be a secret.
 fn wrong(label: Label<'_>, advice: &str) -> LabelError {
     match label.is_variable {
         true => LabelError::Invalid { label: label.name.to_string(), advice: advice.into() },
@@ -157,7 +173,8 @@ fn wrong(label: Label<'_>, advice: &str) -> LabelError {
     }
 }
 
-/// The same with the value, for a time, a status or a port.
+/// The error for an invalid label, quoting its value. Use it only for values that are no secret,
+/// such as a duration, a status or a port.
 fn wrong_value(label: Label<'_>, advice: &str) -> LabelError {
     let value: String = label.value.chars().take(100).collect();
     LabelError::InvalidValue { label: label.name.to_string(), value, advice: advice.into() }

@@ -1,4 +1,4 @@
-//! What the engine says about a container, as far as it matters here.
+//! The parts of the engine's description of a container that registration needs.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -21,7 +21,7 @@ pub(super) struct Container {
     host_config: HostConfig,
     #[serde(default, deserialize_with = "or_empty")]
     pub(super) network_settings: NetworkSettings,
-    /// The network mode of the container whose network it shares.
+    /// The network mode of the container whose network this one shares.
     #[serde(skip)]
     shared_mode: Option<String>,
 }
@@ -55,12 +55,12 @@ struct Run {
 pub(super) struct Config {
     image: String,
     stop_signal: Option<String>,
-    /// As `NAME=VALUE`.
+    /// The environment variables, each as `NAME=VALUE`.
     #[serde(deserialize_with = "or_empty")]
     env: Vec<String>,
     #[serde(deserialize_with = "or_empty")]
     labels: BTreeMap<String, String>,
-    /// By names such as `80/tcp`.
+    /// The exposed ports, with keys such as `80/tcp`.
     #[serde(deserialize_with = "or_empty")]
     pub(super) exposed_ports: BTreeMap<String, IgnoredAny>,
 }
@@ -76,7 +76,7 @@ struct HostConfig {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct NetworkSettings {
-    /// By names such as `80/tcp`.
+    /// Where each port is published, with keys such as `80/tcp`.
     #[serde(deserialize_with = "or_empty")]
     pub(super) ports: BTreeMap<String, Option<Vec<Binding>>>,
     #[serde(deserialize_with = "or_empty")]
@@ -87,7 +87,7 @@ pub(super) struct NetworkSettings {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Binding {
-    /// Empty: on all addresses.
+    /// The address on which the port is published. Empty means all addresses.
     pub(super) host_ip: String,
     pub(super) host_port: String,
 }
@@ -111,13 +111,13 @@ impl Network {
         self.ipv4.parse().or_else(|_| self.ipv6.parse()).ok()
     }
 
-    /// In a bridge network, this is an address of the host.
+    /// The network's gateway. In a bridge network, the gateway is an address of this host.
     pub(super) fn gateway(&self) -> Option<IpAddr> {
         self.ipv4_gateway.parse().or_else(|_| self.ipv6_gateway.parse()).ok()
     }
 }
 
-/// The name of an image without registry, path and version. `None`: it has only a digest.
+/// The name of an image without registry, path and tag, or `None` if it is only a digest.
 pub fn image_name(image: &str) -> Option<&str> {
     let name = image.split('@').next()?.rsplit('/').next()?.split(':').next()?;
     let is_digest = name.len() >= 12 && name.bytes().all(|b| b.is_ascii_hexdigit());
@@ -129,7 +129,7 @@ impl Container {
         self.name.trim_start_matches('/')
     }
 
-    /// The name of its services, unless labels give them one.
+    /// The name of the container's services, unless labels give them one.
     pub(super) fn default_name(&self) -> &str {
         image_name(&self.config.image).unwrap_or_else(|| self.name())
     }
@@ -154,13 +154,13 @@ impl Container {
         self.config.labels.contains_key("com.docker.swarm.task.id")
     }
 
-    /// The ID or name of the container whose network namespace it uses.
+    /// The ID or name of another container whose network namespace this container uses.
     pub(super) fn network_owner(&self) -> Option<&str> {
         self.host_config.network_mode.strip_prefix("container:")
     }
 
-    /// Whether its ports must be read from [`Container::network_owner`]. Podman shows them for all
-    /// containers of a pod, and Docker only for the owner.
+    /// Whether this container's ports must be read from [`Container::network_owner`]. Podman shows
+    /// the ports for all containers of a pod, but Docker shows them only for the owner.
     pub(super) fn lacks_network(&self) -> bool {
         let NetworkSettings { ports, networks } = &self.network_settings;
         self.network_owner().is_some()
@@ -169,8 +169,8 @@ impl Container {
             && self.labels().has_name()
     }
 
-    /// Takes the ports and addresses of [`Container::network_owner`]. An owner that has started
-    /// later has a new namespace, and this container is cut off in the old one.
+    /// Takes over the ports and addresses of [`Container::network_owner`], unless the owner started
+    /// after this container. The owner then has a new namespace, which this container is not in.
     pub(super) fn share_network(&mut self, owner: Self) {
         let started = |of: &Self| of.state.started_at.parse::<jiff::Timestamp>().ok();
         if owner.is_alive() && started(&owner).zip(started(self)).is_none_or(|(a, b)| a <= b) {
@@ -179,15 +179,16 @@ impl Container {
         }
     }
 
-    /// Whether its ports are somebody else's business: Nomad has started it, or it is part of a
-    /// pod, whose containers all show the same ports.
+    /// Whether the container is registered only with an explicit service name. That holds if Nomad
+    /// started it, or if it is part of a pod, whose containers all show the same ports.
     pub(super) fn is_managed(&self) -> bool {
         self.config.labels.contains_key("com.hashicorp.nomad.alloc_id")
             || self.network_owner().is_some()
             || self.is_infra()
     }
 
-    /// Whether it only holds the network of a pod. Older versions of Podman send no annotations.
+    /// Whether this is a pod's infra container, which only holds the network namespace. Names are
+    /// checked too, because older versions of Podman send no annotations.
     fn is_infra(&self) -> bool {
         let manager = self.host_config.annotations.get("io.container.manager");
         let is_pod = |pod: &str| {
@@ -198,14 +199,15 @@ impl Container {
             || matches!(image_name(&self.config.image), Some("podman-pause" | "pause"))
     }
 
-    /// The network that it was started in, or else the first one in which it has an address.
+    /// The network that the container was started in, or else the first in which it has an address.
     pub(super) fn first_network(&self) -> Option<&Network> {
         let networks = &self.network_settings.networks;
         let mut all = networks.get(self.network_mode()).into_iter().chain(networks.values());
         all.find(|network| network.ip().is_some())
     }
 
-    /// Its network with this name. Compose puts the name of the project before those in its file.
+    /// The container's network with this name, with or without the project prefix that Compose
+    /// adds.
     pub(super) fn network(&self, name: &str) -> Option<&Network> {
         let networks = &self.network_settings.networks;
         let project = self.config.labels.get("com.docker.compose.project");
@@ -213,7 +215,7 @@ impl Container {
         networks.get(name).or_else(of_project).filter(|network| network.ip().is_some())
     }
 
-    /// The number of the signal with which `docker stop` begins, as on Linux.
+    /// The Linux number of the signal that `docker stop` sends first.
     pub(super) fn stop_signal(&self) -> u8 {
         let name = self.config.stop_signal.as_deref().unwrap_or_default().to_ascii_uppercase();
         match name.trim_start_matches("SIG") {
@@ -228,7 +230,7 @@ impl Container {
         }
     }
 
-    /// The result of its `HEALTHCHECK`. `None`: it has none, and is not paused.
+    /// The result of the container's `HEALTHCHECK`, if it has one. A paused container is critical.
     pub(super) fn health(&self) -> Option<Outcome> {
         let Health { status, log } = &self.state.health;
         let (status, output) = match (status.as_str(), log.iter().rfind(|r| r.exit_code != 0)) {

@@ -1,4 +1,4 @@
-//! Fuzzing of containers. Whoever builds an image chooses its labels and variables.
+//! Fuzzes container descriptions, which are untrusted: an image's author chooses its labels.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -42,8 +42,8 @@ fn seeds() -> Vec<Vec<u8>> {
     all.map(|(variables, mode)| container(&variables, mode).to_string().into()).into()
 }
 
-/// The answer about a container. No label makes the agent run a command or check its own API, and
-/// the services can be saved.
+/// Fuzzes the engine's description of a container. No label may make the agent run a command or
+/// check its own API, and the services must survive saving and loading.
 fn check(data: &[u8]) -> bool {
     let Ok(container) = serde_json::from_slice::<Container>(data) else { return false };
     let _ = (container.is_alive(), container.lacks_network(), container.stop_signal());

@@ -6,24 +6,24 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A label or variable.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Label<'a> {
-    /// Its whole name, for messages.
+    /// The full name, such as `SERVICE_80_NAME`, for messages.
     pub(super) name: &'a str,
     pub(super) value: &'a str,
-    /// Whether its name has a port.
+    /// Whether the name includes a port, as `SERVICE_80_NAME` does.
     pub(super) is_for_port: bool,
-    /// Whether it is part of the environment, and so may be a secret.
+    /// Whether this is an environment variable, whose value may be a secret.
     pub(super) is_variable: bool,
 }
 
 impl Label<'_> {
-    /// Whether it turns something on.
+    /// Whether the value counts as true.
     pub(super) fn is_on(&self) -> bool {
         !["false", "0", "no", "off"].iter().any(|no| self.value.eq_ignore_ascii_case(no))
     }
 }
 
-/// The `SERVICE_` labels and variables of a container, by the port in their name and the rest of it
-/// in lower case.
+/// The `SERVICE_` labels and variables of a container. `SERVICE_80_NAME` has the key `(Some(80),
+/// "name")`, and `SERVICE_NAME` the key `(None, "name")`.
 #[derive(Debug)]
 pub struct Labels<'a>(BTreeMap<(Option<u16>, String), Label<'a>>);
 
@@ -44,7 +44,7 @@ impl<'a> Labels<'a> {
         Self(all.collect())
     }
 
-    /// The ports that have a name of their own.
+    /// The ports that have a `SERVICE_<port>_NAME`.
     pub(super) fn named_ports(&self) -> BTreeSet<u16> {
         let named = self.0.iter().filter(|((_, key), l)| key == "name" && !l.value.is_empty());
         named.filter_map(|((port, _), _)| *port).collect()
@@ -55,8 +55,8 @@ impl<'a> Labels<'a> {
         self.0.keys().any(|(_, key)| key == "name")
     }
 
-    /// Those that are valid for a port inside the container, or for all ports if it is 0. One with
-    /// the port in its name replaces one without, and an empty one counts as none.
+    /// The labels that apply to a port inside the container. Port 0 selects those that name no
+    /// port. A label for the port overrides a general one, and an empty value counts as unset.
     pub fn of_port(&self, port: u16) -> PortLabels<'a> {
         let valid = self.0.iter().filter(|((of, _), _)| of.is_none_or(|of| of == port));
         let mut rest: BTreeMap<_, _> = valid.map(|((_, key), l)| (key.clone(), *l)).collect();
@@ -80,18 +80,18 @@ impl<'a> Labels<'a> {
 /// What the labels and variables say about one port.
 #[derive(Debug)]
 pub struct PortLabels<'a> {
-    /// `SERVICE_NAME`
+    /// The service name from `SERVICE_NAME`.
     pub name: Option<&'a str>,
     /// Whether the name is for this port alone, as in `SERVICE_80_NAME`.
     pub has_own_name: bool,
-    /// `SERVICE_ID`
+    /// The service ID from `SERVICE_ID`.
     pub id: Option<&'a str>,
-    /// `SERVICE_TAGS`
+    /// The tags from `SERVICE_TAGS`.
     pub tags: Vec<String>,
-    /// `SERVICE_IGNORE`
+    /// Whether `SERVICE_IGNORE` excludes the port from registration.
     pub is_ignored: bool,
     port: u16,
-    /// The others that have not been used yet.
+    /// The labels that nothing has consumed yet. Those that remain can become metadata.
     rest: BTreeMap<String, Label<'a>>,
 }
 
@@ -107,28 +107,29 @@ impl<'a> PortLabels<'a> {
         }
     }
 
-    /// Whether they ask for a health check.
+    /// Whether the labels ask for a health check.
     pub fn has_check(&self) -> bool {
         self.any_for_check().is_some()
     }
 
-    /// Uses the one with this key, such as `check_http`.
+    /// Removes and returns the label with this key, such as `check_http`.
     pub(super) fn take(&mut self, key: &str) -> Option<Label<'a>> {
         self.rest.remove(key)
     }
 
-    /// `SERVICE_NETWORK`
+    /// The label `SERVICE_NETWORK`, which chooses the network of the service's address.
     pub(super) fn network(&self) -> Option<Label<'a>> {
         self.rest.get("network").copied()
     }
 
-    /// One that is about a check.
+    /// Any remaining `SERVICE_CHECK_*` label.
     pub(super) fn any_for_check(&self) -> Option<Label<'a>> {
         self.rest.iter().find(|(key, _)| key.starts_with("check_")).map(|(_, label)| *label)
     }
 
-    /// The others as metadata, which all hosts see. Any variable can be a secret, so only those
-    /// with a key in `env_meta` count. Tells `warn` which ones are left out.
+    /// Turns the remaining labels into service metadata, which all hosts can read. Environment
+    /// variables may be secrets, so only those listed in `env_meta` are included. `warn` gets a
+    /// message about each label that is left out.
     pub fn meta(&self, env_meta: &[String], warn: &mut dyn FnMut(String)) -> Vec<(String, String)> {
         let is_plain = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
         let mut meta = Vec::new();

@@ -16,25 +16,25 @@ use super::{
 };
 use crate::registration::{config::DockerConfig, registrar::Group};
 
-/// Of a container with more ports, only those with a name of their own are registered.
+/// If a container has more ports than this, only those with `SERVICE_<port>_NAME` are registered.
 const MAX_UNNAMED_PORTS: usize = 100;
-/// Most services of one container. It must leave room for those of others.
+/// Maximum number of services per container, so that one container cannot crowd out the others.
 const MAX_SERVICES: usize = 256;
 /// Most lines in the log about one container.
 const MAX_WARNINGS: usize = 100;
-/// What the IDs of a service's copied checks have behind the ID of the service.
+/// The suffixes that turn a service's ID into the IDs of the checks that registration adds.
 const CHECK_SUFFIXES: [&str; 3] = [":health", ":labels", ":port"];
 
-/// What the services of all containers depend on.
+/// The settings and facts of this agent that are needed to compute a container's services.
 pub(super) struct Host<'a> {
     pub(super) config: &'a DockerConfig,
     /// The name of the node.
     pub(super) name: &'a str,
-    /// Its address.
+    /// The node's advertised address.
     pub(super) ip: IpAddr,
     /// Where the agent serves HTTP and gRPC.
     pub(super) api: &'a [SocketAddr],
-    /// Whether `0.0.0.0` excludes IPv6, as in Docker. Podman shows it for both versions of IP.
+    /// Whether a binding to `0.0.0.0` excludes IPv6, as in Docker. In Podman it includes IPv6.
     pub(super) separates_ipv6: bool,
     /// Whether a service of another container has this ID.
     pub(super) is_taken: &'a dyn Fn(&str) -> bool,
@@ -63,7 +63,8 @@ type PortAddress = Option<SocketAddr>;
 /// The services of a container that runs.
 pub(super) fn of(container: &Container, host: &Host<'_>) -> Group {
     let labels = container.labels();
-    let (mut services, mut warnings) = (Vec::new(), BTreeSet::new());
+    let mut services = Vec::new();
+    let mut warnings = BTreeSet::new();
     let mut warn = |text: String| {
         if warnings.len() < MAX_WARNINGS {
             warnings.insert(format!("container {}: {text}", container.name()));
@@ -102,7 +103,8 @@ pub(super) fn of(container: &Container, host: &Host<'_>) -> Group {
     Group { services, warnings }
 }
 
-/// What to do for a container that cannot publish a port in the usual way.
+/// Advice for a container that shares another's network or runs in Swarm, and so cannot publish a
+/// port in the usual way.
 fn missing_port_advice(container: &Container) -> Option<String> {
     if let Some(owner) = container.network_owner() {
         return Some(format!(
@@ -116,9 +118,12 @@ fn missing_port_advice(container: &Container) -> Option<String> {
 
 /// The address at which all ports of a container are open. `None`: only published ports count.
 fn own_address(container: &Container, host: &Host<'_>) -> Option<IpAddr> {
-    match container.is_on_host_network() {
-        true => Some(IpAddr::from([0; 4])),
-        false => container.first_network().filter(|_| host.config.internal)?.ip(),
+    if container.is_on_host_network() {
+        Some(IpAddr::from([0; 4]))
+    } else if host.config.internal {
+        container.first_network()?.ip()
+    } else {
+        None
     }
 }
 
@@ -149,14 +154,18 @@ fn ports(
     published.iter().filter_map(place).collect()
 }
 
-/// Chooses one of the places at which a port is published.
+/// Chooses the binding of a published port that other hosts are most likely to reach.
+///
+/// In order of preference: the node's address or a wildcard of its IP version, another specific
+/// address, loopback if the node itself advertises loopback, and Podman's dual-stack `0.0.0.0`.
 fn best(bindings: &[Binding], host: &Host<'_>) -> PortAddress {
     let own = host.config.ip.unwrap_or(host.ip);
     let ranked = bindings.iter().filter_map(|binding| {
         let ip: IpAddr = binding.host_ip.parse().unwrap_or(IpAddr::from([0; 4]));
         let rank = match ip {
             _ if ip == own || ip.is_unspecified() && ip.is_ipv4() == own.is_ipv4() => 0,
-            _ if ip.is_loopback() => own.is_loopback().then_some(2)?,
+            _ if ip.is_loopback() && own.is_loopback() => 2,
+            _ if ip.is_loopback() => return None,
             _ if !ip.is_unspecified() => 1,
             IpAddr::V4(_) if !host.separates_ipv6 => 3,
             _ => return None,
@@ -175,7 +184,7 @@ struct ServiceBuilder<'a> {
 }
 
 impl ServiceBuilder<'_> {
-    /// The service at a port, if it has one. `others`: those that the container has already.
+    /// Builds the service for a port, if it gets one. `others` are the container's services so far.
     fn service(
         &self,
         port: Port,
@@ -199,20 +208,23 @@ impl ServiceBuilder<'_> {
         };
         let network = self.network(&labels, warn);
         let address = network.and_then(Network::ip).unwrap_or(at.ip());
-        let address = Some(address).filter(|ip| !ip.is_unspecified()).or(config.ip);
+        let address = if address.is_unspecified() { config.ip } else { Some(address) };
         at.set_ip(address.unwrap_or(*ip));
         let mut tags = std::mem::take(&mut labels.tags);
-        tags.extend(config.tags.iter().cloned().chain(is_udp.then(|| "udp".to_owned())));
+        tags.extend(config.tags.iter().cloned());
+        if is_udp {
+            tags.push("udp".to_owned());
+        }
         let subject = CheckTarget {
             at,
             container: &container.id,
             has_scripts: config.enable_script_checks,
-            locate: &|other, is_for_port| self.check_address((port, at), other, is_for_port),
+            locate: &|other, is_for_port| self.check_address(port, at, other, is_for_port),
         };
         let check = check::of(&mut labels, &subject);
         let name = labels.service_name(container.default_name(), self.ports.len() > 1);
         let service = ServiceDefinition::new(ServiceFields {
-            id: Some(self.id(port, (&name, labels.id), others, warn)),
+            id: Some(self.id(port, &name, labels.id, others, warn)),
             name: Some(name),
             tags,
             address: address.map(|ip| ip.to_string()),
@@ -222,9 +234,10 @@ impl ServiceBuilder<'_> {
             ..ServiceFields::default()
         });
         let service = service.map_err(|e| warn(format!("port {number} is not registered: {e}")));
-        let mut found = Found::new(service.ok()?, (!is_udp).then(|| at.to_string()), !is_udp);
+        let target = if is_udp { None } else { Some(at.to_string()) };
+        let mut found = Found::new(service.ok()?, target, !is_udp);
         found.is_reachable = network.map_or(Some(at.ip()), Network::gateway).is_some_and(is_local);
-        // Without the check that it should have, nobody knows whether it works.
+        // Invalid check labels make the service critical, because its health is unknown.
         if let Err(output) = check.map_err(|e| e.to_string()) {
             warn(format!("{output} (the service is critical)"));
             let result = Outcome { status: CheckStatus::Critical, output };
@@ -236,17 +249,18 @@ impl ServiceBuilder<'_> {
         Some(found)
     }
 
-    /// The network that has the address of a service. `None`: it has an address of the host.
+    /// The container network that provides the service's address, or `None` if the service uses an
+    /// address of the host.
     fn network(&self, labels: &PortLabels<'_>, warn: &mut dyn FnMut(String)) -> Option<&Network> {
         let Self { container, host, .. } = *self;
         let is_internal = host.config.internal && !container.is_on_host_network();
-        let first = container.first_network().filter(|_| is_internal);
+        let first = if is_internal { container.first_network() } else { None };
         let Some(label) = labels.network() else { return first };
         let why = match (container.network(label.value), is_internal) {
             (Some(network), true) => return Some(network),
             (None, true) => "the container has no address in a network with this name",
             (Some(_), false) => "a published port has the host's address; set docker.internal",
-            // It is only metadata.
+            // The label names no network, so take it as ordinary metadata and do not warn.
             (None, false) => return None,
         };
         warn(format!("{} chooses no network: {why}", label.name));
@@ -258,11 +272,13 @@ impl ServiceBuilder<'_> {
     fn id(
         &self,
         port: Port,
-        (service, wanted): (&str, Option<&str>),
+        service: &str,
+        wanted: Option<&str>,
         others: &[Found],
         warn: &mut dyn FnMut(String),
     ) -> String {
-        let (node, own) = (self.host.name, self.container.name());
+        let node = self.host.name;
+        let own = self.container.name();
         let end = format!("{}{}", port.number, if port.is_udp { ":udp" } else { "" });
         let default = format!("{node}:{own}:{end}");
         let id = match wanted {
@@ -296,7 +312,8 @@ impl ServiceBuilder<'_> {
     /// the check is meant for the container's TCP ports.
     fn check_address(
         &self,
-        (port, at): (Port, SocketAddr),
+        port: Port,
+        at: SocketAddr,
         other: Option<u16>,
         is_for_port: bool,
     ) -> Result<Option<SocketAddr>, PortError> {

@@ -1,4 +1,4 @@
-//! The services of containers.
+//! Tests of the services that a container's ports and labels produce.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -12,9 +12,11 @@ use super::{
 };
 use crate::registration::{config::DockerConfig, registrar::Group};
 
-/// A container. `ports`: such as `80/tcp 0.0.0.0 8080`, separated by commas.
+/// A container as the engine describes it. `ports` is a comma-separated list of entries such as
+/// `80/tcp 0.0.0.0 8080`.
 fn container(variables: &[&str], ports: &str) -> Value {
-    let (mut published, mut exposed) = (json!({}), json!({}));
+    let mut published = json!({});
+    let mut exposed = json!({});
     for words in ports.split(", ").map(|port| port.split(' ').collect::<Vec<_>>()) {
         exposed[words[0]] = json!({});
         let mut all = published[words[0]].as_array().cloned().unwrap_or_default();
@@ -173,7 +175,8 @@ fn a_label_takes_no_id_of_another_container() {
 
 #[test]
 fn a_check_connects_only_to_a_tcp_port_of_its_container() {
-    let (tcp, other) = ("SERVICE_CHECK_TCP=true", "SERVICE_CHECK_PORT=81");
+    let tcp = "SERVICE_CHECK_TCP=true";
+    let other = "SERVICE_CHECK_PORT=81";
     for (variables, ports, want) in [
         (&[tcp][..], "53/tcp 0.0.0.0 1, 53/udp 0.0.0.0 2", &["10.0.0.1:1", "10.0.0.1:1"][..]),
         (&[tcp], "53/udp 0.0.0.0 2, 80/tcp 0.0.0.0 1", &["", "10.0.0.1:1"]),
@@ -204,7 +207,8 @@ fn a_check_connects_only_to_a_tcp_port_of_its_container() {
 
 #[test]
 fn only_podman_means_ipv6_by_the_ipv4_wildcard() {
-    let (config, ip) = (DockerConfig::default(), "fd00::1".parse().unwrap());
+    let config = DockerConfig::default();
+    let ip = "fd00::1".parse().unwrap();
     let one = serde_json::from_value(container(&[], "80/tcp 0.0.0.0 8080")).unwrap();
     for separates_ipv6 in [true, false] {
         let group = services::of(&one, &Host { ip, separates_ipv6, ..host(&config) });
@@ -222,7 +226,8 @@ fn a_label_chooses_the_network() {
     ] {
         let mut one = container(&[&format!("SERVICE_80_NETWORK={name}")], "80/tcp");
         one["Config"]["Labels"] = json!({"com.docker.compose.project": "p"});
-        // The host has the gateway of a bridge, and not that of a macvlan network.
+        // A service counts as reachable if its gateway is a local address, as in a bridge network
+        // (`p_front`) but not in a macvlan network (`a`).
         let networks = &mut one["NetworkSettings"]["Networks"];
         networks["p_front"] = json!({"IPAddress": "172.19.0.2", "Gateway": "127.0.0.1"});
         networks["a"]["Gateway"] = json!("203.0.113.78");
@@ -244,7 +249,8 @@ fn pods_shared_networks_and_swarm() {
         ("/shop-infra", "app", false),
     ] {
         let mut one = container(&[], "80/tcp  8080");
-        (one["Name"], one["Config"]["Image"]) = (json!(name), json!(image));
+        one["Name"] = json!(name);
+        one["Config"]["Image"] = json!(image);
         assert_eq!(group_with(&config, one).services.is_empty(), is_infra, "{name}");
     }
     for (started, is_shared) in [("2025-01-01T00:00:01Z", true), ("2025-01-01T00:00:01.6Z", false)]

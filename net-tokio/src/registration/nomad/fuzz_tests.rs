@@ -1,4 +1,4 @@
-//! Fuzzing of allocations. Whoever submits a job chooses the names in it.
+//! Fuzzes Nomad allocations, which are untrusted: whoever submits a job chooses its names.
 
 use quorate_agent::services::Probe;
 use quorate_certificates::fuzzing::Parser;
@@ -41,12 +41,14 @@ fn seeds() -> Vec<Vec<u8>> {
     all.map(seed).into()
 }
 
-/// The three answers about an allocation, in one array. Each instance becomes at most one service
-/// with an ID of its own kind, the same answers change nothing, and the services can be saved.
+/// Fuzzes a JSON array of an allocation, its services and its check results. Each instance must
+/// become at most one service, with a `nomad-` ID. Repeating the input must change nothing, and the
+/// services must survive saving and loading.
 fn check(data: &[u8]) -> bool {
     let answers = serde_json::from_slice::<(Allocation, Vec<Entry>, Results)>(data);
     let Ok((allocation, entries, results)) = answers else { return false };
-    let (allocation, config) = (allocation.slim(), NomadConfig::default());
+    let allocation = allocation.slim();
+    let config = NomadConfig::default();
     let group = services::of(&allocation, &entries, &results, &[], &config);
     assert!(group.services.len() <= entries.len());
     for found in &group.services {

@@ -15,12 +15,12 @@ use crate::registration::api::or_empty;
 /// A job, a group or a task.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(super) struct Part {
+pub(super) struct JobLevel {
     name: String,
     #[serde(deserialize_with = "or_empty")]
-    task_groups: Vec<Part>,
+    task_groups: Vec<JobLevel>,
     #[serde(deserialize_with = "or_empty")]
-    tasks: Vec<Part>,
+    tasks: Vec<JobLevel>,
     #[serde(deserialize_with = "or_empty")]
     services: Vec<ServiceBlock>,
 }
@@ -37,13 +37,14 @@ pub(super) struct ServiceBlock {
     address_mode: String,
     #[serde(deserialize_with = "or_empty")]
     checks: Vec<CheckBlock>,
-    /// Its task, or `group-NAME`, as in the IDs of its instances.
+    /// The service's task, or `group-NAME` for a group service, as in the IDs of its instances.
     #[serde(skip)]
     owner: String,
-    /// The places in [`Declared::running`] of the checks whose results count for it.
+    /// The indexes in [`Declared::running`] of the checks whose results apply to this service.
     #[serde(skip)]
     results: BTreeSet<usize>,
-    /// The interval in nanoseconds of a check that Nomad runs only against another service.
+    /// Set if Nomad skips a check of this service as a duplicate of another service's check. Holds
+    /// that check's interval in nanoseconds.
     #[serde(skip)]
     pub(super) skipped: Option<u64>,
 }
@@ -68,7 +69,7 @@ struct CheckBlock {
     tls_skip_verify: bool,
 }
 
-/// What a result says about its check.
+/// The fields of a check result that identify its check.
 pub(super) struct CheckNames<'a> {
     pub(super) id: &'a str,
     pub(super) task: &'a str,
@@ -81,20 +82,20 @@ pub(super) struct CheckNames<'a> {
 pub(super) struct Declared {
     group: String,
     services: Vec<ServiceBlock>,
-    /// The checks that Nomad runs, each with the place of its service. Checks with equal settings
+    /// The checks that Nomad runs, each with the index of its service. Checks with equal settings
     /// have one ID, and Nomad runs only the first of them.
     running: Vec<(usize, CheckBlock)>,
 }
 
 impl Declared {
-    pub(super) fn new(job: Part, group: &str) -> Self {
+    pub(super) fn new(job: JobLevel, group: &str) -> Self {
         let mut all = Self { group: group.to_owned(), ..Self::default() };
         let Some(own) = job.task_groups.into_iter().find(|part| part.name == group) else {
             return all;
         };
         let owner = format!("group-{group}");
         let of_group = own.services.into_iter().map(|s| ServiceBlock { owner: owner.clone(), ..s });
-        let of_tasks = own.tasks.into_iter().flat_map(|Part { name, services, .. }| {
+        let of_tasks = own.tasks.into_iter().flat_map(|JobLevel { name, services, .. }| {
             let of_task = move |s: ServiceBlock| ServiceBlock {
                 owner: name.clone(),
                 task_name: name.clone(),
@@ -132,8 +133,8 @@ impl Declared {
         self.running.len()
     }
 
-    /// The blocks that can have made an instance: one, unless variables hide the difference.
-    /// `id`: what follows the allocation in its ID.
+    /// The `service` blocks that may have produced an instance. There are several only if variables
+    /// make them ambiguous. `id` is the part of the instance's ID after the allocation ID.
     pub(super) fn blocks_of(&self, id: &str, name: &str) -> Vec<&ServiceBlock> {
         closest(self.services.iter().filter_map(|service| {
             let port = id.strip_prefix(&format!("{}-{name}-", service.owner))?;
@@ -141,7 +142,8 @@ impl Declared {
         }))
     }
 
-    /// The places of the checks that can have a result: one, unless variables hide the difference.
+    /// The indexes in `running` of the checks that may have produced `result`. There are several
+    /// only if neither the ID nor the names tell the checks apart.
     pub(super) fn origins(&self, allocation: &str, result: &CheckNames<'_>) -> Vec<usize> {
         let named = self.running.iter().enumerate().filter_map(|(place, (service, check))| {
             Some((place, &self.services[*service], check, likeness(&check.name, result.check)?))
@@ -159,19 +161,20 @@ impl Declared {
 }
 
 impl ServiceBlock {
-    /// Whether a result with these [`Declared::origins`] counts for it.
+    /// Whether a check result with these [`Declared::origins`] applies to this service.
     pub(super) fn has_result(&self, origins: &[usize]) -> bool {
         origins.iter().any(|place| self.results.contains(place))
     }
 
-    /// Whether its instances have an address of their host.
+    /// Whether this service's instances use an address of the host.
     pub(super) fn is_on_host(&self) -> bool {
         self.address.is_empty() && matches!(self.address_mode.as_str(), "" | "auto" | "host")
     }
 }
 
 impl CheckBlock {
-    /// Nomad 1.11 takes MD5, and later versions SHA-256. Early ones have no `tls_skip_verify`.
+    /// Whether Nomad would derive the result's ID from this check. Nomad 1.11 hashes the settings
+    /// with MD5, and later versions with SHA-256. Early versions leave out `tls_skip_verify`.
     fn has_id(&self, allocation: &str, group: &str, result: &CheckNames<'_>) -> bool {
         let Self { task_name, kind, port_label, on_update, address_mode, .. } = self;
         let name = result.check;

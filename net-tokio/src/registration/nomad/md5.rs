@@ -10,9 +10,11 @@ pub(super) fn hex(input: &[u8]) -> String {
     padded.extend((input.len() as u64 * 8).to_le_bytes());
     let mut state: [u32; 4] = [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476];
     for block in padded.as_chunks::<64>().0 {
-        let (words, mut work) = (block.as_chunks::<4>().0, state);
+        let words = block.as_chunks::<4>().0;
+        let mut work = state;
         for step in 0..64_u8 {
-            let ([a, b, c, d], at) = (work, usize::from(step));
+            let [a, b, c, d] = work;
+            let at = usize::from(step);
             let (mixed, word) = match at / 16 {
                 0 => ((b & c) | (!b & d), at),
                 1 => ((b & d) | (c & !d), 5 * at + 1),

@@ -8,7 +8,7 @@ use quorate_agent::services::{
 use quorate_catalog::record::CheckStatus;
 use serde::Deserialize;
 
-use super::job::{CheckNames, Declared, Part};
+use super::job::{CheckNames, Declared, JobLevel};
 use crate::registration::{api::or_empty, config::NomadConfig, registrar::Group};
 
 /// How Nomad's IDs of services begin. Ours must begin differently: Nomad removes services with
@@ -26,7 +26,7 @@ pub(super) struct Allocation {
     client_status: String,
     task_group: String,
     #[serde(default, deserialize_with = "or_empty")]
-    job: Part,
+    job: JobLevel,
     /// What remains of `job` after [`Allocation::slim`].
     #[serde(skip)]
     declared: Declared,
@@ -39,8 +39,9 @@ impl Allocation {
         self
     }
 
-    /// Whether its services are wanted. Nomad's list may still have those of a dead allocation. The
-    /// servers call it `unknown` from a lost connection until the client has reported again.
+    /// Whether the allocation's services should be registered. Nomad also lists dead allocations,
+    /// which are skipped. The status `unknown` counts as running, because it only means that
+    /// Nomad's servers have lost contact with the client.
     pub(super) fn counts(&self, config: &NomadConfig) -> bool {
         let is_wanted = config.namespaces.is_empty() || has(&config.namespaces, &self.namespace);
         let runs = matches!(self.client_status.as_str(), "running" | "unknown");
@@ -73,26 +74,27 @@ pub(super) struct Entry {
 }
 
 /// The answer to `/v1/client/allocation/ID/checks`, by the IDs of checks.
-pub(super) type Results = BTreeMap<String, Checked>;
+pub(super) type Results = BTreeMap<String, CheckResult>;
 
 /// The latest result of a check.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(super) struct Checked {
+pub(super) struct CheckResult {
     check: String,
     service: String,
     task: String,
     status: String,
     status_code: u16,
     output: String,
-    /// When it ran, in seconds since 1970.
+    /// When the check ran, in seconds since 1970.
     timestamp: i64,
 }
 
-/// The results that count. An upgrade of Nomad can give a check a new ID, and leave its last result
-/// under the old one. Two checks can have the same name, so only a surplus is left out.
-fn current(results: &Results, checks: usize) -> Vec<(&String, &Checked)> {
-    let is_replaced = |old: &Checked| {
+/// Drops stale check results. A Nomad upgrade can give a check a new ID, and leave its last result
+/// under the old one. Two live checks can share a name too, so older results with the same name are
+/// dropped only while there are more results than `checks`.
+fn current(results: &Results, checks: usize) -> Vec<(&String, &CheckResult)> {
+    let is_replaced = |old: &CheckResult| {
         let name = (&old.task, &old.service, &old.check);
         let mut same = results.values().filter(|c| (&c.task, &c.service, &c.check) == name);
         same.any(|new| new.timestamp > old.timestamp)
@@ -103,15 +105,16 @@ fn current(results: &Results, checks: usize) -> Vec<(&String, &Checked)> {
     results.iter().filter(|(id, _)| old.iter().all(|(gone, _)| gone != id)).collect()
 }
 
-impl Checked {
-    /// `None`: it has not run yet. That is also so after a restart of the client.
+impl CheckResult {
+    /// Converts the result. Returns `None` if the check has not run since the Nomad client started.
     fn outcome(&self) -> Option<Outcome> {
         let (status, output) = match (self.status.as_str(), self.status_code) {
             ("pending", _) => return None,
             ("success", _) => (CheckStatus::Passing, self.output.clone()),
             (_, 0) => (CheckStatus::Critical, self.output.clone()),
             (_, code) => {
-                // As in the agent's own checks, so that `why` shows the status and not the page.
+                // Format the output like that of the agent's own HTTP checks, so that `quorate why`
+                // shows the status and not the response body.
                 let page = self.output.trim();
                 let mark = if page.is_empty() { "" } else { " Output: " };
                 (CheckStatus::Critical, format!("HTTP status {code}{mark}{page}"))
@@ -120,7 +123,8 @@ impl Checked {
         Some(Outcome { status, output })
     }
 
-    /// Whether it has the names of an instance and of its task. That decides if the job does not.
+    /// Whether this result names the service and task of `entry`. This is the fallback when the job
+    /// does not show which instance a result belongs to.
     fn has_names_of(&self, entry: &Entry, all: &[Entry], allocation: &Allocation) -> bool {
         let start =
             |owner: &str| format!("{NOMADS_PREFIX}{}-{owner}-{}-", allocation.id, self.service);
@@ -132,7 +136,7 @@ impl Checked {
     }
 }
 
-/// The services of an allocation. `before`: those that it has had so far.
+/// Computes the services of an allocation. `before` are its services from the previous round.
 pub(super) fn of(
     allocation: &Allocation,
     entries: &[Entry],
@@ -140,15 +144,17 @@ pub(super) fn of(
     before: &[Found],
     config: &NomadConfig,
 ) -> Group {
-    let (mut group, declared) = (Group::default(), &allocation.declared);
+    let mut group = Group::default();
+    let declared = &allocation.declared;
     let results = current(results, declared.check_count()).into_iter().map(|(id, checked)| {
-        let Checked { task, service, check, .. } = checked;
+        let CheckResult { task, service, check, .. } = checked;
         (id, checked, declared.origins(&allocation.id, &CheckNames { id, task, service, check }))
     });
     let results: Vec<_> = results.collect();
     let prefix = format!("{NOMADS_PREFIX}{}-", allocation.id);
     for entry in entries {
-        let (name, job) = (&entry.service_name, &entry.job);
+        let name = &entry.service_name;
+        let job = &entry.job;
         let blocks = declared.blocks_of(entry.id.trim_start_matches(&prefix), name);
         let skipped = blocks.iter().find_map(|block| Some((block.skipped?, block.is_on_host())));
         if skipped.is_some() {
@@ -167,9 +173,11 @@ pub(super) fn of(
             }
         };
         if allocation.has_checks() && results.is_empty() {
-            // The client starts or stops. A new service waits for its checks.
+            // Results are missing while the Nomad client starts or stops. A known service keeps its
+            // previous results, and a new one is not registered until it has some.
             let Some(old) = before.iter().find(|old| old.id == found.id) else { continue };
-            (found.checks, found.results) = (old.checks.clone(), old.results.clone());
+            found.checks = old.checks.clone();
+            found.results = old.results.clone();
         }
         for (id, checked, origins) in &results {
             let is_named = || entries.iter().any(|entry| entry.service_name == checked.service);
@@ -189,7 +197,8 @@ pub(super) fn of(
     group
 }
 
-/// `interval`: that of a TCP check which the agent runs in place of one that Nomad skips.
+/// Builds the service for one instance. With an `interval`, the agent runs its own TCP check in
+/// place of one that Nomad skips.
 fn service(
     allocation: &Allocation,
     entry: &Entry,
@@ -208,11 +217,14 @@ fn service(
         ("nomad_job", &entry.job),
         ("nomad_namespace", namespace),
     ];
-    let target = (*port != 0 && !address.is_empty()).then(|| match address.contains(':') {
-        true => format!("[{address}]:{port}"),
-        false => format!("{address}:{port}"),
-    });
-    let tcp = target.clone().filter(|_| interval.is_some());
+    let target = if *port == 0 || address.is_empty() {
+        None
+    } else if address.contains(':') {
+        Some(format!("[{address}]:{port}"))
+    } else {
+        Some(format!("{address}:{port}"))
+    };
+    let tcp = if interval.is_some() { target.clone() } else { None };
     let check = tcp.map(|tcp| CheckFields { tcp: Some(tcp), interval, ..CheckFields::default() });
     let service = ServiceDefinition::new(ServiceFields {
         id: Some(format!("nomad-{}", entry.id.trim_start_matches(NOMADS_PREFIX))),

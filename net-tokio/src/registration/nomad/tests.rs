@@ -9,7 +9,7 @@ use crate::registration::{
     registrar::Group,
 };
 
-/// The name of a check of `shop` that has none in the job.
+/// The name that Nomad gives to an unnamed check of the service `shop`.
 const UNNAMED: &str = "service: \"shop\" check";
 
 fn check(name: &str, kind: &str, path: &str) -> Value {
@@ -27,7 +27,8 @@ fn failed(task: &str, service: &str, check: &str) -> Value {
     json!({"Task": task, "Service": service, "Check": check, "Status": "failure"})
 }
 
-/// The allocation `a` of the group `g`. `instances`: owner, name and port label of each.
+/// Computes the services of allocation `a` in task group `g`. Each of `instances` is an owner, a
+/// service name and a port label.
 fn group(mut job: Value, instances: &[[&str; 3]], results: Value) -> Group {
     job["Name"] = json!("g");
     let allocation = json!({
@@ -46,7 +47,7 @@ fn group(mut job: Value, instances: &[[&str; 3]], results: Value) -> Group {
     services::of(&allocation, &entries, &from_value(results).unwrap(), &[], &NomadConfig::default())
 }
 
-/// For each instance, the keys of its copied checks, and the targets of its own.
+/// For each instance, the ID suffixes of checks copied from Nomad and the targets of TCP checks.
 fn checks(group: &Group) -> Vec<String> {
     let each = group.services.iter().map(|found| {
         let keys = found.checks.iter().map(|check| match &check.probe {
@@ -62,7 +63,8 @@ const SHOPS: [[&str; 3]; 2] = [["group-g", "shop", "http"], ["group-g", "shop", 
 
 #[test]
 fn checks_with_one_name_are_told_apart_by_their_ids() {
-    let (tcp, http) = (check(UNNAMED, "tcp", ""), check(UNNAMED, "http", "/up"));
+    let tcp = check(UNNAMED, "tcp", "");
+    let http = check(UNNAMED, "http", "/up");
     let job = json!({"Services": [block("shop", "http", &tcp), block("shop", "admin", &http)]});
     for (first, second) in [
         ("ca2182ff2975c681ca9a9fae4d3aab81", "25e199b0099c109082d68f10364fe735"),
@@ -76,7 +78,7 @@ fn checks_with_one_name_are_told_apart_by_their_ids() {
         let group = group(job.clone(), &SHOPS, json!({first: result, second: result}));
         assert_eq!(checks(&group), [&first[..8], &second[..8]]);
     }
-    // With IDs of an unknown kind, no failure is lost.
+    // If the IDs match no known digest, both instances get both results, so no failure is lost.
     let results = json!({"x": failed("", "shop", UNNAMED), "y": failed("", "shop", UNNAMED)});
     assert_eq!(checks(&group(job, &SHOPS, results)), ["x y", "x y"]);
 }

@@ -34,7 +34,7 @@ async fn saved_services_are_there_at_once_and_keep_their_containers() {
     let mut first = start(Some(dir.path()));
     add(&mut first, "c1", "web");
     add(&mut first, "c2", "db");
-    // Time stands still while a thread writes.
+    // This waits for the save, because paused time does not advance while a thread writes.
     sleep(SECOND).await;
     let second = start(Some(dir.path()));
     assert!(has(&second, "web") && has(&second, "db"));
