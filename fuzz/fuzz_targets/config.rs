@@ -28,7 +28,7 @@ fuzz_target!(|data: &[u8]| {
 });
 
 fn check(data: &str, format: Format, name: &str) {
-    // Two files, as in a directory.
+    // A zero byte splits the input into two files, which are merged as in a `-config-dir`.
     let mut s = Settings::default();
     for part in data.split('\0').take(2) {
         if let Err(e) = s.add_text(Path::new(name), format, part) {

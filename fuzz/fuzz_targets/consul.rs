@@ -1,4 +1,5 @@
-//! The state in Consul's snapshots. Servers accept whatever the reader accepts, and can save it.
+//! Fuzzes the import of Consul snapshots. Whatever the converter accepts, the state machine must be
+//! able to restore and save.
 #![no_main]
 
 use std::io::Read as _;
@@ -17,18 +18,20 @@ quorate_fuzz::parsers_target!(PARSERS);
 
 const HEADER: &[u8] = b"\x81\xa9LastIndex\x09";
 
-/// Each record of a real snapshot.
+/// The seed corpus: each record of a real Consul snapshot.
 fn seeds() -> Vec<Vec<u8>> {
-    let (file, mut tar) = (include_bytes!("../../tests/consul/1.8.7.snap"), Vec::new());
+    let file = include_bytes!("../../tests/consul/1.8.7.snap");
+    let mut tar = Vec::new();
     GzDecoder::new(&file[..]).read_to_end(&mut tar).expect("gzip");
     let start = tar.windows(9).position(|bytes| bytes == b"LastIndex").expect("a header");
-    // The index has three bytes.
-    let (mut rest, mut all) = (&tar[start + 12..], Vec::new());
+    // The records begin after `LastIndex` and its value, which takes three bytes in this file.
+    let mut rest = &tar[start + 12..];
+    let mut all = Vec::new();
     while let Some(end) = (1..rest.len()).find(|end| records(&rest[..*end])) {
         all.push(rest[..end].to_vec());
         rest = &rest[end..];
     }
-    // Some refer to their neighbors.
+    // Add runs of consecutive records too, because some records refer to their neighbors.
     all.extend(Vec::from_iter(all.chunks(8).map(<[_]>::concat)));
     all
 }

@@ -17,10 +17,10 @@ fn again(body: &[u8]) -> Vec<u8> {
 }
 
 fuzz_target!(|data: &[u8]| {
-    // As a whole datagram.
+    // First treat the input as a whole datagram.
     let _ = wire::open_datagram(&label(), data);
     wire::describe_datagram(None, data);
-    // As the body of a datagram with a valid checksum.
+    // Then treat it as the body of a datagram with a valid checksum.
     let mut whole = frames::datagram(data);
     assert_eq!(wire::open_datagram(&label(), &whole), Ok(data));
     let mut at = 0;

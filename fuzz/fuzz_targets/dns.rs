@@ -19,7 +19,7 @@ static RESPONDER: LazyLock<Arc<Responder>> = LazyLock::new(|| {
 
 fn ask(packet: &[u8], transport: Transport) -> Option<Vec<u8>> {
     let from = SocketAddr::from(([10, 0, 0, 9], 4000));
-    // A query for another datacenter needs timers.
+    // Run inside a tokio runtime, because a query for another datacenter needs timers.
     block_on(reply_to_packet(&RESPONDER, packet, from, transport))
 }
 

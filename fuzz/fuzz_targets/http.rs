@@ -1,6 +1,7 @@
 //! HTTP requests as bytes on a connection. Every request ends, and every reply is valid HTTP.
 //!
-//! The input is the bytes of a connection or, without a line end, a duration and a join address.
+//! An input with a line break is sent as the bytes of a connection. Any other input goes to the
+//! parsers of durations and join addresses.
 #![no_main]
 
 use std::{sync::LazyLock, time::Duration};
@@ -28,7 +29,7 @@ fuzz_target!(|data: &[u8]| {
     if !data.contains(&b'\n') {
         return std::str::from_utf8(data).map_or((), texts);
     }
-    // A join uses the system's resolver.
+    // Skip joins, which would send real DNS queries, and very long inputs.
     if data.windows(6).any(|w| w.eq_ignore_ascii_case(b"/join/")) || data.len() > 1 << 14 {
         return;
     }

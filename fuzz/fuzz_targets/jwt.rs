@@ -1,4 +1,4 @@
-//! JSON Web Tokens and public keys from outside, and what a login method says about them.
+//! Fuzzes the parsers of JSON Web Tokens and public keys, and an auth method's claim mappings.
 #![no_main]
 
 use std::sync::LazyLock;
@@ -13,14 +13,15 @@ mod jwt;
 
 extern crate self as quorate_certificates;
 
-/// Instead of that crate's module. Random data has no valid signatures, so none is verified here.
+/// A stub for `quorate_certificates::tls`. It rejects all signatures, since random data has no
+/// valid ones.
 mod tls {
     pub(crate) const fn verify_es512(_: &[u8], _: &[u8], _: &[u8]) -> bool {
         false
     }
 }
 
-/// A method that reads all kinds of claims.
+/// An auth method that maps plain, nested and list claims.
 static METHOD: LazyLock<Config> = LazyLock::new(|| {
     let method = json!({ "kind": "jwt", "config": {
         "JWTValidationPubKeys": ["key"],

@@ -11,7 +11,7 @@ use quorate_core::{
     wire::{ClaimList, Message, Reject, Summary, TAGS},
 };
 
-/// The limits of the largest messages, independent of the code.
+/// Whether a message exceeds its size limit. The limits are repeated here as an independent check.
 fn over_cap(m: &Message) -> bool {
     let pairs = |c: &Claim| c.record.tags.len().max(c.record.meta.len()) > 64;
     match m {
@@ -26,7 +26,7 @@ fn over_cap(m: &Message) -> bool {
     }
 }
 
-// The limits above are those of the code.
+// Pins the capacities of the bounded types to the numbers that `over_cap` uses.
 const _: () = assert!(BoundedVec::<u64, 256>::MAX == 256 && ClaimList::MAX_BYTES == 65_536);
 const _: () = assert!(BoundedVec::<Summary, 1024>::MAX == 1024);
 const _: () = assert!(BoundedVec::<NodeId, 2048>::MAX == 2048);
@@ -34,7 +34,7 @@ const _: () = assert!(BoundedVec::<NodeId, 2048>::MAX == 2048);
 fuzz_target!(|data: &[u8]| {
     let [tag, body @ ..] = data else { return };
     let known = TAGS.iter().any(|t| t.0 == *tag);
-    // One in four unknown tags stays as it is.
+    // Map most unknown tags to known ones, so that most inputs reach a decoder.
     let tag = if known || tag % 4 == 0 { *tag } else { TAGS[usize::from(*tag) % TAGS.len()].0 };
     let known = TAGS.iter().any(|t| t.0 == tag);
     let Ok(decoded) = Message::decode(tag, body) else { return };
@@ -73,7 +73,7 @@ fuzz_mutator!(|data: &mut [u8], size: usize, max_size: usize, seed: u32| {
     if draw(8) != 0 || size < 2 {
         return fuzzer_mutate(data, size, max_size);
     }
-    // Often the list is the whole body, and its elements have one byte.
+    // Favor a list at the start of the body, and one-byte elements, because both are common.
     let at = if draw(2) == 0 { 1 } else { 1 + draw(64) % (size - 1) };
     let len = if draw(2) == 0 { 1 } else { 1 + draw(32) };
     let element: Vec<u8> =

@@ -1,4 +1,4 @@
-//! Three nodes in a network that follows the input. All invariants are checked.
+//! Runs three gossip nodes on a network that the fuzzer controls, and checks all invariants.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

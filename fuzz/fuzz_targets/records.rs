@@ -25,7 +25,7 @@ use quorate_core::{
 };
 use quorate_fuzz::{agent, http, label};
 
-/// Whether the record belongs to no agent; its kind, ID and content.
+/// One fuzzed record: whether it is shared (owned by no agent), its kind, its ID and its content.
 type Input<'a> = (bool, u8, &'a str, &'a [u8]);
 
 const PATHS: [&str; 5] = [
@@ -58,7 +58,7 @@ fn node() -> Node {
     node
 }
 
-/// A query for `web` below this label.
+/// A DNS query of the record type `kind` for `web.LABEL.consul`.
 fn query(label: &str, kind: u8) -> Vec<u8> {
     let mut packet = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for part in ["web", label, "consul", ""] {

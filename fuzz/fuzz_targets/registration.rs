@@ -1,4 +1,4 @@
-//! What Docker says about a container, and Nomad about an allocation.
+//! Fuzzes the parsers of Docker's container descriptions and Nomad's allocations.
 #![no_main]
 
 quorate_fuzz::parsers_target!(net_tokio::fuzzing::REGISTRATION);

@@ -1,4 +1,4 @@
-//! The server port: heads, frames, requests and responses, and streams for snapshots.
+//! Fuzzes the server port: connection headers, frames, requests, responses and snapshot streams.
 #![no_main]
 
 use net_tokio::{

@@ -1,5 +1,5 @@
-//! The rules of policies: any text gives rules or an error, and the rules decide like a slow and
-//! obvious version. The input has up to three policies, separated by a byte 0.
+//! Fuzzes ACL policies. Any text must give rules or an error, and the rules must agree with a
+//! simple reference model. The input has up to three policies, separated by zero bytes.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -19,7 +19,7 @@ const WHOLES: [(&str, Whole); 3] =
     [("acl", Whole::Acl), ("keyring", Whole::Keyring), ("operator", Whole::Operator)];
 const NEEDED: [Access; 3] = [Access::Read, Access::List, Access::Write];
 
-/// A rule of a policy: the word before the name, the name, and what it allows.
+/// An ACL rule: its keyword (such as `key_prefix`), the resource name, and the access it grants.
 type Line = (String, String, Access);
 
 fn access(value: Tree) -> Access {
@@ -42,13 +42,13 @@ fn settings(value: Tree) -> Vec<Entry> {
     }
 }
 
-/// The rules in a text that was accepted.
+/// The reference model's reading of a policy that the real parser has accepted.
 fn lines(text: &str) -> Vec<Line> {
     let mut lines = Vec::new();
     for rule in settings(hcl::parse(text).expect("it was accepted")) {
         let word = rule.key.to_ascii_lowercase();
         if WHOLES.iter().any(|(name, _)| *name == word) {
-            // Consul ignores an empty one.
+            // As in Consul, an empty value such as `operator = ""` is no rule.
             if rule.value.clone().single() != Tree::Text(String::new()) {
                 lines.push((word, String::new(), access(rule.value)));
             }
@@ -65,12 +65,12 @@ fn lines(text: &str) -> Vec<Line> {
     lines
 }
 
-/// Letter case counts only in the names of keys and events.
+/// Normalizes a resource name. Only the names of keys and events are case-sensitive.
 fn spelling(kind: &str, name: &str) -> String {
     if matches!(kind, "key" | "event") { name.to_owned() } else { name.to_ascii_lowercase() }
 }
 
-/// `deny` counts before `write`, that before `list`, and that before `read`.
+/// The access that wins among these rules, in the order `deny`, `write`, `list`, `read`.
 fn strongest<'a>(lines: impl Iterator<Item = &'a Line>) -> Option<Access> {
     let rank = |access: &Access| match access {
         Access::Deny => 3,
@@ -81,8 +81,8 @@ fn strongest<'a>(lines: impl Iterator<Item = &'a Line>) -> Option<Access> {
     lines.map(|(_, _, access)| *access).max_by_key(rank)
 }
 
-/// The rule with this name counts, or else the one with the longest beginning of it.
-fn obvious(lines: &[Line], kind: &str, name: &str) -> Option<Access> {
+/// The reference model's decision: an exact rule wins, or else the longest matching prefix rule.
+fn model_access(lines: &[Line], kind: &str, name: &str) -> Option<Access> {
     let name = spelling(kind, name);
     let exact = lines.iter().filter(|(word, n, _)| word == kind && *n == name);
     let beginnings = || {
@@ -93,8 +93,8 @@ fn obvious(lines: &[Line], kind: &str, name: &str) -> Option<Access> {
     strongest(exact).or_else(|| strongest(beginnings().filter(|l| Some(l.1.len()) == longest)))
 }
 
-/// Names that make a difference: those in rules, also in capitals, without their last letter, and
-/// with another one.
+/// The names to test: those in the rules, and near misses that differ in case or in their last
+/// character.
 fn names(lines: &[Line]) -> Vec<String> {
     let near = |(_, name, _): &Line| {
         let shorter = name.char_indices().last().map_or("", |(end, _)| &name[..end]);
@@ -108,7 +108,8 @@ fn names(lines: &[Line]) -> Vec<String> {
 
 fuzz_target!(|data: &[u8]| {
     let Ok(data) = std::str::from_utf8(data) else { return };
-    let (mut rules, mut known) = (Rules::default(), Vec::new());
+    let mut rules = Rules::default();
+    let mut known = Vec::new();
     for text in data.split('\0').take(3) {
         match Rules::parse(text) {
             Ok(more) => {
@@ -128,15 +129,16 @@ fuzz_target!(|data: &[u8]| {
     let names = names(&known);
     for (word, kind) in KINDS {
         for name in &names {
-            let (has, expected) = (rules.of(kind, name), obvious(&known, word, name));
+            let has = rules.of(kind, name);
+            let expected = model_access(&known, word, name);
             assert_eq!(has, expected, "{word} {name:?}");
             if let Some(needed) = NEEDED.into_iter().find(|n| has.is_some_and(|a| a.allows(*n))) {
                 assert!(rules.allows_some(kind, needed), "{word} {name:?}");
             }
-            // A tree can be changed if that is so for every name in it.
+            // Writing a whole tree must be refused if any name in it may not be written.
             let mut inside = names.iter().filter(|n| n.starts_with(&**name));
             let is_refused =
-                |n: &String| obvious(&known, word, n).is_some_and(|a| a != Access::Write);
+                |n: &String| model_access(&known, word, n).is_some_and(|a| a != Access::Write);
             if inside.any(is_refused) {
                 assert_eq!(rules.of_tree(kind, name), Some(false), "all below {word} {name:?}");
             }

@@ -1,7 +1,7 @@
 //! Encrypted packets. Changed and forged ones are refused and have no effect. Genuine ones are
 //! accepted once, unless they are older than the window. A changed frame ends an encrypted stream.
 //!
-//! The target compares the window to a set of all accepted packets.
+//! The reference model for the replay window is the set of all accepted packets.
 #![cfg_attr(any(fuzzing, feature = "link"), no_main)]
 
 use std::collections::BTreeSet;
@@ -12,7 +12,7 @@ use quorate_core::wire::{
 };
 use quorate_fuzz::{RECORDED, key, label};
 
-/// Size of the window in packets.
+/// Size of the replay window in packets.
 const WINDOW: u64 = 1024;
 
 fn envelope(k: u8, boot: u8) -> Envelope {
@@ -38,9 +38,12 @@ fn recorded(data: &[u8], at: u16, change: u8) {
 
 /// One sender, one receiver, and a network that delays, repeats and changes packets.
 fn window(mut steps: &[u8]) {
-    let (mut from, mut to) = (envelope(RECORDED, 1), envelope(RECORDED, 2));
+    let mut from = envelope(RECORDED, 1);
+    let mut to = envelope(RECORDED, 2);
     let mut sent: Vec<(u64, Vec<u8>)> = Vec::new();
-    let (mut counter, mut highest, mut taken) = (0, 0, BTreeSet::new());
+    let mut counter = 0;
+    let mut highest = 0;
+    let mut taken = BTreeSet::new();
     while let [what, a, b, rest @ ..] = steps {
         steps = rest;
         let n = u64::from(u16::from_le_bytes([*a, *b]));
@@ -104,7 +107,7 @@ fn stream(data: &[u8], at: u16, change: u8) {
     };
     let heard = listen(&bytes, seals().0);
     assert!(heard.iter().eq(said.iter().map(|s| &s.1)));
-    // Each direction has its own key.
+    // The key of the opposite direction must decrypt nothing.
     assert!(listen(&bytes, seals().1).is_empty());
     if bytes.len() > head {
         let at = head + usize::from(at) % (bytes.len() - head);

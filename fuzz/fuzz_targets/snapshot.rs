@@ -47,7 +47,7 @@ fn session() -> Command {
     }))
 }
 
-/// A state in each format of snapshots.
+/// Sample states that together cover each version of the snapshot format.
 fn states() -> Vec<State> {
     let set = |key, value: &'static str| op(key, Verb::Set(value.into(), 0));
     let lock = op("lock", Verb::Lock("v".into(), 1, SESSION));
@@ -95,9 +95,10 @@ fn inflated(file: &[u8]) -> Vec<u8> {
     tar
 }
 
-/// A whole file. The last part of the state must come only from an intact one.
+/// Fuzzes a whole snapshot file. The state's last part may be delivered only if the file is intact.
 fn file(data: &[u8]) -> bool {
-    let (mut is_complete, mut has_extras) = (false, false);
+    let mut is_complete = false;
+    let mut has_extras = false;
     let take = |_, is_last| {
         assert!(!is_complete, "a part after the last one");
         is_complete = is_last;
@@ -109,7 +110,7 @@ fn file(data: &[u8]) -> bool {
     is_intact
 }
 
-/// An archive before compression. Blocks that look like a header get a correct checksum.
+/// Fuzzes the uncompressed tar archive. Blocks that look like a header get a correct checksum.
 fn tar(data: &[u8]) -> bool {
     let mut tar = data.to_vec();
     for header in tar.chunks_exact_mut(BLOCK).filter(|block| block[257..].starts_with(b"ustar")) {
@@ -122,7 +123,7 @@ fn tar(data: &[u8]) -> bool {
     file(&out.finish().expect("memory"))
 }
 
-/// The content of `meta.json`, in an archive with correct hashes.
+/// Fuzzes the content of `meta.json`, in an archive with correct hashes.
 fn meta(data: &[u8]) -> bool {
     let line = |(name, content): &(&str, &[u8])| {
         let digits: Vec<_> = Sha256::digest(content).iter().map(|b| format!("{b:02x}")).collect();
@@ -142,7 +143,7 @@ fn meta(data: &[u8]) -> bool {
     tar(&archive)
 }
 
-/// The content of `state.bin`.
+/// Fuzzes the content of `state.bin`. A restore must apply completely or change nothing.
 fn state(data: &[u8]) -> bool {
     let parts = || data.chunks(7).map(Bytes::copy_from_slice);
     let read = State::from_bytes(data);

@@ -1,4 +1,5 @@
-//! Streams in pieces. The messages do not depend on the pieces and encode to the same bytes.
+//! Fuzzes gossip streams. The decoded messages must not depend on how the stream is cut into
+//! pieces, and must encode to the same bytes.
 //!
 //! The input: number of pieces, their lengths (2 bytes each), then the stream. In half of the
 //! inputs, the checksums of the frames are corrected first.

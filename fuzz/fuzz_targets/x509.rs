@@ -1,4 +1,4 @@
-//! Certificates and keys in PEM and DER, and the X.509 fallback.
+//! Fuzzes certificates and keys in PEM and DER, and the fallback verifier for X.509.
 #![no_main]
 
 quorate_fuzz::parsers_target!(net_tokio::fuzzing::X509);

@@ -1,4 +1,4 @@
-//! A fixed member list for DNS and HTTP, without a node.
+//! A fake agent for the DNS and HTTP targets, with a fixed member list and no gossip.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -27,7 +27,7 @@ fn member(n: u8, name: &str, addr: &str, role: Role, status: Status) -> Member {
     Member::new(Arc::new(record), status)
 }
 
-/// The agent's own data.
+/// The identity and settings of the fake agent.
 pub fn info() -> AgentInfo {
     AgentInfo {
         encrypted: false,
@@ -61,10 +61,11 @@ pub fn handle() -> AgentHandle {
         member(6, "bad..name", "10.0.0.6", Role::Client, Status::Leaving),
     ];
     let more = |n: u8| {
-        let (name, addr) = (format!("server-{n}"), format!("10.0.1.{n}"));
+        let name = format!("server-{n}");
+        let addr = format!("10.0.1.{n}");
         member(n, &name, &addr, SERVER, Status::Alive)
     };
-    // More than fit a DNS reply over UDP.
+    // Add more servers than fit in a DNS reply over UDP, to exercise truncation.
     all.extend((10..90).map(more));
     let view = View::new(9, NodeId::from_random([1; 16]), label(), all);
     AgentHandle::new(info(), view, AccessConfig::default()).0

@@ -1,5 +1,5 @@
-//! Adds heads and checksums to arbitrary bytes. So a changed byte changes the content of a message
-//! instead of making it invalid.
+//! Adds valid headers and checksums to arbitrary bytes, so that a mutation reaches the message
+//! decoder instead of failing the checksum.
 
 use quorate_core::wire::{self, checksum};
 
@@ -29,7 +29,10 @@ pub fn frame(tag: u8, body: &[u8]) -> Vec<u8> {
 
 /// The end of a stream's head, if the stream is not encrypted.
 fn head_end(bytes: &[u8]) -> Option<usize> {
-    (bytes.get(2) == Some(&0)).then_some(4 + usize::from(*bytes.get(3)?))
+    if bytes.get(2) != Some(&0) {
+        return None;
+    }
+    Some(4 + usize::from(*bytes.get(3)?))
 }
 
 /// Corrects the checksums of all frames of an unencrypted stream.

@@ -10,7 +10,7 @@ static COUNTING: AtomicBool = AtomicBool::new(false);
 static HELD: AtomicI64 = AtomicI64::new(0);
 static PEAK: AtomicI64 = AtomicI64::new(0);
 
-/// Counts, and passes every call to the system's allocator.
+/// An allocator that counts bytes, and passes every call to the system's allocator.
 pub struct Counting;
 
 fn add(bytes: i64) {

@@ -10,7 +10,7 @@ use tokio::{
 };
 
 thread_local! {
-    /// Its clock only advances while all tasks wait.
+    /// A runtime with paused time, whose clock advances only while all tasks wait.
     static RUNTIME: RefCell<Runtime> = RefCell::new(
         Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime"),
     );
@@ -30,14 +30,14 @@ async fn connection(server: &HttpStreams, data: &[u8]) -> Vec<u8> {
     let (mut client, stream) = duplex(1 << 16);
     let serve = server.serve(stream);
     let ask = async {
-        // The server may close the connection before it has read everything.
+        // Ignore errors, because the server may close the connection before reading everything.
         let _ = client.write_all(data).await;
         let _ = client.shutdown().await;
         let mut answer = Vec::new();
         let _ = client.read_to_end(&mut answer).await;
         answer
     };
-    // The maximum time of a blocking query, for each request that fits.
+    // Allow enough virtual time for 64 pipelined blocking queries with the longest wait.
     let limit = Duration::from_secs(700 * 64);
     let both = async { tokio::join!(serve, ask).1 };
     timeout(limit, both).await.expect("a connection that does not end")

@@ -53,7 +53,8 @@ pub fn ring() -> Keyring {
     Keyring::new(key(RECORDED))
 }
 
-/// Limits that few inputs are enough to reach. Recordings have up to eight members.
+/// Small limits, so that short inputs can reach them. Recordings have up to eight members, which
+/// exceeds `members`.
 pub fn limits() -> Limits {
     Limits {
         members: 6,

@@ -1,4 +1,4 @@
-//! Three nodes and a network that follows the input: packets are lost, repeated, reordered and
+//! Three nodes on a network that the fuzzer controls: packets are lost, repeated, reordered and
 //! changed, streams arrive in pieces and break, processes crash and restart with their disk, and
 //! timers expire late.
 //!
@@ -46,7 +46,7 @@ enum Chunk {
 struct End {
     node: usize,
     id: StreamId,
-    /// Whether its process has it open.
+    /// Whether the node still has this end open.
     open: bool,
 }
 
@@ -54,8 +54,8 @@ struct End {
 struct Conn {
     ends: [Option<End>; 2],
     to: usize,
-    /// To the acceptor, and to the opener.
-    way: [VecDeque<Chunk>; 2],
+    /// The data in transit: index 0 towards the acceptor, and index 1 towards the opener.
+    in_transit: [VecDeque<Chunk>; 2],
 }
 
 struct Network {
@@ -107,13 +107,14 @@ fn config(n: usize, roles: u8, sealed: bool, durable: Durable) -> Config {
 /// Runs one input.
 pub fn play(bytes: &[u8]) {
     let mut r = Reader::new(bytes);
-    let (flags, roles) = (r.byte(), r.byte());
+    let flags = r.byte();
+    let roles = r.byte();
     let Some(mut w) = Network::new(flags & 1 == 1, roles) else { return };
     if flags & 2 == 0 {
         // Most inputs begin with members that know each other.
         w.command(1, Command::Join { addr: addr(0) });
         w.command(2, Command::Join { addr: addr(0) });
-        w.fairly(40);
+        w.run_without_faults(40);
     }
     for _ in 0..STEPS {
         if r.is_empty() {
@@ -132,7 +133,9 @@ impl Network {
             let config = config(n, roles, sealed, Durable::new(id(n)));
             nodes.push(Watched::start(config, [n as u8; 32], now, n as u32, &mut ledger)?);
         }
-        let (packets, conns, lives) = (VecDeque::new(), Vec::new(), [0; NODES]);
+        let packets = VecDeque::new();
+        let conns = Vec::new();
+        let lives = [0; NODES];
         let mut w = Self { sealed, nodes, lives, roles, ledger, now, packets, conns, accepted: 0 };
         for n in 0..NODES {
             w.drain(n);
@@ -163,7 +166,7 @@ impl Network {
         assert!(held <= open, "S8: {held} streams held, {open} are open");
     }
 
-    /// The index of a stream, and which of its ends this is.
+    /// Finds the open stream `id` of node `n`. Returns its index in `conns`, and the node's side.
     fn find(&self, n: usize, id: StreamId) -> Option<(usize, usize)> {
         let is = |e: &Option<End>| e.is_some_and(|e| e.node == n && e.id == id && e.open);
         let all = self.conns.iter().enumerate();
@@ -177,8 +180,8 @@ impl Network {
             StreamAction::Open { id, to } => {
                 let end = End { node: n, id, open: true };
                 let to = number(to).unwrap_or(n);
-                let way = [VecDeque::new(), VecDeque::new()];
-                return self.conns.push(Conn { ends: [Some(end), None], to, way });
+                let in_transit = [VecDeque::new(), VecDeque::new()];
+                return self.conns.push(Conn { ends: [Some(end), None], to, in_transit });
             }
             StreamAction::Write { id, bytes } => (id, Chunk::Bytes(bytes)),
             StreamAction::Close { id } => (id, Chunk::Fin),
@@ -189,7 +192,7 @@ impl Network {
         if let (Chunk::Fin | Chunk::Rst, Some(end)) = (&chunk, &mut conn.ends[side]) {
             end.open = false;
         }
-        conn.way[side].push_back(chunk);
+        conn.in_transit[side].push_back(chunk);
     }
 
     fn tell(&mut self, n: usize, id: StreamId, event: StreamEvent<'_>) {
@@ -204,13 +207,14 @@ impl Network {
         if conn.ends[1].is_none() {
             let Some(opener) = conn.ends[0].filter(|e| e.open) else { return };
             self.accepted += 1;
-            let (to, id) = (conn.to, StreamId::accepted(self.accepted));
+            let to = conn.to;
+            let id = StreamId::accepted(self.accepted);
             conn.ends[1] = Some(End { node: to, id, open: true });
             let from = SocketAddr::from((addr(opener.node).ip(), 40_000));
             self.tell(to, id, StreamEvent::Accepted { from });
             return self.tell(opener.node, opener.id, StreamEvent::Connected);
         }
-        let Some(mut chunk) = conn.way[side].pop_front() else { return };
+        let Some(mut chunk) = conn.in_transit[side].pop_front() else { return };
         let Some(end) = conn.ends[1 - side] else { return };
         if !end.open {
             return;
@@ -221,7 +225,7 @@ impl Network {
         {
             let at = (bytes.len() * usize::from(part) / 256).max(1);
             let rest = bytes.split_off(at);
-            conn.way[side].push_front(Chunk::Bytes(rest));
+            conn.in_transit[side].push_front(Chunk::Bytes(rest));
         }
         match chunk {
             Chunk::Bytes(bytes) => self.tell(end.node, end.id, StreamEvent::Data(&bytes)),
@@ -230,28 +234,32 @@ impl Network {
         }
     }
 
-    /// The stream fails at one end.
+    /// Makes stream `c` fail at the end `side`.
     fn breaks(&mut self, c: usize, side: usize, e: StreamError) {
         if let Some(end) = &mut self.conns[c].ends[side]
             && end.open
         {
             end.open = false;
-            let (n, id) = (end.node, end.id);
+            let n = end.node;
+            let id = end.id;
             self.tell(n, id, StreamEvent::Failed(e));
         }
     }
 
-    fn hear(&mut self, p: &Packet) {
-        let (now, from) = (self.now, addr(p.from));
+    fn deliver(&mut self, p: &Packet) {
+        let now = self.now;
+        let from = addr(p.from);
         self.nodes[p.to].input(|n| n.handle_datagram(now, from, &p.bytes));
         self.drain(p.to);
     }
 
-    /// A packet that was changed in transit has no effect.
-    fn hear_changed(&mut self, mut p: Packet, at: u8, bit: u8) {
+    /// Delivers a packet with one bit flipped, and asserts that it has no effect.
+    fn deliver_changed(&mut self, mut p: Packet, at: u8, bit: u8) {
         let at = p.bytes.len() * usize::from(at) / 256;
         p.bytes[at] ^= 1 << (bit % 8);
-        let (now, from, packets) = (self.now, addr(p.from), self.packets.len());
+        let now = self.now;
+        let from = addr(p.from);
+        let packets = self.packets.len();
         let before = self.nodes[p.to].node.revision();
         self.nodes[p.to].input(|n| n.handle_datagram(now, from, &p.bytes));
         self.drain(p.to);
@@ -266,12 +274,12 @@ impl Network {
 
     fn command(&mut self, n: usize, command: Command) {
         let now = self.now;
-        // A refused command changes nothing.
+        // The node may refuse the command, which is fine because it then changes nothing.
         let _ = self.nodes[n].input(|node| node.command(now, command));
         self.drain(n);
     }
 
-    /// The next timer of all nodes expires.
+    /// Advances time to the earliest timer of any node, and fires that timer.
     fn timeout(&mut self) {
         let due = |w: &Watched| w.node.poll_timeout();
         let all = self.nodes.iter().enumerate().filter_map(|(n, w)| Some((due(w)?, n)));
@@ -283,7 +291,7 @@ impl Network {
         }
     }
 
-    /// The process crashes, its kernel resets its streams, and it restarts.
+    /// Crashes node `n`, resets its streams as its kernel would, and restarts it from its disk.
     fn restart(&mut self, n: usize) {
         for c in 0..self.conns.len() {
             for side in [0, 1] {
@@ -293,7 +301,7 @@ impl Network {
                     && end.open
                 {
                     end.open = false;
-                    conn.way[side].push_back(Chunk::Rst);
+                    conn.in_transit[side].push_back(Chunk::Rst);
                 }
             }
         }
@@ -307,8 +315,8 @@ impl Network {
         }
     }
 
-    /// Everything is delivered in order for this number of rounds.
-    fn fairly(&mut self, turns: usize) {
+    /// Runs `turns` rounds without faults, delivering everything in order.
+    fn run_without_faults(&mut self, turns: usize) {
         for _ in 0..turns {
             for n in 0..NODES {
                 self.persisted(n);
@@ -318,7 +326,7 @@ impl Network {
                 self.stream(c, 1, 0);
             }
             for _ in 0..self.packets.len() {
-                self.packets.pop_front().iter().for_each(|p| self.hear(p));
+                self.packets.pop_front().iter().for_each(|p| self.deliver(p));
             }
             self.conns.retain(|c| c.ends.iter().flatten().any(|e| e.open));
             self.timeout();
@@ -327,24 +335,25 @@ impl Network {
 
     fn step(&mut self, r: &mut Reader<'_>) {
         let what = r.byte();
-        let (packets, conns) = (self.packets.len(), self.conns.len());
+        let packets = self.packets.len();
+        let conns = self.conns.len();
         match what % 16 {
             0..=6 if packets == 0 => self.timeout(),
-            0 | 1 => self.packets.pop_front().iter().for_each(|p| self.hear(p)),
+            0 | 1 => self.packets.pop_front().iter().for_each(|p| self.deliver(p)),
             2 => {
                 let k = usize::from(r.byte()) % packets;
-                self.packets.remove(k).iter().for_each(|p| self.hear(p));
+                self.packets.remove(k).iter().for_each(|p| self.deliver(p));
             }
             3 => drop(self.packets.remove(usize::from(r.byte()) % packets)),
             4 => {
                 let p = &self.packets[usize::from(r.byte()) % packets];
                 let copy = Packet { bytes: p.bytes.clone(), ..*p };
-                self.hear(&copy);
+                self.deliver(&copy);
             }
             5 => {
                 let p = &self.packets[usize::from(r.byte()) % packets];
                 let copy = Packet { bytes: p.bytes.clone(), ..*p };
-                self.hear_changed(copy, r.byte(), r.byte());
+                self.deliver_changed(copy, r.byte(), r.byte());
             }
             6 => self.packets.clear(),
             7..=9 if conns == 0 => self.timeout(),
@@ -365,7 +374,8 @@ impl Network {
             12 => self.persisted(usize::from(r.byte()) % NODES),
             13 => self.restart(usize::from(r.byte()) % NODES),
             14 => {
-                let (n, about) = (usize::from(r.byte()) % NODES, usize::from(r.byte()) % NODES);
+                let n = usize::from(r.byte()) % NODES;
+                let about = usize::from(r.byte()) % NODES;
                 let name = Name::new(format!("n{about}")).expect("a name");
                 self.command(
                     n,
@@ -376,7 +386,7 @@ impl Network {
                     },
                 );
             }
-            _ => self.fairly(usize::from(what >> 4) + 1),
+            _ => self.run_without_faults(usize::from(what >> 4) + 1),
         }
     }
 }

@@ -29,8 +29,9 @@ use crate::{
 use streams::Streams;
 
 /// Number of the node's requests that can still be answered.
-const QUESTIONS: usize = 32;
-/// Maximum memory of a node with these limits, without data in streams. It needs much less.
+const PENDING_REQUESTS: usize = 32;
+/// The most heap that a node with the fuzzer's limits may hold, apart from data in streams. A
+/// correct node needs much less.
 const HELD_BYTES: i64 = 768 << 10;
 /// Number of times that a recording is repeated to find memory that grows.
 const ROUNDS: usize = 6;
@@ -98,19 +99,21 @@ impl Player {
         let now = Instant::from_nanos(1);
         let config = config(&head, head.durable.clone());
         let me = Watched::start(config, head.seed, now, 0, &mut ledger)?;
-        let (streams, others, asked) = (Streams::default(), BTreeMap::new(), VecDeque::new());
+        let streams = Streams::default();
+        let others = BTreeMap::new();
+        let asked = VecDeque::new();
         let limits = limits();
         let mut p = Self { head, me, ledger, now, limits, streams, others, asked };
         p.drain();
         Some(p)
     }
 
-    /// Memory must not grow with the number of inputs.
+    /// Asserts that the node's memory stays bounded, however many inputs it gets.
     fn check_held(&self) {
         let waits = self.streams.waiting_bytes() as i64;
         let held = heap::held();
         assert!(held <= HELD_BYTES + 2 * waits, "S8: {held} bytes held, {waits} wait in streams");
-        // The queue may contain claims about removed members.
+        // Check the queue separately, because it may still hold claims about removed members.
         let queued = self.me.node.stats().queued_claims;
         assert!(queued <= self.limits.queued_claims, "S8: {queued} claims queued");
     }
@@ -123,10 +126,10 @@ impl Player {
     fn take(&mut self, out: Outputs) {
         for (to, _, body) in out.datagrams {
             for m in wire::messages(&body).flatten().flatten() {
-                if self.asked.len() == QUESTIONS {
+                if self.asked.len() == PENDING_REQUESTS {
                     self.asked.pop_front();
                 }
-                if is_question(&m) {
+                if is_request(&m) {
                     self.asked.push_back((to, m));
                 }
             }
@@ -134,7 +137,8 @@ impl Player {
         for action in out.streams {
             self.streams.obey(action, self.head.sealed);
         }
-        let (held, open) = (self.me.node.open_streams(), self.streams.open());
+        let held = self.me.node.open_streams();
+        let open = self.streams.open();
         assert!(held <= open, "S8: {held} streams held, {open} are open");
     }
 
@@ -180,7 +184,7 @@ impl Player {
         }
     }
 
-    /// A datagram that a member sends.
+    /// Delivers `body` to the node, as a valid datagram from member `from`.
     fn hear(&mut self, from: u8, body: &[u8]) {
         let now = self.now;
         let bytes = if self.head.sealed {
@@ -238,17 +242,18 @@ impl Player {
         )
     }
 
-    /// Another member answers a request.
+    /// Answers one of the node's recent requests. `which` picks the request, and `how` the answer.
     fn answer(&mut self, which: u8, how: u8) {
         let n = self.asked.len();
         if n == 0 {
             return;
         }
-        let (to, question) = self.asked[n - 1 - usize::from(which) % n].clone();
+        let (to, request) = self.asked[n - 1 - usize::from(which) % n].clone();
         let at = self.sender_at(to);
-        let answer = match question {
+        let answer = match request {
             Message::Ping(p) => {
-                let (version, none) = (at.version, Version::default());
+                let version = at.version;
+                let none = Version::default();
                 let root = if how & 4 == 0 { self.me.node.digest() } else { u64::from(how) };
                 match how % 4 {
                     0 | 1 => Message::Ack(Ack { cookie: p.cookie, version, root }),
@@ -270,7 +275,9 @@ impl Player {
             Message::Leave(l) => Message::LeaveAck(LeaveAck { cookie: l.cookie, from: at.id }),
             Message::BootstrapReport(r) => {
                 let memory = if how & 1 == 0 { r.memory.clone() } else { Memory::blank() };
-                let (cookie, echo, ask) = (u64::from(how) + 1, r.cookie, how & 2 == 0);
+                let cookie = u64::from(how) + 1;
+                let echo = r.cookie;
+                let ask = how & 2 == 0;
                 Message::BootstrapReport(BootstrapReport { from: at, cookie, echo, ask, memory })
             }
             _ => return,
@@ -283,7 +290,7 @@ impl Player {
 
     fn command(&mut self, step: Step<'_>) {
         let now = self.now;
-        // Created inside `input`, because the node keeps it.
+        // Build the command inside `input`, so that what the node keeps of it counts as its heap.
         let _ = self.me.input(|n| {
             let command = match step {
                 Step::Join(host) => Command::Join { addr: addr(host) },
@@ -307,7 +314,8 @@ impl Player {
         seed[0] = seed[0].wrapping_add(n).wrapping_add(1);
         let disk = self.me.disk.clone();
         let config = config(&self.head, disk);
-        let (now, ledger) = (self.now, &mut self.ledger);
+        let now = self.now;
+        let ledger = &mut self.ledger;
         let Some(next) = Watched::start(config, seed, now, 0, ledger) else { return };
         let before = std::mem::replace(&mut self.me, next);
         heap::count(|| drop(before.node));
@@ -323,7 +331,7 @@ impl Player {
             self.me.input(|n| n.handle_stream(now, id, event.as_event()));
             self.drain();
         }
-        // With both heads, the key is known, and the message can be sent.
+        // An encrypted message can be sent only now, since its key needs both stream headers.
         if let Step::Said { on, tag, body } = step
             && let Some((id, event)) = self.streams.say_sealed(on, tag, body)
         {
@@ -332,7 +340,7 @@ impl Player {
     }
 }
 
-fn is_question(m: &Message) -> bool {
+fn is_request(m: &Message) -> bool {
     matches!(
         m,
         Message::Ping(_)
@@ -356,19 +364,19 @@ fn cookie_of(m: &Message) -> Option<u64> {
     })
 }
 
-fn answers(answer: &Message, question: &Message) -> bool {
+fn answers(answer: &Message, request: &Message) -> bool {
     match answer {
         Message::Ack(_) | Message::NotMe(_) => {
-            matches!(question, Message::Ping(_) | Message::ProbeRequest(_))
+            matches!(request, Message::Ping(_) | Message::ProbeRequest(_))
         }
-        Message::Nack(_) => matches!(question, Message::ProbeRequest(_)),
-        Message::LeaveAck(_) => matches!(question, Message::Leave(_)),
-        Message::BootstrapReport(_) => matches!(question, Message::BootstrapReport(_)),
+        Message::Nack(_) => matches!(request, Message::ProbeRequest(_)),
+        Message::LeaveAck(_) => matches!(request, Message::Leave(_)),
+        Message::BootstrapReport(_) => matches!(request, Message::BootstrapReport(_)),
         _ => false,
     }
 }
 
-/// A claim that a member could make.
+/// Builds a plausible membership claim from six bytes of input.
 fn claim([who, by, generation, incarnation, what, extra]: [u8; 6]) -> Claim {
     let by = NodeId::from_bytes([by % 16; 16]);
     let id = NodeId::from_bytes([who % 16; 16]);

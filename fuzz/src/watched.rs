@@ -38,13 +38,13 @@ fn content(r: &Record) -> u64 {
 }
 
 impl Ledger {
-    /// Only these members make claims.
+    /// A ledger for a run without forged claims, in which only `members` exist.
     pub fn honest(members: impl IntoIterator<Item = NodeId>) -> Self {
         let subjects = (0..).zip(members).map(|(i, id)| (id, i)).collect();
         Self { checker: Checker::default(), subjects, honest: true }
     }
 
-    /// The input may contain any claim about any member.
+    /// A ledger for a run in which the input may forge any claim about any member.
     pub fn forged(own: NodeId) -> Self {
         let checker = Checker::of(0, true);
         Self { checker, subjects: BTreeMap::from([(own, 0)]), honest: false }
@@ -58,7 +58,7 @@ impl Ledger {
         assert!(!self.honest, "S3: {} never was", r.id);
         let subject = self.subjects.len() as u32;
         self.subjects.insert(r.id, subject);
-        // Any version counts as published.
+        // Record the highest version as published, so that the checker accepts any forged version.
         let highest = Version { generation: u64::MAX, incarnation: u32::MAX };
         must(self.checker.publishes(Seen { subject, version: highest, content: 0 }));
         Seen { subject, version: r.version, content: 0 }
@@ -78,7 +78,7 @@ pub struct Outputs {
 pub struct Watched {
     /// The node.
     pub node: Node,
-    /// The state on its disk.
+    /// The state that the node has saved, from which it restarts.
     pub disk: Durable,
     place: u32,
     limits: std::sync::Arc<Limits>,
@@ -87,9 +87,9 @@ pub struct Watched {
     revision: u64,
     tombstones_dropped: u64,
     published: Option<Version>,
-    /// Whether it has been running. A node that left before that has published nothing.
+    /// Whether the node has ever been running. A node that left before that has published nothing.
     ran: bool,
-    /// Whether its encrypted datagrams are not decrypted here.
+    /// Whether to skip decrypting and checking the node's encrypted datagrams, for speed.
     skips_sealed: bool,
     buf: Vec<u8>,
 }
@@ -103,29 +103,28 @@ impl Watched {
         place: u32,
         ledger: &mut Ledger,
     ) -> Option<Self> {
-        let (disk, limits) = (config.durable.clone(), config.limits.clone());
+        let disk = config.durable.clone();
+        let limits = config.limits.clone();
         let node = heap::count(|| Node::new(config, seed, now)).ok()?;
         ledger.checker.starts(place, place);
         let buf = Vec::with_capacity(2 * limits.datagram_bytes);
-        let (asked, writing, published) = (None, None, None);
-        let (revision, tombstones_dropped, ran, skips_sealed) = (0, 0, false, ledger.honest);
         Some(Self {
             node,
             disk,
             place,
             limits,
-            asked,
-            writing,
-            revision,
-            tombstones_dropped,
-            published,
-            ran,
-            skips_sealed,
+            asked: None,
+            writing: None,
+            revision: 0,
+            tombstones_dropped: 0,
+            published: None,
+            ran: false,
+            skips_sealed: ledger.honest,
             buf,
         })
     }
 
-    /// One input.
+    /// Gives the node one input through `f`, and counts the memory that it allocates.
     pub fn input<T>(&mut self, f: impl FnOnce(&mut Node) -> T) -> T {
         heap::count(|| f(&mut self.node))
     }
@@ -135,7 +134,7 @@ impl Watched {
         self.writing.is_some()
     }
 
-    /// The last write is on disk.
+    /// Completes the node's pending disk write, and returns the resulting outputs.
     pub fn persisted(&mut self, now: Instant, ledger: &mut Ledger) -> Outputs {
         let Some(p) = self.writing.take() else { return Outputs::default() };
         let token = p.token;
@@ -202,7 +201,8 @@ impl Watched {
         }
     }
 
-    /// If the node has just dropped tombstones, the members concerned may return at any version.
+    /// Passes the node's events to the checker. Also reports dropped tombstones, because those
+    /// members may then return at any version.
     fn events(&mut self, ledger: &mut Ledger) {
         let dropped = self.node.stats().get(Counter::TombstonesDropped);
         let is_full = std::mem::replace(&mut self.tombstones_dropped, dropped) != dropped;
@@ -236,7 +236,7 @@ impl Watched {
         must(ledger.checker.tells(self.place, told, seen));
     }
 
-    /// The member list or the node's own record has changed.
+    /// Checks the member list and the node's own record after either has changed.
     fn lists(&mut self, ledger: &mut Ledger) {
         let local = self.node.local();
         self.ran |= local.state == LocalState::Running;

@@ -158,7 +158,8 @@ fn query(name: &str, kind: u8) -> Vec<u8> {
     packet
 }
 
-/// The time of a lookup in microseconds: the best of several runs, since others only add to it.
+/// The time of a lookup in microseconds. Takes the best of several runs, since noise only adds
+/// time.
 async fn time_us(responder: &Arc<Responder>, name: &str, kind: u8) -> Result<f64, AnyError> {
     let packet = query(name, kind);
     let mut best = f64::INFINITY;
@@ -210,7 +211,7 @@ async fn measure(has_checks: bool) -> Result<(), AnyError> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), AnyError> {
-    // `cargo bench` adds arguments of its own.
+    // Look up arguments by name, because `cargo bench` adds some of its own.
     let argument = |name: &str| {
         std::env::args().find_map(|a| Some(a.strip_prefix(name)?.strip_prefix('=')? == "true"))
     };

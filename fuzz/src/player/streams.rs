@@ -13,7 +13,7 @@ use crate::{RECORDED, frames, key, label};
 pub(super) enum Event {
     /// Another host connects.
     Accepted(SocketAddr),
-    /// Connected.
+    /// A connection that the node opened is established.
     Connected,
     /// Bytes arrive.
     Data(Vec<u8>),
@@ -90,7 +90,7 @@ impl Streams {
     fn find(&self, s: Stream) -> Option<StreamId> {
         let all = if s.accepted { &self.accepted } else { &self.opened };
         let n = usize::from(s.number);
-        // Another open stream, if this one is closed.
+        // If the numbered stream is closed, use another open one, so that the step is not wasted.
         let named = all.get(n).filter(|id| self.peers.contains_key(id));
         named.copied().or_else(|| {
             let open = self.peers.keys().filter(|id| id.is_accepted() == s.accepted);
@@ -146,7 +146,7 @@ impl Streams {
         }
     }
 
-    /// A message on an encrypted stream once both sides have the key.
+    /// Encrypts a message for the node. Returns `None` until the stream's key is agreed.
     pub(super) fn say_sealed(
         &mut self,
         on: Stream,
@@ -167,7 +167,7 @@ impl Streams {
 impl Peer {
     const SALT: Salt = [9; 16];
 
-    /// The head of the stream, the first time.
+    /// Returns this end's stream header on the first call, and no bytes afterwards.
     fn head(&mut self, id: StreamId, sealed: bool) -> Vec<u8> {
         if std::mem::replace(&mut self.head_said, true) {
             return Vec::new();
@@ -201,7 +201,7 @@ impl Peer {
         if sealed && self.reader.key().is_some() {
             self.agree(id);
         }
-        // Messages under an unknown key cannot be read.
+        // Stop at an error, which is normal if the node uses a key that this peer lacks.
         while let Ok(Some(m)) = self.reader.next_message() {
             if let Message::Hello(h) = m
                 && let Purpose::Probe { cookie, .. } = h.purpose

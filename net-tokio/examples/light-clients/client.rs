@@ -53,9 +53,9 @@ use crate::{
 };
 
 const CONCURRENT_REQUESTS: usize = 64;
-/// That of `quorate lock`, which renews its session after half of it.
+/// The session TTL of `quorate lock`, which renews its session after half of this time.
 const SESSION_TTL: Duration = Duration::from_secs(15);
-/// The mean time between two comparisons of the history.
+/// The mean time between two comparisons of a client's change history with the leader's.
 const HISTORY_INTERVAL: Duration = Duration::from_millis(22_500);
 /// Time for the real node to fetch the leader's history.
 const HISTORY_TIME: Duration = Duration::from_secs(3);
@@ -82,7 +82,7 @@ fn token(host: u32) -> String {
     uuid(host, "token").to_string()
 }
 
-/// When a host first does something that all do once in each interval.
+/// A host's offset within `interval`, which spreads the periodic work of all hosts evenly.
 fn phase(host: u32, interval: Duration) -> Duration {
     interval.mul_f64(gossip::hash((host, interval)) as f64 / u64::MAX as f64)
 }
@@ -90,7 +90,7 @@ fn phase(host: u32, interval: Duration) -> Duration {
 pub(crate) struct Clients {
     settings: Settings,
     members: Arc<Members>,
-    /// Has the certificate that all of them use.
+    /// The directory with the one certificate that all light clients share.
     dir: TempDir,
     /// The real node as a client. It prepares the cluster, and keeps the history for all.
     own: AgentHandle,
@@ -98,9 +98,11 @@ pub(crate) struct Clients {
     all: Vec<AgentHandle>,
 }
 
-/// Each agent reads the certificate itself, so that it resumes no TLS session of another one.
+/// Creates the handle of one client. Each loads the certificate separately, so that it cannot
+/// resume another client's TLS session.
 fn agent(
-    (settings, dir): (&Settings, &Path),
+    settings: &Settings,
+    dir: &Path,
     node: NodeHandle,
     published: Published,
     dns: Option<String>,
@@ -123,7 +125,8 @@ fn agent(
 
 /// A new key and its certificate, in PEM.
 async fn certify(agent: &AgentHandle) -> Result<String> {
-    let (key, names) = (new_key()?, vec![agent.info.name.to_string()]);
+    let key = new_key()?;
+    let names = vec![agent.info.name.to_string()];
     let application = Application { key: key.subject_public_key_info(), names, is_server: false };
     let signed = agent.store().certify(&application).await?;
     Ok(key.serialize_pem() + &signed)
@@ -146,26 +149,28 @@ where
 
 impl Clients {
     pub(crate) async fn new(settings: Settings, members: &Arc<Members>) -> Result<Self> {
-        let (members, dir) = (Arc::clone(members), tempfile::tempdir()?);
-        let own = || {
-            agent((&settings, dir.path()), members.node.clone(), members.published.clone(), None)
-        };
+        let members = Arc::clone(members);
+        let dir = tempfile::tempdir()?;
+        let own =
+            || agent(&settings, dir.path(), members.node.clone(), members.published.clone(), None);
         std::fs::write(dir.path().join(ISSUED), certify(&own()?).await?)?;
         let own = own()?;
         Ok(Self { settings, members, dir, own, history: None, all: Vec::new() })
     }
 
-    /// Enrolls the hosts over one connection. `scripts/enroll-many` measures the real way.
+    /// Enrolls all hosts over one connection, as a shortcut. `scripts/enroll-many` measures real
+    /// enrollment.
     pub(crate) async fn enroll(&mut self, invitation: &Invitation) -> Result {
         let store = Arc::clone(self.own.store());
         self.history = Some(tokio::spawn(async move {
-            // The joins are compared once their step is over.
+            // Wait for the current history step to end, because only then are its joins compared.
             sleep(Duration::from_millis(STEP * 1000 - now_ms() % (STEP * 1000))).await;
             drop(timeout(HISTORY_TIME, store.follow_history()).await);
         }));
         let enroll = |host| {
-            let (node, token, invitation) =
-                (gossip::name(host), token(host), Some(invitation.secret()));
+            let node = gossip::name(host);
+            let token = token(host);
+            let invitation = Some(invitation.secret());
             let host = (HostRequest { node, token, invitation, ..HostRequest::default() }, None);
             let store = Arc::clone(self.own.store());
             async move {
@@ -182,8 +187,10 @@ impl Clients {
             }
         };
         for_each(self.settings.hosts.clone(), enroll).await?;
-        // The first certificate of a service creates the CA, which changes every replica.
-        let (store, caller) = (self.own.store(), Caller::new(&token(self.settings.hosts.start)));
+        // Request a service certificate now: the first one creates the CA, which would otherwise
+        // change every client's ACL replica during the measurement.
+        let store = self.own.store();
+        let caller = Caller::new(&token(self.settings.hosts.start));
         store.leaves.get(store, ("web", ""), &caller).await?;
         Ok(())
     }
@@ -198,7 +205,7 @@ impl Clients {
             own.view = Arc::new(seen_by(&view, gossip::id(host)).into());
             let (node, _) = NodeHandle::new(gossip::info(&self.members.record(host)), own.clone());
             let agent =
-                agent((&self.settings, self.dir.path()), node, own.clone(), Some(token(host)))?;
+                agent(&self.settings, self.dir.path(), node, own.clone(), Some(token(host)))?;
             agent.access().update(index, true, records);
             self.all.push(agent);
             published.push(own);
@@ -220,7 +227,7 @@ impl Clients {
         Ok(())
     }
 
-    /// The index of the ACLs, and for each host their records without those of other light hosts.
+    /// The ACL index, and each host's ACL replica, without the records of the other light hosts.
     async fn replicas(&self) -> Result<(u64, Vec<Vec<(Key, Bytes)>>)> {
         let asked =
             self.own.store().query(&Caller::Anybody, Query::Access(0), ReadOptions::default());
@@ -231,7 +238,8 @@ impl Clients {
             key.contains(PREFIX) || String::from_utf8_lossy(value).contains(PREFIX)
         };
         let (of_hosts, shared): (Vec<_>, Vec<_>) = records.into_iter().partition(is_light);
-        let (mut acls, mut by_id) = (AclState::new("dc1"), BTreeMap::<_, Vec<_>>::new());
+        let mut acls = AclState::new("dc1");
+        let mut by_id = BTreeMap::<_, Vec<_>>::new();
         shared.iter().chain(&of_hosts).for_each(|(key, value)| acls.set(key, value));
         for record in &of_hosts {
             by_id.entry(record.0.rsplit('/').next()).or_default().push(record.clone());
@@ -244,7 +252,8 @@ impl Clients {
         Ok((index, all.ok_or("a host has no token")?))
     }
 
-    /// An agent that lists few live members does not wait before it connects to a new leader.
+    /// The clients' initial view. In herd mode, it lists the light members as failed, because an
+    /// agent that sees few live members connects to a new leader without delay.
     fn first_view(&self) -> View {
         let real = self.members.node.view();
         let mut view = View::clone(&real);
@@ -306,16 +315,20 @@ async fn start(agent: AgentHandle, host: u32, has_session: bool) -> Result {
     let caller = Caller::new(&token(host));
     if has_session {
         let session = session(&agent, host).ok_or("a client is no member")?;
-        let (store, caller, id) = (Arc::clone(agent.store()), caller.clone(), session.id);
+        let store = Arc::clone(agent.store());
+        let caller = caller.clone();
+        let id = session.id;
         store.write(&caller, Command::CreateSession(session.into())).await?;
         repeat(host, SESSION_TTL / 2, move || {
-            let (store, caller) = (Arc::clone(&store), caller.clone());
+            let store = Arc::clone(&store);
+            let caller = caller.clone();
             async move { store.renew(&caller, id).await == Ok(true) }
         });
     }
     let store = Arc::clone(agent.store());
     repeat(host, SERVICE_RENEWAL, move || {
-        let (store, caller) = (Arc::clone(&store), caller.clone());
+        let store = Arc::clone(&store);
+        let caller = caller.clone();
         async move { store.leaves.get(&store, ("web", ""), &caller).await.is_ok() }
     });
     repeat(host, AGENT_RENEWAL, move || {

@@ -71,13 +71,15 @@ pub(crate) fn is_light(member: &Member) -> bool {
 }
 
 pub(crate) fn info(record: &Record) -> AgentInfo {
-    let (name, id, role) = (record.name.clone(), record.id, record.role);
+    let name = record.name.clone();
+    let id = record.id;
+    let role = record.role;
     let advertise = record.addr;
     AgentInfo { name, id, role, advertise, encrypted: true, ..quorate_catalog::testing::info() }
 }
 
 pub(crate) struct Members {
-    /// The real node, and what it knows.
+    /// The one real gossip node of this process, whose view all light clients share.
     pub(crate) node: NodeHandle,
     pub(crate) published: Published,
     hosts: Range<u32>,
@@ -87,15 +89,18 @@ pub(crate) struct Members {
     envelope: Mutex<Envelope>,
     /// The gossip addresses of the real agents.
     agents: Mutex<Vec<SocketAddr>>,
-    /// The updates that were passed on.
+    /// The updates already passed on, so that none is broadcast twice.
     known: Mutex<HashSet<Vec<u8>>>,
 }
 
 /// Starts the real node.
 fn start_node(process: u8, keys: Keyring) -> Result<(NodeHandle, Published)> {
-    let (addr, name) = (([10, 0, 1, process], 8301).into(), Name::new(format!("view-{process}"))?);
+    let addr = ([10, 0, 1, process], 8301).into();
+    let name = Name::new(format!("view-{process}"))?;
     let own = Record::of_client(NodeId::from_random(bytes(("view", process))), name, addr);
-    let (info, clock, label) = (info(&own), TokioClock::new(), Label::new("dc1")?);
+    let info = info(&own);
+    let clock = TokioClock::new();
+    let label = Label::new("dc1")?;
     let config = Config {
         name: own.name,
         addr,
@@ -136,16 +141,20 @@ fn start_node(process: u8, keys: Keyring) -> Result<(NodeHandle, Published)> {
 
 impl Members {
     pub(crate) async fn join(settings: &Settings) -> Result<Arc<Self>> {
-        let (process, hosts, key) =
-            (settings.process, settings.hosts.clone(), settings.key.clone());
+        let process = settings.process;
+        let hosts = settings.hosts.clone();
+        let key = settings.key.clone();
         let start = async move {
-            let (ring, port) = (Keyring::new(key.clone()), FIRST_PORT + u16::from(process));
+            let ring = Keyring::new(key.clone());
+            let port = FIRST_PORT + u16::from(process);
             let (node, published) = start_node(process, ring.clone())?;
             let encryptor = Encryptor::new(ring, bytes(("salt", process)), 1);
             let envelope = Envelope::new(node.info.label.clone(), Some(encryptor)).into();
             let any = SocketAddr::from(([0; 4], port));
-            let (socket, listener) = (DatagramSocket::bind(any)?, TcpListener::bind(any).await?);
-            let (agents, known) = Default::default();
+            let socket = DatagramSocket::bind(any)?;
+            let listener = TcpListener::bind(any).await?;
+            let agents = Mutex::default();
+            let known = Mutex::default();
             let all = Self { node, published, hosts, port, key, socket, envelope, agents, known };
             let all = Arc::new(all);
             tokio::spawn(Arc::clone(&all).receive());
@@ -187,26 +196,28 @@ impl Members {
             messages.iter().for_each(|message| wire::append_message(message, &mut bytes));
             envelope.finish(&mut bytes);
         }
-        // A datagram may be lost.
+        // Ignore a send error, because gossip tolerates lost datagrams.
         let _ = self.socket.send(&bytes, to, Some(from)).await;
     }
 
     async fn broadcast(&self, messages: &[Message]) {
-        let (from, agents) = (self.record(self.hosts.start).addr, self.agents.locked().clone());
+        let from = self.record(self.hosts.start).addr;
+        let agents = self.agents.locked().clone();
         for agent in agents {
             self.send(from.ip(), agent, messages).await;
         }
     }
 
     async fn receive(self: Arc<Self>) {
-        let (ring, mut buffer) = (Keyring::new(self.key.clone()), [0; 2048]);
+        let ring = Keyring::new(self.key.clone());
+        let mut buffer = [0; 2048];
         loop {
             let Ok(got) = self.socket.recv(&mut buffer).await else { continue };
             let body = wire::peek_datagram(Some(&ring), &buffer[..got.len]).unwrap_or_default();
             let messages: Vec<_> = wire::messages(&body).flatten().flatten().collect();
             for message in messages {
                 match (&message, got.to) {
-                    // With the sender's own digest, it begins no anti-entropy.
+                    // Echo the sender's own digest, so that it starts no anti-entropy exchange.
                     (Message::Ping(ping), Some(to)) => {
                         let ack = Ack { cookie: ping.cookie, version: VERSION, root: ping.root };
                         self.send(to, got.from, &[Message::Ack(ack)]).await;
@@ -221,7 +232,8 @@ impl Members {
     }
 
     fn pass_on(self: &Arc<Self>, update: Message) {
-        let (members, mut bytes) = (Arc::clone(self), Vec::new());
+        let members = Arc::clone(self);
+        let mut bytes = Vec::new();
         wire::append_message(&update, &mut bytes);
         if self.known.locked().insert(bytes) {
             tokio::spawn(async move {
@@ -237,7 +249,7 @@ impl Members {
             let members = Arc::clone(&self);
             tokio::spawn(async move {
                 let mut observed = None;
-                // The agent may end a stream at any time.
+                // Ignore errors, because the agent may end a stream at any time.
                 drop(members.serve(socket, &mut observed).await);
                 if let Some((observer, agent)) = observed {
                     members.probe(observer, agent).await;
@@ -246,13 +258,15 @@ impl Members {
         }
     }
 
-    /// Answers probes and liveness connections. `observed` gets the two ends of the latter.
+    /// Answers a TCP probe or a liveness connection. For a liveness connection, sets `observed` to
+    /// the IDs of the light member and the real agent.
     async fn serve(
         &self,
         mut socket: TcpStream,
         observed: &mut Option<(NodeId, NodeId)>,
     ) -> Result {
-        let (mut reader, salt) = (FrameReader::default(), [0; wire::SALT_BYTES]);
+        let mut reader = FrameReader::default();
+        let salt = [0; wire::SALT_BYTES];
         let head = wire::encrypted_stream_head(&self.node.info.label, self.key.id(), &salt);
         socket.write_all(&head).await?;
         while reader.label()?.is_none() {
@@ -283,11 +297,11 @@ impl Members {
         }
     }
 
-    /// What an observer does when a liveness connection has ended.
+    /// Probes an agent whose liveness connection has ended, and suspects it if it refuses.
     async fn probe(self: Arc<Self>, by: NodeId, agent: NodeId) {
         let alive = |view: &View| view.member(agent).filter(|m| m.status == Status::Alive).cloned();
         let Some(Member { record, .. }) = alive(&self.node.view()) else { return };
-        // A process that ends closes its listener at about the same time.
+        // Wait a moment, because an exiting process may not have closed its listener yet.
         sleep(DISSEMINATION).await;
         let refused = TcpStream::connect(record.addr).await.err();
         if refused.is_some_and(|e| e.kind() == io::ErrorKind::ConnectionRefused) {

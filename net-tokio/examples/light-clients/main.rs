@@ -36,13 +36,14 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 struct Settings {
-    /// The number of this process. One has too few open files for all clients.
+    /// The number of this process. Several run, because one cannot open enough files for all
+    /// clients.
     process: u8,
-    /// The numbers of its clients.
+    /// The numbers of the clients that this process plays.
     hosts: Range<u32>,
-    /// The share of them that hold a session.
+    /// The percentage of clients that hold a session.
     session_percent: u32,
-    /// Whether they connect to a new leader at once, as those of version 0.5.0 do.
+    /// Whether the clients connect to a new leader all at once, as those of version 0.5.0 do.
     is_herd: bool,
     join: SocketAddr,
     key: Key,

@@ -19,11 +19,11 @@ use tokio::{task::spawn_local, time::sleep};
 
 use crate::{Result, host};
 
-/// The first hosts are never replaced. Host 0 is the real node.
+/// Hosts with a number below this are never replaced. Host 0 is the real node.
 pub(crate) const STABLE_HOSTS: u32 = 101;
 /// An update reaches the agent up to this many milliseconds after the light members.
 const SPREAD_MS: u32 = 50;
-/// One update in so many does not reach it, so that anti-entropy has to.
+/// One in this many updates is not gossiped to the agent, which must get it by anti-entropy.
 const MISSED_ONE_IN: u32 = 400;
 /// Maximum size of the records in an announcement. The agent fetches larger ones.
 const ANNOUNCED_BYTES: usize = 1200;
@@ -39,28 +39,33 @@ pub(crate) struct Cluster {
     node: Node,
     started: tokio::time::Instant,
     socket: Rc<DatagramSocket>,
-    /// The agent, and its last digests of members and of the catalog.
+    /// The gossip address of the real agent, once it has sent a ping.
     agent: Option<SocketAddr>,
-    digests: (u64, u64),
+    /// The agent's latest digest of the member list.
+    member_digest: u64,
+    /// The agent's latest digest of the catalog.
+    catalog_digest: u64,
     envelopes: HashMap<u32, Envelope>,
     live: Vec<u32>,
     gone: HashSet<u32>,
-    /// The newest change of each host.
+    /// The change number and hash of each host's catalog records.
     tops: Vec<Top>,
     instances: u32,
-    /// The instances that fail, by host and slot, in the order in which they began to.
+    /// The failing instances, as host and slot, oldest first.
     failing: VecDeque<(u32, u32)>,
     counter: u64,
     /// The agent's node ID.
     agent_id: Option<NodeId>,
-    /// When it has last answered such a ping, and the longest time between two answers.
+    /// When the agent last answered a [`PAUSE_COOKIE`] ping, and the longest gap between answers.
     pause: (tokio::time::Instant, Duration),
 }
 
 impl Cluster {
     pub(crate) fn new(socket: Rc<DatagramSocket>, members: u32, instances: u32) -> Result<Self> {
-        let (own, label) = (host::record(0)?, Label::new("dc1")?);
-        // The node gets no timers, and believes failures at once.
+        let own = host::record(0)?;
+        let label = Label::new("dc1")?;
+        // The shared node's timers never fire, so it must tolerate that and accept failures at
+        // once.
         let lateness = Duration::from_secs(1 << 20);
         let tuning = Tuning { lateness, refused_grace: Duration::ZERO, ..Tuning::default() };
         let limits = Limits { members: usize::MAX, catalog_bytes: usize::MAX, ..Limits::default() };
@@ -85,7 +90,8 @@ impl Cluster {
             started: tokio::time::Instant::now(),
             socket,
             agent: None,
-            digests: (0, 0),
+            member_digest: 0,
+            catalog_digest: 0,
             envelopes: HashMap::new(),
             live: vec![0],
             gone: HashSet::new(),
@@ -97,8 +103,9 @@ impl Cluster {
             pause: (tokio::time::Instant::now(), Duration::ZERO),
         };
         cluster.drain(None);
-        // A node that knows nobody ignores gossip.
-        let (id, mut bytes) = (StreamId::accepted(0), wire::stream_head(&cluster.label));
+        // Introduce host 1 over a stream first, because a node that knows nobody ignores gossip.
+        let id = StreamId::accepted(0);
+        let mut bytes = wire::stream_head(&cluster.label);
         let hello = wire::Hello { purpose: Purpose::Sync, record: host::record(1)? };
         wire::append_frame(&Message::Hello(hello), &mut bytes);
         let from = host::addr(1);
@@ -122,7 +129,8 @@ impl Cluster {
     }
 
     pub(crate) fn agrees(&self) -> bool {
-        self.digests == (self.node.digest(), self.node.catalog().digest())
+        self.member_digest == self.node.digest()
+            && self.catalog_digest == self.node.catalog().digest()
     }
 
     pub(crate) fn ack(&self, host: u32, cookie: u64) -> wire::Ack {
@@ -146,9 +154,12 @@ impl Cluster {
         self.drain(Some(id))
     }
 
-    /// Discards all other output.
+    /// Takes the node's output. Returns what it wrote to `stream` and whether it closed it, and
+    /// discards the rest.
     fn drain(&mut self, stream: Option<StreamId>) -> (Vec<u8>, bool) {
-        let (now, mut written, mut is_closed) = (self.now(), Vec::new(), false);
+        let now = self.now();
+        let mut written = Vec::new();
+        let mut is_closed = false;
         while let Some(write) = self.node.poll_persist() {
             self.node.handle_persisted(now, write.token);
         }
@@ -166,7 +177,8 @@ impl Cluster {
     }
 
     fn learn(&mut self, message: &Message) {
-        let (head, mut bytes) = (wire::stream_head(&self.label), Vec::new());
+        let head = wire::stream_head(&self.label);
+        let mut bytes = Vec::new();
         wire::begin_datagram(&head, &mut bytes);
         wire::append_message(message, &mut bytes);
         wire::finish_datagram(&head, &mut bytes);
@@ -176,17 +188,20 @@ impl Cluster {
 
     // ---- datagrams ----
 
-    /// `is_stamped`: bare acks and heartbeats do not name the cluster.
+    /// Sends a datagram from a light member to the agent. `is_stamped` adds the cluster ID, which
+    /// real members leave out of bare acks and heartbeats.
     fn send(&mut self, from: u32, delay_ms: u32, messages: &[Message], is_stamped: bool) {
         let Some(agent) = self.agent else { return };
         let envelope = self.envelopes.entry(from).or_insert_with(|| {
-            let (ring, salt) = (Keyring::new(self.key.clone()), *host::sender(from).id.as_bytes());
+            let ring = Keyring::new(self.key.clone());
+            let salt = *host::sender(from).id.as_bytes();
             Envelope::new(self.label.clone(), Some(Encryptor::new(ring, salt, 1)))
         });
-        let stamp = self.node.cluster().id().filter(|_| is_stamped);
+        let stamp = if is_stamped { self.node.cluster().id() } else { None };
         let stamp =
             stamp.map(|cluster| Message::ClusterStamp(wire::ClusterStamp { cluster, pair: 0 }));
-        let (socket, mut bytes) = (Rc::clone(&self.socket), Vec::new());
+        let socket = Rc::clone(&self.socket);
+        let mut bytes = Vec::new();
         envelope.begin(&mut bytes);
         let is_sent = |m: &&Message| !matches!(m, Message::CatalogDigest(d) if d.root == 0);
         messages
@@ -206,29 +221,34 @@ impl Cluster {
         self.live[at as usize]
     }
 
-    /// Two thirds of all gossip come from four neighbours in the ring.
+    /// Gossips to the agent. Two thirds of the datagrams come from four fixed hosts, which stand
+    /// for its neighbours in the ring.
     fn gossip(&mut self, delay_ms: u32, messages: &[Message]) {
         let from = if self.below(3) > 0 { 1 + self.below(4) } else { self.random_host() };
         let delay_ms = delay_ms + self.below(SPREAD_MS);
         self.send(from, delay_ms, messages, true);
     }
 
-    /// The agent has sent a datagram to a host.
+    /// Handles a datagram that the agent has sent to the light member `to`.
     pub(crate) fn on_datagram(&mut self, agent: SocketAddr, to: u32, bytes: &[u8]) {
         let body = wire::peek_datagram(Some(&Keyring::new(self.key.clone())), bytes);
-        let Some(body) = body.filter(|_| self.is_live(to)) else { return };
+        let Some(body) = body else { return };
+        if !self.is_live(to) {
+            return;
+        }
         let mut updates = Vec::new();
         for message in wire::messages(&body).flatten().flatten() {
             match message {
                 Message::Ping(ping) => {
-                    (self.agent, self.digests.0) = (Some(agent), ping.root);
+                    self.agent = Some(agent);
+                    self.member_digest = ping.root;
                     self.agent_id = Some(ping.from.id);
-                    let (ack, place) =
-                        (self.ack(to, ping.cookie), Place::from(&self.node.coordinate()));
+                    let ack = self.ack(to, ping.cookie);
+                    let place = Place::from(&self.node.coordinate());
                     let answer = Message::PlacedAck(wire::PlacedAck { ack, place });
                     self.send(to, 0, &[answer, self.catalog_digest(to)], false);
-                    let (other, target) =
-                        (self.random_host(), wire::Mark::new(ping.cookie, ping.from.id));
+                    let other = self.random_host();
+                    let target = wire::Mark::new(ping.cookie, ping.from.id);
                     let ping =
                         wire::Ping { from: host::sender(other), target, root: ack.root, ..ping };
                     self.send(other, 5, &[Message::Ping(ping), self.catalog_digest(other)], true);
@@ -246,7 +266,7 @@ impl Cluster {
                 {
                     self.pause.1 = self.take_pause();
                 }
-                Message::CatalogDigest(digest) => self.digests.1 = digest.root,
+                Message::CatalogDigest(digest) => self.catalog_digest = digest.root,
                 Message::Claim(_) | Message::Records(_) => {
                     self.learn(&message);
                     updates.push(message);
@@ -264,11 +284,13 @@ impl Cluster {
         let Some(target) = self.agent_id.map(|id| wire::Mark::new(PAUSE_COOKIE, id)) else {
             return;
         };
-        let (cookie, from, root) = (PAUSE_COOKIE, host::sender(1), self.node.digest());
+        let cookie = PAUSE_COOKIE;
+        let from = host::sender(1);
+        let root = self.node.digest();
         self.send(1, 0, &[Message::Ping(wire::Ping { cookie, from, target, root })], true);
     }
 
-    /// The longest time without such an ack since the last call.
+    /// The longest time without an ack for [`Self::ping`] since the last call.
     pub(crate) fn take_pause(&mut self) -> Duration {
         let now = tokio::time::Instant::now();
         let (last, longest) = std::mem::replace(&mut self.pause, (now, Duration::ZERO));
@@ -298,13 +320,15 @@ impl Cluster {
     }
 
     fn add_host(&mut self) -> Result {
-        let (host, mut entries) = (self.tops.len() as u32, Vec::new());
+        let host = self.tops.len() as u32;
+        let mut entries = Vec::new();
         self.claim(0, host, Statement::Alive)?;
         for slot in 0..self.instances {
             entries.extend(host::instance(host, slot, true)?);
         }
         entries.sort();
-        let (owner, top) = (host::sender(host).id, Top::of(1 << 28, &entries));
+        let owner = host::sender(host).id;
+        let top = Top::of(1 << 28, &entries);
         self.live.push(host);
         self.tops.push(top);
         if !entries.is_empty() {
@@ -318,7 +342,8 @@ impl Cluster {
     /// A host leaves or crashes, and a new one joins.
     pub(crate) fn replace_host(&mut self) -> Result {
         let at = STABLE_HOSTS + self.below(self.live.len() as u32 - STABLE_HOSTS);
-        let (host, by) = (self.live.swap_remove(at as usize), host::sender(1).id);
+        let host = self.live.swap_remove(at as usize);
+        let by = host::sender(1).id;
         self.gone.insert(host);
         if self.below(2) == 0 {
             self.claim(0, host, Statement::Left { by: host::sender(host).id, prune: false })?;
@@ -336,21 +361,24 @@ impl Cluster {
     /// A random check fails, or a failing one passes again.
     pub(crate) fn flip_check(&mut self) -> Result {
         let failing =
-            (self.failing.len() > MAX_FAILING).then(|| self.failing.pop_front()).flatten();
+            if self.failing.len() > MAX_FAILING { self.failing.pop_front() } else { None };
         let is_passing = failing.is_some();
         let (host, slot) =
             failing.unwrap_or_else(|| (self.random_host().max(1), self.below(self.instances)));
         if self.failing.contains(&(host, slot)) || host < STABLE_HOSTS && slot == 0 {
             return Ok(());
         }
-        self.failing.extend(Some((host, slot)).filter(|_| !is_passing));
-        let (old, new) =
-            (host::instance(host, slot, !is_passing)?, host::instance(host, slot, is_passing)?);
+        if !is_passing {
+            self.failing.push_back((host, slot));
+        }
+        let old = host::instance(host, slot, !is_passing)?;
+        let new = host::instance(host, slot, is_passing)?;
         let top = &mut self.tops[host as usize];
-        // The hash of a set is the sum over its records.
+        // A set's hash is the sum of its records' hashes, so it can be updated by the difference.
         let hash = top.hash.wrapping_sub(Top::of(0, &old).hash).wrapping_add(Top::of(0, &new).hash);
         *top = Top { number: top.number + 1, hash };
-        let (owner, entries) = (host::sender(host).id, BoundedVec::new(new[1..].to_vec())?);
+        let owner = host::sender(host).id;
+        let entries = BoundedVec::new(new[1..].to_vec())?;
         let records = Records { owner, top: *top, whole: false, more: false, entries };
         self.publish(0, Message::Records(records));
         Ok(())

@@ -1,4 +1,4 @@
-//! What the host with some number publishes.
+//! Derives a light member's address, name and services from its number.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -50,7 +50,8 @@ pub(crate) fn name(host: u32) -> String {
 }
 
 pub(crate) fn record(host: u32) -> Result<Record> {
-    let (Sender { id, version }, rack) = (sender(host), host / 40);
+    let Sender { id, version } = sender(host);
+    let rack = host / 40;
     let meta = [
         ("rack", format!("r{rack}")),
         ("type", ["standard-16", "memory-32"][rack as usize % 2].to_owned()),
@@ -70,16 +71,20 @@ pub(crate) fn service_on(host: u32, slot: u32) -> usize {
 }
 
 pub(crate) fn service_name(service: usize) -> String {
-    let (team, role) = (TEAMS[service % TEAMS.len()], ROLES[service % ROLES.len()]);
+    let team = TEAMS[service % TEAMS.len()];
+    let role = ROLES[service % ROLES.len()];
     format!("{team}-{role}-{}", service / (TEAMS.len() * ROLES.len()))
 }
 
 /// An instance and its HTTP check. Every third service runs in containers with their own addresses,
 /// and a tenth of the instances run the next version.
 pub(crate) fn instance(host: u32, slot: u32, is_passing: bool) -> Result<[Entry; 2]> {
-    let (service, random) = (service_on(host, slot), hash((host, slot)));
-    let (name, port) = (service_name(service), 20_000 + (random % 12_007) as u16);
-    let (id, version) = (format!("{name}-{:08x}", random >> 32), u8::from(random % 10 == 3));
+    let service = service_on(host, slot);
+    let random = hash((host, slot));
+    let name = service_name(service);
+    let port = 20_000 + (random % 12_007) as u16;
+    let id = format!("{name}-{:08x}", random >> 32);
+    let version = u8::from(random % 10 == 3);
     let own = service.is_multiple_of(3).then(|| {
         Ipv4Addr::from_bits(Ipv4Addr::new(100, 64, 0, 0).to_bits() + host * 256 + slot).to_string()
     });

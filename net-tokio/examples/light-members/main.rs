@@ -49,15 +49,18 @@ fn main() -> Result {
 
 async fn run(members: u32, instances: u32) -> Result {
     let any = ([0; 4], host::PORT).into();
-    let (socket, listener) = (Rc::new(DatagramSocket::bind(any)?), TcpListener::bind(any).await?);
+    let socket = Rc::new(DatagramSocket::bind(any)?);
+    let listener = TcpListener::bind(any).await?;
     let cluster = Rc::new(RefCell::new(Cluster::new(Rc::clone(&socket), members, instances)?));
     spawn_local(receive(Rc::clone(&cluster), socket));
     spawn_local(streams::accept(Rc::clone(&cluster), listener));
     let names = (1..STABLE_HOSTS).map(host::name);
     println!("{}", names.collect::<Vec<_>>().join(" "));
-    let services = (1..STABLE_HOSTS).filter(|_| instances > 0).map(|n| host::service_on(n, 0));
+    let hosts_with_services = if instances > 0 { 1..STABLE_HOSTS } else { 0..0 };
+    let services = hosts_with_services.map(|n| host::service_on(n, 0));
     println!("{}", services.map(host::service_name).collect::<Vec<_>>().join(" "));
-    let (mut churning, mut pinging) = (None, None);
+    let mut churning = None;
+    let mut pinging = None;
     while let Some(line) = spawn_blocking(|| std::io::stdin().lines().next()).await? {
         let start = |count, change| Some(spawn_local(churn(Rc::clone(&cluster), count, change)));
         let next = match line?.as_str() {

@@ -1,4 +1,5 @@
-//! The streams of the light members. The real node gets those that it answers without encryption.
+//! The TCP streams of the light members. Joins and anti-entropy are decrypted here, and passed to
+//! the shared real node, which has no gossip key.
 
 use std::{io, net::SocketAddr, rc::Rc};
 
@@ -32,8 +33,10 @@ async fn fill(socket: &mut TcpStream, reader: &mut FrameReader) -> Result {
 
 impl Connection {
     async fn new(cluster: &Shared, mut socket: TcpStream, is_opener: bool) -> Result<Self> {
-        let (key, label) = (cluster.borrow().key.clone(), cluster.borrow().label.clone());
-        let (mut reader, ours) = (FrameReader::default(), [0; wire::SALT_BYTES]);
+        let key = cluster.borrow().key.clone();
+        let label = cluster.borrow().label.clone();
+        let mut reader = FrameReader::default();
+        let ours = [0; wire::SALT_BYTES];
         socket.set_nodelay(true)?;
         socket.write_all(&wire::encrypted_stream_head(&label, key.id(), &ours)).await?;
         while reader.label()?.is_none() {
@@ -90,7 +93,7 @@ pub(crate) async fn accept(cluster: Shared, listener: TcpListener) {
         let cluster = Rc::clone(&cluster);
         spawn_local(async move {
             cluster.borrow_mut().on_stream(id, StreamEvent::Accepted { from });
-            // The agent may end a stream at any time.
+            // Ignore errors, because the agent may end a stream at any time.
             drop(serve(&cluster, socket, id).await);
             cluster.borrow_mut().on_stream(id, StreamEvent::Finished);
         });
@@ -104,7 +107,9 @@ async fn serve(cluster: &Shared, socket: TcpStream, id: StreamId) -> Result {
     }
     let mut connection = Connection::new(cluster, socket, false).await?;
     let mut input = wire::stream_head(&cluster.borrow().label);
-    let (mut head_bytes, mut opener, mut request) = (input.len(), None, None);
+    let mut head_bytes = input.len();
+    let mut opener = None;
+    let mut request = None;
     let is_churning = cluster.borrow().is_churning;
     loop {
         let message = connection.next().await?;
@@ -131,16 +136,20 @@ async fn serve(cluster: &Shared, socket: TcpStream, id: StreamId) -> Result {
         }
     }
     drop(connection);
-    match opener.zip(request).filter(|_| is_churning) {
-        Some((opener, request)) => ask_back(cluster, opener, request).await,
-        None => Ok(()),
+    if is_churning
+        && let Some((agent, purpose)) = opener
+        && let Some(request) = request
+    {
+        return ask_back(cluster, agent, purpose, request).await;
     }
+    Ok(())
 }
 
-/// Asks the agent what it has just asked.
+/// Sends the agent's own request back to it, so that it serves as many requests as it makes.
 async fn ask_back(
     cluster: &Shared,
-    (agent, purpose): (SocketAddr, Purpose),
+    agent: SocketAddr,
+    purpose: Purpose,
     request: Message,
 ) -> Result {
     let connection = Connection::new(cluster, TcpStream::connect(agent).await?, true).await?;
