@@ -250,7 +250,7 @@ impl Watched {
             }
         }
         let all: Vec<_> = self.node.members().collect();
-        // The limit includes the node itself.
+        // The comparison is strict, because the limit also counts the node itself.
         assert!(all.len() < self.limits.members, "S8: {} members and itself", all.len());
         assert!(all.iter().all(|m| m.record.id != local.record.id), "S5: it lists itself");
         let all: Vec<_> = all.iter().map(|m| (ledger.seen(&m.record), m.state)).collect();

@@ -101,7 +101,7 @@ pub struct Agent {
     hooks: ShutdownHooks,
 }
 
-/// What is left to do for each part at a shutdown. Dropping it drops the parts.
+/// The futures that stop each part of the agent. Dropping them drops the parts, which they own.
 #[derive(Default)]
 struct ShutdownHooks(Vec<BoxFuture<'static, ()>>);
 

@@ -34,7 +34,7 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    /// `timeout` applies to each recursor.
+    /// Creates a forwarder that waits up to `timeout` for each recursor.
     pub fn new(recursors: Vec<SocketAddr>, timeout: Duration) -> Self {
         Self { recursors, timeout, slots: Semaphore::new(MAX_FORWARDS) }
     }
@@ -98,7 +98,7 @@ pub(crate) fn with_random_id(raw: &[u8]) -> io::Result<(u16, Vec<u8>)> {
 
 /// Decodes a packet if it is the reply to the query.
 fn matching(packet: &[u8], id: u16, query: &Query) -> Option<Message> {
-    // Do not decode packets with several questions.
+    // A valid reply has at most one question, so reject any other packet before decoding it.
     if !matches!(packet.get(4..6), Some([0, 0 | 1])) {
         return None;
     }

@@ -30,7 +30,7 @@ impl Program {
 
 impl Drop for Program {
     fn drop(&mut self) {
-        // There is no ID once the program has exited and was waited for.
+        // Kill only a program that still has a process ID, and so has not been reaped.
         if self.0.id().is_some() {
             self.1.stop(Stop::Kill);
         }

@@ -218,7 +218,7 @@ pub(super) async fn follow(
                 let old = addrs.advertise;
                 let new = next.advertise;
                 if node.set_addr(new).await.is_err() {
-                    // The agent is leaving.
+                    // The node refuses the address because the agent is leaving, so stop watching.
                     return;
                 }
                 tracing::info!(addr = %new, old_addr = %old, "address changed: {new} old={old}");

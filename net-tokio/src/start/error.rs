@@ -76,7 +76,7 @@ pub enum StartError {
     Adopt {
         /// The directory, or a file in it.
         path: std::path::PathBuf,
-        /// What is wrong.
+        /// Why the directory or file cannot be adopted.
         source: io::Error,
     },
     /// A Unix socket could not be bound.

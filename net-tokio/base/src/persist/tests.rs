@@ -270,7 +270,7 @@ fn a_place_that_cannot_be_written_is_said() {
 fn a_failed_save_leaves_the_old_state() {
     let tmp = filled();
     let (mut dir, state) = DataDir::open(tmp.path(), None).unwrap();
-    // Directories in the place of the temporary files: not even root can open them to write.
+    // Make the save fail, even for root, by putting directories where its temporary files go.
     for slot in SLOTS {
         std::fs::create_dir(tmp.path().join(format!("{slot}.tmp"))).unwrap();
     }

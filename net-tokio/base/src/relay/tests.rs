@@ -40,7 +40,7 @@ async fn server(code: Option<ResponseCode>) -> SocketAddr {
         loop {
             let (n, from) = socket.recv_from(&mut buf).await.unwrap();
             let Some(code) = code else { continue };
-            // Forged replies come first.
+            // First send replies with a wrong ID and a wrong question, which the relay must ignore.
             let mut forged = reply(&buf[..n], ResponseCode::NoError);
             forged[0] ^= 1;
             socket.send_to(&forged, from).await.unwrap();

@@ -84,7 +84,7 @@ pub enum TlsError {
         /// The error message of rustls.
         cause: String,
     },
-    /// `verify_incoming` without a certificate of this agent.
+    /// The named setting needs a certificate for this agent, but none is configured.
     #[error("{0} needs a certificate of this agent; set cert_file and key_file")]
     NoCertificate(&'static str),
     /// None of the cipher suites is supported.

@@ -116,7 +116,8 @@ fn missing_port_advice(container: &Container) -> Option<String> {
     container.is_swarm_task().then(|| swarm.to_owned())
 }
 
-/// The address at which all ports of a container are open. `None`: only published ports count.
+/// The address at which all of a container's ports are reachable, on the host network or with
+/// `docker.internal`. Returns `None` if only published ports are reachable.
 fn own_address(container: &Container, host: &Host<'_>) -> Option<IpAddr> {
     if container.is_on_host_network() {
         Some(IpAddr::from([0; 4]))
@@ -127,7 +128,7 @@ fn own_address(container: &Container, host: &Host<'_>) -> Option<IpAddr> {
     }
 }
 
-/// The ports that can become services. `named`: those that labels give a name.
+/// The ports that can become services. `named` are the ports that have a `SERVICE_<port>_NAME`.
 fn ports(
     container: &Container,
     host: &Host<'_>,
@@ -308,7 +309,7 @@ impl ServiceBuilder<'_> {
     }
 
     /// Where the check of a service connects: always to a TCP port of its container, and never to
-    /// the agent. `other`: the number in `SERVICE_CHECK_PORT`. `None`: the service is for UDP, and
+    /// the agent. `other` is the value of `SERVICE_CHECK_PORT`. Returns `None` for a UDP service if
     /// the check is meant for the container's TCP ports.
     fn check_address(
         &self,

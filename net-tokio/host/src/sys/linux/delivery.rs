@@ -61,7 +61,7 @@ fn read(stream: &impl AsRawFd) -> TcpInfo {
     let socket = stream.as_raw_fd();
     let to = (&raw mut info).cast();
     // SAFETY: the kernel writes at most `size` bytes, and all values of the fields are valid.
-    // After an error they are 0, which means that nothing waits.
+    // If the call fails, the fields stay 0, which reads as no pending data.
     unsafe { libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, to, &raw mut size) };
     info
 }

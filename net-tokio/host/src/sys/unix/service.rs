@@ -37,7 +37,7 @@ pub(crate) fn notify(states: &[NotifyState<'_>]) -> io::Result<()> {
 fn line(state: NotifyState<'_>) -> String {
     match state {
         NotifyState::Ready => "READY=1".into(),
-        // `Type=notify-reload` needs the time as well.
+        // systemd's `Type=notify-reload` requires a timestamp with this message.
         NotifyState::Reloading => {
             format!("RELOADING=1\nMONOTONIC_USEC={}", read_clock(CLOCK_MONOTONIC).as_micros())
         }

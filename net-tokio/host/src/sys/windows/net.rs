@@ -27,7 +27,7 @@ use crate::types::ListeningSocket;
 
 pub const HAS_LOOPBACK_RANGE: bool = true;
 const SIO_TCP_INITIAL_RTO: u32 = 0x9800_0011;
-/// `TCP_INITIAL_RTO_PARAMETERS` with the default round trip time.
+/// `TCP_INITIAL_RTO_PARAMETERS` that keep the default round trip time, but never repeat a SYN.
 const NO_SYN_RETRANSMISSIONS: [u16; 2] = [0xffff, 0xfe];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

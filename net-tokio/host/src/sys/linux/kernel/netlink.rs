@@ -101,7 +101,8 @@ pub(super) fn ask_kept(
     })
 }
 
-/// Changes a route, an address or a filter. `harmless`: errors that mean it is done already.
+/// Changes a route, an address or a filter. The error codes in `harmless` count as success, because
+/// they mean that the change is already in place.
 pub(super) fn change(kind: u16, flags: i32, parts: &[Vec<u8>], harmless: &[i32]) -> io::Result<()> {
     match ask(&open(None)?, &message(kind, flags, &parts.concat())) {
         Err(e) if e.raw_os_error().is_some_and(|code| harmless.contains(&code)) => Ok(()),
