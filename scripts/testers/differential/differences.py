@@ -10,7 +10,8 @@ from . import statuses
 from .steps import Step
 
 # Each reason has a regular expression for "REQUEST | PLACE | quorate VALUE | consul VALUE".
-# "documented" refers to docs/reference/compatibility.md. If the states differ for one of these reasons, the
+# "documented" refers to docs/reference/compatibility.md.
+# If the states differ for one of these reasons, the
 # sequence ends. None of them excuses another status: statuses.py has the rules for that.
 ALLOWED = {
     "documented: ACL rules and session nodes ignore letter case": (

@@ -126,7 +126,7 @@ def check_register(h: History) -> Anomalies:
 def check_availability(h: History) -> Anomalies:
     def is_denied(op: Op, promised: Callable[[Phase], bool]) -> bool:
         """Whether a request hangs, or fails, while the promise applies."""
-        # consistency.md: requests wait during a failover, so only a fault that heals needs to settle.
+        # consistency.md: requests wait during a failover, so only a fault that heals must settle.
         has_failed = not op.ok and all(map(promised, h.during(op.start - SETTLE, op.end)))
         return has_failed or h.waited(op.start, op.end, promised) > PROMPT
 
