@@ -1,15 +1,15 @@
-//! Who may do what. Agents and servers use the same rules.
+//! ACLs: tokens, policies and roles, and the permission checks that agents and servers share.
 //!
 //! A module uses only those below it in this list:
 //!
-//! - `acl_replica` is what an agent knows.
+//! - `acl_replica` is an agent's copy of the ACLs.
 //! - `acl_state` knows who has which rights.
 //! - `initial` remembers which initial management tokens were created.
 //! - `revocations` has the revoked tokens of hosts.
 //! - `seen` remembers what is allowed only by default.
 //! - `translate` reads rules of Consul before version 1.4.
 //! - `records` are the tokens, policies and roles in the log.
-//! - `rules` reads the rules of today.
+//! - `rules` parses and evaluates the rules of policies.
 //! - `templates` has the templated policies.
 //! - `caller` says who sends a request.
 

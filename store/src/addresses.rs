@@ -1,7 +1,7 @@
 //! Virtual addresses: `NAME.virtual.consul` is one address in 240.0.0.0/8 on all hosts.
 //!
-//! Programs keep an address for weeks, so it follows from the name. It is then the same after a
-//! restore, and in a new cluster. The log has all addresses, so that two names never share one.
+//! Programs cache an address for weeks, so it is derived from the name, and stays the same after a
+//! restore or in a new cluster. The Raft log records all assigned addresses, to resolve collisions.
 
 use std::{collections::BTreeMap, net::Ipv4Addr};
 
@@ -19,7 +19,8 @@ fn candidates(name: &str) -> impl Iterator<Item = Ipv4Addr> {
     })
 }
 
-/// The address of a service, unless another one had it first. The name is in lower case.
+/// The address that a service gets unless another service already has it. `name` must be in lower
+/// case.
 pub fn usual(name: &str) -> Ipv4Addr {
     candidates(name).next().unwrap_or(Ipv4Addr::UNSPECIFIED)
 }
@@ -36,7 +37,7 @@ impl Addresses {
     /// Adds, replaces or removes the address of a service.
     pub(crate) fn set(&mut self, name: &str, address: Option<Ipv4Addr>) {
         self.moved.remove(name);
-        // Another name may have taken its place.
+        // Keep the reverse mapping if another service has got the old address meanwhile.
         if let Some(old) = self.by_name.remove(name).filter(|old| self.name(*old) == Some(name)) {
             self.names.remove(&old);
         }

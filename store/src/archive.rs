@@ -6,8 +6,9 @@
 //! | `state.bin` | `quorate1` or `quorate2`, and the state |
 //! | `SHA256SUMS` | the hashes of both |
 //!
-//! Consul refuses other files, and version 0.4.0 reads 1 MiB of `meta.json`. Both accept that file
-//! several times, and hash all of them as one. So large extras continue in further copies.
+//! The extras need a place that Consul and older versions accept. Consul refuses additional files,
+//! and version 0.4.0 reads only 1 MiB of `meta.json`. But both accept several files of that name,
+//! and hash them as one, so large extras continue in further copies of `meta.json`.
 
 use std::io::{self, Read, Write};
 
@@ -25,26 +26,28 @@ use crate::{
 
 /// The beginning of the state. The last character is the version of the format.
 const MAGIC: &[u8; 8] = b"quorate1";
-/// The same for a state that version 0.4.0 cannot read. Its agents must not pass that on to the
-/// log, where only the newer servers would apply it.
+/// Replaces [`MAGIC`] for a state that version 0.4.0 cannot read. It makes agents of that version
+/// refuse the snapshot, instead of writing it to the log, where only the newer servers could apply
+/// it.
 const MAGIC_2: &[u8; 8] = b"quorate2";
 /// The beginning of Consul's state: a map with `LastIndex`, in MessagePack.
 const CONSUL_MAGIC: &[u8; 8] = b"\x81\xa9LastIn";
 const STATE: &str = "state.bin";
 const META: &str = "meta.json";
 const SUMS: &str = "SHA256SUMS";
-/// Size of a block in the archive. Each file fills whole ones.
+/// Size of a tar block. Each file is padded to a whole number of blocks.
 const BLOCK: usize = 512;
 /// Size of the parts in which the state is written and read.
 pub(crate) const PART_BYTES: usize = 256 << 10;
 /// Longest content of [`SUMS`].
 const MAX_SUMS_BYTES: u64 = 1 << 20;
-/// Longest content of all copies of [`META`]. The whole catalog of an agent fits, in base64.
+/// Maximum total size of all copies of [`META`]. It leaves room for the largest catalog that an
+/// agent can hold, in Base64.
 const MAX_META_BYTES: u64 = 384 << 20;
 /// Size of the part of [`Extras`] in one copy of [`META`], before base64.
 const EXTRAS_PART_BYTES: usize = 512 << 10;
 
-/// Size of the start of an archive that has the first copy of `meta.json`.
+/// How many bytes from the start of an archive are enough to read its first `meta.json`.
 #[doc(hidden)]
 pub const FIRST_META_BYTES: u64 = 2 * EXTRAS_PART_BYTES as u64;
 
@@ -58,27 +61,27 @@ pub struct Extras {
     pub external: Vec<(u8, String, Bytes)>,
 }
 
-// Without the private keys.
+// `Debug` omits the private keys of the CAs.
 crate::debug::shows!(Extras { external });
 
-/// Why a file is no snapshot.
+/// Why a file cannot be read as a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ArchiveError {
-    /// It is something else, or incomplete.
+    /// The file is not a snapshot, or is incomplete.
     #[error("this is not a complete snapshot: {0}")]
     Broken(String),
-    /// A program has taken it for a text and converted it.
+    /// A program has treated the file as text and changed its encoding.
     #[error(
         "the file was saved as text, which has changed its content; save the snapshot again, and \
          copy the file as it is"
     )]
     Text,
-    /// A newer version has written it.
+    /// A newer version of quorate or Consul has written the file.
     #[error(
         "this snapshot has the format of a newer version of quorate or Consul; upgrade quorate"
     )]
     Foreign,
-    /// It was changed.
+    /// The named member of the archive does not match its SHA-256 hash.
     #[error("the file is damaged: the hash of {0} is wrong")]
     Hash(&'static str),
 }
@@ -92,18 +95,19 @@ fn line(hash: Sha256, name: &str) -> String {
     format!("{}  {name}\n", hex(&hash.finalize()))
 }
 
-/// Writes a snapshot of the state at an index. It needs the memory of a part, whatever the size.
+/// Writes a snapshot archive of the state at `index`. The state is streamed, so only one part of
+/// its encoding is in memory at a time.
 ///
 /// # Errors
-/// Those of `out`.
+/// Fails if writing to `out` fails.
 pub fn pack(index: u64, state: &State, out: impl Write) -> io::Result<()> {
     pack_with(index, state, None, out)
 }
 
-/// The same with what is not in the state.
+/// Like [`pack`], and also stores `extras` in the archive.
 ///
 /// # Errors
-/// Those of `out`.
+/// Fails if writing to `out` fails.
 pub fn pack_with(
     index: u64,
     state: &State,
@@ -134,7 +138,8 @@ pub fn pack_with(
     out.write_all(head(STATE, size)?.as_bytes())?;
     let magic = if state.has_format_of_imports() { MAGIC_2 } else { MAGIC };
     out.write_all(magic)?;
-    let (mut hash, mut written) = (Sha256::new_with_prefix(magic), Ok(()));
+    let mut hash = Sha256::new_with_prefix(magic);
+    let mut written = Ok(());
     state.to_parts(PART_BYTES, |part, _| {
         hash.update(&part);
         written = out.write_all(&part);
@@ -169,8 +174,9 @@ fn write_file(out: &mut impl Write, name: &str, content: &[u8]) -> io::Result<()
     fill(out, content.len() as u64)
 }
 
-/// Whether a compressed file was converted to another encoding, for example by `>` in PowerShell.
-/// It begins with the bytes 1f 8b. The second one is no character in most encodings.
+/// Whether a gzip file was re-encoded as text, for example by `>` in PowerShell. Gzip begins with
+/// the bytes 1f 8b. A conversion adds a byte order mark or changes 8b, which is no character in
+/// most encodings.
 fn is_converted(bytes: &[u8]) -> bool {
     let marks: [&[u8]; 3] = [b"\xff\xfe", b"\xfe\xff\0", b"\xef\xbb\xbf"];
     let text = marks.iter().find_map(|mark| bytes.strip_prefix(*mark)).unwrap_or(bytes);
@@ -182,7 +188,8 @@ fn is_converted(bytes: &[u8]) -> bool {
 /// the index of the snapshot.
 ///
 /// # Errors
-/// [`ArchiveError`]. If `take` has stopped, it is of no use.
+/// Fails if the archive is damaged, incomplete or in an unknown format. It also fails if `take`
+/// returns `false`, and the error then says nothing about the archive.
 pub fn unpack(
     input: impl Read,
     take: impl FnMut(Bytes, bool) -> bool,
@@ -190,11 +197,11 @@ pub fn unpack(
     unpack_with(input, take, drop)
 }
 
-/// The same. If the archive is intact and has [`Extras`], `take_extras` gets them before `take`
-/// gets the last part.
+/// Like [`unpack`]. If the archive is intact and has [`Extras`], `take_extras` gets them before
+/// `take` gets the last part.
 ///
 /// # Errors
-/// As [`unpack`].
+/// Fails if the archive is damaged, incomplete or in an unknown format.
 pub fn unpack_with(
     input: impl Read,
     take: impl FnMut(Bytes, bool) -> bool,
@@ -203,12 +210,12 @@ pub fn unpack_with(
     unpack_converting(input, take, take_extras, &mut |_, _| Ok(None))
 }
 
-/// Gets a part that is not the last one.
+/// Receives each part of a restore except the last one.
 pub(crate) type PartSink<'a> = dyn FnMut(Bytes) -> io::Result<()> + 'a;
 /// Turns Consul's state into parts, and returns the last one.
 type Converter<'a> = dyn FnMut(&mut dyn Read, &mut PartSink<'_>) -> io::Result<Option<Bytes>> + 'a;
 
-/// The same for a snapshot that may be Consul's.
+/// Like [`unpack_with`], but passes the state through `convert` if the snapshot is from Consul.
 pub(crate) fn unpack_converting(
     mut input: impl Read,
     mut take: impl FnMut(Bytes, bool) -> bool,
@@ -221,8 +228,11 @@ pub(crate) fn unpack_converting(
         return Err(ArchiveError::Text);
     }
     let mut archive = Archive::new(GzDecoder::new(start.as_slice().chain(input)));
-    let (mut meta, mut sums, mut state) = (Vec::new(), Vec::new(), None);
-    // Unless it is raw, the library reads long names and PAX headers into memory, without a limit.
+    let mut meta = Vec::new();
+    let mut sums = Vec::new();
+    let mut state = None;
+    // Iterate in raw mode, or the `tar` crate would read long names and PAX headers into memory
+    // without a limit.
     for file in archive.entries().map_err(broken)?.raw(true) {
         let mut file = file.map_err(broken)?;
         let name = file.path_bytes().into_owned();
@@ -241,7 +251,7 @@ pub(crate) fn unpack_converting(
         }
         file.take(limit).read_to_end(target).map_err(broken)?;
     }
-    // Its end has a checksum, too.
+    // Read the gzip stream to its end, so that its checksum is verified too.
     io::copy(&mut archive.into_inner(), &mut io::sink()).map_err(broken)?;
     let (hash, last) = state.unwrap_or_default();
     let sums = String::from_utf8_lossy(&sums);
@@ -285,10 +295,13 @@ fn read_extras(meta: &[u8]) -> Result<Option<Extras>, ArchiveError> {
         let part = copy.ok().and_then(|copy| STANDARD.decode(copy.extras).ok());
         bytes.extend(part.ok_or(ArchiveError::Foreign)?);
     }
-    (!bytes.is_empty()).then(|| decode(&bytes).ok_or(ArchiveError::Foreign)).transpose()
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    decode(&bytes).map(Some).ok_or(ArchiveError::Foreign)
 }
 
-/// Reads parts, one after the other.
+/// Presents an iterator of byte chunks as one [`Read`] stream.
 #[derive(Debug)]
 pub struct Joined<I> {
     parts: I,
@@ -296,7 +309,7 @@ pub struct Joined<I> {
 }
 
 impl<I> Joined<I> {
-    /// Begins with the first part.
+    /// A reader that yields the bytes of `parts` in order.
     pub const fn new(parts: I) -> Self {
         Self { parts, part: Bytes::new() }
     }
@@ -330,9 +343,11 @@ fn read_state(
     take: &mut impl FnMut(Bytes, bool) -> bool,
     convert: &mut Converter<'_>,
 ) -> io::Result<(Sha256, Option<Bytes>)> {
-    let (mut file, mut magic, mut last) = (HashingReader(file, Sha256::new()), Vec::new(), None);
+    let mut file = HashingReader(file, Sha256::new());
+    let mut magic = Vec::new();
+    let mut last = None;
     let mut pass =
-        |part| take(part, false).then_some(()).ok_or_else(|| io::Error::other("nobody reads it"));
+        |part| if take(part, false) { Ok(()) } else { Err(io::Error::other("nobody reads it")) };
     file.by_ref().take(MAGIC.len() as u64).read_to_end(&mut magic)?;
     if magic == CONSUL_MAGIC {
         last = convert(&mut magic.as_slice().chain(&mut file), &mut pass)?;
@@ -356,7 +371,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::state::{Command, migration, tests::set};
 
-    /// The same as version 0.3.0 has written it: state.bin need not be a state.
+    /// Builds an archive of arbitrary files, in the layout that version 0.3.0 wrote.
     fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
         let mut out = GzEncoder::new(Vec::new(), Compression::fast());
         files.iter().for_each(|(name, content)| write_file(&mut out, name, content).unwrap());
@@ -372,7 +387,8 @@ pub(crate) mod tests {
     }
 
     fn read(bytes: &[u8]) -> Result<(u64, Option<State>), ArchiveError> {
-        let (mut parts, mut is_whole) = (Vec::new(), false);
+        let mut parts = Vec::new();
+        let mut is_whole = false;
         let index = unpack(bytes, |part, is_last| {
             parts.push(part);
             is_whole = is_last;
@@ -384,7 +400,7 @@ pub(crate) mod tests {
 
     fn state() -> State {
         let mut state = State::default();
-        // Larger than a part.
+        // Make the state larger than `PART_BYTES`, so that it has several parts.
         for n in 0..40_u64 {
             let value: Vec<u8> = (0..9000).map(|i| (i * i * (n + 1) % 251) as u8).collect();
             state.apply(n + 1, set(&format!("k{n}"), value));
@@ -414,7 +430,7 @@ pub(crate) mod tests {
         for at in (0..file.len()).step_by(file.len() / 60) {
             let mut damaged = file.clone();
             damaged[at] ^= 16;
-            // The header of the compression has some bytes that do not matter.
+            // Damage may go unnoticed in the 10 bytes of the gzip header, some of which are unused.
             assert!(read(&damaged).is_err() || at < 10, "{at}");
             assert!(read(&file[..at]).is_err(), "{at}");
         }
@@ -425,10 +441,11 @@ pub(crate) mod tests {
     fn extras_are_in_files_that_consul_and_older_versions_accept() {
         let agent_cas = vec![("authority/1".into(), "pem".into())];
         let mut extras = Extras { agent_cas, external: vec![(3, "db".into(), "body".into())] };
-        // Later versions have to read these bytes.
+        // This encoding must not change, because later versions have to read saved snapshots.
         assert_eq!(encode(&extras), b"\x01\x0bauthority/1\x03pem\x01\x03\x02db\x04body");
         extras.external.push((1, "large".into(), vec![7; 2 * EXTRAS_PART_BYTES].into()));
-        let (mut file, mut found) = (Vec::new(), None);
+        let mut file = Vec::new();
+        let mut found = None;
         pack_with(42, &State::default(), Some(&extras), &mut file).unwrap();
         assert_eq!(unpack_with(&file[..], |_, _| true, |read| found = Some(read)), Ok(42));
         assert!(found == Some(extras));
@@ -444,7 +461,8 @@ pub(crate) mod tests {
 
     /// The archive of a state without its compression.
     fn plain(state: &State) -> Vec<u8> {
-        let (mut file, mut plain) = (Vec::new(), Vec::new());
+        let mut file = Vec::new();
+        let mut plain = Vec::new();
         pack(42, state, &mut file).unwrap();
         GzDecoder::new(&file[..]).read_to_end(&mut plain).unwrap();
         plain

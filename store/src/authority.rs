@@ -17,25 +17,25 @@ use sha2::{Digest as _, Sha256};
 pub struct Root {
     /// A UUID.
     pub id: String,
-    /// The name of the cluster in the names of services, such as `UUID.consul`.
+    /// The trust domain in the SPIFFE IDs of services, such as `UUID.consul`.
     pub domain: String,
     /// Its certificate, in PEM.
     pub certificate: String,
     /// Its private key, in PEM. Only servers have it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
-    /// A certificate for the same key that the CA before it has signed, in PEM. So those who
-    /// only know that one accept what this one signs. Empty: there was none.
+    /// This CA's certificate, cross-signed by the previous CA, in PEM. With it, peers that trust
+    /// only the previous CA accept new certificates. Empty if there was no previous CA.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cross: String,
-    /// When it began, in milliseconds since 1970. The newest one signs.
+    /// When the CA was created, in milliseconds since 1970. The newest CA signs.
     pub created: u64,
-    /// The index of the log at which it was created. Only agents have it here.
+    /// The log index at which the CA was created. It is filled in only in the copy for agents.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub index: Option<u64>,
 }
 
-/// Without the key.
+/// Omits the private key.
 impl fmt::Debug for Root {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Root").field(&self.id).finish()
@@ -50,8 +50,8 @@ pub(crate) fn without_private_keys(pem: &str) -> String {
     public.fold(start, |text, block| text + "-----BEGIN " + block)
 }
 
-/// How long a certificate over ACME lives if others live for `leaf`. Both are in milliseconds. Some
-/// clients look only once a day, so it lives longer.
+/// The lifetime of a certificate for an ACME client, given that of other leaf certificates, both in
+/// milliseconds. It is longer because some ACME clients check for renewal only once a day.
 pub const fn acme_life(leaf: u64) -> u64 {
     leaf * 7 / 3
 }
@@ -61,35 +61,38 @@ pub const fn acme_life(leaf: u64) -> u64 {
 pub struct Leaf {
     /// The name of the service.
     pub service: String,
-    /// Its public key, as in a certificate (DER).
+    /// The public key to certify, in the DER form that certificates use.
     pub key: Vec<u8>,
-    /// If there are any, these are all names of the certificate, which is for servers only.
+    /// For ACME: all DNS names and IP addresses of a TLS server certificate. Empty for a mesh
+    /// certificate.
     pub names: Vec<String>,
 }
 
-/// What the driver has to do.
+/// The cryptographic work that the leader asks of its driver: a new CA, a leaf certificate, or
+/// both.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Order {
     /// The datacenter.
     pub datacenter: String,
     /// The CA that signs now. `None`: there is none yet.
     pub current: Option<Root>,
-    /// Whether another one takes its place.
+    /// Whether to create a new CA, which replaces `current`.
     pub replaces: bool,
-    /// The certificate and the key of the operator for the new one, in PEM. Empty: they are made.
+    /// The operator's certificate and private key for the new CA, in PEM. If they are empty, the
+    /// driver generates both.
     pub given: (String, String),
-    /// The ID of the new one. It also names the cluster if there was none before.
+    /// The ID of the new CA. The ID of the first CA also names the trust domain.
     pub id: String,
     /// The lifetime of a new CA, and that of a certificate, in milliseconds.
     pub lifetimes: (u64, u64),
-    /// What to sign.
+    /// The leaf certificate to sign, if any.
     pub leaf: Option<Leaf>,
 }
 
-/// What the driver has done.
+/// The result of an [`Order`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Made {
-    /// What it was told to do.
+    /// The order that was carried out, so that the leader can check that it is still current.
     pub order: Order,
     /// The new CA, if one was needed.
     pub root: Option<Root>,
@@ -103,18 +106,19 @@ pub struct Made {
 pub struct Account {
     /// The public key (JWK). See also [`Account::deactivated`] and [`Account::revocation`].
     pub key: Value,
-    /// The token that decides. Empty: there is no access control.
+    /// The accessor of the token whose permissions the account has. Empty if ACLs are disabled.
     pub accessor: String,
     /// When it was written, in milliseconds since 1970.
     pub created: u64,
 }
 
-/// Among the accounts, the IDs of revoked certificates begin with this. The serial number follows.
+/// Revoked certificates are stored like accounts, under this ID prefix and their serial number.
 pub const REVOCATION_PREFIX: &str = "revoked.";
 
-/// Version 0.4 drops new fields of an account, but keeps everything in `key`.
+/// Deactivation and revocation are recorded inside `key`, because version 0.4 would drop new fields
+/// of an account.
 impl Account {
-    /// The same account, whose key signs nothing any more. Version 0.4 refuses such a key, too.
+    /// Marks the account as deactivated, so that its key is refused, also by version 0.4.
     #[must_use]
     pub fn deactivated(mut self) -> Self {
         if let Some(key) = self.key.as_object_mut() {
@@ -123,14 +127,18 @@ impl Account {
         self
     }
 
-    /// Whether its client has deactivated it.
+    /// Whether the ACME client has deactivated this account.
     pub fn is_deactivated(&self) -> bool {
         self.key["use"] == "deactivated"
     }
 
-    /// The key that may sign for it.
+    /// The key with which the account's requests must be signed. `None` if the account is
+    /// deactivated.
     pub fn active_key(&self) -> Option<AccountKey> {
-        AccountKey::new(&self.key).filter(|_| !self.is_deactivated())
+        if self.is_deactivated() {
+            return None;
+        }
+        AccountKey::new(&self.key)
     }
 
     /// The record of a revoked certificate that expires at `until`, in milliseconds since 1970.
@@ -143,7 +151,7 @@ impl Account {
     }
 }
 
-/// Most bytes of an account's key. RSA with 8192 bits needs 1,380.
+/// Maximum size of an account's key, in bytes. RSA with 8192 bits needs 1,380.
 const MAX_ACCOUNT_KEY_BYTES: usize = 1400;
 
 /// The members of a JWK that identify a public key, in the order of RFC 7638.
@@ -151,7 +159,8 @@ const MAX_ACCOUNT_KEY_BYTES: usize = 1400;
 pub struct AccountKey(Map<String, Value>);
 
 impl AccountKey {
-    /// Drops all other members. `None`: it is of an unknown type, incomplete, or too long.
+    /// Extracts the identifying members of a JWK. `None` if the key has an unknown type, is
+    /// incomplete, or is too long.
     pub fn new(jwk: &Value) -> Option<Self> {
         let names: &[&str] = match jwk["kty"].as_str()? {
             "EC" => &["crv", "kty", "x", "y"],
@@ -161,10 +170,13 @@ impl AccountKey {
         };
         let bytes: Option<usize> = names.iter().map(|name| jwk[name].as_str().map(str::len)).sum();
         let members = names.iter().map(|name| ((*name).to_owned(), jwk[name].clone()));
-        (bytes? <= MAX_ACCOUNT_KEY_BYTES).then(|| Self(members.collect()))
+        if bytes? > MAX_ACCOUNT_KEY_BYTES {
+            return None;
+        }
+        Some(Self(members.collect()))
     }
 
-    /// Names the key (RFC 7638).
+    /// The JWK thumbprint of the key (RFC 7638).
     pub fn thumbprint(&self) -> String {
         URL_SAFE_NO_PAD.encode(Sha256::digest(serde_json::to_vec(&self.0).unwrap_or_default()))
     }
@@ -182,7 +194,8 @@ impl From<AccountKey> for Value {
     }
 }
 
-/// What an agent asks for an ACME client. It says itself which rights that needs.
+/// A certificate that an agent requests for an ACME client. The agent maps its names to services
+/// and nodes, and the leader checks the ACLs for those.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AcmeLeaf {
@@ -190,11 +203,11 @@ pub struct AcmeLeaf {
     pub key: Vec<u8>,
     /// The names of the certificate.
     pub names: Vec<String>,
-    /// The services to which they belong.
+    /// The services to which `names` belong. The account's token must be allowed to write them.
     pub services: Vec<String>,
-    /// The nodes to which they belong.
+    /// The nodes to which `names` belong. The account's token must be allowed to write them.
     pub nodes: Vec<String>,
-    /// The token of the account.
+    /// The accessor of the account's token.
     pub accessor: String,
 }
 
@@ -202,7 +215,8 @@ pub struct AcmeLeaf {
 mod tests {
     use super::*;
 
-    /// Version 0.4 has named accounts in the same way. The example is that of RFC 8037, A.3.
+    /// Thumbprints must not change, because version 0.4 used them as account IDs. The example is
+    /// from RFC 8037, A.3.
     #[test]
     fn a_thumbprint_ignores_the_order_and_other_members() {
         let x = "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo";
@@ -213,7 +227,8 @@ mod tests {
     #[test]
     fn a_key_beside_a_certificate_is_left_out() {
         let block = |label: &str| format!("-----BEGIN {label}-----\nAA\n-----END {label}-----\n");
-        let (certificate, key) = (block("CERTIFICATE"), block("EC PRIVATE KEY"));
+        let certificate = block("CERTIFICATE");
+        let key = block("EC PRIVATE KEY");
         assert_eq!(without_private_keys(&format!("{key}{certificate}{key}")), certificate);
     }
 }

@@ -50,16 +50,17 @@ pub use records::convert;
 /// What a snapshot has besides the state.
 #[derive(Debug)]
 pub enum Origin {
-    /// It is from quorate, after version 0.4.0.
+    /// The snapshot is from a version of quorate after 0.4.0, and has these extras.
     Quorate(Extras),
-    /// It is from Consul.
+    /// The snapshot is from Consul. The report says what the import leaves out or changes.
     Consul(Report),
 }
 
 /// As [`archive::unpack_with`], for snapshots of both quorate and Consul.
 ///
 /// # Errors
-/// As [`archive::unpack`]. Then `take` has not got the last part, so a restore changes nothing.
+/// Fails if the archive is damaged, incomplete or in an unknown format. `take` then never gets the
+/// last part, so a restore changes nothing.
 pub fn unpack(
     input: impl Read,
     take: impl FnMut(Bytes, bool) -> bool,
@@ -68,10 +69,10 @@ pub fn unpack(
     unpack_fenced(input, None, take, take_origin)
 }
 
-/// The same, also during a live migration.
+/// Like [`unpack`]. During a live migration, `fence` ties the import to that migration.
 ///
 /// # Errors
-/// As [`unpack`].
+/// Fails if the archive is damaged, incomplete or in an unknown format.
 pub fn unpack_fenced(
     input: impl Read,
     fence: Option<Fence>,

@@ -1,6 +1,6 @@
 //! Debug output that leaves out what is secret or long.
 
-/// Shows only these fields of a type.
+/// Implements `Debug` for a struct, with only the listed fields.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! shows {

@@ -31,10 +31,11 @@ pub use self::{
 
 /// Version of the file. An older quorate refuses a newer one.
 const FORMAT: u32 = 1;
-/// Memory for parts of the file. Entries are read once, at the start.
+/// Size of the database's page cache. It can be small, because the log is read only at startup.
 const CACHE_BYTES: usize = 1 << 20;
-/// Size of a part of a snapshot. With its head, it fills a page of the database: their sizes are
-/// powers of two. Other writes wait for one part.
+/// Size of one part of a snapshot. Pages of the database have sizes that are powers of two, so a
+/// part leaves 64 bytes for the page header. Other writes may have to wait while one part is
+/// written.
 const PART_BYTES: usize = (256 << 10) - 64;
 
 const FACTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
@@ -44,7 +45,7 @@ const SNAPSHOT: TableDefinition<'_, u32, &[u8]> = TableDefinition::new("snapshot
 /// Why the file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    /// The system or the library reports an error. The message names it.
+    /// The operating system or `redb` has reported this error.
     #[error("{0}")]
     Io(String),
     /// Parts of the file are missing or damaged.
@@ -53,7 +54,8 @@ pub enum DiskError {
          a copy of their data)"
     )]
     Damaged(String),
-    /// Another quorate has written a part of the file: the database has compared its checksums.
+    /// The named item cannot be decoded although its checksum is correct, so another version of
+    /// quorate must have written it.
     #[error(
         "{0} is from another version of quorate, probably a newer one; keep the file, and start \
          that version again"
@@ -114,19 +116,20 @@ impl StorageBackend for Backend {
 type Open = Box<dyn FnMut() -> Result<Box<dyn Blocks>, DiskError> + Send>;
 
 #[derive(Debug)]
-struct Parts {
+struct OpenFile {
     blocks: Arc<dyn Blocks>,
     db: Database,
-    /// `None` until the first write: a crash may have left half a record.
+    /// `None` until the first write has started a new journal. Nothing may be appended to the old
+    /// one, because a crash may have left half a record at its end.
     journal: Option<Journal>,
 }
 
-impl Parts {
-    /// Opens the parts of a file, or creates them if it is empty.
+impl OpenFile {
+    /// Opens the database in a file. An empty file gets a new journal and database.
     fn open(blocks: Box<dyn Blocks>) -> Result<Self, DiskError> {
         let blocks: Arc<dyn Blocks> = blocks.into();
         match blocks.size()? {
-            // So that the disk is not full when the journal is needed.
+            // Reserve the journal's space now, so that appending works even on a full disk.
             0 => blocks.write(0, &vec![0; journal::BYTES as usize])?,
             1..journal::BYTES => return Err(missing("the end of the file")),
             _ => {}
@@ -142,10 +145,11 @@ impl Parts {
 pub struct Disk {
     open: Open,
     /// `None` after an error: the file has to be opened again.
-    parts: Option<Parts>,
+    parts: Option<OpenFile>,
     /// The snapshot that is being written beside other writes.
     copy: Option<Unfinished>,
-    /// Its server. Each one writes its identity when it starts.
+    /// The server that owns the file, from the identity that it writes at each start. The ID gives
+    /// each server a different journal limit, see `Journal::new`.
     server: Option<NodeId>,
 }
 
@@ -155,13 +159,14 @@ impl Disk {
     /// Opens a file in a file system, or creates it. Only one process may use it.
     ///
     /// # Errors
-    /// As [`Disk::open`].
+    /// Fails if the file cannot be created or opened, or is damaged.
     pub fn open_in(files: &'static dyn Files, path: &Path) -> Result<Self, DiskError> {
         match files.open(path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                // A crash while a file is created leaves one that cannot be opened.
+                // A half-created database cannot be opened. Create it under another name and rename
+                // it, so that a crash cannot leave one behind.
                 let new = path.with_extension("new");
-                drop(Parts::open(files.create(&new)?)?);
+                drop(OpenFile::open(files.create(&new)?)?);
                 files.publish(&new, path)?;
             }
             found => drop(found?),
@@ -173,7 +178,7 @@ impl Disk {
     /// Opens the file that `blocks` returns, or creates it if it is empty.
     ///
     /// # Errors
-    /// [`DiskError`].
+    /// Fails if the file cannot be read or initialized, or is damaged.
     pub fn with(
         mut blocks: impl FnMut() -> Box<dyn Blocks> + Send + 'static,
     ) -> Result<Self, DiskError> {
@@ -181,14 +186,14 @@ impl Disk {
     }
 
     fn new(mut open: Open) -> Result<Self, DiskError> {
-        let parts = Some(Parts::open(open()?)?);
+        let parts = Some(OpenFile::open(open()?)?);
         Ok(Self { open, parts, copy: None, server: None })
     }
 
-    fn parts(&mut self) -> Result<&mut Parts, DiskError> {
+    fn parts(&mut self) -> Result<&mut OpenFile, DiskError> {
         let parts = match self.parts.take() {
             Some(parts) => parts,
-            None => Parts::open((self.open)()?)?,
+            None => OpenFile::open((self.open)()?)?,
         };
         Ok(self.parts.insert(parts))
     }
@@ -196,7 +201,7 @@ impl Disk {
     /// Reads everything. `None` if nothing was ever written.
     ///
     /// # Errors
-    /// [`DiskError`].
+    /// Fails if the file cannot be read, is damaged, or was written by a newer version.
     pub fn load(&mut self) -> Result<Option<Image>, DiskError> {
         let parts = self.parts()?;
         let txn = parts.db.begin_read().map_err(failed)?;
@@ -240,9 +245,9 @@ impl Disk {
     /// again with the same writes.
     ///
     /// # Errors
-    /// [`DiskError`].
+    /// Fails if the file cannot be written, for example because the disk is full.
     pub fn write(&mut self, writes: &[Write]) -> Result<(), DiskError> {
-        // The library refuses everything after an error.
+        // `redb` refuses every call after an error, so the next write has to reopen the file.
         self.try_write(writes).inspect_err(|_| self.parts = None)
     }
 
@@ -251,7 +256,7 @@ impl Disk {
             copy.new_entries += writes.iter().map(|write| write.entries.len()).sum::<usize>();
         }
         self.server = writes.iter().find_map(|write| Some(write.identity?.node)).or(self.server);
-        let Parts { blocks, journal, .. } = self.parts()?;
+        let OpenFile { blocks, journal, .. } = self.parts()?;
         let has_snapshot = writes.iter().any(Write::replaces_state);
         if let Some(journal) = journal
             && !has_snapshot
@@ -274,14 +279,15 @@ impl Disk {
         change: impl FnOnce(&WriteTransaction, Option<u64>) -> Result<(), DiskError>,
     ) -> Result<(), DiskError> {
         let server = self.server;
-        let Parts { blocks, db, journal } = self.parts()?;
+        let OpenFile { blocks, db, journal } = self.parts()?;
         let mut txn = db.begin_write().map_err(failed)?;
         txn.set_durability(Durability::Immediate).map_err(failed)?;
         let number: u64 =
             fact(&txn.open_table(FACTS).map_err(failed)?, "journal")?.unwrap_or_default();
         let bytes = journal::read(&**blocks, journal.as_ref())?;
         let writes = Records { number, rest: &bytes }.joined();
-        change(&txn, writes.iter().try_fold(None, |last, write| write_one(&txn, write, last))?)?;
+        let last = writes.iter().try_fold(None, |last, write| write_one(&txn, write, last))?;
+        change(&txn, last)?;
         let number = number + 1;
         set(&mut txn.open_table(FACTS).map_err(failed)?, "journal", Some(&number))?;
         txn.commit().map_err(failed)?;
@@ -296,7 +302,10 @@ fn load_snapshot(txn: &ReadTransaction) -> Result<State, DiskError> {
     let rows = table.iter().map_err(failed)?;
     let rows = rows.map_while(|row| row.map_err(|e| problem = Some(failed(e))).ok());
     let state = State::from_parts(rows.map(|(_, part)| Bytes::copy_from_slice(part.value())));
-    problem.map_or_else(|| state.ok_or(DiskError::Unknown("the snapshot")), Err)
+    if let Some(problem) = problem {
+        return Err(problem);
+    }
+    state.ok_or(DiskError::Unknown("the snapshot"))
 }
 
 fn missing(what: &str) -> DiskError {
@@ -322,7 +331,8 @@ fn set<T: Serialize>(
     Ok(())
 }
 
-/// `last` is the index of the last entry, if it is known. Returns the new one.
+/// Applies one write to the database. `last` is the index of the last log entry, if it is known,
+/// which saves the search for entries to overwrite. Returns that index after the write.
 fn write_one(
     txn: &WriteTransaction,
     write: &Write,
@@ -348,7 +358,8 @@ fn write_one(
     if let Some((_, state)) = snapshot {
         txn.delete_table(SNAPSHOT).map_err(failed)?;
         let mut parts = txn.open_table(SNAPSHOT).map_err(failed)?;
-        let (mut count, mut written) = (0, Ok(()));
+        let mut count = 0;
+        let mut written = Ok(());
         state.to_parts(PART_BYTES, |part, _| {
             written = parts.insert(count, &*part).map(drop).map_err(failed);
             count += 1;
@@ -363,7 +374,9 @@ fn write_one(
     if let Some(base) = base {
         log.retain_in(..=base.index, |_, _| false).map_err(failed)?;
     }
-    if let Some(first) = entries.first().filter(|e| last.is_none_or(|last| e.at.index <= last)) {
+    if let Some(first) = entries.first()
+        && last.is_none_or(|last| first.at.index <= last)
+    {
         log.retain_in(first.at.index.., |_, _| false).map_err(failed)?;
     }
     for entry in entries {

@@ -13,13 +13,13 @@ pub(crate) fn decode_start<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8
     postcard::take_from_bytes(bytes).ok()
 }
 
-/// Decodes a value. What follows it belongs to a later version.
+/// Decodes a value. Trailing bytes are ignored, because a later version may have appended fields.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     decode_start(bytes).map(|(value, _)| value)
 }
 
-/// Decodes a value of which all servers must understand everything. Otherwise, their states would
-/// differ.
+/// Decodes a value, and refuses trailing bytes. Use it for log entries: a server that ignored a
+/// newer field would diverge from the others.
 pub(crate) fn decode_all<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     decode_start(bytes).filter(|(_, rest)| rest.is_empty()).map(|(value, _)| value)
 }

@@ -22,7 +22,7 @@ use crate::{
     versions::RELEASED,
 };
 
-/// The kinds of values, and since which protocol version members know them.
+/// The recorded encodings of each release, with the protocol version that has introduced them.
 const KINDS: [(&str, u8); 6] = [
     (include_str!("formats/0.2.0.txt"), RELEASED),
     (include_str!("formats/0.3.0.txt"), 3),
@@ -31,8 +31,8 @@ const KINDS: [(&str, u8); 6] = [
     (include_str!("formats/0.6.0.txt"), 6),
     (include_str!("formats/next.txt"), 7),
 ];
-/// Lines that are not about the store.
-/// `net-tokio/agent/src/rpc/message/tests.rs` compares them.
+/// Prefixes of the recorded lines whose types are outside this crate.
+/// `net-tokio/agent/src/rpc/message/tests.rs` checks those.
 const ELSEWHERE: [&str; 11] = [
     "Message",
     "Asked",
@@ -48,7 +48,7 @@ const ELSEWHERE: [&str; 11] = [
 ];
 const FILE: &[u8] = include_bytes!("formats/0.2.0.redb.gz");
 
-/// The kept lines about the store, with their protocol versions.
+/// The recorded lines about the store's types, each with its protocol version.
 fn kept() -> impl Iterator<Item = (&'static str, u8)> {
     let all = KINDS.iter().flat_map(|(lines, since)| lines.lines().map(|line| (line, *since)));
     all.filter(|(line, _)| !ELSEWHERE.iter().any(|start| line.starts_with(start)))
@@ -61,11 +61,11 @@ fn line<T: Serialize + Debug>(kind: &str, value: &T) -> String {
     format!("{kind} {name} {}", hex(&encode(value)))
 }
 
-/// Compares all values with the kept lines.
+/// Compares the encodings of example values with the lines recorded in `formats/*.txt`.
 #[derive(Default)]
 struct Check {
     seen: usize,
-    /// Lines that are not kept.
+    /// The lines of values whose encoding is not recorded yet.
     new: Vec<String>,
 }
 
@@ -82,7 +82,7 @@ impl Check {
             }
             let bytes = encode(value);
             assert_eq!(decode::<T>(&bytes).as_ref(), Some(value));
-            // A later version may add something.
+            // Trailing bytes must not change the result, because a later version may append fields.
             let longer = [&bytes[..], b"more"].concat();
             assert_eq!(decode_start::<T>(&longer), decode(&bytes).map(|v| (v, &b"more"[..])));
         }
@@ -91,8 +91,9 @@ impl Check {
     }
 }
 
-/// The number of an enum's variant is the first byte of its encoding. Zeros are a valid value of
-/// each type that follows it.
+/// Asserts that `values` has every variant of an enum. The variants are found by decoding each
+/// possible first byte, which is the variant's number, followed by zeros, which are valid for every
+/// payload.
 fn check_all_kinds_are_there<T: Serialize + DeserializeOwned>(kind: &str, values: &[T]) {
     let is_known = |n: u8| {
         let mut bytes = [0; 512];
@@ -122,7 +123,8 @@ fn every_kind_is_encoded_as_in_earlier_versions() {
 
 fn check_since<T: Serialize + Debug>(kind: &str, values: &[T], since: impl Fn(&T) -> u8) {
     for value in values {
-        let (line, since) = (line(kind, value), since(value));
+        let line = line(kind, value);
+        let since = since(value);
         let known = kept().find(|(l, _)| *l == line).map(|(_, since)| since);
         assert_eq!(Some(since), known, "{line}: since which version is it known?");
     }
@@ -136,8 +138,8 @@ fn a_new_kind_says_since_when_members_know_it() {
     check_since("Query", &values::queries(), Query::since);
     check_since("Request", &values::requests(), Request::since);
     check_since("Verb", &values::verbs(), Verb::since);
-    // Of these, all members know all. The first new one needs a method `since`, which is asked
-    // before it is written or sent.
+    // These two types have no `since` method, because all releases know all their variants. A new
+    // variant needs one, which must be checked before it is written or sent.
     check_since("ServerChange", &values::changes(), |_| RELEASED);
     check_since("Body", &values::bodies(), |_| RELEASED);
 }
@@ -149,7 +151,7 @@ fn commands_and_snapshots_begin_with_the_version_of_their_format() {
         assert_eq!(bytes, [&[1][..], &encode(&command)].concat());
         let bytes = Bytes::from(bytes);
         assert_eq!(Command::from_bytes(&bytes), Some(command));
-        // If a server skipped a field, its state would differ from that of the others.
+        // Trailing bytes are refused: a server that skipped a field would diverge from the others.
         assert_eq!(Command::from_bytes(&[&bytes[..], &[0]].concat().into()), None);
     }
     let mut state = values::state();
@@ -157,7 +159,7 @@ fn commands_and_snapshots_begin_with_the_version_of_their_format() {
     assert_eq!(bytes, [&[1][..], &encode(&state)].concat());
     assert_eq!(State::from_bytes(&[&bytes[..], &[0]].concat()), None);
     assert_eq!(State::from_bytes(&bytes).as_ref(), Some(&state));
-    // What the cluster keeps for itself follows in a second format.
+    // A state with internal records is written in format 2.
     let mut full = state.clone();
     let op = Op { key: "a".into(), verb: Verb::Set("secret".into(), 0) };
     full.apply(100, Command::Own(vec![op]));
@@ -173,14 +175,15 @@ fn commands_and_snapshots_begin_with_the_version_of_their_format() {
             let read = State::from_parts(parts(size).into_iter());
             assert_eq!(read.as_ref().map(State::to_bytes).as_ref(), Some(&bytes));
             let contents = State::contents(parts(size).into_iter()).unwrap();
-            let (keys, sessions) = (state.keys().len(), state.sessions().iter().len());
+            let keys = state.keys().len();
+            let sessions = state.sessions().iter().len();
             assert_eq!(contents, Contents { keys, sessions });
         }
         assert_eq!(State::from_bytes(&bytes[7..]), None);
     }
 }
 
-/// The kept encodings of a type.
+/// The encodings of a type that are recorded in `formats/*.txt`.
 fn kept_bytes(kind: &str) -> impl Iterator<Item = Vec<u8>> {
     kept().filter(move |(line, _)| line.split(' ').next() == Some(kind)).map(|(line, _)| {
         let digits = line.rsplit(' ').next().unwrap();
@@ -191,7 +194,7 @@ fn kept_bytes(kind: &str) -> impl Iterator<Item = Vec<u8>> {
 
 #[test]
 fn an_import_and_a_snapshot_of_version_0_5_0_are_read() {
-    // Fences are valid only during a live migration.
+    // Leave out the fences, because an import with one is refused outside a live migration.
     let records = kept_bytes("Record").filter(|r| !matches!(decode(r), Some(Record::Fence(_))));
     let part = [128].into_iter().chain(records.flatten()).collect();
     let mut imported = State::default();

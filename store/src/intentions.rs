@@ -44,31 +44,33 @@ pub struct Intention {
     pub source: String,
     /// The service that it connects to, or [`ALL`].
     pub destination: String,
-    /// Whether it may.
+    /// Whether the connection is allowed or denied.
     pub allows: bool,
     /// What the rule is for.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// What clients keep with it.
+    /// Free-form metadata from the client (`Meta`).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub meta: BTreeMap<String, String>,
-    /// Consul keeps an address and a port for clients, and does not use them.
+    /// `DefaultAddr`. As in Consul, it is stored for clients and has no effect.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub address: String,
-    /// See `address`.
+    /// `DefaultPort`. As in Consul, it is stored for clients and has no effect.
     #[serde(skip_serializing_if = "is_zero")]
     pub port: u64,
-    /// Its place among the sources of its config entry, from 1. 0: it was written alone.
+    /// The position among the sources of its config entry, from 1. 0 if it was written as a single
+    /// intention, or has its own `meta`.
     #[serde(skip_serializing_if = "is_zero")]
     pub position: u64,
     /// When it was created, in milliseconds since 1970.
     pub created: u64,
     /// When it was changed last, in milliseconds since 1970.
     pub updated: u64,
-    /// The index of the log at which it was created. Only agents have it here.
+    /// The log index at which the intention was created. It is filled in only in the copy for
+    /// agents.
     #[serde(skip_serializing_if = "is_zero")]
     pub create_index: u64,
-    /// That of the last change.
+    /// The log index of the last change. It is filled in only in the copy for agents.
     #[serde(skip_serializing_if = "is_zero")]
     pub modify_index: u64,
 }
@@ -80,14 +82,15 @@ fn is_zero(number: &u64) -> bool {
 /// A side of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// The one that connects.
+    /// The service that opens the connection.
     Source,
-    /// The other one.
+    /// The service that accepts the connection.
     Destination,
 }
 
 impl Intention {
-    /// A number from 5 to 9. The rule with the highest one counts.
+    /// Consul's precedence of the intention, from 5 to 9. Of several matching intentions, the
+    /// highest wins.
     pub fn precedence(&self) -> u8 {
         match (self.destination == ALL, self.source == ALL) {
             (false, false) => 9,
@@ -102,14 +105,15 @@ impl Intention {
         if self.allows { "allow" } else { "deny" }
     }
 
-    /// The rule in the words of Consul.
+    /// Formats the intention as Consul does in its messages.
     pub fn shown(&self) -> String {
         let Self { source, destination, id, .. } = self;
-        let (action, rank) = (self.action().to_uppercase(), self.precedence());
+        let action = self.action().to_uppercase();
+        let rank = self.precedence();
         format!("{action} default/{source} => default/{destination} (ID: {id}, Precedence: {rank})")
     }
 
-    /// A name on one side. The rule is about it, or about all.
+    /// Whether this side of the intention matches the service `name`, exactly or by wildcard.
     pub fn is_about(&self, side: Side, name: &str) -> bool {
         let own = match side {
             Side::Source => &self.source,
@@ -144,7 +148,7 @@ impl Intention {
     }
 }
 
-/// All rules. Agents have many of them, so both orders share the content.
+/// All intentions, indexed by ID and by names. Both indexes share each intention, to save memory.
 #[derive(Clone, Debug, Default)]
 pub struct Intentions {
     by_id: BTreeSet<ById>,
@@ -166,19 +170,20 @@ impl Ord for ById {
     }
 }
 
-/// In the order of destinations and sources. Letter case does not count.
+/// An intention that sorts by destination and then by source, ignoring letter case.
 #[derive(Clone, Debug)]
 struct ByNames(Arc<Intention>);
 
 impl Ord for ByNames {
     fn cmp(&self, other: &Self) -> Ordering {
-        let (a, b) = (&self.0, &other.0);
+        let a = &self.0;
+        let b = &other.0;
         let by_source = || names::order(&a.source, &b.source);
         names::order(&a.destination, &b.destination).then_with(by_source)
     }
 }
 
-/// Follows the order of a type.
+/// Implements `PartialOrd`, `PartialEq` and `Eq` in terms of a type's `Ord`.
 macro_rules! compares {
     ($($name:ident)+) => {$(
         impl PartialOrd for $name {
@@ -201,7 +206,7 @@ impl Intentions {
     /// Adds, replaces or removes the rule with this ID.
     pub(crate) fn set(&mut self, id: &str, rule: Option<Intention>) {
         if let Some(ById(old)) = self.by_id.take(id) {
-            // Another one may have taken its place.
+            // Keep the entry in `by_names` if another intention has taken these names meanwhile.
             let names = ByNames(old);
             if self.by_names.get(&names).is_some_and(|rule| rule.0.id == id) {
                 self.by_names.remove(&names);
@@ -220,8 +225,12 @@ impl Intentions {
 
     /// The rule with exactly these names.
     pub fn exact(&self, source: &str, destination: &str) -> Option<&Intention> {
-        let (source, destination) = (source.to_owned(), destination.to_owned());
-        let names = ByNames(Arc::new(Intention { source, destination, ..Intention::default() }));
+        let wanted = Intention {
+            source: source.to_owned(),
+            destination: destination.to_owned(),
+            ..Intention::default()
+        };
+        let names = ByNames(Arc::new(wanted));
         self.by_names.get(&names).map(|rule| &*rule.0)
     }
 
@@ -239,13 +248,13 @@ impl Intentions {
         later.take_while(move |rule| names::same(&rule.destination, destination))
     }
 
-    /// All rules as they are now.
+    /// All intentions, in an iterator that does not borrow `self` and ignores later changes.
     pub(crate) fn shared(&self) -> impl Iterator<Item = Arc<Intention>> + use<> {
         let all: Vec<Arc<Intention>> = self.by_id.iter().map(|rule| Arc::clone(&rule.0)).collect();
         all.into_iter()
     }
 
-    /// All rules in the order in which they count.
+    /// All intentions, highest precedence first.
     pub fn iter(&self) -> impl Iterator<Item = &Intention> {
         let mut all: Vec<&Intention> = self.by_id.iter().map(|rule| &*rule.0).collect();
         all.sort_by_key(|rule| (Reverse(rule.precedence()), &rule.source, &rule.destination));
@@ -263,7 +272,8 @@ mod tests {
         (rule.destination.to_ascii_lowercase(), rule.source.to_ascii_lowercase())
     }
 
-    /// The rules one after the other, without a table.
+    /// The reference implementation: decides a connection by a linear search through all
+    /// intentions.
     fn slow(all: &[Intention], source: &str, destination: &str) -> Option<bool> {
         let is = |own: &str, name: &str| own == "*" || own.eq_ignore_ascii_case(name);
         let fitting =
@@ -295,12 +305,14 @@ mod tests {
             source in "[abc]",
             destination in "[abcB]",
         ) {
-            let (mut fast, mut all) = (Intentions::default(), Vec::<Intention>::new());
+            let mut fast = Intentions::default();
+            let mut all = Vec::<Intention>::new();
             for (id, source, destination, allows, is_deleted) in changes {
                 let id = id.to_string();
                 let rule = Intention { id, source, destination, allows, ..Intention::default() };
                 all.retain(|known| known.id != rule.id);
-                // Two rules never have the same names.
+                // The leader never stores two intentions with the same names, so treat a duplicate
+                // as a deletion.
                 if is_deleted || all.iter().any(|known| names(known) == names(&rule)) {
                     fast.set(&rule.id, None);
                 } else {

@@ -18,23 +18,28 @@
 //! - [`archive`] is the format of saved snapshots.
 //! - [`access`] says who may do what.
 //! - [`state`] says what an entry of the log does. It is all that clients can see.
-//! - [`prepared`] has stored questions for the instances of services.
+//! - [`prepared`] has the prepared queries.
 //! - [`authority`] signs certificates for services.
 //! - [`intentions`] say which service may connect to which.
 //! - [`mesh`] has the settings of config entries and upstreams.
 //! - `shape` has the types of what records keep as JSON.
 //! - [`addresses`] has the virtual addresses of services.
 //! - [`pairs`] are the services that were seen to connect to each other.
-//! - [`login`] gives tokens to those who have one of another system.
+//! - [`login`] has the auth methods.
 //! - [`text`] reads what people and programs write: HCL, JSON, durations and filters.
 //! - [`names`] says when two names of services or nodes are the same.
 //! - [`limits`] has the limits that several kinds of input share.
 //! - `encoding` encodes what is stored or sent.
 //! - `debug` leaves out what is secret or long.
-//! - [`versions`] says which members know something new.
+//! - [`versions`] has the protocol versions in which features were added.
 //!
 //! Nothing here has sockets, clocks or threads, so the simulator can run it. No type of `raft` or
 //! `redb` leaves this package.
+//!
+//! Three terms recur. The *driver* is the caller that does the IO: the agent or the simulator. The
+//! cluster's *own* or *internal* records, such as tokens and CAs, are in a second table beside the
+//! KV keys. A server's *Raft ID* is the number under which it votes, which unlike its node ID
+//! changes whenever it rejoins with an empty disk.
 #![forbid(unsafe_code)]
 
 pub mod access;

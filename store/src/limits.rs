@@ -42,7 +42,7 @@ pub enum LimitError {
 /// Checks the length of a text. `what` names it in the error.
 ///
 /// # Errors
-/// It has more than `limit` bytes.
+/// Fails if the text has more than `limit` bytes.
 pub fn check_length(what: &'static str, text: &str, limit: usize) -> Result<(), LimitError> {
     match text.len() {
         bytes if bytes > limit => Err(LimitError::TooLong { what, bytes, limit }),
@@ -53,7 +53,7 @@ pub fn check_length(what: &'static str, text: &str, limit: usize) -> Result<(), 
 /// Checks the length of a list of failover datacenters. `what` names it in the error.
 ///
 /// # Errors
-/// It has too many.
+/// Fails if `count` exceeds [`MAX_FAILOVER_DATACENTERS`].
 pub fn check_failover(what: &'static str, count: usize) -> Result<(), LimitError> {
     if count > MAX_FAILOVER_DATACENTERS {
         return Err(LimitError::TooManyDatacenters(what, count));
@@ -64,7 +64,7 @@ pub fn check_failover(what: &'static str, count: usize) -> Result<(), LimitError
 /// Checks the DNS names and IP addresses of a certificate.
 ///
 /// # Errors
-/// One of them is too long, or all of them together are.
+/// Fails if one name is too long, or all names together are.
 pub fn check_certificate_names(names: &[String]) -> Result<(), LimitError> {
     let check = |name: &String| check_length("a name in the certificate", name, MAX_DNS_NAME_BYTES);
     names.iter().try_for_each(check)?;

@@ -58,13 +58,15 @@ fn pack(value: &Value, out: &mut Vec<u8>) {
     }
 }
 
-/// The entries for these records. They must include all policies and roles, which decide whether a
-/// token or a binding rule can be taken over.
+/// Converts ACL records from Consul's API into quorate's internal records. `records` must include
+/// all policies and roles, because they decide whether a token or binding rule can be imported.
 ///
 /// # Errors
-/// As [`consul::convert`].
+/// Fails if a record is malformed or exceeds a limit.
 pub fn convert(records: &[(AclKind, Value)]) -> io::Result<(BTreeMap<Key, Bytes>, Report)> {
-    let (mut state, mut parts, mut entries) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let mut state = Vec::new();
+    let mut parts = Vec::new();
+    let mut entries = BTreeMap::new();
     pack(&json!({"LastIndex": 1}), &mut state);
     for (kind, record) in records {
         state.push(*kind as u8);
@@ -72,7 +74,8 @@ pub fn convert(records: &[(AclKind, Value)]) -> io::Result<(BTreeMap<Key, Bytes>
         for name in ["CreateTime", "ExpirationTime"] {
             if let Some(time) = record[name].as_str() {
                 let time: jiff::Timestamp = time.parse().map_err(io::Error::other)?;
-                // The year 1 means that it is not set.
+                // Go's zero time, in the year 1, means "not set". It is negative here, and becomes
+                // null.
                 record[name] = json!(u64::try_from(time.as_millisecond()).ok());
             }
         }

@@ -20,7 +20,7 @@ use serde_json::Value;
 pub use config::ClaimError;
 pub use config::{Config, Jwt, KeySource, Kubernetes};
 
-/// A way to log in.
+/// An ACL auth method: how the bearer tokens of another system are verified for a login.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Method {
@@ -34,17 +34,18 @@ pub struct Method {
     pub(crate) lifetime: u64,
     /// `local`, `global`, or nothing, which means `local`.
     pub(crate) locality: String,
-    /// The name of its tokens, with variables. Empty: they have no name.
+    /// `TokenNameFormat`: a template for the names of the tokens that logins create. Empty: they
+    /// have no name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) name_format: String,
-    /// As an operator has written it, see [`Method::config`].
+    /// The `Config` object as the operator has written it. [`Method::config`] parses it.
     pub(crate) config: Value,
 }
 
-// Without the configuration, which can contain a secret.
+// `Debug` omits the configuration, which can contain a secret.
 shows!(Method { name });
 
-/// What the driver has to find out.
+/// A bearer token that the leader's driver has to verify with an auth method.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Question {
     /// The login method.
@@ -53,19 +54,19 @@ pub struct Question {
     pub bearer: Option<String>,
 }
 
-// Without the token.
+// `Debug` omits the bearer token.
 shows!(Question { method });
 
-/// What the driver has found out.
+/// The driver's confirmation that a bearer token is valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proof {
-    /// The method for which it counts.
+    /// The auth method with which the token was verified. If the method changes, the proof is void.
     pub method: Method,
-    /// Whose token it is.
+    /// The verified claims about the owner of the bearer token.
     pub identity: Identity,
 }
 
-/// What another system says about the owner of a token: an object of objects.
+/// The claims about the owner of a bearer token, in groups, such as `{"value": {"name": "web"}}`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity(pub(crate) Value);
 
@@ -89,10 +90,10 @@ pub(crate) enum BindNameError {
 }
 
 impl Method {
-    /// What the configuration means.
+    /// Parses the configuration of the auth method.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails with a message for the user if the configuration is invalid.
     #[deprecated(note = "only quorate's own crates need it")]
     pub fn config(&self) -> Result<Config, String> {
         Ok(self.parse_config()?)
@@ -103,12 +104,13 @@ impl Method {
         Config::parse(&self.kind, &self.config)
     }
 
-    /// What selectors can ask for.
+    /// The fields that the selectors of binding rules can use.
     pub(crate) fn fields(&self) -> &'static [Field] {
         if self.kind == "jwt" { JWT } else { KUBERNETES }
     }
 
-    /// Somebody about whom nothing is known but that all his properties have a value.
+    /// A placeholder identity with a value for every claim that this method maps. Names and
+    /// selectors are validated against it.
     pub(crate) fn anybody(&self) -> Identity {
         match self.parse_config() {
             Ok(Config::Jwt(jwt)) => jwt.anybody(),
@@ -116,23 +118,23 @@ impl Method {
         }
     }
 
-    /// Replaces the parts `${value.name}` of a text with what is known about somebody. As in
-    /// Consul, the values are in lower case, and what a token does not say is empty.
+    /// Replaces variables such as `${value.name}` in `text` with the claims of a login. As in
+    /// Consul, values become lower case, and a missing claim is empty.
     ///
     /// # Errors
-    /// The method has no such name, or a `}` is missing.
-    pub(crate) fn fill(&self, text: &str, somebody: &Identity) -> Result<String, BindNameError> {
+    /// Fails if the auth method maps no claim to a variable, or a `}` is missing.
+    pub(crate) fn fill(&self, text: &str, identity: &Identity) -> Result<String, BindNameError> {
         let known = self.anybody();
-        interpolate(text, |name| Some(somebody.claim(&known, name)?.to_ascii_lowercase()))
+        interpolate(text, |name| Some(identity.claim(&known, name)?.to_ascii_lowercase()))
     }
 
     /// The name of the token that somebody gets, by `TokenNameFormat`.
-    pub(crate) fn token_name(&self, somebody: &Identity) -> Result<String, BindNameError> {
+    pub(crate) fn token_name(&self, identity: &Identity) -> Result<String, BindNameError> {
         let known = self.anybody();
         interpolate(&self.name_format, |name| match name {
             "auth_method_name" => Some(self.name.clone()),
             "auth_method_type" => Some(self.kind.clone()),
-            _ => somebody.claim(&known, name).map(str::to_owned),
+            _ => identity.claim(&known, name).map(str::to_owned),
         })
     }
 }
@@ -162,13 +164,14 @@ impl Identity {
         }))
     }
 
-    /// The value of a variable, which is empty if it is missing. `None`: even `known` lacks it.
+    /// The value of the variable `name`, or an empty text if this identity lacks it. `None` if the
+    /// variable does not exist in `known`, which has all that the auth method defines.
     fn claim(&self, known: &Self, name: &str) -> Option<&str> {
         known.value(name)?;
         Some(self.value(name).unwrap_or_default())
     }
 
-    /// The value of `value.name`.
+    /// The value of a variable of the form `GROUP.NAME`, such as `value.name`.
     fn value(&self, name: &str) -> Option<&str> {
         let (group, name) = name.split_once('.')?;
         self.0.get(group)?.get(name)?.as_str()
@@ -182,7 +185,7 @@ mod tests {
     #[test]
     fn names_are_made_of_what_is_known() {
         let method = Method { kind: "kubernetes".into(), ..Method::default() };
-        let somebody = Identity::of_account("shop", "web", "7");
+        let identity = Identity::of_account("shop", "web", "7");
         for (text, want) in [
             ("a", Ok("a")),
             ("k8s-${serviceaccount.name}", Ok("k8s-web")),
@@ -192,7 +195,7 @@ mod tests {
             ("${serviceaccount}", Err("unknown variable accessed: serviceaccount")),
             ("${serviceaccount.name", Err("a '${' has no '}'")),
         ] {
-            let filled = method.fill(text, &somebody).map_err(|e| e.to_string());
+            let filled = method.fill(text, &identity).map_err(|e| e.to_string());
             assert_eq!(filled.as_deref().map_err(String::as_str), want, "{text}");
         }
     }

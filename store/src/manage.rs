@@ -1,8 +1,10 @@
-//! What operators change through the server that leads: tokens, policies, and how servers replace
-//! each other.
+//! Management requests, which only the leader answers: ACLs, the service mesh, prepared queries,
+//! enrollment, migration and Autopilot.
 //!
-//! `plan` is a pure function of the state. It says what to answer, or what to write first. If
-//! another write comes in between, the server calls it again.
+//! `plan` is a pure function of the state. It says what to answer, or what to write first. The
+//! state does not contain writes that are proposed but not applied yet, so a plan guards its writes
+//! with check-and-set conditions. If another write comes in between, a condition fails, and the
+//! server plans the request again.
 //!
 //! A module uses only those below it in this list:
 //!
@@ -10,15 +12,15 @@
 //! - `route` says what the columns of that table mean.
 //! - `primary` copies tokens, policies and roles to other datacenters.
 //! - `host` enrolls hosts.
-//! - `invitation` has the invitations for that.
+//! - `invitation` has the invitations with which hosts enroll.
 //! - `key_rotation` lets one rotation of the gossip key run at a time.
-//! - `login` gives a token to somebody who has one of another system.
-//! - `method` says which systems these are.
-//! - `binding` says what those may do who log in.
-//! - `suggest` makes policies from what programs do.
-//! - `pair` keeps which services connect to each other.
+//! - `login` exchanges a bearer token of another system for an ACL token.
+//! - `method` has the auth methods.
+//! - `binding` has the binding rules of auth methods.
+//! - `suggest` derives policies from observed accesses.
+//! - `pair` records which services connect to each other.
 //! - `legacy_acl` has tokens as Consul before version 1.4 had them.
-//! - `token` has those of today.
+//! - `token` has the current token API.
 //! - `role` gives a name to several policies.
 //! - `grants` is common to tokens and roles.
 //! - `policy` has policies, and `template` shows the templated ones.
@@ -26,19 +28,19 @@
 //! - `host_record` owns the tokens and the policy of a host.
 //! - `host_policy` writes the rules of that policy.
 //! - `query` has prepared queries.
-//! - `config` has documents about services, such as all rules for one.
+//! - `config` has the config entries.
 //! - `intention` has the rules for who may connect to whom.
 //! - `ca` signs certificates for services.
-//! - `address` gives them virtual addresses.
+//! - `address` gives services virtual IPs.
 //! - `acme` has the accounts of ACME clients.
 //! - `external` writes and lists external nodes.
 //! - `agent_ca` restores the CAs of agents.
 //! - `migration` starts and ends a live migration from Consul.
 //! - `names` keeps names unique.
-//! - `autopilot` has how servers replace each other.
+//! - `autopilot` has the Autopilot configuration.
 //! - `limits` refuses records that are too large, or too many.
 //! - `operation` encodes the typed requests of agents.
-//! - `request` has what operators ask for, and what can follow from it.
+//! - `request` has the types of requests, plans and responses.
 
 mod acme;
 mod address;
@@ -94,7 +96,7 @@ pub use route::{Right, Route};
 pub use routes::ROUTES;
 pub(crate) use routes::{finish, handed_over, plan};
 
-/// The typed operations, and the columns of the tables.
+/// The typed operations that agents send to the leader, and the types of a [`Route`]'s fields.
 #[doc(hidden)]
 pub mod ops {
     pub use super::routes::*;

@@ -56,7 +56,7 @@ pub const ENTRY_LISTS: &[&str] = &["sources", "overrides", "paths"];
 enum Shape {
     Text,
     Flag,
-    /// A whole number up to this one.
+    /// A whole number from 0 to the given maximum.
     Number(u64),
     /// A duration, which is kept in nanoseconds.
     Time,
@@ -70,11 +70,12 @@ enum Shape {
     Opaque,
     /// One of these words.
     Choice(&'static [&'static str]),
-    /// The first word. The second one needs the feature.
+    /// A choice of two words. The first is accepted, and the second is refused because it needs the
+    /// missing feature.
     Either(&'static str, &'static str, Unsupported),
     /// A namespace or a partition.
     Namespace,
-    /// Every value that says something needs the feature.
+    /// A setting of a missing feature. Only an empty value is accepted.
     Needs(Unsupported),
     Object(Settings),
     List(Settings),
@@ -102,10 +103,11 @@ const EXPOSED_PATH: Settings = Settings(&[&[
 const ENTRY: &[(&str, Shape)] =
     &[("Meta", Pairs), ("Namespace", Namespace), ("Partition", Namespace)];
 
-/// What both kinds of defaults have.
+/// The settings that `service-defaults` and `proxy-defaults` share.
 const DEFAULTS: &[(&str, Shape)] = &[
     ("Mode", Either("direct", "transparent", Unsupported::TransparentProxy)),
-    // They count only in the mode `transparent`.
+    // These settings can be accepted, because they matter only in the mode `transparent`, which is
+    // refused.
     (
         "TransparentProxy",
         Object(Settings(&[&[("OutboundListenerPort", PORT), ("DialedDirectly", Flag)]])),
@@ -215,7 +217,7 @@ impl Settings {
     /// empty at the top. Values stay as they are, so that clients read what they have written.
     ///
     /// # Errors
-    /// The first setting that is unknown, has a wrong value, or needs a missing feature.
+    /// Fails at the first setting that is unknown, has a wrong value, or needs a missing feature.
     #[deprecated(note = "only quorate's own crates need it")]
     pub fn read(self, path: &str, given: Map<String, Value>) -> Result<Map<String, Value>, String> {
         Ok(self.decode(path, given)?)
@@ -240,7 +242,8 @@ impl Settings {
                         return Err(format!("{place} is set twice").into());
                     }
                 }
-                // Clients send all fields that they know.
+                // Ignore an unknown field that is empty, because clients send every field that they
+                // know.
                 None if is_empty(&value) => {}
                 None => return Err(format!("invalid config key {place:?}: no such setting").into()),
             }
@@ -249,7 +252,8 @@ impl Settings {
     }
 }
 
-/// In JSON that was made of HCL, a block is a list with one object.
+/// Unwraps a list with one item, because that is how a block looks in JSON that was converted from
+/// HCL.
 fn block(field: Field<'_>) -> Field<'_> {
     let value = match field.value {
         Value::Array(mut items) if items.len() <= 1 => items.pop().unwrap_or_default(),
@@ -265,7 +269,7 @@ impl Shape {
         match self {
             Opaque => Ok(field.value),
             Flag => {
-                // Templates write flags and numbers as strings.
+                // Also accept a string, because templating tools write flags and numbers that way.
                 let written: Option<bool> = field.value.as_str().and_then(|text| text.parse().ok());
                 Ok(Value::from(if written.is_some() { written } else { field.flag()? }))
             }
@@ -281,7 +285,8 @@ impl Shape {
             }
             Pairs => {
                 let mut pairs = block(field).object()?;
-                // Files leave the quotes out, as in `version = 2`.
+                // Convert numbers and flags to strings, because files omit the quotes, as in
+                // `version = 2`.
                 for value in pairs.values_mut().filter(|v| v.is_number() || v.is_boolean()) {
                     *value = Value::String(value.to_string());
                 }

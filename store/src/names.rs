@@ -5,7 +5,8 @@
 
 use std::{borrow::Cow, cmp::Ordering};
 
-/// The end of the identity under which a host's other programs connect.
+/// The suffix of the mesh identity `NODE.node`, which the programs of a host have if they belong to
+/// no service.
 const HOST_SUFFIX: &str = ".node";
 
 /// The spelling under which a name is looked up.
@@ -32,7 +33,7 @@ pub fn order(a: &str, b: &str) -> Ordering {
     a.bytes().map(lower).cmp(b.bytes().map(lower))
 }
 
-/// The node whose identity `NODE.node` is. `None`: it is the name of a service.
+/// The node name in a mesh identity of the form `NODE.node`. `None` for the name of a service.
 pub fn host_of(identity: &str) -> Option<&str> {
     let (node, suffix) =
         identity.split_at_checked(identity.len().checked_sub(HOST_SUFFIX.len())?)?;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-/// Most pairs in a datacenter. Further ones are not kept until old ones expire.
+/// Maximum number of pairs in a datacenter. Further pairs are ignored until old ones expire.
 pub const MAX_PAIRS: usize = 10_000;
 #[doc(hidden)]
 pub const MOST: usize = MAX_PAIRS;
@@ -20,7 +20,7 @@ const DAY: u64 = 86_400;
 /// Longest name in bytes.
 const NAME_BYTES: usize = 256;
 
-/// What an agent tells the leader.
+/// A connection between two services, as an agent reports it to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Sighting {
@@ -36,21 +36,21 @@ pub struct Sighting {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Times {
-    /// With a connection that the rules allowed.
+    /// When a connection was seen that the intentions allowed.
     pub allowed: u64,
-    /// With one that they refused.
+    /// When a connection was seen that the intentions refused.
     pub refused: u64,
 }
 
 impl Times {
-    /// The same without what has expired at this second.
+    /// These times as of `now`: one that is more than [`DAYS`] days old becomes 0.
     #[must_use]
     pub fn at(self, now: u64) -> Self {
         let kept = |then: u64| if now.saturating_sub(then) > DAYS * DAY { 0 } else { then };
         Self { allowed: kept(self.allowed), refused: kept(self.refused) }
     }
 
-    /// The same after a connection at this second.
+    /// These times after a connection at `now`. Each time changes at most once per day.
     #[must_use]
     pub(crate) const fn with(mut self, is_refused: bool, now: u64) -> Self {
         let then = if is_refused { &mut self.refused } else { &mut self.allowed };
@@ -73,11 +73,12 @@ pub struct Pair<'a> {
     pub source: &'a str,
     /// The service that it connects to, in lower case.
     pub destination: &'a str,
-    /// When.
+    /// When allowed and refused connections were last seen.
     pub times: Times,
 }
 
-/// Whether a text can be one end of a pair. A rule with it is about this name only.
+/// Whether a text is valid as a service name in a pair. Wildcards are not, so an intention that is
+/// made from a pair affects only that service.
 pub fn is_name(text: &str) -> bool {
     (1..=NAME_BYTES).contains(&text.len()) && !text.contains(|c: char| c == '*' || c.is_control())
 }
@@ -101,7 +102,7 @@ impl Pairs {
         };
     }
 
-    /// What the log has, by the names there. It stays as it is now, whatever follows.
+    /// A copy of all pairs, including expired ones, with the IDs under which they are stored.
     pub(crate) fn stored(&self) -> impl Iterator<Item = (String, Times)> + use<> {
         let all = self.0.clone().into_iter();
         all.map(|((source, destination), times)| (id(&source, &destination), times))
@@ -115,12 +116,12 @@ impl Pairs {
         })
     }
 
-    /// The pairs that count at this second, sorted by source and destination.
+    /// The pairs that have not expired at `now`, sorted by source and destination.
     pub fn iter(&self, now: u64) -> impl Iterator<Item = Pair<'_>> {
         self.all(now).filter(|pair| !pair.times.is_empty())
     }
 
-    /// The others.
+    /// The pairs that have expired at `now`.
     pub(crate) fn expired(&self, now: u64) -> impl Iterator<Item = Pair<'_>> {
         self.all(now).filter(|pair| pair.times.is_empty())
     }
@@ -130,10 +131,10 @@ impl Pairs {
         MAX_PAIRS.saturating_sub(self.iter(now).count())
     }
 
-    /// The pairs that change if all this was seen at this second, with their new times.
+    /// The pairs that the sightings `seen` at `now` would add or change, with their new times.
     pub fn changes<'a>(&self, seen: &'a [Sighting], now: u64) -> Vec<Pair<'a>> {
         let mut changed = BTreeMap::<(&str, &str), Times>::new();
-        // Counted only if it is needed: most pairs are known.
+        // Count the free room lazily, because that visits all pairs and only new pairs need it.
         let mut room = None;
         for one in seen.iter().filter(|one| is_name(&one.source) && is_name(&one.destination)) {
             let names = (one.source.as_str(), one.destination.as_str());
@@ -160,7 +161,7 @@ mod tests {
 
     const NOON: u64 = 20_000 * DAY + DAY / 2;
 
-    /// Returns the number of writes.
+    /// Records a connection from `source` to `db`, and returns the number of pairs that it changes.
     fn see(pairs: &mut Pairs, source: &str, is_refused: bool, now: u64) -> usize {
         let seen = [Sighting { source: source.into(), destination: "db".into(), is_refused }];
         let changes = pairs.changes(&seen, now);

@@ -1,5 +1,5 @@
-//! Prepared queries: stored questions for the instances of a service. Everybody can ask them by
-//! name, over HTTP and DNS.
+//! Prepared queries: stored lookups of the instances of a service, which clients execute by name or
+//! ID over HTTP and DNS.
 //!
 //! A template answers for all names that begin like its own. In its texts, `${name.full}`,
 //! `${name.prefix}`, `${name.suffix}` and `${match(1)}` stand for parts of the name that was asked
@@ -35,32 +35,32 @@ pub struct Prepared {
     /// A UUID.
     #[serde(rename = "ID")]
     pub id: String,
-    /// Letter case does not count.
+    /// The name by which clients execute the query. It is case-insensitive.
     pub name: String,
-    /// The query ends with this session. Empty: it stays.
+    /// The ID of a session at whose end the query is deleted, or empty.
     pub session: String,
-    /// Whoever asks may do what this token may do. Servers have the secret, agents the accessor.
-    /// Empty: the token of the client counts.
+    /// The token with whose permissions the query runs: its secret on servers, and its accessor on
+    /// agents. If it is empty, the client's token is used.
     pub token: String,
     /// Whether the query is a template.
     pub template: Template,
-    /// What it asks for.
+    /// Which service instances the query returns.
     pub service: Wanted,
     /// Settings for DNS.
     #[serde(rename = "DNS")]
     pub dns: Dns,
 }
 
-/// How a query answers for several names.
+/// The settings of a query template, which answers for all names with a prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Template {
-    /// `name_prefix_match`. Empty: it answers only for its own name.
+    /// `name_prefix_match`, or empty if the query is not a template.
     #[serde(rename = "Type")]
     pub kind: String,
-    /// Takes the name apart, for `match(N)`.
+    /// A regular expression for the requested name. `${match(N)}` inserts its groups.
     pub regexp: String,
-    /// Whether tags that are empty for a name do not count.
+    /// Whether to drop tags that are empty after the template is filled in.
     pub remove_empty_tags: bool,
 }
 
@@ -70,22 +70,23 @@ pub struct Template {
 pub struct Wanted {
     /// The name of the service.
     pub service: String,
-    /// Who answers if there is none here.
+    /// The datacenters to try if this one has no healthy instance.
     pub failover: Failover,
     /// Whether instances with warnings are left out.
     pub only_passing: bool,
-    /// Checks that do not count.
+    /// The IDs of health checks whose status is ignored.
     #[serde(rename = "IgnoreCheckIDs")]
     pub ignore_check_ids: Option<Vec<String>>,
-    /// The instances next to this node come first. `_agent` is the one that was asked.
+    /// The instances nearest to this node come first. `_agent` means the agent that got the
+    /// request.
     pub near: String,
-    /// Tags that an instance has. Those with `!` in front are tags that it does not have.
+    /// Tags that an instance must have. A tag that begins with `!` must be absent.
     pub tags: Option<Vec<String>>,
-    /// Metadata of the node.
+    /// Metadata that the instance's node must have.
     pub node_meta: Option<BTreeMap<String, String>>,
-    /// Metadata of the instance.
+    /// Metadata that the instance must have.
     pub service_meta: Option<BTreeMap<String, String>>,
-    /// Whether only proxies count. There are none.
+    /// Consul's `Connect` flag, which asks for the service's mesh endpoints.
     pub connect: bool,
 }
 
@@ -95,9 +96,9 @@ pub struct Wanted {
 pub struct Failover {
     /// Number of the nearest datacenters that are asked first.
     pub nearest_n: u32,
-    /// Those that follow, in this order.
+    /// The datacenters to try after the nearest ones, in this order.
     pub datacenters: Option<Vec<String>>,
-    /// The same, as newer clients write it.
+    /// Further datacenters to try, in the form that newer clients send instead of `datacenters`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub targets: Vec<FailoverTarget>,
 }
@@ -106,7 +107,7 @@ pub struct Failover {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct FailoverTarget {
-    /// Its name.
+    /// The name of the datacenter.
     pub datacenter: String,
 }
 
@@ -114,7 +115,7 @@ pub struct FailoverTarget {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Dns {
-    /// How long others may remember the answer, such as `10s`. Empty: as for the service.
+    /// The TTL of DNS answers, such as `10s`. Empty: the TTL that is configured for the service.
     #[serde(rename = "TTL")]
     pub ttl: String,
 }
@@ -123,11 +124,11 @@ pub struct Dns {
 #[derive(Debug)]
 pub(crate) struct Pattern {
     regex: Regex,
-    /// Its memory.
+    /// An estimate of the compiled expression's memory.
     bytes: usize,
 }
 
-// Without the token.
+// `Debug` omits the token.
 shows!(Prepared { id, name });
 
 impl Failover {
@@ -139,28 +140,32 @@ impl Failover {
 }
 
 impl Prepared {
-    /// Whether it answers for several names.
+    /// Whether the query is a template, which answers for all names that begin with its own.
     pub const fn is_template(&self) -> bool {
         !self.template.kind.is_empty()
     }
 
-    /// The part of its name that rights are about. `None`: whoever knows its ID may use it.
+    /// The name that ACL rules for queries match. `None` for an unnamed query, which anybody may
+    /// use who knows its ID.
     pub(crate) fn ruled_name(&self) -> Option<&str> {
-        (self.is_template() || !self.name.is_empty()).then_some(self.name.as_str())
+        if self.name.is_empty() && !self.is_template() { None } else { Some(&self.name) }
     }
 
-    /// Its name in lower case, which is unique.
+    /// The key under which the query's name is unique: the name in lower case. `None` for an
+    /// unnamed query.
     pub(crate) fn place(&self) -> Option<String> {
         self.ruled_name().map(str::to_ascii_lowercase)
     }
 
     pub(crate) fn pattern(&self, mut budget: Budget) -> Result<Option<Pattern>, PatternError> {
-        let text = Some(&self.template.regexp).filter(|text| !text.is_empty());
-        let regex = text.map(|text| budget.compile(text)).transpose()?;
-        Ok(regex.map(|regex| Pattern { regex, bytes: budget.used() }))
+        if self.template.regexp.is_empty() {
+            return Ok(None);
+        }
+        let regex = budget.compile(&self.template.regexp)?;
+        Ok(Some(Pattern { regex, bytes: budget.used() }))
     }
 
-    /// What a template asks for if somebody uses this name.
+    /// The query that results from filling in this template for the requested `name`.
     pub(crate) fn filled(
         &self,
         name: &str,
@@ -199,7 +204,8 @@ impl Prepared {
     }
 }
 
-/// Replaces the expressions in all texts of a value. `place`: for messages.
+/// Replaces the `${...}` expressions in all strings of a value. `place` is the value's path, for
+/// error messages.
 fn fill<'a>(
     value: &mut Value,
     place: &str,
@@ -227,7 +233,8 @@ fn expand<'a>(
     place: &str,
     read: &impl Fn(&str) -> Option<&'a str>,
 ) -> Result<String, TemplateError> {
-    let (mut all, mut rest) = (String::new(), text);
+    let mut all = String::new();
+    let mut rest = text;
     while let Some((head, tail)) = rest.split_once("${") {
         if let Some(head) = head.strip_suffix('$') {
             all.extend([head, "${"]);
@@ -267,19 +274,19 @@ pub(crate) enum TemplateError {
     Json(#[from] serde_json::Error),
 }
 
-/// Why nobody answers.
+/// Why a prepared query cannot be executed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotPrepared {
-    /// Clients know the text.
+    /// No query has this name or ID. The text is Consul's, because clients match on it.
     #[error("Query not found")]
     Unknown,
-    /// This agent has not received them yet.
+    /// This agent has not received the prepared queries from a server yet.
     #[error("this agent has not received the prepared queries from a server yet; see its log")]
     NoCopy,
-    /// It has an ID, but the texts need a name.
+    /// A template was requested by its ID, but can only be filled in for a name.
     #[error("this query is a template; use a name that begins with {0:?} instead of its ID")]
     Template(String),
-    /// An older or newer version has accepted it.
+    /// The template cannot be filled in, for example because another version has stored it.
     #[error("the query cannot be used: {0}")]
     Wrong(String),
 }
@@ -311,9 +318,11 @@ impl Queries {
         }
         if let Some(new) = new {
             self.places.extend(new.place().map(|place| (place, id.to_owned())));
-            self.endings.extend((!new.is_template()).then(|| reversed(&new.name)));
+            if !new.is_template() {
+                self.endings.insert(reversed(&new.name));
+            }
             let has_room = self.pattern_bytes < PATTERN_CACHE_BYTES;
-            let pattern = has_room.then(|| new.pattern(Budget::STORED).ok()?).flatten();
+            let pattern = if has_room { new.pattern(Budget::STORED).ok().flatten() } else { None };
             self.pattern_bytes += bytes(&pattern);
             self.all.insert(id.to_owned(), (new, pattern));
         }
@@ -323,18 +332,18 @@ impl Queries {
         self.all.values().map(|(query, _)| query)
     }
 
-    /// The ID of the query in this place.
+    /// The ID of the query with this lower-case name.
     pub(crate) fn at(&self, place: &str) -> Option<&str> {
         self.places.get(place).map(String::as_str)
     }
 
-    /// Whether a query ends with this session.
+    /// Whether any query is bound to this session.
     #[doc(hidden)]
     pub fn is_bound_to(&self, session: &str) -> bool {
         self.iter().any(|query| query.session.eq_ignore_ascii_case(session))
     }
 
-    /// Whether names of queries end with a dot and this name.
+    /// Whether the name of any query ends with `.NAME`, so that `name` is a parent of it in DNS.
     #[must_use]
     pub fn has_below(&self, name: &str) -> bool {
         let end = reversed(name) + ".";
@@ -344,7 +353,7 @@ impl Queries {
     /// The query with an ID or a name. Of several templates, the one with the longest name counts.
     ///
     /// # Errors
-    /// [`NotPrepared`] says why there is none.
+    /// Fails if no query matches, or if a template is requested by its ID or cannot be filled in.
     pub fn find(&self, name: &str) -> Result<Prepared, NotPrepared> {
         let lower = name.to_ascii_lowercase();
         if let Some((query, _)) = self.all.get(&lower) {

@@ -14,10 +14,11 @@
 //! - `leader` has the regular work of a leader: it ends sessions and lock delays, and adds and
 //!   removes servers, as `autopilot` says.
 //!
-//! **Which server is it?** A server has a number in the log, and votes under it. It must never vote
-//! again with a disk that has forgotten something. So each start has a [`Start`] that the others
-//! remember, and a server takes part only after the others have confirmed that its disk is
-//! the newest one. If it is not, or if the server was removed, it begins anew with an empty log.
+//! **Lost and restored disks.** A server votes under its Raft ID. Raft is safe only if a server
+//! never forgets a vote or an acknowledged entry, but disks get replaced or restored from backups.
+//! So each start of a server has a [`Start`] that the others remember, and the server takes part
+//! only after they have confirmed that its disk is the newest one with its Raft ID. If the disk is
+//! older, or if the server was removed, it joins again with an empty log and a new Raft ID.
 
 mod autopilot;
 mod clock;
@@ -53,7 +54,7 @@ use leader::Leader;
 use log::Log;
 use ready::InFlight;
 use requests::{Proposals, Reads};
-use transfer::{Incoming, Transfer};
+use transfer::{Incoming, SentSnapshot, Transfer};
 
 pub use autopilot::Autopilot;
 pub(crate) use clock::MIN_STEP_MS;
@@ -70,14 +71,14 @@ pub use requests::{Ack, Refusal, Reply, Ticket};
 pub const TICK: Duration = Duration::from_millis(50);
 /// Ticks between two heartbeats of the leader.
 const HEARTBEAT_TICKS: usize = 2;
-/// Ticks after which a server without a leader may call an election. Each election adds a random
-/// number of ticks below this one.
+/// The minimum election timeout, in ticks. The actual timeout is random, below twice this value.
 const ELECTION_TICKS: usize = 20;
 /// Ticks between two reviews of sessions and servers by the leader.
 const REVIEW_TICKS: u64 = 10;
-/// Ticks between two requests to be confirmed or to join.
+/// Ticks after which a server asks the others again to confirm its start, or to let it join.
 const JOIN_RETRY_TICKS: u64 = 4;
-/// Ticks after which the confirmation of a majority is enough.
+/// Ticks for which a starting server waits until all live voters have confirmed that its disk is
+/// current. Afterwards, a majority of the voters is enough.
 const CONFIRM_TICKS: u64 = 20;
 
 /// Sizes, and the seed of elections.
@@ -94,8 +95,9 @@ pub struct Settings {
     pub log_bytes: usize,
     /// Size of a part of a snapshot on the network, in bytes.
     pub part_bytes: usize,
-    /// Ticks after which a running server counts as started again. If an older copy of its disk is
-    /// restored, the others notice it.
+    /// Interval, in ticks, at which a running server increments its [`Start::number`]. This lets
+    /// the others notice a restored backup of its disk, even one that was taken since its last real
+    /// start.
     pub restart_ticks: u64,
     /// Ticks in which a new leader lets no key expire. Without a leader, nobody could renew one.
     pub expiry_ticks: u64,
@@ -123,34 +125,36 @@ pub struct Start {
     pub disk: u64,
     /// Number of starts with this file.
     pub number: u64,
-    /// A random number. It differs if a copy of the file was restored in between.
+    /// A random number. It tells apart two starts with the same `number`, which happen if a backup
+    /// of the file is restored.
     pub nonce: u64,
 }
 
-/// Names a log: by its cluster, and how often an operator has continued it after the loss of a
-/// majority.
+/// Identifies a Raft log. A cluster gets a new log each time an operator recovers it from a loss of
+/// quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogId {
     /// The cluster.
     pub cluster: ClusterId,
-    /// Number of recoveries, and a random number. The higher one counts.
+    /// The number of recoveries, and a random tie-breaker. A log with a higher pair replaces one
+    /// with a lower pair.
     pub recovery: (u32, u64),
 }
 
 /// What a server knows of itself, and tells the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The agent.
+    /// The node ID of the server's agent.
     pub node: NodeId,
-    /// Its number in the log. 0: it has none yet.
+    /// The server's Raft ID, or 0 until the leader has assigned one.
     pub id: u64,
-    /// Its log.
+    /// The Raft log that the server belongs to.
     pub log_id: LogId,
     /// The latest start.
     pub start: Start,
 }
 
-/// What membership says about a server.
+/// The status of a server according to gossip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
     /// It is alive.
@@ -168,8 +172,8 @@ pub enum Output {
     Send(NodeId, Box<Packet>),
     /// Write to disk, in the order of the outputs, and call [`Replica::written`] afterwards.
     Write(Box<Write>),
-    /// Write this to disk after the writes before it, but let none of the later ones wait for it.
-    /// Nothing depends on it: a newer one may replace it before it is finished.
+    /// Write this snapshot to disk after the earlier writes, without delaying later ones. Nothing
+    /// waits for it, so a newer snapshot may replace it before it is finished.
     Snapshot(Box<Snapshot>),
     /// Answer a request.
     Reply(Ticket, Reply),
@@ -183,15 +187,16 @@ pub enum Output {
 /// Why a replica is replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
-    /// The other servers have accepted it.
+    /// The leader has accepted this server's request to join, and has given it a Raft ID.
     Accepted,
-    /// The other servers have removed it, or its disk has forgotten something.
+    /// This server was removed from Raft, or its disk has lost data that it had acknowledged.
     Outdated,
-    /// An operator has told it to continue alone.
+    /// An operator has told this server to continue alone after a loss of quorum.
     Recovery,
 }
 
-/// When this server calls an election. The library would take a random number from the system.
+/// The election timeout. It is drawn from [`Settings::seed`], because the `raft` crate would use
+/// the system's randomness, and simulated runs could not be replayed.
 #[derive(Debug, Default)]
 struct Timeout {
     /// The term and role for which it was drawn.
@@ -204,25 +209,27 @@ struct Timeout {
 pub struct Replica {
     identity: Identity,
     settings: Settings,
-    /// `None` until the server has a number.
+    /// `None` until the server has a Raft ID.
     raft: Option<RawNode<Log>>,
     state: State,
     /// Ticks since the start.
     now: u64,
     clock: ExpiryClock,
     timeout: Timeout,
-    /// The latest start of each server, by number.
+    /// The latest known start of each server, by Raft ID.
     seen: BTreeMap<u64, Start>,
     has_new_starts: bool,
-    /// The agents of servers that have sent something, by number.
+    /// The node ID of each server that has sent a packet, by Raft ID. The state may not list the
+    /// server yet.
     senders: BTreeMap<u64, NodeId>,
-    /// When this server last heard from each of the others.
+    /// The tick of the latest packet from each other server, by Raft ID.
     heard: BTreeMap<u64, u64>,
     /// The highest index that another server has called committed.
     known_commit: u64,
     /// The highest commit index that a leader has named in a heartbeat. Version 0.6 names none.
     leader_commit: u64,
-    /// The servers that have confirmed this start.
+    /// The Raft IDs of the servers that have confirmed that this server has started with its newest
+    /// disk.
     confirmed_by: BTreeSet<u64>,
     is_confirmed: bool,
     presence: BTreeMap<NodeId, Presence>,
@@ -231,23 +238,25 @@ pub struct Replica {
     /// The term and the vote that were written last.
     written_vote: (u64, u64),
     in_flight: VecDeque<InFlight>,
-    /// When the last write was finished, or the first one that is not was begun.
+    /// The tick since which the disk has made no progress: when it last finished a write, or got
+    /// one while it was idle.
     written_at: u64,
     next_token: u64,
     proposals: Proposals,
     reads: Reads,
-    /// Only while this server leads.
+    /// The leader's timers. `None` unless this server leads.
     leader: Option<Leader>,
     transfers: BTreeMap<u64, Transfer>,
-    /// For each follower that is catching up: the index of its snapshot, and its size in bytes.
-    catching_up: BTreeMap<u64, (u64, usize)>,
+    /// The followers that have been sent a snapshot and still lag, by Raft ID.
+    catching_up: BTreeMap<u64, SentSnapshot>,
     incoming: Option<Incoming>,
-    /// The state that a snapshot contains, until the library installs it.
+    /// The state from a received snapshot, until the `raft` crate asks for it to be installed.
     received: Option<State>,
     /// Number of log bytes after which a snapshot is taken.
     snapshot_after: usize,
-    /// Whether the disk may not know yet that something is committed. A restarted server needs it.
-    must_keep: bool,
+    /// Whether the commit index has to be written, because an entry was applied that this server
+    /// needs right after a restart. See `write_commit_index`.
+    must_write_commit: bool,
     /// The servers that vote, as far as the disk knows.
     kept_voters: Vec<NodeId>,
     outputs: VecDeque<Output>,
@@ -292,7 +301,7 @@ impl Replica {
             catching_up: BTreeMap::new(),
             incoming: None,
             received: None,
-            must_keep: false,
+            must_write_commit: false,
             kept_voters: Vec::new(),
             snapshot_after,
             outputs: VecDeque::new(),
@@ -301,7 +310,7 @@ impl Replica {
         };
         replica.clock.start_after(replica.last().index);
         replica.settle();
-        // The servers may have changed since the snapshot.
+        // Apply the committed entries first: they may have changed the voters since the snapshot.
         replica.proceed();
         replica.kept_voters = replica.state.servers().voting_nodes();
         replica.confirm();
@@ -314,7 +323,8 @@ impl Replica {
         self.tick_with(Some(&|session, _| (health(session), None)));
     }
 
-    /// The same with anchors. `None`: nothing is known about the health of sessions.
+    /// Like [`Replica::tick`], but `judge` also gets the anchor of each session. Without a judge,
+    /// the health of sessions is unknown.
     pub(crate) fn tick_with(&mut self, judge: Option<Judge<'_>>) {
         if self.has_stopped {
             return;
@@ -344,22 +354,22 @@ impl Replica {
         self.review(judge);
     }
 
-    /// What membership says about all servers. If the leader has failed, the others elect a new one
-    /// without waiting for the timeout.
+    /// Sets the status of the servers according to gossip. If the leader has failed, an election is
+    /// called without waiting for the election timeout.
     pub fn set_presence(&mut self, presence: BTreeMap<NodeId, Presence>) {
         let leader = self.leader();
         let was_alive = leader.is_some_and(|l| self.presence.get(&l) != Some(&Presence::Failed));
         self.presence = presence;
         if was_alive && leader.is_some_and(|l| self.is_gone(&l)) {
-            self.hasten();
+            self.hasten_election();
         }
     }
 
-    /// The newest protocol version that each server speaks, with this one. Without it, nothing is
-    /// written that version 0.2.0 does not know.
+    /// Sets the newest protocol version of each server, including this one. Until this is called,
+    /// only commands that version 0.2.0 knows are written.
     pub fn set_versions(&mut self, versions: BTreeMap<NodeId, u8>) {
         let before = std::mem::replace(&mut self.versions, versions);
-        // Membership forgets a server that was replaced before the log does.
+        // Gossip forgets a replaced server before Raft removes it, so keep its last known version.
         for (_, server) in self.state.servers().iter() {
             if let Some(version) = before.get(&server.node) {
                 self.versions.entry(server.node).or_insert(*version);
@@ -367,7 +377,8 @@ impl Replica {
         }
     }
 
-    /// The servers that do not know what the log may contain from this protocol version on.
+    /// The servers whose protocol version is older than `since`. They could not apply a command
+    /// that needs this version.
     pub(crate) fn outdated(&self, since: u8) -> Vec<NodeId> {
         if since <= RELEASED {
             return Vec::new();
@@ -375,7 +386,9 @@ impl Replica {
         let in_log = self.state.servers().iter().map(|(_, s)| s.node);
         let alive = self.presence.iter().filter(|(_, p)| **p == Presence::Alive);
         let all: BTreeSet<NodeId> = in_log.chain(alive.map(|(id, _)| *id)).collect();
-        // A new server has never met its predecessor. It may still write what the log has already.
+        // A new server never learns the version of the server that it replaces. An unknown version
+        // is taken to be the one that the existing records need, so that more of them can be
+        // written.
         let has = |start: &str| self.state.own().tree(start).next().is_some();
         let needed = || crate::state::own::needed_version(has);
         let is_outdated =
@@ -406,13 +419,13 @@ impl Replica {
         &self.state
     }
 
-    /// The servers whose votes this one would count after a crash. One that was removed has to stay
-    /// as long as it is among them.
+    /// The voters according to this server's disk, which it would count after a crash. A removed
+    /// server must keep running while it is among them, because its vote may still be needed.
     pub fn kept_voters(&self) -> &[NodeId] {
         &self.kept_voters
     }
 
-    /// What this server knows of itself.
+    /// This server's node ID, Raft ID, log and latest start.
     pub const fn identity(&self) -> &Identity {
         &self.identity
     }
@@ -428,19 +441,19 @@ impl Replica {
         self.is_leader() && self.raft.as_ref().is_some_and(|r| r.raft.commit_to_current_term())
     }
 
-    /// The current term. 0 if the server has no number yet.
+    /// The current term. 0 if the server has no Raft ID yet.
     pub fn term(&self) -> u64 {
         self.raft.as_ref().map_or(0, |r| r.raft.term)
     }
 
-    /// The place of the last entry in this server's log, whether it is committed or not.
+    /// The term and index of the last entry in this server's log, committed or not.
     pub fn last(&self) -> Position {
         let Some(raft) = &self.raft else { return Position::default() };
         let log = &raft.raft.raft_log;
         Position { index: log.last_index(), term: log.last_term() }
     }
 
-    /// The place of the last entry that is on this server's disk.
+    /// The term and index of the last entry that is on this server's disk.
     pub fn on_disk(&self) -> Position {
         let Some(raft) = &self.raft else { return Position::default() };
         let log = &raft.raft.raft_log;
@@ -462,7 +475,7 @@ impl Replica {
         matches!(self.presence.get(node), Some(Presence::Failed | Presence::Left))
     }
 
-    /// Whether this server's number was removed from the log.
+    /// Whether this server's Raft ID was removed from the Raft configuration.
     fn is_removed(&self) -> bool {
         self.state.servers().was_removed(self.identity.id)
     }
@@ -472,8 +485,9 @@ impl Replica {
         listed.or_else(|| self.senders.get(&id).copied())
     }
 
-    /// Sets the election timeout for the current term and role. Call it after each input to the
-    /// library, which replaces the timeout by a random one.
+    /// Sets the election timeout for the current term and role, and reacts if they have changed.
+    /// Call this after each input to the `raft` crate, which may replace the timeout by one from
+    /// the system's randomness.
     fn settle(&mut self) {
         let Some(raft) = &mut self.raft else { return };
         let now = (raft.raft.term, raft.raft.state);
@@ -484,7 +498,7 @@ impl Replica {
             let mut h = SipHasher13::new_with_keys(self.settings.seed, self.identity.id);
             h.write_u64(self.identity.start.number);
             h.write_u64(self.timeout.draws);
-            // The remainder is below `ELECTION_TICKS`.
+            // The cast loses nothing, because the remainder is below `ELECTION_TICKS`.
             self.timeout.ticks = ELECTION_TICKS + (h.finish() % ELECTION_TICKS as u64) as usize;
         }
         raft.raft.set_randomized_election_timeout(self.timeout.ticks);
@@ -493,13 +507,16 @@ impl Replica {
         }
     }
 
-    /// Calls an election soon. The living voters take turns, so that one of them wins at once.
-    fn hasten(&mut self) {
+    /// Lets the election timeout expire soon. The delays of the live voters are staggered by Raft
+    /// ID, which avoids a split vote.
+    fn hasten_election(&mut self) {
         let servers = self.state.servers();
         let alive = servers.iter().filter(|(_, s)| s.is_voter && !self.is_gone(&s.node));
         let rank = alive.take_while(|(id, _)| *id != self.identity.id).count();
-        let is_leader = self.is_leader();
-        let Some(raft) = self.raft.as_mut().filter(|_| !is_leader) else { return };
+        if self.is_leader() {
+            return;
+        }
+        let Some(raft) = &mut self.raft else { return };
         self.timeout.ticks = (ELECTION_TICKS + 2 + 3 * rank).min(2 * ELECTION_TICKS - 1);
         raft.raft.election_elapsed = ELECTION_TICKS;
         raft.raft.set_randomized_election_timeout(self.timeout.ticks);

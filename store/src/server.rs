@@ -7,7 +7,7 @@
 //!
 //! - `clients` answers requests. `waiting` has the queries that wait for a change.
 //! - `deduplicate` has writes that an agent sends again.
-//! - `access` says who may send them, and `acl_changes` has what it needs to know.
+//! - `access` checks the ACLs of requests, and `acl_changes` tracks the ACL records.
 //! - `quota` limits the size of all keys and sessions, `answer_size` what a transaction reads.
 //! - `request` has the requests and their answers.
 //! - `members` has what membership says, and why there may be no leader.
@@ -44,8 +44,8 @@ use crate::{
     access::{Caller, Who},
     manage::{Manage, ReplicationStatus, Then, is_removed_server},
     replica::{
-        Ack, Body, Health, Image, Judge, LogId, MIN_STEP_MS, Output as Wanted, Packet, Presence,
-        Replica, Settings, Snapshot, Ticket, Why, Write,
+        Ack, Body, Health, Image, Judge, LogId, MIN_STEP_MS, Output as ReplicaOutput, Packet,
+        Position, Presence, Replica, Settings, Snapshot, Ticket, Why, Write,
     },
     state::{Changes, Session, State},
 };
@@ -53,14 +53,16 @@ use acl_changes::AclChangeLog;
 use deduplicate::Attempts;
 use waiting::{Waiting, WaitingQueries};
 
-/// Ticks after which a new leader says that it leads, even if the former one has not caught up.
+/// Ticks after which a new leader announces itself, even if the former leader has not yet learned
+/// the outcome of its writes.
 const HANDOVER_TICKS: u64 = 20;
 /// Ticks without a leader after which that is reported.
 const LEADERLESS_TICKS: u64 = 40;
 /// Ticks after which an initial voter that nobody knows is no longer awaited. Also the time between
 /// two reports of the same problem.
 const UNKNOWN_VOTER_TICKS: u64 = 1200;
-/// Time for which a forward clock step may turn out to be a mistake, in milliseconds.
+/// Time after a forward step of the wall clock during which expired tokens are not deleted, in case
+/// the step is a mistake. In milliseconds.
 const STEP_GRACE_MS: u64 = 3_600_000;
 
 /// Something that the driver has to do.
@@ -70,9 +72,9 @@ pub enum Output<C> {
     Send(NodeId, Box<Packet>),
     /// Write to disk, in the order of the outputs, and call [`Server::written`] afterwards.
     Write(Box<Write>),
-    /// Write this to disk after the writes before it, but let none of the later ones wait for it. A
-    /// newer one may replace it before it is finished, and so does a write that
-    /// [replaces the state](Write::replaces_state).
+    /// Write this snapshot to disk after the earlier writes, without delaying later ones. A newer
+    /// snapshot may cancel it before it is finished, and a write that
+    /// [replaces the state](Write::replaces_state) must cancel it.
     Snapshot(Box<Snapshot>),
     /// Answer a client.
     Reply(C, Response),
@@ -98,34 +100,44 @@ pub enum Event {
     Left,
     /// The server has stopped, because a newer version of quorate has written the log.
     TooOld,
-    /// Access control cannot be turned on, because these servers do not know it.
+    /// ACLs cannot be enabled, because these servers are too old to support them.
     Outdated(Vec<NodeId>),
 }
 
 /// A request that waits for the replica.
 #[derive(Debug)]
 enum Pending<C> {
-    /// With the one whose rights limit what the answer shows.
+    /// A write, with the caller's permissions, by which its results are filtered.
     Write(C, Who),
     Renew(C),
     Read(Waiting<C>),
-    /// A request that may be refused, before the newest tokens are known.
-    Judge(C, Box<Call>),
-    /// A write that an agent sends again, before it is known whether it was carried out.
+    /// A request whose ACL check waits until this server is sure to have the latest tokens.
+    Authorize(C, Box<Call>),
+    /// A retried write that waits until the log is applied, which shows whether an earlier attempt
+    /// has succeeded.
     Repeat(C, Box<Call>),
-    /// What an operator wants, before it is known what follows from it.
+    /// A management request that waits for an up-to-date state before it is planned.
     Plan(C, Caller, Box<Manage>),
-    /// The write for it, and the answer.
+    /// A management request whose write is proposed. [`Then`] says how to answer once it is
+    /// applied.
     Manage(C, Caller, Box<Manage>, Then),
 }
 
-/// What the server is doing.
-enum Part {
+/// The lifecycle of the server's replica.
+enum Lifecycle {
     /// It has no replica: it waits for the initial voters, or it has stopped.
     None,
     /// A replica starts with this image as soon as this write is on disk.
     Starting(u64, Box<Image>),
     Running(Box<Replica>),
+}
+
+/// The previous leader, while it may still owe answers to writes.
+#[derive(Clone, Copy)]
+struct FormerLeader {
+    node: NodeId,
+    /// The tick at which the new leader stops waiting for it.
+    until: u64,
 }
 
 /// A server of the store.
@@ -135,10 +147,11 @@ pub struct Server<C> {
     draws: u64,
     members: Members,
     obstacle: Option<Obstacle>,
-    part: Part,
-    /// Names the last write.
+    lifecycle: Lifecycle,
+    /// The token of the latest disk write.
     last_write: u64,
-    /// The last write before those of the current replica. It counts its own from 1 on.
+    /// The token of the last write before the current replica started. Each replica numbers its
+    /// writes from 1, so this is added to its tokens.
     earlier_writes: u64,
     /// Why the disk cannot be used.
     problem: Option<String>,
@@ -146,20 +159,20 @@ pub struct Server<C> {
     last_ticket: u64,
     waiting: WaitingQueries<C>,
     attempts: Attempts,
-    /// Those that need a lock which is free in a moment.
+    /// Requests for a lock whose lock delay is about to end. They are retried on each tick.
     postponed: Vec<(Call, C)>,
     is_leaving: bool,
-    /// The term in which it was first told to stop or to leave.
+    /// The term in which this server was first told to stop or to leave.
     stops_since: Option<u64>,
     has_stopped: bool,
-    /// Whether it has continued alone, and has not led since.
+    /// Whether this server has recovered from a loss of quorum, and still has to raise the floor of
+    /// fencing tokens.
     is_recovering: bool,
     /// Whether this server has no data, and waits for one that may have it.
     awaits_data: bool,
     ticks: u64,
     reported_leader: Option<NodeId>,
-    /// The server that led before this one, and until which tick it may answer earlier writes.
-    former: Option<(NodeId, u64)>,
+    former: Option<FormerLeader>,
     /// Why there is no leader, as it was reported last.
     reported_obstacle: Option<Obstacle>,
     /// Ticks without a leader.
@@ -168,19 +181,19 @@ pub struct Server<C> {
     changes: Changes,
     control: Control,
     ledger: AclChangeLog,
-    /// The latest term in which this server leads, and an index from that time. Its state has all
-    /// earlier tokens once it has reached it.
-    led_from: (u64, u64),
+    /// The latest term in which this server has served as leader, and an early commit index of that
+    /// term. Once that index is applied, the state has all writes of earlier leaders.
+    led_from: Position,
     /// The time by the clock of this host, in milliseconds since 1970.
     clock: u64,
     /// The monotonic clock of this host, in milliseconds.
     monotonic: u64,
     /// Until this monotonic time, expired tokens are refused but not deleted.
     keeps_tokens_until: u64,
-    /// The index with which an operator lets the first token be created again.
+    /// The reset index that an operator has written to a file, to allow another ACL bootstrap.
     reset: Option<u64>,
-    /// How the copy of the tokens of another datacenter is.
-    copying: ReplicationStatus,
+    /// The status of ACL replication from the primary datacenter.
+    replication: ReplicationStatus,
     outputs: VecDeque<Output<C>>,
 }
 
@@ -199,7 +212,7 @@ impl<C> Server<C> {
             draws: 0,
             obstacle: members.obstacle(),
             members,
-            part: Part::None,
+            lifecycle: Lifecycle::None,
             last_write: 0,
             earlier_writes: 0,
             problem: None,
@@ -221,12 +234,12 @@ impl<C> Server<C> {
             changes: Changes::default(),
             control: Control::default(),
             ledger: AclChangeLog::default(),
-            led_from: (0, 0),
+            led_from: Position::default(),
             clock: 0,
             monotonic: 0,
             keeps_tokens_until: 0,
             reset: None,
-            copying: ReplicationStatus::default(),
+            replication: ReplicationStatus::default(),
             outputs: VecDeque::new(),
         };
         if let Some(image) = image {
@@ -242,8 +255,8 @@ impl<C> Server<C> {
 
     /// The replica, if it runs.
     pub fn replica(&self) -> Option<&Replica> {
-        match &self.part {
-            Part::Running(replica) => Some(replica),
+        match &self.lifecycle {
+            Lifecycle::Running(replica) => Some(replica),
             _ => None,
         }
     }
@@ -253,19 +266,19 @@ impl<C> Server<C> {
     }
 
     fn running(&mut self) -> Option<&mut Replica> {
-        match &mut self.part {
-            Part::Running(replica) => Some(replica),
+        match &mut self.lifecycle {
+            Lifecycle::Running(replica) => Some(replica),
             _ => None,
         }
     }
 
-    /// What this server can confirm to the leader. Ask again after each [`Server::poll`], before a
-    /// packet is sent.
+    /// The [`Ack`] to attach to reads that are forwarded to the leader. Fetch it again after each
+    /// [`Server::poll`] and before sending a packet, because the term may have changed.
     pub fn ack(&self) -> Option<Ack> {
         self.replica().and_then(Replica::ack)
     }
 
-    /// Membership says something else.
+    /// Updates what gossip says about the servers.
     pub fn set_members(&mut self, members: Members) {
         self.obstacle = members.obstacle();
         self.members = members;
@@ -275,7 +288,8 @@ impl<C> Server<C> {
     fn tell_presence(&mut self) {
         let local = self.members.local;
         let others = self.members.all.iter().filter(|(id, _)| **id != local);
-        // A voter that has started again as a client does not come back as it is.
+        // A voter that has restarted as a client agent no longer runs Raft, so it counts as having
+        // left.
         let presence = |m: &Member| if m.is_server { m.presence } else { Presence::Left };
         let presence = others.map(|(id, m)| (*id, presence(m))).collect();
         let versions = self.members.all.iter().map(|(id, m)| (*id, m.protocol)).collect();
@@ -285,7 +299,7 @@ impl<C> Server<C> {
         }
     }
 
-    /// Why nothing can be written now, or `None` if the disk works.
+    /// Sets the error that currently prevents disk writes, or `None` if the disk works.
     pub fn set_problem(&mut self, problem: Option<String>) {
         self.problem = problem;
     }
@@ -298,7 +312,8 @@ impl<C> Server<C> {
         if is_step && wall > expected {
             self.keeps_tokens_until = monotonic.saturating_add(STEP_GRACE_MS);
         }
-        (self.clock, self.monotonic) = (wall, monotonic);
+        self.clock = wall;
+        self.monotonic = monotonic;
         is_step.then(|| wall.wrapping_sub(expected).cast_signed())
     }
 
@@ -306,7 +321,7 @@ impl<C> Server<C> {
     pub fn receive(&mut self, packet: Packet) {
         let is_removed = |state| is_removed_server(state, &self.ledger.acls, packet.from.node);
         let is_refused = packet.body == Body::Join && self.state().is_some_and(is_removed);
-        if let Some(replica) = self.running().filter(|_| !is_refused) {
+        if !is_refused && let Some(replica) = self.running() {
             replica.receive(packet);
         }
     }
@@ -316,14 +331,17 @@ impl<C> Server<C> {
         self.tick_with(Some(&|session, _| (health(session), None)));
     }
 
-    /// The same with anchors. `None`: nothing is known about the health of sessions.
+    /// Like [`Server::tick`], but `judge` also gets the anchor of each session. Without a judge,
+    /// the health of sessions is unknown.
     #[doc(hidden)]
     pub fn tick_with(&mut self, judge: Option<Judge<'_>>) {
         self.ticks += 1;
-        if matches!(self.part, Part::None) && !self.has_stopped {
+        if matches!(self.lifecycle, Lifecycle::None) && !self.has_stopped {
             self.first_start();
         }
-        let (has_problem, wall, monotonic) = (self.problem.is_some(), self.clock, self.monotonic);
+        let has_problem = self.problem.is_some();
+        let wall = self.clock;
+        let monotonic = self.monotonic;
         let is_cut_off = self.obstacle.is_some();
         if let Some(replica) = self.running() {
             if is_cut_off {
@@ -333,8 +351,9 @@ impl<C> Server<C> {
                 replica.disk_failed();
             }
             replica.set_clocks(wall, monotonic);
-            // The other voters do not share such a view of the nodes.
-            replica.tick_with(judge.filter(|_| !is_cut_off));
+            // A server that is cut off from gossip sees healthy nodes as failed, and must not end
+            // their sessions.
+            replica.tick_with(if is_cut_off { None } else { judge });
             replica.expire_keys();
             self.finish_recovery();
             for (call, client) in std::mem::take(&mut self.postponed) {
@@ -342,54 +361,78 @@ impl<C> Server<C> {
             }
             self.report_leader();
             self.review_access();
-            self.take_over();
+            self.await_former_leader();
         }
         self.announce();
     }
 
-    /// Starts for the first time, once the initial voters are known.
+    /// Starts a server without data, once the initial voters are known.
+    ///
+    /// An empty disk means either a new cluster or a lost file. Initial voters that have lost their
+    /// files must not bootstrap an empty store while another server may still have the data, so
+    /// they wait for that server. All other servers start without a Raft ID and ask to join.
     fn first_start(&mut self) {
         let Some((cluster, voters)) = self.members.first.clone() else { return };
         let log_id = LogId { cluster, recovery: (0, 0) };
-        let (local, disk) = (self.members.local, self.random() | 1);
-        let first = Image::of_first_voter(local, log_id, disk, &voters);
-        // The only initial voter would elect itself, although others may have the data by now.
-        let mut heirs = self.members.others_with_data(self.ticks < UNKNOWN_VOTER_TICKS);
-        heirs.retain(|_| voters.len() == 1);
+        let local = self.members.local;
+        let disk = self.random() | 1;
+        // A sole initial voter would elect itself, although servers that joined later may have the
+        // data.
+        let heirs = if voters.len() == 1 {
+            self.members.others_with_data(self.ticks < UNKNOWN_VOTER_TICKS)
+        } else {
+            Vec::new()
+        };
         let is_led = self.members.leader().is_some_and(|id| heirs.contains(&id));
-        let first = first.filter(|_| self.members.is_first && !is_led);
-        // If there is a leader, it tells this server to join.
-        self.awaits_data = first.is_some()
-            && (self.awaits_voter(&heirs)
-                || !heirs.is_empty()
-                || !self.members.has_leader() && self.awaits_voter(&voters));
+        let first = if self.members.is_first && !is_led {
+            Image::of_first_voter(local, log_id, disk, &voters)
+        } else {
+            None
+        };
+        self.awaits_data = first.is_some() && self.must_await_data(&voters, &heirs);
         if !self.awaits_data {
             self.begin(first.unwrap_or_else(|| Image::empty(local, log_id, disk)), true);
         }
     }
 
-    /// Whether an initial voter is missing. If others have lost their files, it may be the only one
-    /// that has the data. Without it, they would begin an empty store.
+    /// Whether an initial voter without data has to wait. `heirs` are the other servers that may
+    /// have the data of a cluster with a sole initial voter.
+    fn must_await_data(&mut self, voters: &[NodeId], heirs: &[NodeId]) -> bool {
+        if !heirs.is_empty() {
+            // The result does not matter here, but the call reports a failed server to the
+            // operator.
+            self.awaits_voter(heirs);
+            return true;
+        }
+        // With a leader, starting is safe: if this server has lost its data, the leader tells it to
+        // rejoin.
+        !self.members.has_leader() && self.awaits_voter(voters)
+    }
+
+    /// Whether one of `voters` has failed or has not appeared yet. It may be the only server that
+    /// still has the data. A failed one is reported to the operator once a minute.
     fn awaits_voter(&mut self, voters: &[NodeId]) -> bool {
         let missing = voters.iter().find(|id| match self.members.all.get(*id) {
             Some(member) => member.presence == Presence::Failed,
             None => self.ticks < UNKNOWN_VOTER_TICKS,
         });
         let failed = missing.filter(|id| self.members.all.contains_key(*id));
-        if let Some(id) = failed.filter(|_| self.ticks % UNKNOWN_VOTER_TICKS == LEADERLESS_TICKS) {
+        let is_report_due = self.ticks % UNKNOWN_VOTER_TICKS == LEADERLESS_TICKS;
+        if is_report_due && let Some(id) = failed {
             self.report(Event::Awaits(*id));
         }
         missing.is_some()
     }
 
-    /// Starts a replica with this image. A new one is written first.
+    /// Records a new start on disk, after which a replica starts with `image`. If `is_new`, the
+    /// image itself is written first.
     fn begin(&mut self, mut image: Image, is_new: bool) {
         let start = image.start(self.random());
         if is_new {
             self.write(image.to_write());
         }
         self.write(start);
-        self.part = Part::Starting(self.last_write, Box::new(image));
+        self.lifecycle = Lifecycle::Starting(self.last_write, Box::new(image));
     }
 
     fn write(&mut self, mut write: Write) {
@@ -401,19 +444,21 @@ impl<C> Server<C> {
     /// All writes up to the one with this token are on disk.
     pub fn written(&mut self, token: u64) {
         debug_assert!(token <= self.last_write, "{token} was not written yet");
-        match std::mem::replace(&mut self.part, Part::None) {
-            Part::Starting(last, image) if last <= token => {
+        match std::mem::replace(&mut self.lifecycle, Lifecycle::None) {
+            Lifecycle::Starting(last, image) if last <= token => {
                 self.earlier_writes = last;
                 let settings = Settings { seed: self.random(), ..self.settings };
-                self.part = Part::Running(Box::new(Replica::new(*image, settings)));
+                self.lifecycle = Lifecycle::Running(Box::new(Replica::new(*image, settings)));
                 self.tell_presence();
                 self.read_ledger();
             }
-            other => self.part = other,
+            other => self.lifecycle = other,
         }
         // The writes of an earlier replica do not matter to this one.
         let own = token.saturating_sub(self.earlier_writes);
-        if let Some(replica) = self.running().filter(|_| own > 0) {
+        if own > 0
+            && let Some(replica) = self.running()
+        {
             replica.written(own);
         }
     }
@@ -430,18 +475,18 @@ impl<C> Server<C> {
         self.outputs.pop_front()
     }
 
-    fn carry_out(&mut self, wanted: Wanted) {
+    fn carry_out(&mut self, wanted: ReplicaOutput) {
         let output = match wanted {
-            Wanted::Send(to, packet) => Output::Send(to, packet),
-            Wanted::Write(mut write) => {
+            ReplicaOutput::Send(to, packet) => Output::Send(to, packet),
+            ReplicaOutput::Write(mut write) => {
                 write.token += self.earlier_writes;
                 self.last_write = write.token;
                 Output::Write(write)
             }
-            Wanted::Snapshot(snapshot) => Output::Snapshot(snapshot),
-            Wanted::Reply(ticket, reply) => return self.on_reply(ticket, reply),
-            Wanted::Replace(image, why) => return self.replace(*image, why),
-            Wanted::TooOld => {
+            ReplicaOutput::Snapshot(snapshot) => Output::Snapshot(snapshot),
+            ReplicaOutput::Reply(ticket, reply) => return self.on_reply(ticket, reply),
+            ReplicaOutput::Replace(image, why) => return self.replace(*image, why),
+            ReplicaOutput::TooOld => {
                 self.stop();
                 Output::Report(Event::TooOld)
             }
@@ -454,15 +499,20 @@ impl<C> Server<C> {
         if self.is_leaving && why == Why::Outdated {
             return self.report(Event::Left);
         }
-        (self.has_stopped, self.is_recovering) = (false, why == Why::Recovery);
+        self.has_stopped = false;
+        self.is_recovering = why == Why::Recovery;
         self.report(Event::Replaced(why));
         self.begin(image, true);
     }
 
-    /// The lost servers may have given out further fencing tokens.
+    /// Raises the floor of fencing tokens once this server leads after a recovery, because the lost
+    /// servers may have given out tokens that it does not know.
     fn finish_recovery(&mut self) {
-        let (wall, is_due) = (self.clock, self.is_recovering);
-        if let Some(leader) = self.running().filter(|replica| is_due && replica.is_leader()) {
+        let wall = self.clock;
+        if self.is_recovering
+            && let Some(leader) = self.running()
+            && leader.is_leader()
+        {
             leader.skip_lost_tokens(wall);
             self.is_recovering = false;
         }
@@ -470,7 +520,7 @@ impl<C> Server<C> {
 
     /// Drops the replica. Its clients ask again, or learn that a write is in doubt.
     fn stop(&mut self) {
-        self.part = Part::None;
+        self.lifecycle = Lifecycle::None;
         self.has_stopped = true;
         self.requests.clear();
         self.postponed.clear();
@@ -486,11 +536,14 @@ impl<C> Server<C> {
     fn report_leader(&mut self) {
         let leader = self.replica().and_then(Replica::leader);
         self.leaderless = if leader.is_some() { 0 } else { self.leaderless + 1 };
-        if let Some(id) = leader.filter(|_| leader != self.reported_leader) {
+        if leader != self.reported_leader
+            && let Some(id) = leader
+        {
             let term = self.replica().map_or(0, Replica::term);
             self.report(Event::Elected(id, term));
             let former = std::mem::replace(&mut self.reported_leader, leader);
-            self.former = former.map(|former| (former, self.ticks + HANDOVER_TICKS));
+            self.former =
+                former.map(|node| FormerLeader { node, until: self.ticks + HANDOVER_TICKS });
         }
         if self.leaderless >= LEADERLESS_TICKS {
             if self.leaderless % UNKNOWN_VOTER_TICKS == LEADERLESS_TICKS
@@ -503,19 +556,20 @@ impl<C> Server<C> {
         }
     }
 
-    /// Looks whether the former leader can answer all writes that were sent to it. Agents stop
-    /// waiting for it when they hear of another leader, so this one says that it leads after that.
-    fn take_over(&mut self) {
-        let Some((former, end)) = self.former else { return };
+    /// Ends the wait for the former leader once it knows the outcome of its pending writes, has
+    /// failed, or takes too long. A new leader announces itself only after that, because agents
+    /// stop waiting for the former leader's answers when they hear of a new one.
+    fn await_former_leader(&mut self) {
+        let Some(FormerLeader { node: former, until }) = self.former else { return };
         let presence = self.members.all.get(&former).map(|m| m.presence);
-        let is_over = presence != Some(Presence::Alive) || self.ticks >= end;
+        let is_over = presence != Some(Presence::Alive) || self.ticks >= until;
         let Some(replica) = self.running() else { return };
         if is_over || replica.has_informed(former) {
             self.former = None;
         }
     }
 
-    /// What this server says to all agents. In term 0, it has no data.
+    /// The status that this server announces to all agents. Term 0 means that it has no data.
     fn lead(&self) -> Option<Lead> {
         let lead = Lead {
             disk_failed: self.problem.is_some(),
@@ -525,8 +579,11 @@ impl<C> Server<C> {
         };
         if let Some(replica) = self.replica().filter(|replica| replica.term() > 0) {
             let voters = replica.kept_voters().to_vec();
-            // A server that has just joined does not know the voters yet.
-            return (!voters.is_empty()).then(|| Lead {
+            // A server that has just joined announces nothing until it knows the voters.
+            if voters.is_empty() {
+                return None;
+            }
+            return Some(Lead {
                 term: replica.term(),
                 is_serving: replica.is_serving() && self.former.is_none(),
                 voters,
@@ -542,7 +599,8 @@ impl<C> Server<C> {
         Some(Lead { voters, cluster: Some(cluster), ..lead })
     }
 
-    /// Tells all agents who votes, and whether this server leads. A new term alone is no news.
+    /// Announces this server's status to all agents if it has changed. A follower does not announce
+    /// a mere change of term.
     fn announce(&mut self) {
         let Some(lead) = self.lead() else { return };
         let is_news = self.members.leads.get(&self.members.local).is_none_or(|known| {

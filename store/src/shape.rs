@@ -9,7 +9,8 @@ use crate::text::{
 };
 use Shape::{Any, Count, Duration, Flag, List, Map, Nanoseconds, Number, Object, Text};
 
-/// Levels of a value without a type. Responses add their own, and many readers stop at 128.
+/// Maximum nesting depth of a free-form value. Responses add further levels around it, and many
+/// JSON parsers stop at 128.
 const MAX_DEPTH: usize = 64;
 
 /// A type of JSON values. All of them allow `null`.
@@ -21,13 +22,13 @@ pub enum Shape {
     Text,
     /// A whole number.
     Number,
-    /// One from 0 to 2³² - 1.
+    /// A whole number from 0 to 2³² - 1.
     Count,
     /// `true` or `false`.
     Flag,
     /// A string such as `10s`, or nanoseconds.
     Duration,
-    /// Only the latter.
+    /// A duration as a number of nanoseconds.
     Nanoseconds,
     /// An array.
     List(&'static Self),
@@ -100,7 +101,8 @@ const UPSTREAM_CONFIG: Shape = Object(&[
     ),
 ]);
 
-/// The settings of config entries that may be stored with any type.
+/// The types of those settings of config entries that may have been stored with a wrong type, and
+/// are repaired when they are read.
 pub(crate) const CONFIG_ENTRY: Shape = Object(&[
     ("ExternalSNI", Text),
     ("Destination RateLimits FailoverPolicy PrioritizeByLocality", Object(&[])),
@@ -118,13 +120,14 @@ pub(crate) const CONFIG_ENTRY: Shape = Object(&[
 pub struct Mismatch {
     name: String,
     expected: &'static str,
-    /// Whether it was `80` for `"80"` or the like. Any other value becomes `null` or `0s`.
+    /// Whether the value could be converted, as from `"80"` to `80`. Otherwise it was replaced by
+    /// `null` or `0s`.
     pub is_converted: bool,
 }
 
 impl Shape {
-    /// Gives the value with this name its type. Returns a field that had another one: one that
-    /// could not be converted, if there is any.
+    /// Converts or clears every part of `value` that does not have this shape. Returns one of the
+    /// mismatches, preferably one that could not be converted. `name` names the value in the error.
     pub fn repair(&self, name: &str, value: &mut Value) -> Option<Mismatch> {
         let is_converted = |found: &Mismatch| found.is_converted;
         let (expected, converted): (_, Option<Value>) = match (self, &mut *value) {
@@ -148,9 +151,10 @@ impl Shape {
                 let found = all.iter_mut().filter_map(|(name, v)| self.field(name).repair(name, v));
                 return found.min_by_key(is_converted);
             }
-            (Text, v) => {
-                ("a string", (v.is_number() || v.is_boolean()).then(|| v.to_string().into()))
+            (Text, v) if v.is_number() || v.is_boolean() => {
+                ("a string", Some(v.to_string().into()))
             }
+            (Text, _) => ("a string", None),
             (Number, v) => ("a whole number", parsed::<i64>(v)),
             (Count, v) => ("a whole number of 0 or more", parsed::<u32>(v)),
             (Nanoseconds, v) => ("a number of nanoseconds", nanoseconds(v)),
@@ -161,7 +165,8 @@ impl Shape {
             // In JSON that was made of HCL, a block is a list with one object.
             (Object(_), Value::Array(all)) if all.len() == 1 && all[0].is_object() => {
                 let found = self.repair(name, &mut all[0]);
-                ("an object", found.is_none_or(|found| found.is_converted).then(|| all.remove(0)))
+                let is_usable = found.is_none_or(|found| found.is_converted);
+                ("an object", if is_usable { Some(all.remove(0)) } else { None })
             }
             (Map(_) | Object(_), _) => ("an object", None),
         };
@@ -176,7 +181,8 @@ impl Shape {
         match self {
             Map(shape) => shape,
             Object(fields) => {
-                // Go folds the case of all letters, so the Kelvin sign is a `k`.
+                // Match field names as Go's JSON decoder does, with Unicode case folding: even the
+                // Kelvin sign is a `k`.
                 let name = plain_name(&name.to_uppercase().to_lowercase());
                 let has = |names: &str| names.split(' ').any(|one| one.eq_ignore_ascii_case(&name));
                 fields.iter().find(|(names, _)| has(names)).map_or(&Any, |(_, shape)| shape)

@@ -1,4 +1,4 @@
-//! What an entry of the log does, and what can be asked.
+//! The replicated state machine: its commands, queries and snapshots.
 //!
 //! A module uses only those below it in this list:
 //!
@@ -16,7 +16,7 @@
 //! - `servers` keep the log.
 //! - `source` joins the parts of a snapshot.
 //! - `sized` counts the bytes of keys and sessions.
-//! - `own` has the names of what the cluster keeps for itself.
+//! - `own` has the keys of the cluster's internal records, such as tokens and CAs.
 //! - [`migration`] has the records of a live migration from Consul.
 
 mod expiry;

@@ -1,4 +1,4 @@
-//! What people and programs write to quorate.
+//! Parsers for what people and programs write: HCL, JSON, filters and durations.
 //!
 //! - [`hcl`] and [`json`] read configuration files and policies. Both return a [`Tree`], and share
 //!   the scanner.
@@ -19,9 +19,10 @@ pub mod reader;
 
 use serde_json::{Map, Value};
 
-/// Most levels of nested values. It limits the recursion of the readers.
+/// Maximum nesting depth of values. It limits the recursion of the parsers.
 const MAX_DEPTH: usize = 100;
-/// Less than the first group of a UUID.
+/// The longest word that an error message quotes. It is shorter than the first group of a UUID, so
+/// that an unquoted token does not leak.
 const MAX_SHOWN_BYTES: usize = 7;
 
 /// A value in a configuration file.
@@ -79,8 +80,8 @@ impl Tree {
         self
     }
 
-    /// The same in JSON. Blocks of HCL with the same name are one object, except under the keys in
-    /// `lists`, in lower case: there is always a list.
+    /// Converts the value to JSON. A key that is in `lists`, in lower case, always gets an array,
+    /// which collects its repeated blocks. Of any other repeated key, the last value wins.
     pub fn json(self, lists: &[&str]) -> Value {
         let entries = match self {
             Self::Null => return Value::Null,
@@ -94,7 +95,7 @@ impl Tree {
         let mut object = Map::new();
         for Entry { key, value, .. } in entries {
             let name = key.to_ascii_lowercase();
-            // What is in there has no fixed keys.
+            // A `config` block has free-form keys, so `lists` does not apply inside it.
             let new = value.json(if name == "config" { &[] } else { lists });
             if !lists.contains(&&*name) || new.is_null() {
                 object.insert(key, new);
@@ -112,7 +113,7 @@ impl Tree {
         object.into()
     }
 
-    /// Whether the value is `true`, or the same as a string.
+    /// Whether the value is `true` or `"true"`.
     pub fn is_on(&self) -> bool {
         matches!(self, Self::Bool(true)) || matches!(self, Self::Text(text) if text == "true")
     }
@@ -151,7 +152,7 @@ pub struct SyntaxError {
 }
 
 impl SyntaxError {
-    /// The number of the line in this text, from 1 on.
+    /// The line of `text` in which the error is, counted from 1.
     pub fn line(&self, text: &str) -> usize {
         let before = &text[..self.at.min(text.len())];
         1 + before.matches(['\n', '\r']).count() - before.matches("\r\n").count()
@@ -217,7 +218,8 @@ pub(crate) fn error<T>(at: usize, what: impl Into<String>) -> Result<T, SyntaxEr
     Err(SyntaxError { at, what: what.into() })
 }
 
-/// A word for a message. A longer one may be a secret that lacks its quotes.
+/// The word as an error message may quote it. A long word becomes `...`, because it may be a secret
+/// that lacks its quotes.
 fn shown(word: &str) -> &str {
     if word.len() <= MAX_SHOWN_BYTES { word } else { "..." }
 }

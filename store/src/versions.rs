@@ -1,18 +1,18 @@
-//! Protocol versions since which members know more.
+//! The protocol versions in which the store's features were added.
 //!
 //! A server that meets an unknown command has to stop, and older versions close a connection on
-//! which they do not understand a message. So a new kind is written and sent only to members whose
-//! record names the version that its method `since` returns.
+//! which they do not understand a message. So a command or request is used only with members that
+//! announce at least the version which its method `since` returns.
 
-/// Release 0.2.0, whose members know everything that says so.
+/// The version of release 0.2.0, the baseline that all members support.
 pub const RELEASED: u8 = 2;
-/// Members know what a cluster keeps for itself, such as certificates that it issues.
+/// The version that adds the cluster's internal records, such as ACLs and CAs.
 pub(crate) const OWN: u8 = 3;
-/// Members carry out repeated writes once, and know intentions and keys that expire.
+/// The version that adds write IDs, intentions, and keys with a TTL.
 pub const NAMES: u8 = 4;
-/// Members know imports from Consul, templated policies and `builtin/global-read-only`.
+/// The version that adds imports from Consul, templated policies and `builtin/global-read-only`.
 pub(crate) const IMPORTS: u8 = 5;
-/// Servers forward requests to the leader, keep external nodes, and know restores that keep the
-/// ACLs.
+/// The version in which servers forward requests to the leader, store external nodes in the log,
+/// and support restores that keep the ACLs.
 #[doc(hidden)]
 pub const FORWARDING: u8 = 6;

@@ -7,27 +7,30 @@ use bytes::Bytes;
 use super::acl_state::AclState;
 use crate::state::{Key, own::key};
 
-/// The bits of [`AclReplica::index`] that count changes. The others name the log.
+/// Number of low bits of [`AclReplica::index`] that hold the index of the last change. The high
+/// bits identify the Raft log.
 pub(crate) const INDEX_BITS: u32 = 44;
 
-/// What an agent knows about access. The leader sends it, and later what has changed.
+/// An agent's copy of the ACLs. The leader first sends all records, and then only the changes.
 #[derive(Debug, Default)]
 pub struct AclReplica {
     /// The tokens, policies and roles.
     pub book: AclState,
-    /// Names what it contains, for the next question to the leader. 0: there is no copy.
+    /// The version of this copy, from which the leader computes the next changes. 0: nothing was
+    /// received yet.
     pub index: u64,
-    /// When the leader has last confirmed it.
+    /// When the leader last confirmed that this copy is current.
     pub confirmed: Option<SystemTime>,
 }
 
 impl AclReplica {
-    /// Whether the agent can decide with it who may do what.
+    /// Whether this copy is loaded and ACLs are enabled, so that the agent can check permissions
+    /// with it.
     pub const fn is_usable(&self) -> bool {
         self.index > 0 && self.book.is_on()
     }
 
-    /// Whether it has all changes up to an index of the leader, in the same log.
+    /// Whether this copy has all changes up to the version `index`, and is from the same Raft log.
     #[doc(hidden)]
     pub const fn has_reached(&self, index: u64) -> bool {
         (self.index ^ index) >> INDEX_BITS == 0 && self.index >= index
@@ -50,7 +53,7 @@ impl AclReplica {
         deleted.into_iter().map(|id| format!("{prefix}{id}")).collect()
     }
 
-    /// Takes over an [answer](crate::state::Answer::Access) of the leader and its index.
+    /// Applies an [answer](crate::state::Answer::Access) of the leader, whose version is `index`.
     pub fn update(
         &mut self,
         datacenter: &str,
@@ -62,8 +65,9 @@ impl AclReplica {
         if is_whole {
             self.book.clear(datacenter);
         }
-        // Each record makes room for what follows from the next one.
+        // Consume the records one by one, so that each is freed as soon as it is parsed.
         records.into_iter().for_each(|(key, value)| self.book.set(&key, &value));
-        (self.index, self.confirmed) = (index, Some(now));
+        self.index = index;
+        self.confirmed = Some(now);
     }
 }

@@ -38,15 +38,17 @@ use rights_cache::RightsCache;
 
 const DENY_ALL: Switch = Switch { is_on: true, denies: true, lists_need_rule: true };
 
-/// Everything that agents and servers know about access.
+/// The parsed records that agents replicate: ACLs, prepared queries, and the configuration of the
+/// service mesh.
 #[derive(Debug, Default)]
 pub struct AclState {
     datacenter: String,
     switch: Switch,
-    /// By accessor.
+    /// The tokens by accessor ID.
     tokens: BTreeMap<String, Token>,
     expired: ExpiredTokens,
-    /// A restore may bring these tokens back, until the leader has deleted them again.
+    /// The revoked tokens of hosts. They are refused even if a snapshot restore has put them back
+    /// into `tokens`.
     revoked: Revocations,
     /// The accessors by the hash of the secret.
     secrets: BTreeMap<String, String>,
@@ -62,13 +64,15 @@ pub struct AclState {
     addresses: Addresses,
     /// Config entries other than intentions, by `KIND/NAME`.
     configs: BTreeMap<String, serde_json::Value>,
-    /// What was computed since the last change of policies and roles. Many tokens may do the same.
+    /// Merged rules, shared by all tokens with the same grants. Cleared when a policy or role
+    /// changes.
     rights: Mutex<RightsCache>,
     /// Number of changes of policies and roles.
     version: u64,
-    /// What is allowed only by default.
+    /// Collects the accesses that only the default policy allows, for `acl suggest`.
     seen: Arc<Seen>,
-    /// Whether services may connect without a rule. `None`: access control decides.
+    /// Whether services may connect if no intention matches. `None`: the default ACL policy
+    /// decides.
     connects: Option<bool>,
     pub(crate) usage: Usage,
 }
@@ -76,24 +80,25 @@ pub struct AclState {
 #[derive(Debug)]
 #[cfg_attr(test, derive(Default))]
 struct Rights {
-    /// No two with different rules have the same one.
+    /// Identifies these rights in caches. Rights with different rules have different IDs.
     id: (u64, u64),
     rules: Rules,
     /// `None`: access control is off.
     switch: Option<Switch>,
-    /// Whether they come from `builtin/metrics` alone.
+    /// Whether the token's only grant is the templated policy `builtin/metrics`.
     is_scraper: bool,
 }
 
-/// Somebody who asks for something. The default one may do nothing.
+/// The sender of a request, with its resolved permissions. The default value is denied everything.
 #[derive(Clone)]
 pub struct Who {
     rights: Arc<Rights>,
-    /// Of the token. Empty: access control is off.
+    /// The accessor ID of the caller's token. Empty if there is no token, as when ACLs are
+    /// disabled.
     accessor: String,
     description: String,
     is_host: bool,
-    /// Remembers what is allowed only by default.
+    /// Where to record the accesses that only the default policy allows, for `acl suggest`.
     seen: Option<Arc<Seen>>,
 }
 
@@ -105,18 +110,19 @@ shows!(Who { accessor });
 pub struct Denied {
     who: String,
     right: String,
-    /// Says if the rule has to replace another one.
+    /// Words for the message if the suggested rule has to replace a `deny` rule, or else empty.
     instead: &'static str,
     rule: String,
 }
 
 impl AclState {
-    /// No entry at all. Policies can be limited to datacenters, so it needs the own one.
+    /// An empty state. It needs the local datacenter, because policies can be limited to
+    /// datacenters.
     pub fn new(datacenter: &str) -> Self {
         Self::default().at(datacenter)
     }
 
-    /// The same entries in this datacenter.
+    /// Sets the local datacenter, and keeps all records.
     #[must_use]
     pub fn at(self, datacenter: &str) -> Self {
         Self { datacenter: datacenter.to_owned(), ..self }
@@ -124,12 +130,16 @@ impl AclState {
 
     /// Forgets all entries.
     pub(super) fn clear(&mut self, datacenter: &str) {
-        let (seen, connects) = (Arc::clone(&self.seen), self.connects);
-        let (expired, version) = (self.expired.of(|id| self.has_token(id)), self.version + 1);
-        *self = Self { seen, connects, expired, version, ..Self::new(datacenter) };
+        *self = Self {
+            seen: Arc::clone(&self.seen),
+            connects: self.connects,
+            expired: self.expired.of(|id| self.has_token(id)),
+            version: self.version + 1,
+            ..Self::new(datacenter)
+        };
     }
 
-    /// Lets `seen` remember what is allowed only by default.
+    /// Sets where to record the accesses that only the default policy allows.
     pub fn set_seen(&mut self, seen: Arc<Seen>) {
         self.seen = seen;
     }
@@ -139,7 +149,7 @@ impl AclState {
         self.switch.is_on
     }
 
-    /// Whether a request is allowed if no rule speaks of it. Without ACLs, it is.
+    /// Whether a request is allowed if no rule matches it. Always true without ACLs.
     pub const fn allows_by_default(&self) -> bool {
         !self.switch.is_on || !self.switch.denies
     }
@@ -152,7 +162,8 @@ impl AclState {
         self.switch
     }
 
-    /// Takes over an entry of the log, or what agents get of it. An empty value: it was deleted.
+    /// Stores a record, either as the log has it or in the redacted form for agents. An empty value
+    /// deletes the record.
     pub fn set(&mut self, key: &str, value: &[u8]) {
         if let Some(accessor) = key.strip_prefix(revocations::PREFIX) {
             return self.revoked.set(accessor, from_json(value));
@@ -196,7 +207,8 @@ impl AclState {
         }
         if let Some(token) = token {
             let hash = hashed(&token);
-            // Agents do not get the hash of a secret that somebody has chosen.
+            // On agents, the hash is empty if the secret is not a UUID, because it could be guessed
+            // from its hash.
             if !hash.is_empty() {
                 self.secrets.insert(hash, accessor.to_owned());
             }
@@ -204,8 +216,8 @@ impl AclState {
         }
     }
 
-    /// The one who has this secret. Empty: nobody in particular. `now`: in milliseconds since 1970.
-    /// `None`: there is no such token.
+    /// Resolves a token's secret to its permissions. An empty secret means the anonymous token.
+    /// `now` is in milliseconds since 1970. `None` if the token is unknown, revoked or expired.
     pub fn who(&self, secret: &str, now: u64) -> Option<Who> {
         if !self.switch.is_on {
             return Some(Who::unrestricted());
@@ -213,27 +225,33 @@ impl AclState {
         let accessor = match secret {
             "" | NOBODY => ANONYMOUS,
             secret => {
-                self.secrets.get(&Some(hash(secret)).filter(|h| !self.revoked.has_hash(h))?)?
+                let hash = hash(secret);
+                if self.revoked.has_hash(&hash) {
+                    return None;
+                }
+                self.secrets.get(&hash)?
             }
         };
         self.owner(accessor, now)
     }
 
-    /// The one whose token has this accessor.
+    /// The permissions of the token with this accessor ID. `None` if it is unknown or expired.
     pub fn owner(&self, accessor: &str, now: u64) -> Option<Who> {
-        let token =
-            self.tokens.get(accessor).filter(|t| !self.expired.refuses(accessor, t, now))?;
+        let token = self.tokens.get(accessor)?;
+        if self.expired.refuses(accessor, token, now) {
+            return None;
+        }
         Some(Who {
             rights: self.rights(token),
             accessor: accessor.to_owned(),
             description: token.description.clone(),
             is_host: token.grants.policies.iter().any(|id| id == accessor) && token.is_local,
-            seen: (!self.switch.denies).then(|| Arc::clone(&self.seen)),
+            seen: if self.switch.denies { None } else { Some(Arc::clone(&self.seen)) },
         })
     }
 
-    /// Somebody whose rules do not come from the log. The default policy does, and that of an empty
-    /// state is to allow.
+    /// A caller that has the given rules instead of a stored token. The cluster's default policy
+    /// still applies, which in an empty state is to allow.
     pub fn guest(&self, description: &str, rules: &str) -> Who {
         Who::guest(description, rules, self.switch)
     }
@@ -250,7 +268,8 @@ impl AclState {
         self.tokens.keys().any(|accessor| accessor != ANONYMOUS)
     }
 
-    /// Everything that [`AclState::set`] has taken over. It stays as it is now, whatever follows.
+    /// All records, in the form that [`AclState::set`] accepts. Later changes do not affect the
+    /// iterator.
     pub fn entries(&self) -> impl Iterator<Item = (String, Vec<u8>)> + use<> {
         fn entry(kind: &str, id: &str, value: &impl serde::Serialize) -> (String, Vec<u8>) {
             (key(kind, id).to_string(), to_json(value))
@@ -265,7 +284,7 @@ impl AclState {
         all.extend(self.queries.iter().map(|query| entry("query", &query.id, query)));
         all.extend(self.roots.iter().map(|(id, root)| entry("authority", id, root)));
         all.extend(self.accounts.iter().map(|(id, account)| entry("acme", id, account)));
-        // There can be so many of them that nobody should have their texts at once.
+        // Intentions and pairs can be very many, so they are serialized lazily to save memory.
         let rules = self.intentions.shared().map(|rule| entry("intention", &rule.id, &*rule));
         let pairs = self.pairs.stored().map(|(id, times)| entry("pair", &id, &times));
         all.into_iter().chain(rules).chain(pairs)
@@ -276,8 +295,8 @@ impl AclState {
         &self.queries
     }
 
-    /// The hash of a token's secret. `None`: there is no such token, or somebody has chosen the
-    /// secret, so that it could be guessed.
+    /// The hash of a token's secret in an agent's replica. `None` if there is no such token, or if
+    /// the servers withhold the hash because the secret is not a UUID and could be guessed.
     pub fn hash_of(&self, accessor: &str) -> Option<String> {
         self.tokens.get(accessor).map(|t| t.hash.clone()).filter(|hash| !hash.is_empty())
     }
@@ -300,8 +319,11 @@ impl AclState {
     }
 
     pub(crate) fn policy_name(&self, id: &str) -> Option<String> {
-        let stored = self.policies.get(id).map(|(_, policy)| policy.name.clone());
-        stored.or_else(|| (id == READ_ONLY).then(|| Policy::read_only().name))
+        match self.policies.get(id) {
+            Some((_, policy)) => Some(policy.name.clone()),
+            None if id == READ_ONLY => Some(Policy::read_only().name),
+            None => None,
+        }
     }
 
     pub(crate) fn role_name(&self, id: &str) -> Option<String> {
@@ -340,16 +362,20 @@ impl AclState {
         if let Some(rights) = known.get(&names) {
             return rights;
         }
-        let (mut rules, mut policy_bytes) = (Rules::default(), 0);
+        let mut rules = Rules::default();
+        let mut policy_bytes = 0;
         for name in &names {
             match name.split_once('/') {
                 Some(("policy", READ_ONLY)) => {
                     rules.add(&own_rules("text", &Policy::read_only().rules))
                 }
                 Some(("policy", id)) => {
-                    let policy = self.policies.get(id).filter(|(_, p)| is_here(&p.datacenters));
-                    policy.into_iter().for_each(|(more, _)| rules.add(more));
-                    policy_bytes += policy.map_or(0, |(_, p)| p.rules.len());
+                    if let Some((more, policy)) = self.policies.get(id)
+                        && is_here(&policy.datacenters)
+                    {
+                        rules.add(more);
+                        policy_bytes += policy.rules.len();
+                    }
                 }
                 Some((kind, name)) => rules.add(&own_rules(kind, name)),
                 None => {}
@@ -373,15 +399,17 @@ fn replace<T>(all: &mut BTreeMap<String, T>, id: &str, new: Option<T>) {
 /// The rules of a stored policy. They were checked when it was written.
 fn rules_of(policy: &Policy) -> Rules {
     let mut rules = Rules::stored(&policy.rules, Rules::parse);
-    // Its stored text has no such rule, so `mesh = "read"` in another policy would restrict it.
+    // The stored text of `global-management` has no `mesh` rule. Add one, or `mesh = "read"` in
+    // another policy of the token would restrict it.
     if policy.id == MANAGEMENT {
         rules.mesh = Some(Access::Write);
     }
     rules
 }
 
-/// The rules for a service or for the agent of a node, or those of an old token. All are checked
-/// before they are stored, so names contain no quotes.
+/// The rules of a grant other than a stored policy. Depending on `kind`, `name` is the name of a
+/// service or node identity, the text of a template, or the rules of a legacy token. Names were
+/// validated before they were stored, so they contain no quotes.
 fn own_rules(kind: &str, name: &str) -> Rules {
     let read = r#"service_prefix "" { policy = "read" }"#;
     let text = match kind {
@@ -415,20 +443,27 @@ impl Who {
     }
 
     fn guest(description: &str, rules: &str, switch: Switch) -> Self {
-        let keys = (switch.denies.into(), switch.lists_need_rule.into());
-        let id = SipHasher13::new_with_keys(keys.0, keys.1).hash(rules.as_bytes());
+        let hasher =
+            SipHasher13::new_with_keys(switch.denies.into(), switch.lists_need_rule.into());
+        let id = hasher.hash(rules.as_bytes());
         let rules = Rules::parse(rules).unwrap_or_default();
         Self { description: description.into(), ..Self::without_token(id, rules, Some(switch)) }
     }
 
     fn without_token(id: u64, rules: Rules, switch: Option<Switch>) -> Self {
         let rights = Arc::new(Rights { id: (0, id), rules, switch, is_scraper: false });
-        let (accessor, description) = Default::default();
-        Self { rights, accessor, description, is_host: false, seen: None }
+        Self {
+            rights,
+            accessor: String::new(),
+            description: String::new(),
+            is_host: false,
+            seen: None,
+        }
     }
 
-    /// A number for what this one may do. Whoever has the same one sees the same answers, which can
-    /// be kept. While it is remembered who does what, each token has a number of its own.
+    /// A cache key for the caller's permissions: callers with the same key get the same responses.
+    /// While accesses are recorded for `acl suggest`, each token has its own key, so that a cached
+    /// response does not hide its access.
     pub fn rights_id(&self) -> (u64, u64) {
         let (version, place) = self.rights.id;
         let of_token = || SipHasher13::new_with_keys(place, 0).hash(self.accessor.as_bytes());
@@ -441,17 +476,17 @@ impl Who {
         Self { seen: None, ..self }
     }
 
-    /// Whether a rule allows this.
+    /// Whether an explicit rule, and not just the default policy, allows the access `need`.
     pub(crate) fn has_rule_for(&self, need: &Need) -> bool {
         let rules = &self.rights.rules;
         let access = Access::needed(&need.access);
-        let (kind, is_beginning) =
+        let (kind, is_prefix) =
             need.kind.strip_suffix("_prefix").map_or((&*need.kind, false), |kind| (kind, true));
         if let Some((_, whole)) = WHOLES.iter().find(|(name, _)| *name == kind) {
             return rules.of_whole(*whole).is_some_and(|rule| rule.allows(access));
         }
         let Some((_, kind)) = KINDS.iter().find(|(name, _)| *name == kind) else { return false };
-        match is_beginning && access == Access::Write {
+        match is_prefix && access == Access::Write {
             true => rules.of_tree(*kind, &need.name) == Some(true),
             false => rules.of(*kind, &need.name).is_some_and(|rule| rule.allows(access)),
         }
@@ -462,8 +497,8 @@ impl Who {
         self.rights.switch.is_some()
     }
 
-    /// Whether this one may read the metrics of all agents. Each of them gets its secret, so its
-    /// token has `builtin/metrics` and nothing else.
+    /// Whether the caller may read the metrics of all agents. Every agent gets to see the caller's
+    /// secret, so the token must have `builtin/metrics` and no other grant.
     pub fn may_scrape(&self) -> bool {
         self.rights.is_scraper && self.accessor != ANONYMOUS
     }
@@ -473,12 +508,12 @@ impl Who {
         &self.accessor
     }
 
-    /// Whether it is allowed if no rule speaks of it.
+    /// Whether the default policy allows an access that no rule matches.
     pub fn by_default(&self) -> bool {
         self.rights.switch.is_none_or(|switch| !switch.denies)
     }
 
-    /// The same for an item, which is remembered if it is allowed.
+    /// Like [`Who::by_default`], and records the access for `acl suggest` if it is allowed.
     fn item_by_default(&self, kind: &str, name: &str, access: Access) -> bool {
         if let Some(seen) = &self.seen {
             seen.add(&self.accessor, kind, name, access);
@@ -486,14 +521,14 @@ impl Who {
         self.by_default()
     }
 
-    /// Whether this one may read or change an item.
+    /// Whether the caller has `access` to the resource with this kind and name.
     pub fn may(&self, kind: Kind, name: &str, access: Access) -> bool {
         if !self.is_controlled() {
             return true;
         }
         let rules = &self.rights.rules;
         let allowed = match (kind, name, access) {
-            // Such a rule is about all services.
+            // A wildcard intention affects all services, so it needs write access for all of them.
             (Kind::Intention, "*", Access::Write) => rules.of_tree(kind, ""),
             (Kind::Intention, "*", _) => rules.of_some(kind, "", access),
             _ => rules.of(kind, name).map(|rule| rule.allows(access)),
@@ -501,28 +536,28 @@ impl Who {
         allowed.unwrap_or_else(|| self.item_by_default(kind.name(), name, access))
     }
 
-    /// Whether this one may read or change some item whose name begins like this.
+    /// Whether the caller has `access` to at least one resource whose name begins with `start`.
     pub fn may_some(&self, kind: Kind, start: &str, access: Access) -> bool {
         let by_rules = self.rights.rules.of_some(kind, start, access);
         !self.is_controlled() || by_rules.unwrap_or_else(|| self.by_default())
     }
 
-    /// Whether this one may change everything whose name begins like this, at once.
+    /// Whether the caller may write every KV key that begins with `start`.
     pub fn may_change_tree(&self, start: &str) -> bool {
         let by_default = || self.item_by_default("key_prefix", start, Access::Write);
         let rules = &self.rights.rules;
         !self.is_controlled() || rules.of_tree(Kind::Key, start).unwrap_or_else(by_default)
     }
 
-    /// Whether this one may list the names of keys that begin like this. Those that it may not read
-    /// are left out.
+    /// Whether the caller may list the KV keys that begin with `start`. The listing must still be
+    /// filtered by read permission.
     pub fn may_list(&self, start: &str) -> bool {
         let needs_rule = self.rights.switch.is_some_and(|switch| switch.lists_need_rule);
         !needs_rule || self.may(Kind::Key, start, Access::List)
     }
 
-    /// Whether this one may read or change something that exists once. Nobody may change tokens by
-    /// default.
+    /// Whether the caller has `access` to a cluster-wide resource, such as `operator`. The default
+    /// policy never grants access to `acl`.
     pub fn may_whole(&self, what: Whole, access: Access) -> bool {
         if !self.is_controlled() {
             return true;
@@ -541,22 +576,21 @@ impl Who {
         Denied { who, right, instead, rule }
     }
 
-    /// The same as [`Who::may`], and the rule that is missing.
+    /// Like [`Who::may`], but returns an error that names the missing rule.
     pub fn check(&self, kind: Kind, name: &str, access: Access) -> Result<(), Denied> {
         if self.may(kind, name, access) {
             return Ok(());
         }
         let has_deny = self.rights.rules.denies(kind, false, name);
-        let (kind, access) = (kind.name(), access.name());
-        let (block, field) = match kind {
-            "intention" => ("service", "policy = \"read\" intentions"),
-            _ => (kind, "policy"),
-        };
+        let block = if kind == Kind::Intention { "service" } else { kind.name() };
+        let field = if kind == Kind::Intention { "policy = \"read\" intentions" } else { "policy" };
+        let kind = kind.name();
+        let access = access.name();
         let rule = format!("{block} {name:?} {{ {field} = \"{access}\" }}");
         Err(self.denied(format!("permission '{kind}:{access}' on {name:?}"), rule, has_deny))
     }
 
-    /// The same as [`Who::may_change_tree`], and the rule that is missing.
+    /// Like [`Who::may_change_tree`], but returns an error that names the missing rules.
     pub fn check_tree(&self, start: &str) -> Result<(), Denied> {
         if self.may_change_tree(start) {
             return Ok(());
@@ -572,13 +606,14 @@ impl Who {
         Err(self.denied(right, Vec::from_iter(lacking.into_iter().map(rule)).join(" "), has_deny))
     }
 
-    /// The same as [`Who::may_whole`], and the rule that is missing.
+    /// Like [`Who::may_whole`], but returns an error that names the missing rule.
     pub fn check_whole(&self, what: Whole, access: Access) -> Result<(), Denied> {
         if self.may_whole(what, access) {
             return Ok(());
         }
         let has_deny = self.rights.rules.of_whole(what) == Some(Access::Deny);
-        let (what, access) = (what.name(), access.name());
+        let what = what.name();
+        let access = access.name();
         let rule = format!("{what} = \"{access}\"");
         Err(self.denied(format!("permission '{what}:{access}'"), rule, has_deny))
     }

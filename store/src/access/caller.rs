@@ -18,7 +18,7 @@ pub enum Caller {
 }
 
 impl Caller {
-    /// Somebody with this secret. An empty one is none.
+    /// The caller with this token secret, or [`Caller::Anybody`] if the secret is empty.
     pub fn new(secret: &str) -> Self {
         if secret.is_empty() { Self::Anybody } else { Self::Token(secret.to_owned()) }
     }
@@ -32,7 +32,7 @@ impl Caller {
     }
 }
 
-/// Without the secret.
+/// Omits the secret, so that it never reaches a log.
 impl fmt::Debug for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

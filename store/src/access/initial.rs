@@ -11,9 +11,11 @@ pub(crate) const DESCRIPTION: &str = "Initial Management Token";
 /// Maximum number of remembered secrets. The oldest one is forgotten first.
 const MAX_SECRETS: usize = 1000;
 
-/// What records that a secret has had a token. `None`: that is known already.
+/// The operation that marks a secret as used for an initial management token. `None` if it is
+/// marked already.
 pub(crate) fn record_use(state: &State, secret: &str) -> Option<Op> {
-    let (key, hash) = (key("initial", ""), hash(secret));
+    let key = key("initial", "");
+    let hash = hash(secret);
     let entry = state.own().get(&key);
     let mut hashes: Vec<String> = entry.map(content).unwrap_or_default();
     if hashes.contains(&hash) {

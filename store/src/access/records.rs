@@ -24,7 +24,8 @@ use crate::{
 pub(crate) const MANAGEMENT: &str = "00000000-0000-0000-0000-000000000001";
 /// What Consul before version 1.4 called a token that may do everything.
 pub(crate) const OLD_MANAGEMENT: &str = "management";
-/// The token of those who have none. It always exists.
+/// The accessor of the anonymous token, which applies to requests without a token. It always
+/// exists.
 pub(crate) const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
 
 /// The rules of the policy that allows everything.
@@ -43,9 +44,9 @@ session_prefix "" { policy = "write" }"#;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Switch {
-    /// Whether it is on.
+    /// Whether ACLs are enabled.
     pub is_on: bool,
-    /// Whether nobody may do what no rule speaks of (`default_policy = "deny"`).
+    /// Whether an access that no rule matches is denied (`default_policy = "deny"`).
     pub denies: bool,
     /// Whether listing keys needs a rule (`enable_key_list_policy`).
     pub lists_need_rule: bool,
@@ -106,7 +107,7 @@ impl Grants {
 #[serde(default)]
 pub(crate) struct Token {
     pub(crate) accessor: String,
-    /// Only servers have it.
+    /// The secret ID. It is empty in the replicas of agents.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) secret: String,
     /// SHA-256 of the secret, in hexadecimal digits. Only agents have it.
@@ -121,13 +122,13 @@ pub(crate) struct Token {
     /// IDs of roles.
     pub(crate) roles: Vec<String>,
     pub(crate) is_local: bool,
-    /// The login method that has created it.
+    /// The auth method that has created the token in a login, or empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) method: String,
-    /// `client` or `management`, if clients of Consul before version 1.4 know it.
+    /// The type of a legacy token (Consul before 1.4): `client` or `management`. Otherwise empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) kind: String,
-    /// The rules of a token that such a client has created.
+    /// The embedded rules of a legacy token.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) rules: String,
     /// In milliseconds since 1970.
@@ -136,7 +137,7 @@ pub(crate) struct Token {
     pub(crate) expires: Option<u64>,
 }
 
-// Without the secret.
+// `Debug` omits the secret.
 shows!(Token { accessor });
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -145,12 +146,12 @@ pub(crate) struct Policy {
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) description: String,
-    /// The rules that count, in a form that agents of all versions read alike.
+    /// The rules that are enforced, in a form that agents of all versions parse alike.
     pub(crate) rules: String,
     /// The text that clients have written and read back, if that is not `rules`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) written: Option<String>,
-    /// Where it counts. Empty: everywhere.
+    /// The datacenters in which the policy applies. Empty: all of them.
     pub(crate) datacenters: Vec<String>,
 }
 
@@ -195,7 +196,7 @@ pub(crate) struct Role {
     pub(crate) grants: Grants,
 }
 
-/// By what a token is found.
+/// The SHA-256 hash of a secret, in hexadecimal. Tokens are looked up by it.
 pub(crate) fn hash(secret: &str) -> String {
     hex(&Sha256::digest(secret))
 }
@@ -213,16 +214,16 @@ impl Token {
         self.expires.is_some_and(|end| end <= now)
     }
 
-    /// What agents get. A secret that somebody has chosen could be guessed from its hash, so they
-    /// have to ask a server about it.
+    /// The token as agents get it, with a hash instead of the secret. A secret that is not a UUID
+    /// could be guessed from its hash, so agents get neither, and have to ask a server.
     fn for_agents(self) -> Self {
         let hash = if is_uuid(&self.secret) { hash(&self.secret) } else { String::new() };
         Self { secret: String::new(), hash, ..self }
     }
 }
 
-/// What agents get of an entry. Empty: it does not concern them. `accessor` finds the token with a
-/// secret.
+/// A record as agents get it, without secrets and private keys. Empty if agents do not need the
+/// record. `accessor` returns the accessor ID for a token's secret.
 pub(crate) fn for_agents(
     key: &str,
     entry: &Entry,
@@ -234,7 +235,7 @@ pub(crate) fn for_agents(
         Some("query") => {
             let mut query: Prepared = content(entry);
             if !query.token.is_empty() {
-                // Nobody has the rights of a token that does not exist.
+                // If the token no longer exists, use an accessor that resolves to no permissions.
                 query.token = accessor(&query.token).unwrap_or_else(|| "unknown".into());
             }
             to_json(&query)

@@ -12,29 +12,32 @@ use crate::{encoding::to_json, state::Key};
 
 /// The keys of the entries begin with this. The accessor follows.
 pub(crate) const PREFIX: &str = "revoked/";
-/// The same for their copies.
+/// The key prefix of the copies of revocations that saved snapshots contain.
 pub(crate) const SAVED: &str = "acl/revoked/";
-/// Maximum number of entries for ephemeral hosts, and for all others. The oldest ones go first.
+/// Maximum number of revocations, counted separately for ephemeral hosts and for other hosts. The
+/// oldest are dropped first.
 pub(crate) const MAX_REVOCATIONS: usize = 4096;
 
 /// Why a token was revoked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
-    /// Its host was removed, or has a successor. An agent with this token leaves.
+    /// The token's host was removed or replaced. An agent with this token leaves the cluster.
     Removed,
-    /// Its server has new secrets. That agent stays, because the quorum may need it.
+    /// The token belonged to a server that has got new secrets. The server stays, because the
+    /// quorum may need it.
     Renewed,
-    /// An operator has deleted it. Its host keeps its record.
+    /// An operator has deleted the token. Its host stays enrolled.
     #[default]
     #[serde(other)]
     Deleted,
 }
 
-/// An entry, in JSON.
+/// The record of one revoked token. It is stored as JSON.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Revocation {
-    /// That of the secret. Empty: version 0.5.0 has deleted the token.
+    /// The hash of the token's secret. Empty if it is unknown, because version 0.5.0 has deleted
+    /// the token.
     pub(crate) hash: String,
     pub(crate) node: String,
     /// The node ID of a server.
@@ -42,14 +45,16 @@ pub(crate) struct Revocation {
     pub(crate) node_id: Option<String>,
     pub(crate) reason: Reason,
     pub(crate) is_ephemeral: bool,
-    /// Higher than that of all earlier entries. The log of a restored cluster begins anew.
+    /// Orders the revocations by age. The Raft index alone could not, because it starts over in a
+    /// cluster that is restored from a snapshot.
     pub(crate) index: u64,
-    /// The IDs of the gossip keys at an eviction. It is complete when no agent has any of them.
+    /// The IDs of the gossip keys that the host knew when it was evicted. The eviction is complete
+    /// once no agent has any of these keys.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) gossip_keys: Vec<u32>,
 }
 
-/// All entries.
+/// All revoked tokens of hosts.
 #[derive(Debug, Default)]
 pub struct Revocations {
     pub(crate) by_accessor: BTreeMap<String, Revocation>,
@@ -67,7 +72,8 @@ fn tag(hash: &str) -> Option<u64> {
     u64::from_str_radix(hash.get(..16)?, 16).ok()
 }
 
-/// What names the host with this token in the certificates of its services.
+/// The number that identifies a host in the certificates of its services, derived from the secret
+/// of its token.
 pub fn host_tag(secret: &str) -> u64 {
     tag(&hash(secret)).unwrap_or_default()
 }
@@ -112,7 +118,7 @@ impl Revocations {
         self.by_accessor.values().filter(has_one).map(|one| one.node.clone()).collect()
     }
 
-    /// The [`host_tag`] of each.
+    /// The [`host_tag`] of each revoked token.
     pub fn tags(&self) -> impl Iterator<Item = u64> {
         self.by_hash.keys().filter_map(|hash| tag(hash))
     }
@@ -121,7 +127,8 @@ impl Revocations {
         self.by_accessor.iter().map(|(id, one)| (format!("{PREFIX}{id}"), to_json(one)))
     }
 
-    /// The accessors above the limit. An autoscaling group displaces no other host.
+    /// The accessors of the oldest revocations above the limit. Ephemeral hosts are counted
+    /// separately, so that an autoscaling group cannot push out the revocations of other hosts.
     pub(crate) fn excess(&self) -> Vec<&String> {
         if self.by_accessor.len() <= MAX_REVOCATIONS {
             return Vec::new();

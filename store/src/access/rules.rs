@@ -24,20 +24,21 @@ use crate::{
     text::{Entry, SyntaxError, Tree, error, hcl},
 };
 
-/// What has names in rules.
+/// A kind of resource that rules match by name or prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// Agents, by the names of their nodes.
     Agent,
     /// User events.
     Event,
-    /// Who may connect to a service, by its name. The rules for services say it.
+    /// Intentions, by the name of their destination. The `intentions` field of service rules grants
+    /// them.
     Intention,
     /// Keys and their values.
     Key,
     /// Nodes.
     Node,
-    /// Prepared queries. There are none, but policies speak of them.
+    /// Prepared queries.
     Query,
     /// Services, by their names.
     Service,
@@ -45,7 +46,7 @@ pub enum Kind {
     Session,
 }
 
-/// What exists once in a cluster.
+/// A cluster-wide resource, whose rule has no name, as in `operator = "read"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Whole {
     /// Tokens, policies and roles.
@@ -70,7 +71,7 @@ pub enum Access {
 }
 
 impl Access {
-    /// Whether a rule that says this allows something that needs `needed`.
+    /// Whether this access level includes `needed`.
     pub const fn allows(self, needed: Self) -> bool {
         // Apart from `Deny`, each variant includes those before it.
         !matches!(self, Self::Deny) && self as u8 >= needed as u8
@@ -86,7 +87,7 @@ impl Access {
         }
     }
 
-    /// What somebody needs, by its name.
+    /// Parses the name of a required access level. An unknown name means `read`.
     pub(crate) fn needed(name: &str) -> Self {
         match name {
             "write" => Self::Write,
@@ -101,7 +102,7 @@ impl Kind {
         KINDS[self as usize].0
     }
 
-    /// The spelling under which rules have a name.
+    /// Normalizes a resource name for lookup. Only keys and events are case-sensitive.
     fn spelling(self, name: &str) -> Cow<'_, str> {
         match self {
             Self::Key | Self::Event => Cow::Borrowed(name),
@@ -128,7 +129,7 @@ pub(super) const KINDS: [(&str, Kind); 8] = [
     ("session", Kind::Session),
 ];
 
-/// The same for [`Whole`].
+/// The names of cluster-wide resources in rules, in the order of [`Whole`].
 pub(super) const WHOLES: [(&str, Whole); 3] =
     [("acl", Whole::Acl), ("keyring", Whole::Keyring), ("operator", Whole::Operator)];
 
@@ -139,7 +140,7 @@ const IGNORED_RESOURCES: [&str; 5] =
 /// The blocks of Consul Enterprise. The free Consul ignores them with all rules inside.
 const TENANT_BLOCKS: [&str; 4] = ["namespace", "namespace_prefix", "partition", "partition_prefix"];
 
-/// Most rules that a refusal names.
+/// Maximum number of missing rules that a "Permission denied" error lists.
 const MAX_LACKING: usize = 8;
 
 /// A rule such as `service_prefix "a" { policy = "read" }`.
@@ -149,18 +150,21 @@ pub(crate) struct NamedRule {
     pub(crate) is_prefix: bool,
     pub(crate) name: String,
     pub(crate) access: Access,
-    /// `None`: what follows from `access`.
+    /// The `intentions` field of a service rule. `None`: the default, `deny` if `access` is `deny`
+    /// and otherwise `read`.
     pub(crate) intentions: Option<Access>,
 }
 
 impl NamedRule {
     /// A line of HCL.
     pub(crate) fn line(&self) -> String {
-        // HCL has no escapes inside `${...}`.
+        // Escape `${`, because HCL would not decode other escape sequences inside `${...}`.
         let name = serde_json::json!(self.name).to_string().replace("${", "\\u0024{");
-        let (kind, suffix) = (self.kind.name(), if self.is_prefix { "_prefix" } else { "" });
+        let kind = self.kind.name();
+        let suffix = if self.is_prefix { "_prefix" } else { "" };
         let more = self.intentions.map(|given| format!(", intentions = {:?}", given.name()));
-        let (access, more) = (self.access.name(), more.unwrap_or_default());
+        let more = more.unwrap_or_default();
+        let access = self.access.name();
         format!("{kind}{suffix} {name} {{ policy = {access:?}{more} }}\n")
     }
 }
@@ -168,10 +172,10 @@ impl NamedRule {
 /// The rules of one policy, or of several.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// By name. `true`: for all names that begin with this one.
+    /// The access level for each name, by kind and by whether the rules are prefix rules.
     items: BTreeMap<(Kind, bool), BTreeMap<String, Access>>,
     wholes: BTreeMap<Whole, Access>,
-    /// For `proxy-defaults`.
+    /// The `mesh` rule, which guards the `proxy-defaults` config entry.
     pub(super) mesh: Option<Access>,
 }
 
@@ -179,7 +183,7 @@ impl Rules {
     /// Reads the text of a policy.
     ///
     /// # Errors
-    /// The text is neither HCL nor JSON, or has something that is no rule.
+    /// Fails if the text is neither HCL nor JSON, or contains an invalid rule.
     pub fn parse(text: &str) -> Result<Self, SyntaxError> {
         Self::from_entries(top_level(text)?)
     }
@@ -189,7 +193,7 @@ impl Rules {
     /// an earlier `deny` stays in force, and an empty value changes nothing.
     ///
     /// # Errors
-    /// As [`Rules::parse`].
+    /// Fails if the text is neither HCL nor JSON, or contains an invalid rule.
     #[doc(hidden)]
     pub fn parse_written(text: &str) -> Result<Self, SyntaxError> {
         let mut entries = Vec::new();
@@ -223,7 +227,8 @@ impl Rules {
             if IGNORED_RESOURCES.contains(&key.as_str()) {
                 continue;
             } else if key == "mesh" {
-                // Version 0.5.0 has stored policies with any value here.
+                // Ignore an invalid value, because version 0.5.0 stored policies without checking
+                // it.
                 rules.mesh = rules.mesh.max(access(&key, at, value.single()).ok());
                 continue;
             }
@@ -234,7 +239,7 @@ impl Rules {
                 }
                 continue;
             }
-            let (name, is_beginning) =
+            let (name, is_prefix) =
                 key.strip_suffix("_prefix").map_or((&*key, false), |name| (name, true));
             let kinds = KINDS.iter().filter(|(_, kind)| *kind != Kind::Intention);
             let Some((_, kind)) = kinds.clone().find(|(known, _)| *known == name) else {
@@ -248,7 +253,7 @@ impl Rules {
             for item in named(&key, at, value)? {
                 let (access, intentions) = of_item(&key, &item)?;
                 let mut add = |kind, name, access| {
-                    strengthen(rules.items.entry((kind, is_beginning)).or_default(), name, access);
+                    strengthen(rules.items.entry((kind, is_prefix)).or_default(), name, access);
                 };
                 let name = kind.spelling(&item.key).into_owned();
                 if *kind == Kind::Service {
@@ -260,8 +265,8 @@ impl Rules {
         Ok(rules)
     }
 
-    /// Reads rules that a leader has accepted. Up to version 0.4, a comment went on behind a
-    /// carriage return. If what follows there is no rule, it still counts as a comment.
+    /// Parses stored rules with `read`. Up to version 0.4, a carriage return did not end a comment.
+    /// So if parsing fails, it is tried again with spaces for carriage returns.
     pub(super) fn stored(text: &str, read: fn(&str) -> Result<Self, SyntaxError>) -> Self {
         read(text).or_else(|_| read(&text.replace('\r', " "))).unwrap_or_default()
     }
@@ -280,18 +285,19 @@ impl Rules {
     pub fn of(&self, kind: Kind, name: &str) -> Option<Access> {
         let name = &*kind.spelling(name);
         let exact = self.items.get(&(kind, false)).and_then(|names| names.get(name)).copied();
-        exact.or_else(|| self.of_beginning(kind, name))
+        exact.or_else(|| self.of_longest_prefix(kind, name))
     }
 
-    /// What the rules say about something that exists once.
+    /// The access level for a cluster-wide resource. `None`: no rule mentions it.
     pub fn of_whole(&self, what: Whole) -> Option<Access> {
         self.wholes.get(&what).copied()
     }
 
-    /// Whether everything under a name may be changed at once. `None`: the default counts.
+    /// Whether every name that begins with `start` may be written. `None`: the default policy
+    /// decides.
     pub fn of_tree(&self, kind: Kind, start: &str) -> Option<bool> {
         let start = &*kind.spelling(start);
-        let base = self.of_beginning(kind, start).map(|access| access == Access::Write);
+        let base = self.of_longest_prefix(kind, start).map(|access| access == Access::Write);
         let has_other = self.within(kind, start).any(|access| access != Access::Write);
         if has_other { Some(false) } else { base }
     }
@@ -302,10 +308,14 @@ impl Rules {
         names.and_then(|names| names.get(&*kind.spelling(name))) == Some(&Access::Deny)
     }
 
-    /// The rules that have to say `write` before all keys below `start` may be changed, each with
-    /// whether it is for a prefix. Only those who may write the rest learn of narrower rules.
+    /// The rules that must grant `write` before all keys below `start` may be changed, as
+    /// `(is_prefix, name)`. Narrower rules are revealed only to a caller who may write the prefix
+    /// itself.
     pub(super) fn lacking<'a>(&'a self, start: &'a str, by_default: bool) -> Vec<(bool, &'a str)> {
-        if !self.of_beginning(Kind::Key, start).map_or(by_default, |rule| rule == Access::Write) {
+        if !self
+            .of_longest_prefix(Kind::Key, start)
+            .map_or(by_default, |rule| rule == Access::Write)
+        {
             return vec![(true, start)];
         }
         let narrower = |is_prefix: bool| {
@@ -316,10 +326,11 @@ impl Rules {
         narrower(true).chain(narrower(false)).take(MAX_LACKING).collect()
     }
 
-    /// Whether this is allowed for some name that begins with `start`. `None`: the default counts.
+    /// Whether `needed` is allowed for some name that begins with `start`. `None`: the default
+    /// policy decides.
     pub(super) fn of_some(&self, kind: Kind, start: &str, needed: Access) -> Option<bool> {
         let start = &*kind.spelling(start);
-        let base = self.of_beginning(kind, start).map(|access| access.allows(needed));
+        let base = self.of_longest_prefix(kind, start).map(|access| access.allows(needed));
         if self.within(kind, start).any(|access| access.allows(needed)) { Some(true) } else { base }
     }
 
@@ -332,7 +343,7 @@ impl Rules {
         rules.map(|(_, access)| *access)
     }
 
-    /// Whether there is a rule that allows this for some item of a kind.
+    /// Whether any rule for this kind of resource allows `needed`.
     pub fn allows_some(&self, kind: Kind, needed: Access) -> bool {
         self.of_kind(kind).flat_map(BTreeMap::values).any(|access| access.allows(needed))
     }
@@ -343,22 +354,27 @@ impl Rules {
         let of = |is_prefix: bool| self.items.get(&(kind, is_prefix)).into_iter().flatten();
         let prefixes = Vec::from_iter(of(true).filter(|(_, access)| **access == Access::Write));
         let named = |is_prefix: bool| {
-            let (end, prefixes) = (if is_prefix { "*" } else { "" }, &prefixes);
+            let end = if is_prefix { "*" } else { "" };
+            let prefixes = &prefixes;
             of(is_prefix).filter_map(move |(name, access)| match access {
                 Access::Write => Some(format!("{name}{end}")),
-                _ => (prefixes.iter().any(|(start, _)| name.starts_with(*start)))
-                    .then(|| format!("!{name}{end}")),
+                _ if prefixes.iter().any(|(start, _)| name.starts_with(*start)) => {
+                    Some(format!("!{name}{end}"))
+                }
+                _ => None,
             })
         };
         named(true).chain(named(false)).collect()
     }
 
-    /// The rules for things with names.
+    /// The rules that match a name or prefix, such as `service "web"`.
     pub(crate) fn named(&self) -> impl Iterator<Item = NamedRule> {
         let all = self.items.iter().filter(|((kind, _), _)| *kind != Kind::Intention);
         all.flat_map(|(&(kind, is_prefix), names)| {
-            let given =
-                self.items.get(&(Kind::Intention, is_prefix)).filter(|_| kind == Kind::Service);
+            let given = match kind {
+                Kind::Service => self.items.get(&(Kind::Intention, is_prefix)),
+                _ => None,
+            };
             names.iter().map(move |(name, &access)| {
                 let usual = if access == Access::Deny { Access::Deny } else { Access::Read };
                 let intentions =
@@ -368,7 +384,7 @@ impl Rules {
         })
     }
 
-    /// The other rules, such as `operator`.
+    /// The rules for cluster-wide resources, such as `operator` and `mesh`.
     pub(crate) fn unnamed(&self) -> impl Iterator<Item = (&'static str, Access)> {
         let wholes = self.wholes.iter().map(|(what, access)| (what.name(), *access));
         wholes.chain(Some("mesh").zip(self.mesh))
@@ -378,8 +394,8 @@ impl Rules {
         [false, true].into_iter().filter_map(move |is_prefix| self.items.get(&(kind, is_prefix)))
     }
 
-    /// The rule with the longest beginning of a name.
-    fn of_beginning(&self, kind: Kind, name: &str) -> Option<Access> {
+    /// The access level of the longest prefix rule that matches `name`.
+    fn of_longest_prefix(&self, kind: Kind, name: &str) -> Option<Access> {
         let all = self.items.get(&(kind, true))?;
         let mut end = name;
         loop {
@@ -388,7 +404,8 @@ impl Rules {
             if end.starts_with(found.as_str()) {
                 return Some(*access);
             }
-            // Everything between a beginning of a name and the name begins in the same way.
+            // `found` is the closest rule in sort order, but does not match. Any prefix that
+            // matches is also a prefix of `found`, so go on with what the two have in common.
             let same = end.char_indices().zip(found.chars()).find(|((_, a), b)| a != b);
             end = &end[..same.map_or(found.len().min(end.len()), |((at, _), _)| at)];
         }
@@ -402,7 +419,7 @@ fn top_level(text: &str) -> Result<Vec<Entry>, SyntaxError> {
     }
 }
 
-/// Sets what a rule allows, unless another policy says something that counts more.
+/// Sets the access level for `key`, unless it already has one of higher precedence.
 fn strengthen<K: Ord>(all: &mut BTreeMap<K, Access>, key: K, access: Access) {
     let known = all.entry(key).or_insert(access);
     *known = access.max(*known);
@@ -420,9 +437,10 @@ fn named(key: &str, at: usize, value: Tree) -> Result<Vec<Entry>, SyntaxError> {
     }
 }
 
-/// What the rule for an item allows, and for whether others may connect to it.
+/// Parses the body of a named rule. Returns its `policy`, and its access level for intentions.
 fn of_item(kind: &str, item: &Entry) -> Result<(Access, Access), SyntaxError> {
-    let (mut found, mut intentions) = (None, None);
+    let mut found = None;
+    let mut intentions = None;
     for Entry { key, at, value } in named(kind, item.at, item.value.clone())? {
         match key.to_ascii_lowercase().as_str() {
             "policy" => found = Some(access(kind, at, value.single())?),
@@ -433,7 +451,7 @@ fn of_item(kind: &str, item: &Entry) -> Result<(Access, Access), SyntaxError> {
     let Some(found) = found else {
         return error(item.at, format!("the rule for {kind} \"{}\" has no policy", item.key));
     };
-    // As in Consul, who may change a service sees who may connect to it, but does not decide that.
+    // As in Consul, access to a service implies reading its intentions, but not writing them.
     let by_default = if found == Access::Deny { Access::Deny } else { Access::Read };
     Ok((found, intentions.unwrap_or(by_default)))
 }
@@ -569,7 +587,8 @@ mod tests {
         }
     }
 
-    /// A rule: its policy, whether it is for a beginning, the name, and what it allows.
+    /// A generated rule: the number of its policy, whether it is a prefix rule, its name and its
+    /// access level.
     type Line = (usize, bool, String, Access);
 
     fn line() -> impl Strategy<Value = Line> {
@@ -578,10 +597,11 @@ mod tests {
         (0..3_usize, any::<bool>(), "[ab/é]{0,4}", access)
     }
 
-    /// The strongest rule among those of the greatest length that fit.
+    /// The reference implementation: the strongest exact rule, or else the strongest of the longest
+    /// matching prefix rules.
     fn slowly(lines: &[Line], name: &str) -> Option<Access> {
-        let exact = lines.iter().filter(|(_, is_beginning, n, _)| !is_beginning && n == name);
-        let fits = |(_, is_beginning, n, _): &&Line| *is_beginning && name.starts_with(n.as_str());
+        let exact = lines.iter().filter(|(_, is_prefix, n, _)| !is_prefix && n == name);
+        let fits = |(_, is_prefix, n, _): &&Line| *is_prefix && name.starts_with(n.as_str());
         let longest = lines.iter().filter(fits).map(|(_, _, n, _)| n.len()).max();
         let rest = lines.iter().filter(fits).filter(|(_, _, n, _)| Some(n.len()) == longest);
         exact.map(|l| l.3).max().or_else(|| rest.map(|l| l.3).max())
@@ -592,8 +612,8 @@ mod tests {
         for policy in 0..3 {
             let of_policy = lines.iter().filter(|(p, ..)| *p == policy);
             let text: String = of_policy
-                .map(|(_, is_beginning, name, access)| {
-                    let kind = if *is_beginning { "key_prefix" } else { "key" };
+                .map(|(_, is_prefix, name, access)| {
+                    let kind = if *is_prefix { "key_prefix" } else { "key" };
                     let access = format!("{access:?}").to_lowercase();
                     format!("{kind} \"{name}\" {{ policy = \"{access}\" }}\n")
                 })
@@ -614,7 +634,8 @@ mod tests {
             let all = together(&lines);
             prop_assert_eq!(&rules(&all.text()), &all);
             prop_assert_eq!(all.of(Kind::Key, &name), slowly(&lines, &name));
-            // A tree can be changed if that is so for every name in it, known or not.
+            // A prefix must not be writable if any name below it is not, with or without a rule of
+            // its own.
             let inside = lines.iter().map(|l| &l.2).filter(|n| n.starts_with(&name));
             let new = inside.clone().map(|n| format!("{n}!")).chain([format!("{name}!")]);
             let mut each = inside.cloned().chain(new).map(|n| slowly(&lines, &n));

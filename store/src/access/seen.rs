@@ -1,5 +1,5 @@
-//! What is allowed only because no rule speaks of it. Operators write policies from that before
-//! they close a cluster.
+//! Records the accesses that only the default policy allows. `acl suggest` turns them into
+//! policies, which operators need before they switch to `default_policy = "deny"`.
 
 use std::{
     collections::HashSet,
@@ -14,33 +14,33 @@ use siphasher::sip::SipHasher13;
 use super::rules::Access;
 use crate::{debug::shows, limits::MAX_NAME_BYTES};
 
-/// Most that an agent remembers since it was started.
+/// Maximum number of distinct accesses that an agent records between restarts.
 const MAX_OBSERVATIONS: usize = 50_000;
 
-/// Something that somebody did: what is needed, a name or nothing, and the access, as in rules.
+/// A permission that a request has needed, in the terms of ACL rules.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Need {
-    /// Such as `key` or `operator`.
+    /// The kind of resource, such as `key` or `operator`.
     pub(crate) kind: String,
-    /// The name of the item. Empty for what exists once.
+    /// The name of the resource. Empty for a cluster-wide one, such as `operator`.
     pub(crate) name: String,
     /// `read`, `list` or `write`.
     pub(crate) access: String,
 }
 
-/// What was seen at one agent.
+/// The accesses at one agent that only the default policy has allowed.
 #[derive(Default)]
 pub struct Seen {
     /// The hashes of everything that was seen.
     known: RwLock<HashSet<u64>>,
-    /// What has not been taken yet, with the accessors of the tokens.
+    /// The accesses that [`Seen::take`] has not returned yet, each with its token's accessor.
     new: Mutex<Vec<(String, Need)>>,
 }
 
 shows!(Seen {});
 
 impl Seen {
-    /// Remembers something. This is cheap if it was seen before.
+    /// Records an access by the token `accessor`. This is cheap if the access was seen before.
     pub(super) fn add(&self, accessor: &str, kind: &str, name: &str, access: Access) {
         let mut hasher = SipHasher13::new();
         (accessor, kind, name, access.name()).hash(&mut hasher);
@@ -50,7 +50,8 @@ impl Seen {
         }
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         if known.len() < MAX_OBSERVATIONS && known.insert(hash) {
-            // A rule for a prefix covers a name that is too long to keep.
+            // An overlong name is truncated and recorded as a prefix, so that the suggested rule
+            // still covers it.
             let end = name.floor_char_boundary(MAX_NAME_BYTES);
             let kind = match end < name.len() {
                 true => format!("{}_prefix", kind.trim_end_matches("_prefix")),
@@ -61,17 +62,18 @@ impl Seen {
         }
     }
 
-    /// Whether it remembers nothing more.
+    /// Whether the limit is reached, so that further accesses are not recorded.
     pub fn is_full(&self) -> bool {
         self.known.read().unwrap_or_else(PoisonError::into_inner).len() >= MAX_OBSERVATIONS
     }
 
-    /// Takes what is new, with the accessors of the tokens.
+    /// Returns the accesses since the last call, each with its token's accessor.
     pub fn take(&self) -> Vec<(String, Need)> {
         mem::take(&mut *self.new.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Gives back what could not be passed on.
+    /// Queues accesses for the next [`Seen::take`], such as those that could not be sent to the
+    /// leader.
     pub fn add_all(&self, again: Vec<(String, Need)>) {
         self.new.lock().unwrap_or_else(PoisonError::into_inner).extend(again);
     }

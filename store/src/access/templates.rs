@@ -27,7 +27,8 @@ const WRITE_SERVICE: &str = r#"service "{{.Name}}" { policy = "write" }"#;
 const WRITE_SERVICES: &str = r#"service_prefix "" { policy = "write" }"#;
 const WRITE_SIDECAR: &str = r#"service "{{.Name}}-sidecar-proxy" { policy = "write" }"#;
 
-/// No rule gives this permission: older versions would drop a whole policy with an unknown one.
+/// The text of `builtin/metrics`. It is only a comment, because older versions would drop a whole
+/// policy that has an unknown rule.
 pub(super) const READ_METRICS: &str = "# Reads the metrics of all agents. It must be alone.";
 
 pub(crate) static TEMPLATES: [Template; 7] = [
@@ -98,7 +99,7 @@ pub(crate) struct TemplatedPolicy {
     pub(crate) template_name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) template_variables: Option<Variables>,
-    /// Where it counts. Empty: everywhere.
+    /// The datacenters in which the templated policy applies. Empty: all of them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) datacenters: Vec<String>,
 }
@@ -132,7 +133,7 @@ impl TemplatedPolicy {
 
 pub(crate) const MAX_IDENTITY_BYTES: usize = 256;
 
-/// Whether a name can stand in the rules that follow from an identity.
+/// Whether a name is valid for a service or node identity, and thus safe to insert into rules.
 pub(crate) fn is_identity(name: &str) -> bool {
     let is_end = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let is_plain = name.chars().all(|c| is_end(c) || matches!(c, '-' | '_'));

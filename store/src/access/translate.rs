@@ -2,19 +2,19 @@
 
 use crate::text::{Entry, SyntaxError, Tree, hcl};
 
-/// What had names.
+/// The kinds of resources that legacy rules matched by prefix.
 pub(crate) const NAMED: [&str; 7] =
     ["agent", "event", "key", "node", "query", "service", "session"];
 
-/// Rewrites rules for today's versions. If they have comments, only the names change, so that each
-/// comment stays in its place.
+/// Translates legacy rules into the current syntax. If the text has comments, only the keywords are
+/// replaced, so that each comment stays in its place.
 ///
 /// # Errors
-/// The text is neither HCL nor JSON.
+/// Fails if the text is neither HCL nor JSON.
 pub fn translate(rules: &str) -> Result<String, SyntaxError> {
     let (tree, has_comments) = hcl::parse_commented(rules)?;
     let Tree::Object(entries) = tree else { return Ok(String::new()) };
-    if let Some(text) = renamed(rules, &entries).filter(|_| has_comments) {
+    if has_comments && let Some(text) = renamed(rules, &entries) {
         return Ok(text);
     }
     let mut parts = Vec::new();
@@ -35,7 +35,7 @@ pub fn translate(rules: &str) -> Result<String, SyntaxError> {
 /// written with escape sequences.
 fn renamed(rules: &str, entries: &[Entry]) -> Option<String> {
     let mut out = rules.trim_end().to_owned();
-    // From the end, so that the offsets of the others stay right.
+    // Replace from the end, so that the offsets of earlier entries stay valid.
     for Entry { key, at, .. } in entries.iter().rev() {
         let start = at + usize::from(rules[*at..].starts_with('"'));
         rules[start..].strip_prefix(key)?;
@@ -44,7 +44,7 @@ fn renamed(rules: &str, entries: &[Entry]) -> Option<String> {
     Some(out)
 }
 
-/// Today's name of a kind of rules.
+/// The current keyword for a legacy one, such as `key_prefix` for `key`.
 fn today(kind: &str) -> String {
     let name = kind.to_ascii_lowercase();
     if NAMED.contains(&name.as_str()) { format!("{name}_prefix") } else { name }

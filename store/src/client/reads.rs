@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::retry::REQUEST_TIMEOUT;
 use crate::{access::AclReplica, server::Request, state::Query};
 
-/// Time between two queries for changed ACLs. Changes in between come together.
+/// Pause between two queries for changed ACLs, so that changes arrive in batches.
 pub const ACL_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Time that such a query waits for a change.
+/// Time that a blocking query for ACLs waits for a change.
 const ACL_WAIT_TIME: Duration = Duration::from_secs(30);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -16,7 +16,8 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 pub struct ReadOptions {
     /// Any server may answer. It may miss the latest writes.
     pub is_stale: bool,
-    /// Wait until the answer has changed after this index, but no longer than this.
+    /// For a blocking query: the index that the client knows, and the longest time to wait for a
+    /// change.
     pub blocking: Option<(u64, Duration)>,
 }
 
@@ -31,7 +32,8 @@ impl ReadOptions {
         (Request::Query { query, is_stale: self.is_stale, after, time, ack: None }, time)
     }
 
-    /// How to read after a blocking query has timed out. Servers do not answer such a query.
+    /// The options for fetching the current value after a blocking query has timed out. That takes
+    /// a second read, because servers send nothing at a timeout.
     pub const fn after_timeout(self) -> Self {
         Self { blocking: None, ..self }
     }
@@ -42,6 +44,6 @@ impl ReadOptions {
 pub fn next_acl_query(replica: &AclReplica, is_confirmed: bool) -> (Query, ReadOptions) {
     // The first answer must not wait: it confirms the replica of an earlier run.
     let blocking = is_confirmed.then_some((replica.index, ACL_WAIT_TIME));
-    // A follower could miss the deletion of a token.
+    // Never read stale, because a follower could have missed the deletion of a token.
     (Query::Access(replica.index), ReadOptions { is_stale: false, blocking })
 }

@@ -29,8 +29,8 @@ const WRITE_RETRY_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_add(LEADER_TIME
 /// Time after which the renewal of a session is repeated on a new connection. A firewall may have
 /// forgotten the present one, and clients renew only 5 s before the shortest TTL ends.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of times that a leader has to say that it does not know what became of a write. One that
-/// is about to stop says so for a moment.
+/// A write fails as in doubt after one leader has answered `Unknown` this many times in a row. A
+/// single answer is not enough, because a leader that is shutting down gives it briefly.
 const MAX_UNKNOWN_RESPONSES: u32 = 50;
 
 /// The leader, as far as the driver knows. That may be outdated.
@@ -62,7 +62,7 @@ pub struct Transmit {
     pub call: Call,
     /// Time after which the attempt is [`Delivery::Lost`].
     pub timeout: Duration,
-    /// Whether the driver has to open a new connection in that case.
+    /// Whether the driver has to open a new connection if the attempt is lost.
     pub reconnects_if_lost: bool,
 }
 
@@ -100,21 +100,23 @@ pub struct LeaderRequest {
     ids: Arc<WriteIds>,
     caller: Caller,
     request: Request,
-    /// `None`: it is a read.
+    /// The ID of the write. `None` if the request is a read.
     write: Option<OpenWrite>,
     attempt_timeout: Duration,
     deadline: Duration,
     /// When the latest attempt began.
     attempted: Duration,
-    /// Where it went.
+    /// The leader to which the latest attempt was sent.
     leader: Option<KnownLeader>,
     unreachable: Option<NodeId>,
     /// Number of attempts that may have had an effect.
     doubts: u32,
     is_in_doubt: bool,
     is_repeated_read: bool,
-    /// The leader and term that have last left the write in doubt, and how often in a row.
-    unknown: (Option<(NodeId, u64)>, u32),
+    /// The leader that has last left the write in doubt, and its term.
+    unknown_from: Option<(NodeId, u64)>,
+    /// How many times in a row `unknown_from` has left the write in doubt.
+    unknown_count: u32,
 }
 
 fn is_read(request: &Request) -> bool {
@@ -141,7 +143,7 @@ impl LeaderRequest {
         attempt_timeout: Duration,
     ) -> Self {
         Self {
-            write: (!is_read(&request)).then(|| ids.begin(&mut request)),
+            write: if is_read(&request) { None } else { Some(ids.begin(&mut request)) },
             ids: Arc::clone(ids),
             caller,
             request,
@@ -153,7 +155,8 @@ impl LeaderRequest {
             doubts: 0,
             is_in_doubt: false,
             is_repeated_read: false,
-            unknown: (None, 0),
+            unknown_from: None,
+            unknown_count: 0,
         }
     }
 
@@ -173,7 +176,7 @@ impl LeaderRequest {
         elapsed: Duration,
         leader: Option<KnownLeader>,
     ) -> Option<Transmit> {
-        // An older leader would apply the write a second time.
+        // Do not retry at a leader that ignores write IDs, because it could apply the write twice.
         let needs_id = self.is_in_doubt && !is_idempotent(&self.request);
         self.leader = leader.filter(|leader| leader.knows_write_ids || !needs_id);
         self.attempted = elapsed;
@@ -188,10 +191,10 @@ impl LeaderRequest {
         })
     }
 
-    /// Takes what became of the attempt. Returns the response if it is final.
+    /// Handles the result of the latest attempt. Returns the response if it is final.
     ///
     /// # Errors
-    /// No server will ever know what became of the write.
+    /// Fails with [`RetryError::InDoubt`] if no retry can find out whether the write was applied.
     pub fn on_delivery(
         &mut self,
         elapsed: Duration,
@@ -202,24 +205,31 @@ impl LeaderRequest {
         let has_timed_out = elapsed.saturating_sub(self.attempted) >= self.attempt_timeout;
         self.unreachable = None;
         match delivery {
-            // Older leaders also say so when they stop, whatever becomes of the write.
+            // A leader without write IDs also answers `NotLeader` when it stops, even if the write
+            // may still be applied.
             Delivery::Answered(Response::NotLeader) => self.doubts += u32::from(is_old),
             Delivery::NotSent => self.unreachable = self.leader.map(|leader| leader.id),
             Delivery::Lost if is_read && !self.is_repeated_read && !has_timed_out => {
-                // It takes seconds to notice that a connection is dead.
-                (self.is_repeated_read, self.deadline) = (true, elapsed + LEADER_TIMEOUT);
+                // Extend the deadline once, because noticing the dead connection may have used up
+                // most of it.
+                self.is_repeated_read = true;
+                self.deadline = elapsed + LEADER_TIMEOUT;
             }
             Delivery::Answered(Response::Unknown) | Delivery::Lost if is_read => {}
             Delivery::Answered(Response::Unknown) | Delivery::Lost => {
                 let lead = self.leader.map(|leader| (leader.id, leader.term));
-                let is_same = matches!(delivery, Delivery::Answered(_)) && self.unknown.0 == lead;
-                self.unknown = (lead, if is_same { self.unknown.1 + 1 } else { 1 });
-                // An older leader has written no ID.
+                let is_same =
+                    matches!(delivery, Delivery::Answered(_)) && self.unknown_from == lead;
+                self.unknown_from = lead;
+                self.unknown_count = if is_same { self.unknown_count + 1 } else { 1 };
+                // The leader adds the ID to a management write. An old leader does not, so no retry
+                // could find the write.
                 let has_no_id = is_old && matches!(self.request, Request::Manage(_));
-                if has_no_id || self.unknown.1 >= MAX_UNKNOWN_RESPONSES {
+                if has_no_id || self.unknown_count >= MAX_UNKNOWN_RESPONSES {
                     return Err(RetryError::InDoubt);
                 }
-                (self.doubts, self.is_in_doubt) = (self.doubts + 1, true);
+                self.doubts += 1;
+                self.is_in_doubt = true;
                 self.deadline = (elapsed + LEADER_TIMEOUT).min(WRITE_RETRY_TIMEOUT);
             }
             Delivery::Answered(response) => {
@@ -233,13 +243,14 @@ impl LeaderRequest {
     /// Decides whether another attempt follows.
     ///
     /// # Errors
-    /// The time is over, or no leader can be elected.
+    /// Fails if the deadline has passed, or no leader can be elected.
     pub fn check_retry(
         &mut self,
         elapsed: Duration,
         status: ClusterStatus,
     ) -> Result<(), RetryError> {
-        // It was waiting for a change when the leader was lost, or for the disk of this server.
+        // Time spent blocking for a change, or waiting for the local server to load its file, does
+        // not count against the deadline.
         let has_waited = self.is_blocking() && elapsed > self.attempted + LEADER_POLL_INTERVAL;
         if has_waited || status.is_loading {
             self.deadline = elapsed + LEADER_TIMEOUT;

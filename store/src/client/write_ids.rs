@@ -16,12 +16,18 @@ use crate::{
 /// All writes of an agent since its start.
 #[derive(Debug)]
 pub struct WriteIds {
-    /// A random number.
+    /// A random number that identifies this run of the agent.
     writer: u64,
-    /// Number of writes, and those that still wait for an answer.
-    open: Mutex<(u64, BTreeSet<u64>)>,
-    /// The index of the log that an answer has named last.
+    open: Mutex<OpenNumbers>,
+    /// The latest index from a response of the leader. Every later write gets a higher index.
     known: AtomicU64,
+}
+
+/// The sequence numbers of an agent's writes.
+#[derive(Debug, Default)]
+struct OpenNumbers {
+    last: u64,
+    unanswered: BTreeSet<u64>,
 }
 
 /// A write that waits for an answer.
@@ -38,13 +44,14 @@ impl WriteIds {
         Self { writer, open: Mutex::default(), known: AtomicU64::new(0) }
     }
 
-    /// Names a write.
+    /// Gives a write the next ID. A KV command carries the ID as its last operation.
     pub(super) fn begin(self: &Arc<Self>, request: &mut Request) -> OpenWrite {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        open.0 += 1;
-        let number = open.0;
-        open.1.insert(number);
-        let name = Name { writer: self.writer, number, open: *open.1.first().unwrap_or(&number) };
+        open.last += 1;
+        let number = open.last;
+        open.unanswered.insert(number);
+        let oldest = *open.unanswered.first().unwrap_or(&number);
+        let name = Name { writer: self.writer, number, open: oldest };
         drop(open);
         if let Request::Write(Command::Keys(ops)) = request {
             ops.push(name.to_op(""));
@@ -52,18 +59,19 @@ impl WriteIds {
         OpenWrite { all: Arc::clone(self), name, known: self.known.load(Ordering::Relaxed) }
     }
 
-    /// The leader has answered.
+    /// Updates the known index from a response of the leader.
     pub(super) fn learn(&self, response: &Response) {
         match response {
-            // Another datacenter has answered, which has another log.
+            // Index 0 marks a response from another datacenter, which says nothing about the local
+            // log.
             Response::Managed(0, _) => {}
             Response::Written(index, _) | Response::Managed(index, _) => {
                 self.known.store(*index, Ordering::Relaxed);
             }
             Response::Filtered(answer) => self.learn(answer),
-            // Its index means something else.
+            // An ACL answer carries a version instead of a log index.
             Response::Answer(_, Answer::Access { .. }) => {}
-            // That of the last change of what was read.
+            // A read has the index of the last change of its data, which may be old.
             Response::Answer(index, _) => {
                 self.known.fetch_max(*index, Ordering::Relaxed);
             }
@@ -73,7 +81,7 @@ impl WriteIds {
 }
 
 impl OpenWrite {
-    /// The next attempt. `doubts`: number of those that may have had an effect.
+    /// The next attempt. `doubts` is the number of earlier attempts that may have had an effect.
     pub(super) const fn attempt(&self, term: u64, doubts: u32) -> Attempt {
         Attempt { name: self.name, term, doubts, known: self.known }
     }
@@ -82,7 +90,7 @@ impl OpenWrite {
 impl Drop for OpenWrite {
     fn drop(&mut self) {
         let mut open = self.all.open.lock().unwrap_or_else(PoisonError::into_inner);
-        open.1.remove(&self.name.number);
+        open.unanswered.remove(&self.name.number);
     }
 }
 

@@ -38,9 +38,10 @@ pub(super) struct Acls {
     roles: Vec<Role>,
     methods: BTreeMap<String, Method>,
     refused_methods: BTreeSet<String>,
-    /// By the name of their method.
+    /// The binding rules, by the name of their auth method.
     bindings: BTreeMap<String, Vec<Value>>,
-    /// The IDs and lower-case names of what cannot be taken over.
+    /// The IDs and lower-case names of the policies, roles and legacy tokens whose rules cannot be
+    /// imported.
     unusable: BTreeSet<String>,
     /// See [`Dialect::ignores_mesh`].
     ignores_mesh: bool,
@@ -70,7 +71,8 @@ fn convert_rules(
     Some(rules)
 }
 
-/// The grants of a token and of its roles as Consul merges them, if that loses a datacenter.
+/// The grants of a token and its roles, merged as Consul does it. `None` unless that makes a grant
+/// valid in fewer datacenters than it would be in quorate.
 ///
 /// quorate grants what any of them grants. Consul keeps only the first of two equal templated
 /// policies, and joins the datacenter lists of two identities for one service. An empty list, which
@@ -137,7 +139,8 @@ impl Acls {
         } else if token.accessor.is_empty() {
             token.accessor = derived_id(&format!("token {}", self.tokens.len()));
         }
-        // The old fields count only without the new ones.
+        // The legacy fields `Type` and `Rules` apply only to a token without policies, identities
+        // or roles.
         let rules: String = field(record, "Rules")?;
         if token.grants == Grants::default() && token.roles.is_empty() {
             if token.kind == OLD_MANAGEMENT {
@@ -146,7 +149,9 @@ impl Acls {
                 let dialect = Dialect { is_legacy: true, ..Dialect::default() };
                 let title = format!("token {}", token.accessor);
                 let rules = convert_rules(&title, &rules, dialect, out);
-                self.unusable.extend(rules.is_none().then(|| token.accessor.clone()));
+                if rules.is_none() {
+                    self.unusable.insert(token.accessor.clone());
+                }
                 token.rules = rules.unwrap_or_default();
             }
         }
@@ -164,13 +169,14 @@ impl Acls {
             datacenters: field(record, "Datacenters")?,
             written: None,
         };
-        // This policy has the lowest ID, so it comes first. It has every rule that Consul knows.
+        // `global-management` lists every rule that this Consul knows, so it shows whether `mesh`
+        // rules had an effect. It has the lowest ID, and so comes before all other policies.
         if policy.id == MANAGEMENT {
             self.ignores_mesh = !policy.rules.is_empty() && !policy.rules.contains("mesh");
         }
         let dialect = Dialect {
             is_legacy: field::<u64>(record, "Syntax")? != 0,
-            // The records of the free Consul have no namespace, not even the default one.
+            // Only Consul Enterprise writes a `Namespace` field, even for the default namespace.
             is_enterprise: [record, &record["EnterpriseMeta"]]
                 .iter()
                 .any(|fields| fields.get("Namespace").is_some()),
@@ -231,7 +237,8 @@ impl Acls {
         self.bindings.entry(text(&record, "AuthMethod").into()).or_default().push(record);
     }
 
-    /// Why grants cannot be taken over. `others`: further IDs on which they depend.
+    /// Why these grants cannot be imported, if they cannot. `others` has further IDs that must not
+    /// be in `unusable`: a token's roles and its own accessor.
     fn obstacle(&self, grants: &Grants, others: &[String]) -> Option<String> {
         let services = grants.services.iter().map(|s| &s.service_name);
         let mut names = services.chain(grants.nodes.iter().map(|n| &n.node_name));
@@ -246,7 +253,8 @@ impl Acls {
     }
 
     pub(super) fn finish(mut self, out: &mut Output<'_>) -> io::Result<()> {
-        let (deny_all, mut is_used) = (derived_id(DENY_ALL), false);
+        let deny_all = derived_id(DENY_ALL);
+        let mut needs_deny_all = false;
         let mut role_grants = BTreeMap::new();
         for mut role in std::mem::take(&mut self.roles) {
             if let Some(why) = self.obstacle(&role.grants, &[]) {
@@ -255,7 +263,8 @@ impl Acls {
                     format!("role {:?}: denies everything now: {why}", role.name),
                 );
                 self.unusable.extend([role.id.clone(), role.name.to_lowercase()]);
-                (role.grants, is_used) = (Grants::only(&deny_all), true);
+                role.grants = Grants::only(&deny_all);
+                needs_deny_all = true;
             }
             out.own("role", &role.id, &role)?;
             role_grants.insert(role.id, role.grants);
@@ -267,7 +276,9 @@ impl Acls {
                     NoteTopic::Acl,
                     format!("token {}: denies everything now: {why}", token.accessor),
                 );
-                (token.grants, token.roles, is_used) = (Grants::only(&deny_all), Vec::new(), true);
+                token.grants = Grants::only(&deny_all);
+                token.roles = Vec::new();
+                needs_deny_all = true;
             }
             let of_roles = token.roles.iter().filter_map(|id| role_grants.get(id));
             if let Some(grants) = narrowed(std::iter::once(&token.grants).chain(of_roles)) {
@@ -279,7 +290,7 @@ impl Acls {
             }
             out.own("token", &token.accessor, &token)?;
         }
-        if is_used {
+        if needs_deny_all {
             let rules = ALL_RULES.replace("write", "deny");
             let policy = Policy { id: deny_all, name: DENY_ALL.into(), rules, ..Policy::default() };
             out.own("policy", &policy.id, &policy)?;
@@ -291,7 +302,8 @@ impl Acls {
         self.bindings.iter().try_for_each(|(method, all)| self.write_bindings(method, all, out))
     }
 
-    /// Writes all rules of a method or none, because one of them may bind a policy that denies.
+    /// Imports all binding rules of an auth method, or none. Leaving out only one could grant more,
+    /// because it may bind a policy that denies.
     fn write_bindings(&self, method: &str, all: &[Value], out: &mut Output<'_>) -> io::Result<()> {
         let missing = match self.refused_methods.contains(method) {
             true => "the method is left out",

@@ -15,8 +15,8 @@ use crate::{
     text::reader::{is_empty, plain_name},
 };
 
-/// How the public keys begin, in DER, whose private keys can sign here: P-256, P-384, P-521,
-/// Ed25519, and RSA with 2048, 3072 and 4096 bits. Consul also has P-224.
+/// Byte patterns that identify, in a DER certificate, the key types with which quorate can sign:
+/// P-256, P-384, P-521, Ed25519, and RSA with 2048, 3072 and 4096 bits. Consul also supports P-224.
 const SIGNING_KEYS: [&[u8]; 7] = [
     b"\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00",
     b"\x06\x05\x2b\x81\x04\x00\x22\x03\x62\x00",
@@ -27,7 +27,7 @@ const SIGNING_KEYS: [&[u8]; 7] = [
     b"\x0d\x01\x01\x01\x05\x00\x03\x82\x02\x0f\x00",
 ];
 
-/// Whether the first certificate of a text in PEM has such a key.
+/// Whether the first certificate in `pem` has a key type from [`SIGNING_KEYS`].
 fn can_sign(pem: &str) -> bool {
     let block = pem.split("-----BEGIN CERTIFICATE-----").nth(1).unwrap_or_default();
     let digits = block.chars().take_while(|c| *c != '-').filter(|c| !c.is_whitespace());
@@ -38,7 +38,7 @@ fn can_sign(pem: &str) -> bool {
 #[derive(Default)]
 pub(super) struct Ca {
     pub(super) roots: Vec<Value>,
-    /// The states of the built-in provider.
+    /// The state records of Consul's built-in CA provider, which hold the private keys.
     pub(super) keys: Vec<Value>,
     pub(super) config: Value,
 }
@@ -48,14 +48,16 @@ impl Ca {
         let Some(active) = self.roots.iter().find(|root| root["Active"] == true) else {
             return Ok(());
         };
-        // A secondary datacenter has the key of an intermediate CA instead.
+        // Look for the private key of the active root. A state with an `IntermediateCert`, as in a
+        // secondary datacenter, has the intermediate's key instead.
         let has_key = |state: &&Value| {
             text(state, "RootCert").trim() == text(active, "RootCert").trim()
                 && text(state, "IntermediateCert").is_empty()
                 && !text(state, "PrivateKey").is_empty()
         };
         let cluster_id = text(&self.config, "ClusterID").to_ascii_lowercase();
-        let Some(state) = self.keys.iter().find(has_key).filter(|_| !cluster_id.is_empty()) else {
+        let state = if cluster_id.is_empty() { None } else { self.keys.iter().find(has_key) };
+        let Some(state) = state else {
             out.note(NoteTopic::Ca, format!(
                 "CA of the provider {:?}: left out, because the snapshot lacks the root's private \
                  key; quorate signs with its own CA, or that of the primary datacenter",
@@ -77,13 +79,15 @@ impl Ca {
                 id: derived_id(text(record, "RootCert")),
                 domain: format!("{cluster_id}.consul"),
                 certificate: format!("{}\n", text(record, "RootCert").trim()),
-                // The newest one signs. The others are trusted until their certificates expire.
+                // quorate signs with the newest CA, so date the inactive roots just before the
+                // active one. They stay trusted until their certificates expire.
                 created: since - 1,
                 ..Root::default()
             };
             if std::ptr::eq(record, active) {
                 root.cross = field::<Vec<String>>(record, "IntermediateCerts")?.join("\n");
-                (root.key, root.created) = (text(state, "PrivateKey").into(), since);
+                root.key = text(state, "PrivateKey").into();
+                root.created = since;
             }
             out.own("authority", &root.id, &root)?;
         }

@@ -1,4 +1,4 @@
-//! What an operator must know before a move, although no record is lost.
+//! Warnings for a migration from Consul about changes in behavior, as opposed to lost records.
 //!
 //! A live migration finds these by asking Consul's agent. A move by snapshot finds them in the
 //! snapshot and in the configuration files. Both take the texts and the versions from here.
@@ -9,12 +9,12 @@ use std::fmt;
 pub const TRIED: [&str; 2] = ["1.8.7", "1.14.11"];
 /// The oldest Envoy that can use the resources of quorate.
 pub const OLDEST_ENVOY: (u32, u32) = (1, 23);
-/// The first Consul that refuses all older Envoys.
+/// The first Consul version that refuses every Envoy older than [`OLDEST_ENVOY`].
 const REFUSES_OLD_ENVOY: (u32, u32) = (1, 16);
 /// The first Consul whose sidecars use incremental xDS.
 const DELTA_XDS: (u32, u32) = (1, 10);
 
-/// A change that only the operator can judge.
+/// A difference from Consul that may break clients. Only the operator can tell whether it does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Caveat {
     AclsOff,

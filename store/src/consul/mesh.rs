@@ -1,5 +1,5 @@
-//! Intentions and config entries. An intention with a condition that quorate cannot check denies.
-//! To leave it out would let a wildcard or the default allow the connection.
+//! Imports intentions and config entries. An intention with a condition that quorate cannot check
+//! becomes a deny. Leaving it out would let a wildcard or the default allow the connection.
 
 use std::{collections::BTreeMap, io};
 
@@ -22,7 +22,7 @@ const MAX_COPIED_BYTES: usize = 64 << 20;
 
 #[derive(Default)]
 pub(super) struct Mesh {
-    /// Memory of the intentions.
+    /// The estimated memory of `intentions`, in bytes.
     pub(super) bytes: u64,
     /// By destination and source, in lower case.
     intentions: BTreeMap<[String; 2], Intention>,
@@ -67,7 +67,8 @@ impl Mesh {
 
     fn add(&mut self, mut rule: Intention, is_for_all_namespaces: bool, out: &mut Output<'_>) {
         let title = title(&rule);
-        // In Consul, a deny from `*` in the default namespace precedes it. Here, it would not.
+        // In Consul, an allow for all namespaces loses against a deny from `*` in the default
+        // namespace. Without namespaces it would win, so leave it out.
         if is_for_all_namespaces && rule.allows && rule.source != ALL {
             return out.note(
                 NoteTopic::Intention,
@@ -76,7 +77,8 @@ impl Mesh {
         }
         let pair = [&rule.destination, &rule.source].map(|name| names::key(name));
         if pair[0] != rule.destination || pair[1] != rule.source {
-            let (verb, [to, from]) = (if rule.allows { "allows" } else { "denies" }, &pair);
+            let verb = if rule.allows { "allows" } else { "denies" };
+            let [to, from] = &pair;
             let more = format!("also {verb} {from:?} => {to:?} now");
             out.note(NoteTopic::Intention, format!("{title}: {more}; letter case is ignored"));
         }
@@ -99,7 +101,9 @@ impl Mesh {
     fn service_intentions(&mut self, entry: &Value, out: &mut Output<'_>) -> io::Result<()> {
         let needs_jwt = !is_empty(&entry["JWT"]);
         let mut sources: Vec<Value> = field(entry, "Sources")?;
-        sources.extend(needs_jwt.then(|| json!({ "Name": ALL })));
+        if needs_jwt {
+            sources.push(json!({ "Name": ALL }));
+        }
         let copied = entry["Meta"].to_string().len() + text(entry, "Name").len();
         if copied.saturating_mul(sources.len()) > MAX_COPIED_BYTES {
             return Err(io::Error::other("its Name and Meta are too long for so many sources"));
@@ -119,7 +123,8 @@ impl Mesh {
                 position,
                 ..Intention::default()
             };
-            // A sameness group can include this cluster, so its deny counts.
+            // A sameness group may include this cluster, so keep a deny for one, and drop only an
+            // allow.
             let is_foreign = !is_empty(&source["Peer"])
                 || rule.allows && !is_empty(&source["SamenessGroup"])
                 || [source, entry].iter().any(|of| is_elsewhere(of, &["Namespace", "Partition"]));
@@ -193,7 +198,8 @@ impl Mesh {
     }
 }
 
-/// Says what the entry `mesh` has protected, which its kind does not tell.
+/// Adds a note for each security setting that is lost with the `mesh` config entry. The note that
+/// the entry is left out would not reveal them.
 fn note_mesh_protections(entry: &Value, out: &mut Output<'_>) {
     for (name, effect) in [
         ("TLS", "Envoy accepts TLS 1.2 and later, with its default cipher suites"),
@@ -207,7 +213,8 @@ fn note_mesh_protections(entry: &Value, out: &mut Output<'_>) {
     }
 }
 
-/// What is lost with an entry of a kind that quorate lacks. It has no empty settings.
+/// The topic of the note for a config entry whose kind quorate lacks. The empty settings of `entry`
+/// must have been removed.
 fn topic_of_missing(kind: &str, entry: &Value) -> NoteTopic {
     let mut names = entry.as_object().into_iter().flat_map(Map::keys);
     let is_blank = names.all(|name| matches!(name.as_str(), "Kind" | "Name" | "Meta"));
@@ -221,7 +228,8 @@ fn topic_of_missing(kind: &str, entry: &Value) -> NoteTopic {
     }
 }
 
-/// A snapshot has all settings, and an empty one would hide that of `proxy-defaults`.
+/// Removes empty settings at any depth. Consul's snapshots contain even the unset ones, which would
+/// override those of `proxy-defaults`.
 fn remove_empty(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(remove_empty),

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 const MAX_RECORD_BYTES: u64 = 128 << 20;
-/// What each value counts towards that, besides its content.
+/// The overhead that each decoded value counts towards [`MAX_RECORD_BYTES`], besides its content.
 const VALUE_BYTES: u64 = 96;
 const MAX_DEPTH: usize = 64;
 /// Seconds from the year 1 to 1970.
@@ -33,7 +33,7 @@ pub(super) enum Packed {
     Map(Vec<(String, Self)>),
 }
 
-/// Reads a value. Also returns its memory in bytes.
+/// Decodes one value, and returns it with an estimate of its memory in bytes.
 pub(super) fn read(input: &mut impl Read) -> io::Result<(Packed, u64)> {
     let mut decoder = Decoder { input, used: 0 };
     Ok((decoder.value(0)?, decoder.used))
@@ -51,7 +51,7 @@ impl<R: Read> Decoder<R> {
         if self.used > MAX_RECORD_BYTES { Err(io::Error::other(exceeded())) } else { Ok(()) }
     }
 
-    /// A number of 2 to the power of `exponent` bytes.
+    /// Reads a big-endian number of `1 << exponent` bytes.
     fn number(&mut self, exponent: u8) -> io::Result<u64> {
         let mut bytes = [0; 8];
         self.input.read_exact(&mut bytes[8 - (1 << exponent)..])?;
@@ -62,7 +62,10 @@ impl<R: Read> Decoder<R> {
         self.spend(length)?;
         let mut bytes = Vec::with_capacity(length.min(1 << 20) as usize);
         self.input.by_ref().take(length).read_to_end(&mut bytes)?;
-        (bytes.len() as u64 == length).then_some(bytes).ok_or(io::ErrorKind::UnexpectedEof.into())
+        if bytes.len() as u64 != length {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        Ok(bytes)
     }
 
     fn value(&mut self, depth: usize) -> io::Result<Packed> {
@@ -95,7 +98,8 @@ impl<R: Read> Decoder<R> {
         })
     }
 
-    /// Only records that are skipped have other keys than strings.
+    /// Reads an entry of a map. A key that is not a string becomes empty, which is harmless because
+    /// such keys occur only in records that the import skips.
     fn field(&mut self, depth: usize) -> io::Result<(String, Packed)> {
         let name = self.value(depth)?.into_bytes().unwrap_or_default();
         Ok((lossy(name), self.value(depth)?))
@@ -118,7 +122,8 @@ impl<R: Read> Decoder<R> {
     }
 }
 
-/// Go reads all numbers of JSON as floats, and shows the whole ones without a fraction.
+/// Converts a float to JSON, as an integer if it is whole. Go stores all JSON numbers as floats,
+/// and prints whole ones without a fraction.
 fn float(number: f64) -> Value {
     let value = Value::from(number);
     value.as_number().and_then(crate::text::reader::whole).map_or(value, Value::from)
@@ -144,12 +149,14 @@ impl Packed {
         Some(fields.swap_remove(at).1)
     }
 
-    /// Some records are a string that contains their encoding.
+    /// Decodes the MessagePack inside a byte string, because Consul encodes some records twice.
+    /// Other values are returned as they are.
     pub(super) fn unwrapped(self) -> io::Result<Self> {
         if let Self::Bytes(bytes) = &self { Ok(read(&mut &bytes[..])?.0) } else { Ok(self) }
     }
 
-    /// The same in JSON, without fields that are nil. Times become milliseconds since 1970.
+    /// Converts the value to JSON, without fields that are nil. Times become milliseconds since
+    /// 1970.
     pub(super) fn json(self) -> Value {
         match self {
             Self::Scalar(value) => value,
@@ -157,7 +164,7 @@ impl Packed {
             Self::List(items) => items.into_iter().map(Self::json).collect(),
             Self::Map(fields) => {
                 let all = fields.into_iter().map(|(name, value)| {
-                    let time = TIMES.contains(&&*name).then(|| value.time()).flatten();
+                    let time = if TIMES.contains(&&*name) { value.time() } else { None };
                     (name, time.unwrap_or_else(|| value.json()))
                 });
                 all.filter(|(_, value)| !value.is_null()).collect::<Map<_, _>>().into()
@@ -165,7 +172,8 @@ impl Packed {
         }
     }
 
-    /// A time, or null if it is not set. `None`: this is something else.
+    /// The value as milliseconds since 1970, or null for Go's zero time. `None` if it is not a
+    /// time.
     fn time(&self) -> Option<Value> {
         let number = |bytes: &[u8]| bytes.iter().fold(0, |n, byte| n << 8 | u64::from(*byte));
         let (seconds, nanoseconds) = match self {
@@ -183,17 +191,18 @@ impl Packed {
         };
         let milliseconds =
             seconds.clamp(0, 1 << 40).cast_unsigned() * 1000 + nanoseconds / 1_000_000;
-        Some((seconds != -UNIX_EPOCH_SECONDS).then_some(milliseconds).into())
+        let is_zero_time = seconds == -UNIX_EPOCH_SECONDS;
+        Some(if is_zero_time { Value::Null } else { milliseconds.into() })
     }
 }
 
-/// A field of a record that has a string, or else an empty one.
+/// The string in a field of a record. Empty if the field is missing or has another type.
 pub(super) fn text<'a>(record: &'a Value, name: &str) -> &'a str {
     record[name].as_str().unwrap_or_default()
 }
 
-/// A field, or its default if it is missing. Another type is an error: to ignore it could grant
-/// more.
+/// The value of a field, or the default if it is missing. A wrong type is an error, because
+/// ignoring the field could grant more than Consul did.
 pub(super) fn field<T: DeserializeOwned + Default>(record: &Value, name: &str) -> io::Result<T> {
     let value = record.get(name).map_or_else(|| Ok(T::default()), T::deserialize);
     value.map_err(|_| io::Error::other(format!("the field {name} has an unknown format")))
@@ -211,7 +220,8 @@ pub(super) fn tenant(record: &Value) -> Option<String> {
     of(record).or_else(|| of(&record["EnterpriseMeta"]))
 }
 
-/// Removes what the API does not accept of a record in the default namespace.
+/// Removes Consul's tenancy and bookkeeping fields from a record, so that it can be parsed like the
+/// body of an API request.
 pub(super) fn strip(record: &mut Value) {
     let internal =
         ["Namespace", "Partition", "EnterpriseMeta", "Hash", "CreateIndex", "ModifyIndex"];

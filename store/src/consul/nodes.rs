@@ -16,10 +16,10 @@ use crate::text::duration::go_duration;
 pub(super) struct Nodes {
     /// Size of the registrations that are kept.
     pub(super) bytes: u64,
-    /// The current node.
+    /// The name of the node whose records are being read.
     name: String,
     has_agent: bool,
-    /// The ID of one of its sidecars.
+    /// The ID of a sidecar proxy on the current node, if it has any.
     sidecar: Option<String>,
     registrations: Vec<String>,
 }
@@ -59,9 +59,11 @@ impl Nodes {
         self.registrations.push(body);
     }
 
-    /// Names a proxy that would get no configuration, or ignore a part of it.
+    /// Adds a note if the service is a proxy that quorate would not configure, or whose settings it
+    /// would partly ignore.
     fn check_proxy(&mut self, service: &Value, out: &mut Output<'_>) {
-        let (kind, proxy) = (text(service, "Kind"), &service["Proxy"]);
+        let kind = text(service, "Kind");
+        let proxy = &service["Proxy"];
         let name = text(service, "Service");
         if kind.ends_with("-gateway") {
             let note = format!("{kind} {name:?}: gets no configuration; quorate has no gateways");
@@ -81,7 +83,10 @@ impl Nodes {
     }
 
     pub(super) fn finish_node(&mut self, out: &mut Output<'_>) {
-        if let Some(id) = self.sidecar.take().filter(|_| !self.has_agent) {
+        let sidecar = self.sidecar.take();
+        if !self.has_agent
+            && let Some(id) = sidecar
+        {
             let why = "its node has no agent, and quorate does not serve consul-dataplane";
             let note = format!("sidecar {id:?} on {:?}: gets no configuration; {why}", self.name);
             out.note(NoteTopic::Dataplane, note);

@@ -34,7 +34,7 @@ pub enum NoteTopic {
     /// An auth method or a binding rule.
     Login,
     Ca,
-    /// No proxy replaces the `X-Forwarded-Client-Cert` of callers any more.
+    /// Proxies no longer overwrite the header `X-Forwarded-Client-Cert`, so callers can forge it.
     CallerIdentity,
     ConfigEntry,
     /// A sidecar without an agent.
@@ -53,12 +53,12 @@ pub enum NoteTopic {
     /// A record of a namespace, a partition or a peer.
     Tenant,
     Other,
-    /// No client depends on it.
+    /// A change that no client depends on, so the operator need not accept it.
     Harmless,
 }
 
 impl NoteTopic {
-    /// Its name among [`LOSSES`](crate::state::migration::LOSSES). `None`: it is no loss.
+    /// The topic's name in [`LOSSES`](crate::state::migration::LOSSES). `None` for a harmless one.
     pub const fn loss(self) -> Option<&'static str> {
         Some(match self {
             Self::Acl => "acls",
@@ -93,11 +93,13 @@ pub struct Report {
     /// The number of the cluster's own records by kind, such as `token`.
     pub kinds: BTreeMap<String, usize>,
     /// External nodes as bodies of `PUT /v1/catalog/register`: a node, then each of its services,
-    /// then each of its checks. They are not in the parts.
+    /// then each of its checks. The restore does not contain them, so the caller must register
+    /// them.
     pub external: Vec<String>,
-    /// The nodes that have an agent. They are left out.
+    /// The nodes that have an agent. They are not imported, because agents register themselves.
     pub agents: Vec<String>,
-    /// With the number of records that each is about.
+    /// The notes on what is left out or changed, each with the number of records that it applies
+    /// to.
     notes: BTreeMap<(String, NoteTopic), u64>,
     /// The names of the services that have a sidecar.
     pub(super) proxied: BTreeSet<String>,
@@ -106,7 +108,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Names something that is left out or changed.
+    /// Adds a note about something that the import leaves out or changes.
     pub fn note(&mut self, note: &str) {
         self.note_about(NoteTopic::Other, note);
     }
@@ -121,7 +123,7 @@ impl Report {
         *self.notes.entry(key).or_default() += 1;
     }
 
-    /// A line for everything that is left out or changed. None has a secret.
+    /// One line for each thing that the import leaves out or changes. The lines contain no secrets.
     pub fn notes(&self) -> impl Iterator<Item = String> {
         let agents = self.agents.chunks(AGENTS_PER_NOTE).map(|names| {
             format!("nodes with an agent: left out; use -consul-data-dir on {names:?}")
@@ -194,7 +196,8 @@ impl<'a> Output<'a> {
         self.report.note_about(topic, note.as_ref());
     }
 
-    /// The end of a record is always held back, so only the last part completes an import.
+    /// Appends a record, and passes full parts to the sink. At least one byte is always held back,
+    /// so that an import cannot be complete without its last part.
     pub(super) fn write(&mut self, record: &Record) -> io::Result<()> {
         let is_copy = self.fence.is_some_and(|fence| !fence.is_handover);
         if is_copy && matches!(record, Record::Key(..) | Record::Session(_)) {
@@ -213,7 +216,7 @@ impl<'a> Output<'a> {
         self.write(&Record::Own(key(kind, id), serde_json::to_vec(value)?.into()))
     }
 
-    /// Returns the last part.
+    /// Ends the import. Returns its last part, which the sink has not got, and the report.
     pub(super) fn finish(mut self, last_index: u64) -> io::Result<(Bytes, Report)> {
         if let Some(fence) = self.fence {
             self.write(&Record::Fence(fence))?;

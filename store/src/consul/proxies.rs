@@ -52,7 +52,8 @@ pub fn missing_feature(kind: &str, proxy: &Value) -> Option<String> {
     Some(Unsupported::EnvoyOverride(ENVOY_OVERRIDES.into_iter().find(is_set)?).to_string())
 }
 
-/// Records that nobody has accepted the loss of `X-Forwarded-Client-Cert`, if the snapshot has it.
+/// If the import makes `X-Forwarded-Client-Cert` forgeable, writes a config entry which says that
+/// no operator has accepted this yet.
 ///
 /// A restore into new servers harms no application yet, so it is not refused. But Consul's hosts
 /// may join these servers later, and then [`why_held`] stops their sidecars.
@@ -64,8 +65,8 @@ pub(super) fn hold_sidecars(out: &mut Output<'_>) -> io::Result<()> {
     out.own("config", &format!("{UNACCEPTED_LOSS}/{CALLER_IDENTITY}"), &serde_json::Map::new())
 }
 
-/// Why a sidecar gets no configuration after a restore. `settings` is its `Proxy`, with the
-/// central settings.
+/// Why a sidecar must get no configuration after a restore from Consul, or `None` if it may.
+/// `settings` is the `Proxy` of its registration, merged with the central settings.
 pub fn why_held(acls: &AclState, settings: &Value) -> Option<String> {
     acls.config(UNACCEPTED_LOSS, CALLER_IDENTITY)?;
     http_protocol(settings).map(|_| hold_message())
@@ -97,8 +98,8 @@ pub fn ignored_settings(settings: &Value) -> Vec<(NoteTopic, String)> {
     notes
 }
 
-/// The protocol of inbound connections, if Consul's Envoy reads their requests. That of an
-/// upstream does not count, because only the destination's Envoy vouches for the header.
+/// The protocol of inbound connections, if it is based on HTTP. The protocols of upstreams do not
+/// matter, because only the destination's Envoy sets `X-Forwarded-Client-Cert`.
 fn http_protocol(settings: &Value) -> Option<&str> {
     let config = settings["Config"].as_object().into_iter().flatten();
     // Consul ignores the letter case of both the key and its value.
@@ -108,7 +109,8 @@ fn http_protocol(settings: &Value) -> Option<&str> {
     protocols.find(|name| matches!(&*name.to_ascii_lowercase(), "http" | "http2" | "grpc"))
 }
 
-/// Searches at any depth, because the same settings occur in upstreams, defaults and overrides.
+/// Adds a note for each ignored setting. It searches at any depth, because the same settings occur
+/// in upstreams, defaults and overrides.
 fn find_ignored(settings: &Value, notes: &mut Vec<(NoteTopic, String)>) {
     for item in settings.as_array().into_iter().flatten() {
         find_ignored(item, notes);

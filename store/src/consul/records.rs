@@ -29,7 +29,7 @@ use crate::{
 
 /// Maximum memory of the records that are kept until the end, in bytes.
 const MAX_KEPT_BYTES: u64 = 1 << 30;
-/// What the ID of a session counts towards that.
+/// What each remembered session ID counts towards [`MAX_KEPT_BYTES`].
 const SESSION_ID_BYTES: u64 = 64;
 
 /// The types of records.
@@ -62,7 +62,7 @@ const INTERNAL: [u8; 11] = [5, 6, 11, 29, 31, 33, 34, 38, 40, 44, 45];
 /// Consul adds this to a type that a server may ignore.
 const IGNORABLE: u8 = 128;
 
-/// What notes call the records that are converted.
+/// The name of a record type in the notes of the report. `None` for a type that is not converted.
 const fn title(kind: u8) -> Option<&'static str> {
     Some(match kind {
         NODE => "catalog entry",
@@ -96,7 +96,7 @@ struct Conversion {
 /// returned. Only the archive has checksums, so restore with [`unpack`](super::unpack).
 ///
 /// # Errors
-/// A record cannot be read or exceeds a limit, and the errors of `state` and `sink`.
+/// Fails if a record is malformed or exceeds a limit, or if `state` or `sink` fails.
 pub fn convert(
     state: &mut dyn Read,
     sink: &mut dyn FnMut(Bytes) -> io::Result<()>,
@@ -109,8 +109,8 @@ pub(super) fn convert_with(
     sink: &mut dyn FnMut(Bytes) -> io::Result<()>,
     options: ImportOptions,
 ) -> io::Result<(Bytes, Report)> {
-    let (mut state, mut out) =
-        (BufReader::with_capacity(64 << 10, state), Output::new(sink, options.fence));
+    let mut state = BufReader::with_capacity(64 << 10, state);
+    let mut out = Output::new(sink, options.fence);
     let mut all = Conversion::default();
     all.index(&msgpack::read(&mut state)?.0.json(), "LastIndex")?;
     while let Some(&kind) = state.fill_buf()?.first() {
@@ -142,7 +142,8 @@ pub(super) fn convert_with(
 pub struct ImportOptions {
     /// Ties the import to a live migration.
     pub fence: Option<Fence>,
-    /// Whether sidecars with an HTTP protocol wait until an operator accepts what they lose.
+    /// Whether sidecars with an HTTP protocol get no configuration until an operator accepts that
+    /// `X-Forwarded-Client-Cert` can be forged.
     pub holds_sidecars: bool,
 }
 
@@ -150,7 +151,8 @@ fn missing(name: &str) -> io::Error {
     io::Error::other(format!("the field {name} is missing or invalid"))
 }
 
-/// A config entry is a string of two values: its kind, and the request that has written it.
+/// Decodes a config entry. Consul stores it as a byte string with two MessagePack values: the kind,
+/// and the request that has written the entry.
 fn config_entry(record: Packed) -> io::Result<Value> {
     let bytes = record.into_bytes().ok_or_else(|| missing("Entry"))?;
     let mut rest = &bytes[..];
@@ -188,8 +190,11 @@ impl Conversion {
         if !record.is_object() {
             return Err(io::Error::other("it is no map"));
         }
-        // Intentions for all namespaces count in the default one, too.
-        if let Some(tenant) = tenant(&record).filter(|_| record["Kind"] != "service-intentions") {
+        // Skip records of other namespaces, except intentions: those for all namespaces also apply
+        // to the default one.
+        if record["Kind"] != "service-intentions"
+            && let Some(tenant) = tenant(&record)
+        {
             let is_login = matches!(kind, AUTH_METHOD | BINDING_RULE);
             let topic = if is_login { NoteTopic::Login } else { NoteTopic::Tenant };
             out.note(topic, format!("{title} with {tenant}: left out"));
@@ -222,7 +227,7 @@ impl Conversion {
         Ok(())
     }
 
-    /// Reads an index, above which the cluster has to continue.
+    /// Reads an index field, and tracks the highest index, above which the cluster has to continue.
     fn index(&mut self, record: &Value, name: &str) -> io::Result<u64> {
         let index = field(record, name)?;
         self.last_index = self.last_index.max(index);
@@ -232,7 +237,8 @@ impl Conversion {
     fn key(&mut self, mut record: Packed, out: &mut Output<'_>) -> io::Result<()> {
         let mut bytes =
             |name| record.take(name).and_then(Packed::into_bytes).ok_or_else(|| missing(name));
-        let (key, value) = (bytes("Key")?, bytes("Value")?);
+        let key = bytes("Key")?;
+        let value = bytes("Value")?;
         let record = record.json();
         if let Some(tenant) = tenant(&record) {
             out.note(NoteTopic::Tenant, format!("KV key with {tenant}: left out"));
@@ -247,7 +253,8 @@ impl Conversion {
             let note = format!("KV key below \"{start}//\": kept, and read only with both slashes");
             out.note(NoteTopic::Harmless, note);
         }
-        // Sessions come before keys.
+        // A snapshot has its sessions before its keys, so a holder that is unknown by now does not
+        // exist.
         let holder: String = field(&record, "Session")?;
         let session = holder.parse().ok().filter(|id| self.sessions.contains(id));
         if session.is_none() && !holder.is_empty() {
@@ -297,7 +304,8 @@ impl Conversion {
 fn skip(kind: u8, record: Packed, out: &mut Output<'_>) {
     let (topic, note) = match kind {
         _ if INTERNAL.contains(&(kind % IGNORABLE)) => return,
-        // Consul gives one to each service of the mesh. Only transparent proxies use it.
+        // Consul gives a virtual IP to each mesh service, but only transparent proxies use it, so
+        // losing it is harmless.
         VIRTUAL_IP => {
             (NoteTopic::Harmless, "virtual IP: left out; the service gets another one".into())
         }
@@ -318,7 +326,8 @@ fn skip(kind: u8, record: Packed, out: &mut Output<'_>) {
     out.note(topic, note);
 }
 
-/// A field of a protobuf message that has only strings and messages.
+/// The bytes of field `number` in a protobuf message. It works only if all fields up to that one
+/// are strings or messages.
 fn member(mut message: &[u8], number: u8) -> Option<&[u8]> {
     loop {
         let (tag, rest) = message.split_first().filter(|(tag, _)| **tag & 0x87 == 2)?;
@@ -332,13 +341,15 @@ fn member(mut message: &[u8], number: u8) -> Option<&[u8]> {
     }
 }
 
-/// The note for a record of Consul's resource API. Its ID has a type, with a group and a kind.
+/// The note for a skipped record of Consul's resource API. It names the group and kind from the
+/// type in the record's ID.
 fn resource(message: &[u8]) -> (NoteTopic, String) {
     let of_type = member(message, 1).and_then(|id| member(id, 3)).unwrap_or_default();
     let [group, kind] =
         [1, 3].map(|number| String::from_utf8_lossy(member(of_type, number).unwrap_or_default()));
     let topic = match &*group {
-        // Consul writes these by itself. What is in another namespace has a note of its own.
+        // Consul creates resources of these groups by itself. The contents of other namespaces get
+        // their own notes.
         "hcp" | "internal" | "tenancy" => NoteTopic::Harmless,
         _ if kind.starts_with("Computed") => NoteTopic::Harmless,
         "multicluster" => NoteTopic::Peering,
@@ -355,7 +366,7 @@ fn prepared_query(mut record: Value, out: &mut Output<'_>) -> io::Result<()> {
         Some(tenant) => Err(format!("its service has {tenant}").into()),
         None => query::imported(record.to_string().as_bytes()),
     };
-    // Its ID is a secret.
+    // The note names the query by its name, because its ID acts as a secret.
     let name = text(&record, "Name");
     match query {
         Ok(query) => out.own("query", &query.id, &query)?,

@@ -24,7 +24,7 @@ pub(super) struct Dialect {
 #[derive(Default)]
 struct Rewriter {
     dialect: Dialect,
-    /// The rules with names.
+    /// The rewritten rules that match a name or prefix, one line of HCL each.
     lines: Vec<String>,
     /// The last value of each rule without a name, which is the value that Consul obeys.
     unnamed: BTreeMap<String, String>,
@@ -35,9 +35,10 @@ struct Rewriter {
 
 type Changes = BTreeSet<(NoteTopic, String)>;
 
-/// The rules to store, and what has changed in them. `None`: they cannot be read.
+/// Returns the rules to store, and notes on how their effect has changed. `None` if the text cannot
+/// be parsed.
 pub(super) fn rewrite(text: &str, dialect: Dialect) -> Option<(String, Changes)> {
-    // In Consul, a carriage return ends no comment.
+    // A lone carriage return ends a comment in quorate but not in Consul, so replace it by a space.
     let lines = text.split("\r\n").map(|line| line.replace('\r', " "));
     let text = lines.collect::<Vec<_>>().join("\r\n");
     let tree = hcl::parse(&text).ok()?;
@@ -48,7 +49,8 @@ pub(super) fn rewrite(text: &str, dialect: Dialect) -> Option<(String, Changes)>
     lines.extend(unnamed.iter().map(|(key, access)| format!("{key} = {access:?}")));
     let rewritten = lines.join("\n");
     let rules = Rules::parse(&rewritten).ok()?;
-    // The text of a legacy token is stored as it is.
+    // Parse the original as it would be read once stored: legacy rules do not go through
+    // `parse_written`. If it means the same, it is kept.
     let original =
         if dialect.is_legacy { Rules::parse(&text) } else { Rules::parse_written(&text) };
     let is_same = original.is_ok_and(|original| original == rules);
@@ -78,7 +80,8 @@ impl Rewriter {
         self.changes.insert((NoteTopic::Acl, change.into()));
     }
 
-    /// `denies`: it is not known whether Consul applies these rules. To deny is safe in both cases.
+    /// Rewrites a block of rules. With `denies`, each becomes a deny, which is the safe choice
+    /// where it is unknown whether Consul applied it.
     fn block(&mut self, tree: &Tree, denies: bool) -> Option<()> {
         for entry in entries(tree)? {
             let key = entry.key.to_ascii_lowercase();
@@ -110,7 +113,7 @@ impl Rewriter {
         Some(())
     }
 
-    /// A rule without a name.
+    /// Rewrites a rule without a name, such as `operator = "read"`.
     fn single(&mut self, key: &str, entry: &Entry, denies: bool) -> Option<()> {
         match key {
             "mesh" if self.dialect.ignores_mesh || self.dialect.is_legacy => {
@@ -129,10 +132,11 @@ impl Rewriter {
                     self.unnamed.insert(key.into(), access);
                 }
             }
-            // The default for a whole namespace.
+            // Inside a namespace block, `policy` is the default for all resources. No rule can
+            // express that, so the policy counts as unreadable.
             "policy" if denies => return None,
             _ => {
-                // What these rules are about does not exist here.
+                // Dropping these rules is harmless, because quorate has no such resources.
                 let is_harmless = matches!(key, "peering" | "identity" | "identity_prefix");
                 let topic = if is_harmless { NoteTopic::Harmless } else { NoteTopic::Acl };
                 self.changes.insert((topic, format!("the rule {key:?} has no effect")));
@@ -160,8 +164,9 @@ impl Rewriter {
             policy = "deny".into();
             intentions.clear();
         }
-        // Consul obeys a value with capitals, but recognizes only lower case where it derives the
-        // permission for intentions, and where it merges two rules for the same name.
+        // Consul obeys a value such as "Write", but recognizes only lower case when it derives the
+        // permission for intentions or merges two rules for one name. Such a service rule therefore
+        // gave no access to intentions, and must give none here.
         if has_capitals(&policy) && intentions.is_empty() && key.starts_with("service") {
             intentions = "deny".into();
         }

@@ -33,7 +33,7 @@ fn pack(value: &Value) -> Vec<u8> {
     }
 }
 
-/// A state whose last index is 1000.
+/// The `state.bin` of a Consul snapshot with these records and the last index 1000.
 fn state_bin(records: &[(u8, Value)]) -> Vec<u8> {
     let mut state = b"\x81\xa9LastIndex\xcd\x03\xe8".to_vec();
     for (kind, record) in records {
@@ -50,9 +50,11 @@ fn state_bin(records: &[(u8, Value)]) -> Vec<u8> {
 
 /// Restores a file as an agent does. Returns the notes.
 fn restore(state: &mut State, file: &[u8]) -> Result<String, ArchiveError> {
-    let (mut offset, mut notes) = (0, String::new());
+    let mut offset = 0;
+    let mut notes = String::new();
     let take = |part: Bytes, is_last| {
-        let (length, command) = (part.len() as u64, Command::Restore { offset, part, is_last });
+        let length = part.len() as u64;
+        let command = Command::Restore { offset, part, is_last };
         assert_eq!(command.since(), if offset == 0 { IMPORTS } else { RELEASED });
         offset += length;
         state.apply(state.index() + 1, command).0 == Outcome::Done
@@ -70,7 +72,8 @@ fn restore(state: &mut State, file: &[u8]) -> Result<String, ArchiveError> {
 
 /// The ACLs after a restore, in a cluster that allows by default.
 fn acls(records: &[(u8, Value)]) -> (AclState, String) {
-    let (mut state, mut acls) = (State::default(), AclState::new("dc1"));
+    let mut state = State::default();
+    let mut acls = AclState::new("dc1");
     let notes = restore(&mut state, &with_state(&state_bin(records))).unwrap();
     acls.set("acl/switch/", br#"{"is_on":true}"#);
     state.own().tree("").for_each(|(key, entry)| acls.set(key, &entry.value));
@@ -88,8 +91,10 @@ fn key(name: &str, value: &str, index: u64) -> (u8, Value) {
 
 #[test]
 fn indexes_stay_and_never_go_back() {
-    let (mut lock, mut foreign) = (key("lock", "", 900), key("lock", "of a team", 950));
-    (lock.1["Session"], lock.1["LockIndex"]) = (SESSION.into(), 7.into());
+    let mut lock = key("lock", "", 900);
+    let mut foreign = key("lock", "of a team", 950);
+    lock.1["Session"] = SESSION.into();
+    lock.1["LockIndex"] = 7.into();
     foreign.1["Namespace"] = "team".into();
     let session = (3, json!({ "ID": SESSION, "TTL": "15s", "CreateIndex": 800 }));
     let file = with_state(&state_bin(&[session, lock, foreign, key("used", "new", 3)]));
@@ -112,7 +117,7 @@ fn indexes_stay_and_never_go_back() {
     assert_eq!(restarted.keys().index_of("lock"), 1003);
 }
 
-/// Later versions have to read these bytes.
+/// The encoding of an import must not change, because later versions read it from the Raft log.
 #[test]
 fn the_format_in_the_log_stays() {
     let entry = (22, json!({ "Kind": "proxy-defaults", "Name": "global" }));
@@ -126,7 +131,8 @@ fn the_format_in_the_log_stays() {
 #[test]
 fn damaged_and_cut_snapshots_change_nothing() {
     let keys = Vec::from_iter((0..6).map(|n| key(&n.to_string(), &"x".repeat(100_000), 9)));
-    let (whole, mut state) = (state_bin(&keys), State::default());
+    let whole = state_bin(&keys);
+    let mut state = State::default();
     let file = with_state(&whole);
     state.apply(1, set("kept", "v"));
     let mut files = vec![with_state(&whole[..whole.len() - 1]), file[..file.len() - 1].to_vec()];
@@ -137,8 +143,11 @@ fn damaged_and_cut_snapshots_change_nothing() {
     for at in (10..file.len()).step_by(file.len() / 20) {
         let mut damaged = file.clone();
         damaged[at] ^= 0xff;
-        // In a run of equal bytes, another distance gives the same content.
-        files.extend((inflated(&damaged) != inflated(&file)).then_some(damaged));
+        // Skip damage that decompresses to the same bytes, as a changed back-reference in a run of
+        // equal bytes does.
+        if inflated(&damaged) != inflated(&file) {
+            files.push(damaged);
+        }
         files.push(file[..at].to_vec());
     }
     for (n, file) in files.iter().enumerate() {
@@ -269,8 +278,8 @@ fn older_servers_get_no_templated_policies() {
         (json!({ "accessor": read_only, "description": "\"templates\":[" }), false),
     ] {
         let verb = Verb::Set(record.to_string().into(), 0);
-        let (command, mut state) =
-            (Command::Own(vec![Op { key: "acl/token/t".into(), verb }]), State::default());
+        let command = Command::Own(vec![Op { key: "acl/token/t".into(), verb }]);
+        let mut state = State::default();
         assert_eq!(command.since() == IMPORTS, is_new, "{record}");
         state.apply(1, command);
         let saved =
@@ -392,14 +401,16 @@ fn during_a_migration_only_the_current_fence_imports() {
     use crate::state::migration::RECORD;
     let mut free_lock = key("k", "v", 3);
     free_lock.1["LockIndex"] = 1.into();
-    let (bin, mut state) = (state_bin(&[free_lock]), State::default());
+    let bin = state_bin(&[free_lock]);
+    let mut state = State::default();
     state.apply(7, Command::Own(vec![Op { key: RECORD.into(), verb: Verb::Set("{}".into(), 0) }]));
     for (fence, is_applied, keys) in [
         (None, false, 0),
         (Some((6, true)), false, 0),
         (Some((7, false)), true, 0),
         (Some((7, true)), true, 1),
-        // A deposed leader's copy would delete all keys.
+        // A late copy from a deposed leader is refused after the handover, or it would delete all
+        // keys.
         (Some((7, false)), false, 1),
     ] {
         let fence = fence.map(|(index, is_handover)| Fence { index, is_handover });

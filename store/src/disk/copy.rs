@@ -21,8 +21,8 @@ use crate::{
 
 /// The parts of a snapshot that is not complete.
 const NEXT: TableDefinition<'_, u32, &[u8]> = TableDefinition::new("next snapshot");
-/// Number of entries that one step removes from the log, besides twice as many as were written
-/// since the last one. That takes about a millisecond.
+/// Number of log entries that one step removes, which takes about a millisecond. To outpace new
+/// writes, a step also removes two more for each entry that was written since the previous step.
 const REMOVED_ENTRIES: usize = 128;
 /// Bytes of entries that one step removes at most.
 const REMOVED_BYTES: usize = 2 << 20;
@@ -69,12 +69,14 @@ impl Disk {
     /// Writes the next part of a snapshot. Returns `false` when there is nothing left to do.
     ///
     /// # Errors
-    /// [`DiskError`]. The snapshot is given up then: the file still has everything without it.
+    /// Fails if the file cannot be written. The snapshot is then abandoned, which loses no data.
     pub fn step(&mut self) -> Result<bool, DiskError> {
         let Some(mut copy) = self.copy.take() else { return Ok(false) };
-        // The library refuses everything after an error.
+        // `redb` refuses every call after an error, so the next write has to reopen the file.
         let is_left = self.try_step(&mut copy).inspect_err(|_| self.parts = None)?;
-        self.copy = is_left.then_some(copy);
+        if is_left {
+            self.copy = Some(copy);
+        }
         Ok(is_left)
     }
 
@@ -82,7 +84,7 @@ impl Disk {
         let removed = REMOVED_ENTRIES + 2 * std::mem::take(&mut copy.new_entries);
         match copy.stage {
             Stage::Parts => {
-                // The thread that encodes the parts has stopped.
+                // If the parts end early, the encoding thread has stopped: abandon the snapshot.
                 let Some((part, is_last)) = copy.parts.next() else { return Ok(false) };
                 let txn = self.parts()?.db.begin_write().map_err(failed)?;
                 if copy.written == 0 {
@@ -111,19 +113,23 @@ impl Disk {
         Ok(true)
     }
 
-    /// Removes the oldest entries, up to this one, and not more than `most`. Returns whether some
-    /// of them are left.
+    /// Removes at most `most` of the oldest log entries, and none after `to`. Returns whether
+    /// entries up to `to` remain for another step.
     fn shorten_log(&mut self, to: Position, most: usize) -> Result<bool, DiskError> {
         let mut is_left = false;
         self.transact(|txn, last| {
-            let (mut base, mut count, mut bytes) = (to, 0, 0);
+            let mut base = to;
+            let mut count = 0;
+            let mut bytes = 0;
             for row in txn.open_table(LOG).map_err(failed)?.range(..=to.index).map_err(failed)? {
                 let row = row.map_err(failed)?.1;
-                (count, bytes) = (count + 1, bytes + row.value().len());
+                count += 1;
+                bytes += row.value().len();
                 if count >= most || bytes > REMOVED_BYTES {
                     let entry: LogEntry =
                         decode(row.value()).ok_or(DiskError::Unknown("an entry"))?;
-                    (base, is_left) = (entry.at, entry.at != to);
+                    base = entry.at;
+                    is_left = entry.at != to;
                     break;
                 }
             }

@@ -2,12 +2,12 @@
 
 use std::{fmt::Debug, io, path::Path};
 
-/// The bytes of a file, so that the simulator can lose some of them.
+/// Random access to a file. This is a trait so that the simulator can drop unsynced writes.
 pub trait Blocks: Debug + Send + Sync + 'static {
     /// Size in bytes.
     ///
     /// # Errors
-    /// The system's error, here and below.
+    /// Like all methods of this trait, returns the IO error of the operating system.
     fn size(&self) -> io::Result<u64>;
     /// Fills `out` with the bytes from `offset` on.
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
@@ -15,11 +15,11 @@ pub trait Blocks: Debug + Send + Sync + 'static {
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Changes the size. New bytes are 0.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Returns when everything that was written is safe.
+    /// Returns when all earlier writes are durable, like `fdatasync`.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// A file system. All methods return its errors.
+/// The file system in which a server's file lies. All methods pass on its IO errors.
 pub trait Files: Sync {
     /// Opens an existing file.
     fn open(&self, path: &Path) -> io::Result<Box<dyn Blocks>>;

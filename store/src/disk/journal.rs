@@ -20,18 +20,19 @@ use crate::{
 };
 
 pub(super) const BYTES: u64 = 1 << 20;
-/// The largest part of it that is used, in bytes. Moving this much takes about a millisecond.
+/// How much of the journal's space is used at most, in bytes. Moving this much into the database
+/// takes about a millisecond.
 const USED_BYTES: u64 = 16 << 10;
 const HEAD_BYTES: usize = 8;
 
-/// A place in the journal.
+/// The write position in the current journal.
 #[derive(Debug)]
 pub(super) struct Journal {
     /// Counts how often the journal began again.
     pub(super) number: u64,
     /// Where the next record begins.
     pub(super) end: u64,
-    /// Where it is full.
+    /// The offset at which the journal counts as full.
     limit: u64,
 }
 
@@ -43,7 +44,7 @@ impl Journal {
         Self { number, end: 0, limit: USED_BYTES - u64::from(chance) % (USED_BYTES / 2) }
     }
 
-    /// Appends writes. They are safe when this returns `true`. `false` if there is no room.
+    /// Appends writes and syncs them. Returns `false`, and writes nothing, if they do not fit.
     pub(super) fn append(&mut self, blocks: &dyn Blocks, writes: &[Write]) -> io::Result<bool> {
         let entries = writes.iter().flat_map(|write| &write.entries);
         if self.end + entries.map(|entry| entry.data.len() as u64).sum::<u64>() > self.limit {
@@ -51,9 +52,10 @@ impl Journal {
         }
         let content = encode(&(self.number, writes));
         let end = self.end + (HEAD_BYTES + content.len()) as u64;
-        let Some(length) = u32::try_from(content.len()).ok().filter(|_| end <= self.limit) else {
+        if end > self.limit {
             return Ok(false);
-        };
+        }
+        let Ok(length) = u32::try_from(content.len()) else { return Ok(false) };
         let record = [&length.to_le_bytes()[..], &checksum(&content), &content].concat();
         blocks.write(self.end, &record)?;
         blocks.sync()?;
@@ -62,7 +64,7 @@ impl Journal {
     }
 }
 
-/// The bytes of the journal. If it is `open`, only those that were written.
+/// Reads the journal up to the write position of `open`, or all of its space without one.
 pub(super) fn read(blocks: &dyn Blocks, open: Option<&Journal>) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; open.map_or(BYTES, |journal| journal.end) as usize];
     blocks.read(0, &mut bytes)?;
@@ -108,14 +110,15 @@ impl Records<'_> {
         all
     }
 
-    /// Whether records follow the first one that is incomplete. They were written after it was
-    /// complete.
+    /// Whether a valid record follows the unreadable one at which the iteration has stopped. A
+    /// crash can tear only the last record, so in that case an acknowledged write is lost.
     pub(super) fn is_damaged(self) -> bool {
         (1..self.rest.len()).any(|at| Self { rest: &self.rest[at..], ..self }.next().is_some())
     }
 }
 
-/// Whether `next` has nothing but votes, and entries that follow those of `last`.
+/// Whether `next` can be merged into `last`: it has only a hard state, and log entries that follow
+/// those of `last`.
 fn continues(last: &Write, next: &Write) -> bool {
     let ends = last.entries.last().zip(next.entries.first());
     let Write { wipes, clears_log, identity, seen, snapshot, base, token: _, hard: _, entries: _ } =

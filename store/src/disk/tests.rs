@@ -1,4 +1,4 @@
-//! The file against the model of the simulator.
+//! Tests of [`Disk`], partly by comparison with [`Image`], its in-memory model in the simulator.
 
 mod space;
 
@@ -119,7 +119,7 @@ fn parts_of_a_state_are_its_encoding() {
     assert!(all == snapshot.state.to_bytes());
 }
 
-/// The process may end after each step.
+/// The file must be readable after each step of a snapshot, because the process may end there.
 #[test]
 fn other_writes_come_between_the_steps_of_a_snapshot() {
     let snapshot = large_snapshot();
@@ -131,7 +131,8 @@ fn other_writes_come_between_the_steps_of_a_snapshot() {
         disk.write(&[first.to_write()]).unwrap();
         disk.write(&[Write { entries: entries(2, 99, 1, 60_000), ..Write::default() }]).unwrap();
         disk.begin(snapshot.at, snapshot.base, parts(&snapshot));
-        let (mut last, mut is_left) = (100, true);
+        let mut last = 100;
+        let mut is_left = true;
         while is_left && last < 100 + steps {
             last += 1;
             let write = Write { entries: entries(last, 1, 1, 40), ..Write::default() };
@@ -173,7 +174,7 @@ fn a_snapshot_without_its_last_part_is_given_up() {
     disk.begin(snapshot.at, snapshot.base, Box::new(parts(&snapshot).take(2)));
     while disk.step().unwrap() {}
     assert_eq!(disk.load().unwrap(), Some(image()));
-    // A new state from the leader is newer than what was begun before.
+    // A write that replaces the state cancels the unfinished snapshot, which is older.
     disk.begin(snapshot.at, snapshot.base, parts(&snapshot));
     assert!(disk.step().unwrap());
     disk.write(&[image().to_write()]).unwrap();
@@ -183,7 +184,7 @@ fn a_snapshot_without_its_last_part_is_given_up() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// The file does what the model of the simulator does.
+    /// Random writes have the same effect on a `Disk` as on the in-memory `Image`.
     #[test]
     fn the_file_agrees_with_the_model(
         steps in prop::collection::vec((0_u64..8, 1_u64..12, 0_u64..5), 1..16),
@@ -198,7 +199,7 @@ proptest! {
             let hard = Some(HardState { term, vote: 1, commit: model.base.index });
             let write = match kind {
                 0..4 => Write { entries: entries(first, a, term, 40), hard, ..Write::default() },
-                // Some of these fill the journal.
+                // Large entries, which overflow the journal.
                 4 => Write { entries: entries(first, a, term, 99_000), ..Write::default() },
                 5 => {
                     drop(disk);
@@ -221,7 +222,7 @@ proptest! {
     }
 }
 
-/// All other writes wait for a step.
+/// The steps must be small, because all other writes wait while one runs.
 #[test]
 fn the_log_is_shortened_in_small_steps_and_faster_than_it_grows() {
     let (_dir, _, mut disk) = new_disk();

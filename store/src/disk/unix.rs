@@ -1,4 +1,5 @@
-//! The files of Unix, for programs that use only this crate. The agent brings those of its host.
+//! Direct access to Unix files, for programs that use only this crate. The agent passes its own
+//! implementation of [`Files`] instead.
 #![cfg(unix)]
 
 use std::{
@@ -17,7 +18,7 @@ impl Disk {
     /// Opens a file, or creates it. Only one process may use it.
     ///
     /// # Errors
-    /// [`DiskError`]. The file stays as it is.
+    /// Fails if the file cannot be created or opened, or is damaged. An existing file is kept.
     pub fn open(path: &Path) -> Result<Self, DiskError> {
         Self::open_in(&SystemFiles, path)
     }

@@ -219,7 +219,7 @@ fn log_entry() -> LogEntry {
     LogEntry { at: AT, data: "command".into(), servers: "change".into() }
 }
 
-/// Its fields are private, so it is read from its encoding.
+/// An example message. It is decoded from bytes, because its fields are private.
 fn raft_message() -> Box<RaftMessage> {
     let fields = (1_u8, 2_u64, 3_u64, 4_u64, 5_u64, 6_u64, vec![log_entry()]);
     let more = (7_u64, 8_u64, 9_u64, true, 10_u64, "context");
@@ -249,7 +249,8 @@ fn identity() -> Identity {
 pub(super) fn state() -> State {
     let mut state = State::new(Servers::new(&[node(1), node(2), node(3)]));
     let set = |key: &str, verb| Command::Keys(vec![Op { key: key.into(), verb }]);
-    let (old, new) = (session(1, Behavior::Release), session(2, Behavior::Delete));
+    let old = session(1, Behavior::Release);
+    let new = session(2, Behavior::Delete);
     let log = [
         Command::CreateSession(Box::new(old)),
         set("lost", Verb::Lock("x".into(), 1, session_id(1))),
@@ -352,16 +353,17 @@ pub(super) fn writes() -> Vec<Write> {
     vec![Write::default(), full]
 }
 
-/// The content of a file.
+/// An example of everything that a server has on disk.
 pub(super) fn image() -> Image {
     let mut image = Image::empty(node(1), identity().log_id, 7);
     writes().iter().for_each(|write| image.apply(write));
     let at = Position { term: 2, index: 299 };
-    (image.base, image.snapshot) = (at, Some((at, state())));
+    image.base = at;
+    image.snapshot = Some((at, state()));
     image
 }
 
-/// Checks all values.
+/// Compares the encoding of every example value with the recorded one.
 pub(super) fn all(check: &mut Check) {
     check.see("Verb", verbs());
     check.see("Command", commands());

@@ -10,7 +10,8 @@ use serde_json::{Map, Value, json};
 
 use super::Identity;
 
-/// Seconds that a token without an end, or without a beginning, counts, as in Consul.
+/// The assumed lifetime of a JWT without `exp`, or without `nbf` and `iat`, in seconds, as in
+/// Consul.
 const LEEWAY: i64 = 150;
 /// Seconds that clocks may differ, as in Consul.
 const SKEW: i64 = 60;
@@ -21,7 +22,7 @@ const ALGORITHMS: [&str; 10] =
 /// The configuration of a login method.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Config {
-    /// Tokens that anybody can check who has the public keys.
+    /// JSON Web Tokens, which are verified with the issuer's public keys.
     Jwt(Box<Jwt>),
     /// Tokens of service accounts.
     Kubernetes(Kubernetes),
@@ -30,13 +31,13 @@ pub enum Config {
 /// Where the public keys are.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeySource {
-    /// In PEM (`JWTValidationPubKeys`).
+    /// Public keys from the configuration itself, in PEM (`JWTValidationPubKeys`).
     pub given: Vec<String>,
     /// The address of a key set (`JWKSURL`).
     pub set: String,
     /// The address of a provider that says where its key set is (`OIDCDiscoveryURL`).
     pub provider: String,
-    /// The CAs for both addresses, in PEM. Empty: those that the host trusts.
+    /// The CAs for HTTPS requests to `set` or `provider`, in PEM. Empty: the system's trusted CAs.
     pub authorities: String,
 }
 
@@ -52,24 +53,25 @@ pub struct Jwt {
     /// Names of claims, and the names that binding rules have for them.
     values: Vec<(String, String)>,
     lists: Vec<(String, String)>,
-    /// In seconds. 0: the default, and -1: none.
+    /// `ExpirationLeeway` in seconds. Here and in the next two fields, 0 means the default and -1
+    /// means none.
     leeway_end: i64,
     leeway_start: i64,
     skew: i64,
 }
 
-/// How to ask Kubernetes.
+/// How to reach the Kubernetes API, which verifies the tokens of service accounts.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Kubernetes {
-    /// The address of its API.
+    /// The URL of the Kubernetes API server.
     pub host: String,
-    /// The CA of its certificate, in PEM.
+    /// The CA of the API server's certificate, in PEM.
     pub authority: String,
-    /// The token with which it is asked.
+    /// The service account token with which quorate authenticates to the API server.
     pub token: String,
 }
 
-// Without the token.
+// `Debug` omits the token.
 shows!(Kubernetes { host });
 
 impl Config {
@@ -83,7 +85,7 @@ impl Config {
     }
 }
 
-/// A duration that can be negative, in whole seconds.
+/// A duration in whole seconds. Any negative duration becomes -1.
 fn seconds(field: Field<'_>) -> Result<i64, BodyError> {
     let has_sign = field.value.as_str().is_some_and(|text| text.starts_with('-'));
     if has_sign || field.value.as_f64().is_some_and(|n| n < 0.0) {
@@ -94,7 +96,9 @@ fn seconds(field: Field<'_>) -> Result<i64, BodyError> {
 }
 
 fn jwt(object: Map<String, Value>) -> Result<Jwt, BodyError> {
-    let (mut jwt, mut jwks_ca, mut oidc_ca) = (Jwt::default(), String::new(), String::new());
+    let mut jwt = Jwt::default();
+    let mut jwks_ca = String::new();
+    let mut oidc_ca = String::new();
     reader::each(object, |name, field| {
         let text = |field: Field<'_>| String::from_field(field).map(|text| text.trim().to_owned());
         match name {
@@ -149,7 +153,7 @@ fn kubernetes(object: Map<String, Value>) -> Result<Kubernetes, BodyError> {
     let needed =
         [(&mut k.host, "Host"), (&mut k.authority, "CACert"), (&mut k.token, "ServiceAccountJWT")];
     for (value, name) in needed {
-        // Files end with a new line.
+        // Trim the value, because one that was read from a file ends with a newline.
         *value = value.trim().to_owned();
         if value.is_empty() {
             return Err(format!("Config.{name} is required").into());
@@ -158,7 +162,7 @@ fn kubernetes(object: Map<String, Value>) -> Result<Kubernetes, BodyError> {
     Ok(k)
 }
 
-/// Why the claims of a token do not count.
+/// Why the claims of a JWT are rejected.
 #[doc(hidden)]
 #[derive(Debug, thiserror::Error)]
 pub enum ClaimError {
@@ -187,18 +191,21 @@ fn text(name: &str, value: &Value) -> Result<String, ClaimError> {
 }
 
 impl Jwt {
-    /// Somebody who has a value for everything that binding rules can name.
+    /// A placeholder identity with a value for every claim that binding rules can use.
     pub(super) fn anybody(&self) -> Identity {
         let values = self.values.iter().map(|(_, name)| (name.clone(), "x".into()));
         let lists = self.lists.iter().map(|(_, name)| (name.clone(), json!(["x"])));
-        let (values, lists): (Map<_, _>, Map<_, _>) = (values.collect(), lists.collect());
+        let values: Map<_, _> = values.collect();
+        let lists: Map<_, _> = lists.collect();
         Identity(json!({ "value": values, "list": lists }))
     }
 
-    /// Who has a token with these claims. Its signature is right. `now`: in seconds since 1970.
+    /// Validates the claims of a JWT whose signature the caller has verified, and maps them to an
+    /// identity. `now` is in seconds since 1970.
     ///
     /// # Errors
-    /// Why the token does not count.
+    /// Fails if the token is expired or not valid yet, has the wrong issuer or audience, or has a
+    /// claim of the wrong type.
     #[deprecated(note = "only quorate's own crates need it")]
     pub fn identify(&self, claims: &Value, now: i64) -> Result<Identity, String> {
         self.identity(claims, now).map_err(|e| e.to_string())
@@ -237,7 +244,9 @@ impl Jwt {
             None | Some(Value::Null) => Ok(0),
             Some(value) => value.as_f64().map(|time| time as i64).ok_or(ClaimError::NoTime(name)),
         };
-        let (issued, end, start) = (time("iat")?, time("exp")?, time("nbf")?);
+        let issued = time("iat")?;
+        let end = time("exp")?;
+        let start = time("nbf")?;
         let or = |given: i64, default| if given == 0 { default } else { given.max(0) };
         let is_oidc = !self.keys.provider.is_empty();
         let end = match end {
@@ -249,20 +258,30 @@ impl Jwt {
         let skew = or(self.skew, SKEW);
         let is_ahead = |time: i64| time.saturating_sub(skew) > now;
         let assumed_start = end.saturating_sub(or(self.leeway_start, LEEWAY));
-        let problem = match () {
-            () if is_ahead(start) => "token not valid yet (nbf)",
-            () if end.saturating_add(skew) < now => "token is expired (exp)",
-            // As in Consul, only `nbf` delays a token of an OIDC provider.
-            () if is_oidc => return Ok(()),
-            () if is_ahead(issued) && start == 0 => "token not valid yet (nbf)",
-            () if is_ahead(issued) => "token issued in the future (iat)",
-            () if issued == 0 && start == 0 && is_ahead(assumed_start) => {
+        let refuse = |problem| Err(ClaimError::Invalid(problem));
+        if is_ahead(start) {
+            return refuse("token not valid yet (nbf)");
+        }
+        if end.saturating_add(skew) < now {
+            return refuse("token is expired (exp)");
+        }
+        // As in Consul, only `nbf` can make a token of an OIDC provider "not valid yet".
+        if is_oidc {
+            return Ok(());
+        }
+        if is_ahead(issued) && start == 0 {
+            return refuse("token not valid yet (nbf)");
+        }
+        if is_ahead(issued) {
+            return refuse("token issued in the future (iat)");
+        }
+        if issued == 0 && start == 0 && is_ahead(assumed_start) {
+            return refuse(
                 "token not valid yet (nbf): without nbf and iat, it is valid only shortly before \
-                 exp; add one of them, or set the auth method's NotBeforeLeeway to its lifetime"
-            }
-            () => return Ok(()),
-        };
-        Err(ClaimError::Invalid(problem))
+                 exp; add one of them, or set the auth method's NotBeforeLeeway to its lifetime",
+            );
+        }
+        Ok(())
     }
 
     fn check_audience(&self, claims: &Value) -> Result<(), ClaimError> {
@@ -271,14 +290,16 @@ impl Jwt {
             Some(Value::String(one)) => vec![one.as_str()],
             _ => Vec::new(),
         };
-        let problem = if self.audiences.is_empty() {
-            let is_strict = self.keys.provider.is_empty() && !given.is_empty();
-            is_strict.then_some("audience claim found in JWT but no audiences are bound")
-        } else {
-            let is_meant = given.iter().any(|name| self.audiences.iter().any(|own| own == name));
-            (!is_meant).then_some("aud claim does not match any bound audience")
-        };
-        problem.map_or(Ok(()), |what| Err(ClaimError::Invalid(what)))
+        let refuse = |problem| Err(ClaimError::Invalid(problem));
+        if self.audiences.is_empty() {
+            let is_oidc = !self.keys.provider.is_empty();
+            if !is_oidc && !given.is_empty() {
+                return refuse("audience claim found in JWT but no audiences are bound");
+            }
+        } else if !given.iter().any(|name| self.audiences.iter().any(|own| own == name)) {
+            return refuse("aud claim does not match any bound audience");
+        }
+        Ok(())
     }
 }
 

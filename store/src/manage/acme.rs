@@ -13,11 +13,13 @@ use crate::{
 };
 
 const KIND: &str = "acme";
-/// Most accounts. Some clients create one whenever they start, so old ones are forgotten.
+/// Maximum number of ACME accounts. Some clients create one whenever they start, so old ones are
+/// evicted.
 const MAX_ACCOUNTS: usize = 10_000;
-/// Most revoked certificates that have not expired.
+/// Maximum number of revoked certificates that have not expired yet.
 const MAX_REVOCATIONS: usize = 10_000;
-/// So many accounts of a token, and revocations, are never forgotten for those of another token.
+/// A token with at most this many accounts, or revocations, never loses one to make room for
+/// another token.
 const RESERVED_PER_TOKEN: usize = 100;
 
 /// Creates an account, or binds it to another token. With a `signer`, the thumbprint
@@ -40,7 +42,7 @@ pub(super) fn account(
     if public_key.find(cx.acls.accounts()).is_some_and(|(other, _)| other != id) {
         return Err(Managed { status: 409, body: "another account has this key".into() });
     }
-    let kept = old.filter(|_| signer.is_some()).map(|old| old.accessor);
+    let kept = if signer.is_some() { old.map(|old| old.accessor) } else { None };
     if kept.is_none() {
         check_token(cx, &wanted.accessor)?;
     }
@@ -56,7 +58,8 @@ pub(super) fn account(
     commit(ops)
 }
 
-/// Fails if a token could get no certificate.
+/// Fails unless the token may write some service or node, without which its account could get no
+/// certificate.
 fn check_token(cx: &PlanContext<'_>, accessor: &str) -> Result<(), Managed> {
     let who = cx.acls.owner(accessor, cx.now);
     if !cx.acls.is_on() || who.is_some_and(|who| who.may_have_certificate()) {
@@ -68,7 +71,8 @@ fn check_token(cx: &PlanContext<'_>, accessor: &str) -> Result<(), Managed> {
     )))
 }
 
-/// Records that the certificate with a serial number is revoked. 409: it was already.
+/// Records that the certificate with this serial number is revoked. Fails with 409 if it already
+/// is.
 pub(super) fn revoke(cx: &PlanContext<'_>, serial: &str, wanted: &Account) -> Handled<bool> {
     let id = format!("{REVOCATION_PREFIX}{serial}");
     if cx.entry(KIND, &id).is_some() {
@@ -81,19 +85,17 @@ pub(super) fn revoke(cx: &PlanContext<'_>, serial: &str, wanted: &Account) -> Ha
     commit(std::iter::once(put(key(KIND, &id), &record, None)).chain(evicted).collect())
 }
 
-/// Makes space for a new record of the token `own`, if the accounts or the revocations are at their
-/// limit: a useless one goes, or else the oldest one of the token that has the most. Expired
-/// revocations also go below the limit.
+/// The deletion that makes room for a new account or revocation of the token `own`. At the limit,
+/// it evicts a record for which `is_useless` holds, or else the oldest record of the token that has
+/// the most. An expired revocation is deleted even below the limit.
 fn evict(
     cx: &PlanContext<'_>,
     is_revocation: bool,
     own: &str,
     is_useless: impl Fn(&Account) -> bool,
 ) -> Result<Option<Op>, Managed> {
-    let (limit, what) = match is_revocation {
-        true => (MAX_REVOCATIONS, "revoked certificates"),
-        false => (MAX_ACCOUNTS, "ACME accounts"),
-    };
+    let limit = if is_revocation { MAX_REVOCATIONS } else { MAX_ACCOUNTS };
+    let what = if is_revocation { "revoked certificates" } else { "ACME accounts" };
     let all = cx.acls.accounts().iter();
     let all = all.filter(|(id, _)| id.starts_with(REVOCATION_PREFIX) == is_revocation);
     let is_full = cx.acls.accounts().len() >= limit && all.clone().count() >= limit;

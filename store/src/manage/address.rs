@@ -6,18 +6,20 @@ use super::{
 };
 use crate::state::own::key;
 
-/// Most addresses. If there are more, the oldest one is forgotten. A service that still exists then
-/// asks again, and gets the same one.
+/// Maximum number of virtual IPs. Beyond it, the oldest one is released. If its service still
+/// exists, it asks again and gets the same address.
 const MAX_ADDRESSES: usize = 20_000;
 
 /// Gives a service an address, unless it has one. Only agents ask for that.
 pub(super) fn give(cx: &PlanContext<'_>, service: &str) -> Handled<bool> {
-    let (name, known) = (service.to_ascii_lowercase(), cx.acls.addresses());
+    let name = service.to_ascii_lowercase();
+    let known = cx.acls.addresses();
     if known.of(&name).is_some() {
         return commit(Vec::new());
     }
     let address = known.free(&name).ok_or_else(|| Managed::failed("no address is free"))?;
-    // Two requests at the same time must not take one address, so both change this entry.
+    // Every assignment also does a check-and-set on this shared entry, which is meant to keep
+    // concurrent requests from taking the same address.
     let latest = cx.put("address", "", &());
     let mut ops = vec![put(key("address", &name), &address, None), latest];
     if known.all().len() >= MAX_ADDRESSES {

@@ -6,13 +6,14 @@ use super::{
 };
 use crate::state::{AGENT_CAS, Key, Op, Verb};
 
-/// Maximum number of CAs in a snapshot. It has only those that are valid.
+/// Maximum number of agent CAs in a snapshot. That is ample, because snapshots omit expired CAs.
 const MAX_CAS: usize = 256;
-/// Their maximum size in bytes. One has about 1 KiB.
+/// Maximum total size of the agent CAs in a snapshot, in bytes. One CA has about 1 KiB.
 const MAX_BYTES: usize = 1 << 20;
 
-/// Adds those that the log does not have. The present ones stay: servers have certificates from
-/// them, and so have clients that are newer than the snapshot.
+/// Adds the agent CAs from a snapshot that the cluster lacks. The existing CAs stay, because they
+/// have signed the certificates of the servers, and of client agents that are newer than the
+/// snapshot.
 pub(super) fn restore(
     cx: &PlanContext<'_>,
     request: &Manage,
@@ -25,14 +26,16 @@ pub(super) fn restore(
     if saved.len() > MAX_CAS {
         return Err(Managed::wrong(format!("there are more than {MAX_CAS} CAs of agents")));
     }
-    let (own, mut ops) = (cx.state.own(), Vec::<Op>::new());
+    let own = cx.state.own();
+    let mut ops = Vec::<Op>::new();
     for (key, pem) in saved {
         let since = key.strip_prefix(AGENT_CAS).and_then(|since| since.parse::<u64>().ok());
         let since = since.ok_or_else(unreadable)?;
         if own.tree(AGENT_CAS).any(|(_, known)| known.value == pem.as_bytes()) {
             continue;
         }
-        // Another CA may be from the same second.
+        // The key is a time in seconds. If another CA has the same one, use the nearest earlier
+        // second that is free.
         let mut keys = (0..=since).rev().map(|at| Key::from(format!("{AGENT_CAS}{at:012}")));
         let free = keys.find(|key| own.get(key).is_none() && ops.iter().all(|op| op.key != *key));
         ops.push(Op { key: free.ok_or_else(unreadable)?, verb: Verb::Cas(pem.into(), 0, 0) });

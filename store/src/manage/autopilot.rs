@@ -1,4 +1,4 @@
-//! How servers replace each other, as an operator wants it.
+//! Reads and writes the Autopilot configuration (`/v1/operator/autopilot/configuration`).
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -36,7 +36,8 @@ fn parse(body: &[u8]) -> Result<Stored, String> {
         "upgradeversiontag" => field.read_into(&mut new.upgrade_version_tag),
         _ => Ok(true),
     })?;
-    // The tags name keys of node metadata. The leader reads this record often.
+    // Keep the record small, because the leader parses it often. A tag only has to name a key of
+    // node metadata.
     if new.redundancy_zone_tag.len().max(new.upgrade_version_tag.len()) > MAX_TAG_BYTES {
         return Err(format!("a tag has more than {MAX_TAG_BYTES} bytes"));
     }

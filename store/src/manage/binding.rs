@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    names::Named,
+    names::NamedKind,
     request::{
         Manage, Managed, PlanContext, Planned, Then, answer, content, decoding, indexed,
         is_sent_back, save,
@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-/// What a rule gives. The first two are identities.
+/// What a binding rule grants. `Service` and `Node` stand for service and node identities.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum BindType {
@@ -42,12 +42,14 @@ pub(crate) struct Binding {
     pub(super) id: String,
     pub(super) description: String,
     pub(super) method: String,
-    /// For whom it counts. Empty: for everybody who logs in with the method.
+    /// A filter expression that selects the logins to which the rule applies. Empty: all logins
+    /// with the auth method.
     selector: String,
     kind: String,
     /// The name of the service, node, role or policy. It can have variables.
     name: String,
-    /// Those of a templated policy. They can have variables of the login, too.
+    /// `BindVars`: the variables of a templated policy. Their values may refer to the claims of the
+    /// login.
     #[serde(skip_serializing_if = "Option::is_none")]
     variables: Option<Variables>,
 }
@@ -60,11 +62,11 @@ impl BindType {
     fn accepts(self, name: &str) -> bool {
         match self {
             Self::Service | Self::Node => is_identity(name),
-            Self::Role => Named::Role.objection(name).is_none(),
+            Self::Role => NamedKind::Role.objection(name).is_none(),
             Self::Policy => {
-                Named::Policy.objection(name).is_none() || name == Policy::read_only().name
+                NamedKind::Policy.objection(name).is_none() || name == Policy::read_only().name
             }
-            // See `Binding::template`.
+            // `Binding::template` validates the name of a template, together with its variables.
             Self::TemplatedPolicy => true,
         }
     }
@@ -105,41 +107,42 @@ pub(crate) enum BindingError {
 }
 
 impl Binding {
-    /// The templated policy with this name, for somebody.
+    /// The templated policy `name`, with the rule's variables filled in from the claims of a login.
     pub(super) fn template(
         &self,
         name: String,
         method: &Method,
-        somebody: &Identity,
+        identity: &Identity,
     ) -> Result<TemplatedPolicy, BindingError> {
-        let variable = self.variables.as_ref().map(|v| method.fill(&v.name, somebody));
+        let variable = self.variables.as_ref().map(|v| method.fill(&v.name, identity));
         let policy =
             TemplatedPolicy::new(name, variable.transpose()?.map(|name| Variables { name }));
         policy.rules()?;
         Ok(policy)
     }
 
-    /// What it gives to somebody. `None`: it does not count for him.
-    pub(super) fn gift(
+    /// The type and name of what this rule grants to a login. `None` if the selector does not
+    /// match.
+    pub(super) fn bind(
         &self,
         method: &Method,
-        somebody: &Identity,
+        identity: &Identity,
     ) -> Result<Option<(BindType, String)>, BindingError> {
         if !self.selector.is_empty() {
             let (filter, _) =
                 Filter::parse_within(&self.selector, method.fields(), Budget::STORED)?;
-            if !filter.matches(&somebody.0) {
+            if !filter.matches(&identity.0) {
                 return Ok(None);
             }
         }
-        let gift = BindType::parse(&self.kind).ok_or(BindingError::UnknownType)?;
-        let name = method.fill(&self.name, somebody)?;
+        let bind_type = BindType::parse(&self.kind).ok_or(BindingError::UnknownType)?;
+        let name = method.fill(&self.name, identity)?;
         // A slash in a claim would let its owner choose `builtin/global-read-only`.
         let has_claimed_slash = name.contains('/') && !self.name.contains('/');
-        if has_claimed_slash || !gift.accepts(&name) {
+        if has_claimed_slash || !bind_type.accepts(&name) {
             return Err(BindingError::InvalidName { kind: self.kind.clone(), name });
         }
-        Ok(Some((gift, name)))
+        Ok(Some((bind_type, name)))
     }
 }
 
@@ -217,12 +220,13 @@ fn negated_unknown(filter: &Filter, known: &Value, is_inverted: bool) -> Option<
                 _ => return None,
             };
             let is_unknown = known[group.as_str()].get(name.as_str()).is_none();
-            (is_unknown && *negated != is_inverted).then(|| format!("{group}.{name}"))
+            let is_negated = *negated != is_inverted;
+            if is_unknown && is_negated { Some(format!("{group}.{name}")) } else { None }
         }
     }
 }
 
-/// Checks a rule of Consul.
+/// Parses and validates a binding rule that is imported from Consul.
 pub(crate) fn imported(method: &Method, body: &[u8]) -> Result<Binding, BindingError> {
     let rule = parse(body)?;
     check_for(method, &rule).map(|()| rule)
@@ -235,18 +239,19 @@ fn check_for(method: &Method, b: &Binding) -> Result<(), BindingError> {
     if b.kind.is_empty() {
         return Err(BindingError::Missing("BindType"));
     }
-    let gift = BindType::parse(&b.kind).ok_or_else(|| BindingError::NoSuchType(b.kind.clone()))?;
+    let bind_type =
+        BindType::parse(&b.kind).ok_or_else(|| BindingError::NoSuchType(b.kind.clone()))?;
     if b.name.is_empty() {
         return Err(BindingError::Missing("BindName"));
     }
     let name = method.fill(&b.name, &method.anybody()).map_err(BindingError::NameVariable)?;
-    if gift == BindType::TemplatedPolicy {
+    if bind_type == BindType::TemplatedPolicy {
         return b.template(name, method, &method.anybody()).map(drop);
     }
     if b.variables.as_ref().is_some_and(|variables| !variables.name.is_empty()) {
         return Err(BindingError::Variables);
     }
-    if gift.accepts(&name) { Ok(()) } else { Err(BindingError::NameForm) }
+    if bind_type.accepts(&name) { Ok(()) } else { Err(BindingError::NameForm) }
 }
 
 /// Creates a rule, or changes the one in the path.

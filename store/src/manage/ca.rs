@@ -22,23 +22,42 @@ use crate::{
 
 /// The kind of the entries with the CAs and their private keys.
 pub(super) const CA: &str = "authority";
-/// The only kind of CA.
+/// The only supported CA provider: the built-in one, under Consul's name for it.
 const PROVIDER: &str = "consul";
-/// The shortest life of a certificate, as in Consul.
+/// The shortest lifetime of a leaf certificate in milliseconds, as in Consul.
 const MIN_LEAF_TTL: u64 = 3_600_000;
-/// The same with `SkipValidate`. Programs need some seconds to ask for the next one.
+/// The shortest lifetime of a leaf certificate with `SkipValidate`, in milliseconds. Programs need
+/// a few seconds to renew one.
 const MIN_UNVALIDATED_LEAF_TTL: u64 = 10_000;
-/// Most bytes of `RootCert`, which every agent and proxy gets.
+/// Maximum size of `RootCert` in bytes. It is limited because every agent and proxy gets a copy.
 const MAX_ROOT_CERT_BYTES: usize = 64 << 10;
 const DAY: u64 = 86_400_000;
-/// A new CA counts from so much before its time on, because clocks differ.
+/// A new CA is valid from this many milliseconds before its creation, to allow for clock skew.
 const CA_BACKDATE: u64 = 3_600_000;
 
-/// The settings, in JSON in the log.
+/// How long the certificates of CAs and of services are valid, in milliseconds.
+#[derive(Clone, Copy)]
+struct Lifetimes {
+    root: u64,
+    leaf: u64,
+}
+
+impl Lifetimes {
+    const DEFAULT: Self = Self { root: 3650 * DAY, leaf: 3 * DAY };
+}
+
+/// A CA that the operator supplies, in PEM. A setting that is missing is empty.
+#[derive(PartialEq)]
+struct GivenCa {
+    certificate: String,
+    key: String,
+}
+
+/// The CA configuration. It is stored as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Settings {
-    /// As an operator has written them.
+    /// The `Config` object as the operator has written it.
     config: Map<String, Value>,
 }
 
@@ -52,15 +71,15 @@ impl Settings {
         self.value(name).as_str().unwrap_or_default().to_owned()
     }
 
-    /// A duration in milliseconds.
+    /// The duration in the setting `name`, or else `usual`, in milliseconds.
     fn time(&self, name: &str, usual: u64) -> Result<u64, BodyError> {
         let field = Field { name, value: self.value(&name.to_ascii_lowercase()) };
         let time = field.duration()?;
         Ok(time.map_or(usual, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
     }
 
-    /// Whether certificates may live for minutes. Consul offers that for tests. Terraform sends all
-    /// settings as text.
+    /// Whether `SkipValidate` is set, which Consul offers so that tests can use short-lived
+    /// certificates. A string is accepted too, because Terraform sends all settings as strings.
     fn is_for_tests(&self) -> Result<bool, BodyError> {
         let name = "SkipValidate";
         match self.value("skipvalidate") {
@@ -72,10 +91,10 @@ impl Settings {
         }
     }
 
-    /// How long CAs and certificates live, in milliseconds.
-    fn lifetimes(&self) -> Result<(u64, u64), BodyError> {
-        let leaf = self.time("LeafCertTTL", 3 * DAY)?;
-        let root = self.time("RootCertTTL", 3650 * DAY)?;
+    /// The configured lifetimes. Fails if they are too short.
+    fn lifetimes(&self) -> Result<Lifetimes, BodyError> {
+        let leaf = self.time("LeafCertTTL", Lifetimes::DEFAULT.leaf)?;
+        let root = self.time("RootCertTTL", Lifetimes::DEFAULT.root)?;
         if leaf < MIN_LEAF_TTL && !self.is_for_tests()? {
             return Err("leaf cert TTL must be greater or equal than 1h0m0s".into());
         }
@@ -85,19 +104,19 @@ impl Settings {
         if root / 2 < leaf {
             return Err("RootCertTTL must be at least twice LeafCertTTL".into());
         }
-        Ok((root, leaf))
+        Ok(Lifetimes { root, leaf })
     }
 
     /// The operator's own certificate and key.
-    fn given(&self) -> (String, String) {
-        (self.text("rootcert"), self.text("privatekey"))
+    fn given(&self) -> GivenCa {
+        GivenCa { certificate: self.text("rootcert"), key: self.text("privatekey") }
     }
 
-    /// Most callers read the settings without the operator's key. If they write the certificate
-    /// back as they have read it, the CA stays.
+    /// Keeps the operator's CA from `old` if its certificate was sent back unchanged. Most callers
+    /// cannot read the private key, and a read followed by a write must not lose it.
     fn keep_key_of(&mut self, old: &Self) {
-        let (certificate, key) = self.given();
-        let (old_certificate, old_key) = old.given();
+        let GivenCa { certificate, key } = self.given();
+        let GivenCa { certificate: old_certificate, key: old_key } = old.given();
         let is_sent_back = certificate == without_private_keys(&old_certificate)
             && (key.is_empty() || key == old_key);
         if certificate.is_empty() || !is_sent_back {
@@ -117,11 +136,13 @@ fn is_given(setting: &str) -> bool {
     is_private_key(setting) || reader::plain_name(setting) == "rootcert"
 }
 
-/// The record for the `Config` of Consul's CA.
+/// Converts the `Config` of Consul's CA into the record that quorate stores.
 pub(crate) fn imported(config: Map<String, Value>) -> Result<Value, BodyError> {
     let mut settings = Settings { config };
-    if settings.given().0.is_empty() || settings.given().1.is_empty() {
-        // Consul has created the other half, and the CA has both.
+    let given = settings.given();
+    if given.certificate.is_empty() || given.key.is_empty() {
+        // quorate needs both settings or neither. Consul has generated the missing one, and the
+        // imported CA record has both.
         settings.config.retain(|name, _| !is_given(name));
     }
     settings.lifetimes().map(|_| json!(settings))
@@ -136,7 +157,7 @@ const fn is_early(cx: &PlanContext<'_>, root: &Root) -> bool {
     root.created > cx.now + CA_BACKDATE
 }
 
-/// The CAs that count, the one that signs last.
+/// The CAs that are already valid, oldest first. The last one signs new certificates.
 fn roots(cx: &PlanContext<'_>) -> Vec<Root> {
     let all = cx.entries("authority").map(content::<Root>);
     let mut all: Vec<Root> = all.filter(|root| !is_early(cx, root)).collect();
@@ -144,40 +165,46 @@ fn roots(cx: &PlanContext<'_>) -> Vec<Root> {
     all
 }
 
-/// Whether another datacenter keeps the CAs, or Consul during a live migration.
+/// Whether the CAs are only copies, from the primary datacenter or, during a live migration, from
+/// Consul.
 fn has_copies(cx: &PlanContext<'_>) -> bool {
-    cx.keeper(CA).is_some() || cx.state.is_migrating()
+    cx.primary_for(CA).is_some() || cx.state.is_migrating()
 }
 
-/// What has to be done for a request.
+/// The work for the driver: whether to create a new CA under the settings `wanted`, and which leaf
+/// certificate to sign.
 fn order(cx: &PlanContext<'_>, request: &Manage, wanted: &Settings, leaf: Option<Leaf>) -> Order {
     let current = roots(cx).pop();
-    let (root, life) = wanted.lifetimes().unwrap_or((3650 * DAY, 3 * DAY));
-    // Only its keeper replaces it.
+    let lifetimes = wanted.lifetimes().unwrap_or(Lifetimes::DEFAULT);
+    let given = wanted.given();
+    // A copied CA is rotated only at its source.
     let is_copy = current.is_some() && has_copies(cx);
-    // That of the operator would only be replaced by itself.
-    let is_old = wanted.given().0.is_empty()
-        && current.as_ref().is_some_and(|r| cx.now / DAY > (r.created + root / 2) / DAY);
-    let first_id = cx.cluster_id.filter(|_| cx.entries(CA).next().is_none());
+    // Rotate a CA after half its lifetime, unless the operator has supplied it: it would only be
+    // replaced by itself.
+    let is_old = given.certificate.is_empty()
+        && current.as_ref().is_some_and(|r| cx.now / DAY > (r.created + lifetimes.root / 2) / DAY);
+    let is_first = cx.entries(CA).next().is_none();
+    let first_id = if is_first { cx.cluster_id } else { None };
     Order {
         datacenter: cx.acls.datacenter().to_owned(),
-        replaces: !is_copy
-            && (current.is_none() || is_old || wanted.given() != settings(cx).given()),
+        replaces: !is_copy && (current.is_none() || is_old || given != settings(cx).given()),
         current,
-        given: wanted.given(),
+        given: (given.certificate, given.key),
         id: first_id.map_or_else(|| request.id(0), str::to_owned),
-        lifetimes: (root, life),
+        lifetimes: (lifetimes.root, lifetimes.leaf),
         leaf,
     }
 }
 
-/// What the driver has made for this order.
+/// The certificates that the driver has attached to the request, if they were made for exactly this
+/// order. The state may have changed since the driver was asked.
 fn made<'a>(request: &'a Manage, order: &Order) -> Option<&'a Made> {
     let Some(Proof::Made(made)) = &request.proof else { return None };
     (made.order == *order).then_some(made)
 }
 
-/// Removes the CAs whose certificates have all expired. `life`: how long one lives.
+/// The operations that delete former CAs whose leaf certificates have all expired. `life` is the
+/// lifetime of a leaf in milliseconds.
 fn retire(cx: &PlanContext<'_>, life: u64) -> Vec<Op> {
     let all = roots(cx);
     let successors = all.iter().skip(1).map(|next| next.created);
@@ -186,7 +213,8 @@ fn retire(cx: &PlanContext<'_>, life: u64) -> Vec<Op> {
     outdated.map(|(root, _)| delete(key("authority", &root.id))).collect()
 }
 
-/// Adds a CA, and removes those whose certificates have ended. `life`: how long one lives.
+/// The operations that add a CA, and delete CAs that are no longer needed or are dated in the
+/// future. `life` is the lifetime of a leaf in milliseconds.
 pub(super) fn add(cx: &PlanContext<'_>, new: &Root, life: u64) -> Vec<Op> {
     let root = Root { created: cx.now, ..new.clone() };
     let early = cx.entries("authority").map(content::<Root>).filter(|r| is_early(cx, r));
@@ -197,7 +225,7 @@ pub(super) fn add(cx: &PlanContext<'_>, new: &Root, life: u64) -> Vec<Op> {
 /// A certificate that the leader has signed.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Certificate {
-    /// With its chain.
+    /// The certificate and its chain, in PEM.
     #[serde(rename = "CertPEM")]
     pub pem: String,
 }
@@ -209,7 +237,8 @@ pub(super) fn sign(
     service: String,
     key: Vec<u8>,
 ) -> Handled<Certificate> {
-    // Its name in the certificate could be read as that of another service.
+    // With a URI delimiter in the name, the certificate's SPIFFE ID could be read as that of
+    // another service.
     if let Some(c) = crate::names::uri_delimiter(&service) {
         let what = if c == '/' { "a slash".to_owned() } else { format!("{c:?}") };
         return Err(Managed::wrong(format!(
@@ -217,11 +246,14 @@ pub(super) fn sign(
         )));
     }
     cx.who.check_identity(&service)?;
-    let leaf = Leaf { service, key, names: Vec::new() };
-    signed(cx, request, Some(leaf).filter(|leaf| !leaf.service.is_empty()))
+    if service.is_empty() {
+        return signed(cx, request, None);
+    }
+    signed(cx, request, Some(Leaf { service, key, names: Vec::new() }))
 }
 
-/// Signs a certificate for an ACME client, if its token has the rights that the agent names.
+/// Signs a certificate for an ACME client, if its account's token may write all services and nodes
+/// in `wanted`.
 pub(super) fn sign_names(
     cx: &PlanContext<'_>,
     request: &Manage,
@@ -244,7 +276,11 @@ pub(super) fn sign_names(
     signed(cx, request, Some(Leaf { service, key: wanted.key, names: wanted.names }))
 }
 
-/// Without a leaf, it only makes sure that there is a CA.
+/// Signs `leaf`, and creates or rotates the CA if necessary. Without a leaf, it does only the
+/// latter.
+///
+/// Planning does no cryptography, so this runs twice. The first run asks the driver to carry out an
+/// [`Order`], and the second one stores and returns the result.
 pub(super) fn signed(
     cx: &PlanContext<'_>,
     request: &Manage,
@@ -259,18 +295,20 @@ pub(super) fn signed(
     };
     let ops = match &made.root {
         Some(root) => {
-            // Requests at the same time must not make a CA each, so all change this entry.
+            // Every new CA changes this entry, so that only one of several concurrent requests
+            // creates a CA.
             let only = cx.put("ca", "latest", &root.id);
             [vec![only], add(cx, root, order.lifetimes.1)].concat()
         }
         None if has_copies(cx) => Vec::new(),
-        // The lifetime may have been longer when the old CA signed.
+        // Wait at least the default lifetime, because `LeafCertTTL` may have been longer when the
+        // old CA signed.
         None => retire(cx, order.lifetimes.1.max(3 * DAY)),
     };
     Ok(Step::Done(ops, Certificate { pem: made.certificate.clone() }))
 }
 
-/// What has to be done first if there is no CA, or another one has to take its place.
+/// The plan that creates or rotates the CA. `None` if the current CA can stay.
 pub(super) fn prepare(cx: &PlanContext<'_>, request: &Manage) -> Result<Option<Plan>, Managed> {
     Ok(match signed(cx, request, None)?.into_plan() {
         Plan::Answer(_) => None,
@@ -279,8 +317,9 @@ pub(super) fn prepare(cx: &PlanContext<'_>, request: &Manage) -> Result<Option<P
     })
 }
 
-/// The `item` with which an agent asks for the configuration with its key. Agents of version 0.6
-/// would not hide the key from read-only clients, and a client cannot make them send this.
+/// The [`Manage::item`] with which an agent asks for the CA configuration including its private
+/// key. Agents must opt in, because those of version 0.6 would not hide the key from read-only
+/// clients. A client cannot make such an agent send this value.
 pub const WITH_PRIVATE_KEY: &str = "with-private-key";
 
 pub(super) fn read(cx: &PlanContext<'_>, request: &Manage) -> Planned {
@@ -335,7 +374,7 @@ fn parse(body: &[u8]) -> Result<Sent, BodyError> {
     Ok(sent)
 }
 
-/// Changes the settings. Another key of the operator is another CA.
+/// Changes the CA configuration. A different `RootCert` or `PrivateKey` rotates the CA.
 pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let Sent { provider, settings: mut wanted, modify_index } =
         parse(&request.body).map_err(|e| Managed::wrong(format!("Bad request: {e}")))?;
@@ -348,13 +387,16 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     wanted.keep_key_of(&settings(cx));
     let refuse = |e| Managed::wrong(format!("error configuring provider: {e}"));
     let lifetimes = wanted.lifetimes().map_err(|e| refuse(e.to_string()))?;
-    if wanted.given().0.len() > MAX_ROOT_CERT_BYTES {
+    let given = wanted.given();
+    if given.certificate.len() > MAX_ROOT_CERT_BYTES {
         return Err(refuse(format!("RootCert has more than {MAX_ROOT_CERT_BYTES} bytes")));
     }
-    if wanted.given().0.is_empty() != wanted.given().1.is_empty() {
+    if given.certificate.is_empty() != given.key.is_empty() {
         return Err(refuse("set both RootCert and PrivateKey, or neither".into()));
     }
-    if let Some(primary) = cx.keeper(CA).filter(|_| !wanted.given().0.is_empty()) {
+    if !given.certificate.is_empty()
+        && let Some(primary) = cx.primary_for(CA)
+    {
         let why = format!("{primary} has the authority of all datacenters; set it there");
         return Err(refuse(why));
     }
@@ -372,7 +414,7 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         let Some(made) = made(request, &order) else {
             return Ok(Plan::Ask(Box::new(Question::Sign(order))));
         };
-        ops.extend(made.root.iter().flat_map(|root| add(cx, root, lifetimes.1)));
+        ops.extend(made.root.iter().flat_map(|root| add(cx, root, lifetimes.leaf)));
     }
     Ok(Plan::Write(ops, Then::Answer(Managed { status: 200, body: String::new() })))
 }
@@ -393,7 +435,7 @@ mod tests {
         ] {
             let mut sent = settings(sent).unwrap();
             sent.keep_key_of(&old);
-            assert_eq!(sent.given().1, key);
+            assert_eq!(sent.given().key, key);
         }
     }
 
@@ -401,7 +443,7 @@ mod tests {
     fn certificates_live_for_minutes_only_in_tests() {
         let leaf = |config: Value| {
             let Value::Object(config) = config else { panic!("{config}") };
-            Settings { config }.lifetimes().map_err(String::from).map(|(_, leaf)| leaf)
+            Settings { config }.lifetimes().map_err(String::from).map(|lifetimes| lifetimes.leaf)
         };
         let too_short = || Err("leaf cert TTL must be greater or equal than 1h0m0s".to_owned());
         for skip in [json!(true), json!("true")] {

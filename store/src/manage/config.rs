@@ -1,5 +1,5 @@
-//! Config entries: what operators say about services in one document. Those about intentions are
-//! made of the [`Intention`]s, all others are kept as they are.
+//! Config entries (`/v1/config`). A `service-intentions` entry is stored as one [`Intention`] per
+//! source, and all other kinds as one JSON document.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ use crate::{
 const INTENTIONS: &str = "service-intentions";
 const SERVICE: &str = "service-defaults";
 const PROXY: &str = "proxy-defaults";
-/// The only name of an entry for all proxies.
+/// The only valid name of a `proxy-defaults` entry.
 const GLOBAL: &str = "global";
 
 /// The settings that an entry of this kind can have.
@@ -81,7 +81,8 @@ fn parse(body: &[u8]) -> Result<Sent, BodyError> {
         Some(Value::String(text)) => text,
         _ => String::new(),
     };
-    let (kind, name) = (text("kind"), text("name"));
+    let kind = text("kind");
+    let name = text("name");
     if kind.is_empty() {
         return Err("Payload does not contain a kind/Kind key at the top level".into());
     }
@@ -90,10 +91,12 @@ fn parse(body: &[u8]) -> Result<Sent, BodyError> {
         reader::take_field(&mut fields, name);
     }
     let mut fields = settings.decode("", fields)?;
-    // An empty setting would hide that of `proxy-defaults`. In maps, every key says something.
+    // Drop empty settings, because they would override those of `proxy-defaults`. In `Config` and
+    // `Meta`, even a key with an empty value counts.
     fields.retain(|name, value| match value.as_object() {
         Some(map) if name == "Config" || name == "Meta" => !map.is_empty(),
-        // These hide nothing, and Terraform plans a change unless it reads back what it wrote.
+        // Keep these two even if empty: they override nothing, and Terraform plans a change unless
+        // it reads back what it wrote.
         Some(_) if name == "AccessLogs" || name == "UpstreamConfig" => true,
         _ => !reader::is_empty(value),
     });
@@ -129,10 +132,11 @@ fn of_destination(cx: &PlanContext<'_>, name: &str) -> Option<Value> {
     let mut rules: Vec<&Intention> = cx.acls.intentions().to(name).collect();
     rules.sort_by_cached_key(|r| (r.source == ALL, intention::place(cx, r), &r.source));
     let entries = rules.iter().filter_map(|r| cx.entry("intention", &r.id));
-    let indexes = entries.map(|e| (e.create_index, e.modify_index));
-    let (created, modified) = indexes.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
+    let created = entries.clone().map(|e| e.create_index).min()?;
+    let modified = entries.map(|e| e.modify_index).max()?;
     let mut meta = rules.iter().map(|r| intention::entry_meta(cx, r)).find(|meta| !meta.is_empty());
-    // Version 0.4 has stored the `Meta` of an entry only as that of each of its sources.
+    // Version 0.4 stored an entry's `Meta` only as a copy in each source. So a `Meta` that all
+    // sources share is the entry's.
     let first = &rules.first()?.meta;
     if meta.is_none() && !first.is_empty() && rules.iter().all(|r| r.meta == *first) {
         meta = Some(first.clone());
@@ -142,7 +146,8 @@ fn of_destination(cx: &PlanContext<'_>, name: &str) -> Option<Value> {
             "Name": r.source, "Action": r.action(), "Precedence": r.precedence(), "Type": "consul",
         });
         add_unless_empty(&mut source, "Description", &r.description);
-        // An intention that was written alone has a `Meta` of its own.
+        // An intention from the single-intention API has its own `Meta`, which is shown as
+        // `LegacyMeta`.
         if r.position == 0 && !r.meta.is_empty() && meta.as_ref() != Some(&r.meta) {
             source["LegacyMeta"] = json!(r.meta);
         }
@@ -186,7 +191,7 @@ pub(super) fn read(cx: &PlanContext<'_>, item: &str) -> Planned {
         }
     };
     let seen = names.iter().filter(|name| permit(cx, kind, name, Access::Read).is_ok());
-    // Intentions can spell one destination in several ways.
+    // List each destination once, even if its intentions differ in letter case.
     let mut listed = BTreeSet::new();
     let seen = seen.filter(|name| kind != INTENTIONS || listed.insert(name.to_ascii_lowercase()));
     answer(&seen.filter_map(|name| find(cx, kind, name)).collect())
@@ -196,15 +201,16 @@ pub(super) fn read(cx: &PlanContext<'_>, item: &str) -> Planned {
 fn is_outdated(
     cx: &PlanContext<'_>,
     request: &Manage,
-    entry: (&str, &str),
+    kind: &str,
+    name: &str,
 ) -> Result<bool, Managed> {
     let Some(wanted) = request.parameter("cas") else { return Ok(false) };
     let wrong = |_| Managed::wrong(format!("cas must be the entry's ModifyIndex, not {wanted:?}"));
-    let index = find(cx, entry.0, entry.1).and_then(|found| found["ModifyIndex"].as_u64());
+    let index = find(cx, kind, name).and_then(|found| found["ModifyIndex"].as_u64());
     Ok(wanted.parse::<u64>().map_err(wrong)? != index.unwrap_or(0))
 }
 
-/// Writes an entry, with `cas` only if it has this index.
+/// Writes a config entry. With `?cas=INDEX`, only if that is the entry's `ModifyIndex`.
 pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Handled<bool> {
     let sent = parse(&request.body).map_err(decoding("Bad request: Request"))?;
     let Sent { kind, mut name, fields } = sent;
@@ -230,7 +236,7 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Handled<bool> {
     if !found.is_empty() {
         return Err(Managed::wrong(found.join("; ")));
     }
-    if is_outdated(cx, request, (&kind, &name))? {
+    if is_outdated(cx, request, &kind, &name)? {
         return Ok(Step::Done(Vec::new(), false));
     }
     commit(match kind.as_str() {
@@ -242,7 +248,7 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Handled<bool> {
 /// Checks an entry of a configuration file, in JSON.
 ///
 /// # Errors
-/// What is wrong with it, or which of its settings do not exist here.
+/// Fails with a message for the user if the entry is invalid or has an unsupported setting.
 pub fn check_entry(body: &[u8]) -> Result<(), String> {
     let cx = PlanContext {
         state: &State::default(),
@@ -254,13 +260,14 @@ pub fn check_entry(body: &[u8]) -> Result<(), String> {
         primary: None,
         cluster_id: None,
         has_old_server: false,
-        copying: &ReplicationStatus::default(),
+        replication: &ReplicationStatus::default(),
     };
     let request = Manage { body: body.to_vec(), ..Manage::default() };
     write(&cx, &request).map(drop).map_err(|refused| refused.body)
 }
 
-/// Deletes an entry if there is one, with `cas` only if it has this index.
+/// Deletes a config entry if it exists. With `?cas=INDEX`, only if that is the entry's
+/// `ModifyIndex`.
 pub(super) fn remove(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let item = &request.item;
     let Some((kind, name)) = item.split_once('/').filter(|(_, name)| !name.is_empty()) else {
@@ -269,7 +276,7 @@ pub(super) fn remove(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     };
     check_kind(kind)?;
     permit(cx, kind, name, Access::Write)?;
-    if is_outdated(cx, request, (kind, name))? {
+    if is_outdated(cx, request, kind, name)? {
         return answer(&false.into());
     }
     let place = key("config", &format!("{kind}/{name}"));

@@ -1,5 +1,6 @@
-//! Writes and lists external nodes. The agent has checked the caller's permissions by the copies
-//! that it sends along. Any member could write these records by gossip, too.
+//! Writes and lists external nodes. The leader checks no ACLs here: the agent has checked them
+//! against the copies of the records that it sends along. Trusting the agent adds no risk, because
+//! any member could also write these records by gossip.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_core::catalog::{RecordKey, SharedRecord};
@@ -14,7 +15,7 @@ use crate::{
     state::external::{self, Change, Verdict},
 };
 
-/// A result in postcard, as a string in Base64.
+/// A value that appears in JSON as a Base64 string of its postcard encoding.
 #[derive(Debug)]
 pub struct Binary<T>(pub T);
 

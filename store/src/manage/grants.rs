@@ -14,14 +14,14 @@ use crate::{
     text::reader::{self, BodyError, Field, from_object},
 };
 
-/// A link as clients write it: an ID or a name.
+/// A reference to a policy or role in a request, by ID or by name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Link {
     id: String,
     name: String,
 }
 
-/// What clients write.
+/// The grants of a token or role as a client has sent them, before they are validated.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Given {
     policies: Vec<Link>,
@@ -41,14 +41,15 @@ from_object!(ServiceIdentity {
 } never);
 from_object!(NodeIdentity { "nodename" => node_name, "datacenter" => datacenter } never);
 
-/// Adds something that is not there yet.
+/// Appends `new` unless the list contains it.
 pub(super) fn add<T: PartialEq>(all: &mut Vec<T>, new: T) {
     if !all.contains(&new) {
         all.push(new);
     }
 }
 
-/// The IDs of what links name.
+/// Resolves links to the IDs of their policies or roles. `what` names the kind in the error for a
+/// missing one.
 pub(super) fn resolve(
     what: &str,
     links: Vec<Link>,
@@ -57,18 +58,23 @@ pub(super) fn resolve(
 ) -> Result<Vec<String>, Managed> {
     let mut ids: Vec<String> = Vec::new();
     for Link { id, name } in links {
-        let (kind, value, found) = match id.is_empty() {
-            true => ("name", &name, by_name(&name)),
-            false => ("ID", &id, exists(&id).then(|| id.clone())),
+        let missing = |kind: &str, value: &str| {
+            Managed::failed(format!("No such ACL {what} with {kind} {value:?}"))
         };
-        let missing = || Managed::failed(format!("No such ACL {what} with {kind} {value:?}"));
-        add(&mut ids, found.ok_or_else(missing)?);
+        let found = if id.is_empty() {
+            by_name(&name).ok_or_else(|| missing("name", &name))?
+        } else if exists(&id) {
+            id
+        } else {
+            return Err(missing("ID", &id));
+        };
+        add(&mut ids, found);
     }
     Ok(ids)
 }
 
 impl Given {
-    /// Takes a field. Returns whether it belongs here.
+    /// Reads a field of the request body. Returns `false` if the field is unknown and not empty.
     pub(super) fn take(&mut self, name: &str, field: Field<'_>) -> Result<bool, BodyError> {
         match name {
             "policies" => field.read_into(&mut self.policies),
@@ -79,7 +85,8 @@ impl Given {
         }
     }
 
-    /// Checks everything. `what`: a token or a role.
+    /// Validates the grants and resolves policy names to IDs. `what` is `token` or `role`, for
+    /// error messages.
     pub(super) fn resolve(self, cx: &PlanContext<'_>, what: &str) -> Result<Grants, Managed> {
         let has = |id: &str| cx.acls.policy_name(id).is_some();
         let by_name = |name: &str| policy::by_name(cx, name);
@@ -115,7 +122,7 @@ impl Given {
     }
 }
 
-/// Adds the fields that have a value to JSON.
+/// Adds the non-empty lists of grants to the JSON of a token or role.
 pub(super) fn show(cx: &PlanContext<'_>, grants: &Grants, json: &mut Value) {
     add_unless_empty(json, "Policies", links(&grants.policies, |id| cx.acls.policy_name(id)));
     add_unless_empty(json, "ServiceIdentities", &grants.services);
@@ -123,7 +130,7 @@ pub(super) fn show(cx: &PlanContext<'_>, grants: &Grants, json: &mut Value) {
     add_unless_empty(json, "TemplatedPolicies", &grants.templates);
 }
 
-/// Links to what still exists.
+/// The ID and name of each linked policy or role, in JSON. Deleted ones are left out.
 pub(super) fn links(ids: &[String], name: impl Fn(&String) -> Option<String>) -> Vec<Value> {
     ids.iter().filter_map(|id| Some(json!({ "ID": id, "Name": name(id)? }))).collect()
 }

@@ -1,4 +1,9 @@
-//! Rules for which service may connect to which.
+//! Writes intentions, the rules for which service may connect to which.
+//!
+//! Consul has two APIs for the same data: single intentions, and one `service-intentions` config
+//! entry per destination. Only single intentions are stored, and the config entry is derived from
+//! them. Its `Meta`, the order of its sources and its index therefore live in the intentions, and
+//! must survive changes through either API.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,22 +26,26 @@ use crate::{
 const MAX_TEXT_BYTES: usize = 512;
 const MAX_META_KEY_BYTES: usize = 128;
 const MAX_META_KEYS: usize = 64;
-/// Each intention of a config entry has a copy of its `Meta`. Bytes of all these copies.
+/// Maximum total size of the copies of a config entry's `Meta`, of which each of its intentions has
+/// one.
 const MAX_COPIED_META_BYTES: usize = 1 << 20;
 
-/// A rule in the log, with what it keeps for its config entry. Agents read only the rule.
+/// A stored intention, with the data from which its config entry is derived. Agents read only
+/// `rule`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Stored {
     #[serde(flatten)]
     rule: Intention,
-    /// Rises when another source leaves the entry, whose index is the highest of its sources.
+    /// Incremented when another source is removed from the config entry. That raises the entry's
+    /// index, which is the highest index of its sources.
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u64>,
-    /// The `Meta` of the entry, if the rule has another one.
+    /// The `Meta` of the config entry, if the intention has a `Meta` of its own.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     entry_meta: BTreeMap<String, String>,
-    /// Its place among the sources, if it has a `Meta` of its own and therefore no `position`.
+    /// The intention's rank among the entry's sources. Used instead of `position` if the intention
+    /// has its own `Meta`.
     #[serde(skip_serializing_if = "Option::is_none")]
     place: Option<u64>,
 }
@@ -50,12 +59,13 @@ fn stored(cx: &PlanContext<'_>, rule: &Intention) -> Stored {
     cx.record("intention", &rule.id).unwrap_or_default()
 }
 
-/// The `Meta` of a rule's config entry, as far as this rule has it.
+/// The copy of the config entry's `Meta` that is stored with this intention. It may be empty.
 pub(super) fn entry_meta(cx: &PlanContext<'_>, rule: &Intention) -> BTreeMap<String, String> {
     if rule.position > 0 { rule.meta.clone() } else { stored(cx, rule).entry_meta }
 }
 
-/// What raises the index of the entry that a rule leaves, and keeps its `Meta`.
+/// Rewrites another source of the config entry that `rule` leaves, so that the entry's index rises
+/// and its `Meta` survives. `None` if `rule` is the last source.
 fn leave_entry(cx: &PlanContext<'_>, rule: &Intention) -> Option<Op> {
     let other = cx.acls.intentions().to(&rule.destination).find(|other| other.id != rule.id)?;
     let mut heir = stored(cx, other);
@@ -76,7 +86,9 @@ struct Sent {
 fn parse(body: &[u8]) -> Result<Sent, BodyError> {
     let mut sent = Sent::default();
     reader::each(reader::object(body)?, |name, field| {
-        let (rule, written, is_set) = (&mut sent.rule, field.name, !reader::is_empty(&field.value));
+        let rule = &mut sent.rule;
+        let written = field.name;
+        let is_set = !reader::is_empty(&field.value);
         let lacks = |feature: Unsupported| Err(format!("{written}: {feature}").into());
         match name {
             "id" => rule.id = field.text()?.unwrap_or_default(),
@@ -122,8 +134,10 @@ pub(super) fn excess<'a>(
         _ if key.len() > MAX_META_KEY_BYTES => {
             Some(format!("Meta key exceeds maximum length {MAX_META_KEY_BYTES}"))
         }
-        _ => (value.len() > MAX_TEXT_BYTES)
-            .then(|| format!("Meta value for key {key:?} exceeds maximum length {MAX_TEXT_BYTES}")),
+        _ if value.len() > MAX_TEXT_BYTES => {
+            Some(format!("Meta value for key {key:?} exceeds maximum length {MAX_TEXT_BYTES}"))
+        }
+        _ => None,
     });
     long.chain(of_meta).collect()
 }
@@ -171,15 +185,15 @@ fn permit(cx: &PlanContext<'_>, destination: &str) -> Result<(), Denied> {
     cx.who.check(Kind::Intention, destination, Access::Write)
 }
 
-/// The name that no other rule has.
+/// The unique name of an intention, made of its source and destination.
 pub(super) fn pair(rule: &Intention) -> String {
     json!([rule.source, rule.destination]).to_string()
 }
 
 /// Writes a single rule in the place of `old`, and keeps the `Meta` of its config entry.
 fn replace(cx: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -> Vec<Op> {
-    // A source of a config entry has the entry's `Meta`. With another one, it counts as written
-    // alone.
+    // An intention from a config entry keeps its position there, unless the update gives it a
+    // different `Meta`. It then counts as a single intention.
     if let Some(old) = old
         && old.position > 0
         && rule.position == 0
@@ -208,14 +222,16 @@ fn replace(cx: &PlanContext<'_>, old: Option<&Intention>, mut rule: Intention) -
 /// Writes a rule in the place of `old`.
 fn store(cx: &PlanContext<'_>, old: Option<&Intention>, mut new: Stored) -> Vec<Op> {
     new.rule.created = old.map_or(cx.now, |old| old.created);
-    // The same value again would keep its index.
+    // Make sure that `updated` changes, because writing an identical value would not raise the
+    // index.
     new.rule.updated = cx.now + u64::from(old.is_some_and(|old| old.updated == cx.now));
     let mut ops = rename("intention", old.map(pair).as_deref(), Some(&pair(&new.rule)));
     ops.push(cx.put("intention", &new.rule.id, &new));
     ops
 }
 
-/// Writes it unless another rule has its names, and answers with its ID.
+/// Writes an intention and answers with its ID. Fails if another one has the same source and
+/// destination.
 fn save(cx: &PlanContext<'_>, old: Option<&Intention>, rule: Intention) -> Planned {
     let known = cx.acls.intentions().exact(&rule.source, &rule.destination);
     if let Some(known) = known.filter(|known| old.is_none_or(|old| old.id != known.id)) {
@@ -275,12 +291,12 @@ fn wanted(request: &Manage) -> Result<(&str, &str), Managed> {
     Ok((name("source")?, name("destination")?))
 }
 
-/// Creates or changes the rule for two names.
+/// Creates or updates the intention for `?source=` and `?destination=`.
 pub(super) fn write_exact(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let (source, destination) = wanted(request)?;
     let mut body = reader::object(&request.body)
         .map_err(|e| Managed::wrong(format!("Failed to decode request body: {e}")))?;
-    // The parameters say it, so the body need not.
+    // The body may omit the names that the query parameters give, but must not contradict them.
     for (field, plain, name) in
         [("SourceName", "sourcename", source), ("DestinationName", "destinationname", destination)]
     {
@@ -296,7 +312,7 @@ pub(super) fn write_exact(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     done(replace(cx, old, Intention { id, ..rule }))
 }
 
-/// Deletes the rule for two names, if there is one.
+/// Deletes the intention for `?source=` and `?destination=`, if there is one.
 pub(super) fn remove_exact(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let (source, destination) = wanted(request)?;
     let rule = cx.acls.intentions().exact(source, destination);
@@ -304,12 +320,12 @@ pub(super) fn remove_exact(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     rule.map_or_else(|| answer(&true.into()), |rule| remove_source(cx, rule))
 }
 
-/// What removes all rules for a destination.
+/// The operations that delete all intentions with this destination.
 pub(super) fn removal(cx: &PlanContext<'_>, destination: &str) -> Vec<Op> {
     cx.acls.intentions().to(destination).flat_map(|rule| delete_ops(cx, rule)).collect()
 }
 
-/// Replaces all rules for a destination by those in a document.
+/// The operations that replace all intentions of a destination by the sources of a config entry.
 pub(super) fn replace_all(
     cx: &PlanContext<'_>,
     request: &Manage,
@@ -331,9 +347,11 @@ pub(super) fn replace_all(
              together; shorten Meta"
         )));
     }
-    let (mut ops, mut kept) = (Vec::new(), BTreeSet::new());
+    let mut ops = Vec::new();
+    let mut kept = BTreeSet::new();
     for (n, mut source) in sources.into_iter().enumerate() {
-        // The same thing has other names there.
+        // Rename the fields of a source to those of a single intention, so that `read` can parse
+        // it.
         let name = reader::take_field(&mut source, "name").unwrap_or(Value::Null);
         let kind = reader::take_field(&mut source, "type").unwrap_or(Value::Null);
         let own_meta = reader::take_field(&mut source, "legacymeta")

@@ -9,12 +9,12 @@ use super::{
 };
 use crate::access::{Access, Whole};
 
-/// It is outside `acl/`, so neither snapshots nor agents get it.
+/// The key of the lease. It is outside `acl/`, so neither saved snapshots nor agents get the lease.
 const KEY: &str = "key-rotation";
 /// A lease ends this long after its last renewal, or if the leader's clock is that far before it.
 const TTL_MS: u64 = 15_000;
 
-/// The entry, in JSON.
+/// The lease as it is stored, in JSON.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Lease {

@@ -20,21 +20,21 @@ use crate::{
     text::{SyntaxError, reader},
 };
 
-/// A token that may do what its rules say.
+/// The type of a legacy token that is limited to its own rules.
 const CLIENT: &str = "client";
-/// These were rights, and no tokens.
+/// The names of Consul's built-in root ACLs, which no token may have as its ID.
 const ROOTS: [&str; 3] = ["allow", "deny", "manage"];
 
-/// A token in this form. `None`: it was created in another one.
+/// A token in the JSON of the legacy API. `None` if it is not a legacy token.
 fn json(entry: &Entry) -> Option<Value> {
     let t: Token = content(entry);
-    let (created, modified) = (entry.create_index, entry.modify_index);
-    (!t.kind.is_empty()).then(|| {
-        json!({
-            "CreateIndex": created, "ID": t.secret, "ModifyIndex": modified,
-            "Name": t.description, "Rules": t.rules, "Type": t.kind,
-        })
-    })
+    if t.kind.is_empty() {
+        return None;
+    }
+    Some(json!({
+        "CreateIndex": entry.create_index, "ID": t.secret, "ModifyIndex": entry.modify_index,
+        "Name": t.description, "Rules": t.rules, "Type": t.kind,
+    }))
 }
 
 fn find<'a>(cx: &PlanContext<'a>, secret: &str) -> Option<(&'a Entry, Token)> {
@@ -87,7 +87,7 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage, creates: bool) -> Pl
     save(cx, request, new, known)
 }
 
-/// Writes a token. Without a secret, it gets one.
+/// Writes a legacy token. A new token without a secret gets a random one.
 fn save(
     cx: &PlanContext<'_>,
     request: &Manage,
@@ -97,17 +97,23 @@ fn save(
     let is_management = new.kind == OLD_MANAGEMENT;
     let grants = if is_management { Grants::only(MANAGEMENT) } else { Grants::default() };
     let (entry, old) = known.unzip();
-    let (accessor, secret, created) = match old {
-        Some(old) => (old.accessor, old.secret, old.created),
-        None if new.secret.is_empty() => (request.id(0), request.id(1), cx.now),
-        None => (request.id(0), new.secret.clone(), cx.now),
-    };
-    let token = Token { accessor, secret, created, grants, ..new };
+    let mut token = Token { grants, ..new };
+    if let Some(old) = old {
+        token.accessor = old.accessor;
+        token.secret = old.secret;
+        token.created = old.created;
+    } else {
+        token.accessor = request.id(0);
+        token.created = cx.now;
+        if token.secret.is_empty() {
+            token.secret = request.id(1);
+        }
+    }
     let done = Managed::json(&json!({ "ID": token.secret }));
     Ok(Plan::Write(vec![put(key("token", &token.accessor), &token, entry)], Then::Answer(done)))
 }
 
-/// Creates another token that may do the same.
+/// Clones a legacy token under a new secret.
 pub(super) fn copy(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let old = find(cx, &request.item).map(|(_, old)| old).filter(|old| !old.kind.is_empty());
     let what = "Permission denied: there is no such token of Consul before version 1.4";
@@ -123,19 +129,19 @@ pub(super) fn remove(cx: &PlanContext<'_>, secret: &str) -> Planned {
     }
 }
 
-/// Where a mistake is, and what.
+/// Formats a syntax error with its line number.
 fn position(text: &str, e: &SyntaxError) -> String {
     format!("line {}: {}", e.line(text), e.what)
 }
 
-/// Rewrites rules for today's versions.
+/// Answers with legacy rules translated into the current syntax.
 pub(super) fn translated(rules: &str) -> Planned {
     let translated = translate(rules)
         .map_err(|e| Managed::wrong(format!("Failed to parse rules: {}", position(rules, &e))))?;
     Ok(Plan::Answer(Managed { status: 200, body: translated }))
 }
 
-/// The same for the rules of a token.
+/// Answers with the rules of a legacy token, translated into the current syntax.
 pub(super) fn translated_token(cx: &PlanContext<'_>, accessor: &str) -> Planned {
     let (_, token) = token::find(cx, accessor).ok_or_else(Managed::not_found)?;
     if token.rules.is_empty() {

@@ -38,8 +38,9 @@ const KINDS: [(&str, &str, usize, &[FieldLimit]); 8] = [
 /// The plan for a request, unless it exceeds a limit.
 pub(super) fn check(cx: &PlanContext<'_>, request: &Manage, plan: Plan) -> Planned {
     match &plan {
-        // The primary datacenter has checked what is replicated from it. And an operator who has
-        // lost all tokens needs a new one to delete others.
+        // Two kinds of writes are exempt: replication, which the primary datacenter has checked,
+        // and the ACL bootstrap, because an operator who has lost all tokens needs a new one to
+        // delete others.
         Plan::Write(..) if request.news.is_some() => {}
         Plan::Write(_, Then::ShowFirst(_)) => {}
         Plan::Write(ops, _) => check_write(cx, ops)?,
@@ -59,7 +60,8 @@ fn check_question(question: &Question) -> Result<(), LimitError> {
 fn check_write(cx: &PlanContext<'_>, ops: &[Op]) -> Result<(), Managed> {
     for (kind, plural, quota_mib, fields) in KINDS {
         let prefix = format!("{ACL_PREFIX}{kind}/");
-        let (mut added, mut removed) = (0, 0);
+        let mut added = 0;
+        let mut removed = 0;
         for op in ops.iter().filter(|op| op.key.starts_with(&prefix)) {
             let old = cx.state.own().get(&op.key);
             match &op.verb {

@@ -21,26 +21,28 @@ use crate::{
     text::reader::{self, from_object},
 };
 
-/// What a client sends.
+/// The body of a login request.
 #[derive(Default)]
-struct Wanted {
+struct LoginRequest {
     method: String,
     bearer: String,
     meta: BTreeMap<String, String>,
 }
 
-from_object!(Wanted { "authmethod" => method, "bearertoken" => bearer, "meta" => meta });
+from_object!(LoginRequest { "authmethod" => method, "bearertoken" => bearer, "meta" => meta });
 
-/// What the rules of a method give to somebody. It is an error if that is nothing.
-fn gifts(
+/// The grants and role IDs that the binding rules of an auth method give to a login. Fails if there
+/// are none.
+fn bound_grants(
     cx: &PlanContext<'_>,
     method: &Method,
-    somebody: &Identity,
+    identity: &Identity,
 ) -> Result<(Grants, Vec<String>), Managed> {
-    let (mut grants, mut roles) = (Grants::default(), Vec::new());
+    let mut grants = Grants::default();
+    let mut roles = Vec::new();
     let mut missing = Vec::new();
     for rule in binding::of(cx, &method.name) {
-        match rule.gift(method, somebody).map_err(|e| Managed::failed(e.to_string()))? {
+        match rule.bind(method, identity).map_err(|e| Managed::failed(e.to_string()))? {
             None => {}
             Some((BindType::Service, name)) => {
                 let service = ServiceIdentity { service_name: name, datacenters: Vec::new() };
@@ -51,10 +53,11 @@ fn gifts(
                 add(&mut grants.nodes, NodeIdentity { node_name: name, datacenter });
             }
             Some((BindType::TemplatedPolicy, name)) => {
-                let policy = rule.template(name, method, somebody);
+                let policy = rule.template(name, method, identity);
                 add(&mut grants.templates, policy.map_err(|e| Managed::failed(e.to_string()))?);
             }
-            // Rules can name what does not exist yet.
+            // A binding rule may name a role or policy that does not exist yet. That alone does not
+            // fail the login.
             Some((BindType::Role, name)) => match role::by_name(cx, &name) {
                 Some(id) => add(&mut roles, id),
                 None => missing.push(format!("role {name:?}")),
@@ -78,9 +81,9 @@ fn gifts(
     Err(Managed::denied(format!("Permission denied: {why}")))
 }
 
-/// Creates a token for somebody who has one of another system.
+/// Exchanges a bearer token of another system, such as a JWT, for a new ACL token.
 pub(super) fn login(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    let wanted: Wanted = reader::parse(&request.body).map_err(decoding("Login"))?;
+    let wanted: LoginRequest = reader::parse(&request.body).map_err(decoding("Login"))?;
     let method: Method = cx.record("method", &wanted.method).ok_or_else(|| {
         Managed::denied(format!("ACL not found: there is no auth method {:?}", wanted.method))
     })?;
@@ -88,10 +91,10 @@ pub(super) fn login(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     if bearer.is_empty() {
         return Err(Managed::failed("missing jwt"));
     }
-    let Some(somebody) = request.identity(&method) else {
+    let Some(identity) = request.identity(&method) else {
         return ask_provider(method, Some(bearer.into()));
     };
-    let (grants, roles) = gifts(cx, &method, somebody)?;
+    let (grants, roles) = bound_grants(cx, &method, identity)?;
     let mut description = "token created via login".to_owned();
     if !wanted.meta.is_empty() {
         description += &format!(": {}", json!(wanted.meta));
@@ -99,13 +102,14 @@ pub(super) fn login(cx: &PlanContext<'_>, request: &Manage) -> Planned {
             .map_err(Managed::wrong)?;
     }
     let token = Token {
-        name: method.token_name(somebody).map_err(|e| Managed::failed(e.to_string()))?,
+        name: method.token_name(identity).map_err(|e| Managed::failed(e.to_string()))?,
         accessor: request.id(0),
         secret: request.id(1),
         description,
         grants,
         roles,
-        // Another datacenter that keeps the tokens does not know the login methods of this one.
+        // In a secondary datacenter the token is always local, because the primary datacenter does
+        // not know this auth method.
         is_local: method.locality != "global" || cx.primary.is_some(),
         created: cx.now,
         expires: (method.lifetime > 0).then(|| cx.now + method.lifetime),
@@ -117,9 +121,11 @@ pub(super) fn login(cx: &PlanContext<'_>, request: &Manage) -> Planned {
 
 /// Deletes the token of the request, if it comes from a login.
 pub(super) fn logout(cx: &PlanContext<'_>) -> Planned {
+    if cx.secret.is_empty() {
+        return Err(Managed::not_found());
+    }
     let accessor = cx.who.accessor();
-    let token = cx.record::<Token>("token", accessor).filter(|_| !cx.secret.is_empty());
-    let token = token.ok_or_else(Managed::not_found)?;
+    let token = cx.record::<Token>("token", accessor).ok_or_else(Managed::not_found)?;
     if token.method.is_empty() {
         return Err(Managed::denied(
             "Permission denied: this token was not created by a login, so 'acl token delete' has \

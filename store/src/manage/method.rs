@@ -1,4 +1,4 @@
-//! Login methods.
+//! Reads, writes and deletes ACL auth methods.
 
 use std::time::Duration;
 
@@ -44,9 +44,10 @@ pub(super) fn read(cx: &PlanContext<'_>, name: &str) -> Planned {
     answer(&json(cx.entry("method", name).ok_or_else(Managed::missing)?, true))
 }
 
-/// A method, and the lifetime of its tokens before it is rounded.
+/// Parses an auth method. Also returns its `MaxTokenTTL` before it is rounded to milliseconds.
 fn parse(body: &[u8]) -> Result<(Method, Duration), reader::BodyError> {
-    let (mut m, mut lifetime) = (Method::default(), Duration::ZERO);
+    let mut m = Method::default();
+    let mut lifetime = Duration::ZERO;
     reader::each(reader::object(body)?, |name, field| {
         match name {
             "name" => return field.read_into(&mut m.name),
@@ -64,37 +65,42 @@ fn parse(body: &[u8]) -> Result<(Method, Duration), reader::BodyError> {
         }
         Ok(true)
     })?;
-    // As Consul shows them.
+    // Consul returns the keys of `Config` sorted, so store them that way.
     m.config.sort_all_objects();
     Ok((m, lifetime))
 }
 
-/// What is wrong with a method, beside its configuration.
+/// Why an auth method is invalid, if it is. Its `Config` is checked elsewhere.
 fn problem(m: &Method, lifetime: Duration) -> Option<String> {
     let invalid = |what: &str| Some(format!("Invalid Auth Method: {what}"));
-    match () {
-        () if m.name.is_empty() => invalid("no Name is set"),
-        () if !is_name(&m.name, 128) => invalid(&format!("invalid Name. {}", rule(&m.name, 128))),
-        () if !matches!(m.kind.as_str(), "jwt" | "kubernetes") => {
-            invalid("Type should be one of: [jwt kubernetes]")
-        }
-        () if !matches!(m.locality.as_str(), "" | "local" | "global") => {
-            invalid("TokenLocality should be one of 'local' or 'global'")
-        }
-        () if !lifetime.is_zero() => {
-            let limit = token::passed_limit(lifetime)?;
-            Some(format!("MaxTokenTTL {} cannot be {limit}", go_duration(lifetime)))
-        }
-        () => None,
+    if m.name.is_empty() {
+        return invalid("no Name is set");
     }
+    if !is_name(&m.name, 128) {
+        return invalid(&format!("invalid Name. {}", rule(&m.name, 128)));
+    }
+    if !matches!(m.kind.as_str(), "jwt" | "kubernetes") {
+        return invalid("Type should be one of: [jwt kubernetes]");
+    }
+    if !matches!(m.locality.as_str(), "" | "local" | "global") {
+        return invalid("TokenLocality should be one of 'local' or 'global'");
+    }
+    if lifetime.is_zero() {
+        return None;
+    }
+    let limit = token::passed_limit(lifetime)?;
+    Some(format!("MaxTokenTTL {} cannot be {limit}", go_duration(lifetime)))
 }
 
-/// Checks a method of Consul without asking its provider.
+/// Parses and validates an auth method that is imported from Consul, without contacting its
+/// identity provider.
 pub(crate) fn imported(body: &[u8]) -> Result<Method, reader::BodyError> {
     let (mut method, _) = parse(body)?;
-    problem(&method, Duration::ZERO)
-        .map_or_else(|| method.parse_config().map(drop), |why| Err(why.into()))?;
-    // A format that quorate cannot fill in is no reason to refuse logins.
+    if let Some(why) = problem(&method, Duration::ZERO) {
+        return Err(why.into());
+    }
+    method.parse_config()?;
+    // Drop a `TokenNameFormat` that quorate cannot fill in, so that logins still work.
     if method.token_name(&method.anybody()).is_err() {
         method.name_format.clear();
     }

@@ -60,14 +60,15 @@ pub(super) fn progress(cx: &PlanContext<'_>, node: &str) -> Handled<Progress> {
     let has_moved = cx.state.own().get(&host_key(node)).is_some();
     let is_stalled = current(cx).is_stalled || cx.has_old_server;
     let is_late = |m: Migration| m.begun > m.progress.copied || !m.copy_error.is_empty();
-    // After an abort, a host may still have its redirect.
+    // An aborted migration counts as behind, because a host may still redirect its clients to
+    // quorate, whose copy is no longer updated.
     let is_behind = is_stalled
         || has_abandoned_copy(cx)
         || cx.state.own().get(RECORD).map(content).is_some_and(is_late);
     Ok(Step::Done(Vec::new(), Progress { has_moved, is_stalled, is_behind, ..current(cx) }))
 }
 
-/// The names of the losses in the last snapshot.
+/// The names of what the migration would lose, according to the report on Consul's latest snapshot.
 pub(super) fn losses(cx: &PlanContext<'_>) -> Handled<Vec<String>> {
     let mut report: Value = cx.state.own().get(REPORT).map(content).unwrap_or_default();
     let names = report.get_mut("Losses").and_then(|all| serde_json::from_value(all.take()).ok());
@@ -93,13 +94,15 @@ pub(super) fn status(cx: &PlanContext<'_>) -> Planned {
     }))
 }
 
-/// A second start replaces the token, and aborts a handover.
+/// Starts a live migration with the caller's token. If one is running, this replaces its token and
+/// cancels a pending handover.
 pub(super) fn start(cx: &PlanContext<'_>) -> Planned {
     done(begin(cx, cx.secret, current(cx).is_stalled)?)
 }
 
 fn begin(cx: &PlanContext<'_>, token: &str, is_stalled: bool) -> Result<Vec<Op>, Managed> {
-    let (state, known) = (cx.state, cx.state.own().get(RECORD));
+    let state = cx.state;
+    let known = state.own().get(RECORD);
     if current(cx).phase == Phase::Finished {
         return Err(Managed::wrong(IS_FINISHED));
     }
@@ -121,8 +124,9 @@ fn begin(cx: &PlanContext<'_>, token: &str, is_stalled: bool) -> Result<Vec<Op>,
     Ok(vec![is_open, put(RECORD.into(), &migration, known)])
 }
 
-/// An agent has got a start with a management token of Consul that no copy has brought. The old
-/// token may be deleted, so the leader copies with the new one.
+/// Replaces the token with which the leader copies from Consul. An agent sends this when
+/// `migrate start` comes with a management token that only Consul knows, as happens if the old
+/// token was deleted and copying has stopped.
 pub(super) fn replace_token(cx: &PlanContext<'_>, secret: &[u8]) -> Handled<bool> {
     let token = String::from_utf8_lossy(secret);
     if has_abandoned_copy(cx) {
@@ -154,7 +158,7 @@ pub(super) fn finish(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     done(vec![put(RECORD.into(), &migration, Some(entry)), accepted])
 }
 
-/// A host has moved, or is about to go back.
+/// Records that a host has moved to quorate (`has_moved`), or is about to go back to Consul.
 pub(super) fn host(cx: &PlanContext<'_>, node: &str, has_moved: bool) -> Handled<bool> {
     cx.who.check(Kind::Agent, node, Access::Write)?;
     if !has_moved && current(cx).phase == Phase::NotStarted {
@@ -170,30 +174,35 @@ pub(super) fn host(cx: &PlanContext<'_>, node: &str, has_moved: bool) -> Handled
     commit(vec![unchanged(entry), change])
 }
 
-/// An agent has found that clients reach Consul again. A handover begins anew, and notices it.
+/// Marks a host as not moved, because its agent has found that clients reach Consul directly again.
+/// Changing the migration record restarts a pending handover, which then notices the host.
 pub(super) fn lose_host(cx: &PlanContext<'_>, node: &str) -> Handled<bool> {
     let (mut migration, entry) = running(cx)?;
     migration.begun += 1;
     commit(vec![put(RECORD.into(), &migration, Some(entry)), delete(host_key(node))])
 }
 
-/// An agent has a write that the last snapshot may lack. That snapshot no longer counts.
+/// Invalidates the snapshot of a pending handover, because an agent has forwarded a write that the
+/// snapshot may lack.
 pub(super) fn delay(cx: &PlanContext<'_>) -> Handled<bool> {
     let (mut migration, entry) = running(cx)?;
     if migration.progress.phase == Phase::Forwarding {
         return commit(Vec::new());
     }
     migration.progress.phase = Phase::Draining;
-    // Only another value gets another index.
+    // Change the record in any case, so that it gets a new index and the fence of the pending
+    // import fails.
     migration.begun += 1;
     commit(vec![put(RECORD.into(), &migration, Some(entry))])
 }
 
-/// Answers with the number of a copy that has not begun yet.
+/// Requests a new copy of Consul's records, and answers with the sequence number that it will have.
 pub(super) fn want_copy(cx: &PlanContext<'_>, needs_snapshot: bool) -> Handled<u64> {
     let (migration, entry) = running(cx)?;
     let number = migration.begun + 1;
     let mut ops = vec![unchanged(entry), set(WANTED.into(), number.to_string())];
-    ops.extend(needs_snapshot.then(|| set(WANTED_SNAPSHOT.into(), number.to_string())));
+    if needs_snapshot {
+        ops.push(set(WANTED_SNAPSHOT.into(), number.to_string()));
+    }
     Ok(Step::Done(ops, number))
 }

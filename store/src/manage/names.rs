@@ -10,16 +10,17 @@ use crate::{
 
 const PREFIX: &str = "acl-name/";
 
-/// The entry that says that a name is taken. Letter case does not count.
+/// The key of the entry that reserves a name. Names are case-insensitive.
 pub(super) fn key_of(kind: &str, name: &str) -> Key {
     format!("{PREFIX}{kind}/{}", name.to_lowercase()).into()
 }
 
-/// Keeps names unique: each one is an entry. Returns what to write if `name` takes the place of
-/// `old`.
+/// The operations that release the name `old` and reserve `name`. A reservation is an entry that
+/// must not exist yet, so two concurrent writes cannot both take a name.
 pub(super) fn rename(kind: &str, old: Option<&str>, name: Option<&str>) -> Vec<Op> {
     let key = |name: &str| key_of(kind, name);
-    let (old, new): (Option<Key>, Option<Key>) = (old.map(key), name.map(key));
+    let old = old.map(key);
+    let new = name.map(key);
     if old == new {
         return Vec::new();
     }
@@ -33,8 +34,11 @@ pub(super) fn rename(kind: &str, old: Option<&str>, name: Option<&str>) -> Vec<O
 pub(super) fn reclaim(cx: &PlanContext<'_>, mut plan: Plan) -> Plan {
     let Plan::Write(ops, _) = &mut plan else { return plan };
     for op in ops.iter_mut().filter(|op| op.key.starts_with(PREFIX)) {
-        if let (Verb::Cas(_, _, 0), Some(left)) = (&op.verb, cx.state.own().get(&op.key)) {
-            // With other flags, it gets another index. So only one of two writers succeeds.
+        if matches!(op.verb, Verb::Cas(_, _, 0))
+            && let Some(left) = cx.state.own().get(&op.key)
+        {
+            // Change the flags so that the entry gets a new index, and only one of two concurrent
+            // writers succeeds.
             op.verb = Verb::Cas(Default::default(), left.modify_index, left.modify_index);
         }
     }
@@ -47,7 +51,8 @@ pub(super) fn is_name(text: &str, longest: usize) -> bool {
     (1..=longest).contains(&text.len()) && text.chars().all(is_good)
 }
 
-/// What a name must be. It begins with Consul's words.
+/// The error text for an invalid name. It begins with Consul's message, and adds the limit if the
+/// name is too long.
 pub(super) fn rule(name: &str, longest: usize) -> String {
     let only = "Only alphanumeric characters, '-' and '_' are allowed";
     if name.len() > longest {
@@ -59,12 +64,12 @@ pub(super) fn rule(name: &str, longest: usize) -> String {
 
 /// A kind of record that has an ID and a unique name.
 #[derive(Clone, Copy)]
-pub(super) enum Named {
+pub(super) enum NamedKind {
     Policy,
     Role,
 }
 
-impl Named {
+impl NamedKind {
     const fn title(self) -> &'static str {
         match self {
             Self::Policy => "Policy",
@@ -93,30 +98,36 @@ impl Named {
 /// entry if there is one. `owner`: the ID of the record that has this name.
 pub(super) fn identify<'a>(
     cx: &PlanContext<'a>,
-    (request, creates): (&Manage, bool),
-    named: Named,
-    (name, owner): (&str, Option<String>),
+    request: &Manage,
+    creates: bool,
+    named: NamedKind,
+    name: &str,
+    owner: Option<String>,
 ) -> Result<(String, Option<&'a Entry>), Managed> {
     let what = named.title();
     let kind = what.to_lowercase();
     let id = if creates { request.id(0) } else { request.item.clone() };
     let known = cx.entry(&kind, &id);
-    let problem = match () {
-        () if name.is_empty() => format!("Invalid {what}: no Name is set"),
-        // An imported record keeps any name.
-        () if owner.as_ref() != Some(&id)
-            && let Some(why) = named.objection(name) =>
-        {
-            format!("Invalid {what}: invalid Name. {why}")
-        }
-        () if !is_uuid(&id) => format!("{what} ID invalid UUID"),
-        () if !creates && known.is_none() => format!("cannot find {kind} {id}"),
-        () if owner.is_some_and(|owner| owner != id) => {
-            format!("Invalid {what}: A {what} with Name {name:?} already exists")
-        }
-        () => return Ok((id, known)),
-    };
-    Err(Managed::failed(problem))
+    let refuse = |problem: String| Err(Managed::failed(problem));
+    if name.is_empty() {
+        return refuse(format!("Invalid {what}: no Name is set"));
+    }
+    // Validate only a new name, so that an imported record can keep an invalid one.
+    if owner.as_ref() != Some(&id)
+        && let Some(why) = named.objection(name)
+    {
+        return refuse(format!("Invalid {what}: invalid Name. {why}"));
+    }
+    if !is_uuid(&id) {
+        return refuse(format!("{what} ID invalid UUID"));
+    }
+    if !creates && known.is_none() {
+        return refuse(format!("cannot find {kind} {id}"));
+    }
+    if owner.is_some_and(|owner| owner != id) {
+        return refuse(format!("Invalid {what}: A {what} with Name {name:?} already exists"));
+    }
+    Ok((id, known))
 }
 
 /// Deletes a policy or role, and its name.

@@ -12,10 +12,10 @@ use crate::{
 
 /// A request to the leader with its arguments. The table in `routes` defines all of them.
 pub trait Operation {
-    /// Its result.
+    /// The type of the leader's answer.
     type Output: DeserializeOwned;
 
-    /// Encodes it. `random`: for new IDs and secrets.
+    /// Encodes the operation as a request. The leader derives new IDs and secrets from `random`.
     fn encode(self, random: [u8; 32]) -> Manage;
 }
 
@@ -31,11 +31,11 @@ pub enum Refusal {
     Conflict(String),
     /// The host was removed.
     Removed(String),
-    /// The host would not work in this cluster.
+    /// The host that wants to enroll would not work in this cluster.
     Unfit(String),
     /// A quota is used up.
     Quota(String),
-    /// The leader is too old for it.
+    /// The leader's version does not know the operation.
     Unsupported(String),
     /// Anything else.
     Failed(String),
@@ -70,16 +70,16 @@ impl Managed {
             410 => Refusal::Removed(body),
             412 => Refusal::Unfit(body),
             429 => Refusal::Quota(body),
-            // The first two come from the HTTP API of another datacenter.
+            // 404 and 405 come from the HTTP API of another datacenter that lacks the route.
             404 | 405 | 501 => Refusal::Unsupported(body),
             _ => Refusal::Failed(body),
         })
     }
 }
 
-/// What follows from an operation with the result `T`.
+/// What the handler of an operation has decided. `T` is the type of its answer.
 pub(super) enum Step<T> {
-    /// The leader writes these, if there are any, and then answers.
+    /// The leader writes these operations, if there are any, and then answers with the value.
     Done(Vec<Op>, T),
     /// The result comes from the driver, or from the handler of an HTTP route.
     Plan(Plan),
@@ -87,7 +87,7 @@ pub(super) enum Step<T> {
 
 pub(super) type Handled<T> = Result<Step<T>, Managed>;
 
-/// Writes these, if there are any, and answers `true`.
+/// Writes `ops`, if there are any, and answers `true`.
 pub(super) const fn commit(ops: Vec<Op>) -> Handled<bool> {
     Ok(Step::Done(ops, true))
 }
@@ -112,12 +112,12 @@ fn undecodable(name: &str, e: impl std::fmt::Display) -> Managed {
     Managed::wrong(format!("{}{} decoding failed: {e}", name[..1].to_uppercase(), &name[1..]))
 }
 
-/// The variable part of the path.
+/// An argument that travels as the variable part of the path.
 pub(super) fn item() -> Place<String> {
     Place { write: |to, _, value| to.item = value, read: |from, _| Ok(from.item.clone()) }
 }
 
-/// The parameter with the argument's name.
+/// An argument that travels as the query parameter of the same name.
 pub(super) fn parameter() -> Place<Option<String>> {
     Place {
         write: |to, name, value| to.query.extend(value.map(|value| (name.into(), value))),
@@ -125,12 +125,12 @@ pub(super) fn parameter() -> Place<Option<String>> {
     }
 }
 
-/// The body as it is.
+/// An argument that travels as the raw body.
 pub(super) fn body() -> Place<Vec<u8>> {
     Place { write: |to, _, value| to.body = value, read: |from, _| Ok(from.body.clone()) }
 }
 
-/// The body in Base64.
+/// An argument that travels as the body, in Base64.
 pub(super) fn base64() -> Place<Vec<u8>> {
     Place {
         write: |to, _, value| to.body = STANDARD.encode(value).into_bytes(),
@@ -138,7 +138,7 @@ pub(super) fn base64() -> Place<Vec<u8>> {
     }
 }
 
-/// The body in JSON. An empty one is an object without fields.
+/// An argument that travels as the body, in JSON. An empty body counts as `{}`.
 pub(super) fn json<T: Serialize + DeserializeOwned>() -> Place<T> {
     Place {
         write: |to, _, value| to.body = to_json(&value),
@@ -149,7 +149,7 @@ pub(super) fn json<T: Serialize + DeserializeOwned>() -> Place<T> {
     }
 }
 
-/// The body in postcard.
+/// An argument that travels as the body, in the postcard encoding.
 pub(super) fn binary<T: Serialize + DeserializeOwned>() -> Place<T> {
     Place {
         write: |to, _, value| to.body = encode(&value),
@@ -157,7 +157,8 @@ pub(super) fn binary<T: Serialize + DeserializeOwned>() -> Place<T> {
     }
 }
 
-/// What only the server in the same process gets.
+/// An argument in [`Manage::news`]. It is never serialized, so only the server in the same process
+/// gets it.
 pub(super) fn unsent() -> Place<Option<Box<News>>> {
     Place { write: |to, _, value| to.news = value, read: |from, _| Ok(from.news.clone()) }
 }

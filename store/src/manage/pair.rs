@@ -14,9 +14,11 @@ use crate::{
 /// Number of expired pairs that are removed at once.
 const MAX_REMOVED_PAIRS: usize = 500;
 
-/// Adds what an agent has seen, and removes what has expired. The agent has checked the rights.
+/// Stores the connections between services that an agent reports, and deletes expired pairs. The
+/// agent has checked the ACLs.
 pub(super) fn add(cx: &PlanContext<'_>, seen: &[Sighting]) -> Handled<bool> {
-    let (pairs, now) = (cx.acls.pairs(), cx.now / 1000);
+    let pairs = cx.acls.pairs();
+    let now = cx.now / 1000;
     let place = |pair: &Pair<'_>| key("pair", &id(pair.source, pair.destination));
     let write = |pair: &Pair<'_>| cx.put("pair", &id(pair.source, pair.destination), &pair.times);
     let mut ops: Vec<Op> = pairs.changes(seen, now).iter().map(write).collect();
@@ -25,7 +27,8 @@ pub(super) fn add(cx: &PlanContext<'_>, seen: &[Sighting]) -> Handled<bool> {
     }
     let written: BTreeSet<Key> = ops.iter().map(|op| op.key.clone()).collect();
     let expired = pairs.expired(now).map(|pair| place(&pair));
-    // At least as many as are new, so that the log never has more than the limit.
+    // Allow at least as many deletions as writes, so that the stored pairs never exceed their
+    // limit.
     let most = written.len().max(MAX_REMOVED_PAIRS);
     ops.extend(expired.filter(|key| !written.contains(key)).take(most).map(delete));
     commit(ops)

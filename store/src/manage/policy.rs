@@ -1,10 +1,10 @@
-//! Policies.
+//! Reads, writes and deletes ACL policies.
 
 use serde_json::{Value, json};
 
 use super::{
     host_record::check_policy,
-    names::{Named, identify, remove, rename},
+    names::{NamedKind, identify, remove, rename},
     request::{
         Manage, Managed, Plan, PlanContext, Planned, Then, add_unless_empty, answer, content,
         decoding, hashed, is_sent_back, put,
@@ -56,7 +56,8 @@ pub(super) fn find(cx: &PlanContext<'_>, id: &str) -> Option<Value> {
     }
 }
 
-/// Newer clients look at the status, and older ones at the last words.
+/// The error for a missing policy. Newer clients check for status 404, and older ones for the words
+/// "ACL not found".
 fn unknown() -> Managed {
     Managed { status: 404, body: "Requested policy does not exist: ACL not found".into() }
 }
@@ -95,11 +96,12 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage, creates: bool) -> Pl
         return Err(Managed::wrong("Policy ID in URL and payload do not match"));
     }
     refuse_read_only(&request.item)?;
-    let name = (p.name.as_str(), by_name(cx, &p.name));
-    let (id, known) = identify(cx, (request, creates), Named::Policy, name)?;
+    let owner = by_name(cx, &p.name);
+    let (id, known) = identify(cx, request, creates, NamedKind::Policy, &p.name, owner)?;
     p.id = id;
     let old: Option<Policy> = known.map(content);
-    if let Some(old) = old.as_ref().filter(|_| p.id == MANAGEMENT)
+    if p.id == MANAGEMENT
+        && let Some(old) = &old
         && (p.rules != old.rules || !p.datacenters.is_empty())
     {
         let what = if p.rules == old.rules { "Datacenters" } else { "Rules" };
@@ -109,8 +111,8 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage, creates: bool) -> Pl
     }
     let text = std::mem::take(&mut p.rules);
     if let Some(old) = old.as_ref().filter(|old| old.text() == text) {
-        // An earlier version may have read this text differently. A change of the description
-        // must not change any permission.
+        // Do not parse an unchanged text again. An earlier version may have read it differently,
+        // and editing the description must not change any permission.
         p.rules.clone_from(&old.rules);
         p.written.clone_from(&old.written);
     } else if let Err(e) = p.set_text(&text) {

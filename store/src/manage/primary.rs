@@ -1,17 +1,21 @@
-//! One datacenter keeps the tokens, policies and roles of all, and the rules and the CA for
-//! connections between services. The others have a copy in their own log, so all that works while
-//! the line between them is cut. Changes go to the first one.
+//! Replication from the primary datacenter to secondary ones.
 //!
-//! To find what has changed, the leader of the copy sends a digest for each group of entries. The
-//! answer contains the groups that differ, whole. So it does not matter what either side remembers.
+//! The primary datacenter owns the global tokens, policies and roles, and the intentions, config
+//! entries and CA of the service mesh. Each secondary keeps a copy in its own Raft log, so that it
+//! works while the WAN is down. Writes go to the primary.
 //!
-//! Without a token for that, a copy has only what belongs to the tokens that somebody has used
-//! there. Their secrets are enough to ask for it. The log has a mark for each of these entries, so
-//! that all others stay. It also keeps the roles and policies that its local tokens link to. Reads
-//! of clients get the answers of both datacenters, merged.
+//! To find what has changed, the secondary's leader sends a digest for each group of records. The
+//! answer contains the groups that differ, whole, so neither side has to remember earlier rounds.
 //!
-//! Older versions know only tokens. So the rest has requests of its own, and counts here until the
-//! first one knows it, too: the log has a mark for that.
+//! Without a replication token, a secondary has a *partial copy*: the tokens that were used there,
+//! whose secrets entitle it to fetch them, with their roles and policies, and the roles and
+//! policies that its local tokens link to. Each such record has a *mark* in the log, and
+//! replication deletes only marked records. Reads of clients get the answers of both datacenters,
+//! merged.
+//!
+//! Older versions replicate only ACLs, so the records of the mesh have separate requests. A
+//! secondary manages these records itself until the primary has first answered such a request,
+//! which another mark records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,37 +39,43 @@ use crate::{
     state::{Key, Op, own::ACL_PREFIX, set},
 };
 
-/// What is copied of tokens.
+/// The kinds of records that ACL replication copies.
 const TOKENS: [&str; 3] = ["policy", "role", "token"];
-/// What is copied for connections between services. Without access control, the last one is not.
+/// The kinds of records that are replicated for the service mesh. The CA is replicated only if ACLs
+/// are enabled.
 const CONNECTIONS: [&str; 3] = ["intention", "config", CA];
-/// The mark of a copy of intentions and config entries.
+/// The name of the mark which says that intentions and config entries are replicated from the
+/// primary datacenter.
 pub(super) const RULES: &str = "rules";
-/// The length of the part of an ID that names a group.
+/// Records are grouped for comparison by this many leading characters of their IDs.
 const GROUP_PREFIX_LENGTH: usize = 2;
-/// Size of an answer in bytes. What is left out comes with the next one.
+/// Approximate limit on one replication response, in bytes. The remaining groups come in the next
+/// round.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-/// The tokens that somebody has used in a copy, and what it has for them.
+/// What a secondary datacenter without a replication token asks for: the tokens that were used
+/// there, and the roles and policies that they need.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Used {
-    /// Their secrets.
+    /// The secrets of the tokens that were used in the secondary datacenter.
     pub secrets: Vec<String>,
     digests: Digests,
-    /// The IDs of the roles of its local tokens.
+    /// The IDs of the roles that the secondary's local tokens link to.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     roles: BTreeSet<String>,
-    /// Those of their policies.
+    /// The IDs of the policies that the secondary's local tokens link to.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     policies: BTreeSet<String>,
 }
 
-/// What a partial copy leaves to the primary datacenter when a client reads.
+/// How a secondary datacenter that replicates only some ACLs combines its answer to a read with
+/// that of the primary.
 #[derive(Serialize, Deserialize)]
 pub struct ReadScope {
-    /// Whether it answers alone: the caller's token, or the one that is read, is its own.
+    /// Whether the secondary answers alone, because the caller's token or the requested token does
+    /// not come from the primary.
     pub is_local: bool,
-    /// The IDs of the records that count here, whatever the primary datacenter has.
+    /// The IDs of the records for which the secondary's version wins over the primary's.
     kept: BTreeSet<String>,
 }
 
@@ -93,27 +103,27 @@ impl ReadScope {
                 Managed::json(&Value::Array(ours))
             }
             (_, theirs) if is_foreign(&theirs) => here,
-            // Both have one with this name.
+            // The datacenters have different records under the requested name. The local one wins.
             (ours, theirs) if ours.is_object() && id(&ours) != id(&theirs) => here,
             _ => there,
         }
     }
 }
 
-/// The digest of each group.
+/// The digest of each group of records, by group name, such as `token/3f`.
 pub type Digests = BTreeMap<String, String>;
-/// The groups that differ.
+/// Groups of replicated records, by group name.
 pub type Groups = BTreeMap<String, Group>;
 
-/// What the leader of a copy says.
+/// The answer of a secondary datacenter's leader to a step of replication.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Followed {
-    /// Whether there was something new.
+    /// The primary's response was applied. Says whether it has changed anything.
     Applied(bool),
-    /// What a partial copy has.
+    /// The next request to the primary, if only the used tokens are replicated.
     Used(Used),
-    /// What a whole copy has.
+    /// The next request to the primary, if all records are replicated.
     Digests(Digests),
 }
 
@@ -138,7 +148,8 @@ fn groups(cx: &PlanContext<'_>, kinds: &[&str], is_wanted: impl Fn(&str) -> bool
             continue;
         }
         let text = String::from_utf8_lossy(&entry.value).into_owned();
-        // Many names begin alike, but no IDs.
+        // Group config entries by a hash, because their names, unlike random IDs, often begin
+        // alike.
         let hash = || hex(&Sha256::digest(id)[..GROUP_PREFIX_LENGTH / 2]);
         let start =
             if kind == "config" { hash() } else { id.chars().take(GROUP_PREFIX_LENGTH).collect() };
@@ -157,44 +168,51 @@ fn digest(group: &Group) -> String {
     hex(&hash.finalize()[..8])
 }
 
-/// What the copy of another datacenter lacks.
+/// In the primary datacenter: the groups of tokens, policies and roles that differ from a
+/// secondary's digests.
 pub(super) fn compare(cx: &PlanContext<'_>, theirs: &Digests) -> Handled<Groups> {
     differing(groups(cx, &TOKENS, |_| true), theirs)
 }
 
-/// The same for connections between services.
+/// Like [`compare`], for intentions, config entries and CAs.
 pub(super) fn compare_connections(
     cx: &PlanContext<'_>,
     request: &Manage,
     mut theirs: Digests,
 ) -> Handled<Groups> {
     if cx.acls.is_on() {
-        // They need one to sign with. It comes with the next answer.
+        // The secondary needs a CA to sign with, so create one first. It gets the CA in the next
+        // round.
         if let Some(plan) = ca::prepare(cx, request)? {
             return Ok(Step::Plan(plan));
         }
         return differing(groups(cx, &CONNECTIONS, |_| true), &theirs);
     }
-    // Everybody may ask, and nobody may have its key. So they keep their own CA.
+    // Without ACLs, anybody may send this request, so the CA's private key must not be returned.
+    // The secondary keeps its own CA.
     theirs.retain(|group, _| kind(group) != CA);
     differing(groups(cx, &CONNECTIONS, |name| kind(name) != CA), &theirs)
 }
 
-/// The same for a copy that has only what belongs to tokens whose secrets it knows.
+/// Like [`compare`], but only for the tokens whose secrets the secondary presents, and their roles
+/// and policies.
 pub(super) fn compare_used(cx: &PlanContext<'_>, used: &Used) -> Handled<Groups> {
-    let belongings = belongings(cx, &used.secrets);
-    differing(groups(cx, &TOKENS, |name| belongings.contains(name)), &used.digests)
+    let token_records = token_records(cx, &used.secrets);
+    differing(groups(cx, &TOKENS, |name| token_records.contains(name)), &used.digests)
 }
 
-/// The same with what its local tokens link to. An ID is no secret, so no client may ask.
+/// Like [`compare_used`], and also for the roles and policies that the secondary's local tokens
+/// link to. These are requested by ID, which proves nothing, so this route is not offered to
+/// clients.
 pub(super) fn compare_linked(cx: &PlanContext<'_>, used: &Used) -> Handled<Groups> {
-    let mut names = belongings(cx, &used.secrets);
+    let mut names = token_records(cx, &used.secrets);
     names.extend(linked(cx, used.roles.iter().cloned(), used.policies.iter().cloned()));
     differing(groups(cx, &TOKENS, |name| names.contains(name)), &used.digests)
 }
 
-/// The names of the tokens with these secrets, and of their roles and policies.
-fn belongings(cx: &PlanContext<'_>, secrets: &[String]) -> BTreeSet<String> {
+/// The record names, such as `token/ID`, of the global tokens with these secrets, and of their
+/// roles and policies.
+fn token_records(cx: &PlanContext<'_>, secrets: &[String]) -> BTreeSet<String> {
     let accessor = |secret: &String| match secret.as_str() {
         NOBODY => Some(ANONYMOUS),
         secret => cx.acls.accessor(secret),
@@ -214,12 +232,13 @@ fn linked(
     roles: impl IntoIterator<Item = String>,
     policies: impl IntoIterator<Item = String>,
 ) -> Vec<String> {
-    let (mut names, mut policies) = (Vec::new(), Vec::from_iter(policies));
+    let mut names = Vec::new();
+    let mut policies = Vec::from_iter(policies);
     for id in roles {
         policies.extend(cx.record::<Role>("role", &id).unwrap_or_default().grants.policies);
         names.push(format!("role/{id}"));
     }
-    // That one exists everywhere.
+    // Skip `global-management`, which every datacenter has anyway.
     names.extend(policies.iter().filter(|id| *id != MANAGEMENT).map(|id| format!("policy/{id}")));
     names
 }
@@ -229,16 +248,19 @@ fn is_marked(cx: &PlanContext<'_>, name: &str) -> bool {
     cx.state.own().get(&mark(name)).is_some()
 }
 
-/// What everybody may do here counts before what they may do there.
+/// Whether the anonymous token was given permissions in this datacenter. The primary's anonymous
+/// token then does not replace it.
 fn keeps_anonymous(cx: &PlanContext<'_>) -> bool {
     let has_rights = |t: &Token| t.grants != Grants::default() || !t.roles.is_empty();
     !is_marked(cx, &format!("token/{ANONYMOUS}"))
         && token::find(cx, ANONYMOUS).is_some_and(|(_, token)| has_rights(&token))
 }
 
-/// `item`: what a client reads. It can be the accessor or the secret of a token.
+/// Decides how a client's read of ACLs involves the primary datacenter. `item` is the variable part
+/// of its path, which may be the accessor or the secret of a token.
 pub(super) fn read_scope(cx: &PlanContext<'_>, item: &str) -> ReadScope {
-    // A former replication token has left them, and nothing updates them.
+    // Records without a replication mark are left from a time with a replication token. Nothing
+    // updates them, so reads show the local version.
     let unmarked = groups(cx, &TOKENS, |name| !is_marked(cx, name)).into_values().flatten();
     let mut kept: BTreeSet<_> =
         unmarked.filter_map(|(name, _)| Some(name.split_once('/')?.1.to_owned())).collect();
@@ -263,8 +285,9 @@ fn differing(mut ours: Groups, theirs: &Digests) -> Handled<Groups> {
     Ok(Step::Done(Vec::new(), ours))
 }
 
-/// Says what this copy has, and takes over what the primary datacenter has said. `is_partial`:
-/// this is about the tokens that somebody has used here.
+/// One step of ACL replication in a secondary datacenter. Applies the primary's response in `news`,
+/// or without one returns what to ask the primary. With `is_partial`, only the tokens that were
+/// used here are replicated.
 pub(super) fn follow(
     cx: &PlanContext<'_>,
     news: Option<&News>,
@@ -284,7 +307,8 @@ pub(super) fn follow(
             used.roles.extend(token.roles);
             used.policies.extend(token.grants.policies);
         }
-        // What is here without a mark has to stay when these tokens are gone.
+        // Do not ask for records that exist here without a replication mark. They would get one,
+        // and be deleted when no local token links to them any more.
         for (kind, ids) in [("role", &mut used.roles), ("policy", &mut used.policies)] {
             ids.retain(|id| cx.entry(kind, id).is_none() || is_marked(cx, &format!("{kind}/{id}")));
         }
@@ -298,12 +322,16 @@ pub(super) fn follow(
     for (name, theirs) in news {
         let ours = ours.get(name).unwrap_or(&none);
         for name in ours.keys().filter(|name| !theirs.contains_key(*name)) {
-            ops.extend(is_partial.then(|| delete(mark(name))));
+            if is_partial {
+                ops.push(delete(mark(name)));
+            }
             ops.push(delete(place(name)));
         }
         let changed = theirs.iter().filter(|(name, text)| ours.get(*name) != Some(text));
         for (name, text) in changed.filter(|(name, _)| !stays(name)) {
-            ops.extend(is_partial.then(|| set(mark(name), "")));
+            if is_partial {
+                ops.push(set(mark(name), ""));
+            }
             ops.push(set(place(name), text.clone()));
         }
     }
@@ -311,7 +339,7 @@ pub(super) fn follow(
     Ok(Step::Done(ops, applied))
 }
 
-/// The same as [`follow`] for connections between services.
+/// Like [`follow`], for intentions, config entries and CAs.
 pub(super) fn follow_connections(cx: &PlanContext<'_>, news: Option<&News>) -> Handled<Followed> {
     let ours = groups(cx, &CONNECTIONS, |_| true);
     let Some(News::Groups(news)) = news else {
@@ -319,27 +347,33 @@ pub(super) fn follow_connections(cx: &PlanContext<'_>, news: Option<&News>) -> H
         return Ok(Step::Done(Vec::new(), Followed::Digests(digests)));
     };
     let none = Group::new();
-    let (mut old, mut new) = (BTreeMap::new(), BTreeMap::new());
+    let mut old = BTreeMap::new();
+    let mut new = BTreeMap::new();
     for (name, theirs) in news {
         let ours = ours.get(name).unwrap_or(&none);
         old.extend(ours.iter().filter(|(name, text)| theirs.get(*name) != Some(text)));
         new.extend(theirs.iter().filter(|(name, text)| ours.get(*name) != Some(text)));
     }
-    // A name can move from one intention to another.
+    // Release all old unique names before reserving the new ones, because a name can move from one
+    // intention to another.
     let names = |all: &BTreeMap<&String, &String>| -> BTreeSet<Key> {
         let rules = all.iter().filter(|(name, _)| kind(name) == "intention");
         let rules = rules.filter_map(|(_, text)| serde_json::from_str(text).ok());
         rules.map(|rule| names::key_of("intention", &intention::pair(&rule))).collect()
     };
-    let (old_names, new_names) = (names(&old), names(&new));
+    let old_names = names(&old);
+    let new_names = names(&new);
     let gone = old.keys().filter(|name| !new.contains_key(*name)).map(|name| place(name));
     let mut ops: Vec<Op> = gone.chain(old_names).map(delete).collect();
     ops.extend(new.iter().map(|(name, text)| set(place(name), text.to_string())));
     ops.extend(new_names.into_iter().map(|key| set(key, "")));
     let has_ca = new.keys().any(|name| kind(name) == CA);
-    let marks = [(RULES, true), (CA, has_ca)].into_iter().filter(|(_, is)| *is);
-    let marks = marks.map(|(name, _)| mark(name));
-    ops.extend(marks.filter(|key| cx.state.own().get(key).is_none()).map(|key| set(key, "")));
+    let mut marks = vec![mark(RULES)];
+    if has_ca {
+        marks.push(mark(CA));
+    }
+    marks.retain(|key| cx.state.own().get(key).is_none());
+    ops.extend(marks.into_iter().map(|key| set(key, "")));
     let applied = Followed::Applied(!ops.is_empty());
     Ok(Step::Done(ops, applied))
 }
@@ -349,22 +383,24 @@ pub(super) fn names_local_token(cx: &PlanContext<'_>, request: &Manage) -> bool 
     cx.record::<Token>("token", accessor).is_some_and(|token| token.is_local)
 }
 
-/// `GET /v1/acl/replication`: how the copy is.
+/// `GET /v1/acl/replication`: the status of ACL replication from the primary datacenter.
 pub(super) fn status(cx: &PlanContext<'_>) -> Planned {
-    let (copying, primary) = (cx.copying, cx.primary.unwrap_or_default());
+    let replication = cx.replication;
+    let primary = cx.primary.unwrap_or_default();
     let is_copy = !primary.is_empty();
     let time = |ms| match ms {
         0 => "0001-01-01T00:00:00Z".to_owned(),
         ms => rfc3339(ms),
     };
-    let (failed, why) = copying.failure.clone().unwrap_or_default();
+    let (failed, why) = replication.failure.clone().unwrap_or_default();
     let index = cx.state.own().index_of_tree(ACL_PREFIX);
-    let index = if copying.success > 0 { index } else { 0 };
+    let index = if replication.success > 0 { index } else { 0 };
     let status = json!({
         "Enabled": is_copy, "Running": is_copy, "SourceDatacenter": primary,
         "ReplicationType": if is_copy { "tokens" } else { "" },
         "ReplicatedIndex": index, "ReplicatedRoleIndex": index, "ReplicatedTokenIndex": index,
-        "LastSuccess": time(copying.success), "LastError": time(failed), "LastErrorMessage": why,
+        "LastSuccess": time(replication.success), "LastError": time(failed),
+        "LastErrorMessage": why,
     });
     answer(&status)
 }

@@ -21,9 +21,9 @@ use crate::{
     },
 };
 
-/// What stands in the place of a secret.
+/// Shown instead of a query's token to callers without `acl = "write"`.
 const HIDDEN: &str = "<hidden>";
-/// Clients of Consul know this text.
+/// The prefix of the error for an unreadable body. It is Consul's, because clients match on it.
 const UNREADABLE: &str = "Request decode failed: ";
 
 from_object!(Dns { "ttl" => ttl });
@@ -59,7 +59,7 @@ from_object!(Prepared {
     "dns" => dns,
 } is_sent_back);
 
-/// What is wrong with a query.
+/// Validates a prepared query that a client writes.
 fn problem(cx: &PlanContext<'_>, query: &Prepared) -> Result<(), BodyError> {
     if query.ruled_name().is_none() && query.session.is_empty() {
         return Err("Must be bound to a session, or have a Name".into());
@@ -73,7 +73,7 @@ fn problem(cx: &PlanContext<'_>, query: &Prepared) -> Result<(), BodyError> {
     check_content(query)
 }
 
-/// Checks a query of Consul.
+/// Parses and validates a prepared query that is imported from Consul.
 pub(crate) fn imported(body: &[u8]) -> Result<Prepared, BodyError> {
     let query = reader::parse(body)?;
     check_content(&query).map(|()| query)
@@ -103,7 +103,7 @@ fn check_content(query: &Prepared) -> Result<(), BodyError> {
     Ok(())
 }
 
-/// Whether the session exists with which a query ends.
+/// Whether the session to which a query is bound still exists. Also true if it is bound to none.
 pub(crate) fn has_session(state: &State, query: &Prepared) -> bool {
     let id = query.session.parse().ok();
     query.session.is_empty() || id.is_some_and(|id| state.sessions().get(id).is_some())
@@ -118,7 +118,8 @@ fn check(cx: &PlanContext<'_>, query: &Prepared, access: Access) -> Result<(), D
     query.ruled_name().map_or(Ok(()), |name| cx.who.check(Kind::Query, name, access))
 }
 
-/// Fails if the caller may not learn the ID of a query. Without a name, that is enough to use it.
+/// Fails if the caller may not learn the ID of a query. No ACL rule protects a query without a
+/// name, so its ID acts as a secret.
 fn check_listed(cx: &PlanContext<'_>, query: &Prepared) -> Result<(), Denied> {
     match query.ruled_name() {
         Some(_) => check(cx, query, Access::Read),
@@ -143,7 +144,7 @@ fn find<'a>(cx: &PlanContext<'a>, id: &str) -> Result<(&'a Entry, Prepared), Man
     if has_session(cx.state, &query) { Ok((entry, query)) } else { Err(missing()) }
 }
 
-/// The same for a request that changes it.
+/// Like [`find`], but with Consul's error for changing a query that does not exist.
 fn find_to_change<'a>(cx: &PlanContext<'a>, id: &str) -> Result<(&'a Entry, Prepared), Managed> {
     find(cx, id).map_err(|e| match e.status {
         404 => Managed::failed(format!("Cannot modify non-existent prepared query: '{id}'")),
@@ -171,7 +172,7 @@ pub(super) fn read(cx: &PlanContext<'_>, id: &str) -> Planned {
     answer(&json!([json(cx, entry, query)]))
 }
 
-/// What a query asks for if somebody uses this name.
+/// Answers with the query that `name` resolves to, with its template filled in.
 pub(super) fn explain(cx: &PlanContext<'_>, name: &str) -> Planned {
     let query = cx.acls.queries().find(name).map_err(|e| match e {
         NotPrepared::Unknown => missing(),
@@ -188,7 +189,7 @@ pub(super) fn explain(cx: &PlanContext<'_>, name: &str) -> Planned {
 /// Creates a query if `id` is empty, and changes the one with this ID otherwise.
 pub(super) fn write(cx: &PlanContext<'_>, request: &Manage, id: &str) -> Planned {
     let mut query = reader::parse::<Prepared>(&request.body).map_err(|e| match e {
-        // Its message has that beginning already.
+        // The message for an unknown field already begins with `UNREADABLE`.
         BodyError::UnknownField(_) => Managed::wrong(e),
         e => Managed::wrong(format!("{UNREADABLE}{e}")),
     })?;
@@ -226,7 +227,7 @@ pub(super) fn remove(cx: &PlanContext<'_>, id: &str) -> Planned {
     Ok(Plan::Write(removal(&query), Then::Answer(done)))
 }
 
-/// What removes a query.
+/// The operations that delete a query and release its name.
 pub(crate) fn removal(query: &Prepared) -> Vec<Op> {
     let mut ops = rename("query", query.place().as_deref(), None);
     ops.push(delete(key("query", &query.id)));

@@ -1,4 +1,4 @@
-//! What operators ask for, and what can follow from it.
+//! Management requests, their responses, and the plans that the leader makes for them.
 
 use std::{collections::BTreeMap, fmt::Display};
 
@@ -22,16 +22,18 @@ use crate::{
 
 pub(super) use crate::state::{content, delete, put};
 
-/// What the driver of the leader has to find out or to do.
+/// Work that needs IO or cryptography, and that the leader's driver must do before a request can be
+/// planned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Question {
-    /// Whose token of another system it is.
+    /// Verify the bearer token of a login with the auth method's provider.
     Login(login::Question),
-    /// To sign a certificate.
+    /// Sign a certificate, or create a CA.
     Sign(Order),
 }
 
-/// What it has found out or done.
+/// The driver's result for a [`Question`]. It is attached to the request, which is then planned
+/// again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Proof {
     /// See [`Question::Login`].
@@ -47,30 +49,33 @@ pub struct Manage {
     pub method: String,
     /// The path, with `{}` for its variable part.
     pub path: String,
-    /// The variable part.
+    /// The value of the variable part of the path, such as the ID of a policy.
     pub item: String,
-    /// The parameters.
+    /// The query parameters of the URL.
     pub query: Vec<(String, String)>,
     /// The body, which is JSON.
     pub body: Vec<u8>,
     /// Random bytes, for new IDs and secrets.
     pub random: [u8; 32],
-    /// What the driver of this server has found out for this request. Nobody else can say it, so it
-    /// is never sent.
+    /// The driver's result for a [`Question`] about this request. It is never serialized, so no
+    /// remote caller can forge it.
     #[serde(skip)]
     pub proof: Option<Proof>,
-    /// What the primary datacenter has told this server. It is never sent, either.
+    /// The primary datacenter's response in a round of replication. It is never serialized, so no
+    /// remote caller can forge it.
     #[serde(skip)]
     pub news: Option<Box<News>>,
-    /// Which attempt it is. That is sent apart from it.
+    /// The write ID and the retry count. They travel outside this struct, and the server fills them
+    /// in.
     #[serde(skip)]
     pub attempt: Option<Attempt>,
 }
 
-// Without the parts that can contain secrets.
+// `Debug` omits the fields that can contain secrets.
 shows!(Manage { method, path });
 
-/// What leaders of all versions answer to a token that does not exist. No code comes with it.
+/// The error text for a token that does not exist. It must not change: the response has no error
+/// code, so agents recognize this text.
 pub const UNKNOWN_TOKEN: &str = "ACL not found";
 
 /// The answer: a status and JSON, or a text if it is an error.
@@ -82,10 +87,10 @@ pub struct Managed {
     pub body: String,
 }
 
-// Without the body, which can contain a secret.
+// `Debug` omits the body, which can contain a secret.
 shows!(Managed { status });
 
-/// What an answer depends on, beside the request.
+/// Everything that the handler of a management request may read, besides the request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PlanContext<'a> {
     pub(crate) state: &'a State,
@@ -95,42 +100,44 @@ pub(crate) struct PlanContext<'a> {
     pub(crate) secret: &'a str,
     /// In milliseconds since 1970.
     pub(crate) now: u64,
-    /// The index that allows another first token.
+    /// The reset index with which an operator allows another ACL bootstrap.
     pub(crate) reset: Option<u64>,
     /// The datacenter that keeps the tokens. `None`: this one.
     pub(crate) primary: Option<&'a str>,
-    pub(crate) copying: &'a ReplicationStatus,
+    pub(crate) replication: &'a ReplicationStatus,
     /// The ID of the first CA of services, which names the trust domain.
     pub(crate) cluster_id: Option<&'a str>,
     /// Whether a server of version 0.4 or older has joined during a migration.
     pub(crate) has_old_server: bool,
 }
 
-/// What follows from a request.
+/// What the leader has to do for a management request.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Plan {
-    /// This answer.
+    /// Send this answer, and write nothing.
     Answer(Managed),
     /// The driver has to find something out first.
     Ask(Box<Question>),
-    /// This datacenter has to answer.
+    /// Forward the request to the named datacenter, the primary one.
     Pass(String),
-    /// Another server leads from now on: this one, or the next one.
+    /// Transfer leadership to the given server, or to any suitable one.
     HandOver(Option<NodeId>),
-    /// These operations on what the cluster keeps for itself, and then an answer.
+    /// Apply these operations to the internal records, and then answer.
     Write(Vec<Op>, Then),
 }
 
-/// The answer after a write. The log has it in JSON, for the next leader.
+/// How to answer once a write is applied. It goes into the log with the write ID, so that the next
+/// leader can answer a retry.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Then {
-    /// It is known before.
+    /// A fixed answer, known before the write.
     Answer(Managed),
-    /// What was written under this name.
+    /// Answer with the record under this key.
     Show(Key),
-    /// The same for the first token.
+    /// Answer with the bootstrap token under this key, including its secret.
     ShowFirst(Key),
-    /// The same for a token of which the client has no secret yet.
+    /// Answer with the token under this key, including its secret, because the client has just
+    /// logged in.
     ShowOwn(Key),
 }
 
@@ -145,13 +152,15 @@ impl Manage {
         Some(value).filter(|value| !value.is_empty()).map(String::as_str)
     }
 
-    /// What the driver has found out with this method, if it is still the same.
+    /// The identity that the driver has verified for this request, unless the auth method has
+    /// changed since.
     pub(super) fn identity(&self, method: &login::Method) -> Option<&login::Identity> {
         let Some(Proof::Login(proof)) = &self.proof else { return None };
         (proof.method == *method).then_some(&proof.identity)
     }
 
-    /// A new ID or secret. Two are random, and more follow from them.
+    /// The `n`th UUID for new IDs and secrets. The first two are the halves of `random`, and
+    /// further ones are hashed from it.
     pub(super) fn id(&self, n: usize) -> String {
         let more = || {
             let hash = Sha256::new().chain_update(self.random).chain_update(n.to_le_bytes());
@@ -171,22 +180,22 @@ impl Managed {
         Self::json(&true.into())
     }
 
-    /// A request that cannot be read.
+    /// Status 400, for an invalid request.
     pub(super) fn wrong(what: impl Display) -> Self {
         Self { status: 400, body: what.to_string() }
     }
 
-    /// A request that cannot be carried out. The status is that of Consul.
+    /// Status 500, which Consul also uses for most requests that it cannot carry out.
     pub fn failed(what: impl Into<String>) -> Self {
         Self { status: 500, body: what.into() }
     }
 
-    /// There is no such thing, and clients know that from the status.
+    /// Status 404 without a body.
     pub(super) const fn missing() -> Self {
         Self { status: 404, body: String::new() }
     }
 
-    /// Clients know this text.
+    /// Status 403 with "ACL not found", by which Consul's clients recognize a missing token.
     pub(super) fn not_found() -> Self {
         Self::denied(UNKNOWN_TOKEN)
     }
@@ -203,29 +212,30 @@ impl From<Denied> for Managed {
     }
 }
 
-/// The entries of a group: their texts by name.
+/// A group of records that replication compares as a unit: the JSON of each by its name, such as
+/// `token/ID`.
 pub(super) type Group = BTreeMap<String, String>;
 
-/// What the primary datacenter has said.
+/// The result of a replication request to the primary datacenter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum News {
-    /// The groups that differ.
+    /// The groups of records in which the primary differs from this datacenter.
     Groups(BTreeMap<String, Group>),
-    /// It did not answer, or has refused to.
+    /// The primary did not answer, or has refused the request, with this error.
     Failed(String),
 }
 
-/// How the copy is.
+/// The status of ACL replication from the primary datacenter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReplicationStatus {
     /// When the primary datacenter has last answered, in milliseconds since 1970.
     pub(super) success: u64,
-    /// When it has last failed to, and why.
+    /// The time and the error of the last failed request to the primary datacenter.
     pub(super) failure: Option<(u64, String)>,
 }
 
 impl ReplicationStatus {
-    /// Takes over what has just happened.
+    /// Records the success or failure of a round of replication.
     pub(crate) fn note(&mut self, news: &News, now: u64) {
         match news {
             News::Groups(_) => self.success = now,
@@ -236,15 +246,17 @@ impl ReplicationStatus {
 
 pub(super) type Planned = Result<Plan, Managed>;
 
-/// The mark of something that this datacenter has copied from the primary one.
+/// The key of the entry that marks `name` as replicated from the primary datacenter.
 pub(super) fn mark(name: &str) -> Key {
     format!("{REPLICATED_PREFIX}{name}").into()
 }
 
 impl<'a> PlanContext<'a> {
-    /// The datacenter that keeps something for all, such as `authority`, if this one has a copy.
-    pub(super) fn keeper(&self, what: &str) -> Option<&'a str> {
-        self.primary.filter(|_| self.state.own().get(&mark(what)).is_some())
+    /// The primary datacenter, if `what` (such as `authority`) is replicated from there.
+    pub(super) fn primary_for(&self, what: &str) -> Option<&'a str> {
+        let primary = self.primary?;
+        let is_replicated = self.state.own().get(&mark(what)).is_some();
+        is_replicated.then_some(primary)
     }
 
     /// The entry of a kind, such as `policy`, with an ID.
@@ -252,12 +264,12 @@ impl<'a> PlanContext<'a> {
         self.state.own().get(&key(kind, id))
     }
 
-    /// Its content.
+    /// The parsed record of this kind and ID.
     pub(super) fn record<T: DeserializeOwned + Default>(&self, kind: &str, id: &str) -> Option<T> {
         self.entry(kind, id).map(content)
     }
 
-    /// What writes it, unless another write comes first.
+    /// The operation that writes a record. It fails if another write changes the record first.
     pub(super) fn put(&self, kind: &str, id: &str, value: &impl Serialize) -> Op {
         put(key(kind, id), value, self.entry(kind, id))
     }
@@ -277,7 +289,7 @@ pub(super) fn save<T: Serialize>(
     Ok(Plan::Write(vec![put(key.clone(), value, known)], show(key)))
 }
 
-/// Writes something, and answers that it is done.
+/// The plan that writes `ops` and answers `true`.
 pub(super) fn done(ops: Vec<Op>) -> Planned {
     Ok(Plan::Write(ops, Then::Answer(Managed::done())))
 }
@@ -286,14 +298,16 @@ pub(super) fn answer(value: &Value) -> Planned {
     Ok(Plan::Answer(Managed::json(value)))
 }
 
-/// Lets the driver find out whose token this is. Without one: whether the method works.
+/// Asks the driver to verify a bearer token with the auth method's provider. Without a token, the
+/// driver only checks that the method works.
 pub(super) fn ask_provider(method: login::Method, bearer: Option<String>) -> Planned {
     Ok(Plan::Ask(Box::new(Question::Login(login::Question { method, bearer }))))
 }
 
-/// Adds a field to JSON, unless its value says nothing.
+/// Adds a field to a JSON object, unless the value is empty, zero, false or null.
 pub(super) fn add_unless_empty(json: &mut Value, field: &str, value: impl Serialize) {
-    if let Some(value) = Some(json!(value)).filter(|value| !is_empty(value)) {
+    let value = json!(value);
+    if !is_empty(&value) {
         json[field] = value;
     }
 }
@@ -305,19 +319,19 @@ pub(super) fn indexed(mut json: Value, entry: &Entry) -> Value {
     json
 }
 
-/// The same with a number that depends on the content, as Consul has one.
+/// Adds the indexes of an entry to its JSON, and a `Hash` of its content, as Consul does.
 pub(super) fn hashed(mut json: Value, entry: &Entry) -> Value {
     json["Hash"] = STANDARD.encode(Sha256::digest(&entry.value)).into();
     indexed(json, entry)
 }
 
-/// Whether clients may send a field although nobody needs it: many send all that they know, and
-/// what they got.
+/// Whether an unknown field of a request may be ignored. Many clients send every field that they
+/// know, even if it is empty, and send back the indexes that they have read.
 pub(super) fn is_sent_back(name: &str, value: &Value) -> bool {
     matches!(name, "createindex" | "modifyindex") || is_empty(value)
 }
 
-/// What is wrong with a body.
+/// Turns a parse error of a request body into status 400. `what` names the expected object.
 pub(super) fn decoding(what: &str) -> impl Fn(BodyError) -> Managed {
     move |e| Managed::wrong(format!("{what} decoding failed: {e}"))
 }

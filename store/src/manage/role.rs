@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{
     grants::{self, Given},
-    names::{Named, identify, rename},
+    names::{NamedKind, identify, rename},
     request::{
         Manage, Managed, Plan, PlanContext, Planned, Then, answer, content, decoding, hashed, put,
     },
@@ -47,7 +47,8 @@ pub(super) fn read_by_name(cx: &PlanContext<'_>, name: &str) -> Planned {
 }
 
 fn parse(body: &[u8]) -> Result<(Role, Given), reader::BodyError> {
-    let (mut r, mut given) = (Role::default(), Given::default());
+    let mut r = Role::default();
+    let mut given = Given::default();
     reader::each(reader::object(body)?, |name, field| match name {
         "id" => field.read_into(&mut r.id),
         "name" => field.read_into(&mut r.name),
@@ -64,9 +65,11 @@ pub(super) fn write(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     if !r.id.is_empty() && r.id != request.item {
         return Err(Managed::wrong("Role ID in URL and payload do not match"));
     }
-    let (creates, name) = (request.item.is_empty(), (r.name.as_str(), by_name(cx, &r.name)));
-    let (id, known) = identify(cx, (request, creates), Named::Role, name)?;
-    (r.id, r.grants) = (id, given.resolve(cx, "role")?);
+    let creates = request.item.is_empty();
+    let owner = by_name(cx, &r.name);
+    let (id, known) = identify(cx, request, creates, NamedKind::Role, &r.name, owner)?;
+    r.id = id;
+    r.grants = given.resolve(cx, "role")?;
     let old = known.map(|entry| content::<Role>(entry).name);
     let mut ops = rename("role", old.as_deref(), Some(&r.name));
     let place = key("role", &r.id);

@@ -1,5 +1,5 @@
-//! A row of the leader's table, and the checks that follow from its columns. The table of the HTTP
-//! API has some of these columns, too.
+//! A row of the leader's route table, and the checks that run before its handler. The route table
+//! of the HTTP API shares some of these types.
 
 use super::{
     limits, names, primary,
@@ -10,57 +10,61 @@ use crate::{
     state::migration::IN_CONSUL,
 };
 
-/// What a caller needs. The leader checks it.
+/// The permission that a route requires. The leader checks it before the handler runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
     /// Nothing: any token will do, even one that does not exist, such as an old one in the
     /// environment.
     Public,
-    /// A token that exists, or none. The handler knows what it has to allow.
+    /// A valid token, or none at all. The handler checks any further permissions.
     Token,
-    /// Tokens, policies and roles.
+    /// This level of the `acl` permission.
     Acl(Access),
-    /// The servers of the cluster.
+    /// This level of the `operator` permission.
     Operator(Access),
 }
 
 /// What a route does. That decides what a read-only client gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// It shows no secret. A read-only client gets the answer.
+    /// The route reads, and shows no secret. A read-only client gets the whole answer.
     Shows,
-    /// Some fields can have tokens. A read-only client gets the rest.
+    /// Some fields of the answer may contain tokens. A read-only client gets the answer without
+    /// them.
     ShowsTokens,
     /// The answer is a private key or another secret. A read-only client is refused.
     ShowsSecret,
-    /// A read-only client is refused.
+    /// The route writes. A read-only client is refused.
     Changes,
-    /// The same. The agent answers once its replica has the change, and so decides by it.
+    /// Like `Changes`, but the agent answers only once its ACL replica has the update, so that
+    /// later requests are checked against it.
     Updates,
-    /// The same for a removal.
+    /// Like `Updates`, for a route that deletes a record.
     Deletes,
 }
 
 /// Where a request goes during a live migration from Consul.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forwarding {
-    /// Only to quorate.
+    /// quorate handles the request itself.
     Stays,
-    /// The same, but it may bring a management token that only Consul knows.
+    /// quorate handles the request, which starts the migration and may carry a management token
+    /// that only Consul knows.
     Start,
-    /// Nowhere: neither cluster has all of its data.
+    /// The request is refused, because neither cluster has all the data that it needs.
     Refused,
     /// To Consul. It is a read, which quorate can repeat after the handover.
     Repeatable,
-    /// The same for a session renewal, which waits for no other request.
+    /// A session renewal. It goes to Consul like `Repeatable`, but never waits for other requests.
     Renewal,
-    /// To Consul, once.
+    /// A write that goes to Consul, and must not be repeated.
     Once,
-    /// The same for a write of something that agents have a copy of.
+    /// A write that goes to Consul like `Once`, and changes records that quorate copies from there.
     Copied,
     /// To Consul's catalog, and then to quorate's.
     Catalog,
-    /// To both agents of this host, unless Consul refuses it.
+    /// To both the Consul agent and the quorate agent on this host, unless Consul refuses the
+    /// request.
     Both,
 }
 
@@ -81,17 +85,18 @@ pub enum Subject {
     Cluster,
 }
 
-/// Which datacenter answers a request in a secondary one.
+/// Which datacenter answers a request that arrives in a secondary datacenter.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Owner {
     Here,
-    /// This one. If it has only a partial copy, its driver adds the answer of the primary one.
+    /// The secondary answers. If it replicates only some ACLs, its driver merges in the answer of
+    /// the primary.
     Both,
     Primary,
     PrimaryUnless(fn(&PlanContext<'_>, &Manage) -> bool),
 }
 
-/// An entry of the table.
+/// A row of the table of requests that the leader answers.
 #[derive(Debug)]
 pub struct Route {
     /// The method, such as `GET`.
@@ -142,9 +147,12 @@ impl Route {
         }
         let primary = match self.owner {
             Owner::Here | Owner::Both => None,
-            Owner::Primary if self.subject == Subject::Rules => cx.keeper(primary::RULES),
+            Owner::Primary if self.subject == Subject::Rules => cx.primary_for(primary::RULES),
             Owner::Primary => cx.primary,
-            Owner::PrimaryUnless(is_local) => cx.primary.filter(|_| !is_local(cx, request)),
+            Owner::PrimaryUnless(is_local) => match cx.primary {
+                Some(primary) if !is_local(cx, request) => Some(primary),
+                _ => None,
+            },
         };
         if let Some(primary) = primary {
             return Ok(Plan::Pass(primary.to_owned()));
@@ -157,6 +165,7 @@ impl Route {
         if self.forwarding == Forwarding::Copied && cx.state.is_migrating() {
             return Err(Managed::failed(IN_CONSUL));
         }
-        limits::check(cx, request, names::reclaim(cx, (self.handler)(cx, request)?))
+        let plan = (self.handler)(cx, request)?;
+        limits::check(cx, request, names::reclaim(cx, plan))
     }
 }

@@ -51,8 +51,11 @@ pub use super::{
     token::OwnToken,
 };
 
-/// A row has the fields of [`Route`] in their order. That of an operation begins with its type: the
-/// arguments with their places in the encoding, and the result. Its handler sees the arguments.
+/// Defines [`ROUTES`]. Each row lists the fields of a [`Route`] in their order.
+///
+/// A row before `@http` also defines a typed [`Operation`], as
+/// `Name { argument: Type as place } -> Output`. `place` is the function of the module `operation`
+/// that encodes the argument. The row's handler can use the decoded arguments by name.
 macro_rules! routes {
     (@row $method:ident $pattern:literal $right:expr, $effect:ident, $forwarding:ident,
         $subject:ident, $owner:expr => $handler:expr, $about:literal) => {
@@ -71,7 +74,7 @@ macro_rules! routes {
         pub struct $name { $(pub $field: $type),* }
 
         impl $name {
-            /// Its row.
+            /// The route of this operation.
             #[allow(unused_variables)]
             pub const ROUTE: Route = routes!(@row $m $p $r, $e, $f, $s, $o => |cx, request| {
                 $(let $field: $type = (operation::$place().read)(request, stringify!($field))?;)*
@@ -105,11 +108,11 @@ fn handle<T: serde::Serialize>(
 }
 
 routes! {
-    /// Says whose token the caller has.
+    /// Reads the caller's own token.
     ReadOwnToken {} -> OwnToken =
     GET "/v1/acl/token/self" Token, ShowsTokens, Repeatable, Acls, Here =>
         |cx, r| token::own(cx, r).map(Step::Plan), "the token of the request";
-    /// Says how the copy of the primary datacenter's tokens is.
+    /// Reads the status of ACL replication from the primary datacenter.
     ReadReplication {} -> Value =
     GET "/v1/acl/replication" Public, ShowsTokens, Repeatable, Acls, Here =>
         |cx, _| primary::status(cx).map(Step::Plan), "whether tokens come from another datacenter";
@@ -126,7 +129,7 @@ routes! {
     ReadAutopilot {} -> Value =
     GET "/v1/operator/autopilot/configuration" Operator(Read), Shows, Stays, Servers, Here =>
         |cx, _| autopilot::read(cx.state).map(Step::Plan), "how these servers replace each other";
-    /// Signs the public key of a service. The driver puts the tag of its host into the certificate.
+    /// Signs a leaf certificate for a service. `host` tags it with its host, for revocation.
     SignLeaf {
         service: String as item, key: Vec<u8> as base64, host: Option<String> as parameter
     } -> Certificate =
@@ -145,7 +148,7 @@ routes! {
     POST "/v1/connect/replicate" Acl(Write), Changes, Copied, Replicated, Here =>
         |cx, r| primary::compare_connections(cx, r, digests),
         "what the copy of another datacenter lacks: rules and authorities for connections";
-    /// Applies its answer. Without one, says what to ask.
+    /// Applies the primary's answer to `CompareMesh`. Without `news`, returns the digests to send.
     FollowMesh { news: Option<Box<News>> as unsent } -> Followed =
     POST "/v1/connect/follow" Token, Changes, Stays, Replicated, Here =>
         |cx, _| primary::follow_connections(cx, news.as_deref()), "";
@@ -171,7 +174,7 @@ routes! {
     WriteExternal { change: Change as binary } -> Binary<Verdict> =
     PUT "/v1/quorate/external" Token, Changes, Stays, Cluster, Here =>
         |cx, _| external::write(cx, &change), "";
-    /// Reads the next page of their records.
+    /// Reads the next page of the records of external nodes.
     ListExternal { after: Option<RecordKey> as binary } -> Binary<Vec<SharedRecord>> =
     GET "/v1/quorate/external" Token, Shows, Stays, Cluster, Here =>
         |cx, _| external::list(cx, after.as_ref()), "";
@@ -183,12 +186,12 @@ routes! {
     CompareAcls { digests: Digests as json } -> Groups =
     POST "/v1/acl/replicate" Acl(Write), Changes, Copied, Acls, Here =>
         |cx, _| primary::compare(cx, &digests), "what the copy of another datacenter lacks";
-    /// Asks it for those that belong to some secrets.
+    /// Asks the primary datacenter for the tokens with given secrets, and their roles and policies.
     CompareUsedAcls { tokens: Used as json, used: Option<String> as parameter } -> Groups =
     POST "/v1/acl/used" Token, Changes, Copied, Acls, Here =>
         |cx, _| primary::compare_used(cx, &tokens),
         "the same for the tokens that somebody has used there";
-    /// The same, and for the roles and policies of its local tokens.
+    /// Like `CompareUsedAcls`, and also asks for the roles and policies that local tokens link to.
     CompareLinkedAcls { tokens: Used as json } -> Groups =
     POST "/v1/acl/linked" Token, Changes, Copied, Acls, Here =>
         |cx, _| primary::compare_linked(cx, &tokens), "";
@@ -196,7 +199,7 @@ routes! {
     ScopeAclRead { item: String as item } -> ReadScope =
     GET "/v1/acl/scope" Token, Shows, Stays, Acls, Here =>
         |cx, _| Ok(Step::Done(Vec::new(), primary::read_scope(cx, &item))), "";
-    /// Applies its answer. Without one, says what to ask.
+    /// Applies ACL records from the primary datacenter. Without `news`, returns what to ask for.
     FollowAcls {
         news: Option<Box<News>> as unsent, used: Option<String> as parameter
     } -> Followed =
@@ -206,7 +209,7 @@ routes! {
     CreateInvitation { hash: String as item, terms: InvitationTerms as json } -> Value =
     PUT "/v1/quorate/invitation/{hash}" Acl(Write), Changes, Stays, Cluster, Here =>
         |cx, _| invitation::create(cx, hash, terms), "";
-    /// Enrolls a host. With it comes whether the member with its name is alive, if there is one.
+    /// Enrolls a host. The flag in `host` says whether a gossip member with its name is alive.
     EnrollHost {
         host: (HostRequest, Option<bool>) as json,
         former: Option<String> as parameter, obstacle: Option<String> as parameter,
@@ -217,7 +220,7 @@ routes! {
         |cx, r| {
             host::enroll(cx, r, host, host::Origin { former, obstacle, member, rival, renamed })
         }, "";
-    /// Finds the name of the host with a tag, and the node ID of a server.
+    /// Finds a host by the tag in its certificates: its name and, for a server, its node ID.
     FindHost { tag: u64 as json } -> Option<(String, Option<String>)> =
     POST "/v1/quorate/host" Token, Shows, Stays, Cluster, Here =>
         |cx, _| Ok(Step::Done(Vec::new(), host::find(cx, tag))), "";
@@ -238,11 +241,11 @@ routes! {
     HoldRotation { holder: u64 as json } -> bool =
     PUT "/v1/quorate/rotation" Token, Changes, Stays, Cluster, Here =>
         |cx, _| key_rotation::hold(cx, holder), "";
-    /// Ends that lease.
+    /// Releases the lease for a rotation of the gossip key.
     ReleaseRotation { holder: u64 as json } -> bool =
     DELETE "/v1/quorate/rotation" Token, Changes, Stays, Cluster, Here =>
         |cx, _| key_rotation::release(cx, holder), "";
-    /// Gives the leader another token for Consul.
+    /// Replaces the token with which the leader copies from Consul during a live migration.
     ReplaceMigrationToken { secret: Vec<u8> as body } -> bool =
     PUT "/v1/quorate/migration/token" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::replace_token(cx, &secret), "";
@@ -250,7 +253,7 @@ routes! {
     MoveHost { node: String as item } -> bool =
     PUT "/v1/quorate/migration/host/{node}" Token, Changes, Stays, Cluster, Here =>
         |cx, _| migration::host(cx, &node, true), "";
-    /// Records that it goes back.
+    /// Records that a host goes back to Consul.
     MoveHostBack { node: String as item } -> bool =
     DELETE "/v1/quorate/migration/host/{node}" Token, Deletes, Stays, Cluster, Here =>
         |cx, _| migration::host(cx, &node, false), "";
@@ -266,7 +269,7 @@ routes! {
     ReportLostRedirect { node: String as item } -> bool =
     PUT "/v1/quorate/migration/lost/{node}" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::lose_host(cx, &node), "";
-    /// Makes the handover begin anew.
+    /// Restarts the final handover of a migration, because its snapshot may lack a write.
     DelayHandover { node: String as item } -> bool =
     PUT "/v1/quorate/migration/delay" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::delay(cx), "";
@@ -274,7 +277,7 @@ routes! {
     RequestCopy { node: String as item } -> u64 =
     PUT "/v1/quorate/migration/copy" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::want_copy(cx, false), "";
-    /// The same, with a new look at the losses.
+    /// Like `RequestCopy`, and also checks again what the migration would lose.
     RecheckLosses { node: String as item } -> u64 =
     PUT "/v1/quorate/migration/recheck" Public, Changes, Stays, Cluster, Here =>
         |cx, _| migration::want_copy(cx, true), "";
@@ -282,7 +285,7 @@ routes! {
     ReportPairs { pairs: Vec<Sighting> as json } -> bool =
     PUT "/v1/quorate/pairs" Token, Changes, Stays, Replicated, Here =>
         |cx, _| pair::add(cx, &pairs), "";
-    /// Records what tokens have done without a rule.
+    /// Records accesses that only the default policy has allowed, for `acl suggest`.
     ReportNeeds { seen: Vec<(String, Need)> as json } -> bool =
     PUT "/v1/acl/seen" Token, Changes, Stays, Acls, Here => |cx, _| suggest::add(cx, seen), "";
 
@@ -305,7 +308,7 @@ routes! {
         "the config entries of a kind, or the one with a kind and a name";
     DELETE "/v1/config/{*kind}" Token, Deletes, Copied, Rules, Primary => config::remove,
         "delete a config entry; `?cas=`";
-    // The permission is that of Consul, which shows the private key of its CA here.
+    // This read needs `operator = "write"` as in Consul, which shows the CA's private key here.
     GET "/v1/connect/ca/configuration" Operator(Write), ShowsTokens, Stays, Replicated, Here =>
         ca::read, "how certificates for services are signed";
     PUT "/v1/connect/ca/configuration" Operator(Write), Changes, Copied, Replicated, Here =>
@@ -422,12 +425,12 @@ routes! {
 }
 
 impl Manage {
-    /// `None`: a newer version has sent it.
+    /// The route of this request. `None` if it is from a newer version and unknown here.
     fn route(&self) -> Option<&'static Route> {
         ROUTES.iter().find(|route| route.is_for(self))
     }
 
-    /// Whether its route has this subject.
+    /// Whether the request's route is about these records.
     #[doc(hidden)]
     pub fn is_about(&self, subject: Subject) -> bool {
         self.route().is_some_and(|route| route.subject == subject)
@@ -446,15 +449,18 @@ impl Manage {
 }
 
 impl SignLeaf {
-    /// The tag of the host in such a request.
+    /// The tag that identifies the requesting host, if `request` is a `SignLeaf` and has one.
     pub fn host_of(request: &Manage) -> Option<u64> {
-        request.parameter("host").filter(|_| Self::ROUTE.is_for(request))?.parse().ok()
+        if !Self::ROUTE.is_for(request) {
+            return None;
+        }
+        request.parameter("host")?.parse().ok()
     }
 }
 
 impl EnrollHost {
-    /// The name of the host that such a request has replaced, if it has got this answer. That is
-    /// `false` then. Version 0.5.0 always answers `true`.
+    /// If `request` is an enrollment that has replaced an earlier host, the name of that host. The
+    /// leader signals a replacement by answering `false`. Version 0.5.0 always answers `true`.
     pub fn replaced(request: &Manage, answer: &Managed) -> Option<String> {
         if !Self::ROUTE.is_for(request) || answer.clone().decode::<Self>() != Ok(false) {
             return None;
@@ -465,7 +471,7 @@ impl EnrollHost {
 }
 
 impl CreateInvitation {
-    /// For the invitation with this secret.
+    /// The operation that creates an invitation. Only the hash of `secret` is sent.
     pub fn new(secret: &str, terms: InvitationTerms) -> Self {
         Self { hash: records::hash(secret), terms }
     }
@@ -480,7 +486,8 @@ impl InvitationTerms {
 }
 
 impl HostRequest {
-    /// The request for the leader. `is_alive`: whether the member with its name is, if any.
+    /// The enrollment request for the leader. `is_alive` says whether a gossip member with the
+    /// host's name is alive, and is `None` without such a member.
     #[deprecated = "the agent sends a typed operation"]
     pub fn for_leader(&self, is_alive: Option<bool>, random: [u8; 32]) -> Manage {
         EnrollHost {
@@ -501,7 +508,7 @@ pub(crate) fn plan(cx: &PlanContext<'_>, request: &Manage) -> Plan {
     route.and_then(|route| route.plan(cx, request)).unwrap_or_else(Plan::Answer)
 }
 
-/// Another server is to lead.
+/// Plans a leadership transfer to the voter with the node ID `id`, or to any voter.
 fn transfer(cx: &PlanContext<'_>, id: Option<String>) -> Planned {
     let Some(id) = id else { return Ok(Plan::HandOver(None)) };
     let wanted = id.parse::<NodeId>().ok();
@@ -525,9 +532,9 @@ pub(crate) fn handed_over(is_begun: bool) -> Managed {
     }
 }
 
-/// A newer version has asked for something.
+/// The answer to a request from a newer version, whose route this leader does not know.
 fn unknown(request: &Manage) -> Managed {
-    let (method, path) = (&request.method, &request.path);
+    let Manage { method, path, .. } = request;
     Managed { status: 501, body: format!("the leader does not know {method} {path}; upgrade it") }
 }
 
@@ -537,7 +544,7 @@ pub(crate) fn finish(cx: &PlanContext<'_>, then: &Then) -> Managed {
         Then::Answer(managed) => return managed.clone(),
         Then::Show(key) | Then::ShowOwn(key) | Then::ShowFirst(key) => key,
     };
-    // Somebody may have deleted it at once.
+    // Another write may have deleted the record right after it was written.
     let Some(entry) = cx.state.own().get(key) else { return Managed::not_found() };
     match key.split('/').nth(1) {
         Some("token") => Managed::json(&token::show(cx, entry, then)),

@@ -1,6 +1,8 @@
-//! Policies that allow what programs do, before the cluster is closed.
+//! `acl suggest`: policies for the accesses that only the default policy allows, so that an
+//! operator can switch to `default_policy = "deny"`.
 //!
-//! Agents say what they have seen. The log keeps it for each token, so that any agent can show it.
+//! Agents report these accesses. The Raft log keeps them for each token, so any agent can show
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,25 +21,27 @@ use crate::{
     state::{Key, Op},
 };
 
-/// Where the log has it. The accessor of the token follows.
+/// The key prefix of the observed accesses. The accessor of the token follows.
 const SEEN_PREFIX: &str = "acl-seen/";
-/// Most names of a kind for one token. If there are more, their beginnings take their place.
+/// Maximum number of resource names per token, kind and access level. Beyond it, prefixes replace
+/// the names.
 const MAX_NAMES: usize = 100;
-/// From this number of names on, a rule for their beginning is shorter.
+/// One prefix rule is suggested instead of exact rules if at least this many names share the
+/// prefix.
 const MIN_NAMES_FOR_PREFIX: usize = 5;
 
 type Needs = BTreeSet<Need>;
-/// What is needed for each name. `true`: for all names that begin like this.
+/// The access level of each suggested rule, by `(is_prefix, name)`.
 type Rules = BTreeMap<(bool, String), Access>;
 
-/// Adds what an agent has seen.
+/// Stores the accesses that an agent has observed, each with its token's accessor.
 pub(super) fn add(cx: &PlanContext<'_>, new: Vec<(String, Need)>) -> Handled<bool> {
     let mut all = BTreeMap::<String, Needs>::new();
     for (accessor, need) in new.into_iter().filter(|(accessor, _)| cx.acls.has_token(accessor)) {
         all.entry(accessor).or_default().insert(need);
     }
     let own = cx.state.own();
-    // Tokens that are gone need no policies.
+    // Drop the observations of deleted tokens.
     let is_gone = |key: &&Key| !cx.acls.has_token(&key[SEEN_PREFIX.len()..]);
     let gone = own.tree(SEEN_PREFIX).map(|(key, _)| key).filter(is_gone);
     let mut ops: Vec<Op> = gone.cloned().map(delete).collect();
@@ -53,61 +57,62 @@ pub(super) fn add(cx: &PlanContext<'_>, new: Vec<(String, Need)>) -> Handled<boo
     commit(ops)
 }
 
-/// Replaces names by their beginnings if there are too many.
+/// Replaces resource names by their prefixes where there are more than [`MAX_NAMES`].
 fn shorten(needs: Needs) -> Needs {
     let mut kinds = BTreeMap::<(String, String), BTreeSet<String>>::new();
     for need in needs {
         kinds.entry((need.kind, need.access)).or_default().insert(need.name);
     }
     let mut out = Needs::new();
-    for ((kind, access), names) in kinds {
-        let (kind, names) = match names.len() > MAX_NAMES && !kind.ends_with("_prefix") {
-            false => (kind, names),
-            true => {
-                let beginnings: BTreeSet<String> = names.iter().map(|n| beginning(n)).collect();
-                let all = || BTreeSet::from([String::new()]);
-                let names = if beginnings.len() > MAX_NAMES { all() } else { beginnings };
-                (kind + "_prefix", names)
+    for ((mut kind, access), mut names) in kinds {
+        if names.len() > MAX_NAMES && !kind.ends_with("_prefix") {
+            kind += "_prefix";
+            names = names.iter().map(|name| beginning(name)).collect();
+            if names.len() > MAX_NAMES {
+                names = BTreeSet::from([String::new()]);
             }
-        };
+        }
         let need = |name| Need { kind: kind.clone(), name, access: access.clone() };
         out.extend(names.into_iter().map(need));
     }
     out
 }
 
-/// What a name has in common with its neighbours, such as `shop/` for `shop/a`.
+/// The prefix of a name up to its last separator, such as `shop/` for `shop/a`.
 fn beginning(name: &str) -> String {
     let end = name.rfind(['/', '-', '_', '.']).map_or(0, |at| at + 1);
     name[..end].to_owned()
 }
 
-/// The smallest rules of a kind that allow all of this.
+/// A short set of rules that allows all `needs` of one kind. The flag of a need says whether its
+/// name is a prefix.
 fn smallest(needs: &[(&Need, bool)], is_key: bool) -> Rules {
     let mut rules = Rules::new();
     let mut groups = BTreeMap::<(String, Access), BTreeSet<&str>>::new();
-    for (need, is_beginning) in needs {
+    for (need, is_prefix) in needs {
         let level = Access::needed(&need.access);
-        let known = rules.entry((*is_beginning, need.name.clone())).or_insert(level);
+        let known = rules.entry((*is_prefix, need.name.clone())).or_insert(level);
         *known = level.max(*known);
-        if !is_beginning {
-            // Whoever reads several services or nodes has asked for a list.
+        if !is_prefix {
+            // Reads of many services or nodes usually come from a listing, so group them under the
+            // empty prefix.
             let is_list = !is_key && level == Access::Read;
             let group = if is_list { String::new() } else { beginning(&need.name) };
             groups.entry((group, level)).or_default().insert(&need.name);
         }
     }
     for ((group, level), names) in groups {
-        // A change of everything must not be suggested because many names look different.
+        // Never suggest write access to everything just because the names have no common prefix.
         if names.len() >= MIN_NAMES_FOR_PREFIX && (level == Access::Read || !group.is_empty()) {
             let known = rules.entry((true, group)).or_insert(level);
             *known = level.max(*known);
         }
     }
-    // A longer beginning counts more than a shorter one, so it must not allow less.
+    // Drop each rule that allows no more than a shorter prefix does. It would take precedence, and
+    // could only restrict access.
     let covering = |rules: &Rules, key: &(bool, String)| {
-        let above = rules.iter().filter(|((is_beginning, name), _)| {
-            *is_beginning && key.1.starts_with(name.as_str()) && (!key.0 || *name != key.1)
+        let above = rules.iter().filter(|((is_prefix, name), _)| {
+            *is_prefix && key.1.starts_with(name.as_str()) && (!key.0 || *name != key.1)
         });
         above.map(|(_, level)| *level).max()
     };
@@ -116,7 +121,7 @@ fn smallest(needs: &[(&Need, bool)], is_key: bool) -> Rules {
     rules
 }
 
-/// The text of a policy that allows all of this.
+/// The text of a policy that allows all `needs`.
 fn policy(needs: &Needs) -> String {
     let mut kinds = BTreeMap::<&str, Vec<(&Need, bool)>>::new();
     for need in needs {
@@ -125,14 +130,15 @@ fn policy(needs: &Needs) -> String {
     }
     let mut lines = Vec::new();
     for (kind, needs) in kinds {
-        for ((is_beginning, name), level) in smallest(&needs, kind == "key") {
+        for ((is_prefix, name), level) in smallest(&needs, kind == "key") {
             let level = level.name();
-            let (suffix, name) = (if is_beginning { "_prefix" } else { "" }, Value::from(name));
+            let suffix = if is_prefix { "_prefix" } else { "" };
+            let name = Value::from(name);
             let block =
                 |kind, field| format!("{kind}{suffix} {name} {{\n  {field} = {level:?}\n}}\n");
             lines.push(match kind {
                 "keyring" | "operator" => format!("{kind} = {level:?}\n"),
-                // The rules for services say who decides about connections to them.
+                // Access to intentions is granted by the `intentions` field of a service rule.
                 "intention" => block("service", "policy = \"read\"\n  intentions"),
                 _ => block(kind, "policy"),
             });

@@ -25,10 +25,10 @@ use crate::{
     state::{Command, Op, Outcome, Servers, State, delete, own::key},
 };
 
-/// In milliseconds since 1970.
+/// The fixed time of all tests, in milliseconds since 1970.
 const NOW: u64 = 1_800_000_000_000;
 
-/// A cluster with access control, and what clients ask it.
+/// The state of a leader with ACLs enabled, which plans and applies requests without Raft.
 struct Cluster {
     state: State,
     acls: AclState,
@@ -36,15 +36,17 @@ struct Cluster {
     reset: Option<u64>,
     random: u8,
     primary: Option<&'static str>,
-    copying: ReplicationStatus,
+    replication: ReplicationStatus,
 }
 
 impl Cluster {
     fn new() -> Self {
         let state = State::new(Servers::default());
         let acls = AclState::new("dc1");
-        let (primary, copying) = (None, ReplicationStatus::default());
-        let mut cluster = Self { state, acls, index: 1, reset: None, random: 0, primary, copying };
+        let primary = None;
+        let replication = ReplicationStatus::default();
+        let mut cluster =
+            Self { state, acls, index: 1, reset: None, random: 0, primary, replication };
         let switch = Switch { is_on: true, denies: true, lists_need_rule: false };
         let management = Policy {
             id: MANAGEMENT.into(),
@@ -72,7 +74,7 @@ impl Cluster {
         }
     }
 
-    /// What a client with this secret is told. `path`: without `/v1/acl/`.
+    /// Sends a request to `/v1/acl/PATH` with this secret. Returns the status and the body.
     fn ask(&mut self, secret: &str, method: &str, path: &str, body: &str) -> (u16, String) {
         let (path, item) = match path.split_once("/{") {
             Some((start, item)) => (format!("{start}/{{}}"), item.replace('}', "")),
@@ -81,7 +83,7 @@ impl Cluster {
         self.send(secret, method, &format!("/v1/acl/{path}"), &item, body)
     }
 
-    /// The same for a request to any path, with its variable part.
+    /// Like `ask`, for a full path whose variable part is `item`.
     fn send(
         &mut self,
         secret: &str,
@@ -107,11 +109,13 @@ impl Cluster {
         let mut planned = plan(&self.plan_context(&who, secret), &request);
         if let Plan::Ask(question) = planned {
             let Question::Login(question) = *question else { panic!("{question:?}") };
-            // The tokens of the other system are their claims.
+            // Stand in for the driver. In these tests, a bearer token is just its claims in JSON,
+            // unsigned.
             let Ok(Config::Jwt(jwt)) = question.method.parse_config() else { panic!("no JWT") };
             let claims = question.bearer.map(|bearer| serde_json::from_str(&bearer).unwrap());
             let identity = claims.map(|c| jwt.identity(&c, NOW as i64 / 1000).unwrap());
-            let (method, identity) = (question.method, identity.unwrap_or_default());
+            let method = question.method;
+            let identity = identity.unwrap_or_default();
             let proof = Some(Proof::Login(Box::new(login::Proof { method, identity })));
             let request = Manage { proof, ..request };
             planned = plan(&self.plan_context(&who, secret), &request);
@@ -132,7 +136,7 @@ impl Cluster {
         self.run_as("", operation)
     }
 
-    /// The same for the token with this secret, unless it is empty.
+    /// Runs an operation with the token that has this secret. An empty secret may do everything.
     fn run_as<O: ops::Operation>(
         &mut self,
         secret: &str,
@@ -155,8 +159,11 @@ impl Cluster {
     }
 
     fn plan_context<'a>(&'a self, who: &'a Who, secret: &'a str) -> PlanContext<'a> {
-        let (state, acls, reset) = (&self.state, &self.acls, self.reset);
-        let (primary, copying) = (self.primary, &self.copying);
+        let state = &self.state;
+        let acls = &self.acls;
+        let reset = self.reset;
+        let primary = self.primary;
+        let replication = &self.replication;
         PlanContext {
             state,
             acls,
@@ -165,7 +172,7 @@ impl Cluster {
             now: NOW,
             reset,
             primary,
-            copying,
+            replication,
             cluster_id: None,
             has_old_server: false,
         }
@@ -188,7 +195,7 @@ impl Cluster {
     }
 }
 
-/// A policy, and what gives it to a token.
+/// Request bodies: a policy that may write the key `a`, and tokens that have this policy.
 const WRITES_A: &str = r#"{"Name": "a", "Rules": "key \"a\" { policy = \"write\" }"}"#;
 const HAS_A: &str = r#"{"Policies": [{"Name": "a"}]}"#;
 const HAS_A_HERE: &str = r#"{"Local": true, "Policies": [{"Name": "a"}]}"#;
@@ -212,7 +219,7 @@ fn the_first_token_is_created_once_unless_an_operator_resets_it() {
     assert_eq!(other.ask("", "PUT", "bootstrap", r#"{"BootstrapSecret": "short"}"#).0, 400);
     let body = format!(r#"{{"BootstrapSecret": "{chosen}"}}"#);
     assert_eq!(other.get("", "PUT", "bootstrap", &body, "SecretID"), chosen);
-    // The same file does not allow a third one.
+    // A reset index works only once, so a third bootstrap is refused.
     assert_eq!(c.ask("", "PUT", "bootstrap", "").0, 403);
 }
 
@@ -226,10 +233,8 @@ fn a_token_may_do_what_its_policies_and_roles_say_now() {
     };
     let policy = c.get(root, "PUT", "policy", &rules("a"), "ID");
     let role = c.get(root, "PUT", "role", r#"{"Name": "r", "Policies": [{"Name": "P"}]}"#, "ID");
-    let (direct, indirect) = (
-        c.get(root, "PUT", "token", r#"{"Policies": [{"Name": "p"}]}"#, "SecretID"),
-        c.get(root, "PUT", "token", r#"{"Roles": [{"Name": "r"}]}"#, "SecretID"),
-    );
+    let direct = c.get(root, "PUT", "token", r#"{"Policies": [{"Name": "p"}]}"#, "SecretID");
+    let indirect = c.get(root, "PUT", "token", r#"{"Roles": [{"Name": "r"}]}"#, "SecretID");
     let rights = |c: &Cluster, name| [&direct, &indirect].map(|secret| c.may_write(secret, name));
     assert_eq!((rights(&c, "a"), rights(&c, "b")), ([true; 2], [false; 2]));
     let path = format!("policy/{{{policy}}}");
@@ -292,7 +297,7 @@ fn a_token_of_an_old_client_has_its_own_rules_until_it_gets_a_policy() {
     assert!(c.may_write("by-hand", "ab") && !c.may_write("by-hand", "b"));
     assert_eq!(c.ask(root, "PUT", "update", &body("b")).0, 200);
     assert!(!c.may_write("by-hand", "a") && c.may_write("by-hand", "bc"));
-    // Whoever may only read tokens sees no secret.
+    // The legacy listing shows secrets, so it is refused without `acl = "write"`.
     let accessor = c.get("by-hand", "GET", "token/self", "", "AccessorID");
     assert_eq!(c.ask("by-hand", "GET", "list", "").0, 403);
     let path = format!("token/{{{accessor}}}");
@@ -331,12 +336,12 @@ fn a_wrong_request_says_what_is_wrong() {
     }
 }
 
-/// A login method whose tokens are their claims.
+/// An auth method for which the tests use unsigned claims as bearer tokens.
 const SHOP: &str = r#"{"Name": "shop", "Type": "jwt", "MaxTokenTTL": "5m", "Config": {
     "JWTValidationPubKeys": ["key"], "BoundAudiences": ["quorate"],
     "ClaimMappings": {"name": "name"}, "ListClaimMappings": {"groups": "groups"}}}"#;
 
-/// What somebody sends who logs in.
+/// The body of a login request with these claims.
 fn login(name: &str, groups: &[&str]) -> String {
     let claims = serde_json::json!({
         "aud": "quorate", "exp": NOW / 1000 + 60, "iat": NOW / 1000, "name": name, "groups": groups
@@ -381,7 +386,7 @@ fn a_login_gives_what_the_binding_rules_say() {
     assert_eq!(about, r#"token created via login: {"a":"1","b":"2"}"#);
     assert_eq!([299_999, 300_000].map(|ms| c.acls.expired(NOW + ms).count()), [0, 1]);
     assert_eq!(c.ask("", "POST", "login", &login("db", &["ops"])).0, 403);
-    // A name that no service can have.
+    // The login fails if its claim is not a valid service name.
     let (status, why) = c.ask("", "POST", "login", &login("A B", &["dev"]));
     assert!(status == 500 && why.contains("invalid"), "{why}");
 
@@ -389,7 +394,7 @@ fn a_login_gives_what_the_binding_rules_say() {
     assert_eq!(c.ask(dev, "POST", "logout", "").0, 200);
     assert!(c.acls.who(dev, NOW).is_none() && c.acls.who(web, NOW).is_some());
     assert_eq!(c.ask(root, "POST", "logout", "").0, 403);
-    // Everything that came from the method ends with it.
+    // Deleting the auth method also deletes its tokens and binding rules.
     assert_eq!(c.ask(root, "DELETE", "auth-method/{shop}", "").0, 200);
     assert!(c.acls.who(web, NOW).is_none() && c.acls.who(root, NOW).is_some());
     assert_eq!(c.ask(root, "GET", "binding-rules", "").1, "[]");
@@ -415,7 +420,7 @@ fn a_proof_counts_only_for_the_method_as_it_is_now() {
     let identity = method.anybody();
     request.proof = Some(Proof::Login(Box::new(login::Proof { method, identity })));
     assert!(matches!(plan(&c.plan_context(&nobody, ""), &request), Plan::Write(..)));
-    // Tokens must say now that they are for somebody else.
+    // Changing the method's audience voids the proof, so the token has to be verified again.
     let changed = SHOP.replace(r#"["quorate"]"#, r#"["billing"]"#);
     assert_eq!(c.ask(root, "PUT", "auth-method/{shop}", &changed).0, 200);
     assert!(matches!(plan(&c.plan_context(&nobody, ""), &request), Plan::Ask(_)));
@@ -452,15 +457,19 @@ fn a_wrong_binding_rule_is_refused_when_it_is_written() {
     }
 }
 
-/// What a copy does with these news of the primary datacenter, or says without any.
+/// The plan of a secondary datacenter for the primary's response `news`. Without one, the plan has
+/// the next request.
 fn follow(to: &Cluster, parameter: &str, news: Option<News>) -> Plan {
-    let (method, path) = ("POST".into(), "/v1/acl/follow".into());
-    let (query, news) = (vec![(parameter.into(), "true".into())], news.map(Box::new));
+    let method = "POST".into();
+    let path = "/v1/acl/follow".into();
+    let query = vec![(parameter.into(), "true".into())];
+    let news = news.map(Box::new);
     let request = Manage { method, path, query, news, ..Manage::default() };
     plan(&to.plan_context(&to.acls.who("", NOW).unwrap(), ""), &request)
 }
 
-/// One step of the copy: digests go to the first cluster, and its answer comes back.
+/// One round of ACL replication: `to` sends its digests to the primary `from`, and applies the
+/// answer.
 fn copy(from: &mut Cluster, to: &mut Cluster, token: &str) -> usize {
     let (status, digests) = to.ask("", "POST", "follow", "");
     assert_eq!(status, 200);
@@ -476,9 +485,11 @@ fn copy(from: &mut Cluster, to: &mut Cluster, token: &str) -> usize {
 
 #[test]
 fn a_copy_has_what_the_primary_datacenter_has() {
-    let (mut one, mut two) = (Cluster::new(), Cluster::new());
-    // Its IDs must be others.
-    (two.primary, two.random) = (Some("dc1"), 100);
+    let mut one = Cluster::new();
+    let mut two = Cluster::new();
+    // Start from another random number, so that the two clusters generate different IDs.
+    two.primary = Some("dc1");
+    two.random = 100;
     let first = one.first();
     let policy = one.get(&first, "PUT", "policy", WRITES_A, "ID");
     let secret = one.get(&first, "PUT", "token", HAS_A, "SecretID");
@@ -489,7 +500,8 @@ fn a_copy_has_what_the_primary_datacenter_has() {
     assert!(two.acls.who(&of_one, NOW).is_none(), "a local token stays where it is");
     assert_eq!(copy(&mut one, &mut two, &first), 0, "nothing has changed");
 
-    // What is local there stays, and everything else is for the primary datacenter.
+    // The secondary handles reads and its local tokens itself, and forwards other writes to the
+    // primary.
     let of_two = two.get(&first, "PUT", "token", HAS_A_HERE, "SecretID");
     let who = two.acls.who(&first, NOW).unwrap();
     for (method, path, item, is_passed) in [
@@ -500,7 +512,9 @@ fn a_copy_has_what_the_primary_datacenter_has() {
         ("DELETE", "token/{}", two.acls.accessor(&of_two).unwrap(), false),
         ("GET", "policy/{}", policy.as_str(), false),
     ] {
-        let (method, path, item) = (method.into(), format!("/v1/acl/{path}"), item.into());
+        let method = method.into();
+        let path = format!("/v1/acl/{path}");
+        let item = item.into();
         let request = Manage { method, path, item, ..Manage::default() };
         let planned = plan(&two.plan_context(&who, &first), &request);
         assert_eq!(matches!(planned, Plan::Pass(_)), is_passed, "{request:?}");
@@ -509,7 +523,7 @@ fn a_copy_has_what_the_primary_datacenter_has() {
     assert_eq!(one.ask(&first, "DELETE", &format!("token/{{{accessor}}}"), "").0, 200);
     assert_eq!(copy(&mut one, &mut two, &first), 1);
     assert!(two.acls.who(&secret, NOW).is_none() && two.may_write(&of_two, "a"));
-    // Whoever asks needs the right to see secrets.
+    // Replication returns secrets, so it needs `acl = "write"`.
     assert_eq!(one.ask(&of_one, "POST", "replicate", "{}").0, 403);
 }
 
@@ -535,8 +549,8 @@ fn a_query_belongs_to_those_who_may_change_its_name() {
     assert_eq!(send("POST", "", "a2").0, 200, "the name is free again");
 }
 
-/// One step of the copy for the tokens that somebody has used there, and for one more. Returns
-/// whether there was something new.
+/// One round of replication without a replication token: for the tokens already used in `to`, and
+/// for `secret`. Returns whether anything has changed.
 fn copy_used(from: &mut Cluster, to: &mut Cluster, secret: &str) -> bool {
     let Plan::Answer(used) = follow(to, "used", None) else { panic!("it only says what it has") };
     let mut used: Value = serde_json::from_str(&used.body).unwrap();
@@ -558,9 +572,10 @@ fn copy_used(from: &mut Cluster, to: &mut Cluster, secret: &str) -> bool {
 
 #[test]
 fn without_a_right_to_copy_a_datacenter_has_the_tokens_that_it_has_seen() {
-    let (mut one, mut two) = (Cluster::new(), Cluster::new());
+    let mut one = Cluster::new();
+    let mut two = Cluster::new();
     two.random = 100;
-    // It was alone before.
+    // The second datacenter is bootstrapped on its own before it becomes a secondary.
     let own = two.first();
     two.primary = Some("dc1");
     let first = one.first();
@@ -584,12 +599,15 @@ fn without_a_right_to_copy_a_datacenter_has_the_tokens_that_it_has_seen() {
     assert!(two.acls.policies().all(|policy| policy.name != "a"), "nobody needs it any more");
 }
 
-/// As long as there is something new, the leader of the copy asks again at once.
+/// A secondary keeps its own anonymous token. That difference must not count as a change, because
+/// the secondary repeats replication at once as long as something changes.
 #[test]
 fn what_everybody_may_do_in_a_copy_is_nothing_new() {
-    let (mut one, mut two) = (Cluster::new(), Cluster::new());
+    let mut one = Cluster::new();
+    let mut two = Cluster::new();
     two.random = 100;
-    let (first, own) = (one.first(), two.first());
+    let first = one.first();
+    let own = two.first();
     two.get(&own, "PUT", "policy", WRITES_A, "ID");
     assert_eq!(two.ask(&own, "PUT", &format!("token/{{{ANONYMOUS}}}"), HAS_A).0, 200);
     two.primary = Some("dc1");

@@ -1,4 +1,4 @@
-//! Tokens.
+//! Reads, writes and deletes ACL tokens, and bootstraps the ACL system.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ use crate::{
 
 /// Shown instead of a secret to those who may not change tokens.
 const HIDDEN: &str = "<hidden>";
-/// The beginning of IDs that have a meaning of their own.
+/// The prefix of the IDs that are reserved for built-in tokens and policies.
 const RESERVED: &str = "00000000-0000-0000-0000-0000000000";
 /// The shortest and the longest lifetime that a token can have. Go clients cannot read a duration
 /// of more than about 292 years.
@@ -48,7 +48,7 @@ pub(super) fn passed_limit(lifetime: Duration) -> Option<String> {
     }
 }
 
-/// What all answers say about a token.
+/// The JSON fields of a token that listings and single reads have in common.
 fn json(cx: &PlanContext<'_>, t: &Token, entry: &Entry, shows_secret: bool) -> Value {
     let secret = if shows_secret { &t.secret } else { HIDDEN };
     let mut json = json!({ "AccessorID": t.accessor, "SecretID": secret });
@@ -63,8 +63,9 @@ fn json(cx: &PlanContext<'_>, t: &Token, entry: &Entry, shows_secret: bool) -> V
     hashed(json, entry)
 }
 
-/// A single token. `then` says whether its secret is shown to anybody. That of the first
-/// token is shown twice, as in Consul.
+/// The JSON of a single token. After a bootstrap or a login, it always has the secret. With
+/// [`Then::Show`], only the token's owner and callers with `acl = "write"` see the secret. The
+/// bootstrap response repeats it as `ID`, as in Consul.
 pub(super) fn show(cx: &PlanContext<'_>, entry: &Entry, then: &Then) -> Value {
     let t: Token = content(entry);
     let may_see = !matches!(then, Then::Show(_))
@@ -105,11 +106,12 @@ fn is_for_service(token: &Token, name: &str) -> bool {
 pub(super) fn find<'a>(cx: &PlanContext<'a>, accessor: &str) -> Option<(&'a Entry, Token)> {
     let entry = cx.entry("token", accessor)?;
     let token: Token = content(entry);
-    (!token.is_expired(cx.now)).then_some((entry, token))
+    if token.is_expired(cx.now) { None } else { Some((entry, token)) }
 }
 
 pub(super) fn list(cx: &PlanContext<'_>, request: &Manage) -> Planned {
-    // Consul refuses any two filters. Clients of version 0.6 may combine the other three.
+    // Consul refuses any two filters. Only `servicename` is exclusive here, because version 0.6 has
+    // allowed combining the other three.
     let is_given = |name| request.parameter(name).is_some();
     if is_given("servicename") && ["policy", "role", "authmethod"].into_iter().any(is_given) {
         return Err(Managed::failed("can only filter by one of servicename and the other filters"));
@@ -170,7 +172,8 @@ fn first_secret(body: &[u8]) -> Result<Option<String>, reader::BodyError> {
     Ok(secret)
 }
 
-/// Creates the first token. It can create all others.
+/// The ACL bootstrap: creates the first management token. It works once, unless an operator resets
+/// it.
 pub(super) fn first(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     let known = cx.state.own().get(FIRST);
     if let Some(index) = known.map(|entry| entry.modify_index)
@@ -195,23 +198,24 @@ pub(super) fn first(cx: &PlanContext<'_>, request: &Manage) -> Planned {
         ..Token::default()
     };
     let place = key("token", &token.accessor);
-    // Another value each time, so that the entry gets another index.
+    // Store the accessor in `FIRST`, so that each bootstrap changes the entry and gets a new reset
+    // index.
     let ops = vec![put(FIRST.into(), &token.accessor, known), put(place.clone(), &token, None)];
     Ok(Plan::Write(ops, Then::ShowFirst(place)))
 }
 
-/// What clients write.
+/// A token as a client has sent it, before it is validated.
 #[derive(Default)]
-struct Wanted {
+struct TokenRequest {
     token: Token,
     grants: Given,
     roles: Vec<Link>,
-    /// `ExpirationTTL`
+    /// The field `ExpirationTTL` of the request.
     lifetime: Option<Duration>,
 }
 
-fn parse(body: &[u8]) -> Result<Wanted, reader::BodyError> {
-    let mut w = Wanted::default();
+fn parse(body: &[u8]) -> Result<TokenRequest, reader::BodyError> {
+    let mut w = TokenRequest::default();
     reader::each(reader::object_or_empty(body)?, |name, field| {
         let t = &mut w.token;
         match name {
@@ -244,13 +248,14 @@ fn parse(body: &[u8]) -> Result<Wanted, reader::BodyError> {
     Ok(w)
 }
 
-/// Whether a new token is for this datacenter only. Whoever answers says what is wrong with it.
+/// Whether the request creates a local token. An invalid body counts as global, so the primary
+/// datacenter reports the error.
 pub(super) fn is_for_here(_: &PlanContext<'_>, request: &Manage) -> bool {
     parse(&request.body).is_ok_and(|wanted| wanted.token.is_local)
 }
 
-/// Checks what a client wants the token to do.
-fn resolved(cx: &PlanContext<'_>, wanted: Wanted) -> Result<Token, Managed> {
+/// Validates the roles and grants that a client wants for a token, and resolves their names to IDs.
+fn resolved(cx: &PlanContext<'_>, wanted: TokenRequest) -> Result<Token, Managed> {
     let has = |id: &str| cx.acls.roles().any(|r| r.id == id);
     let roles = resolve("role", wanted.roles, has, |name| role::by_name(cx, name))?;
     let grants = wanted.grants.resolve(cx, "token")?;
@@ -265,8 +270,8 @@ fn resolved(cx: &PlanContext<'_>, wanted: Wanted) -> Result<Token, Managed> {
     Ok(Token { roles, grants, ..wanted.token })
 }
 
-/// The end of a new token.
-fn end(cx: &PlanContext<'_>, wanted: &Wanted) -> Result<Option<u64>, Managed> {
+/// The validated expiration time of a new token, in milliseconds since 1970.
+fn end(cx: &PlanContext<'_>, wanted: &TokenRequest) -> Result<Option<u64>, Managed> {
     let lifetime = match (wanted.lifetime, wanted.token.expires) {
         (None, None) => return Ok(None),
         (Some(_), Some(_)) => {
@@ -287,7 +292,7 @@ fn end(cx: &PlanContext<'_>, wanted: &Wanted) -> Result<Option<u64>, Managed> {
     Ok(Some(cx.now + u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX / 2)))
 }
 
-/// Checks an ID that a client has chosen, or makes one.
+/// Validates the ID or secret `given` by a client, or returns `new` if the client has given none.
 fn chosen(cx: &PlanContext<'_>, what: &str, given: &str, new: String) -> Result<String, Managed> {
     if given.is_empty() {
         return Ok(new);
@@ -315,8 +320,8 @@ pub(super) fn create(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     }
     let accessor = chosen(cx, "AccessorID", &wanted.token.accessor, request.id(0))?;
     let secret = chosen(cx, "SecretID", &wanted.token.secret, request.id(1))?;
-    let (expires, created) = (end(cx, &wanted)?, cx.now);
-    let token = Token { accessor, secret, expires, created, ..resolved(cx, wanted)? };
+    let expires = end(cx, &wanted)?;
+    let token = Token { accessor, secret, expires, created: cx.now, ..resolved(cx, wanted)? };
     save(key("token", &token.accessor), &token, None, Then::Show)
 }
 
@@ -331,39 +336,51 @@ pub(super) fn change(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     }
     let unknown = || Managed::failed(format!("Cannot find token {accessor:?}"));
     let (entry, old) = find(cx, accessor).ok_or_else(unknown)?;
+    check_immutable_fields(accessor, &wanted, &old)?;
+    let new = resolved(cx, wanted)?;
+    if !new.grants.policies.contains(accessor) {
+        let advice = "; to add a policy to its token, use -merge-policies";
+        check_policy(cx, accessor, None).map_err(|e| Managed::wrong(e.body + advice))?;
+    } else if let Some(host) = EnrolledHost::owner_of(cx, accessor) {
+        check_token(cx, &host, Some(&new))?;
+    }
+    let Token { name, description, grants, roles, .. } = new;
+    // An update turns a legacy token into a current one, so it loses its type and its embedded
+    // rules.
+    let token = Token {
+        name,
+        description,
+        grants,
+        roles,
+        kind: String::new(),
+        rules: String::new(),
+        ..old
+    };
+    save(key("token", accessor), &token, Some(entry), Then::Show)
+}
+
+/// Refuses an update of the fields that are fixed when a token is created.
+fn check_immutable_fields(
+    accessor: &str,
+    wanted: &TokenRequest,
+    old: &Token,
+) -> Result<(), Managed> {
     let given = &wanted.token;
-    let problem = match () {
-        () if !given.secret.is_empty() && given.secret != old.secret => {
-            "Changing a tokens SecretID is not permitted".to_owned()
-        }
-        () if given.is_local != old.is_local => format!("cannot toggle local mode of {accessor}"),
-        () if !given.method.is_empty() && given.method != old.method => {
-            format!("Cannot change AuthMethod of {accessor}")
-        }
-        () if wanted.lifetime.is_some()
-            || given.expires.is_some_and(|e| Some(e) != old.expires) =>
-        {
-            format!("Cannot change expiration time of {accessor}")
-        }
-        () => {
-            let new = resolved(cx, wanted)?;
-            if !new.grants.policies.contains(accessor) {
-                let advice = "; to add a policy to its token, use -merge-policies";
-                check_policy(cx, accessor, None).map_err(|e| Managed::wrong(e.body + advice))?;
-            } else if let Some(host) = EnrolledHost::owner_of(cx, accessor) {
-                check_token(cx, &host, Some(&new))?;
-            }
-            let Token { name, description, grants, roles, .. } = new;
-            // Its own rules end.
-            let (kind, rules) = Default::default();
-            let token = Token { name, description, grants, roles, kind, rules, ..old };
-            return save(key("token", accessor), &token, Some(entry), Then::Show);
-        }
+    let problem = if !given.secret.is_empty() && given.secret != old.secret {
+        "Changing a tokens SecretID is not permitted".to_owned()
+    } else if given.is_local != old.is_local {
+        format!("cannot toggle local mode of {accessor}")
+    } else if !given.method.is_empty() && given.method != old.method {
+        format!("Cannot change AuthMethod of {accessor}")
+    } else if wanted.lifetime.is_some() || given.expires.is_some_and(|e| Some(e) != old.expires) {
+        format!("Cannot change expiration time of {accessor}")
+    } else {
+        return Ok(());
     };
     Err(Managed::failed(problem))
 }
 
-/// Creates another token that may do the same.
+/// Clones a token: the new one has the same permissions, and a new accessor and secret.
 fn copy(cx: &PlanContext<'_>, request: &Manage, accessor: &str) -> Planned {
     let wanted = parse(&request.body).map_err(decoding("Token"))?;
     let (_, old) = find(cx, accessor).ok_or_else(Managed::not_found)?;
@@ -377,14 +394,20 @@ fn copy(cx: &PlanContext<'_>, request: &Manage, accessor: &str) -> Planned {
     let given = wanted.token.description;
     let description = if given.is_empty() { old.description.clone() } else { given };
     let name = if wanted.token.name.is_empty() { old.name.clone() } else { wanted.token.name };
-    let (accessor, secret) = (request.id(0), request.id(1));
-    let (created, kind) = (cx.now, String::new());
-    let token = Token { accessor, secret, name, description, created, kind, ..old };
+    let token = Token {
+        accessor: request.id(0),
+        secret: request.id(1),
+        name,
+        description,
+        created: cx.now,
+        kind: String::new(),
+        ..old
+    };
     save(key("token", &token.accessor), &token, None, Then::Show)
 }
 
-/// Deletes a token. The secret of an initial one may be in the configuration of another server,
-/// which must not create it again when it leads.
+/// Deletes a token. The secret of an initial management token is marked as used, because another
+/// server may have it in its configuration, and would create the token again when it leads.
 pub(super) fn revoke(cx: &PlanContext<'_>, accessor: &str) -> Planned {
     let first = cx.state.own().get(FIRST).map(content::<String>);
     let is_initial =
@@ -408,10 +431,10 @@ pub(super) fn remove(cx: &PlanContext<'_>, accessor: &str) -> Planned {
     Err(Managed::failed(problem))
 }
 
-/// What agents read of the answer about a caller's own token.
+/// The part of the response to `GET /v1/acl/token/self` that agents need.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
 pub struct OwnToken {
-    /// Its accessor.
+    /// The accessor ID of the caller's token.
     #[serde(rename = "AccessorID")]
     pub accessor: String,
 }

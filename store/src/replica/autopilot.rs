@@ -1,4 +1,4 @@
-//! How servers replace each other.
+//! The Autopilot configuration: when new servers are promoted and failed ones are removed.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::{
 /// Number of entries that a new server may be behind when it begins to vote.
 pub(super) const MAX_TRAILING_ENTRIES: u64 = 64;
 
-/// How servers replace each other, and when one of them counts as healthy.
+/// The Autopilot configuration: when servers are promoted, removed, and count as healthy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Autopilot {
@@ -20,9 +20,9 @@ pub struct Autopilot {
     pub cleanup_dead_servers: bool,
     /// A server that answers later than this is not healthy.
     pub last_contact_threshold: Duration,
-    /// Nor is one that is further behind the leader. A number of entries.
+    /// A server that is more than this many log entries behind the leader is not healthy.
     pub max_trailing_logs: u64,
-    /// No server that has failed is removed while this number or fewer vote.
+    /// Failed voters are cleaned up only while there are more voters than this.
     pub min_quorum: u64,
     /// A new server votes after it has kept up for this time.
     pub server_stabilization_time: Duration,
@@ -41,25 +41,26 @@ impl Default for Autopilot {
 }
 
 impl Autopilot {
-    /// Its name among what the cluster keeps for itself.
+    /// The key of the configuration in [`State::own`].
     pub(crate) const KEY: &str = "autopilot";
 
-    /// The current values.
+    /// The stored configuration, or the default if none is stored.
     pub fn of(state: &State) -> Self {
         state.own().get(Self::KEY).map(content).unwrap_or_default()
     }
 
-    /// Writes these as the first values, unless there are some, or these are the usual ones.
+    /// The operation that stores `self` as the initial configuration. `None` if a configuration is
+    /// stored already, or if `self` is the default.
     pub(crate) fn first(&self, state: &State) -> Option<Op> {
         let is_needed = *self != Self::default() && state.own().get(Self::KEY).is_none();
         is_needed.then(|| put(Self::KEY.into(), self, None))
     }
 
-    /// Reads what the leader answers, or the body of a request. As in Consul, what is missing is
-    /// off.
+    /// Parses the JSON of the HTTP API. As in Consul, a missing `CleanupDeadServers` means `false`.
+    /// Other missing fields get their defaults.
     ///
     /// # Errors
-    /// A value has the wrong type.
+    /// Fails if the body is not a JSON object, or a field has the wrong type.
     pub fn parse(body: &[u8]) -> Result<Self, String> {
         let mut new = Self { cleanup_dead_servers: false, ..Self::default() };
         reader::each(reader::object(body)?, |name, field| {
@@ -77,7 +78,7 @@ impl Autopilot {
                 "serverstabilizationtime" => {
                     set(&mut new.server_stabilization_time, field.duration()?);
                 }
-                // Only the commercial edition of Consul uses the others.
+                // The remaining fields matter only to Consul Enterprise, so they are ignored.
                 _ => {}
             }
             Ok(true)

@@ -17,34 +17,47 @@ use crate::state::{Command, Op, Verb};
 pub(crate) const MIN_STEP_MS: u64 = 1000;
 /// The start of 2025. A host whose wall clock shows an earlier time has not set it yet.
 const EARLIEST_WALL_MS: u64 = 1_735_689_600_000;
-/// Ticks without a leader after which a follower expects old entries.
+/// Ticks without a leader after which a follower counts as disconnected. The entries that it gets
+/// next may be old, so their timestamps do not show the current time.
 const DISCONNECTED_TICKS: u64 = 40;
 /// Ticks with a leader after which a follower knows which entries it has missed.
 const RECONNECTED_TICKS: u64 = 20;
-/// Maximum size of the entry for a rebase. With more keys, deadlines stay in the previous time.
+/// Maximum size of the log entry that rewrites all deadlines after a clock step (a rebase). A
+/// larger rebase is skipped, and the deadlines stay relative to the clock before the step.
 const MAX_REBASE_BYTES: usize = 16 << 20;
-/// Size of an operation in that entry without its key, at most.
+/// Upper bound on the encoded size of one operation of a rebase, without its key.
 const OP_BYTES: usize = 24;
 
-/// See the module documentation. All times are in milliseconds.
+/// The time at which another leader has written a key with a TTL.
+#[derive(Debug)]
+struct LeaderTimestamp {
+    timestamp: u64,
+    /// Whether the entry was written a moment ago, so that it shows the leader's current time.
+    is_recent: bool,
+}
+
+/// The clock against which the deadlines of KV keys are compared. Times are in milliseconds.
 #[derive(Debug, Default)]
 pub(super) struct ExpiryClock {
     wall: u64,
     monotonic: u64,
-    /// The time of the deadlines minus the monotonic time. `None`: only the wall clock is known.
+    /// What to add to the monotonic time to get [`ExpiryClock::now`]. While this is `None`, the
+    /// wall clock is used directly.
     offset: Option<u64>,
     /// The index of the latest rebase of this leader, and the offset before it.
     rebase: Option<(u64, Option<u64>)>,
     /// Whether this leader has left out a rebase that was too large.
     is_rebase_skipped: bool,
-    /// The latest timestamp of another leader, and whether it is from a moment ago.
-    timestamp: Option<(u64, bool)>,
+    /// The latest timestamp from another leader, until `advance` has adjusted the offset to it.
+    timestamp: Option<LeaderTimestamp>,
     ticks_without_leader: u64,
     /// Ticks since this server was last disconnected or paused.
     connected_ticks: u64,
-    /// Entries up to this index may be of any age.
+    /// Log entries up to this index may be old, because this server may have missed them while it
+    /// was disconnected.
     backlog_end: u64,
-    /// Entries up to this index are older than the start, at which the wall clock was read.
+    /// The last log index at startup. The wall clock was read after these entries were written, so
+    /// replaying a rebase among them must not shift the offset.
     replay_end: u64,
 }
 
@@ -58,7 +71,7 @@ impl ExpiryClock {
         self.offset = Some(now.wrapping_sub(self.monotonic));
     }
 
-    /// The log ended here when the server started.
+    /// Records the index of the last log entry at the server's start.
     pub(super) const fn start_after(&mut self, index: u64) {
         self.replay_end = index;
     }
@@ -66,17 +79,20 @@ impl ExpiryClock {
     /// Takes a reading of the host's clocks.
     pub(super) fn advance(&mut self, wall: u64, monotonic: u64) {
         if monotonic >= self.monotonic.saturating_add(MIN_STEP_MS) {
-            // The process was paused, and packets have waited for it.
+            // The process was paused. Packets have queued up meanwhile, so their timestamps must
+            // not count as recent.
             self.connected_ticks = 0;
         }
-        (self.wall, self.monotonic) = (wall, monotonic);
+        self.wall = wall;
+        self.monotonic = monotonic;
         if self.offset.is_none() && wall >= EARLIEST_WALL_MS {
             self.set(wall);
         }
-        let Some((timestamp, is_recent)) = self.timestamp.take() else { return };
+        let Some(LeaderTimestamp { timestamp, is_recent }) = self.timestamp.take() else { return };
         let now = self.now();
         if !is_recent || self.connected_ticks == 0 {
-            // It is only a lower bound. The earliest possible time shortens no TTL.
+            // An old timestamp is only a lower bound on the leader's time. Choose the earliest
+            // clock that satisfies it, so that no key expires early.
             let possible = [now, wall].into_iter().filter(|time| *time >= timestamp);
             self.set(possible.min().unwrap_or(timestamp));
         } else if timestamp > now || now - timestamp >= MIN_STEP_MS {
@@ -92,12 +108,13 @@ impl ExpiryClock {
             _ => None,
         });
         let Some(first) = timestamps.next() else { return };
-        // They differ only in a rebase.
+        // The first and last timestamp differ only in a rebase, by the size of the clock step.
         let last = timestamps.next_back().unwrap_or(first);
         if index > self.replay_end {
             self.offset = self.offset.map(|offset| offset.wrapping_add(last.wrapping_sub(first)));
         }
-        self.timestamp = Some((last, self.is_recent(index)));
+        self.timestamp =
+            Some(LeaderTimestamp { timestamp: last, is_recent: self.is_recent(index) });
     }
 
     /// Whether this entry, if it is applied now, was written a moment ago.
@@ -105,12 +122,16 @@ impl ExpiryClock {
         self.connected_ticks > RECONNECTED_TICKS && index > self.backlog_end
     }
 
-    /// The time of the deadlines up to the entry `applied`, minus the monotonic time.
+    /// The clock offset that fits the deadlines in the state at index `applied`. A rebase that
+    /// comes later in the log does not count.
     pub(super) fn offset_at(&self, applied: u64) -> Option<u64> {
-        self.rebase.filter(|(index, _)| *index > applied).map_or(self.offset, |(_, before)| before)
+        match self.rebase {
+            Some((index, before)) if index > applied => before,
+            _ => self.offset,
+        }
     }
 
-    /// The current time by such an offset.
+    /// The current time according to an offset from [`ExpiryClock::offset_at`].
     pub(super) const fn now_by(&self, offset: u64) -> u64 {
         self.monotonic.wrapping_add(offset)
     }
@@ -123,9 +144,11 @@ impl ExpiryClock {
         }
     }
 
-    /// The term or the role has changed. A rebase that is not applied yet may never be.
+    /// Takes back a rebase that is not applied yet. Called when the term or the role changes,
+    /// because the entry may then never be committed.
     pub(super) fn forget_rebase(&mut self, applied: u64) {
-        (self.offset, self.rebase) = (self.offset_at(applied), None);
+        self.offset = self.offset_at(applied);
+        self.rebase = None;
     }
 }
 
@@ -136,15 +159,18 @@ impl Replica {
         self.clock.now()
     }
 
-    /// Whether the deadlines stay in the time before a clock step, because there are too many.
+    /// Whether this leader has not adjusted the deadlines of keys to a step of the wall clock,
+    /// because they are too many for one log entry.
     pub const fn has_skipped_rebase(&self) -> bool {
         self.clock.is_rebase_skipped
     }
 
     /// Brings the deadlines back to the wall clock, and notes which entries are recent.
     pub(super) fn tick_clock(&mut self) {
-        let (has_leader, last) = (self.leader().is_some(), self.last().index);
-        let (is_leader, is_serving) = (self.is_leader(), self.is_serving());
+        let has_leader = self.leader().is_some();
+        let last = self.last().index;
+        let is_leader = self.is_leader();
+        let is_serving = self.is_serving();
         let clock = &mut self.clock;
         clock.ticks_without_leader = if has_leader { 0 } else { clock.ticks_without_leader + 1 };
         clock.connected_ticks += u64::from(has_leader);
@@ -154,11 +180,14 @@ impl Replica {
         if clock.connected_ticks <= RECONNECTED_TICKS {
             clock.backlog_end = self.known_commit.max(last);
         }
-        // Writes that are not applied yet may add or remove deadlines.
+        // A leader waits until its whole log is applied, because pending writes may add or remove
+        // deadlines.
         if is_leader && !(is_serving && self.state.index() == last) {
             return;
         }
-        // A follower that may lack a deadline keeps its time: an old entry cannot take a step back.
+        // Without deadlines, the clock can simply follow the wall clock. A lagging follower must
+        // not do that: it may have missed a deadline, and the old entry with it could not undo the
+        // step.
         let is_current = is_leader || (has_leader && clock.is_recent(self.state.index() + 1));
         if is_current && self.state.keys().expiry().is_empty() && self.received.is_none() {
             clock.set(clock.wall);
@@ -170,11 +199,15 @@ impl Replica {
         }
     }
 
-    /// Writes all deadlines again. The first operation has the previous time, for followers.
+    /// Proposes one entry that gives every key its remaining TTL again, by the wall clock. The
+    /// first operation carries the time before the step, so that followers can compute the step's
+    /// size.
     fn rebase(&mut self) {
-        let (before, wall) = (self.clock.now(), self.clock.wall);
+        let before = self.clock.now();
+        let wall = self.clock.wall;
         let expiry = self.state.keys().expiry();
-        // A rebase that is too large would be measured with every tick.
+        // Measuring the entry visits every deadline, and is repeated as long as the entry is too
+        // large. So do not try on every tick.
         if !self.now.is_multiple_of(super::REVIEW_TICKS) {
             return;
         }
@@ -221,7 +254,8 @@ mod tests {
 
     #[test]
     fn a_follower_continues_with_the_time_of_its_leader() {
-        let (behind, ahead) = (START - HOUR, START + HOUR);
+        let behind = START - HOUR;
+        let ahead = START + HOUR;
         for (what, is_connected, timestamps, wall, expected) in [
             ("its own clock steps", true, &[][..], ahead, START),
             ("the leader is behind", true, &[behind], START, behind),

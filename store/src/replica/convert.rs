@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raft::eraftpb::{self, EntryType, Message, MessageType};
 use serde::{Deserialize, Serialize};
 
-/// The kinds of messages that servers exchange. The place of a kind is its number in packets.
+/// The kinds of messages that servers exchange. Packets encode a kind as its index in this array.
 const KINDS: [MessageType; 10] = [
     MessageType::MsgAppend,
     MessageType::MsgAppendResponse,
@@ -20,18 +20,18 @@ const KINDS: [MessageType; 10] = [
     MessageType::MsgRequestPreVoteResponse,
 ];
 
-/// The place of an entry.
+/// The term and index of a log entry.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Position {
     /// The term of the leader that wrote it.
     pub term: u64,
-    /// Its number. The first one is 1.
+    /// The index of the entry in the log, starting at 1.
     pub index: u64,
 }
 
-/// What a server must remember of the elections.
+/// Raft's persistent state, which a server must not lose in a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HardState {
     /// The latest term.
@@ -45,15 +45,15 @@ pub struct HardState {
 /// An entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEntry {
-    /// Its place.
+    /// The term and index of the entry.
     pub at: Position,
-    /// The encoded command. If `servers` is not empty, it belongs to the library.
+    /// The encoded command or, if `servers` is not empty, the `raft` crate's `ConfChange`.
     pub data: Bytes,
     /// The encoded change of the list of servers, or nothing.
     pub servers: Bytes,
 }
 
-/// A message of the library, except snapshots.
+/// A message of the `raft` crate. The content of a snapshot is sent separately.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "these are the fields of the library")]
 pub struct RaftMessage {
@@ -83,14 +83,16 @@ impl LogEntry {
         if !self.servers.is_empty() {
             e.set_entry_type(EntryType::EntryConfChange);
         }
-        (e.term, e.index) = (self.at.term, self.at.index);
-        (e.data, e.context) = (self.data.clone(), self.servers.clone());
+        e.term = self.at.term;
+        e.index = self.at.index;
+        e.data = self.data.clone();
+        e.context = self.servers.clone();
         e
     }
 }
 
 impl RaftMessage {
-    /// `None` if the message is none that servers exchange.
+    /// Converts a message for sending. `None` if its kind is not one of [`KINDS`].
     pub(super) fn from_raft(m: &Message) -> Option<Self> {
         let kind = KINDS.iter().position(|k| *k == m.get_msg_type())?;
         Some(Self {
@@ -110,7 +112,8 @@ impl RaftMessage {
         })
     }
 
-    /// `None` if the message makes no sense. The library would panic.
+    /// Converts a received message. `None` if it is malformed, because the `raft` crate would panic
+    /// on it.
     pub(super) fn to_raft(&self) -> Option<Message> {
         let follows = |(e, n): (&LogEntry, u64)| self.index.checked_add(n) == Some(e.at.index);
         if !self.entries.iter().zip(1..).all(follows) || self.term == 0 {
@@ -118,12 +121,17 @@ impl RaftMessage {
         }
         let mut m = Message::default();
         m.set_msg_type(*KINDS.get(usize::from(self.kind))?);
-        (m.to, m.from, m.term) = (self.to, self.from, self.term);
-        (m.log_term, m.index) = (self.log_term, self.index);
+        m.to = self.to;
+        m.from = self.from;
+        m.term = self.term;
+        m.log_term = self.log_term;
+        m.index = self.index;
         m.set_entries(self.entries.iter().map(LogEntry::to_raft).collect::<Vec<_>>().into());
-        (m.commit, m.commit_term) = (self.commit, self.commit_term);
+        m.commit = self.commit;
+        m.commit_term = self.commit_term;
         m.request_snapshot = self.request_snapshot;
-        (m.reject, m.reject_hint) = (self.reject, self.reject_hint);
+        m.reject = self.reject;
+        m.reject_hint = self.reject_hint;
         m.context = self.context.clone();
         Some(m)
     }

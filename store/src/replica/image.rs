@@ -15,7 +15,7 @@ use crate::state::{Servers, State};
 
 /// Bytes of entries in one message.
 const MESSAGE_BYTES: u64 = 256 << 10;
-/// Bytes of entries that a majority does not have yet. Further writes are refused.
+/// Maximum size of the uncommitted entries, in bytes. Beyond it, the leader refuses writes.
 const UNCOMMITTED_BYTES: u64 = 32 << 20;
 /// Number of messages with entries that a follower has not answered yet.
 const MAX_INFLIGHT_MESSAGES: usize = 64;
@@ -23,9 +23,9 @@ const MAX_INFLIGHT_MESSAGES: usize = 64;
 /// Everything that a server keeps on disk.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Image {
-    /// What the server knows of itself.
+    /// The server's node ID, Raft ID, log and latest start.
     pub identity: Identity,
-    /// The latest start of each server, by number.
+    /// The latest known start of each server, by Raft ID.
     pub seen: BTreeMap<u64, Start>,
     /// Terms and votes.
     pub hard: HardState,
@@ -44,16 +44,16 @@ pub struct Write {
     pub token: u64,
     /// Whether everything else is removed first.
     pub wipes: bool,
-    /// Whether all entries are removed first. A snapshot of the leader replaces them, also those
-    /// that follow it.
+    /// Whether all log entries are removed first. A snapshot from the leader needs that, because it
+    /// invalidates even the entries after its index.
     pub clears_log: bool,
     /// New identity.
     pub identity: Option<Identity>,
-    /// New starts of servers.
+    /// A new value for [`Image::seen`], the latest known start of each server.
     pub seen: Option<BTreeMap<u64, Start>>,
     /// New terms and votes.
     pub hard: Option<HardState>,
-    /// A new snapshot. It has an encoding of its own.
+    /// A new snapshot. Serde skips it, because [`State::to_parts`] encodes it separately.
     #[serde(skip)]
     pub snapshot: Option<(Position, State)>,
     /// Entries up to this one are removed.
@@ -63,7 +63,7 @@ pub struct Write {
 }
 
 impl Write {
-    /// Whether it brings another state. A [`Snapshot`] from before it must not be written any more.
+    /// Whether this write replaces the state. If so, an earlier [`Snapshot`] must be abandoned.
     pub const fn replaces_state(&self) -> bool {
         self.wipes || self.snapshot.is_some()
     }
@@ -112,11 +112,13 @@ impl Image {
     /// Replaces log and state.
     pub(super) fn begin_at(&mut self, at: Position, state: State) {
         self.hard = HardState { term: at.term, vote: 0, commit: at.index };
-        (self.base, self.snapshot) = (at, Some((at, state)));
+        self.base = at;
+        self.snapshot = Some((at, state));
         self.entries.clear();
     }
 
-    /// Counts a start. The write must be on disk before the replica starts. `nonce` must be random.
+    /// Records a new start of the server, with a random `nonce`. The returned write must be on disk
+    /// before the replica starts.
     pub fn start(&mut self, nonce: u64) -> Write {
         self.identity.start.number += 1;
         self.identity.start.nonce = nonce;
@@ -166,14 +168,15 @@ impl Image {
         }
     }
 
-    /// Starts the library with the content of the disk.
+    /// Returns the known starts of servers, the state in the snapshot, and a Raft node with the
+    /// log. There is no node while the server has no Raft ID.
     pub(super) fn open(self) -> (BTreeMap<u64, Start>, State, Option<RawNode<Log>>) {
         let Self { identity, seen, mut hard, base, snapshot, entries } = self;
         let (at, state) = snapshot.unwrap_or_default();
         if identity.id == 0 {
             return (seen, state, None);
         }
-        // A snapshot contains only what is committed.
+        // The stored commit index may lag, but everything in a snapshot is committed.
         hard.commit = hard.commit.max(at.index);
         let mut log = Log::new(hard, state.servers(), base, at.index);
         let entries: Vec<_> = entries.values().map(LogEntry::to_raft).collect();
@@ -188,7 +191,8 @@ impl Image {
             check_quorum: true,
             pre_vote: true,
             batch_append: true,
-            // Followers learn of it with the next entry or heartbeat, which is early enough.
+            // Followers learn a new commit index with the next entry or heartbeat, which is early
+            // enough.
             skip_bcast_commit: true,
             max_uncommitted_size: UNCOMMITTED_BYTES,
             max_committed_size_per_ready: UNCOMMITTED_BYTES,

@@ -31,35 +31,39 @@ use crate::{
 /// Ticks after which the sessions of a failed node end. An agent that crashes and restarts must not
 /// cost its clients their locks.
 const FAILED_NODE_TICKS: u64 = 200;
-/// Ticks after which a server counts as gone if membership has not named it to this leader.
+/// Ticks after which the leader removes a Raft server that it has never seen in gossip.
 const UNKNOWN_SERVER_TICKS: u64 = 1200;
-/// The same for a server with a record: three days, as until gossip reaps it. A revoked host with
-/// its name can displace its member before that.
+/// Ticks after which the leader removes an enrolled server that is missing from gossip: three days,
+/// the time until gossip reaps a failed member. The server may be missing merely because a revoked
+/// host with the same name has displaced it.
 const ENROLLED_SERVER_TICKS: u64 = 72 * 60 * UNKNOWN_SERVER_TICKS;
-/// Ticks before the end of a lock delay from which on clients wait for it. Many of them try again
-/// exactly when it is over by their own clocks, and only seconds later if they are refused.
+/// A request for a lock is held back, and not refused, if the lock delay ends within this many
+/// ticks. Many clients retry exactly when the delay is over by their own clocks, and would wait for
+/// seconds after a refusal.
 const LOCK_DELAY_WAIT_TICKS: u64 = 20;
-/// Ticks after which the parts of a snapshot are dropped if no other one follows: the agent that
-/// has sent them is gone.
+/// Ticks without a new part after which an unfinished snapshot restore is dropped, because the
+/// agent that was uploading it must be gone.
 const ABANDONED_RESTORE_TICKS: u64 = 12_000;
-/// Time after its end at which even a new leader deletes a key, in milliseconds.
+/// A new leader gives clients time to renew expired keys, except keys that expired more than this
+/// many milliseconds ago.
 const OVERDUE_MS: u64 = 30_000;
 
 /// Whether a session may go on, as membership and health checks say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Health {
-    /// Its node is alive, and its checks pass.
+    /// The session's node is alive, and its checks pass.
     Good,
-    /// Its node has failed. It may come back.
+    /// The session's node has failed, but may come back.
     NodeFailed,
     /// Its node is alive, but one of its checks does not exist. It was removed, or is too new to be
     /// known here.
     CheckMissing,
-    /// Its node is gone, or a check is critical.
+    /// The session's node is gone, or one of its checks is critical.
     Bad,
 }
 
-/// Gets a session and its anchor. Returns its health, and the anchor for one that has none.
+/// Decides the health of a session, given its stored [`Anchor`]. For a session without one, it may
+/// also return an anchor for the leader to store.
 pub type Judge<'a> = &'a dyn Fn(&Session, Option<Anchor>) -> (Health, Option<Anchor>);
 
 /// What a leader remembers as long as it leads. All times are in ticks.
@@ -69,27 +73,40 @@ pub(super) struct Leader {
     ends: BTreeMap<SessionId, u64>,
     /// Since when the node of a session has failed.
     failed: BTreeMap<SessionId, u64>,
-    /// Sessions whose checks have all been known.
+    /// Sessions whose checks this leader has seen all present. If one of these checks is missing
+    /// later, it was removed, and is not just too new.
     complete: BTreeSet<SessionId>,
     /// When each lock delay ends.
     delays: BTreeMap<(Key, u64), u64>,
     /// Since when a server has failed or is unknown.
     pub(super) absent: BTreeMap<u64, u64>,
-    /// Those of them that were reported as failed. If one is unknown, it was reaped or pruned.
+    /// The servers in `absent` that gossip has reported as failed. If one of them then vanishes
+    /// from gossip, it was reaped or pruned.
     dead: BTreeSet<u64>,
     /// Since when a server that does not vote yet has kept up.
     pub(super) ready: BTreeMap<u64, u64>,
-    /// Servers that an operator or they themselves want to remove.
+    /// The Raft IDs of servers whose removal was requested, by an operator or by the server itself.
     unwanted: BTreeSet<u64>,
-    /// The voters to remove, and the time after which the remaining ones have to answer for that.
+    /// For each voter that is to be removed, the tick after which a quorum of the others must have
+    /// been heard from. See `can_spare`.
     pub(super) departing: BTreeMap<u64, u64>,
-    /// Size of the parts of a snapshot that is being restored, and since when.
-    restoring: (usize, u64),
-    /// Since when it answers clients, and the index that was committed then.
-    serves_since: Option<(u64, u64)>,
+    /// The bytes received so far of a snapshot that is being restored.
+    restoring_bytes: usize,
+    /// When `restoring_bytes` last changed.
+    restoring_since: u64,
+    /// `None` until this leader answers clients.
+    serving: Option<Serving>,
 }
 
-/// As in Consul, a session lives twice as long as it says.
+/// The moment at which a leader began to answer clients.
+#[derive(Clone, Copy, Debug)]
+struct Serving {
+    since: u64,
+    /// The commit index at that tick. It covers all entries of earlier leaders.
+    committed: u64,
+}
+
+/// The ticks for which a session lives without a renewal: twice its TTL, as in Consul.
 fn lifetime(session: &Session) -> u64 {
     2 * ticks(u128::from(session.ttl_ms) * 1_000_000)
 }
@@ -99,7 +116,8 @@ fn ticks(ns: u128) -> u64 {
 }
 
 impl Leader {
-    /// The sessions that are over, and the anchors that others lack.
+    /// Returns the sessions that have to end, and the operations that store an anchor for healthy
+    /// sessions without one.
     fn ended_sessions(
         &mut self,
         now: u64,
@@ -110,26 +128,22 @@ impl Leader {
         self.ends.retain(|id, _| sessions.get(*id).is_some());
         self.failed.retain(|id, _| sessions.get(*id).is_some() && judge.is_some());
         self.complete.retain(|id| sessions.get(*id).is_some());
-        let (mut over, mut anchors) = (Vec::new(), Vec::new());
+        let mut over = Vec::new();
+        let mut anchors = Vec::new();
         for s in sessions.iter() {
             let end = now.saturating_add(lifetime(s));
             let is_late = s.ttl_ms > 0 && *self.ends.entry(s.id).or_insert(end) <= now;
             let anchor = Anchor::of(state.own(), s.id);
-            let is_lost =
-                judge.map(|judge| judge(s, anchor)).is_some_and(|(health, new)| match health {
-                    Health::Good => {
-                        anchors.extend(new.filter(|_| anchor.is_none()).map(|new| new.write(s.id)));
-                        self.failed.remove(&s.id);
-                        self.complete.insert(s.id);
-                        false
-                    }
-                    Health::CheckMissing if self.complete.contains(&s.id) => true,
-                    Health::NodeFailed | Health::CheckMissing => {
-                        *self.failed.entry(s.id).or_insert(now) + FAILED_NODE_TICKS <= now
-                    }
-                    Health::Bad => true,
-                });
-            // The log knows that before the copy by which the judge decides.
+            let mut is_lost = false;
+            if let Some(judge) = judge {
+                let (health, new_anchor) = judge(s, anchor);
+                if health == Health::Good && anchor.is_none() {
+                    anchors.extend(new_anchor.map(|new| new.write(s.id)));
+                }
+                is_lost = self.note_health(s.id, health, now);
+            }
+            // The removal of an external node or check is in the log before it reaches the gossiped
+            // catalog, by which `judge` decides.
             let checks = s.checks.iter().chain(&s.node_checks).chain(&s.service_checks);
             let is_removed = anchor.is_some_and(|anchor| anchor.has_host_of(Anchor::new(None, 0)))
                 && external::has_removed(state.own(), &s.node, checks);
@@ -140,12 +154,34 @@ impl Leader {
         (over, anchors)
     }
 
-    /// Whether the other voters are a quorum without this one. It may still vote for its own
-    /// removal, so they have to show that they are alive. Membership would know too late.
+    /// Records the health of a session, and returns whether the session has to end because of it.
+    fn note_health(&mut self, id: SessionId, health: Health, now: u64) -> bool {
+        match health {
+            Health::Good => {
+                self.failed.remove(&id);
+                self.complete.insert(id);
+                false
+            }
+            Health::CheckMissing if self.complete.contains(&id) => true,
+            Health::NodeFailed | Health::CheckMissing => {
+                let since = *self.failed.entry(id).or_insert(now);
+                since + FAILED_NODE_TICKS <= now
+            }
+            Health::Bad => true,
+        }
+    }
+
+    /// Whether the voter `id` can be removed without losing the quorum.
+    ///
+    /// A departing voter can help to commit its own removal, even if too few of the others are
+    /// alive to go on afterwards. Gossip would report their failure too late. So a quorum of the
+    /// remaining voters must have sent a packet since the removal became due, or since the
+    /// departing voter has been silent for an election timeout, whichever was first.
     fn can_spare(
         &mut self,
         id: u64,
-        (me, now): (u64, u64),
+        me: u64,
+        now: u64,
         servers: &Servers,
         heard: &BTreeMap<u64, u64>,
     ) -> bool {
@@ -156,12 +192,13 @@ impl Leader {
         2 * others().filter(is_alive).count() > others().count()
     }
 
-    /// Whether nobody sends the rest of a snapshot any more.
+    /// Whether the upload of a snapshot restore has been stuck at `restoring` bytes for too long.
     fn is_abandoned(&mut self, now: u64, restoring: usize) -> bool {
-        if self.restoring.0 != restoring {
-            self.restoring = (restoring, now);
+        if self.restoring_bytes != restoring {
+            self.restoring_bytes = restoring;
+            self.restoring_since = now;
         }
-        restoring > 0 && now >= self.restoring.1 + ABANDONED_RESTORE_TICKS
+        restoring > 0 && now >= self.restoring_since + ABANDONED_RESTORE_TICKS
     }
 
     /// The lock delays that are over.
@@ -180,7 +217,7 @@ impl Leader {
 }
 
 impl Replica {
-    /// The term or the role has changed.
+    /// Resets the leader's timers and transfers after a change of the term or the role.
     pub(super) fn role_changed(&mut self) {
         self.leader = self.is_leader().then(Leader::default);
         self.clock.forget_rebase(self.state.index());
@@ -191,7 +228,7 @@ impl Replica {
         }
     }
 
-    /// Begins the time of a session anew. Returns `false` if it is ending or does not exist.
+    /// Restarts the TTL of a session. Returns `false` if the session has expired or does not exist.
     pub(super) fn renewed(&mut self, id: SessionId) -> bool {
         let Some(leader) = &mut self.leader else { return false };
         let Some(session) = self.state.sessions().get(id) else { return false };
@@ -217,47 +254,55 @@ impl Replica {
         let Some(leader) = &mut self.leader else { return };
         let all = self.state.sessions();
         let delays = leader.ended_delays(self.now, all);
-        let reviewed = is_due.then(|| leader.ended_sessions(self.now, &self.state, judge));
-        let (sessions, anchors) = reviewed.unwrap_or_default();
+        let (sessions, anchors) = if is_due {
+            leader.ended_sessions(self.now, &self.state, judge)
+        } else {
+            Default::default()
+        };
         let is_abandoned = is_due && leader.is_abandoned(self.now, self.state.restoring());
         if is_abandoned {
-            let (offset, part, is_last) = (0, Bytes::new(), false);
-            self.propose(Ticket::NONE, &Command::Restore { offset, part, is_last });
+            // An empty first part discards the parts received so far.
+            let discard = Command::Restore { offset: 0, part: Bytes::new(), is_last: false };
+            self.propose(Ticket::NONE, &discard);
         }
         if !sessions.is_empty() || !delays.is_empty() {
-            // If this is lost, the next review repeats it.
+            // No reply is needed: if the entry is lost, the next review proposes it again.
             self.propose(Ticket::NONE, &Command::End { sessions, delays });
         }
         if is_due {
             self.update_anchors(anchors);
-        }
-        if let Some(change) = is_due.then(|| self.next_change()).flatten() {
-            self.change(change);
+            if let Some(change) = self.next_change() {
+                self.change(change);
+            }
         }
     }
 
     /// Deletes the keys whose time is over.
     pub(crate) fn expire_keys(&mut self) {
-        let (is_serving, committed, clock) =
-            (self.is_serving(), self.committed(), self.clock.now());
-        let Some(leader) = self.leader.as_mut().filter(|_| is_serving) else { return };
-        let (since, inherited) = *leader.serves_since.get_or_insert((self.now, committed));
-        // An entry of the previous leader may be a rebase.
-        if self.state.index() < inherited {
+        if !self.is_serving() {
             return;
         }
-        let from = since + self.settings.expiry_ticks;
+        let committed = self.committed();
+        let clock = self.clock.now();
+        let Some(leader) = &mut self.leader else { return };
+        let serving = *leader.serving.get_or_insert(Serving { since: self.now, committed });
+        // Wait until the previous leader's entries are applied: one of them may move all deadlines.
+        if self.state.index() < serving.committed {
+            return;
+        }
+        let from = serving.since + self.settings.expiry_ticks;
         let clock = if self.now < from { clock.saturating_sub(OVERDUE_MS) } else { clock };
         if self.state.keys().expiry().over(clock).next().is_some() {
-            // If this is lost, the next tick repeats it.
+            // No reply is needed: if the entry is lost, the next tick proposes it again.
             self.propose(Ticket::NONE, &Command::Expire(clock));
         }
     }
 
-    /// Whether an operation needs a lock that nobody gets yet, but in a moment.
+    /// Whether one of the operations acquires a lock whose lock delay is about to end.
     pub fn is_free_soon(&self, ops: &[Op]) -> bool {
         let Some(leader) = &self.leader else { return false };
-        let (now, delays) = (self.now, self.state.sessions().delays());
+        let now = self.now;
+        let delays = self.state.sessions().delays();
         let is_soon = |key: &Key| {
             let name = delays.get(key).map(|delay| (key.clone(), delay.since));
             let end = name.and_then(|name| leader.delays.get(&name));
@@ -276,16 +321,19 @@ impl Replica {
         }
     }
 
-    /// Lets another server lead, if there is one that can: the next one by number of those that
-    /// have the latest entries. So if several servers leave at once, each one is asked in turn, and
-    /// the lead does not go back and forth between two of them. During an upgrade, the newest ones
-    /// come first. `to`: only this one. Returns whether one was found, or leads already.
+    /// Transfers leadership to `to`, or to any live voter. Returns whether a successor was found,
+    /// or `to` is this server.
+    ///
+    /// Of the voters that are up to date, those with the newest protocol version come first, and
+    /// among them the next one by Raft ID. If several servers leave at once, leadership therefore
+    /// reaches each in turn, and does not bounce between two of them.
     pub fn hand_over(&mut self, to: Option<NodeId>) -> bool {
         let Some(raft) = &mut self.raft else { return false };
         if to == Some(self.identity.node) {
             return true;
         }
-        let (me, servers) = (self.identity.id, self.state.servers().iter());
+        let me = self.identity.id;
+        let servers = self.state.servers().iter();
         let is_alive = |node: &NodeId| self.presence.get(node) == Some(&Presence::Alive);
         let is_meant = |node: &NodeId| to.is_none_or(|to| to == *node) && is_alive(node);
         let others = servers.filter(|(id, s)| s.is_voter && *id != me && is_meant(&s.node));
@@ -302,45 +350,52 @@ impl Replica {
         true
     }
 
-    /// Gossip says that the quorum has failed. If a failed voter still answers in Raft, it is this
-    /// leader whose gossip is cut off. No agent asks it any more, so that voter takes over.
+    /// Transfers leadership if this leader is cut off from gossip. Called while gossip reports that
+    /// the quorum is lost.
+    ///
+    /// If a voter has failed according to gossip but still answers Raft heartbeats, the fault is in
+    /// this leader's gossip. Agents then send it no requests any more, so that voter takes over.
     pub(crate) fn hand_over_if_unseen(&mut self) {
-        let since = self.leader.as_ref().and_then(|leader| leader.serves_since);
-        // After a partition, gossip needs a moment longer than Raft.
-        let is_settled = since.is_some_and(|(since, _)| self.now >= since + ELECTION_TICKS as u64);
-        let is_due = is_settled && self.is_serving() && self.now.is_multiple_of(REVIEW_TICKS);
-        let Some(raft) = self.raft.as_mut().filter(|_| is_due) else { return };
+        let Some(serving) = self.leader.as_ref().and_then(|leader| leader.serving) else { return };
+        // A new leader waits first, because gossip recovers from a partition later than Raft.
+        let is_settled = self.now >= serving.since + ELECTION_TICKS as u64;
+        if !is_settled || !self.is_serving() || !self.now.is_multiple_of(REVIEW_TICKS) {
+            return;
+        }
+        let Some(raft) = &mut self.raft else { return };
         let has_failed = |node| self.presence.get(node) == Some(&Presence::Failed);
         let answers =
             |id| self.heard.get(&id).is_some_and(|at| self.now <= at + HEARTBEAT_TICKS as u64);
         let servers = self.state.servers();
         let able =
             servers.iter().filter(|(id, s)| s.is_voter && has_failed(&s.node) && answers(*id));
-        // In turn, because another one may be cut off, too.
+        // Choose the next voter by Raft ID, so that each gets its turn if several are cut off.
         if let Some((id, _)) = able.min_by_key(|(id, _)| (*id < self.identity.id, *id)) {
             raft.transfer_leader(id);
             self.settle();
         }
     }
 
-    /// Lets another server lead, but not while a voter gets a snapshot. The next leader would begin
-    /// that anew. If it leaves as well, it hands the lead back, and the voter never catches up.
+    /// Transfers leadership, unless a voter is receiving a snapshot. The next leader would have to
+    /// restart the snapshot. If that leader is leaving too, it would hand leadership back, and the
+    /// voter would never catch up.
     pub(crate) fn hand_over_to_leave(&mut self) {
         if !self.state.servers().voters().any(|id| self.transfers.contains_key(&id)) {
             self.hand_over(None);
         }
     }
 
-    /// Whether it has begun to lead a moment ago.
+    /// Whether this server leads, and has served clients for at most [`REVIEW_TICKS`].
     pub(crate) fn is_new_leader(&self) -> bool {
-        let is_new = |(since, _)| self.now <= since + REVIEW_TICKS;
-        self.leader.as_ref().is_some_and(|leader| leader.serves_since.is_none_or(is_new))
+        let is_new = |serving: Serving| self.now <= serving.since + REVIEW_TICKS;
+        self.leader.as_ref().is_some_and(|leader| leader.serving.is_none_or(is_new))
     }
 
     /// This server cannot write to its disk. If it leads and enough others are alive to elect a
     /// leader without it, one of them takes over. Returns `false` if they are not enough.
     pub fn disk_failed(&mut self) -> bool {
-        let (me, servers) = (self.identity.id, self.state.servers());
+        let me = self.identity.id;
+        let servers = self.state.servers();
         let is_alive = |node| self.presence.get(node) == Some(&Presence::Alive);
         let others = servers.iter().filter(|(id, s)| s.is_voter && *id != me && is_alive(&s.node));
         let is_enough = 2 * others.count() > servers.voters().count();
@@ -364,14 +419,17 @@ impl Replica {
 
     /// The next server to remove or to promote.
     fn next_change(&mut self) -> Option<ServerChange> {
-        let (now, me) = (self.now, self.identity.id);
-        let (Some(raft), Some(leader)) = (&self.raft, &mut self.leader) else { return None };
+        let now = self.now;
+        let me = self.identity.id;
+        let raft = self.raft.as_ref()?;
+        let leader = self.leader.as_mut()?;
         let servers = self.state.servers();
         leader.absent.retain(|id, _| servers.get(*id).is_some());
         leader.dead.retain(|id| leader.absent.contains_key(id));
         leader.departing.retain(|id, _| servers.get(*id).is_some());
         leader.ready.retain(|id, _| servers.get(*id).is_some());
-        let (wanted, voters) = (Autopilot::of(&self.state), servers.voters().count());
+        let wanted = Autopilot::of(&self.state);
+        let voters = servers.voters().count();
         let surplus = voters > servers.expected() as usize;
         let is_enough = surplus && voters as u64 > wanted.min_quorum;
         for (id, server) in servers.iter().filter(|(id, _)| *id != me) {
@@ -382,12 +440,14 @@ impl Replica {
             } else if presence == Some(&Presence::Failed) {
                 leader.dead.insert(id);
             }
-            // The same agent has begun anew with another disk.
+            // A higher Raft ID with the same node ID means that the agent has rejoined with a new
+            // disk.
             let is_replaced = servers.iter().any(|(n, s)| n > id && s.node == server.node);
             let is_gone = match presence {
                 Some(Presence::Left) => true,
                 Some(Presence::Alive) => false,
-                // Another one has taken its place, or it has never had one.
+                // A dead server is cleaned up if there are enough voters without it, or if it never
+                // became a voter.
                 _ if wanted.cleanup_dead_servers && (is_enough || !server.is_voter) => {
                     now >= since + FAILED_NODE_TICKS
                 }
@@ -398,21 +458,24 @@ impl Replica {
                 None => leader.dead.contains(&id) || now >= since + UNKNOWN_SERVER_TICKS,
             };
             if is_replaced || is_gone || leader.unwanted.contains(&id) {
-                if !server.is_voter || leader.can_spare(id, (me, now), servers, &self.heard) {
+                if !server.is_voter || leader.can_spare(id, me, now, servers, &self.heard) {
                     return Some(ServerChange::Remove(id));
                 }
                 continue;
             }
             leader.departing.remove(&id);
             let progress = raft.raft.prs().get(id);
-            // The library's `recent_active` is false for a moment in each election timeout.
+            // Use `heard`, because the `raft` crate resets its `recent_active` once per election
+            // timeout.
             let is_heard = self.heard.get(&id).is_some_and(|at| now < at + ELECTION_TICKS as u64);
-            // A server that has confirmed nothing may not know yet that it was added.
+            // Require `matched > 0`: a server that has acknowledged no entry may not know yet that
+            // it was added.
             let is_close = progress.is_some_and(|p| {
                 let is_active = is_heard && p.matched > 0;
                 is_active && p.matched + MAX_TRAILING_ENTRIES >= raft.raft.raft_log.committed
             });
-            // With two votes on one host, the loss of that host would cost the quorum.
+            // Do not promote a node that still votes under an older Raft ID. With two votes on one
+            // host, the loss of that host could cost the quorum.
             let has_vote = servers.iter().any(|(_, s)| s.is_voter && s.node == server.node);
             if !is_close {
                 leader.ready.remove(&id);
@@ -431,15 +494,15 @@ impl Replica {
         if raft.raft.has_pending_conf() {
             return;
         }
-        let cc = for_library(change, self.state.servers().next());
-        // If it is refused, the next review repeats it.
+        let cc = to_conf_change(change, self.state.servers().next());
+        // An error can be ignored, because the change is proposed again as long as it is needed.
         let _ = raft.propose_conf_change(encode(&change), cc);
         self.settle();
     }
 }
 
-/// A change in the library's type. `next` is the number of the next server.
-pub(super) fn for_library(change: ServerChange, next: u64) -> ConfChange {
+/// Converts a change of the servers for the `raft` crate. An added server gets the Raft ID `next`.
+pub(super) fn to_conf_change(change: ServerChange, next: u64) -> ConfChange {
     let (kind, id) = match change {
         ServerChange::Add(..) => (ConfChangeType::AddLearnerNode, next),
         ServerChange::Promote(id) => (ConfChangeType::AddNode, id),

@@ -8,7 +8,9 @@ use crate::state::{Anchor, Command, KEEPS_ACLS, Op, Servers, State, delete, rais
 const MAX_ANCHORS_PER_ENTRY: usize = 16_384;
 
 impl Replica {
-    /// Writes what has to be in the log before a command. `wall`: in milliseconds since 1970.
+    /// Proposes what has to precede a client's command in the log: the anchor of a new session, or
+    /// a higher floor of fencing tokens before a snapshot of another log is restored. `wall` is in
+    /// milliseconds since 1970.
     pub(crate) fn prepare(&mut self, command: &Command, wall: u64) {
         match command {
             Command::CreateSession(session) => {
@@ -27,15 +29,18 @@ impl Replica {
         }
     }
 
-    /// Entries are lost, and nobody knows which fencing tokens they have given out.
+    /// Raises the floor of fencing tokens after log entries were lost, so that no token from those
+    /// entries is given out again.
     pub(crate) fn skip_lost_tokens(&mut self, wall: u64) {
         self.write_own([raise_floor(self.state.own(), wall)]);
     }
 
     /// Writes the anchors that sessions lack, and deletes those of sessions that have ended.
     pub(super) fn update_anchors(&mut self, missing: Vec<Op>) {
-        let (sessions, applied) = (self.state.sessions(), self.state.index());
-        // A session is the entry after its anchor.
+        let sessions = self.state.sessions();
+        let applied = self.state.index();
+        // A session is created one entry after its anchor. Keep an anchor from the last applied
+        // entry, because its session may still follow.
         let unused = Anchor::all(self.state.own())
             .filter(|(_, id, index)| *index < applied && sessions.get(*id).is_none())
             .map(|(key, ..)| delete(key.clone()));
@@ -50,13 +55,15 @@ impl Replica {
         }
     }
 
-    /// What clients get in a snapshot. The files of its servers say which log it is from.
+    /// The state for a snapshot that a client saves. It includes the disk IDs of the servers, by
+    /// which a restore recognizes a snapshot of its own log.
     #[doc(hidden)]
     pub fn copy(&self) -> State {
         self.state.public().with_servers(self.servers_with_disks())
     }
 
-    /// The log does not name the files of the initial voters.
+    /// The servers with the disk IDs from their latest starts. The state alone lacks the disk IDs
+    /// of the initial voters.
     fn servers_with_disks(&self) -> Servers {
         let own = (self.identity.id, self.identity.start.disk);
         let seen = self.seen.iter().map(|(id, start)| (*id, start.disk));

@@ -1,4 +1,4 @@
-//! The log in memory, where the library reads it.
+//! The Raft log in memory, as the `Storage` of the `raft` crate.
 
 use std::collections::VecDeque;
 
@@ -11,7 +11,7 @@ use raft::{
 use super::convert::{HardState, Position};
 use crate::state::Servers;
 
-/// The entries that are still needed, with what the library wants to know at its start.
+/// The log entries in memory, and the hard state and configuration with which `raft` starts.
 pub(super) struct Log {
     pub(super) hard: HardState,
     pub(super) servers: ConfState,
@@ -20,7 +20,7 @@ pub(super) struct Log {
     entries: VecDeque<Entry>,
     /// Size of the entries.
     pub(super) bytes: usize,
-    /// Size of those that came since the last snapshot. Some may only be on disk.
+    /// Size of the entries since the last snapshot, including those that were dropped from memory.
     pub(super) new_bytes: usize,
     /// The last entry that the state contains.
     pub(super) applied: u64,
@@ -30,7 +30,7 @@ fn size(e: &Entry) -> usize {
     e.data.len() + e.context.len() + 64
 }
 
-/// The servers in the library's type, sorted.
+/// The voters and learners in the type of the `raft` crate, sorted by Raft ID.
 pub(super) fn conf_state(servers: &Servers) -> ConfState {
     let (voters, learners): (Vec<_>, Vec<_>) = servers.iter().partition(|(_, s)| s.is_voter);
     let numbers = |all: Vec<(u64, _)>| all.into_iter().map(|(id, _)| id).collect::<Vec<_>>();
@@ -54,14 +54,17 @@ impl Log {
             self.bytes -= size(&old);
         }
         let new = entries.iter().map(size).sum::<usize>();
-        (self.bytes, self.new_bytes) = (self.bytes + new, self.new_bytes + new);
+        self.bytes += new;
+        self.new_bytes += new;
         self.entries.extend(entries.iter().cloned());
     }
 
     /// Removes everything. The log continues after a snapshot.
     pub(super) fn reset(&mut self, base: Position) {
         self.entries.clear();
-        (self.base, self.bytes, self.applied) = (base, 0, base.index);
+        self.bytes = 0;
+        self.base = base;
+        self.applied = base.index;
         self.new_bytes = 0;
     }
 
@@ -72,6 +75,7 @@ impl Log {
             self.bytes -= size(&e);
             self.base = Position { term: e.term, index: e.index };
         }
+        debug_assert_eq!(self.entries.is_empty(), self.bytes == 0, "the size follows the entries");
     }
 
     pub(super) fn after(&self, index: u64) -> impl Iterator<Item = &Entry> {
@@ -82,7 +86,9 @@ impl Log {
 impl Storage for Log {
     fn initial_state(&self) -> Result<RaftState> {
         let mut hard = eraftpb::HardState::default();
-        (hard.term, hard.vote, hard.commit) = (self.hard.term, self.hard.vote, self.hard.commit);
+        hard.term = self.hard.term;
+        hard.vote = self.hard.vote;
+        hard.commit = self.hard.commit;
         Ok(RaftState::new(hard, self.servers.clone()))
     }
 
@@ -97,7 +103,8 @@ impl Storage for Log {
         let high = self.place(high).filter(|high| *high <= self.entries.len());
         let high = high.ok_or(Error::Store(StorageError::Unavailable))?;
         let max_size = max_size.into();
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         for e in self.entries.range(low..high) {
             bytes += size(e) as u64;
             found.push(e.clone());
@@ -125,14 +132,15 @@ impl Storage for Log {
         Ok(self.base.index + self.entries.len() as u64)
     }
 
-    /// Only names the snapshot. Its content is the current state, which `transfer` sends apart.
+    /// Returns only the metadata of a snapshot. The module `transfer` sends the state separately.
     fn snapshot(&self, request_index: u64, _: u64) -> Result<Snapshot> {
         if self.applied < request_index {
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
         let mut snapshot = Snapshot::default();
         let meta = snapshot.mut_metadata();
-        (meta.index, meta.term) = (self.applied, self.term(self.applied)?);
+        meta.index = self.applied;
+        meta.term = self.term(self.applied)?;
         meta.set_conf_state(self.servers.clone());
         Ok(snapshot)
     }

@@ -1,4 +1,4 @@
-//! Packets between servers, and whose packets count.
+//! Packets between servers, and the checks that keep a server with an outdated disk out of Raft.
 
 use quorate_core::NodeId;
 use serde::{Deserialize, Serialize};
@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     CONFIRM_TICKS, ELECTION_TICKS, Identity, Image, LogId, Output, Replica, Start, Why,
     convert::{Position, RaftMessage},
+    transfer::SnapshotPart,
 };
 
 /// A packet from one server to another. Packets may be lost, repeated, delayed and reordered.
@@ -20,19 +21,19 @@ pub struct Packet {
 /// The content of a packet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Body {
-    /// Asks whether the sender's disk is the newest one with its number. It has entries up to this
-    /// one.
+    /// Asks the receiver to confirm that the sender has started with the newest disk of its Raft
+    /// ID. The position is the end of the sender's log.
     Ask(Position),
-    /// Confirms this start of the receiver.
+    /// Answers [`Body::Ask`]: the receiver had its newest disk at this start, and may take part.
     Confirmed(Start),
-    /// The receiver's disk is not the newest one with its number, or the number was removed, unless
-    /// it has the entry with this index.
+    /// Tells the receiver to discard its log and rejoin, because its disk is outdated or its Raft
+    /// ID was removed. The receiver ignores this if its log has reached the given index meanwhile.
     Outdated(Start, u64),
     /// Asks to be added to the servers.
     Join,
-    /// The number of a server that has asked to join.
+    /// Answers [`Body::Join`] with the receiver's new Raft ID, and the start in which it has asked.
     Welcome(u64, Start),
-    /// A message of the library.
+    /// A message of the `raft` crate.
     Raft(Box<RaftMessage>),
     /// A part of a snapshot.
     Part {
@@ -47,7 +48,7 @@ pub enum Body {
         /// The part.
         part: bytes::Bytes,
     },
-    /// The receiver of a snapshot has this number of bytes.
+    /// Acknowledges a [`Body::Part`] with the number of bytes of the snapshot that have arrived.
     Received {
         /// The last entry that the snapshot contains.
         at: Position,
@@ -65,10 +66,11 @@ impl Replica {
         self.outputs.push_back(Output::Send(to, self.packet(body)));
     }
 
-    /// Asks the others to confirm this start, or to add this server. If it was removed, it asks
-    /// until they know that, too.
+    /// Asks the other servers to confirm this server's start, or to let it join. A removed server
+    /// keeps asking until one of them knows of the removal and answers [`Body::Outdated`].
     pub(super) fn ask(&mut self) {
-        let (mut asked, all) = (Vec::new(), self.presence.keys().copied());
+        let mut asked = Vec::new();
+        let all = self.presence.keys().copied();
         if self.identity.id == 0 {
             asked.extend(all);
         } else if self.is_neglected_learner() {
@@ -84,16 +86,17 @@ impl Replica {
         }
     }
 
-    /// Whether this server does not vote, and hears nothing. It may have been removed. It calls no
-    /// election, and may not know the voters yet, so only asking everybody tells it.
+    /// Whether this server is a non-voter that has heard nothing for an election timeout. It may
+    /// have been removed. A non-voter calls no elections and may not know the voters yet, so it can
+    /// find that out only by asking all servers.
     fn is_neglected_learner(&self) -> bool {
         let is_voter = self.state.servers().get(self.identity.id).is_some_and(|s| s.is_voter);
         let last_heard = self.heard.values().copied().max().unwrap_or(0);
         !is_voter && self.now >= last_heard + ELECTION_TICKS as u64
     }
 
-    /// Begins to take part once all living voters have confirmed this start. After a while, a
-    /// majority is enough.
+    /// Lets this server take part in Raft once a majority of the voters has confirmed its start.
+    /// During the first [`CONFIRM_TICKS`], it also waits for all other live voters.
     pub(super) fn confirm(&mut self) {
         let servers = self.state.servers();
         let voters: Vec<_> = servers.iter().filter(|(_, s)| s.is_voter).collect();
@@ -103,7 +106,7 @@ impl Replica {
         let is_enough = 2 * confirmed > voters.len() && (is_complete || self.now >= CONFIRM_TICKS);
         if !self.is_confirmed && (is_enough || voters.is_empty()) {
             self.is_confirmed = true;
-            self.hasten();
+            self.hasten_election();
         }
     }
 
@@ -143,14 +146,15 @@ impl Replica {
             }
             Body::Raft(message) if self.is_confirmed => self.on_raft(&from, &message),
             Body::Part { message, at, total, offset, part } if self.is_confirmed => {
-                self.on_part(&from, *message, at, (total, offset), part);
+                self.on_part(&from, &message, SnapshotPart { at, total, offset, part });
             }
             Body::Received { at, bytes } => self.on_received(from.id, at, bytes),
             _ => {}
         }
     }
 
-    /// Whether the sender has the newest disk with its number. Remembers a new start.
+    /// Whether the sender runs with the newest known disk of its Raft ID. Records its start if that
+    /// is new.
     fn is_newest(&mut self, from: &Identity) -> bool {
         let servers = self.state.servers();
         if from.id == 0 || servers.was_removed(from.id) {
@@ -169,26 +173,29 @@ impl Replica {
         self.seen.insert(from.id, from.start);
         self.has_new_starts = true;
         if !self.is_confirmed {
-            // It was not there when this server asked.
+            // The sender has just started and may have missed our request for confirmation, so ask
+            // again.
             self.send(from.node, Body::Ask(self.last()));
         }
         true
     }
 
-    /// If this server leads, the last entry that another one has had on its disk, if it is later
-    /// than this one. A newer leader may have replaced it.
-    fn later(&self, id: u64, last: Position) -> Option<u64> {
+    /// The index that server `id` has acknowledged to this leader, if its log now ends before that,
+    /// at `last`. `None` if `last` has a newer term, because a newer leader may have truncated the
+    /// log.
+    fn lost_index(&self, id: u64, last: Position) -> Option<u64> {
         let raft = self.raft.as_ref()?;
         let is_leader = raft.raft.state == raft::StateRole::Leader;
         let is_newest = last.term <= raft.raft.term;
         let matched = raft.raft.prs().get(id).map_or(0, |p| p.matched);
-        Some(matched).filter(|n| is_leader && is_newest && *n > last.index)
+        if is_leader && is_newest && matched > last.index { Some(matched) } else { None }
     }
 
-    /// Confirms a start after it is on this server's disk.
+    /// Answers [`Body::Ask`]. The sender's start is confirmed only after this server has stored it.
     fn on_ask(&mut self, from: &Identity, last: Position) {
-        if let Some(needed) = self.later(from.id, last) {
-            // The question may be older than the entry.
+        if let Some(needed) = self.lost_index(from.id, last) {
+            // The request may have been sent before the entry arrived. Name the index, so that the
+            // sender can check.
             return self.send(from.node, Body::Outdated(from.start, needed));
         }
         self.send_after_writes(from.node, Body::Confirmed(from.start));
@@ -208,11 +215,12 @@ impl Replica {
             && message.term >= raft.raft.term
             && message.commit > raft.raft.raft_log.last_index();
         if has_forgotten {
-            // The leader knows that this server had the entry on its disk.
+            // A heartbeat commits only entries that this server has acknowledged, so the disk has
+            // lost some.
             return self.begin_anew(from.log_id);
         }
         if let Some(message) = message.to_raft() {
-            // Messages that do not fit are ignored.
+            // An error only means that `raft` has dropped the message, like a lost packet.
             let _ = raft.step(message);
             self.settle();
         }
@@ -223,14 +231,15 @@ impl Replica {
             return;
         }
         let mut image = Image::empty(self.identity.node, from.log_id, start.disk);
-        (image.identity.id, image.identity.start) = (id, start);
+        image.identity.id = id;
+        image.identity.start = start;
         self.replace(image, Why::Accepted);
     }
 
-    /// Drops the log. The others add this server again, with another number.
+    /// Discards the log. This server then joins again, and gets a new Raft ID.
     pub(super) fn begin_anew(&mut self, log_id: LogId) {
         let Start { disk, nonce, .. } = self.identity.start;
-        // Any other number will do.
+        // The new disk ID only has to differ from the old one.
         let disk = disk.rotate_left(7) ^ nonce ^ 1;
         self.replace(Image::empty(self.identity.node, log_id, disk), Why::Outdated);
     }

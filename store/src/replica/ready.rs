@@ -1,7 +1,8 @@
-//! Carries out what the library wants.
+//! Processes the `Ready` batches of the `raft` crate: writes, messages and committed entries.
 //!
-//! The order matters. A vote or a confirmation leaves only after it is on disk, while the leader's
-//! messages leave at once. Writes finish strictly in order.
+//! Raft is safe only if a server never promises what a crash could make it forget. So a vote or an
+//! acknowledgement waits in an [`InFlight`] until its write is on disk, while the leader's messages
+//! leave at once. Writes finish strictly in order, so a message also waits for all earlier writes.
 
 use quorate_core::NodeId;
 use raft::{
@@ -13,7 +14,7 @@ use super::{
     Body, Identity, Output, Packet, Replica, Why,
     convert::{HardState, LogEntry, Position, RaftMessage},
     image::{Snapshot, Write},
-    leader::for_library,
+    leader::to_conf_change,
     log::conf_state,
 };
 use crate::{
@@ -21,32 +22,33 @@ use crate::{
     state::{Command, ServerChange},
 };
 
-/// One of this number of writes contains the commit index, so that a restarted server does not
-/// begin far in the past.
+/// Every so many writes include the commit index, so that a restarted server can apply most of its
+/// log without waiting for a leader.
 const WRITES_PER_COMMIT_INDEX: u64 = 64;
 const WRITE_TIMEOUT_TICKS: u64 = 60;
 
 /// What happens when a write is on disk.
 #[derive(Debug, Default)]
 pub(super) struct InFlight {
-    /// Names the write. 0: there is none, but earlier ones must finish first.
+    /// The token of the write. 0 if nothing is written, and this only waits for earlier writes.
     token: u64,
-    /// The number by which the library knows it.
+    /// The number of the `Ready` batch to report to `raft` as persisted.
     number: Option<u64>,
-    /// The library's messages that depend on it.
+    /// Raft messages that may be sent only after the write.
     messages: Vec<Message>,
-    /// A packet that depends on it.
+    /// A packet that may be sent only after the write, with its receiver.
     packet: Option<(NodeId, Box<Packet>)>,
-    /// The index of a snapshot that it installs.
+    /// The index of the snapshot, if the write installs one.
     snapshot: Option<u64>,
-    /// A new identity that it contains.
+    /// The identity with which this server continues after the write.
     identity: Option<Identity>,
-    /// The servers that vote, if it may change them.
+    /// The voters that the disk knows after the write, if they may have changed.
     voters: Option<Vec<NodeId>>,
 }
 
 impl Replica {
-    /// Counts another start of this server. The others see it once it is on disk.
+    /// Increments this server's start number, which makes all earlier backups of its disk
+    /// recognizable as outdated. Packets carry the new number only once it is on disk.
     pub(super) fn count_start(&mut self) {
         let mut identity = self.identity;
         identity.start.number += 1;
@@ -78,20 +80,25 @@ impl Replica {
         if self.in_flight.is_empty() {
             self.written_at = self.now;
         }
-        (write.token, after.token) = (self.next_token, self.next_token);
+        debug_assert!(
+            self.in_flight.back().is_none_or(|last| last.token < self.next_token),
+            "writes are queued in the order of their tokens"
+        );
+        write.token = self.next_token;
+        after.token = self.next_token;
         self.next_token += 1;
         self.in_flight.push_back(after);
         self.outputs.push_back(Output::Write(Box::new(write)));
     }
 
-    /// Whether the disk is full or hangs. A server that hears nobody then gives up the lead, and
-    /// another one takes over.
+    /// Whether a write is overdue, because the disk is full or hangs. The server then ignores Raft
+    /// messages, so that it steps down if it leads, and another server takes over.
     pub(super) fn is_stuck(&self) -> bool {
         !self.in_flight.is_empty() && self.now >= self.written_at + WRITE_TIMEOUT_TICKS
     }
 
-    /// Whether a snapshot of the leader is not on disk yet. The library must not be asked for
-    /// anything then: it would look for entries that the snapshot has replaced.
+    /// Whether a snapshot from the leader is still being written. The `raft` crate must get no
+    /// input meanwhile, because it would look for entries that the snapshot has replaced.
     pub(super) fn is_installing(&self) -> bool {
         self.in_flight.iter().any(|f| f.snapshot.is_some())
     }
@@ -112,7 +119,8 @@ impl Replica {
             self.kept_voters = voters;
         }
         self.outputs.extend(done.packet.map(|(to, packet)| Output::Send(to, packet)));
-        let (Some(raft), Some(number)) = (&mut self.raft, done.number) else { return };
+        let Some(raft) = &mut self.raft else { return };
+        let Some(number) = done.number else { return };
         raft.on_persist_ready(number);
         if let Some(index) = done.snapshot {
             raft.advance_apply_to(index);
@@ -121,16 +129,19 @@ impl Replica {
         self.send_messages(done.messages);
     }
 
-    /// Does what the library wants, until it wants nothing more.
+    /// Processes `Ready` batches of the `raft` crate until there are none left.
     pub(super) fn proceed(&mut self) {
         self.begin_read();
         while !self.has_stopped
             && let Some(raft) = self.raft.as_mut().filter(|raft| raft.has_ready())
         {
             let mut ready = raft.ready();
-            let (mut write, mut after) = (Write::default(), InFlight::default());
-            after.number = Some(ready.number());
-            after.messages = ready.take_persisted_messages();
+            let mut write = Write::default();
+            let mut after = InFlight {
+                number: Some(ready.number()),
+                messages: ready.take_persisted_messages(),
+                ..InFlight::default()
+            };
             let mut messages = ready.take_messages();
             let reads = ready.take_read_states();
             let committed = ready.take_committed_entries();
@@ -144,7 +155,8 @@ impl Replica {
                 };
                 raft.mut_store().reset(at);
                 raft.mut_store().servers = conf_state(state.servers());
-                (write.snapshot, write.base) = (Some((at, state.clone())), Some(at));
+                write.snapshot = Some((at, state.clone()));
+                write.base = Some(at);
                 write.clears_log = true;
                 after.voters = Some(state.servers().voting_nodes());
                 self.state = state;
@@ -154,19 +166,19 @@ impl Replica {
                 raft.mut_store().append(ready.entries());
                 write.entries = ready.entries().iter().map(LogEntry::from_raft).collect();
             }
-            // A commit index alone is not worth a write: the others tell it again.
-            let now = (raft.raft.term, raft.raft.vote);
-            if ready.must_sync()
-                && (now != self.written_vote
-                    || self.next_token.is_multiple_of(WRITES_PER_COMMIT_INDEX))
-            {
-                self.written_vote = now;
+            // A new commit index alone is rarely written: after a restart, the leader repeats it.
+            let term = raft.raft.term;
+            let vote = raft.raft.vote;
+            let has_new_vote = (term, vote) != self.written_vote;
+            let is_commit_due = self.next_token.is_multiple_of(WRITES_PER_COMMIT_INDEX);
+            if ready.must_sync() && (has_new_vote || is_commit_due) {
+                self.written_vote = (term, vote);
                 let commit = raft.raft.raft_log.committed;
-                write.hard = Some(HardState { term: now.0, vote: now.1, commit });
+                write.hard = Some(HardState { term, vote, commit });
             }
             raft.advance_append_async(ready);
             self.settle();
-            self.ask_few(&mut messages);
+            self.drop_spare_heartbeats(&mut messages);
             self.send_messages(messages);
             self.write(write, after);
             self.apply(&committed);
@@ -174,14 +186,15 @@ impl Replica {
         }
     }
 
-    /// Sends messages of the library. Their order would depend on a hash table.
+    /// Sends Raft messages, sorted by receiver. The `raft` crate orders them by a hash table, which
+    /// would make simulated runs differ.
     fn send_messages(&mut self, mut messages: Vec<Message>) {
         messages.sort_by_key(|m| m.to);
         for m in messages {
             if m.get_msg_type() == MessageType::MsgSnapshot {
                 self.begin_transfer(&m);
-            } else if let (Some(node), Some(mut message)) =
-                (self.node_of(m.to), RaftMessage::from_raft(&m))
+            } else if let Some(node) = self.node_of(m.to)
+                && let Some(mut message) = RaftMessage::from_raft(&m)
             {
                 // A heartbeat's `commit` goes only as far as the follower's log, so it cannot show
                 // a follower that it lags. The library does not read `index` in a heartbeat.
@@ -198,7 +211,7 @@ impl Replica {
             if entry.get_entry_type() != EntryType::EntryNormal {
                 self.change_servers(entry);
             } else if entry.data.is_empty() {
-                // The first entry of a new leader.
+                // A new leader begins its term with an empty entry.
                 self.state.skip(entry.index);
                 self.resolve(entry, None);
             } else if let Some(command) = Command::from_bytes(&entry.data) {
@@ -206,9 +219,10 @@ impl Replica {
                     self.clock.observe(entry.index, &command);
                 }
                 let (outcome, changes) = self.state.apply(entry.index, command);
-                self.must_keep |= !changes.own.is_empty();
+                self.must_write_commit |= !changes.own.is_empty();
                 if changes.all {
-                    // The log has a whole snapshot, which would cost much time at the next start.
+                    // After a restore, the log holds a whole snapshot and is slow to replay.
+                    // Compact it at once.
                     self.snapshot_after = 0;
                 }
                 self.changes.extend(changes);
@@ -220,16 +234,17 @@ impl Replica {
                 return;
             }
         }
-        let (Some(raft), Some(last)) = (&mut self.raft, entries.last()) else { return };
+        let Some(raft) = &mut self.raft else { return };
+        let Some(last) = entries.last() else { return };
         raft.mut_store().applied = last.index;
         raft.advance_apply_to(last.index);
         self.settle();
-        self.keep_applied();
+        self.write_commit_index();
         self.take_snapshot();
     }
 
-    /// A newer version has written something that this one does not know. If it went on without
-    /// that, its state would differ from that of the others.
+    /// Stops the replica at an entry or snapshot from a newer version. If it skipped what it cannot
+    /// read, its state would diverge from that of the other servers.
     pub(super) fn stop_as_too_old(&mut self) {
         self.has_stopped = true;
         self.outputs.push_back(Output::TooOld);
@@ -240,16 +255,17 @@ impl Replica {
         let Some(change) = decode_all::<ServerChange>(&entry.context) else {
             return self.stop_as_too_old();
         };
-        let (me, next) = (self.identity.id, self.state.servers().next());
-        let cc = for_library(change, next);
+        let me = self.identity.id;
+        let next = self.state.servers().next();
+        let cc = to_conf_change(change, next);
         self.state.change_servers(entry.index, change);
         let applied = raft.apply_conf_change(&cc);
         debug_assert!(applied.is_ok(), "no leader proposes {change:?}: {applied:?}");
         raft.mut_store().servers = conf_state(self.state.servers());
         self.changes.all = true;
-        self.must_keep = true;
+        self.must_write_commit = true;
         if raft.raft.state == StateRole::Leader && self.state.servers().was_removed(me) {
-            // The library would let it go on.
+            // Step down, because the `raft` crate would let a removed leader go on leading.
             let term = raft.raft.term;
             raft.raft.become_follower(term, raft::INVALID_ID);
         }
@@ -259,13 +275,17 @@ impl Replica {
         self.settle();
     }
 
-    /// Writes that a change of the servers, or of what the cluster keeps for itself, is committed.
-    /// A restarted server must not count those that are gone, and needs the CAs before it
-    /// can speak with the others.
-    fn keep_applied(&mut self) {
-        let Some(raft) = self.raft.as_ref().filter(|_| self.must_keep) else { return };
-        self.must_keep = false;
-        let (term, vote) = (raft.raft.term, raft.raft.vote);
+    /// Writes the commit index after a change of the servers or of the internal records, so that a
+    /// restarted server applies the change without a leader. It must not count removed voters, and
+    /// it needs the CAs before it can connect to the others.
+    fn write_commit_index(&mut self) {
+        if !self.must_write_commit {
+            return;
+        }
+        let Some(raft) = &self.raft else { return };
+        self.must_write_commit = false;
+        let term = raft.raft.term;
+        let vote = raft.raft.vote;
         let hard = Some(HardState { term, vote, commit: self.state.index() });
         self.written_vote = (term, vote);
         let voters = Some(self.state.servers().voting_nodes());
@@ -290,21 +310,26 @@ impl Replica {
         };
         log.compact(self.settings.kept_bytes);
         log.new_bytes = log.bytes;
-        // With a large state, a snapshot costs more than the entries.
+        // Let the log grow to the size of the state first, or snapshots would cost more than the
+        // entries that they replace.
         self.snapshot_after = self.settings.snapshot_after_bytes.max(self.state.size());
         let at = Position { term, index };
         let snapshot = Snapshot { at, state: self.state.clone(), base: log.base };
         self.outputs.push_back(Output::Snapshot(Box::new(snapshot)));
     }
 
-    /// After the loss of a majority, continues alone with everything in this server's log. What
-    /// other servers had acknowledged without this one is lost. `newest`: the highest term that a
-    /// server has named, because nobody may take a lost one for the leader any more.
+    /// Recovers from a loss of quorum: this server continues as the only voter, with everything in
+    /// its log. Writes that only other servers had are lost.
+    ///
+    /// `newest` is the highest term that any server has announced. The new term exceeds it, so that
+    /// agents no longer take a lost server for the leader.
     pub fn recover(&mut self, nonce: u64, newest: u64) {
         let Some(raft) = &self.raft else { return };
-        let (mut state, last) = (self.state.clone(), self.last());
+        let mut state = self.state.clone();
+        let last = self.last();
         let term = raft.raft.term.max(newest) + 1;
-        // The list of servers begins anew, and the first entry of a leader is empty.
+        // Skip configuration changes, because the servers are reset below, and the empty entries of
+        // new leaders.
         let entries = raft.store().after(state.index());
         let commands = entries.filter(|e| e.context.is_empty() && !e.data.is_empty());
         let commands: Option<Vec<_>> =

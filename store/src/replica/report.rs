@@ -5,10 +5,10 @@ use raft::StateRole;
 
 use super::{Position, Presence, Replica, autopilot::MAX_TRAILING_ENTRIES};
 
-/// Ticks after the start until a server can know how far the others are.
+/// Ticks that a follower needs after its start to learn how far it lags. It is not ready before.
 const STARTUP_TICKS: u64 = 40;
 
-/// A server's part in the log.
+/// A server's role in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// It follows a leader, or waits for one.
@@ -19,26 +19,26 @@ pub enum Role {
     Leader,
 }
 
-/// How far a server's log is. All indexes are those of entries.
+/// How far a server's Raft log is written, committed and applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// The last entry that this server has applied.
     pub applied: u64,
     /// The last entry that a majority has.
     pub committed: u64,
-    /// The last entry that is still in a snapshot only.
+    /// The last entry that was compacted out of the log in memory.
     pub snapshot: Position,
     /// The last entry of the log.
     pub last: Position,
-    /// The number of the latest election.
+    /// The current Raft term.
     pub term: u64,
-    /// Number of ticks since this server has heard from its leader, which may be itself. `None`: it
-    /// knows none.
+    /// Ticks since this server has heard from the leader: 0 on the leader, `None` if no leader is
+    /// known.
     pub silence: Option<u64>,
 }
 
 impl Replica {
-    /// How far this server's log is. `None` if it has no number yet.
+    /// How far this server's log is. `None` if the server has no Raft ID yet.
     pub fn progress(&self) -> Option<Progress> {
         let raft = &self.raft.as_ref()?.raft;
         let index = raft.raft_log.first_index().saturating_sub(1);
@@ -53,8 +53,8 @@ impl Replica {
         })
     }
 
-    /// Whether another server knows that everything from before this term is committed. If it does
-    /// not, this leader tells it again.
+    /// Whether `node` knows that all entries of earlier terms are committed. If not, this leader
+    /// sends a heartbeat to tell it.
     pub fn has_informed(&mut self, node: NodeId) -> bool {
         let Some(raft) = self.raft.as_mut() else { return false };
         let servers = self.state.servers().iter();
@@ -69,7 +69,7 @@ impl Replica {
         is_informed
     }
 
-    /// What this server does. `None` if it has no number yet.
+    /// This server's role in Raft. `None` if the server has no Raft ID yet.
     pub fn role(&self) -> Option<Role> {
         Some(match self.raft.as_ref()?.raft.state {
             StateRole::Leader => Role::Leader,
@@ -83,8 +83,8 @@ impl Replica {
         self.committed().max(self.known_commit).saturating_sub(self.state.index())
     }
 
-    /// Whether this server votes, knows a leader, and misses only what is being written now. Then
-    /// another server may stop.
+    /// Whether this server votes, knows a leader, and has caught up. A rolling restart may then go
+    /// on with the next server.
     pub fn is_ready(&self) -> bool {
         let votes = self.state.servers().get(self.identity.id).is_some_and(|s| s.is_voter);
         let is_settled = self.is_serving() || (self.is_confirmed && self.now >= STARTUP_TICKS);
@@ -94,7 +94,10 @@ impl Replica {
     /// If this server leads: whether all servers are alive and keep up, and how many voters may
     /// fail before nothing can be written any more.
     pub fn fitness(&self) -> Option<(bool, usize)> {
-        let raft = &self.raft.as_ref().filter(|_| self.is_serving())?.raft;
+        if !self.is_serving() {
+            return None;
+        }
+        let raft = &self.raft.as_ref()?.raft;
         let is_fit = |id: u64, node| {
             let is_alive = self.presence.get(node) == Some(&Presence::Alive);
             let keeps_up = |p: &raft::Progress| {
@@ -121,7 +124,10 @@ impl Replica {
             return self.progress()?.silence;
         }
         let mut silences = self.silences();
-        silences.extend(self.is_serving().then_some(0));
+        if self.is_serving() {
+            // The leader itself is part of the quorum.
+            silences.push(0);
+        }
         silences.sort_unstable();
         silences.get(self.state.servers().voters().count() / 2).copied()
     }

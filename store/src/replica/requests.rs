@@ -15,12 +15,13 @@ use crate::state::{Command, Outcome, SessionId};
 /// Ticks after which a leader asks again whether it still leads.
 const READ_RETRY_TICKS: u64 = 6;
 
-/// Ticks during which all servers are asked, after one of them did not answer.
+/// Ticks for which the leader confirms reads with all followers, and not just a quorum, after a
+/// round of heartbeats has timed out.
 const BROADCAST_TICKS: u64 = 100;
-/// Ticks without a leader after which waiting writes are answered.
+/// Ticks without a leader after which pending writes are answered with [`Reply::Unknown`].
 const LEADERLESS_TICKS: u64 = 40;
 
-/// Names a request to the driver.
+/// Identifies a request, so that the driver can match the [`Reply`] to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
@@ -29,11 +30,11 @@ impl Ticket {
     pub const NONE: Self = Self(0);
 }
 
-/// A server's answer to a heartbeat. If it passes a read on to the leader, it gives this along, so
-/// that the leader need not ask it.
+/// A follower's confirmation of its current term. The follower attaches it to a read that it
+/// forwards, which can save the leader a round of heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ack {
-    /// The server's number in the log.
+    /// The follower's Raft ID.
     pub id: u64,
     /// The term that it is in.
     pub term: u64,
@@ -68,7 +69,7 @@ pub enum Refusal {
 /// The writes of clients that are in the log, but not applied yet.
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
-    /// The term and the request, by index.
+    /// The term in which each write was proposed, and its ticket, by log index.
     waiting: BTreeMap<u64, (u64, Ticket)>,
     /// Ticks without a leader.
     leaderless: u64,
@@ -77,7 +78,8 @@ pub(super) struct Proposals {
 /// A read, and the session that it renews.
 type Read = (Ticket, Option<SessionId>);
 
-/// A question to the others: does this server still lead?
+/// A round of heartbeats that confirms this server's leadership for a batch of reads (Raft's
+/// ReadIndex).
 #[derive(Debug)]
 struct Round {
     number: u64,
@@ -85,18 +87,23 @@ struct Round {
     reads: Vec<Read>,
 }
 
-/// Reads that wait until the others have confirmed that this server still leads.
+/// The linearizable reads in progress.
+///
+/// A deposed leader may not know yet that it was replaced. So a read is answered only after a
+/// quorum has confirmed the leadership since the read arrived, and after the state has reached the
+/// commit index of that moment. A read therefore never joins a round that has already begun.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
-    /// Those that wait for the next round.
+    /// Reads that wait for the next round of heartbeats.
     waiting: Vec<Read>,
     round: Option<Round>,
     rounds: u64,
-    /// Whether a new round is about to be sent.
+    /// Whether the next heartbeats begin a round, and should go only to a quorum. See
+    /// `drop_spare_heartbeats`.
     is_new: bool,
     /// Until this tick, all servers are asked, because one of them did not answer.
     asks_all_until: u64,
-    /// Confirmed reads that wait until an entry is applied.
+    /// Confirmed reads, each with the index that must be applied before it is answered.
     confirmed: Vec<(u64, Read)>,
 }
 
@@ -109,12 +116,14 @@ impl Replica {
 
     /// Writes a command to the log. Only the leader does it.
     pub fn propose(&mut self, ticket: Ticket, command: &Command) {
-        let is_leader = self.is_leader() && !self.has_stopped;
+        if !self.is_leader() || self.has_stopped {
+            return self.reply(ticket, Reply::Refused(Refusal::NotLeader));
+        }
         let outdated = self.outdated_for(command);
-        if is_leader && !outdated.is_empty() {
+        if !outdated.is_empty() {
             return self.reply(ticket, Reply::Outdated(outdated));
         }
-        let Some(raft) = self.raft.as_mut().filter(|_| is_leader) else {
+        let Some(raft) = &mut self.raft else {
             return self.reply(ticket, Reply::Refused(Refusal::NotLeader));
         };
         if raft.propose(Vec::new(), command.to_bytes()).is_err() {
@@ -122,24 +131,28 @@ impl Replica {
             let why = if hands_over { Refusal::NotLeader } else { Refusal::Busy };
             return self.reply(ticket, Reply::Refused(why));
         }
-        let at = (raft.raft.raft_log.last_index(), raft.raft.term);
-        // Another leader has removed earlier entries from here on.
-        for (_, ticket) in self.proposals.waiting.split_off(&at.0).into_values() {
+        let index = raft.raft.raft_log.last_index();
+        let term = raft.raft.term;
+        // Proposals that still wait at this index or later were truncated by another leader.
+        for (_, ticket) in self.proposals.waiting.split_off(&index).into_values() {
             self.reply(ticket, Reply::Refused(Refusal::NotLeader));
         }
-        self.proposals.waiting.insert(at.0, (at.1, ticket));
+        self.proposals.waiting.insert(index, (term, ticket));
         self.settle();
     }
 
-    /// What this server can confirm to the leader. `None`: it does not take part.
+    /// The [`Ack`] to attach to a forwarded read. `None` if this server does not take part in Raft.
     pub fn ack(&self) -> Option<Ack> {
-        let raft = self.raft.as_ref().filter(|_| self.is_confirmed && !self.has_stopped)?;
+        if !self.is_confirmed || self.has_stopped {
+            return None;
+        }
+        let raft = self.raft.as_ref()?;
         Some(Ack { id: self.identity.id, term: raft.raft.term })
     }
 
-    /// Waits until the state contains everything that was acknowledged before. Only the leader does
-    /// it. Then the driver reads from [`Replica::state`]. `ack` comes from the server that got the
-    /// request, after it got it.
+    /// Begins a linearizable read on the leader. The reply comes once [`Replica::state`] has every
+    /// write that was acknowledged before this call. `ack` is from the follower that has forwarded
+    /// the read, and must have been taken after the read arrived there.
     pub fn confirm_read(&mut self, ticket: Ticket, ack: Option<Ack>) {
         if ack.is_some_and(|ack| self.is_majority_with(ack)) {
             self.reads.confirmed.push((self.committed(), (ticket, None)));
@@ -149,8 +162,7 @@ impl Replica {
         }
     }
 
-    /// Waits until the state has everything that is in the log of this server now. Only the leader
-    /// does it.
+    /// Replies once every entry that is now in this leader's log is applied. A follower refuses.
     pub fn finish_earlier(&mut self, ticket: Ticket) {
         if !self.is_leader() || self.has_stopped {
             return self.reply(ticket, Reply::Refused(Refusal::NotLeader));
@@ -167,7 +179,7 @@ impl Replica {
         counts && servers.voters().count() < 4 && self.is_serving()
     }
 
-    /// Renews a session: its time begins again, if this server still leads.
+    /// Restarts the TTL of a session, once a quorum has confirmed that this server still leads.
     pub fn renew(&mut self, ticket: Ticket, session: SessionId) {
         self.read(ticket, Some(session));
     }
@@ -190,6 +202,10 @@ impl Replica {
     }
 
     fn begin_round(&mut self, reads: Vec<Read>) {
+        debug_assert!(
+            self.reads.round.is_none(),
+            "a second round would drop the reads of the first"
+        );
         self.reads.rounds += 1;
         let number = self.reads.rounds;
         self.reads.round = Some(Round { number, began: self.now, reads });
@@ -200,8 +216,8 @@ impl Replica {
         self.settle();
     }
 
-    /// If no leader is elected for a while, or if the disk of this server is full, nobody here
-    /// knows what becomes of the writes that wait.
+    /// Answers pending writes with [`Reply::Unknown`] if there has been no leader, or the disk has
+    /// been stuck, for too long. This server cannot learn their outcome then.
     pub(super) fn tick_proposals(&mut self) {
         let has_leader = self.leader().is_some() && !self.is_stuck();
         if self.proposals.waiting.is_empty() || has_leader {
@@ -226,9 +242,9 @@ impl Replica {
         }
     }
 
-    /// A majority is enough to confirm the lead. Removes the questions to the others, unless one of
-    /// the last ones had no answer.
-    pub(super) fn ask_few(&mut self, messages: &mut Vec<Message>) {
+    /// Drops the heartbeats of a new read round except those to a quorum, which is enough to
+    /// confirm the leadership. After a round has timed out, all heartbeats are sent for a while.
+    pub(super) fn drop_spare_heartbeats(&mut self, messages: &mut Vec<Message>) {
         if !std::mem::take(&mut self.reads.is_new) {
             return;
         }
@@ -245,7 +261,8 @@ impl Replica {
         });
     }
 
-    /// The others have confirmed that this server leads. The reads need the entries up to an index.
+    /// Marks the reads of the rounds in `states` as confirmed, and answers all confirmed reads
+    /// whose index is applied.
     pub(super) fn finish_reads(&mut self, states: Vec<ReadState>) {
         for state in states {
             let is_it = |round: &mut Round| state.request_ctx == round.number.to_le_bytes();
@@ -269,17 +286,17 @@ impl Replica {
         {
             let (index, (term, ticket)) = first.remove_entry();
             let reply = match &outcome {
-                // A snapshot has skipped it.
+                // A snapshot has replaced the proposal's entry, so its outcome is unknown.
                 _ if index < entry.index => Reply::Unknown,
                 Some(outcome) if term == entry.term => Reply::Applied(index, outcome.clone()),
-                // Another leader has written something else here.
+                // Another leader has overwritten the proposal's entry.
                 _ => Reply::Refused(Refusal::NotLeader),
             };
             self.reply(ticket, reply);
         }
     }
 
-    /// This server leads no longer: it cannot answer reads.
+    /// Refuses all pending reads, because this server no longer leads.
     pub(super) fn refuse_reads(&mut self) {
         let Reads { waiting, round, confirmed, .. } = &mut self.reads;
         let mut reads = std::mem::take(waiting);

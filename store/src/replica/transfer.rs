@@ -30,7 +30,7 @@ pub(super) struct Transfer {
     message: RaftMessage,
     at: Position,
     data: Bytes,
-    /// The time of its deadlines, minus the monotonic time.
+    /// The offset of the expiry clock that fits the key deadlines in this snapshot.
     clock_offset: Option<u64>,
     /// Number of bytes that the follower has.
     received: usize,
@@ -38,6 +38,21 @@ pub(super) struct Transfer {
     answered: u64,
     /// When a part was last sent.
     sent: u64,
+}
+
+/// The snapshot from which a follower catches up.
+#[derive(Debug)]
+pub(super) struct SentSnapshot {
+    index: u64,
+    bytes: usize,
+}
+
+/// A received part of a snapshot. [`Body::Part`] describes the fields.
+pub(super) struct SnapshotPart {
+    pub(super) at: Position,
+    pub(super) total: u64,
+    pub(super) offset: u64,
+    pub(super) part: Bytes,
 }
 
 /// A snapshot on its way to this server.
@@ -48,25 +63,35 @@ pub(super) struct Incoming {
     parts: Vec<Bytes>,
     /// Size of the parts.
     bytes: u64,
-    /// Whether all parts were there. The data is no longer needed then.
+    /// Whether the whole snapshot has arrived. `parts` is then empty, and a repeated part is only
+    /// acknowledged.
     is_complete: bool,
 }
 
 impl Replica {
     /// Begins to send the current state.
     pub(super) fn begin_transfer(&mut self, m: &Message) {
-        let (Some(message), Some(raft)) = (RaftMessage::from_raft(m), &self.raft) else { return };
-        // The state may have changed since the library made the message.
+        let Some(message) = RaftMessage::from_raft(m) else { return };
+        let Some(raft) = &self.raft else { return };
+        // Do not use the index in the message: more entries may have been applied since it was
+        // made.
         let index = self.state.index();
         let Ok(term) = raft::Storage::term(raft.store(), index) else { return };
         let at = Position { term, index };
-        // Several followers may need the same one.
+        // Share the encoded state if another follower is receiving the same snapshot.
         let same = self.transfers.values().find(|t| t.at == at).map(|t| t.data.clone());
         let data = same.unwrap_or_else(|| self.state.to_bytes().into());
-        self.catching_up.insert(m.to, (index, data.len()));
-        let (answered, sent) = (self.now, self.now);
+        self.catching_up.insert(m.to, SentSnapshot { index, bytes: data.len() });
         let clock_offset = self.clock.offset_at(index);
-        let transfer = Transfer { message, at, data, clock_offset, received: 0, answered, sent };
+        let transfer = Transfer {
+            message,
+            at,
+            data,
+            clock_offset,
+            received: 0,
+            answered: self.now,
+            sent: self.now,
+        };
         self.transfers.insert(m.to, transfer);
         self.send_part(m.to);
     }
@@ -75,8 +100,9 @@ impl Replica {
     /// by the size of that snapshot. Beyond that, a new snapshot is cheaper.
     pub(super) fn keeps_log(&mut self) -> bool {
         let Some(raft) = &self.raft else { return false };
-        let (log, servers) = (raft.store(), self.state.servers());
-        self.catching_up.retain(|id, (index, bytes)| {
+        let log = raft.store();
+        let servers = self.state.servers();
+        self.catching_up.retain(|id, SentSnapshot { index, bytes }| {
             let presence = servers.get(*id).and_then(|s| self.presence.get(&s.node));
             let is_behind =
                 |matched| matched < *index || matched + MAX_TRAILING_ENTRIES < log.applied;
@@ -88,14 +114,16 @@ impl Replica {
     }
 
     fn send_part(&mut self, to: u64) {
-        let (now, node, size) = (self.now, self.node_of(to), self.settings.part_bytes);
-        let (Some(t), Some(node)) = (self.transfers.get_mut(&to), node) else { return };
-        t.sent = now;
+        let Some(node) = self.node_of(to) else { return };
+        let Some(t) = self.transfers.get_mut(&to) else { return };
+        debug_assert!(t.received <= t.data.len(), "acknowledgements are clamped to the size");
+        t.sent = self.now;
         if let Some(offset) = t.clock_offset {
-            // The library has no use for this field in a snapshot, so version 0.4 ignores it.
+            // Send the time of the expiry clock in `context`. The `raft` crate does not read this
+            // field of a snapshot message, so version 0.4 ignores it.
             t.message.context = Bytes::copy_from_slice(&self.clock.now_by(offset).to_le_bytes());
         }
-        let end = (t.received + size).min(t.data.len());
+        let end = (t.received + self.settings.part_bytes).min(t.data.len());
         let body = Body::Part {
             message: Box::new(t.message.clone()),
             at: t.at,
@@ -122,7 +150,7 @@ impl Replica {
     fn end_transfer(&mut self, to: u64, status: SnapshotStatus) {
         self.transfers.remove(&to);
         if let Some(raft) = &mut self.raft {
-            // Without the report, the follower would get nothing any more.
+            // `raft` pauses replication to the follower until it gets this report.
             raft.report_snapshot(to, status);
             self.settle();
         }
@@ -133,12 +161,13 @@ impl Replica {
         let Some(t) = self.transfers.get_mut(&from).filter(|t| t.at == at) else { return };
         let received = usize::try_from(bytes).unwrap_or(usize::MAX).min(t.data.len());
         if received <= t.received && received < t.data.len() {
-            // The follower has started over, or this answer is late. Leave the part to the next
-            // repeat: after a late answer, sending it now would double all further parts.
+            // The follower has started over, or this acknowledgement is late. Wait for the resend
+            // timer: answering a late acknowledgement would send every further part twice.
             t.received = received;
             return;
         }
-        (t.received, t.answered) = (received, now);
+        t.received = received;
+        t.answered = now;
         if received == t.data.len() {
             self.end_transfer(from, SnapshotStatus::Finish);
         } else {
@@ -146,15 +175,10 @@ impl Replica {
         }
     }
 
-    /// Adds a part to the snapshot. The last one passes it to the library.
-    pub(super) fn on_part(
-        &mut self,
-        from: &Identity,
-        message: RaftMessage,
-        at: Position,
-        (total, offset): (u64, u64),
-        part: Bytes,
-    ) {
+    /// Collects and acknowledges a part of a snapshot. After the last part, the snapshot is
+    /// installed.
+    pub(super) fn on_part(&mut self, from: &Identity, message: &RaftMessage, part: SnapshotPart) {
+        let SnapshotPart { at, total, offset, part } = part;
         if self.is_installing() {
             return;
         }
@@ -162,8 +186,13 @@ impl Replica {
         let is_same = |i: &Incoming| i.from == from.id && i.at == at;
         let goes_on = |i: &Incoming| is_same(i) && !(i.is_complete && offset == 0);
         if !self.incoming.as_ref().is_some_and(goes_on) {
-            let (from, parts) = (from.id, Vec::new());
-            self.incoming = Some(Incoming { from, at, parts, bytes: 0, is_complete: false });
+            self.incoming = Some(Incoming {
+                from: from.id,
+                at,
+                parts: Vec::new(),
+                bytes: 0,
+                is_complete: false,
+            });
         }
         let Some(incoming) = &mut self.incoming else { return };
         if !incoming.is_complete && incoming.bytes == offset {
@@ -177,19 +206,22 @@ impl Replica {
             let Some(state) = State::from_parts(parts.into_iter()) else {
                 return self.stop_as_too_old();
             };
-            self.install(&message, at, state);
+            self.install(message, at, state);
         }
         self.send(from.node, Body::Received { at, bytes });
     }
 
     fn install(&mut self, message: &RaftMessage, at: Position, state: State) {
-        let (Some(raft), Some(mut m)) = (&mut self.raft, message.to_raft()) else { return };
+        let Some(raft) = &mut self.raft else { return };
+        let Some(mut m) = message.to_raft() else { return };
         let mut snapshot = Snapshot::default();
         let meta = snapshot.mut_metadata();
-        (meta.index, meta.term) = (at.index, at.term);
+        meta.index = at.index;
+        meta.term = at.term;
         meta.set_conf_state(conf_state(state.servers()));
         m.set_snapshot(snapshot);
-        // It ignores snapshots that are too old.
+        // `raft` ignores a snapshot that is too old, so check below whether it has accepted this
+        // one.
         let _ = raft.step(m);
         let accepted = raft.snap().map(raft::eraftpb::Snapshot::get_metadata);
         if accepted.is_some_and(|meta| (meta.index, meta.term) == (at.index, at.term)) {

@@ -1,12 +1,13 @@
-//! Who may do what on this server. It trusts no agent's word.
+//! A server's ACL checks, and the leader's upkeep of ACL records. The server checks the token of a
+//! request itself, even if the forwarding agent has done so.
 
 use std::{cell::Cell, sync::Arc};
 
 use siphasher::sip::SipHasher13;
 
 use super::{
-    Call, Event, LEADERLESS_TICKS, Part, Quotas, Request, Response, Server, UNKNOWN_VOTER_TICKS,
-    acl_changes::AclChangeLog, answer_size::excess,
+    Call, Event, LEADERLESS_TICKS, Lifecycle, Quotas, Request, Response, Server,
+    UNKNOWN_VOTER_TICKS, acl_changes::AclChangeLog, answer_size::excess,
 };
 use crate::{
     access::{
@@ -31,11 +32,11 @@ use crate::{
     },
 };
 
-/// Ticks between two looks at what access control needs.
+/// Ticks between two runs of `Server::review_access`.
 const ACL_REVIEW_TICKS: u64 = 10;
 /// Number of expired tokens, and of ended queries, that are removed at once.
 const MAX_REMOVED_RECORDS: usize = 1000;
-/// Number of tokens of hosts that one entry of the log remembers.
+/// Maximum number of operations in one log entry of `Server::remember_hosts`.
 const MAX_REMEMBERED_TOKENS: usize = 1000;
 
 /// What the configuration of a server says about access control, and about other things that the
@@ -46,13 +47,14 @@ pub struct Control {
     pub datacenter: String,
     /// The datacenter that keeps the tokens. `None`: this one.
     pub primary: Option<String>,
-    /// `None`: this server follows the others.
+    /// The ACL settings in this server's configuration. `None`: it has none, and follows the other
+    /// servers.
     pub switch: Option<Switch>,
     /// The secret of a token that may do everything. It is created once.
     pub management: Option<String>,
-    /// Remembers what clients do without a rule.
+    /// Collects the accesses that only the default policy allows, for `acl suggest`.
     pub seen: Arc<Seen>,
-    /// How servers replace each other, until an operator says something else.
+    /// The initial Autopilot configuration. It applies until an operator stores another one.
     pub autopilot: Autopilot,
     /// The shortest time to live of a session, in milliseconds.
     pub shortest_ttl_ms: u64,
@@ -64,7 +66,7 @@ pub struct Control {
     pub cluster_id: Option<String>,
 }
 
-// Without the secret.
+// `Debug` omits the secret of the management token.
 shows!(Control { switch });
 
 fn refuse(denied: Denied) -> Response {
@@ -81,10 +83,11 @@ impl<C> Server<C> {
 
     /// The same as [`Server::set_clocks`] for a host whose clock never steps.
     pub const fn set_time(&mut self, now: u64) {
-        (self.clock, self.monotonic) = (now, now);
+        self.clock = now;
+        self.monotonic = now;
     }
 
-    /// An operator has written this index to a file, so that the first token can be created again.
+    /// Sets the reset index that an operator has written to a file, to allow another ACL bootstrap.
     pub const fn set_reset(&mut self, index: Option<u64>) {
         self.reset = index;
     }
@@ -96,9 +99,10 @@ impl<C> Server<C> {
         self.ledger.acls.set_seen(Arc::clone(&self.control.seen));
     }
 
-    /// Takes over what has changed in the state.
+    /// Updates the ACLs from the replica's latest changes, and keeps the changes for waking
+    /// blocking queries.
     pub(super) fn learn(&mut self) {
-        let Part::Running(replica) = &mut self.part else { return };
+        let Lifecycle::Running(replica) = &mut self.lifecycle else { return };
         let changes = replica.take_changes();
         match self.ledger.is_replaced(replica.state(), &changes) {
             true => self.read_ledger(),
@@ -112,7 +116,8 @@ impl<C> Server<C> {
         who.ok_or_else(|| Response::Denied(UNKNOWN_TOKEN.into()))
     }
 
-    /// Whether access control is on, here or as another server says, or is about to begin.
+    /// Whether ACLs are enabled in this server's state or according to another server, or are about
+    /// to be enabled.
     pub(super) fn is_controlled(&self) -> bool {
         let says_another = || self.members.leads.values().any(|lead| lead.is_controlled);
         self.ledger.acls.is_on() || self.is_turning_on() || says_another()
@@ -127,7 +132,8 @@ impl<C> Server<C> {
         }
     }
 
-    /// Who sends a request, if they may do that. Queries have [`Server::permit_query`].
+    /// Checks the ACLs for a request, and returns the caller's permissions. For queries, see
+    /// [`Server::permit_query`].
     pub(super) fn permit(&self, call: &Call) -> Result<Who, Response> {
         let who = self.who(&call.caller)?;
         if matches!(call.request, Request::Write(Command::Keys(_) | Command::CreateSession(_))) {
@@ -151,13 +157,15 @@ impl<C> Server<C> {
             }
             Request::Renew(id) => may_change_session(&who, state, *id),
             Request::Write(Command::Restore { .. }) => who.check_whole(Whole::Acl, Access::Write),
-            // Agents do these for themselves, and each of them is trusted with that.
+            // Agents send the other requests on their own behalf, and every agent is trusted to do
+            // so.
             _ => Ok(()),
         };
         allowed.map(|()| who).map_err(refuse)
     }
 
-    /// Who sends a query, if they may do that. The answers to some are filtered afterwards.
+    /// Checks the ACLs for a query, and returns the caller's permissions. Listings are filtered
+    /// later, by [`Server::visible`].
     pub(super) fn permit_query(&self, caller: &Caller, query: &Query) -> Result<Who, Response> {
         let who = self.who(caller)?;
         if !matches!(query, Query::Own(_) | Query::Access(_) | Query::Servers) {
@@ -182,7 +190,8 @@ impl<C> Server<C> {
         allowed.map(|()| who).map_err(refuse)
     }
 
-    /// The answer to a query, without what somebody may not see. `index`: that of the last change.
+    /// Answers a query, without the items that `who` may not read. `index` becomes the response's
+    /// index.
     pub(super) fn visible(&self, who: &Who, state: &State, query: &Query, index: u64) -> Response {
         let has_hidden = Cell::new(false);
         let sees = |kind, name: &str| {
@@ -214,7 +223,8 @@ impl<C> Server<C> {
         if has_hidden.get() { Response::Filtered(Box::new(answer)) } else { answer }
     }
 
-    /// Writes what access control needs: the switch, what always exists, and the end of tokens.
+    /// The leader's periodic upkeep of internal records: writes the ACL settings, built-in records
+    /// and initial config entries, deletes expired tokens, and repairs revocations.
     pub(super) fn review_access(&mut self) {
         let is_serving = self.replica().is_some_and(Replica::is_serving);
         if !is_serving || !self.ticks.is_multiple_of(ACL_REVIEW_TICKS) {
@@ -222,7 +232,7 @@ impl<C> Server<C> {
         }
         self.learn();
         self.remove_revoked_servers();
-        let mut ops = self.missing();
+        let mut ops = self.upkeep();
         ops.extend(self.first_entries());
         ops.extend(self.keep_revoked());
         if ops.is_empty() {
@@ -233,7 +243,7 @@ impl<C> Server<C> {
         let Some(replica) = self.running() else { return };
         let outdated = replica.outdated_for(&command);
         if outdated.is_empty() {
-            // If this is lost, the next look repeats it.
+            // No reply is needed: if the entry is lost, the next review proposes it again.
             replica.propose(Ticket::NONE, &command);
         } else if ticks % UNKNOWN_VOTER_TICKS == LEADERLESS_TICKS
             && self.wanted().is_some_and(|s| s.is_on)
@@ -242,16 +252,18 @@ impl<C> Server<C> {
         }
     }
 
-    /// Writes what has to outlast the records of hosts, if this server leads.
+    /// Called before a snapshot restore, which replaces the records of enrolled hosts. If this
+    /// server leads, it saves what must still be known about these hosts afterwards.
     pub(super) fn remember_hosts(&mut self) {
         self.learn();
-        let leader = self.replica().filter(|replica| replica.is_serving());
-        let ops = leader.map(|r| manage::remember_hosts(r.state(), &self.ledger.acls));
-        let (Some(ops), Some(replica)) = (ops, self.running()) else { return };
+        let Some(leader) = self.replica().filter(|replica| replica.is_serving()) else { return };
+        let ops = manage::remember_hosts(leader.state(), &self.ledger.acls);
+        let Some(replica) = self.running() else { return };
         ops.chunks(MAX_REMEMBERED_TOKENS).for_each(|some| replica.write_own(some.to_vec()));
     }
 
-    /// The vote of a pruned server goes with its record, also if the command was interrupted.
+    /// Removes a server from Raft if its enrollment is revoked and gossip has pruned it. This
+    /// completes a removal whose command was interrupted.
     fn remove_revoked_servers(&mut self) {
         let Some(state) = self.state() else { return };
         let is_pruned = |node| {
@@ -259,18 +271,23 @@ impl<C> Server<C> {
                 && manage::is_removed_server(state, &self.ledger.acls, node)
         };
         let pruned = state.servers().iter().find(|(_, server)| is_pruned(server.node));
-        if let Some((id, replica)) = pruned.map(|(id, _)| id).zip(self.running()) {
+        let Some((id, _)) = pruned else { return };
+        if let Some(replica) = self.running() {
             replica.remove_server(id);
         }
     }
 
-    /// What the revocations need, unless nothing has changed since they have needed nothing.
+    /// The operations that keep revoked host tokens revoked after a restore, and drop records above
+    /// their limit. The search is skipped if the ACLs have not changed since it last found nothing.
     fn keep_revoked(&mut self) -> Vec<Op> {
         let ledger = &self.ledger;
-        let replica = self.replica().filter(|_| ledger.revocations_checked != ledger.index);
-        let repairs = [manage::keep_revoked, manage::forget_excess];
-        let each = |state| repairs.into_iter().flat_map(move |repair| repair(state, &ledger.acls));
-        let ops = Vec::from_iter(replica.map(Replica::state).into_iter().flat_map(each));
+        let mut ops = Vec::new();
+        if ledger.revocations_checked != ledger.index
+            && let Some(state) = self.state()
+        {
+            ops.extend(manage::keep_revoked(state, &ledger.acls));
+            ops.extend(manage::forget_excess(state, &ledger.acls));
+        }
         if ops.is_empty() {
             self.ledger.revocations_checked = self.ledger.index;
         }
@@ -285,8 +302,9 @@ impl<C> Server<C> {
         SessionId::from_random((part(0) << 64 | part(1)).to_le_bytes()).to_string()
     }
 
-    /// What the configurations of the servers say. The strictest one counts, whoever leads. So
-    /// access control is on as soon as the first server has it, and off when none has it any more.
+    /// The strictest ACL settings in the configuration of any server, so that they do not depend on
+    /// which server leads. ACLs are enabled as soon as one server enables them, and disabled when
+    /// none does.
     fn wanted(&self) -> Option<Switch> {
         let has_left = |id| self.members.all.get(id).is_none_or(|m| m.presence == Presence::Left);
         let others = self.members.leads.iter().filter(|(id, _)| !has_left(*id));
@@ -294,16 +312,19 @@ impl<C> Server<C> {
         all.max_by_key(|switch| (switch.is_on, switch.denies, switch.lists_need_rule))
     }
 
-    /// Whether access control is about to begin. Nobody may be told that there is none.
+    /// Whether the configuration enables ACLs, but the log does not yet. Clients must not be told
+    /// that ACLs are disabled during this time.
     pub(super) fn is_turning_on(&self) -> bool {
         !self.ledger.acls.is_on() && self.control.switch.is_some_and(|switch| switch.is_on)
     }
 
-    /// What writes the config entries of the configuration. Once all are there, operators decide
-    /// until this server restarts.
+    /// The operations that create the missing config entries from this server's configuration. Once
+    /// all exist, the list is cleared, so an entry that an operator deletes stays deleted until
+    /// this server restarts.
     fn first_entries(&mut self) -> Vec<Op> {
         let Some(state) = self.state() else { return Vec::new() };
-        let (who, caller) = (Who::unrestricted(), Caller::Anybody);
+        let who = Who::unrestricted();
+        let caller = Caller::Anybody;
         let cx = self.plan_context(state, &who, &caller);
         let random = |n: u64| {
             let hasher = SipHasher13::new_with_keys(self.settings.seed, n);
@@ -325,8 +346,12 @@ impl<C> Server<C> {
         ops
     }
 
-    fn missing(&self) -> Vec<Op> {
-        let (acls, control, wanted) = (&self.ledger.acls, &self.control, self.wanted());
+    /// The operations that store the configured ACL and Autopilot settings, create the built-in
+    /// policy and tokens, and delete expired tokens and the prepared queries of ended sessions.
+    fn upkeep(&self) -> Vec<Op> {
+        let acls = &self.ledger.acls;
+        let control = &self.control;
+        let wanted = self.wanted();
         let mut ops = Vec::new();
         if let Some(switch) = wanted.filter(|wanted| *wanted != acls.switch()) {
             let random = SipHasher13::new_with_keys(self.settings.seed, 1).hash(SWITCH.as_bytes());
@@ -359,21 +384,27 @@ impl<C> Server<C> {
             let anonymous = token(ANONYMOUS, "anonymous", "Anonymous Token");
             ops.push(put(key("token", ANONYMOUS), &anonymous, None));
         }
-        // In a copy, a new token would be one too many.
-        let first_use = |secret| Some((secret, initial::record_use(self.state()?, secret)?));
-        let unused = control.management.as_deref().and_then(first_use);
-        if let Some((_, used)) = unused.as_ref().filter(|(s, _)| acls.accessor(s).is_some()) {
-            ops.push(used.clone());
-        } else if let Some((secret, used)) = unused.filter(|_| control.primary.is_none()) {
-            ops.push(used);
-            let accessor = self.own_accessor();
-            let (kind, grants) = (OLD_MANAGEMENT.into(), Grants::only(MANAGEMENT));
-            let management =
-                Token { kind, grants, ..token(&accessor, secret, initial::DESCRIPTION) };
-            ops.push(put(key("token", &accessor), &management, None));
-            // Who has this token needs no `acl bootstrap`, and nobody else may get another one.
-            if self.state().is_some_and(|state| state.own().get(FIRST).is_none()) {
-                ops.push(put(FIRST.into(), &accessor, None));
+        if let Some(secret) = control.management.as_deref()
+            && let Some(state) = self.state()
+            && let Some(used) = initial::record_use(state, secret)
+        {
+            if acls.accessor(secret).is_some() {
+                ops.push(used);
+            } else if control.primary.is_none() {
+                // Only the primary datacenter creates the token. The others replicate it from
+                // there.
+                ops.push(used);
+                let accessor = self.own_accessor();
+                let management = Token {
+                    kind: OLD_MANAGEMENT.into(),
+                    grants: Grants::only(MANAGEMENT),
+                    ..token(&accessor, secret, initial::DESCRIPTION)
+                };
+                ops.push(put(key("token", &accessor), &management, None));
+                // Mark the ACL bootstrap as done, or anybody could get a second management token.
+                if state.own().get(FIRST).is_none() {
+                    ops.push(put(FIRST.into(), &accessor, None));
+                }
             }
         }
         let count = if self.monotonic < self.keeps_tokens_until { 0 } else { MAX_REMOVED_RECORDS };
@@ -382,7 +413,7 @@ impl<C> Server<C> {
         ops
     }
 
-    /// What removes the queries whose session has ended, or is one of these.
+    /// The operations that delete the prepared queries whose session has ended or is in `ending`.
     pub(super) fn ended_queries(&self, ending: &[SessionId]) -> Vec<Op> {
         let Some(state) = self.state() else { return Vec::new() };
         let has_ended = |query: &&Prepared| {
@@ -393,11 +424,12 @@ impl<C> Server<C> {
     }
 }
 
-/// The operations that somebody may not carry out. What may not be read is left out of the result.
+/// The operations that the ACLs deny to `who`, by position. Reads are never denied here, because
+/// [`hide`] filters their results.
 fn refused(who: &Who, ops: &[Op]) -> Vec<(u32, Refused)> {
     let denied = |op: &Op| match op.verb {
         Verb::Get | Verb::GetTree => Ok(()),
-        // The agent has checked it, as for any other write to the catalog.
+        // The agent checks the ACLs for a change of external nodes, as for any catalog write.
         _ if is_change(op) => Ok(()),
         Verb::CheckIndex(_) | Verb::CheckSession(_) => who.check(Kind::Key, &op.key, Access::Read),
         Verb::DeleteTree => who.check_tree(&op.key),

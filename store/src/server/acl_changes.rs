@@ -1,4 +1,4 @@
-//! What a server knows about access, and the latest changes for the copies that agents have.
+//! A server's ACL state, and a log of its latest changes, from which agents update their replicas.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -14,17 +14,18 @@ use crate::{
     },
 };
 
-/// Number of changes that are remembered. Whoever knows less gets everything.
+/// Number of changes that are remembered. An agent that is further behind gets all records.
 const MAX_CHANGES: usize = 8192;
 
-/// The keys of the entries for agents begin with one of these.
+/// The key prefixes of the records that agents replicate.
 pub(super) const PREFIXES: [&str; 2] = [ACL_PREFIX, revocations::PREFIX];
 
 fn entries(state: &State) -> impl Iterator<Item = (&Key, &Entry)> {
     PREFIXES.into_iter().flat_map(|prefix| state.own().tree(prefix))
 }
 
-/// The random number that the flags of the switch have kept since it was first written.
+/// The random number that identifies this cluster's ACL history, or 0. It is stored in the flags of
+/// the [`SWITCH`] record when that is first written.
 fn origin(state: &State) -> u64 {
     state.own().get(SWITCH).map_or(0, |entry| entry.flags)
 }
@@ -32,15 +33,16 @@ fn origin(state: &State) -> u64 {
 #[derive(Debug, Default)]
 pub(super) struct AclChangeLog {
     pub(super) acls: AclState,
-    /// The index at which the revocations have last needed no repair.
+    /// The value of `index` when `Server::keep_revoked` last found nothing to do.
     pub(super) revocations_checked: u64,
     /// The index of the last change.
     pub(super) index: u64,
-    /// Tells the log from a lost one with the same ID. 0: ACLs were never on, or since before 0.6.
+    /// A random number that distinguishes this Raft log from a lost one with the same [`LogId`]. 0
+    /// if ACLs were never enabled, or were enabled before version 0.6.
     pub(super) origin: u64,
-    /// Names the log, in the bits above the index.
+    /// A hash that identifies the Raft log. It fills the bits of a version above [`INDEX_BITS`].
     log_id: u64,
-    /// The latest changes, and the index before the first one of them.
+    /// The index and key of each change after the index `since`, oldest first.
     latest: VecDeque<(u64, Key)>,
     since: u64,
 }
@@ -50,11 +52,13 @@ impl AclChangeLog {
         let mut acls = AclState::new(datacenter);
         entries(state).for_each(|(key, entry)| acls.set(key, &entry.value));
         let index = PREFIXES.iter().map(|p| state.own().index_of_tree(p)).fold(0, u64::max);
-        // A log that replaces a lost one may have the same ID, unless that is from a recovery.
-        // Without an origin, only its restore shows that, which raises the floor.
+        // A log that replaces a lost one may have the same `LogId`, unless it comes from a
+        // recovery. The origin tells the two apart. Without an origin, use the floor of fencing
+        // tokens, which rises when a snapshot is restored into the new log.
         let origin = origin(state);
         let name = if origin == 0 && log_id.recovery.0 == 0 { floor(state.own()) } else { origin };
-        // A copy from a leader of version 0.5.0 lacks the revocations, so it must not match.
+        // Hash the protocol version too, so that agents reload a replica from a 0.5.0 leader, which
+        // lacks the revocations.
         let hasher = SipHasher13::new_with_keys(crate::versions::FORWARDING.into(), name);
         let hash = (hasher.hash(&encode(log_id)) | 1) << INDEX_BITS;
         // The highest bit keeps the version from falling when the log gets its origin.
@@ -62,8 +66,9 @@ impl AclChangeLog {
         Self { acls, index, origin, log_id, since: index, ..Self::default() }
     }
 
-    /// Names what agents get now. After the loss of a majority, the log uses the same indexes again
-    /// for other entries, so an index alone does not say what an agent has.
+    /// The version of the ACLs as agents see it: a hash of the log's identity, and the index of the
+    /// last change. The index alone would be ambiguous, because indexes are reused after a loss of
+    /// quorum.
     pub(super) const fn version(&self) -> u64 {
         self.log_id | self.index
     }
@@ -74,12 +79,13 @@ impl AclChangeLog {
         index < self.index || index >> INDEX_BITS != 0
     }
 
-    /// Whether the log has to be read again, because [`AclChangeLog::learn`] would not do.
+    /// Whether all ACLs have to be read from the state again, because [`AclChangeLog::learn`]
+    /// cannot apply these changes one by one.
     pub(super) fn is_replaced(&self, state: &State, changes: &Changes) -> bool {
         changes.all || !changes.own.is_empty() && origin(state) != self.origin
     }
 
-    /// Takes over what has changed.
+    /// Applies the changed records to the ACL state, and remembers their keys for agents.
     pub(super) fn learn(&mut self, state: &State, changes: &Changes) {
         for key in changes.own.iter().filter(|key| PREFIXES.iter().any(|p| key.starts_with(p))) {
             let value = state.own().get(key).map(|entry| &entry.value[..]);
@@ -94,7 +100,8 @@ impl AclChangeLog {
 
     /// What has changed after this version, for an agent.
     pub(super) fn after(&self, state: &State, version: u64) -> Answer {
-        // That of another log is higher than all indexes.
+        // A version from another log keeps high bits after the XOR, so it exceeds every index and
+        // gets all records.
         let index = version ^ self.log_id;
         let is_whole = index < self.since || index > self.index;
         let keys: BTreeSet<&Key> = match is_whole {

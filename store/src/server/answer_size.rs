@@ -8,7 +8,7 @@ use crate::{
 
 /// Maximum size of the keys and values in an answer, in bytes.
 const MAX_BYTES: usize = 64 << 20;
-/// What an entry counts besides its key and value.
+/// Overhead that each entry adds to the size of an answer, besides its key and value.
 const ENTRY_BYTES: usize = 256;
 /// Maximum number of `get-tree` operations that cover one key. It bounds the work for keys that the
 /// client may not read. Those do not count towards the size: a refusal would tell about them.
@@ -16,9 +16,12 @@ const MAX_OVERLAP: usize = 8;
 
 /// The operation with which a transaction reads too much, and why.
 pub(super) fn excess(who: &Who, state: &State, ops: &[Op]) -> Option<(u32, Refused)> {
-    // The name of a write is its last operation, and finds nothing.
+    // Skip the write ID at the end, which is encoded as a `get-tree` that matches no key.
     let is_name = |op: &Op| op.verb == Verb::GetTree && op.key.starts_with('\0');
-    let ops = ops.split_last().filter(|(last, _)| is_name(last)).map_or(ops, |(_, rest)| rest);
+    let ops = match ops.split_last() {
+        Some((last, rest)) if is_name(last) => rest,
+        _ => ops,
+    };
     let trees = || ops.iter().filter(|op| op.verb == Verb::GetTree);
     let mut total = 0;
     for (place, op) in (0..).zip(ops) {

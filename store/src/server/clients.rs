@@ -1,4 +1,4 @@
-//! What becomes of the requests of clients.
+//! Handles the requests of clients: checks them, passes them to the replica, and answers them.
 
 use super::{
     Attempt, Call, Output, Pending, Request, Response, Server, access::hide, waiting::Waiting,
@@ -6,22 +6,23 @@ use super::{
 use crate::{
     access::{Caller, Who},
     manage::{self, Manage, Plan, PlanContext},
-    replica::{Ack, Refusal, Replica, Reply, Ticket},
+    replica::{Ack, Position, Refusal, Replica, Reply, Ticket},
     state::{Command, Outcome, State, Topic},
 };
 
 impl<C> Server<C> {
     pub(super) fn reply(&mut self, client: C, mut response: Response) {
-        // Agents compare these indexes with those of keys, and send the latest with a retry.
+        // Convert the Raft index to the index that clients see: agents compare it with the indexes
+        // of keys, and send it back with a retried write.
         if let Response::Written(index, _) | Response::Managed(index, _) = &mut response {
             *index += self.state().map_or(0, State::index_offset);
         }
         self.outputs.push_back(Output::Reply(client, response));
     }
 
-    /// Does what a client wants, for the first time or again.
+    /// Handles a request that is new, retried or was postponed.
     pub(super) fn handle(&mut self, mut call: Call, client: C) {
-        // Without the others, it leads only until it notices that.
+        // If gossip shows no quorum, refuse at once: a leader would step down soon anyway.
         let is_alone = call.request.needs_others() && self.obstacle.is_some();
         if is_alone || self.replica().is_none() {
             return self.reply(client, Response::NotLeader);
@@ -35,45 +36,53 @@ impl<C> Server<C> {
         if let Request::Manage(request) = &mut call.request {
             request.attempt = call.attempt;
         }
-        // These are judged once the state has everything that was written before.
+        // The ACLs of queries and management requests are checked later, once the state is up to
+        // date.
         if matches!(call.request, Request::Query { .. } | Request::Manage(_)) {
             return self.carry_out_request(call, Who::default(), client);
         }
         let permitted = self.permit(&call);
-        // A server that leads since a moment ago, or does not know that it leads no longer, may
-        // lack the latest tokens.
+        // A new leader, or a deposed one that does not know it yet, may lack the latest tokens. So
+        // a linearizable read precedes any refusal, and any decision of a leader that has not
+        // caught up.
         let needs_leader =
             matches!(call.request, Request::Write(_) | Request::Renew(_) | Request::Remove(_));
-        // It may also lack the end of a migration.
+        // An outdated state may also show a migration that has ended, and refuse writes for that.
         let is_migrating = self.state().is_some_and(State::is_migrating);
         let may_refuse = self.is_controlled() || is_migrating;
         if needs_leader && may_refuse && (permitted.is_err() || !self.is_current()) {
-            return self.await_read(Pending::Judge(client, Box::new(call)), None);
+            return self.await_read(Pending::Authorize(client, Box::new(call)), None);
         }
         self.carry_out_if(permitted, call, client);
     }
 
     fn carry_out_if(&mut self, permitted: Result<Who, Response>, call: Call, client: C) {
-        if let (Ok(_), Request::Write(Command::End { sessions, .. })) = (&permitted, &call.request)
-        {
-            // Who learns that a session has ended must not find its queries.
-            let ops = self.ended_queries(sessions);
-            self.running().into_iter().for_each(|replica| replica.write_own(ops.clone()));
+        let who = match permitted {
+            Ok(who) => who,
+            Err(refusal) => return self.reply(client, refusal),
+        };
+        match &call.request {
+            Request::Write(Command::End { sessions, .. }) => {
+                // Delete the sessions' prepared queries first, so that no client finds them after
+                // it has seen a session end.
+                let ops = self.ended_queries(sessions);
+                if let Some(replica) = self.running() {
+                    replica.write_own(ops);
+                }
+            }
+            Request::Write(Command::Restore { is_last: true, .. }) => self.remember_hosts(),
+            _ => {}
         }
-        if let (Ok(_), Request::Write(Command::Restore { is_last: true, .. })) =
-            (&permitted, &call.request)
-        {
-            self.remember_hosts();
-        }
-        match permitted.and_then(|who| self.check_quotas(&call.request).map(|()| who)) {
-            Ok(who) => self.carry_out_request(call, who, client),
+        match self.check_quotas(&call.request) {
+            Ok(()) => self.carry_out_request(call, who, client),
             Err(refusal) => self.reply(client, refusal),
         }
     }
 
     fn check_quotas(&self, request: &Request) -> Result<(), Response> {
         let leader = self.replica().filter(|replica| replica.is_leader());
-        let (Request::Write(command), Some(leader)) = (request, leader) else { return Ok(()) };
+        let Some(leader) = leader else { return Ok(()) };
+        let Request::Write(command) = request else { return Ok(()) };
         let checked = self.control.quotas.check(leader.state(), command);
         checked.map_err(|e| Response::Denied(e.to_string()))
     }
@@ -83,11 +92,12 @@ impl<C> Server<C> {
         let Some(replica) = self.replica().filter(|replica| replica.is_serving()) else {
             return false;
         };
-        let (term, applied) = (replica.term(), replica.state().index());
-        if self.led_from.0 != term {
-            self.led_from = (term, replica.committed());
+        let term = replica.term();
+        let applied = replica.state().index();
+        if self.led_from.term != term {
+            self.led_from = Position { term, index: replica.committed() };
         }
-        applied >= self.led_from.1
+        applied >= self.led_from.index
     }
 
     fn carry_out_request(&mut self, Call { request, caller, attempt }: Call, who: Who, client: C) {
@@ -96,7 +106,8 @@ impl<C> Server<C> {
         let has_problem = self.problem.clone();
         let newest_term = self.members.leads.values().map(|lead| lead.term).max().unwrap_or(0);
         let recovery = if request == Request::Recover { self.random() } else { 0 };
-        let (wall, monotonic) = (self.clock, self.monotonic);
+        let wall = self.clock;
+        let monotonic = self.monotonic;
         let Some(replica) = self.running() else { return };
         let response = match request {
             Request::Query { query, is_stale, after, ack, .. } => {
@@ -123,7 +134,8 @@ impl<C> Server<C> {
             }
             Request::Remove(_) if !replica.is_serving() => Response::NotLeader,
             Request::Remove(node) if node == replica.identity().node => {
-                // The next leader removes this one.
+                // A leader does not remove itself. It steps down, and the client retries at the
+                // next leader.
                 replica.hand_over(None);
                 Response::NotLeader
             }
@@ -148,24 +160,28 @@ impl<C> Server<C> {
         self.reply(client, response);
     }
 
-    /// Whether this server has got the lead on its way out, and keeps it for a moment. If it came
-    /// from one that leaves as well, they would pass it back and forth, and remove nobody.
+    /// Whether this departing server was just elected, and should keep leading for a moment.
+    /// Otherwise two departing servers would pass leadership back and forth, and neither would
+    /// remove the other.
     fn keeps_lead(&mut self) -> bool {
-        let Some((term, is_new)) = self.replica().map(|r| (r.term(), r.is_new_leader())) else {
-            return false;
-        };
+        let Some(replica) = self.replica() else { return false };
+        let term = replica.term();
+        let is_new = replica.is_new_leader();
         *self.stops_since.get_or_insert(term) < term && is_new
     }
 
     fn leave(&mut self, client: C) {
-        if !self.keeps_lead() {
-            self.running().into_iter().for_each(Replica::hand_over_to_leave);
+        if !self.keeps_lead()
+            && let Some(replica) = self.running()
+        {
+            replica.hand_over_to_leave();
         }
         self.is_leaving = true;
         self.reply(client, Response::Done);
     }
 
-    /// Lets another server lead, and says whether nobody waits for this one any more.
+    /// Transfers leadership before a shutdown. Answers `Busy` until the transfer is over and only
+    /// reads are pending, and then `Done`.
     fn retire(&mut self, client: C) {
         let keeps_lead = self.keeps_lead();
         let replica = self.running().filter(|replica| replica.is_serving());
@@ -175,7 +191,7 @@ impl<C> Server<C> {
         self.reply(client, if is_needed { Response::Busy } else { Response::Done });
     }
 
-    /// Does what an operator wants. The state has all earlier writes.
+    /// Plans and carries out a management request. All earlier writes must be applied by now.
     fn manage(&mut self, client: C, caller: Caller, request: Box<Manage>) {
         self.learn();
         let who = match self.who(&caller) {
@@ -185,7 +201,7 @@ impl<C> Server<C> {
         if request.is_about(manage::ops::Subject::Acls) && self.is_turning_on() {
             let command = Command::Own(Vec::new());
             let outdated = self.running().map(|r| r.outdated_for(&command)).unwrap_or_default();
-            // In most cases it is on when the agent asks again.
+            // `NotLeader` makes the agent retry, and by then ACLs are usually enabled.
             let response = match outdated.is_empty() {
                 true => Response::NotLeader,
                 false => Response::Upgrade(outdated),
@@ -195,9 +211,10 @@ impl<C> Server<C> {
         if let Some(news) = &request.news
             && request.is_about(manage::ops::Subject::Acls)
         {
-            self.copying.note(news, self.clock);
+            self.replication.note(news, self.clock);
         }
-        // A query whose session has just ended must not keep its name from another one.
+        // Delete the prepared queries of ended sessions first, so that this request can reuse their
+        // names.
         let needs_names = request.is_about(manage::ops::Subject::Queries) && !request.is_read();
         let ended = if needs_names { self.ended_queries(&[]) } else { Vec::new() };
         if !ended.is_empty() && self.problem.is_none() {
@@ -209,7 +226,8 @@ impl<C> Server<C> {
         let response = match (manage::plan(&cx, &request), self.problem.clone()) {
             (Plan::Answer(managed), _) => Response::Managed(state.index(), managed),
             (Plan::Ask(question), _) => Response::Ask(question),
-            // That datacenter does not know what an earlier attempt has done there.
+            // Do not forward a retry: the primary datacenter cannot tell whether it has applied an
+            // earlier attempt.
             (Plan::Pass(_), _) if request.attempt.is_some_and(|attempt| attempt.doubts > 0) => {
                 Response::Unknown
             }
@@ -240,7 +258,9 @@ impl<C> Server<C> {
     ) {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
-        self.running().into_iter().for_each(|replica| ask(replica, ticket));
+        if let Some(replica) = self.running() {
+            ask(replica, ticket);
+        }
         self.requests.insert(ticket, pending);
     }
 
@@ -254,7 +274,8 @@ impl<C> Server<C> {
 
     /// Answers a query, or lets it wait until the answer has changed.
     fn answer(&mut self, waiting: Waiting<C>) {
-        // This server may not have read in the log yet that access control is on.
+        // Refuse a stale read if ACLs are enabled but this server has not applied that yet, or it
+        // would answer unchecked.
         if waiting.is_stale && self.is_controlled() && !self.ledger.acls.is_on() {
             return self.reply(waiting.client, Response::NotLeader);
         }
@@ -267,19 +288,21 @@ impl<C> Server<C> {
         let Some(replica) = self.replica() else { return };
         let state = replica.state();
         let (index, is_news) = match waiting.query.topic() {
-            // The leader has all changes, so a higher version is from a log that was lost.
+            // The leader has all changes, so even a higher version is outdated: it is from a lost
+            // log.
             Topic::Access if !waiting.is_stale => {
                 (self.ledger.version(), self.ledger.version() != waiting.after)
             }
             Topic::Access => (self.ledger.version(), self.ledger.is_newer_than(waiting.after)),
-            // This server may only be behind. The leader knows, and without one nothing changes.
+            // The client's index is ahead of this server, which may just lag. Send the client to
+            // the leader. Without a leader nothing changes, so the query waits.
             _ if waiting.after > state.client_index() && !knows_all => match replica.leader() {
                 Some(_) => return self.reply(waiting.client, Response::NotLeader),
                 None => (0, false),
             },
             topic => {
                 let index = state.index_of(&topic);
-                // An index that does not exist yet comes from another cluster.
+                // An index from the future comes from another cluster, so answer at once.
                 (index, index > waiting.after || waiting.after > state.client_index())
             }
         };
@@ -324,13 +347,14 @@ impl<C> Server<C> {
                 self.learn();
                 return self.answer(waiting);
             }
-            (Pending::Judge(client, call), Reply::Current) => {
+            (Pending::Authorize(client, call), Reply::Current) => {
                 self.learn();
                 let permitted = self.permit(&call);
                 return self.carry_out_if(permitted, *call, client);
             }
             (Pending::Repeat(client, call), Reply::Current) => return self.repeat(*call, client),
-            // Somebody else may have written what it depends on in the meantime.
+            // Plan the request now. A refused write is planned again, because another write has
+            // changed what its plan had read.
             (Pending::Plan(client, caller, request), Reply::Current | Reply::Applied(..))
             | (
                 Pending::Manage(client, caller, request, _),
@@ -338,7 +362,7 @@ impl<C> Server<C> {
             ) => return self.manage(client, caller, request),
             (
                 Pending::Read(Waiting { client, .. })
-                | Pending::Judge(client, _)
+                | Pending::Authorize(client, _)
                 | Pending::Repeat(client, _)
                 | Pending::Plan(client, ..),
                 _,
@@ -364,7 +388,7 @@ impl<C> Server<C> {
         self.reply(client, response);
     }
 
-    /// What the answer to an operator depends on.
+    /// Collects everything that the handler of a management request may read.
     pub(super) fn plan_context<'a>(
         &'a self,
         state: &'a State,
@@ -380,7 +404,7 @@ impl<C> Server<C> {
             now: self.clock,
             reset: self.reset,
             primary: self.control.primary.as_deref(),
-            copying: &self.copying,
+            replication: &self.replication,
             cluster_id: self.control.cluster_id.as_deref(),
             has_old_server: state.is_migrating()
                 && self.replica().is_some_and(|r| !r.outdated(crate::versions::IMPORTS).is_empty()),

@@ -21,12 +21,13 @@ const MAX_REPEATED_WRITES: usize = 1 << 16;
 #[derive(Debug, Default)]
 pub(super) struct Attempts {
     term: u64,
-    /// The latest attempt at each one, by writer and number.
+    /// The highest [`Attempt::doubts`] seen for each write, by the write's `writer` and `number`.
     latest: BTreeMap<(u64, u64), u32>,
 }
 
 impl Attempts {
-    /// Whether an attempt counts in this term.
+    /// Records an attempt. Returns `false` if it was sent for another term, or a later attempt has
+    /// overtaken it.
     fn accept(&mut self, term: u64, attempt: &Attempt) -> bool {
         if self.term != term {
             *self = Self { term, ..Self::default() };
@@ -70,7 +71,8 @@ impl<C> Server<C> {
         self.attempts.is_latest(term, attempt)
     }
 
-    /// The state has everything that earlier attempts have written.
+    /// Answers a retried write with its first result, or carries it out if no attempt was applied.
+    /// All entries from earlier attempts must be applied by now.
     pub(super) fn repeat(&mut self, call: Call, client: C) {
         self.learn();
         let response = match self.known(&call) {
@@ -82,16 +84,16 @@ impl<C> Server<C> {
     }
 
     fn known(&self, call: &Call) -> WriteStatus {
-        let (Some(attempt), Some(state)) = (&call.attempt, self.state()) else {
-            return WriteStatus::Not;
-        };
+        let Some(attempt) = &call.attempt else { return WriteStatus::Not };
+        let Some(state) = self.state() else { return WriteStatus::Not };
         let known = attempt.known.saturating_sub(state.index_offset());
         match &call.request {
             Request::Write(Command::Keys(_) | Command::Own(_)) => {
                 state.named().find(attempt.name, known)
             }
             Request::Manage(_) => match state.named().find(attempt.name, known) {
-                // Somebody else had written in the meantime, and the leader has planned it again.
+                // A refused plan had no effect: it lost against a concurrent write, and has to be
+                // planned again.
                 WriteStatus::Done(Answered { outcome: Some(Outcome::Refused(_)), .. }) => {
                     WriteStatus::Not
                 }
@@ -100,12 +102,13 @@ impl<C> Server<C> {
             Request::Write(Command::Restore { offset, part, is_last }) => {
                 state.find_part((*offset, part.len() as u64, *is_last), known)
             }
-            // To create or end the same session again makes no difference.
+            // The other writes, such as creating or ending a session, are idempotent.
             _ => WriteStatus::Not,
         }
     }
 
-    /// The first answer to a write. `None`: nobody knows it any more.
+    /// Rebuilds the response to a write that was already applied. `None` if its result was not
+    /// kept, or the caller's token is gone.
     fn answer_again(&self, call: &Call, answered: Answered) -> Option<Response> {
         let who = self.who(&call.caller).ok()?;
         let mut outcome = answered.outcome?;

@@ -1,4 +1,4 @@
-//! What membership knows of the servers, and what follows from it.
+//! What gossip knows of the servers: who leads, who votes, and why there may be no quorum.
 
 use std::collections::BTreeMap;
 
@@ -14,26 +14,29 @@ use crate::{
 /// What a server says about itself to all agents.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lead {
-    /// The term in which it says so. A higher one counts. 0: the server has no data.
+    /// The server's Raft term. Of two announcements, the one with the higher term wins. 0: the
+    /// server has no data.
     pub term: u64,
     /// Whether it leads.
     pub is_serving: bool,
     /// The servers that vote.
     pub voters: Vec<NodeId>,
-    /// The cluster to which its data belongs. `None`: version 0.2.0 does not say it.
+    /// The cluster to which the server's data belongs. `None` from version 0.2.0, which lacks the
+    /// field.
     #[serde(skip)]
     pub cluster: Option<ClusterId>,
-    /// Whether it cannot write to its disk.
+    /// Whether the server cannot write to its disk.
     #[serde(skip)]
     pub disk_failed: bool,
     /// Whether access control is on.
     #[serde(skip)]
     pub is_controlled: bool,
-    /// What its configuration wants of access control, for leaders whose own says nothing.
+    /// The ACL settings in the server's configuration. The leader applies the strictest of all
+    /// servers.
     #[serde(skip)]
     pub wanted: Option<Switch>,
-    /// The shortest time to live of a session that it accepts, in milliseconds. `None`: an older
-    /// version does not say it.
+    /// The shortest session TTL that the server accepts, in milliseconds. `None` from older
+    /// versions, which lack the field.
     #[serde(skip)]
     pub shortest_ttl_ms: Option<u64>,
 }
@@ -41,8 +44,8 @@ pub struct Lead {
 /// What all servers say about themselves.
 pub type Leads = BTreeMap<NodeId, Lead>;
 
-/// What the servers of a cluster say. A server that has had a cluster of its own may join by
-/// mistake. Its data must not take the place of this cluster's.
+/// The announcements of the servers of the cluster `own`. A server with the data of another cluster
+/// may join by mistake, and must not be taken for the leader.
 fn of_cluster(
     leads: &Leads,
     own: Option<ClusterId>,
@@ -52,7 +55,7 @@ fn of_cluster(
     leads.iter().filter(move |(_, lead)| !has_own || is_own(lead)).map(|(id, lead)| (*id, lead))
 }
 
-/// The server that leads, with what it says about that. `own`: the cluster of this agent.
+/// The live leader with the highest term, and its announcement. `own` is this agent's cluster.
 pub fn leader(
     leads: &Leads,
     own: Option<ClusterId>,
@@ -71,8 +74,9 @@ pub fn voters(
     current_voters(leads, own, first, |_| true)
 }
 
-/// The servers that vote: as the servers say, or `first`, who have agreed to begin. Among followers
-/// of one term, a live one counts: a failed one may have missed the last configuration change.
+/// The voters according to the newest announcement, or the initial voters `first` if there is none.
+/// Among followers of one term, a live one is preferred, because a failed one may have missed the
+/// last configuration change.
 pub fn current_voters(
     leads: &Leads,
     own: Option<ClusterId>,
@@ -84,9 +88,9 @@ pub fn current_voters(
     newest.map_or_else(|| first.collect(), |(_, lead)| lead.voters.clone())
 }
 
-/// Whether the other servers still count a voter that leaves. It is the first to know that it was
-/// removed. If it goes before they know, they may wait for its vote forever. If none of them is
-/// alive, the failed ones decide, because they may come back.
+/// Whether the other servers still list the leaving server `node` as a voter. It may learn of its
+/// removal before they do, and if it stopped then, they could wait for its vote forever. If none of
+/// them is alive, the failed ones decide, because they may come back.
 pub fn is_counted(
     leads: &Leads,
     own: Option<ClusterId>,
@@ -103,7 +107,7 @@ pub fn is_counted(
 /// A server as membership knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Whether it is there.
+    /// Whether the server is alive, has failed or has left.
     pub presence: Presence,
     /// Whether it is alive, but about to leave.
     pub is_leaving: bool,
@@ -114,7 +118,7 @@ pub struct Member {
 }
 
 impl Lead {
-    /// The content of the record in the catalog.
+    /// Encodes the announcement as the body of a gossiped catalog record.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = encode(self);
         if let Some(cluster) = self.cluster {
@@ -124,14 +128,20 @@ impl Lead {
         bytes
     }
 
-    /// Reads the content of a record. `None` if it is something else.
+    /// Decodes the result of [`Lead::encode`]. `None` if the bytes are not an announcement.
     pub fn decode(body: &[u8]) -> Option<Self> {
         let (lead, rest) = decode_start::<Self>(body)?;
         type More = (ClusterId, bool, bool, Option<Switch>);
         let Some((more, rest)) = decode_start::<More>(rest) else { return Some(lead) };
         let (cluster, disk_failed, is_controlled, wanted) = more;
-        let (cluster, shortest_ttl_ms) = (Some(cluster), decode(rest));
-        Some(Self { cluster, disk_failed, is_controlled, wanted, shortest_ttl_ms, ..lead })
+        Some(Self {
+            cluster: Some(cluster),
+            disk_failed,
+            is_controlled,
+            wanted,
+            shortest_ttl_ms: decode(rest),
+            ..lead
+        })
     }
 }
 
@@ -142,11 +152,11 @@ pub struct Members {
     pub local: NodeId,
     /// The cluster and its initial voters, once they are known.
     pub first: Option<(ClusterId, Vec<NodeId>)>,
-    /// Whether this server is one of them.
+    /// Whether this server is one of the initial voters.
     pub is_first: bool,
     /// Number of servers that are missing before the initial voters can be chosen.
     pub missing: usize,
-    /// All servers and voters, with this one.
+    /// All servers and voters, including this server.
     pub all: BTreeMap<NodeId, Member>,
     /// What the servers say about themselves.
     pub leads: Leads,
@@ -163,11 +173,11 @@ pub enum Obstacle {
     Majority {
         /// Number of voters.
         voters: usize,
-        /// Those that are alive and have data.
+        /// The voters that are alive and have data.
         whole: Vec<NodeId>,
         /// Servers that are alive, and have lost their data.
         empty: Vec<NodeId>,
-        /// Those that are not alive.
+        /// The voters that are not alive.
         down: Vec<NodeId>,
     },
 }
@@ -194,8 +204,9 @@ impl Members {
         leader(&self.leads, self.cluster(), |id| self.is_alive(id)).map(|(id, _)| id)
     }
 
-    /// The other servers that have data of this cluster, or have failed before they could say so.
-    /// `is_early`: a live one that has said nothing may still be reading its file.
+    /// The other servers that have data of this cluster, or have failed before announcing anything.
+    /// If `is_early`, live servers without an announcement count too, because they may still be
+    /// reading their files.
     pub(super) fn others_with_data(&self, is_early: bool) -> Vec<NodeId> {
         let has_data = |id, m: &Member| match self.leads.get(id) {
             Some(lead) => {
@@ -239,13 +250,17 @@ impl Members {
             voters.iter().copied().filter(|id| self.all.contains_key(id)).collect();
         let (alive, down): (Vec<_>, Vec<_>) = known.iter().partition(|id| self.is_alive(**id));
         let (mut empty, whole): (Vec<_>, Vec<_>) = alive.into_iter().partition(is_empty);
-        // A voter that is unknown may only not have started yet. But if its agent has lost its
-        // whole data directory, it has come back with another ID.
+        // A voter that gossip does not know may just not have started yet. But it counts as lost if
+        // there is an empty non-voter: an agent that loses its data directory returns with a new
+        // node ID.
         let others = self.living().filter(|id| !voters.contains(id) && is_empty(id));
         empty.extend(others.take(voters.len() - known.len()));
         let lost = down.len() + empty.len();
         let is_enough = 2 * (voters.len() - lost) > voters.len();
-        (!is_enough).then_some(Obstacle::Majority { voters: voters.len(), whole, empty, down })
+        if is_enough {
+            return None;
+        }
+        Some(Obstacle::Majority { voters: voters.len(), whole, empty, down })
     }
 }
 
@@ -265,9 +280,9 @@ mod tests {
         let mut leads = Leads::from([(one, lead(5, Some(1))), (stray, lead(9, Some(2)))]);
         let leads_it = |leads: &Leads, own, down| leader(leads, own, |id| id != down).map(|l| l.0);
         assert_eq!(leads_it(&leads, own, old), Some(one));
-        // Also not while there is no other leader.
+        // The stray server does not count even while the cluster's own leader is down.
         assert_eq!(leads_it(&leads, own, one), None);
-        // An agent that knows no cluster yet, and servers of version 0.2.0.
+        // The cluster is not compared if the agent knows none yet, or a server (0.2.0) names none.
         assert_eq!(leads_it(&leads, None, old), Some(stray));
         leads.insert(old, lead(7, None));
         assert_eq!(leads_it(&leads, own, stray), Some(old));
@@ -298,8 +313,12 @@ mod tests {
                 leads: [(own, says(vec![own, failed])), (failed, says(vec![own]))].into(),
                 ..Members::new(own)
             };
-            let (whole, down) = (vec![own], vec![failed]);
-            let expected = Obstacle::Majority { voters: 2, whole, empty: Vec::new(), down };
+            let expected = Obstacle::Majority {
+                voters: 2,
+                whole: vec![own],
+                empty: Vec::new(),
+                down: vec![failed],
+            };
             assert_eq!(members.obstacle(), Some(expected));
         }
     }

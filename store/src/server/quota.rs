@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use super::answer_size::written;
 use crate::state::{Command, Op, QuotaSize, State, Table, Verb, entry_bytes};
 
-/// Maximum length of a new KV key, in bytes. No longer one fits into a URL. The state keeps the
-/// keys of the latest tombstones outside the quota.
+/// Maximum length of a new KV key, in bytes. A longer key would not fit into a URL. Keys need a
+/// limit of their own, because tombstones keep them in memory outside the quota.
 const MAX_KEY_BYTES: usize = 64 << 10;
 
 /// Why the leader refuses a write.
@@ -41,18 +41,37 @@ impl Default for Quotas {
 
 impl Quotas {
     pub(super) fn check(self, state: &State, command: &Command) -> Result<(), QuotaError> {
-        let (what, setting, limit, used, growth) = match command {
+        match command {
             Command::Keys(ops) => {
-                let (used, growth) = (state.keys().quota_bytes(), growth(state.keys(), ops)?);
-                ("KV keys", "kv_max_total_size", self.kv_bytes, used, growth)
+                let growth = growth(state.keys(), ops)?;
+                let quota =
+                    Quota { what: "KV keys", setting: "kv_max_total_size", limit: self.kv_bytes };
+                quota.check(state.keys().quota_bytes(), growth)
             }
-            // A session that exists is created again if the first reply was lost.
+            // If the session exists, this is a retry after a lost reply, and needs no more room.
             Command::CreateSession(new) if state.sessions().get(new.id).is_none() => {
-                let (used, growth) = (state.sessions().quota_bytes(), new.quota_bytes(&new.id));
-                ("sessions", "session_max_total_size", self.session_bytes, used, growth)
+                let quota = Quota {
+                    what: "sessions",
+                    setting: "session_max_total_size",
+                    limit: self.session_bytes,
+                };
+                quota.check(state.sessions().quota_bytes(), new.quota_bytes(&new.id))
             }
-            _ => return Ok(()),
-        };
+            _ => Ok(()),
+        }
+    }
+}
+
+/// One of the [`Quotas`], with the words for its error message.
+struct Quota {
+    what: &'static str,
+    setting: &'static str,
+    limit: u64,
+}
+
+impl Quota {
+    fn check(self, used: u64, growth: u64) -> Result<(), QuotaError> {
+        let Self { what, setting, limit } = self;
         if limit == 0 || growth == 0 || used + growth <= limit {
             return Ok(());
         }

@@ -22,7 +22,7 @@ pub enum Request {
     Renew(SessionId),
     /// Reads.
     Query {
-        /// The question.
+        /// What to read.
         query: Query,
         /// Whether any server may answer.
         is_stale: bool,
@@ -30,24 +30,24 @@ pub enum Request {
         after: Option<u64>,
         /// The client waits no longer than this.
         time: Duration,
-        /// What the server confirms that passes the request on.
+        /// If a follower forwards the query, its confirmation of the leader's term.
         ack: Option<Ack>,
     },
     /// Removes a server from the log.
     Remove(NodeId),
     /// This server leaves. If it leads, another one takes over.
     Leave,
-    /// Continues alone, after the loss of a majority.
+    /// Makes this server continue as the only voter, after a loss of quorum.
     Recover,
     /// Where does the log of this server end?
     LogEnd,
-    /// An agent wants a certificate.
+    /// Reserved for an agent's request for a certificate, see [`Elsewhere`].
     Sign(Elsewhere),
     /// A request of the HTTP API that only the leader can answer.
     Manage(Box<Manage>),
-    /// A question for a datacenter.
+    /// Reserved for a request to another datacenter, see [`Elsewhere`].
     Pass(Elsewhere),
-    /// What the leader remembers of the cluster.
+    /// Reserved for a request for the cluster's history, see [`Elsewhere`].
     History(Elsewhere),
     /// This server is about to stop. If it leads, another one takes over. The answer is `Done` once
     /// nobody waits for it any more, and `Busy` before.
@@ -61,7 +61,8 @@ pub struct Call {
     pub request: Request,
     /// Who wants it.
     pub caller: Caller,
-    /// Which attempt it is. Only writes have it, and version 0.3.0 ignores it.
+    /// Identifies this attempt at a write, so that a retry is applied once. `None` for reads.
+    /// Version 0.3.0 ignores the field.
     pub attempt: Option<Attempt>,
 }
 
@@ -71,8 +72,8 @@ impl From<Request> for Call {
     }
 }
 
-/// In place of requests and answers that are not for the store. It only keeps their numbers from
-/// being used again: `net-tokio/agent/src/rpc/message.rs` has their content.
+/// The payload of placeholder variants. These reserve the wire tags of RPCs that the store does not
+/// handle, which `net-tokio/agent/src/rpc/message.rs` defines.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Elsewhere {}
 
@@ -100,24 +101,24 @@ pub enum Response {
     /// These servers do not know this kind of request and have to be upgraded. It had no effect.
     /// Only clients that use such a request get this answer.
     Upgrade(Vec<NodeId>),
-    /// A certificate.
+    /// Reserved for a signed certificate, see [`Elsewhere`].
     Signed(Elsewhere),
-    /// The answer of the HTTP API.
+    /// The log index and the HTTP response for a [`Request::Manage`].
     Managed(u64, Managed),
     /// The client lacks a right. The request had no effect.
     Denied(String),
-    /// The answer of another datacenter.
+    /// Reserved for the answer of another datacenter, see [`Elsewhere`].
     Passed(Elsewhere),
-    /// No server of the datacenter can be asked.
+    /// Reserved for the error that a datacenter is unreachable, see [`Elsewhere`].
     NoPath(Elsewhere),
-    /// What the leader remembers.
+    /// Reserved for the cluster's history, see [`Elsewhere`].
     History(Elsewhere),
     /// A [`Response::Answer`] without what the client may not read. Agents of version 0.3.0 get the
     /// answer, and do not learn that something is missing.
     #[serde(skip)]
     Filtered(Box<Self>),
-    /// The driver of this server has to find something out, and to send the request again with the
-    /// answer. Clients never see this.
+    /// The driver of this server has to verify a login or sign a certificate, and then send the
+    /// request again with the result. Clients never see this.
     #[serde(skip)]
     Ask(Box<Question>),
     /// The driver has to pass the request on to this datacenter. Clients never see this.
@@ -126,7 +127,7 @@ pub enum Response {
 }
 
 impl Request {
-    /// The first protocol version that knows it.
+    /// The first protocol version that supports this request.
     pub fn since(&self) -> u8 {
         match self {
             Self::Write(command) => command.since(),
@@ -137,7 +138,7 @@ impl Request {
         }
     }
 
-    /// Whether only the agent of the server itself may send it.
+    /// Whether this request is accepted only from the server's own agent, and not over the network.
     pub const fn stays_here(&self) -> bool {
         matches!(
             self,
@@ -148,7 +149,7 @@ impl Request {
         )
     }
 
-    /// Whether it can only be carried out with the other servers.
+    /// Whether this request needs a quorum.
     pub(super) const fn needs_others(&self) -> bool {
         !matches!(
             self,

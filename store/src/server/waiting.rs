@@ -21,7 +21,8 @@ pub(super) struct Waiting<C> {
 #[derive(Debug)]
 pub(super) struct WaitingQueries<C> {
     by_topic: BTreeMap<Topic, Vec<Waiting<C>>>,
-    /// Number of topics with a prefix of each length.
+    /// Number of watched prefixes by length. For a changed key, only prefixes of these lengths are
+    /// looked up.
     lengths: BTreeMap<usize, usize>,
     /// Number of queries that only a leader may answer.
     consistent: usize,
@@ -37,7 +38,9 @@ impl<C> WaitingQueries<C> {
     pub(super) fn add(&mut self, topic: Topic, waiting: Waiting<C>) {
         let length = length(&topic);
         let all = self.by_topic.entry(topic).or_default();
-        if let (true, Some(length)) = (all.is_empty(), length) {
+        if all.is_empty()
+            && let Some(length) = length
+        {
             *self.lengths.entry(length).or_default() += 1;
         }
         self.consistent += usize::from(!waiting.is_stale);
@@ -55,6 +58,10 @@ impl<C> WaitingQueries<C> {
                 self.lengths.remove(&length);
             }
         }
+        debug_assert!(
+            !self.by_topic.is_empty() || (self.consistent == 0 && self.lengths.is_empty()),
+            "the counters follow the queries"
+        );
         taken
     }
 
@@ -83,8 +90,8 @@ impl<C> WaitingQueries<C> {
         woken
     }
 
-    /// Removes the queries that only a leader may answer. A follower asks for them after each
-    /// input, so its stale queries must cost nothing here.
+    /// Removes and returns the queries that only a leader may answer. A follower calls this after
+    /// each input, so it must not scan the stale queries if there is nothing to take.
     pub(super) fn take_consistent(&mut self) -> Vec<Waiting<C>> {
         if self.consistent == 0 { Vec::new() } else { self.take_all(|waiting| !waiting.is_stale) }
     }

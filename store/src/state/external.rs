@@ -24,26 +24,31 @@ use super::{
 };
 use crate::encoding::{decode, decode_all, encode};
 
-/// The records. The ID of a service or check begins with its node, so those of a node are adjacent.
+/// The key prefix of the records. The ID of a service or check begins with its node's name, so all
+/// records of a node are adjacent.
 const RECORDS: &str = "external/";
-/// An empty entry for each node that has a node ID.
+/// The key prefix of an index by node ID, with an empty entry `ID/NAME` for each node that has an
+/// ID.
 const NODE_IDS: &str = "external-id/";
-/// Each change of a node or node ID rewrites one of 256 guards. A plan that has read a range of
-/// entries checks the guard, and so notices a write that the leader had not applied yet.
+/// The key prefix of 256 guard entries, which detect concurrent writes. Each change of a node or
+/// node ID rewrites the guard to which its name hashes. A plan that has read a range of entries
+/// requires that guard to be unchanged, so it fails if a pending write changes the range.
 pub const GUARDS: &str = "external-guard/";
-/// Size of the records in a page or in the answer to an outdated change, in bytes, about.
+/// Approximate limit on the records in one page, or in [`Verdict::Outdated`], in bytes.
 pub const PAGE_BYTES: usize = 256 << 10;
-/// With an empty key, which no client can write, these flags mark a change among KV operations.
+/// A [`Change`] travels among KV operations as a `Set` with these flags and an empty key, which no
+/// client can write.
 const CHANGE_FLAGS: u64 = u64::MAX;
 
 /// What an agent wants to write.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// Its copies of all records that it has read or writes.
+    /// The agent's copies of all records that it has read or wants to write.
     pub seen: Vec<SharedRecord>,
-    /// In their order. A node is removed with all that is on it, a service with its checks.
+    /// The writes, in order. Removing a node removes its services and checks, and removing a
+    /// service removes its checks.
     pub writes: Vec<catalog::Entry>,
-    /// Its clock, in milliseconds since 1970.
+    /// The agent's wall clock, in milliseconds since 1970.
     pub now_ms: u64,
     /// Tombstones to drop.
     pub forget: Vec<RecordKey>,
@@ -52,19 +57,21 @@ pub struct Change {
 /// What has become of a [`Change`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// These records have changed, and have this number. `true`: the record exists.
+    /// The change was applied. Has the new version number, and each changed record with whether it
+    /// still exists.
     Written(u64, Vec<(RecordKey, bool)>),
     /// Nothing has changed, because the agent lacks these records.
     Outdated(Vec<SharedRecord>),
 }
 
 impl Change {
-    /// The operation that adds it to a command for KV keys, behind their operations.
+    /// Encodes the change as an operation, to be appended to those of a KV transaction.
     pub fn to_op(&self) -> Op {
         Op { key: Key::default(), verb: Verb::Set(encode(self).into(), CHANGE_FLAGS) }
     }
 
-    /// Removes that operation. The inner `None`: it is damaged.
+    /// Removes and decodes the last operation if it comes from [`Change::to_op`]. `Some(None)` if
+    /// it cannot be decoded.
     pub(super) fn take(ops: &mut Vec<Op>) -> Option<Option<Self>> {
         let Verb::Set(bytes, _) = ops.pop_if(|op| is_change(op))?.verb else { return None };
         Some(decode_all(&bytes))
@@ -77,12 +84,12 @@ pub(crate) fn is_change(op: &Op) -> bool {
 }
 
 impl Verdict {
-    /// The result of [`Change::to_op`].
+    /// Encodes the verdict as the result of the operation from [`Change::to_op`].
     pub(super) fn to_found(&self) -> Found {
         Found::Changed(Key::default(), Entry { value: encode(self).into(), ..Entry::default() })
     }
 
-    /// Reads that result.
+    /// Decodes the verdict from the result of the operation from [`Change::to_op`].
     pub fn from_found(found: &Found) -> Option<Self> {
         let Found::Changed(_, entry) = found else { return None };
         decode(&entry.value)
@@ -128,7 +135,7 @@ fn limited(all: impl Iterator<Item = SharedRecord>) -> Vec<SharedRecord> {
     .collect()
 }
 
-/// The records and tombstones behind a key. Empty: there are no more.
+/// The next page of records and tombstones after the key `after`. Empty at the end.
 pub(crate) fn page(own: &Table, after: Option<&RecordKey>) -> Vec<SharedRecord> {
     let all = own.behind(after.map_or_else(|| RECORDS.into(), place));
     limited(all.map_while(|(place, entry)| record(place, entry)))
@@ -141,8 +148,11 @@ fn reference(body: Option<&Body>) -> String {
 
 /// The node ID in a record, if it is a node that has one.
 fn node_id(key: &RecordKey, body: Option<&Body>) -> Option<String> {
-    let id = (key.kind == RecordKind::NODE).then(|| reference(body).to_ascii_lowercase());
-    id.filter(|id| !id.is_empty())
+    if key.kind != RecordKind::NODE {
+        return None;
+    }
+    let id = reference(body).to_ascii_lowercase();
+    if id.is_empty() { None } else { Some(id) }
 }
 
 fn node_of(key: &RecordKey) -> &str {
@@ -153,7 +163,7 @@ fn guard(name: &str) -> Key {
     format!("{GUARDS}{:02x}", SipHasher13::new().hash(name.as_bytes()) as u8).into()
 }
 
-/// The records as they are after a part of a change.
+/// The stored records, overlaid with the writes of a [`Change`] that have been planned so far.
 struct Overlay<'a> {
     own: &'a Table,
     /// The copies that are newer than the log.
@@ -183,7 +193,8 @@ impl Overlay<'_> {
         }
     }
 
-    /// A node that gets a node ID replaces the others with it, so the agent has to know them.
+    /// Prepares giving the node ID `id` to a node, which replaces all other nodes with that ID. If
+    /// the agent has not seen one of them, its change is outdated.
     fn claim(&mut self, id: &str, seen: &[SharedRecord]) {
         self.read.insert(guard(id));
         let prefix = format!("{NODE_IDS}{id}/");
@@ -193,7 +204,8 @@ impl Overlay<'_> {
         self.outdated.extend(unseen.map(|key| stored(self.own, &key)));
     }
 
-    /// Removes what is on a node, or the checks of a service. The agent may not know all of them.
+    /// Removes the services and checks of a node, or the checks of a service. They are looked up
+    /// here, because the agent may not know all of them.
     fn remove_below(&mut self, key: &RecordKey) {
         let (node, service) = match (key.kind, key.id().split_once('\0')) {
             (RecordKind::NODE, _) => (key.id(), None),
@@ -218,8 +230,13 @@ impl Overlay<'_> {
 /// The operations on the cluster's own records that carry out a change. They fail if something
 /// that they depend on is written first.
 pub(crate) fn plan(own: &Table, change: &Change) -> (Vec<Op>, Verdict) {
-    let (adopted, written, read, outdated) = Default::default();
-    let mut all = Overlay { own, adopted, written, read, outdated };
+    let mut all = Overlay {
+        own,
+        adopted: BTreeMap::new(),
+        written: BTreeMap::new(),
+        read: BTreeSet::new(),
+        outdated: Vec::new(),
+    };
     change.seen.iter().for_each(|copy| all.compare(copy));
     for (key, body) in &change.writes {
         match node_id(key, body.as_ref()) {
@@ -254,20 +271,25 @@ pub(crate) fn plan(own: &Table, change: &Change) -> (Vec<Op>, Verdict) {
         let verb = own.get(&key).map_or(Verb::CheckNotExists, |e| Verb::CheckIndex(e.modify_index));
         Op { key, verb }
     };
-    let conditions = read.into_iter().filter(|_| !writes.is_empty()).map(unchanged);
-    let mut ops = Vec::from_iter(conditions);
+    let mut ops = Vec::new();
+    if !writes.is_empty() {
+        ops.extend(read.into_iter().map(unchanged));
+    }
     ops.extend(writes);
     (ops, Verdict::Written(number, changed))
 }
 
-/// What stores these records.
+/// The operations that store these records, update the index by node ID, and rewrite the guards.
 fn operations(own: &Table, records: impl Iterator<Item = SharedRecord>) -> Vec<Op> {
-    let (mut ops, mut guards) = (Vec::new(), BTreeSet::new());
+    let mut ops = Vec::new();
+    let mut guards = BTreeSet::new();
     let empty = || Verb::Set(Bytes::new(), 0);
     for SharedRecord { key, number, body } in records {
         let [old, new] = [&stored(own, &key).body, &body].map(|body| node_id(&key, body.as_ref()));
         for (id, verb) in [(&old, Verb::Delete), (&new, empty())] {
-            if let Some(id) = id.as_ref().filter(|_| old != new) {
+            if old != new
+                && let Some(id) = id
+            {
                 ops.push(Op { key: format!("{NODE_IDS}{id}/{}", key.id()).into(), verb });
                 guards.insert(guard(id));
             }
@@ -275,7 +297,7 @@ fn operations(own: &Table, records: impl Iterator<Item = SharedRecord>) -> Vec<O
         guards.insert(guard(node_of(&key)));
         ops.push(Op { key: place(&key), verb: Verb::Set(encode(&body).into(), number) });
     }
-    // The same value alone would keep its index.
+    // Delete each guard first, because writing the same value again would not change its index.
     let rewrite = |key: Key| [Verb::Delete, empty()].map(|verb| Op { key: key.clone(), verb });
     ops.extend(guards.into_iter().flat_map(rewrite));
     ops

@@ -13,9 +13,10 @@ use super::{
     source::Source,
 };
 
-/// The first byte. No format of snapshots has this number.
+/// The first byte of an import. It differs from the format byte of every snapshot.
 pub(crate) const IMPORT: u8 = 128;
-/// The highest index of Consul. Clients in JavaScript lose digits above twice as much.
+/// The highest Consul index that an import accepts. This leaves room below 2^53, where JavaScript
+/// clients lose precision.
 pub(crate) const MAX_INDEX: u64 = 1 << 52;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +30,8 @@ pub(crate) enum Record {
     Fence(Fence),
 }
 
-/// Passes on all records before the end, and returns its index. `None`: the import is incomplete.
+/// Passes each record of an import to `take`, and returns the index in [`Record::End`]. `None` if
+/// the import is incomplete or invalid.
 pub(crate) fn read(
     parts: impl Iterator<Item = Bytes>,
     mut take: impl FnMut(Record),
@@ -40,7 +42,8 @@ pub(crate) fn read(
     loop {
         match Record::deserialize(&mut source).ok()? {
             Record::End(last) => {
-                return (source.finalize().ok()? && last <= MAX_INDEX).then_some(last);
+                let is_at_end = source.finalize().ok()?;
+                return if is_at_end && last <= MAX_INDEX { Some(last) } else { None };
             }
             record => take(record),
         }

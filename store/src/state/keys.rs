@@ -26,7 +26,7 @@ const MAX_EXPIRED_PER_ENTRY: usize = 4096;
 /// What an entry counts towards the quota besides its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 
-/// A value with its lock and its history.
+/// The value of a key, with its lock and its indexes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The value.
@@ -63,18 +63,20 @@ impl QuotaSize<Key> for Entry {
 /// An operation on a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Op {
-    /// The key, or the beginning of several.
+    /// The key, or a prefix for the operations on trees.
     pub key: Key,
     /// What to do.
     pub verb: Verb,
 }
 
-/// The JSON in an entry. Its reader accepts what it has written, so this never fails.
+/// Parses the JSON of an internal record. Only quorate writes these, so invalid JSON is not
+/// expected, and yields the default value.
 pub(crate) fn content<T: DeserializeOwned + Default>(entry: &Entry) -> T {
     from_json(&entry.value).unwrap_or_default()
 }
 
-/// Writes JSON, unless the entry has changed since. `known`: the current one.
+/// A check-and-set that stores `value` as JSON. It fails unless the entry is still `known`, or
+/// still missing if `known` is `None`.
 pub(crate) fn put<T: Serialize>(key: Key, value: &T, known: Option<&Entry>) -> Op {
     let index = known.map_or(0, |entry| entry.modify_index);
     Op { key, verb: Verb::Cas(to_json(value).into(), 0, index) }
@@ -88,7 +90,7 @@ pub(crate) const fn delete(key: Key) -> Op {
     Op { key, verb: Verb::Delete }
 }
 
-/// What an operation does. Those that fail prevent all others of the same command.
+/// What an operation does. If one operation of a command fails, none takes effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verb {
     /// Reads a value. Fails if there is none.
@@ -105,7 +107,8 @@ pub enum Verb {
     CheckNotExists,
     /// Writes a value and its flags.
     Set(Bytes, u64),
-    /// The same. Fails unless the last change was at this index. 0: unless the key does not exist.
+    /// Writes a value and its flags if the key was last changed at this index. With index 0, the
+    /// key must not exist.
     Cas(Bytes, u64, u64),
     /// Acquires the lock and writes a value. Fails if another session holds it.
     Lock(Bytes, u64, SessionId),
@@ -117,17 +120,18 @@ pub enum Verb {
     DeleteTree,
     /// Deletes a key. Fails unless the last change was at this index.
     DeleteCas(u64),
-    /// Lets a key expire, unless its value is written again before. Fails if there is none.
+    /// Gives a key a TTL, which the next write of its value clears. Fails if the key does not
+    /// exist.
     Expire {
-        /// How long it stays, in milliseconds.
+        /// The TTL in milliseconds.
         after_ms: u64,
-        /// From when on, in milliseconds since 1970. The leader fills it in.
+        /// The start of the TTL, in milliseconds since 1970. The leader fills it in.
         now_ms: u64,
     },
 }
 
 impl Verb {
-    /// The first protocol version that knows it.
+    /// The first protocol version that supports this verb.
     pub const fn since(&self) -> u8 {
         if matches!(self, Self::Expire { .. }) { NAMES } else { RELEASED }
     }
@@ -169,13 +173,13 @@ pub enum Refused {
     Stale(u64),
     /// Another session holds the lock.
     Held,
-    /// The session does not hold the lock. This one does.
+    /// The session does not hold the lock. Has the actual holder, if there is one.
     NotHeld(Option<SessionId>),
-    /// The lock was acquired by others since. This is the current number.
+    /// The lock was released or acquired again in the meantime. Has the current lock index.
     LockLost(u64),
     /// There is no such session.
     NoSession(SessionId),
-    /// The last holder has lost the lock a moment ago, so nobody gets it yet.
+    /// The key's lock delay is still running, so nobody can acquire the lock yet.
     Delayed,
     /// The client lacks a right. The text says which one.
     Denied(String),
@@ -188,7 +192,7 @@ pub enum Outcome {
     Done,
     /// The results of operations on keys, in their order.
     Found(Vec<Found>),
-    /// No operation was carried out. These have failed, by their place.
+    /// No operation took effect. Has the position and the reason of each one that failed.
     Refused(Vec<(u32, Refused)>),
     /// A snapshot was damaged or incomplete. Nothing has changed.
     BadSnapshot,
@@ -202,9 +206,11 @@ pub struct Table {
     /// The locked keys of each session.
     locks: BTreeSet<(SessionId, Key)>,
     deleted: BTreeMap<Key, Deleted>,
-    /// Stands for all deleted keys that are no longer in `deleted`.
+    /// The highest indexes of the tombstones that were dropped from `deleted`. It serves as the
+    /// tombstone of every key without one.
     forgotten: Deleted,
-    /// It is the last part of a snapshot, if any key expires.
+    /// The deadlines of keys with a TTL. Serde skips them, because snapshots have a separate
+    /// section for them.
     #[serde(skip)]
     pub(super) expiry: Expiry,
     /// The highest index in `entries`, `deleted` and `forgotten`.
@@ -232,20 +238,25 @@ impl From<StoredTable> for Table {
 /// What is remembered of a deleted key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Deleted {
-    /// The index at which it was deleted. Readers who wait for it need that.
+    /// The index at which the key was deleted, by which blocking queries notice the deletion.
     index: u64,
-    /// How many times its lock was acquired. If the key is created again, the count goes on, so
-    /// that an old holder never has the number of a new one.
+    /// How many times the key's lock was acquired. The count continues if the key is created again,
+    /// so that fencing tokens never repeat.
     lock_index: u64,
 }
 
-/// What an acquisition depends on: the sessions, and a number that its lock index must exceed.
-type Locking<'a> = (&'a Sessions, u64);
+/// What acquiring a lock depends on.
+#[derive(Clone, Copy)]
+pub(super) struct Locking<'a> {
+    pub(super) sessions: &'a Sessions,
+    /// Every acquisition gets a lock index above this number.
+    pub(super) floor: u64,
+}
 
-/// The result of each operation, or those that have failed, by their place.
+/// The results of all operations, or the position and the reason of each one that failed.
 pub(super) type Results = Result<Vec<Found>, Vec<(u32, Refused)>>;
 
-/// What the entries were before, to take changes back.
+/// The previous entry of each changed key, for rolling a transaction back.
 type Undo = Vec<(Key, Option<Entry>)>;
 
 impl Table {
@@ -254,7 +265,7 @@ impl Table {
         self.entries.len()
     }
 
-    /// Whether there are none.
+    /// Whether the table has no keys.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -288,13 +299,13 @@ impl Table {
         self.tree(prefix).map(|(key, entry)| (key.clone(), entry.clone())).collect()
     }
 
-    /// The same as [`Table::tree`] without the keys, for a prefix that the caller does not keep.
+    /// Like [`Table::tree`], but takes ownership of the prefix and yields only the entries.
     pub(crate) fn entries_below(&self, prefix: Key) -> impl Iterator<Item = &Entry> {
         let from = self.entries.range(Key::clone(&prefix)..);
         from.take_while(move |(key, _)| key.starts_with(&*prefix)).map(|(_, entry)| entry)
     }
 
-    /// All entries behind a key, sorted by key.
+    /// All entries whose key sorts after `key`, in order.
     pub(super) fn behind(&self, key: Key) -> impl Iterator<Item = (&Key, &Entry)> {
         self.entries.range((Bound::Excluded(key), Bound::Unbounded))
     }
@@ -350,7 +361,11 @@ impl Table {
         self.deleted.get(key).copied().unwrap_or(self.forgotten)
     }
 
-    /// Carries out all operations or none. Adds the changed keys to `changed`.
+    /// Runs a transaction at `index`, and adds the changed keys to `changed`.
+    ///
+    /// Each operation must see the effects of the earlier ones, so they change the table directly
+    /// and keep an undo log. If any fails, all entries are rolled back. TTLs change only after the
+    /// whole transaction has succeeded.
     pub(super) fn run(
         &mut self,
         index: u64,
@@ -358,7 +373,9 @@ impl Table {
         locking: Locking<'_>,
         changed: &mut Vec<Key>,
     ) -> Results {
-        let (mut found, mut refused, mut undo) = (Vec::new(), Vec::new(), Undo::new());
+        let mut found = Vec::new();
+        let mut refused = Vec::new();
+        let mut undo = Undo::new();
         let mut ends = Vec::new();
         let last_write = self.last_write;
         for (op, place) in ops.into_iter().zip(0..) {
@@ -382,7 +399,7 @@ impl Table {
             changed.extend(undo.into_iter().map(|(key, _)| key));
             return Ok(found);
         }
-        // Tombstones are not taken back.
+        // The rollback leaves new tombstones in place, so `last_write` must still cover them.
         let tombstones = undo.iter().map(|(key, _)| self.deleted(key).index);
         let last_write = tombstones.fold(last_write, u64::max);
         while let Some((key, before)) = undo.pop() {
@@ -411,10 +428,10 @@ impl Table {
         over
     }
 
-    /// Carries out an operation that changes nothing.
+    /// Carries out a read or a check. For a write, it returns [`Found::Nothing`].
     ///
     /// # Errors
-    /// [`Refused`]. Operations that change something find nothing.
+    /// Fails if a required key is missing, or the checked condition does not hold.
     pub fn read(&self, op: &Op) -> Result<Found, Refused> {
         let key = &op.key;
         let current = self.get(key);
@@ -444,7 +461,7 @@ impl Table {
         &mut self,
         index: u64,
         op: Op,
-        (sessions, floor): Locking<'_>,
+        Locking { sessions, floor }: Locking<'_>,
         undo: &mut Undo,
     ) -> Result<Found, Refused> {
         if op.verb.is_read() {
@@ -461,11 +478,12 @@ impl Table {
                 return Err(Refused::Stale(modified));
             }
             Verb::Set(value, flags) | Verb::Cas(value, flags, _) => {
-                (new.value, new.flags) = (value, flags);
+                new.value = value;
+                new.flags = flags;
             }
             Verb::Lock(value, flags, session) => {
-                // First, as in Consul: a client whose session has just ended hears that it does not
-                // have the lock, and not of a mistake.
+                // Check the lock delay before the session, as Consul does. A client whose session
+                // has just ended is then told that it did not get the lock, and sees no error.
                 if sessions.is_delayed(&key) {
                     return Err(Refused::Delayed);
                 }
@@ -477,13 +495,17 @@ impl Table {
                     Some(_) => {}
                     None => new.lock_index = new.lock_index.max(floor).saturating_add(1),
                 }
-                (new.value, new.flags, new.session) = (value, flags, Some(session));
+                new.value = value;
+                new.flags = flags;
+                new.session = Some(session);
             }
             Verb::Unlock(value, flags, session) => {
                 if new.session != Some(session) {
                     return Err(Refused::NotHeld(new.session));
                 }
-                (new.value, new.flags, new.session) = (value, flags, None);
+                new.value = value;
+                new.flags = flags;
+                new.session = None;
             }
             Verb::DeleteCas(expected) if expected != modified && old.is_some() => {
                 return Err(Refused::Stale(modified));
@@ -562,7 +584,7 @@ impl Table {
         held
     }
 
-    /// The entries with some of the keys, without their history.
+    /// A table with only the entries whose key satisfies `is_meant`, and without tombstones.
     pub(super) fn part(&self, is_meant: fn(&str) -> bool) -> Self {
         let entries = self.entries.iter().filter(|(key, _)| is_meant(key));
         let entries: BTreeMap<_, _> = entries.map(|(k, e)| (k.clone(), e.clone())).collect();
@@ -570,7 +592,8 @@ impl Table {
         Self { entries: entries.into(), last_write, ..Self::default() }
     }
 
-    /// What turns the entries with some of the keys into those of a snapshot.
+    /// The operations that give this table the values of `old`, for all keys that satisfy
+    /// `is_meant`.
     pub(super) fn towards(&self, old: &Self, is_meant: impl Fn(&str) -> bool) -> Vec<Op> {
         let op = |key: &Key, verb| Op { key: key.clone(), verb };
         let gone = self.entries.keys().filter(|key| is_meant(key) && old.get(key).is_none());
@@ -582,7 +605,7 @@ impl Table {
         gone.map(|key| op(key, Verb::Delete)).chain(set).collect()
     }
 
-    /// Drops what [`Table::replace`] does not need.
+    /// Frees all values before a restore. [`Table::replace`] needs only the keys and their indexes.
     pub(super) fn drop_values(&mut self) {
         self.entries.change_all(|_, entry| entry.value = Bytes::new());
     }
@@ -599,7 +622,8 @@ impl Table {
             let last = |e: &Entry| Deleted { index: e.modify_index, lock_index: e.lock_index };
             let last = before.get(key).map_or_else(|| self.deleted(key), last);
             if !keeps_indexes || entry.modify_index <= last.index {
-                (entry.create_index, entry.modify_index) = (index, index);
+                entry.create_index = index;
+                entry.modify_index = index;
             }
             let next = last.lock_index.saturating_add(u64::from(last.lock_index > 0));
             entry.lock_index = entry.lock_index.max(next);
@@ -607,7 +631,9 @@ impl Table {
         let deleted = |e: &Entry| Deleted { index, lock_index: e.lock_index };
         self.deleted.extend(before.iter().map(|(key, e)| (key.clone(), deleted(e))));
         self.forgotten.index = index;
-        (self.entries, self.locks, self.expiry) = (entries, old.locks, old.expiry);
+        self.entries = entries;
+        self.locks = old.locks;
+        self.expiry = old.expiry;
         self.last_write = self.last_write_below("");
     }
 }

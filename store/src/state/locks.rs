@@ -1,4 +1,5 @@
-//! What the cluster keeps for itself about sessions and locks.
+//! Internal records for locks: the anchors that tie sessions to hosts, and the floor of fencing
+//! tokens.
 
 use quorate_core::NodeId;
 use siphasher::sip::SipHasher13;
@@ -22,7 +23,7 @@ const STAMP_MASK: u64 = (1 << STAMP_BITS) - 1;
 pub struct Anchor(u64);
 
 impl Anchor {
-    /// `host`: `None` for an external node.
+    /// An anchor for the agent with the node ID `host`, or for an external node if that is `None`.
     pub fn new(host: Option<NodeId>, stamp: u64) -> Self {
         let hash = host.map_or(0, |id| SipHasher13::new().hash(id.as_bytes()));
         Self(MARK | hash << STAMP_BITS | stamp.min(STAMP_MASK))
@@ -33,12 +34,13 @@ impl Anchor {
         self.0 >> STAMP_BITS == other.0 >> STAMP_BITS
     }
 
-    /// The highest stamp of the checks.
+    /// The highest stamp among the session's checks when the anchor was made. A higher one later
+    /// means that a check has failed or was registered again.
     pub const fn stamp(self) -> u64 {
         self.0 & STAMP_MASK
     }
 
-    /// Adds it to a session that is not created yet.
+    /// Stores the anchor in the `create_index` of a session that is about to be sent to the leader.
     pub const fn attach(self, session: &mut Session) {
         session.create_index = self.0;
     }
@@ -47,7 +49,8 @@ impl Anchor {
         (session.create_index >= MARK).then_some(Self(session.create_index))
     }
 
-    /// That of a session. Older agents and leaders, imports and restores bring none.
+    /// The stored anchor of a session. Sessions from older versions, imports and restores start
+    /// without one.
     pub(crate) fn of(own: &Table, id: SessionId) -> Option<Self> {
         own.get(&format!("{ANCHORS}{id}")).map(|entry| Self(entry.flags))
     }
@@ -56,7 +59,7 @@ impl Anchor {
         Op { key: format!("{ANCHORS}{id}").into(), verb: Verb::Set("".into(), self.0) }
     }
 
-    /// The keys of all, with their sessions and the indexes at which they were written.
+    /// The key, the session and the modify index of each stored anchor.
     pub(crate) fn all(own: &Table) -> impl Iterator<Item = (&Key, SessionId, u64)> {
         own.tree(ANCHORS).filter_map(|(key, entry)| {
             Some((key, key.strip_prefix(ANCHORS)?.parse().ok()?, entry.modify_index))
@@ -64,14 +67,15 @@ impl Anchor {
     }
 }
 
-/// Each acquisition gets a lock index above this one.
+/// The floor of fencing tokens: every lock acquisition gets a lock index above it.
 pub(crate) fn floor(own: &Table) -> u64 {
     own.get(LOCK_FLOOR).map_or(0, |entry| entry.flags)
 }
 
-/// Raises [`floor`] above the lock indexes of a history that is lost. Only the clock outlasts
-/// that, so it becomes the microseconds since 1970: no lock is acquired as often, and programs
-/// that read JSON numbers as floats still get every digit.
+/// The operation that raises [`floor`] above all lock indexes of a lost log. Only the clock
+/// survives such a loss, so the floor becomes the time in microseconds since 1970. No lock is
+/// acquired once per microsecond, and programs that read JSON numbers as floats still get every
+/// digit.
 pub(crate) fn raise_floor(own: &Table, now_ms: u64) -> Op {
     let floor = floor(own).max(now_ms.saturating_mul(1000));
     Op { key: LOCK_FLOOR.into(), verb: Verb::Set("".into(), floor) }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     external::{self, Change, Verdict, is_change},
     import::{self, IMPORT, Record},
-    keys::{Entry, Op, Outcome, Results, Table, Verb, set},
+    keys::{Entry, Locking, Op, Outcome, Results, Table, Verb, set},
     locks,
     migration::{FINISHED, RECORD, RUNNING, is_for_logins},
     own::{ANCHORS, HOSTS, Key, LOCK_FLOOR, has_builtin_grants, is_saved},
@@ -28,13 +28,14 @@ use crate::{
 /// Version of the encoding of commands and snapshots. A server stops its store when it meets a
 /// newer one.
 pub(super) const FORMAT: u8 = 1;
-/// A snapshot that also has what the cluster keeps for itself.
+/// The snapshot format that adds the internal records, [`State::own`].
 pub(super) const WITH_OWN: u8 = 2;
-/// A snapshot that also has that, and the times at which keys expire.
+/// The snapshot format that adds the deadlines of keys to [`WITH_OWN`].
 pub(super) const WITH_EXPIRY: u8 = 3;
-/// A snapshot that also has these, and [`State::index_offset`].
+/// The snapshot format that adds [`State::index_offset`] to [`WITH_EXPIRY`].
 pub(super) const WITH_OFFSET: u8 = 4;
-/// The same with records that servers before [`FORWARDING`] would ignore. They have to stop.
+/// The layout of [`WITH_OFFSET`] under a new number. It makes servers before [`FORWARDING`] stop,
+/// because they would ignore the floor of fencing tokens.
 pub(super) const WITH_NEW_RULES: u8 = 5;
 
 /// An entry of the log: a change that clients or the leader have requested.
@@ -52,8 +53,8 @@ pub enum Command {
         /// The lock delays.
         delays: Vec<(Key, u64)>,
     },
-    /// Replaces all keys and sessions by those of a snapshot, which comes in several parts. The
-    /// same for tokens, policies and prepared queries, if it contains any.
+    /// Carries one part of a snapshot. The last part replaces all keys and sessions, and also the
+    /// tokens, policies and prepared queries if the snapshot has any.
     Restore {
         /// Number of bytes in the parts before this one. 0 begins a new snapshot.
         offset: u64,
@@ -62,20 +63,20 @@ pub enum Command {
         /// Whether it is the last one.
         is_last: bool,
     },
-    /// Operations on what the cluster keeps for itself, see [`State::own`].
+    /// Operations on the cluster's internal records, see [`State::own`].
     Own(Vec<Op>),
     /// Deletes keys that have expired by this time, in milliseconds since 1970.
     Expire(u64),
 }
 
-/// What a command has changed, for those who wait.
+/// What a command has changed. It decides which blocking queries wake up.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// The keys.
+    /// The changed KV keys.
     pub keys: Vec<Key>,
-    /// What the cluster keeps for itself.
+    /// The keys of the changed internal records, see [`State::own`].
     pub own: Vec<Key>,
-    /// Whether there are other sessions.
+    /// Whether a session was created or has ended.
     pub sessions: bool,
     /// Whether everything may have changed.
     pub all: bool,
@@ -96,7 +97,7 @@ impl Changes {
     }
 }
 
-/// Everything that the log has led to.
+/// The replicated state: the result of applying the Raft log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     /// The index of the last applied entry.
@@ -106,7 +107,8 @@ pub struct State {
     servers: Servers,
     /// The parts of a snapshot that is being restored.
     restoring: Vec<Bytes>,
-    /// Follows the others in a snapshot, if there is any.
+    /// The internal records. Serde skips them, because snapshots have a separate, optional section
+    /// for them.
     #[serde(skip)]
     pub(super) own: Table,
     #[serde(skip)]
@@ -142,8 +144,8 @@ impl State {
         &self.keys
     }
 
-    /// What the cluster keeps for itself, such as its CA for certificates. Clients cannot
-    /// read it. The snapshots that they save contain only the part about access and queries.
+    /// The cluster's internal records, such as tokens and CAs. Clients cannot read them as KV keys,
+    /// and the snapshots that they save contain only a part of them.
     pub const fn own(&self) -> &Table {
         &self.own
     }
@@ -163,7 +165,7 @@ impl State {
         &self.servers
     }
 
-    /// The latest writes that have a name.
+    /// The results of recent writes by write ID, for recognizing retries.
     pub const fn named(&self) -> &Named {
         &self.named
     }
@@ -181,22 +183,25 @@ impl State {
         self.named.restored
     }
 
-    /// What has become of a part of a snapshot: its offset, its length, and whether it is the last
-    /// one. An agent has first sent it when it knew this index.
+    /// Whether a retried part of a snapshot restore was already applied. `part` has its offset, its
+    /// length, and whether it is the last part. `known` is the latest index that the agent knew
+    /// before its first attempt.
     pub fn find_part(&self, part: (u64, u64, bool), known: u64) -> WriteStatus {
         let (offset, length, is_last) = part;
-        let (offset, there) = (offset & !KEEPS_ACLS, self.restoring() as u64);
+        let offset = offset & !KEEPS_ACLS;
+        let received = self.restoring() as u64;
         let is_done = match is_last {
-            // If another snapshot has replaced it since then, that makes no difference.
+            // Any restore since the first attempt counts: another one would have overwritten this
+            // one anyway.
             true => self.named.restored > known,
-            false => there == offset + length && length > 0,
+            false => received == offset + length && length > 0,
         };
         let done =
             Answered { index: self.index, outcome: Some(Outcome::Done), note: String::new() };
         match is_done {
             true => WriteStatus::Done(done),
             false if offset == 0 && is_last => self.named.unknown(known),
-            false if offset == 0 || there == offset => WriteStatus::Not,
+            false if offset == 0 || received == offset => WriteStatus::Not,
             false => WriteStatus::Forgotten,
         }
     }
@@ -220,7 +225,8 @@ impl State {
     /// Applies the entry at this index.
     pub fn apply(&mut self, index: u64, command: Command) -> (Outcome, Changes) {
         self.index = index;
-        let (index, mut changes) = (self.client_index(), Changes::default());
+        let index = self.client_index();
+        let mut changes = Changes::default();
         let outcome = match command {
             Command::Keys(ops) => self.run(false, ops, &mut changes),
             Command::CreateSession(session) => {
@@ -247,7 +253,8 @@ impl State {
             }
             Command::Own(ops) => {
                 let outcome = self.run(true, ops, &mut changes);
-                // Nobody waits for these, and they need no write of their own.
+                // Do not report changed anchors: no query waits for them, and they would cause an
+                // extra write of the commit index.
                 changes.own.retain(|key| !key.starts_with(ANCHORS));
                 outcome
             }
@@ -259,41 +266,52 @@ impl State {
         (outcome, changes)
     }
 
-    /// Carries out operations on keys, and remembers the result if they have a name.
+    /// Runs a transaction on the internal records (`is_own`) or on the KV keys. If it carries a
+    /// write ID, its result is kept for retries.
     fn run(&mut self, is_own: bool, mut ops: Vec<Op>, changes: &mut Changes) -> Outcome {
-        let (name, index) = (Name::take(&mut ops), self.index);
+        let write_id = Name::take(&mut ops);
         let result = match is_own {
             true => self.run_own(ops, &mut changes.own),
             false => self.run_keys(ops, changes),
         };
         let outcome = result.map_or_else(Outcome::Refused, Outcome::Found);
-        if let Some(name) = name {
-            self.named.add(index, name, &outcome);
+        if let Some((name, note)) = write_id {
+            self.named.add(self.index, name, note, &outcome);
         }
         outcome
     }
 
     fn run_own(&mut self, ops: Vec<Op>, changed: &mut Vec<Key>) -> Results {
-        self.own.run(self.index, ops, (&self.sessions, 0), changed)
+        self.own.run(self.index, ops, Locking { sessions: &self.sessions, floor: 0 }, changed)
     }
 
     /// Carries out operations on KV keys, and a change of external nodes: all or none.
     fn run_keys(&mut self, mut ops: Vec<Op>, changes: &mut Changes) -> Results {
-        let change = Change::take(&mut ops).map(|read| read.ok_or_else(Vec::new)).transpose()?;
+        let change = match Change::take(&mut ops) {
+            Some(None) => return Err(Vec::new()),
+            decoded => decoded.flatten(),
+        };
         let (own, verdict) = change.map(|change| external::plan(&self.own, &change)).unzip();
         if matches!(verdict, Some(Verdict::Outdated(_))) {
             ops.clear();
         }
-        let locking = (&self.sessions, locks::floor(&self.own));
+        let locking = Locking { sessions: &self.sessions, floor: locks::floor(&self.own) };
         let mut found = self.keys.run(self.client_index(), ops, locking, &mut changes.keys)?;
-        // They were planned for this state, so their conditions hold.
+        // The operations for external nodes cannot fail, because they were just planned on this
+        // state.
         let _ = self.run_own(own.unwrap_or_default(), &mut changes.own);
         found.extend(verdict.as_ref().map(Verdict::to_found));
         Ok(found)
     }
 
+    /// Collects a part of a snapshot, and restores the snapshot after its last part.
+    ///
+    /// A snapshot is too large for one log entry, and may be damaged. It is therefore validated as
+    /// a whole before anything is replaced. Indexes never go back: the restored keys count as
+    /// written by this entry.
     fn restore(&mut self, offset: u64, part: Bytes, is_last: bool, own: &mut Vec<Key>) -> Outcome {
-        let (offset, keeps_acls) = (offset & !KEEPS_ACLS, offset >= KEEPS_ACLS);
+        let keeps_acls = offset >= KEEPS_ACLS;
+        let offset = offset & !KEEPS_ACLS;
         if offset == 0 {
             self.restoring.clear();
         }
@@ -311,7 +329,8 @@ impl State {
         if self.is_migrating() || Self::contents(parts.iter().cloned()).is_none() {
             return Outcome::BadSnapshot;
         }
-        // From here on, nothing fails. So the old values need not be in memory beside the new ones.
+        // The snapshot is valid, so free the old values before loading the new ones, to save
+        // memory.
         self.keys.drop_values();
         let Some(old) = Self::from_parts(parts.into_iter()) else { return Outcome::BadSnapshot };
         if old.own != Table::default() {
@@ -328,7 +347,11 @@ impl State {
         Outcome::Done
     }
 
-    /// The same for the data of Consul, whose keys and sessions keep their indexes.
+    /// Restores data that was imported from Consul. Its keys and sessions keep their indexes.
+    ///
+    /// During a live migration, an upload may arrive after the migration has moved on. So an import
+    /// then counts only if it has the same fence at both ends, and that fence names the last change
+    /// of the migration record. Outside a migration, it must have no fence.
     fn import(&mut self, parts: Vec<Bytes>, changed: &mut Vec<Key>) -> Outcome {
         let mut fences = Vec::new();
         let last = import::read(parts.iter().cloned(), |record| {
@@ -337,17 +360,17 @@ impl State {
             }
         });
         let current = self.own.get(RECORD).map(|entry| entry.modify_index);
-        let (last, is_handover) = match (last, &fences[..], current) {
-            (Some(last), [], None) => (last, false),
-            (Some(last), [a, b], Some(index)) if a == b && a.index == index => {
-                (last, a.is_handover)
-            }
+        let Some(last) = last else { return Outcome::BadSnapshot };
+        let is_handover = match (&fences[..], current) {
+            ([], None) => false,
+            ([a, b], Some(index)) if a == b && a.index == index => a.is_handover,
             _ => return Outcome::BadSnapshot,
         };
         self.index_offset = self.index_offset.max((last + 1).saturating_sub(self.index));
         self.keys.drop_values();
         self.sessions = Sessions::empty_since(self.client_index());
-        let (mut keys, mut own) = (Table::default(), Table::default());
+        let mut keys = Table::default();
+        let mut own = Table::default();
         import::read(parts.into_iter(), |record| match record {
             Record::Key(key, entry) => keys.put(key, entry),
             Record::Session(session) => self.sessions.import(*session),
@@ -355,7 +378,8 @@ impl State {
             Record::End(_) | Record::Fence(_) => {}
         });
         let replaces = import::replaces(&own);
-        // Or each copy would bring back a deleted `initial_management` token.
+        // A live migration copies auth methods and binding rules separately. It also keeps
+        // `acl/initial`, or each import would bring back a deleted `initial_management` token.
         let outlasts_copies = |key: &str| is_for_logins(key) || key.starts_with("acl/initial");
         let is_meant = |key: &str| replaces(key) && (current.is_none() || !outlasts_copies(key));
         let mut ops = self.own.towards(&own, is_meant);
@@ -368,7 +392,8 @@ impl State {
         // These operations have no condition that could fail.
         let _ = self.run_own(ops, changed);
         if is_handover {
-            // Clients have only seen Consul's indexes, and go on with them.
+            // Forget the local indexes, so that every key keeps the index that clients know from
+            // Consul.
             self.keys = Table::default();
         }
         self.keys.replace(self.client_index(), keys, true);
@@ -386,7 +411,8 @@ impl State {
         out
     }
 
-    /// What clients get in a snapshot. Both share the values.
+    /// The part of the state that goes into a snapshot for clients. The values are shared, not
+    /// copied.
     pub(crate) fn public(&self) -> Self {
         let own = self.own.part(is_saved);
         Self { own, restoring: Vec::new(), index_offset: 0, ..self.clone() }
@@ -398,8 +424,8 @@ impl State {
 
     /// [`State::origin`] of the snapshot that ends with this part.
     pub(crate) fn origin_of_restore(&self, offset: u64, last: &Bytes) -> Option<(u64, Servers)> {
-        let earlier = self.restoring.iter().filter(|_| offset > 0);
-        Self::origin(earlier.chain([last]).cloned())
+        let earlier = if offset > 0 { &self.restoring[..] } else { &[] };
+        Self::origin(earlier.iter().chain([last]).cloned())
     }
 
     /// Size of all keys and values in bytes, with those of a snapshot that is being restored.
@@ -412,7 +438,8 @@ impl State {
         self.restoring.iter().map(Bytes::len).sum()
     }
 
-    /// Whether its snapshots have [`WITH_OFFSET`], which also keeps new grants from older servers.
+    /// Whether snapshots need at least the format [`WITH_OFFSET`]. It is also used to stop older
+    /// servers, which would drop the grants of built-in and templated policies.
     pub(crate) fn has_format_of_imports(&self) -> bool {
         self.index_offset > 0
             || self.is_migrating()
@@ -422,10 +449,12 @@ impl State {
     /// A snapshot in parts of `size` bytes, so that a large one is never in memory as a whole.
     /// `take` gets each part, and whether it is the last one. It returns `false` to stop.
     pub fn to_parts(&self, size: usize, take: impl FnMut(Vec<u8>, bool) -> bool) {
-        let parts = |format| Parts { part: vec![format], size, take };
-        let (own, expiry) = (&self.own, self.keys.expiry());
-        // It fails if `take` wants no more.
+        let parts = |format| Splitter { part: vec![format], size, take };
+        let own = &self.own;
+        let expiry = self.keys.expiry();
         let has_new_rules = own.get(LOCK_FLOOR).is_some();
+        // Use the oldest format that fits, so that older servers can read it. An error only means
+        // that `take` has asked to stop.
         let _ = if has_new_rules || self.has_format_of_imports() {
             let all = (self, own, expiry, self.index_offset);
             let format = if has_new_rules { WITH_NEW_RULES } else { WITH_OFFSET };
@@ -446,13 +475,13 @@ impl State {
 }
 
 /// Cuts an encoding into parts.
-struct Parts<F> {
+struct Splitter<F> {
     part: Vec<u8>,
     size: usize,
     take: F,
 }
 
-impl<F: FnMut(Vec<u8>, bool) -> bool> Flavor for Parts<F> {
+impl<F: FnMut(Vec<u8>, bool) -> bool> Flavor for Splitter<F> {
     type Output = ();
 
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
@@ -484,7 +513,7 @@ impl<F: FnMut(Vec<u8>, bool) -> bool> Flavor for Parts<F> {
 }
 
 impl Command {
-    /// The first protocol version that knows it.
+    /// The first protocol version that can apply this command.
     pub fn since(&self) -> u8 {
         let is_new = |op: &Op| match &op.verb {
             Verb::Set(value, _) | Verb::Cas(value, ..) => has_builtin_grants(&op.key, value),
@@ -506,7 +535,7 @@ impl Command {
         }
     }
 
-    /// Lets the time of keys that expire begin now, in milliseconds since 1970.
+    /// Sets the start of every TTL in this command to `now`, in milliseconds since 1970.
     pub(crate) fn set_time(&mut self, now: u64) {
         let Self::Keys(ops) = self else { return };
         for op in ops {
@@ -516,8 +545,9 @@ impl Command {
         }
     }
 
-    /// An older server would decode a restore that keeps the ACLs, a transaction with external
-    /// nodes, and the floor of lock indexes. It has to stop instead.
+    /// The format byte of the encoded command. Older servers could decode three newer commands but
+    /// would apply them wrongly: a restore that keeps the ACLs, a transaction with external nodes,
+    /// and a new floor of lock indexes. A higher format makes them stop instead.
     fn format(&self) -> u8 {
         match self {
             Self::Restore { offset: KEEPS_ACLS.., .. } => FORMAT + 1,
@@ -537,7 +567,8 @@ impl Command {
         let (format, rest) = bytes.split_first()?;
         let mut command = decode_all(rest).filter(|command: &Self| command.format() == *format)?;
         if let Self::Restore { part, .. } = &mut command {
-            // The log has these bytes in memory, too. One byte follows them.
+            // Share the bytes with the log entry instead of keeping a copy. Only the byte of
+            // `is_last` follows them.
             let end = bytes.len() - 1;
             *part = bytes.slice(end - part.len()..end);
         }

@@ -3,37 +3,40 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The names of all these entries begin like this.
+/// The key prefix of all internal records about a migration.
 pub const PREFIX: &str = "migration";
-/// Those that the handover deletes.
+/// The key prefix of the records of a running migration, which the final handover deletes.
 pub(super) const RUNNING: &str = "migration/";
-/// The [`Migration`].
+/// The key of the [`Migration`] record.
 pub const RECORD: &str = "migration/record";
-/// The number of the copy for which agents wait.
+/// The leader copies Consul's records repeatedly, and numbers the copies. This key holds the number
+/// of the copy for which agents wait.
 pub const WANTED: &str = "migration/wanted";
-/// The number of a copy that has to take a snapshot, because an operator has repaired losses.
+/// This key holds the number of a copy that must take a new snapshot of Consul, because an operator
+/// has repaired reported losses.
 #[doc(hidden)]
 pub const WANTED_SNAPSHOT: &str = "migration/snapshot";
-/// The lower-case name of a host that has moved follows this.
+/// The key prefix that marks a host as moved to quorate. Its name follows in lower case.
 pub const MOVED: &str = "migration/host/";
-/// The names of the losses that the operator of the handover accepts, in JSON.
+/// This key holds the names of the [`LOSSES`] that the operator accepts for the handover, in JSON.
 #[doc(hidden)]
 pub const ACCEPTED: &str = "migration/accepted";
-/// What the leader has found in the last snapshot, as the HTTP API shows it.
+/// This key holds the leader's report on Consul's latest snapshot, as the HTTP API shows it.
 pub const REPORT: &str = "migration-report";
-/// Exists after the handover.
+/// This key exists once the migration is finished and quorate owns the data.
 pub(crate) const FINISHED: &str = "migration-finished";
 
-/// The name of differences between the catalogs.
+/// The name in [`LOSSES`] for differences between the catalogs of Consul and quorate.
 #[doc(hidden)]
 pub const CATALOG: &str = "catalog";
-/// The name for applications that can no longer trust `X-Forwarded-Client-Cert`.
+/// The name in [`LOSSES`] for applications that can no longer trust `X-Forwarded-Client-Cert`.
 #[doc(hidden)]
 pub const CALLER_IDENTITY: &str = "caller-identity";
 
 /// The kind of the config entry that a restore leaves for a loss which nobody has accepted yet.
 pub(crate) const UNACCEPTED_LOSS: &str = "unaccepted-loss";
-/// All that an operator can accept: the topics of notes, and what the check of a host finds.
+/// The names of the features and data that a migration can lose, by which an operator accepts each
+/// loss. They come from the report on a snapshot, or from the check of a host.
 #[doc(hidden)]
 #[rustfmt::skip]
 pub const LOSSES: [&str; 20] = [
@@ -69,16 +72,16 @@ pub const OLD_SERVER: &str = "a server has version 0.4 or older; upgrade it, or 
 /// Who owns the data, and what agents may forward.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// Consul owns it, and quorate has no copy of anything.
+    /// Consul owns the data, and quorate has not copied anything.
     #[default]
     NotStarted,
-    /// Consul owns it.
+    /// Consul owns the data, and agents forward requests to it.
     Forwarding,
     /// New writes wait, and those on their way finish.
     Draining,
-    /// The last snapshot may be taken. It has all writes up to this index of Consul.
+    /// Writes have stopped at this index of Consul, so the final snapshot may be taken.
     Sealed(u64),
-    /// quorate owns it.
+    /// quorate owns the data.
     Finished,
 }
 
@@ -86,23 +89,24 @@ pub enum Phase {
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Migration {
-    /// How far it is.
+    /// The phase of the migration, and the state of its copies.
     pub progress: Progress,
     /// A management token of both clusters.
     pub token: String,
-    /// The number of the last copy that a leader has begun.
+    /// The sequence number of the latest copy of Consul's records that a leader has begun.
     pub begun: u64,
     /// For how long writes may wait, in milliseconds, once an operator wants the handover.
     pub handover_timeout_ms: Option<u64>,
-    /// Whether that operator accepts that records are left out or changed.
+    /// Whether the operator who has requested the handover accepts that records are left out or
+    /// changed.
     pub accepts_losses: bool,
     /// Why the last copy has failed, or empty.
     pub copy_error: String,
-    /// The same for the last handover.
+    /// Why the last handover has failed, or empty.
     pub handover_error: String,
 }
 
-// Without the token.
+// `Debug` omits the management token.
 crate::debug::shows!(Migration { progress });
 
 /// What agents need to know of a migration.
@@ -110,24 +114,27 @@ crate::debug::shows!(Migration { progress });
 pub struct Progress {
     /// The phase.
     pub phase: Phase,
-    /// The number of the last complete copy.
+    /// The sequence number of the latest complete copy of Consul's records.
     pub copied: u64,
-    /// Whether the host that asks counts as moved.
+    /// Whether the requesting host is recorded as moved from Consul to quorate.
     pub has_moved: bool,
     /// Whether the copy leaves out or changes something that clients can notice.
     pub has_losses: bool,
     /// Whether copies have stopped until an operator acts.
     pub is_stalled: bool,
-    /// Whether a copy is unfinished, failed or abandoned. The last one may have deleted tokens.
+    /// Whether a copy is unfinished, failed or abandoned. The last complete copy may then still
+    /// contain tokens that Consul has deleted.
     pub is_behind: bool,
 }
 
-/// The fencing token of an import during a migration. It is at the beginning and at the end.
+/// The fencing token of an import during a migration. The import carries it both before and after
+/// its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {
     /// The import counts only if this is still the last change of [`RECORD`].
     pub index: u64,
-    /// Whether it has KV keys and sessions, too, and ends the migration.
+    /// Whether this is the final import, which also has KV keys and sessions and ends the
+    /// migration.
     pub is_handover: bool,
 }
 

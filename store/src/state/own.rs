@@ -1,4 +1,4 @@
-//! Keys, and those of what the cluster keeps for itself.
+//! The type of keys, and the keys of the cluster's internal records.
 
 use std::sync::Arc;
 
@@ -9,27 +9,29 @@ use crate::versions::{FORWARDING, IMPORTS, NAMES, OWN, RELEASED};
 /// The name of a value. Slashes have no meaning here.
 pub type Key = Arc<str>;
 
-/// Those of tokens and all else about access begin with this, and those of prepared queries.
+/// The key prefix of ACL records, prepared queries and the records of the service mesh.
 pub(crate) const ACL_PREFIX: &str = "acl/";
-/// The marks of what another datacenter has said about single tokens begin with this.
+/// The key prefix of the marks that record what the primary datacenter has said about single
+/// tokens.
 pub(crate) const REPLICATED_PREFIX: &str = "acl-copied/";
-/// The pairs of services that were seen begin with this.
+/// The key prefix of the pairs of services that were seen to connect.
 pub(crate) const PAIRS: &str = "acl/pair/";
-/// The CAs of agents begin with this. The rest of a name is the time at which the CA came into the
-/// log, in seconds since 1970.
+/// The key prefix of the CAs for agents. The rest of a key is the time at which the CA was stored,
+/// in seconds since 1970.
 pub const AGENT_CAS: &str = "authority/";
 /// The keys of the records of enrolled hosts begin with this.
 pub const HOSTS: &str = "acl/host/";
-/// Says whether access is controlled. Its flags are a random number that names the log.
+/// The key of the record that says whether ACLs are enabled. Its flags hold a random number that
+/// identifies the Raft log.
 pub(crate) const SWITCH: &str = "acl/switch/";
-/// Says that the first token was created.
+/// This key exists once the ACL bootstrap is done.
 pub(crate) const FIRST: &str = "acl-first";
-/// The anchors of sessions begin with this.
+/// The key prefix of the anchors that tie sessions to hosts. The session ID follows.
 pub(super) const ANCHORS: &str = "session/";
-/// Has the number above which lock indexes go on after a loss of data.
+/// The key whose flags hold the floor of lock indexes, which is raised after a loss of data.
 pub(super) const LOCK_FLOOR: &str = "lock-floor";
 
-/// Rules and CAs for connections between services begin with one of these.
+/// The key prefixes of the records of the service mesh.
 const CONNECTIONS: [&str; 6] =
     ["acl/intention/", "acl/authority/", "acl/ca/", "acl/config/", "acl/acme/", "acl/address/"];
 
@@ -45,8 +47,8 @@ pub(super) fn since(key: &str) -> u8 {
     if is_new { NAMES } else { OWN }
 }
 
-/// A protocol version that every server needs for the entries. An older one has stopped at them.
-/// `has`: whether the key of an entry begins like this.
+/// The protocol version that the existing records require. Every running server has it, because an
+/// older one would have stopped at them. `has` says whether any key begins with a prefix.
 pub(crate) fn needed_version(has: impl Fn(&str) -> bool) -> u8 {
     let starts = CONNECTIONS.into_iter().chain(["", PAIRS, LOCK_FLOOR]);
     starts.filter(|start| has(start)).map(since).max().unwrap_or(RELEASED)
@@ -55,7 +57,7 @@ pub(crate) fn needed_version(has: impl Fn(&str) -> bool) -> u8 {
 /// The ID of the policy `builtin/global-read-only`.
 pub(crate) const READ_ONLY: &str = "00000000-0000-0000-0000-000000000002";
 
-/// Whether a record grants that policy or a templated one. Version 0.4 would drop them.
+/// Whether a record grants [`READ_ONLY`] or a templated policy. Version 0.4 would drop such grants.
 pub(super) fn has_builtin_grants(key: &str, value: &[u8]) -> bool {
     let is_candidate = |text: &str| text.contains("template") || text.contains(READ_ONLY);
     if !["acl/token/", "acl/role/", "acl/binding/"].iter().any(|kind| key.starts_with(kind))
@@ -74,11 +76,17 @@ pub(crate) fn key(kind: &str, id: &str) -> Key {
     format!("{ACL_PREFIX}{kind}/{id}").into()
 }
 
-/// Whether snapshots for clients contain this: everything about access, except whether it is
-/// controlled. Servers have that in their configuration. What proxies have seen stays true after a
-/// restore, so it is left out, too. So are invitations: a used or revoked one must not come back.
+/// Whether the snapshots that clients save contain this internal record. They have the ACL records,
+/// except for:
+///
+/// - whether ACLs are enabled, which comes from the configuration of the servers;
+/// - the pairs of services that proxies have seen, which stay true after a restore;
+/// - invitations, because a used or revoked one must not come back.
 pub(super) fn is_saved(key: &str) -> bool {
-    let kind = key.strip_prefix(ACL_PREFIX).filter(|_| !key.starts_with(PAIRS));
+    if key.starts_with(PAIRS) {
+        return false;
+    }
+    let kind = key.strip_prefix(ACL_PREFIX);
     key == FIRST
         || key.starts_with(REPLICATED_PREFIX)
         || kind.is_some_and(|kind| !kind.starts_with("switch/") && !kind.starts_with("invitation/"))

@@ -28,51 +28,67 @@ pub struct Contents {
     pub sessions: usize,
 }
 
+/// What is known of a snapshot without keeping its values.
+struct Outline {
+    contents: Contents,
+    /// The keys of the internal records.
+    own: Vec<Key>,
+    index: u64,
+    servers: Servers,
+}
+
 impl State {
     /// The state in a snapshot, or `None` if it is damaged or has a newer format.
     pub fn from_parts(parts: impl Iterator<Item = Bytes>) -> Option<Self> {
-        let (mut state, own, expiry, offset) = read::<Self, Table, Expiry>(parts)?;
-        (state.own, state.named) = (own.unwrap_or_default(), Named::since(state.index));
-        (state.keys.expiry, state.index_offset) = (expiry.unwrap_or_default(), offset.unwrap_or(0));
+        let Sections { mut state, own, expiry, index_offset } = read::<Self, Table, Expiry>(parts)?;
+        state.own = own.unwrap_or_default();
+        state.named = Named::since(state.index);
+        state.keys.expiry = expiry.unwrap_or_default();
+        state.index_offset = index_offset.unwrap_or(0);
         Some(state)
     }
 
-    /// Looks through a snapshot without keeping anything of it. `None`: as above.
+    /// Counts the keys and sessions of a snapshot without loading it. `None` if it is damaged or
+    /// has a newer format.
     pub fn contents(parts: impl Iterator<Item = Bytes>) -> Option<Contents> {
         Self::inventory(parts).map(|(contents, _)| contents)
     }
 
-    /// The same, and the number of the cluster's own records by kind, such as `token`.
+    /// Like [`State::contents`], and also counts the internal records by kind, such as `token`.
     pub fn inventory(
         parts: impl Iterator<Item = Bytes>,
     ) -> Option<(Contents, BTreeMap<String, usize>)> {
-        let (contents, own, _) = Self::outline(parts)?;
+        let Outline { contents, own, .. } = Self::outline(parts)?;
         let mut kinds = BTreeMap::new();
         let names = own.iter().filter_map(|key| key.strip_prefix(ACL_PREFIX)?.split_once('/'));
-        // An entry without an ID is about the whole kind.
+        // A key without an ID, such as `acl/initial/`, is bookkeeping and is not counted.
         for (kind, _) in names.filter(|(_, id)| !id.is_empty()) {
             *kinds.entry(kind.to_owned()).or_default() += 1;
         }
         Some((contents, kinds))
     }
 
-    /// Whether a snapshot would delete all tokens or open the ACL bootstrap, unless its restore
-    /// keeps the ACLs. A secondary datacenter has no bootstrap.
+    /// Whether a snapshot predates the ACL bootstrap, so that a plain restore would delete all
+    /// tokens or reopen the bootstrap. A secondary datacenter has no bootstrap, so there its tokens
+    /// decide.
     #[doc(hidden)]
     pub fn lacks_acls(parts: impl Iterator<Item = Bytes>, is_secondary: bool) -> bool {
-        let own = Self::outline(parts).map(|(_, own, _)| own).unwrap_or_default();
+        let own = Self::outline(parts).map(|outline| outline.own).unwrap_or_default();
         let has_tokens = own.iter().filter(|key| key.starts_with("acl/token/")).count() > 1;
-        !(own.is_empty() || own.contains(&FIRST.into()) || is_secondary && has_tokens)
+        let has_acls = own.contains(&FIRST.into()) || (is_secondary && has_tokens);
+        !own.is_empty() && !has_acls
     }
 
-    /// The index of a snapshot, and the servers of its log. `None`: as above.
+    /// The index of a snapshot, and the servers of its log. `None` if it is damaged or has a newer
+    /// format.
     #[doc(hidden)]
     pub fn origin(parts: impl Iterator<Item = Bytes>) -> Option<(u64, Servers)> {
-        Self::outline(parts).map(|(.., origin)| origin)
+        Self::outline(parts).map(|outline| (outline.index, outline.servers))
     }
 
-    /// Passes on each KV key of a snapshot, or of an import from Consul, and keeps none. Returns
-    /// when they expire. `None`: as above, and then the keys are of no use.
+    /// Streams each KV key of a snapshot, or of an import from Consul, to `take`. Returns the
+    /// deadlines of the keys. `None` if the data is damaged or has a newer format: discard the keys
+    /// then.
     #[doc(hidden)]
     pub fn scan_keys(
         parts: impl Iterator<Item = Bytes>,
@@ -96,23 +112,24 @@ impl State {
             take(key, entry);
         }
         let rest = finish::<Rest, Keys<Count<(Key, Entry)>>, Expiry, _>(format, source);
-        rest.map(|(_, _, expiry, _)| expiry.unwrap_or_default())
+        Some(rest?.expiry.unwrap_or_default())
     }
 
-    /// With the keys of the cluster's own records, and the origin.
-    fn outline(parts: impl Iterator<Item = Bytes>) -> Option<(Contents, Vec<Key>, (u64, Servers))> {
-        /// The same as the encoding of a state.
-        type Outline = (u64, Keys<Count<(Key, Entry)>>, Sessions, Servers, Count<Bytes>);
+    /// Reads through a snapshot, and drops each value at once.
+    fn outline(parts: impl Iterator<Item = Bytes>) -> Option<Outline> {
+        /// Has the encoding of a [`State`], but only counts the entries.
+        type Counted = (u64, Keys<Count<(Key, Entry)>>, Sessions, Servers, Count<Bytes>);
         type Own = Keys<Vec<(Key, Skipped<Entry>)>>;
-        let ((index, keys, sessions, servers, _), own, ..) =
-            read::<Outline, Own, Count<(Key, u64)>>(parts)?;
+        let Sections { state, own, .. } = read::<Counted, Own, Count<(Key, u64)>>(parts)?;
+        let (index, keys, sessions, servers, _) = state;
         let contents = Contents { keys: keys.0.number, sessions: sessions.iter().len() };
         let own = own.into_iter().flat_map(|own| own.0).map(|(key, _)| key);
-        Some((contents, own.collect(), (index, servers)))
+        Some(Outline { contents, own: own.collect(), index, servers })
     }
 }
 
-/// The same as the encoding of a table of keys, with its entries as `E`.
+/// Has the encoding of a [`Table`], but decodes the entries as `E` and only counts locks and
+/// tombstones.
 type Keys<E> = (E, Count<(SessionId, Key)>, Count<(Key, Deleted)>, Deleted);
 
 /// A value that is read and dropped.
@@ -124,9 +141,13 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Skipped<T> {
     }
 }
 
-/// The state and, as far as the format has them, the cluster's own records, the times of expiry
-/// and the offset of indexes.
-type Sections<S, O, E> = (S, Option<O>, Option<E>, Option<u64>);
+/// The sections of a snapshot, in order. A section is `None` if the snapshot's format predates it.
+struct Sections<S, O, E> {
+    state: S,
+    own: Option<O>,
+    expiry: Option<E>,
+    index_offset: Option<u64>,
+}
 
 /// Reads all of a snapshot.
 fn read<S: DeserializeOwned, O: DeserializeOwned, E: DeserializeOwned>(
@@ -136,7 +157,7 @@ fn read<S: DeserializeOwned, O: DeserializeOwned, E: DeserializeOwned>(
     finish(format, source)
 }
 
-/// Reads the number of its format.
+/// Reads the format byte of a snapshot, and returns it with a decoder for the rest.
 fn begin<'de, I: Iterator<Item = Bytes> + 'de>(
     parts: I,
 ) -> Option<(u8, Deserializer<'de, Source<I>>)> {
@@ -145,7 +166,7 @@ fn begin<'de, I: Iterator<Item = Bytes> + 'de>(
     Some((format, Deserializer::from_flavor(source)))
 }
 
-/// Reads all that is left. `S` is the state, or the rest of it.
+/// Decodes a snapshot to its end. `S` stands for as much of the state as has not been read yet.
 fn finish<'de, S, O, E, I>(
     format: u8,
     mut source: Deserializer<'de, Source<I>>,
@@ -157,10 +178,18 @@ where
     I: Iterator<Item = Bytes> + 'de,
 {
     let state = S::deserialize(&mut source).ok()?;
-    let own = (format >= WITH_OWN).then(|| O::deserialize(&mut source)).transpose().ok()?;
-    let expiry = (format >= WITH_EXPIRY).then(|| E::deserialize(&mut source)).transpose().ok()?;
-    let offset = (format >= WITH_OFFSET).then(|| u64::deserialize(&mut source)).transpose().ok()?;
-    source.finalize().ok()?.then_some((state, own, expiry, offset))
+    let mut sections = Sections { state, own: None, expiry: None, index_offset: None };
+    if format >= WITH_OWN {
+        sections.own = Some(O::deserialize(&mut source).ok()?);
+    }
+    if format >= WITH_EXPIRY {
+        sections.expiry = Some(E::deserialize(&mut source).ok()?);
+    }
+    if format >= WITH_OFFSET {
+        sections.index_offset = Some(u64::deserialize(&mut source).ok()?);
+    }
+    let is_at_end = source.finalize().ok()?;
+    is_at_end.then_some(sections)
 }
 
 /// The elements of a list or map, which are read and dropped.

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::versions::{NAMES, OWN, RELEASED};
 
-/// A question about the state.
+/// A read of the state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
     /// The entry of a key.
@@ -30,9 +30,9 @@ pub enum Query {
     Servers,
     /// Everything, as a snapshot.
     Snapshot,
-    /// What the cluster keeps for itself under names that begin with this text.
+    /// The cluster's internal records whose key begins with this text.
     Own(Key),
-    /// What agents need to know about access, if it has changed after this index.
+    /// The records for an agent's ACL replica that have changed after this version.
     Access(u64),
     /// When a key expires.
     Expiry(Key),
@@ -51,11 +51,12 @@ pub enum Answer {
     Refused(Vec<(u32, Refused)>),
     /// Sessions.
     Sessions(Vec<Session>),
-    /// The servers with their numbers.
+    /// The servers with their Raft IDs.
     Servers(Vec<(u64, Server)>),
-    /// A snapshot, for agents of version 0.3.0. The agent of the server makes it of a copy.
+    /// An encoded snapshot, for agents of version 0.3.0. The server's agent makes it from
+    /// [`Answer::Copy`].
     Snapshot(bytes::Bytes),
-    /// What has changed about access.
+    /// An update for an agent's ACL replica.
     Access {
         /// Whether it replaces everything that was known before.
         is_whole: bool,
@@ -78,14 +79,14 @@ pub enum Topic {
     Tree(Key),
     /// The sessions.
     Sessions,
-    /// Who may do what.
+    /// The records in the ACL replicas of agents.
     Access,
     /// Anything.
     All,
 }
 
 impl Query {
-    /// The first protocol version that knows it.
+    /// The first protocol version that supports this query.
     pub const fn since(&self) -> u8 {
         match self {
             Self::Own(_) | Self::Access(_) => OWN,
@@ -134,11 +135,12 @@ impl State {
             Query::Expiry(key) => Answer::Expiry(self.keys.expiry().of(key)),
             Query::Tree(key) => Answer::Entries(self.keys.copy_tree(key)),
             Query::Own(key) => Answer::Entries(self.own.copy_tree(key)),
-            // Only a server with its ledger knows that.
+            // The state has no history of ACL changes, so the server answers this query itself.
             Query::Access(_) => Answer::Access { is_whole: false, records: Vec::new() },
             Query::Names(key, separator) => Answer::Names(self.names(key, separator, |_| true)),
             Query::Ops(ops) => {
-                let (mut found, mut refused) = (Vec::new(), Vec::new());
+                let mut found = Vec::new();
+                let mut refused = Vec::new();
                 for (op, place) in ops.iter().zip(0..) {
                     match self.keys.read(op) {
                         Ok(f) => found.push(f),

@@ -1,17 +1,19 @@
-//! A snapshot from before the ACL bootstrap must not open a cluster that has ACLs.
+//! Restores of snapshots from before the ACL bootstrap. They keep the cluster's ACLs, or anybody
+//! could bootstrap again and get a management token.
 
 use super::{
     keys::Table,
     own::{ACL_PREFIX, FIRST, is_saved},
 };
 
-/// A bit in the offset of the last part of such a snapshot. Servers before
-/// [`FORWARDING`](crate::versions::FORWARDING) would delete the tokens, so the log has to say it.
+/// Set in the offset of the last part of a restore that keeps the ACLs. The log entry has to say
+/// so, because servers before [`FORWARDING`](crate::versions::FORWARDING) would delete the tokens.
 pub const KEEPS_ACLS: u64 = 1 << 63;
 
-/// Which of the cluster's own records that snapshot replaces.
+/// Which internal records a restore with [`KEEPS_ACLS`] replaces. `new` has those of the snapshot.
 pub(super) fn replaces(new: &Table) -> impl Fn(&str) -> bool {
-    // The anonymous token always exists. A secondary datacenter has others, and no bootstrap.
+    // Skip the anonymous token, which always exists. Further tokens without a bootstrap mean a
+    // snapshot of a secondary datacenter.
     let has_tokens = new.tree("acl/token/").nth(1).is_some();
     move |key| match key.strip_prefix(ACL_PREFIX).and_then(|rest| rest.split('/').next()) {
         Some("query" | "intention" | "config" | "address" | "acme" | "authority" | "ca") => true,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// A server that keeps the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
-    /// Its agent.
+    /// The node ID of the server's agent.
     pub node: NodeId,
     /// The ID of its file. 0 for the initial voters, whose files did not exist yet.
     pub disk: u64,
@@ -19,7 +19,7 @@ pub struct Server {
 /// A change of the list of servers. Only one is made at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServerChange {
-    /// Adds a server that does not vote yet. It gets the next number.
+    /// Adds a non-voter with this node ID and disk ID. It gets the next Raft ID.
     Add(NodeId, u64),
     /// Lets a server vote.
     Promote(u64),
@@ -27,7 +27,7 @@ pub enum ServerChange {
     Remove(u64),
 }
 
-/// The servers by number. No number is used twice.
+/// The Raft configuration: the servers by Raft ID. No ID is ever reused.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Servers {
     all: BTreeMap<u64, Server>,
@@ -37,7 +37,7 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// The initial voters. They get the numbers from 1 on, in this order.
+    /// The initial voters. They get the Raft IDs from 1 on, in this order.
     pub fn new(voters: &[NodeId]) -> Self {
         let voter = |node: &NodeId| Server { node: *node, disk: 0, is_voter: true };
         let all: BTreeMap<_, _> = (1..).zip(voters.iter().map(voter)).collect();
@@ -45,17 +45,17 @@ impl Servers {
         Self { next: u64::from(expected) + 1, all, expected }
     }
 
-    /// The server with this number.
+    /// The server with this Raft ID.
     pub fn get(&self, id: u64) -> Option<&Server> {
         self.all.get(&id)
     }
 
-    /// All servers, sorted by number.
+    /// All servers, sorted by Raft ID.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (u64, &Server)> {
         self.all.iter().map(|(id, server)| (*id, server))
     }
 
-    /// The numbers of those that vote.
+    /// The Raft IDs of the voters.
     pub fn voters(&self) -> impl Iterator<Item = u64> {
         self.iter().filter(|(_, s)| s.is_voter).map(|(id, _)| id)
     }
@@ -64,7 +64,7 @@ impl Servers {
         self.iter().filter(|(_, s)| s.is_voter).map(|(_, s)| s.node).collect()
     }
 
-    /// The number for the next server.
+    /// The Raft ID that the next new server gets.
     pub(crate) const fn next(&self) -> u64 {
         self.next
     }
@@ -78,7 +78,7 @@ impl Servers {
         id < self.next && !self.all.contains_key(&id)
     }
 
-    /// The same with the files of these servers, by number.
+    /// A copy with the disk IDs filled in from `disks`, which yields pairs of Raft ID and disk ID.
     pub(crate) fn with_disks(&self, disks: impl Iterator<Item = (u64, u64)>) -> Self {
         let mut servers = self.clone();
         for (id, disk) in disks {
@@ -87,9 +87,9 @@ impl Servers {
         servers
     }
 
-    /// Whether the servers of a snapshot and those of now keep the same log. The cluster ID and the
-    /// node IDs can outlast a loss of all data, but no file does. Snapshots of version 0.5.0 may
-    /// name no file, and then the node IDs decide.
+    /// Whether these servers, from a snapshot, had the same Raft log as the current servers `now`.
+    /// The disk IDs decide, because the cluster ID and the node IDs can survive a loss of all data.
+    /// Snapshots of version 0.5.0 may lack disk IDs, and then the node IDs decide.
     #[doc(hidden)]
     pub fn share_log(&self, now: &Self) -> bool {
         let has_disks = self.all.values().any(|server| server.disk != 0);

@@ -10,11 +10,11 @@ use super::{
     sized::{QuotaSize, SizedMap},
 };
 
-/// Shorter lock delays are none. The leader could not measure them.
+/// Lock delays below this are ignored, because the leader's ticks are too coarse to measure them.
 const SHORTEST_DELAY_NS: u64 = 100_000_000;
 /// Consul's default lock delay.
 const DEFAULT_DELAY_NS: u64 = 15_000_000_000;
-/// What a session counts towards the quota besides its texts, and what each of its checks does.
+/// The overhead that the quota adds for each session, and for each of its checks.
 const SESSION_OVERHEAD_BYTES: usize = 512;
 const CHECK_OVERHEAD_BYTES: usize = 32;
 
@@ -64,19 +64,19 @@ pub struct Session {
     pub node: String,
     /// Time in nanoseconds during which nobody gets a lock that this session has lost.
     pub lock_delay_ns: u64,
-    /// What happens to its locked keys.
+    /// What happens to the session's locked keys when it ends.
     pub behavior: Behavior,
     /// The time after which the session may end unless it is renewed, as the client wrote it. Empty
     /// if it needs no renewal.
     pub ttl: String,
-    /// The same in milliseconds, or 0.
+    /// The TTL in milliseconds, or 0 if the session needs no renewal.
     pub ttl_ms: u64,
     /// IDs of checks of its node and its services, as older clients name them. The session ends
     /// when one of them is critical.
     pub checks: Vec<String>,
-    /// The same for checks of its node.
+    /// IDs of node checks. The session ends when one of them is critical.
     pub node_checks: Vec<String>,
-    /// The same for checks of services.
+    /// IDs of service checks. The session ends when one of them is critical.
     pub service_checks: Vec<String>,
     /// The index at which it was created.
     pub create_index: u64,
@@ -130,7 +130,7 @@ impl Sessions {
         self.all.bytes()
     }
 
-    /// Whether nobody can lock the key yet.
+    /// Whether a lock delay currently prevents locking the key.
     pub fn is_delayed(&self, key: &str) -> bool {
         self.delays.contains_key(key)
     }
@@ -173,7 +173,7 @@ impl Sessions {
         Self { changed: index, ..Self::default() }
     }
 
-    /// Adds a session with the index that it has.
+    /// Adds a session from Consul, and keeps its `create_index`.
     pub(super) fn import(&mut self, session: Session) {
         self.all.insert(session.id, session);
     }

@@ -33,6 +33,7 @@ impl<K: Ord, V: QuotaSize<K>> SizedMap<K, V> {
     pub(super) fn remove(&mut self, key: &K) -> Option<V> {
         let value = self.map.remove(key)?;
         self.bytes -= value.quota_bytes(key);
+        debug_assert!(!self.map.is_empty() || self.bytes == 0, "an empty map has no size");
         Some(value)
     }
 

@@ -7,7 +7,7 @@ pub(super) struct Source<I> {
     parts: I,
     /// What is left of the current part.
     part: Bytes,
-    /// What was taken last.
+    /// The buffer behind the slice that `try_take_n_temp` has returned last.
     taken: Bytes,
 }
 
@@ -35,7 +35,7 @@ impl<'de, I: Iterator<Item = Bytes> + 'de> Flavor<'de> for Source<I> {
         if self.has_more() { Ok(self.part.get_u8()) } else { Err(Error::DeserializeUnexpectedEnd) }
     }
 
-    /// Nothing in a state is borrowed.
+    /// Not supported, and not needed, because no type in the state borrows from its input.
     fn try_take_n(&mut self, _: usize) -> Result<&'de [u8]> {
         Err(Error::WontImplement)
     }

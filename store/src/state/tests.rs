@@ -27,7 +27,7 @@ pub(crate) fn set(key: &str, value: impl Into<Bytes>) -> Command {
     Command::Keys(vec![Op { key: key.into(), verb }])
 }
 
-/// A state with entries from index 2 on.
+/// A state to which tests apply commands at consecutive indexes, from 2 on.
 struct Log {
     state: State,
     index: u64,
@@ -111,14 +111,15 @@ fn a_transaction_leaves_nothing_behind_if_one_operation_fails() {
     assert!(changes.is_empty());
     let after = log.state.keys().tree("").map(|(k, e)| (k.clone(), e.clone())).collect::<Vec<_>>();
     assert_eq!(after, before);
-    // The lock is still known as one of the session.
+    // After the rollback, the session still holds its lock, so ending it releases the key.
     assert_eq!(log.end(id).keys, [Key::from("l")]);
 }
 
 #[test]
 fn one_session_at_a_time_holds_a_lock() {
     let mut log = Log::new();
-    let (a, b) = (log.create(session(1)), log.create(session(2)));
+    let a = log.create(session(1));
+    let b = log.create(session(2));
     let lock = |id| Verb::Lock(text("v"), 0, id);
     let unknown = SessionId::from_random([9; 16]);
     assert_eq!(log.op("l", lock(unknown)), Err(Refused::NoSession(unknown)));
@@ -183,7 +184,7 @@ fn an_index_rises_with_each_change_that_a_reader_can_see() {
     assert_eq!(keys(&log), [2, 3, 2, 1]);
     log.op("a/1", Verb::Delete).unwrap();
     assert_eq!(keys(&log), [4, 4, 4, 1]);
-    // Later deletions push the memory of this one out. The index must not fall.
+    // Many later deletions evict the tombstone of `a/1`. The key's index must still not fall.
     for n in 0..10_000 {
         log.set(&format!("c/{n}"), "x");
         log.op(&format!("c/{n}"), Verb::Delete).unwrap();
@@ -252,7 +253,8 @@ fn a_snapshot_replaces_everything_and_no_lock_gets_an_old_number() {
     log.op("l", Verb::Lock(text(""), 0, b)).unwrap();
     let parts: Vec<&[u8]> = snapshot.chunks(50).collect();
     for (n, part) in parts.iter().enumerate() {
-        let (offset, is_last) = (n as u64 * 50, n + 1 == parts.len());
+        let offset = n as u64 * 50;
+        let is_last = n + 1 == parts.len();
         let part = Bytes::copy_from_slice(part);
         let (outcome, changes) = log.apply(Command::Restore { offset, part, is_last });
         assert_eq!((outcome, changes.all), (Outcome::Done, is_last));
@@ -263,7 +265,7 @@ fn a_snapshot_replaces_everything_and_no_lock_gets_an_old_number() {
     assert_eq!((log.entry("l").session, log.entry("l").lock_index), (Some(a), 3));
     let part = Command::Restore { offset: 7, part: text("x"), is_last: true };
     assert_eq!(log.apply(part).0, Outcome::BadSnapshot);
-    // Without its end, it changes nothing.
+    // A truncated snapshot is refused and changes nothing.
     let part = Bytes::copy_from_slice(&snapshot[..snapshot.len() - 1]);
     let part = Command::Restore { offset: 0, part, is_last: true };
     assert_eq!(log.apply(part).0, Outcome::BadSnapshot);
@@ -296,8 +298,9 @@ fn snapshots_for_clients_bring_tokens_back() {
     };
     let want = [("acl/switch/", "new"), ("acl/token/a", "old"), ("certificates", "new")];
     assert_eq!(all(&log), want.map(|(key, value)| (key.into(), text(value))));
-    // Without access control, there is nothing to bring back.
-    let (before, plain) = (all(&log), Log::new().state.public().to_bytes());
+    // A snapshot of a cluster without ACLs leaves the internal records as they are.
+    let before = all(&log);
+    let plain = Log::new().state.public().to_bytes();
     assert_eq!(restore(plain.clone()).since(), RELEASED);
     assert_eq!(log.apply(restore(plain)).0, Outcome::Done);
     assert_eq!(all(&log), before);
@@ -355,7 +358,8 @@ fn lock_indexes_go_on_above_the_floor_which_older_servers_cannot_skip() {
         assert_eq!((raise.since(), raise.to_bytes()[0]), (crate::versions::FORWARDING, 2));
         log.apply(Command::from_bytes(&raise.to_bytes().into()).unwrap());
     }
-    let (all, saved) = (log.state.to_bytes(), log.state.public().to_bytes());
+    let all = log.state.to_bytes();
+    let saved = log.state.public().to_bytes();
     assert_eq!((all[0], saved[0]), (machine::WITH_NEW_RULES, machine::FORMAT));
     log.state = State::from_bytes(&all).unwrap();
     log.set("plain", "");

@@ -1,11 +1,11 @@
-//! Writes with a name, so that a repeated one is not carried out again.
+//! Write IDs ([`Name`]), by which a retried write is applied only once.
 //!
-//! If the leader is lost, an agent does not know what has become of its writes. It sends them to
-//! the next leader under the same names, and that one looks here first.
+//! If the leader is lost, an agent does not know the outcome of its writes. It sends them to the
+//! next leader with the same IDs, and that leader first looks them up here.
 //!
-//! A name is the last operation of a command. It reads the keys below a text that no key begins
-//! with, so it changes nothing, and servers of earlier versions carry it out as well. They do not
-//! know what it means, and they need not: only leaders look for names, before they write.
+//! An ID is encoded as the last operation of a command: a read of a prefix that no key has. It
+//! changes nothing, so servers of earlier versions can apply it without knowing what it means. Only
+//! leaders look up IDs, before they propose a write.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::keys::{Entry, Found, Op, Outcome, Verb};
 
-/// The beginning of an operation that is a name.
+/// The key prefix of the operation that carries a write ID.
 const WRITE_ID_PREFIX: &str = "\0write/";
 /// Number of agents whose writes are remembered.
 const MAX_WRITERS: usize = 4096;
@@ -22,10 +22,10 @@ const MAX_TOTAL_BYTES: usize = 16 << 20;
 /// Answers that are larger are not remembered.
 const MAX_ANSWER_BYTES: usize = 64 << 10;
 
-/// The name of a write.
+/// The ID of a write, which stays the same across retries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Name {
-    /// A random number of the agent. It has another one after each start.
+    /// A random number that identifies the agent until it restarts.
     pub writer: u64,
     /// Counts the writes of the agent.
     pub number: u64,
@@ -34,7 +34,7 @@ pub struct Name {
 }
 
 impl Name {
-    /// The operation that names a command. `note` is returned with the answer.
+    /// Encodes the ID as the last operation of a command. `note` is kept in [`Answered::note`].
     pub fn to_op(self, note: &str) -> Op {
         let Self { writer, number, open } = self;
         let key = format!("{WRITE_ID_PREFIX}{writer:x}/{number:x}/{open:x}/{note}");
@@ -42,13 +42,16 @@ impl Name {
     }
 
     fn read(op: &Op) -> Option<(Self, &str)> {
+        if op.verb != Verb::GetTree {
+            return None;
+        }
         let mut parts = op.key.strip_prefix(WRITE_ID_PREFIX)?.splitn(4, '/');
         let mut number = || u64::from_str_radix(parts.next()?, 16).ok();
         let name = Self { writer: number()?, number: number()?, open: number()? };
-        Some((name, parts.next()?)).filter(|_| op.verb == Verb::GetTree)
+        Some((name, parts.next()?))
     }
 
-    /// Removes the name from the operations of a command.
+    /// Removes the write ID from the end of a command's operations, and returns it with its note.
     pub(super) fn take(ops: &mut Vec<Op>) -> Option<(Self, String)> {
         let (name, note) = ops.last().and_then(Self::read)?;
         let note = note.to_owned();
@@ -63,8 +66,8 @@ impl Name {
 pub struct Attempt {
     /// The name of the write. It is the same for all attempts.
     pub name: Name,
-    /// The term of the leader to which it is sent. It has no effect in another term, so it cannot
-    /// come late.
+    /// The term of the leader to which the attempt is sent. It is refused in any other term, so a
+    /// delayed attempt cannot take effect under a later leader.
     pub term: u64,
     /// Number of earlier attempts that may have had an effect.
     pub doubts: u32,
@@ -77,9 +80,10 @@ pub struct Attempt {
 pub struct Answered {
     /// The index at which it was carried out.
     pub index: u64,
-    /// The result. `None`: it was too large.
+    /// The result of the write. `None` if it was too large to keep.
     pub outcome: Option<Outcome>,
-    /// What the leader has noted in the name.
+    /// The note from [`Name::to_op`]. The leader rebuilds the response to a management request from
+    /// it.
     pub note: String,
 }
 
@@ -90,14 +94,14 @@ struct Writer {
     bytes: usize,
     /// The index of its last write.
     last: u64,
-    /// It never repeats writes with lower numbers.
+    /// The agent has the answers to all writes with lower numbers, and never retries them.
     open: u64,
 }
 
-/// The latest writes that have a name.
+/// The results of recent writes, by write ID.
 ///
-/// What a server remembers depends on when it has started. That is no part of the state on which
-/// all servers agree: two of them are always equal.
+/// Snapshots do not contain them, so what a server remembers depends on when it has started. They
+/// are therefore no part of the replicated state, and any two values compare as equal.
 #[derive(Clone, Debug, Default)]
 pub struct Named {
     writers: BTreeMap<u64, Writer>,
@@ -119,21 +123,22 @@ impl Eq for Named {}
 /// What is known about a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteStatus {
-    /// It was carried out.
+    /// The write was applied, with this result.
     Done(Answered),
-    /// It was not.
+    /// The write was certainly not applied.
     Not,
-    /// Nobody remembers.
+    /// This server no longer knows whether the write was applied.
     Forgotten,
 }
 
 impl Named {
-    /// A server that has this index, and nothing that led to it.
+    /// For a state from a snapshot at `index`: nothing is known about the writes up to there.
     pub(super) fn since(index: u64) -> Self {
         Self { since: index, ..Self::default() }
     }
 
-    /// What has become of a write that an agent has first sent when it knew this index.
+    /// Whether a write was applied. `known` is the latest index that the agent knew before its
+    /// first attempt.
     pub fn find(&self, name: Name, known: u64) -> WriteStatus {
         let writer = self.writers.get(&name.writer);
         let is_over = writer.is_some_and(|writer| name.number < writer.open);
@@ -144,12 +149,13 @@ impl Named {
         }
     }
 
-    /// What has become of a write that is not here.
+    /// The status of a write without a stored result. It can only have been applied after the index
+    /// `known`, so it was not applied if all writes since then are remembered.
     pub(super) const fn unknown(&self, known: u64) -> WriteStatus {
         if known < self.since { WriteStatus::Forgotten } else { WriteStatus::Not }
     }
 
-    pub(super) fn add(&mut self, index: u64, (name, note): (Name, String), outcome: &Outcome) {
+    pub(super) fn add(&mut self, index: u64, name: Name, note: String, outcome: &Outcome) {
         let writer = self.writers.entry(name.writer).or_default();
         writer.last = index;
         writer.open = writer.open.max(name.open);
@@ -160,10 +166,12 @@ impl Named {
         let outcome = (outcome_size(outcome) <= MAX_ANSWER_BYTES).then(|| outcome.clone());
         let answered = Answered { index, outcome, note };
         writer.bytes += size(&answered);
-        // If a condition had failed, the leader may have written it again under the same name.
+        // An ID can occur twice: the leader plans a management write again if one of its conditions
+        // has failed.
         if let Some(old) = writer.answers.insert(name.number, answered) {
             writer.bytes -= size(&old);
         }
+        debug_assert!(before <= self.bytes, "the total includes each writer's answers");
         self.bytes = self.bytes + writer.bytes - before;
         if self.writers.len() > MAX_WRITERS || self.bytes > MAX_TOTAL_BYTES {
             self.forget_half();
@@ -198,7 +206,7 @@ fn outcome_size(outcome: &Outcome) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Command, Servers, State, tests::set};
+    use crate::state::{Command, Servers, State, keys::Locking, tests::set};
 
     fn put(value: &str, name: Option<Name>) -> Command {
         let Command::Keys(mut ops) = set("a", value.to_owned()) else { unreachable!() };
@@ -231,11 +239,13 @@ mod tests {
 
     #[test]
     fn a_name_changes_nothing_on_servers_that_do_not_know_it() {
-        let (mut new, mut old) = (State::new(Servers::default()), State::new(Servers::default()));
+        let mut new = State::new(Servers::default());
+        let mut old = State::new(Servers::default());
         let (outcome, _) = new.apply(2, put("1", Some(name(1, 2, 3))));
         let Command::Keys(ops) = put("1", Some(name(1, 2, 3))) else { unreachable!() };
-        // As version 0.3.0 does it.
-        let old_outcome = old.keys.run(2, ops, (&old.sessions, 0), &mut Vec::new()).unwrap();
+        // Run the write ID as an ordinary operation, as version 0.3.0 does.
+        let locking = Locking { sessions: &old.sessions, floor: 0 };
+        let old_outcome = old.keys.run(2, ops, locking, &mut Vec::new()).unwrap();
         old.index = 2;
         assert_eq!(old.to_bytes(), new.to_bytes());
         let Outcome::Found(mut found) = outcome else { panic!("{outcome:?}") };

@@ -22,7 +22,7 @@ pub enum DurationError {
 /// Parses a duration in Go's format: `10s`, `1m30s`, `1.5h`, `500ms` or `0`.
 ///
 /// # Errors
-/// [`DurationError`]. Negative durations are errors as well.
+/// Fails if the text is not in this format, or the duration is negative or too long.
 pub fn parse_duration(text: &str) -> Result<Duration, DurationError> {
     let mut rest = text.strip_prefix('+').unwrap_or(text);
     if rest.starts_with('-') {
@@ -69,7 +69,7 @@ fn term_ns(digits: &str, unit: &str) -> Result<u64, DurationError> {
         _ => whole.parse().map_err(|_| DurationError::TooLong)?,
     };
     let ns = whole.checked_mul(unit_ns).ok_or(DurationError::TooLong)?;
-    // Further digits are less than a nanosecond, even for hours.
+    // Ignore digits after the 15th: they amount to less than a nanosecond, even for hours.
     let fraction = &fraction[..fraction.len().min(15)];
     let places = 10u128.pow(u32::try_from(fraction.len()).unwrap_or(15));
     let part = fraction.parse::<u128>().unwrap_or(0) * u128::from(unit_ns) / places;
@@ -80,10 +80,11 @@ fn term_ns(digits: &str, unit: &str) -> Result<u64, DurationError> {
 pub fn go_duration(time: Duration) -> String {
     let seconds = time.as_secs();
     if seconds < 60 {
-        // Below a minute, both languages write the same, except for nothing.
+        // Below a minute, Rust's `Debug` format equals Go's, except for zero.
         return if time.is_zero() { "0s".into() } else { format!("{time:?}") };
     }
-    let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
+    let hours = seconds / 3600;
+    let minutes = seconds / 60 % 60;
     let rest = time - Duration::from_secs(seconds / 60 * 60);
     let rest = if rest.is_zero() { "0s".into() } else { format!("{}s", rest.as_secs_f64()) };
     if hours > 0 { format!("{hours}h{minutes}m{rest}") } else { format!("{minutes}m{rest}") }

@@ -1,4 +1,5 @@
-//! The reader of JSON bodies as version 0.5 had it, with texts as errors.
+//! The public reader of JSON bodies from version 0.5, kept for compatibility. It wraps `reader`,
+//! and returns errors as strings.
 #![allow(deprecated)]
 
 use std::time::Duration;
@@ -45,7 +46,7 @@ pub fn each(
 
 macro_rules! forward {
     ($($method:ident: $type:ty),+) => {$(
-        /// Reads the value. It fails if that has another type.
+        /// Reads the field's value. Fails if the value has another type.
         pub fn $method(self) -> Result<$type, Fault> {
             Ok(reader::Field { name: self.name, value: self.value }.$method()?)
         }

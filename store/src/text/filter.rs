@@ -72,9 +72,10 @@ pub enum Filter {
     Not(Box<Self>),
     /// Compares the value at a path.
     Match {
-        /// The names of the fields, from the outside.
+        /// The field names that lead to the value, outermost first.
         path: Vec<String>,
-        /// The value of a field that is left out if it is empty.
+        /// The value to assume if the JSON omits the field because it is empty. `None` for a key of
+        /// a map, which can really be absent.
         missing: Option<Value>,
         /// What the value has to be.
         test: Test,
@@ -86,13 +87,13 @@ pub enum Filter {
 /// What a value has to be.
 #[derive(Debug)]
 pub enum Test {
-    /// The same as this one.
+    /// The value equals this one.
     Equal(Value),
     /// A text, list or object with this part, element or key.
     Contains(String),
     /// A text that matches this expression.
     Matches(Regex),
-    /// Empty.
+    /// The value is null, or an empty text, list or object.
     Empty,
 }
 
@@ -100,15 +101,17 @@ impl Filter {
     /// Parses a filter for elements with these fields.
     ///
     /// # Errors
-    /// Invalid syntax, an unknown field, or an operator that does not fit it.
+    /// Fails on invalid syntax, an unknown field, or an operator that does not fit the field's
+    /// type.
     pub fn parse(text: &str, fields: &'static [Field]) -> Result<Self, FilterError> {
         Self::parse_within(text, fields, Budget::NEW).map(|(filter, _)| filter)
     }
 
-    /// The same within a budget. Also returns the memory that the filter takes, in bytes.
+    /// Like [`Filter::parse`], within a memory budget. Also returns the memory that the filter
+    /// takes, in bytes.
     ///
     /// # Errors
-    /// As [`Filter::parse`], or the budget is too small.
+    /// Fails if the filter is invalid or exceeds the budget.
     pub fn parse_within(
         text: &str,
         fields: &'static [Field],
@@ -128,8 +131,9 @@ impl Filter {
         self.try_match(element, &|_| true) == Some(true)
     }
 
-    /// The same, or `None` as soon as `may_compare` returns false. It is called before each
-    /// comparison, with the number of bytes that a regular expression is about to search, or 0.
+    /// Like [`Filter::matches`], but gives up with `None` as soon as `may_compare` returns false.
+    /// `may_compare` is called before each comparison, with the number of bytes that a regular
+    /// expression is about to search, or 0.
     pub fn try_match(&self, element: &Value, may_compare: &dyn Fn(usize) -> bool) -> Option<bool> {
         let result = |filter: &Self| filter.try_match(element, may_compare);
         match self {
@@ -137,12 +141,12 @@ impl Filter {
             Self::And(all) => any_is(false, all.iter().map(result)).map(|fails| !fails),
             Self::Not(f) => result(f).map(|matches| !matches),
             Self::Match { path, missing, test, negated } => {
-                test.at(path, element, (missing.as_ref(), *negated), may_compare)
+                test.at(path, element, missing.as_ref(), *negated, may_compare)
             }
         }
     }
 
-    /// Whether an element matches that is not JSON yet.
+    /// Serializes an element to JSON, and returns whether it matches.
     pub fn accepts(&self, element: &impl Serialize) -> bool {
         serde_json::to_value(element).is_ok_and(|element| self.matches(&element))
     }
@@ -162,9 +166,14 @@ pub fn retain(all: &mut Value, keeps: &dyn Fn(&Value) -> bool) {
     }
 }
 
-/// Whether one of the results is `wanted`. `None`: an earlier one is missing.
-fn any_is(wanted: bool, mut results: impl Iterator<Item = Option<bool>>) -> Option<bool> {
-    results.find(|result| *result != Some(!wanted)).map_or(Some(false), |found| found.map(|_| true))
+/// Whether one of the results is `wanted`. `None` if a comparison was given up before that.
+fn any_is(wanted: bool, results: impl Iterator<Item = Option<bool>>) -> Option<bool> {
+    for result in results {
+        if result? == wanted {
+            return Some(true);
+        }
+    }
+    Some(false)
 }
 
 impl Test {
@@ -172,10 +181,11 @@ impl Test {
         &self,
         path: &[String],
         value: &Value,
-        (missing, negated): (Option<&Value>, bool),
+        missing: Option<&Value>,
+        negated: bool,
         may_compare: &dyn Fn(usize) -> bool,
     ) -> Option<bool> {
-        let at = |path: &[String], v: &Value| self.at(path, v, (missing, negated), may_compare);
+        let at = |path: &[String], v: &Value| self.at(path, v, missing, negated, may_compare);
         let searched = match (self, value) {
             (Self::Matches(_), Value::String(text)) => text.len(),
             _ => 0,
@@ -220,7 +230,7 @@ pub fn parse_bool(text: &str) -> Option<bool> {
 /// Compiles a regular expression as filters do.
 ///
 /// # Errors
-/// Why the expression is invalid or too large, on one line.
+/// Fails with a one-line message if the expression is invalid or too large.
 pub fn regular_expression(text: &str) -> Result<Regex, String> {
     let mut budget = Budget::NEW;
     budget.compile(text).map_err(|e| e.to_string())
@@ -250,7 +260,8 @@ struct Parser<'a> {
     budget: Budget,
 }
 
-/// The value of a field that is not there. `None` for a key of a map, which can be missing.
+/// The zero value of the field at `path`, for JSON that omits empty fields. `None` for a key of a
+/// map, which can really be absent.
 fn empty(fields: &[Field], path: &[String], kind: Kind) -> Option<Value> {
     let (first, rest) = path.split_first()?;
     match fields.iter().find(|f| f.0 == first)?.1 {
@@ -361,14 +372,15 @@ impl Parser<'_> {
     }
 
     fn matching(&self, left: Operand, test: Test, negated: bool) -> Result<Filter, FilterError> {
-        let (kind, fits) = (self.kind(&left)?, |kind| match test {
+        let kind = self.kind(&left)?;
+        let fits = |kind| match test {
             Test::Equal(_) => matches!(kind, Kind::Text | Kind::Number | Kind::Bool),
             Test::Contains(_) => {
                 !matches!(kind, Kind::Number | Kind::Bool | Kind::Object(_) | Kind::List(_))
             }
             Test::Matches(_) => matches!(kind, Kind::Text),
             Test::Empty => !matches!(kind, Kind::Number | Kind::Bool | Kind::Object(_)),
-        });
+        };
         if !fits(kind) {
             let reason = format!("this operator does not work for {}", left.text);
             return Err(self.error_at(left.at, reason));
@@ -426,8 +438,8 @@ impl Parser<'_> {
         }
     }
 
-    /// A text in quotes. In backquotes, it stands for itself. Otherwise, it can have the escapes of
-    /// Go, such as `\"` or `\u0022`. All others stay as they are, for regular expressions.
+    /// Reads a quoted string, if one comes next. Backquotes have no escapes. Other quotes have
+    /// those of Go, such as `\"` or `\u0022`, and keep unknown escapes for regular expressions.
     fn quoted(&mut self) -> Result<Option<String>, FilterError> {
         let start = self.scan.at;
         let Some(quote) = self.scan.peek().filter(|c| ['"', '\'', '`'].contains(c)) else {

@@ -13,7 +13,7 @@ use super::{
 /// Parses a document.
 ///
 /// # Errors
-/// Invalid syntax, or too many nested levels.
+/// Fails if the syntax is invalid, or values are nested too deeply.
 pub fn parse(text: &str) -> Result<Tree, SyntaxError> {
     parse_commented(text).map(|(tree, _)| tree)
 }
@@ -21,7 +21,7 @@ pub fn parse(text: &str) -> Result<Tree, SyntaxError> {
 /// Parses a document. Also returns whether it has comments.
 ///
 /// # Errors
-/// As [`parse`].
+/// Fails if the syntax is invalid, or values are nested too deeply.
 pub fn parse_commented(text: &str) -> Result<(Tree, bool), SyntaxError> {
     if text.trim_start().starts_with('{') {
         return json::parse(text, LastComma::Allowed).map(|tree| (tree, false));
@@ -229,7 +229,7 @@ impl<'a> Reader<'a> {
                 let digits = digits.filter(|d| d.chars().all(|c| c.is_digit(radix)));
                 let code = digits.and_then(|d| u32::from_str_radix(d, radix).ok());
                 let is_character = matches!(kind, Some('u' | 'U'));
-                if let Some(c) = code.and_then(char::from_u32).filter(|_| is_character) {
+                if is_character && let Some(c) = code.and_then(char::from_u32) {
                     out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
                 } else if let Some(byte) = code.and_then(|c| u8::try_from(c).ok())
                     && !is_character

@@ -1,5 +1,6 @@
-//! Reads the JSON that people write, into the same tree as HCL. `serde_json` reads all other JSON.
-//! It keeps no positions for later errors, and refuses the last comma that HCL allows.
+//! Parses hand-written JSON into the same tree as HCL. `serde_json`, which reads all other JSON,
+//! cannot do that: it keeps no positions for later errors, and refuses the trailing comma that HCL
+//! allows.
 
 use serde_json::Value;
 
@@ -8,16 +9,16 @@ use super::{Entry, Scanner, SyntaxError, Tree, check_depth, error, shown};
 /// Whether a comma may follow the last item of a list or an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LastComma {
-    /// As the JSON standard says.
+    /// A trailing comma is an error, as in standard JSON.
     Refused,
-    /// As HCL does it.
+    /// A trailing comma is accepted, as in HCL.
     Allowed,
 }
 
 /// Parses a document.
 ///
 /// # Errors
-/// Invalid syntax, or too many nested levels.
+/// Fails if the syntax is invalid, or values are nested too deeply.
 pub fn parse(text: &str, last_comma: LastComma) -> Result<Tree, SyntaxError> {
     let mut reader = Reader { scan: Scanner::new(text), last_comma };
     let tree = reader.value(0)?;

@@ -5,7 +5,7 @@ use regex::bytes::{Regex, RegexBuilder};
 
 /// Maximum length of an expression in bytes. The parser needs memory before any budget applies.
 const MAX_TEXT_BYTES: usize = 32 << 10;
-/// What the smallest expression counts, in bytes.
+/// The least that a regular expression takes from the [`Budget`], in bytes.
 const MIN_BYTES: usize = 2 << 10;
 
 /// Why an expression cannot be used.
@@ -31,12 +31,13 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// For what a client sends.
+    /// The budget for an expression that a client sends.
     pub const NEW: Self = Self { limit: 2 << 20, used: 0 };
-    /// For what the Raft log has. Earlier versions accepted more, and that has to keep working.
+    /// The budget for a stored expression. It is larger, because earlier versions accepted more,
+    /// and their records have to keep working.
     pub(crate) const STORED: Self = Self { limit: 64 << 20, used: 0 };
 
-    /// Bytes that are taken.
+    /// The number of bytes of the budget that are used up.
     pub const fn used(&self) -> usize {
         self.used
     }
@@ -57,19 +58,22 @@ impl Budget {
     /// and so does `(?i)`. In an expression that uses them, `.` stands for a byte.
     ///
     /// # Errors
-    /// Why the expression is invalid or too large, on one line.
+    /// Fails if the expression is invalid, too long, or exceeds the budget.
     pub(crate) fn compile(&mut self, text: &str) -> Result<Regex, PatternError> {
         if text.len() > MAX_TEXT_BYTES {
             return Err(PatternError::TooLong(text.len()));
         }
-        // The tables that these classes need in Unicode would make the binary larger.
+        // The Unicode tables for classes such as `\w` are left out to keep the binary small. An
+        // expression that needs them fails in Unicode mode, and is compiled as ASCII.
         let (regex, size) = self.build(text, true).or_else(|_| self.build(text, false))?;
-        // While it matches, each state of the automaton has the positions of all groups.
+        // Multiply by the number of groups, because during a match each state of the automaton
+        // holds the positions of all groups.
         self.take(size.saturating_mul(regex.captures_len()))?;
         Ok(regex)
     }
 
-    /// The expression, and an upper bound of its size. The library only tells whether it fits.
+    /// Compiles an expression, and returns it with an upper bound of its size. The `regex` crate
+    /// only tells whether a size limit is met, so the limit is doubled until it is.
     fn build(&self, text: &str, is_unicode: bool) -> Result<(Regex, usize), PatternError> {
         let mut size = MIN_BYTES;
         while size <= self.limit - self.used {

@@ -7,12 +7,12 @@ use serde_json::{Map, Number, Value};
 
 use super::duration::{DurationError, parse_duration};
 
-/// Maximum length of the place of a field in messages.
+/// Maximum length of a field's path in error messages.
 const MAX_PATH_CHARS: usize = 128;
 
 /// A whole number, also if it is written as `80.0`.
 pub fn whole(n: &Number) -> Option<i64> {
-    // Larger numbers with a fraction are not exact.
+    // Refuse floats from 1e15 on, because they may have been rounded.
     let is_whole = |f: &f64| f.fract() == 0.0 && f.abs() < 1e15;
     n.as_i64().or_else(|| n.as_f64().filter(is_whole).map(|f| f as i64))
 }
@@ -34,7 +34,7 @@ pub fn take_field(object: &mut Map<String, Value>, name: &str) -> Option<Value> 
     object.remove(&name).filter(|value| !value.is_null())
 }
 
-/// What is wrong with a body.
+/// Why the JSON body of a request is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum BodyError {
     #[error("EOF: the request has no body")]
@@ -80,17 +80,17 @@ pub struct Field<'a> {
 /// The object in a body.
 ///
 /// # Errors
-/// The body is empty, no JSON, or no object.
+/// Fails if the body is empty, is not JSON, or is not an object.
 pub fn object(body: &[u8]) -> Result<Map<String, Value>, BodyError> {
     parse(body)
 }
 
-/// The same if the body may be empty.
+/// Like [`object`], but an empty body counts as an empty object.
 pub(crate) fn object_or_empty(body: &[u8]) -> Result<Map<String, Value>, BodyError> {
     if body.is_empty() { Ok(Map::new()) } else { object(body) }
 }
 
-/// As [`object`], for an object with certain fields.
+/// Parses a JSON body into `T`. An empty body is an error.
 pub(crate) fn parse<T: FromField>(body: &[u8]) -> Result<T, BodyError> {
     let value = if body.is_empty() { Err(BodyError::Empty) } else { json(body) };
     T::from_field(Field { name: "the body", value: value? })
@@ -99,7 +99,7 @@ pub(crate) fn parse<T: FromField>(body: &[u8]) -> Result<T, BodyError> {
 /// The value in a body.
 ///
 /// # Errors
-/// The body is no JSON. The text says what the client's shell may have done to it.
+/// Fails if the body is not JSON. The message says how the client's shell may have mangled it.
 pub fn json(body: &[u8]) -> Result<Value, BodyError> {
     let hint = || match body.trim_ascii_start().first() {
         Some(b'\'') => {
@@ -120,7 +120,7 @@ pub fn json(body: &[u8]) -> Result<Value, BodyError> {
 /// returns whether it knows the field.
 ///
 /// # Errors
-/// Those of `take`, and an unknown field.
+/// Fails if `take` fails or does not know a field.
 pub fn each(
     fields: Map<String, Value>,
     mut take: impl FnMut(&str, Field<'_>) -> Result<bool, BodyError>,
@@ -140,8 +140,8 @@ pub fn each(
 /// `plain` is the field's [`plain_name`].
 ///
 /// # Errors
-/// It names another one than the default. If that were ignored, the request would change data that
-/// its sender did not mean.
+/// Fails if the field names anything but the default. Ignoring that would change data that the
+/// sender did not mean.
 pub fn check_tenancy(plain: &str, field: &Field<'_>) -> Result<bool, BodyError> {
     let is_default = || field.value.as_str().is_some_and(|v| v.eq_ignore_ascii_case("default"));
     let why = match plain {
@@ -157,7 +157,7 @@ pub fn check_tenancy(plain: &str, field: &Field<'_>) -> Result<bool, BodyError> 
     Err(format!("Invalid field {:?} - {why}, so remove the field", field.name).into())
 }
 
-/// What a field can contain. `null` means the default.
+/// A type that can be read from a JSON field. `null` yields its default value.
 pub trait FromField: Sized {
     /// Fails if the value has another type.
     fn from_field(field: Field<'_>) -> Result<Self, BodyError>;
@@ -190,8 +190,9 @@ impl<T: FromField> FromField for Option<T> {
     }
 }
 
-/// Lets a type be read from an object with these fields. `accepts` says of any other one, by its
-/// name and value, whether it does no harm. Usually, it must be empty.
+/// Implements [`FromField`] for a struct and for a list of it, given the JSON name of each field.
+/// `accepts` gets the name and value of any other field, and returns whether to ignore it. By
+/// default, only empty fields are ignored.
 macro_rules! from_object {
     ($type:ty { $($name:literal => $field:ident),+ $(,)? }) => {
         from_object!($type { $($name => $field),+ } |_, value| reader::is_empty(value));
@@ -222,7 +223,8 @@ macro_rules! from_object {
 }
 pub(crate) use from_object;
 
-/// Whether a value says nothing. Many clients send all fields that they know.
+/// Whether a value is null, false, zero or empty. Such a value counts as unset, because many
+/// clients send every field that they know.
 pub fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
@@ -236,7 +238,7 @@ pub fn is_empty(value: &Value) -> bool {
 
 /// Reads the value. Each method returns an error if it has another type.
 impl Field<'_> {
-    /// Reads the value into its place. Returns `true`: the field is known.
+    /// Stores the value in `place`. Returns `true`, which tells [`each`] that the field is known.
     pub fn read_into<T: FromField>(self, place: &mut T) -> Result<bool, BodyError> {
         *place = T::from_field(self)?;
         Ok(true)
@@ -327,16 +329,17 @@ impl Field<'_> {
         }
     }
 
-    /// The objects in a list. Some clients send null for one that is not there.
+    /// The objects in a list. Nulls are skipped, because some clients send them for absent items.
     pub fn objects(self) -> Result<Vec<Map<String, Value>>, BodyError> {
         let name = self.name;
         let each = self.list()?.into_iter().filter(|value| !value.is_null());
         each.map(|value| Field { name, value }.object()).collect()
     }
 
-    /// The fields of an object, each with its name, its place for messages, and its value.
+    /// The fields of an object, each with its name, its path for error messages, and its value.
     pub fn members(self) -> Result<Vec<(String, String, Value)>, BodyError> {
-        // Each member gets a copy, and a client can make the name as long as the body.
+        // Truncate the parent's name to bound memory: each member gets a copy, and a client can
+        // make it as long as the body.
         let parent: String = self.name.chars().take(MAX_PATH_CHARS).collect();
         let member = |(name, value)| {
             let path = format!("{parent}.{name}");

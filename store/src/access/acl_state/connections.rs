@@ -17,8 +17,8 @@ use crate::{
 };
 
 impl AclState {
-    /// Whether services may connect without a rule (`default_intention_policy`). `None`: access
-    /// control decides.
+    /// Sets whether services may connect if no intention matches (`default_intention_policy`). With
+    /// `None`, the default ACL policy decides.
     pub const fn set_default_for_connections(&mut self, allows: Option<bool>) {
         self.connects = allows;
     }
@@ -50,7 +50,7 @@ impl AclState {
         &self.accounts
     }
 
-    /// Whether an entry with this name says something about connections between services.
+    /// Whether the record with this key affects the service mesh.
     pub fn is_about_connections(key: &str) -> bool {
         let rest = key.strip_prefix(ACL_PREFIX).unwrap_or_default();
         let kinds = ["intention/", "authority/", "address/", "config/"];
@@ -62,7 +62,7 @@ impl AclState {
         &self.pairs
     }
 
-    /// Whether an entry with this name is such a pair.
+    /// Whether this is the key of a record about two services that were seen to connect.
     pub fn is_pair(key: &str) -> bool {
         key.starts_with(PAIRS)
     }
@@ -76,17 +76,17 @@ impl AclState {
 }
 
 impl Who {
-    /// Whether this one may write some service or node.
+    /// Whether the caller has write access to any service or node, which a certificate requires.
     pub(crate) fn may_have_certificate(&self) -> bool {
         let has_rule = |kind| self.rights.rules.allows_some(kind, Access::Write);
         self.by_default() || has_rule(Kind::Service) || has_rule(Kind::Node)
     }
 
-    /// Whether this one may connect under a name: that of a service, or `NODE.node` for the
-    /// programs of a host that belong to no service.
+    /// Checks that the caller may use a mesh identity: the name of a service, or `NODE.node` for
+    /// the programs of a host that belong to no service.
     ///
     /// # Errors
-    /// The rule that is missing.
+    /// Fails without write access to that service or node. The error names the missing rule.
     pub fn check_identity(&self, name: &str) -> Result<(), Denied> {
         match names::host_of(name) {
             Some(node) => self.check(Kind::Node, node, Access::Write),

@@ -28,14 +28,14 @@ impl ExpiredTokens {
         self.all().contains(&entry)
     }
 
-    /// A token was deleted.
+    /// Forgets a token that was deleted or has a new expiration time.
     pub(super) fn forget(&self, accessor: &str, token: &Token) {
         if let Some(end) = token.expires {
             self.all().remove(&(accessor.to_owned(), end));
         }
     }
 
-    /// The entries of the tokens that exist.
+    /// A copy with only the tokens for whose accessor `exists` is true.
     pub(super) fn of(&self, exists: impl Fn(&str) -> bool) -> Self {
         Self(Mutex::new(self.all().iter().filter(|(id, _)| exists(id)).cloned().collect()))
     }

@@ -18,7 +18,7 @@ impl AclState {
         self.revoked.by_accessor.values().filter_map(|one| self.secrets.get(&one.hash))
     }
 
-    /// The IDs and names of former hosts that have a policy again.
+    /// The IDs and names of revoked hosts whose policy exists again, as after a snapshot restore.
     pub(crate) fn revived_hosts(&self) -> impl Iterator<Item = (&String, &String)> {
         let ended = self.revoked.by_accessor.iter().filter(|(_, r)| r.reason != Reason::Deleted);
         ended.filter(|(id, _)| self.policies.contains_key(*id)).map(|(id, one)| (id, &one.node))
@@ -36,8 +36,8 @@ impl AclState {
         valid.chain(revoked).find(|(hash, _)| hash.starts_with(start)).map(|(_, id)| id)
     }
 
-    /// The services that the token of a host may write, with all its policies, roles and
-    /// identities. Without that token, those of its policy.
+    /// The services that a host's token may write through its policies, roles and identities. If
+    /// the token was deleted, the services that the host's own policy may write.
     pub(crate) fn services_of_host(&self, id: &str) -> Vec<String> {
         let rights = self.tokens.get(id).map(|token| self.rights(token));
         let rules = rights.as_ref().map(|rights| &rights.rules).or_else(|| self.rules_of(id));
@@ -50,7 +50,8 @@ impl AclState {
 }
 
 impl Who {
-    /// Whether it has the token of an enrolled host. Only that shares its ID with its policy.
+    /// Whether the caller has the token of an enrolled host. Such a token is recognized by a policy
+    /// whose ID equals its accessor.
     #[doc(hidden)]
     pub const fn is_host(&self) -> bool {
         self.is_host

@@ -9,7 +9,7 @@ use super::Rights;
 
 /// Maximum size of the rules of all entries as text, in bytes.
 const MAX_BYTES: usize = 32 << 20;
-/// What each policy or identity of an entry counts besides its text, and so does the entry.
+/// Estimated overhead of a cache entry, and of each policy or identity in it, in bytes.
 const OVERHEAD_BYTES: usize = 512;
 
 #[derive(Debug, Default)]
@@ -43,6 +43,7 @@ impl RightsCache {
         self.bytes += bytes;
         self.sizes.push((Arc::clone(&names), bytes));
         self.entries.insert(names, rights);
+        debug_assert_eq!(self.entries.len(), self.sizes.len(), "each entry is inserted once");
     }
 }
 

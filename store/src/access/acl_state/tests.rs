@@ -12,7 +12,8 @@ fn entry(value: &[u8]) -> Entry {
     Entry { value: value.to_vec().into(), ..Entry::default() }
 }
 
-/// ACLs in which one token has this role and these policies.
+/// ACLs with the settings in the JSON `switch`, and one token with a policy for each text in
+/// `policies`.
 fn acls(switch: &str, policies: &[&str]) -> AclState {
     let mut acls = AclState::new("dc1");
     acls.set("acl/switch/", switch.as_bytes());
@@ -29,7 +30,7 @@ fn acls(switch: &str, policies: &[&str]) -> AclState {
         grants,
         ..Token::default()
     };
-    // As an agent gets it.
+    // Store the token in the form that agents get, without its secret.
     let token = serde_json::to_vec(&token).unwrap();
     let token = for_agents("acl/token/a", &entry(&token), |_| None);
     assert!(!String::from_utf8(token.clone()).unwrap().contains(SECRET));
@@ -75,7 +76,7 @@ fn agents_get_no_secret_of_a_prepared_query() {
     let text = format!(r#"{{"ID": "q", "Name": "shop", "Token": "{SECRET}"}}"#);
     for (accessor, want) in [(Some("a"), "a"), (None, "unknown")] {
         let sent = for_agents("acl/query/q", &entry(text.as_bytes()), |secret| {
-            accessor.filter(|_| secret == SECRET).map(str::to_owned)
+            if secret == SECRET { accessor.map(str::to_owned) } else { None }
         });
         let mut acls = AclState::new("dc1");
         acls.set("acl/query/q", &sent);
@@ -107,7 +108,8 @@ fn a_token_that_was_refused_as_expired_stays_so_after_a_clock_step() {
     assert!(acls.who(SECRET, 999).is_some() && acls.who("", 5000).is_some());
     assert!(acls.who(SECRET, 999).is_some(), "it was not used while the clock was ahead");
     assert!(acls.who(SECRET, 1000).is_none() && acls.who(SECRET, 999).is_none());
-    // The leader sends the entries again: each one, and then all.
+    // The token stays expired when the leader sends the records again, first as changes and then as
+    // a full copy.
     let entries: Vec<_> = acls.entries().collect();
     for _ in 0..2 {
         entries.iter().for_each(|(key, value)| acls.set(key, value));

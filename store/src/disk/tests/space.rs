@@ -1,4 +1,4 @@
-//! What the file reserves, and what it gives up.
+//! Tests of the disk space that a server's file reserves and frees.
 
 use std::{collections::BTreeSet, sync::Mutex};
 
@@ -88,7 +88,8 @@ fn a_server_that_begins_anew_keeps_no_entry_and_no_snapshot() {
 
 #[test]
 fn a_small_snapshot_of_the_leader_replaces_all_parts_of_a_large_one() {
-    let (mut large, small) = (image(), image());
+    let mut large = image();
+    let small = image();
     large.snapshot.as_mut().unwrap().1.apply(1, set("a", vec![1; PART_BYTES]));
     let (_, mut disk) = disk_with(&large);
     disk.write(&[Write { snapshot: small.snapshot.clone(), ..Write::default() }]).unwrap();

@@ -11,8 +11,9 @@ use crate::{
 
 const MAX_HOSTS_SHOWN: usize = 10;
 
-/// Deletes the record with its token, so a copy or a handover on its way has no effect. The copied
-/// ACLs stay until the next start or restore replaces them: without any, anybody could bootstrap.
+/// Deletes the migration record with its token, so that a copy or handover in progress has no
+/// effect. The copied ACLs stay until another migration or a restore replaces them, because anybody
+/// could bootstrap a cluster without them.
 pub(in crate::manage) fn plan(cx: &PlanContext<'_>, request: &Manage) -> Planned {
     if current(cx).phase == Phase::NotStarted {
         return answer(&true.into());
@@ -20,7 +21,8 @@ pub(in crate::manage) fn plan(cx: &PlanContext<'_>, request: &Manage) -> Planned
     let (_, entry) = running(cx)?;
     let moved = cx.state.own().tree(MOVED).map(|(key, _)| &key[MOVED.len()..]);
     let moved = Vec::from_iter(moved.take(MAX_HOSTS_SHOWN)).join(", ");
-    // Their clients would no longer get changes of ACLs and intentions.
+    // Refuse while hosts have moved, because their clients would no longer get Consul's changes of
+    // ACLs and intentions.
     if !moved.is_empty() && request.parameter("force") != Some("true") {
         return Err(Managed::wrong(format!(
             "hosts still use quorate, such as {moved}; run 'quorate migrate abort' there, and \

@@ -33,7 +33,8 @@ fn fill(c: &mut Cluster, prefix: &str, accessor: &str, count: u64) {
 fn an_account_keeps_only_its_key_and_needs_a_token_with_permissions() {
     let mut c = Cluster::new();
     let first = c.first();
-    let (web, idle) = (token(&mut c, &first, WEB), token(&mut c, &first, "{}"));
+    let web = token(&mut c, &first, WEB);
+    let idle = token(&mut c, &first, "{}");
     assert_eq!(register(&mut c, "a", jwk("a"), &idle), 403);
     assert_eq!(register(&mut c, "a", jwk(&"a".repeat(1500)), &web), 400);
     let mut padded = jwk("a");
@@ -101,7 +102,8 @@ fn the_next_certificate_retires_a_ca_whose_certificates_have_expired() {
             let root = Root { id: id.into(), created, ..Root::default() };
             c.apply(vec![put(key("authority", id), &root, None)]);
         }
-        let (method, path) = ("POST".into(), "/v1/connect/ca/sign/{}".into());
+        let method = "POST".into();
+        let path = "/v1/connect/ca/sign/{}".into();
         let mut request = Manage { method, path, item: "web".into(), ..Manage::default() };
         let who = Who::unrestricted();
         let Plan::Ask(question) = plan(&c.plan_context(&who, ""), &request) else {

@@ -1,4 +1,4 @@
-//! Which CAs of services count.
+//! Tests of which CA signs the certificates of services.
 
 use super::*;
 

@@ -8,14 +8,17 @@ const DENY: &str = r#"{"SourceName": "web", "DestinationName": "db", "Action": "
 const WEB: &str = r#"{"Kind": "service-defaults", "Name": "web", "Protocol": "http"}"#;
 const RULES: &str = "/v1/connect/intentions";
 
-/// What the leader of a copy does with these news, or says without any.
+/// The plan of a secondary datacenter for the primary's response `news`. Without one, the plan has
+/// its digests.
 fn follow(to: &Cluster, news: Option<News>) -> Plan {
-    let (method, path) = ("POST".into(), "/v1/connect/follow".into());
+    let method = "POST".into();
+    let path = "/v1/connect/follow".into();
     let request = Manage { method, path, news: news.map(Box::new), ..Manage::default() };
     plan(&to.plan_context(&Who::unrestricted(), ""), &request)
 }
 
-/// One step of the copy. Returns the number of groups that differed.
+/// One round of replication from the primary `from`. Returns the number of groups of records that
+/// differed.
 fn copy(from: &mut Cluster, to: &mut Cluster, token: &str) -> usize {
     let Plan::Answer(digests) = follow(to, None) else { panic!("it only says what it has") };
     let path = "/v1/connect/replicate";
@@ -30,7 +33,8 @@ fn copy(from: &mut Cluster, to: &mut Cluster, token: &str) -> usize {
 }
 
 fn add_ca(to: &mut Cluster, id: &str) {
-    let (id, created) = (id.to_owned(), NOW - 1000);
+    let id = id.to_owned();
+    let created = NOW - 1000;
     let root = Root { id: id.clone(), key: format!("key of {id}"), created, ..Root::default() };
     to.apply(vec![put(key("authority", &id), &root, None)]);
 }
@@ -40,16 +44,21 @@ fn cas(of: &Cluster) -> Vec<&str> {
 }
 
 fn is_passed(by: &Cluster, method: &str, path: &str, body: &str) -> bool {
-    let (method, path, body) = (method.into(), path.into(), body.into());
+    let method = method.into();
+    let path = path.into();
+    let body = body.into();
     let request = Manage { method, path, body, ..Manage::default() };
     matches!(plan(&by.plan_context(&Who::unrestricted(), ""), &request), Plan::Pass(_))
 }
 
 #[test]
 fn a_copy_has_the_rules_and_the_ca_of_the_primary_datacenter() {
-    let (mut one, mut two) = (Cluster::new(), Cluster::new());
-    (two.primary, two.random) = (Some("dc1"), 100);
-    let (first, own) = (one.first(), "10000000-0000-4000-8000-000000000000");
+    let mut one = Cluster::new();
+    let mut two = Cluster::new();
+    two.primary = Some("dc1");
+    two.random = 100;
+    let first = one.first();
+    let own = "10000000-0000-4000-8000-000000000000";
     add_ca(&mut one, "aa-one");
     add_ca(&mut two, "bb-two");
     let allow = crate::intentions::Intention {
@@ -75,7 +84,7 @@ fn a_copy_has_the_rules_and_the_ca_of_the_primary_datacenter() {
     assert!(cx.entry("config", "service-defaults/web").is_some());
     assert_eq!(copy(&mut one, &mut two, &first), 0, "nothing has changed");
 
-    // Changes are for the primary datacenter, until there is none any more.
+    // The secondary forwards writes to the primary datacenter, as long as it has one.
     for (method, path, is_for_it) in [
         ("POST", RULES, true),
         ("PUT", "/v1/config", true),
@@ -95,8 +104,10 @@ fn a_copy_has_the_rules_and_the_ca_of_the_primary_datacenter() {
 
 #[test]
 fn nobody_gets_the_key_of_a_ca_without_the_right_to_see_secrets() {
-    let (mut one, mut two) = (Cluster::new(), Cluster::new());
-    (two.primary, two.random) = (Some("dc1"), 100);
+    let mut one = Cluster::new();
+    let mut two = Cluster::new();
+    two.primary = Some("dc1");
+    two.random = 100;
     let first = one.first();
     add_ca(&mut one, "aa-one");
     add_ca(&mut two, "bb-two");
@@ -107,7 +118,7 @@ fn nobody_gets_the_key_of_a_ca_without_the_right_to_see_secrets() {
         let (status, answer) = one.send(token, "POST", "/v1/connect/replicate", "", "{}");
         assert!(status == 403 && !answer.contains("key of"), "{status} {answer}");
     }
-    // Without access control, everybody may ask.
+    // Without ACLs, anybody may replicate, so the answer must not contain the CA's key.
     one.apply(vec![put(key("switch", ""), &Switch::default(), one.state.own().get("acl/switch/"))]);
     let (status, answer) = one.send("", "POST", "/v1/connect/replicate", "", "{}");
     assert!(status == 200 && answer.contains("web") && !answer.contains("key of"), "{answer}");

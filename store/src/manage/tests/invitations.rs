@@ -13,7 +13,8 @@ fn an_invitation_that_has_ended_makes_room_in_a_full_table() {
     (1..10_000).for_each(|n| c.acls.usage.set("invitation", &n.to_string(), 1));
     let last = create(&mut c, "a").unwrap();
     assert_eq!(create(&mut c, "b"), Err("10000 invitations are open; revoke some".into()));
-    let (root, id) = (c.first(), last["ID"].as_str().unwrap());
+    let root = c.first();
+    let id = last["ID"].as_str().unwrap();
     assert_eq!(c.send(&root, "DELETE", "/v1/quorate/invitation/{}", id, "").0, 200);
     assert_eq!(create(&mut c, "b").unwrap()["Status"], "open");
     assert!(create(&mut c, "c").is_err());

@@ -36,7 +36,8 @@ fn a_record_above_a_limit_can_be_changed_but_cannot_grow() {
 
 #[test]
 fn each_quota_is_exact() {
-    let (mut cluster, who) = (Cluster::new(), Who::unrestricted());
+    let mut cluster = Cluster::new();
+    let who = Who::unrestricted();
     for (kind, mib) in [
         ("token", 128),
         ("policy", 64),
@@ -60,7 +61,8 @@ fn each_quota_is_exact() {
 
 #[test]
 fn a_snapshot_has_a_limited_number_and_size_of_agent_cas() {
-    let (cluster, who) = (Cluster::new(), Who::unrestricted());
+    let cluster = Cluster::new();
+    let who = Who::unrestricted();
     for (count, bytes, fits) in
         [(256, 1 << 20, true), (257, 1 << 20, false), (1, 1 << 20 | 1, false)]
     {
@@ -86,7 +88,8 @@ fn the_oldest_of_1001_initial_management_tokens_is_forgotten() {
 
 #[test]
 fn the_oldest_of_20001_virtual_addresses_is_released() {
-    let (mut cluster, who) = (Cluster::new(), Who::unrestricted());
+    let mut cluster = Cluster::new();
+    let who = Who::unrestricted();
     let mut give = |item: String| {
         let request = Manage { item, ..ops::AssignAddress::ROUTE.request([0; 32]) };
         let planned = plan(&cluster.plan_context(&who, ""), &request);

@@ -1,4 +1,4 @@
-//! What a copy gets from the primary datacenter, and how a partial one answers reads.
+//! What a secondary datacenter replicates, and how it answers reads without a replication token.
 
 use serde_json::json;
 
@@ -11,11 +11,14 @@ use crate::{
     state::set,
 };
 
-/// A partial copy, with the secret of its own first token and that of the primary datacenter.
+/// A secondary datacenter without a replication token, with the secrets of its own bootstrap token
+/// and of the primary's.
 fn partial_copy(anonymous_has_rights: bool) -> (Cluster, String, String) {
-    let (mut one, mut two) = (Cluster::new(), Cluster::new());
+    let mut one = Cluster::new();
+    let mut two = Cluster::new();
     two.random = 100;
-    let (global, own) = (one.first(), two.first());
+    let global = one.first();
+    let own = two.first();
     two.get(&own, "PUT", "policy", WRITES_A, "ID");
     if anonymous_has_rights {
         assert_eq!(two.ask(&own, "PUT", &format!("token/{{{ANONYMOUS}}}"), HAS_A).0, 200);
@@ -70,7 +73,8 @@ fn only_reads_of_global_records_go_to_both_datacenters() {
 
 #[test]
 fn a_partial_copy_gets_the_roles_of_its_local_tokens_with_their_policies() {
-    let (mut one, mut two) = (Cluster::new(), Cluster::new());
+    let mut one = Cluster::new();
+    let mut two = Cluster::new();
     let first = one.first();
     let policy = one.get(&first, "PUT", "policy", WRITES_A, "ID");
     let role = r#"{"Name": "r", "Policies": [{"Name": "a"}]}"#;
@@ -89,7 +93,8 @@ fn a_partial_copy_gets_the_roles_of_its_local_tokens_with_their_policies() {
 
 #[test]
 fn what_does_not_fit_into_an_answer_comes_with_the_next_one() {
-    let (mut one, mut two) = (Cluster::new(), Cluster::new());
+    let mut one = Cluster::new();
+    let mut two = Cluster::new();
     let first = one.first();
     let large = Role { description: "x".repeat(550_000), ..Role::default() };
     one.apply(["aa", "bb", "cc"].map(|id| put(key("role", id), &large, None)).into());
@@ -99,7 +104,8 @@ fn what_does_not_fit_into_an_answer_comes_with_the_next_one() {
     }
 }
 
-/// Datacenters of all versions have to form the same groups.
+/// The grouping must not change, because datacenters of different versions compare digests by
+/// group.
 #[test]
 fn ids_are_grouped_by_their_beginning_and_config_entries_are_spread() {
     let mut c = Cluster::new();

@@ -1,4 +1,4 @@
-//! Which writes set, keep and remove the time of a key.
+//! Which writes set, keep and remove the TTL of a key.
 
 use bytes::Bytes;
 
@@ -47,7 +47,7 @@ fn a_key_is_deleted_when_its_time_is_over_and_not_before() {
 fn the_same_value_with_a_new_time_wakes_nobody() {
     let mut state = state();
     assert!(apply(&mut state, ops("a", [value(), until(9000)])).1.is_empty());
-    // The leader had written this before it saw the new time.
+    // An expiry that the leader had proposed for the old deadline must not delete the key.
     apply(&mut state, Command::Expire(5000));
     assert_eq!((state.keys().expiry().of("a"), state.keys().index_of("a")), (Some(9000), 2));
 }
@@ -78,7 +78,8 @@ fn what_is_refused_leaves_the_time_as_it_was() {
 #[test]
 fn the_end_of_a_session_keeps_the_time_of_a_key_that_stays() {
     for (behavior, end) in [(Behavior::Release, Some(7000)), (Behavior::Delete, None)] {
-        let (mut state, session) = (state(), Session { behavior, ..session(1) });
+        let mut state = state();
+        let session = Session { behavior, ..session(1) };
         let id = session.id;
         apply(&mut state, Command::CreateSession(Box::new(session)));
         apply(&mut state, ops("a", [Verb::Lock("v".into(), 0, id), until(7000)]));

@@ -65,7 +65,8 @@ fn a_write_from_an_outdated_copy_gets_the_current_record() {
 
 #[test]
 fn a_newer_copy_is_adopted_and_an_older_one_stays_removed() {
-    let (mut log, (key, body)) = (Log::new(Vec::new()), set(NODE, "a", ""));
+    let mut log = Log::new(Vec::new());
+    let (key, body) = set(NODE, "a", "");
     let copy = |number| Change {
         seen: vec![SharedRecord { key: key.clone(), number, body: body.clone() }],
         ..Change::default()

@@ -50,7 +50,8 @@ fn a_part_of_a_restore_shares_its_memory_with_the_log() {
 
 #[test]
 fn the_anchor_of_a_session_wakes_nobody() {
-    let (mut state, id) = (State::default(), session(1).id);
+    let mut state = State::default();
+    let id = session(1).id;
     let anchor = locks::Anchor::new(None, 7);
     let (_, changes) = state.apply(1, Command::Own(vec![anchor.write(id)]));
     assert_eq!(locks::Anchor::of(state.own(), id), Some(anchor));

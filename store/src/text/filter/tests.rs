@@ -17,8 +17,9 @@ const FIELDS: &[Field] = &[
     Field("Proxy", Kind::Object(&[Field("Native", Kind::Bool)])),
 ];
 
-/// Two instances, as Consul 1.8.7 had them when it gave the answers below. Empty fields such as
-/// `Kind` are left out, and are found all the same.
+/// Applies a filter to two service instances, and returns the IDs that match. The tests expect the
+/// results of Consul 1.8.7. Empty fields such as `Kind` are omitted from the JSON, but filters must
+/// still see them.
 fn found(filter: &str) -> Result<String, String> {
     let mut all = json!([
         {"ID": "w1", "Port": 80, "Override": false, "Tags": ["a", "b"],

@@ -144,7 +144,7 @@ fn depth_is_limited() {
     assert!(parse(&text).is_ok());
 }
 
-/// Pieces of which most states of the reader can be reached.
+/// Fragments of HCL whose random combinations reach most states of the parser.
 const PIECES: [&str; 40] = [
     "a", "b", "\"", "\"a\"", "\\", "\\x", "\\u00", "4", "1", "0x", "-", "e", ".", "=", "=", "= ",
     "{", "}", "{", "}", "[", "]", ",", " ", "\n", "\r\n", "#", "//", "/*", "*/", "<<", "<<-",
@@ -175,6 +175,6 @@ fn time_is_linear() {
     let unclosed =
         ["a=\"", "/*", "a=<<E\n", "a=\"${"].map(|s| format!("{s}{}", "\n".repeat(1 << 20)));
     assert!(unclosed.iter().all(|text| parse(text).is_err()));
-    // A quadratic reader needs hours.
+    // The generous limit still catches a parser with quadratic time, which would need hours.
     assert!(start.elapsed().as_secs() < 60);
 }
