@@ -141,7 +141,7 @@ pub struct LogId {
     pub recovery: (u32, u64),
 }
 
-/// What a server knows of itself, and tells the others.
+/// Identifies a server, its log and its disk. It is stored on disk, and sent with every packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The node ID of the server's agent.
@@ -157,11 +157,11 @@ pub struct Identity {
 /// The status of a server according to gossip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// It is alive.
+    /// The server is alive.
     Alive,
-    /// It has failed.
+    /// The server has failed, and may come back.
     Failed,
-    /// It has left for good.
+    /// The server has left for good.
     Left,
 }
 

@@ -125,7 +125,7 @@ enum Pending<C> {
 
 /// The lifecycle of the server's replica.
 enum Lifecycle {
-    /// It has no replica: it waits for the initial voters, or it has stopped.
+    /// No replica runs: the server waits for the initial voters, or has stopped.
     None,
     /// A replica starts with this image as soon as this write is on disk.
     Starting(u64, Box<Image>),
@@ -454,7 +454,8 @@ impl<C> Server<C> {
             }
             other => self.lifecycle = other,
         }
-        // The writes of an earlier replica do not matter to this one.
+        // Convert the token to the current replica's numbering. 0 means a write from before it
+        // started.
         let own = token.saturating_sub(self.earlier_writes);
         if own > 0
             && let Some(replica) = self.running()

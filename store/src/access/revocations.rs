@@ -63,7 +63,7 @@ pub struct Revocations {
     pub(crate) index: u64,
 }
 
-/// The keys of an entry and of its copy.
+/// The key of a revocation, and the key of its copy that saved snapshots contain.
 pub(crate) fn keys(accessor: &str) -> [Key; 2] {
     [PREFIX, SAVED].map(|prefix| format!("{prefix}{accessor}").into())
 }

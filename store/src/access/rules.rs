@@ -281,7 +281,8 @@ impl Rules {
         self.mesh = self.mesh.max(other.mesh);
     }
 
-    /// What the rules say about an item. `None`: nothing, so the default of the cluster counts.
+    /// The access level for a named resource. `None` if no rule matches, so that the default policy
+    /// applies.
     pub fn of(&self, kind: Kind, name: &str) -> Option<Access> {
         let name = &*kind.spelling(name);
         let exact = self.items.get(&(kind, false)).and_then(|names| names.get(name)).copied();

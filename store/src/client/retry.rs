@@ -40,7 +40,8 @@ pub struct KnownLeader {
     pub id: NodeId,
     /// Its Raft term.
     pub term: u64,
-    /// Whether it speaks [`crate::versions::NAMES`], and so applies a repeated write once.
+    /// Whether the leader supports write IDs ([`crate::versions::NAMES`]), and so applies a retried
+    /// write only once.
     pub knows_write_ids: bool,
 }
 
@@ -160,17 +161,18 @@ impl LeaderRequest {
         }
     }
 
-    /// Whether it is a write that an earlier attempt may have applied.
+    /// Whether this request is a write that an earlier attempt may have applied.
     pub const fn is_in_doubt(&self) -> bool {
         self.is_in_doubt
     }
 
-    /// Whether it is a blocking query.
+    /// Whether this request is a blocking query.
     pub const fn is_blocking(&self) -> bool {
         matches!(self.request, Request::Query { after: Some(_), .. })
     }
 
-    /// What to send now. `None`: nothing, which counts as [`Delivery::NotSent`].
+    /// The next attempt to send. `None` without a suitable leader, which the driver reports as
+    /// [`Delivery::NotSent`].
     pub fn next_attempt(
         &mut self,
         elapsed: Duration,

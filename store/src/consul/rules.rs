@@ -13,7 +13,7 @@ use crate::{
 /// How the Consul that has stored some rules reads them. The default is today's free Consul.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Dialect {
-    /// Whether it is the syntax before Consul 1.4, in which each name is a prefix.
+    /// Whether the rules use the syntax before Consul 1.4, in which each name is a prefix.
     pub(super) is_legacy: bool,
     /// Whether blocks for namespaces and partitions have an effect.
     pub(super) is_enterprise: bool,

@@ -122,7 +122,8 @@ fn parse(body: &[u8]) -> Result<Sent, BodyError> {
     Ok(sent)
 }
 
-/// Which of these texts are too long, and the first limit that `meta` exceeds, in Consul's words.
+/// Consul's error messages for each of the named `texts` that is too long, and for the first limit
+/// that `meta` exceeds.
 pub(super) fn excess<'a>(
     texts: &[(&str, &str)],
     meta: impl Iterator<Item = (&'a str, &'a str)>,
@@ -142,7 +143,7 @@ pub(super) fn excess<'a>(
     long.chain(of_meta).collect()
 }
 
-/// What is wrong with a rule, in the words of Consul.
+/// The validation errors of an intention, worded as in Consul.
 fn problems(sent: &Sent) -> Vec<String> {
     let Intention { source, destination, description, address, meta, .. } = &sent.rule;
     let texts = [

@@ -243,7 +243,7 @@ fn linked(
     names
 }
 
-/// Whether a partial copy has this entry from the primary datacenter.
+/// Whether a record is marked as fetched from the primary datacenter without a replication token.
 fn is_marked(cx: &PlanContext<'_>, name: &str) -> bool {
     cx.state.own().get(&mark(name)).is_some()
 }

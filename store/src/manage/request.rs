@@ -102,7 +102,7 @@ pub(crate) struct PlanContext<'a> {
     pub(crate) now: u64,
     /// The reset index with which an operator allows another ACL bootstrap.
     pub(crate) reset: Option<u64>,
-    /// The datacenter that keeps the tokens. `None`: this one.
+    /// The primary datacenter. `None` if this datacenter is the primary one.
     pub(crate) primary: Option<&'a str>,
     pub(crate) replication: &'a ReplicationStatus,
     /// The ID of the first CA of services, which names the trust domain.

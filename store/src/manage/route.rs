@@ -103,7 +103,7 @@ pub struct Route {
     pub method: &'static str,
     /// The path, with the name of its variable part, such as `/v1/acl/role/{*id}`.
     pub pattern: &'static str,
-    /// What the caller needs.
+    /// The permission that the caller needs.
     pub right: Right,
     #[doc(hidden)]
     pub effect: Effect,
@@ -113,7 +113,8 @@ pub struct Route {
     pub subject: Subject,
     pub(super) owner: Owner,
     pub(super) handler: fn(&PlanContext<'_>, &Manage) -> Planned,
-    /// What the request does. Empty: only agents send it, clients cannot.
+    /// A description of the route for users. Empty if only agents may send the request, and clients
+    /// cannot.
     pub about: &'static str,
 }
 
@@ -140,7 +141,8 @@ impl Route {
             && self.path() == request.path
     }
 
-    /// What to do about a request, if the caller has the right for it.
+    /// Plans a request: forwards it to the primary datacenter, or checks the caller's permission,
+    /// runs the handler and enforces the limits.
     pub(super) fn plan(&self, cx: &PlanContext<'_>, request: &Manage) -> Planned {
         if self.subject == Subject::Acls && !cx.acls.is_on() {
             return Err(Managed { status: 401, body: "ACL support disabled".into() });

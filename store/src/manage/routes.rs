@@ -436,13 +436,13 @@ impl Manage {
         self.route().is_some_and(|route| route.subject == subject)
     }
 
-    /// Whether it reads tokens, policies or roles.
+    /// Whether the request reads tokens, policies or roles.
     #[doc(hidden)]
     pub fn reads_global_acls(&self) -> bool {
         self.route().is_some_and(|route| matches!(route.owner, Both))
     }
 
-    /// Whether it changes intentions or config entries.
+    /// Whether the request changes intentions or config entries.
     pub fn changes_rules(&self) -> bool {
         !self.is_read() && self.is_about(Subject::Rules)
     }
@@ -502,7 +502,7 @@ impl HostRequest {
     }
 }
 
-/// What to do about a request.
+/// Finds the route of a request and plans it. An error becomes the answer.
 pub(crate) fn plan(cx: &PlanContext<'_>, request: &Manage) -> Plan {
     let route = request.route().ok_or_else(|| unknown(request));
     route.and_then(|route| route.plan(cx, request)).unwrap_or_else(Plan::Answer)

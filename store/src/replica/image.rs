@@ -69,8 +69,8 @@ impl Write {
     }
 }
 
-/// A copy of the state, which replaces the log up to `base`. Without it, a server that starts needs
-/// more time, but lacks nothing.
+/// A copy of the state, which replaces the log up to `base`. If it is never written, the server
+/// loses no data, and only has more entries to replay at its next start.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Snapshot {
     /// The last entry that the state contains.

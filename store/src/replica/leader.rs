@@ -55,8 +55,8 @@ pub enum Health {
     Good,
     /// The session's node has failed, but may come back.
     NodeFailed,
-    /// Its node is alive, but one of its checks does not exist. It was removed, or is too new to be
-    /// known here.
+    /// The session's node is alive, but one of its checks is unknown. The check was removed, or is
+    /// too new to be known here.
     CheckMissing,
     /// The session's node is gone, or one of its checks is critical.
     Bad,

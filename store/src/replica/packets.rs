@@ -12,9 +12,9 @@ use super::{
 /// A packet from one server to another. Packets may be lost, repeated, delayed and reordered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Packet {
-    /// Who sends it.
+    /// The sending server.
     pub from: Identity,
-    /// What it says.
+    /// The content of the packet.
     pub body: Body,
 }
 

@@ -27,7 +27,7 @@ use crate::{
 const WRITES_PER_COMMIT_INDEX: u64 = 64;
 const WRITE_TIMEOUT_TICKS: u64 = 60;
 
-/// What happens when a write is on disk.
+/// A disk write in progress, with everything that has to wait until it is durable.
 #[derive(Debug, Default)]
 pub(super) struct InFlight {
     /// The token of the write. 0 if nothing is written, and this only waits for earlier writes.

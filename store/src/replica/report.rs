@@ -11,11 +11,11 @@ const STARTUP_TICKS: u64 = 40;
 /// A server's role in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It follows a leader, or waits for one.
+    /// The server follows a leader, or waits for one.
     Follower,
-    /// It calls an election.
+    /// The server is asking for votes or pre-votes.
     Candidate,
-    /// It leads.
+    /// The server is the leader.
     Leader,
 }
 

@@ -45,7 +45,7 @@ const MAX_REMEMBERED_TOKENS: usize = 1000;
 pub struct Control {
     /// The datacenter. Policies can be limited to some.
     pub datacenter: String,
-    /// The datacenter that keeps the tokens. `None`: this one.
+    /// The primary datacenter. `None` if this datacenter is the primary one.
     pub primary: Option<String>,
     /// The ACL settings in this server's configuration. `None`: it has none, and follows the other
     /// servers.

@@ -98,7 +98,8 @@ impl AclChangeLog {
         }
     }
 
-    /// What has changed after this version, for an agent.
+    /// The update for an agent whose ACL replica has this version: the changed records, or all of
+    /// them.
     pub(super) fn after(&self, state: &State, version: u64) -> Answer {
         // A version from another log keeps high bits after the XOR, so it exceeds every index and
         // gets all records.

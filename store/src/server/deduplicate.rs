@@ -44,7 +44,8 @@ impl Attempts {
         counts
     }
 
-    /// Whether an attempt that was accepted still counts, after it has waited for something.
+    /// Whether an accepted attempt is still valid: the term is unchanged, and no later attempt has
+    /// arrived.
     fn is_latest(&self, term: u64, attempt: &Attempt) -> bool {
         let latest = self.latest.get(&(attempt.name.writer, attempt.name.number));
         attempt.term == term && latest.is_none_or(|latest| *latest <= attempt.doubts)

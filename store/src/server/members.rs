@@ -11,13 +11,13 @@ use crate::{
     replica::Presence,
 };
 
-/// What a server says about itself to all agents.
+/// The Raft status that a server announces to all agents through gossip.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lead {
     /// The server's Raft term. Of two announcements, the one with the higher term wins. 0: the
     /// server has no data.
     pub term: u64,
-    /// Whether it leads.
+    /// Whether the server is the leader and answers requests.
     pub is_serving: bool,
     /// The servers that vote.
     pub voters: Vec<NodeId>,
@@ -109,9 +109,9 @@ pub fn is_counted(
 pub struct Member {
     /// Whether the server is alive, has failed or has left.
     pub presence: Presence,
-    /// Whether it is alive, but about to leave.
+    /// Whether the server is alive, but about to leave.
     pub is_leaving: bool,
-    /// Whether it still is a server. A voter may have started again as a client.
+    /// Whether the member still runs as a server. A voter may have restarted as a client agent.
     pub is_server: bool,
     /// The newest protocol version that it speaks.
     pub protocol: u8,

@@ -59,7 +59,7 @@ pub enum Request {
 pub struct Call {
     /// What the client wants.
     pub request: Request,
-    /// Who wants it.
+    /// The token with which the client has sent the request.
     pub caller: Caller,
     /// Identifies this attempt at a write, so that a retry is applied once. `None` for reads.
     /// Version 0.3.0 ignores the field.

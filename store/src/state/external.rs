@@ -40,7 +40,7 @@ pub const PAGE_BYTES: usize = 256 << 10;
 /// client can write.
 const CHANGE_FLAGS: u64 = u64::MAX;
 
-/// What an agent wants to write.
+/// A write of external nodes, services and checks that an agent sends to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     /// The agent's copies of all records that it has read or wants to write.

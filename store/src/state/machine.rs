@@ -60,7 +60,7 @@ pub enum Command {
         offset: u64,
         /// The part.
         part: Bytes,
-        /// Whether it is the last one.
+        /// Whether this is the last part of the snapshot.
         is_last: bool,
     },
     /// Operations on the cluster's internal records, see [`State::own`].

@@ -100,7 +100,7 @@ pub struct Migration {
     /// Whether the operator who has requested the handover accepts that records are left out or
     /// changed.
     pub accepts_losses: bool,
-    /// Why the last copy has failed, or empty.
+    /// Why the last attempt to copy Consul's records has failed, or empty.
     pub copy_error: String,
     /// Why the last handover has failed, or empty.
     pub handover_error: String,
@@ -118,7 +118,7 @@ pub struct Progress {
     pub copied: u64,
     /// Whether the requesting host is recorded as moved from Consul to quorate.
     pub has_moved: bool,
-    /// Whether the copy leaves out or changes something that clients can notice.
+    /// Whether the import from Consul leaves out or changes something that clients can notice.
     pub has_losses: bool,
     /// Whether copies have stopped until an operator acts.
     pub is_stalled: bool,
@@ -131,7 +131,7 @@ pub struct Progress {
 /// its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {
-    /// The import counts only if this is still the last change of [`RECORD`].
+    /// The import is applied only if this is still the modify index of [`RECORD`].
     pub index: u64,
     /// Whether this is the final import, which also has KV keys and sessions and ends the
     /// migration.

@@ -58,7 +58,7 @@ pub enum Answer {
     Snapshot(bytes::Bytes),
     /// An update for an agent's ACL replica.
     Access {
-        /// Whether it replaces everything that was known before.
+        /// Whether `records` replaces the agent's whole replica.
         is_whole: bool,
         /// The entries. An empty value: the entry was deleted.
         records: Vec<(Key, bytes::Bytes)>,
@@ -70,7 +70,7 @@ pub enum Answer {
     Copy(Box<State>),
 }
 
-/// What an answer depends on.
+/// The part of the state that a query reads, and whose changes wake it if it blocks.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Topic {
     /// One key.

@@ -12,7 +12,7 @@ pub struct Server {
     pub node: NodeId,
     /// The ID of its file. 0 for the initial voters, whose files did not exist yet.
     pub disk: u64,
-    /// Whether it votes. A new server first has to catch up.
+    /// Whether the server votes. A new server first has to catch up.
     pub is_voter: bool,
 }
 
