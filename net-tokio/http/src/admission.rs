@@ -1,4 +1,4 @@
-//! What a client may do before its token counts: `http_config`, and the rules for browsers.
+//! Restrictions that apply before the ACL check: `http_config`, and the rules for browsers.
 //!
 //! A read-only client changes nothing, and gets no secret with which it could write elsewhere.
 
@@ -40,20 +40,21 @@ const SECRET_FIELDS: [&str; 3] = ["/SecretID", "/Token", "/Query/Token"];
 const SECRET_SETTINGS: [&str; 2] = ["serviceaccountjwt", "privatekey"];
 const HIDDEN: &str = "<hidden>";
 
-/// What a client gets of the answer.
+/// Whether a client gets the whole response, or the response with its secrets hidden.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Admitted {
     Fully,
     WithoutSecrets,
 }
 
-/// Fails if a request is kept from this client.
+/// Fails if the path is blocked, or if a read-only client tries to write or to read a secret.
 pub(super) async fn admit(
     server: &ServerState,
     Origin { ip, is_tls }: Origin,
     head: &Parts,
 ) -> Result<Admitted, ApiError> {
-    let (config, info) = (&server.config, &server.info);
+    let config = &server.config;
+    let info = &server.info;
     let site = Site {
         response_headers: &config.headers,
         allowed_hosts: &config.allowed_hosts,
@@ -71,7 +72,8 @@ pub(super) async fn admit(
     decide(config, restriction, &head.method, head.uri.path())
 }
 
-/// `restriction`: why the client may only read.
+/// Decides by the path and its route's effect. `restriction` is set if the client may only read,
+/// and has the error text that says why.
 fn decide(
     config: &HttpConfig,
     restriction: Option<&'static str>,
@@ -87,7 +89,7 @@ fn decide(
     match route_of(method, path).map(|route| route.effect) {
         Some(Effect::Shows) => Ok(Admitted::Fully),
         Some(Effect::ShowsTokens) => Ok(Admitted::WithoutSecrets),
-        // The web UI, the directory of ACME, or an error.
+        // A read without a route is harmless: it gets the web UI, the ACME directory, or an error.
         None if [Method::GET, Method::HEAD, Method::OPTIONS].contains(method) => {
             Ok(Admitted::Fully)
         }
@@ -97,14 +99,16 @@ fn decide(
     }
 }
 
-/// No browser does that. Some HTTP libraries look like one in their other headers.
+/// Whether a write has neither `Origin` nor `Sec-Fetch-Site`. Browsers always send one with a
+/// write, so this identifies HTTP libraries whose other headers look like a browser's.
 fn writes_without_origin(head: &Parts) -> bool {
     ![Method::GET, Method::HEAD].contains(&head.method)
         && !["origin", "sec-fetch-site"].iter().any(|name| head.headers.contains_key(*name))
 }
 
-/// Why a page that may be foreign only reads, unless it has a valid token. Fails if no policy
-/// limits what it reads: unlike a page of another origin, it sees the replies.
+/// Restricts a web page that may have reached the agent by DNS rebinding. Returns why the page may
+/// only read, or `None` if it has a valid token. Fails if no policy limits what the page reads,
+/// because unlike a page of another origin, it sees the replies.
 async fn restrict_rebindable(
     server: &ServerState,
     site: &Site<'_>,
@@ -112,7 +116,7 @@ async fn restrict_rebindable(
 ) -> Result<Option<&'static str>, ApiError> {
     let query = Query::parse(head.uri.query().unwrap_or_default())?;
     let caller = permit::caller(&query, &head.headers);
-    // The router refuses an unknown token.
+    // An unknown token needs no error here, because the route's ACL check refuses it.
     let Ok(who) = server.access().who(&caller).await else { return Ok(Some(REBINDABLE)) };
     if !["", NOBODY].contains(&caller.secret()) && !who.accessor().is_empty() {
         return Ok(None);
@@ -126,7 +130,8 @@ async fn restrict_rebindable(
 }
 
 impl Admitted {
-    /// The answer for the client. It may come from another datacenter, which knows only the token.
+    /// Hides the secrets in a reply for a read-only client. A handler cannot do this, because the
+    /// reply may come from another datacenter, which knows the token but not the client's address.
     pub(super) fn apply(self, reply: Reply) -> Reply {
         if self == Self::Fully {
             return reply;
@@ -175,7 +180,9 @@ mod tests {
             writers: vec!["10.0.0.0/8".parse().unwrap(), "::1/128".parse().unwrap()],
             ..HttpConfig::default()
         };
-        let (get, put, all) = (Method::GET, Method::PUT, Ok(Admitted::Fully));
+        let get = Method::GET;
+        let put = Method::PUT;
+        let all = Ok(Admitted::Fully);
         for (from, method, path, want) in [
             ("10.1.2.3", &get, "/v1/agent/self", Err(BLOCKED)),
             ("10.1.2.3", &put, "//v1//kv/secret/a", Err(BLOCKED)),
@@ -190,7 +197,7 @@ mod tests {
             ("127.0.0.1", &get, "//v1/agent//connect/ca/leaf/%64b", Err(READ_ONLY)),
             ("127.0.0.1", &Method::OPTIONS, "/v1/snapshot", all),
             ("127.0.0.1", &get, "/v1/acl/token/self", Ok(Admitted::WithoutSecrets)),
-            // A Unix socket.
+            // A client on a Unix socket has no IP address.
             ("", &get, "/v1/kv/a", all),
             ("", &put, "/v1/kv/a", Err(READ_ONLY)),
         ] {

@@ -40,6 +40,7 @@ use crate::{
         leader, snapshot, ui,
     },
     memory::RequestMemory,
+    migration::ClientRequest,
     permit::{self, Permit},
     query,
     readers::Readers,
@@ -55,11 +56,15 @@ use crate::{
 /// Parameters that do not change the reply of a handler.
 const NEUTRAL_PARAMETERS: [&str; 6] = ["index", "wait", "dc", "stale", "consistent", "token"];
 
-/// Applies the filter to the elements at this place of a finished reply.
+/// Returns work that applies `?filter=` to a finished reply. `place` is the JSON pointer of the
+/// list or object to filter.
 fn filtering(reply: Reply, place: &'static str) -> Work {
     Arc::new(move |_, _, call| {
-        let filter = call.filter.filter(|_| call.spend(reply.body.len() / 8));
-        Ok(filter.map_or_else(Reply::default, |f| reply.clone().filtered(f, place, call.layout())))
+        let Some(filter) = call.filter else { return Ok(Reply::default()) };
+        if !call.spend(reply.body.len() / 8) {
+            return Ok(Reply::default());
+        }
+        Ok(reply.clone().filtered(filter, place, call.layout()))
     })
 }
 
@@ -73,7 +78,7 @@ pub(crate) struct Api {
     pub(super) http2_requests: ConnectionLimit,
     /// What ACME clients have ordered.
     orders: Orders,
-    /// Whether its only clients are the watches of this agent.
+    /// Whether this API serves only the agent's own watches.
     pub(super) is_for_watches: bool,
 }
 
@@ -93,8 +98,10 @@ impl Api {
         stop: watch::Receiver<bool>,
     ) -> Self {
         let counters = Arc::clone(&config.metrics.http);
-        let (cache, memory) = (Arc::default(), RequestMemory::new());
-        let (started, readers) = (Instant::now(), Readers::new());
+        let cache = Arc::default();
+        let memory = RequestMemory::new();
+        let started = Instant::now();
+        let readers = Readers::new();
         let http2_requests = ConnectionLimit::new(config.max_connections).per_address(usize::MAX);
         let state = ServerState { handle, config, started, readers, stop };
         Self {
@@ -121,21 +128,23 @@ impl Api {
         headers: &'a HeaderMap,
         body: &'a [u8],
     ) -> BoxFuture<'a, Reply> {
-        self.exchange(method, uri, headers, (body, None))
+        self.exchange(method, uri, headers, body, None)
     }
 
-    /// The same, also for a snapshot, whose body is read in the meantime. The box keeps the
-    /// handlers from being compiled again for each caller.
+    /// Answers a request. For a snapshot, `upload` streams the body while the handler runs. The
+    /// future is boxed so that the handlers are not compiled again for each caller.
     #[inline(never)]
     pub(crate) fn exchange<'a>(
         &'a self,
         method: &'a Method,
         uri: &'a Uri,
         headers: &'a HeaderMap,
-        body: (&'a [u8], Option<&'a Upload>),
+        body: &'a [u8],
+        upload: Option<&'a Upload>,
     ) -> BoxFuture<'a, Reply> {
         Box::pin(async move {
-            self.counted(self.route(method, uri, headers, body).await.unwrap_or_else(Reply::from))
+            let outcome = self.route(method, uri, headers, body, upload).await;
+            self.counted(outcome.unwrap_or_else(Reply::from))
         })
     }
 
@@ -180,13 +189,16 @@ impl Api {
         method: &Method,
         uri: &Uri,
         headers: &HeaderMap,
-        (body, upload): (&[u8], Option<&Upload>),
+        body: &[u8],
+        upload: Option<&Upload>,
     ) -> Result<Reply, ApiError> {
         if headers.contains_key(FOR_CONSUL) {
             return Ok(Reply::empty(StatusCode::MISDIRECTED_REQUEST));
         }
         let path = &*plain(uri.path());
-        if let Some(page) = self.config.ui.then(|| ui::find(method, path)).flatten() {
+        if self.config.ui
+            && let Some(page) = ui::find(method, path)
+        {
             return Ok(page.serve(&Permit::check(routes::UI, self, &Caller::Anybody, "").await?));
         }
         let (resource, raw) = match find(path) {
@@ -206,7 +218,7 @@ impl Api {
         let caller = &self.access().caller(&permit::caller(&query, headers));
         tenancy::check(route, &query, headers)?;
         if let Some(dc) = router::datacenter(self.info.label.as_str(), route, &query, body) {
-            let request = (method, &plain_uri(uri), headers, body);
+            let request = forward::RemoteRequest { method, uri: &plain_uri(uri), headers, body };
             let reply = Box::pin(snapshot::pass(self, caller, &dc, request, upload)).await?;
             return match route.has(Flag::Addresses) {
                 true => Box::pin(forward::translated(self, &dc, reply)).await,
@@ -214,15 +226,22 @@ impl Api {
             };
         }
         let body = &route.decoded(body);
-        let (bridge, request) = (self.config.bridge.as_deref(), (route, uri, caller, &**body));
-        if let Some(bridge) = bridge.filter(|b| b.is_consuls_leave(route, uri, headers)) {
+        let bridge = self.config.bridge.as_deref();
+        let request = ClientRequest { route, uri, caller, body };
+        if let Some(bridge) = bridge
+            && bridge.is_consuls_leave(route, uri, headers)
+        {
             return Box::pin(bridge.leave(self, request)).await;
         }
         let bridge = bridge.filter(|b| b.phase() != Phase::Finished);
-        let (param, query, has_hidden) = (&*param, &query, &AtomicBool::new(false));
+        let param = &*param;
+        let query = &query;
+        let has_hidden = &AtomicBool::new(false);
         let answer = || async move {
             let permit = &Permit::check(route.permission, self, caller, param).await?;
-            let (past, filter, budget) = (&**self.history(), None, &Budget::single());
+            let past = &**self.history();
+            let filter = None;
+            let budget = &Budget::single();
             let call = Call {
                 path,
                 param,
@@ -254,16 +273,16 @@ impl Api {
     ) -> Result<Reply, ApiError> {
         let Call { query, caller, .. } = call;
         // In a box, because the compiler limits how deeply futures are nested.
-        let mut reply = self.unless_stopped(Box::pin(self.follow(route, &call))).await??;
+        let mut reply = self.unless_stopped(Box::pin(self.dispatch(route, &call))).await??;
         let has_waited = route.method == Method::GET && (query.has("index") || query.has("hash"));
         if has_waited && !matches!(route.handler, Handler::Blocking(..)) {
             let permit = &call.check_again(self).await?;
             if permit.outdates(call.permit) {
                 let again = Call { permit, query: &query.without_index(), ..call };
-                reply = Box::pin(self.follow(route, &again)).await?;
+                reply = Box::pin(self.dispatch(route, &again)).await?;
             }
         }
-        // As in Consul, nobody learns without a token that there is more.
+        // As in Consul, a caller without a token is not told that ACLs have hidden results.
         reply.is_filtered &= self.is_for_watches || !caller.secret().is_empty();
         if !route.has(Flag::Failover) || !query.has(blocking::FALLBACK_PARAMETER) {
             return Ok(reply);
@@ -271,15 +290,20 @@ impl Api {
         Box::pin(forward::fall_back(self, uri, &call, reply)).await
     }
 
-    /// Calls the handler of a route. What is in a box takes no memory while a blocking query waits.
-    async fn follow(&self, route: &Route, call: &Call<'_>) -> Result<Reply, ApiError> {
-        let at = route.filterable;
-        let text = call.query.get("filter").zip(at);
-        let parsed =
-            text.map(|(text, at)| Filter::parse_within(text, at.fields, pattern::Budget::NEW));
-        let timed = parsed.transpose()?.map(|(f, bytes)| (TimedFilter::new(f, bytes), bytes));
-        let (filter, bytes) = timed.unzip();
-        let _memory = self.memory.reserve(bytes.unwrap_or(0))?;
+    /// Calls the handler of a route. Large futures are boxed, so that they take no memory while a
+    /// blocking query waits.
+    async fn dispatch(&self, route: &Route, call: &Call<'_>) -> Result<Reply, ApiError> {
+        let mut filter = None;
+        let mut filter_bytes = 0;
+        if let Some(text) = call.query.get("filter")
+            && let Some(filterable) = route.filterable
+        {
+            let (parsed, bytes) =
+                Filter::parse_within(text, filterable.fields, pattern::Budget::NEW)?;
+            filter = Some(TimedFilter::new(parsed, bytes));
+            filter_bytes = bytes;
+        }
+        let _memory = self.memory.reserve(filter_bytes)?;
         let call = &Call { filter: filter.as_ref(), ..*call };
         if call.query.has("at") && !matches!(route.handler, Handler::Blocking(..)) {
             return Err(MomentError::OnlyNow.into());
@@ -298,7 +322,8 @@ impl Api {
                 if !self.is_complete(&view) {
                     return Err(ApiError::no_cluster(self));
                 }
-                // It would keep everything in memory that changes during the wait.
+                // Holding the view would keep every record in memory that is replaced during the
+                // wait.
                 drop(view);
                 let topic = topic(call.param);
                 let watch = Watch { handle: self, topic: &topic, who: call.who() };
@@ -310,21 +335,29 @@ impl Api {
                 let call = &Call { permit, ..*call };
                 let reply = Box::pin(self.catalog(read, topic.clone(), position.own, call)).await?;
                 let reply = reply.with_index(watch.index_after(position), &self.view());
-                // Every answer comes from the agent's own copy. Consul has one of services only.
+                // `?cached` is always a hit, because the agent has its own copy of the catalog.
+                // Only the routes that Consul caches get the header.
                 let is_cached = route.has(Flag::Cached) && call.query.has("cached");
                 Ok(if is_cached { reply.with_header("x-cache", "HIT".to_owned()) } else { reply })
             }
             Handler::Run(run) | Handler::Shared(run) => {
-                let place = at.and_then(|at| at.place).filter(|_| filter.is_some());
-                let own = &Call { filter: call.filter.filter(|_| place.is_none()), ..*call };
-                let mut reply = run(self, own).await?;
+                // If the route says where the elements are, the finished reply is filtered.
+                // Otherwise the handler applies the filter itself.
+                let place = match route.filterable {
+                    Some(filterable) if filter.is_some() => filterable.place,
+                    _ => None,
+                };
+                let handler_filter = if place.is_none() { call.filter } else { None };
+                let handler_call = &Call { filter: handler_filter, ..*call };
+                let mut reply = run(self, handler_call).await?;
                 reply.is_filtered |= call.has_hidden.load(Ordering::Relaxed);
                 let Some(place) = place else { return Ok(reply) };
                 compute(self, call, filtering(reply, place)).await
             }
             Handler::Manage(route) => {
                 let reply = Box::pin(leader::answer(self, route, call)).await?;
-                // One route serves both a list of config entries and a single entry.
+                // One route serves both a list of config entries and a single entry, and only a
+                // list can be filtered.
                 if filter.is_none() || !reply.body.starts_with(b"[") {
                     return Ok(reply);
                 }
@@ -333,7 +366,7 @@ impl Api {
         }
     }
 
-    /// Reads the catalog, as it is or was, and in the requested order.
+    /// Reads the catalog: its past state with `?at=`, and sorted by distance with `?near=`.
     async fn catalog(
         &self,
         read: ViewHandler,
@@ -363,8 +396,8 @@ impl Api {
         };
         // A cached reply may be older than the client accepts.
         let is_too_old = call.query.max_age()?.is_some_and(|max_age| self.view().age() > max_age);
-        // Distances and config entries change without the view, and nobody asks twice about the
-        // past.
+        // These requests bypass the cache: distances and config entries change independently of the
+        // view, and a query about the past is rarely repeated.
         match call.query.has("near") || call.query.has("at") || is_merged || is_too_old {
             true => compute(self, call, Arc::new(work)).await,
             false => self.cached(index, call, Arc::new(work)).await,
@@ -410,7 +443,8 @@ impl Api {
     async fn cached(&self, index: u64, call: &Call<'_>, work: Work) -> Result<Reply, ApiError> {
         let mut key = call.path.to_owned() + &call.query.without(&NEUTRAL_PARAMETERS);
         key += &format!("#{}", call.past.lessons());
-        let (key, wanted) = ((call.permit.cache_key(), key), Version::new(&self.view(), index));
+        let key = (call.permit.cache_key(), key);
+        let wanted = Version::new(&self.view(), index);
         let is_large = match self.cache.get(&key, &wanted) {
             Some(Cached::Reply(reply)) => return Ok(*reply),
             known => known.is_some(),
@@ -422,15 +456,19 @@ impl Api {
                 call.budget.give_up();
                 return Ok(Reply::default());
             }
-            // Another request may have computed it while this one waited for a thread.
+            // Another request may have cached the reply while this one waited for a thread.
             if !is_first && let Some(Cached::Reply(reply)) = cache.get(&key, &wanted) {
                 return Ok(*reply);
             }
             let mut reply = work(handle, view, call)?;
             reply.is_filtered = call.has_hidden.load(Ordering::Relaxed);
-            let cached = match call.goes_on() && call.budget.has_sufficed() {
-                true => reply.status.is_success().then(|| Cached::Reply(Box::new(reply.clone()))),
-                false => is_first.then_some(Cached::TooLarge),
+            let is_complete = call.goes_on() && call.budget.has_sufficed();
+            let cached = if is_complete && reply.status.is_success() {
+                Some(Cached::Reply(Box::new(reply.clone())))
+            } else if !is_complete && is_first {
+                Some(Cached::TooLarge)
+            } else {
+                None
             };
             if let Some(cached) = cached {
                 cache.insert(key.clone(), Version::new(view, index), cached);
@@ -443,7 +481,8 @@ impl Api {
     /// Waits for an answer. Fails if the server stops first, so that clients keep what they have.
     async fn unless_stopped<T>(&self, answer: impl Future<Output = T>) -> Result<T, ApiError> {
         tokio::select! {
-            // In this order, because the answer to `agent/leave` waits for the end, too.
+            // Poll the answer first: `agent/leave` completes just as the server stops, and must not
+            // fail then.
             biased;
             answer = answer => Ok(answer),
             () = until_stopped(self.stop.clone()) => Err(ApiError::Stopped),

@@ -16,15 +16,15 @@ use crate::{
     query::{JITTER_DIVISOR, Query},
 };
 
-/// The datacenters that may answer if no instance here is healthy.
+/// The query parameter that lists the datacenters to ask if no local instance is healthy.
 pub(super) const FALLBACK_PARAMETER: &str = "fallback_datacenters";
-/// A query waits no longer than this for a change here if another datacenter may answer it.
+/// Longest wait of a blocking query with fallback datacenters, whose changes do not wake it.
 const MAX_FALLBACK_WAIT: Duration = Duration::from_secs(5);
-/// Another agent may have had a change a moment sooner. This is the time to catch up with it. It
-/// also limits the rate of a client that alternates between two agents that disagree.
+/// Time for this agent to receive a change that the client has already seen at another agent. The
+/// delay also limits the rate of a client that alternates between two agents that disagree.
 const CATCH_UP_TIME: Duration = Duration::from_millis(250);
-/// A client behind a load balancer hears of a change this much later. It asks for the details at
-/// other agents, which must have the change by then.
+/// Delay before a client behind a load balancer is told of a change. The client will ask other
+/// agents for the details, so gossip must have reached them by then.
 const SPREAD_TIME: Duration = Duration::from_millis(100);
 
 /// The state of a topic at the end of a wait.
@@ -45,8 +45,8 @@ pub(super) struct Watch<'a> {
 }
 
 impl Watch<'_> {
-    /// Waits for a change if the query blocks. Get the data afterwards: it is then at least as new
-    /// as the position.
+    /// Waits for a change if the query blocks. The caller must read the data afterwards, so that
+    /// the data is at least as new as the returned position.
     pub(super) async fn wait(self, query: &Query) -> Result<Position, ApiError> {
         let changes = self.handle.changes();
         if let Some((index, mut wait)) = query.blocking()? {
@@ -54,7 +54,8 @@ impl Watch<'_> {
                 wait = wait.min(MAX_FALLBACK_WAIT);
             }
             wait += jitter(wait);
-            // Clients begin with the index 1. `?after=` needs the indexes of one agent.
+            // An index from another agent is compared by digest. Small indexes are from no agent
+            // (clients begin with 1), and `?after=` works only with this agent's own.
             if index >= STEP && !is_own(index, changes.latest()) && !query.has("after") {
                 return Ok(Box::pin(self.wait_by_digest(index, wait)).await);
             }
@@ -65,6 +66,11 @@ impl Watch<'_> {
     }
 
     /// Waits while this agent's answer is the one that the client has got from another agent.
+    ///
+    /// Each agent counts its own indexes, so a client behind a load balancer sends an index that
+    /// cannot be compared with ours. Such a client gets portable indexes, which contain a digest of
+    /// the answer. The query blocks for longer than [`CATCH_UP_TIME`] only if that digest matches
+    /// this agent's data, so the client never waits long with an outdated answer.
     async fn wait_by_digest(self, known: u64, wait: Duration) -> Position {
         let changes = self.handle.changes();
         let end = Instant::now() + wait;
@@ -94,7 +100,8 @@ impl Watch<'_> {
         match self.topic {
             Topic::Intentions | Topic::Pairs => self.handle.access().copy_index(),
             topic if *topic == Topic::acls() => self.handle.access().copy_index(),
-            // Each agent measures its own, and they change every few seconds.
+            // Coordinates have no digest, because they differ between agents and change every few
+            // seconds.
             Topic::Coordinates => 0,
             topic => {
                 let sees = |service: &str| self.who.may(Kind::Service, service, Access::Read);
@@ -122,8 +129,8 @@ pub(super) async fn wait_for_change(
     Ok(Watch { handle, topic, who: &Who::unrestricted() }.wait(query).await?.shown)
 }
 
-/// Fails if this agent has left. The services of its host are gone then, though they will be back
-/// if it is only restarted.
+/// Fails if this agent has left the cluster. Its catalog then lacks the services of its own host,
+/// which would mislead clients if the agent is only restarting.
 pub(super) fn check_member(view: &View) -> Result<(), ApiError> {
     let has_left = view.local().is_some_and(|m| m.status == Status::Left);
     if has_left { Err(ApiError::Stopped) } else { Ok(()) }

@@ -20,8 +20,9 @@ pub(super) fn read(
     Ok(each(object(body)?, take)?)
 }
 
-/// Reads the fields of a service, node or check. Clients of newer versions of Consul send more of
-/// them. Unknown ones are ignored, except those that keep services of different users apart.
+/// Reads the fields of a service, node or check. Unknown fields are ignored with a warning, because
+/// clients of newer Consul versions send more. Fields that separate tenants, such as a namespace,
+/// are not ignored.
 pub(super) fn registered(
     what: &str,
     fields: Map<String, Value>,

@@ -42,16 +42,17 @@ use tokio::{
 
 use crate::error::ApiError;
 
-/// Marks requests for Consul. quorate refuses them, because a redirect may lead to it.
+/// The header that marks requests for Consul. The port redirect may send them to quorate itself,
+/// which then refuses them.
 pub(crate) const FOR_CONSUL: &str = "x-quorate-for-consul";
-/// Marks a leave that is meant for quorate, at whichever port it arrives.
+/// The header that marks a leave request as meant for quorate, even on a port that was Consul's.
 pub const FOR_QUORATE: &str = "x-quorate-for-quorate";
 /// Time for which requests wait while the Consul agent restarts.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(8);
-/// Time between two attempts, and between two looks at the phase while a request waits.
+/// Pause between attempts to reach Consul, and between polls of the phase while a request waits.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Time for an answer that needs no server.
+/// Timeout for probing whether Consul or quorate listens on a port.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// By default, Consul accepts 200 connections from one address. These limits leave some for session
 /// renewals and TTL checks.
@@ -65,19 +66,21 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Redirect {
-    /// Those of HTTP, HTTPS and gRPC.
+    /// The addresses of Consul's HTTP, HTTPS and gRPC listeners.
     pub api: Vec<SocketAddr>,
-    /// Those of DNS.
+    /// The addresses of Consul's DNS listeners.
     pub dns: Vec<SocketAddr>,
     /// The port in `consul_addr`.
     pub consul_port: u16,
 }
 
 impl Redirect {
-    /// Leads past the redirect to Consul. It is privileged, so no user can collect tokens there.
+    /// The port that still reaches Consul while its usual ports are redirected to quorate. The port
+    /// is privileged, so no ordinary user can listen there and collect tokens.
     pub const PRIVATE_PORT: u16 = 850;
 
-    /// Where quorate listens in the meantime. For 53, 80 and 443, that port is privileged, too.
+    /// The address on which quorate listens while Consul still has `addr`. The ports 53, 80 and 443
+    /// map to ports that are also privileged.
     pub const fn target(addr: SocketAddr) -> SocketAddr {
         SocketAddr::new(
             addr.ip(),
@@ -86,13 +89,14 @@ impl Redirect {
     }
 }
 
-/// The way to the Consul agent of this host.
+/// The client for the Consul agent on this host during a live migration.
 #[derive(Debug)]
 pub struct Bridge {
-    /// The URL of its HTTP API, and the same with the private port.
+    /// The URL of Consul's HTTP API.
     pub(crate) url: String,
+    /// `url` with [`Redirect::PRIVATE_PORT`].
     pub(crate) private_url: String,
-    /// `None`: the operator has given Consul other ports.
+    /// `None` if no redirect is needed, because the operator has given Consul other ports.
     pub(crate) redirect: Option<Redirect>,
     uses_private_url: AtomicBool,
     idle: Mutex<Vec<Connection>>,
@@ -101,14 +105,14 @@ pub struct Bridge {
     tls: Option<CheckTls>,
     consul_user: Option<u32>,
     phase: watch::Sender<Phase>,
-    /// The last [`Progress::is_stalled`].
+    /// [`Progress::is_stalled`] as the leader last reported it.
     pub(crate) is_stalled: AtomicBool,
-    /// The last [`Progress::is_behind`], or `true` while no leader says it.
+    /// [`Progress::is_behind`] as the leader last reported it, or `true` if no leader answers.
     pub(crate) is_behind: AtomicBool,
-    /// The tokens that Consul has refused while the copy had them.
+    /// Tokens that Consul has refused although quorate's copy of the ACLs still had them.
     pub(crate) deleted_tokens: Mutex<BTreeSet<String>>,
-    /// A registration holds it for reading until both agents have it. Whoever copies Consul's
-    /// registrations holds it for writing.
+    /// Keeps the copy of Consul's registrations from seeing a half-done change. A registration
+    /// holds the read lock until both Consul and quorate have it; the copy holds the write lock.
     pub registrations: RwLock<()>,
 }
 
@@ -124,7 +128,7 @@ pub(crate) struct ConsulRequest<'a> {
 
 /// A response of Consul. Its body arrives while the task runs.
 pub(crate) type ConsulResponse = (Response<Incoming>, Arc<Task>);
-/// Why there is none.
+/// Why Consul has not responded.
 type Cause = Box<dyn std::error::Error + Send + Sync>;
 
 #[derive(Debug)]
@@ -136,7 +140,8 @@ struct Connection {
 }
 
 impl Bridge {
-    /// `tls`: the CA and the client certificate for HTTPS.
+    /// Creates a client for the Consul agent `at`. `tls` has the CA and client certificate for
+    /// HTTPS.
     pub fn new(
         at: &Origin,
         redirect: Option<Redirect>,
@@ -162,7 +167,8 @@ impl Bridge {
         }
     }
 
-    /// Also trusts this user on Consul's port, beside those whom the CLI trusts with a token.
+    /// Allows sending tokens to Consul's port if this Unix user listens there. The users whom the
+    /// CLI trusts with a token are always allowed.
     #[doc(hidden)]
     #[must_use]
     pub fn with_consul_user(self, consul_user: Option<u32>) -> Self {
@@ -175,23 +181,27 @@ impl Bridge {
     }
 
     pub(crate) async fn until_finished(&self) {
-        // The sender is a part of `self`.
+        // Waiting cannot fail, because `self` owns the sender.
         let _ = self.phase.subscribe().wait_for(|phase| *phase == Phase::Finished).await;
     }
 
-    /// Asks the leader. The read is linearizable.
+    /// Reads the migration's progress from the leader (linearizably), and caches the phase.
     pub(crate) async fn progress(&self, handle: &AgentHandle) -> Result<Progress, ApiError> {
         let now = ask_leader(handle, &Caller::Anybody, |node| ReadMigration { node }).await;
         self.is_behind.store(now.as_ref().map_or(true, |now| now.is_behind), Ordering::Relaxed);
         let now = now?;
         self.phase.send_if_modified(|known| {
-            *known != Phase::Finished && std::mem::replace(known, now.phase) != now.phase
+            if *known == Phase::Finished || *known == now.phase {
+                return false;
+            }
+            *known = now.phase;
+            true
         });
         self.is_stalled.store(now.is_stalled, Ordering::Relaxed);
         Ok(now)
     }
 
-    /// Asks the leader for a copy, and waits for it.
+    /// Asks the leader to copy Consul's records again, and waits until it has.
     pub(crate) async fn until_copied<O: Operation<Output = u64>>(
         &self,
         handle: &AgentHandle,
@@ -205,7 +215,7 @@ impl Bridge {
         Ok(())
     }
 
-    /// Sends a request to the agent of this host, and waits for it if it restarts.
+    /// Sends a request to the local Consul agent, and retries while Consul restarts.
     pub(crate) async fn send(
         &self,
         request: ConsulRequest<'_>,
@@ -214,9 +224,11 @@ impl Bridge {
         loop {
             let is_private = self.uses_private_url.load(Ordering::Relaxed);
             let url = if is_private { &self.private_url } else { &self.url };
-            // A move closes the connections to the public port, which must not hit a write.
+            // `migrate host` closes open connections to the public port. A write cannot be repeated
+            // safely, so it does not reuse those connections.
             let may_reuse = is_private || self.redirect.is_none() || request.method == "GET";
-            let connection = match may_reuse.then(|| self.take_idle(url)).flatten() {
+            let idle = if may_reuse { self.take_idle(url) } else { None };
+            let connection = match idle {
                 Some(idle) => Ok(idle),
                 None => self.connect(url, Limit::new(RESTART_TIMEOUT)).await,
             };
@@ -243,14 +255,18 @@ impl Bridge {
         }
     }
 
-    /// Whether quorate answers at one of the two URLs. `None`: nobody does.
+    /// Whether quorate, rather than Consul, answers at `url`. `None` if no answer shows which.
     pub(crate) async fn leads_to_quorate(&self, url: &str) -> Option<bool> {
-        let (target, timeout) = ("/v1/", PROBE_TIMEOUT);
+        let target = "/v1/";
+        let timeout = PROBE_TIMEOUT;
         let request = ConsulRequest { method: "GET", target, token: "", body: &[], timeout };
         let sent =
             self.connect(url, Limit::new(timeout)).await.ok()?.exchange(request).await.ok()?;
-        // Both refuse a client that has too many connections.
-        (sent.0.status() != StatusCode::TOO_MANY_REQUESTS).then(|| is_from_quorate(&sent))
+        // Status 429 identifies neither: Consul and quorate both send it for too many connections.
+        if sent.0.status() == StatusCode::TOO_MANY_REQUESTS {
+            return None;
+        }
+        Some(is_from_quorate(&sent))
     }
 
     fn take_idle(&self, url: &str) -> Option<Connection> {
@@ -258,7 +274,7 @@ impl Bridge {
         idle.retain(|c| {
             c.url == url && !c.sender.is_closed() && c.last_used.elapsed() < IDLE_TIMEOUT
         });
-        // One is ready when its last response has been read.
+        // A connection is ready once its previous response has been read.
         let ready = idle.iter().rposition(|connection| connection.sender.is_ready())?;
         Some(idle.remove(ready))
     }
@@ -287,10 +303,11 @@ impl Bridge {
         Ok(Connection { url: url.into(), sender, task: task.into(), last_used: Instant::now() })
     }
 
-    /// While Consul is down, any user can listen on its port, and would get the tokens.
+    /// Fails unless a trusted Unix user owns the other end of `stream`. While Consul is down, any
+    /// user can listen on its port, and would get the tokens.
     fn check_owner(&self, stream: &TcpStream) -> Result<(), Cause> {
         let mut peer = stream.peer_addr()?;
-        // The private port has no listener of its own.
+        // The private port is only a redirect, so look up the owner of Consul's real port.
         peer.set_port(self.redirect.as_ref().map_or(peer.port(), |to| to.consul_port));
         match PortOwners::default().confirm_agent(stream.local_addr()?, peer, true) {
             Err(OwnerError::Untrusted(user)) if Some(user) == self.consul_user => Ok(()),
@@ -331,8 +348,8 @@ pub(crate) fn failed(why: impl ToString) -> ApiError {
     ApiError::Migration(why.to_string())
 }
 
-/// The token that Consul gets. Without one, it would use its default token, which this agent may
-/// not grant.
+/// The token to send to Consul. A caller without a token becomes `anonymous`, because Consul would
+/// otherwise use its default token, which may allow more than this agent does.
 pub(crate) fn token_for_consul<'a>(handle: &AgentHandle, caller: &'a Caller) -> &'a str {
     match caller.secret() {
         "" if handle.access().is_controlled() => "anonymous",

@@ -1,5 +1,5 @@
-//! Which web page has made a browser send a request: protection against cross-site request forgery
-//! and DNS rebinding. Other clients send none of the headers that count here.
+//! Finds out which web page has made a browser send a request, to prevent cross-site request
+//! forgery and DNS rebinding. Other clients do not send the headers that are examined here.
 
 use std::{net::IpAddr, sync::LazyLock};
 
@@ -51,10 +51,10 @@ pub(super) struct Site<'a> {
     pub(super) response_headers: &'a HeaderMap,
     /// `http_config.allowed_hosts`
     pub(super) allowed_hosts: &'a [String],
-    /// With TLS, the certificate proves the host name.
+    /// Whether the request uses TLS, where the certificate check rules out DNS rebinding.
     pub(super) is_tls: bool,
     pub(super) node: &'a str,
-    /// Its DNS domains.
+    /// The agent's DNS domains.
     pub(super) domains: &'a [&'a str],
 }
 
@@ -62,10 +62,10 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).map(|value| value.to_str().unwrap_or("null"))
 }
 
-/// Whether a browser has sent a `GET` over plain HTTP, where it names no origin. Over HTTPS it adds
-/// `Sec-Fetch-Mode`, which no page can set. Some HTTP libraries send a language, too, but they lack
-/// the other two signs. A page cannot remove the language, nor change `Connection`; the user agent
-/// passes reverse proxies.
+/// Whether a browser has sent a `GET` over plain HTTP, where it sends no `Origin`. Over HTTPS, it
+/// would add `Sec-Fetch-Mode`, which no page can set. The main sign is `Accept-Language`, which a
+/// page cannot remove. Some HTTP libraries send that too, so a second sign is needed: `Connection`,
+/// which a page cannot change, or `User-Agent`, which survives reverse proxies.
 fn is_plain_browser_get(headers: &HeaderMap) -> bool {
     let get = |name: &str| header(headers, name);
     get("accept-language").is_some()
@@ -78,7 +78,8 @@ impl Site<'_> {
     /// Finds out where a request with these headers comes from.
     pub(super) fn page(&self, headers: &HeaderMap) -> Page {
         let get = |name: &str| header(headers, name);
-        let (origin, host) = (get("origin"), get("host").unwrap_or_default());
+        let origin = get("origin");
+        let host = get("host").unwrap_or_default();
         if origin.is_some_and(|origin| self.allows(origin)) {
             return Page::Trusted;
         }
@@ -86,11 +87,11 @@ impl Site<'_> {
             let parts = origin.and_then(|origin| origin.split_once("://"));
             parts.is_some_and(|(_, authority)| names::same(authority, host))
         };
-        let proof = |name: &str| get(name).filter(|_| !self.lets_every_page_set(name));
+        let proof = |name: &str| if self.lets_every_page_set(name) { None } else { get(name) };
         let is_same_origin = match get("sec-fetch-site") {
             Some(site) => matches!(site, "same-origin" | "none"),
-            // Browsers send that header only over HTTPS and to the loopback address. A reverse
-            // proxy may have replaced `Host`.
+            // Browsers send `Sec-Fetch-Site` only over HTTPS and to the loopback address. Without
+            // it, compare `Origin` with `Host`, which a reverse proxy may have replaced.
             None => {
                 origin.is_none()
                     || is_at(host)
@@ -127,7 +128,8 @@ impl Site<'_> {
         header(self.response_headers, "access-control-allow-origin") == Some("*")
     }
 
-    /// Whether the preflight for a header succeeds for every origin, so that it proves nothing.
+    /// Whether the configured CORS headers let every origin set the request header `name`. Its
+    /// presence then does not prove that a request is from the same origin.
     fn lets_every_page_set(&self, name: &str) -> bool {
         let get = |name: &str| header(self.response_headers, name).unwrap_or_default();
         let mut allowed = get("access-control-allow-headers").split(',').map(str::trim);
@@ -140,8 +142,9 @@ impl Site<'_> {
     fn is_rebindable(&self, host: &str) -> bool {
         let Ok(authority) = host.parse::<Authority>() else { return true };
         let name = names::canonical(authority.host());
-        // A dot at the end makes a single label a top-level domain.
-        let (is_single_label, name) = (!name.contains('.'), name.trim_end_matches('.'));
+        // Look for dots before trimming, because `name.` is a public top-level domain.
+        let is_single_label = !name.contains('.');
+        let name = name.trim_end_matches('.');
         let is_below = |domain: &&str| name.ends_with(&format!(".{}", domain.trim_matches('.')));
         let is_allowed = |pattern: &String| match pattern.strip_prefix('*') {
             Some(end) => name.ends_with(&*names::canonical(end)),
@@ -171,7 +174,8 @@ mod tests {
 
     fn page(configured: &str, request: &str) -> Page {
         let response_headers = &headers(configured);
-        let (node, domains) = ("one.example.com", &["consul"]);
+        let node = "one.example.com";
+        let domains = &["consul"];
         let allowed_hosts = &["ui.example.com".to_owned(), "*.Example.org".to_owned()];
         Site { response_headers, allowed_hosts, is_tls: false, node, domains }
             .page(&headers(request))

@@ -20,7 +20,7 @@ use crate::{
     reply::{Content, LimitedBuffer, MAX_JSON_BYTES, Reply, Spill},
 };
 
-/// Steps to look up a node or a service. A step is to decode one record: about 0.15 µs.
+/// Steps to look up a node or a service. One step is the time to decode a record: about 0.15 µs.
 pub(crate) const LOOKUP: usize = 4;
 /// Steps to make one element of a list.
 pub(crate) const ELEMENT: usize = 32;
@@ -34,10 +34,10 @@ const WHOLE_BYTES: usize = 8 << 20;
 /// The size of a part of a stream, before compression.
 const PART_BYTES: usize = 128 << 10;
 
-/// The connection of a thread to its request.
+/// What a worker thread needs to hand a response body to the HTTP client.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
-    /// It closes when nobody waits for the response any more.
+    /// Carries the parts of a streamed body. Closes when nobody waits for the response any more.
     pub(crate) parts: mpsc::Sender<Bytes>,
     pub(crate) memory: BodyMemory,
 }
@@ -55,7 +55,7 @@ enum Overflow {
     Send(Option<Box<Mutex<GzEncoder<Vec<u8>>>>>),
 }
 
-/// See the module documentation.
+/// The work and the bytes that one attempt at a response may still spend.
 #[derive(Debug)]
 pub(crate) struct Budget {
     steps_left: AtomicUsize,
@@ -69,32 +69,39 @@ pub(crate) struct Budget {
 
 impl Budget {
     fn new(steps: usize, max_bytes: usize, overflow: Overflow, client: Option<Client>) -> Self {
-        let (is_spent, lacks_body) = Default::default();
-        Self { steps_left: steps.into(), max_bytes, overflow, client, is_spent, lacks_body }
+        Self {
+            steps_left: steps.into(),
+            max_bytes,
+            overflow,
+            client,
+            is_spent: AtomicBool::new(false),
+            lacks_body: AtomicBool::new(false),
+        }
     }
 
-    /// For a handler that runs only once.
+    /// The budget of a handler that runs only once: unlimited steps, and a limited body.
     pub(crate) fn single() -> Self {
         Self::new(usize::MAX, MAX_JSON_BYTES, Overflow::Refuse, None)
     }
 
-    /// For the first attempt.
+    /// The budget of the first attempt, which runs on the event loop.
     pub(crate) fn on_event_loop() -> Self {
         Self::new(LOOP_STEPS, SMALL_BYTES, Overflow::GiveUp, None)
     }
 
-    /// For the second one.
+    /// The budget of the second attempt, which runs on a thread and buffers the whole body.
     pub(crate) fn short(client: Client) -> Self {
         Self::new(SHORT_STEPS, WHOLE_BYTES, Overflow::GiveUp, Some(client))
     }
 
-    /// For the attempt that finds the headers of a stream, or a small body after long work.
+    /// The budget of the third attempt, with unlimited steps. That attempt yields the whole
+    /// response if the body is small, and otherwise the headers for a streamed body.
     pub(crate) fn long(client: Client, needs_all_elements: bool) -> Self {
         let overflow = if needs_all_elements { Overflow::Discard } else { Overflow::GiveUp };
         Self::new(usize::MAX, SMALL_BYTES, overflow, Some(client))
     }
 
-    /// For the body of a stream.
+    /// The budget for streaming a body to the client in parts.
     pub(crate) fn streamed(client: Client, is_compressed: bool) -> Self {
         let encoder = is_compressed.then(|| Box::new(Mutex::new(gzip::encoder(0))));
         Self::new(usize::MAX, PART_BYTES, Overflow::Send(encoder), Some(client))
@@ -109,7 +116,8 @@ impl Budget {
         self.is_spent.store(true, Relaxed);
     }
 
-    /// Ends the attempt unless so many steps are left. Returns whether it goes on.
+    /// Ends the attempt if fewer than `steps` are left or the client has gone. Returns whether the
+    /// attempt goes on.
     pub(crate) fn affords(&self, steps: usize) -> bool {
         let is_gone = self.client.as_ref().is_some_and(|client| client.parts.is_closed());
         if is_gone || steps > self.steps_left.load(Relaxed) {
@@ -118,14 +126,14 @@ impl Budget {
         !self.is_spent.load(Relaxed)
     }
 
-    /// The same, and takes them.
+    /// Like [`Self::affords`], but also deducts the steps.
     pub(crate) fn spend(&self, steps: usize) -> bool {
         let goes_on = self.affords(steps);
         self.steps_left.store(self.steps_left.load(Relaxed).saturating_sub(steps), Relaxed);
         goes_on
     }
 
-    /// Whether the body has not fitted.
+    /// Whether the body was dropped because it exceeded the buffer or the available memory.
     pub(crate) fn lacks_body(&self) -> bool {
         self.lacks_body.load(Relaxed)
     }
@@ -154,7 +162,8 @@ impl Budget {
         Reply::text(Content::Json, body.unwrap_or_default())
     }
 
-    /// Waits until the client takes a part of a stream. Returns whether it has.
+    /// Sends a part of a streamed body, and blocks while the client is behind. Returns `false` if
+    /// the part could not be sent.
     fn send(&self, plain: &[u8], is_last: bool) -> bool {
         let (Overflow::Send(encoder), Some(client)) = (&self.overflow, &self.client) else {
             return false;
@@ -168,12 +177,15 @@ impl Budget {
             }
             None => plain.to_vec(),
         };
-        // An empty part marks the end.
-        (part.is_empty() || thread::send(&client.parts, part.into()))
-            && (!is_last || thread::send(&client.parts, Bytes::new()))
+        // An empty part marks the end of the stream, so none may be sent earlier.
+        if !part.is_empty() && !thread::send(&client.parts, part.into()) {
+            return false;
+        }
+        if is_last { thread::send(&client.parts, Bytes::new()) } else { true }
     }
 
-    /// Ends a stream with the handler's reply. After a failure, the client misses the end.
+    /// Sends the rest of a streamed body. After a failure no end marker is sent, so the client sees
+    /// that the body is incomplete.
     pub(crate) fn end_stream(&self, reply: &Reply) {
         if reply.status.is_success() && self.affords(0) {
             self.send(&reply.body, true);

@@ -10,7 +10,7 @@ use quorate_host::sync::Lock as _;
 
 use crate::reply::Reply;
 
-/// The size counts the replies with their keys.
+/// The limits of the cache. `bytes` counts the reply bodies and their keys.
 const CAPACITY: Capacity = Capacity {
     entries: 1024,
     bytes: 16 << 20,
@@ -33,22 +33,24 @@ impl Version {
         Self { members: view.members_version(), index, view_index: view.index }
     }
 
-    /// Requests that wait for a thread can share a reply, although members change meanwhile.
+    /// Whether a reply of this version is new enough for a request that has seen `wanted`. A newer
+    /// view also counts, so that requests that wait for a thread can share a reply although members
+    /// change meanwhile.
     fn serves(&self, wanted: &Self) -> bool {
         self.index == wanted.index
             && (self.members == wanted.members || self.view_index > wanted.view_index)
     }
 }
 
-/// What is known of a request.
+/// The cached outcome of a request.
 #[derive(Clone, Debug)]
 pub(crate) enum Cached {
     Reply(Box<Reply>),
-    /// The event loop has tried it in vain.
+    /// The reply exceeded the event loop's budget, so the next request goes straight to a thread.
     TooLarge,
 }
 
-/// The rights of the one who has asked, and the path with its parameters.
+/// The ID of the caller's ACL permissions, and the path with its parameters.
 pub(crate) type Key = ((u64, u64), String);
 
 #[derive(Debug)]
@@ -95,7 +97,9 @@ mod tests {
     #[test]
     fn a_reply_is_cached_until_its_index_or_the_members_change() {
         let cache = Cache::default();
-        let (earlier, one, two) = (view(4), view(5), view(5));
+        let earlier = view(4);
+        let one = view(5);
+        let two = view(5);
         cache.insert(key("/a"), Version::new(&one, 1), text("1"));
         let is_cached = |view, index| cache.get(&key("/a"), &Version::new(view, index)).is_some();
         let same = one.clone();

@@ -20,24 +20,26 @@ use crate::{
 /// The parts of a request that a handler needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Call<'a> {
-    /// Without double slashes in its fixed part.
+    /// The request path, without double slashes in its fixed part.
     pub(crate) path: &'a str,
     /// The decoded variable part of the path, or an empty text.
     pub(crate) param: &'a str,
     pub(crate) query: &'a Query,
     /// The request body, or nothing.
     pub(crate) body: &'a [u8],
-    /// The body of a request for a snapshot, unless another datacenter has sent it as a whole.
+    /// The streamed body of a snapshot request. `None` for other requests, and if another
+    /// datacenter has sent the snapshot in one message.
     pub(crate) upload: Option<&'a Upload>,
-    /// The types that the client accepts, or nothing.
+    /// The value of the `Accept` header, or an empty text.
     pub(crate) accepted: &'a str,
-    /// Replies are cached without regard to these, unless the handler is asynchronous.
+    /// The request headers. The reply cache ignores them, so only asynchronous handlers, whose
+    /// replies are not cached, may depend on them.
     pub(crate) headers: &'a HeaderMap,
-    /// With what the client asks a server.
+    /// The client's credentials, for requests to the servers on its behalf.
     pub(crate) caller: &'a Caller,
     /// The result of the route's ACL check.
     pub(crate) permit: &'a Permit,
-    /// What has changed in the cluster.
+    /// This agent's history of changes in the cluster.
     pub(crate) past: &'a History,
     /// The filter, if the handler applies it.
     pub(crate) filter: Option<&'a TimedFilter>,
@@ -45,12 +47,12 @@ pub(crate) struct Call<'a> {
     pub(crate) central_config: Option<&'a AgentHandle>,
     /// Becomes true when something is left out because of the caller's permissions.
     pub(crate) has_hidden: &'a AtomicBool,
-    /// What the handler may still do.
+    /// The work and the bytes that the handler may still spend.
     pub(crate) budget: &'a Budget,
 }
 
 impl<'a> Call<'a> {
-    /// Who asks.
+    /// The caller's resolved token, for ACL checks.
     pub(crate) fn who(&self) -> &'a Who {
         self.permit.who()
     }
@@ -87,12 +89,14 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Announces work. `false`: the handler has to stop, and its reply does not count.
+    /// Charges `steps` to the budget. On `false`, the handler has to stop, and its reply is
+    /// discarded.
     pub(crate) fn spend(&self, steps: usize) -> bool {
         self.budget.spend(steps) && self.filter.is_none_or(TimedFilter::has_time)
     }
 
-    /// The same for an estimate of what the handler will spend, so that it need not begin in vain.
+    /// Whether the budget covers an estimate of the handler's work, so that the handler need not
+    /// begin in vain. Charges nothing, but `false` ends the attempt.
     pub(crate) fn affords(&self, steps: usize) -> bool {
         self.budget.affords(steps)
     }
@@ -112,7 +116,7 @@ impl<'a> Call<'a> {
         if self.query.has("pretty") { Layout::Pretty } else { Layout::Compact }
     }
 
-    /// A reply with status 200, and JSON in that layout.
+    /// A reply with status 200, and JSON in the requested layout.
     pub(crate) fn reply(&self, value: &impl Serialize) -> Reply {
         let mut out = self.budget.buffer();
         let written = write_json(&mut out, value, self.layout());

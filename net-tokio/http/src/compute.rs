@@ -41,7 +41,7 @@ use crate::{
     timed_filter::TimedFilter,
 };
 
-/// Parts that a thread may be ahead of the event loop.
+/// Parts of a streamed body that a thread may queue before it has to wait for the event loop.
 const MAX_QUEUED_PARTS: usize = 2;
 /// Time for which a request waits while all threads for streams are in use.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,7 +49,8 @@ const TOO_MANY: &str =
     "too many large responses are being sent; try again later, or ask for a part of the catalog";
 /// A stream is cut off if its client reads nothing for this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same after this time in any case, because its view keeps replaced records in memory.
+/// Longest duration of a stream, which is limited because its view keeps replaced records in
+/// memory.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
 
 type Outcome = Result<Reply, ApiError>;
@@ -57,7 +58,7 @@ type Outcome = Result<Reply, ApiError>;
 /// A handler. It gets the current view, and no request body.
 pub(crate) type Work = Arc<dyn Fn(&AgentHandle, &Arc<View>, &Call<'_>) -> Outcome + Send + Sync>;
 
-/// See the module documentation.
+/// Runs `work` on the event loop, and repeats it on a thread if it exceeds its budget.
 pub(crate) fn compute<'a>(
     server: &'a ServerState,
     call: &'a Call<'a>,
@@ -81,9 +82,10 @@ pub(crate) fn compute<'a>(
                 let status = StatusCode::TOO_MANY_REQUESTS;
                 return Ok(Reply { status, ..Reply::text(Content::Text, TOO_MANY) });
             };
-            let ((parts, body), (done, head)) =
-                (thread::channel(MAX_QUEUED_PARTS), oneshot::channel());
-            let (job, view) = (Arc::clone(&job), server.view());
+            let (parts, body) = thread::channel(MAX_QUEUED_PARTS);
+            let (done, head) = oneshot::channel();
+            let job = Arc::clone(&job);
+            let view = server.view();
             let client = Client { parts, memory: server.readers.memory.clone() };
             turn?.start(Box::new(move || job.run(lane, &view, client, done)))?;
             match head.await.map_err(ApiError::internal)? {
@@ -109,7 +111,7 @@ fn attempt(work: &Work, handle: &AgentHandle, view: &Arc<View>, call: &Call<'_>)
     outcome.map(|r| Reply { is_filtered: r.is_filtered || has_hidden.load(Relaxed), ..r })
 }
 
-/// What a thread has found.
+/// The result of an attempt on a thread.
 enum Head {
     Whole(Outcome),
     /// The body follows in parts.
@@ -178,7 +180,8 @@ impl Job {
         self.query.has("after") || self.query.has(FALLBACK_PARAMETER) || hides()
     }
 
-    /// Sending the head fails if the client has gone.
+    /// Makes one attempt on a thread and sends the result to `done`. Then streams the body if there
+    /// is one to stream, and the client has not gone.
     fn run(&self, lane: Lane, view: &Arc<View>, client: Client, done: oneshot::Sender<Head>) {
         let budget = match lane {
             Lane::Item | Lane::Catalog => Budget::short(client.clone()),
@@ -198,7 +201,8 @@ impl Job {
     }
 }
 
-/// Passes parts on while the client reads them in time. Then their thread finds its channel closed.
+/// Passes parts on to the client. If the client leaves or reads too slowly, the channel `parts`
+/// closes, which stops the thread that produces them.
 fn relay(mut parts: mpsc::Receiver<Bytes>) -> mpsc::Receiver<Bytes> {
     let (client, body) = mpsc::channel(1);
     task::spawn(async move {

@@ -63,11 +63,11 @@ pub struct HttpConfig {
     pub shutdown_grace: Duration,
     /// `agent/host` reports the file system of this directory.
     pub data_dir: Option<PathBuf>,
-    /// For `agent/metrics`, and warnings about certificates.
+    /// The data sources for `agent/metrics` and for warnings about certificates.
     pub metrics: Sources,
-    /// The way to Consul during a live migration.
+    /// The client for the local Consul agent during a live migration.
     pub bridge: Option<Arc<Bridge>>,
-    /// Examines the cluster.
+    /// Examines the cluster for `quorate doctor`.
     pub doctor: Option<Arc<Doctor>>,
     /// Receives the requests of `agent/reload`. `None` means that reloads are not available.
     pub reload: Option<ReloadSender>,
@@ -88,15 +88,15 @@ impl Default for HttpConfig {
             writers: Vec::new(),
             allowed_hosts: Vec::new(),
             ui: false,
-            // Some proxies send large tokens.
+            // The limit is generous because some proxies send large tokens in headers.
             head_bytes: 128 << 10,
             // Longer than clients keep idle connections. Otherwise a client may use a connection at
             // the moment at which it is closed.
             head_timeout: Duration::from_secs(600),
             body_bytes: 512 << 10,
-            // Slow clients send large parts with long pauses.
+            // The timeout is long because slow clients send in bursts, with long pauses.
             body_timeout: Duration::from_secs(120),
-            // The system accepts data for slow clients in large parts, with long pauses.
+            // The timeout is long because the kernel accepts data for a slow client in bursts.
             write_timeout: Duration::from_secs(600),
             shutdown_grace: Duration::from_millis(500),
             data_dir: None,
@@ -110,14 +110,15 @@ impl Default for HttpConfig {
 }
 
 impl HttpConfig {
-    /// Whether the client with this address may write. One on a Unix socket is in no network.
+    /// Whether the client with this address may write. A client on a Unix socket (`None`) may write
+    /// only if `writers` is empty.
     pub(crate) fn may_write(&self, from: Option<IpAddr>) -> bool {
         let is_inside = |ip: IpAddr| self.writers.iter().any(|n| n.contains(&ip.to_canonical()));
         self.writers.is_empty() || from.is_some_and(is_inside)
     }
 }
 
-/// Which lines a client wants, and in which form.
+/// Which log lines a client of `agent/monitor` wants, and in which format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRequest {
     /// The least important level.

@@ -24,12 +24,13 @@ use crate::{
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const MAX_RESPONSE_BYTES: usize = 256 << 20;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
-/// Time for Consul's word on its health. Monitoring does not wait much longer.
+/// Timeout for Consul's health report. It is short because monitoring does not wait much longer.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(4);
 /// The status of a member that has left, in Serf.
 const LEFT: u64 = 3;
 
-/// Policies and auth methods by path. Their lists lack the content, but show which have changed.
+/// Consul's policies and auth methods, by API path. Consul's lists omit their content but have the
+/// `ModifyIndex`, so only changed records are fetched again.
 pub(crate) type RecordCache = BTreeMap<String, Value>;
 pub(crate) type Entries = BTreeMap<Key, Bytes>;
 pub(crate) type Notes = BTreeSet<(NoteTopic, String)>;
@@ -63,16 +64,24 @@ impl From<MigrationError> for ApiError {
     }
 }
 
-/// The Consul agent of this host, and a token. All reads are linearizable.
+/// Reads from the local Consul agent with one token. All reads are linearizable.
 #[derive(Clone, Copy)]
-pub(crate) struct ConsulApi<'a>(pub(crate) &'a Bridge, pub(crate) &'a str);
+pub(crate) struct ConsulApi<'a> {
+    pub(crate) bridge: &'a Bridge,
+    pub(crate) secret: &'a str,
+}
 
-impl ConsulApi<'_> {
+impl<'a> ConsulApi<'a> {
+    pub(crate) const fn new(bridge: &'a Bridge, secret: &'a str) -> Self {
+        Self { bridge, secret }
+    }
+
     async fn send(self, path: &str) -> Result<ConsulResponse, MigrationError> {
         let target = &format!("/v1/{path}{}consistent", if path.contains('?') { '&' } else { '?' });
         let timeout = if path == "snapshot" { SNAPSHOT_TIMEOUT } else { REQUEST_TIMEOUT };
-        let request = ConsulRequest { method: "GET", target, token: self.1, body: &[], timeout };
-        Ok(Box::pin(self.0.send(request)).await?)
+        let request =
+            ConsulRequest { method: "GET", target, token: self.secret, body: &[], timeout };
+        Ok(Box::pin(self.bridge.send(request)).await?)
     }
 
     pub(crate) async fn get(self, path: &str) -> Result<ConsulResponse, MigrationError> {
@@ -83,7 +92,7 @@ impl ConsulApi<'_> {
         parse(path, self.send(path).await?).await
     }
 
-    /// `None`: there is no such token, or ACLs are off.
+    /// Reads a token from Consul. `None` if it does not exist, or ACLs are off.
     pub(crate) async fn token(self, accessor: &str) -> Result<Option<Value>, MigrationError> {
         let path = &format!("acl/token/{accessor}");
         match self.send(path).await? {
@@ -92,18 +101,21 @@ impl ConsulApi<'_> {
         }
     }
 
-    /// Whether the token has `acl:write`, without which Consul hides secrets. `own`: its record.
+    /// Whether our token has `acl:write`, without which Consul hides secrets. `own` is the token's
+    /// record in Consul.
     pub(crate) async fn is_management(self, own: &Value) -> Result<bool, MigrationError> {
         let shown = self.token(text(&own["AccessorID"])).await?;
-        Ok(shown.is_some_and(|token| token["SecretID"] == self.1))
+        Ok(shown.is_some_and(|token| token["SecretID"] == self.secret))
     }
 
-    /// Tries a write that has no effect.
+    /// Whether Consul answers 403 to a write without effect: renewing a session that does not
+    /// exist.
     pub(crate) async fn refuses_writes(self) -> Result<bool, MigrationError> {
-        let (target, timeout) =
-            ("/v1/session/renew/00000000-0000-0000-0000-000000000000", REQUEST_TIMEOUT);
-        let request = ConsulRequest { method: "PUT", target, token: self.1, body: &[], timeout };
-        Ok(Box::pin(self.0.send(request)).await?.0.status() == StatusCode::FORBIDDEN)
+        let target = "/v1/session/renew/00000000-0000-0000-0000-000000000000";
+        let timeout = REQUEST_TIMEOUT;
+        let request =
+            ConsulRequest { method: "PUT", target, token: self.secret, body: &[], timeout };
+        Ok(Box::pin(self.bridge.send(request)).await?.0.status() == StatusCode::FORBIDDEN)
     }
 
     /// A list below `acl/`. It is empty if ACLs are off.
@@ -121,7 +133,7 @@ impl ConsulApi<'_> {
         for path in paths {
             let sent = self.send(path).await?;
             last = last.max(consul_index(sent.0.headers()).unwrap_or(0));
-            // ACLs and the service mesh may be off.
+            // Tolerate the errors that Consul returns when ACLs or the service mesh are off.
             if !matches!(sent.0.status().as_u16(), 401 | 404) && !path.starts_with("connect/") {
                 successful(path, sent).await?;
             }
@@ -129,7 +141,7 @@ impl ConsulApi<'_> {
         Ok(last)
     }
 
-    /// The members that have not left, in lower case.
+    /// The names of Consul's members that have not left, in lower case.
     pub(crate) async fn hosts(self) -> Result<BTreeSet<String>, MigrationError> {
         let all: Vec<Value> = self.read("agent/members").await?;
         if all.is_empty() {
@@ -146,7 +158,7 @@ impl ConsulApi<'_> {
         let path = "operator/autopilot/health";
         let asking = async {
             let mut sent = self.send(path).await?;
-            // That is the status of a report about unhealthy servers.
+            // Consul sends a valid report with status 429 if a server is unhealthy.
             if sent.0.status() == StatusCode::TOO_MANY_REQUESTS {
                 *sent.0.status_mut() = StatusCode::OK;
             }
@@ -156,12 +168,15 @@ impl ConsulApi<'_> {
             Ok(Ok(health)) if health["Healthy"].is_boolean() => return health,
             Ok(Ok(_)) => format!("Consul's /v1/{path} has an unknown format"),
             Ok(Err(e)) => e.to_string(),
-            Err(_) => format!("no answer from Consul at {} within {HEALTH_TIMEOUT:?}", self.0.url),
+            Err(_) => {
+                format!("no answer from Consul at {} within {HEALTH_TIMEOUT:?}", self.bridge.url)
+            }
         };
         json!({"Healthy": false, "FailureTolerance": 0, "Error": error})
     }
 
-    /// The whole record for an element of a list.
+    /// Fetches the whole record for `stub`, an element of a list, unless the cache has that
+    /// version.
     async fn complete(
         self,
         path: String,
@@ -174,8 +189,8 @@ impl ConsulApi<'_> {
         Ok(cache[&path].clone())
     }
 
-    /// Adds all roles and policies to some records. Returns the entries of all, and the notes
-    /// that these records cause.
+    /// Converts Consul's ACL `records`, together with all its roles and policies, to store entries.
+    /// Also returns the notes on what the conversion of `records` changes or leaves out.
     pub(crate) async fn convert(
         self,
         records: Vec<(AclKind, Value)>,
@@ -187,7 +202,8 @@ impl ConsulApi<'_> {
         let roles = self.acl_list("roles").await?;
         let mut grants = Vec::from_iter(roles.into_iter().map(|role| (AclKind::Role, role)));
         let mut stubs = self.acl_list("policies").await?;
-        // As in a snapshot, global-management comes first. It shows which rules this Consul knows.
+        // Sort by ID so that global-management comes first, as in a snapshot. The conversion learns
+        // from that policy which rules this version of Consul knows.
         stubs.sort_by(|a, b| text(&a["ID"]).cmp(text(&b["ID"])));
         for stub in stubs {
             let path = format!("acl/policy/{}", text(&stub["ID"]));

@@ -16,27 +16,27 @@ use store::{
     text::{duration::DurationError, filter::FilterError},
 };
 
-/// Why a time cannot be used.
+/// Why a time in a query parameter, such as `at` or `since`, cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MomentError {
-    /// It cannot be read.
+    /// The time cannot be parsed.
     #[error(
         "Invalid time '{text}' in '{name}'; write it like 2026-12-24T18:00:00Z, as seconds since \
          1970, or like 1h for an hour ago"
     )]
     Invalid {
-        /// The parameter.
+        /// The name of the parameter.
         name: String,
-        /// Its value.
+        /// The value of the parameter.
         text: String,
     },
     /// The parameter `at` has no meaning for this path.
     #[error("this path knows only what is now; leave out 'at', or use /v1/health/service/NAME")]
     OnlyNow,
-    /// It has not come yet.
+    /// The time is in the future.
     #[error("'{0}' is in the future")]
     Future(String),
-    /// The agent has forgotten it. Its history begins at this time.
+    /// The time is older than the agent's history. The value says when the history begins.
     #[error("this agent knows nothing of that time; its history begins at {0}")]
     Forgotten(String),
 }
@@ -59,10 +59,10 @@ pub enum ApiError {
     Wait {
         /// The value of the parameter.
         text: String,
-        /// Why it is invalid.
+        /// Why the duration is invalid.
         cause: DurationError,
     },
-    /// A time that cannot be used.
+    /// A query parameter has an invalid time, or one outside the agent's history.
     #[error(transparent)]
     Moment(#[from] MomentError),
     /// An event filter is invalid.
@@ -80,7 +80,7 @@ pub enum ApiError {
          limits.http_max_conns_per_client"
     )]
     Connections,
-    /// The open requests hold too much memory. The limit in MiB.
+    /// The open requests hold too much memory. The value is the limit in MiB.
     #[error(
         "too many large heads, bodies and filters in open requests; the limit is {0} MiB for all \
          of them, so try again later"
@@ -89,21 +89,21 @@ pub enum ApiError {
     /// `filter` is invalid.
     #[error("invalid filter: {0}")]
     Filter(#[from] FilterError),
-    /// A namespace, partition, peer or sameness group.
+    /// The request names a namespace, partition, peer or sameness group, which quorate lacks.
     #[error(
         "there are no {what} here, and all clients share the same keys and services; leave out \
          '{name}', which is '{value}'{}",
         if *what == "peers" { "" } else { " (it asks for a Consul Enterprise feature)" }
     )]
     Place {
-        /// What does not exist.
+        /// The unsupported feature in the plural, such as `peers`.
         what: &'static str,
         /// The parameter or header.
         name: String,
-        /// Its value.
+        /// The value of the parameter or header.
         value: String,
     },
-    /// Only servers know those of other datacenters. Clients know the text.
+    /// A client agent was asked to join the WAN pool. API clients match on this text of Consul.
     #[error("Must be a server to join WAN cluster")]
     Wan,
     /// An unknown network segment.
@@ -150,19 +150,19 @@ pub enum ApiError {
     /// Plain HTTP on the port for HTTPS. Go's servers have the same text.
     #[error("Client sent an HTTP request to an HTTPS server.")]
     NeedsTls,
-    /// `http_config` keeps the request from this client.
+    /// `http_config` or the rules for browsers forbid this client's request.
     #[error("{0}")]
     Closed(&'static str),
     /// The caller does not have the right that the request needs.
     #[error(transparent)]
     Denied(#[from] Denied),
-    /// It is not known who sends the request.
+    /// The request's token cannot be resolved.
     #[error(transparent)]
     Unidentified(#[from] AccessError),
     /// An agent has no token with this name.
     #[error("Token '{0}' is unknown; use default, dns, agent, recovery or replication")]
     NoToken(String),
-    /// A path for access control. Clients know the text and the status.
+    /// An ACL endpoint was called while ACLs are off. Clients match on Consul's text and status.
     #[error("ACL support disabled")]
     Access,
     /// The path does not support this method.
@@ -198,14 +198,14 @@ pub enum ApiError {
     /// A change of services or checks failed.
     #[error(transparent)]
     Local(#[from] LocalError),
-    /// A registration at the catalog would change what an agent has itself.
+    /// A catalog registration would change a node, service or check that an agent owns.
     #[error("{what} belongs to the agent of '{node}', so change it there: {how}")]
     Owned {
-        /// The thing with its ID.
+        /// The node, service or check, with its ID.
         what: String,
         /// The name of the node.
         node: String,
-        /// What to do.
+        /// How to make the change at that agent.
         how: String,
     },
     /// A check of a service that its node does not have.
@@ -253,7 +253,7 @@ pub enum ApiError {
     /// A lock for a session that does not exist.
     #[error("invalid session \"{0}\"")]
     NoSession(String),
-    /// The definition of a session has a mistake. Clients know the text and the status 500.
+    /// The definition of a session is invalid. Clients expect Consul's text and status 500.
     #[error("{0}")]
     Session(String),
     /// There is no session with this ID, or it is about to end.
@@ -284,7 +284,8 @@ impl ApiError {
         Self::NoCluster(handle.store().trouble().unwrap_or_else(advice))
     }
 
-    /// The agent cannot confirm an answer. Consul's clients know that as the lack of a leader.
+    /// The error of an agent that may be cut off, and so cannot confirm that its answer is current.
+    /// It is reported as a missing leader, which Consul's clients already handle.
     pub(super) fn in_doubt(why: &str) -> Self {
         Self::Store(StoreError::NoLeader(format!("this agent may be cut off, and {why}")))
     }
@@ -365,7 +366,7 @@ impl ApiError {
     }
 }
 
-/// Whether the definition itself is at fault.
+/// Whether the client's service or check definition has caused the error, rather than the agent.
 const fn is_invalid(e: &LocalError) -> bool {
     use LocalError::{ApiScripts, Scripts, TooLong, Unsupported};
     matches!(e, ApiScripts | Scripts(_) | TooLong(..) | Unsupported(..))

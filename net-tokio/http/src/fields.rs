@@ -27,7 +27,8 @@ pub(super) const fn by_handler(fields: &'static [Field]) -> Option<Filterable> {
     Some(Filterable { place: None, fields })
 }
 
-/// The fields of an object, in the order in which errors list them. Names in a row share its type.
+/// Lists the fields of an object, in the order in which errors name them. Each row has field names
+/// and their common type.
 macro_rules! fields {
     ($($($name:ident),+: $kind:expr;)+) => { &[$($(Field(stringify!($name), $kind)),+),+] };
 }
@@ -40,7 +41,7 @@ pub(crate) const MEMBER: &[Field] = fields! {
     Status, ProtocolMin, ProtocolMax, ProtocolCur, DelegateMin, DelegateMax, DelegateCur: Number;
 };
 
-/// A rule for who may connect to whom.
+/// The fields of an intention.
 pub(crate) const INTENTION: &[Field] = fields! {
     ID, Description, SourceNS, SourceName, DestinationNS, DestinationName, SourceType, Action: Text;
     DefaultAddr, SourcePeer, SourcePartition, DestinationPartition, SourceSamenessGroup: Text;
@@ -70,7 +71,7 @@ const PORTS: &[Field] = &[Field("Name", Text), Field("Port", Number), Field("Def
 /// Other addresses of a service, by the name of the network.
 const ADDRESSES: &[Field] = &[Field("Address", Text), Field("Port", Number)];
 
-/// What only proxies between services have. Filters exclude them.
+/// The fields of a service's `Proxy` object, which only mesh proxies fill.
 pub(crate) const PROXY: &[Field] = fields! {
     DestinationServiceName, DestinationServiceID, LocalServiceAddress: Text;
     LocalServicePort: Number;
@@ -96,7 +97,7 @@ const PATH: &[Field] = fields! {
     Protocol: Text;
     ParsedFromCheck: Bool;
 };
-/// Whether a service is its own proxy.
+/// The fields of a service's `Connect` object.
 pub(crate) const CONNECT: &[Field] = &[Field("Native", Bool)];
 
 /// A service of a node.

@@ -34,17 +34,27 @@ pub(super) fn in_body(body: &[u8]) -> Option<String> {
     name.as_str().map(str::to_owned)
 }
 
-/// Lets a datacenter answer a request. The fixed part of its path has no double slashes.
+/// An HTTP request for another datacenter.
+#[derive(Clone, Copy)]
+pub(crate) struct RemoteRequest<'a> {
+    pub(crate) method: &'a Method,
+    /// The fixed part of the path must have no double slashes.
+    pub(crate) uri: &'a Uri,
+    pub(crate) headers: &'a HeaderMap,
+    pub(crate) body: &'a [u8],
+}
+
+/// Forwards a request to another datacenter, and returns its reply.
 pub(super) fn pass<'a>(
     handle: &'a AgentHandle,
     caller: &'a Caller,
     datacenter: &'a str,
-    (method, uri, headers, body): (&'a Method, &'a Uri, &'a HeaderMap, &'a [u8]),
+    RemoteRequest { method, uri, headers, body }: RemoteRequest<'a>,
 ) -> BoxFuture<'a, Result<Reply, ApiError>> {
     Box::pin(async move {
         let caller = &handle.access().elsewhere(caller).await;
         let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
-        // Whoever has no token must not get the one that the other agent uses itself.
+        // Always send a token, or the remote agent would apply its own default token.
         let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
         let headers = [(ACCEPT.as_str(), accepted), (TOKEN_HEADER, Some(token))];
         let headers = headers.into_iter().filter_map(|(name, v)| Some((name.into(), v?.into())));
@@ -80,8 +90,8 @@ fn without(query: &str, names: &[&str]) -> String {
     query.split('&').filter(is_kept).collect::<Vec<_>>().join("&")
 }
 
-/// If no instance in the answer to `health/service` is healthy, the answer of the nearest
-/// datacenter in the parameter that has one.
+/// Fails over a `health/service` request. If `reply` has no healthy instance, returns the answer of
+/// the nearest datacenter in `?fallback_datacenters=` that has one.
 pub(super) async fn fall_back(
     server: &ServerState,
     uri: &Uri,
@@ -95,18 +105,23 @@ pub(super) async fn fall_back(
     if named.is_empty() || !reply.status.is_success() || reply.has_healthy {
         return Ok(reply);
     }
-    // With the list, two datacenters would ask each other without end.
+    // The fallback parameter is removed too, or two datacenters would ask each other forever.
     let neutral = ["dc", "datacenter", "index", "wait", "token", FALLBACK_PARAMETER];
     let uri = format!("{}?{}", uri.path(), without(uri.query().unwrap_or_default(), &neutral));
     let Ok(uri) = uri.parse::<Uri>() else { return Ok(reply) };
     for datacenter in server.store().nearest_first(&named).await {
-        let request = (&Method::GET, &uri, &HeaderMap::new(), &[][..]);
-        // One that cannot be reached is like one without an instance.
+        let request = RemoteRequest {
+            method: &Method::GET,
+            uri: &uri,
+            headers: &HeaderMap::new(),
+            body: &[],
+        };
+        // Skip an unreachable datacenter, like one without a healthy instance.
         let other = pass(server, call.caller, &datacenter, request).await;
         let Some(other) = other.ok().filter(|other| other.status.is_success()) else { continue };
         let body = other.body.clone();
         if server.readers.convert(body.len(), move || has_healthy(&body)).await? {
-            // The index belongs to this datacenter, where the client waits for a change.
+            // Keep the local reply's index, because the client's next blocking query waits here.
             let Reply { body, .. } = translated(server, &datacenter, other).await?;
             return Ok(Reply { body, stream: None, ..reply });
         }
@@ -114,7 +129,7 @@ pub(super) async fn fall_back(
     Ok(reply)
 }
 
-/// The answer of another datacenter with the addresses for hosts outside, if this agent wants them.
+/// Puts WAN addresses into another datacenter's reply, if `translate_wan_addrs` is set.
 pub(super) async fn translated(
     server: &ServerState,
     datacenter: &str,
@@ -137,8 +152,8 @@ fn with_outside_addresses(reply: Reply) -> Reply {
     }
 }
 
-/// Puts the address with the tag `wan` into the place of the usual one: that of a node, which is a
-/// text, or of a service, which has a port as well.
+/// Replaces the address of each node and service by its tagged address `wan`. For a node, that is a
+/// string; for a service, an object with an address and a port.
 fn translate(value: &mut Value) {
     match value {
         Value::Array(all) => all.iter_mut().for_each(translate),
@@ -171,7 +186,7 @@ fn has_healthy(body: &[u8]) -> bool {
     })
 }
 
-/// Names and values that make valid headers.
+/// Builds a header map from names and values, and skips invalid pairs.
 pub(super) fn read(headers: Vec<(String, String)>) -> HeaderMap {
     let valid = |(name, value): (String, String)| name.parse().ok().zip(value.parse().ok());
     headers.into_iter().filter_map(valid).collect()

@@ -1,5 +1,5 @@
-//! Compresses replies for clients that want it, as Consul does. Lists of services take about a
-//! twentieth then.
+//! Compresses replies for clients that accept gzip, as Consul does. Lists of services shrink to
+//! about a twentieth.
 
 use std::io::Write;
 
@@ -10,7 +10,7 @@ use hyper::{
     header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, VARY},
 };
 
-/// Smaller bodies stay as they are.
+/// Bodies below this size are not compressed.
 const MIN_BYTES: usize = 4096;
 
 /// Whether a client takes compressed replies (RFC 9110 §12.5.3).
@@ -23,8 +23,8 @@ pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
     })
 }
 
-/// Whether the body is compressed for a request with these headers: if that helps and is wanted.
-/// The response gets the headers for it. `bytes`: the size of the body, if it is known.
+/// Decides whether to compress the body, and sets the response headers accordingly. Only large text
+/// is compressed, if the client accepts gzip. `bytes` is the body's size, if known.
 pub(super) fn negotiate<B>(
     response: &mut Response<B>,
     bytes: Option<usize>,

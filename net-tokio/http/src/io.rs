@@ -1,6 +1,5 @@
-//! What hyper does not do for HTTP connections: a timeout for sending the reply, answers to clients
-//! that close their sending half right after the request, such as netcat, and to those that send
-//! quotes in an address as they are.
+//! Wraps an HTTP/1 connection to add what hyper lacks: a write timeout, support for clients such as
+//! netcat that half-close right after the request, and support for unescaped quotes in URLs.
 
 use std::{
     io::{self, IoSlice},
@@ -16,15 +15,15 @@ use tokio::{
 
 use crate::memory::HeadMemory;
 
-/// Time for the answer to a client that has closed its sending half. hyper takes that for a
-/// disconnect, so it is reported after this time. A client that has really gone keeps its place for
-/// as long.
+/// Time to answer a client that has closed its sending half. hyper takes the end of input for a
+/// disconnect, so it is told only after this time. A client that has really gone counts against the
+/// connection limit for as long.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What Go accepts in the target of a request, and hyper does not.
+/// The characters that Go accepts unescaped in a request's URL, and hyper does not.
 const NEEDS_ESCAPE: &[u8] = b"\"<>`";
 
-/// The beginning of a response that asks for the body.
+/// The beginning of a `100 Continue` response.
 const CONTINUE_PREFIX: &[u8] = b"HTTP/1.1 100";
 
 /// A client's connection. A write fails if it makes no progress for `limit`.
@@ -33,18 +32,18 @@ pub(super) struct ClientIo<'a, T> {
     io: T,
     limit: Duration,
     head: Option<&'a HeadMemory<'a>>,
-    /// Runs while the client does not read.
+    /// The write timeout, which runs while the client does not read.
     stalled: Option<Pin<Box<Sleep>>>,
     /// Whether data has arrived since the last write.
     unanswered: bool,
     /// Runs once the client has closed its sending half before the answer.
     half_closed: Option<Pin<Box<Sleep>>>,
-    /// The rest of a request that has become longer than the buffer of its reader.
+    /// The end of a request that no longer fitted into hyper's read buffer after escaping.
     rest: Vec<u8>,
 }
 
-/// The request with an address that hyper accepts, if it has to be changed: scripts often contain
-/// filters such as `?filter=Node=="a"`. `None` also if the first line is not complete.
+/// Escapes the URL in a request's first line, because scripts often contain filters such as
+/// `?filter=Node=="a"`. `None` if nothing needs escaping, or the first line is incomplete.
 fn escaped(request: &[u8]) -> Option<Vec<u8>> {
     let end = request.iter().position(|&b| b == b'\r')?;
     let (line, rest) = request.split_at(end);
@@ -70,11 +69,19 @@ pub(super) fn escape_target(target: &[u8]) -> Vec<u8> {
 impl<'a, T> ClientIo<'a, T> {
     /// `head` lets reads fail if there is no memory for a large request head.
     pub(super) fn new(io: T, limit: Duration, head: Option<&'a HeadMemory<'a>>) -> Self {
-        let (stalled, half_closed) = (None, None);
-        Self { io, limit, head, stalled, unanswered: false, half_closed, rest: Vec::new() }
+        Self {
+            io,
+            limit,
+            head,
+            stalled: None,
+            unanswered: false,
+            half_closed: None,
+            rest: Vec::new(),
+        }
     }
 
-    /// `is_interim`: the client has not sent its whole request yet (status 100).
+    /// Applies the write timeout to the `result` of a write. `is_interim` means that the write does
+    /// not answer the request yet, as with `100 Continue`.
     fn watch<R>(
         &mut self,
         cx: &mut Context<'_>,
@@ -114,7 +121,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for ClientIo<'_, T> {
         }
         if buf.filled().len() > before {
             let is_new = !std::mem::replace(&mut self.unanswered, true);
-            if let Some(mut all) = escaped(&buf.filled()[before..]).filter(|_| is_new) {
+            if is_new && let Some(mut all) = escaped(&buf.filled()[before..]) {
                 buf.set_filled(before);
                 self.rest = all.split_off(buf.remaining().min(all.len()));
                 buf.put_slice(&all);
@@ -192,7 +199,7 @@ mod tests {
             client.write_all(sent.as_bytes()).await.unwrap();
             let mut got = Vec::new();
             while got.len() < seen.len() {
-                // What is added to the first line does not fit into this buffer.
+                // Escaping makes the request longer than this buffer, so it takes several reads.
                 let mut part = Vec::with_capacity(sent.len());
                 io.read_buf(&mut part).await.unwrap();
                 got.extend(part);

@@ -23,11 +23,11 @@ use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf, Sink, join, sink};
 
 use crate::io::escape_target;
 
-/// What a client sends before its first frame.
+/// The length of the connection preface, which a client sends before its first frame.
 const PREFACE_BYTES: usize = 24;
 /// A frame begins with its length (3 bytes), type, flags, and stream (4 bytes).
 const FRAME_HEAD_BYTES: usize = 9;
-/// The protocol's default, which neither of our servers raises.
+/// HTTP/2's default maximum frame size, which neither our HTTP nor our gRPC server raises.
 const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 /// A frame of a few bytes can expand to a large head, so other tasks run after this much output.
 const BYTES_PER_TURN: usize = 64 << 10;
@@ -61,7 +61,7 @@ pub fn lenient_http2<T: AsyncRead + AsyncWrite>(
     join(reader, writer)
 }
 
-/// Bytes that can be read. An empty queue is pending, but wakes nobody.
+/// A byte queue as an `AsyncRead`. When empty, it returns `Pending` without registering a waker.
 #[derive(Default)]
 struct Queue(BytesMut);
 
@@ -85,16 +85,16 @@ impl AsyncRead for Queue {
 enum Expected {
     Preface,
     AnyFrame,
-    /// The rest of a head.
+    /// A CONTINUATION frame with the rest of a request head.
     Continuation,
 }
 
 struct RepairingReader<R> {
     reader: R,
     expected: Expected,
-    /// What the client has sent, and was not looked at yet.
+    /// Bytes from the client that have not been parsed yet.
     input: BytesMut,
-    /// What the server has not read yet.
+    /// Repaired frames that the server has not read yet.
     output: Queue,
     decoder: Box<Codec<Join<Queue, Sink>, Bytes>>,
     may_grow: Box<dyn FnMut() -> bool + Send>,
@@ -206,7 +206,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for RepairingReader<R> {
     }
 }
 
-/// The encoded fields of a head, without the two mistakes.
+/// Encodes the fields of a head, without an empty `:authority` and with an escaped `:path`.
 fn repaired(head: Headers) -> Vec<u8> {
     let (pseudo, headers) = head.into_parts();
     let authority = pseudo.authority.as_deref().filter(|authority| !authority.is_empty());

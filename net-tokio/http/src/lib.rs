@@ -1,5 +1,5 @@
-//! The HTTP API, with Consul's paths and JSON. Most replies come from the view. Counters,
-//! coordinates and commands need the node.
+//! The HTTP API, with Consul's paths and JSON. Most replies come from the view, an immutable
+//! snapshot of the catalog. Counters, coordinates and commands need the gossip node.
 //!
 //! A request never blocks the node. [`HttpConfig`] limits the memory that clients can use. Blocking
 //! queries end when the agent stops.

@@ -16,28 +16,30 @@ use crate::{
 /// The length of the whole list, in a response that has only a part of it.
 pub(crate) const TOTAL_HEADER: &str = "x-quorate-total";
 
-/// The elements that match the request's filter, in its layout.
+/// Writes the elements that match the request's filter as a JSON array, in the requested layout.
 pub(crate) struct List<'a> {
     call: Call<'a>,
     layout: Layout,
     out: LimitedBuffer<'a>,
     written: serde_json::Result<()>,
     is_empty: bool,
-    /// The client has all elements that have not changed after this index.
+    /// The index in `?after=`. Elements that have not changed since are left out.
     known: Option<u64>,
-    /// Number of all elements, if the client wants it.
+    /// The number of matching elements, for [`TOTAL_HEADER`]. Counted only with `?after=`.
     total: Option<usize>,
 }
 
 impl<'a> List<'a> {
     pub(crate) fn new(call: &Call<'a>) -> Self {
-        let (layout, out, written) = (call.layout(), call.budget.buffer(), Ok(()));
+        let layout = call.layout();
+        let out = call.budget.buffer();
+        let written = Ok(());
         Self { call: *call, layout, out, written, is_empty: true, known: None, total: None }
     }
 
-    /// The same, but only with what has changed after the index in `?after=`. With an index of
-    /// another agent, all elements are new. A client that then has more of them than
-    /// [`TOTAL_HEADER`] says has missed that some were removed.
+    /// A list that omits elements unchanged since the index in `?after=`. With an index of another
+    /// agent, nothing is omitted. Removals are not listed: a client detects them when it holds more
+    /// elements than [`TOTAL_HEADER`] says.
     pub(crate) fn of_changes(view: &View, call: &Call<'a>) -> Result<Self, ApiError> {
         let Some(after) = call.query.get("after") else { return Ok(Self::new(call)) };
         let after = after.parse().map_err(|_| ApiError::Index(after.to_owned()))?;
@@ -57,7 +59,7 @@ impl<'a> List<'a> {
         self.push_changed(u64::MAX, element)
     }
 
-    /// The same for one that has last changed at this index.
+    /// Like [`Self::push`], for an element whose last change has this `index`.
     pub(crate) fn push_changed(&mut self, index: u64, element: &impl Serialize) -> bool {
         if !self.call.spend(ELEMENT) || !self.call.accepts(element) {
             return false;
@@ -75,7 +77,7 @@ impl<'a> List<'a> {
         if self.layout == Layout::Compact {
             return serde_json::to_writer(&mut self.out, element);
         }
-        // The formatter indents what is inside a list.
+        // Open an array without output, so that the formatter indents the element by one level.
         let mut format = pretty();
         format.begin_array(&mut std::io::sink()).map_err(serde_json::Error::io)?;
         format.begin_array_value(&mut self.out, true).map_err(serde_json::Error::io)?;

@@ -23,7 +23,7 @@ const EXEMPT_BYTES: usize = 16 << 10;
 /// Time that a request waits for memory before its body is read.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Dropping it releases the memory.
+/// Reserved memory, which is released on drop. `None` for an amount too small to count.
 type Reservation = Option<OwnedSemaphorePermit>;
 
 /// The memory that is left, with a permit for each byte.
@@ -31,10 +31,13 @@ type Reservation = Option<OwnedSemaphorePermit>;
 pub(super) struct RequestMemory(Arc<Semaphore>);
 
 fn permits(bytes: usize) -> Option<u32> {
-    (bytes > EXEMPT_BYTES).then(|| u32::try_from(bytes.min(TOTAL_BYTES)).unwrap_or(u32::MAX))
+    if bytes <= EXEMPT_BYTES {
+        return None;
+    }
+    Some(u32::try_from(bytes.min(TOTAL_BYTES)).unwrap_or(u32::MAX))
 }
 
-/// Releases what a reservation has beyond so many bytes.
+/// Reduces a reservation to `bytes`, and releases the rest.
 pub(super) fn shrink(reservation: Reservation, bytes: usize) -> Reservation {
     reservation?.split(permits(bytes)? as usize)
 }
@@ -44,14 +47,14 @@ impl RequestMemory {
         Self(Arc::new(Semaphore::new(TOTAL_BYTES)))
     }
 
-    /// Reserves memory that is in use already.
+    /// Reserves memory without waiting, for data that is already allocated.
     pub(super) fn reserve(&self, bytes: usize) -> Result<Reservation, ApiError> {
         let reserved =
             permits(bytes).map(|count| Arc::clone(&self.0).try_acquire_many_owned(count));
         reserved.transpose().map_err(|_| ApiError::RequestMemory(TOTAL_BYTES >> 20))
     }
 
-    /// Waits for memory.
+    /// Reserves memory, and waits up to [`QUEUE_TIMEOUT`] for other requests to release some.
     pub(super) async fn wait_for(&self, bytes: usize) -> Result<Reservation, ApiError> {
         let Some(permits) = permits(bytes) else { return Ok(None) };
         match timeout(QUEUE_TIMEOUT, Arc::clone(&self.0).acquire_many_owned(permits)).await {
@@ -70,14 +73,19 @@ pub(super) struct HeadMemory<'a> {
     /// Bytes that were read since the previous reply.
     read: AtomicUsize,
     is_complete: AtomicBool,
-    /// What the first large head has got.
+    /// The result of reserving memory for the connection's first large head.
     reserved: OnceLock<Result<Reservation, ApiError>>,
 }
 
 impl<'a> HeadMemory<'a> {
     pub(super) fn new(memory: &'a RequestMemory, max_bytes: usize) -> Self {
-        let (read, is_complete, reserved) = Default::default();
-        Self { memory, max_bytes, read, is_complete, reserved }
+        Self {
+            memory,
+            max_bytes,
+            read: AtomicUsize::new(0),
+            is_complete: AtomicBool::new(false),
+            reserved: OnceLock::new(),
+        }
     }
 
     /// Says that the head is complete, or that the next one begins.
@@ -86,8 +94,8 @@ impl<'a> HeadMemory<'a> {
         self.read.store(0, Relaxed);
     }
 
-    /// How many bytes may be read now. `None`: the head is large, and there is no memory for it.
-    /// Larger reads of a body would make the buffer grow, too.
+    /// How many bytes may be read now, or `None` if there is no memory for a large head. Reads of a
+    /// body are limited too, because larger ones would make hyper's buffer grow.
     pub(super) fn next_read(&self) -> Option<usize> {
         if self.is_complete.load(Relaxed) || matches!(self.reserved.get(), Some(Ok(Some(_)))) {
             return Some(EXEMPT_BYTES);

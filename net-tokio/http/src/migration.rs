@@ -59,27 +59,30 @@ use crate::{
     upload::collect,
 };
 
-/// Time between two looks at the phase. Blocking queries move to quorate within it.
+/// Time between two polls of the migration's phase. After the handover, blocking queries move to
+/// quorate within this time.
 const PHASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while Consul works on a write. It is well below the leader's `DRAIN_TIME`.
+/// Time between two polls of the phase while Consul works on a forwarded write. It is well below
+/// the leader's `DRAIN_TIME`, so that the agent can delay a handover in time.
 const DELAY_INTERVAL: Duration = Duration::from_millis(100);
-/// Time after which a blocking query without a connection of its own is answered.
+/// When all connections for blocking queries to Consul are in use, a further query sleeps for this
+/// time and then reads without blocking.
 const OVERFLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A blocking query can take ten minutes, and a sixteenth more.
+/// Timeout for a forwarded read. A blocking query can take ten minutes, plus 1/16 of jitter.
 const BLOCKING_TIMEOUT: Duration = Duration::from_secs(660);
-/// Time for which a change of ACLs or mesh rules waits for its copy.
+/// Longest wait until the leader has copied a change of ACLs or mesh rules from Consul.
 const COPY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time for which a lookup waits for Consul's word on its token. Then the copy decides.
+/// Timeout for asking Consul whether a token still exists. After it, the copied ACLs decide.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for Consul's word on the health checks of this host.
+/// Timeout for reading the results of this host's health checks from Consul.
 const CHECKS_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_DELETED_TOKENS: usize = 1024;
 
-/// Refuses what has to wait for the handover.
+/// Refuses what works only after the handover: snapshots, and parameters that Consul lacks.
 fn check(route: &Route, query: &Query) -> Result<(), ApiError> {
     let own = ["ttl", "lock-index", "containing", "hold"].into_iter().find(|p| query.has(p));
-    if let Some(name) =
-        own.filter(|_| route.has(Flag::Extended) || route.forwarding == Forwarding::Both)
+    if let Some(name) = own
+        && (route.has(Flag::Extended) || route.forwarding == Forwarding::Both)
     {
         let why = format!("Consul lacks '{name}'; use it after 'quorate migrate finish'");
         return Err(ApiError::Parameter(why));
@@ -92,8 +95,14 @@ fn check(route: &Route, query: &Query) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The request of a client.
-type Forwarded<'a> = (&'a Route, &'a Uri, &'a Caller, &'a [u8]);
+/// A client's request, which may have to be forwarded to Consul.
+#[derive(Clone, Copy)]
+pub(crate) struct ClientRequest<'a> {
+    pub(crate) route: &'a Route,
+    pub(crate) uri: &'a Uri,
+    pub(crate) caller: &'a Caller,
+    pub(crate) body: &'a [u8],
+}
 
 const fn is_handing_over(phase: Phase) -> bool {
     matches!(phase, Phase::Draining | Phase::Sealed(_))
@@ -114,7 +123,9 @@ impl Bridge {
         tokio::join!(follow, Box::pin(leader::run(self, handle)));
     }
 
-    /// Without its redirect, this host must not count as moved: the handover would split locks.
+    /// Tells the leader if the port redirect is gone, so that this host no longer counts as moved.
+    /// Its clients reach Consul again, and after a handover a lock could have a holder in each
+    /// system.
     async fn check_redirect(&self, handle: &AgentHandle) {
         if self.redirect.is_some()
             && self.leads_to_quorate(&self.url).await == Some(false)
@@ -136,9 +147,11 @@ impl Bridge {
             {
                 return;
             }
-            if !std::mem::replace(&mut was_lost, public == Some(false)) && was_lost {
+            let is_lost = public == Some(false);
+            if is_lost && !was_lost {
                 tracing::error!("migration: clients reach Consul after the handover; stop Consul");
             }
+            was_lost = is_lost;
             sleep(PHASE_POLL_INTERVAL).await;
         }
     }
@@ -148,8 +161,8 @@ impl Bridge {
         self.progress(handle).await.is_ok_and(|now| now.phase != Phase::Finished)
     }
 
-    /// What the Consul agent says of some health checks. `wanted`: their IDs, each with the token
-    /// of its registration, which may read it.
+    /// Reads the results of health checks from the Consul agent. `wanted` maps each check's ID to
+    /// the token that registered the check, because that token may read it.
     #[doc(hidden)]
     pub async fn check_results(
         &self,
@@ -157,11 +170,14 @@ impl Bridge {
     ) -> BTreeMap<String, Outcome> {
         let mut found = BTreeMap::new();
         for token in BTreeSet::from_iter(wanted.values()) {
-            let asking = ConsulApi(self, token).read::<BTreeMap<String, Value>>("agent/checks");
+            let asking =
+                ConsulApi::new(self, token).read::<BTreeMap<String, Value>>("agent/checks");
             let Ok(all) = timeout(CHECKS_TIMEOUT, asking).await else { break };
             for (id, check) in all.unwrap_or_default() {
                 let status = CheckStatus::named(text(&check["Status"]));
-                if let Some(status) = status.filter(|_| wanted.contains_key(&id)) {
+                if let Some(status) = status
+                    && wanted.contains_key(&id)
+                {
                     found.insert(id, Outcome { status, output: text(&check["Output"]).into() });
                 }
             }
@@ -172,7 +188,8 @@ impl Bridge {
         found
     }
 
-    /// Asks the leader before a refusal: the handover may be younger than the last look.
+    /// Whether the migration has finished. Asks the leader, so that no request is refused because
+    /// of a cached phase from before the handover.
     async fn has_finished(&self, handle: &AgentHandle) -> bool {
         if self.phase() != Phase::Finished {
             let _ = timeout(PHASE_POLL_INTERVAL, self.progress(handle)).await;
@@ -180,26 +197,28 @@ impl Bridge {
         self.phase() == Phase::Finished
     }
 
-    /// Answers a client. `own`: the ACL check and the handler of quorate.
+    /// Answers a request during the migration, from Consul, quorate or both. Awaiting `own` runs
+    /// quorate's ACL check and handler.
     pub(crate) fn answer<'a>(
         &'a self,
         handle: &'a AgentHandle,
-        request: Forwarded<'a>,
+        request: ClientRequest<'a>,
         query: &'a Query,
         own: ReplyFuture<'a>,
     ) -> ReplyFuture<'a> {
         Box::pin(async move {
-            if let Err(e) = check(request.0, query) {
+            if let Err(e) = check(request.route, query) {
                 return if self.has_finished(handle).await { own.await } else { Err(e) };
             }
-            let how = request.0.forwarding;
+            let how = request.route.forwarding;
             if !matches!(how, Forwarding::Stays | Forwarding::Start | Forwarding::Both) {
                 let Some(reply) = self.forward(handle, how, request).await? else {
                     return own.await;
                 };
                 if how == Forwarding::Catalog && reply.status.is_success() {
-                    // The next copy has it anyway.
-                    let (route, _, caller, body) = request;
+                    // Repeat the write in quorate's catalog. A failure is ignored, because the next
+                    // copy from Consul brings the change anyway.
+                    let ClientRequest { route, caller, body, .. } = request;
                     let _ = match route.pattern {
                         "/v1/txn" => Box::pin(txn::repeat_in_catalog(handle, caller, body)).await,
                         _ => own.await.map(drop),
@@ -225,10 +244,10 @@ impl Bridge {
     async fn change_both(
         &self,
         handle: &AgentHandle,
-        request: Forwarded<'_>,
+        request: ClientRequest<'_>,
         own: ReplyFuture<'_>,
     ) -> Result<Reply, ApiError> {
-        let (route, _, caller, body) = request;
+        let ClientRequest { route, caller, body, .. } = request;
         let rehearsal = rehearsal::of_route(route.pattern);
         if let Some(rehearse) = rehearsal {
             let who = handle.access().who(caller).await?;
@@ -253,22 +272,26 @@ impl Bridge {
     async fn relay(
         &self,
         handle: &AgentHandle,
-        (Route { method, forwarding, .. }, uri, caller, body): Forwarded<'_>,
+        ClientRequest { route, uri, caller, body }: ClientRequest<'_>,
     ) -> Result<Reply, ApiError> {
+        let Route { method, forwarding, .. } = route;
         let timeout = if method == Method::GET { BLOCKING_TIMEOUT } else { REQUEST_TIMEOUT };
         let mut target = forward::target(&plain_uri(uri));
         let blocks = method == Method::GET && Query::parse(uri.query().unwrap_or(""))?.has("index");
         let is_urgent = matches!(forwarding, Forwarding::Renewal | Forwarding::Both);
-        let mut slot = blocks.then(|| self.blocking_slots.try_acquire().ok()).flatten();
+        let mut slot = if blocks { self.blocking_slots.try_acquire().ok() } else { None };
         if blocks && slot.is_none() {
-            // A blocking query may return without a change. Consul takes the first `wait`.
+            // No connection is free, so poll instead: a blocking query may return without a change.
+            // Consul uses the first `wait` parameter, so ours overrides the client's.
             sleep(OVERFLOW_POLL_INTERVAL).await;
             target = target.replacen('?', "?wait=1ms&", 1);
         }
         if slot.is_none() && !is_urgent {
             slot = self.request_slots.acquire().await.ok();
         }
-        let (method, target, token) = (method.as_str(), &target, token_for_consul(handle, caller));
+        let method = method.as_str();
+        let target = &target;
+        let token = token_for_consul(handle, caller);
         let request = ConsulRequest { method, target, token, body, timeout };
         let (response, _connection) = self.send(request).await?;
         let (head, body) = response.into_parts();
@@ -279,7 +302,7 @@ impl Bridge {
         Ok(Reply { body: body.into(), headers, ..Reply::empty(head.status) })
     }
 
-    /// Waits while the phase `holds` a request. Returns whether Consul still owns the data.
+    /// Waits as long as `holds` is true of the phase. Returns whether Consul still owns the data.
     async fn hold(
         &self,
         handle: &AgentHandle,
@@ -293,12 +316,18 @@ impl Bridge {
         }
     }
 
-    /// Consul's answer. `None`: the migration has finished, and quorate has to answer.
+    /// Forwards a request to Consul. Returns `None` if the migration has finished, and quorate has
+    /// to answer.
+    ///
+    /// The handover can begin while Consul works on the request, and a client must never see a
+    /// result that the final snapshot lacks. The phase is therefore read after Consul's answer. A
+    /// read that is newer than the seal waits for the handover's outcome. A write lifts the seal,
+    /// and fails as unconfirmed if it is too late for that.
     async fn forward(
         &self,
         handle: &AgentHandle,
         how: Forwarding,
-        request: Forwarded<'_>,
+        request: ClientRequest<'_>,
     ) -> Result<Option<Reply>, ApiError> {
         if matches!(how, Forwarding::Repeatable | Forwarding::Renewal) {
             let reply = tokio::select! {
@@ -308,7 +337,8 @@ impl Bridge {
             };
             let index = reply.as_ref().ok().and_then(|r| consul_index(r.headers.as_ref()?));
             let is_late = |phase| matches!(phase, Phase::Sealed(seal) if index > Some(seal));
-            return self.hold(handle, is_late).await?.then_some(reply).transpose();
+            let consul_owns_data = self.hold(handle, is_late).await?;
+            return if consul_owns_data { reply.map(Some) } else { Ok(None) };
         }
         if !self.hold(handle, is_handing_over).await? {
             return Ok(None);
@@ -337,7 +367,8 @@ impl Bridge {
         Ok(Some(reply))
     }
 
-    /// Makes the handover begin anew if it `is_early`. Returns the phase afterwards.
+    /// Asks the leader to restart the handover if `is_early` is true of the current phase. Returns
+    /// the phase afterwards.
     async fn delay_if(
         &self,
         handle: &AgentHandle,
@@ -355,9 +386,9 @@ impl Bridge {
     async fn check_token(
         &self,
         handle: &AgentHandle,
-        (route, _, caller, _): Forwarded<'_>,
+        ClientRequest { route, caller, .. }: ClientRequest<'_>,
     ) -> Result<(), ApiError> {
-        let consul = ConsulApi(self, caller.secret());
+        let consul = ConsulApi::new(self, caller.secret());
         if caller.secret().is_empty() || handle.access().is_recovery(caller.secret()) {
             return Ok(());
         }
@@ -371,7 +402,7 @@ impl Bridge {
         let Ok(Some(token)) = consul.token("self").await else { return Ok(()) };
         if route.forwarding == Forwarding::Start && consul.is_management(&token).await? {
             let replace = ReplaceMigrationToken { secret: caller.secret().into() };
-            // Before the first start, there is none to replace.
+            // Ignore a refusal: before the first `migrate start`, there is no token to replace.
             let _ = handle.store().run(&Caller::Anybody, replace).await?;
         } else if self.is_stalled.load(Ordering::Relaxed) {
             return Ok(());
@@ -380,7 +411,8 @@ impl Bridge {
         Ok(())
     }
 
-    /// Asks Consul about a token of the copy, if that may be outdated.
+    /// Whether Consul has deleted a token that quorate's copy of the ACLs still has. Asks Consul
+    /// only if the copy may be outdated, or the token was found deleted before.
     async fn is_deleted(&self, secret: &str) -> bool {
         if !self.is_behind.load(Ordering::Relaxed) && !self.deleted_tokens.locked().contains(secret)
         {
@@ -388,10 +420,10 @@ impl Bridge {
         }
         let asking = async {
             let _slot = self.request_slots.acquire().await;
-            ConsulApi(self, secret).token("self").await
+            ConsulApi::new(self, secret).token("self").await
         };
-        let (answer, mut deleted) =
-            (timeout(TOKEN_TIMEOUT, asking).await, self.deleted_tokens.locked());
+        let answer = timeout(TOKEN_TIMEOUT, asking).await;
+        let mut deleted = self.deleted_tokens.locked();
         match answer {
             Ok(Ok(Some(_))) => _ = deleted.remove(secret),
             Ok(Ok(None)) => {
@@ -406,7 +438,7 @@ impl Bridge {
     }
 
     async fn catch_up(&self, handle: &AgentHandle) {
-        // A write has succeeded even if its copy is late.
+        // Ignore a timeout, because a write to Consul has succeeded even if its copy is late.
         let _ = timeout(COPY_TIMEOUT, self.until_copied(handle, |node| RequestCopy { node })).await;
         handle.access().catch_up().await;
     }

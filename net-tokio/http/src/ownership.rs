@@ -29,7 +29,7 @@ use store::{
 /// The beginning of the names of the auth methods with which Nomad logs in.
 const NOMAD_METHOD: &str = "nomad";
 
-/// A user and a unit. See [`programs`].
+/// The Unix user and the systemd unit that identify a service's processes. See [`programs`].
 type Programs = (Option<String>, Option<String>);
 
 /// Why a caller may not register a service at this agent.
@@ -50,7 +50,8 @@ pub(super) struct Ownership<'a> {
     pub(super) who: &'a Who,
     pub(super) view: &'a View,
     pub(super) node: &'a str,
-    /// What this agent has. `None`: the request is for the catalog, so the view counts.
+    /// This agent's services and checks. `None` for a catalog request, which is checked against
+    /// `view`.
     pub(super) registry: Option<&'a Registry>,
 }
 
@@ -67,7 +68,7 @@ impl Ownership<'_> {
         }
     }
 
-    /// The ID of the instance that has a check. Empty: the node has it.
+    /// The ID of the instance that owns the check `id`. The result is empty for a node check.
     pub(super) fn owner_of_check(&self, id: &str) -> Option<String> {
         match self.registry {
             Some(registry) => Some(registry.checks().get(id)?.definition.service_id.clone()),
@@ -90,7 +91,7 @@ impl Ownership<'_> {
         self.instance(id).map_or(Ok(()), |record| self.change_record(id, &record))
     }
 
-    /// The same, but an ID without an instance stands for the node.
+    /// Like [`Self::change_instance`], but requires `node:write` if no instance has this ID.
     pub(super) fn change_instance_or_node(&self, id: &str) -> Result<(), Denied> {
         self.instance(id).map_or_else(|| self.change_node(), |old| self.change_record(id, &old))
     }
@@ -100,7 +101,7 @@ impl Ownership<'_> {
         self.owner_of_check(id).map_or(Ok(()), |owner| self.change_instance_or_node(&owner))
     }
 
-    /// An instance belongs to its service, and a proxy also to its destination.
+    /// Requires `service:write` on the instance's service and, for a proxy, on its destination.
     fn change_record(&self, id: &str, record: &ServiceRecord) -> Result<(), Denied> {
         let proxy = record.extra("Proxy").unwrap_or_default();
         for name in [record.name.as_str()].into_iter().chain(text(&proxy["DestinationServiceName"]))
@@ -111,7 +112,8 @@ impl Ownership<'_> {
             }
         }
         match id {
-            // Other hosts send the connections for all services of this node there.
+            // The host proxy receives the connections for all services of the node, so its ID needs
+            // `node:write`.
             HOST_PROXY => self.change_node(),
             SERVER_SERVICE => self.who.check(Kind::Service, SERVER_SERVICE, Access::Write),
             _ => Ok(()),
@@ -124,14 +126,16 @@ impl Ownership<'_> {
         self.change_instance(id)?;
         let proxy = record.extra("Proxy").unwrap_or_default();
         text(&proxy["DestinationServiceID"]).map_or(Ok(()), |id| self.change_instance(id))?;
-        // In DNS, `TAG.NAME` hides a service that has this whole name.
+        // In DNS, `TAG.NAME` hides a service with that dotted name, so the caller needs write
+        // permission on the hidden service.
         let tagged = record.tags.iter().map(|tag| format!("{tag}.{}", record.name));
         let mut hidden = tagged.filter(|name| self.view.services.listing(name).is_some());
         hidden.try_for_each(|name| self.who.check(Kind::Service, &name, Access::Write))
     }
 
-    /// Fails if a check of the instance `owner` may not have this ID: another one has it, or the
-    /// agent gives it a meaning.
+    /// Fails if the caller may not give this ID to a check of the instance `owner`. An ID needs
+    /// further permissions if another check has it, or if it is reserved for the agent's own
+    /// checks.
     pub(super) fn take_check_id(&self, id: &str, owner: &str) -> Result<(), Denied> {
         self.change_check(id)?;
         match id.strip_prefix(SERVICE_MAINTENANCE).and_then(|rest| rest.strip_prefix(':')) {
@@ -150,14 +154,15 @@ impl Ownership<'_> {
     ) -> Result<(), RegistrationDenied> {
         let all = || [service].into_iter().chain(service.sidecar.as_deref());
         let mut own: Vec<&str> = all().map(|one| one.id.as_str()).collect();
-        // A proxy can be registered before the instance that it follows.
+        // A proxy's alias check may follow its destination, even if that is not registered yet.
         let proxy = service.record.extra("Proxy").unwrap_or_default();
         own.extend(text(&proxy["DestinationServiceID"]));
         for one in all() {
             self.register_record(&one.id, &one.record)?;
             self.claim_programs(&one.record)?;
             self.claim_listeners(&one.id, &one.record)?;
-            // With a sidecar, the ports of a Nomad service are inside its allocation.
+            // With a sidecar, the ports of a Nomad service are inside its allocation, so they
+            // cannot conflict with those of other services.
             if !is_nomad || service.sidecar.is_none() {
                 self.claim_port(&one.id, &one.record, is_nomad)
                     .map_err(|denied| RegistrationDenied::Port(one.record.port, denied))?;
@@ -190,13 +195,14 @@ impl Ownership<'_> {
         if service.is_empty() || is_here && own.contains(&service.as_str()) {
             return Ok(());
         }
-        // An instance that comes later has the name of its service as its default ID.
+        // If the instance does not exist yet, assume the default: its ID is its service's name.
         let name = target.instance(service).map_or_else(|| service.clone(), |found| found.name);
         self.who.check(Kind::Service, &name, Access::Read)
     }
 
-    /// `connect.user` and `connect.unit` decide under which name programs connect. Those of another
-    /// service on this agent belong to it, and so does the unit with its name.
+    /// `connect.user` and `connect.unit` decide which mesh identity a process gets. Naming the user
+    /// or unit of another service on this agent therefore needs `service:write` on that service. A
+    /// service without a unit owns the unit that has its name.
     fn claim_programs(&self, record: &ServiceRecord) -> Result<(), Denied> {
         let (user, unit) = programs(record);
         if user.is_none() && unit.is_none() {
@@ -211,7 +217,8 @@ impl Ownership<'_> {
         claimed.try_for_each(|other| self.who.check(Kind::Service, &other.name, Access::Write))
     }
 
-    /// The program that listens on the port of a service keeps its name. See [`overriding`].
+    /// Requires `service:write` on each service whose listening process would get a new mesh
+    /// identity from the record's user or unit. See [`overriding`].
     fn claim_listeners(&self, id: &str, record: &ServiceRecord) -> Result<(), Denied> {
         let wanted = programs(record);
         if wanted == (None, None) || self.instance(id).is_some_and(|old| programs(&old) == wanted) {
@@ -231,8 +238,9 @@ impl Ownership<'_> {
         all.try_for_each(|other| self.refuse_if(&other.name, || listens(other)))
     }
 
-    /// The host's proxy leads the clients of an instance to its port, past the intentions of
-    /// another service with that port. It also knows programs by the ports that they hold.
+    /// Requires `service:write` on each service that has the record's address and port. Otherwise a
+    /// caller could reach that service through the host proxy and bypass its intentions. The proxy
+    /// also identifies processes by the ports on which they listen.
     fn claim_port(&self, id: &str, record: &ServiceRecord, is_nomad: bool) -> Result<(), Denied> {
         let is_known = |old: ServiceRecord| {
             old.is_ordinary()
@@ -245,20 +253,21 @@ impl Ownership<'_> {
         {
             return Ok(());
         }
-        // The proxy would connect there as the host.
+        // A virtual IP needs `node:write`, because the proxy would connect to it with the host's
+        // identity.
         let ip = record.address.parse::<IpAddr>().map(|ip| ip.to_canonical());
         if matches!(ip, Ok(IpAddr::V4(ip)) if ip.octets()[0] == NETWORK) {
             self.change_node()?;
         }
         let node = self.node_ip();
         let all = self.registry.into_iter().flat_map(Endpoint::registered);
-        // Nomad has a token for each service, and several services with one port.
+        // Nomad's services may share a port with each other, although each has its own token.
         let mut taken = all.filter(|(other, _)| !(is_nomad && other.starts_with(NOMAD)));
         taken.try_for_each(|(_, at)| self.refuse_if(&at.service, || at.is_reached_by(record, node)))
     }
 
-    /// The ports that a sidecar names are reserved for its service. With the port of another
-    /// service, it would keep that one from registering again.
+    /// Requires `service:write` on each service whose port a sidecar names. A sidecar reserves its
+    /// ports, which would keep the other service from registering again.
     fn claim_proxy_ports(&self, id: &str, record: &ServiceRecord) -> Result<(), Denied> {
         let Some(registry) = self.registry else { return Ok(()) };
         if record.is_ordinary() || self.instance(HOST_PROXY).is_none() {
@@ -268,7 +277,7 @@ impl Ownership<'_> {
         let mut new = Endpoint::all(record);
         new.retain(|at| !known.contains(at));
         let node = self.node_ip();
-        // A sidecar with another address has a loopback interface of its own.
+        // Skip sidecars with another address: they have their own loopback interface.
         let mut others = Endpoint::registered(registry).filter(|(id, _)| {
             let other = &registry.services()[*id].record;
             other.is_ordinary() || host(&other.address, node).is_none_or(|ip| ip == THIS_HOST)
@@ -293,19 +302,21 @@ impl Ownership<'_> {
 /// but only an operator names methods. This takes time in proportion to the ACLs.
 pub(super) fn is_from_nomad(acls: &AclState, who: &Who) -> bool {
     let end = format!("/token/{}", who.accessor());
-    // The tokens come before all entries whose names clients choose.
+    // The first match cannot be forged: tokens come before all entries whose names clients choose.
     let found = acls.entries().find(|(key, _)| key.ends_with(&end));
     let token = found.and_then(|(_, json)| serde_json::from_slice::<Value>(&json).ok());
     token.is_some_and(|token| text(&token["method"]).is_some_and(|m| m.starts_with(NOMAD_METHOD)))
 }
 
-/// The user and the unit in `wanted` that would rename the listener of a service with `theirs`.
-/// Both may be empty. Any definition counts before none, and a unit before a user.
+/// The user and unit in `wanted`, if they take precedence over another service's (`theirs`) in
+/// identifying a process. Either may be empty. Any definition wins over none, and a unit over a
+/// user.
 fn overriding<'a>(wanted: &'a Programs, theirs: &Programs) -> Option<(&'a str, &'a str)> {
     let [user, unit] = [&wanted.0, &wanted.1].map(|name| name.as_deref().unwrap_or_default());
     match theirs {
         (None, None) => Some((user, unit)),
-        // Services with different users can share a unit.
+        // Only a unit without a user overrides, because services with different users can share a
+        // unit.
         (Some(_), None) if user.is_empty() => Some((user, unit)),
         _ => None,
     }
@@ -341,16 +352,19 @@ pub(super) fn permit_read(handle: &AgentHandle, who: &Who, id: &str) -> Result<(
 /// Fails if the caller may not make a change to the services and checks of this agent.
 pub(super) fn permit_local<E: From<Denied>>(
     handle: &AgentHandle,
-    (who, caller): (&Who, &Caller),
+    who: &Who,
+    caller: &Caller,
     change: impl FnOnce(&Ownership<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
     if !who.is_controlled() {
         return Ok(());
     }
-    let (view, registry) = (handle.view(), handle.local().registry());
+    let view = handle.view();
+    let registry = handle.local().registry();
     let node = handle.info.name.as_str();
     let own = Ownership { who, view: &view, node, registry: Some(&*registry) };
-    // The policy of a host that was renamed still has the former name.
+    // Only another host's token needs `node:write`. This host's token may lack it, because the
+    // policy of a renamed host still has the former name.
     if handle.store().is_other_host(who, caller) {
         own.change_node()?;
     }
@@ -366,7 +380,8 @@ mod tests {
         let of = |user: Option<&str>, unit: Option<&str>| -> Programs {
             (user.map(str::to_owned), unit.map(str::to_owned))
         };
-        let (unit, both) = (of(None, Some("php")), of(Some("2"), Some("php")));
+        let unit = of(None, Some("php"));
+        let both = of(Some("2"), Some("php"));
         assert_eq!(overriding(&unit, &of(Some("1"), None)), Some(("", "php")));
         assert_eq!(overriding(&both, &of(Some("1"), None)), None);
         assert_eq!(overriding(&both, &of(None, None)), Some(("2", "php")));

@@ -1,4 +1,4 @@
-//! Slashes in paths.
+//! Removes or escapes double slashes in request paths.
 
 use std::borrow::Cow;
 
@@ -11,8 +11,8 @@ pub(crate) fn without_empty_parts(path: &str) -> Cow<'_, str> {
     path
 }
 
-/// A plain path without any double slash that means the same. Agents of version 0.3 answer such
-/// paths from other datacenters only.
+/// Escapes the second slash of each double slash as `%2F`. Agents of version 0.3 answer a request
+/// from another datacenter only if its path has no double slash.
 pub(crate) fn escaped(path: &str) -> String {
     let mut out = path.to_owned();
     while let Some(at) = out.find("//") {

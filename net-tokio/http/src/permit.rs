@@ -11,7 +11,7 @@ use crate::{
     query::Query,
 };
 
-/// The token of a request. As in Consul, the parameter counts before the headers.
+/// The token of a request. As in Consul, `?token=` takes precedence over the headers.
 pub(super) fn caller(query: &Query, headers: &HeaderMap) -> Caller {
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let bearer = || {
@@ -22,35 +22,35 @@ pub(super) fn caller(query: &Query, headers: &HeaderMap) -> Caller {
     Caller::new(given.or_else(bearer).unwrap_or_default())
 }
 
-/// What a caller needs for a route.
+/// The ACL permission that a caller needs for a route.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Permission {
     /// Nothing, not even a token that exists.
     Public,
     /// The handler leaves out what the caller may not read.
     Filtered,
-    /// The handler checks what the body, the query string or a stored record names.
+    /// The handler checks the permissions, which depend on the body, the query or a stored record.
     HandlerChecks,
-    /// The handler finds the token and checks it. It can be that of a prepared query or an ACME
-    /// account, or one that appears while a stream is open.
+    /// The handler resolves and checks the token itself. The token can belong to a prepared query
+    /// or an ACME account, or be created while a stream is open.
     HandlerResolves,
     /// The token has to exist. The server that answers checks and filters.
     LeaderChecks,
     /// The leader resolves the token, and checks what `store/src/manage/routes.rs` says.
     LeaderResolves,
-    /// This agent.
+    /// `agent:read` or `agent:write` on this agent.
     Agent(Access),
-    /// To change the node of this agent.
+    /// `node:write` on this agent's node.
     ThisNode,
-    /// Something that exists once in a cluster.
+    /// Access to a cluster-wide resource, such as `operator` or `keyring`.
     Whole(Whole, Access),
-    /// What the path names.
+    /// Access to the node, service or other resource that the path names.
     Item(Kind, Access),
-    /// To connect under the name in the path: that of a service, or of a host.
+    /// Permission to use the mesh identity in the path, which is that of a service or a host.
     Identity,
-    /// The service of this agent whose ID is in the path.
+    /// Access to the local service whose ID is in the path.
     ServiceId(Access),
-    /// To change the check of this agent whose ID is in the path.
+    /// Permission to change the local check whose ID is in the path.
     CheckId,
 }
 
@@ -63,7 +63,8 @@ impl Permission {
     pub(super) fn check(
         self,
         handle: &AgentHandle,
-        (who, caller): (&Who, &Caller),
+        who: &Who,
+        caller: &Caller,
         param: &str,
     ) -> Result<(), Denied> {
         let node = handle.info.name.as_str();
@@ -85,9 +86,9 @@ impl Permission {
                 Ok(())
             }
             Self::ServiceId(_) => {
-                permit_local(handle, (who, caller), |own| own.change_instance(param))
+                permit_local(handle, who, caller, |own| own.change_instance(param))
             }
-            Self::CheckId => permit_local(handle, (who, caller), |own| own.change_check(param)),
+            Self::CheckId => permit_local(handle, who, caller, |own| own.change_check(param)),
         }
     }
 }
@@ -96,7 +97,7 @@ impl Permission {
 /// [`Permit::check`] makes one.
 #[derive(Clone, Debug)]
 pub(crate) struct Permit {
-    /// What was checked.
+    /// The permission that was checked.
     pub(crate) permission: Permission,
     who: Who,
 }
@@ -115,25 +116,26 @@ impl Permit {
                 true => handle.access().who(caller).await?,
                 false => Who::default(),
             };
-            permission.check(handle, (&who, caller), param)?;
+            permission.check(handle, &who, caller, param)?;
             Ok(Self { permission, who })
         })
     }
 
     /// The caller, for the checks that are left to the handler.
     pub(crate) fn who(&self) -> &Who {
-        // Such a route has no caller, and would fail every check.
+        // If the route does not resolve the token, `who` is a placeholder that fails every check.
         debug_assert!(self.permission.resolves_token(), "this route does not resolve its token");
         &self.who
     }
 
-    /// The caller, for questions that `acl suggest` should not see. Without a resolved token, it
-    /// may do nothing.
+    /// The caller, for ACL checks that must not be recorded for `acl suggest`. If the route does
+    /// not resolve the token, the result has no permissions.
     pub(crate) fn unobserved(&self) -> Who {
         self.who.clone().unobserved()
     }
 
-    /// Callers with the same key see the same.
+    /// Identifies the caller's permissions, so that callers with equal keys can share cached
+    /// replies.
     pub(crate) fn cache_key(&self) -> (u64, u64) {
         self.who.rights_id()
     }

@@ -18,9 +18,9 @@ pub(crate) const MAX_WAIT: Duration = Duration::from_secs(600);
 /// The jitter is at most the waiting time divided by this number.
 pub(crate) const JITTER_DIVISOR: u32 = 16;
 
-/// A larger time is not in seconds since 1970.
+/// A Unix timestamp above this value is read as milliseconds rather than seconds.
 const MAX_EPOCH_SECONDS: u64 = 100_000_000_000;
-/// A client's clock may be wrong by so many seconds.
+/// How far in the future a requested time may be, because the client's clock may be wrong.
 const MAX_CLOCK_SKEW_SECONDS: u64 = 60;
 
 /// The decoded parameters of a query string, in their order.
@@ -47,7 +47,7 @@ impl Query {
         Ok(Self { pairs })
     }
 
-    /// The same query, but it does not block.
+    /// A copy of the query without `index`, so that it does not block.
     pub(crate) fn without_index(&self) -> Self {
         Self { pairs: self.pairs.iter().filter(|(key, _)| key != "index").cloned().collect() }
     }
@@ -63,7 +63,7 @@ impl Query {
         Some(value.as_str()).filter(|v| !v.is_empty())
     }
 
-    /// A number of elements.
+    /// Parses the parameter `key` as a count from 0 to `max`.
     pub(crate) fn count(&self, key: &str, max: usize) -> Result<Option<usize>, ApiError> {
         let Some(text) = self.get(key) else { return Ok(None) };
         let wrong = || ApiError::Parameter(format!("Bad {key}: '{text}'; use 0 to {max}"));
@@ -75,20 +75,20 @@ impl Query {
         self.pairs.iter().filter(move |(k, _)| k == key).map(|(_, v)| v.as_str())
     }
 
-    /// All parameters except those with these keys, as a text that names them. Two queries with the
-    /// same text have the same parameters.
+    /// Formats all parameters except `keys` for a cache key. Different parameters give different
+    /// texts.
     pub(crate) fn without(&self, keys: &[&str]) -> String {
         let pairs = self.pairs.iter().filter(|(k, _)| !keys.contains(&k.as_str()));
         pairs.fold(String::new(), |text, pair| text + &format!("{pair:?}"))
     }
 
-    /// A time in seconds since 1970. Clients write it as in RFC 3339, as such a number, or as a
-    /// duration: so long ago.
+    /// Parses the parameter `key` as a time, in seconds since 1970. Accepts RFC 3339, a Unix
+    /// timestamp, or a duration before now.
     pub(crate) fn moment(&self, key: &str) -> Result<Option<u64>, ApiError> {
         let Some(text) = self.get(key) else { return Ok(None) };
         let ago = || parse_duration(text).ok().map(|ago| now().saturating_sub(ago.as_secs()));
         let time = || text.parse::<Timestamp>().ok().and_then(|t| t.as_second().try_into().ok());
-        // Some programs count milliseconds.
+        // Some programs send Unix timestamps in milliseconds.
         let number =
             || text.parse().ok().map(|n: u64| if n > MAX_EPOCH_SECONDS { n / 1000 } else { n });
         let found = number().or_else(time).or_else(ago);
@@ -136,7 +136,10 @@ pub(crate) fn percent_decode(text: &str) -> Option<Cow<'_, str>> {
     let begins_with_code =
         |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     let is_valid = text.split('%').skip(1).all(begins_with_code);
-    percent_decode_str(text).decode_utf8().ok().filter(|_| is_valid)
+    if !is_valid {
+        return None;
+    }
+    percent_decode_str(text).decode_utf8().ok()
 }
 
 #[cfg(test)]

@@ -19,25 +19,27 @@ use crate::error::ApiError;
 
 /// A body of up to this size is ordinary: the event loop handles it, and its memory does not count.
 pub(crate) const SMALL_BYTES: usize = 256 << 10;
-/// What all larger bodies may hold together until their clients have read them.
+/// Total size of the bodies above [`SMALL_BYTES`] that may wait for their clients to read them.
 const BUFFERED_BYTES: usize = 32 << 20;
 /// Threads of [`Lane::Item`], and of [`Lane::Catalog`].
 const SHORT_THREADS: usize = 2;
 /// Threads of [`Lane::Stream`].
 const STREAM_THREADS: usize = 4;
-/// Those of them that one client may have. It can keep them by reading slowly.
+/// Stream threads that one client may use. One is left over, because a client can occupy a thread
+/// by reading slowly.
 const STREAMS_PER_CLIENT: usize = STREAM_THREADS - 1;
 
 tokio::task_local! {
-    /// The client's and the agent's end of the TCP connection that this task serves. All requests
-    /// without one count as those of one client.
+    /// The remote and local address of the TCP connection that this task serves, which identify the
+    /// client. All requests without a TCP connection count as one client.
     pub(crate) static ENDS: Option<(SocketAddr, SocketAddr)>;
 }
 
-/// A share lives while a request has it, or waits for it.
+/// Limits the threads of each client in each lane. A semaphore lives while a request holds or
+/// awaits one of its permits.
 type Shares = BTreeMap<(Lane, Option<Holder>), Weak<Semaphore>>;
 
-/// Each lane has its own threads and its own queue.
+/// A class of work. Each has its own threads and queue, so that it cannot starve the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
     /// Short work about one service or node. A client can send thousands of these at once.
@@ -48,7 +50,7 @@ pub(crate) enum Lane {
     Stream,
 }
 
-/// See the module documentation.
+/// Limits the threads and the memory for large responses, and shares them among clients.
 #[derive(Debug)]
 pub(crate) struct Readers {
     lanes: [Arc<Semaphore>; 3],
@@ -63,7 +65,7 @@ impl Readers {
         Self { lanes, shares: Mutex::default(), memory: BodyMemory(shared(BUFFERED_BYTES)) }
     }
 
-    /// What the client of this task may have of a lane.
+    /// The semaphore that limits how many threads of `lane` this task's client may use.
     fn share(&self, lane: Lane) -> Arc<Semaphore> {
         let ends = ENDS.try_with(|ends| *ends).ok().flatten();
         let key = (lane, ends.map(|(from, to)| Holder::of(from, to)));
@@ -85,7 +87,8 @@ impl Readers {
         permit.map(|permit| Turn([permit, share])).map_err(ApiError::internal)
     }
 
-    /// Does work whose time grows with a body of so many bytes.
+    /// Runs `work` on a body of `bytes` bytes: directly if the body is small, otherwise on a
+    /// thread.
     pub(crate) async fn convert<T: Send + 'static>(
         &self,
         bytes: usize,
@@ -105,7 +108,7 @@ impl Readers {
 pub(crate) struct Turn([OwnedSemaphorePermit; 2]);
 
 impl Turn {
-    /// The next turn begins when the work has ended.
+    /// Runs `work` on a new thread, and releases the permits when it has ended.
     pub(crate) fn start(self, work: Box<dyn FnOnce() + Send>) -> Result<(), ApiError> {
         let run = async move {
             thread::before_blocking().await;
@@ -132,7 +135,8 @@ impl AsRef<[u8]> for CountedBody {
 }
 
 impl BodyMemory {
-    /// A body that counts until its last clone is dropped. `None`: there is no memory for it.
+    /// Counts a body against the memory limit until its last clone is dropped. `None` if it does
+    /// not fit.
     pub(crate) fn hold(&self, bytes: Vec<u8>) -> Option<Bytes> {
         if bytes.len() <= SMALL_BYTES {
             return Some(bytes.into());

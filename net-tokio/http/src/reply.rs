@@ -52,10 +52,10 @@ pub(crate) enum Content {
     Empty,
 }
 
-/// Data of the view for the headers of a read.
+/// The values of `X-Consul-Index`, `X-Consul-KnownLeader` and `X-Consul-LastContact`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReadMeta {
-    /// 0: the reply has no index.
+    /// The index for blocking queries. With 0, the header is omitted.
     pub(crate) index: u64,
     pub(crate) known_leader: bool,
     /// How old the answer may be.
@@ -63,7 +63,7 @@ pub(crate) struct ReadMeta {
 }
 
 impl ReadMeta {
-    /// For an answer from this agent's own copy.
+    /// The metadata of an answer from this agent's own copy of the catalog.
     pub(crate) fn new(index: u64, view: &View) -> Self {
         let known_leader = view.leader().is_some() && view.doubt().is_none();
         Self { index, known_leader, last_contact: view.age() }
@@ -73,7 +73,7 @@ impl ReadMeta {
         Self { index, known_leader: true, last_contact: Duration::ZERO }
     }
 
-    /// For an answer from any server.
+    /// The metadata of a read that a server has answered, which need not be the leader.
     pub(crate) fn of_server(read: &Read, view: &View) -> Self {
         let known_leader = view.leader().is_some() && !read.lags();
         Self { index: read.index, known_leader, last_contact: read.age }
@@ -93,7 +93,7 @@ pub(crate) struct Reply {
     pub(crate) body: Bytes,
     pub(crate) meta: Option<ReadMeta>,
     pub(crate) allow: Option<&'static str>,
-    /// Another header. Its name is in lower case.
+    /// One additional header. Its name is in lower case.
     pub(crate) header: Option<(&'static str, String)>,
     /// More headers, such as those with which another datacenter has answered.
     pub(crate) headers: Option<Arc<HeaderMap>>,
@@ -103,7 +103,7 @@ pub(crate) struct Reply {
     pub(crate) has_healthy: bool,
     /// Whether to close the connection after the reply.
     pub(crate) close: bool,
-    /// The body, if its end is not known yet.
+    /// The body, if it is streamed.
     pub(crate) stream: Option<Stream>,
 }
 
@@ -111,13 +111,13 @@ pub(crate) struct Reply {
 #[derive(Clone, Debug)]
 pub(crate) struct Stream {
     parts: Arc<Mutex<Option<mpsc::Receiver<Bytes>>>>,
-    /// Whether the body has an end, which an empty part marks. Without it, the client has to learn
-    /// that something is missing.
+    /// Whether the body must end with an empty part. If the channel closes before that marker, the
+    /// response is aborted so that the client notices the truncation.
     pub(crate) is_file: bool,
 }
 
 impl Stream {
-    /// The parts, for the first caller.
+    /// Takes the receiver of the parts. Later calls return `None`.
     pub(crate) fn take(&self) -> Option<mpsc::Receiver<Bytes>> {
         self.parts.locked().take()
     }
@@ -167,7 +167,7 @@ impl Reply {
         Self::json_up_to(value, layout, MAX_JSON_BYTES)
     }
 
-    /// The same with another limit, in bytes.
+    /// Like [`Self::json`], but replies with an error if the JSON exceeds `limit` bytes.
     pub(crate) fn json_up_to<T: Serialize>(value: &T, layout: Layout, limit: usize) -> Self {
         to_json(value, layout, limit)
             .map_or_else(Self::from, |json| Self::text(Content::Json, json))
@@ -190,7 +190,7 @@ impl Reply {
         filter.check().map_or_else(Self::from, kept)
     }
 
-    /// Adds the headers of a read.
+    /// Adds `X-Consul-Index` and the other headers of a blocking query.
     pub(crate) fn with_index(self, index: u64, view: &View) -> Self {
         Self { meta: Some(ReadMeta::new(index, view)), ..self }
     }
@@ -230,7 +230,7 @@ impl<I: Iterator<Item: Serialize> + Clone> Serialize for LazyList<I> {
 
 /// Takes the content of a full buffer.
 pub(super) trait Spill {
-    /// Returns whether more may follow.
+    /// Handles the bytes of a full buffer. Returns whether writing may continue.
     fn spill(&self, bytes: &[u8]) -> bool;
 }
 
@@ -255,7 +255,7 @@ impl<'a> LimitedBuffer<'a> {
         Ok(())
     }
 
-    /// Its content, unless writing has failed.
+    /// Returns the buffer's content, or the error in `written`.
     pub(super) fn finish(self, written: serde_json::Result<()>) -> Result<Vec<u8>, ApiError> {
         match written {
             Ok(()) => Ok(self.bytes),
@@ -388,11 +388,13 @@ mod tests {
     #[test]
     fn json_above_the_limit_is_refused() {
         const LIMIT: usize = 1 << 20;
-        // Two quotes, and a newline.
+        // `around` counts what JSON adds to a string: two quotes, and a newline in the pretty
+        // layout.
         for (layout, around) in [(Layout::Compact, 2), (Layout::Pretty, 3)] {
             let reply =
                 |bytes: usize| Reply::json_up_to(&"x".repeat(bytes - around), layout, LIMIT);
-            let (full, over) = (reply(LIMIT), reply(LIMIT + 1));
+            let full = reply(LIMIT);
+            let over = reply(LIMIT + 1);
             assert_eq!((full.status, full.body.len()), (StatusCode::OK, LIMIT));
             assert_eq!(over.status, StatusCode::BAD_REQUEST, "{layout:?}");
             assert!(String::from_utf8_lossy(&over.body).contains("the limit is 1 MiB"));

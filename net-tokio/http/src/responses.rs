@@ -1,5 +1,5 @@
-//! The responses that the CLI reads, too. It also asks older agents, so a new field needs a
-//! default.
+//! JSON responses whose types the CLI shares. The CLI also talks to older agents, so a new field
+//! needs a default.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ pub struct Server {
     pub leader: bool,
     pub protocol_version: String,
     pub voter: bool,
-    /// The end of its log, or 0 if the server did not answer.
+    /// The last index in the server's Raft log, or 0 if the server did not answer.
     #[serde(default)]
     pub last_index: u64,
 }
@@ -57,26 +57,27 @@ pub struct Bootstrap {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Connections {
-    /// Which services may not connect to it, in a few words.
+    /// A short description of the sources that intentions deny for this service.
     pub rules: String,
     pub sources: Vec<Peer>,
     pub destinations: Vec<Peer>,
-    /// What needs it, the nearest first.
+    /// The services that depend on this one, with direct clients first.
     pub dependents: Vec<Dependent>,
 }
 
-/// The other end of a pair.
+/// A source or destination of a service's observed connections.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Peer {
     pub name: String,
-    /// See [`store::pairs::Times`].
+    /// When a connection was last allowed. See [`store::pairs::Times`].
     #[serde(default)]
     pub allowed: u64,
     pub refused: u64,
-    /// Whether the rules allow it now.
+    /// Whether the current intentions allow the connection.
     pub is_allowed: bool,
-    /// What forbids it. Empty: nothing does, or the caller may not read it.
+    /// Why the connection is denied. Empty if it is allowed, or the caller may not read the
+    /// intention.
     pub reason: String,
 }
 
@@ -84,7 +85,7 @@ pub struct Peer {
 #[serde(rename_all = "PascalCase")]
 pub struct Dependent {
     pub name: String,
-    /// The next service on the way. Empty: it connects directly.
+    /// The next service in the chain of dependencies. Empty if the dependent connects directly.
     pub through: String,
 }
 
@@ -92,18 +93,18 @@ pub struct Dependent {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Suggestion {
-    /// Number of pairs that it follows from.
+    /// Number of observed source and destination pairs on which the suggestion is based.
     pub pairs: usize,
     /// Number of days for which pairs are kept.
     pub days: u64,
-    /// The rules to write, in this order.
+    /// The intentions to write, in this order.
     pub rules: Vec<SuggestedIntention>,
-    /// The pairs that cannot connect afterwards.
+    /// The observed pairs that cannot connect once the suggestion is applied.
     pub left_out: Vec<LeftOut>,
-    /// Existing rules that allow more than was seen.
+    /// Existing intentions that allow more than the observed connections.
     pub wider: Vec<String>,
-    /// Why the rule that forbids the rest is missing: it could end connections. Empty: all pairs
-    /// are known.
+    /// Why some connections may not have been observed. The final deny-all intention is then
+    /// omitted, because it could end them. Empty if the observations are complete.
     pub incomplete: String,
 }
 
@@ -120,7 +121,7 @@ pub struct SuggestedIntention {
 pub struct LeftOut {
     pub source_name: String,
     pub destination_name: String,
-    /// Whether it was allowed before a rule forbade it.
+    /// Whether the pair had connected before an intention denied it.
     pub was_allowed: bool,
 }
 
@@ -156,11 +157,11 @@ pub struct ChangeJson {
     pub service_id: String,
     #[serde(rename = "CheckID")]
     pub check_id: String,
-    /// What has become of it, such as `failed` or `critical`.
+    /// The status after the change, such as `failed` or `critical`.
     pub status: String,
     /// The output of the check, or the payload of the event.
     pub output: String,
-    /// All of that for people.
+    /// A human-readable description of the change.
     pub text: String,
 }
 
@@ -183,31 +184,31 @@ pub struct Pool {
     pub num_nodes: usize,
 }
 
-/// What a problem is about. They are shown in this order.
+/// What a problem is about. Problems are listed in the order of these variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// This agent has no contact with others. So it may miss everything below.
+    /// This agent has no contact with others, so it may miss problems of all other kinds.
     Agent,
     /// No instance of a service is healthy.
     Service,
     /// The host of the last instance of a service has left lately.
     Gone,
-    /// Keys cannot be changed.
+    /// The KV store cannot be written.
     Store,
     /// Another datacenter does not answer. Only servers know.
     Datacenter,
     /// A node has failed, or one of its own checks.
     Node,
-    /// One of several instances.
+    /// An instance is unhealthy, but its service has others.
     Instance,
     /// This agent cannot renew the certificate of a service.
     Certificate,
-    /// Somebody has taken something out of DNS on purpose.
+    /// A node or instance is in maintenance mode.
     Maintenance,
     /// Nothing is wrong, but the caller may not see everything.
     Hidden,
-    /// Only a newer agent knows it.
+    /// A kind that a newer agent has sent, and this version does not know.
     #[serde(other)]
     Unknown,
 }
@@ -216,7 +217,7 @@ pub enum Kind {
 #[serde(rename_all = "PascalCase")]
 pub struct Reason {
     pub text: String,
-    /// Of so many instances.
+    /// The number of instances that fail for this reason.
     pub count: usize,
 }
 
@@ -225,36 +226,37 @@ pub struct Reason {
 pub struct Problem {
     pub kind: Kind,
     pub status: String,
-    /// Empty for a node.
+    /// The service's name. Empty if the problem is about a node.
     pub service: String,
     #[serde(rename = "ServiceID")]
     pub service_id: String,
-    /// Empty for a service.
+    /// The node's name. Empty if the problem is about a whole service.
     pub node: String,
     /// The name in DNS.
     pub name: String,
-    /// In seconds since 1970. 0: unknown.
+    /// When the problem began, in seconds since 1970, or 0 if unknown.
     pub since: u64,
     /// When a certificate expires, in seconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires: Option<u64>,
-    /// Whether it is about silent hosts, whose instances lookups return if they find no others.
+    /// Whether the instances are on unreachable hosts, but lookups still return them if they find
+    /// no others.
     #[serde(default, rename = "LastResort", skip_serializing_if = "std::ops::Not::not")]
     pub is_last_resort: bool,
-    /// Number of instances that it concerns.
+    /// The number of affected instances.
     pub instances: usize,
-    /// What a node offers.
+    /// The services on the node, if the problem is about a node.
     pub services: BTreeSet<String>,
-    /// The most frequent one first.
+    /// The reasons for the problem, the most frequent first.
     pub reasons: Vec<Reason>,
-    /// What may have caused it.
+    /// An event that may have caused the problem.
     pub event: Option<Event>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Event {
-    /// In seconds since 1970.
+    /// When the event happened, in seconds since 1970.
     pub time: u64,
     pub text: String,
 }

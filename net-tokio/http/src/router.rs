@@ -82,19 +82,22 @@ fn build() -> matchit::Router<Resource> {
     router
 }
 
-/// The fixed part of a path without double slashes, if any text may follow it.
+/// The fixed prefix of the wildcard route that matches `path`, such as `/v1/kv/`. `path` must have
+/// no double slashes.
 fn head(path: &str) -> Option<&'static str> {
     let is_fixed = |r: &Route| r.pattern == path && !path.ends_with('/');
     let heads = ROUTES.iter().filter_map(|r| Some(r.pattern.split_once("{*")?.0));
     let found = heads.filter(|head| path.starts_with(head)).max_by_key(|head| head.len());
-    found.filter(|_| !ROUTES.iter().any(is_fixed))
+    let found = found?;
+    if ROUTES.iter().any(is_fixed) { None } else { Some(found) }
 }
 
 /// Finds the resource of a path.
 pub(crate) fn find(path: &str) -> RouteMatch<'_> {
-    // First, because `service/deregister/` is no service with the ID `deregister/`.
+    // Look for a missing parameter before routing, or `service/deregister/` would match a service
+    // with the ID `deregister/`.
     let is_complete = ROUTES.iter().any(|r| r.pattern == path);
-    if let Some(name) = path.strip_suffix('/').filter(|_| !is_complete).and_then(missing) {
+    if !is_complete && let Some(name) = path.strip_suffix('/').and_then(missing) {
         return RouteMatch::Incomplete(name);
     }
     let router = &*ROUTER;
@@ -117,7 +120,8 @@ pub(crate) fn route_of(method: &Method, path: &str) -> Option<&'static Route> {
     resource.route(method)
 }
 
-/// Whether agents may pass on a request. For one without a route, they get the usual error.
+/// Whether another agent may forward this request here. An unknown API path is allowed, so that it
+/// gets the router's usual error.
 pub(crate) fn may_be_passed(method: &Method, path: &str) -> bool {
     let is_private = |route: &Route| matches!(route.scope, Scope::Host | Scope::Proxy);
     path.starts_with("/v1/") && !route_of(method, path).is_some_and(is_private)
@@ -133,7 +137,7 @@ pub(crate) fn datacenter(own: &str, route: &Route, query: &Query, body: &[u8]) -
     given.filter(|name| !name.is_empty() && !name.eq_ignore_ascii_case(own))
 }
 
-/// What has to follow this path and a slash.
+/// The name of the path parameter that has to follow `head` and a slash, for an error message.
 fn missing(head: &str) -> Option<&'static str> {
     let name = ROUTES.iter().find_map(|r| {
         let name = r.pattern.strip_prefix(head)?.strip_prefix("/{")?.strip_suffix('}')?;
@@ -169,16 +173,18 @@ pub(crate) fn plain(path: &str) -> Cow<'_, str> {
 /// The same URI with a [`plain`] path.
 pub(crate) fn plain_uri(uri: &Uri) -> Uri {
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-    // Fewer slashes make no URI invalid.
+    // Parsing cannot fail, because removing slashes keeps a URI valid.
     format!("{}{query}", plain(uri.path())).parse().unwrap_or_else(|_| uri.clone())
 }
 
 /// A path with its parameters for the log, without secrets.
 pub(crate) fn without_secrets(uri: &Uri) -> String {
     let path = plain(uri.path());
-    // Old clients send `acl/info/SECRET`.
-    let secret = path.match_indices('/').nth(3).filter(|_| path.starts_with("/v1/acl/"));
-    let path = secret.map_or_else(|| path.to_string(), |(at, _)| format!("{}...", &path[..=at]));
+    // Hide the end of ACL paths, because old clients send `acl/info/SECRET`.
+    let path = match path.match_indices('/').nth(3) {
+        Some((at, _)) if path.starts_with("/v1/acl/") => format!("{}...", &path[..=at]),
+        _ => path.to_string(),
+    };
     let shown = |pair| {
         let name = str::split(pair, '=').next().unwrap_or_default();
         let is_secret = percent_decode(name).is_none_or(|name| name == "token");

@@ -72,9 +72,9 @@ pub(crate) enum Handler {
 /// Who answers a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// This agent. No other one may pass it on.
+    /// The agent that receives the request. Other agents may not forward it here.
     Host,
-    /// The same, also on the gRPC ports.
+    /// Like `Host`, but the route is also served to proxies on the gRPC ports.
     Proxy,
     /// Any agent, whatever datacenter the request names.
     Global,
@@ -84,29 +84,29 @@ pub(crate) enum Scope {
     DcInBody,
 }
 
-/// A detail of a route.
+/// An optional property of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flag {
     /// The body is data, which is stored or passed on as it is.
     RawBody,
-    /// It has no namespaces, so the parameter for them has no effect.
+    /// The route's resource has no namespaces, so `?ns=` is ignored.
     NoNamespaces,
     /// The answers have `x-cache`, if the request has `cached`.
     Cached,
-    /// The answers have addresses, which may be others for hosts outside.
+    /// The answers contain addresses, to which `translate_wan_addrs` applies.
     Addresses,
     /// Other datacenters can answer if no instance is healthy.
     Failover,
-    /// It has parameters that Consul lacks.
+    /// The route has parameters that Consul lacks, which are refused during a live migration.
     Extended,
 }
 
-/// An entry of the table. A row has these fields in their order.
+/// An entry of the route table. A row of `routes!` gives these fields in the same order.
 #[derive(Debug)]
 pub(crate) struct Route {
     pub(crate) method: Method,
     pub(crate) pattern: &'static str,
-    /// What the caller needs.
+    /// The ACL permission that the caller needs.
     pub(crate) permission: Permission,
     pub(crate) effect: Effect,
     pub(crate) forwarding: Forwarding,
@@ -136,15 +136,15 @@ impl Route {
     }
 }
 
-/// A function that gets the agent or the [`ServerState`], the request, and what follows in the
-/// table.
+/// Makes a [`Handler::Run`] from an async function. The function gets the agent or the
+/// [`ServerState`], the request, and the macro's further arguments.
 macro_rules! run {
     ($handler:path $(, $more:expr)*) => {
         Handler::Run(|server, call| Box::pin($handler(server, call $(, $more)*)))
     };
 }
 
-/// The same for what the whole cluster shares.
+/// Like `run!`, but makes a [`Handler::Shared`].
 macro_rules! shared {
     ($handler:path $(, $more:expr)*) => {
         Handler::Shared(|server, call| Box::pin($handler(server, call $(, $more)*)))
@@ -445,7 +445,7 @@ pub(crate) const UI: Permission = Permission::Public;
 /// The permission for `/acme/`. A request is signed by an account, which belongs to a token.
 pub(crate) const ACME: Permission = Permission::HandlerResolves;
 
-/// All routes: the leader answers the others.
+/// All routes: those that agents answer, followed by those that the leader answers.
 pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     let managed = ROUTES_OF_LEADER.iter().filter(|route| !route.about.is_empty());
     let managed = managed.map(|route| Route {

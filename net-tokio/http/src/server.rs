@@ -88,7 +88,7 @@ impl HttpServer {
         Self::start_on(handle, listeners.into_iter().map(Acceptor::from).collect(), config)
     }
 
-    /// The same, also on a simulated host.
+    /// Like [`Self::start`], but takes acceptors, so that it also works on a simulated network.
     pub fn start_on(handle: AgentHandle, listeners: Vec<Acceptor>, config: HttpConfig) -> Self {
         let limit =
             ConnectionLimit::new(config.max_connections).per_address(config.max_per_address);
@@ -102,7 +102,7 @@ impl HttpServer {
         &self.streams.api.counters
     }
 
-    /// The same server, for streams that others accept.
+    /// A handle that serves this API on streams that the caller has accepted.
     pub fn streams(&self) -> HttpStreams {
         self.streams.clone()
     }
@@ -136,8 +136,8 @@ impl HttpStreams {
         Self { api: Arc::new(Api::new(handle, config, stopped)), stop }
     }
 
-    /// The same for the agent's own watches. Without a token, too, they learn that ACLs have
-    /// filtered a result.
+    /// Creates a server without sockets for the agent's own watches. Unlike other clients, watches
+    /// learn that ACLs have filtered a result even if they have no token.
     #[doc(hidden)]
     pub fn for_watches(handle: AgentHandle) -> Self {
         let (stop, stopped) = watch::channel(false);
@@ -160,7 +160,7 @@ impl HttpStreams {
             }
             _ => ApiError::BodyBroken.into(),
         };
-        // One message has the whole body.
+        // The reply travels in one RPC message, so a streamed body is buffered, up to a limit.
         let (limit, failure) = match reply.is_streamed_json() {
             true => (MAX_JSON_BYTES, too_large(MAX_JSON_BYTES)),
             false => (MAX_BUFFERED_SNAPSHOT_BYTES, ApiError::internal(SNAPSHOT_TOO_LARGE)),
@@ -173,7 +173,8 @@ impl HttpStreams {
                 (Response::from(reply.clone()).into_parts().0, reply.body)
             }
         };
-        let (status, headers) = (head.status.as_u16(), forward::written(&head.headers));
+        let status = head.status.as_u16();
+        let headers = forward::written(&head.headers);
         Replied::Http { status, headers, body }
     }
 
@@ -194,24 +195,24 @@ impl HttpStreams {
         self.serve_boxed(Box::new(stream), Peer::Proxy(Origin { ip, is_tls })).await;
     }
 
-    /// Whether `http_config.allow_write_http_from` has the client of a gRPC port.
+    /// Whether `http_config.allow_write_http_from` lets a client of a gRPC port write.
     pub fn may_write(&self, ip: Option<IpAddr>) -> bool {
         self.api.config.may_write(ip)
     }
 
-    /// [`HttpConfig::max_connections`].
+    /// Returns the configured [`HttpConfig::max_connections`].
     #[doc(hidden)]
     pub fn max_connections(&self) -> usize {
         self.api.config.max_connections
     }
 
-    /// Answers requests for snapshots that another agent passes on. `is_near`: it is in this
-    /// datacenter.
+    /// Answers snapshot requests that another agent forwards. `is_near` says whether that agent is
+    /// in this datacenter.
     pub async fn serve_snapshots(&self, stream: DuplexStream, is_near: bool) {
         self.serve_boxed(Box::new(stream), Peer::Agent { is_near }).await;
     }
 
-    /// Keeps the server from being compiled again in the calling crate.
+    /// Serves a stream. The boxes keep the server from being compiled again in the calling crate.
     #[inline(never)]
     fn serve_boxed(&self, stream: Box<dyn Duplex>, from: Peer) -> BoxFuture<'_, ()> {
         Box::pin(async move {
@@ -292,7 +293,7 @@ async fn serve(stream: Accepted, from: IpAddr, api: Arc<Api>, _permit: Permit) {
     let from = Peer::Client(Origin { ip, is_tls });
     let needs_reset = ENDS.scope(ends, serve_stream(stream, from, &api)).await;
     if needs_reset && let Some(stream) = &plain {
-        // The client may have gone already.
+        // Reset the connection to signal a truncated body. This fails if the client has gone.
         let _ = stream.set_zero_linger();
     }
 }
@@ -312,17 +313,18 @@ async fn begin_tls(
 /// Tells a client why its connection is closed, without reading its request.
 async fn refuse(stream: Accepted, _permit: Permit) {
     let stream: Box<dyn Duplex> = match stream {
-        // Without an answer, which would need a handshake.
+        // Close an HTTPS connection silently, because an answer would need a TLS handshake.
         Accepted::Tcp(_, Some(_)) => return,
         Accepted::Tcp(stream, None) => Box::new(stream),
         Accepted::Unix(stream) => Box::new(stream),
     };
-    // The client may have gone already.
+    // Ignore errors, because the client may have gone already.
     let _ = timeout(DRAIN_TIMEOUT, send_refusal(stream, ApiError::Connections)).await;
 }
 
 async fn send_refusal(mut stream: Box<dyn Duplex + '_>, why: ApiError) -> io::Result<u64> {
-    let (status, why) = (why.status(), why.to_string());
+    let status = why.status();
+    let why = why.to_string();
     let head = format!(
         "HTTP/1.1 {status}\r\nContent-Type: text/plain; charset=utf-8\r\n\
          Content-Length: {}\r\nConnection: close\r\n\r\n",
@@ -334,15 +336,18 @@ async fn send_refusal(mut stream: Box<dyn Duplex + '_>, why: ApiError) -> io::Re
     copy(&mut stream, &mut sink()).await
 }
 
-/// The stream is in a box, so that hyper's server is compiled only once. Returns whether a body
-/// was cut that the client would take for complete if the connection were closed as usual.
+/// Serves HTTP/1 on a stream, which is boxed so that hyper's server is compiled only once. Returns
+/// whether the connection must be reset, because after a normal close the client would take a
+/// truncated body for complete.
 async fn serve_stream(mut stream: Box<dyn Duplex + '_>, from: Peer, api: &Api) -> bool {
-    let (config, ends_by_closing) = (&api.config, AtomicBool::new(false));
+    let config = &api.config;
+    let ends_by_closing = AtomicBool::new(false);
     let head_bytes = config.head_bytes.max(MIN_HEAD_BYTES);
     let head = HeadMemory::new(&api.memory, head_bytes);
     let io = TokioIo::new(ClientIo::new(&mut stream, config.write_timeout, Some(&head)));
     let service = service_fn(|request| {
-        // Not in the future: hyper goes on reading before it polls that.
+        // Mark the head complete outside the async function, because hyper goes on reading before
+        // it polls the future.
         head.set_complete(true);
         respond_http1(api, from, &head, &ends_by_closing, request)
     });
@@ -365,7 +370,7 @@ async fn serve_stream(mut stream: Box<dyn Duplex + '_>, from: Peer, api: &Api) -
         }
     };
     if let Some(why) = head.refusal() {
-        // The client may have gone already.
+        // Ignore errors, because the client may have gone already.
         let _ = Box::pin(timeout(DRAIN_TIMEOUT, send_refusal(stream, why))).await;
     }
     let Err(e) = result else { return false };
@@ -416,7 +421,7 @@ async fn respond(api: &Api, from: Peer, head: &Parts, body: Incoming) -> Respons
         },
         start.elapsed()
     );
-    // The thread that streams a body also compresses it.
+    // Only a whole body is compressed here. Streamed JSON is compressed by its thread.
     let whole = (!reply.is_streamed_json()).then(|| reply.body.clone());
     let mut response = response(api, reply);
     let policy = if api.access().allows_by_default() { "allow" } else { "deny" };
@@ -435,7 +440,8 @@ async fn respond(api: &Api, from: Peer, head: &Parts, body: Incoming) -> Respons
     response
 }
 
-/// Without a route, a newer proxy gets the router's error.
+/// Whether the gRPC ports serve this request. Unknown proxy paths count too, so that a newer proxy
+/// gets the router's error.
 fn is_for_proxies(head: &Parts) -> bool {
     let path = head.uri.path();
     route_of(&head.method, path)
@@ -481,14 +487,15 @@ async fn exchange(api: &Api, from: Peer, head: &Parts, body: Incoming) -> Reply 
     let upload = Upload::new(body, from, config.body_timeout);
     let admitted = match from {
         Peer::Client(client) | Peer::Proxy(client) => admit(api, client, head).await.map(drop),
-        // The agent that passes it on has its own rules.
+        // The forwarding agent has already applied its own `http_config` to the client.
         Peer::Agent { .. } => Ok(()),
     };
     let reply = match admitted {
-        Ok(()) => api.exchange(&head.method, &head.uri, &head.headers, (&[], Some(&upload))).await,
+        Ok(()) => api.exchange(&head.method, &head.uri, &head.headers, &[], Some(&upload)).await,
         Err(e) => api.refuse(e),
     };
-    // Many clients read the reply only after they have sent the whole body.
+    // Discard the unread body, because many clients read the reply only after they have sent it
+    // all.
     let is_read = timeout(DRAIN_TIMEOUT, upload.discard()).await.is_ok();
     if is_read { reply } else { reply.closing() }
 }

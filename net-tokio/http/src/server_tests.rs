@@ -63,7 +63,7 @@ async fn headers_of_a_read() {
     let (head, body) = text.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
     for line in [
-        // As Consul writes them: some clients compare the case.
+        // Header names have Consul's capitalization, because some clients compare it.
         "Content-Type: application/json",
         "X-Consul-Index: 20",
         "X-Consul-Knownleader: true",
@@ -118,7 +118,7 @@ async fn a_body_may_take_long_if_it_keeps_arriving() {
         tokio::spawn(async move {
             for _ in 0..20 {
                 tokio::time::sleep(Duration::from_secs(seconds)).await;
-                // This fails once the body is given up.
+                // Sending fails once `collect` has timed out and dropped the body.
                 let _ = parts.send(Bytes::from_static(b"x")).await;
             }
         });
@@ -130,7 +130,7 @@ async fn a_body_may_take_long_if_it_keeps_arriving() {
 #[tokio::test]
 async fn the_health_of_a_service_is_a_text_for_clients_that_prefer_it() {
     let rig = rig(HttpConfig::default()).await;
-    // As in Consul, only the first type counts.
+    // As in Consul, only the first media type in `Accept` decides the format.
     for (accept, want) in [
         ("text/plain", "ServiceName web Not Found"),
         ("text/plain;q=1, */*", "ServiceName web Not Found"),
@@ -252,7 +252,7 @@ async fn a_unix_socket_answers_like_tcp() {
     let socket = UnixSocket { path: path.clone(), ..UnixSocket::default() }.bind().unwrap();
     let server = HttpServer::start(handle, vec![socket], HttpConfig::default());
     let mut stream = tokio::net::UnixStream::connect(&path).await.unwrap();
-    // The address of an agent can end with a slash.
+    // Clients send a double slash if their configured agent address ends with a slash.
     let ask = format!("GET //v1/catalog/datacenters HTTP/1.1\r\n{CLOSE}");
     stream.write_all(ask.as_bytes()).await.unwrap();
     let mut reply = String::new();

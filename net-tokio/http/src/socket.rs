@@ -19,8 +19,8 @@ use quorate_host::{
 };
 use tokio::sync::OnceCell;
 
-/// Time until a connection is closed whose client's host does not answer at all, for example after
-/// a power cut. Otherwise its blocking queries would count for up to 20 minutes.
+/// Time after which TCP keepalive closes a connection to a silent client, for example after a power
+/// cut. Otherwise its blocking queries would hold the connection for up to 20 minutes.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A Unix socket to listen on.
@@ -40,8 +40,8 @@ impl UnixSocket {
     /// Binds the socket. A file that an earlier run has left is replaced.
     ///
     /// # Errors
-    /// `AddrInUse` if a process listens on it, `AlreadyExists` if the file is not a socket, or the
-    /// system's error.
+    /// Fails with `AddrInUse` if a process listens on the socket, with `AlreadyExists` if the file
+    /// is not a socket, and if the system refuses to create it or to set its owner or mode.
     pub fn bind(&self) -> io::Result<Listener> {
         let listener = Listener::Unix(unix::bind(&self.path)?, SocketFile(self.path.clone()));
         unix::restrict(&self.path, (self.user, self.group), self.mode)?;
@@ -65,20 +65,20 @@ impl Drop for SocketFile {
 pub enum Listener {
     /// A TCP socket, with certificates for HTTPS.
     Tcp(tokio::net::TcpListener, Option<Arc<Certificates>>),
-    /// The same at an address that another program used at the start.
+    /// A TCP address that another program had at startup. The socket is bound once it is free.
     Busy(SocketAddr, OnceCell<tokio::net::TcpListener>, Option<Arc<Certificates>>),
     /// A Unix socket.
     Unix(UnixListener, SocketFile),
 }
 
-/// A [`Listener`], also on a simulated host.
+/// Like [`Listener`], but its TCP sockets can also be simulated.
 #[derive(Debug)]
 pub enum Acceptor {
-    /// See [`Listener::Tcp`].
+    /// A TCP socket, with certificates for HTTPS.
     Tcp(TcpListener, Option<Arc<Certificates>>),
-    /// See [`Listener::Busy`].
+    /// A TCP address that another program had at startup. The socket is bound once it is free.
     Busy(SocketAddr, OnceCell<TcpListener>, Option<Arc<Certificates>>),
-    /// See [`Listener::Unix`].
+    /// A Unix socket.
     Unix(UnixListener, SocketFile),
 }
 
@@ -104,7 +104,7 @@ pub enum Accepted {
 }
 
 impl Accepted {
-    /// The user who has opened it, if it is a TCP connection from this host.
+    /// The Unix user who has opened the connection, if it is a TCP connection from this host.
     #[doc(hidden)]
     pub fn user(&self) -> Option<u32> {
         match self {

@@ -1,4 +1,4 @@
-//! What a handler can need of the HTTP server.
+//! The state of the HTTP server that handlers can use.
 
 use std::{ops::Deref, time::Duration};
 
@@ -24,7 +24,7 @@ pub(crate) struct ServerState {
     pub(crate) stop: watch::Receiver<bool>,
 }
 
-/// Most handlers need only the agent.
+/// Lets the many handlers that need only an [`AgentHandle`] be called with the server's state.
 impl Deref for ServerState {
     type Target = AgentHandle;
 

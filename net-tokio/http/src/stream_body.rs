@@ -14,12 +14,12 @@ use crate::state::until_stopped;
 /// A body whose parts follow over time. It ends when the server stops.
 pub(super) struct StreamBody {
     parts: mpsc::Receiver<Bytes>,
-    /// See [`Stream`](super::reply::Stream).
+    /// Whether the body counts as truncated unless an empty part marks its end.
     is_file: bool,
     stopped: BoxFuture<'static, ()>,
 }
 
-/// The rest of a file is missing.
+/// A streamed body has stopped before its end marker.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the answer is not complete")]
 pub(super) struct Truncated;

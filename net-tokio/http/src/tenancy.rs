@@ -1,4 +1,4 @@
-//! Parts of the data that only the commercial edition of Consul has, such as namespaces.
+//! Refuses requests for namespaces, partitions, peers and sameness groups, which quorate lacks.
 
 use hyper::HeaderMap;
 
@@ -8,8 +8,8 @@ use crate::{
     routes::{Flag, Route},
 };
 
-/// Refuses a request for a part of the data that does not exist here. With an answer from the whole
-/// cluster, teams would share keys and services that they believe are apart.
+/// Fails if a request names a namespace, partition, peer or sameness group. If the name were
+/// ignored, teams would share keys and services that they believe to be separate.
 pub(super) fn check(route: &Route, query: &Query, headers: &HeaderMap) -> Result<(), ApiError> {
     const PLACES: [(&str, &[&str], &str); 4] = [
         ("namespaces", &["ns", "namespace"], "x-consul-namespace"),
@@ -22,11 +22,12 @@ pub(super) fn check(route: &Route, query: &Query, headers: &HeaderMap) -> Result
         let asked = parameters.iter().filter_map(|name| Some((*name, query.get(name)?)));
         let sent = headers.iter().filter(|(name, _)| name.as_str() == header);
         let sent = sent.map(|(_, value)| (header, value.to_str().unwrap_or("?")));
-        // In Consul, `default` is the place of everything that has no other.
+        // `default` is accepted, because Consul puts everything there that names no other scope.
         let is_other =
             |(_, value): &(_, &str)| !value.is_empty() && !value.eq_ignore_ascii_case("default");
         if let Some((name, value)) = asked.chain(sent).find(is_other) {
-            let (name, value) = (name.to_owned(), value.escape_debug().to_string());
+            let name = name.to_owned();
+            let value = value.escape_debug().to_string();
             return Err(ApiError::Place { what, name, value });
         }
     }

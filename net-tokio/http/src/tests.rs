@@ -200,12 +200,12 @@ async fn places_that_do_not_exist_are_refused() {
         ("/v1/kv/x?ns=team", 400),
         ("/v1/catalog/nodes?partition=team", 400),
         ("/v1/health/service/consul?datacenter=dc2", 500),
-        // Everything is in the places `default`, and nodes have no namespace.
+        // The namespace and partition `default` are accepted, and node lists ignore `ns`.
         ("/v1/health/service/consul?ns=&partition&datacenter=dc1", 200),
         ("/v1/health/service/consul?ns=default&partition=Default", 200),
         ("/v1/catalog/nodes?ns=team", 200),
         ("/v1/agent/members?ns=team", 200),
-        // These change nothing here.
+        // These parameters are accepted, and have no effect on this request.
         ("/v1/health/service/consul?merge-central-config&cached&hash=x&near=_ip", 200),
     ] {
         let (got, text) = rig.code(Method::GET, path).await;
@@ -261,7 +261,8 @@ async fn servers_offer_the_service_consul() {
     assert_eq!(rig.get("/v1/catalog/services").await, r#"{"consul":[]}"#);
     let json = |text: String| serde_json::from_str::<serde_json::Value>(&text).unwrap();
     let one = json(rig.get("/v1/catalog/node/agent-one").await);
-    let (node, service) = (&one["Node"], &one["Services"]["consul"]);
+    let node = &one["Node"];
+    let service = &one["Services"]["consul"];
     let offers = json(rig.get("/v1/catalog/service/consul").await);
     let [offer] = &offers.as_array().unwrap()[..] else { panic!("{offers}") };
     for field in ["ID", "Node", "Address", "Datacenter", "TaggedAddresses"] {

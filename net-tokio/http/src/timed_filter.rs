@@ -16,7 +16,8 @@ use tokio::time::Instant;
 use crate::error::ApiError;
 
 const MAX_TIME: Duration = Duration::from_secs(2);
-/// An element may take this time without counting, so that a long list needs no faster filter.
+/// Time per element that is not charged to the limit, so that a fast filter passes on any long
+/// list.
 const FREE_TIME: Duration = Duration::from_micros(10);
 /// On the event loop, the limits are smaller by this factor.
 const EVENT_LOOP_DIVISOR: u64 = 1000;
@@ -24,7 +25,7 @@ const EVENT_LOOP_DIVISOR: u64 = 1000;
 /// match cannot be interrupted, and its worst case grows with that product.
 const MAX_MATCH_COST: u64 = 16 << 30;
 
-/// A filter with the time that it has left. Without time, nothing matches.
+/// A filter with its remaining evaluation time. Once the time is used up, nothing matches.
 #[derive(Debug)]
 pub(crate) struct TimedFilter {
     filter: Arc<Filter>,
@@ -34,7 +35,7 @@ pub(crate) struct TimedFilter {
 }
 
 impl TimedFilter {
-    /// `bytes`: the size of the filter.
+    /// Gives a filter the full time. `bytes` is the memory size of the parsed filter.
     pub(super) fn new(filter: Filter, bytes: usize) -> Self {
         Self::with_share(Arc::new(filter), bytes, 1)
     }
@@ -45,7 +46,7 @@ impl TimedFilter {
         Self { filter, bytes, max_text_bytes, nanos_left }
     }
 
-    /// The same filter with the time of a new attempt.
+    /// A copy of the filter with fresh time, for another attempt at the response.
     pub(super) fn renewed(&self, is_on_event_loop: bool) -> Self {
         let divisor = if is_on_event_loop { EVENT_LOOP_DIVISOR } else { 1 };
         Self::with_share(Arc::clone(&self.filter), self.bytes, divisor)
@@ -56,7 +57,8 @@ impl TimedFilter {
     }
 
     pub(super) fn matches(&self, element: &Value) -> bool {
-        let (start, left) = (Instant::now(), self.nanos_left.load(Relaxed));
+        let start = Instant::now();
+        let left = self.nanos_left.load(Relaxed);
         let spent = || start.elapsed().saturating_sub(FREE_TIME).as_nanos() as u64;
         let may_compare = |bytes: usize| bytes as u64 <= self.max_text_bytes && spent() < left;
         let result = self.filter.try_match(element, &may_compare);
@@ -64,12 +66,12 @@ impl TimedFilter {
         result == Some(true)
     }
 
-    /// The same for an element that is not JSON yet.
+    /// Converts an element to JSON, and returns whether it matches.
     pub(super) fn accepts(&self, element: &impl Serialize) -> bool {
         serde_json::to_value(element).is_ok_and(|element| self.matches(&element))
     }
 
-    /// Fails if the time is over, so that elements may be missing.
+    /// Fails if the filter has run out of time, because matching elements may then be missing.
     pub(super) fn check(&self) -> Result<(), ApiError> {
         if self.has_time() {
             return Ok(());

@@ -17,10 +17,10 @@ const MAX_DRAIN_BYTES: usize = 32 << 20;
 /// Maximum size of a snapshot for an agent of version 0.3.0, which needs it as a whole.
 pub(super) const MAX_BUFFERED_SNAPSHOT_BYTES: usize = 1 << 30;
 
-/// A client.
+/// Where an HTTP client connects from, and whether it uses TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Origin {
-    /// `None`: it uses a Unix socket.
+    /// The client's IP address, or `None` on a Unix socket.
     pub(crate) ip: Option<IpAddr>,
     pub(crate) is_tls: bool,
 }
@@ -33,7 +33,7 @@ pub(super) enum Peer {
     Proxy(Origin),
     /// Another agent, which passes on a request for a snapshot.
     Agent {
-        /// Whether it is in this datacenter.
+        /// Whether the forwarding agent is in this datacenter.
         is_near: bool,
     },
 }
@@ -52,12 +52,12 @@ impl Upload {
         Self { body: Mutex::new(Some(body)), from, pause }
     }
 
-    /// The body, for the first caller.
+    /// Takes the body. Later calls return `None`.
     pub(super) fn take(&self) -> Option<Incoming> {
         self.body.locked().take()
     }
 
-    /// Reads what nobody has taken.
+    /// Reads and discards the body, unless a handler has taken it.
     pub(super) async fn discard(&self) {
         let Some(mut body) = self.take() else { return };
         while let Some(Ok(_)) = body.frame().await {}
@@ -79,7 +79,8 @@ pub(super) async fn collect(
         return Err(too_large);
     }
     let mut deadline = Instant::now() + pause;
-    let (mut bytes, mut kept) = (0usize, Vec::new());
+    let mut bytes = 0usize;
+    let mut kept = Vec::new();
     loop {
         let frame = match timeout_at(deadline, body.frame()).await {
             Err(_) | Ok(None) if bytes > limit_bytes => return Err(too_large),
@@ -87,7 +88,8 @@ pub(super) async fn collect(
             Ok(None) => return Ok(kept),
             Ok(Some(frame)) => frame.map_err(|_| ApiError::BodyBroken)?,
         };
-        let (before, data) = (bytes, frame.into_data().unwrap_or_default());
+        let before = bytes;
+        let data = frame.into_data().unwrap_or_default();
         bytes = bytes.saturating_add(data.len());
         if bytes > limit_bytes.max(MAX_DRAIN_BYTES) {
             return Err(too_large);

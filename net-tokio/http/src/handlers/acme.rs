@@ -98,7 +98,7 @@ impl AcmeContext<'_> {
         Reply { body: done.body.into(), headers, ..Reply::empty(done.status) }
     }
 
-    /// Reads a POST, and checks all but its signature.
+    /// Parses a signed POST, and checks its content type, nonce and URL, but not its signature.
     fn signed(&self, path: &str, body: &[u8]) -> Result<SignedRequest, Problem> {
         let kind = self.head.headers.get("content-type").and_then(|kind| kind.to_str().ok());
         let kind = kind.unwrap_or_default().split(';').next().unwrap_or_default().trim();
@@ -129,7 +129,8 @@ impl AcmeContext<'_> {
             ("revoke", "") => return self.revoke(signed).await,
             _ => {}
         }
-        let (by, payload) = (&self.requester(signed).await?, &signed.payload()?);
+        let by = &self.requester(signed).await?;
+        let payload = &signed.payload()?;
         match resource {
             ("directory", "") => Ok(self.directory()),
             ("nonce", "") => Ok(AcmeResponse::empty(StatusCode::NO_CONTENT)),
@@ -154,7 +155,8 @@ impl AcmeContext<'_> {
     }
 }
 
-/// `GET /v1/acme/key`: what an ACME client has to set to use the token of the request.
+/// `GET /v1/acme/key`: the external account binding (key ID and HMAC key) that ties an ACME account
+/// to the request's token.
 pub(crate) async fn key(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let gate = handle.access();
     if !gate.is_controlled() {

@@ -45,9 +45,11 @@ pub(crate) fn members(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
         let json = MemberJson::new(view, m);
         if with_degraded { json.with_degraded_tag(m) } else { json }
     };
-    // The index says nothing about changes of these answers.
+    // `?after=` is ignored with these parameters, because the members' indexes do not track changes
+    // of such a list.
     let is_whole = with_degraded || ["filter", "wan"].iter().any(|name| call.query.has(name));
-    let mut list = match if is_whole { Ok(List::new(call)) } else { List::of_changes(view, call) } {
+    let list = if is_whole { Ok(List::new(call)) } else { List::of_changes(view, call) };
+    let mut list = match list {
         Ok(list) => list,
         Err(e) => return e.into(),
     };
@@ -75,11 +77,11 @@ pub const RESTART_REQUIRED: &str = "x-quorate-restart-required";
 
 /// The version of Envoy with which quorate is tested.
 const ENVOY_VERSION: &str = "1.40.0";
-/// What Consul shows if a build does not know its date.
+/// The placeholder that Consul shows for an unknown build date.
 const BUILD_DATE: &str = "1970-01-01T00:00:01Z";
 
-/// Some of Consul's settings. Programs stop if one of these is missing, such as `consul debug`
-/// without `EnableDebug`, or read them to find out what the agent can do, such as Nomad.
+/// The part of Consul's `DebugConfig` that clients need. `consul debug` fails without
+/// `EnableDebug`, for example, and Nomad reads these fields to learn what the agent can do.
 fn debug_config(info: &AgentInfo) -> Value {
     let tcp = |addr: &SocketAddr| format!("tcp://{addr}");
     let dns = info.dns_addrs.iter().flat_map(|addr| [tcp(addr), format!("udp://{addr}")]);
@@ -110,29 +112,30 @@ fn debug_config(info: &AgentInfo) -> Value {
         "ServerMode": info.role.is_server(),
         "ServerPort": server_port,
         "Telemetry": {
-            // No name in `agent/metrics` contains that of the host.
+            // Always true, because no metric name contains the host name.
             "DisableHostname": true,
             "MetricsPrefix": "consul",
-            // Metrics never expire. Programs look whether this is zero.
+            // Metrics never expire here, but clients take zero to mean that Prometheus is off.
             "PrometheusRetentionTime": "24h0m0s",
         },
     })
 }
 
-/// The port of a server, or -1 if it is off.
+/// The port of the first address, or -1 if the listener is disabled.
 fn port(addrs: &[SocketAddr]) -> i32 {
     addrs.first().map_or(-1, |a| a.port().into())
 }
 
-/// The only port for proxies that Consul 1.8 has, with or without TLS. Nomad reads no other one
-/// from that version, and places no proxies without it. A Unix socket counts as the usual port.
+/// The gRPC port in the format of Consul 1.8, which has one port with or without TLS. Nomad reads
+/// only this field from that version, and places no proxies without it. A Unix socket is reported
+/// as the default port.
 fn grpc_port(info: &AgentInfo) -> i32 {
     let of_socket = if info.grpc.sockets.is_empty() { -1 } else { 8502 };
     let ports = [port(&info.grpc.addrs), port(&info.grpc.tls_addrs)];
     ports.into_iter().find(|port| *port > 0).unwrap_or(of_socket)
 }
 
-/// What the agent offers to Envoy. Nomad takes the first version for its image.
+/// The `xDS` section of `agent/self`. Nomad chooses its Envoy image by the first listed version.
 fn xds(info: &AgentInfo) -> Option<Value> {
     let ports = json!({ "Plaintext": port(&info.grpc.addrs), "TLS": port(&info.grpc.tls_addrs) });
     let port = Some(grpc_port(info)).filter(|port| *port > 0)?;
@@ -144,13 +147,15 @@ type Section = BTreeMap<&'static str, String>;
 
 /// `GET /v1/agent/self`.
 pub(crate) async fn own(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let (stats, known) = (server.stats().await?, server.distances().await?);
+    let stats = server.stats().await?;
+    let known = server.distances().await?;
     let own = known.1.of(server.info.id).copied().unwrap_or_default();
     let datacenters = match server.datacenters() {
         Some(all) => all.by_distance().await.len().max(1),
         None => 1,
     };
-    let (view, info) = (&server.view(), &server.info);
+    let view = &server.view();
+    let info = &server.info;
     let mut sections = BTreeMap::from([
         ("agent", agent_section(server)),
         ("bootstrap", bootstrap::section(view)),
@@ -194,7 +199,7 @@ pub(crate) async fn reload(server: &ServerState, _: &Call<'_>) -> Result<Reply, 
     let (tx, done) = oneshot::channel();
     to.send(tx).await.map_err(|_| ApiError::Stopped)?;
     let restart = done.await.map_err(|_| ApiError::Stopped)?.map_err(ApiError::Reload)?;
-    // As in Consul, the body is empty.
+    // Settings that need a restart go into a header, because Consul's reply has an empty body.
     let header = (!restart.is_empty()).then_some((RESTART_REQUIRED, restart));
     Ok(Reply { header, ..Reply::empty(StatusCode::OK) })
 }
@@ -230,17 +235,22 @@ fn agent_section(server: &ServerState) -> Section {
     ]);
     let certificates = server.config.metrics.certificates.iter();
     let warnings: Vec<_> = certificates.filter_map(|tls| tls.warning()).collect();
-    section.extend((!warnings.is_empty()).then(|| ("warning", warnings.join("; "))));
+    if !warnings.is_empty() {
+        section.insert("warning", warnings.join("; "));
+    }
     section
 }
 
 fn consul_section(handle: &AgentHandle, view: &View, datacenters: usize) -> Section {
-    let (leader, has_acls) = (view.leader(), handle.access().is_controlled());
+    let leader = view.leader();
+    let has_acls = handle.access().is_controlled();
     let mut section = Section::from([
         ("acl", if has_acls { "enabled" } else { "disabled" }.to_owned()),
         ("server", handle.info.role.is_server().to_string()),
     ]);
-    if let Some(age) = handle.access().age().filter(|_| has_acls) {
+    if let Some(age) = handle.access().age()
+        && has_acls
+    {
         section.insert("acl_copy_age", format!("{}s", age.as_secs()));
     }
     if let Role::Server { bootstrap, .. } = handle.info.role {
@@ -251,7 +261,7 @@ fn consul_section(handle: &AgentHandle, view: &View, datacenters: usize) -> Sect
     } else {
         section.insert("known_servers", view.live_servers().count().to_string());
     }
-    // Without initial voters, the section `bootstrap` says more.
+    // Before the initial voters are chosen, the section `bootstrap` explains the missing leader.
     if leader.is_none() && !view.voters().is_empty() {
         section.extend(obstacle(view).map(|why| ("no_leader", why)));
     }
@@ -301,7 +311,7 @@ pub(crate) fn go_arch(arch: &str) -> &str {
         "x86_64" => "amd64",
         "x86" => "386",
         "aarch64" => "arm64",
-        // Both call armv7 `arm`.
+        // Other names, such as `arm`, are the same in Rust and Go.
         other => other,
     }
 }
@@ -311,7 +321,7 @@ pub(crate) fn go_os(os: &str) -> &str {
     if os == "macos" { "darwin" } else { os }
 }
 
-/// `PUT /v1/agent/token/NAME`: a token that this agent uses itself, until it stops.
+/// `PUT /v1/agent/token/NAME`: sets one of the tokens that this agent uses itself.
 pub(crate) async fn set_token(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     if !handle.access().is_controlled() {
         return Err(ApiError::Access);
@@ -329,7 +339,7 @@ pub(crate) async fn set_token(handle: &AgentHandle, call: &Call<'_>) -> Result<R
             |all| &mut all.recovery
         }
         "replication" | "acl_replication_token" => |all| &mut all.replication,
-        // Agents of this cluster need none for their own requests.
+        // These tokens are accepted and ignored, because agents need none for their own requests.
         "agent" | "acl_agent_token" | "config_file_service_registration" => {
             return Ok(Reply::empty(StatusCode::OK));
         }

@@ -1,4 +1,4 @@
-//! `/v1/operator/autopilot/health` and `state`: how the servers that keep the store are doing.
+//! `/v1/operator/autopilot/health` and `state`: the health of the Raft servers.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ use crate::{
     state::ServerState,
 };
 
-/// The fields of a server that both formats have.
+/// The fields of a server that `autopilot/health` and `autopilot/state` have in common.
 const SHARED_FIELDS: [&str; 9] = [
     "ID",
     "Name",
@@ -50,27 +50,27 @@ fn summary(servers: &[(bool, bool)]) -> (bool, usize) {
     (servers.iter().all(|(is_healthy, _)| *is_healthy), tolerance)
 }
 
-/// Whether a server has what the leader has, apart from what is being written.
+/// Whether a server's log is in the leader's term, and at most `max_trailing_logs` entries behind.
 fn keeps_up(wanted: &Autopilot, end: Position, leader: Position) -> bool {
     end.term == leader.term && end.index + wanted.max_trailing_logs >= leader.index
 }
 
-/// What an operator wants of the servers.
+/// Reads the Autopilot configuration from the leader.
 async fn wanted(handle: &AgentHandle, call: &Call<'_>) -> Autopilot {
-    // An older leader does not answer this, and has the default values.
+    // An older leader does not know this operation, and always uses the defaults.
     let Ok(Ok(shown)) = handle.store().run(call.caller, ReadAutopilot {}).await else {
         return Autopilot::default();
     };
     Autopilot::parse(shown.to_string().as_bytes()).unwrap_or_default()
 }
 
-/// The health of Consul's servers, while they have the data.
+/// The health of Consul's servers during a live migration, when they still own the data.
 async fn of_consul(server: &ServerState, call: &Call<'_>) -> Option<Value> {
     let bridge = server.config.bridge.as_ref()?;
     if matches!(bridge.phase(), Phase::NotStarted | Phase::Finished) {
         return None;
     }
-    Some(Box::pin(ConsulApi(bridge, token_for_consul(server, call.caller)).health()).await)
+    Some(Box::pin(ConsulApi::new(bridge, token_for_consul(server, call.caller)).health()).await)
 }
 
 /// `GET /v1/operator/autopilot/health`. As in Consul, the status is 429 if a server is not healthy.
@@ -116,7 +116,7 @@ pub(crate) async fn state(handle: &ServerState, call: &Call<'_>) -> Result<Reply
     Ok(call.reply(&json!({
         "Healthy": health["Healthy"],
         "FailureTolerance": health["FailureTolerance"],
-        // Only Consul Enterprise computes it.
+        // Always 0, because only Consul Enterprise computes this field.
         "OptimisticFailureTolerance": 0,
         "Servers": servers,
         "Leader": leader,
@@ -131,7 +131,8 @@ async fn examine(handle: &ServerState, call: &Call<'_>) -> Result<Value, ApiErro
     let Answer::Servers(all) = answer else {
         return Err(ApiError::internal("the leader did not list the servers"));
     };
-    let (wanted, consul) = (wanted(handle, call).await, of_consul(handle, call).await);
+    let wanted = wanted(handle, call).await;
+    let consul = of_consul(handle, call).await;
     let view = handle.view();
     let leader = view.lead().map(|(id, _)| id);
     let mut ends = Vec::with_capacity(all.len());

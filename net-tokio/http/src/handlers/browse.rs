@@ -36,10 +36,10 @@ use crate::{
 use ranking::{Ranking, Search};
 use rows::{Counts, Row, Rows, address, instance_name, node_state, service_status};
 
-/// Most rows of a list.
+/// Maximum number of rows that a client can request for one list.
 const MAX_ROWS: usize = 10_000;
 
-/// Makes the row of what has this ID on a node.
+/// Builds the row for a node, or for its instance or check with the given ID.
 type RowOf<'a> = &'a dyn Fn(&Member, &str) -> Option<Row>;
 
 #[derive(Serialize)]
@@ -64,12 +64,12 @@ struct Page<'a> {
     meta: BTreeMap<&'a str, BTreeMap<&'a str, &'a str>>,
 }
 
-/// A request, with what the caller may see.
+/// A request, with the nodes and services that its caller may read.
 struct Browser<'a> {
     view: &'a View,
     call: &'a Call<'a>,
     nodes: Vec<&'a Member>,
-    /// Those with an instance, if the request needs them.
+    /// The services with a visible instance, and their counts. Empty unless the request needs them.
     services: Vec<(ServiceListing<'a>, Counts)>,
     hides_services: bool,
     search: Search,
@@ -82,13 +82,16 @@ pub(crate) fn page(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
 
 fn compute(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
     let ranking = |name| call.query.count(name, MAX_ROWS).map(|limit| limit.map(Ranking::new));
-    let (services, nodes) = (ranking("services")?, ranking("nodes")?);
-    let (mut instances, mut checks) = (ranking("instances")?, ranking("checks")?);
+    let services = ranking("services")?;
+    let nodes = ranking("nodes")?;
+    let mut instances = ranking("instances")?;
+    let mut checks = ranking("checks")?;
     let search = Search::new(call.query.get("search").unwrap_or_default())?;
     if !call.spend(view.node_count() * LOOKUP + view.services.instance_count()) {
         return Ok(Reply::default());
     }
-    let (mut page, rows) = (Page::default(), Rows { view, call });
+    let mut page = Page::default();
+    let rows = Rows { view, call };
     let mut browser = Browser::new(view, call, search, &mut page);
     browser.rank_records(&mut instances, &mut checks);
     page.lists.extend(services.map(|ranking| ("services", browser.list_services(ranking))));
@@ -109,7 +112,9 @@ fn compute(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
     let keys = BTreeSet::from_iter(call.query.all("meta").flat_map(|keys| keys.split(',')));
     for m in browser.nodes.iter().take_while(|_| !keys.is_empty() && call.spend(LOOKUP)) {
         let found: BTreeMap<_, _> = m.meta().filter(|(key, _)| keys.contains(*key)).collect();
-        page.meta.extend((!found.is_empty()).then(|| (m.record.name.as_str(), found)));
+        if !found.is_empty() {
+            page.meta.insert(m.record.name.as_str(), found);
+        }
     }
     Ok(call.reply(&page))
 }
@@ -117,24 +122,31 @@ fn compute(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
 impl<'a> Browser<'a> {
     fn new(view: &'a View, call: &'a Call<'a>, search: Search, page: &mut Page<'_>) -> Self {
         let sees = |m: &Member| m.status != Status::Left && call.sees_node(m.record.name.as_str());
-        let (mut nodes, mut members, mut running) = (Vec::new(), 0, 0);
+        let mut nodes = Vec::new();
+        let mut members = 0;
+        let mut running = 0;
         for m in view.nodes_by_id().filter(|m| sees(m)) {
             nodes.push(m);
             members += usize::from(m.external.is_none());
             running += usize::from(m.external.is_none() && m.status != Status::Failed);
         }
-        (page.is_empty, page.is_alone) = (nodes.is_empty(), members > 1 && running == 1);
+        page.is_empty = nodes.is_empty();
+        page.is_alone = members > 1 && running == 1;
         page.has_servers = view.servers().any(sees);
         let needs_counts = ["services", "summary", "names"].iter().any(|name| call.query.has(name));
         let counts = needs_counts.then(|| view.health_counts(&|m| m.is_some_and(sees)));
-        let (mut services, mut hides_services) = (Vec::new(), false);
+        let mut services = Vec::new();
+        let mut hides_services = false;
         for service in view.services.listings().take_while(|_| call.spend(LOOKUP)) {
             let is_seen = call.sees_service(service.name());
             hides_services |= !is_seen;
             let own = counts.as_ref().and_then(|all| all.get(&*canonical(service.name())));
-            services.extend(
-                own.filter(|own| is_seen && **own != [0; 3]).map(|n| (service, (*n).into())),
-            );
+            if is_seen
+                && let Some(&own) = own
+                && own != [0; 3]
+            {
+                services.push((service, own.into()));
+            }
         }
         Self { view, call, nodes, services, hides_services, search }
     }
@@ -161,7 +173,8 @@ impl<'a> Browser<'a> {
     }
 
     fn list_services(&mut self, mut ranking: Ranking<'a>) -> Listed {
-        let (wanted, steps) = (self.call.query.get("service"), LOOKUP + self.search.steps());
+        let wanted = self.call.query.get("service");
+        let steps = LOOKUP + self.search.steps();
         for (service, counts) in self.services.iter().take_while(|_| self.call.spend(steps)) {
             let name = service.name();
             if wanted.is_none_or(|wanted| same(wanted, name))
@@ -204,7 +217,8 @@ impl<'a> Browser<'a> {
             return;
         }
         let Self { view, call, hides_services, .. } = *self;
-        let (wanted, nodes) = (call.query.get("service"), self.selected_nodes());
+        let wanted = call.query.get("service");
+        let nodes = self.selected_nodes();
         let steps = self.search.steps().max(1);
         let is_all = wanted.is_none() && call.query.get("node").is_none();
         call.affords(usize::from(is_all) * view.services.instance_count() * 2 * steps);
@@ -218,7 +232,8 @@ impl<'a> Browser<'a> {
                 return;
             }
             let records = view.services.records_on(m.record.id);
-            let (outline, node) = (records.outline(), m.record.name.as_str());
+            let outline = records.outline();
+            let node = m.record.name.as_str();
             if let Some(ranking) = instances {
                 let all = outline.health(m.is_passing()).into_iter();
                 for (i, health) in all.filter(|(i, _)| is_listed(i.service())) {
@@ -239,7 +254,7 @@ impl<'a> Browser<'a> {
             let own =
                 outline.checks.iter().filter(|c| !selects || is_listed(outline.service_of(c)));
             let own = own.map(|check| (check.id, check.status, check.texts()));
-            let alive = rows::serf_health(m).filter(|_| wanted.is_none());
+            let alive = if wanted.is_none() { rows::serf_health(m) } else { None };
             for (id, status, texts) in own.chain(alive) {
                 if self.search.finds(|text| text.extend(texts.into_iter().chain([status.as_str()])))
                 {
@@ -251,21 +266,25 @@ impl<'a> Browser<'a> {
 
     fn summary(&self) -> Value {
         let Self { view, call, .. } = *self;
-        let (mut services, mut nodes, mut checks) = ([0; 3], [0; 3], [0; 3]);
+        let mut services = [0; 3];
+        let mut nodes = [0; 3];
+        let mut checks = [0; 3];
         let mut states = BTreeMap::<_, usize>::new();
-        self.services
-            .iter()
-            .for_each(|(_, counts)| services[service_status(*counts) as usize] += 1);
+        for (_, counts) in &self.services {
+            services[service_status(*counts) as usize] += 1;
+        }
         for m in self.nodes.iter().take_while(|_| call.spend(LOOKUP)) {
             let (status, state) = node_state(view, m);
             nodes[status as usize] += 1;
             *states.entry((std::cmp::Reverse(status), state)).or_default() += 1;
-            rows::serf_health(m)
-                .into_iter()
-                .for_each(|(_, status, _)| checks[status as usize] += 1);
-            // Nobody knows what the checks of a failed node would say now.
-            let totals = m.is_passing().then(|| view.services.totals(m.record.id));
-            let Some(totals) = totals else { continue };
+            if let Some((_, status, _)) = rows::serf_health(m) {
+                checks[status as usize] += 1;
+            }
+            // Skip the other checks of a failed node, because their results are outdated.
+            if !m.is_passing() {
+                continue;
+            }
+            let totals = view.services.totals(m.record.id);
             if !totals.has_failing && !self.hides_services {
                 checks[CheckStatus::Passing as usize] += totals.checks;
             } else if call.spend(totals.instances + totals.checks) {
@@ -293,7 +312,7 @@ impl<'a> Browser<'a> {
         })
     }
 
-    /// The spelling and the status of each name that exists.
+    /// For each service or node in `?names=` that exists: its registered spelling and its status.
     fn named(&self) -> Map<String, Value> {
         let Self { view, call, .. } = *self;
         let find = |name: &str| match host_of(name) {

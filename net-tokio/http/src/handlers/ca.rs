@@ -27,7 +27,7 @@ use crate::{
     state::ServerState,
 };
 
-/// A CA in Consul's format. `root`: its record, if it signs for services.
+/// A CA in Consul's format. `root` is the stored record of a service CA, or `None` for an agent CA.
 fn root_json(ca: &IssuedAuthority, root: Option<&Root>, is_active: bool) -> Value {
     let domain = root.map_or("", |root| root.domain.as_str());
     let index = root.and_then(|root| root.index).unwrap_or(1);
@@ -52,8 +52,8 @@ fn root_json(ca: &IssuedAuthority, root: Option<&Root>, is_active: bool) -> Valu
     })
 }
 
-/// `GET /v1/connect/ca/roots`. The CAs of agents follow, for programs that ask agents over
-/// HTTPS, unless `?services-only` is set.
+/// `GET /v1/connect/ca/roots`. Unless `?services-only` is set, the agent CAs follow the service
+/// CAs, so that clients can verify an agent's HTTPS certificate.
 pub(crate) async fn roots(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     let index = match call.query.has("index") {
         true => blocking::wait_for_change(server, call.query, &Topic::Intentions).await?,
@@ -61,12 +61,12 @@ pub(crate) async fn roots(server: &ServerState, call: &Call<'_>) -> Result<Reply
     };
     let query = call.query;
     let with_agents = !query.has("services-only") || query.get("services-only") == Some("false");
-    let dir = server.config.data_dir.as_deref().filter(|_| with_agents);
+    let dir = if with_agents { server.config.data_dir.as_deref() } else { None };
     let text = dir.and_then(|dir| fs::read_to_string(dir.join(ISSUED)).ok());
     let issued = issued_authorities(&text.unwrap_or_default());
     server.access().catch_up().await;
     let signing = match server.access().roots().await {
-        // Without a leader, programs can still reach agents over HTTPS.
+        // Without a leader, still return the agent CAs, so that clients can use HTTPS.
         Err(_) if !issued.is_empty() => Vec::new(),
         known => known?,
     };
@@ -75,7 +75,8 @@ pub(crate) async fn roots(server: &ServerState, call: &Call<'_>) -> Result<Reply
         Some((read_authority(&root.certificate)?, Some(root), place == last))
     });
     let mut all = Vec::from_iter(own);
-    let (is_first, count) = (all.is_empty(), issued.len());
+    let is_first = all.is_empty();
+    let count = issued.len();
     let others = issued.into_iter().enumerate();
     all.extend(others.map(|(n, ca)| (ca, None, is_first && n + 1 == count)));
     if call.query.get("pem").is_some_and(|value| value != "false") {
@@ -124,7 +125,7 @@ pub(crate) async fn leaf(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     Ok(Reply { meta, ..call.reply(&found) })
 }
 
-/// The service in the name of a certificate.
+/// The service name in a certificate's SPIFFE URI.
 fn service_in(uri: &str) -> Result<&str, ApiError> {
     let wrong =
         |what| ApiError::Parameter(format!("Bad request: ClientCertURI not a valid {what}"));
@@ -139,7 +140,8 @@ fn service_in(uri: &str) -> Result<&str, ApiError> {
 /// `POST /v1/agent/connect/authorize`: whether the owner of a certificate may connect to a service.
 /// The agent decides alone, so this works without servers.
 pub(crate) async fn authorize(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let (mut target, mut client) = (String::new(), String::new());
+    let mut target = String::new();
+    let mut client = String::new();
     body::read(call.body, |name, field| match name {
         "target" => field.read_into(&mut target),
         "clientcerturi" => field.read_into(&mut client),

@@ -51,7 +51,7 @@ pub(crate) fn node(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     call.reply(&NodeServices { node: Some(NodeJson::new(view, m)), services: Some(all) })
 }
 
-/// `GET /v1/catalog/node-services/NAME`: the same with a list of services.
+/// `GET /v1/catalog/node-services/NAME`: a node with its services as a list instead of a map.
 pub(crate) fn node_services(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let found = requested(view, call);
     let node = found.and_then(|m| view.services.peek(m.record.id)).unwrap_or_default();

@@ -22,8 +22,9 @@ use crate::{
     responses::{Connections, Dependent, LeftOut, Peer, SuggestedIntention, Suggestion},
 };
 
-/// `POST /v1/quorate/proxy/counts`. The caller needs the identity of its own end of a pair. Other
-/// counts are dropped, because a proxy can have lost one of its services a moment ago.
+/// `POST /v1/quorate/proxy/counts`: a proxy reports its connections. The caller needs the mesh
+/// identity of its own end of each. Other counts are dropped without an error, because a proxy can
+/// have lost one of its services a moment ago.
 pub(crate) async fn count(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let mut counts: Vec<Count> = serde_json::from_slice(call.body)
         .map_err(|e| ApiError::Parameter(format!("the body must be a list of counts: {e}")))?;
@@ -39,14 +40,14 @@ pub(crate) async fn count(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     Ok(Reply::empty(StatusCode::OK))
 }
 
-/// What one caller may know.
+/// The observed connections and the intentions, as far as one caller may read them.
 struct VisibleTraffic<'a> {
     acls: &'a AclState,
-    /// In seconds since 1970.
+    /// The current time, in seconds since 1970.
     now: u64,
-    /// Whether it may read a name.
+    /// Whether the caller may read the service or host with a name.
     sees: &'a dyn Fn(&str) -> bool,
-    /// Whether it may read the rules for a destination.
+    /// Whether the caller may read the intentions of a destination.
     sees_rules: &'a dyn Fn(&str) -> bool,
 }
 
@@ -93,22 +94,25 @@ impl<'a> VisibleTraffic<'a> {
         let name = service.to_ascii_lowercase();
         let sources = self.pairs().filter(|pair| pair.destination == name && self.shows(pair));
         let destinations = self.pairs().filter(|pair| pair.source == name && self.shows(pair));
-        let rules = (self.sees_rules)(service).then(|| obstacle(self.acls, service));
+        let rules =
+            if (self.sees_rules)(service) { obstacle(self.acls, service) } else { String::new() };
         Connections {
-            rules: rules.unwrap_or_default(),
+            rules,
             sources: sources.map(|pair| self.other(pair.source, &pair)).collect(),
             destinations: destinations.map(|pair| self.other(pair.destination, &pair)).collect(),
             dependents: self.dependents(&name),
         }
     }
 
-    /// All that have connected to a service and still may, directly or through others.
+    /// The direct and indirect clients of a service: those that have connected, and are still
+    /// allowed to.
     fn dependents(&self, service: &str) -> Vec<Dependent> {
         let mut to = BTreeMap::<&str, Vec<Pair<'_>>>::new();
         for pair in self.pairs().filter(|pair| pair.times.allowed > 0) {
             to.entry(pair.destination).or_default().push(pair);
         }
-        let (mut met, mut next) = (BTreeSet::from([service]), VecDeque::from([service]));
+        let mut met = BTreeSet::from([service]);
+        let mut next = VecDeque::from([service]);
         let mut found = Vec::new();
         while let Some(name) = next.pop_front() {
             for pair in to.get(name).into_iter().flatten() {
@@ -122,8 +126,9 @@ impl<'a> VisibleTraffic<'a> {
         found
     }
 
-    /// One rule forbids everything, and each pair that it would cut off gets an exception before.
-    /// Existing rules for certain names stay: somebody has written them on purpose.
+    /// Suggests a deny-all intention, preceded by an allow for each observed pair that it would cut
+    /// off. Existing intentions for specific names stay, because somebody has written them on
+    /// purpose.
     fn suggestion(&self) -> Suggestion {
         let intentions = self.acls.intentions();
         let is_shown = |pair: &Pair<'_>| self.shows(pair) && (self.sees_rules)(pair.destination);
@@ -131,7 +136,8 @@ impl<'a> VisibleTraffic<'a> {
         let mut out = Suggestion { pairs: shown.len(), days: pairs::DAYS, ..Suggestion::default() };
         let mut used = BTreeSet::new();
         for pair in &shown {
-            let (source_name, destination_name) = (pair.source.into(), pair.destination.into());
+            let source_name = pair.source.into();
+            let destination_name = pair.destination.into();
             let was_allowed = pair.times.allowed > 0;
             match intentions.deciding(pair.source, pair.destination).filter(|r| !is_for_all(r)) {
                 Some(rule) if rule.allows => drop(used.insert(&rule.id)),
@@ -155,7 +161,8 @@ impl<'a> VisibleTraffic<'a> {
         } else if self.acls.pairs().room(self.now) == 0 {
             out.incomplete = "there are more pairs of services than the servers keep".into();
         } else if out.pairs > 0 && self.acls.may_connect(ALL, ALL) {
-            let (source_name, destination_name) = (ALL.into(), ALL.into());
+            let source_name = ALL.into();
+            let destination_name = ALL.into();
             let action = "deny".into();
             out.rules.push(SuggestedIntention { source_name, destination_name, action });
         }
@@ -186,7 +193,8 @@ mod tests {
 
     const NOW: u64 = 1_800_000_000;
 
-    /// Rules are `web may db` and `web not db`, pairs are `web allowed db` and `web refused db`.
+    /// Builds a state from lines. `web may db` and `web not db` are intentions, and `web allowed
+    /// db` and `web refused db` are observed connections.
     fn acls<T: AsRef<str>>(lines: &[T]) -> AclState {
         let mut acls = AclState::new("dc1");
         for line in lines.iter().map(AsRef::as_ref) {
@@ -207,7 +215,7 @@ mod tests {
         acls
     }
 
-    /// For somebody who may read everything but `secret`.
+    /// The traffic as seen by a caller who may read everything except the service `secret`.
     fn known(acls: &AclState) -> VisibleTraffic<'_> {
         VisibleTraffic { acls, now: NOW, sees: &|name| name != "secret", sees_rules: &|_| true }
     }

@@ -1,4 +1,5 @@
-//! Services and checks as Consul stores them. They pass the same checks as those in a request.
+//! Imports services and checks from Consul's snapshots and data directories. They are validated
+//! like those in a request.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +22,7 @@ use crate::{
 #[derive(Default)]
 struct ExternalNodes {
     extras: Extras,
-    /// Nodes and the IDs of their services. An empty one stands for the node.
+    /// What has been imported, as node name and service ID. An empty ID stands for the node itself.
     known: BTreeSet<(String, String)>,
 }
 
@@ -42,8 +43,9 @@ impl ExternalNodes {
         Ok(())
     }
 
-    /// Replaces a refused check, without which its service would count as healthy. It keeps its ID
-    /// if possible, so that the next update replaces it. Returns the ID.
+    /// Registers a critical check in place of a failing check that could not be imported, so that
+    /// its service does not turn healthy. The stand-in has the original's ID if possible, so that
+    /// the next update replaces it. Returns the ID.
     fn register_stand_in(&mut self, refused: &Value, number: usize) -> Option<Value> {
         let check = refused.get("Check").filter(|c| c.is_object() && c["Status"] != "passing")?;
         [check["CheckID"].clone(), format!("not-imported-{number}").into()].into_iter().find(|id| {
@@ -81,7 +83,7 @@ pub fn consul_extras(report: &mut Report) -> Extras {
 /// Reads a file in the directory `services` of a Consul agent.
 ///
 /// # Errors
-/// Why the service cannot be registered.
+/// Fails if the service is invalid, or needs a feature that quorate lacks.
 pub fn consul_service(file: &Value) -> Result<ServiceDefinition, ApiError> {
     let mut fields = file["Service"].as_object().cloned().unwrap_or_default();
     let name = fields.remove("Service").unwrap_or_default();
@@ -91,7 +93,7 @@ pub fn consul_service(file: &Value) -> Result<ServiceDefinition, ApiError> {
     if let Some(why) = service.missing_feature().or_else(|| service.invalid_upstream()) {
         return Err(ApiError::Body(why));
     }
-    // Consul 1.7 does not store that, but the ID shows it.
+    // Consul 1.7 does not store `LocallyRegisteredAsSidecar`, so infer it from the ID.
     let parent = service.id.strip_suffix("-sidecar-proxy");
     let has_such_id =
         parent.is_some_and(|id| file["Service"]["Proxy"]["DestinationServiceID"] == id);
@@ -101,21 +103,22 @@ pub fn consul_service(file: &Value) -> Result<ServiceDefinition, ApiError> {
     Ok(service)
 }
 
-/// Reads a file in its directory `checks`.
+/// Reads a file in the directory `checks` of a Consul agent.
 ///
 /// # Errors
-/// Why the check cannot be registered.
+/// Fails if the check's definition is invalid or unsupported.
 pub fn consul_check(file: &Value) -> Result<CheckDefinition, ApiError> {
     let text = |name: &str| file["Check"][name].as_str().unwrap_or_default();
     let id = text("CheckID");
     if id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE) {
-        let (name, notes) = (text("Name"), text("Notes").into());
+        let name = text("Name");
+        let notes = text("Notes").into();
         return Ok(CheckDefinition::maintenance(id.into(), name, text("ServiceID"), notes));
     }
     let mut fields = file["ChkType"].as_object().cloned().unwrap_or_default();
     let names = ["CheckID", "Name", "Notes", "ServiceID", "Namespace", "Partition"];
     fields.extend(names.map(|name| (name.to_owned(), text(name).into())));
-    // As after a restart of Consul, the status of the registration does not count again.
+    // Drop the initial status of the registration, which Consul also ignores after a restart.
     fields.remove("Status");
     Ok(CheckDefinition::new(definition::check(Value::from(fields).to_string().as_bytes())?)?)
 }
@@ -132,7 +135,8 @@ mod tests {
         for (field, value) in [("Output", &*long), ("CheckID", &long), ("Status", "unknown")] {
             for service in ["db", ""] {
                 let mut check = json!({ "CheckID": "c", "Status": "warning" });
-                (check["ServiceID"], check[field]) = (service.into(), value.into());
+                check["ServiceID"] = service.into();
+                check[field] = value.into();
                 let db = json!({ "ID": "db", "Service": "db" });
                 let mut report = Report::default();
                 report.external = vec![

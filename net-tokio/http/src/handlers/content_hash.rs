@@ -1,5 +1,5 @@
-//! The hash of a value as Consul's agents compute it. Programs compare it, and keep it while one
-//! agent takes the place of the other.
+//! The `ContentHash` of a value, computed as in Consul. The hashes must be equal, because clients
+//! keep and compare them when quorate replaces a Consul agent.
 //!
 //! Every simple value has the FNV-1 hash of its bytes. Lists combine the hashes of their elements
 //! in their order, and objects those of their fields in any order.
@@ -36,7 +36,7 @@ pub(crate) fn of_map<'a>(pairs: impl Iterator<Item = (&'a str, u64)>) -> u64 {
     pairs.fold(0, |hash, (key, value)| hash ^ in_order(of_text(key), value))
 }
 
-/// `kind`: the name of the type in Consul.
+/// The hash of a struct. `kind` is the name of its Go type in Consul.
 pub(crate) fn of_object(kind: &str, fields: &[(&str, u64)]) -> u64 {
     of_text(kind) ^ of_map(fields.iter().copied())
 }

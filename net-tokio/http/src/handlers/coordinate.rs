@@ -1,4 +1,4 @@
-//! `/v1/coordinate`: where members are.
+//! `/v1/coordinate`: the network coordinates of members.
 //!
 //! The node stores coordinates as integer nanoseconds. Consul's clients expect seconds as floats.
 
@@ -74,7 +74,7 @@ pub(crate) async fn nodes(server: &ServerState, call: &Call<'_>) -> Result<Reply
             |m: &&Member| name.is_none_or(|n| m.record.name.as_str().eq_ignore_ascii_case(n));
         let mut nodes = listed(view.nodes().filter(wanted), &known.1);
         nodes.retain(|n| call.sees_node(&n.node));
-        // All nodes are in the segment without a name.
+        // A named network segment is always empty, because quorate has only the default segment.
         if call.query.get("segment").is_some() {
             nodes.clear();
         }
@@ -121,9 +121,10 @@ fn coordinate(fields: Map<String, Value>) -> Result<Coordinate, body::BodyError>
     Ok(c)
 }
 
-/// `PUT /v1/coordinate/update`: where a node without an agent is. Agents measure their own.
+/// `PUT /v1/coordinate/update`: sets the coordinate of an external node. Agents measure their own.
 pub(crate) async fn update(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let (mut node, mut new) = (String::new(), None);
+    let mut node = String::new();
+    let mut new = None;
     body::read(call.body, |name, field| {
         match name {
             "node" => node = field.text()?.unwrap_or_default(),
@@ -140,11 +141,11 @@ pub(crate) async fn update(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
     let new = new.ok_or_else(|| bad("Coord is missing".into()))?;
     let view = handle.view();
     call.who().check(Kind::Node, &node, Access::Write)?;
-    let host = view.by_name(&node).ok_or_else(|| bad(format!("there is no node '{node}'")))?;
-    if host.external.is_none() {
+    let member = view.by_name(&node).ok_or_else(|| bad(format!("there is no node '{node}'")))?;
+    if member.external.is_none() {
         return Err(bad(format!("the agent of '{node}' measures its coordinate itself")));
     }
-    if view.coordinates.get(&host.record.id) != Some(&new) {
+    if view.coordinates.get(&member.record.id) != Some(&new) {
         let invalid = |e: quorate_core::TooLong| bad(e.to_string());
         let key = coordinate_key(&node).map_err(invalid)?;
         handle.set_shared(key, Some(coordinate_body(&new).map_err(invalid)?)).await?;

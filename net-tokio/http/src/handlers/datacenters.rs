@@ -1,4 +1,4 @@
-//! The list of datacenters, and where their servers are.
+//! The list of datacenters, and the network coordinates of their servers.
 
 use hyper::{Method, Uri};
 use quorate_agent::{handle::AgentHandle, servers::Datacenter};
@@ -9,7 +9,7 @@ use crate::{
     responses::NodeCoordinate,
 };
 
-/// All datacenters, the nearest first. Nothing if this agent does not know them.
+/// All datacenters, the nearest first. Empty if this agent is not in the WAN pool.
 async fn known(handle: &AgentHandle) -> Vec<Datacenter> {
     match handle.datacenters() {
         Some(all) => all.by_distance().await,
@@ -17,14 +17,20 @@ async fn known(handle: &AgentHandle) -> Vec<Datacenter> {
     }
 }
 
-/// What a server of this datacenter answers. `None`: none does, or this agent is one.
+/// Forwards a GET to a server of this datacenter. `None` if none answers, or this agent is a
+/// server.
 async fn ask(handle: &AgentHandle, call: &Call<'_>, path: &'static str) -> Option<Reply> {
     if handle.info.role.is_server() {
         return None;
     }
     let pretty = if call.query.has("pretty") { "?pretty" } else { "" };
     let uri = format!("{path}{pretty}").parse::<Uri>().ok()?;
-    let request = (&Method::GET, &uri, &Default::default(), &[][..]);
+    let request = forward::RemoteRequest {
+        method: &Method::GET,
+        uri: &uri,
+        headers: &Default::default(),
+        body: &[],
+    };
     forward::pass(handle, call.caller, handle.info.label.as_str(), request).await.ok()
 }
 
@@ -42,7 +48,7 @@ fn datacenter_json(name: &str, servers: &[NodeCoordinate]) -> Value {
     json!({ "Datacenter": name, "AreaID": "wan", "Coordinates": servers })
 }
 
-/// `GET /v1/coordinate/datacenters`: where the servers of each datacenter are.
+/// `GET /v1/coordinate/datacenters`: the network coordinates of each datacenter's servers.
 pub(crate) async fn coordinates(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let own = handle.distances().await?;
     if let Some(reply) = ask(handle, call, "/v1/coordinate/datacenters").await {

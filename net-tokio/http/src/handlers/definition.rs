@@ -43,7 +43,7 @@ fn member<'a>(object: &'a Value, name: &str) -> &'a Value {
     fields.find(|(given, _)| plain_name(given) == name).map_or(&Value::Null, |(_, value)| value)
 }
 
-/// Reads the localities of a service, for which [`ServiceFields`] has no place.
+/// Reads the `Locality` of a service and of its sidecar, which [`ServiceFields`] does not hold.
 fn localities(service: &Value) -> Result<Localities, BodyError> {
     let sidecar = member(member(service, "connect"), "sidecarservice");
     let read = |of| locality(Field { name: "Locality", value: member(of, "locality").clone() });
@@ -76,13 +76,16 @@ pub(crate) fn service(body: &[u8]) -> Result<ServiceFields, ApiError> {
         }
         _ => service_field(&mut fields, name, field),
     })?;
-    if let Some(how) = misplaced.filter(|_| fields.name.is_none()) {
+    if let Some(how) = misplaced
+        && fields.name.is_none()
+    {
         return Err(ApiError::Body(format!("Missing service name; {how}")));
     }
     check_meta(&fields).map(|()| fields)
 }
 
-/// Fails if a key of the metadata is reserved. Consul's mesh gateways set the one exception.
+/// Fails if a metadata key has the reserved prefix `consul-`. `consul-wan-federation` is allowed,
+/// because Consul's mesh gateways set it.
 pub(crate) fn check_meta(fields: &ServiceFields) -> Result<(), ApiError> {
     let mut keys = fields.meta.iter().map(|(key, _)| key);
     match keys.find(|key| key.starts_with("consul-") && *key != "consul-wan-federation") {
@@ -102,7 +105,7 @@ fn service_field(
             let ports = field.objects()?.into_iter().map(|port| object_of("port", port));
             fields.ports = ports.collect::<Result<_, _>>()?;
         }
-        // Clients that send `Ports` also send `Port` as 0.
+        // A `Port` of 0 counts as unset, because clients send it together with `Ports`.
         "port" => fields.port = field.number()?.filter(|n| *n != 0).or(fields.port),
         "check" => {
             if let Some(check) = Some(field.object()?).filter(|check| !check.is_empty()) {
@@ -118,24 +121,24 @@ fn service_field(
             fields.proxy = Some(typed(&shape::PROXY, field.name, proxy_settings(field.value))?);
         }
         "connect" => connect(fields, field)?,
-        // It has rate limits and approvals for requests, which nobody would enforce.
+        // Refuse the `AI` block, because quorate would not enforce its rate limits and approvals.
         "ai" if !is_empty(&field.value) => {
             return Err(format!("{}: {}", field.name, Unsupported::Http).into());
         }
-        // `localities` reads the locality.
+        // Accept these fields without reading them here. [`localities`] reads `Locality`.
         "proxy" | "token" | "locality" => {}
         _ => return set(fields, name, field),
     }
     Ok(true)
 }
 
-/// The JSON that a record keeps, if all its fields have their types.
+/// Checks the field types of `value` against `shape`, and returns the JSON text to store.
 fn typed(shape: &Shape, name: &str, mut value: Value) -> Result<String, BodyError> {
     let mistake = shape.repair(name, &mut value);
     mistake.map_or_else(|| Ok(value.to_string()), |e| Err(e.to_string().into()))
 }
 
-/// Reads whether a service uses certificates itself, and the proxy that comes with it.
+/// Reads a service's `Connect` block: native mode, systemd unit, Unix user and sidecar.
 fn connect(fields: &mut ServiceFields, field: Field<'_>) -> Result<(), BodyError> {
     registered("service", field.object()?, |name, field| {
         match name {
@@ -161,7 +164,8 @@ fn connect(fields: &mut ServiceFields, field: Field<'_>) -> Result<(), BodyError
 fn set(fields: &mut impl Fields, name: &str, field: Field<'_>) -> Result<bool, BodyError> {
     let Some((_, slot)) = fields.find(name) else { return Ok(false) };
     match slot {
-        // Clients may send the same under two names, and leave one of them empty.
+        // An empty text does not overwrite, because clients may send a field under two names and
+        // leave one of them empty.
         Slot::Text(to) => *to = field.text()?.filter(|text| !text.is_empty()).or(to.take()),
         Slot::Number(to) => *to = field.number()?,
         Slot::Flag(to) => *to = field.flag()?,
@@ -193,18 +197,18 @@ fn object_of<F: Fields + Default>(what: &str, object: Map<String, Value>) -> Res
     Ok(fields)
 }
 
-/// What `catalog/register` and `catalog/deregister` get.
+/// The body of a `catalog/register` or `catalog/deregister` request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Registration {
     pub(crate) node: NodeRecord,
     pub(crate) datacenter: String,
     /// Whether only services and checks are to be changed.
     pub(crate) skip_node: bool,
-    /// As in Consul, a transaction can write a node without an address.
+    /// Whether the node may lack an address, which Consul allows in a transaction.
     pub(crate) is_address_optional: bool,
     pub(crate) service: Option<ServiceFields>,
     pub(crate) service_localities: Localities,
-    /// The service that has the same ID now.
+    /// The existing service with the same ID, which this registration replaces.
     pub(crate) replaced: Option<ServiceRecord>,
     /// The checks, with their IDs.
     pub(crate) checks: Vec<(String, CheckRecord)>,
@@ -252,12 +256,12 @@ fn catalog_service(object: Map<String, Value>) -> Result<Option<ServiceFields>, 
     let is_given = !object.is_empty();
     registered("service", object, |name, field| match name {
         "service" => service_field(&mut fields, "name", field),
-        // Clients send back what they have read.
+        // Ignore read-only fields, because clients send back what they have read.
         "createindex" | "modifyindex" | "contenthash" | "datacenter" => Ok(true),
         "name" | "check" | "checks" => Ok(false),
         _ => service_field(&mut fields, name, field),
     })?;
-    // As in Consul: its clients send 0 for weights that nobody has set.
+    // Invalid weights become the defaults, as in Consul, whose clients send 0 for unset weights.
     if !fields.weights.are_valid() {
         fields.weights = WeightFields::default();
     }
@@ -265,7 +269,8 @@ fn catalog_service(object: Map<String, Value>) -> Result<Option<ServiceFields>, 
     Ok(is_given.then_some(fields))
 }
 
-/// Only agents show `service` for an upstream without a type. The catalog returns what it got.
+/// Gives each upstream without a `DestinationType` an empty one, so that the catalog returns it as
+/// registered. Only registrations at an agent default to `service`.
 fn with_given_types(proxy: &str) -> String {
     let mut proxy: Value = serde_json::from_str(proxy).unwrap_or_default();
     let upstreams = proxy.get_mut("Upstreams").and_then(Value::as_array_mut);
@@ -279,7 +284,9 @@ fn catalog_check(
     node: &str,
     object: Map<String, Value>,
 ) -> Result<Option<(String, CheckRecord)>, BodyError> {
-    let (mut id, mut check, mut kind) = (String::new(), CheckRecord::default(), "");
+    let mut id = String::new();
+    let mut check = CheckRecord::default();
+    let mut kind = "";
     let mut details = CheckDetails::default();
     let is_given = !object.is_empty();
     registered("check", object, |name, field| {
@@ -317,7 +324,7 @@ fn catalog_check(
                     check.definition = typed(&shape::DEFINITION, name, definition.into())?;
                 }
             }
-            // Clients send back what they have read.
+            // Ignore read-only fields, because clients send back what they have read.
             "servicename" => drop(text(field)?),
             "servicetags" => drop(field.texts()?),
             "createindex" | "modifyindex" => {}
@@ -351,7 +358,8 @@ pub(crate) fn check(body: &[u8]) -> Result<CheckFields, ApiError> {
 
 /// Reads the body of `agent/check/update`.
 pub(crate) fn outcome(body: &[u8]) -> Result<Outcome, ApiError> {
-    let (mut status, mut output) = (String::new(), String::new());
+    let mut status = String::new();
+    let mut output = String::new();
     read(body, |name, field| match name {
         "status" => field.read_into(&mut status),
         "output" => field.read_into(&mut output),

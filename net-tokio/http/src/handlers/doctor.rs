@@ -28,7 +28,7 @@ use crate::{
 /// Time for the leader to list the hosts. `?quick` waits for an eighth of it.
 const HOSTS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a token needs to see all findings, or all that concern the agent `own`.
+/// Advice on the ACL rules needed to see all findings, or with `is_local` those of the agent `own`.
 fn needed_rules(own: &str, is_local: bool) -> String {
     let (first, more) = match is_local {
         true => (format!("policy = \"write\" in agent {own:?}"), ""),
@@ -40,10 +40,11 @@ fn needed_rules(own: &str, is_local: bool) -> String {
     )
 }
 
-/// A cause on one node names others, so the caller has to see all members.
+/// Fails unless the caller may run `doctor`. It must be able to read all members, because a finding
+/// about one node can name others.
 fn check(who: &Who, view: &View, own: &str, is_local: bool) -> Result<(), ApiError> {
-    // The recovery token is the only one in a cluster that has never had a leader. Unlike a stored
-    // token with the same rules, it has no accessor.
+    // Accept the recovery token, which is the only token in a cluster that has never had a leader.
+    // Unlike a stored token with the same rules, it has no accessor.
     let is_owner =
         (is_local || who.accessor().is_empty()) && who.may(Kind::Agent, own, Access::Write);
     let is_operator = is_owner || who.may_whole(Whole::Operator, Access::Read);
@@ -58,7 +59,8 @@ fn check(who: &Who, view: &View, own: &str, is_local: bool) -> Result<(), ApiErr
     }
 }
 
-/// Whether a finding is about a host, or a visible fault of the servers on which that depends.
+/// Whether a finding is about the host `own`, or is an observable fault of the servers or the
+/// cluster.
 fn concerns(f: &Finding, view: &View, own: &str) -> bool {
     let is_server = |name: &String| view.servers().any(|m| m.record.name.as_str() == name);
     let is_shared = f.is_observable && f.severity == Severity::Fault && f.id != CHECK_FAILING;
@@ -74,10 +76,13 @@ async fn hosts(server: &ServerState, call: &Call<'_>) -> Option<Vec<HostSummary>
     timeout(time, server.store().run(call.caller, ListHosts { node: None })).await.ok()?.ok()?.ok()
 }
 
-/// `GET /v1/quorate/doctor`. With `?local`, whoever controls this agent gets what concerns it.
+/// `GET /v1/quorate/doctor`. With `?local`, a caller with `agent:write` gets the findings that
+/// concern this agent.
 pub(crate) async fn examine(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
-    // `why` and the web UI ask by themselves. That is no reason for `acl suggest` to grant this.
-    let (who, own) = (call.who().clone().unobserved(), server.info.name.as_str());
+    // Hide these ACL checks from `acl suggest`: `quorate why` and the web UI send this request
+    // automatically, so it does not show that the token needs the permission.
+    let who = call.who().clone().unobserved();
+    let own = server.info.name.as_str();
     let is_local = call.query.has("local");
     check(&who, &server.view(), own, is_local)?;
     let doctor = server.config.doctor.as_ref().ok_or(ApiError::Stopped)?;
@@ -108,7 +113,8 @@ fn diagnose(
     own: &str,
     call: &Call<'_>,
 ) -> Result<Reply, ApiError> {
-    let (who, is_local) = (call.permit.unobserved(), call.query.has("local"));
+    let who = call.permit.unobserved();
+    let is_local = call.query.has("local");
     let view = &survey.view;
     check(&who, view, own, is_local)?;
     let reads = |kind, name: &str| who.may(kind, name, Access::Read);

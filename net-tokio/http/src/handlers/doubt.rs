@@ -1,4 +1,5 @@
-//! HTTP lookups while members are silent. [`View::last_resort`] has the rule.
+//! HTTP lookups while members are unreachable and this agent may itself be cut off.
+//! [`View::last_resort`] decides when their instances are still listed.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +7,12 @@ use quorate_catalog::view::{Instance, OfNode, SERVER_SERVICE, View};
 
 use crate::{call::Call, error::ApiError, handlers::instances::Instances};
 
-/// Fabio has one route for each tag that begins with this, so each is a lookup of its own.
+/// The prefix of the tags that define Fabio's routes. Each route needs an instance, so each of
+/// these tags counts as a separate lookup.
 const ROUTE_TAG: &str = "urlprefix-";
 
-/// Fails if the client does not accept the instances that this agent last knew to be healthy.
+/// Fails if the view is older than `?consistent` or `?max_stale` allows. Called before a lookup
+/// returns instances on unreachable members.
 pub(crate) fn check_age(view: &View, call: &Call<'_>) -> Result<(), ApiError> {
     if call.query.max_age()?.is_none_or(|max_age| view.age() <= max_age) {
         return Ok(());
@@ -20,7 +23,8 @@ pub(crate) fn check_age(view: &View, call: &Call<'_>) -> Result<(), ApiError> {
     ))
 }
 
-/// Fails if this agent may not say that a service has no instance that fits a lookup.
+/// Called for an empty result. Fails if the catalog was only loaded from disk, because the cluster
+/// may have instances that the saved copy lacks.
 pub(crate) fn check_absence(view: &View) -> Result<(), ApiError> {
     if !view.is_from_disk() {
         return Ok(());
@@ -28,11 +32,12 @@ pub(crate) fn check_absence(view: &View) -> Result<(), ApiError> {
     Err(ApiError::NoCluster("its saved catalog has no such instance".into()))
 }
 
-/// Finds out which instances on silent members are needed. It looks at each service once.
+/// Finds the instances on unreachable members that lookups must still return because they have no
+/// other healthy instance. Each service is examined once.
 pub(crate) struct LastResorts<'a> {
     view: &'a View,
     call: &'a Call<'a>,
-    /// By service, and by the tag of a route.
+    /// Cached results of [`Self::needs_silent`], by service and Fabio route tag.
     known: BTreeMap<(String, Option<String>), bool>,
 }
 
@@ -47,8 +52,8 @@ impl<'a> LastResorts<'a> {
             || routes.any(|tag| self.needs_silent(instance.service(), Some(tag)))
     }
 
-    /// Whether a silent node has a needed instance. The servers' own service does not count,
-    /// because their agents are the very thing that does not answer.
+    /// Whether an unreachable node has an instance that lookups need as a last resort. The `consul`
+    /// service does not count, because it is the very agent that does not answer.
     pub(crate) fn need(&mut self, node: &OfNode) -> bool {
         node.instances.iter().any(|i| i.service() != SERVER_SERVICE && self.includes(i))
     }

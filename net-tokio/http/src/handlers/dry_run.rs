@@ -1,6 +1,7 @@
 //! What the web UI asks before a write: whether the token may do it, and whether a text is valid.
 //!
-//! Both are `POST`, so a read-only client is refused, as it would be for the write itself.
+//! Both endpoints use `POST`, so a read-only client is refused, as it would be for the write
+//! itself.
 
 use quorate_agent::handle::AgentHandle;
 use serde::Deserialize;
@@ -17,7 +18,7 @@ use crate::{call::Call, error::ApiError, reply::Reply};
 
 /// Maximum number of permissions in one request.
 const MAX_PERMISSIONS: usize = 256;
-/// Maximum size of a text. Its syntax tree takes many times as much memory.
+/// Maximum size of a text to check. It is limited because the syntax tree is many times larger.
 const MAX_TEXT_BYTES: usize = 512 << 10;
 
 #[derive(Deserialize)]
@@ -36,7 +37,7 @@ enum Level {
     Write,
 }
 
-/// A permission that the caller may have.
+/// A permission that the caller asks about.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 struct Wanted {
@@ -77,12 +78,13 @@ pub(crate) async fn permissions(_: &AgentHandle, call: &Call<'_>) -> Result<Repl
         let what = format!("the request has more than {MAX_PERMISSIONS} permissions; split it");
         return Err(ApiError::Body(what));
     }
-    // To ask is not to use, so `acl suggest` must not learn from it.
+    // Asking about a permission does not use it, so hide these checks from `acl suggest`.
     let who = call.who().clone().unobserved();
     Ok(call.reply(&Vec::from_iter(all.iter().map(|wanted| wanted.is_granted(&who)))))
 }
 
-/// `POST /v1/quorate/syntax/{format}`. The caller has to be able to save such a text.
+/// `POST /v1/quorate/syntax/{format}`. The caller needs the permission to save the text:
+/// `acl:write` for policy rules, and otherwise write access to some key.
 pub(crate) async fn syntax(_: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let who = call.who().clone().unobserved();
     if call.param == "rules" {

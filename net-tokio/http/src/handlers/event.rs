@@ -14,9 +14,9 @@ use store::{access::Kind, state::migration::Phase};
 
 use crate::{call::Call, error::ApiError, handlers::kv::reading, reply::Reply, state::ServerState};
 
-/// Time after which a query with an index of Consul is answered. When a connection is closed, Go's
-/// client repeats its request only if that connection has had an answer. Otherwise, a watch fails,
-/// and forgets its index.
+/// Longest wait of a blocking query whose index is from Consul. It is short because Go's client
+/// retries on a closed connection only if that connection has had an answer. Otherwise a watch
+/// fails, and forgets its index.
 const FOREIGN_INDEX_WAIT: Duration = Duration::from_secs(2);
 
 fn event_json(event: &FiredEvent, lamport_time: u64) -> Value {
@@ -37,7 +37,8 @@ pub(crate) async fn fire(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     let filter = |key| call.query.get(key).unwrap_or_default().to_owned();
     let filters = Filters { node: filter("node"), service: filter("service"), tag: filter("tag") };
     filters.check()?;
-    let (name, payload) = (call.param.to_owned(), call.body.to_vec());
+    let name = call.param.to_owned();
+    let payload = call.body.to_vec();
     let event = handle.fire(name, payload, filters).await.map_err(|e| match e {
         RequestError::Command(e) => ApiError::Event(e),
         other => other.into(),
@@ -56,10 +57,13 @@ pub(crate) async fn list(handle: &ServerState, call: &Call<'_>) -> Result<Reply,
     let is_migrating = handle.config.bridge.as_ref().is_some_and(|b| b.phase() != Phase::Finished);
     let mut foreign = None;
     if let Some((mut index, mut limit)) = reading(call)?.blocking {
-        // A watch keeps its place in Consul's list, or going back would repeat all events there.
+        // While there are no events here, echo the client's index from Consul. With another index,
+        // a watch would repeat all of Consul's events if the host moves back.
         let of_empty = EventLog::index(&[]);
         if is_migrating && index > of_empty && readable().is_empty() {
-            (foreign, index, limit) = (Some(index), of_empty, limit.min(FOREIGN_INDEX_WAIT));
+            foreign = Some(index);
+            index = of_empty;
+            limit = limit.min(FOREIGN_INDEX_WAIT);
         }
         // The index does not always increase, so any difference counts as a change.
         let is_new = || EventLog::index(&readable()) != index;
@@ -67,6 +71,9 @@ pub(crate) async fn list(handle: &ServerState, call: &Call<'_>) -> Result<Reply,
     }
     let events = readable();
     let json: Vec<_> = events.iter().map(|e| event_json(e, e.time)).collect();
-    let index = foreign.filter(|_| events.is_empty()).unwrap_or_else(|| EventLog::index(&events));
+    let index = match foreign {
+        Some(index) if events.is_empty() => index,
+        _ => EventLog::index(&events),
+    };
     Ok(call.reply(&json).with_index(index, &handle.view()))
 }

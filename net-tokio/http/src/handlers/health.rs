@@ -35,15 +35,16 @@ const STATES: [&str; 3] = ["passing", "warning", "critical"];
 const ANY: &str = "any";
 /// The ID of the check that says whether a member is alive.
 pub(crate) const SERF_HEALTH: &str = "serfHealth";
-/// Its name.
+/// The display name of the `serfHealth` check.
 pub(crate) const SERF_HEALTH_NAME: &str = "Serf Health Status";
 
-/// Its output for a silent member that a lookup cannot do without.
+/// The output of `serfHealth` for an unreachable member whose instances are listed as a last
+/// resort.
 const PRESUMED_ALIVE: &str = "Agent unreachable from here, and presumed alive";
-/// Its output for a failed member.
+/// The output of `serfHealth` for a failed member.
 const UNREACHABLE: &str = "Agent not live or unreachable";
 
-/// Its status and output.
+/// The status and output of a member's `serfHealth` check.
 pub(crate) const fn serf_result(m: &Member) -> (CheckStatus, &'static str) {
     match m.is_passing() {
         true => (CheckStatus::Passing, "Agent alive and reachable"),
@@ -51,11 +52,11 @@ pub(crate) const fn serf_result(m: &Member) -> (CheckStatus, &'static str) {
     }
 }
 
-/// The tags of a service. Each of its checks shows them, so they are not copied.
+/// The tags of a service. They are shared instead of copied, because each of its checks shows them.
 #[derive(Debug)]
 enum Tags<'a> {
     List(&'a [String]),
-    /// Those in this record.
+    /// An encoded service record, whose tags are decoded only when they are serialized.
     Encoded(Body),
 }
 
@@ -91,7 +92,7 @@ pub(crate) struct CheckJson<'a> {
     definition: Map<String, Value>,
     create_index: u64,
     modify_index: u64,
-    /// The index at which anything here last changed for this agent.
+    /// This agent's index of the last change to any of the fields above, for `?after=`.
     #[serde(skip)]
     written: u64,
 }
@@ -103,12 +104,15 @@ impl<'a> CheckJson<'a> {
         let CheckDetails { interval, timeout, exposed_port } = record.details();
         let CheckRecord { name, notes, output, kind, definition, since, .. } = record;
         let mut definition = serde_json::from_str(&definition).unwrap_or_else(|_| json!({}));
-        // Version 0.5 stores any type.
+        // Repair fields of the wrong type, which version 0.5 stored without checking.
         shape::DEFINITION.repair("", &mut definition);
         let owner = m.modify_index.max(service.map_or(0, |i| i.modify_index));
         let body = service.map(|instance| Body::clone(&instance.body));
         let service = service.map(Instance::record).unwrap_or_default();
-        let tags = body.filter(|_| !service.tags.is_empty()).map_or(Tags::List(&[]), Tags::Encoded);
+        let tags = match body {
+            Some(body) if !service.tags.is_empty() => Tags::Encoded(body),
+            _ => Tags::List(&[]),
+        };
         Self {
             node: m.record.name.as_str(),
             id: check.id(),
@@ -125,7 +129,8 @@ impl<'a> CheckJson<'a> {
             exposed_port,
             definition: serde_json::from_value(definition).unwrap_or_default(),
             create_index: check.create_index,
-            // Only agents set `since`. For other checks, `cas` must notice a new output, too.
+            // A check without `since` was written through the catalog, not by an agent. Its index
+            // must also change with its output, so that a check-and-set notices every write.
             modify_index: if since == 0 { check.written } else { check.modify_index },
             written: check.written.max(owner),
         }
@@ -152,7 +157,7 @@ impl<'a> CheckJson<'a> {
         }
     }
 
-    /// As `agent/health` shows it: without a type, and with an empty definition.
+    /// The check in the format of `agent/health`: without a type, and with an empty definition.
     pub(crate) fn in_health(self) -> Self {
         let definition = json!({
             "Interval": "0s", "Timeout": "0s", "DeregisterCriticalServiceAfter": "0s", "HTTP": "",
@@ -163,7 +168,7 @@ impl<'a> CheckJson<'a> {
         Self { service_tags, r#type: "".into(), definition, ..self }
     }
 
-    /// Whether the member is alive. If not, the notes say who has noticed that.
+    /// A member's `serfHealth` check. If the member has failed, the notes say who noticed.
     pub(crate) fn serf_health(view: &View, call: &Call<'_>, m: &'a Member) -> Self {
         let reporter = view.failed_by(m).filter(|by| {
             !view.is_up(m) && call.who().may(Kind::Node, by.record.name.as_str(), Access::Read)
@@ -197,7 +202,9 @@ pub(crate) fn node_checks<'a>(
     own: impl Iterator<Item = &'a Arc<Check>>,
 ) -> Vec<CheckJson<'a>> {
     let mut all: Vec<_> = own.map(|c| CheckJson::new(m, c, None)).collect();
-    all.extend(m.external.is_none().then(|| CheckJson::serf_health(view, call, m)));
+    if m.external.is_none() {
+        all.push(CheckJson::serf_health(view, call, m));
+    }
     all.sort_by_key(|c| c.id);
     all
 }
@@ -210,11 +217,12 @@ pub(crate) fn checks_of<'a>(view: &View, call: &Call<'_>, found: Found<'a>) -> V
     all
 }
 
-/// The checks of a member that are in a state and that the caller may see, sorted by ID.
+/// The checks of a member that the caller may see, sorted by ID. `state` selects one status.
 pub(crate) fn visible_checks<'a>(
     view: &'a View,
     call: &'a Call<'a>,
-    (m, node): (&'a Member, &'a OfNode),
+    m: &'a Member,
+    node: &'a OfNode,
     state: Option<CheckStatus>,
 ) -> impl Iterator<Item = CheckJson<'a>> {
     let is_wanted = move |status| state.is_none_or(|state| state == status);
@@ -234,7 +242,7 @@ pub(crate) fn visible_checks<'a>(
 pub(crate) fn node(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let Some(m) = requested(view, call) else { return List::new(call).end() };
     let node = view.services.peek(m.record.id).unwrap_or_default();
-    List::of(call, visible_checks(view, call, (m, &node), None))
+    List::of(call, visible_checks(view, call, m, &node, None))
 }
 
 /// `GET /v1/health/state/STATE`.
@@ -258,12 +266,14 @@ pub(crate) fn state(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     call.affords(if has_passing { elements * ELEMENT } else { 0 });
     let mut last_resorts = LastResorts::new(view, call);
     for m in NodeSelector::new(call).list(view) {
-        // `?after=` lists changes of records, which a presumption is not.
+        // With `?after=`, an unreachable member is not presumed alive, because that changes no
+        // record's index and the client would miss it.
         if view.standing(m.record.id) == Standing::Silent && !call.query.has("after") {
             list_silent(view, call, m, &mut last_resorts, &mut list);
             continue;
         }
-        let (id, totals) = (m.record.id, view.services.totals(m.record.id));
+        let id = m.record.id;
+        let totals = view.services.totals(m.record.id);
         let is_needed = has_passing || totals.has_failing;
         let node = match is_needed && call.spend(totals.instances + totals.checks) {
             true if has_passing => view.services.peek(id),
@@ -271,7 +281,7 @@ pub(crate) fn state(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
             false => None,
         };
         for check in
-            visible_checks(view, call, (m, node.as_deref().unwrap_or(&OfNode::default())), state)
+            visible_checks(view, call, m, node.as_deref().unwrap_or(&OfNode::default()), state)
         {
             list.push_changed(check.written, &check);
         }
@@ -279,11 +289,11 @@ pub(crate) fn state(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     list.end()
 }
 
-/// Lists the checks of a silent member that are in the requested state.
+/// Lists the checks of an unreachable member that are in the requested state.
 ///
-/// Routers such as Fabio compute the healthy instances from this list. So `serfHealth` passes if a
-/// service needs its instance on the member, and the checks of the member's other services fail in
-/// its place.
+/// Routers such as Fabio compute the healthy instances from this list. If a service needs its
+/// instance on the member as a last resort, `serfHealth` is therefore shown as passing. The checks
+/// of the member's other services are then shown as critical, so that those get no traffic.
 fn list_silent(
     view: &View,
     call: &Call<'_>,
@@ -294,7 +304,7 @@ fn list_silent(
     let node = view.services.peek(m.record.id).unwrap_or_default();
     let is_needed = last_resorts.need(&node);
     let view = if is_needed { &view.with_silent_members() } else { view };
-    for mut check in visible_checks(view, call, (m, &node), None) {
+    for mut check in visible_checks(view, call, m, &node, None) {
         let instance = node.instance(check.service_id);
         if is_needed && instance.is_some_and(|instance| !last_resorts.includes(instance)) {
             check.status = CheckStatus::Critical.as_str();

@@ -1,4 +1,4 @@
-//! `/v1/quorate/history`: what has changed.
+//! `/v1/quorate/history` and `timeline`: past changes of nodes, services and checks.
 
 use std::{
     cmp::Reverse,
@@ -36,18 +36,18 @@ use crate::{
     state::ServerState,
 };
 
-/// Number of changes in an answer at most: the latest ones.
+/// Maximum number of changes in a response. The latest ones are kept.
 const MAX_CHANGES: usize = 10_000;
 /// Says that a response lacks older changes.
 const TRUNCATED_HEADER: HeaderName = HeaderName::from_static("x-quorate-history-truncated");
-/// The usual length of a timeline, in seconds.
+/// The default length of a timeline, in seconds.
 const DEFAULT_TIMELINE_SECONDS: u64 = 3600;
-/// A timeline with `?limit=` has so many of the services that were healthy all the time.
+/// Maximum number of always-healthy services in a timeline with `?limit=`.
 const QUIET_ROWS: usize = 30;
-/// To read so many bytes of the history is one step of a budget.
+/// Reading this many bytes of the history costs one step of the request's budget.
 const LOG_BYTES_PER_STEP: usize = 32;
 
-/// The first field of a [`ServiceRecord`].
+/// Decodes only the name from an encoded [`ServiceRecord`], where it is the first field.
 fn service_name(body: &[u8]) -> Option<&str> {
     postcard::from_bytes(body).ok()
 }
@@ -106,9 +106,10 @@ impl ChangeJson {
         Self { kind: kind.into(), status: status.into(), text, ..Self::default() }
     }
 
-    /// `None`: it is of no interest.
+    /// Describes a change for clients. `None` if the change is not worth listing.
     fn new(key: &Key, change: &Change, names: &Names<'_>) -> Option<Self> {
-        let (time, node) = (timestamp(key.at), names.node(key.node));
+        let time = timestamp(key.at);
+        let node = names.node(key.node);
         let shown = match &key.what {
             What::Event(_) => event(change.after.as_ref()?)?,
             What::Leader => {
@@ -126,8 +127,8 @@ impl ChangeJson {
         Some(Self { time, node, ..shown })
     }
 
-    /// The order within a second. A host that replaces another one comes after its end, and a
-    /// leader after the failure of the last one.
+    /// Orders changes within one second so that causes come first: a host leaves before its
+    /// replacement joins, and a leader fails before the next is elected.
     fn rank(&self) -> u8 {
         match (self.kind.as_str(), self.status.as_str()) {
             ("event", _) => 0,
@@ -148,7 +149,8 @@ fn event(body: &Body) -> Option<ChangeJson> {
 
 fn of_node(name: &str, change: &Change) -> Option<ChangeJson> {
     let decode = |body: &Option<Body>| body.as_ref().and_then(NodeState::decode);
-    let (before, after) = (decode(&change.before), decode(&change.after));
+    let before = decode(&change.before);
+    let after = decode(&change.after);
     let (status, text) = match (&before, &after) {
         (None, None) => return None,
         (None, Some(new)) => {
@@ -164,7 +166,8 @@ fn of_node(name: &str, change: &Change) -> Option<ChangeJson> {
                 (true, false) => ("alive", format!("{name} is back")),
                 _ if is_restart => ("restarted", format!("{name} was restarted")),
                 _ if old.record.addr != new.record.addr => {
-                    let (old, new) = (old.record.addr.ip(), new.record.addr.ip());
+                    let old = old.record.addr.ip();
+                    let new = new.record.addr.ip();
                     ("changed", format!("{name} has moved from {old} to {new}"))
                 }
                 _ => ("changed", format!("{name} has other tags or metadata")),
@@ -176,7 +179,8 @@ fn of_node(name: &str, change: &Change) -> Option<ChangeJson> {
 
 fn of_service(node: &str, key: &RecordKey, change: &Change) -> Option<ChangeJson> {
     let decode = |body: &Option<Body>| body.as_ref().and_then(|b| ServiceRecord::decode(b));
-    let (before, after) = (decode(&change.before), decode(&change.after));
+    let before = decode(&change.before);
+    let after = decode(&change.after);
     let name = after.as_ref().or(before.as_ref())?.name.clone();
     let (status, verb) = match (&before, &after) {
         (None, Some(_)) => ("registered", "was registered on"),
@@ -197,7 +201,8 @@ fn of_check(
     names: &Names<'_>,
 ) -> Option<ChangeJson> {
     let decode = |body: &Option<Body>| body.as_ref().and_then(|b| CheckRecord::decode(b));
-    let (before, after) = (decode(&change.before), decode(&change.after));
+    let before = decode(&change.before);
+    let after = decode(&change.after);
     let record = after.as_ref().or(before.as_ref())?;
     let service = names.service(id, &record.service_id);
     let about = match (service.as_str(), record.service_id.as_str()) {
@@ -218,7 +223,8 @@ fn of_check(
             ("passing", format!("{about} is no longer under maintenance"))
         }
         (old, Some(new)) if old.as_ref().is_none_or(|old| old.status != new.status) => {
-            // Checks begin as critical, until they have run.
+            // List a new check only if it has really failed. Checks are critical, without output,
+            // until they first run.
             if old.is_none() && (new.status != CheckStatus::Critical || new.output.is_empty()) {
                 return None;
             }
@@ -229,14 +235,16 @@ fn of_check(
         (Some(old), Some(new))
             if new.status != CheckStatus::Passing && gist(&old.output) != gist(&new.output) =>
         {
-            let (status, why) = (new.status.as_str(), first_line(&new.output));
+            let status = new.status.as_str();
+            let why = first_line(&new.output);
             (status, format!("{about}: check '{}' is still {status}{why}", key.id()))
         }
-        // Its service or node says that.
+        // A removed check shows as a change of its service or node. Other changes are not listed.
         _ => return None,
     };
     let output = after.as_ref().map(|new| new.output.clone()).unwrap_or_default();
-    let (service_id, check_id) = (record.service_id.clone(), key.id().to_owned());
+    let service_id = record.service_id.clone();
+    let check_id = key.id().to_owned();
     let shown = ChangeJson::of("check", status, text);
     Some(ChangeJson { service, service_id, check_id, output, ..shown })
 }
@@ -254,7 +262,7 @@ fn changes(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
     if !call.spend(call.past.log().bytes() / LOG_BYTES_PER_STEP + instances * LOOKUP) {
         return Ok(Reply::default());
     }
-    // A copy, because changes of the cluster do not wait for readers.
+    // Copy the log, so that recording new changes does not wait for this request.
     let (since, log) = {
         let log = call.past.log();
         let all = log.within((0, u64::MAX)).map(|(key, change)| (key.clone(), change.clone()));
@@ -268,7 +276,7 @@ fn changes(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
         "event" => call.sees(Kind::Event, &shown.service),
         _ => call.sees_node(&shown.node) && call.sees_service(&shown.service),
     };
-    // Events may be the reason, and so may the node of an instance.
+    // With `?service=`, also list events and changes of the service's nodes, as possible causes.
     let nodes = call.query.get("service").map(|service| names.nodes_of(service));
     let fits = |shown: &ChangeJson| {
         let is_of_node = shown.service.is_empty()
@@ -277,10 +285,11 @@ fn changes(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
             || (is_wanted("service", &shown.service) || is_of_node)
                 && is_wanted("node", &shown.node)
     };
-    // The change of a record is about its node, which is quicker to compare than the whole.
+    // Rule out records by their node first, which is cheaper than describing each change.
     let may_fit = |key: &Key| {
         let What::Record(record) = &key.what else { return true };
-        let (node, is_check) = (names.node(key.node), record.kind == RecordKind::CHECK);
+        let node = names.node(key.node);
+        let is_check = record.kind == RecordKind::CHECK;
         is_wanted("node", &node) && (!is_check || nodes.as_ref().is_none_or(|n| n.contains(&node)))
     };
     let changes = log.iter().rev().filter(|(key, _)| (from..to).contains(&key.at) && may_fit(key));
@@ -292,7 +301,7 @@ fn changes(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
     let is_truncated = shown.next().is_some();
     all.reverse();
     all.sort_by(|a, b| (&a.time, a.rank()).cmp(&(&b.time, b.rank())));
-    // At first, it does not even know that.
+    // `since` is 0 until the history has begun, so report the current time then.
     let since = timestamp(if since == 0 { now() } else { since });
     let reply = call.reply(&all).with_header("x-quorate-history-since", since);
     let flag = || HeaderMap::from_iter([(TRUNCATED_HEADER, HeaderValue::from_static("true"))]);
@@ -303,7 +312,8 @@ fn changes(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
 #[serde(rename_all = "PascalCase")]
 struct RowJson {
     name: String,
-    /// Each with the time at which it began, and the instances that pass, warn and fail.
+    /// The service's periods of constant health: the start time, and the numbers of passing,
+    /// warning and critical instances.
     steps: Vec<(u64, Counts)>,
 }
 
@@ -313,7 +323,7 @@ impl RowJson {
         matches!(self.steps[..], [(_, [_, 0, 0])])
     }
 
-    /// For how many seconds it had instances, but no healthy one.
+    /// For how many seconds the service had instances, but no healthy one.
     fn downtime(&self, until: u64) -> u64 {
         let ends = self.steps.iter().skip(1).map(|(at, _)| *at).chain([until]);
         let down = self.steps.iter().zip(ends).filter(|((_, n), _)| matches!(n, [0, 0, (1..)]));
@@ -328,7 +338,7 @@ struct TimelineJson {
     since: u64,
     until: u64,
     services: Vec<RowJson>,
-    /// Times, names and payloads.
+    /// The time, name and payload of each user event.
     events: Vec<(u64, String, String)>,
     /// With `?limit=`: how many services had changes or problems, and how many had none.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -355,7 +365,8 @@ fn health_over_time(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
         let name = view.services.listing(&key).map_or(key, |s| s.name().to_owned());
         call.sees_service(&name).then_some(RowJson { name, steps })
     });
-    let (mut services, mut totals) = (Vec::from_iter(rows), None);
+    let mut services = Vec::from_iter(rows);
+    let mut totals = None;
     if let Some(limit) = limit {
         let quiet = Vec::from_iter(services.extract_if(.., |row| row.is_quiet()));
         totals = Some([services.len(), quiet.len()]);
@@ -371,13 +382,13 @@ fn health_over_time(view: &View, call: &Call<'_>) -> Result<Reply, ApiError> {
         call.who().may(Kind::Event, &name, Access::Read).then_some((key.at, name, output))
     });
     let events = events.collect();
-    // A stream waits for its client, and changes of the cluster must not.
+    // Unlock the history before replying, because a streamed reply can wait for a slow client.
     drop(log);
     Ok(call.reply(&TimelineJson { since, until, services, events, totals }))
 }
 
-/// What the agent knew of a topic at some time, in seconds since 1970. To restore a node unpacks
-/// it, so nodes stay as they are now if the topic does not concern them.
+/// Reconstructs the view at the time `at`, in seconds since 1970. Restoring a node is expensive, so
+/// nodes that do not concern `topic` keep their current state.
 pub(crate) fn view_at(
     call: &Call<'_>,
     now: &View,

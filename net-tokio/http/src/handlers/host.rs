@@ -16,7 +16,7 @@ use crate::{
     state::ServerState,
 };
 
-/// Lines of `/proc/meminfo`. Their fields are in lower case, without underscores.
+/// The keys of `/proc/meminfo` to report. Their JSON names are in lower case, without underscores.
 const MEMORY: &str = "Active Inactive Wired Laundry Buffers Cached Writeback Dirty WritebackTmp \
     Shmem Slab SReclaimable SUnreclaim PageTables SwapCached CommitLimit Committed_AS HighTotal \
     HighFree LowTotal LowFree SwapTotal SwapFree Mapped VmallocTotal VmallocUsed VmallocChunk \
@@ -35,9 +35,9 @@ fn collect(data_dir: Option<&Path>) -> Value {
             .unwrap_or_default()
     };
     let (memory, cpus, uptime) = match system::resources() {
-        Some(host) => {
-            let free = host.available_memory;
-            (memory([host.memory, free, free], ""), Vec::new(), host.uptime.as_secs())
+        Some(resources) => {
+            let free = resources.available_memory;
+            (memory([resources.memory, free, free], ""), Vec::new(), resources.uptime.as_secs())
         }
         None => (
             parse_meminfo(&needed("/proc/meminfo")),
@@ -76,13 +76,14 @@ fn percent(used: u64, total: u64) -> f64 {
     if total == 0 { 0.0 } else { used as f64 * 100.0 / total as f64 }
 }
 
-/// Times are in seconds, and `now` is since 1970.
+/// The section `Host` of the reply. `uptime` is in seconds, and `now` in seconds since 1970.
 fn host(now: u64, uptime: u64) -> Value {
     let [kernel_version, kernel_arch] = system::kernel_version();
     let is_process =
         |path: &Path| path.file_name().is_some_and(|name| number(&name.to_string_lossy()) > 0);
     let release = read("/etc/os-release");
-    let (platform, family) = (value(&release, "ID"), value(&release, "ID_LIKE"));
+    let platform = value(&release, "ID");
+    let family = value(&release, "ID_LIKE");
     let signs = [("/.dockerenv", "docker"), ("/run/.containerenv", "podman"), ("/proc/xen", "xen")];
     let system = signs.into_iter().find(|(path, _)| fs::exists(path));
     let ids = ["/sys/class/dmi/id/product_uuid", "/etc/machine-id"].map(read);

@@ -1,5 +1,6 @@
-//! Visits the instances of services in the order of a list. It leaves nothing unpacked, and holds
-//! only a batch of them at a time.
+//! Visits the instances of services in the order in which responses list them. A large catalog
+//! stores nodes packed, so only one batch of instances is decoded at a time, and none stays
+//! decoded.
 
 use std::sync::Arc;
 
@@ -15,10 +16,10 @@ use crate::{
     handlers::nodes::NodeSelector,
 };
 
-/// A batch of several services has about so many instances, which take 750 bytes each. Each batch
-/// decodes the records of a packed node once, so small batches cost more time.
+/// Approximate batch size for several services. An instance takes 750 bytes. Smaller batches cost
+/// more time, because each batch decodes the records of its packed nodes again.
 const BATCH_INSTANCES: usize = 16_384;
-/// The same for a single service, which needs each node only once.
+/// Batch size for a single service. It can be small, because each node is needed only once.
 const SINGLE_BATCH_INSTANCES: usize = 64;
 
 /// An instance with its node.
@@ -31,11 +32,11 @@ pub(crate) struct Found<'a> {
 }
 
 impl Found<'_> {
-    /// As [`View::health`].
+    /// The worst status of the instance and its node, as [`View::health`] computes it.
     pub(crate) fn health(self, view: &View) -> CheckStatus {
         let checks = self.node_checks.iter().map(|check| check.status);
-        let down = (!view.is_up(self.member)).then_some(CheckStatus::Critical);
-        checks.chain(down).fold(self.instance.status, Ord::max)
+        let worst = checks.fold(self.instance.status, Ord::max);
+        if view.is_up(self.member) { worst } else { CheckStatus::Critical }
     }
 }
 
@@ -53,8 +54,8 @@ struct Slot<'a> {
 pub(crate) struct Instances<'a> {
     pub(crate) view: &'a View,
     pub(crate) call: &'a Call<'a>,
-    /// Whether it wants those to which clients of a service connect with certificates. As in
-    /// Consul, tags do not matter then.
+    /// Whether the request is for a service's mesh endpoints: proxies and native instances. As in
+    /// Consul, `?tag=` is then ignored.
     pub(crate) is_secure: bool,
 }
 
@@ -78,7 +79,9 @@ impl<'a> Instances<'a> {
             return;
         }
         let max = if services.len() > 1 { BATCH_INSTANCES } else { SINGLE_BATCH_INSTANCES };
-        let (nodes, mut batch, mut size) = (NodeSelector::new(call), Vec::new(), 0);
+        let nodes = NodeSelector::new(call);
+        let mut batch = Vec::new();
+        let mut size = 0;
         for service in services {
             let places = service.places();
             let per_place = service.instance_count().div_ceil(places.len().max(1));
@@ -86,7 +89,8 @@ impl<'a> Instances<'a> {
             let mut places: Vec<_> = places.filter(|(m, _)| nodes.matches(m)).collect();
             nodes.sort(view, &mut places);
             for (member, plain) in places {
-                let (service, plain) = (service.name(), plain.map(|i| &**i));
+                let service = service.name();
+                let plain = plain.map(|i| &**i);
                 batch.push(Slot { service, member, plain, unpacked: vec![], node_checks: vec![] });
                 size += per_place;
                 if size >= max {
@@ -106,7 +110,8 @@ impl<'a> Instances<'a> {
         let mut packed: Vec<_> = packed.map(|slot| (slot.member.record.id, slot)).collect();
         packed.sort_by_key(|(id, _)| *id);
         for slots in packed.chunk_by_mut(|a, b| a.0 == b.0) {
-            let (id, totals) = (slots[0].0, view.services.totals(slots[0].0));
+            let id = slots[0].0;
+            let totals = view.services.totals(slots[0].0);
             if !call.spend(LOOKUP + totals.instances + totals.checks) {
                 return;
             }
@@ -120,7 +125,7 @@ impl<'a> Instances<'a> {
         }
     }
 
-    /// Returns whether the request goes on.
+    /// Visits the instances in a batch, and empties it. Returns `false` if the budget is used up.
     fn flush(self, batch: &mut Vec<Slot<'a>>, visit: &mut dyn FnMut(Found<'_>)) -> bool {
         let Self { view, call, is_secure } = self;
         self.unpack(batch);

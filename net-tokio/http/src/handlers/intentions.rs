@@ -22,8 +22,8 @@ use crate::{
     reply::{Content, Reply},
 };
 
-/// Waits until a rule changes, if the request wants that, and until the copy is as new as the
-/// request. Returns the index of the last change.
+/// Brings this agent's copy of the intentions up to date, unless `?stale` is set. A blocking query
+/// then waits for a change. Returns the index of the last change.
 pub(crate) async fn settle(handle: &AgentHandle, call: &Call<'_>) -> Result<u64, ApiError> {
     let gate = handle.access();
     if !call.query.has("stale") {
@@ -35,7 +35,7 @@ pub(crate) async fn settle(handle: &AgentHandle, call: &Call<'_>) -> Result<u64,
     blocking::wait_for_change(handle, call.query, &Topic::Intentions).await
 }
 
-/// Like [`settle`], for any topic. Without a leader, the copy that this agent has counts, if any.
+/// Like [`settle`], for any topic. Without a leader, it neither catches up nor fails.
 pub(crate) async fn settle_if_led(
     handle: &AgentHandle,
     call: &Call<'_>,
@@ -47,7 +47,7 @@ pub(crate) async fn settle_if_led(
     blocking::wait_for_change(handle, call.query, topic).await
 }
 
-/// Whoever may read one side sees the rule.
+/// Whether the caller may read an intention. Permission on its source or its destination is enough.
 fn sees(call: &Call<'_>, rule: &Intention) -> bool {
     let may_read = |name: &str| call.who().may(Kind::Intention, name, Access::Read);
     let sees = may_read(&rule.destination) || may_read(&rule.source);
@@ -55,12 +55,12 @@ fn sees(call: &Call<'_>, rule: &Intention) -> bool {
     sees
 }
 
-/// A name without its namespace. One with another slash is looked up as it is.
+/// Strips the namespace from a service name. A name in another namespace is returned unchanged.
 fn plain(name: &str) -> &str {
     service_name(name).unwrap_or(name)
 }
 
-/// A parameter that the request needs.
+/// A required query parameter, without a namespace prefix.
 fn needed<'a>(call: &'a Call<'_>, name: &'static str) -> Result<&'a str, ApiError> {
     let missing = || ApiError::Parameter(format!("required query parameter '{name}' not set"));
     Ok(plain(call.query.get(name).ok_or_else(missing)?))
@@ -100,7 +100,8 @@ pub(crate) async fn read(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
 
 /// `GET /v1/connect/intentions/exact`.
 pub(crate) async fn exact(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let (source, destination) = (needed(call, "source")?, needed(call, "destination")?);
+    let source = needed(call, "source")?;
+    let destination = needed(call, "destination")?;
     settle(handle, call).await?;
     handle.access().with_book(|acls| show(call, acls.intentions().exact(source, destination)))
 }
@@ -134,7 +135,8 @@ pub(crate) async fn matching(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
 
 /// `GET /v1/connect/intentions/check`: whether a service may connect to another one.
 pub(crate) async fn check(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let (source, destination) = (needed(call, "source")?, needed(call, "destination")?);
+    let source = needed(call, "source")?;
+    let destination = needed(call, "destination")?;
     if let Some(kind) = call.query.get("source-type").filter(|kind| *kind != "consul") {
         return Err(ApiError::Parameter(format!("unsupported SourceType: {kind:?}")));
     }
@@ -144,12 +146,12 @@ pub(crate) async fn check(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     Ok(call.reply(&json!({ "Allowed": may })))
 }
 
-/// Number of services that a text names.
+/// Maximum number of services that a summary lists by name.
 const MAX_LISTED_SERVICES: usize = 5;
 
-/// Which services may not connect to this one, and the rule that says so. Empty: all may.
+/// Describes which services may not connect to `service`, and why. Empty if all may.
 pub(crate) fn obstacle(acls: &AclState, service: &str) -> String {
-    // Nobody seems to use rules. The default of access control says nothing then.
+    // Without any intention, the mesh is probably unused, so a default deny is not worth reporting.
     if acls.intentions().iter().next().is_none() {
         return String::new();
     }
@@ -158,7 +160,7 @@ pub(crate) fn obstacle(acls: &AclState, service: &str) -> String {
         about.map(|rule| rule.source.as_str()).filter(|name| *name != ALL).collect();
     let (allowed, denied): (Vec<&str>, Vec<&str>) =
         named.into_iter().partition(|source| acls.may_connect(source, service));
-    // The rules for all are those for a service that none of them names.
+    // The source `*` stands for every service that no intention names.
     let (text, sources) = match (acls.may_connect(ALL, service), &*allowed, &*denied) {
         (true, _, []) => return String::new(),
         (true, _, denied) => (format!("{} may not connect to {service}", listed(denied)), denied),
@@ -175,7 +177,7 @@ pub(crate) fn obstacle(acls: &AclState, service: &str) -> String {
     format!("{text}, because of {}", listed(&rules))
 }
 
-/// A rule as commands show it.
+/// Formats an intention as the CLI shows it.
 pub(crate) fn line(rule: &Intention) -> String {
     format!("{} => {} ({})", rule.source, rule.destination, rule.action())
 }
@@ -245,7 +247,7 @@ mod tests {
                 "cron and old may not connect to db, because of cron => * (deny) and old => db \
                  (deny)",
             ),
-            // The rule for all to `db` counts before the one of `web` to all.
+            // The intention `* => db` takes precedence over `web => *`.
             (
                 &["* not db", "web may *"],
                 "db",

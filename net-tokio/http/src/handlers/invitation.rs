@@ -68,7 +68,12 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
     let (store, (terms, addresses)) = (handle.store(), parse(call.body)?);
     let Role::Server { port, .. } = handle.info.role else {
         let uri = Uri::from_static("/v1/quorate/invitation");
-        let request = (&Method::PUT, &uri, &HeaderMap::new(), call.body);
+        let request = forward::RemoteRequest {
+            method: &Method::PUT,
+            uri: &uri,
+            headers: &HeaderMap::new(),
+            body: call.body,
+        };
         return forward::pass(handle, call.caller, handle.info.label.as_str(), request).await;
     };
     let info = store.cluster_info().await.ok_or_else(unsupported)?;

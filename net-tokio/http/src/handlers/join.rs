@@ -1,4 +1,4 @@
-//! `PUT /v1/agent/join`, and what people read when a join fails.
+//! `PUT /v1/agent/join`, and the error messages for failed joins.
 
 use std::net::SocketAddr;
 
@@ -20,7 +20,7 @@ use crate::{call::Call, error::ApiError, query::Query, reply::Reply};
 const NO_WAN: &str = "WAN federation is off on this server; set ports.serf_wan = 8302 and restart \
                       it (with another ports.serf_lan, it leaves that port to Consul)";
 
-/// Whether a request is about the servers of all datacenters.
+/// Whether `?wan=` selects the WAN pool.
 pub(crate) fn is_wan(query: &Query) -> bool {
     query.get("wan").is_some_and(|v| v != "0" && v != "false")
 }
@@ -45,15 +45,15 @@ pub(crate) async fn join(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
         joined.map_err(|e| join_failure(addr, &e, is_wan(call.query)))
     };
     match first(&others, &join).await {
-        // People give each agent the same list of addresses.
+        // An address that resolves to this agent counts as joined, because operators give every
+        // agent the same list.
         Err(_) if others.len() < candidates.len() => Ok(Reply::empty(StatusCode::OK)),
         Err(failures) => Err(ApiError::Join(join_failures(&failures))),
         Ok(_) => Ok(Reply::empty(StatusCode::OK)),
     }
 }
 
-/// Describes a failed join of one address, in Consul's words. `is_wan`: the servers of all
-/// datacenters were to be joined.
+/// Describes a failed join of one address, in Consul's words. `is_wan` is set for the WAN pool.
 pub fn join_failure(addr: SocketAddr, e: &RequestError, is_wan: bool) -> String {
     let cause = match e {
         RequestError::Join(e @ JoinError::WrongLabel { .. }) if is_wan => {

@@ -69,7 +69,8 @@ fn key(body: &[u8]) -> Result<Key, ApiError> {
     Key::new(&raw).map_err(|e| ApiError::Key(format!("invalid key: {e}")))
 }
 
-/// Whether `?local-only=` asks for the keys of this datacenter only. Changes concern all.
+/// Whether `?local-only=` asks for the keys of this datacenter only. Fails if it is set for a
+/// change.
 fn is_local(verb: Verb, call: &Call<'_>) -> Result<bool, ApiError> {
     let Some(text) = call.query.get("local-only") else { return Ok(false) };
     match parse_bool(text) {
@@ -81,8 +82,8 @@ fn is_local(verb: Verb, call: &Call<'_>) -> Result<bool, ApiError> {
     }
 }
 
-/// Runs the operation on all members: of this datacenter, of the pool of all servers, and of the
-/// other datacenters. With `?dc=` or `?local-only=true`, only on those of this one.
+/// Runs a keyring operation in the LAN pool, the WAN pool and all other datacenters. With `?dc=` or
+/// `?local-only=true`, runs it only in this datacenter's LAN pool.
 pub(crate) async fn run(
     handle: &AgentHandle,
     call: &Call<'_>,
@@ -94,38 +95,42 @@ pub(crate) async fn run(
         Verb::Use => KeyOp::Use(key(call.body)?),
         Verb::Remove => KeyOp::Remove(key(call.body)?),
     };
-    let is_asked = call.query.has("dc") || call.query.has("datacenter") || is_local(verb, call)?;
-    // A server knows the other datacenters. Without one, the members here are all there is.
-    if !is_asked
+    let is_lan_only = call.query.has("dc") || call.query.has("datacenter") || is_local(verb, call)?;
+    // A client agent forwards to a server, because only servers know the other datacenters. If no
+    // server answers, the operation covers only the LAN pool.
+    if !is_lan_only
         && !handle.info.role.is_server()
         && let Ok(reply) = ask(handle, verb, call, handle.info.label.as_str(), "").await
     {
         return Ok(reply);
     }
-    let all = handle.datacenters().filter(|_| !is_asked);
+    let all = if is_lan_only { None } else { handle.datacenters() };
     let others = match all {
         Some(all) => all.by_distance().await.into_iter().skip(1).map(|d| d.name).collect(),
         None => Vec::new(),
     };
     if let KeyOp::Use(key) | KeyOp::Remove(key) = &op {
-        keep_together(handle, call, &others, (verb, key)).await?;
+        keep_together(handle, call, &others, verb, key).await?;
     }
-    let (mut pools, mut problems) = (Vec::new(), Vec::new());
+    let mut pools = Vec::new();
+    let mut problems = Vec::new();
     let nodes = [(false, handle.node())].into_iter().chain(all.map(|all| (true, all.node())));
     for (wan, node) in nodes {
-        if let (true, KeyOp::Use(key)) = (wan, &op) {
-            // Somebody may have installed it through a server that is not in the pool.
+        if wan && let KeyOp::Use(key) = &op {
+            // Install the key in the WAN pool first, which lacks it if it was installed through a
+            // server outside that pool.
             let _ = node.keyring(KeyOp::Install(key.clone())).await;
         }
         let report = node.keyring(op.clone()).await;
-        // Without another datacenter, the pool is nothing that has to work.
+        // Without another datacenter, a failure in the WAN pool does not matter.
         if wan && others.is_empty() && (verb != Verb::List || report.is_err()) {
             continue;
         }
         let report = report?;
         if !report.is_complete() {
             problems.push(report.to_string());
-            // If this datacenter keeps its key, so do the pool of all servers and the others.
+            // If the LAN pool could not switch or drop the key, stop before the WAN pool and the
+            // other datacenters do.
             if !wan && matches!(verb, Verb::Use | Verb::Remove) {
                 return Err(ApiError::Keyring(problems.join("; ")));
             }
@@ -155,7 +160,8 @@ async fn keep_together(
     handle: &AgentHandle,
     call: &Call<'_>,
     others: &[String],
-    (verb, key): (Verb, &Key),
+    verb: Verb,
+    key: &Key,
 ) -> Result<(), ApiError> {
     let key = STANDARD.encode(key.reveal());
     let has = |pools: &[Value], keys: &str| pools.iter().any(|pool| pool[keys].get(&key).is_some());
@@ -197,7 +203,12 @@ async fn ask(
         Verb::Remove => Method::DELETE,
     };
     let uri = format!("/v1/operator/keyring{query}").parse::<Uri>().map_err(ApiError::internal)?;
-    let request = (&method, &uri, &HeaderMap::new(), call.body);
+    let request = forward::RemoteRequest {
+        method: &method,
+        uri: &uri,
+        headers: &HeaderMap::new(),
+        body: call.body,
+    };
     forward::pass(handle, call.caller, datacenter, request).await
 }
 

@@ -22,7 +22,7 @@ use crate::{
     reply::{Content, LazyList, ReadMeta, Reply},
 };
 
-/// Maximum size of the answer to `?recurse`, in bytes. It is what `kv import` reads.
+/// Maximum size of the answer to `?recurse`, in bytes. It equals the input limit of `kv import`.
 const MAX_TREE_BYTES: usize = 1 << 30;
 
 /// An entry in Consul's format.
@@ -37,7 +37,7 @@ pub(crate) struct EntryJson<'a> {
     session: Option<String>,
     create_index: u64,
     modify_index: u64,
-    /// Only with `?ttl`.
+    /// When the key expires. Set only if the request has `?ttl`.
     #[serde(skip_serializing_if = "Option::is_none")]
     expiration_time: Option<String>,
 }
@@ -56,13 +56,13 @@ impl<'a> EntryJson<'a> {
         }
     }
 
-    /// The results of transactions have no value, except for reads.
+    /// Removes the value, which the results of a transaction show only for reads.
     pub(crate) fn without_value(self) -> Self {
         Self { value: None, ..self }
     }
 }
 
-/// How the client wants to read.
+/// The consistency and blocking options in a request's query string.
 pub(crate) fn reading(call: &Call<'_>) -> Result<ReadOptions, ApiError> {
     let blocking = call.query.blocking()?.map(|(index, wait)| (index, wait + jitter(wait)));
     let accepts_age = call.query.max_age()?.is_some_and(|max_age| !max_age.is_zero());
@@ -149,7 +149,7 @@ async fn expiration_time(
     let reading = ReadOptions { blocking: None, ..reading(call)? };
     match handle.store().query(call.caller, Query::Expiry(key.clone()), reading).await {
         Ok((_, Answer::Expiry(end), _)) => Ok(end.map(|ms| timestamp(ms / 1000))),
-        // A server that does not know the question has no such keys.
+        // A server too old for this query has no keys with a TTL.
         Ok(_) | Err(StoreError::Upgrade(_)) => Ok(None),
         Err(e) => Err(e.into()),
     }
@@ -194,8 +194,8 @@ pub(crate) fn session_id(text: &str) -> Result<SessionId, ApiError> {
     text.parse().map_err(wrong)
 }
 
-/// The session with an ID. If the text is no UUID, it is a session that does not exist, so it holds
-/// no lock.
+/// Parses a session ID. A text that is no UUID becomes the ID of a session that does not exist, and
+/// so holds no lock.
 pub(crate) fn holder(text: &str) -> SessionId {
     text.parse().unwrap_or(SessionId::from_random([0; 16]))
 }
@@ -240,14 +240,16 @@ async fn run(
 
 /// `PUT /v1/kv/KEY`.
 pub(crate) async fn put(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    // This comes first. `kv put -ttl` tells by this error whether an agent knows the parameter.
+    // Validate `?ttl` first: `kv put -ttl` provokes this error to learn whether an agent supports
+    // TTLs.
     let expire = call.query.all("ttl").next().map(expire).transpose();
     let expire = expire.map_err(|why| ApiError::Body(format!("Invalid value for ?ttl: {why}")))?;
     if call.param.is_empty() {
         return Err(ApiError::MissingParameter("key name".into()));
     }
     check_conflicts(call, &["acquire", "cas", "release"])?;
-    let (value, flags) = (Bytes::copy_from_slice(call.body), number(call, "flags")?.unwrap_or(0));
+    let value = Bytes::copy_from_slice(call.body);
+    let flags = number(call, "flags")?.unwrap_or(0);
     let verb = if let Some(index) = number(call, "cas")? {
         Verb::Cas(value, flags, index)
     } else if let Some(session) = session(call, "acquire")? {

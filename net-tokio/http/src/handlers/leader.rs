@@ -24,8 +24,8 @@ use crate::{
 const NOT_BLOCKING: [&str; 3] =
     ["/v1/acl/replication", "/v1/acl/suggestions", "/v1/query/{id}/explain"];
 
-/// Lets the leader answer. For config entries, ACLs and prepared queries, the agent's own copy ends
-/// a blocking query.
+/// Lets the leader answer. A blocking query for config entries, ACLs or prepared queries first
+/// waits until this agent's own copy changes.
 pub(crate) async fn answer(
     handle: &AgentHandle,
     route: &Route,
@@ -38,7 +38,8 @@ pub(crate) async fn answer(
         _ => return ask(handle, route, call).await,
     };
     let is_config = route.subject == Subject::Rules;
-    // As in Consul, a refusal comes at once, and only a missing config entry is waited for.
+    // Ask once before blocking, so that errors return at once, as in Consul. Config entries are
+    // exempt, because a client may wait for a missing one to appear.
     let will_wait = call.query.blocking()?.is_some();
     if will_wait && !is_config {
         let first = ask(handle, route, call).await?;
@@ -52,7 +53,7 @@ pub(crate) async fn answer(
     Ok(Reply { meta: is_indexed.then_some(ReadMeta::of_leader(index)), ..reply })
 }
 
-/// Passes a request on.
+/// Forwards a request to the leader, without blocking.
 async fn ask(handle: &AgentHandle, route: &Route, call: &Call<'_>) -> Result<Reply, ApiError> {
     if route.subject == Subject::Acls && !handle.access().is_controlled() {
         return Err(ApiError::Access);
@@ -79,12 +80,14 @@ async fn ask(handle: &AgentHandle, route: &Route, call: &Call<'_>) -> Result<Rep
     if matches!(route.effect, Effect::Updates | Effect::Deletes)
         || route.effect == Effect::Changes && is_used_here
     {
-        // The next request to this agent may need it, or come with the token that is gone.
+        // Update this agent's copy before replying, because the client's next request may rely on
+        // the change, or use a token that was just deleted.
         handle.access().catch_up().await;
     }
     let reply = match serde_json::from_str::<Value>(&managed.body) {
         Ok(mut value) if status.is_success() => {
-            // Each agent resolves tokens from its own replica.
+            // Name this agent as the resolver, because each agent resolves tokens from its own
+            // copy.
             if value.get("ExpandedPolicies").is_some()
                 && let Some(local) = handle.view().local()
             {
@@ -118,7 +121,8 @@ async fn await_first_tokens(handle: &AgentHandle, caller: &Caller) -> Result<(),
     }
 }
 
-/// Whether ACLs hide hosts, or their services. The leader's answer has no place to say that.
+/// Whether ACLs hide hosts or their services from the caller. The agent works this out itself,
+/// because the leader's answer has no field for it.
 async fn hides_hosts(handle: &AgentHandle, caller: &Caller) -> Result<bool, ApiError> {
     let who = handle.access().who(caller).await?.unobserved();
     let view = handle.view();

@@ -42,11 +42,11 @@ use crate::{
     reply::{Content, Reply},
 };
 
-/// The header in the answer of `agent/service/ID` that has the URLs of the gRPC ports, if the
-/// service is a proxy. Its token often may not read `agent/self`.
+/// The header with the URLs of the gRPC ports, which `agent/service/ID` sends for a proxy.
+/// `agent/self` has the ports too, but a proxy's token often may not read that.
 pub const GRPC_ADDRESSES: &str = "x-quorate-grpc";
 
-/// The answer after a change.
+/// An empty reply with status 200 if the change has succeeded, or else its error.
 fn done(changed: Result<(), LocalError>) -> Result<Reply, ApiError> {
     Ok(changed.map(|()| Reply::empty(StatusCode::OK))?)
 }
@@ -59,8 +59,9 @@ pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
         return Ok(denied);
     }
     if let Some(why) = service.missing_feature().or_else(|| service.invalid_upstream()) {
-        // Nomad would not show a refusal to the owner of the job, and would delay the
-        // registrations of all other jobs. It keeps what `connect envoy` says next.
+        // Accept Nomad's services with a warning. Nomad would not show a refusal to the job's
+        // owner, and would delay the registrations of all other jobs. The owner sees the error in
+        // the output of `connect envoy` instead.
         if !service.id.starts_with(NOMAD) {
             return Err(ApiError::Body(why));
         }
@@ -75,22 +76,22 @@ pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     if is_set("hold") {
         return Ok(hold(handle.local().hold(service).await?));
     }
-    let (replaces, is_by_host) = (is_set("replace-existing-checks"), call.who().is_host());
+    let replaces = is_set("replace-existing-checks");
+    let is_by_host = call.who().is_host();
     done(handle.local().register_by(service, replaces, is_by_host).await)
 }
 
-/// The reply to a caller who may not register this service.
+/// Returns a reply with status 403 if the caller may not register this service.
 pub(super) fn denial(
     handle: &AgentHandle,
     who: &Who,
     caller: &Caller,
     service: &ServiceDefinition,
 ) -> Option<Reply> {
-    let permit = |is_nomad| {
-        permit_local(handle, (who, caller), |own| own.register_service(service, is_nomad))
-    };
+    let permit =
+        |is_nomad| permit_local(handle, who, caller, |own| own.register_service(service, is_nomad));
     let denied = permit(false).err()?;
-    // The token is looked up last, which is slow, and only if that decides.
+    // Finding out whether the token is Nomad's is slow, so that test comes last.
     let is_permitted = service.id.starts_with(NOMAD)
         && permit(true).is_ok()
         && handle.access().with_book(|acls| is_from_nomad(acls, who));
@@ -102,7 +103,8 @@ pub(super) fn denial(
 
 /// `PUT /v1/agent/service/deregister/ID`.
 pub(crate) async fn deregister(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let (local, id) = (handle.local(), call.param);
+    let local = handle.local();
+    let id = call.param;
     let is_known = local.registry().services().contains_key(id);
     known(handle, is_known, || format!("service {id:?}"))?;
     done(local.deregister(id).await)
@@ -114,7 +116,7 @@ pub(crate) async fn register_check(
     call: &Call<'_>,
 ) -> Result<Reply, ApiError> {
     let check = CheckDefinition::new(definition::check(call.body)?)?;
-    permit_local(handle, (call.who(), call.caller), |own| own.register_check(&check))?;
+    permit_local(handle, call.who(), call.caller, |own| own.register_check(&check))?;
     done(handle.local().register_check(check).await)
 }
 
@@ -123,7 +125,8 @@ pub(crate) async fn deregister_check(
     handle: &AgentHandle,
     call: &Call<'_>,
 ) -> Result<Reply, ApiError> {
-    let (local, id) = (handle.local(), call.param);
+    let local = handle.local();
+    let id = call.param;
     let is_known = local.registry().checks().contains_key(id);
     known(handle, is_known, || format!("check {id:?}"))?;
     done(local.deregister_check(id).await)
@@ -144,11 +147,12 @@ pub(crate) async fn update(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
     report_ttl(handle, call.param, definition::outcome(call.body)?).await
 }
 
-/// An unknown check gets status 404, after which clients register their service again.
+/// Reports a TTL check's result. An unknown check gets status 404, which makes clients register
+/// again.
 async fn report_ttl(handle: &AgentHandle, id: &str, outcome: Outcome) -> Result<Reply, ApiError> {
     match handle.local().report_ttl(id, outcome).await {
         Err(e @ LocalError::NoTtl(_)) if !handle.local().registry().checks().contains_key(id) => {
-            // Older clients look for the text about the TTL.
+            // Keep the text of the `NoTtl` error, because older clients match on it.
             Err(LocalError::Nothing(format!("check ID {id:?}: {e}")).into())
         }
         reported => done(reported),
@@ -165,7 +169,8 @@ pub(crate) async fn services(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
 
 /// The checks of this agent that the caller may see.
 pub(crate) async fn checks(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let (registry, node) = (handle.local().registry(), handle.info.name.as_str());
+    let registry = handle.local().registry();
+    let node = handle.info.name.as_str();
     let checks = registry.checks().iter().filter(|(_, c)| {
         let service = registry.services().get(&c.definition.service_id);
         service.map_or_else(|| call.sees_node(node), |s| call.sees_service(&s.record.name))
@@ -182,10 +187,11 @@ fn known(handle: &AgentHandle, is_known: bool, what: impl Fn() -> String) -> Res
     Err(LocalError::Nothing(what()).into())
 }
 
-/// A reply that ends when the service is gone. If the client ends it, the service goes.
+/// The reply to `?hold`, which stays open until the service is removed or replaced. If the client
+/// disconnects, the service is deregistered.
 fn hold(held: Held) -> Reply {
     let (parts, body) = mpsc::channel(1);
-    // There is room for one part.
+    // Sending cannot fail, because the new channel has room for one part.
     let _ = parts.try_send(Bytes::from_static(b"true\n"));
     task::spawn(async move {
         tokio::select! {
@@ -216,14 +222,15 @@ pub(crate) async fn service(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
     let known = call.query.get("hash");
     loop {
         changes.borrow_and_update();
-        // Config entries share this topic with the intentions.
+        // Also wake up when config entries change. They share a topic with the intentions.
         let entries_index = handle.changes().index(&Topic::Intentions);
         let (reply, hash) = {
             let registry = local.registry();
             let Some(service) = registry.services().get(call.param) else {
                 return Err(ApiError::UnknownServiceId(call.param.to_owned()));
             };
-            // Another service may have got the ID in the meantime.
+            // Check ACLs in each round, because another service may have taken the ID during the
+            // wait.
             call.who().check(Kind::Service, &service.record.name, Access::Read)?;
             let mut json = ServiceJson::new(handle, call.param, service);
             if let Some(proxy) = &mut json.proxy {
@@ -245,7 +252,7 @@ pub(crate) async fn service(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
     }
 }
 
-/// Says where a proxy on this host reaches the agent.
+/// The header with the URLs at which a proxy on this host reaches the agent's gRPC ports.
 fn grpc_header(grpc: &GrpcInfo) -> Arc<HeaderMap> {
     let url = |scheme, at: &SocketAddr| match at.ip().is_unspecified() {
         true => format!("{scheme}://{}:{}", Ipv4Addr::LOCALHOST, at.port()),
@@ -316,7 +323,7 @@ impl<'a> ServiceJson<'a> {
         }
     }
 
-    /// A number that depends on the content of the service only. It is the one of Consul.
+    /// The service's `ContentHash`, computed as Consul does.
     fn content_hash(&self) -> String {
         let kind = self.kind.as_ref().and_then(Value::as_str).unwrap_or_default();
         let address = |a: &AddressJson| {
@@ -324,9 +331,11 @@ impl<'a> ServiceJson<'a> {
             of_object("ServiceAddress", &fields)
         };
         let addresses = self.tagged_addresses.iter().map(|(name, a)| (*name, address(a)));
-        let (passing, warning) = (self.weights.passing, self.weights.warning);
+        let passing = self.weights.passing;
+        let warning = self.weights.warning;
         let weights = [("Passing", of_number(passing)), ("Warning", of_number(warning))];
-        // Nobody compares these with what Consul's agents say.
+        // JSON fields are hashed as text, unlike in Consul. No client needs these hashes to match
+        // Consul's.
         let more = |json: &Option<Value>| match json {
             Some(json) => of_text(&json.to_string()),
             None => of_number(0_u16),
@@ -349,7 +358,8 @@ impl<'a> ServiceJson<'a> {
             ("Proxy", more(&self.proxy)),
             ("Connect", more(&self.connect)),
         ];
-        // Consul 1.8 lacks these, so they count only if they are set.
+        // Hash these newer fields only if they are set, so that the hash otherwise matches Consul
+        // 1.8's.
         let newer = [
             ("Ports", &self.ports),
             ("SocketPath", &self.socket_path),

@@ -1,5 +1,6 @@
 //! `/v1/agent/metrics`: the metrics as Consul's JSON, or as text for Prometheus. With
-//! `/v1/prometheus/agents` and `/v1/prometheus/metrics`, it scrapes all agents through this one.
+//! `/v1/prometheus/agents` and `/v1/prometheus/metrics`, Prometheus can scrape all agents through
+//! this one.
 
 use std::sync::Arc;
 
@@ -50,7 +51,7 @@ fn reply(format: Format, text: String) -> Reply {
     Reply::text(Content::Other(media_type), text)
 }
 
-/// The client has to send the token itself: the agent's default token does not count.
+/// Fails unless the request has a token for scraping. The agent's default token does not count.
 fn check_scraper(call: &Call<'_>) -> Result<(), ApiError> {
     let has_token = !permit::caller(call.query, call.headers).secret().is_empty();
     if has_token && call.who().may_scrape() { Ok(()) } else { Err(ApiError::Closed(NO_SCRAPER)) }
@@ -63,7 +64,7 @@ pub(crate) async fn agents(server: &ServerState, call: &Call<'_>) -> Result<Repl
     let host = call.headers.get(HOST).and_then(|host| host.to_str().ok());
     let host = host.ok_or_else(|| ApiError::Parameter("the header Host is missing".into()))?;
     if !server.is_complete(&server.view()) {
-        // Prometheus then keeps the targets that it has.
+        // Fail instead of sending an incomplete list, so that Prometheus keeps its targets.
         return Err(ApiError::no_cluster(server));
     }
     let host = host.to_owned();
@@ -85,7 +86,8 @@ fn targets(view: &View, call: &Call<'_>, host: &str) -> Reply {
     List::of(call, targets)
 }
 
-/// `GET /v1/prometheus/metrics`. Each failure has its own status: Prometheus shows no more.
+/// `GET /v1/prometheus/metrics`. Each kind of failure has its own status code, because Prometheus
+/// does not show the body.
 pub(crate) async fn scrape(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     check_scraper(call)?;
     let scraper = server.config.doctor.as_ref().ok_or(ApiError::Stopped)?.scraper();

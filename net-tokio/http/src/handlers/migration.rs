@@ -43,21 +43,22 @@ use crate::{
 };
 
 const MAX_NOTES: usize = 200;
-/// Time for which `?fresh` waits for a snapshot. Then the last one counts.
+/// Longest wait of `?fresh` for a new snapshot of Consul. After it, the previous snapshot is used.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn consul<'a>(server: &'a ServerState, call: &Call<'a>) -> Result<ConsulApi<'a>, ApiError> {
     let missing = "this agent takes no part in a migration; start it with -consul-addr";
     let bridge = server.config.bridge.as_ref().ok_or(ApiError::Parameter(missing.into()))?;
-    Ok(ConsulApi(bridge, token_for_consul(server, call.caller)))
+    Ok(ConsulApi::new(bridge, token_for_consul(server, call.caller)))
 }
 
-/// `GET`: the ports of this host, and what speaks against its move. With `?fresh`, the leader
-/// first looks whether records are still lost.
+/// `GET /v1/agent/migration`: this host's ports, and the obstacles to moving it from Consul. With
+/// `?fresh`, the leader first checks again which records would be lost.
 pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let consul @ ConsulApi(bridge, _) = consul(server, call)?;
+    let consul = consul(server, call)?;
+    let bridge = consul.bridge;
     let mut shown = json!({"Redirect": bridge.redirect});
-    // That is final, so it needs no leader.
+    // `Finished` is final, so in that phase there is no need to ask the leader.
     if bridge.phase() != Phase::Finished {
         let agent = consul.read::<Value>("agent/self").await.map_err(ApiError::from);
         let checked = match &agent {
@@ -67,7 +68,7 @@ pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply,
         let mut progress = bridge.progress(server).await?;
         let can_copy = agent.is_ok() && progress.phase == Phase::Forwarding && !progress.is_stalled;
         if call.query.has("fresh") && progress.has_losses && can_copy {
-            // A leader of version 0.5.0 refuses it.
+            // Ignore errors, because a leader of version 0.5.0 refuses this operation.
             let copying = bridge.until_copied(server, |node| RecheckLosses { node });
             let _ = timeout(RECHECK_TIMEOUT, Box::pin(copying)).await;
             progress = bridge.progress(server).await?;
@@ -105,20 +106,23 @@ pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply,
     Ok(call.reply(&shown))
 }
 
-/// The names of the losses in the last snapshot. A leader of version 0.5.0 has none.
+/// The kinds of data loss in the last snapshot. A leader of version 0.5.0 names none, which gives
+/// `other`.
 async fn loss_names(handle: &AgentHandle) -> Vec<String> {
     let names = ask_leader(handle, &Caller::Anybody, |node| ReadLosses { node }).await;
     names.ok().filter(|names| !names.is_empty()).unwrap_or_else(|| vec!["other".into()])
 }
 
-/// `PUT` says that it has moved, and `DELETE` that it is about to go back.
+/// `/v1/agent/migration`: `PUT` records that this host has moved to quorate, and `DELETE` that it
+/// is about to go back to Consul.
 pub(crate) async fn host(
     server: &ServerState,
     call: &Call<'_>,
     has_moved: bool,
 ) -> Result<Reply, ApiError> {
     let done = if has_moved {
-        let consul @ ConsulApi(bridge, _) = consul(server, call)?;
+        let consul = consul(server, call)?;
+        let bridge = consul.bridge;
         check_agent(server, consul, &consul.read("agent/self").await?).await?;
         if bridge.redirect.is_some() && bridge.leads_to_quorate(&bridge.url).await != Some(true) {
             let why = "is not redirected; run 'quorate migrate host' on this agent's host";
@@ -128,7 +132,8 @@ pub(crate) async fn host(
     } else {
         let done = ask_leader(server, call.caller, |node| MoveHostBack { node }).await?;
         if server.config.bridge.is_some() {
-            // As after a restart of Consul. Otherwise, watches would get them at the next move.
+            // Forget the user events, as a restart of Consul would. Otherwise watches would get
+            // them again at the next move.
             server.events().hide_all();
         }
         done
@@ -138,28 +143,31 @@ pub(crate) async fn host(
 
 async fn has_other_default_token(server: &ServerState, bridge: &Bridge) -> Result<bool, ApiError> {
     let ours = server.access().caller(&Caller::Anybody);
-    let theirs = ConsulApi(bridge, "").token("self").await?.unwrap_or_default();
-    // Consul resolves both, so one that it does not know counts as none.
-    let ours = ConsulApi(bridge, token_for_consul(server, &ours)).token("self").await?;
+    let theirs = ConsulApi::new(bridge, "").token("self").await?.unwrap_or_default();
+    // Consul resolves both default tokens, so a token that it does not know counts as anonymous.
+    let ours = ConsulApi::new(bridge, token_for_consul(server, &ours)).token("self").await?;
     let secret = |token: Value| token["SecretID"].as_str().unwrap_or("anonymous").to_owned();
     Ok(secret(theirs) != secret(ours.unwrap_or_default()))
 }
 
-/// Fails if clients would stay with the Consul agent, or get other permissions here. Returns what
-/// only the operator can judge.
+/// Compares the local Consul agent's configuration with ours. Fails if, after the move, clients
+/// would still reach Consul or get other permissions. Returns a risk that only the operator can
+/// judge.
 async fn check_agent(
     server: &ServerState,
     consul: ConsulApi<'_>,
     agent: &Value,
 ) -> Result<Option<Caveat>, ApiError> {
-    let bridge = consul.0;
+    let bridge = consul.bridge;
     let has_other_default = has_other_default_token(server, bridge).await?;
-    let (config, grpc) = (&agent["DebugConfig"], &server.info.grpc);
+    let config = &agent["DebugConfig"];
+    let grpc = &server.info.grpc;
     let is_restricted = config["AllowWriteHTTPFrom"].get(0).is_some();
     let refuses_writes = is_restricted && consul.refuses_writes().await?;
-    // From version 1.14 on, `ports.grpc` has no TLS, and servers have 8503 for peering by default.
+    // From Consul 1.14 on, `ports.grpc` has no TLS, so quorate must not use TLS on that port.
     let has_other_protocol = config.get("GRPCTLSAddrs").is_some()
         && grpc.tls_addrs.iter().any(|addr| config["GRPCPort"] == addr.port());
+    // Consul's servers open 8503 for peering by default. That port needs no redirect.
     let is_for_peering = |url: &str| agent["Config"]["Server"] == true && url.ends_with(":8503");
     let has_tls = !server.info.https_addrs.is_empty() || !grpc.tls_addrs.is_empty();
     let lists = ["HTTPAddrs", "HTTPSAddrs", "DNSAddrs", "GRPCAddrs", "GRPCTLSAddrs"];
@@ -197,7 +205,8 @@ async fn check_agent(
     Err(failed(format!("the Consul agent at {} {why}", bridge.url)))
 }
 
-/// The port that DNS shows. From Consul 1.22 on, a service can have named ones instead.
+/// The port that DNS shows for a service. From Consul 1.22 on, it can be the default of named
+/// ports.
 fn default_port(service: &Value) -> u64 {
     let named = items(&service["Ports"]).find(|port| port["Default"] == true);
     named.unwrap_or(service)["Port"].as_u64().unwrap_or(0)
@@ -210,7 +219,8 @@ fn fields(object: &Value, keeps: impl Fn(&str, &Value) -> bool) -> Value {
     Value::Object(all)
 }
 
-/// Fields with their names. They lack what Consul derives, which depends on its version.
+/// The names and values of the fields to compare between the catalogs. Values that Consul derives
+/// itself are left out, because they depend on its version.
 type Details = Vec<(&'static str, Value)>;
 
 fn node_details(node: &Value) -> Details {
@@ -247,14 +257,14 @@ fn service_details(service: &Value) -> Details {
     ]
 }
 
-/// The nodes and instances that lookups find, with what they show of them, and the status of their
-/// own health checks: `?passing` omits those with a warning.
+/// The nodes and instances that are not critical. Each has what lookups show of it, the status of
+/// its own checks, and further fields. The status matters because `?passing` omits warnings.
 fn healthy(
     nodes: &Value,
     is_wanted: impl Fn(&Value) -> bool,
 ) -> BTreeMap<String, (Value, &'static str, Details)> {
     let mut all = BTreeMap::new();
-    // Consul also lists the nodes of its peers, which are a loss with a name of its own.
+    // Skip the nodes of Consul's cluster peers, which are reported as a separate loss.
     for node in items(nodes).filter(|node| text(&node["PeerName"]).is_empty() && is_wanted(node)) {
         let [critical, warning] = ["critical", "warning"].map(|status| {
             let checks = items(&node["Checks"]).filter(|check| check["Status"] == status);
@@ -268,7 +278,7 @@ fn healthy(
         all.insert(format!("node {}", node["Node"]), shown);
         for service in items(&node["Services"]) {
             let [id, name, address] = ["ID", "Service", "Address"].map(|f| text(&service[f]));
-            // Each cluster lists its own servers.
+            // Skip the `consul` service, under which each cluster lists its own servers.
             if id != "consul" && !critical.contains(id) {
                 let tags = BTreeSet::from_iter(items(&service["Tags"]).map(text));
                 let shown = json!([name, address, default_port(service), tags]);
@@ -282,9 +292,9 @@ fn healthy(
     all
 }
 
-/// `GET differences`: compares the parts of both catalogs that the caller may see.
+/// `GET /v1/agent/migration/differences`: compares the catalogs of Consul and quorate.
 pub(crate) async fn differences(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
-    // With a narrow token, differences would go unnoticed.
+    // Require read access to everything, or differences in hidden records would go unnoticed.
     for kind in [Kind::Node, Kind::Service] {
         let allowed = call.permit.who().check(kind, "", Access::Read);
         allowed
@@ -293,12 +303,13 @@ pub(crate) async fn differences(server: &ServerState, call: &Call<'_>) -> Result
     Ok(call.reply(&compare(server, consul(server, call)?, call, |_| true).await?))
 }
 
-/// The same for the leader. It leaves out external nodes, because the handover replaces them.
+/// Compares the catalogs before the handover. External nodes are left out, because the handover
+/// replaces them.
 pub(crate) async fn differences_of_hosts(
     handle: &AgentHandle,
     consul: ConsulApi<'_>,
 ) -> Result<BTreeSet<String>, ApiError> {
-    let caller = &Caller::new(consul.1);
+    let caller = &Caller::new(consul.secret);
     let call = Call {
         path: "",
         param: "",
@@ -334,7 +345,8 @@ async fn compare(
     }
     let ours = overview::nodes(&handle.view(), &handle.info, call).body;
     let ours = serde_json::from_slice(&ours).map_err(failed)?;
-    let (theirs, ours) = (healthy(&theirs, &is_wanted), healthy(&ours, &is_wanted));
+    let theirs = healthy(&theirs, &is_wanted);
+    let ours = healthy(&ours, &is_wanted);
     let names = BTreeSet::from_iter(theirs.keys().chain(ours.keys()));
     let lines = names.into_iter().filter_map(|name| match (theirs.get(name), ours.get(name)) {
         (Some((a, ..)), Some((b, ..))) if a != b => {
@@ -353,7 +365,7 @@ async fn compare(
     Ok(lines.collect())
 }
 
-/// `GET preview`: what a migration would leave out. It changes nothing.
+/// `GET /v1/agent/migration/preview`: what a migration would leave out. Changes nothing.
 pub(crate) async fn preview(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     let consul = consul(server, call)?;
     let (_, notes) = consul.logins(&mut RecordCache::new()).await?;
@@ -363,18 +375,19 @@ pub(crate) async fn preview(server: &ServerState, call: &Call<'_>) -> Result<Rep
     Ok(call.reply(&found?.shown))
 }
 
-/// What Consul has besides the parts of its snapshot.
+/// What [`read_snapshot`] has learned about Consul, besides the converted data.
 pub(crate) struct Inventory {
     pub(crate) hosts: BTreeSet<String>,
     pub(crate) has_tokens: bool,
-    /// The names of what is lost.
+    /// The kinds of data that the migration would lose, by their names for `-accept`.
     pub(crate) losses: BTreeSet<&'static str>,
     pub(crate) extras: Extras,
-    /// For `migrate status`.
+    /// The report that `migrate status` shows.
     pub(crate) shown: Value,
 }
 
-/// Takes a snapshot, and converts it to `parts`. `logins`: the notes about auth methods.
+/// Downloads a snapshot from Consul, converts it, and sends it to `parts`. `logins` has the notes
+/// from converting the auth methods.
 pub(crate) async fn read_snapshot(
     consul: ConsulApi<'_>,
     fence: Option<Fence>,
@@ -385,22 +398,24 @@ pub(crate) async fn read_snapshot(
     let (response, _connection) = consul.get("snapshot").await?;
     let (sender, received) = thread::channel(MAX_QUEUED_PARTS);
     let unpacking = thread::spawn_consumer(received, move |received| {
-        let (take, mut origin) = (|part, is_last| thread::send(&parts, (part, is_last)), None);
+        let take = |part, is_last| thread::send(&parts, (part, is_last));
+        let mut origin = None;
         consul::unpack_fenced(Joined::new(received), fence, take, |o| origin = Some(o))
             .map(|_| origin)
     });
-    // A broken download shows as an incomplete archive.
+    // Ignore a broken download here, because unpacking then fails on the incomplete archive.
     let _ = feed(response.into_body(), sender, REQUEST_TIMEOUT).await;
     let Some(Origin::Consul(mut report)) = unpacking.await.map_err(failed)?.map_err(failed)? else {
-        return Err(failed(format!("{} is no agent of Consul", consul.0.url)).into());
+        return Err(failed(format!("{} is no agent of Consul", consul.bridge.url)).into());
     };
-    let (extras, mut hosts) = (consul_extras(&mut report), consul.hosts().await?);
-    // An agent that has just restarted may not know all members yet.
+    let extras = consul_extras(&mut report);
+    let mut hosts = consul.hosts().await?;
+    // Add the snapshot's agents, because a restarted Consul agent may not know all members yet.
     hosts.extend(report.agents.drain(..).map(|name| name.to_lowercase()));
-    // For these two topics, Consul's API knows more than its snapshot.
+    // Drop the snapshot's notes on logins and federation, because Consul's API gives better ones.
     let is_read_live =
         |topic: &NoteTopic| matches!(topic, NoteTopic::Login | NoteTopic::Federation);
-    // The set puts the harmless notes last.
+    // The set sorts harmless notes last, so they are the first that `MAX_NOTES` cuts off.
     let mut notes = logins;
     notes.extend(report.notes_with_topics().filter(|(topic, _)| !is_read_live(topic)));
     if consul.read::<Vec<String>>("catalog/datacenters").await?.len() > 1 {

@@ -23,10 +23,12 @@ pub(crate) async fn follow(server: &ServerState, call: &Call<'_>) -> Result<Repl
     };
     let json = call.query.has("logjson") && call.query.get("logjson") != Some("false");
     let mut lines = log.follow(LogRequest { level, json });
-    let (handle, caller) = (AgentHandle::clone(server), call.caller.clone());
+    let handle = AgentHandle::clone(server);
+    let caller = call.caller.clone();
     let (parts, body) = mpsc::channel(1);
     task::spawn(async move {
-        // The stream ends when its token does.
+        // Check the token for each line, so that the stream ends when the token is deleted or
+        // expires.
         let may_read = |who: Who| who.may(Kind::Agent, handle.info.name.as_str(), Access::Read);
         let pass = async {
             while let Some(line) = lines.recv().await

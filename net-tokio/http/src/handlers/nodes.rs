@@ -21,7 +21,7 @@ impl Serialize for MetaJson<'_> {
     }
 }
 
-/// The addresses of a member under Consul's names: inside and outside, and by their versions.
+/// A member's `TaggedAddresses`: `lan` and `wan`, and their variants for IPv4 and IPv6.
 fn agent_addresses(m: &Member) -> BTreeMap<&str, Cow<'_, str>> {
     let usual = m.record.addr.ip();
     let mut all = BTreeMap::new();
@@ -31,7 +31,7 @@ fn agent_addresses(m: &Member) -> BTreeMap<&str, Cow<'_, str>> {
         (m.ip_of(false), "lan_ipv6", "wan_ipv6"),
     ] {
         let Some(ip) = ip else { continue };
-        let outside = m.outside().filter(|_| ip.is_ipv4() == usual.is_ipv4());
+        let outside = if ip.is_ipv4() == usual.is_ipv4() { m.outside() } else { None };
         all.insert(lan, Cow::Owned(ip.to_string()));
         all.insert(wan, outside.map_or_else(|| Cow::Owned(ip.to_string()), Cow::Borrowed));
     }
@@ -83,7 +83,7 @@ pub(crate) fn requested<'a>(view: &'a View, call: &Call<'_>) -> Option<&'a Membe
     requested_by(view, call, call.param)
 }
 
-/// The same for any name.
+/// The member with this name, if the caller may see it.
 pub(crate) fn requested_by<'a>(view: &'a View, call: &Call<'_>, name: &str) -> Option<&'a Member> {
     let found = registered_by_name(view, name);
     found.filter(|m| call.sees_node(m.record.name.as_str()))
@@ -123,8 +123,8 @@ impl<'a> NodeSelector<'a> {
         }
     }
 
-    /// The selected members that the caller may see, in the order of a list. They end early if the
-    /// budget does.
+    /// The selected members that the caller may see, sorted. The iterator ends early if the
+    /// request's budget runs out.
     pub(crate) fn list(self, view: &View) -> impl Iterator<Item = &Member> {
         let mut all = Vec::new();
         if self.call.spend(view.node_count() * LOOKUP) {

@@ -51,7 +51,8 @@ struct ServiceOverview<'a> {
     gateway_config: Map<String, Value>,
 }
 
-/// The reply for a request with a filter. Otherwise, it announces the work for the whole catalog.
+/// Returns an error reply if the request has a filter. Otherwise checks up front that the budget
+/// covers the whole catalog.
 fn refusal(view: &View, call: &Call<'_>) -> Option<Reply> {
     if call.query.get("filter").is_some() {
         return Some(
@@ -70,7 +71,7 @@ pub(crate) fn nodes(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let mut list = List::new(call);
     for m in NodeSelector::new(call).list(view) {
         let node = view.services.peek(m.record.id).unwrap_or_default();
-        let checks = visible_checks(view, call, (m, &node), None);
+        let checks = visible_checks(view, call, m, &node, None);
         list.push(&NodeOverview {
             node: NodeJson::new(view, m),
             services: catalog::services(&node, call).into_iter().map(ServiceJson::new).collect(),
@@ -94,7 +95,8 @@ pub(crate) fn services(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
             let sum = all.entry(record.name.clone()).or_default();
             let proxy = record.extra("Proxy").unwrap_or_default();
             sum.proxy_for.extend(proxy["DestinationServiceName"].as_str().map(str::to_owned));
-            (sum.kind, sum.datacenter) = (record.extra("Kind"), view.label.as_str());
+            sum.kind = record.extra("Kind");
+            sum.datacenter = view.label.as_str();
             sum.name = record.name;
             sum.nodes.push(m.record.name.as_str());
             sum.instance_count += 1;

@@ -1,4 +1,4 @@
-//! What an operator should know of a Consul agent before its host moves.
+//! Warnings about a Consul agent that an operator should read before its host moves to quorate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,25 +13,26 @@ use store::consul::{
 
 use crate::consul_api::{items, text};
 
-/// Whether it has ACLs, and does not write the tokens to disk that it gets over HTTP.
+/// Whether a Consul agent has ACLs, but does not persist the tokens that it gets over HTTP.
 pub(super) fn forgets_tokens(agent: &Value) -> bool {
     let config = &agent["DebugConfig"];
-    // The second name is that of Consul 1.8 and older.
+    // `ACLEnableTokenPersistence` is the setting's name in Consul 1.8 and older.
     let persists =
         [&config["ACLTokens"]["EnablePersistence"], &config["ACLEnableTokenPersistence"]];
     config["ACLsEnabled"] == true && !persists.contains(&&Value::Bool(true))
 }
 
-/// Consul refuses older Envoys than those that it lists, and Nomad starts the newest of them.
+/// Warnings about Envoy, judged by the versions that the Consul agent supports. Consul refuses
+/// older versions than those, and Nomad starts the newest of them.
 fn envoy_warnings(agent: &Value) -> Vec<Caveat> {
     let supported = items(&agent["xDS"]["SupportedProxies"]["envoy"]);
     let oldest = supported.filter_map(|version| release(text(version))).min();
     caveats::of_sidecars(text(&agent["Config"]["Version"]), oldest)
 }
 
-/// An example of each loss that the sidecars of this host have, by its name. They may be younger
-/// than the last snapshot. `services` is Consul's `/v1/agent/services`, which has the settings from
-/// config entries merged in, but shows only what the token may read.
+/// The settings of this host's sidecars that a migration would lose, with one example for each
+/// kind. The last snapshot may lack new sidecars. `services` is Consul's `/v1/agent/services`,
+/// which has the settings from config entries merged in, but shows only what the token may read.
 pub(super) fn sidecar_losses(handle: &AgentHandle, services: &Value) -> BTreeMap<String, String> {
     let of_consul = services.as_object().into_iter().flatten();
     let of_consul = of_consul.map(|(_, service)| service["Proxy"].clone());
@@ -46,9 +47,9 @@ pub(super) fn sidecar_losses(handle: &AgentHandle, services: &Value) -> BTreeMap
     losses
 }
 
-/// `agent` and `members`: Consul's `/v1/agent/self` and `/v1/agent/members`.
+/// Builds the preflight report from Consul's `/v1/agent/self` and `/v1/agent/members`.
 pub(super) fn examine(handle: &AgentHandle, agent: &Value, members: &Value) -> Value {
-    // A build is a version and a commit.
+    // The tag `build` has the form `VERSION:COMMIT`.
     let builds =
         items(members).filter_map(|member| text(&member["Tags"]["build"]).split(':').next());
     let mut versions = BTreeSet::from_iter(builds.chain([text(&agent["Config"]["Version"])]));
@@ -57,7 +58,7 @@ pub(super) fn examine(handle: &AgentHandle, agent: &Value, members: &Value) -> V
         handle.local().registry().services().values().any(|service| {
             service.record.extra("Kind").is_some_and(|kind| kind == "connect-proxy")
         });
-    // Only Envoy uses the gRPC ports.
+    // Envoy needs a gRPC port, so without one the sidecars cannot be Envoy.
     let ports = ["GRPCAddrs", "GRPCTLSAddrs"].map(|list| &agent["DebugConfig"][list]);
     let may_have_envoy = has_sidecars && ports.iter().any(|list| items(list).next().is_some());
     let mut warnings = if may_have_envoy { envoy_warnings(agent) } else { Vec::new() };

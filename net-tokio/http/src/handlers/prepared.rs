@@ -36,17 +36,17 @@ use crate::{
     state::ServerState,
 };
 
-/// Where other datacenters answer for a query of this one.
+/// The path at which another datacenter executes a prepared query during a failover.
 const EXECUTE_PATH: &str = "/v1/query/execute";
 /// Maximum size of the instances in an answer, in bytes of JSON.
 const MAX_NODES_BYTES: usize = 32 << 20;
 
-/// The query with its name in the path, or in the body if there is none, and for whom it acts.
+/// The prepared query that the path names or the body contains, and the permissions to run it with.
 async fn asked(handle: &AgentHandle, call: &Call<'_>) -> Result<(Prepared, Who), ApiError> {
     let gate = handle.access();
     if call.param.is_empty() {
         let query = serde_json::from_slice(call.body).map_err(|e| ApiError::Body(e.to_string()))?;
-        // Whoever writes a query into the body must not get the rights of a token in it.
+        // Ignore the `Token` of a query in the body, which must not add to the caller's rights.
         return Ok((query, gate.who(call.caller).await?));
     }
     let query = gate.prepared(call.param).await?;
@@ -129,9 +129,10 @@ fn hides_nodes(view: &View, who: &Who, query: &Prepared) -> bool {
     nodes.any(|node| !who.may(Kind::Node, node.record.name.as_str(), Access::Read))
 }
 
-/// What this datacenter has.
+/// Executes a prepared query in this datacenter.
 fn find(view: &View, call: &Call<'_>, query: &Prepared, who: &Who) -> Result<Reply, ApiError> {
-    let (all, name) = (&view.services, query.service.service.as_str());
+    let all = &view.services;
+    let name = query.service.service.as_str();
     let service = if query.service.connect { all.secure_listing(name) } else { all.listing(name) };
     if !call.spend(service.map_or(0, ServiceListing::instance_count) * ELEMENT) {
         return Ok(Reply::default());
@@ -142,7 +143,8 @@ fn find(view: &View, call: &Call<'_>, query: &Prepared, who: &Who) -> Result<Rep
     }
     let view = last_resort.as_ref().unwrap_or(view);
     let mut found = instances(view, who, &query.service);
-    // ACLs come before the query's filters, or the header would say what hidden instances match.
+    // Ignore the query's filters here, or the filtered-by-ACLs header would reveal whether hidden
+    // instances match them.
     let is_filtered = service
         .is_some_and(|service| !who.may(Kind::Service, service.name(), Access::Read))
         || who.is_controlled() && hides_nodes(view, who, query);
@@ -150,7 +152,7 @@ fn find(view: &View, call: &Call<'_>, query: &Prepared, who: &Who) -> Result<Rep
         check_absence(view)?;
     }
     if query.service.near.is_empty() {
-        // Most clients take the first one.
+        // Shuffle to spread the load, because most clients use the first instance.
         found.sort_by_cached_key(|_| Reverse(random::u64().unwrap_or_default()));
     }
     found.truncate(limit(call)?);
@@ -158,7 +160,7 @@ fn find(view: &View, call: &Call<'_>, query: &Prepared, who: &Who) -> Result<Rep
     let nodes = LazyList(found.iter().zip(&own).map(|((member, instance), node_checks)| {
         ServiceEntry::new(view, call, Found { member, instance, node_checks })
     }));
-    // On the event loop, the budget is far below this limit.
+    // Enforce the size limit. On the event loop, the budget is far smaller anyway.
     if !call.budget.is_on_event_loop() {
         to_json(&nodes, Layout::Compact, MAX_NODES_BYTES)?;
     }
@@ -179,17 +181,23 @@ fn find(view: &View, call: &Call<'_>, query: &Prepared, who: &Who) -> Result<Rep
     Ok(Reply { has_healthy: !should_fail_over, meta: Some(meta), ..reply })
 }
 
-/// Lets other datacenters answer, one after the other, until one finds something. If none does, the
-/// instances on silent members that `answer` has stay in it.
+/// Asks the failover datacenters in turn until one has instances. If none has, `answer` keeps any
+/// last-resort instances on unreachable members.
 async fn fall_back(handle: &ServerState, call: &Call<'_>, query: &Prepared, answer: &mut Value) {
     let limit = limit(call).unwrap_or(usize::MAX);
     let uri = format!("{EXECUTE_PATH}?limit={limit}");
-    let (Ok(uri), Ok(body)) = (uri.parse::<Uri>(), serde_json::to_vec(query)) else { return };
+    let Ok(uri) = uri.parse::<Uri>() else { return };
+    let Ok(body) = serde_json::to_vec(query) else { return };
     let mut failovers = 0;
     for datacenter in handle.store().datacenters_for(&query.service.failover).await {
-        let request = (&Method::POST, &uri, &HeaderMap::new(), &body[..]);
+        let request = forward::RemoteRequest {
+            method: &Method::POST,
+            uri: &uri,
+            headers: &HeaderMap::new(),
+            body: &body,
+        };
         let reply = forward::pass(handle, call.caller, &datacenter, request).await;
-        // As in Consul, one that is known counts, also if it does not answer.
+        // As in Consul, each known datacenter counts as a failover, even if it does not answer.
         let is_known = !matches!(reply, Err(ApiError::Store(StoreError::NoDatacenter)));
         failovers += u32::from(is_known);
         let reply = match reply {

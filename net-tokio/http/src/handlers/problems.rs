@@ -1,7 +1,7 @@
 //! `/v1/quorate/problems`: what is wrong now, the worst first.
 //!
-//! A service without any healthy instance is one problem, and not one for each instance. So it is
-//! the first line, also among hundreds of others.
+//! A service without any healthy instance is reported as one problem, not one for each instance,
+//! and is listed before the problems of nodes and instances so that it stands out.
 
 use std::{
     cmp::Reverse,
@@ -36,7 +36,8 @@ use crate::{
 
 /// Longest reason, in characters.
 const MAX_REASON_CHARS: usize = 100;
-/// Seconds for which a service counts that is gone with its host. That may be on purpose.
+/// For how long a service is listed after its last host has left. The entry expires because the
+/// removal may be intended.
 const RECENT_SECONDS: u64 = 3600;
 /// Highest value of `?limit=`.
 const MAX_LIMIT: usize = 10_000;
@@ -63,7 +64,7 @@ impl Cause {
         Some(Self { status: check.status, since, text, is_maintenance })
     }
 
-    /// Something that is wrong since this second, in seconds since 1970.
+    /// A critical cause that began at `since`, in seconds since 1970.
     const fn critical(since: u64, text: String) -> Self {
         Self { status: CheckStatus::Critical, since, text, is_maintenance: false }
     }
@@ -77,7 +78,8 @@ impl Cause {
         if !m.is_passing() {
             let since = changed_at(past.health_index(m)).as_secs();
             let text = "the node has failed";
-            // Who works on a node may restart it.
+            // A failed node in maintenance counts as maintenance, because it may be down on
+            // purpose.
             let planned = own.into_iter().find(|cause| cause.is_maintenance);
             let planned = planned.map(|p| Self { text: format!("{}; {text}", p.text), ..p });
             return vec![planned.unwrap_or_else(|| Self::critical(since, text.to_owned()))];
@@ -85,11 +87,11 @@ impl Cause {
         own
     }
 
-    /// What its own checks say.
+    /// The causes from an instance's own checks, without those of its node.
     fn of_own(past: &History, instance: &Instance) -> Vec<Self> {
         let mut all: Vec<Self> =
             instance.checks().iter().filter_map(|check| Self::of_check(check)).collect();
-        // It was already gone while its host was down.
+        // If the host was down just before the check failed, the outage began with the host's.
         for cause in all.iter_mut().filter(|cause| cause.status == CheckStatus::Critical) {
             let away = past.away_before(instance.node, cause.since);
             if let Some(at) = away.filter(|at| *at < cause.since) {
@@ -104,7 +106,8 @@ impl Cause {
         let mut all = Self::of_own(past, instance);
         let of_node = view.by_id(instance.node).map(|m| (m, Self::of_node(view, past, m)));
         match of_node {
-            // What a dead node has said about its services is old. They may have failed before it.
+            // A dead node's check results are outdated, so report the node instead. Keep their time
+            // if the instance failed before the node.
             Some((m, mut causes)) if !m.is_passing() => {
                 let own = all.iter().filter(|cause| cause.status == CheckStatus::Critical);
                 let first = own.map(|cause| cause.since).min().unwrap_or(u64::MAX);
@@ -123,7 +126,7 @@ impl Cause {
 fn reason(check: &CheckRecord, id: &str, is_maintenance: bool) -> String {
     let text = if is_maintenance { &check.notes } else { &check.output };
     let mut line = gist(text);
-    // Programs that report to a TTL check often write the same.
+    // Programs that update a TTL check often imitate a network check's output, so shorten that too.
     let is_network = NETWORK_CHECK_TYPES.contains(&check.kind.as_str())
         || ["HTTP ", "GET ", "Get ", "dial "].iter().any(|start| line.starts_with(start));
     if is_network {
@@ -142,7 +145,7 @@ fn reason(check: &CheckRecord, id: &str, is_maintenance: bool) -> String {
     }
 }
 
-/// The cause of each that says most, with how many have it: maintenance, or the worst one.
+/// Takes each instance's main cause (maintenance, or else the worst), and counts equal ones.
 fn grouped(all: &[Vec<Cause>]) -> Vec<Reason> {
     let mut reasons: Vec<Reason> = Vec::new();
     let weight = |cause: &&Cause| (cause.is_maintenance, cause.status);
@@ -156,10 +159,10 @@ fn grouped(all: &[Vec<Cause>]) -> Vec<Reason> {
     reasons
 }
 
-/// What is common to all problems. `all`: the causes for each instance.
+/// Builds a problem with the fields that all kinds share. `all` has the causes of each instance.
 fn problem(kind: Kind, name: String, all: &[Vec<Cause>]) -> Problem {
     let worst = all.iter().flatten().map(|cause| cause.status).max().unwrap_or_default();
-    // Other checks may fail meanwhile.
+    // An instance in maintenance counts as planned even if its other checks fail.
     let is_planned = |causes: &Vec<Cause>| causes.iter().any(|cause| cause.is_maintenance);
     let is_maintenance = all.iter().all(is_planned);
     let first = |causes: &Vec<Cause>| causes.iter().map(|cause| cause.since).min();
@@ -170,7 +173,7 @@ fn problem(kind: Kind, name: String, all: &[Vec<Cause>]) -> Problem {
         service_id: String::new(),
         node: String::new(),
         name,
-        // When the last of them became bad.
+        // The problem began when the last instance became unhealthy.
         since: all.iter().filter_map(first).max().unwrap_or_default(),
         expires: None,
         is_last_resort: false,
@@ -181,9 +184,9 @@ fn problem(kind: Kind, name: String, all: &[Vec<Cause>]) -> Problem {
     }
 }
 
-/// What may have caused an outage that began at this second.
+/// A user event that may have caused the outage of `service` that began at `since`.
 fn event(view: &View, call: &Call<'_>, since: u64, service: &str) -> Option<Event> {
-    // A deployment of another service is not the reason.
+    // Skip events that name only other services, such as their deployments.
     let is_of_others = |text: &str| {
         let mut words = text.split(|c: char| !c.is_alphanumeric() && !"-_.".contains(c));
         !text.to_lowercase().contains(&service.to_lowercase())
@@ -197,7 +200,7 @@ fn event(view: &View, call: &Call<'_>, since: u64, service: &str) -> Option<Even
     Some(Event { time, text })
 }
 
-/// What the caller may see.
+/// The part of the catalog that the caller may read.
 #[derive(Clone, Copy)]
 struct VisibleCatalog<'a> {
     view: &'a View,
@@ -212,14 +215,17 @@ impl VisibleCatalog<'_> {
 
     /// The instances on live nodes whose own checks do not pass, by service and node.
     fn failing(&self) -> BTreeMap<String, Vec<Arc<Instance>>> {
-        let (Self { view, call, .. }, mut all) = (*self, BTreeMap::<_, Vec<_>>::new());
+        let Self { view, call, .. } = *self;
+        let mut all = BTreeMap::<_, Vec<_>>::new();
         for (id, totals) in view.services.all_totals().filter(|(_, totals)| totals.has_failing) {
             if view.by_id(id).is_some_and(|m| m.is_passing() && self.has(m))
                 && call.spend(ELEMENT + totals.instances + totals.checks)
                 && let Some(node) = view.services.peek_notable(id)
             {
                 let failing = node.instances.iter().filter(|i| i.status != CheckStatus::Passing);
-                failing.for_each(|i| all.entry(key(i.service())).or_default().push(Arc::clone(i)));
+                for instance in failing {
+                    all.entry(key(instance.service())).or_default().push(Arc::clone(instance));
+                }
             }
         }
         all.values_mut().for_each(|instances| instances.sort_by_key(|i| i.node));
@@ -228,12 +234,16 @@ impl VisibleCatalog<'_> {
 
     /// Why each instance of a service is not healthy.
     fn causes(&self, service: ServiceListing<'_>) -> Vec<Vec<Cause>> {
-        let (Self { view, call, .. }, mut all) = (*self, Vec::new());
+        let Self { view, call, .. } = *self;
+        let mut all = Vec::new();
         let places = service.places().into_iter().take_while(|_| call.spend(ELEMENT));
         for (id, plain) in places.filter(|(id, _)| view.by_id(*id).is_some_and(|m| self.has(m))) {
             let is_meant = |name: &str| same(name, service.name());
-            let node = plain.is_none().then(|| view.services.peek_services(id, false, &is_meant));
-            let packed = node.iter().flatten().flat_map(|node| node.instances.iter());
+            let node = match plain {
+                Some(_) => None,
+                None => view.services.peek_services(id, false, &is_meant),
+            };
+            let packed = node.iter().flat_map(|node| node.instances.iter());
             let own = plain.into_iter().chain(packed.filter(|i| is_meant(i.service())));
             all.extend(own.map(|i| Cause::of_instance(view, call.past, i)));
         }
@@ -242,7 +252,8 @@ impl VisibleCatalog<'_> {
 
     fn services(&self) -> Vec<Problem> {
         let Self { view, info, call } = *self;
-        let (mut all, mut failing) = (Vec::new(), self.failing());
+        let mut all = Vec::new();
+        let mut failing = self.failing();
         let counts = view.health_counts(&|m| m.is_some_and(|m| self.has(m)));
         let services = view.services.listings().take_while(|_| call.spend(LOOKUP));
         for service in services.filter(|s| call.sees_service(s.name())) {
@@ -262,11 +273,12 @@ impl VisibleCatalog<'_> {
                 });
                 continue;
             }
-            // The problems of its node are shown once, and not for each instance.
+            // List only each instance's own checks, because node problems have their own entry.
             for i in failing.iter().take_while(|_| call.spend(ELEMENT)) {
                 let Some(m) = view.by_id(i.node) else { continue };
                 let problem = problem(Kind::Instance, name.clone(), &[Cause::of_own(call.past, i)]);
-                let (service, service_id) = (service.name().into(), i.id().into());
+                let service = service.name().into();
+                let service_id = i.id().into();
                 let node = m.record.name.to_string();
                 all.push(Problem { service, service_id, node, ..problem });
             }
@@ -287,14 +299,18 @@ impl VisibleCatalog<'_> {
         all.collect()
     }
 
-    /// What concerns the whole agent, or all servers.
+    /// Problems of this agent's connectivity, of the servers, and of other datacenters.
     fn cluster(&self) -> Vec<Problem> {
-        let (view, past) = (self.view, self.call.past);
+        let view = self.view;
+        let past = self.call.past;
         let lonely = lack_of_contact(view, past).map(|cause| (Kind::Agent, cause));
         let outage = outage(view, |m| past.health_index(m));
         let outage = outage.map(|(at, text)| (Kind::Store, Cause::critical(at, text)));
-        let unreachable = past.unreachable().filter(|_| lonely.is_none() && outage.is_none());
-        let unreachable = unreachable.map(|(at, why)| (Kind::Store, Cause::critical(at, why)));
+        let is_explained = lonely.is_some() || outage.is_some();
+        let unreachable = match past.unreachable() {
+            Some((at, why)) if !is_explained => Some((Kind::Store, Cause::critical(at, why))),
+            _ => None,
+        };
         let all = lonely.into_iter().chain(outage).chain(unreachable);
         let all = all.map(|(kind, cause)| problem(kind, String::new(), &[vec![cause]]));
         let silent = past.silent().into_iter().map(|(name, since)| {
@@ -328,8 +344,8 @@ impl VisibleCatalog<'_> {
                 call.spend(offered.len() * LOOKUP);
                 let names = offered.iter().map(|i| i.service());
                 let seen = Vec::from_iter(names.filter(|name| call.sees_service(name)));
-                let (instances, services) =
-                    (seen.len(), seen.into_iter().map(String::from).collect());
+                let instances = seen.len();
+                let services = seen.into_iter().map(String::from).collect();
                 let is_last_resort = view.standing(m.record.id) == Standing::Silent;
                 all.push(Problem { node, instances, services, is_last_resort, ..problem });
             } else if has_failed_disk(m.record.id) {
@@ -353,7 +369,8 @@ impl VisibleCatalog<'_> {
             let status = if has_expired { critical.status } else { CheckStatus::Warning };
             let name = format!("{service}.service.{}", info.domain);
             let problem = problem(Kind::Certificate, name, &[vec![Cause { status, ..critical }]]);
-            let (node, expires) = (own.record.name.to_string(), Some(found.end));
+            let node = own.record.name.to_string();
+            let expires = Some(found.end);
             Problem { service: service.clone(), node, expires, ..problem }
         });
         all.collect()
@@ -397,7 +414,8 @@ fn lack_of_contact(view: &View, past: &History) -> Option<Cause> {
     })
 }
 
-/// Why this agent does not know what happens elsewhere. `None`: others answer, or it is alone.
+/// Reports that this agent reaches no other member. `None` if one is alive, or there are too few to
+/// tell.
 fn lonely(view: &View, past: &History) -> Option<Cause> {
     let others = view.members().filter(|m| m.record.id != view.local_id);
     let others = others.filter(|m| m.status != Status::Left);
@@ -406,14 +424,17 @@ fn lonely(view: &View, past: &History) -> Option<Cause> {
     if let Some((since, text)) = past.cut_off() {
         return Some(Cause::critical(since, text));
     }
-    // If there is only one, it is more likely that this one is down.
-    let last = others.iter().map(|m| changed_at(past.health_index(m)).as_secs()).max();
-    let last = last.filter(|_| others.len() > 1)?;
+    // With only one other member, that member is more likely down than this agent is cut off.
+    if others.len() <= 1 {
+        return None;
+    }
+    let last = others.iter().map(|m| changed_at(past.health_index(m)).as_secs()).max()?;
     let why = "no other host answers; check the network of this one first";
     Some(Cause::critical(last, why.into()))
 }
 
-/// `GET /v1/quorate/problems`. `?limit=` does not count the entry about what is hidden.
+/// `GET /v1/quorate/problems`. The final entry that says ACLs hide something is exempt from
+/// `?limit=`.
 pub(crate) fn list(view: &View, info: &AgentInfo, call: &Call<'_>) -> Reply {
     let limit = match call.query.count("limit", MAX_LIMIT) {
         Ok(limit) => limit,

@@ -36,12 +36,13 @@ struct ScrapeTarget<'a> {
 
 impl<'a> ScrapeTarget<'a> {
     fn new(view: &'a View, found: Found<'a>, record: &'a ServiceRecord) -> Self {
-        let (m, node) = (found.member, NodeJson::new(view, found.member));
+        let m = found.member;
+        let node = NodeJson::new(view, found.member);
         let fixed: [(_, Cow<'a, str>); 11] = [
             (label!("address"), node.address.into()),
             (label!("dc"), view.label.as_str().into()),
             (label!("health"), health(view, found).into()),
-            // There are none, so these are empty as in Consul's free edition.
+            // Namespace and partition are always empty, as in Consul's free edition.
             (label!("namespace"), "".into()),
             (label!("node"), node.node.into()),
             (label!("partition"), "".into()),
@@ -79,7 +80,8 @@ fn health(view: &View, found: Found<'_>) -> &'static str {
 
 /// `GET /v1/prometheus/sd`. Returns all instances, or those of the services in `?service=`.
 pub(crate) fn targets(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    // The filter is for an entry of `/v1/health/service`, not for the target.
+    // The list gets no filter, because `?filter=` selects fields of `/v1/health/service`, not of a
+    // target. It is applied below.
     let mut list = match List::of_changes(view, &Call { filter: None, ..*call }) {
         Ok(list) => list,
         Err(e) => return e.into(),
@@ -94,7 +96,7 @@ pub(crate) fn targets(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     };
     wanted.visit(&services, &mut |found| {
         if call.filter.is_none() || call.accepts(&ServiceEntry::new(view, call, found)) {
-            // A change of its health does not count.
+            // For `?after=`, a change of health alone does not count as a change of the target.
             let changed = found.instance.modify_index.max(found.member.modify_index);
             list.push_changed(changed, &ScrapeTarget::new(view, found, &found.instance.record()));
         }

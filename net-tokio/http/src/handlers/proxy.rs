@@ -1,6 +1,6 @@
-//! `/v1/quorate/proxy`: what quorate's own proxy asks its agent.
+//! `/v1/quorate/proxy`: the endpoints that configure quorate's built-in mesh proxy.
 //!
-//! The answers never end. Each line is a [`Line`], or empty to show that the agent still runs.
+//! The responses are endless streams. Each line is a [`Line`], or an empty heartbeat.
 
 use std::{net::Ipv4Addr, time::Duration};
 
@@ -82,9 +82,11 @@ pub(crate) async fn reach(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     Ok(lines(feed::reach(handle, call.caller, to)))
 }
 
-/// `GET /v1/quorate/instances/{service}`: the same once, for another datacenter.
+/// `GET /v1/quorate/instances/{service}`: a service's mesh endpoints, for another datacenter.
+/// Unlike [`reach`], this is a blocking query and not a stream.
 pub(crate) async fn instances(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    let (gate, mut who) = (handle.access(), call.who().clone());
+    let gate = handle.access();
+    let mut who = call.who().clone();
     let mut wanted = match call.query.get("query") {
         Some(text) => serde_json::from_str(text).map_err(|e| ApiError::Body(e.to_string()))?,
         None => prepared::Wanted::default(),
@@ -92,7 +94,8 @@ pub(crate) async fn instances(handle: &AgentHandle, call: &Call<'_>) -> Result<R
     call.param.clone_into(&mut wanted.service);
     if call.query.has("prepared") {
         let query = gate.prepared(call.param).await?;
-        (who, wanted) = (gate.asker(&query, who)?, query.service);
+        who = gate.asker(&query, who)?;
+        wanted = query.service;
     }
     let (known, limit) = call.query.blocking()?.unwrap_or((0, Duration::ZERO));
     let index = feed::wait_for_instances(handle, &wanted.service, known, limit).await;

@@ -1,4 +1,4 @@
-//! `/v1/operator/raft`: the servers that keep the store.
+//! `/v1/operator/raft`: lists and changes the Raft servers.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -24,9 +24,10 @@ use crate::{
 
 /// Time for another server to take the lead.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Operators list the servers during an outage, so the list does not wait long for any of them.
+/// Timeout for asking a server for its last index. It is short because operators list the servers
+/// during outages.
 const LOG_END_TIMEOUT: Duration = Duration::from_millis(250);
-/// Time between two looks at who leads.
+/// Time between two checks whether the leadership transfer has finished.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 fn servers(view: &View, answer: Answer) -> Vec<Server> {
@@ -34,7 +35,8 @@ fn servers(view: &View, answer: Answer) -> Vec<Server> {
     let leader = view.lead().map(|(id, _)| id);
     let json = |(_, s): &(u64, store::state::Server)| {
         let member = view.by_id(s.node);
-        // A server that has lost its data directory is back with another ID.
+        // A voter's ID is no member's if its server has lost its data directory. Fall back to the
+        // voter's address from the bootstrap.
         let first = || view.bootstrap().quorum.as_ref()?.voters.iter().find(|v| v.id == s.node);
         let address =
             member.and_then(View::server_addr).or_else(|| first().map(|v| view.voter_addr(v)));
@@ -51,7 +53,7 @@ fn servers(view: &View, answer: Answer) -> Vec<Server> {
     all.iter().map(json).collect()
 }
 
-/// What `agent/self` says about the log of this server, with Consul's names.
+/// The section `raft` of `agent/self`, with Consul's field names.
 pub(crate) fn section(
     view: &View,
     is_leader: bool,
@@ -141,11 +143,11 @@ pub(crate) async fn remove_peer(handle: &AgentHandle, call: &Call<'_>) -> Result
     Ok(Reply::empty(StatusCode::OK))
 }
 
-/// `POST /v1/operator/raft/transfer-leader`: another server leads. Answers once it does.
+/// `POST /v1/operator/raft/transfer-leader`. Answers once another server has become the leader.
 pub(crate) async fn transfer(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let leader = || handle.view().lead().map(|(id, _)| id);
-    let (before, wanted) =
-        (leader(), call.query.get("id").and_then(|id| id.parse::<NodeId>().ok()));
+    let before = leader();
+    let wanted = call.query.get("id").and_then(|id| id.parse::<NodeId>().ok());
     let id = call.query.get("id").map(str::to_owned);
     let body = match handle.store().run(call.caller, TransferLeadership { id }).await? {
         Ok(begun) => begun.to_string(),

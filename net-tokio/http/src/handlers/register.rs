@@ -40,7 +40,7 @@ fn invalid(e: impl std::fmt::Display) -> ApiError {
     ApiError::Body(e.to_string())
 }
 
-/// Reads the body and checks what both requests need.
+/// Parses the body of a (de)registration, and checks its node name and datacenter.
 fn read(handle: &AgentHandle, call: &Call<'_>) -> Result<Registration, ApiError> {
     let r = registration(call.body)?;
     if r.node.name.is_empty() {
@@ -78,7 +78,8 @@ pub(crate) fn records(
     exists: impl Fn(&str) -> bool,
 ) -> Result<Vec<(RecordKey, Body)>, ApiError> {
     let name = r.node.name.clone();
-    let (mut records, mut new_service) = (Vec::new(), None);
+    let mut records = Vec::new();
+    let mut new_service = None;
     // As in Consul, a node without an address can appear with its first service or check.
     if !r.skip_node || !exists("") {
         check_node(&r.node, !r.skip_node && !r.is_address_optional)?;
@@ -100,36 +101,40 @@ pub(crate) fn records(
     Ok(records)
 }
 
-/// The same for a node with an agent. What the agent has itself remains as it is, apart from the
-/// tags of services that allow others to change them. A registration that changes nothing is fine,
-/// because many programs write the whole service to change one field. Services and checks that the
-/// agent does not have are temporary.
+/// The records that a registration writes for a node with an agent. The agent's own services and
+/// checks cannot be changed, except for tags with `EnableTagOverride`. Repeating them unchanged is
+/// allowed, because many programs write the whole service to change one field. Services and checks
+/// that the agent does not have are stored as temporary records.
 fn records_for_agent(
     view: &View,
     m: &Member,
     r: Registration,
     exists: impl Fn(&str) -> bool,
 ) -> Result<Vec<(RecordKey, Body)>, ApiError> {
-    let (name, address) = (m.record.name.to_string(), m.address());
+    let name = m.record.name.to_string();
+    let address = m.address();
     let owned = |what: String, how: String| ApiError::Owned { what, node: name.clone(), how };
     let of_node = view.services.of_node(m.record.id);
     let is_own = |key: &RecordKey| !view.temporary.contains_key(&(m.record.id, key.clone()));
     let temporary = |key: RecordKey, body: Result<Body, TooLong>| {
         temporary_key(&(m.record.id, key)).and_then(|key| Ok((key, body?))).map_err(invalid)
     };
-    let (mut records, mut new_service) = (Vec::new(), None);
+    let mut records = Vec::new();
+    let mut new_service = None;
     if let Some(service) = r.service {
         let ServiceDefinition { id, record: new, .. } = ServiceDefinition::for_catalog(service)?
             .with_localities(&r.service_localities)
             .replacing(r.replaced.as_ref());
         let key = RecordKey::service(&id).map_err(invalid)?;
-        match of_node.and_then(|n| n.instance(&id)).filter(|_| is_own(&key)) {
+        let own_instance = if is_own(&key) { of_node.and_then(|n| n.instance(&id)) } else { None };
+        match own_instance {
             None => records.push(temporary(key, new.encode())?),
             Some(instance) if has_free_tags(&instance.record(), &new) => {
-                // As in Consul, the other fields remain those of the agent.
-                let is_new = new.tags != instance.record().tags;
-                let request = is_new.then(|| ask_for_tags(view, m, instance, new.tags));
-                return Ok(request.transpose().map_err(invalid)?.into_iter().collect());
+                // As in Consul, only the tags change, and the other fields remain the agent's.
+                if new.tags == instance.record().tags {
+                    return Ok(Vec::new());
+                }
+                return Ok(vec![ask_for_tags(view, m, instance, new.tags).map_err(invalid)?]);
             }
             Some(instance) if is_same(&instance.record(), &new) => {}
             Some(_) => {
@@ -145,8 +150,8 @@ fn records_for_agent(
     }
     for (id, check) in r.checks {
         let key = RecordKey::check(&id).map_err(invalid)?;
-        let known = of_node.and_then(|n| n.checks.get(&id));
-        match known.filter(|_| is_own(&key)) {
+        let own_check = if is_own(&key) { of_node.and_then(|n| n.checks.get(&id)) } else { None };
+        match own_check {
             None => {
                 check_service(&check, new_service.as_ref(), &name, &exists)?;
                 records.push(temporary(key, check.encode())?);
@@ -166,7 +171,7 @@ fn has_free_tags(old: &ServiceRecord, new: &ServiceRecord) -> bool {
     old.enable_tag_override && names::same(&old.name, &new.name)
 }
 
-/// Whether a registration changes nothing. It can leave out the address and the metadata.
+/// Whether a registration changes nothing. An omitted address or metadata counts as unchanged.
 fn is_same(old: &ServiceRecord, new: &ServiceRecord) -> bool {
     names::same(&old.name, &new.name)
         && (&old.tags, old.port) == (&new.tags, new.port)
@@ -174,7 +179,7 @@ fn is_same(old: &ServiceRecord, new: &ServiceRecord) -> bool {
         && (new.meta.is_empty() || new.meta == old.meta)
 }
 
-/// Fails if the service of a check does not exist, and does not come with it.
+/// Fails if a check's service neither exists nor is the `new` service of the same registration.
 fn check_service(
     check: &CheckRecord,
     new: Option<&String>,
@@ -188,8 +193,8 @@ fn check_service(
     Err(ApiError::NoSuchService(id.clone(), node.to_owned()))
 }
 
-/// Whether a registration leaves a node as it is. Only the address of an agent is compared, because
-/// nothing of its node is written.
+/// Whether a registration leaves a node unchanged. For a node with an agent, only the address is
+/// compared, because the other fields are ignored.
 fn keeps_node(m: &Member, r: &Registration) -> bool {
     let content = |n: &NodeRecord| {
         let [meta, tagged] =
@@ -200,7 +205,7 @@ fn keeps_node(m: &Member, r: &Registration) -> bool {
     r.skip_node || m.address() == r.node.address && m.external.as_deref().is_none_or(is_same)
 }
 
-/// Fails if the caller may not write all of this, or what it replaces.
+/// Fails unless the caller may write everything in the registration, and all that it replaces.
 pub(crate) fn permit_write(call: &Call<'_>, view: &View, r: &Registration) -> Result<(), Denied> {
     if !call.who().is_controlled() {
         return Ok(());
@@ -209,7 +214,7 @@ pub(crate) fn permit_write(call: &Call<'_>, view: &View, r: &Registration) -> Re
     own.check_host()?;
     let mut new = None;
     if let Some(service) = &r.service {
-        // Permissions come before mistakes, so this is not the checked definition.
+        // Use the unvalidated fields, because an ACL error must come before a validation error.
         let record = ServiceRecord {
             name: service.name.clone().unwrap_or_default(),
             tags: service.tags.clone(),
@@ -220,7 +225,8 @@ pub(crate) fn permit_write(call: &Call<'_>, view: &View, r: &Registration) -> Re
         own.register_record(id, &record)?;
         new = Some(id.clone());
     }
-    // Without a token, one that changes nothing would tell anybody which nodes there are.
+    // Without a token, even an unchanged node needs `node:write`. Otherwise anybody could probe
+    // which nodes exist.
     let is_only_node = r.service.is_none() && r.checks.is_empty();
     let only_asks = is_only_node && call.caller.secret().is_empty();
     if only_asks || !registered_by_name(view, own.node).is_some_and(|m| keeps_node(m, r)) {
@@ -244,9 +250,14 @@ pub(crate) fn permit_removal(call: &Call<'_>, view: &View, r: &Registration) -> 
     }
 }
 
-/// Adds the shared records by which a request is permitted and decided.
+/// Adds to `draft.reads` the keys of the records on which the request's outcome depends.
+///
+/// The agent checks ACLs and decides on its own view, which may be outdated. A write through Raft
+/// commits only if these records are unchanged, so every shared record that the decision reads must
+/// be listed.
 pub(crate) fn note_reads(view: &View, r: &Registration, draft: &mut Draft) {
-    let (name, known) = (&r.node.name, registered_by_name(view, &r.node.name));
+    let name = &r.node.name;
+    let known = registered_by_name(view, &r.node.name);
     let of_node = known.and_then(|m| view.services.of_node(m.record.id));
     let mut services = vec![r.service_id.clone()];
     if let Some(service) = &r.service {
@@ -265,7 +276,7 @@ pub(crate) fn note_reads(view: &View, r: &Registration, draft: &mut Draft) {
     let services = services.iter().map(|id| RecordKey::service(id));
     let keys = services.chain(checks().map(|id| RecordKey::check(id))).flatten();
     let keys = keys.filter(|key| !key.id().is_empty());
-    // No record has a key that is too long.
+    // Keys that are too long are skipped below, because no record can have one.
     match known.filter(|m| m.external.is_none()) {
         Some(m) => draft.reads.extend(keys.flat_map(|key| {
             let tags = (key.kind == RecordKind::SERVICE).then_some(tags_key);
@@ -275,7 +286,8 @@ pub(crate) fn note_reads(view: &View, r: &Registration, draft: &mut Draft) {
         })),
         None => {
             draft.needs_order = true;
-            // This agent may have missed a rename, and would go on with the former name.
+            // Also read the nodes with the same ID, in case this agent has missed a rename and
+            // still has the former name.
             let id = known.and_then(|m| m.external.as_ref()?.id.parse().ok());
             let holders = id.into_iter().flat_map(|id| view.hosts.with_given_id(id));
             draft.reads.extend(holders.flat_map(|m| node_key(m.record.name.as_str())));
@@ -284,7 +296,7 @@ pub(crate) fn note_reads(view: &View, r: &Registration, draft: &mut Draft) {
     }
 }
 
-/// What a permitted registration writes.
+/// The records to write for a registration that has passed its ACL check.
 pub(crate) fn additions(
     call: &Call<'_>,
     view: &View,
@@ -321,14 +333,17 @@ pub(crate) fn additions(
     Ok(writes)
 }
 
-/// A running agent keeps its node ID. As in Consul, a node with a healthy `serfHealth` keeps its
-/// name from another node ID.
+/// Fails if a registration takes a running agent's node ID. As in Consul, it also fails if it takes
+/// the name of a node that has another ID and a healthy `serfHealth`.
 fn check_reserved(view: &View, r: &Registration) -> Result<(), ApiError> {
     let holder = r.node.id.parse().ok().and_then(|id| view.member(id));
     if holder.is_some_and(|m| m.external.is_none() && m.status == Status::Alive) {
         return Err(ApiError::Body(format!("Node ID {} belongs to an agent", r.node.id)));
     }
-    let Some(m) = view.hosts.by_name(&r.node.name).filter(|_| !r.skip_node) else { return Ok(()) };
+    if r.skip_node {
+        return Ok(());
+    }
+    let Some(m) = view.hosts.by_name(&r.node.name) else { return Ok(()) };
     let id = m.external.as_ref().map_or("", |node| &node.id);
     let check = view.services.of_node(m.record.id).and_then(|n| n.checks.get(NODE_CHECK));
     let is_other = !id.is_empty() && !r.node.id.is_empty() && !id.eq_ignore_ascii_case(&r.node.id);
@@ -364,10 +379,11 @@ pub(crate) fn deletions<'a>(
     }
 }
 
-/// What removes an external node, a service or a check. An agent that is down obeys at its next
-/// start.
+/// The writes that remove an external node, a service or a check. If the owning agent is down, it
+/// carries out the removal at its next start.
 fn removals(view: &View, m: &Member, r: &Registration) -> Result<Vec<Entry>, ApiError> {
-    let (id, name) = (m.record.id, m.record.name.as_str());
+    let id = m.record.id;
+    let name = m.record.name.as_str();
     let wanted = |key: &RecordKey, service_id: &str| match (&*r.service_id, &*r.check_id) {
         ("", "") => true,
         ("", check) => key.id() == check,
@@ -389,7 +405,7 @@ fn removals(view: &View, m: &Member, r: &Registration) -> Result<Vec<Entry>, Api
         } else if view.temporary.contains_key(&target) {
             writes.push((temporary_key(&target).map_err(invalid)?, None));
         } else if r.service_id.is_empty() || target.1.kind == RecordKind::SERVICE {
-            // An agent removes the checks of a service with it.
+            // The checks of a removed service need no request, because the agent removes them too.
             writes.extend(ask_to_remove(m, target.1).map(|(key, body)| (key, Some(body))));
         }
     }
@@ -432,8 +448,8 @@ pub(crate) async fn register(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
 pub(crate) async fn deregister(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let r = read(handle, call)?;
     let decide = |view: &View, _: &mut Draft| {
-        // As in Consul, the node's token may remove all that is on it, except in a transaction.
-        // That comes second, so that `acl suggest` proposes the narrower permission.
+        // As in Consul, `node:write` allows removing anything on the node, except in a transaction.
+        // It is checked second, so that `acl suggest` proposes the narrower permission.
         if let Err(denied) = permit_removal(call, view, &r)
             && !call.who().may(Kind::Node, &r.node.name, Access::Write)
         {

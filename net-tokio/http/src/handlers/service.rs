@@ -126,8 +126,8 @@ impl<'a> ServiceJson<'a> {
     }
 }
 
-/// The settings of a proxy with those that Consul always shows. `of_upstream`: more of them in each
-/// upstream.
+/// Completes a proxy's settings with the fields that Consul always shows. `of_upstream` has further
+/// default fields for each upstream.
 pub(crate) fn proxy(settings: Option<Value>, of_upstream: &[(&str, Value)]) -> Value {
     let add = |to: &mut Value, name: &str, value: Value| {
         if let Some(object) = to.as_object_mut() {
@@ -135,7 +135,7 @@ pub(crate) fn proxy(settings: Option<Value>, of_upstream: &[(&str, Value)]) -> V
         }
     };
     let mut settings = settings.unwrap_or_else(|| json!({}));
-    // Version 0.5 stores any type.
+    // Repair fields of the wrong type, which version 0.5 stored without checking.
     shape::PROXY.repair("", &mut settings);
     let upstreams = settings.get_mut("Upstreams").and_then(Value::as_array_mut);
     for upstream in upstreams.into_iter().flatten() {
@@ -158,7 +158,8 @@ struct CatalogService<'a>(NodeJson<'a>, ServiceJson<'a>);
 
 impl Serialize for CatalogService<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (Self(node, service), mut out) = (self, serializer.serialize_map(None)?);
+        let Self(node, service) = self;
+        let mut out = serializer.serialize_map(None)?;
         out.serialize_entry("ID", &node.id)?;
         out.serialize_entry("Node", node.node)?;
         out.serialize_entry("Address", &node.address)?;
@@ -211,7 +212,7 @@ impl<'a> ServiceEntry<'a> {
     }
 }
 
-/// Where an instance is reached.
+/// An instance's `address:port`. Without an address of its own, it has its node's.
 pub(crate) fn host_and_port(m: &Member, record: &ServiceRecord) -> String {
     let node = record.address.is_empty().then(|| m.address());
     let host = node.as_deref().unwrap_or(&record.address);
@@ -223,9 +224,10 @@ pub(crate) fn host_and_port(m: &Member, record: &ServiceRecord) -> String {
 
 /// `GET /v1/catalog/services`. Returns the names with their tags. A filter selects instances.
 pub(crate) fn names(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
-    let (nodes, instances) = (NodeSelector::new(call), view.services.instance_count());
+    let nodes = NodeSelector::new(call);
+    let instances = view.services.instance_count();
     if nodes.are_all() && call.filter.is_none() {
-        // Each instance can have a tag of its own.
+        // The work grows with the instances, because each can have different tags.
         call.affords(instances / LOOKUP);
         let all = view.services.listings().take_while(|_| call.spend(2 * LOOKUP));
         let all = all.filter(|s| call.sees_service(s.name()));
@@ -238,7 +240,8 @@ pub(crate) fn names(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
         let node = view.services.peek(m.record.id).unwrap_or_default();
         for instance in node.instances.iter().take_while(|_| call.spend(ELEMENT / 2)) {
             let json = || CatalogService(NodeJson::new(view, m), ServiceJson::new(instance));
-            // ACLs come first, or their header would say whether a hidden instance matches.
+            // Check ACLs before the filter, or the filtered-by-ACLs header would reveal whether a
+            // hidden instance matches.
             if call.sees_service(instance.service())
                 && (call.filter.is_none() || call.accepts(&json()))
                 && let Some(service) = view.services.listing(instance.service())

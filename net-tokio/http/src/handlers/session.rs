@@ -32,9 +32,9 @@ const SECONDS_BELOW: u64 = 1000;
 /// Maximum number of health checks of a session. The leader watches each of them.
 const MAX_CHECKS: usize = 1024;
 const DEFAULT_LOCK_DELAY: Duration = Duration::from_secs(15);
-/// The shortest time to live, unless the leader has another one.
+/// The minimum TTL of a session, unless the leader is configured with another minimum.
 pub const SHORTEST_TTL: Duration = Duration::from_secs(10);
-/// The longest time to live.
+/// The maximum TTL of a session.
 pub const LONGEST_TTL: Duration = Duration::from_secs(24 * 3600);
 
 fn session_json(s: &Session) -> Value {
@@ -43,7 +43,7 @@ fn session_json(s: &Session) -> Value {
         "ID": s.id.to_string(),
         "Name": s.name,
         "Node": s.node,
-        // Go's durations have a sign.
+        // Cap the value, because Go clients parse it as a signed 64-bit duration.
         "LockDelay": s.lock_delay_ns.min(i64::MAX.unsigned_abs()),
         "Behavior": match s.behavior {
             Behavior::Release => "release",
@@ -158,7 +158,7 @@ fn ttl(text: &str, shortest: Duration) -> Result<u64, ApiError> {
     }
     match parse_duration(text) {
         Ok(Duration::ZERO) => Ok(0),
-        // 0 milliseconds would mean that it has no end.
+        // Round up to 1 ms, because 0 means that the session has no TTL.
         Ok(ttl) if (shortest..=LONGEST_TTL).contains(&ttl) => {
             Ok(u64::try_from(ttl.as_millis()).unwrap_or(0).max(1))
         }
@@ -172,7 +172,8 @@ fn ttl(text: &str, shortest: Duration) -> Result<u64, ApiError> {
     }
 }
 
-/// Checks that the node and the checks exist and work. The store itself does not know them.
+/// Fails unless a session's node and checks exist and are not critical. The agent has to check
+/// this, because the Raft store does not know the catalog.
 fn check(handle: &AgentHandle, s: &Session) -> Result<Anchor, ApiError> {
     let view = handle.view();
     let node = view.by_name(&s.node).filter(|m| m.status != Status::Left);
@@ -196,7 +197,7 @@ fn check(handle: &AgentHandle, s: &Session) -> Result<Anchor, ApiError> {
 /// `PUT /v1/session/create`.
 pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let mut session = definition(handle, call.body)?;
-    // First, so that nobody else learns which nodes and checks there are.
+    // Check ACLs first, so that errors do not reveal to others which nodes and checks exist.
     call.who().check(Kind::Session, &session.node, Access::Write)?;
     check(handle, &session)?.attach(&mut session);
     let reply = json!({ "ID": session.id.to_string() });
@@ -206,7 +207,7 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
 
 /// `PUT /v1/session/destroy/ID`.
 pub(crate) async fn destroy(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
-    // As in Consul, a text that is no ID is a session that does not exist.
+    // As in Consul, a malformed ID is treated like a session that does not exist.
     let sessions = vec![holder(call.param)];
     handle.store().write(call.caller, Command::End { sessions, delays: Vec::new() }).await?;
     if handle.access().with_book(|acls| acls.queries().is_bound_to(call.param)) {

@@ -10,7 +10,7 @@ use std::{
 
 use http_body_util::{BodyExt, Either, Full};
 use hyper::{
-    HeaderMap, Method, Request, StatusCode, Uri,
+    Method, Request, StatusCode,
     body::{Body, Bytes, Incoming},
     client::conn::http1,
 };
@@ -39,20 +39,20 @@ use crate::{
     bridge::ask_leader,
     call::Call,
     error::ApiError,
-    forward::{self, TOKEN_HEADER},
+    forward::{self, RemoteRequest, TOKEN_HEADER},
     handlers::{consul::consul_extras, kv::reading},
     reply::{Content, Reply},
     upload::{MAX_BUFFERED_SNAPSHOT_BYTES, Peer, Upload, collect},
 };
 
-/// Number of parts that wait for a reader.
+/// Maximum number of parts of a snapshot that are queued in a channel.
 pub(crate) const MAX_QUEUED_PARTS: usize = 4;
 /// Size of the parts that are sent.
 const PART_BYTES: usize = 64 << 10;
 /// Maximum size of an error message.
 const MAX_ERROR_BYTES: usize = 64 << 10;
 
-/// Sends what is written to it.
+/// A writer that sends its bytes to a channel.
 struct ChannelWriter(mpsc::Sender<Bytes>);
 
 impl Write for ChannelWriter {
@@ -69,41 +69,44 @@ impl Write for ChannelWriter {
 /// `GET /v1/snapshot`.
 pub(crate) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let reading = ReadOptions { blocking: None, ..reading(call)? };
-    // An agent of this datacenter has found out already who has to answer.
+    // Relay the request to a server, unless an agent of this datacenter has already relayed it
+    // here.
     let from = call.upload.map(|upload| upload.from);
     if from.is_some_and(|from| from != (Peer::Agent { is_near: true }))
         && let Some(stream) = handle.store().stream_to_server(reading.is_stale).await
     {
         let target = if reading.is_stale { "/v1/snapshot?stale" } else { "/v1/snapshot" };
         let body = Either::Left(Full::default());
-        return ask(stream, call.caller, (&Method::GET, target), body).await;
+        return ask(stream, call.caller, &Method::GET, target, body).await;
     }
     let (index, answer, _) = handle.store().query(call.caller, Query::Snapshot, reading).await?;
     let state = match answer {
         Answer::Copy(state) => *state,
-        // From a server of version 0.3.0.
+        // A server of version 0.3.0 sends its state in serialized form.
         Answer::Snapshot(bytes) => State::from_bytes(&bytes)
             .ok_or_else(|| ApiError::internal("the leader has sent a damaged snapshot"))?,
         _ => return Err(ApiError::Stopped),
     };
     let agent_cas = match handle.store().export_agent_cas().await {
         Some(cas) => cas,
-        // Its servers are of version 0.3.0, and give it their state only.
+        // A client agent gets here only with servers of version 0.3.0, which send no agent CAs.
         None if !handle.info.role.is_server() => Vec::new(),
         None => return Err(ApiError::internal("this server has no data yet; try again")),
     };
     if !reading.is_stale {
         match reconcile(handle).await {
-            // The copy has all of the log by then. A full disk must not prevent a backup.
+            // A full disk must not prevent a backup. By the time of that error, this agent's copy
+            // of the external nodes already has everything in the Raft log.
             Ok(_) | Err(WriteError::Store(StoreError::Disk(..))) => {}
             Err(e) => return Err(e.into()),
         }
     }
-    let (view, (sender, parts)) = (handle.view(), thread::channel(MAX_QUEUED_PARTS));
+    let view = handle.view();
+    let (sender, parts) = thread::channel(MAX_QUEUED_PARTS);
     spawn_blocking(move || {
         let extras = Extras { agent_cas, external: external::export(&view) };
         let out = BufWriter::with_capacity(PART_BYTES, ChannelWriter(sender.clone()));
-        // It fails if the client has gone.
+        // Send the end marker only on success. Packing fails if the client has gone.
         if archive::pack_with(index, &state, Some(&extras), out).is_ok() {
             thread::send(&sender, Bytes::new());
         }
@@ -111,7 +114,7 @@ pub(crate) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
     Ok(Reply::archive(parts).with_index(index, &handle.view()))
 }
 
-/// `PUT /v1/snapshot`. The reply has a line for what it has left out of a snapshot of Consul.
+/// `PUT /v1/snapshot`. For a snapshot from Consul, the reply lists what the import has left out.
 pub(crate) async fn restore(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let accepted = parse_losses(&Vec::from_iter(call.query.all("accept")).join(","));
     let accepted = accepted.map_err(|e| ApiError::Parameter(e.to_string()))?;
@@ -119,13 +122,13 @@ pub(crate) async fn restore(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
         Some((body, pause)) => (Either::Left(body), pause),
         None => (Either::Right(Full::new(Bytes::copy_from_slice(call.body))), Duration::MAX),
     };
-    // It goes on if the client leaves after it has sent everything.
+    // Restore in a separate task, which continues if the client disconnects after its upload.
     let restored = replace(handle.clone(), call.caller.clone(), accepted, body, pause);
     let notes = tokio::spawn(restored).await.map_err(ApiError::internal)??;
     let mut text = String::new();
     for note in &notes {
         tracing::warn!(note, "snapshot of Consul: {note}");
-        // Agents that pass the reply on accept no more.
+        // Keep the text well below the size that forwarding agents accept.
         if text.len() < MAX_ERROR_BYTES / 2 {
             text.extend([note, "\n"]);
         }
@@ -136,7 +139,12 @@ pub(crate) async fn restore(handle: &AgentHandle, call: &Call<'_>) -> Result<Rep
     Ok(Reply::text(if text.is_empty() { Content::Empty } else { Content::Text }, text))
 }
 
-/// Replaces everything by the snapshot in a body. Returns what it has left out or changed.
+/// Replaces the servers' state by the snapshot in `body`. Returns notes on what was left out or
+/// changed.
+///
+/// Three stages run at once, so that the snapshot is never in memory as a whole: [`feed`] receives
+/// it, a thread unpacks it, and `write` appends its parts to the Raft log. The servers switch to
+/// the new state only with the last part, so any stage can abort by withholding that part.
 async fn replace(
     handle: AgentHandle,
     caller: Caller,
@@ -152,7 +160,8 @@ async fn replace(
     let unpacking = thread::spawn_consumer(received, move |received| {
         let archive = Joined::new(received);
         let refused = OnceCell::new();
-        // The report comes before the last part, without which nothing changes.
+        // A refusal is known before the last part, so stopping the parts leaves the state
+        // unchanged.
         let take = |part, is_last| refused.get().is_none() && thread::send(&parts, (part, is_last));
         let mut notes = Vec::new();
         let holds_sidecars = !accepted.contains(&CALLER_IDENTITY);
@@ -175,7 +184,7 @@ async fn replace(
     let writing = write(&handle, &caller, unpacked, &extras);
     let (fed, written) = tokio::join!(feed(body, sender, pause), writing);
     let (read, notes) = unpacking.await.map_err(ApiError::internal)??;
-    // The first thing that went wrong.
+    // A failed stage makes the others fail too, so report the original cause.
     match (written?, read) {
         (Outcome::Done, Ok(_)) => {}
         (Outcome::Done, Err(e)) => {
@@ -195,11 +204,12 @@ async fn replace(
     writer::replace(&handle, changes).await.map(|()| notes).map_err(|e| failed(e.to_string()))
 }
 
-/// Fails if applications would take a caller's own text for its identity, unless that is accepted.
+/// Fails if services in Consul's snapshot may trust a header with the caller's identity, which a
+/// caller could forge under quorate. `-accept` overrides the error.
 ///
-/// That concerns a cluster which replaces Consul: it has one of Consul's hosts, or a proxy for one
-/// of its services. Any other cluster, such as one for a rehearsal, is restored, and holds back
-/// the sidecars that come later.
+/// Only a cluster that replaces Consul is refused: one with a host of Consul, or a proxy for one of
+/// its services. Any other cluster, such as one for a rehearsal, is restored, and holds back the
+/// sidecars that are registered later.
 fn check_caller_identity(
     handle: &AgentHandle,
     report: &Report,
@@ -253,7 +263,8 @@ pub(crate) async fn feed(
             return Err(e);
         }
         if !is_heard {
-            // The archive has ended, or is damaged. The client may read the answer only later.
+            // The archive has ended or is damaged. Drain the body, because the client may read the
+            // reply only after it has sent everything.
             let rest = async { while let Some(Ok(_)) = body.frame().await {} };
             let _ = timeout(DRAIN_TIMEOUT, rest).await;
             return Ok(());
@@ -261,7 +272,7 @@ pub(crate) async fn feed(
     }
 }
 
-/// Time for the rest of a snapshot that is refused.
+/// Time for reading and discarding the rest of a refused snapshot.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Writes the parts of a snapshot to the log. Nothing changes before the last one.
@@ -271,8 +282,10 @@ async fn write(
     mut parts: mpsc::Receiver<(Bytes, bool)>,
     extras: &OnceLock<Extras>,
 ) -> Result<Outcome, StoreError> {
-    let (mut offset, mut written) = (0, Ok(Outcome::Done));
-    let (store, (to_scan, scanned)) = (handle.store(), thread::channel(MAX_QUEUED_PARTS));
+    let mut offset = 0;
+    let mut written = Ok(Outcome::Done);
+    let store = handle.store();
+    let (to_scan, scanned) = thread::channel(MAX_QUEUED_PARTS);
     let is_secondary = handle.access().is_secondary();
     let has_acls = handle.access().is_controlled();
     let opens = thread::spawn_consumer(scanned, move |parts| {
@@ -281,15 +294,22 @@ async fn write(
     let mut scan = Some((to_scan, opens));
     while let Some((part, is_last)) = parts.recv().await {
         if let Some((to_scan, _)) = &scan {
-            // The scan ends early without ACLs, and for a snapshot of Consul.
+            // Sending fails if the scan has ended early, as it does without ACLs and for a snapshot
+            // from Consul.
             let _ = to_scan.send(part.clone()).await;
         }
-        let flag = match scan.take_if(|_| is_last).map(|(_, opens)| opens) {
-            Some(opens) => KEEPS_ACLS * u64::from(opens.await.unwrap_or(true)),
-            None => 0,
-        };
-        // The last part may delete the caller's token.
-        if let Some(extras) = extras.get().filter(|_| is_last)
+        let mut flag = 0;
+        if is_last && let Some((to_scan, opens)) = scan.take() {
+            // Closing the channel ends the scan.
+            drop(to_scan);
+            // A snapshot without ACLs must not open a cluster that has them.
+            if opens.await.unwrap_or(true) {
+                flag = KEEPS_ACLS;
+            }
+        }
+        // Restore the agent CAs before the last part, which may delete the caller's token.
+        if is_last
+            && let Some(extras) = extras.get()
             && let Err(e) = store.restore_agent_cas(caller, &extras.agent_cas).await
         {
             written = Err(e);
@@ -307,7 +327,8 @@ async fn write(
     }
     drop(parts);
     if offset > 0 {
-        // An end that comes too early lets the servers forget these parts, but no others.
+        // Abort with a premature last part. The servers then discard this restore's parts, but not
+        // those of another restore.
         let end = Command::Restore { offset, part: Bytes::new(), is_last: true };
         let _ = store.write(caller, end).await;
     }
@@ -319,7 +340,7 @@ pub(crate) async fn pass(
     handle: &AgentHandle,
     caller: &Caller,
     datacenter: &str,
-    request: (&Method, &Uri, &HeaderMap, &[u8]),
+    request: RemoteRequest<'_>,
     upload: Option<&Upload>,
 ) -> Result<Reply, ApiError> {
     let Some(upload) = upload else {
@@ -328,33 +349,34 @@ pub(crate) async fn pass(
     if upload.from == (Peer::Agent { is_near: false }) {
         return Err(ApiError::Datacenter);
     }
-    let ((method, uri, headers, _), body) = (request, upload.take());
+    let body = upload.take();
     if let Some(stream) = handle.store().stream_to(datacenter).await? {
         let caller = &handle.access().elsewhere(caller).await;
         let body = body.map_or_else(|| Either::Left(Full::default()), Either::Right);
-        return ask(stream, caller, (method, &forward::target(uri)), body).await;
+        return ask(stream, caller, request.method, &forward::target(request.uri), body).await;
     }
     let body = match body {
         Some(body) => collect(body, MAX_BUFFERED_SNAPSHOT_BYTES, upload.pause).await?,
         None => Vec::new(),
     };
-    forward::pass(handle, caller, datacenter, (method, uri, headers, &body)).await
+    forward::pass(handle, caller, datacenter, RemoteRequest { body: &body, ..request }).await
 }
 
 /// Sends a request over a stream to another agent. The answer is passed on while it arrives.
 async fn ask(
     stream: DuplexStream,
     caller: &Caller,
-    (method, target): (&Method, &str),
+    method: &Method,
+    target: &str,
     body: Either<Full<Bytes>, Incoming>,
 ) -> Result<Reply, ApiError> {
     let failed = |e: hyper::Error| {
         ApiError::Internal(format!("the connection to the server that answers is lost: {e}"))
     };
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
-    // It ends with the answer.
+    // This task drives the connection, which closes after the response.
     task::spawn(async { drop(connection.await) });
-    // Whoever has no token must not get the one that the other agent uses itself.
+    // Always send a token, or the remote agent would apply its own default token.
     let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
     let request = Request::builder().method(method).uri(target).header("host", "localhost");
     let request = request.header("connection", "close").header(TOKEN_HEADER, token).body(body);

@@ -50,9 +50,9 @@ struct KeyOp {
     op: Op,
     /// The ID of the session as the client wrote it.
     session: String,
-    /// Whether it reads a key that does not need to exist. The log has no operation for that, and
-    /// older servers would not know a new one. So the operation is `Get` or `CheckNotExists`,
-    /// whichever is right.
+    /// Whether the verb is `get-or-empty`. The Raft log has no such operation, and older servers
+    /// would not know a new one. It therefore runs as `Get` or `CheckNotExists`, and the
+    /// transaction is retried with the other if the guess was wrong.
     is_optional: bool,
 }
 
@@ -60,10 +60,15 @@ impl KeyOp {
     /// Reads the fields of an operation.
     ///
     /// # Errors
-    /// The outer one if a field has the wrong type, the inner one if there is no such operation.
+    /// The outer result fails if a field has the wrong type. The inner result fails if the fields
+    /// make no valid operation.
     fn new(object: Map<String, Value>) -> Result<Result<Self, InvalidOp>, BodyError> {
-        let (mut verb, mut key, mut session) = (String::new(), String::new(), String::new());
-        let (mut value, mut flags, mut index) = (Bytes::new(), 0, 0);
+        let mut verb = String::new();
+        let mut key = String::new();
+        let mut session = String::new();
+        let mut value = Bytes::new();
+        let mut flags = 0;
+        let mut index = 0;
         let mut ttl = None;
         registered("key", object, |name, field| {
             match name {
@@ -111,8 +116,8 @@ impl KeyOp {
         Ok(Ok(Self { op: Op { key: Key::from(key), verb }, session, is_optional }))
     }
 
-    /// If the operation only failed because it expected a key that does not exist, or the other
-    /// way round, changes what it expects, and returns true.
+    /// If a `get-or-empty` has guessed wrongly whether its key exists, switches its verb for the
+    /// next attempt, and returns `true`.
     fn adapt(&mut self, why: &Refused) -> bool {
         let verb = match why {
             Refused::Missing => Verb::CheckNotExists,
@@ -191,16 +196,16 @@ impl KeyOp {
     }
 }
 
-/// What a client wants. Each operation has its place in the request.
+/// A parsed transaction. Each operation is paired with its index in the request.
 #[derive(Debug, Default)]
 struct Transaction {
     keys: Vec<(u32, KeyOp)>,
     catalog: Vec<(u32, CatalogOp)>,
-    /// The operations that are wrong.
+    /// The errors of invalid or failed operations.
     errors: Vec<ErrorJson>,
-    /// Whether something changes.
+    /// Whether any operation writes.
     is_write: bool,
-    /// The headers for the keys that were read.
+    /// The metadata for the response headers, if the transaction has only read keys.
     meta: Option<ReadMeta>,
 }
 
@@ -241,16 +246,17 @@ impl Transaction {
         Ok(())
     }
 
-    /// Carries out all operations or none, once.
+    /// Makes one attempt to carry out all operations atomically.
     async fn attempt(
         &mut self,
         handle: &AgentHandle,
         call: &Call<'_>,
     ) -> Result<(Plan, KeyResults), ApiError> {
         let ops: Vec<Op> = self.keys.iter().map(|(_, key)| key.op.clone()).collect();
-        let plan = |view: &View| catalog::plan((handle, call), view, &self.catalog);
+        let plan = |view: &View| catalog::plan(handle, call, view, &self.catalog);
         if self.errors.is_empty() && self.catalog.iter().any(|(_, op)| op.is_write()) {
-            // The future is large, and most transactions have only keys.
+            // Box this large future, so that the usual KV-only transactions do not pay for its
+            // size.
             return Ok(Box::pin(external::write(handle, call.caller, &ops, plan)).await?);
         }
         let plan = if self.catalog.is_empty() { Plan::default() } else { plan(&handle.view()).1 };
@@ -288,7 +294,7 @@ impl Transaction {
         Err(ApiError::Internal("the leader refuses the transaction without a reason".into()))
     }
 
-    /// Notes why operations on keys have failed, unless the next attempt can do better.
+    /// Records the errors of KV operations, except for a `get-or-empty` that a retry can fix.
     fn note_refusals(&mut self, refused: Vec<(u32, Refused)>, may_repeat: bool) {
         for (at, why) in refused {
             let Some((op_index, key)) = self.keys.get_mut(at as usize) else { continue };
@@ -299,8 +305,8 @@ impl Transaction {
     }
 }
 
-/// Runs operations on keys. Returns what they have found, or why some of them have failed. For
-/// reads, it also returns how old that is.
+/// Runs KV operations, and returns their results or errors. If all are reads, also returns the
+/// metadata for the response headers.
 async fn run_all(
     handle: &AgentHandle,
     call: &Call<'_>,
@@ -323,8 +329,9 @@ async fn run_all(
     Ok((results, Some(meta)))
 }
 
-/// During a live migration: repeats the writes to the catalog of a transaction that has succeeded
-/// in Consul. Its keys stay there, and it has compared its own indexes.
+/// During a live migration, repeats the catalog writes of a transaction that has succeeded in
+/// Consul. KV operations are skipped because Consul owns the keys, and check-and-set indexes
+/// because they are Consul's.
 pub(crate) async fn repeat_in_catalog(
     handle: &AgentHandle,
     caller: &Caller,

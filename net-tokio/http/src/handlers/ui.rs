@@ -28,7 +28,7 @@ impl Asset {
     }
 }
 
-/// What a request asks for. `None`: the path does not belong to the web UI.
+/// The file or redirect for a request, or `None` if the path does not belong to the web UI.
 pub(crate) fn find(method: &Method, path: &str) -> Option<Asset> {
     answer(method, path).map(Asset)
 }
@@ -37,7 +37,7 @@ fn answer(method: &Method, path: &str) -> Option<Reply> {
     if method != Method::GET && method != Method::HEAD {
         return None;
     }
-    // Links in the page are relative.
+    // Redirect to `/ui/`, because the page's relative links need the trailing slash.
     if path == "/" || path == "/ui" {
         return Some(Reply::moved("/ui/".into()));
     }
@@ -62,7 +62,7 @@ pub(crate) fn is_off() -> Reply {
     Reply { status: StatusCode::NOT_FOUND, ..Reply::text(Content::Text, hint) }
 }
 
-/// The view that shows what a page of Consul's interface shows. People have bookmarks.
+/// Maps a path of Consul's web UI to the matching view of ours, so that bookmarks keep working.
 fn own_view(consuls: &str) -> String {
     let (kind, rest) = consuls.split_once('/').unwrap_or((consuls, ""));
     match kind {
@@ -96,7 +96,8 @@ mod tests {
                 assert!(answer(&Method::GET, &path).is_some(), "{name} needs {needed}");
             }
             assert!(!text.contains("innerHTML"), "{name}");
-            // A browser that learns late of a script also loads it late.
+            // `index.html` must name every script, so that browsers start loading all of them at
+            // once.
             let is_named = FILES[0].1.contains(&format!("\"{name}\""));
             assert!(is_named || !name.ends_with(".js"), "index.html does not name {name}");
         }

@@ -1,5 +1,5 @@
-//! Watches Consul for `doctor` and the metrics. Monitoring reaches quorate on a moved host, while
-//! Consul still has the data.
+//! Reports Consul's health in `doctor` and the metrics. On a host that has moved, monitoring
+//! reaches only quorate, although Consul still owns the data.
 
 use std::time::Duration;
 
@@ -27,11 +27,12 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// Time for an answer. Consul may restart within it.
+/// Timeout for Consul's answers. It is long enough for Consul to restart.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// After the handover, Consul counts as gone after this many looks. At a boot, it starts later.
+/// After the handover, Consul counts as gone when this many polls in a row find no trace of it. One
+/// is not enough, because Consul starts later than quorate when the host boots.
 const LOOKS_WITHOUT_CONSUL: usize = 20;
-/// Most forgotten hosts that are named.
+/// Maximum number of notices about hosts that are members of Consul but not of quorate.
 const MAX_FORGOTTEN: usize = 16;
 
 impl Bridge {
@@ -47,7 +48,7 @@ impl Bridge {
             loop {
                 let (own, cluster) =
                     tokio::join!(biased; self.examine_agent(), self.examine_cluster(handle));
-                // Whatever else the leader finds then follows from that.
+                // If the local Consul agent fails, report only that: it causes the other findings.
                 show(own.map_or(cluster, |own| vec![own]));
                 sleep(POLL_INTERVAL).await;
             }
@@ -67,12 +68,12 @@ impl Bridge {
         }
     }
 
-    /// Whether the Consul agent of this host fails. That needs no token.
+    /// Returns a notice if the local Consul agent does not answer or has no leader. Needs no token.
     async fn examine_agent(&self) -> Option<Notice> {
         if self.phase() == Phase::NotStarted {
             return None;
         }
-        let asking = ConsulApi(self, "").read::<Value>("status/leader");
+        let asking = ConsulApi::new(self, "").read::<Value>("status/leader");
         let why = match timeout(ANSWER_TIMEOUT, asking).await {
             Ok(Ok(leader)) if leader != "" => return None,
             Ok(Ok(_)) => "it has no leader".into(),
@@ -82,7 +83,8 @@ impl Bridge {
         Some(notice(CONSUL_DOWN, &why))
     }
 
-    /// What only the leader can find out, because it has the token.
+    /// Returns notices about Consul's servers, failed copies and hosts that have not moved. Only
+    /// the leader finds any, because only it has the migration's token.
     async fn examine_cluster(&self, handle: &AgentHandle) -> Vec<Notice> {
         let attempt = match handle.info.role.is_server() {
             true => Attempt::read(self, handle).await,
@@ -97,7 +99,9 @@ impl Bridge {
         handle.store().stats.set_consul_health(Some((health["Healthy"] == true, tolerance)));
         let mut found = Vec::from_iter(trouble(&health).map(|why| notice(CONSUL_UNHEALTHY, &why)));
         let error = &attempt.migration.copy_error;
-        found.extend((!error.is_empty()).then(|| notice(COPY_FAILED, error)));
+        if !error.is_empty() {
+            found.push(notice(COPY_FAILED, error));
+        }
         let Ok(Ok(hosts)) = timeout(ANSWER_TIMEOUT, attempt.consul().hosts()).await else {
             return found;
         };
@@ -107,7 +111,9 @@ impl Bridge {
         let left = attempt.hosts_left(&hosts);
         let (members, forgotten): (Vec<_>, Vec<_>) = left.iter().partition(is_member);
         found.extend(forgotten.iter().take(MAX_FORGOTTEN).map(|host| notice(HOST_FORGOTTEN, host)));
-        found.extend((!members.is_empty()).then(|| notice(HOSTS_NOT_MOVED, &listed(members))));
+        if !members.is_empty() {
+            found.push(notice(HOSTS_NOT_MOVED, &listed(members)));
+        }
         found
     }
 
@@ -136,7 +142,7 @@ fn trouble(health: &Value) -> Option<String> {
     let tolerance = &health["FailureTolerance"];
     match health["Healthy"] == true {
         false => Some(format!("failing servers: {failing}; {tolerance} more may fail")),
-        // Autopilot has removed a dead one.
+        // Consul reports two servers as healthy once Autopilot has removed a dead third one.
         true if servers.len() == 2 => Some("only two servers are left; none may fail".into()),
         true => None,
     }

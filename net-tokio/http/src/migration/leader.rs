@@ -1,5 +1,6 @@
-//! The leader's part. All its state is in the log, so the next leader goes on. It writes only
-//! through its own server, and only if the record of the migration is as it has read it.
+//! The leader's part of a live migration: copying Consul's records, and the handover. All state is
+//! in the Raft log, so the next leader can continue. A leader writes only through its own server,
+//! and only if the migration's record has not changed since it read the record.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,14 +41,15 @@ use crate::{
     },
 };
 
-/// Time between two looks at the log, and at Consul's indexes.
+/// Time between two reads of the migration's record in the store.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Time between two polls of Consul's indexes.
 const CONSUL_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Changes of the catalog cause a snapshot at most this often. Large snapshots are rarer: the pause
 /// is this many times as long as the last one took.
 const CATALOG_INTERVAL: Duration = Duration::from_secs(30);
 const CATALOG_PAUSE_FACTOR: u32 = 20;
-/// Time in which agents report unfinished writes, before the seal.
+/// Time before the handover seals Consul's data, in which agents can report unfinished writes.
 const DRAIN_TIME: Duration = Duration::from_millis(300);
 /// A difference between the catalogs counts if this many comparisons show it.
 const COMPARISONS: usize = 4;
@@ -56,7 +58,8 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of changed tokens above which a snapshot is taken instead.
 const MAX_TOKEN_READS: usize = 500;
 const OPS_PER_COMMAND: usize = 32;
-/// The lists whose changes need a snapshot. All kinds of config entries share an index.
+/// Consul's lists in which a change requires a new snapshot. One kind of config entry is enough,
+/// because all kinds share an index.
 const COPIED: [&str; 8] = [
     "acl/policies",
     "acl/roles",
@@ -67,11 +70,11 @@ const COPIED: [&str; 8] = [
     "connect/ca/roots",
     "config/proxy-defaults",
 ];
-/// Empty results, which have the index of all tokens and of the whole KV store.
+/// Queries that match nothing are a cheap way to read Consul's index of all tokens or all keys.
 const TOKENS: &str = "acl/tokens?authmethod=quorate-migration-no-such-method";
 const DATA: [&str; 3] = [TOKENS, "kv/quorate-migration-no-such-key", "session/list"];
 
-/// What a leader remembers between attempts. The next one can do without.
+/// What a leader remembers between attempts. It is not replicated: a new leader starts afresh.
 #[derive(Default)]
 struct Memory {
     copy: Option<LastCopy>,
@@ -82,20 +85,23 @@ struct Memory {
 
 #[derive(Clone, Copy)]
 struct LastCopy {
-    /// Consul's indexes before it: of [`COPIED`], the tokens and the nodes.
+    /// Consul's index of the lists in [`COPIED`], read before the copy.
     index: u64,
+    /// Consul's index of the tokens, read before the copy.
     tokens: u64,
+    /// Consul's index of the nodes, read before the copy.
     nodes: u64,
-    /// When the catalog is looked at again.
+    /// The earliest time at which a change of Consul's catalog causes another snapshot.
     catalog_due: Instant,
 }
 
-/// Returns after the handover.
+/// Does the leader's work whenever this server leads. Returns after the handover.
 pub(super) async fn run(bridge: &Bridge, handle: &AgentHandle) {
     tokio::join!(biased; lead(bridge, handle), Box::pin(follow_tags(bridge, handle)));
 }
 
-/// It has a pace of its own, because neither a snapshot nor the handover may delay a failover.
+/// Keeps copying overridden tags from Consul. Services fail over by changing tags, so this loop is
+/// separate and waits neither for a snapshot nor for the handover.
 async fn follow_tags(bridge: &Bridge, handle: &AgentHandle) {
     let mut copier = tags::Copier::default();
     while handle.info.role.is_server() && bridge.phase() != Phase::Finished {
@@ -105,14 +111,16 @@ async fn follow_tags(bridge: &Bridge, handle: &AgentHandle) {
             continue;
         };
         if let Err(e) = copier.copy(handle, attempt.consul()).await {
-            // The other copies report an outage, and the handover a difference.
+            // No warning is needed: the main copy reports an outage of Consul, and the handover
+            // reports tags that differ.
             tracing::debug!(error = %e, "migration: tags not copied: {e}");
         }
     }
 }
 
 async fn lead(bridge: &Bridge, handle: &AgentHandle) {
-    let (mut memory, mut next_poll) = (Memory::default(), Instant::now());
+    let mut memory = Memory::default();
+    let mut next_poll = Instant::now();
     while handle.info.role.is_server() && bridge.phase() != Phase::Finished {
         sleep(LOG_POLL_INTERVAL).await;
         let Some(mut attempt) = Attempt::read(bridge, handle).await else {
@@ -136,7 +144,7 @@ async fn lead(bridge: &Bridge, handle: &AgentHandle) {
     }
 }
 
-/// The cluster's own entries. It fails unless this server leads.
+/// Reads the store's internal entries under `prefix`. Fails unless this server leads.
 async fn own_entries(
     handle: &AgentHandle,
     prefix: &str,
@@ -149,27 +157,28 @@ async fn own_entries(
     }
 }
 
-/// One copy or handover.
+/// The migration's state as the leader has read it, for one copy or one try at the handover.
 pub(super) struct Attempt<'a> {
     bridge: &'a Bridge,
     handle: &'a AgentHandle,
     entries: BTreeMap<Key, Entry>,
     pub(super) migration: Migration,
-    /// The last change of its record.
+    /// The modify index of the migration's record. Writes fail if the record has changed since.
     index: u64,
 }
 
 impl<'a> Attempt<'a> {
-    /// `None`: this server does not lead, or no migration runs.
+    /// Reads the migration's state. `None` if this server does not lead, or no migration runs.
     pub(super) async fn read(bridge: &'a Bridge, handle: &'a AgentHandle) -> Option<Self> {
         let entries = own_entries(handle, PREFIX).await.ok()?;
         let record = entries.get(RECORD)?;
-        let (migration, index) = (serde_json::from_slice(&record.value).ok()?, record.modify_index);
+        let migration = serde_json::from_slice(&record.value).ok()?;
+        let index = record.modify_index;
         Some(Self { bridge, handle, entries, migration, index })
     }
 
     pub(super) fn consul(&self) -> ConsulApi<'_> {
-        ConsulApi(self.bridge, &self.migration.token)
+        ConsulApi::new(self.bridge, &self.migration.token)
     }
 
     fn is_awaited(&self) -> bool {
@@ -177,14 +186,14 @@ impl<'a> Attempt<'a> {
         wanted.unwrap_or(1_u64) > self.migration.progress.copied
     }
 
-    /// Whether the operator of the handover accepts a loss.
+    /// Whether the operator has accepted the named loss of data, with `-accept` or `-force`.
     fn accepts(&self, name: &str) -> bool {
         let names = self.entries.get(ACCEPTED).and_then(|e| serde_json::from_slice(&e.value).ok());
         let names: Vec<String> = names.unwrap_or_default();
         self.migration.accepts_losses || names.iter().any(|accepted| accepted == name)
     }
 
-    /// The hosts that the handover waits for. `of_consul`: its members.
+    /// The hosts that the handover still waits for. `of_consul` has the names of Consul's members.
     pub(super) fn hosts_left(&self, of_consul: &BTreeSet<String>) -> BTreeSet<String> {
         let view = self.handle.view();
         let members = view.members().map(|m| (m.record.name.as_str(), m.status));
@@ -218,13 +227,14 @@ impl<'a> Attempt<'a> {
     async fn report(&mut self, cause: &MigrationError, logged: &mut String) {
         let mut error = cause.to_string();
         if let MigrationError::Refused { status: StatusCode::FORBIDDEN, .. } = cause {
-            // Revocations no longer arrive, so no further host may move.
+            // Consul refuses our token, so deletions of tokens are no longer copied. No further
+            // host may move until that is repaired.
             self.migration.progress.copied = 0;
             self.migration.progress.is_stalled = true;
             error += "; run 'quorate migrate start' with another management token";
         }
         if std::mem::replace(&mut self.migration.copy_error, error.clone()) != error {
-            // The next attempt repeats it.
+            // If saving fails, the next attempt saves the error again.
             let _ = self.save().await;
         }
         let is_interrupted = matches!(cause, MigrationError::Interrupted);
@@ -245,22 +255,24 @@ impl<'a> Attempt<'a> {
         Ok(())
     }
 
-    /// Copies all but KV keys and sessions.
+    /// Copies Consul's records, except KV keys and sessions, which move only at the handover.
     async fn copy(&mut self, memory: &mut Memory) -> Result<(), MigrationError> {
         let is_stalled = self.migration.progress.is_stalled;
         let mut must_save =
             is_stalled || self.is_awaited() || !self.migration.copy_error.is_empty();
         if must_save {
-            // Whoever has got this number has written before the reads below.
+            // Number the copy before reading from Consul. An agent that waits for this number has
+            // then made its write before the reads below.
             self.migration.begun += 1;
             self.save().await?;
         }
-        let (consul, began) = (self.consul(), Instant::now());
+        let consul = self.consul();
+        let began = Instant::now();
         let tokens = consul.last_index(&[TOKENS]).await?;
         let index = consul.last_index(&COPIED).await?;
         if is_stalled && let Some(own) = consul.token("self").await? {
-            // The servers accept a snapshot only with a token that they know. That snapshot
-            // has the notes about the token.
+            // Copy the new migration token first, because the servers accept a snapshot only with a
+            // token that they know. Notes about the token come with that snapshot.
             let (mut new, _) =
                 consul.convert(vec![(AclKind::Token, own)], &mut memory.records).await?;
             new.retain(|key, _| key.starts_with("acl/"));
@@ -279,7 +291,7 @@ impl<'a> Attempt<'a> {
             }
             last => {
                 let nodes = consul.last_index(&["catalog/nodes"]).await?;
-                // Each snapshot has a fence of its own.
+                // Changing the record gives this snapshot its own fence: the record's new index.
                 self.migration.begun += 1;
                 self.save().await?;
                 let (commit, _) = self.stage(false, &mut memory.records).await?;
@@ -301,7 +313,8 @@ impl<'a> Attempt<'a> {
     /// Whether it is time for a snapshot, because external nodes, hosts or losses may have changed.
     async fn needs_catalog(&self, last: &LastCopy) -> Result<bool, MigrationError> {
         if self.migration.progress.has_losses {
-            // The request may be younger than `entries`, and still have this copy's number.
+            // Read the store again: a request for a snapshot may have arrived after `self.entries`
+            // was read, and still wait for this copy.
             let entries = own_entries(self.handle, WANTED_SNAPSHOT).await?;
             let entry = entries.get(WANTED_SNAPSHOT);
             let wanted: Option<u64> = entry.and_then(|e| serde_json::from_slice(&e.value).ok());
@@ -315,18 +328,19 @@ impl<'a> Attempt<'a> {
                 || self.consul().last_index(&["catalog/nodes"]).await? != last.nodes))
     }
 
-    /// Copies the tokens that have changed `since` an index. `false`: that needs a snapshot.
+    /// Copies the tokens that have changed after the index `since`. Returns `false` if a whole
+    /// snapshot is needed instead.
     async fn copy_tokens(
         &self,
         since: u64,
         cache: &mut RecordCache,
     ) -> Result<bool, MigrationError> {
-        let (stubs, own) =
-            (self.consul().acl_list("tokens").await?, own_entries(self.handle, "acl/").await?);
+        let stubs = self.consul().acl_list("tokens").await?;
+        let own = own_entries(self.handle, "acl/").await?;
         let listed = BTreeSet::from_iter(stubs.iter().map(|stub| text(&stub["AccessorID"])));
         let changed =
             Vec::from_iter(stubs.iter().filter(|s| s["ModifyIndex"].as_u64() > Some(since)));
-        // Only snapshots have all fields of legacy tokens.
+        // Legacy tokens need a snapshot, because Consul's API omits some of their fields.
         let has_legacy = listed.contains("") || changed.iter().any(|stub| stub["Legacy"] == true);
         if listed.is_empty() || has_legacy || changed.len() > MAX_TOKEN_READS {
             return Ok(false);
@@ -346,7 +360,8 @@ impl<'a> Attempt<'a> {
         let is_gone =
             |key: &Key| key.strip_prefix("acl/token/").is_some_and(|id| !listed.contains(id));
         self.change(own.into_keys().filter(is_gone).collect(), new).await?;
-        // Only a snapshot brings notes into the status, and counts them as losses.
+        // Conversion notes require a snapshot, because only a snapshot adds them to `migrate
+        // status` and counts them as losses.
         Ok(notes.is_empty())
     }
 
@@ -383,7 +398,8 @@ impl<'a> Attempt<'a> {
 
     async fn hand_over(&mut self, cache: &mut RecordCache) -> Result<(), ApiError> {
         self.check_hosts(&self.consul().hosts().await?)?;
-        // Writes do not wait for it, so a handover that begins anew does not repeat it.
+        // Compare the catalogs only before writes are held back. A restarted handover skips the
+        // slow comparison, so that writes never wait for it.
         if self.migration.progress.phase == Phase::Forwarding && !self.accepts(CATALOG) {
             self.check_catalogs().await?;
         }
@@ -411,7 +427,7 @@ impl<'a> Attempt<'a> {
         Ok(self.write(Caller::new(&self.migration.token), commit).await.map(drop)?)
     }
 
-    /// Fails unless all have moved.
+    /// Fails unless all hosts have moved from Consul to quorate.
     fn check_hosts(&self, hosts: &BTreeSet<String>) -> Result<(), ApiError> {
         let left = Vec::from_iter(self.hosts_left(hosts).into_iter().take(10));
         if left.is_empty() {
@@ -423,7 +439,8 @@ impl<'a> Attempt<'a> {
         )))
     }
 
-    /// Fails if the catalogs differ for some seconds. Afterwards, Consul's is gone.
+    /// Fails if the catalogs of Consul and quorate differ for several seconds, because Consul's
+    /// catalog is lost at the handover.
     async fn check_catalogs(&self) -> Result<(), ApiError> {
         let mut lasting = differences_of_hosts(self.handle, self.consul()).await?;
         for _ in 1..COMPARISONS {
@@ -433,7 +450,7 @@ impl<'a> Attempt<'a> {
             }
         }
         let Some(example) = lasting.first() else { return Ok(()) };
-        // No operator can accept that, so it comes first.
+        // Report a session that would end first, because no `-accept` flag overrides that error.
         self.check_sessions(&self.consul().read::<Vec<_>>("session/list").await?)?;
         Err(failed(format!(
             "the catalogs differ, such as in {example:.300}; 'quorate migrate status' lists all, \
@@ -441,7 +458,7 @@ impl<'a> Attempt<'a> {
         )))
     }
 
-    /// Fails if quorate would end a session, which its holder takes for valid.
+    /// Fails if quorate would end one of Consul's sessions while its holder still relies on it.
     fn check_sessions(&self, sessions: &[Value]) -> Result<(), ApiError> {
         let view = self.handle.view();
         for session in sessions {
@@ -459,7 +476,8 @@ impl<'a> Attempt<'a> {
                 (_, Some(id)) => format!("its check {id:?} is missing or critical"),
                 _ => continue,
             };
-            let (name, node) = (&session["Name"], &session["Node"]);
+            let name = &session["Name"];
+            let node = &session["Node"];
             return Err(failed(format!(
                 "the session {name} on {node} would end: {what} in quorate"
             )));
@@ -467,20 +485,23 @@ impl<'a> Attempt<'a> {
         Ok(())
     }
 
-    /// Writes a new snapshot to the log. Returns the command with its last byte, without which it
-    /// has no effect, and the names of the losses.
+    /// Writes a new snapshot of Consul to the Raft log, except for its last byte, so that the
+    /// snapshot has no effect yet. Returns the command that completes it, and the names of the
+    /// losses.
     async fn stage(
         &mut self,
         is_handover: bool,
         cache: &mut RecordCache,
     ) -> Result<(Command, BTreeSet<&'static str>), MigrationError> {
         let notes = self.copy_logins(cache).await?;
-        // During the handover, nobody writes.
+        // Remember the external nodes, to detect concurrent writes. The handover allows none.
         let before = (!is_handover).then(|| external::export(&self.handle.view()));
         let fence = Some(Fence { index: self.index, is_handover });
         let (parts, unpacked) = thread::channel::<(Bytes, bool)>(MAX_QUEUED_PARTS);
         let writing = async {
-            let (mut unpacked, mut offset, mut end) = (unpacked, 0, Bytes::new());
+            let mut unpacked = unpacked;
+            let mut offset = 0;
+            let mut end = Bytes::new();
             while let Some((mut part, is_last)) = unpacked.recv().await {
                 if is_last {
                     end = part.split_off(part.len().saturating_sub(1));
@@ -494,7 +515,8 @@ impl<'a> Attempt<'a> {
         };
         let (found, commit) =
             tokio::join!(read_snapshot(self.consul(), fence, parts, notes), writing);
-        let (commit, found) = (commit?, found?);
+        let commit = commit?;
+        let found = found?;
         if is_handover {
             self.check_hosts(&found.hosts)?;
             self.check_sessions(&self.consul().read::<Vec<_>>("session/list").await?)?;
@@ -504,8 +526,9 @@ impl<'a> Attempt<'a> {
         self.publish(found, before).await.map(|()| (commit, losses))
     }
 
-    /// Stores what `migrate status` shows, and replaces the external nodes. Those that differ from
-    /// `before` the snapshot stay, because a moved host may have written them after it.
+    /// Stores what `migrate status` shows, and replaces the external nodes by the snapshot's.
+    /// `before` has their records from before the snapshot. Nodes that have changed since then are
+    /// kept, because a moved host may have written them after the snapshot.
     async fn publish(
         &self,
         found: Inventory,

@@ -1,10 +1,10 @@
-//! `consul leave` at a port that was Consul's. Many units of Consul run it at each stop, also after
-//! Consul has exited and quorate has got the port. So it never stops this agent.
+//! Handles `consul leave` at a port that was Consul's. Many systemd units for Consul run that
+//! command at each stop, even after quorate has taken over the port, so it must never stop quorate.
 
 use hyper::{HeaderMap, Uri, header::HOST, http::uri::Authority};
 use quorate_agent::handle::AgentHandle;
 
-use super::Forwarded;
+use super::ClientRequest;
 use crate::{
     bridge::{Bridge, FOR_QUORATE, failed},
     error::ApiError,
@@ -12,11 +12,12 @@ use crate::{
     routes::Route,
 };
 
-/// Those that Consul had if the operator has given it other ones.
+/// Consul's default HTTP and HTTPS ports. Without a redirect, they count as its former ports.
 const USUAL_PORTS: [u16; 2] = [8500, 8501];
 
 impl Bridge {
-    /// Only the request shows which port its client has dialled: the redirect changes the socket's.
+    /// Whether this is a leave request for one of Consul's ports. The port is taken from the
+    /// request, because the redirect changes the port of the socket.
     pub(crate) fn is_consuls_leave(&self, route: &Route, uri: &Uri, headers: &HeaderMap) -> bool {
         if route.pattern != "/v1/agent/leave" || headers.contains_key(FOR_QUORATE) {
             return false;
@@ -34,7 +35,7 @@ impl Bridge {
     pub(crate) async fn leave(
         &self,
         handle: &AgentHandle,
-        request: Forwarded<'_>,
+        request: ClientRequest<'_>,
     ) -> Result<Reply, ApiError> {
         for url in [&self.url, &self.private_url] {
             if self.leads_to_quorate(url).await == Some(false) {

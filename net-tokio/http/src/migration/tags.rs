@@ -1,5 +1,5 @@
-//! Copies overridden tags (`EnableTagOverride`). Consul has them only in its catalog, so no agent
-//! finds them in a data directory. A host that has not moved writes them only there.
+//! Copies overridden tags (`EnableTagOverride`) from Consul's catalog. They are in no agent's data
+//! directory, and a host that has not moved writes them only to Consul.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,10 +18,16 @@ use crate::{
 
 /// The lower-case name of a node, and the ID of an instance on it.
 type InstanceId = (String, String);
-/// The name of each one's service, and its tags.
+/// The service name and the tags of each instance.
 type Instances = BTreeMap<InstanceId, (String, Vec<String>)>;
-/// An instance with its tags here and in Consul.
-type Difference = (InstanceId, Vec<String>, Vec<String>);
+
+/// An instance whose tags differ between quorate and Consul.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Difference {
+    id: InstanceId,
+    ours: Vec<String>,
+    theirs: Vec<String>,
+}
 
 #[derive(Default)]
 pub(super) struct Copier {
@@ -46,8 +52,8 @@ fn overridable(view: &View) -> Instances {
 }
 
 impl Copier {
-    /// Copies what has differed in the same way the last time, too. A write reaches one catalog
-    /// before the other, and the copy must not undo it.
+    /// Copies Consul's tags where two comparisons in a row show the same difference. One is not
+    /// enough: a write reaches one catalog before the other, and the copy must not undo it.
     pub(super) async fn copy(
         &mut self,
         handle: &AgentHandle,
@@ -66,7 +72,7 @@ impl Copier {
                 let id = (text(&found["Node"]).to_lowercase(), text(&found["ServiceID"]).into());
                 let theirs = Vec::from_iter(items(&found["ServiceTags"]).map(|t| text(t).into()));
                 if let Some((_, tags)) = ours.get(&id).filter(|(_, tags)| *tags != theirs) {
-                    differences.insert((id, tags.clone(), theirs));
+                    differences.insert(Difference { id, ours: tags.clone(), theirs });
                 }
             }
         }
@@ -78,10 +84,10 @@ impl Copier {
     }
 }
 
-/// It does nothing if the instance has got other tags meanwhile.
+/// Gives an instance Consul's tags, unless its tags have changed since the comparison.
 async fn replace(
     handle: &AgentHandle,
-    ((node, id), from, to): &Difference,
+    Difference { id: (node, id), ours: from, theirs: to }: &Difference,
 ) -> Result<(), ApiError> {
     let request = |view: &View| {
         let m = view.member_by_name(node)?;

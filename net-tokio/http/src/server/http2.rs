@@ -43,12 +43,13 @@ use crate::{
     upload::{Origin, Peer},
 };
 
-/// Open requests on one connection, as in Consul. Clients open another connection for more.
+/// Maximum number of open requests on one connection, as in Consul. Clients open another connection
+/// for more.
 const MAX_STREAMS: u32 = 250;
 /// hyper gets a reply in parts of this size, because it would buffer a larger one as a whole.
 const PART_BYTES: usize = 64 << 10;
-/// A quarter of the connection's window, so that a body that waits for memory does not block the
-/// other requests.
+/// The flow-control window of one request. It is a quarter of the connection's window, so that a
+/// body that waits for memory does not block the other requests.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
 /// What the requests of one connection share.
@@ -97,7 +98,8 @@ pub(super) async fn serve(
         () = until_stopped(api.stop.clone()) => {}
     }
     connection.as_mut().graceful_shutdown();
-    // A request may have crossed the announcement, and the client may never confirm it.
+    // Serve requests that were sent before our GOAWAY arrived. Stop when the connection is idle,
+    // because the client may never acknowledge the shutdown.
     tokio::select! {
         _ = connection => {}
         () = shared.stalled.notified() => {}
@@ -126,7 +128,7 @@ impl Connection {
     }
 }
 
-/// Counts a request until it is dropped.
+/// A guard that counts a request as open until the guard is dropped.
 struct OpenRequest {
     connection: Arc<Connection>,
     /// `None`: too many requests are open, so this one is refused.
@@ -174,7 +176,7 @@ async fn answer(
         Ok(_memory) => respond(api, from, &head, body).await,
         Err(e) => response(api, api.counted(e.into())),
     };
-    // hyper drops the body of such a reply only with HTTP/1.
+    // A reply to HEAD must have no body, and hyper removes the body only with HTTP/1.
     if head.method == Method::HEAD {
         *response.body_mut() = ReplyBody::Left(Full::default());
     }
@@ -182,7 +184,8 @@ async fn answer(
     Ok(response.map(|body| CountedBody { body, unsent: Bytes::new(), write_timer, request }))
 }
 
-/// Handlers expect the form of HTTP/1: a URI with only path and query, and the header `Host`.
+/// Converts a head to the HTTP/1 form that handlers expect: a URI with only path and query, and the
+/// header `Host`.
 fn move_authority_to_host(head: &mut Parts) {
     if let Some(Ok(host)) = head.uri.authority().map(|authority| authority.as_str().parse()) {
         head.headers.insert(HOST, host);
@@ -200,13 +203,13 @@ fn size_of_head(head: &Parts) -> usize {
 struct CountedBody {
     body: ReplyBody,
     unsent: Bytes,
-    /// Runs while hyper waits for the client.
+    /// The write timeout, which runs while hyper waits for the client.
     write_timer: Option<Task>,
     request: Arc<OpenRequest>,
 }
 
-/// A part of a reply. hyper drops the body once it has the last part, and buffers that until the
-/// client has room for it. So each part keeps the request counted, and has a timeout of its own.
+/// A part of a reply. hyper drops the body once it has the last part, and buffers that part until
+/// the client has room. Each part therefore keeps the request counted, and has its own timeout.
 struct Part {
     bytes: Bytes,
     _request: Arc<OpenRequest>,
@@ -272,7 +275,7 @@ mod tests {
     }
 
     impl Rig {
-        /// The client has room for `window` bytes of each reply.
+        /// Connects a client whose flow-control window is `window` bytes for each reply.
         async fn new(config: HttpConfig, window: u32) -> Self {
             let (handle, parts) =
                 AgentHandle::new(tests::info(), tests::view(20), AccessConfig::default());

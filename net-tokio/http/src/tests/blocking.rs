@@ -11,7 +11,7 @@ async fn a_blocking_query_waits_for_a_change_or_timeout() {
     let start = Instant::now();
     assert_eq!(index(rig.ask(Method::GET, "/v1/catalog/nodes?index=19").await), 20);
     assert_eq!(start.elapsed(), Duration::ZERO);
-    // No agent has such a low index, and this one has not reached it yet.
+    // Index 21 is ahead of this agent, but too low to be another agent's, so the wait is cut short.
     assert_eq!(index(rig.ask(Method::GET, "/v1/catalog/nodes?index=21&wait=10m").await), 20);
     assert_eq!(start.elapsed(), Duration::from_secs(1));
     let start = Instant::now();
@@ -47,7 +47,8 @@ async fn a_blocking_query_ends_when_the_agent_stops() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     let start = Instant::now();
     rig.stop.send(true).unwrap();
-    // A client keeps what it has. The services of this host are about to vanish.
+    // The query fails, so that the client keeps its last result instead of getting one without the
+    // services of the stopping agent.
     let reply = waiting.await.unwrap();
     assert_eq!((reply.status.as_u16(), &reply.body[..]), (500, &b"the agent is shutting down"[..]));
     assert!(start.elapsed() < Duration::from_secs(1));
@@ -57,7 +58,8 @@ async fn a_blocking_query_ends_when_the_agent_stops() {
 async fn nobody_gets_an_empty_list_from_an_agent_that_has_left() {
     let rig = rig();
     let members = vec![member("agent-one", 10, SERVER, Status::Left)];
-    let (id, label) = (NodeId::from_bytes([10; 16]), Label::new("dc1").unwrap());
+    let id = NodeId::from_bytes([10; 16]);
+    let label = Label::new("dc1").unwrap();
     let api = Arc::clone(&rig.api);
     let uri: Uri = "/v1/health/service/consul?index=20".parse().unwrap();
     let waiting =

@@ -56,7 +56,7 @@ async fn a_wrong_filter_is_an_error_even_if_there_are_no_results() {
     let rig = rig();
     let others = ["/v1/catalog/service/nope", "/v1/catalog/services", "/v1/prometheus/sd"];
     for path in PATHS.into_iter().chain(others) {
-        // It does not wait for a change first.
+        // An invalid filter fails at once, even in a blocking query.
         let (code, text) = rig.code(Method::GET, &format!("{path}?index=20&filter=Nope==1")).await;
         assert_eq!(code, 400, "{path}");
         assert!(text.starts_with("invalid filter: column 1: no field 'Nope'"), "{text}");
@@ -69,7 +69,7 @@ async fn a_wrong_filter_is_an_error_even_if_there_are_no_results() {
 fn check(path: &str, element: &Value, fields: &[Field]) {
     for Field(name, kind) in fields {
         let Some(value) = element.get(name) else {
-            // These are left out if they are empty.
+            // The JSON omits these fields if they are empty.
             let optional =
                 ["Kind", "Ports", "TaggedAddresses", "SocketPath", "PeerName", "Partition"];
             let is_optional = optional.contains(&name.trim_start_matches("Service"));
@@ -85,7 +85,7 @@ fn check(path: &str, element: &Value, fields: &[Field]) {
         };
         assert!(fits, "{path}: {name} is {value}");
         match kind {
-            // No service is a proxy.
+            // No service in the fixture is a proxy, so these objects lack their fields.
             Kind::Object(_) if name.ends_with("Proxy") || name.ends_with("Connect") => {}
             Kind::Object(inner) => check(path, value, inner),
             Kind::List(inner) => check(path, &value[0], inner),

@@ -14,7 +14,9 @@ const NODES: u32 = 3000;
 fn the_event_loop_looks_at_no_long_list() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let _entered = runtime.enter();
-    let (rig, mut view, mut changes) = (rig(), view(20), Vec::new());
+    let rig = rig();
+    let mut view = view(20);
+    let mut changes = Vec::new();
     let body = ServiceRecord { name: "web".into(), ..ServiceRecord::default() }.encode().ok();
     for n in 1..=NODES {
         let owner = NodeId::from_bytes(u128::from(n).to_be_bytes());
@@ -44,7 +46,7 @@ fn the_event_loop_looks_at_no_long_list() {
         "/v1/quorate/problems",
         "/v1/quorate/timeline",
     ] {
-        // Only the steps of this thread count.
+        // `steps` counts only this thread, which runs the event loop, and not the worker threads.
         let taken = steps(|| drop(runtime.block_on(rig.get(path))));
         assert!(taken < 100, "{path}: {taken}");
     }

@@ -47,9 +47,13 @@ fn who(name: &str) -> Who {
 }
 
 fn service(name: &str, address: &str, port: u16) -> ServiceDefinition {
-    let (id, name, address) = (name.to_owned(), name.to_owned(), address.to_owned());
-    let record = ServiceRecord { name, address, port, ..ServiceRecord::default() };
-    ServiceDefinition { id, record, checks: Vec::new(), sidecar: None }
+    let record = ServiceRecord {
+        name: name.to_owned(),
+        address: address.to_owned(),
+        port,
+        ..ServiceRecord::default()
+    };
+    ServiceDefinition { id: name.to_owned(), record, checks: Vec::new(), sidecar: None }
 }
 
 fn with(mut service: ServiceDefinition, field: &str, value: Value) -> ServiceDefinition {
@@ -57,13 +61,15 @@ fn with(mut service: ServiceDefinition, field: &str, value: Value) -> ServiceDef
     service
 }
 
-/// Whether the token `web` may register a service at an agent that has these.
+/// Whether the token `web` may register the service `new` at an agent with the services `known`.
 fn may_register(new: &ServiceDefinition, known: &[&ServiceDefinition]) -> bool {
-    let (mut view, mut registry) = (view(20), Registry::new(NODE));
+    let mut view = view(20);
+    let mut registry = Registry::new(NODE);
     for one in known {
         registry.put_service((*one).clone(), Source::Api, false).unwrap();
     }
-    let (id, addr) = (view.local_id, format!("{NODE_IP}:8301").parse().unwrap());
+    let id = view.local_id;
+    let addr = format!("{NODE_IP}:8301").parse().unwrap();
     let own = Record::of_client(id, Name::new(NODE).unwrap(), addr);
     view.set_member(id, Some(Member::new(Arc::new(own), Status::Alive)));
     let own = Ownership { who: &who("web"), view: &view, node: NODE, registry: Some(&registry) };
@@ -72,7 +78,8 @@ fn may_register(new: &ServiceDefinition, known: &[&ServiceDefinition]) -> bool {
 
 #[test]
 fn beside_the_proxy_of_a_host_a_port_belongs_to_its_service() {
-    let (db, proxy) = (service("db", NODE_IP, 5432), service(HOST_PROXY, "", 20_999));
+    let db = service("db", NODE_IP, 5432);
+    let proxy = service(HOST_PROXY, "", 20_999);
     assert!(may_register(&service("web", "", 5432), &[&db]));
     assert!(!may_register(&service("web", "", 5432), &[&db, &proxy]));
     assert!(may_register(&service("web", "", 80), &[&db, &proxy]));
@@ -85,13 +92,15 @@ fn the_user_who_listens_for_a_service_belongs_to_it() {
     let port = listener.local_addr().unwrap().port();
     let web = |user: u32| with(service("web", "", 0), "Connect", json!({"User": user.to_string()}));
     let own = quorate_host::user::own_id().unwrap();
-    let (taking, other, db) = (web(own), web(own + 7001), service("db", "", port));
+    let taking = web(own);
+    let other = web(own + 7001);
+    let db = service("db", "", port);
     assert!(!may_register(&taking, &[&db]));
     assert!(may_register(&other, &[&db]));
-    // Only what has been registered like this before can be repeated.
+    // `web` may name the user of `db`'s listener only if it is already registered with that user.
     assert!(may_register(&taking, &[&db, &taking]));
     assert!(!may_register(&taking, &[&db, &other]));
-    // The listener is not theirs.
+    // The local listener does not belong to `db` if `db` has a remote address or is a gateway.
     assert!(may_register(&taking, &[&service("db", "192.0.2.7", port)]));
     assert!(may_register(&taking, &[&with(db, "Kind", json!("mesh-gateway"))]));
 }
@@ -138,8 +147,9 @@ async fn only_the_own_host_removes_a_service_that_it_may_not_register() {
     let _guard = ServiceGuard::open(&handle, &config, None, true).await;
     handle.local().registry().put_service(service("db", "", 1), Source::Api, false).unwrap();
     for (token, is_allowed) in [("one", true), ("two", false), ("web", false)] {
-        let caller = (&who(token), &Caller::new(token));
-        let checked = Permission::ServiceId(Access::Write).check(&handle, caller, "db");
+        let caller = &Caller::new(token);
+        let checked =
+            Permission::ServiceId(Access::Write).check(&handle, &who(token), caller, "db");
         assert_eq!(checked.is_ok(), is_allowed, "{token}");
     }
 }

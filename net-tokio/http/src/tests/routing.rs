@@ -37,7 +37,7 @@ async fn routing() {
         assert_eq!((reply.status.as_u16(), reply.allow), (200, Some(allow)), "{path}");
         assert!(reply.body.is_empty());
     }
-    // Names are taken as they are, and other parts of the path are not.
+    // Extra slashes are ignored in the fixed part of a path, but count as part of a node's name.
     for (path, node) in [
         ("//v1//catalog/node/agent-one", true),
         ("/v1/catalog/node//agent-one", false),

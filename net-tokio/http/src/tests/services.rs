@@ -133,7 +133,7 @@ async fn names_of_services_are_selected_by_their_instances() {
         let path = format!("/v1/catalog/services?filter={query}");
         assert_eq!(rig.get(&path).await, names, "{query}");
     }
-    // The replies above are cached.
+    // The cached replies to the queries above must not answer a request without parameters.
     assert_eq!(rig.get("/v1/catalog/services").await, r#"{"consul":[],"web":["Canary","v1"]}"#);
 }
 
@@ -239,7 +239,7 @@ async fn prometheus_finds_targets_with_the_labels_of_its_discovery_through_consu
 #[tokio::test]
 async fn lists_can_leave_out_what_has_not_changed() {
     let rig = with_services();
-    // Indexes of one agent have the same remainder.
+    // All indexes of one agent have the same remainder modulo 1024.
     let indexes = [40, 40 + 1024, 40 + 2048];
     let publish = |index: u64, changes: Vec<RecordChange>| {
         let mut view = View::clone(&rig.view.load());
@@ -262,7 +262,7 @@ async fn lists_can_leave_out_what_has_not_changed() {
         let total = Some(all.to_string());
         assert!(all > 0 && header.is_none());
         assert_eq!(ask(&format!("{path}?after=40")).await, (0, total.clone()), "{path}");
-        // The first time, and indexes of another agent.
+        // Index 0, and indexes that this agent has not issued, get the whole list.
         for after in [0, 39, 41, 40 + 1024] {
             let path = format!("{path}?after={after}");
             assert_eq!(ask(&path).await, (all, total.clone()), "{path}");
@@ -271,7 +271,7 @@ async fn lists_can_leave_out_what_has_not_changed() {
     }
     let both = "/v1/health/state/any?after=40&filter=CheckID==memory";
     assert_eq!(rig.code(Method::GET, both).await.0, 400);
-    // A check says something else, but has not changed its state.
+    // Change only the output of a check, and keep its status.
     for (step, output) in indexes.windows(2).zip(["old", "new"]) {
         let mut new = check(ONE, "extra", "w1", CheckStatus::Passing);
         let record = CheckRecord::decode(new.body.as_ref().unwrap()).unwrap();
@@ -287,7 +287,8 @@ async fn lists_can_leave_out_what_has_not_changed() {
 
 #[tokio::test]
 async fn a_total_outage_is_the_first_of_many_problems() {
-    let (rig, mut view) = (rig(), view(20));
+    let rig = rig();
+    let mut view = view(20);
     let mut changes = Vec::new();
     let mut register = |node, name: &str, status| {
         changes.push(instance(node, name, name, &[]));
@@ -301,7 +302,7 @@ async fn a_total_outage_is_the_first_of_many_problems() {
     register(TWO, "payments", CheckStatus::Critical);
     changes.push(instance(TWO, "db", "db", &[]));
     changes.push(check(TWO, "_service_maintenance:db", "db", CheckStatus::Critical));
-    // Whoever works on it may stop it.
+    // A service in maintenance may be stopped on purpose, so its failing check is no outage.
     changes.push(check(TWO, "port", "db", CheckStatus::Critical));
     apply(&mut view.services, changes);
     rig.view.store(Arc::new(view));
@@ -365,7 +366,7 @@ async fn a_client_can_refuse_silent_instances_by_their_age() {
         ("health/service/db?max_stale=61s", 200),
         ("health/service/db?max_stale=soon", 400),
         ("health/service/web?consistent", 200),
-        // What Fabio asks.
+        // Fabio sends these queries with `consistent`, so they must still succeed.
         ("health/state/any?consistent", 200),
         ("catalog/service/db?consistent", 200),
     ] {

@@ -16,7 +16,7 @@ use super::{
 /// The account that has signed a request.
 pub(super) struct Requester {
     pub(super) id: String,
-    /// Its token. Empty: it was created without ACLs.
+    /// The accessor ID of the account's token. Empty if the account was created without ACLs.
     pub(super) accessor: String,
     key: AccountKey,
 }
@@ -30,7 +30,7 @@ impl AcmeContext<'_> {
     /// The account that has signed a request.
     pub(super) async fn requester(&self, signed: &SignedRequest) -> Result<Requester, Problem> {
         let url = signed.kid.as_ref().ok_or_else(|| malformed("this request needs 'kid'"))?;
-        // The rest of the URL can be that of another agent.
+        // Use only the account ID at the end, because another agent may have issued the URL.
         let id = url.rsplit('/').next().unwrap_or_default();
         let verify = || {
             let account = self.handle.access().with_book(|acls| acls.accounts().get(id).cloned());
@@ -44,7 +44,7 @@ impl AcmeContext<'_> {
         self.or_after_catch_up(verify).await
     }
 
-    /// The ID and the record of the account that has a key.
+    /// Finds the account with this key. Returns its ID and its record.
     pub(super) fn account_with(&self, key: &AccountKey) -> Option<(String, Account)> {
         self.handle.access().with_book(|acls| {
             key.find(acls.accounts()).map(|(id, account)| (id.to_owned(), account.clone()))
@@ -55,7 +55,7 @@ impl AcmeContext<'_> {
         format!("{}/account/{id}", self.base)
     }
 
-    /// `more`: fields that differ from those of a valid account.
+    /// The response that describes a valid account. `more` adds or replaces one field.
     fn show_account(&self, id: &str, more: Option<(&str, Value)>) -> AcmeResponse {
         let mut shown =
             json!({ "status": "valid", "orders": format!("{}/orders/{id}", self.base) });
@@ -65,20 +65,22 @@ impl AcmeContext<'_> {
         AcmeResponse { location: Some(self.account_url(id)), ..AcmeResponse::json(&shown) }
     }
 
-    /// Creates an account, or finds it again. A binding to another token moves it to that token.
+    /// Creates an account, or returns the one that has the request's key. An external account
+    /// binding for another token moves an existing account to that token.
     pub(super) async fn new_account(
         &self,
         signed: &SignedRequest,
     ) -> Result<AcmeResponse, Problem> {
-        let (key, payload) = (signed.own_key()?, signed.payload()?);
+        let key = signed.own_key()?;
+        let payload = signed.payload()?;
         self.handle.access().catch_up().await;
         let known = self.account_with(&key);
         if known.as_ref().is_some_and(|(_, account)| account.is_deactivated()) {
             return Err(deactivated());
         }
         let only_finds = payload["onlyReturnExisting"] == true;
-        let binding =
-            Some(&payload["externalAccountBinding"]).filter(|b| !b.is_null() && !only_finds);
+        let binding = &payload["externalAccountBinding"];
+        let binding = if only_finds || binding.is_null() { None } else { Some(binding) };
         let accessor = match (binding, &known) {
             (Some(binding), _) => self.bound(&key, binding, &signed.url)?,
             (None, Some((_, known))) => known.accessor.clone(),
@@ -100,7 +102,8 @@ impl AcmeContext<'_> {
             }
             Some((id, _)) => id,
             None => {
-                // An account keeps its ID when it gets another key.
+                // The key's thumbprint may be taken, because an account keeps its ID after a key
+                // rollover.
                 let id = key.thumbprint();
                 let is_taken =
                     self.handle.access().with_book(|acls| acls.accounts().contains_key(&id));
@@ -112,7 +115,8 @@ impl AcmeContext<'_> {
         Ok(AcmeResponse { status: StatusCode::CREATED, ..self.show_account(&id, binding) })
     }
 
-    /// Writes an account. `signer`: its key until now, if that asks for the change.
+    /// Has the leader store an account. If the account itself requests the change, `signer` is its
+    /// key before the change.
     async fn save(
         &self,
         id: &str,
@@ -125,14 +129,17 @@ impl AcmeContext<'_> {
         Ok(())
     }
 
-    /// The accessor of the token to which a client has bound its key.
+    /// Verifies an external account binding for `key`, and returns the accessor ID of its token.
     fn bound(&self, key: &AccountKey, binding: &Value, url: &str) -> Result<String, Problem> {
         let binding = SignedRequest::of(binding)?;
-        let accessor =
-            binding.kid.clone().filter(|_| binding.url == url && binding.nonce.is_none());
-        let accessor = accessor.ok_or_else(|| {
-            malformed("the external account binding needs 'kid', the request's 'url', and no nonce")
-        })?;
+        let accessor = match &binding.kid {
+            Some(kid) if binding.url == url && binding.nonce.is_none() => kid.clone(),
+            _ => {
+                let what =
+                    "the external account binding needs 'kid', the request's 'url', and no nonce";
+                return Err(malformed(what));
+            }
+        };
         let hash = self.handle.access().with_book(|acls| acls.hash_of(&accessor));
         let is_by_token = hash.is_some_and(|hash| binding.is_by_secret(&binding_key(&hash)));
         if is_by_token && AccountKey::new(&binding.payload()?).as_ref() == Some(key) {
@@ -179,7 +186,8 @@ impl AcmeContext<'_> {
         outer: &SignedRequest,
     ) -> Result<AcmeResponse, Problem> {
         let inner = SignedRequest::of(&outer.payload()?)?;
-        let (key, change) = (inner.own_key()?, inner.payload()?);
+        let key = inner.own_key()?;
+        let change = inner.payload()?;
         if inner.url != outer.url || inner.nonce.is_some() {
             return Err(malformed("the inner JWS needs the 'url' of the outer one, and no nonce"));
         }

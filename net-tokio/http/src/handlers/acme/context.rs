@@ -17,7 +17,7 @@ use super::{
 };
 use crate::upload::Origin;
 
-/// What a handler answers.
+/// The response of an ACME handler, before the common headers are added.
 #[derive(Default)]
 pub(super) struct AcmeResponse {
     pub(super) status: StatusCode,
@@ -26,7 +26,7 @@ pub(super) struct AcmeResponse {
     pub(super) location: Option<String>,
     /// The URL of a challenge's authorization.
     pub(super) up: Option<String>,
-    /// In seconds.
+    /// The value of `Retry-After`, in seconds.
     pub(super) retry_after: Option<u64>,
 }
 
@@ -78,17 +78,18 @@ fn forwarded<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = 
     values(&format!("x-forwarded-{name}")).into_iter().chain(named)
 }
 
-/// The beginning of all URLs, as the client sees them. A false header misleads only its sender.
+/// The base of all ACME URLs, as the client sees them. It is safe to trust the headers here,
+/// because a false one misleads only its sender.
 pub(super) fn base_url(is_tls: bool, headers: &HeaderMap) -> String {
     let proxied_tls = forwarded(headers, "proto").next().map(|p| p.eq_ignore_ascii_case("https"));
     let scheme = if proxied_tls.unwrap_or(is_tls) { "https" } else { "http" };
     let host = forwarded(headers, "host").next().or_else(|| headers.get("host")?.to_str().ok());
-    // Answers repeat it for each name and order.
+    // Limit the length, because responses repeat the base URL for each name and order.
     let host = host.filter(|host| host.len() <= MAX_HOST_BYTES);
     format!("{scheme}://{}/acme", host.unwrap_or("localhost"))
 }
 
-/// A host name with a port.
+/// Maximum length of a host name with a port.
 const MAX_HOST_BYTES: usize = 260;
 
 /// Whether an address belongs to this host, which may have several.
@@ -112,7 +113,7 @@ pub(super) struct AcmeContext<'a> {
     pub(super) orders: &'a Orders,
     pub(super) from: Origin,
     pub(super) head: &'a Parts,
-    /// The beginning of all URLs.
+    /// The base of all ACME URLs, such as `https://HOST/acme`.
     pub(super) base: String,
 }
 
@@ -126,8 +127,8 @@ impl AcmeContext<'_> {
         Err(Problem::new("unauthorized", what))
     }
 
-    /// Repeats a check that fails with what the leader knows now. An account, its key or a policy
-    /// may have been changed through another agent a moment ago.
+    /// Runs a check. If it fails, catches up with the leader and runs it again, because an account,
+    /// its key or a policy may have been changed through another agent a moment ago.
     pub(super) async fn or_after_catch_up<T>(
         &self,
         check: impl Fn() -> Result<T, Problem>,

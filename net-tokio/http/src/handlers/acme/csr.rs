@@ -16,7 +16,8 @@ use x509_parser::{
 
 use super::message::{KEY_TYPES, Problem};
 
-/// The public key of a certificate in the form of an account's. `None`: TLS does not accept it.
+/// Converts a certificate's public key to a JWK, for comparison with account keys. `None` if TLS
+/// does not accept the key's type.
 pub(super) fn as_account_key(info: &SubjectPublicKeyInfo<'_>) -> Option<AccountKey> {
     let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
     let bytes = &info.subject_public_key.data[..];
@@ -34,8 +35,8 @@ pub(super) fn as_account_key(info: &SubjectPublicKeyInfo<'_>) -> Option<AccountK
     })
 }
 
-/// The public key in a CSR, in DER and as an account would have it. The CSR has to be for exactly
-/// these names, which are in lower case.
+/// Verifies a CSR, and returns its public key in DER and as a JWK. The CSR has to be for exactly
+/// `names`, which are in lower case.
 pub(super) fn public_key(csr: &[u8], names: &[String]) -> Result<(Vec<u8>, AccountKey), Problem> {
     let wrong = |what: &str| Problem::new("badCSR", what);
     let (_, csr) = X509CertificationRequest::from_der(csr)
@@ -46,7 +47,7 @@ pub(super) fn public_key(csr: &[u8], names: &[String]) -> Result<(Vec<u8>, Accou
     if !is_signed_by(&info.subject_pki, info.raw, &csr.signature_value.data) {
         return Err(wrong("the CSR's signature is wrong or unsupported; sign it with SHA-256"));
     }
-    // A common name such as "Web server" asks for no host name.
+    // Ignore a common name without a dot, such as "Web server", because it is no DNS name.
     let common = info.subject.iter_common_name().filter_map(|name| name.as_str().ok());
     let mut wanted: Vec<&str> = common.filter(|name| name.contains('.')).collect();
     for extension in csr.requested_extensions().into_iter().flatten() {

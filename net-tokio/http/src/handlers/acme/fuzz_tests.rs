@@ -17,7 +17,7 @@ use x509_parser::{
 
 use super::{csr, issuance::names_in, message::SignedRequest};
 
-/// What ACME clients send.
+/// The fuzz targets for input from ACME clients.
 pub const ACME: [Parser; 4] = [
     Parser { check: body, seeds: || contents().iter().filter_map(|c| sign(c)).collect() },
     Parser { check: content, seeds: contents },
@@ -30,7 +30,7 @@ const SECRET: &[u8] = b"secret";
 
 static KEY: LazyLock<KeyPair> = LazyLock::new(|| fixed_key(1));
 static ACCOUNT: LazyLock<AccountKey> = LazyLock::new(|| account(&KEY));
-/// Has signed nothing.
+/// A key that signs nothing, so no request may verify with it.
 static STRANGER: LazyLock<AccountKey> = LazyLock::new(|| account(&fixed_key(2)));
 
 fn account(key: &KeyPair) -> AccountKey {
@@ -38,9 +38,10 @@ fn account(key: &KeyPair) -> AccountKey {
     csr::as_account_key(&SubjectPublicKeyInfo::from_der(&der).expect("DER").1).expect("a key")
 }
 
-/// Protected headers and payloads, with a line break between them.
+/// Seed inputs. Each is a protected JWS header and a payload, separated by a line break.
 fn contents() -> Vec<Vec<u8>> {
-    let (own, url) = (Value::from(ACCOUNT.clone()), "http://localhost/acme/new-account");
+    let own = Value::from(ACCOUNT.clone());
+    let url = "http://localhost/acme/new-account";
     let p256 = Value::from(account(&new_key().expect("a key")));
     let rsa = json!({"kty": "RSA", "n": URL_SAFE_NO_PAD.encode([0xff; 256]), "e": "AQAB"});
     let order = json!({"identifiers": [{"type": "dns", "value": NAME}]});
@@ -59,7 +60,8 @@ fn split(content: &[u8]) -> Option<(Value, &[u8], &[u8])> {
     Some((serde_json::from_slice(header).unwrap_or_default(), header, &payload[1..]))
 }
 
-/// A request that the account has signed, or the secret if the header names HS256.
+/// Builds a request signed with the account's key, or with the HMAC secret if the header names
+/// HS256.
 fn sign(content: &[u8]) -> Option<Vec<u8>> {
     let (json, header, payload) = split(content)?;
     let [protected, payload] = [header, payload].map(|part| URL_SAFE_NO_PAD.encode(part));
@@ -73,7 +75,7 @@ fn sign(content: &[u8]) -> Option<Vec<u8>> {
     Some(parts.to_string().into())
 }
 
-/// The body of a request. It never passes for that of somebody who has signed nothing.
+/// Fuzzes a whole request body, which must never verify with a key that has signed nothing.
 fn body(data: &[u8]) -> bool {
     let Ok(signed) = SignedRequest::parse(data) else { return false };
     assert!(signed.check(&STRANGER).is_err() && !signed.is_by_secret(b"unused"));
@@ -84,7 +86,8 @@ fn body(data: &[u8]) -> bool {
     signed.payload().is_ok()
 }
 
-/// A header and a payload with a valid signature. It counts only under its own algorithm.
+/// Fuzzes a correctly signed header and payload. The signature must verify only if the header names
+/// the right algorithm.
 fn content(data: &[u8]) -> bool {
     let Some(((header, _, payload), body)) = split(data).zip(sign(data)) else { return false };
     let Ok(signed) = SignedRequest::parse(&body) else { return false };
@@ -112,7 +115,7 @@ fn info_of(csr: &[u8]) -> Vec<u8> {
     outline(X509CertificationRequest::from_der(csr).expect("DER").1.certification_request_info.raw)
 }
 
-/// The public key in a CSR for [`NAME`]. It is one that a certificate can have.
+/// The public key of a CSR that is accepted for [`NAME`]. Asserts that the key's type is supported.
 fn requested_key(der: &[u8]) -> Option<Vec<u8>> {
     let (key, _) = csr::public_key(der, &[NAME.to_owned()]).ok()?;
     assert!(mentions(der, NAME), "accepted without the name of the order");
@@ -120,12 +123,12 @@ fn requested_key(der: &[u8]) -> Option<Vec<u8>> {
     Some(key)
 }
 
-/// A whole CSR.
+/// Fuzzes a whole CSR, including its signature.
 fn request(data: &[u8]) -> bool {
     requested_key(data).is_some()
 }
 
-/// The content of a CSR, with a valid signature.
+/// Fuzzes the content of a CSR, which is signed first so that it passes the signature check.
 fn request_info(data: &[u8]) -> bool {
     let Some(key) = requested_key(&signed_der(data, &KEY)) else { return false };
     assert_eq!(key, KEY.subject_public_key_info(), "accepted for a key that has not signed it");

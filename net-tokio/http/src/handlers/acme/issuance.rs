@@ -23,9 +23,9 @@ use super::{
     orders::{Order, Orders, Status},
 };
 
-/// Most names in an order.
+/// Maximum number of DNS names in an order.
 const MAX_NAMES: usize = 100;
-/// Most bytes in `replaces`, which has a key identifier and a serial number.
+/// Maximum length of an order's field `replaces`, which has a key identifier and a serial number.
 const MAX_REPLACES_BYTES: usize = 256;
 
 /// The certificate that a new order replaces. `None`: it names none, or not in a valid form.
@@ -57,17 +57,17 @@ pub(super) fn names_in(payload: &Value) -> Result<Vec<String>, Problem> {
             names.push(name);
         }
     }
-    // An order promises a certificate, so it has the limits of one.
+    // Check a certificate's limits now, so that an accepted order can also be finalized.
     check_certificate_names(&names)
         .map_err(|e| Problem::new("rejectedIdentifier", &e.to_string()))?;
     Ok(names)
 }
 
-/// An order whose CSR is being signed. If its client disconnects meanwhile, it is ready again.
+/// A guard that resets an order to `Ready` if its client disconnects while the CSR is being signed.
 struct Signing<'a> {
     orders: &'a Orders,
     account: &'a str,
-    /// `None`: the request has got its answer.
+    /// The order's ID, or `None` once signing has finished and there is nothing to reset.
     id: Option<&'a str>,
 }
 
@@ -91,13 +91,16 @@ impl Drop for Signing<'_> {
 impl AcmeContext<'_> {
     /// The services and nodes to which names belong.
     pub(super) fn owners(&self, names: &[String]) -> Result<AcmeLeaf, Problem> {
-        let (info, view) = (&self.handle.info, self.handle.view());
+        let info = &self.handle.info;
+        let view = self.handle.view();
         let zone = Zone::new(info, DnsConfig::default());
         let zone = zone.map_err(|e| Problem::new("serverInternal", &e.to_string()))?;
-        let (mut services, mut nodes) = (BTreeSet::new(), BTreeSet::new());
+        let mut services = BTreeSet::new();
+        let mut nodes = BTreeSet::new();
         for name in names {
             let wrong = || {
-                let (domain, datacenter) = (&info.domain, &info.label);
+                let domain = &info.domain;
+                let datacenter = &info.label;
                 let what =
                     format!("{name:?} is no name in {datacenter}, such as web.service.{domain}");
                 Problem::new("rejectedIdentifier", &what)
@@ -115,17 +118,19 @@ impl AcmeContext<'_> {
                 };
             }
         }
-        let (services, nodes) = (Vec::from_iter(services), Vec::from_iter(nodes));
+        let services = Vec::from_iter(services);
+        let nodes = Vec::from_iter(nodes);
         Ok(AcmeLeaf { names: names.to_vec(), services, nodes, ..AcmeLeaf::default() })
     }
 
-    /// Fails unless the token of an account may write all owners. Without ACLs, the client has to
-    /// be on this host.
+    /// Fails unless the account's token may write all services and nodes in `leaf`. Without ACLs,
+    /// the client has to be on this host.
     pub(super) fn authorize(&self, by: &Requester, leaf: &AcmeLeaf) -> Result<(), Problem> {
         if !self.handle.access().is_controlled() {
             return self.must_be_here();
         }
-        // Clients such as Caddy then create another account, with the token in their settings.
+        // Report a deleted token as `accountDoesNotExist`, because clients such as Caddy then
+        // create another account with the token in their settings.
         let gone = || {
             let what = "the token of this account was deleted or has expired; register again with \
                         what 'quorate acme' prints for another token";
@@ -139,12 +144,13 @@ impl AcmeContext<'_> {
         allowed.map_err(|e| Problem::new("unauthorized", &e.to_string()))
     }
 
-    /// Without ACLs, only what runs here gets a certificate.
+    /// Without ACLs, fails unless the certificate is only for this node and its services.
     fn must_run_here(&self, leaf: &AcmeLeaf) -> Result<(), Problem> {
         if self.handle.access().is_controlled() {
             return Ok(());
         }
-        let (info, registry) = (&self.handle.info, self.handle.local().registry());
+        let info = &self.handle.info;
+        let registry = self.handle.local().registry();
         let runs = |name: &&String| {
             *name == "consul" && info.role.is_server()
                 || registry.services().values().any(|s| same(&s.record.name, name))
@@ -158,7 +164,8 @@ impl AcmeContext<'_> {
         Err(Problem::new("rejectedIdentifier", &what))
     }
 
-    /// What to ask the leader for, if an account may have these names.
+    /// Checks that an account may have a certificate for `names`. Returns the request for the
+    /// leader.
     async fn permit(&self, by: &Requester, names: &[String]) -> Result<AcmeLeaf, Problem> {
         let permit = || {
             let leaf = self.owners(names)?;
@@ -202,7 +209,8 @@ impl AcmeContext<'_> {
     }
 
     pub(super) fn show_order(&self, order: &Order) -> AcmeResponse {
-        let (base, id) = (&self.base, &order.id);
+        let base = &self.base;
+        let id = &order.id;
         let identifiers = order.names.iter().map(|name| json!({ "type": "dns", "value": name }));
         let proofs = (0..order.names.len()).map(|at| format!("{base}/authorization/{id}/{at}"));
         let mut shown = json!({
@@ -226,8 +234,9 @@ impl AcmeContext<'_> {
         AcmeResponse { location: Some(format!("{base}/order/{id}")), ..AcmeResponse::json(&shown) }
     }
 
-    /// Shows or deactivates the authorization `ORDER/PLACE`. The token has decided already, so
-    /// there is nothing to prove. Some clients want to see a challenge all the same.
+    /// Shows or deactivates an authorization. `item` is the order's ID, a slash, and the index of a
+    /// name. The ACL token has already authorized the order, but some clients expect a challenge,
+    /// so the result has one that is already valid.
     pub(super) fn authorization(
         &self,
         by: &Requester,
@@ -275,7 +284,7 @@ impl AcmeContext<'_> {
         signing.finish();
         self.with_order(by, id, |order| {
             if order.status == Status::Processing {
-                // After an error, the client may send another CSR.
+                // If `signed?` returns an error, the order stays ready for another CSR.
                 order.status = Status::Ready;
                 order.status = Status::Valid(signed?);
             }

@@ -13,7 +13,7 @@ use store::authority::AccountKey;
 /// The algorithms with which clients can sign.
 pub(super) const ALGORITHMS: [&str; 10] =
     ["ES256", "ES384", "ES512", "EdDSA", "RS256", "RS384", "RS512", "PS256", "PS384", "PS512"];
-/// Most characters in the text of an error, which can quote the request.
+/// Maximum length of an error's text, which is limited because it can quote the request.
 const MAX_DETAIL_CHARS: usize = 1000;
 
 /// What is wrong with a request.
@@ -52,14 +52,14 @@ impl From<StoreError> for Problem {
 }
 
 pub(super) struct SignedRequest {
-    /// The whole text, in the form of a token.
+    /// The JWS in compact form: `header.payload.signature`.
     token: String,
     algorithm: String,
     pub(super) nonce: Option<String>,
     pub(super) url: String,
-    /// The URL of the account that has signed it, or the ID of a key.
+    /// The URL of the signing account, or the key ID of an external account binding.
     pub(super) kid: Option<String>,
-    /// The key that has signed it, if it names no account.
+    /// The signing key, if the request names no account.
     jwk: Option<Value>,
 }
 
@@ -87,15 +87,17 @@ impl SignedRequest {
             let text = text.ok_or_else(|| malformed(&format!("the request has no {name:?}")))?;
             Ok((text, decode(text)?))
         };
-        let ((head, json), payload, signature) =
-            (part("protected")?, part("payload")?.0, part("signature")?.0);
+        let (head, json) = part("protected")?;
+        let payload = part("payload")?.0;
+        let signature = part("signature")?.0;
         let json: Value = serde_json::from_slice(&json)
             .map_err(|e| malformed(&format!("'protected' is no JSON: {e}")))?;
         if json.get("crit").or(json.get("b64")).is_some() {
             return Err(malformed("extensions of JWS ('crit', 'b64') are not allowed"));
         }
         let text = |name: &str| json[name].as_str().filter(|t| !t.is_empty()).map(str::to_owned);
-        let (kid, jwk) = (text("kid"), json.get("jwk").filter(|jwk| !jwk.is_null()).cloned());
+        let kid = text("kid");
+        let jwk = json.get("jwk").filter(|jwk| !jwk.is_null()).cloned();
         if kid.is_some() == jwk.is_some() {
             return Err(malformed("the protected header needs either 'jwk' or 'kid'"));
         }
@@ -109,7 +111,7 @@ impl SignedRequest {
         })
     }
 
-    /// Checks that the owner of this key has signed it.
+    /// Verifies the request's signature with `key`.
     pub(super) fn check(&self, key: &AccountKey) -> Result<(), Problem> {
         self.check_algorithm()?;
         let key = Jwk::from_jwk(&key.clone().into()).ok_or_else(bad_key)?;
@@ -125,7 +127,7 @@ impl SignedRequest {
         Err(Problem::new("badSignatureAlgorithm", &what))
     }
 
-    /// The key in its header, if that has signed it.
+    /// Returns the key in the request's `jwk` header, after verifying the signature with it.
     pub(super) fn own_key(&self) -> Result<AccountKey, Problem> {
         let jwk = self.jwk.as_ref().ok_or_else(|| malformed("this request needs 'jwk'"))?;
         self.check_algorithm()?;
@@ -138,14 +140,17 @@ impl SignedRequest {
             Some("P-384") => has_size("x", 48..=48) && has_size("y", 48..=48),
             Some("P-521") => has_size("x", 66..=66) && has_size("y", 66..=66),
             Some(_) => has_size("x", 32..=32),
-            // Some clients put a zero in front.
+            // An RSA modulus has up to 1024 bytes, and some clients add a leading zero byte.
             None => has_size("n", 256..=1025),
         };
-        let key = AccountKey::new(jwk).filter(|_| is_sound).ok_or_else(bad_key)?;
+        if !is_sound {
+            return Err(bad_key());
+        }
+        let key = AccountKey::new(jwk).ok_or_else(bad_key)?;
         self.check(&key).map(|()| key)
     }
 
-    /// Whether somebody with this secret has signed it.
+    /// Whether the request has a valid HMAC signature under `secret`.
     pub(super) fn is_by_secret(&self, secret: &[u8]) -> bool {
         let Some((message, signature)) = self.token.rsplit_once('.') else { return false };
         let algorithm = match self.algorithm.as_str() {
@@ -158,7 +163,7 @@ impl SignedRequest {
         decode(signature).is_ok_and(|tag| hmac::verify(&key, message.as_bytes(), &tag).is_ok())
     }
 
-    /// The content, which is an object. A request that only reads has none.
+    /// The payload as a JSON object, or `Null` for a request that only reads (POST-as-GET).
     pub(super) fn payload(&self) -> Result<Value, Problem> {
         let text = decode(self.token.split('.').nth(1).unwrap_or_default())?;
         if text.is_empty() {
@@ -176,8 +181,8 @@ fn bad_key() -> Problem {
     Problem::new("badPublicKey", &format!("the account's key must be {KEY_TYPES}"))
 }
 
-/// The secret that binds an account to a token. Programs keep it in their files, so the token does
-/// not follow from it. `hash`: that of the token's secret.
+/// Derives the HMAC key for an external account binding from the `hash` of a token's secret. The
+/// derivation is one-way, because ACME clients keep the key in their files.
 pub(super) fn binding_key(hash: &str) -> Vec<u8> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, hash.as_bytes());
     hmac::sign(&key, b"quorate acme").as_ref().to_vec()

@@ -1,5 +1,5 @@
-//! Orders, and the nonces that keep a request from counting twice. Both are forgotten when the
-//! agent stops. Clients then begin again.
+//! ACME orders, and the nonces that prevent replayed requests. Both are kept only in memory, so
+//! clients start a new order after the agent restarts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,37 +12,38 @@ use ring::hmac;
 
 /// Seconds in which a client has to complete an order.
 const ORDER_LIFETIME: u64 = 3600;
-/// Most bytes of all orders, with their certificates.
+/// Maximum total size of all orders, with their certificates.
 const MAX_ORDER_BYTES: usize = 8 << 20;
-/// What an order counts for beside its names and its certificate.
+/// The estimated size of an order without its names and its certificate.
 const BYTES_PER_ORDER: usize = 2048;
-/// Most used nonces that are remembered. Older nonces count as used.
+/// Maximum number of used nonces that are remembered. All older nonces count as used.
 const MAX_USED_NONCES: usize = 16_384;
 
-/// How far an order is.
+/// The status of an order, as in RFC 8555.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Status {
     Ready,
     Processing,
-    /// With the certificate in PEM.
+    /// The certificate was issued. The value is its PEM.
     Valid(String),
     Invalid,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Order {
-    /// It has 128 random bits.
+    /// The order's ID, made of 128 random bits.
     pub(super) id: String,
-    /// The ID of its account, and the token of that.
+    /// The ID of the account that has placed the order.
     pub(super) account: String,
+    /// The accessor ID of that account's token.
     pub(super) accessor: String,
-    /// In lower case. Each has an authorization.
+    /// The requested DNS names, in lower case. Each has one ACME authorization.
     pub(super) names: Vec<String>,
-    /// The places in `names` whose authorization the client has deactivated.
+    /// The indexes of the `names` whose authorization the client has deactivated.
     pub(super) deactivated: BTreeSet<usize>,
-    /// The certificate that it renews (RFC 9773).
+    /// The ID of the certificate that this order renews (RFC 9773).
     pub(super) replaces: Option<String>,
-    /// In seconds since 1970.
+    /// When the order was placed, in seconds since 1970.
     pub(super) created: u64,
     pub(super) status: Status,
 }
@@ -61,7 +62,7 @@ impl Order {
         }
     }
 
-    /// In seconds since 1970.
+    /// When the order expires, in seconds since 1970.
     pub(super) const fn expires(&self) -> u64 {
         self.created + ORDER_LIFETIME
     }
@@ -74,13 +75,13 @@ impl Order {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The oldest one first.
+    /// All orders, the oldest first.
     orders: Vec<Order>,
     /// The sum of [`Order::bytes`].
     bytes: usize,
     next_nonce: u64,
     used_nonces: BTreeSet<u64>,
-    /// All nonces below it count as used.
+    /// All nonces below this number count as used.
     first_nonce: u64,
 }
 
@@ -91,7 +92,7 @@ impl State {
         let expired = self.orders.iter().take_while(|order| order.expires() < now).count();
         self.bytes -= self.orders.drain(..expired).map(|order| order.bytes()).sum::<usize>();
         while self.bytes > MAX_ORDER_BYTES {
-            // The bytes of each token, and the place of its oldest order.
+            // For each token: the size of its orders, and the index of the oldest.
             let mut tokens = BTreeMap::<&str, (usize, usize)>::new();
             for (at, order) in self.orders.iter().enumerate() {
                 tokens.entry(&order.accessor).or_insert((0, at)).0 += order.bytes();
@@ -99,14 +100,16 @@ impl State {
             let Some((_, oldest)) = tokens.into_values().max() else { return };
             self.bytes -= self.orders.remove(oldest).bytes();
         }
+        debug_assert_eq!(self.orders.is_empty(), self.bytes == 0, "the byte count has drifted");
     }
 }
 
-/// See the module documentation.
+/// The ACME orders and nonces of this agent.
 #[derive(Debug)]
 pub(crate) struct Orders {
     state: Mutex<State>,
-    /// A nonce is a number with its MAC. So giving one takes no memory, and displaces no other.
+    /// Signs nonces. A nonce is a counter with its MAC, so issuing one takes no memory and cannot
+    /// push out another client's nonce.
     nonce_key: hmac::Key,
 }
 
@@ -119,7 +122,7 @@ impl Default for Orders {
 
 pub(super) fn random_id() -> String {
     let mut bytes = [0_u8; 16];
-    // Without random numbers, nothing else works, either.
+    // The error is ignored, because an agent without a random source cannot work at all.
     let _ = random::fill(&mut bytes);
     URL_SAFE_NO_PAD.encode(bytes)
 }
@@ -139,13 +142,15 @@ impl Orders {
         URL_SAFE_NO_PAD.encode([&number, hmac::sign(&self.nonce_key, &number).as_ref()].concat())
     }
 
-    /// Whether this nonce was given, and not used yet.
+    /// Marks a nonce as used. Returns `false` if this agent has not issued it, or it was used
+    /// before.
     pub(super) fn take_nonce(&self, nonce: &[u8]) -> bool {
         let Some((number, tag)) = nonce.split_first_chunk::<8>() else { return false };
         if hmac::verify(&self.nonce_key, number, tag).is_err() {
             return false;
         }
-        let (number, mut state) = (u64::from_be_bytes(*number), self.lock());
+        let number = u64::from_be_bytes(*number);
+        let mut state = self.lock();
         let is_new = number >= state.first_nonce && state.used_nonces.insert(number);
         if state.used_nonces.len() > MAX_USED_NONCES {
             state.first_nonce = state.used_nonces.pop_first().map_or(0, |oldest| oldest + 1);
@@ -174,7 +179,7 @@ impl Orders {
         Some(result)
     }
 
-    /// The IDs of an account's orders, but for invalid ones.
+    /// The IDs of an account's orders, except invalid ones.
     pub(super) fn of_account(&self, account: &str) -> Vec<String> {
         let state = self.lock();
         let own = state.orders.iter().filter(|order| order.account == account);
@@ -210,7 +215,9 @@ mod tests {
             id
         };
         let has = |account: &str, id: &str| orders.with(account, id, |_| ()).is_some();
-        let (expired, other, first) = (add("a", ORDER_LIFETIME + 1), add("a", 0), add("b", 0));
+        let expired = add("a", ORDER_LIFETIME + 1);
+        let other = add("a", 0);
+        let first = add("b", 0);
         assert!(!has("a", &expired) && !has("a", &first) && has("b", &first));
         for _ in 0..300 {
             orders

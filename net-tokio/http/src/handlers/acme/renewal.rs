@@ -1,6 +1,7 @@
 //! When clients should renew (RFC 9773), and revocation (RFC 8555, section 7.6).
 //!
-//! Revocation is passive: there is no CRL and no OCSP. It tells the holder to renew at once.
+//! Revocation is passive: there is no CRL and no OCSP. Its only effect is that the renewal window
+//! tells the certificate's holder to renew at once.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use hyper::StatusCode;
@@ -23,14 +24,15 @@ use super::{
     message::{Problem, SignedRequest, decode, malformed},
 };
 
-/// The reasons of RFC 5280, 5.3.1, that a subscriber can have.
+/// The revocation reason codes (RFC 5280, section 5.3.1) that a client may give.
 const REVOCATION_REASONS: [u64; 6] = [0, 1, 3, 4, 5, 9];
 
-/// When a client should ask for the next certificate: in the middle of its life, or at once if
-/// another CA signs now. `signs_since`: when that one was made. All times are in seconds.
+/// The start and end of a certificate's renewal window: the middle of its life, or at once if the
+/// CA was replaced. `signs_since` is when the active CA was created. All times are in seconds.
 fn window(begin: u64, life: u64, signs_since: u64) -> (u64, u64) {
     let middle = begin + life * 45 / 100;
-    // The first certificate of a CA is made a moment before it comes into the log.
+    // Allow five seconds, because a CA signs its first certificate just before the CA is recorded
+    // in the Raft log.
     let is_by_another = signs_since > begin + 5;
     let start = if is_by_another { middle.min(signs_since) } else { middle };
     (start, start + (life / 10).max(1))
@@ -38,7 +40,8 @@ fn window(begin: u64, life: u64, signs_since: u64) -> (u64, u64) {
 
 /// Whether a service CA has signed a certificate.
 fn is_issued(acls: &AclState, certificate: &X509Certificate<'_>) -> bool {
-    let (message, signature) = (certificate.tbs_certificate.as_ref(), &certificate.signature_value);
+    let message = certificate.tbs_certificate.as_ref();
+    let signature = &certificate.signature_value;
     let mut all = acls.roots().into_iter().flat_map(|root| pem::certificates(&root.certificate));
     all.any(|chain| {
         parse(&chain[0]).is_ok_and(|ca| is_signed_by(ca.public_key(), message, &signature.data))
@@ -63,7 +66,8 @@ impl AcmeContext<'_> {
         Ok(AcmeResponse { retry_after: Some((life / 20).clamp(1, 21_600)), ..done })
     }
 
-    /// Revokes a certificate for its own key, or for an account that may have all of its names.
+    /// Revokes a certificate. The request must be signed by the certificate's key, or by an account
+    /// that may have all of its names.
     pub(super) async fn revoke(&self, signed: &SignedRequest) -> Result<AcmeResponse, Problem> {
         let by = match signed.kid {
             Some(_) => Ok(self.requester(signed).await?),
@@ -82,7 +86,10 @@ impl AcmeContext<'_> {
         let serial = certificate.raw_serial();
         let find = || {
             let is_own = self.handle.access().with_book(|acls| is_issued(acls, &certificate));
-            begin_and_life(serial).filter(|_| is_own).ok_or_else(|| not_found("certificate"))
+            if !is_own {
+                return Err(not_found("certificate"));
+            }
+            begin_and_life(serial).ok_or_else(|| not_found("certificate"))
         };
         let (begin, life) = self.or_after_catch_up(find).await?;
         let accessor = match by {
@@ -96,8 +103,8 @@ impl AcmeContext<'_> {
             }
             Err(_) => return Err(Problem::new("unauthorized", "the certificate has another key")),
         };
-        let (id, record) =
-            (URL_SAFE_NO_PAD.encode(serial), Account::revocation(accessor, (begin + life) * 1000));
+        let id = URL_SAFE_NO_PAD.encode(serial);
+        let record = Account::revocation(accessor, (begin + life) * 1000);
         match self.ask_leader(RevokeAcmeLeaf { serial: id, record }).await {
             Err(e) if e.status == StatusCode::CONFLICT => {
                 return Err(Problem::new("alreadyRevoked", &e.what));

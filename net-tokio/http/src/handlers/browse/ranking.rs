@@ -6,7 +6,7 @@ use quorate_catalog::{record::CheckStatus, view::Member};
 
 use crate::{budget::LOOKUP, error::ApiError};
 
-/// Most different words of a search.
+/// Maximum number of distinct words in a search.
 const MAX_WORDS: usize = 32;
 
 /// Compares names as people do: without case, and with `node-9` before `node-10`.
@@ -16,14 +16,18 @@ fn natural(a: &str, b: &str) -> Ordering {
         let (digits, rest) = text.split_at(text.iter().take_while(|b| b.is_ascii_digit()).count());
         (&digits[digits.iter().take_while(|b| **b == b'0').count()..], rest)
     }
-    let (mut a, mut b) = (a.as_bytes(), b.as_bytes());
+    let mut a = a.as_bytes();
+    let mut b = b.as_bytes();
     while let ([x, after_x @ ..], [y, after_y @ ..]) = (a, b) {
         let order = if x.is_ascii_digit() && y.is_ascii_digit() {
-            let ((x, after_x), (y, after_y)) = (number(a), number(b));
-            (a, b) = (after_x, after_y);
+            let (x, after_x) = number(a);
+            let (y, after_y) = number(b);
+            a = after_x;
+            b = after_y;
             (x.len(), x).cmp(&(y.len(), y))
         } else {
-            (a, b) = (after_x, after_y);
+            a = after_x;
+            b = after_y;
             x.to_ascii_lowercase().cmp(&y.to_ascii_lowercase())
         };
         if order.is_ne() {
@@ -41,7 +45,7 @@ struct Entry<'a> {
 }
 
 impl Entry<'_> {
-    /// Problems come first.
+    /// Orders rows by status, the worst first, and then by name, node and ID.
     fn compare(
         &self,
         status: CheckStatus,
@@ -56,11 +60,11 @@ impl Entry<'_> {
     }
 }
 
-/// Counts rows, and holds at most twice as many as it returns.
+/// Counts all rows and keeps the first `limit`, with at most twice as many in memory.
 pub(super) struct Ranking<'a> {
     limit: usize,
     total: usize,
-    /// After it has been cut, its first `limit` entries are sorted.
+    /// The candidates. Once `is_cut` is set, the first `limit` of them are sorted.
     first: Vec<Entry<'a>>,
     is_cut: bool,
 }
@@ -78,9 +82,11 @@ impl<'a> Ranking<'a> {
         id: &str,
     ) {
         self.total += 1;
-        let is_late =
-            |last: usize| self.is_cut && self.first[last].compare(status, name, node, id).is_le();
-        if self.limit.checked_sub(1).is_none_or(is_late) {
+        if self.limit == 0 {
+            return;
+        }
+        // A row that sorts after `limit` known rows cannot be among the first.
+        if self.is_cut && self.first[self.limit - 1].compare(status, name, node, id).is_le() {
             return;
         }
         self.first.push(Entry { status, name: name.to_owned(), node, id: id.to_owned() });
@@ -130,7 +136,7 @@ impl Search {
         Ok(Self { words, texts: Texts::default() })
     }
 
-    /// What it costs for one row.
+    /// The budget steps for searching one row.
     pub(super) const fn steps(&self) -> usize {
         self.words.len() * LOOKUP
     }
@@ -139,7 +145,8 @@ impl Search {
         self.words.is_empty()
     }
 
-    /// `write` adds the texts of a row, if there is a word to find.
+    /// Whether a row contains all words. `write` supplies its texts, and is skipped for an empty
+    /// search.
     pub(super) fn finds(&mut self, write: impl FnOnce(&mut Texts)) -> bool {
         if self.is_empty() {
             return true;

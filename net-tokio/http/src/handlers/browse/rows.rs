@@ -1,4 +1,5 @@
-//! The rows of the web UI's lists. `store.js` makes the same of an older agent's responses.
+//! The rows of the web UI's lists. For older agents, the UI's `store.js` builds the same rows
+//! itself.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -84,7 +85,7 @@ pub(super) fn instance_name<'a>(service: &str, id: &'a str) -> Cow<'a, str> {
     if has_service { id.into() } else { format!("{service} ({id})").into() }
 }
 
-/// Without a port, only the host is known.
+/// An instance's address for display, with the port only if it has one.
 pub(super) fn address(m: &Member, record: &ServiceRecord) -> String {
     let mut text = host_and_port(m, record);
     if record.port == 0 {
@@ -94,11 +95,13 @@ pub(super) fn address(m: &Member, record: &ServiceRecord) -> String {
 }
 
 pub(super) fn service(service: ServiceListing<'_>, counts: Counts) -> Option<Row> {
-    let (name, tags, status) = (service.name(), service.tags(), service_status(counts));
+    let name = service.name();
+    let tags = service.tags();
+    let status = service_status(counts);
     to_raw_value(&json!({ "name": name, "tags": tags, "counts": counts, "status": status })).ok()
 }
 
-/// Makes the rows that need a node.
+/// Builds the rows for nodes, instances and checks.
 #[derive(Clone, Copy)]
 pub(super) struct Rows<'a> {
     pub(super) view: &'a View,
@@ -109,7 +112,7 @@ impl Rows<'_> {
     fn unpack(self, m: &Member) -> Option<Arc<OfNode>> {
         let totals = self.view.services.totals(m.record.id);
         let goes_on = self.call.spend((totals.instances + totals.checks) * LOOKUP);
-        goes_on.then(|| self.view.services.peek(m.record.id))?
+        if goes_on { self.view.services.peek(m.record.id) } else { None }
     }
 
     fn finish(self, row: &Value, checks: usize) -> Option<Row> {
@@ -119,7 +122,8 @@ impl Rows<'_> {
 
     pub(super) fn node(self, m: &Member) -> Option<Row> {
         let Self { view, call } = self;
-        let (node, (status, state)) = (NodeJson::new(view, m), node_state(view, m));
+        let node = NodeJson::new(view, m);
+        let (status, state) = node_state(view, m);
         let role = match &m.external {
             Some(_) => "external",
             None if m.record.role.is_server() => "server",
@@ -138,8 +142,10 @@ impl Rows<'_> {
 
     pub(super) fn instance(self, member: &Member, id: &str) -> Option<Row> {
         let node = self.unpack(member)?;
-        let (instance, own) = (node.instance(id)?, Vec::from_iter(node.own_checks().cloned()));
-        let (found, record) = (Found { member, instance, node_checks: &own }, instance.record());
+        let instance = node.instance(id)?;
+        let own = Vec::from_iter(node.own_checks().cloned());
+        let found = Found { member, instance, node_checks: &own };
+        let record = instance.record();
         let meta = Vec::from_iter(record.meta.iter().map(|(k, v)| format!("{k}={v}")));
         let checks = checks_of(self.view, self.call, found);
         let row = json!({
@@ -158,7 +164,7 @@ impl Rows<'_> {
         let check = node.checks.get(id)?;
         let instance = node.instance(check.service_id()).map(|i| &**i);
         let mut row = json!(CheckJson::new(m, check, instance));
-        // What a node has said before it failed.
+        // On a failed node, the check shows its last result from before the failure.
         row["isOld"] = (!m.is_passing()).into();
         self.finish(&row, 1)
     }

@@ -13,7 +13,8 @@ use crate::{
     reply::Reply,
 };
 
-/// Returns the refusal, as an error or as a reply, that a caller would get for a body.
+/// A dry run of a registration. Returns the refusal as an error or a reply, or `None` if it would
+/// pass.
 type Rehearsal = fn(&AgentHandle, &Who, &Caller, &[u8]) -> Result<Option<Reply>, ApiError>;
 
 /// The rehearsal for a route that registers something with the agent.
@@ -41,7 +42,7 @@ fn rehearse_service(
     if let Some(denied) = local::denial(handle, who, caller, &service) {
         return Ok(Some(denied));
     }
-    // Nomad's services are registered with a warning instead.
+    // Nomad's services are exempt, because the real registration only warns about them.
     if !service.id.starts_with(NOMAD)
         && let Some(why) = service.missing_feature().or_else(|| service.invalid_upstream())
     {
@@ -58,8 +59,8 @@ fn rehearse_check(
     body: &[u8],
 ) -> Result<Option<Reply>, ApiError> {
     let mut check = CheckDefinition::new(definition::check(body)?)?;
-    permit_local(handle, (who, caller), |own| own.register_check(&check))?;
-    // Consul says whether the service exists.
+    permit_local(handle, who, caller, |own| own.register_check(&check))?;
+    // The scratch registry has no services, so leave it to Consul to check that the service exists.
     check.service_id.clear();
     empty_registry(handle).put_check(check, Source::Api)?;
     Ok(None)

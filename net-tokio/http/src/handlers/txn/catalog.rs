@@ -66,7 +66,7 @@ impl CatalogItem {
         }
     }
 
-    /// Its fields as the client sees them.
+    /// Looks the item up, and returns it as the JSON of a transaction result.
     fn find(&self, view: &View) -> Option<Value> {
         let m = registered_by_name(view, &self.node)?;
         let of_node = || view.services.of_node(m.record.id);
@@ -84,7 +84,8 @@ impl CatalogItem {
             }
         };
         let mut value = value.ok()?;
-        // Go's clients compare what they get with what they have sent.
+        // Empty tags become null, because Go clients compare the result with the nil they have
+        // sent.
         for tags in ["Tags", "ServiceTags"] {
             if value.get(tags).and_then(Value::as_array).is_some_and(Vec::is_empty) {
                 value[tags] = Value::Null;
@@ -99,7 +100,7 @@ impl CatalogItem {
 pub(super) struct CatalogOp {
     verb: String,
     target: CatalogItem,
-    /// The index that the client expects.
+    /// The `ModifyIndex` that `cas` and `delete-cas` expect.
     index: u64,
     registration: Registration,
 }
@@ -108,7 +109,8 @@ impl CatalogOp {
     /// Reads the fields of an operation.
     ///
     /// # Errors
-    /// The outer one if a field is wrong, the inner one if something is missing.
+    /// The outer result fails if a field is invalid. The inner result fails if the node name or the
+    /// ID is missing.
     pub(super) fn new(
         name: &str,
         object: Map<String, Value>,
@@ -123,7 +125,9 @@ impl CatalogOp {
                 );
             }
         };
-        let (mut verb, mut node, mut fields) = (String::new(), String::new(), Map::new());
+        let mut verb = String::new();
+        let mut node = String::new();
+        let mut fields = Map::new();
         registered("transaction", object, |name, field| match (name, kind) {
             ("verb", _) => field.read_into(&mut verb),
             ("node", Kind::Service) => field.read_into(&mut node),
@@ -132,7 +136,8 @@ impl CatalogOp {
             }
             _ => Ok(false),
         })?;
-        let (mut index, mut body) = (0, Map::new());
+        let mut index = 0;
+        let mut body = Map::new();
         each(fields, |name, field| {
             let key = match (name, kind) {
                 ("modifyindex", _) => return field.read_into(&mut index),
@@ -144,7 +149,7 @@ impl CatalogOp {
             body.insert(key.to_owned(), field.value);
             Ok(true)
         })?;
-        // From here on, it is a request to `catalog/register`.
+        // Convert the operation to a body for `catalog/register`, to reuse that parser.
         let body = match kind {
             Kind::Node => Value::Object(body),
             Kind::Service => json!({ "Node": node, "SkipNodeUpdate": true, "Service": body }),
@@ -168,7 +173,8 @@ impl CatalogOp {
         Ok(Ok(Self { verb, target, index, registration }))
     }
 
-    /// As in Consul, `get` finds a node by its ID if it has one.
+    /// For a `get` that gives a node ID, looks up the node's name. As in Consul, the ID takes
+    /// precedence.
     fn resolve(&self, view: &View) -> Self {
         let mut op = self.clone();
         if let Ok(id) = self.registration.node.id.parse()
@@ -180,12 +186,12 @@ impl CatalogOp {
         op
     }
 
-    /// Whether it changes something.
+    /// Whether the operation changes the catalog.
     pub(super) fn is_write(&self) -> bool {
         self.verb != "get"
     }
 
-    /// The same without its comparison of the index.
+    /// Turns a check-and-set into a plain write.
     pub(super) fn unconditional(self) -> Self {
         let verb = match &*self.verb {
             "cas" => "set",
@@ -198,9 +204,11 @@ impl CatalogOp {
     /// Carries out the operation on `view`. Returns whether it has a result.
     fn run(
         &self,
-        (handle, call): (&AgentHandle, &Call<'_>),
+        handle: &AgentHandle,
+        call: &Call<'_>,
         view: &mut View,
-        (draft, failed): (&mut Draft, &mut Vec<Name>),
+        draft: &mut Draft,
+        failed: &mut Vec<Name>,
     ) -> Result<bool, ApiError> {
         let Self { verb, target, index, .. } = self;
         let mut r = Registration { is_address_optional: true, ..self.registration.clone() };
@@ -210,7 +218,7 @@ impl CatalogOp {
             Kind::Check => r.check_id.clone_from(&target.id),
         }
         register::note_reads(view, &r, draft);
-        // Of two agents that compare, only the leader can tell which one is first.
+        // A check-and-set needs the leader, which alone can order those of two agents.
         draft.needs_order |= verb.ends_with("cas");
         let current = target.find(view);
         let exists = current.is_some();
@@ -218,14 +226,15 @@ impl CatalogOp {
             current.and_then(|c| c.as_object()?.values().next()?["ModifyIndex"].as_u64());
         let is_current = if exists { modified == Some(*index) } else { *index == 0 };
         let conflict = |what: String| Err(ApiError::Body(what));
-        // First, so that nobody else learns from another error what there is.
+        // Check ACLs first, so that other errors do not reveal what exists.
         match &**verb {
             "set" | "cas" => register::permit_write(call, view, &r)?,
             "delete" | "delete-cas" => register::permit_removal(call, view, &r)?,
             _ => {}
         }
         let writes = match &**verb {
-            // What the caller may not read is left out later.
+            // A `get` on a hidden node succeeds without revealing anything: `plan` filters the
+            // results.
             "get" if exists || !call.sees_node(&target.node) => Vec::new(),
             "get" => return conflict(format!("{target} doesn't exist")),
             "cas" if !is_current => {
@@ -257,7 +266,7 @@ impl CatalogOp {
     }
 }
 
-/// What follows from the operations, besides their writes.
+/// The results, errors and side effects of a transaction's catalog operations.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) errors: Vec<ErrorJson>,
@@ -266,20 +275,23 @@ pub(super) struct Plan {
     failed: Vec<Name>,
 }
 
-/// Decides on all operations.
+/// Runs all operations on a copy of the view. Returns the writes to commit, and the results.
 pub(super) fn plan(
-    request: (&AgentHandle, &Call<'_>),
+    handle: &AgentHandle,
+    call: &Call<'_>,
     view: &View,
     ops: &[(u32, CatalogOp)],
 ) -> (Draft, Plan) {
-    let (mut view, mut draft, mut plan) = (view.clone(), Draft::default(), Plan::default());
+    let mut view = view.clone();
+    let mut draft = Draft::default();
+    let mut plan = Plan::default();
     for &(op_index, ref op) in ops {
         let op = op.resolve(&view);
-        match op.run(request, &mut view, (&mut draft, &mut plan.failed)) {
+        match op.run(handle, call, &mut view, &mut draft, &mut plan.failed) {
             Ok(false) => {}
             Ok(true) => {
                 // What the caller may not read is left out.
-                let found = op.target.find(&view).filter(|it| op.target.is_seen(it, request.1));
+                let found = op.target.find(&view).filter(|it| op.target.is_seen(it, call));
                 plan.results.extend(found.map(|found| (op_index, op.target.clone(), found)));
             }
             Err(e) => plan.errors.push(ErrorJson { op_index, what: e.to_string() }),
