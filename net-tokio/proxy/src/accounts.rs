@@ -1,4 +1,5 @@
-//! The systemd units of control groups, and the IDs of users. All threads share what was looked up.
+//! Looks up the systemd unit of a control group, and the ID of a user. All threads share the
+//! caches.
 
 use std::{
     collections::BTreeMap,
@@ -13,27 +14,28 @@ use quorate_host::{
     sync::Lock as _,
 };
 
-/// Where the control groups of version 2 may be.
+/// The possible mount points of the cgroup v2 hierarchy.
 const GROUPS: [&str; 2] = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
-/// Most control groups, and most users, that are remembered.
+/// Maximum number of entries in each cache: control groups, and users.
 const MAX_CACHED: usize = 20_000;
-/// Most control groups of users that are read. Users can create any number of them.
+/// Maximum number of control groups read below `user.slice`, where users can create any number.
 const MAX_USER_GROUPS: usize = 2000;
 /// Time until a user that does not exist is looked up again.
 const USER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Units that run the programs of others.
+/// Units that run other people's programs, so being in one does not identify a service.
 const SHARED: [&str; 9] =
     ["atd", "containerd", "cron", "crond", "docker", "init", "nomad", "ssh", "sshd"];
 
 /// The units by the inodes of their control groups. See [`unit`].
 type Units = BTreeMap<u64, Option<String>>;
-/// The IDs of users by their names, or when they were not found.
+/// For each user name: its ID, or the time of the lookup that failed.
 type Users = BTreeMap<String, Result<u32, Instant>>;
 
-/// The unit of a control group. Empty: it belongs to none. `None`: the group is gone, or hidden.
+/// The systemd unit of a control group, or an empty text if it has none. `None` if the group is
+/// gone or hidden.
 pub(super) fn unit(group: u64) -> Option<String> {
     static UNITS: Mutex<Units> = Mutex::new(BTreeMap::new());
-    // Number 1 is the root, which some kernels say if they do not know.
+    // Group 1 is the root, which has no unit. Some kernels also report it for an unknown group.
     if group <= 1 {
         return Some(String::new());
     }
@@ -56,8 +58,9 @@ fn unit_in(units: &mut Units, roots: &[&str], group: u64) -> Option<String> {
     units.get(&group).cloned().flatten()
 }
 
-/// Notes the unit of each control group below a directory. `unit`: that of the directory, or `None`
-/// among the groups of users, who can name them as they like. `budget`: how many of those to read.
+/// Records the unit of each control group below `dir`. `unit` is the unit of `dir` itself, or
+/// `None` below `user.slice`, where names prove nothing because users choose them. `budget` limits
+/// how many groups are read there.
 fn read_groups(dir: &Path, unit: Option<&str>, budget: &mut usize, to: &mut Units) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -70,7 +73,8 @@ fn read_groups(dir: &Path, unit: Option<&str>, budget: &mut usize, to: &mut Unit
         let name = entry.file_name().to_string_lossy().into_owned();
         let is_unit =
             name.ends_with(".service") || name.ends_with(".scope") || dir.ends_with("docker");
-        let unit = match unit.filter(|_| name != "user.slice") {
+        let unit = match unit {
+            _ if name == "user.slice" => None,
             Some("") if is_unit => Some(name.as_str()),
             outer => outer,
         };
@@ -79,12 +83,12 @@ fn read_groups(dir: &Path, unit: Option<&str>, budget: &mut usize, to: &mut Unit
     }
 }
 
-/// Whether a unit has a name. `.service` may be left out.
+/// Whether `unit` is called `name`, with or without the suffix `.service`.
 pub(super) fn is_called(unit: &str, name: &str) -> bool {
     !name.is_empty() && (name == unit || Some(name) == unit.strip_suffix(".service"))
 }
 
-/// Whether a unit runs only what root has put into it.
+/// Whether a unit runs only the program that root has configured, unlike cron or sshd.
 pub(super) fn is_dedicated(unit: &str) -> bool {
     let stem = unit.split(['.', '@']).next().unwrap_or(unit);
     !unit.is_empty() && !SHARED.contains(&stem)
@@ -130,7 +134,7 @@ mod tests {
             ("system.slice", ""),
         ];
         all.iter().for_each(|(path, _)| fs::create_dir_all(root.path().join(path)).unwrap());
-        // Three groups of a user lead to that of `web`.
+        // The user's group `web` is found only if the budget allows reading three user groups.
         for (mut budget, is_enough) in [(3, true), (2, false)] {
             let mut units = Units::new();
             read_groups(root.path(), Some(""), &mut budget, &mut units);
@@ -148,8 +152,9 @@ mod tests {
         let web = root.path().join("web.service");
         fs::create_dir(&web).unwrap();
         fs::write(root.path().join("cgroup.controllers"), "").unwrap();
-        let (roots, web) = ([root.path().to_str().unwrap()], metadata(web).unwrap().inode);
-        // The root and `web` are added to those that are gone.
+        let roots = [root.path().to_str().unwrap()];
+        let web = metadata(web).unwrap().inode;
+        // Fill the cache with vanished groups, so that adding the root and `web` reaches its limit.
         let mut units = Units::from_iter((0..19_998).map(|n| (u64::MAX - n, None)));
         assert_eq!(unit_in(&mut units, &roots, web).unwrap(), "web.service");
         assert_eq!((unit_in(&mut units, &roots, u64::MAX), units.len()), (None, 20_000));

@@ -28,7 +28,7 @@ pub(super) enum BackendError {
     At(String, HopError),
 }
 
-/// The same for one of its addresses.
+/// Why the proxy cannot connect to one address of a local instance.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HopError {
     #[error("it is a virtual address; register the address at which the service listens")]
@@ -46,41 +46,46 @@ pub(super) enum HopError {
     Timeout,
 }
 
-/// Who listens at an address, if anybody does, or why it gets no connections.
+/// The owner of the listener at an address, if any. An error if that owner is not the service.
 type Listening = Result<Option<PortOwner>, OwnerError>;
 
 /// An instance on this host.
 #[derive(Debug)]
 pub(super) struct Backend<'a> {
     pub(super) claim: Claim<'a>,
-    /// Where it may listen, in the order in which to try.
+    /// The addresses at which the instance may listen, in the order in which to try them.
     addresses: Vec<Address>,
 }
 
 impl<'a> Backend<'a> {
     fn new(service: &'a str, defined: Option<&'a Instance>, addresses: Vec<Address>) -> Self {
         let (user, unit) = defined.map_or(("", ""), |one| (&one.user, &one.unit));
-        // The last address does not depend on that of the host.
+        // The key uses the last address, which stays the same when the host's address changes.
         let at = addresses.last().map(|(host, port)| join(host, *port)).unwrap_or_default();
         let key = format!("{service} {at} user={user} unit={unit}");
         Self { claim: Claim { key, service, user, unit, is_contested: false }, addresses }
     }
 
-    /// An instance behind the proxy of its host. `own`: the address of the host, and whether the
-    /// host has it. Behind NAT, it has not.
-    pub(super) fn of_instance(service: &'a str, one: &'a Instance, own: (&str, bool)) -> Self {
+    /// An instance behind the host proxy. `has_address` says whether a local interface has the
+    /// host's `advertised` address, which is not so behind NAT.
+    pub(super) fn of_instance(
+        service: &'a str,
+        one: &'a Instance,
+        advertised: &str,
+        has_address: bool,
+    ) -> Self {
         if one.port == 0 {
             return Self::new(service, Some(one), vec![(one.socket_path.clone(), 0)]);
         }
         let is_any = |given: &str| given.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
-        // A program that only proxies may reach listens on a loopback address.
-        let hosts = match (one.address.as_str(), own) {
-            ("localhost", _) => vec![LOOPBACK_V4, LOOPBACK_V6],
-            (given, (own, _)) if !given.is_empty() && given != own && !is_any(given) => vec![given],
-            (_, (own, true)) => vec![own, LOOPBACK_V4, LOOPBACK_V6],
+        // Also try loopback, where a service listens if only the proxy should reach it.
+        let candidates = match one.address.as_str() {
+            "localhost" => vec![LOOPBACK_V4, LOOPBACK_V6],
+            given if !given.is_empty() && given != advertised && !is_any(given) => vec![given],
+            _ if has_address => vec![advertised, LOOPBACK_V4, LOOPBACK_V6],
             _ => vec![LOOPBACK_V4, LOOPBACK_V6],
         };
-        let addresses = hosts.into_iter().map(|host| (host.to_owned(), one.port));
+        let addresses = candidates.into_iter().map(|address| (address.to_owned(), one.port));
         Self::new(service, Some(one), addresses.collect())
     }
 
@@ -91,14 +96,18 @@ impl<'a> Backend<'a> {
         Self::new(&sidecar.service, defined, vec![sidecar.local.clone()])
     }
 
-    /// Looks who listens at each of its addresses.
+    /// Finds out who listens at each of the instance's addresses, and whether that is the service.
     pub(super) fn survey(&self, owners: &PortOwners) -> Vec<(&Address, Listening)> {
-        let listener = |(host, port): &Address| {
-            PortOwner::at(SocketAddr::new(host.parse().ok().filter(|_| *port > 0)?, *port))
+        let listener = |(ip, port): &Address| {
+            if *port == 0 {
+                return None;
+            }
+            PortOwner::at(SocketAddr::new(ip.parse().ok()?, *port))
         };
         let found: Vec<_> = self.addresses.iter().map(listener).collect();
         let all: Vec<_> = found.iter().flatten().collect();
-        // Of several addresses, the last one is `::1`.
+        // If there are several addresses, the last is `::1`, where an unrelated program may have
+        // the same port.
         let is_contested = matches!(&found[..], [ipv4 @ .., Some(ipv6)]
             if !ipv4.is_empty() && owners.is_contested(&self.claim, ipv4, ipv6));
         let claim = Claim { is_contested, ..self.claim.clone() };
@@ -109,15 +118,17 @@ impl<'a> Backend<'a> {
         self.addresses.iter().zip(checked).collect()
     }
 
-    /// Connects the service `source` to the first address that answers. `patience`: the time for
-    /// each address.
+    /// Connects to the instance on behalf of the service `source`. Tries each address in turn, with
+    /// `patience` as the timeout for each.
     pub(super) async fn connect<N: Network>(
         &self,
-        (setup, owners): (&Setup, &PortOwners),
+        setup: &Setup,
+        owners: &PortOwners,
         source: &str,
         patience: Duration,
     ) -> Result<N::Socket, BackendError> {
-        let (mut failed, mut refused) = (None, None);
+        let mut failed = None;
+        let mut refused = None;
         for (address, listening) in self.survey(owners) {
             let from = origin(setup, address, source);
             let at = |cause| BackendError::At(join(&address.0, address.1), cause);
@@ -137,7 +148,8 @@ impl<'a> Backend<'a> {
                 let connected = timeout(patience, N::connect(address, from)).await;
                 let socket = connected.map_err(|_| HopError::Timeout)??;
                 match socket.ends() {
-                    // A host name can resolve to one.
+                    // Check again after connecting, because a DNS name can resolve to a virtual
+                    // address.
                     Some((_, to)) if is_virtual(setup, to.ip()) => return Err(HopError::Virtual),
                     Some(ends) => owners.confirm(&self.claim, ends, before)?,
                     None => {}
@@ -154,7 +166,8 @@ impl<'a> Backend<'a> {
     }
 }
 
-/// Whether the proxy of a host would connect to itself there, and pass a client off as the host.
+/// Whether this is a host proxy and `ip` a virtual address. Connecting there would loop back into
+/// the proxy, and give the remote client the host's identity.
 fn is_virtual(setup: &Setup, ip: IpAddr) -> bool {
     let IpAddr::V4(ip) = ip.to_canonical() else { return false };
     ip.octets()[0] == store::addresses::NETWORK
@@ -162,13 +175,15 @@ fn is_virtual(setup: &Setup, ip: IpAddr) -> bool {
         && setup.address.parse() != Ok(ip)
 }
 
-/// The address from which the proxy of a host connects to a program there: that of the client's
-/// service. Many programs trust 127.0.0.1, and would give every client all rights.
-fn origin(setup: &Setup, (host, _): &Address, source: &str) -> Option<Ipv4Addr> {
-    let is_here = *host == setup.address || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-    let address =
-        || setup.moved.get(source).copied().unwrap_or_else(|| store::addresses::usual(source));
-    (is_here && !setup.host.is_empty()).then(address)
+/// The source address for the host proxy's connection to a local instance: the virtual address of
+/// the client's service. Many programs trust 127.0.0.1, and would give every client all rights.
+fn origin(setup: &Setup, (target, _): &Address, source: &str) -> Option<Ipv4Addr> {
+    let is_here =
+        *target == setup.address || target.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    if !is_here || setup.host.is_empty() {
+        return None;
+    }
+    Some(setup.moved.get(source).copied().unwrap_or_else(|| store::addresses::usual(source)))
 }
 
 #[cfg(test)]
@@ -197,13 +212,14 @@ mod tests {
     #[tokio::test]
     async fn the_proxy_of_a_host_leads_no_client_to_a_virtual_address() {
         let setup = Setup { host: "one.node".into(), ..Setup::default() };
-        let (owners, patience) = (PortOwners::default(), Duration::from_secs(1));
+        let owners = PortOwners::default();
+        let patience = Duration::from_secs(1);
         for (address, want) in
             [("240.1.2.3", VIRTUAL), ("::ffff:240.1.2.3", VIRTUAL), ("192.0.2.1", "closed")]
         {
             let one = Instance { address: address.into(), port: 1, ..Instance::default() };
-            let backend = Backend::of_instance("web", &one, ("10.0.0.1", true));
-            let tried = backend.connect::<Closed>((&setup, &owners), "client", patience).await;
+            let backend = Backend::of_instance("web", &one, "10.0.0.1", true);
+            let tried = backend.connect::<Closed>(&setup, &owners, "client", patience).await;
             let why = tried.unwrap_err().to_string();
             assert!(why.ends_with(want), "{why}");
         }

@@ -1,8 +1,9 @@
 //! Weighted round robin, among the targets of a destination and among the instances of a host.
 //!
-//! The client's side weighs a host with the sum of its instances, and names those that a prepared
-//! query has found. The proxy of that host divides its share among them. Envoy keeps only one
-//! endpoint for each address, so it could not name a single instance.
+//! Balancing has two levels. The client's proxy chooses a host, weighted by the sum of its
+//! instances, and names the instances that a prepared query has found there. That host's proxy then
+//! chooses the instance. One level would not work for Envoy, which keeps only one endpoint for each
+//! address.
 
 use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
@@ -11,8 +12,8 @@ use std::{
 
 use super::plan::{Instance, Service, selector};
 
-/// Counts the connections to a service. Clients that name other instances have other counters:
-/// with one for all, two clients that alternate would each get the same instance every time.
+/// The round-robin counters of a service, chosen by a hash of the client's selectors. With a single
+/// counter, two clients that alternate would each get the same instance every time.
 #[derive(Debug, Default)]
 pub(super) struct Turns([AtomicUsize; 32]);
 
@@ -25,7 +26,8 @@ impl Turns {
         selectors: &[String],
     ) -> Vec<&'a Instance> {
         let all = service.instances.iter().filter_map(|(id, one)| {
-            // A prepared query can ignore the check that fails.
+            // A selected instance is accepted even if critical, because a prepared query can ignore
+            // the failing check.
             let is_accepted = match selectors {
                 [] => one.is_offered,
                 _ => (one.is_offered || one.weight.is_some()) && selectors.contains(&selector(id)),
@@ -39,8 +41,9 @@ impl Turns {
     }
 }
 
-/// All items in the order in which to try them. In consecutive turns, each comes first as often as
-/// its weight says, and the others share its turns in the same way. Those with weight 0 come last.
+/// Orders items for one connection attempt. Over consecutive values of `turn`, each item comes
+/// first in proportion to its weight, and the fallbacks after it are weighted likewise. Items with
+/// weight 0 come last.
 pub(super) fn by_weight<T>(mut all: Vec<(T, u32)>, turn: usize) -> impl Iterator<Item = T> {
     let mut turn = turn as u128;
     std::iter::from_fn(move || {
@@ -49,7 +52,8 @@ pub(super) fn by_weight<T>(mut all: Vec<(T, u32)>, turn: usize) -> impl Iterator
         let total = Some(all.iter().map(share).sum::<u64>()).filter(|total| *total > 0)?;
         // Steps near the golden ratio spread the turns of each item evenly over a round.
         let step = (total * 5 / 8..).find(|step| gcd(*step, total) == 1)?;
-        let (place, mut end) = (turn * u128::from(step) % u128::from(total), 0);
+        let place = turn * u128::from(step) % u128::from(total);
+        let mut end = 0;
         let chosen = all.iter().position(|item| {
             end += u128::from(share(item));
             place < end

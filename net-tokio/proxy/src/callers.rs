@@ -1,4 +1,4 @@
-//! Finds out to which service a program belongs that connects to a virtual address.
+//! Identifies the service of a program that connects to a virtual address.
 //!
 //! The kernel knows the user and the control group of its socket. The first of these that fits any
 //! service decides: the unit in a definition, the user in a definition, the unit that holds the
@@ -35,13 +35,14 @@ pub enum CallerError {
          what 'quorate connect prepare' says)"
     )]
     Gone,
-    /// It comes from another host.
+    /// The connection comes from another host.
     #[error(
         "it comes from neither this host nor one of its containers (name other networks of \
          containers with -containers)"
     )]
     Foreign,
-    /// This caller must wait for so many seconds.
+    /// The caller has tried too many unassigned virtual addresses. The values are its description,
+    /// and the seconds that it must wait.
     #[error(
         "{0} it has tried too many virtual addresses without a service (new ones work again in \
          {1} seconds)"
@@ -53,25 +54,25 @@ pub enum CallerError {
 /// by the ID of the instance.
 pub type Holders = BTreeMap<String, (u16, String)>;
 
-/// See the module documentation.
+/// Identifies the service of a local program by its Unix user and systemd unit.
 #[derive(Debug, Default)]
 pub struct Callers {
-    /// A proxy passes them on to the one that replaces it.
+    /// The unit that holds each instance's port. A proxy passes these on to its replacement.
     pub holders: Holders,
-    /// Networks of containers beside those of known bridges.
+    /// Container networks, in addition to those of the known bridge interfaces.
     pub containers: Vec<IpNet>,
-    /// Those of the proxy: only a process that gets the connections to a port holds it.
+    /// The proxy's port owners. A unit holds a port only if the proxy accepts it as the listener.
     pub port_owners: Arc<PortOwners>,
 }
 
-/// A program that connects.
+/// A local program that opens a mesh connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
-    /// The name under which it connects.
+    /// The mesh identity under which the program connects: a service's name, or the host's.
     pub name: String,
-    /// What is known of it, for the log.
+    /// A description for the log, such as the program's user and unit.
     pub about: String,
-    /// The services that it fits, if these are several.
+    /// The matching services if there are several, and otherwise empty.
     pub candidates: Vec<String>,
 }
 
@@ -81,18 +82,20 @@ fn instances(setup: &Setup) -> impl Iterator<Item = (&String, &String, &Instance
     all.flat_map(|(name, all)| all.iter().map(move |(id, one)| (name, id, one)))
 }
 
-/// The services with an instance that fits.
+/// The names of the services that have an instance for which `fits` is true.
 fn services(setup: &Setup, fits: impl Fn(&str, &str, &Instance) -> bool) -> BTreeSet<&String> {
     instances(setup).filter(|(name, id, one)| fits(name, id, one)).map(|(name, ..)| name).collect()
 }
 
 impl Callers {
-    /// Looks who holds the ports of instances. Call it after each change, and now and then. Returns
-    /// warnings about unknown users, and about ports that somebody else holds now.
+    /// Records which units listen on the instances' ports. Call it after each change of the setup,
+    /// and periodically. Returns warnings about unknown users, and about ports that changed owner.
     pub fn learn(&mut self, setup: &Setup) -> Vec<String> {
         let mut old = std::mem::take(&mut self.holders);
-        let (mut warnings, mut keys) = (Vec::new(), BTreeSet::new());
-        // Returns the unit that listens.
+        let mut warnings = Vec::new();
+        let mut keys = BTreeSet::new();
+        // `survey` warns of foreign listeners on a backend's port, and returns the rightful one's
+        // unit.
         let mut survey = |backend: Backend<'_>, warnings: &mut Vec<String>| {
             let mut unit = None;
             for ((host, port), listening) in backend.survey(&self.port_owners) {
@@ -118,15 +121,15 @@ impl Callers {
                     one.user
                 ));
             }
-            let now =
-                survey(Backend::of_instance(name, one, (&setup.address, true)), &mut warnings);
+            let now = survey(Backend::of_instance(name, one, &setup.address, true), &mut warnings);
             if one.port == 0 || !one.unit.is_empty() || !one.user.is_empty() {
                 continue;
             }
             let now = now.filter(|unit| accounts::is_dedicated(unit));
             let before = old.remove(id).filter(|(port, _)| *port == one.port).map(|(_, unit)| unit);
             let is_container = |unit: &str| !unit.ends_with(".service");
-            // Anybody can take a port while its service restarts. Only containers get new names.
+            // Keep the first holder, because anybody can take a port while its service restarts. A
+            // container may replace a container, since its unit gets a new name each time.
             let holder = match (before, now) {
                 (Some(before), Some(now)) if is_container(&before) && is_container(&now) => {
                     Some(now)
@@ -146,10 +149,10 @@ impl Callers {
         warnings
     }
 
-    /// The name and the description of [`Callers::identify`].
+    /// Like [`Callers::identify`], but returns only the caller's name and description.
     ///
     /// # Errors
-    /// The same.
+    /// Fails if the connection comes from another host, or the kernel cannot identify its program.
     pub fn name(
         &mut self,
         setup: &Setup,
@@ -160,11 +163,11 @@ impl Callers {
         Ok((caller.name, caller.about))
     }
 
-    /// Who has opened a connection to a virtual address. Call it at once: the control group of a
-    /// program ends with it.
+    /// Identifies the program that has opened a connection to a virtual address. Call it right
+    /// after accepting, because the program's control group may vanish when it exits.
     ///
     /// # Errors
-    /// The connection comes from another host, or the kernel does not say enough about it.
+    /// Fails if the connection comes from another host, or the kernel cannot identify its program.
     pub fn identify(
         &mut self,
         setup: &Setup,
@@ -177,14 +180,16 @@ impl Callers {
         let mut about = format!("from={}", from.ip());
         let mut found = match open.or_else(closed) {
             Some(Owner { user, group }) => {
-                // The group of an open socket is only hidden: no unit can remove its own.
+                // If the socket is still open, a control group that cannot be found is hidden
+                // rather than gone, since no unit can remove its own. That counts as having no
+                // unit.
                 let known = accounts::unit(group).or(open.map(|_| String::new()));
                 let unit = known.as_deref().unwrap_or_default();
                 let number = user.map_or("unknown".into(), |user| user.to_string());
                 about =
                     format!("uid={number} unit={}", if unit.is_empty() { "none" } else { unit });
                 if !unit.is_empty() && self.of_program(setup, user, unit).is_empty() {
-                    // The service may have started a moment ago.
+                    // Refresh the port holders, because the service may have started a moment ago.
                     self.learn(setup);
                 }
                 self.decide(setup, user, known.as_deref()).ok_or(CallerError::Gone)?
@@ -201,12 +206,15 @@ impl Callers {
             found.retain(|name| setup.services.contains_key(*name));
         }
         let is_clear = found.len() == 1 || found.iter().any(|n| setup.left_out.contains_key(*n));
-        let name = found.first().filter(|_| is_clear).map_or(&setup.host, |name| name).clone();
-        let candidates = found.into_iter().filter(|_| !is_clear).cloned().collect();
-        Ok(Caller { name, about, candidates })
+        if is_clear && let Some(&name) = found.first() {
+            return Ok(Caller { name: name.clone(), about, candidates: Vec::new() });
+        }
+        let candidates = found.into_iter().cloned().collect();
+        Ok(Caller { name: setup.host.clone(), about, candidates })
     }
 
-    /// The services that a program fits. `None`: that depends on an unknown user or unit.
+    /// The services that match a program. `None` if the answer depends on a user or unit that is
+    /// unknown.
     fn decide<'a>(
         &self,
         setup: &'a Setup,
@@ -217,8 +225,13 @@ impl Callers {
         let needs_user = || instances(setup).any(|(.., one)| !one.user.is_empty());
         let needs_unit =
             || found.is_empty() || instances(setup).any(|(.., one)| !one.unit.is_empty());
-        let is_open = user.is_none() && needs_user() || unit.is_none() && needs_unit();
-        (!is_open).then_some(found)
+        if user.is_none() && needs_user() {
+            return None;
+        }
+        if unit.is_none() && needs_unit() {
+            return None;
+        }
+        Some(found)
     }
 
     fn of_program<'a>(
@@ -243,8 +256,8 @@ impl Callers {
         services(setup, |name, id, one| best.is_some() && rank(name, id, one) == best)
     }
 
-    /// Whether an address is in a network of this host's containers. Neighbors can send packets for
-    /// virtual addresses, too, and must not get a certificate's rights.
+    /// Whether an address is in a network of this host's containers. Other machines on the LAN can
+    /// also send packets to virtual addresses, and must not get a mesh identity that way.
     fn is_container(&self, ip: Ipv4Addr) -> bool {
         let ip = IpAddr::V4(ip);
         let is_behind = |interface: &Interface| {
@@ -255,7 +268,8 @@ impl Callers {
     }
 }
 
-/// Whether a container engine has made an interface. Docker calls those of its networks `br-ID`.
+/// Whether an interface is a container engine's bridge. Docker names those of custom networks
+/// `br-ID`.
 fn is_bridge(name: &str) -> bool {
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit());
     BRIDGES.iter().any(|start| name.starts_with(start))

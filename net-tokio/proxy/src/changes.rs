@@ -5,19 +5,19 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// Longest time in which an agent sends nothing.
+/// Longest silence on a configuration stream. After it, the agent sends an empty line.
 pub const HEARTBEAT: Duration = Duration::from_secs(20);
 
-/// A line of an agent's answer.
+/// One line of the configuration stream from an agent to a proxy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Line {
-    /// What to [`apply`]. The first one has the whole state.
+    /// A patch to [`apply`]. The first patch of a stream has the whole state.
     Changes(Value),
-    /// Why the state is not known now. The last one counts until there are changes.
+    /// Why the agent cannot send the state now. The problem holds until the next `Changes`.
     Problem(String),
 }
 
-/// What has to be applied to `old` to get `new`. A field with `null` counts as none.
+/// The patch that turns `old` into `new`. A field with `null` counts as absent.
 pub fn difference(old: &Value, new: &Value) -> Value {
     let (Value::Object(old), Value::Object(new)) = (old, new) else { return new.clone() };
     let gone = old.keys().filter(|key| !new.contains_key(*key));

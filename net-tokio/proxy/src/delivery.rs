@@ -5,7 +5,7 @@
 //! [`Delivery::Unanswered`] otherwise. `TCP_USER_TIMEOUT` cannot do the latter, because it also
 //! ends connections whose receiver is alive and does not read.
 //!
-//! The status of a member does not count: a host whose agent has failed may still carry
+//! The gossip status is not used for this, because a host whose agent has failed may still carry
 //! connections.
 
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The services that programs connect to. Their instances are followed while they are in use.
+//! The services that local programs connect to. The proxy subscribes to the instances of each while
+//! it is in use.
 
 use std::{
     collections::BTreeMap,
@@ -19,14 +20,15 @@ use super::{
 /// Time for which the instances of a service are followed after its last connection. While the
 /// agent is down, only these services can be reached.
 const IDLE_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Most known destinations. A new one takes the place of the one that was unused the longest.
+/// Maximum number of resolved destinations. Beyond it, the least recently used ones are dropped.
 const MAX_DESTINATIONS: usize = 2000;
-/// Most virtual addresses of one caller for which the agent has named no service. Each counts for
-/// [`UNKNOWN_TTL`], so a scan of the range stops nobody else.
+/// Maximum number of unresolved virtual addresses for one caller. Each counts for [`UNKNOWN_TTL`].
+/// The limit is per caller, so that one program's scan of the range does not block others.
 const MAX_UNKNOWN_PER_CALLER: usize = 64;
-/// The same for all programs of one service, or of the host. One user can have many IDs.
+/// Maximum number of unresolved virtual addresses for all callers with one mesh identity. The limit
+/// per caller is not enough, because one user can have many user IDs.
 const MAX_UNKNOWN_PER_SERVICE: usize = 1024;
-/// Time for which an unused destination is followed that the agent does not know.
+/// How long an unused subscription is kept if the agent has not resolved its destination.
 const UNKNOWN_TTL: Duration = Duration::from_secs(10);
 
 /// Starts a task that keeps the instances of a destination up to date.
@@ -36,7 +38,7 @@ struct Subscription {
     targets: Arc<Targets>,
     task: AbortHandle,
     used: Instant,
-    /// Who has connected to this virtual address first.
+    /// The program that first connected to this virtual address, against whose limit it counts.
     caller: Option<Caller>,
 }
 
@@ -46,7 +48,7 @@ impl Drop for Subscription {
     }
 }
 
-/// The instances of all that programs want to reach.
+/// The subscriptions to the instances of all destinations that local programs use.
 pub struct Destinations {
     subscribe: Subscribe,
     proxy: Arc<Proxy>,
@@ -54,20 +56,20 @@ pub struct Destinations {
 }
 
 impl Destinations {
-    /// None is followed yet.
+    /// Starts without subscriptions.
     pub fn new(subscribe: Subscribe, proxy: Arc<Proxy>) -> Self {
         Self { subscribe, proxy, all: Mutex::default() }
     }
 
-    /// The instances of a destination. They are followed from now on.
+    /// The instances of a destination. Subscribes to them on first use.
     pub fn get(&self, to: &Destination) -> Arc<Targets> {
         self.follow(to, None)
     }
 
-    /// The same for a virtual address, which may belong to no service.
+    /// Like [`Self::get`], for a virtual address, which may belong to no service.
     ///
     /// # Errors
-    /// The caller has tried too many of those.
+    /// Fails if the caller has recently tried too many virtual addresses without a service.
     pub(super) fn get_for(
         &self,
         to: &Destination,
@@ -94,19 +96,20 @@ impl Destinations {
             return Arc::clone(&known.targets);
         }
         let targets = Arc::new(Targets::new(to.name.clone()));
-        let (task, used) = ((self.subscribe)(to, Arc::downgrade(&targets)), Instant::now());
+        let task = (self.subscribe)(to, Arc::downgrade(&targets));
+        let used = Instant::now();
         let caller = caller.cloned();
         all.insert(to.clone(), Subscription { targets: Arc::clone(&targets), task, used, caller });
         targets
     }
 
-    /// Those that are known.
+    /// The destinations whose instances the agent has sent.
     pub fn known(&self) -> Vec<Destination> {
         let all = self.all.locked();
         all.iter().filter(|(_, one)| one.targets.is_known()).map(|(to, _)| to.clone()).collect()
     }
 
-    /// Forgets those that nobody uses.
+    /// Drops the subscriptions that have been idle too long, or exceed the limit.
     pub fn tidy(&self) {
         let mut all = self.all.locked();
         let is_used = |one: &Subscription| Arc::strong_count(&one.targets) > 1;

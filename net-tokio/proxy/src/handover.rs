@@ -1,12 +1,13 @@
 //! Passes the listening sockets to a new process, so that an upgrade loses no connection.
 //!
-//! 1. The old process starts the program with the same arguments, and a socket as its input. That
-//!    one starts it once more and exits, so that the new process belongs to the service manager.
-//! 2. The old process sends a [`HandoverState`], and then one byte with each socket.
-//! 3. The new process sends its ID as soon as it has all that it needs from the agent.
-//! 4. The old one answers with one byte, and closes its listeners. Until then, nothing has changed.
+//! 1. The old process starts the program with the same arguments, and a socket as standard input.
+//!    This helper starts the new proxy and exits, so that the service manager adopts the proxy.
+//! 2. The old process sends a [`HandoverState`], and then one byte with each listening socket.
+//! 3. The new process sends its process ID as soon as it has its configuration from the agent.
+//! 4. The old process answers with one byte, and closes its listeners. If an earlier step fails,
+//!    the old process keeps serving.
 //!
-//! The two can be of different versions, so this only gets new fields.
+//! The two processes can be of different versions, so [`HandoverState`] may only gain fields.
 
 use std::{
     collections::BTreeMap,
@@ -33,20 +34,21 @@ use super::{
     port_owners::PortOwner,
 };
 
-/// Says which of the two new processes this is.
+/// The environment variable that tells the helper (`first`) from the new proxy (`second`).
 const STEP: &str = "QUORATE_PROXY_STEP";
 
-/// What a new process has to know.
+/// The state that a proxy passes to its replacement.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HandoverState {
-    /// Those of the sockets that follow.
+    /// The addresses of the listening sockets, in the order in which the sockets are sent.
     pub addresses: Vec<Address>,
-    /// What programs have connected to.
+    /// The destinations that local programs have connected to.
     pub destinations: Vec<Destination>,
     /// The units that held the ports of instances.
     pub holders: Holders,
-    /// Whether a proxy has prepared the host for virtual addresses, and has to take that back.
+    /// Whether a proxy has set up the host for virtual addresses, and so must undo that when it
+    /// stops.
     pub has_prepared: bool,
     /// The first owner of each port.
     pub port_owners: BTreeMap<String, PortOwner>,
@@ -54,15 +56,15 @@ pub struct HandoverState {
 
 /// How this process was started.
 pub enum Start {
-    /// By an operator.
+    /// Started normally, without a predecessor.
     Fresh,
-    /// Only to start the new proxy, which it has done.
+    /// Started as the helper of a handover. It has launched the new proxy, and should exit.
     Done,
-    /// By a proxy that it replaces, with its sockets.
+    /// Started to replace a proxy. Has that proxy's state, its sockets, and the connection to it.
     Heir(HandoverState, Vec<OwnedSocket>, BlockingUnixStream),
 }
 
-/// The program with the arguments of this process. The file may be another one than before.
+/// A command that runs `program`, which may have been upgraded, with this process's arguments.
 fn again(program: &Path, step: &str) -> Command {
     let mut command = Command::new(program);
     command.args(env::args_os().skip(1)).env(STEP, step);
@@ -72,7 +74,7 @@ fn again(program: &Path, step: &str) -> Command {
 /// Finds out how this process was started, and takes what the old one sends.
 ///
 /// # Errors
-/// The old process is gone.
+/// Fails if the old process is gone, or the helper cannot start the new proxy.
 pub fn start(program: &Path) -> io::Result<Start> {
     match env::var(STEP).as_deref() {
         Ok("first") => return again(program, "second").spawn().map(|_| Start::Done),
@@ -82,35 +84,35 @@ pub fn start(program: &Path) -> io::Result<Start> {
     let mut old = inherited_stream()?;
     let mut length = [0; 4];
     old.read_exact(&mut length)?;
-    let legacy: HandoverState =
+    let state: HandoverState =
         serde_json::from_reader((&mut old).take(u32::from_be_bytes(length).into()))?;
     let receive = |_| receive_socket(&old);
-    let sockets = legacy.addresses.iter().map(receive).collect::<io::Result<_>>()?;
-    Ok(Start::Heir(legacy, sockets, old))
+    let sockets = state.addresses.iter().map(receive).collect::<io::Result<_>>()?;
+    Ok(Start::Heir(state, sockets, old))
 }
 
 /// Tells the old process that this one is ready, and waits until it may begin.
 ///
 /// # Errors
-/// The old process is gone, or has started yet another one.
+/// Fails if the old process is gone, or has started another replacement instead.
 pub async fn take_over(old: &mut UnixStream) -> io::Result<()> {
     old.write_u32(std::process::id()).await?;
     old.read_u8().await.map(drop)
 }
 
-/// Starts a new process, and waits until it is ready, however long the agent is away. Returns its
-/// ID. It accepts connections from then on.
+/// Starts a new proxy, and waits until it is ready, however long the agent is down. Returns the ID
+/// of the new process, which accepts the connections from then on.
 ///
 /// # Errors
-/// It cannot be started, or has exited.
+/// Fails if the new process cannot be started, or exits before it is ready.
 pub async fn pass_on(
     program: Box<Path>,
-    legacy: HandoverState,
+    state: HandoverState,
     sockets: Vec<OwnedSocket>,
 ) -> io::Result<u32> {
     let send = move || {
         let mut line = run_with_stream(again(&program, "first"))?;
-        let text = serde_json::to_vec(&legacy)?;
+        let text = serde_json::to_vec(&state)?;
         line.write_all(&[&(text.len() as u32).to_be_bytes()[..], &text].concat())?;
         for socket in &sockets {
             send_socket(&line, socket)?;

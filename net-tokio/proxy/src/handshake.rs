@@ -1,10 +1,10 @@
 //! The beginning of a connection between two proxies.
 //!
-//! Two proxies of quorate agree on [`PROTOCOL`]. The first byte from the server is then a
-//! [`Verdict`]. The client has sent nothing of its program until then, so it can still try another
-//! instance. With all other proxies, a connection is plain TLS.
+//! Two quorate proxies negotiate [`PROTOCOL`] by ALPN. The first byte from the server is then a
+//! [`Verdict`]. The client sends no application data before that, so it can still try another
+//! instance. With all other proxies, a connection is ordinary TLS.
 //!
-//! Any client can offer selectors as further protocols, to name the instances that it accepts.
+//! Any client can offer selectors as further ALPN protocols, to name the instances that it accepts.
 
 use std::io;
 
@@ -17,50 +17,50 @@ use super::{
     tls::{Buffer, Next, Say, Tls},
 };
 
-/// The name of that protocol (ALPN).
+/// The ALPN name with which two quorate proxies agree to exchange a [`Verdict`].
 pub(super) const PROTOCOL: &[u8] = b"quorate/1";
-/// Most bytes of a handshake that wait to be used.
+/// Maximum number of unprocessed bytes that are buffered during a handshake.
 const MAX_HANDSHAKE_BYTES: usize = 64 << 10;
 /// Bytes that are read at once.
 const READ_BYTES: usize = 4 << 10;
 
-/// What has become of a connection at the server.
+/// The server proxy's decision about a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// The service has accepted it.
+    /// The service has accepted the connection.
     Accepted,
-    /// A rule forbids it.
+    /// An intention denies the connection, or the client's host is revoked.
     Forbidden,
-    /// The service does not accept it. This is also what an unknown verdict means.
+    /// No local instance accepts the connection. An unknown verdict is also read as this one.
     Unavailable,
 }
 
-/// A connection before it carries anything of a program.
+/// A connection that does not carry application data yet.
 pub(super) struct Opening<S> {
     pub(super) socket: S,
     pub(super) tls: Tls,
-    /// What still has to be written.
+    /// TLS bytes that still have to be written to the socket.
     pub(super) answer: Vec<u8>,
-    /// The beginning of a record.
-    pub(super) begun: Vec<u8>,
-    /// The content of complete ones.
+    /// The received bytes of an incomplete TLS record.
+    pub(super) partial_record: Vec<u8>,
+    /// The plaintext of the complete records that have arrived.
     pub(super) data: Vec<u8>,
-    /// Whether the other side has said that nothing more follows.
+    /// Whether the peer has sent `close_notify`.
     pub(super) is_ended: bool,
-    /// At the server: [`Hello::selectors`].
+    /// On the server side, the instances that the client accepts. See [`Hello::selectors`].
     pub(super) selectors: Vec<String>,
 }
 
-/// What a client says first.
+/// What the proxy needs from a TLS ClientHello.
 #[derive(Debug, Default)]
 pub(super) struct Hello {
-    /// The name that it wants (SNI).
+    /// The requested server name (SNI).
     pub(super) name: String,
-    /// Whether it waits for a [`Verdict`].
+    /// Whether the client is a quorate proxy, and so waits for a [`Verdict`].
     pub(super) is_quorate: bool,
-    /// The instances that it accepts. Empty: all.
+    /// The instances that the client accepts. Empty if it accepts all.
     pub(super) selectors: Vec<String>,
-    /// All bytes that it has sent.
+    /// All bytes read so far, which the TLS handshake has to process again.
     pub(super) bytes: Vec<u8>,
 }
 
@@ -79,14 +79,16 @@ async fn read(socket: &mut impl Socket, to: &mut Vec<u8>) -> io::Result<()> {
     }
 }
 
-/// Reads the first message of a client. `None`: it was a check of whether somebody listens.
+/// Reads the ClientHello. `None` if the client closes without sending anything, as a TCP check
+/// does.
 pub(super) async fn hello(socket: &mut impl Socket) -> io::Result<Option<Hello>> {
     let mut bytes = Vec::new();
     loop {
         if let Err(e) = read(socket, &mut bytes).await {
             return if bytes.is_empty() { Ok(None) } else { Err(e) };
         }
-        let (mut acceptor, mut rest) = (Acceptor::default(), &bytes[..]);
+        let mut acceptor = Acceptor::default();
+        let mut rest = &bytes[..];
         while !rest.is_empty() {
             acceptor.read_tls(&mut rest)?;
             let accepted =
@@ -104,33 +106,40 @@ pub(super) async fn hello(socket: &mut impl Socket) -> io::Result<Option<Hello>>
 }
 
 impl<S: Socket> Opening<S> {
-    /// Agrees with the other side on keys. `begun`: what was read already.
+    /// Runs the TLS handshake. `partial_record` has the bytes already read from the socket.
     ///
     /// # Errors
-    /// The other side does not speak TLS, or one of the certificates is not good.
-    pub(super) async fn new(socket: S, tls: Tls, begun: Vec<u8>) -> io::Result<Self> {
-        let (answer, data, selectors) = Default::default();
-        let mut own = Self { socket, tls, answer, begun, data, is_ended: false, selectors };
+    /// Fails if the connection breaks, the peer does not speak TLS, or a certificate is refused.
+    pub(super) async fn new(socket: S, tls: Tls, partial_record: Vec<u8>) -> io::Result<Self> {
+        let mut own = Self {
+            socket,
+            tls,
+            answer: Vec::new(),
+            partial_record,
+            data: Vec::new(),
+            is_ended: false,
+            selectors: Vec::new(),
+        };
         while own.step(None).await? == Next::Handshake {
             own.flush().await?;
-            read(&mut own.socket, &mut own.begun).await?;
+            read(&mut own.socket, &mut own.partial_record).await?;
         }
         Ok(own)
     }
 
-    /// Takes what was read, and says something.
+    /// Processes the received TLS records, and queues `say` for sending.
     async fn step(&mut self, say: Option<Say<'_>>) -> io::Result<Next> {
         let mut out = Buffer::new(READ_BYTES / 2);
-        let step = self.tls.step(&mut self.begun, &mut self.data, &mut out, say);
+        let step = self.tls.step(&mut self.partial_record, &mut self.data, &mut out, say);
         self.answer.extend_from_slice(out.take());
         match step {
             Ok((used, next)) => {
-                self.begun.drain(..used);
+                self.partial_record.drain(..used);
                 self.is_ended |= next == Next::Ended;
                 Ok(next)
             }
             Err(e) => {
-                // The other side learns why, if it still listens.
+                // Send the TLS alert, so that the peer learns the reason if it still listens.
                 let _ = self.flush().await;
                 Err(invalid(e))
             }
@@ -145,7 +154,7 @@ impl<S: Socket> Opening<S> {
         self.tls.state().and_then(|state| state.alpn_protocol()) == Some(PROTOCOL)
     }
 
-    /// Tells the client what has become of its connection, if it waits for that.
+    /// Sends the verdict, if the client is a quorate proxy.
     pub(super) async fn tell(&mut self, verdict: Verdict) -> io::Result<()> {
         if !self.has_verdict() {
             return Ok(());
@@ -154,20 +163,21 @@ impl<S: Socket> Opening<S> {
         self.flush().await
     }
 
-    /// Waits for the verdict of the server. Other proxies than quorate's give none.
+    /// Waits for the server's verdict. Other proxies send none, which counts as `Accepted`.
     ///
     /// # Errors
-    /// It is gone, or does not accept the certificate.
+    /// Fails if the server closes the connection, or refuses our certificate.
     pub(super) async fn hear(&mut self) -> io::Result<Verdict> {
         if !self.has_verdict() {
             return Ok(Verdict::Accepted);
         }
         self.flush().await?;
         while self.data.is_empty() {
-            read(&mut self.socket, &mut self.begun).await?;
+            read(&mut self.socket, &mut self.partial_record).await?;
             self.step(None).await?;
         }
-        let (given, known) = (self.data.remove(0), [Verdict::Accepted, Verdict::Forbidden]);
+        let given = self.data.remove(0);
+        let known = [Verdict::Accepted, Verdict::Forbidden];
         Ok(known.into_iter().find(|one| *one as u8 == given).unwrap_or(Verdict::Unavailable))
     }
 }
@@ -182,7 +192,8 @@ mod tests {
     #[tokio::test]
     async fn nothing_more_is_read_while_over_64_kib_wait() {
         let (own, mut other) = UnixStream::pair().unwrap();
-        let (mut own, mut waiting) = (Stream::Unix(own), vec![0; 64 << 10]);
+        let mut own = Stream::Unix(own);
+        let mut waiting = vec![0; 64 << 10];
         other.write_all(b"1").await.unwrap();
         read(&mut own, &mut waiting).await.unwrap();
         other.write_all(b"2").await.unwrap();

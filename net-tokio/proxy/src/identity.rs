@@ -1,7 +1,7 @@
-//! The certificate of a service, and how it checks those of others.
+//! A service's TLS identity: its own certificate, and the verification of its peers' certificates.
 //!
-//! The name of a service is in its certificate, in an address like
-//! `spiffe://TRUST-DOMAIN/ns/default/dc/DATACENTER/svc/NAME`. Host names do not count here.
+//! A certificate names its service in a URI like
+//! `spiffe://TRUST-DOMAIN/ns/default/dc/DATACENTER/svc/NAME`. DNS names in it are ignored.
 
 use std::{
     collections::BTreeMap,
@@ -38,9 +38,10 @@ use super::{
     tls::Tls,
 };
 
-/// Most instances with which a service remembers sessions, to connect faster.
+/// Maximum number of peers for which a service keeps TLS session tickets.
 const MAX_SESSION_PEERS: usize = 256;
-/// Most sessions with one of them. Each serves one connection, which brings the next one.
+/// Maximum number of session tickets for one peer. Each connection uses one, and receives a new
+/// one.
 const MAX_SESSIONS_PER_PEER: usize = 32;
 
 /// Why the certificate of a service cannot be used.
@@ -60,30 +61,32 @@ pub(super) enum IdentityError {
 pub(super) struct Identity {
     /// Key, certificate and CAs in PEM.
     texts: [String; 3],
-    /// For other clients, and for quorate's proxies.
+    /// Two server configurations: for other clients, and with [`PROTOCOL`] for quorate's proxies.
     servers: [Arc<ServerConfig>; 2],
     own: Arc<SingleCertAndKey>,
     cas: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
-    /// What connections to each service at each address need.
+    /// The client configuration, with its session tickets, for each destination service and
+    /// address.
     clients: Mutex<BTreeMap<(String, Address, Transport), Arc<ClientConfig>>>,
 }
 
 store::shows!(Identity {});
 
-/// The fastest ciphers first. Both sides of most connections have this list.
+/// The TLS algorithms, with the fastest cipher first. Most peers are quorate proxies with the same
+/// list.
 fn algorithms() -> Arc<CryptoProvider> {
     use tokio_rustls::rustls::CipherSuite::TLS13_AES_128_GCM_SHA256;
     let mut provider = provider();
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != TLS13_AES_128_GCM_SHA256);
-    // The library prefers it wherever it is offered, and it takes ten times as long as the others.
+    // Leave out P-384: rustls picks it whenever it is offered, and it is ten times slower.
     provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
     Arc::new(provider)
 }
 
 impl Identity {
-    /// Reads a key, its certificate, and the CAs of services, all in PEM. `before`: the
-    /// identity that this one replaces, or stays if nothing has changed.
+    /// Builds an identity from `texts`: the key, the certificate and the service CAs, in PEM.
+    /// Returns the previous identity, `before`, if the texts have not changed.
     pub(super) fn renew(
         before: Option<&Arc<Self>>,
         texts: [&String; 3],
@@ -99,7 +102,8 @@ impl Identity {
         let key = key.map_err(IdentityError::Key)?;
         let mut roots = RootCertStore::empty();
         read(texts[2])?.into_iter().try_for_each(|one| roots.add(one))?;
-        let (cas, provider) = (Arc::new(roots), algorithms());
+        let cas = Arc::new(roots);
+        let provider = algorithms();
         let own = CertifiedKey::from_der(read(texts[1])?, key, &provider)?;
         let own = Arc::new(SingleCertAndKey::from(own));
         let verifier =
@@ -108,13 +112,15 @@ impl Identity {
         let server = server_builder(Arc::clone(&provider));
         let server = server.with_safe_default_protocol_versions()?;
         let mut server = server.with_client_cert_verifier(verifier).with_cert_resolver(own.clone());
-        // With new keys for tickets, each client has to show a certificate that is good now.
+        // New ticket keys invalidate old sessions, so each client is verified against the current
+        // CAs.
         server.ticketer = Ticketer::new()?;
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 1;
         let mut with_verdict = server.clone();
         with_verdict.alpn_protocols = vec![PROTOCOL.to_vec()];
-        let (servers, texts) = ([server, with_verdict].map(Arc::new), texts.map(String::clone));
+        let servers = [server, with_verdict].map(Arc::new);
+        let texts = texts.map(String::clone);
         Ok(Arc::new(Self { texts, servers, own, cas, provider, clients: Mutex::default() }))
     }
 
@@ -129,44 +135,51 @@ impl Identity {
     pub(super) fn client(
         &self,
         service: &str,
-        (address, way): (&Address, Transport),
+        address: &Address,
+        transport: Transport,
         name: String,
         selectors: &[String],
     ) -> Result<Tls, Error> {
         let mut clients = self.clients.locked();
-        let key = (service.to_owned(), address.clone(), way);
+        let key = (service.to_owned(), address.clone(), transport);
         let config = match clients.get(&key) {
             Some(known) => Arc::clone(known),
-            None => self.client_config(service, way)?,
+            None => self.client_config(service, transport)?,
         };
         if clients.insert(key, Arc::clone(&config)).is_none() && clients.len() > MAX_SESSION_PEERS {
             clients.clear();
         }
         drop(clients);
-        // A service can have a name that is none in DNS. An address sends no name.
+        // If the service's name is no valid DNS name, use an IP address, for which no SNI is sent.
         let name = ServerName::try_from(name).unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into());
         let mut offered = config.alpn_protocols.clone();
         offered.extend(selectors.iter().map(|one| one.clone().into_bytes()));
         Ok(Tls::Client(Box::new(UnbufferedClientConnection::new_with_alpn(config, name, offered)?)))
     }
 
-    fn client_config(&self, service: &str, way: Transport) -> Result<Arc<ClientConfig>, Error> {
+    fn client_config(
+        &self,
+        service: &str,
+        transport: Transport,
+    ) -> Result<Arc<ClientConfig>, Error> {
         let verifier = self.verifier(service.to_owned())?;
         let client = client_builder(Arc::clone(&self.provider));
         let client = client.with_safe_default_protocol_versions()?;
         let client = client.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let mut client = client.with_client_cert_resolver(self.own.clone());
         client.resumption = Resumption::store(Arc::new(Sessions::default()));
-        if way == Transport::Proxy {
-            // Proxies in Go refuse a client that offers only protocols which they do not know.
+        if transport == Transport::Proxy {
+            // Also offer `http/1.1`, because proxies in Go refuse a client if they know none of its
+            // protocols.
             client.alpn_protocols = vec![PROTOCOL.to_vec(), b"http/1.1".to_vec()];
         }
         Ok(Arc::new(client))
     }
 
-    /// Accepts the certificates of one service.
+    /// A verifier that accepts only certificates of `service` that a service CA has signed.
     fn verifier(&self, service: String) -> Result<CustomVerifier, Error> {
-        let (cas, provider) = (Arc::clone(&self.cas), Arc::clone(&self.provider));
+        let cas = Arc::clone(&self.cas);
+        let provider = Arc::clone(&self.provider);
         let algorithms = provider.signature_verification_algorithms.all;
         let library = WebPkiServerVerifier::builder_with_provider(Arc::clone(&cas), provider);
         Ok(CustomVerifier {
@@ -183,8 +196,8 @@ impl Identity {
     }
 }
 
-/// The sessions with one instance. The store of the library keeps them by the server's name, which
-/// all instances of a service share.
+/// The TLS session tickets for one instance. The store of rustls does not fit, because its key is
+/// the server name, which all instances of a service share.
 #[derive(Debug, Default)]
 struct Sessions(Mutex<Vec<Tls13ClientSessionValue>>);
 
@@ -221,17 +234,19 @@ pub(super) fn is_untimely(certificate: &CertificateDer<'_>) -> bool {
     parse(certificate).is_ok_and(|parsed| !is_valid_now(parsed.validity()))
 }
 
-/// The service to which a certificate belongs, in lower case, if it is valid now. A connection that
-/// goes on with an earlier session shows the certificate of that time.
+/// The service to which a certificate belongs, in lower case, if the certificate is valid now.
+/// Validity is checked here because a resumed session presents its original certificate unverified.
 pub(super) fn owner(certificate: &CertificateDer<'_>) -> Option<String> {
     let parsed = parse(certificate).ok()?;
-    is_valid_now(parsed.validity()).then_some(())?;
+    if !is_valid_now(parsed.validity()) {
+        return None;
+    }
     let names = parsed.subject_alternative_name().ok().flatten()?;
     let mut uris = names.value.general_names.iter().filter_map(|name| match name {
         GeneralName::URI(uri) => uri.strip_prefix("spiffe://"),
         _ => None,
     });
-    // As the standard says, a certificate has one such name.
+    // The SPIFFE standard requires exactly one SPIFFE URI in a certificate.
     let (Some(uri), None) = (uris.next(), uris.next()) else { return None };
     match uri.split('/').collect::<Vec<_>>()[..] {
         [_, "ns", _, "dc", _, "svc", service] if !service.is_empty() => {

@@ -25,9 +25,9 @@ use super::{
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Proxy {
-    /// Lets another service in, or writes to the log why not. `sidecar`: the ID of the registration
-    /// on whose port it connects. `None`: it is the port of the whole host. `from`: its address,
-    /// for the log. Returns when the connection is open, which then goes on in a task of its own.
+    /// Handles an incoming mesh connection, and logs the reason if it is refused. `sidecar` is the
+    /// ID of the sidecar whose port it has reached, or `None` for the host proxy's port. Returns
+    /// once the connection is open and runs in its own task.
     pub async fn let_in<N: Network>(
         self: Arc<Self>,
         socket: impl Socket,
@@ -55,7 +55,8 @@ impl Proxy {
         }
     }
 
-    /// Shows the certificate of the service that a client wants, and returns its name, too.
+    /// Runs the TLS handshake as the service that the client asks for. Returns the connection and
+    /// the service's name, or `None` if the client has sent nothing.
     async fn greet<S: Socket>(
         &self,
         mut socket: S,
@@ -76,7 +77,11 @@ impl Proxy {
         Ok(Some((Opening { selectors: hello.selectors, ..opening }, service.to_owned())))
     }
 
-    /// Connects a client with the service, if it may.
+    /// Checks the client's certificate and the intentions, and connects it to a local instance.
+    ///
+    /// A change of intentions or revocations ends only the connections in the ledger, so it misses
+    /// one that is still being opened. The checks are therefore repeated after the connection has
+    /// entered the ledger: either the change or the second check sees it.
     async fn admit<N: Network>(
         &self,
         mut opening: Opening<impl Socket>,
@@ -99,13 +104,13 @@ impl Proxy {
         let pair = self.ledger.pair(Side::Here, &source, name);
         if !service.rules.allow(&source) {
             pair.refused.fetch_add(1, Relaxed);
-            // A client that is gone needs no reason.
+            // Ignore a failure to send the verdict, because the client is then gone anyway.
             let _ = opening.tell(Verdict::Forbidden).await;
             return Err(forbidden(&source, name));
         }
-        let wanted = (sidecar, &opening.selectors[..]);
-        let known = (&*state, &*self.port_owners);
-        let connected = connect::<N>(known, (name, service, own), wanted, &source).await;
+        let request =
+            Inbound { source: &source, destination: name, sidecar, selectors: &opening.selectors };
+        let connected = connect::<N>(&state, &self.port_owners, service, own, request).await;
         let (local, inbound) = match connected {
             Ok(connected) => connected,
             Err(why) => {
@@ -117,7 +122,7 @@ impl Proxy {
         opening.tell(Verdict::Accepted).await.map_err(|e| e.to_string())?;
         pair.carry(Pipe::new(local, opening), host, (inbound, self.connections().add()));
         self.recheck_host(host);
-        // The rules may have changed in the meantime.
+        // Check again, because the intentions may have changed while the instance was connected.
         let now = self.setup();
         if now.is_denied(name) || now.services.get(name).is_some_and(|s| !s.rules.allow(&source)) {
             pair.end();
@@ -126,17 +131,29 @@ impl Proxy {
     }
 }
 
+/// What an incoming connection asks for.
+struct Inbound<'a> {
+    source: &'a str,
+    destination: &'a str,
+    /// The ID of the sidecar whose port the client has reached. `None` for the host proxy's port.
+    sidecar: Option<&'a str>,
+    /// The instances that the client accepts. Empty if it accepts all.
+    selectors: &'a [String],
+}
+
 /// Connects to the service itself: to the first instance on this host that answers.
 async fn connect<N: Network>(
-    (state, owners): (&State, &PortOwners),
-    (name, service, own): (&str, &Service, &LocalService),
-    (sidecar, selectors): (Option<&str>, &[String]),
-    source: &str,
+    state: &State,
+    owners: &PortOwners,
+    service: &Service,
+    own: &LocalService,
+    Inbound { source, destination, sidecar, selectors }: Inbound<'_>,
 ) -> Result<(N::Socket, CountedConnection), BackendError> {
     let setup = &state.setup;
     let max = if service.most == 0 { usize::MAX } else { service.most as usize };
     let counted = own.inbound.add_up_to(max).ok_or(BackendError::Full(max))?;
-    let of_instance = |one| Backend::of_instance(name, one, (&setup.address, state.has_address));
+    let of_instance =
+        |one| Backend::of_instance(destination, one, &setup.address, state.has_address);
     let backends: Vec<_> = match sidecar.map(|id| setup.sidecars.get(id)) {
         Some(found) => found.map(|one| Backend::of_sidecar(setup, one)).into_iter().collect(),
         None => own.turn.instances(service, selectors).into_iter().map(of_instance).collect(),
@@ -144,7 +161,7 @@ async fn connect<N: Network>(
     let patience = Duration::from_millis(service.patience_ms.into());
     let mut why = BackendError::NoInstance;
     for backend in &backends {
-        match backend.connect::<N>((setup, owners), source, patience).await {
+        match backend.connect::<N>(setup, owners, source, patience).await {
             Ok(socket) => return Ok((socket, counted)),
             Err(e) => why = e,
         }

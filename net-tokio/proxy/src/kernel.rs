@@ -1,8 +1,9 @@
 //! Gives one socket all connections to virtual addresses, on every port. It needs Linux 5.9.
 //!
-//! A route makes 240.0.0.0/8 addresses of this host. An eBPF `sk_lookup` program then hands
-//! connections to the socket in a map. Both are pinned, and outlive the proxy: without the program,
-//! a connection to a database elsewhere would reach the local one that listens on 0.0.0.0.
+//! A route makes all of 240.0.0.0/8 local to this host. An eBPF `sk_lookup` program then hands
+//! those connections to the socket in an eBPF map. The program and the map are pinned and outlive
+//! the proxy, because otherwise a connection to a remote database would reach a local one that
+//! listens on 0.0.0.0.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 

@@ -1,4 +1,4 @@
-//! The open connections, and what has happened between each pair of services.
+//! Tracks open connections, and counts the traffic between each pair of services.
 
 use std::{
     collections::BTreeMap,
@@ -22,19 +22,19 @@ use super::{
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(3000);
 /// Shortest time between two lines in the log with the same text.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
-/// Most different lines in that time.
+/// Maximum number of different warnings within [`WARNING_INTERVAL`].
 const MAX_WARNINGS: usize = 100;
-/// Why a certificate is refused.
+/// The reason that is logged for a connection with a revoked host.
 pub(super) const REVOKED: &str = "the other host was removed, or its token was revoked";
 
 /// Where the destination of a connection is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Side {
-    /// Behind this proxy.
+    /// The destination is behind this proxy.
     Here,
-    /// Behind another one, and this proxy knows its rules.
+    /// The destination is behind another proxy, and this proxy knows its intentions.
     Near,
-    /// The same without its rules.
+    /// The destination is behind another proxy, which alone knows its intentions.
     Far,
 }
 
@@ -49,10 +49,13 @@ pub(super) struct Pair {
 
 #[derive(Debug, Default)]
 struct Open {
-    /// Each with the tag of the host at the other end.
+    /// The task of each open connection, with the tag that identifies the peer's host for
+    /// revocation.
     tasks: BTreeMap<u64, (AbortHandle, Option<u64>)>,
-    /// Number of connections so far, and how many of them were reported.
-    count: (u64, u64),
+    /// The number of connections so far, which is also the ID of the latest.
+    total: u64,
+    /// The value of `total` at the last report to the agent.
+    reported_total: u64,
     reported: Option<Instant>,
 }
 
@@ -65,11 +68,12 @@ impl Pair {
         host: Option<u64>,
         kept: impl Send + 'static,
     ) {
-        let (pair, mut open) = (Arc::clone(self), self.open.locked());
-        open.count.0 += 1;
-        let id = open.count.0;
+        let pair = Arc::clone(self);
+        let mut open = self.open.locked();
+        open.total += 1;
+        let id = open.total;
         let task = tokio::spawn(async move {
-            // Both ends see how it has ended.
+            // An error needs no handling, because both ends learn of it by a reset.
             let _ = pipe.run(&pair.bytes).await;
             pair.open.locked().tasks.remove(&id);
             drop(kept);
@@ -92,8 +96,8 @@ type Key = (Side, String, String);
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     pairs: Mutex<BTreeMap<Key, Arc<Pair>>>,
-    /// The latest lines in the log.
-    told: Mutex<BTreeMap<String, Instant>>,
+    /// Recently logged warnings with their times, to suppress repeats.
+    recent_warnings: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Ledger {
@@ -103,7 +107,7 @@ impl Ledger {
         )
     }
 
-    /// Ends the connections to a service that a rule forbids.
+    /// Ends the connections to `destination` from the sources that `allow` rejects.
     pub(super) fn enforce(&self, side: Side, destination: &str, allow: impl Fn(&str) -> bool) {
         let pairs = self.pairs.locked();
         let later = pairs.range((side, destination.to_owned(), String::new())..);
@@ -122,7 +126,7 @@ impl Ledger {
         }
     }
 
-    /// Ends the connections from and to those services of this proxy that its token does not cover.
+    /// Ends the connections from and to local services that the proxy's token no longer covers.
     pub(super) fn revoke(&self, is_denied: impl Fn(&str) -> bool) {
         for ((side, destination, source), pair) in self.pairs.locked().iter() {
             if is_denied(if *side == Side::Here { destination } else { source })
@@ -137,7 +141,7 @@ impl Ledger {
         }
     }
 
-    /// Ends the connections from and to some hosts.
+    /// Ends the connections from and to revoked hosts.
     pub(super) fn end_hosts(&self, is_revoked: impl Fn(Option<u64>) -> bool) {
         for ((_, destination, source), pair) in self.pairs.locked().iter() {
             let mut open = pair.open.locked();
@@ -153,7 +157,7 @@ impl Ledger {
         }
     }
 
-    /// What has happened since the last call. Forgets the pairs without connections.
+    /// Returns the traffic counts since the last call, and forgets the pairs without connections.
     pub(super) fn take(&self) -> Vec<Count> {
         let mut all = Vec::new();
         self.pairs.locked().retain(|(side, destination, source), pair| {
@@ -162,13 +166,16 @@ impl Ledger {
             let [plain, secure] = pair.bytes.each_ref().map(|bytes| bytes.swap(0, Relaxed));
             let is_incoming = *side == Side::Here;
             let (sent, received) = if is_incoming { (secure, plain) } else { (plain, secure) };
-            let (refused, failed) = (pair.refused.swap(0, Relaxed), pair.failed.swap(0, Relaxed));
-            let connections = open.count.0 - open.count.1;
+            let refused = pair.refused.swap(0, Relaxed);
+            let failed = pair.failed.swap(0, Relaxed);
+            let connections = open.total - open.reported_total;
             let is_due = !open.tasks.is_empty()
                 && open.reported.is_none_or(|at| at.elapsed() > MAX_REPORT_INTERVAL);
             if is_due || [connections, refused, failed, sent, received] != [0; 5] {
-                (open.count.1, open.reported) = (open.count.0, Some(Instant::now()));
-                let (source, destination) = (source.clone(), destination.clone());
+                open.reported_total = open.total;
+                open.reported = Some(Instant::now());
+                let source = source.clone();
+                let destination = destination.clone();
                 all.push(Count {
                     source,
                     destination,
@@ -185,7 +192,7 @@ impl Ledger {
         all
     }
 
-    /// Writes a warning, unless the log has just got the same. Programs try again and again.
+    /// Logs a warning unless it was logged recently, so that retrying clients do not flood the log.
     pub(super) fn warn(&self, line: String) {
         if self.admit_warning(&line) {
             tracing::warn!("{line}");
@@ -194,17 +201,17 @@ impl Ledger {
 
     /// Whether to write this warning now. If so, it counts as written.
     pub(super) fn admit_warning(&self, line: &str) -> bool {
-        let mut told = self.told.locked();
-        told.retain(|_, at| at.elapsed() < WARNING_INTERVAL);
-        let is_new = told.len() < MAX_WARNINGS && !told.contains_key(line);
+        let mut recent_warnings = self.recent_warnings.locked();
+        recent_warnings.retain(|_, at| at.elapsed() < WARNING_INTERVAL);
+        let is_new = recent_warnings.len() < MAX_WARNINGS && !recent_warnings.contains_key(line);
         if is_new {
-            told.insert(line.to_owned(), Instant::now());
+            recent_warnings.insert(line.to_owned(), Instant::now());
         }
         is_new
     }
 }
 
-/// Says that a rule forbids a connection.
+/// The message for a connection that an intention denies.
 pub(super) fn forbidden(source: &str, destination: &str) -> String {
     format!("{source} may not connect to {destination} (see 'quorate why {destination}')")
 }

@@ -1,12 +1,12 @@
-//! Connects services: programs speak plain text with it, and it speaks TLS with other proxies. Both
-//! sides show the certificate of their service, and a rule decides.
+//! The built-in service mesh proxy. Local programs talk to it in plaintext, and it talks mutual TLS
+//! with other proxies. Certificates identify the services, and intentions decide who may connect.
 //!
 //! A module uses only those below it in this list:
 //!
 //! - [`listeners`] has the ports, and [`handover`] passes them to a new process.
-//! - `listener` is one of them.
+//! - `listener` is one listening socket.
 //! - [`destinations`] has the services that programs connect to.
-//! - `incoming` accepts connections of other services, and `outgoing` those of the own programs.
+//! - `incoming` accepts connections of other services, and `outgoing` those of local programs.
 //! - `revocation` stops connections that the token of the proxy does not cover.
 //! - `state` has the latest certificates and rules.
 //! - `callers` finds out to which service a program belongs.
@@ -18,8 +18,8 @@
 //! - `balance` divides connections by weight.
 //! - `identity` has the certificate of a service, and checks those of others.
 //! - `pipe` moves the bytes of a connection.
-//! - `handshake` begins it.
-//! - `tls` encrypts them.
+//! - `handshake` opens a connection between two proxies.
+//! - `tls` encrypts and decrypts its bytes.
 //! - `socket` connects, and sets what every connection needs.
 //! - `delivery` knows whether the other host still answers.
 //! - [`kernel`] gives one socket all connections to virtual addresses.

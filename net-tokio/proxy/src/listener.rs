@@ -18,7 +18,7 @@ use socket2::{Domain, Socket, Type};
 
 use super::socket::{Stream, prepare, watch};
 
-/// The system may allow fewer connections to wait.
+/// The requested length of the accept queue. The kernel may cap it.
 const BACKLOG: i32 = 4096;
 
 pub(super) enum Listener {
@@ -28,13 +28,13 @@ pub(super) enum Listener {
 
 /// A connection that no event loop drives yet.
 pub(super) enum Accepted {
-    /// With whether it uses TCP.
+    /// A real socket. The flag is `true` for TCP, and `false` for a Unix socket.
     Os(Socket, bool),
     Simulated(TcpStream),
 }
 
 impl Accepted {
-    /// The client gets a reset, unless it is gone.
+    /// Closes the connection with a TCP reset.
     pub(super) fn reset(self) {
         let _ = match self {
             Self::Os(socket, _) => socket.set_linger(Some(Duration::ZERO)),
@@ -42,7 +42,7 @@ impl Accepted {
         };
     }
 
-    /// Lets the event loop of this thread drive it.
+    /// Registers the connection with this thread's event loop.
     pub(super) fn into_stream(self) -> io::Result<Stream> {
         match self {
             Self::Os(socket, is_tcp) => {
@@ -62,8 +62,8 @@ impl Listener {
         Self::listen(socket)
     }
 
-    /// `is_public`: whether other hosts connect. They may reach this one at an address that it does
-    /// not have itself.
+    /// Listens on a TCP port. If `is_public` and no interface has the address, as behind NAT,
+    /// listens on all addresses so that other hosts can still connect.
     pub(super) fn tcp(host: &str, port: u16, is_public: bool) -> io::Result<Self> {
         let all = lookup_host_blocking(host, port)?;
         let address = all.into_iter().min_by_key(SocketAddr::is_ipv6);

@@ -34,21 +34,21 @@ use super::{
     targets::Targets,
 };
 
-/// Time after an error of the system, such as too many open files.
+/// Pause after a failed accept, for example because of too many open files.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Time between two looks at whether an interface has got an address in the virtual range.
 const RANGE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Stands for the address of the socket that gets the connections to all virtual addresses.
 const VIRTUAL: &str = "virtual";
 
-/// What the connections to a socket are.
+/// Which kind of connections a listener accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// From other services, to the registration with this ID, or to any service of the host.
+    /// Mesh connections to the sidecar with this ID, or with `None` to any service of the host.
     Incoming(Option<Arc<str>>),
-    /// From the programs of a service.
+    /// Connections from the programs of the named local service to one of its upstreams.
     Outgoing(String, Upstream),
-    /// From any program, to a virtual address.
+    /// Connections from any local program to a virtual address.
     Virtual,
 }
 
@@ -67,7 +67,7 @@ pub struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// Starts so many threads.
+    /// Starts `threads` threads for connections, and at least one.
     pub fn new(
         proxy: Arc<Proxy>,
         destinations: Destinations,
@@ -85,7 +85,7 @@ impl Dispatcher {
         })
     }
 
-    /// Lets the next thread do something with a connection.
+    /// Runs `work` for a connection on the next thread, in round-robin order.
     fn pass<F>(&self, socket: Accepted, work: impl FnOnce(Arc<Proxy>, Stream) -> F + Send + 'static)
     where
         F: Future<Output = ()> + Send,
@@ -94,7 +94,7 @@ impl Dispatcher {
         let proxy = Arc::clone(&self.proxy);
         let counted = proxy.connections().add();
         thread.spawn(async move {
-            // Once the connection is open, its own task counts it.
+            // Count the connection while it is being opened. Afterwards, its own task counts it.
             let _counted = counted;
             match socket.into_stream() {
                 Ok(stream) => work(proxy, stream).await,
@@ -119,8 +119,15 @@ impl Dispatcher {
             let patience = Duration::from_millis(ms.into());
             let done = match proxy.screen(&caller, &targets, patience).await {
                 Ok(()) => {
-                    let source = (caller.name.as_str(), Arc::clone(&targets));
-                    proxy.let_out_with::<System>(stream, source, patience, counted).await
+                    proxy
+                        .let_out_with::<System>(
+                            stream,
+                            &caller.name,
+                            Arc::clone(&targets),
+                            patience,
+                            counted,
+                        )
+                        .await
                 }
                 Err(refused) => {
                     stream.reset();
@@ -136,9 +143,11 @@ impl Dispatcher {
         });
     }
 
-    /// A connection to a virtual address.
+    /// Identifies the program behind a connection to a virtual address, and forwards the
+    /// connection.
     fn take_virtual(&self, socket: Accepted, from: Option<SocketAddr>) {
-        let (Accepted::Os(socket, _), Some(SocketAddr::V4(from))) = (socket, from) else { return };
+        let Accepted::Os(socket, _) = socket else { return };
+        let Some(SocketAddr::V4(from)) = from else { return };
         let to = socket.local_addr().ok().and_then(|to| to.as_socket_ipv4());
         let Some(to) = to.filter(|to| !to.ip().is_loopback()) else { return };
         let mut callers = self.callers.locked();
@@ -162,7 +171,7 @@ impl Dispatcher {
 
     /// Accepts connections. Never returns.
     async fn accept(self: Arc<Self>, listener: Arc<Listener>, role: Role) {
-        // It is followed as long as somebody can connect.
+        // Holding `targets` keeps the upstream's subscription alive as long as this listener runs.
         let targets = match &role {
             Role::Outgoing(_, upstream) => Some(self.destinations.get(&upstream.destination)),
             _ => None,
@@ -179,7 +188,8 @@ impl Dispatcher {
             let ip = from.map(|from| from.ip().to_canonical());
             match (&role, &targets) {
                 (Role::Incoming(id), _) => {
-                    let (id, from) = (id.clone(), ip.unwrap_or(Ipv4Addr::LOCALHOST.into()));
+                    let id = id.clone();
+                    let from = ip.unwrap_or(Ipv4Addr::LOCALHOST.into());
                     self.pass(socket, move |proxy, stream| async move {
                         proxy.let_in::<System>(stream, id.as_deref(), from).await;
                     });
@@ -191,7 +201,7 @@ impl Dispatcher {
                 }
                 _ => self.take_virtual(socket, from),
             }
-            // A flood of connections must not keep the news of the agent out.
+            // Yield, so that a flood of connections cannot starve the updates from the agent.
             tokio::task::consume_budget().await;
         }
     }
@@ -205,7 +215,8 @@ pub fn wanted(setup: &Setup, host: Option<&Address>, is_virtual: bool) -> BTreeM
         all.extend(sidecar.listen.clone().map(|address| (address, incoming)));
         for upstream in &sidecar.upstreams {
             let role = Role::Outgoing(sidecar.service.clone(), upstream.clone());
-            // Programs of both services would get the rights of one of them.
+            // Two upstreams cannot share a port: both services would connect with the first one's
+            // identity.
             if let Some(Role::Outgoing(first, _)) = all.get(&upstream.listen) {
                 let at = join(&upstream.listen.0, upstream.listen.1);
                 tracing::error!(
@@ -221,7 +232,9 @@ pub fn wanted(setup: &Setup, host: Option<&Address>, is_virtual: bool) -> BTreeM
         let name = if given.is_empty() { &setup.address } else { given };
         all.insert((name.clone(), *port), Role::Incoming(None));
     }
-    all.extend(is_virtual.then(|| ((VIRTUAL.to_owned(), 0), Role::Virtual)));
+    if is_virtual {
+        all.insert((VIRTUAL.to_owned(), 0), Role::Virtual);
+    }
     all
 }
 
@@ -231,11 +244,11 @@ struct OpenListener {
     task: Option<(Role, Task)>,
 }
 
-/// See the module documentation.
+/// All listening sockets of a proxy.
 #[derive(Default)]
 pub struct Listeners {
     open: BTreeMap<Address, OpenListener>,
-    /// Why an address cannot be used, as the log has it.
+    /// The last logged error of each unusable address, so that it is not logged again.
     problems: BTreeMap<Address, String>,
     /// Whether a proxy has prepared the host for virtual addresses.
     pub has_prepared: bool,
@@ -244,7 +257,7 @@ pub struct Listeners {
 }
 
 impl Listeners {
-    /// Adds a socket that listens.
+    /// Adds a socket that already listens, such as one inherited in a handover.
     pub fn add(&mut self, address: Address, socket: OwnedSocket) -> io::Result<()> {
         let socket = Arc::new(Listener::Os(watch(socket)?));
         self.open.insert(address, OpenListener { socket, task: None });
@@ -265,7 +278,7 @@ impl Listeners {
         self.open.iter().map(copy).collect()
     }
 
-    /// Opens and closes sockets. Call it again and again: an address may be taken for a while.
+    /// Opens and closes sockets to match `wanted`. Call it periodically, to retry addresses in use.
     pub fn set(&mut self, wanted: &BTreeMap<Address, Role>, shared: &Arc<Dispatcher>) {
         self.open.retain(|address, _| wanted.contains_key(address));
         self.problems.retain(|address, _| wanted.contains_key(address));
@@ -284,7 +297,8 @@ impl Listeners {
         }
     }
 
-    /// Looks after a host whose virtual addresses this process has. It may have inherited them.
+    /// Logs an error if a real network overlaps the virtual addresses. As root, the first call also
+    /// completes the host's setup, because this process may only have inherited the socket.
     fn check_host(&mut self, address: &Address) {
         if self.range_checked.is_none() && is_privileged() {
             kernel::prepare_extras().iter().for_each(|line| tracing::warn!("{line}"));

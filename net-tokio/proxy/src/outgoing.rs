@@ -1,4 +1,4 @@
-//! Connects the own programs to other services.
+//! Connects local programs to other services.
 
 use std::{
     io,
@@ -20,7 +20,7 @@ use super::{
     tls::Tls,
 };
 
-/// No other instance is tried after so many have not answered in time.
+/// The search for an instance gives up after this many times the timeout of one attempt.
 const MAX_TIMEOUTS: u32 = 4;
 
 /// Why there is no connection.
@@ -30,26 +30,28 @@ enum Failure {
 }
 
 impl Proxy {
-    /// Connects a program of the service `source` to the first instance that accepts it.
-    /// `patience`: the time for each of them. Returns when the connection is open, which then goes
-    /// on in a task of its own.
+    /// Connects a program of the service `source` to the first instance that accepts the
+    /// connection. `patience` is the timeout for each instance. Returns once the connection is open
+    /// and runs in its own task.
     ///
     /// # Errors
-    /// A line for the log that says why there is no connection. The program has got a reset.
+    /// Fails with a line for the log if an intention denies the connection, or no instance accepts
+    /// it. The program's socket is then reset.
     pub async fn let_out<N: Network>(
         self: Arc<Self>,
         socket: impl Socket,
         (source, targets): (&str, Arc<Targets>),
         patience: Duration,
     ) -> Result<(), String> {
-        self.let_out_with::<N>(socket, (source, targets), patience, ()).await
+        self.let_out_with::<N>(socket, source, targets, patience, ()).await
     }
 
-    /// The same. `counted` lives as long as the connection.
+    /// Like [`Self::let_out`], and keeps the guard `counted` alive as long as the connection.
     pub(super) async fn let_out_with<N: Network>(
         &self,
         socket: impl Socket,
-        (source, targets): (&str, Arc<Targets>),
+        source: &str,
+        targets: Arc<Targets>,
         patience: Duration,
         counted: impl Send + 'static,
     ) -> Result<(), String> {
@@ -64,14 +66,15 @@ impl Proxy {
         let Endpoints { service, rules, .. } = &known.reach;
         let side = if rules.is_some() { Side::Near } else { Side::Far };
         let pair = self.ledger.pair(side, source, service);
-        let line = match self.find::<N>(source, (&targets, &known), patience).await {
+        let line = match self.find::<N>(source, &targets, &known, patience).await {
             Ok(opening) if allows(&targets, source) => {
                 let host = peer_host(&opening.tls);
-                // Its rules are followed as long as somebody has it.
+                // The connection holds `targets`, so that the destination's intentions keep
+                // arriving.
                 let kept = (Arc::clone(&targets), self.connections().add(), counted);
                 pair.carry(Pipe::new(socket, opening), host, kept);
                 self.recheck_host(host);
-                // The rules may have changed in the meantime.
+                // Check again: a change before the connection entered the ledger has missed it.
                 if !allows(&targets, source) || self.setup().is_denied(source) {
                     pair.end();
                 }
@@ -90,14 +93,16 @@ impl Proxy {
         Err(line)
     }
 
-    /// Connects to the first instance that accepts it.
+    /// Tries the destination's instances in turn, until one accepts the connection.
     async fn find<N: Network>(
         &self,
         source: &str,
-        (targets, known): (&Targets, &PeerSet),
+        targets: &Targets,
+        known: &PeerSet,
         patience: Duration,
     ) -> Result<Opening<N::Socket>, Failure> {
-        // Without a proxy at the other end, no rule could keep anybody out.
+        // Plaintext requires that intentions allow by default, because a host without a proxy
+        // cannot enforce them.
         let rules = known.reach.rules.as_ref();
         let is_open = rules.is_some_and(|rules| rules.default && rules.allow(source));
         let mut why = match (known.plain.first(), self.allows_plain_text) {
@@ -140,10 +145,10 @@ impl Proxy {
         &self,
         source: &str,
         reach: &Endpoints,
-        Peer { address, way, selectors, .. }: &Peer,
+        Peer { address, transport, selectors, .. }: &Peer,
     ) -> io::Result<(Opening<N::Socket>, Verdict)> {
         let socket = N::connect(address, None).await?;
-        let tls = match way {
+        let tls = match transport {
             Transport::Plain => Tls::None,
             _ => {
                 let state = self.state.load();
@@ -151,7 +156,7 @@ impl Proxy {
                     state.own.get(source).ok_or_else(|| io::Error::other("no certificate"))?;
                 let name =
                     server_name(&reach.service, &reach.datacenter, &state.setup.trust_domain);
-                let tls = own.identity.client(&reach.service, (address, *way), name, selectors);
+                let tls = own.identity.client(&reach.service, address, *transport, name, selectors);
                 tls.map_err(io::Error::other)?
             }
         };

@@ -1,12 +1,12 @@
 //! Moves the bytes of a connection: plain text on one side, TLS on the other.
 //!
-//! Nothing ends a connection but its two ends. If one side ends its direction, the other direction
-//! goes on. If one side is gone without an end, the other one learns that by a reset, so that
-//! nobody takes half of a file for the whole. The reset comes after all that the first side has
-//! sent: a server may answer a request, and close without reading the rest.
+//! There is no idle timeout. If one side closes its direction, the other direction goes on. If one
+//! side vanishes without closing, the other side gets a reset, so that it does not take half of a
+//! file for the whole. The reset follows all data that the first side has sent, because a server
+//! may answer a request and close without reading the rest.
 //!
-//! All connections of a thread share the buffers. One that waits keeps only what it could not write
-//! yet, and the beginning of a record.
+//! All connections of a thread share the buffers. A waiting connection keeps only the bytes that it
+//! could not write yet, and an incomplete TLS record.
 
 use std::{
     cell::RefCell,
@@ -29,19 +29,24 @@ use super::{
     tls::{Buffer, Next, Say, Tls},
 };
 
+/// The index of the direction from the local program to the TLS peer.
+const OUTWARD: usize = 0;
+/// The index of the direction from the TLS peer to the local program.
+const INWARD: usize = 1;
+
 /// Most bytes that are read at once.
 const CHUNK: usize = 128 << 10;
-/// Longest record, with its header and what it takes to check it.
+/// Maximum size of a TLS record, with its header and encryption overhead.
 const RECORD: usize = (16 << 10) + 2053;
 /// Time between two checks that the other host answers, while bytes are on their way to it.
 const DELIVERY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between two checks that the last bytes of a broken connection have arrived. A program has
 /// at least this long to read them before the reset.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Longest time for which a broken connection waits for a side that takes none of them.
+/// Longest time for which a broken connection waits while the surviving side reads nothing.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the connections of a thread share.
+/// The buffers that all connections of a thread share.
 struct Shared {
     input: Vec<u8>,
     plain: Vec<u8>,
@@ -56,7 +61,7 @@ thread_local! {
     });
 }
 
-/// Number of bytes of the programs: from the side with plain text, and to it.
+/// The plaintext bytes carried in each direction: from the local program, and to it.
 pub(super) type Bytes = [AtomicU64; 2];
 
 /// Bytes that could not be written yet.
@@ -64,7 +69,7 @@ pub(super) type Bytes = [AtomicU64; 2];
 struct Unwritten {
     bytes: Vec<u8>,
     written: usize,
-    /// Number of writes so far. The end counts as one.
+    /// Number of writes so far, including the shutdown. A change shows progress.
     writes: u64,
     /// Why the side is broken. All further bytes for it are dropped.
     error: Option<io::ErrorKind>,
@@ -81,8 +86,12 @@ impl Unwritten {
     fn flush(&mut self, cx: &mut Context<'_>, to: &mut impl Socket) -> bool {
         let bytes = std::mem::take(&mut self.bytes);
         let written = self.written + self.write(cx, to, &bytes[self.written..]);
-        (self.bytes, self.written) =
-            if written < bytes.len() { (bytes, written) } else { Default::default() };
+        if written < bytes.len() {
+            self.bytes = bytes;
+            self.written = written;
+        } else {
+            self.written = 0;
+        }
         self.bytes.is_empty()
     }
 
@@ -92,7 +101,10 @@ impl Unwritten {
         while self.error.is_none() && written < bytes.len() {
             match Pin::new(&mut *to).poll_write(cx, &bytes[written..]) {
                 Poll::Ready(Ok(0)) => self.error = Some(io::ErrorKind::WriteZero),
-                Poll::Ready(Ok(more)) => (written, self.writes) = (written + more, self.writes + 1),
+                Poll::Ready(Ok(more)) => {
+                    written += more;
+                    self.writes += 1;
+                }
                 Poll::Ready(Err(e)) => self.error = Some(e.kind()),
                 Poll::Pending => return written,
             }
@@ -100,18 +112,20 @@ impl Unwritten {
         bytes.len()
     }
 
-    /// Tells the side that nothing more follows. Returns whether that is done.
-    fn end(&mut self, cx: &mut Context<'_>, to: &mut impl Socket, way: &mut FlowState) -> bool {
-        // If this fails, the side is gone. The other direction finds out how.
+    /// Shuts down the socket's sending half. Returns whether the shutdown has finished.
+    fn end(&mut self, cx: &mut Context<'_>, to: &mut impl Socket, flow: &mut FlowState) -> bool {
+        // Ignore a failed shutdown: the peer is gone, and the next read from it finds out how.
         let is_done = self.error.is_some() || Pin::new(to).poll_shutdown(cx).is_ready();
         if is_done {
-            (*way, self.writes) = (FlowState::Ended, self.writes + 1);
+            *flow = FlowState::Ended;
+            self.writes += 1;
         }
         is_done
     }
 
-    /// Reads from the same side. The kernel reports a reset only once. If a write has got it, a
-    /// read finds what looks like a regular end. After a regular end, writes get `BrokenPipe`.
+    /// Reads from the socket that this buffer writes to. The kernel reports a reset only once, so
+    /// if a write has got it, a read sees what looks like a regular end. The write's error is
+    /// returned then, except for `BrokenPipe`, which writes get after a regular end.
     fn read(
         &self,
         cx: &mut Context<'_>,
@@ -127,14 +141,14 @@ impl Unwritten {
     }
 }
 
-/// How far a direction is.
+/// The state of one direction of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FlowState {
     Open,
     /// Nothing more can be read. What is left has to be written.
     Ending,
     Ended,
-    /// Its source is gone without an end. What is left has to be written.
+    /// The source has vanished without closing. The remaining bytes still have to be written.
     Broken,
 }
 
@@ -144,39 +158,41 @@ pub(super) struct Pipe<P: Socket, S: Socket> {
     tls: Tls,
     to_plain: Unwritten,
     to_secure: Unwritten,
-    /// The beginning of a record.
-    begun: Vec<u8>,
-    /// From plain text to TLS, and back.
-    ways: [FlowState; 2],
+    /// The received bytes of an incomplete TLS record.
+    partial_record: Vec<u8>,
+    /// The state of each direction, indexed by [`OUTWARD`] and [`INWARD`].
+    flows: [FlowState; 2],
 }
 
 impl<P: Socket, S: Socket> Pipe<P, S> {
     pub(super) fn new(plain: P, opening: Opening<S>) -> Self {
-        let Opening { socket: secure, tls, answer, mut begun, data, is_ended, .. } = opening;
+        let Opening { socket: secure, tls, answer, mut partial_record, data, is_ended, .. } =
+            opening;
         secure.keep_alive();
-        begun.shrink_to_fit();
-        let ways = [FlowState::Open, if is_ended { FlowState::Ending } else { FlowState::Open }];
+        partial_record.shrink_to_fit();
+        let flows = [FlowState::Open, if is_ended { FlowState::Ending } else { FlowState::Open }];
         let [to_secure, to_plain] =
             [answer, data].map(|bytes| Unwritten { bytes, ..Unwritten::default() });
-        Self { plain, secure, tls, to_plain, to_secure, begun, ways }
+        Self { plain, secure, tls, to_plain, to_secure, partial_record, flows }
     }
 
     /// Moves bytes until both directions have ended.
     ///
     /// # Errors
-    /// One side is gone without an end, or has broken the protocol.
+    /// Fails if one side vanishes without closing, or violates the TLS protocol.
     pub(super) async fn run(&mut self, bytes: &Bytes) -> io::Result<()> {
-        bytes[1].fetch_add(self.to_plain.bytes.len() as u64, Relaxed);
+        bytes[INWARD].fetch_add(self.to_plain.bytes.len() as u64, Relaxed);
         let is_over = |pipe: &Self| pipe.is_ended() || pipe.error().is_some();
         while timeout(DELIVERY_POLL_INTERVAL, self.pump(bytes, is_over)).await.is_err() {
             match self.secure.delivery() {
-                // An idle connection needs no timer: it has keepalive.
+                // Everything is delivered, so stop polling until the next write. TCP keepalive
+                // watches an idle connection.
                 Delivery::Complete => {
                     let writes = self.to_secure.writes;
                     self.pump(bytes, |pipe| is_over(pipe) || pipe.to_secure.writes != writes).await;
                 }
                 Delivery::Pending(_) => {}
-                Delivery::Unanswered => self.fail(1, io::ErrorKind::TimedOut),
+                Delivery::Unanswered => self.fail(INWARD, io::ErrorKind::TimedOut),
             }
         }
         self.drain(bytes).await;
@@ -184,7 +200,7 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
     }
 
     fn is_ended(&self) -> bool {
-        self.ways == [FlowState::Ended; 2]
+        self.flows == [FlowState::Ended; 2]
     }
 
     fn error(&self) -> Option<io::ErrorKind> {
@@ -192,30 +208,33 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
     }
 
     /// Notes that the source of a direction is gone.
-    fn fail(&mut self, way: usize, kind: io::ErrorKind) {
-        [&mut self.to_plain, &mut self.to_secure][way].error.get_or_insert(kind);
-        if self.ways[way] == FlowState::Open {
-            self.ways[way] = FlowState::Broken;
+    fn fail(&mut self, direction: usize, kind: io::ErrorKind) {
+        let to_source = if direction == OUTWARD { &mut self.to_plain } else { &mut self.to_secure };
+        to_source.error.get_or_insert(kind);
+        if self.flows[direction] == FlowState::Open {
+            self.flows[direction] = FlowState::Broken;
         }
     }
 
-    /// Passes on what a broken side has sent, and waits until it has arrived: a reset discards what
-    /// the kernel still has. The other side is read meanwhile, because it may not read before it
-    /// has written everything.
+    /// Passes on what a broken side has sent, and waits until it has arrived, because the reset
+    /// that follows discards the kernel's send buffer. The surviving side's data is read meanwhile,
+    /// because that program may read only after it has written everything.
     async fn drain(&mut self, bytes: &Bytes) {
-        let (mut before, mut since) = (None, Instant::now());
+        let mut before = None;
+        let mut since = Instant::now();
         while !self.is_ended() && since.elapsed() < DRAIN_TIMEOUT {
-            let (way, rest, delivery) = match self.to_plain.error {
-                Some(_) => (self.ways[0], &self.to_secure, self.secure.delivery()),
-                None => (self.ways[1], &self.to_plain, self.plain.delivery()),
+            let (flow, rest, delivery) = match self.to_plain.error {
+                Some(_) => (self.flows[OUTWARD], &self.to_secure, self.secure.delivery()),
+                None => (self.flows[INWARD], &self.to_plain, self.plain.delivery()),
             };
             let is_written =
-                matches!(way, FlowState::Ended | FlowState::Broken) && rest.bytes.is_empty();
+                matches!(flow, FlowState::Ended | FlowState::Broken) && rest.bytes.is_empty();
             let progress = Some((rest.writes, delivery));
             if rest.error.is_some() {
                 return;
             } else if progress != before {
-                (before, since) = (progress, Instant::now());
+                before = progress;
+                since = Instant::now();
             } else if is_written && delivery == Delivery::Complete {
                 return;
             }
@@ -232,16 +251,22 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
                     if !std::mem::take(&mut has_moved) {
                         return Poll::Pending;
                     }
-                    for (way, count) in bytes.iter().enumerate() {
-                        // An error may have left something.
+                    for (direction, count) in bytes.iter().enumerate() {
+                        // Clear the shared buffers, in which a failed connection may have left its
+                        // bytes.
                         shared.plain.clear();
                         shared.out.take();
-                        let moved = match way {
-                            0 => self.outward(cx, shared, count),
+                        let moved = match direction {
+                            OUTWARD => self.outward(cx, shared, count),
                             _ => self.inward(cx, shared, count),
                         };
-                        has_moved |=
-                            moved.inspect_err(|e| self.fail(way, e.kind())).unwrap_or(true);
+                        match moved {
+                            Ok(moved) => has_moved |= moved,
+                            Err(e) => {
+                                self.fail(direction, e.kind());
+                                has_moved = true;
+                            }
+                        }
                     }
                 }
                 Poll::Ready(())
@@ -250,7 +275,7 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
         .await;
     }
 
-    /// From plain text to TLS. Returns whether there may be more to do.
+    /// Moves bytes from the local program to the TLS peer. Returns whether there may be more to do.
     fn outward(
         &mut self,
         cx: &mut Context<'_>,
@@ -260,14 +285,15 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
         if !self.to_secure.flush(cx, &mut self.secure) {
             return Ok(false);
         }
-        match self.ways[0] {
+        match self.flows[OUTWARD] {
             FlowState::Open => {
                 let read = self.to_plain.read(cx, &mut self.plain, &mut shared.input[..CHUNK]);
                 let Poll::Ready(read) = read? else { return Ok(false) };
                 if read == 0 {
-                    self.ways[0] = FlowState::Ending;
+                    self.flows[OUTWARD] = FlowState::Ending;
                 }
-                // TLS may have failed, too.
+                // If the peer is broken, discard the bytes before encrypting, because the TLS state
+                // may be unusable.
                 if self.to_secure.error.is_some() {
                     return Ok(true);
                 }
@@ -276,19 +302,22 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
                     0 => Say::End,
                     _ => Say::Data(&shared.input[..read]),
                 };
-                let (plain, out) = (&mut shared.plain, &mut shared.out);
-                let step = self.tls.step(&mut self.begun, plain, out, Some(data));
+                let plain = &mut shared.plain;
+                let out = &mut shared.out;
+                let step = self.tls.step(&mut self.partial_record, plain, out, Some(data));
                 let (used, _) = step.map_err(io::Error::other)?;
-                self.begun.drain(..used);
+                self.partial_record.drain(..used);
                 self.to_secure.send(cx, &mut self.secure, shared.out.take());
                 Ok(true)
             }
-            FlowState::Ending => Ok(self.to_secure.end(cx, &mut self.secure, &mut self.ways[0])),
+            FlowState::Ending => {
+                Ok(self.to_secure.end(cx, &mut self.secure, &mut self.flows[OUTWARD]))
+            }
             FlowState::Ended | FlowState::Broken => Ok(false),
         }
     }
 
-    /// From TLS to plain text.
+    /// Moves bytes from the TLS peer to the local program. Returns whether there may be more to do.
     fn inward(
         &mut self,
         cx: &mut Context<'_>,
@@ -298,16 +327,16 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
         if !self.to_plain.flush(cx, &mut self.plain) {
             return Ok(false);
         }
-        match self.ways[1] {
+        match self.flows[INWARD] {
             FlowState::Open => {
-                let begun = self.begun.len();
-                let Some(free) = shared.input.get_mut(begun..begun + CHUNK) else {
+                let start = self.partial_record.len();
+                let Some(free) = shared.input.get_mut(start..start + CHUNK) else {
                     return Err(io::ErrorKind::InvalidData.into());
                 };
                 let read = self.to_secure.read(cx, &mut self.secure, free);
                 let Poll::Ready(read) = read? else { return Ok(false) };
                 match (read, &self.tls) {
-                    (0, Tls::None) => self.ways[1] = FlowState::Ending,
+                    (0, Tls::None) => self.flows[INWARD] = FlowState::Ending,
                     (0, _) => return Err(io::ErrorKind::UnexpectedEof.into()),
                     _ => {
                         count.fetch_add(self.take_records(cx, shared, read)? as u64, Relaxed);
@@ -315,13 +344,15 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
                 }
                 Ok(true)
             }
-            FlowState::Ending => Ok(self.to_plain.end(cx, &mut self.plain, &mut self.ways[1])),
+            FlowState::Ending => {
+                Ok(self.to_plain.end(cx, &mut self.plain, &mut self.flows[INWARD]))
+            }
             FlowState::Ended | FlowState::Broken => Ok(false),
         }
     }
 
-    /// Takes what was begun, and `read` bytes that follow it in the buffer. Returns the number of
-    /// bytes in the complete records.
+    /// Decrypts and forwards the records in `self.partial_record` and the `read` new bytes in the
+    /// shared buffer. Returns the number of plaintext bytes.
     fn take_records(
         &mut self,
         cx: &mut Context<'_>,
@@ -329,23 +360,23 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
         read: usize,
     ) -> io::Result<usize> {
         let Shared { input, plain, out } = shared;
-        let total = self.begun.len() + read;
-        input[..self.begun.len()].copy_from_slice(&self.begun);
+        let total = self.partial_record.len() + read;
+        input[..self.partial_record.len()].copy_from_slice(&self.partial_record);
         let step = self.tls.step(&mut input[..total], plain, out, None);
-        // Keys can change, and errors have a reason for the other side.
+        // Reading can produce output for the peer: a key update, or the alert for an error.
         self.to_secure.send(cx, &mut self.secure, out.take());
         self.to_plain.send(cx, &mut self.plain, plain);
         let (used, next) = step.map_err(io::Error::other)?;
-        self.begun = input[used..total].to_vec();
+        self.partial_record = input[used..total].to_vec();
         if next == Next::Ended {
-            self.ways[1] = FlowState::Ending;
+            self.flows[INWARD] = FlowState::Ending;
         }
         Ok(plain.len())
     }
 }
 
 impl<P: Socket, S: Socket> Drop for Pipe<P, S> {
-    /// Lets both sides see whether the connection is complete or broken.
+    /// Resets both sockets unless the connection has ended regularly, so that both sides notice.
     fn drop(&mut self) {
         if !self.is_ended() {
             self.plain.reset();

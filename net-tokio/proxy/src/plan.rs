@@ -1,7 +1,7 @@
 //! What an agent tells a proxy, and what a proxy reports.
 //!
-//! A proxy can be weeks older than its agent, because it runs as long as its connections do. So
-//! these formats only get new fields.
+//! A proxy can be weeks older than its agent, because it runs as long as its connections do. These
+//! formats may therefore gain fields, but must not otherwise change.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +12,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Time in milliseconds until an instance has to accept a connection, unless a setting says more.
+/// The default timeout for connecting to an instance, in milliseconds.
 pub const PATIENCE_MS: u32 = 5000;
 
 /// What each [`selector`] begins with.
@@ -27,28 +27,29 @@ pub type Address = (String, u16);
 pub struct Setup {
     /// The name of the agent's datacenter.
     pub datacenter: String,
-    /// The host in the names of all certificates.
+    /// The SPIFFE trust domain of all service certificates.
     pub trust_domain: String,
     /// The certificates of the CAs, in PEM.
     pub authorities: String,
     /// The address at which other hosts reach this one.
     pub address: String,
-    /// The name in `services` for programs that belong to no service. Empty: this proxy is not for
-    /// the whole host.
+    /// The host's identity in `services`, used by programs that belong to no service. Empty unless
+    /// this is the host proxy.
     pub host: String,
-    /// The services whose virtual address does not follow from their name.
+    /// The virtual addresses that differ from the default that is derived from a service's name.
     pub moved: BTreeMap<String, Ipv4Addr>,
     /// The services whose certificates this proxy shows, by their names in lower case.
     pub services: BTreeMap<String, Service>,
-    /// The registered proxies whose work this one does, by ID.
+    /// The sidecar registrations that this proxy serves, by ID.
     pub sidecars: BTreeMap<String, Sidecar>,
-    /// Why other services of the host are left out, by name.
+    /// The local services that this proxy cannot serve, by name, each with the reason.
     pub problems: BTreeMap<String, String>,
-    /// Their instances, so that their programs do not count as the host.
+    /// The instances of the services in `problems`, so that their programs are refused instead of
+    /// getting the host's identity.
     pub left_out: BTreeMap<String, BTreeMap<String, Instance>>,
 }
 
-/// What quorate's own proxy gets. One of version 0.5.0 reads it as a [`Setup`].
+/// A [`Setup`] with the additions for the built-in proxy, which version 0.5.0 ignores.
 #[doc(hidden)]
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FullSetup {
@@ -66,7 +67,8 @@ impl Setup {
     }
 }
 
-/// Why an agent sends no plan. Agents of all versions send only the text of a `ProxyConfigError`.
+/// Why an agent sends a proxy no configuration. The kind has to be recognized from the text of a
+/// `ProxyConfigError`, because agents of all versions send only that text.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Problem {
@@ -81,7 +83,7 @@ impl Problem {
         match why {
             _ if why.starts_with("no service has the ID ") => Self::Unregistered,
             _ if why.ends_with(" is not a proxy") => Self::Unregistered,
-            // With other words behind it, the operating system has said it.
+            // The colon tells an ACL error from the operating system's "Permission denied".
             _ if why.contains("Permission denied: ") => Self::PermissionDenied,
             _ if why.contains("ACL not found") => Self::UnknownToken,
             _ => Self::Other,
@@ -109,44 +111,46 @@ pub fn is_unregistered(why: &str) -> bool {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Service {
-    /// Its name as it was registered.
+    /// The service's name as it was registered.
     pub name: String,
-    /// Its private key, in PEM.
+    /// The service's private key, in PEM.
     pub key: String,
-    /// Its certificate, in PEM.
+    /// The service's certificate, in PEM.
     pub certificate: String,
-    /// Who may connect to it.
+    /// The intentions for connections to the service.
     pub rules: Rules,
-    /// Most connections to it at a time. 0: no limit.
+    /// Maximum number of simultaneous incoming connections, or 0 for no limit.
     pub most: u32,
-    /// Longest time in milliseconds until it accepts a connection.
+    /// The timeout for connecting to a local instance, in milliseconds.
     pub patience_ms: u32,
-    /// Its instances on this host, by ID. A sidecar gets only the unit and the user of its own.
+    /// The service's instances on this host, by ID. A sidecar proxy gets only the unit and the user
+    /// of the instance that it serves.
     pub instances: BTreeMap<String, Instance>,
 }
 
-// Without the key.
+// The `Debug` output leaves out the private key.
 store::shows!(Service { rules });
 
 /// An instance on this host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Instance {
-    /// Its own address. Empty: it has those of the host.
+    /// The instance's address. Empty if it uses the host's addresses.
     pub address: String,
-    /// Its port, or 0.
+    /// The instance's port, or 0 if it has none.
     pub port: u16,
-    /// Whether it gets connections from the port of the host's proxy: it is healthy, and has no
-    /// other way to accept them.
+    /// Whether the host proxy sends connections to the instance: it is healthy, and has neither a
+    /// sidecar nor native TLS.
     pub is_offered: bool,
-    /// Its share of these connections, or 0 while it is critical. `None`: it has another way to
-    /// accept them, or the agent is of version 0.4.
+    /// The instance's weight at the host proxy, or 0 while it is critical. `None` if it accepts
+    /// mesh connections in another way, or the agent is of version 0.4.
     pub weight: Option<u16>,
-    /// The systemd unit whose connections are those of this service, or empty.
+    /// The systemd unit whose outgoing connections get the service's identity, or empty.
     pub unit: String,
-    /// The same for a user, by name or number.
+    /// The Unix user, by name or ID, whose outgoing connections get the service's identity, or
+    /// empty.
     pub user: String,
-    /// The Unix socket on which it listens if it has no port, or empty.
+    /// The Unix socket on which the instance listens if it has no port, or empty.
     pub socket_path: String,
 }
 
@@ -154,14 +158,14 @@ pub struct Instance {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Sidecar {
-    /// The name in [`Setup::services`].
+    /// The service that the sidecar belongs to, as a key of [`Setup::services`].
     pub service: String,
-    /// Where other services connect. `None`: nowhere.
+    /// The address for incoming mesh connections, or `None` if the sidecar accepts none.
     pub listen: Option<Address>,
-    /// Where the service itself listens. A path with port 0 is a Unix socket, and a host with port
-    /// 0 is nowhere.
+    /// Where the service itself listens. With port 0, a path means a Unix socket, and an IP address
+    /// means that the service does not listen.
     pub local: Address,
-    /// What its programs want to reach.
+    /// The local ports through which the service reaches other services.
     pub upstreams: Vec<Upstream>,
     /// The field `Proxy` of the registration, with the defaults of config entries.
     pub settings: Value,
@@ -173,21 +177,21 @@ pub struct Sidecar {
 pub struct Upstream {
     /// Where programs connect. A path with port 0 is a Unix socket.
     pub listen: Address,
-    /// What they reach.
+    /// Where the connections are forwarded.
     pub destination: Destination,
-    /// Longest time in milliseconds until an instance accepts a connection.
+    /// The timeout for connecting to one instance, in milliseconds.
     pub patience_ms: u32,
 }
 
-/// What programs want to reach.
+/// The target of outgoing connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Destination {
     /// The name of a service or of a prepared query, or a virtual address.
     pub name: String,
-    /// Whether it is a prepared query.
+    /// Whether `name` is a prepared query.
     pub is_query: bool,
-    /// Empty: the agent's own.
+    /// The destination's datacenter. Empty for the agent's own.
     pub datacenter: String,
 }
 
@@ -195,16 +199,17 @@ pub struct Destination {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Endpoints {
-    /// The service in the certificates of the instances, in lower case. Empty: there is none.
+    /// The service that the instances' certificates must name, in lower case. Empty if the
+    /// destination resolves to no service.
     pub service: String,
-    /// Their datacenter.
+    /// The datacenter of the instances.
     pub datacenter: String,
-    /// Who may connect. `None`: only the other side knows.
+    /// The destination's intentions. `None` if only the destination's proxy knows them.
     pub rules: Option<Rules>,
     /// The healthy instances, by `host:port`. An IPv6 address is in brackets.
     pub targets: BTreeMap<String, Transport>,
-    /// Whether the agent has seen no instance since its start. A proxy that knows some from before
-    /// keeps them: their agents may be restarting, too.
+    /// Whether the agent has seen no instance since it started. A proxy then keeps the instances
+    /// that it already knows, because their agents may be restarting too.
     pub is_unseen: bool,
     /// The weights of the targets, where they are not 1. The proxy of a host has the sum of its
     /// instances.
@@ -245,13 +250,13 @@ pub enum Transport {
 #[doc(hidden)]
 pub use Transport as Way;
 
-/// The rules for connections to a service. By default, nobody may connect.
+/// The intentions for connections to a service. The default value denies all.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Rules {
-    /// The services that a rule names, in lower case, and whether they may connect.
+    /// The sources that an intention names, in lower case, and whether they may connect.
     pub sources: BTreeMap<String, bool>,
-    /// Whether all others may connect.
+    /// Whether the services that are not in `sources` may connect.
     pub default: bool,
 }
 
@@ -262,7 +267,7 @@ impl Rules {
     }
 }
 
-/// What has happened between two services since the last report of a proxy.
+/// The traffic between two services since a proxy's last report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Count {
@@ -270,7 +275,8 @@ pub struct Count {
     pub source: String,
     /// The service that it connects to, in lower case.
     pub destination: String,
-    /// Whether the proxy is that of the destination. The proxies of both ends report a connection.
+    /// Whether the destination's proxy sends this count. The proxies of both ends report a
+    /// connection.
     pub is_incoming: bool,
     /// Number of new connections.
     pub connections: u64,
@@ -280,7 +286,7 @@ pub struct Count {
     pub failed: u64,
     /// Bytes from the source to the destination, before encryption.
     pub sent: u64,
-    /// Bytes in the other direction.
+    /// Bytes from the destination to the source, before encryption.
     pub received: u64,
 }
 
@@ -289,9 +295,9 @@ pub fn server_name(service: &str, datacenter: &str, trust_domain: &str) -> Strin
     format!("{service}.default.{datacenter}.internal.{trust_domain}")
 }
 
-/// Names the instance with this ID to the proxy of its host. A client offers it as a protocol
-/// (ALPN), which Envoy can do, too, and which proxies of version 0.4 ignore. It is a hash, because
-/// that part of a handshake is not encrypted.
+/// The text with which a client asks a host proxy for the instance `id`. It is sent as an ALPN
+/// protocol, which Envoy can also do, and which proxies of version 0.4 ignore. The ID is hashed
+/// because ALPN is not encrypted.
 pub fn selector(id: &str) -> String {
     let hash = digest(&SHA256, id.as_bytes());
     let short = hash.as_ref().iter().take(8).fold(0, |all, byte| all << 8 | u64::from(*byte));
@@ -304,7 +310,7 @@ pub fn split(target: &str) -> Option<Address> {
     Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
 }
 
-/// The opposite of [`split`].
+/// Formats `host:port`, with an IPv6 address in brackets. [`split`] is the inverse.
 pub fn join(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }

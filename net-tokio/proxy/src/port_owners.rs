@@ -1,8 +1,9 @@
 //! Decides whether the process that listens on a local port is the service.
 //!
-//! Any user can listen on a port above 1023: at another address than the service, or while the
-//! service restarts. Root, the proxy's own user and whoever the definition names are trusted.
-//! Otherwise it is the user who listened first, who never gets the proxy's token for that.
+//! Any user can listen on a service's port if it is above 1023: at another address, or while the
+//! service restarts. The proxy trusts root, its own user, and whoever the service's definition
+//! names. Otherwise it trusts the user who listened first. On the agent's port, being first is
+//! never enough to get the proxy's token.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +22,7 @@ use super::{
 
 /// The IDs that systemd gives to units with `DynamicUser`. They can change with each start.
 const DYNAMIC_USERS: RangeInclusive<u32> = 61_184..=65_519;
-/// The key of the agent's HTTP port.
+/// The key under which [`PortOwners`] records the owner of the agent's HTTP port.
 const AGENT: &str = "agent";
 /// The users and units that agents run as, and the variables that name further ones.
 const AGENT_OWNERS: [&str; 2] = ["quorate", "consul"];
@@ -30,13 +31,13 @@ const AGENT_OWNER_VARIABLES: [&str; 2] = ["QUORATE_AGENT_USER", "SUDO_UID"];
 /// Why the process on a port gets no connection.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OwnerError {
-    /// It has exited.
+    /// The listening process has exited.
     #[error("whoever listened there is gone")]
     Gone,
-    /// This user does not count as the agent.
+    /// The user with this ID listens on the agent's port, but is not accepted as the agent.
     #[error("uid={0} listens there, but {1} (if that is the agent, restart the proxy)")]
     NotAgent(u32, OwnerConflict),
-    /// This user does not count as the service.
+    /// The user with this ID listens on a service's port, but is not accepted as the service.
     #[error(
         "uid={0} listens there, but {1} (if that is the service, name it in connect.user, or \
          restart the proxy)"
@@ -53,7 +54,7 @@ pub enum OwnerError {
 /// Why a port belongs to somebody else.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OwnerConflict {
-    /// A trusted process has the same port number.
+    /// A trusted process listens on the same port at another address.
     #[error("the service listens on another address")]
     OtherAddress,
     /// This user listened earlier.
@@ -72,7 +73,7 @@ pub enum OwnerConflict {
 #[serde(default)]
 pub struct PortOwner {
     user: u32,
-    /// Empty: none.
+    /// The process's systemd unit, or empty if it has none.
     pub(super) unit: String,
 }
 
@@ -86,8 +87,9 @@ impl PortOwner {
         Self::of(kernel::owner(address, None, kernel::local_interface(address.ip())?)?)
     }
 
-    /// Who has got a connection, with its own and the other address. `before`: who listened a
-    /// moment ago. `None`: it is not a process of this host.
+    /// The owner of the other end of a connection, or `None` if that is no process of this host.
+    /// `ends` has our address and the peer's. `before` is the listener seen before connecting, and
+    /// counts if the kernel no longer names an owner.
     fn of_peer(
         ends: (SocketAddr, SocketAddr),
         before: Option<Self>,
@@ -95,22 +97,24 @@ impl PortOwner {
         let [own, other] = [ends.0, ends.1].map(|at| (at.ip().to_canonical(), at.port()).into());
         let other: SocketAddr = other;
         let Some(interface) = kernel::local_interface(other.ip()) else { return Ok(None) };
-        // The listener comes first: a worker of another user may accept its connections.
+        // Prefer the listening socket's owner, because a worker of another user may accept
+        // connections.
         let found = kernel::owner(other, None, interface);
         let found = found.or_else(|| kernel::owner(other, Some(own), interface));
         match found.and_then(Self::of).or(before) {
             None if found.is_some() => Err(OwnerError::Gone),
-            // Without one, NAT has sent it to a container, and only root can arrange that.
+            // If no local socket is found, NAT has sent the connection to a container. That is
+            // safe, because only root can set up NAT.
             owner => Ok(owner),
         }
     }
 
-    /// Whether it runs as this user, or in this unit. Both may be empty.
+    /// Whether the process runs as `user` or in `unit`. An empty name matches nothing.
     pub fn runs_as(&self, user: &str, unit: &str) -> bool {
         accounts::user(user) == Some(self.user) || accounts::is_called(&self.unit, unit)
     }
 
-    /// Whether it is root, or the proxy's own user.
+    /// Whether the process runs as root, or as the proxy's own user.
     fn is_privileged(&self) -> bool {
         self.user == 0 || Some(self.user) == quorate_host::user::own_id()
     }
@@ -124,12 +128,14 @@ impl PortOwner {
 /// What a definition says about the owner of a port.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Claim<'a> {
-    /// Identifies the port. With another definition, the proxy learns its owner again.
+    /// Identifies the port in [`PortOwners`]. The key changes with the definition, so that the
+    /// owner is learned anew.
     pub(super) key: String,
     pub(super) service: &'a str,
     pub(super) user: &'a str,
     pub(super) unit: &'a str,
-    /// Whether root and the proxy's user count like others. See [`PortOwners::is_contested`].
+    /// Whether root and the proxy's user lose their automatic trust. See
+    /// [`PortOwners::is_contested`].
     pub(super) is_contested: bool,
 }
 
@@ -144,9 +150,11 @@ impl Claim<'_> {
         self.user.is_empty() && self.unit.is_empty()
     }
 
-    /// Which of the first listeners is the service. `None`: none, or nobody can tell.
+    /// Picks the service among the listeners on a port that has no recorded owner yet. `None` if no
+    /// listener qualifies, or several users tie.
     fn choose<'a>(&self, all: &[&'a PortOwner]) -> Option<&'a PortOwner> {
-        // A definition names the programs that connect. Another unit may listen for them.
+        // Any dedicated unit qualifies, because a definition names the programs that connect out,
+        // and another unit may listen for them.
         let is_open = self.is_open();
         let rank = |owner: &PortOwner| {
             let fits = [self.names(owner), accounts::is_dedicated(&owner.unit), is_open];
@@ -164,7 +172,7 @@ impl Claim<'_> {
 pub struct PortOwners(Mutex<BTreeMap<String, PortOwner>>);
 
 impl PortOwners {
-    /// All of them.
+    /// Locks and returns the recorded owners.
     pub fn all(&self) -> MutexGuard<'_, BTreeMap<String, PortOwner>> {
         self.0.locked()
     }
@@ -174,9 +182,9 @@ impl PortOwners {
         self.all().retain(|key, _| key == AGENT || keys.contains(key));
     }
 
-    /// Whether the listener on `::1` may be another program with the same port number as a service
-    /// on IPv4. Being root does not make it the service then. In a unit of its own, it still wins
-    /// over users without one.
+    /// Whether the listener on `::1` may be an unrelated program that has the same port as a
+    /// service on IPv4. If so, running as root does not make that listener the service. A listener
+    /// in a dedicated unit is not contested by users without one.
     pub(super) fn is_contested(
         &self,
         claim: &Claim<'_>,
@@ -191,7 +199,8 @@ impl PortOwners {
             && ipv4.iter().flatten().chain(self.all().get(&claim.key)).any(is_rival)
     }
 
-    /// Checks one of the processes that listen on the addresses of an instance (`all`).
+    /// Fails unless `owner` counts as the service. `all` has the listeners on all of the instance's
+    /// addresses. Records the port's first owner if none is known.
     pub(super) fn check(
         &self,
         claim: &Claim<'_>,
@@ -199,7 +208,9 @@ impl PortOwners {
         all: &[&PortOwner],
     ) -> Result<(), OwnerError> {
         let mut first = self.all().get(&claim.key).cloned();
-        if let Some(chosen) = first.is_none().then(|| claim.choose(all)).flatten() {
+        if first.is_none()
+            && let Some(chosen) = claim.choose(all)
+        {
             first = Some(self.all().entry(claim.key.clone()).or_insert(chosen.clone()).clone());
         }
         let why = match first {
@@ -216,8 +227,8 @@ impl PortOwners {
         })
     }
 
-    /// Checks who has got a connection, before anything is sent. `before`: who listened a moment
-    /// ago.
+    /// Checks the owner of a new connection's other end before any data is sent, because the port
+    /// may have changed hands since `before` was seen listening.
     pub(super) fn confirm(
         &self,
         claim: &Claim<'_>,
@@ -228,11 +239,11 @@ impl PortOwners {
             .map_or(Ok(()), |owner| self.check(claim, &owner, &[&owner]))
     }
 
-    /// The same for a connection to the agent, with its own and the other address. Whoever answers
-    /// there decides where connections go, and gets the token, if the proxy has one.
+    /// Checks the owner of the agent's end of a connection from `own` to `other`. Whoever answers
+    /// there decides where connections go, and gets the proxy's token if it has one.
     ///
     /// # Errors
-    /// Another user has taken the agent's port.
+    /// Fails if an untrusted user listens on the agent's port, or the listener has exited.
     pub fn confirm_agent(
         &self,
         own: SocketAddr,
@@ -256,7 +267,7 @@ impl PortOwners {
 mod tests {
     use super::*;
 
-    /// Who listens at the same time: user, unit, and whether it gets connections.
+    /// The simultaneous listeners on a port: user, unit, and whether the proxy should accept each.
     type Step<'a> = &'a [(u32, &'a str, bool)];
 
     fn run((user, unit): (&str, &str), steps: &[Step<'_>]) {
@@ -274,10 +285,12 @@ mod tests {
 
     #[test]
     fn the_first_user_keeps_a_port() {
-        let (db, other) = ((7001, "", true), (7002, "", false));
+        let db = (7001, "", true);
+        let other = (7002, "", false);
         run(("", ""), &[&[db], &[other, db], &[other], &[(0, "", true)], &[db]]);
         run(("", ""), &[&[(0, "", true)], &[other], &[(7002, "db.service", true)]]);
-        let (dynamic, next) = ((61_200, "a.service", true), (61_300, "a.service", true));
+        let dynamic = (61_200, "a.service", true);
+        let next = (61_300, "a.service", true);
         run(("", ""), &[&[dynamic], &[next], &[(61_400, "b.service", false)]]);
         run(("", ""), &[&[(7001, "ci.service", true)], &[(7002, "ci.service", false)]]);
     }

@@ -1,5 +1,6 @@
-//! A proxy whose token is refused hears of no more intentions, so it carries no connections. One
-//! whose agent is down goes on: it gets no answer at all.
+//! Ends connections when a host or the proxy's token is revoked. A proxy whose token is refused
+//! gets no more updates of intentions, so it must stop carrying connections. A proxy whose agent is
+//! merely down keeps working with its last configuration.
 
 use std::{collections::BTreeSet, mem::take, sync::Arc, time::Duration};
 
@@ -27,7 +28,7 @@ pub(super) enum ScreenError {
     Ambiguous(String, String),
 }
 
-/// The tag of the host at the other end.
+/// The tag in the peer's certificate that identifies its host for revocation.
 pub(super) fn peer_host(tls: &Tls) -> Option<u64> {
     host_of(tls.state()?.peer_certificates()?.first()?)
 }
@@ -53,9 +54,10 @@ impl Proxy {
         }
     }
 
-    /// Takes the reason why the agent sends no setup. If it refuses the token, all connections end,
-    /// and new ones are refused until the next setup. The ports stay, so that nobody takes them.
-    /// If it does not know this sidecar, the same holds for incoming connections.
+    /// Handles an error that the agent sends instead of a setup. If the token is refused, all
+    /// connections end, and new ones are refused until the next setup. The ports stay open, so that
+    /// nobody else takes them. If the sidecar is not registered, only incoming connections are
+    /// affected.
     pub fn set_problem(&self, why: &str) {
         let mut setup = Setup::clone(&self.setup());
         let problem = Problem::decode(why);
@@ -73,23 +75,24 @@ impl Proxy {
         setup.left_out.extend(services.map(|(name, service)| (name, service.instances)));
         setup.problems = setup.left_out.keys().map(|name| (name.clone(), why.into())).collect();
         self.set(setup);
-        // Those of services that were deregistered.
+        // Also end the connections of deregistered services, which the setup no longer lists.
         self.ledger.revoke(|_| true);
     }
 
-    /// The same for the instances of a destination. A token that may not read it any more hears of
-    /// none of its intentions, either.
+    /// Handles an error that the agent sends instead of a destination's instances. If the token may
+    /// no longer read the destination, its instances are dropped, because updates of its intentions
+    /// stop too.
     pub fn set_reach_problem(&self, targets: &Targets, why: &str) {
         targets.set_problem(why);
         let is_denied = Problem::decode(why) == Problem::PermissionDenied;
-        if let Some(known) = targets.latest().ok().filter(|_| is_denied) {
+        if is_denied && let Ok(known) = targets.latest() {
             let service = known.reach.service.clone();
             self.set_reach(targets, Endpoints { service, ..Endpoints::default() });
         }
     }
 
-    /// Decides whether a program may connect under its name at all. `patience`: the time to learn
-    /// the intentions of its destination.
+    /// Refuses a program whose service the proxy cannot serve, or whose ambiguous identity could
+    /// bypass an intention. `patience` limits the wait for the destination's intentions.
     pub(super) async fn screen(
         &self,
         caller: &Caller,
@@ -103,7 +106,8 @@ impl Proxy {
         if caller.candidates.is_empty() {
             return Ok(());
         }
-        // It counts as the host, which must not take it past an intention for one of its services.
+        // A program that matches several services connects as the host. That must not bypass an
+        // intention that denies one of those services.
         targets.wait(patience).await;
         let known = targets.latest().map_err(|why| ScreenError::NoIntentions(name.clone(), why))?;
         let rules = known.reach.rules.as_ref();

@@ -1,7 +1,7 @@
 //! Keeps one client from taking all open files of a proxy.
 //!
-//! Nothing is limited until seven eighths of them are in use. Then whoever has an eighth of all
-//! connections gets no further one.
+//! Nothing is limited until seven eighths of the file limit are in use. A client that then has an
+//! eighth of all connections gets no more.
 
 use std::{
     collections::BTreeMap,
@@ -17,27 +17,29 @@ use tokio::sync::Notify;
 
 #[derive(Debug, Default)]
 pub(super) struct Shares {
-    /// The limit of open files. 0: there is none.
+    /// The process's limit of open files, or 0 if there is none.
     pub(super) files: AtomicUsize,
-    /// The outgoing connections, by what is known of their program.
+    /// The number of outgoing connections of each program, by its description.
     callers: Mutex<BTreeMap<String, ConnectionCount>>,
-    /// Outgoing connections that are not open yet. One to this host will come in again.
+    /// Outgoing connections that are not open yet. They count extra, because one to a local service
+    /// comes back as an incoming connection.
     pub(super) opening: ConnectionCount,
     /// Incoming connections that have not shown a certificate yet. Anybody can open those.
     handshakes: ConnectionCount,
-    /// Wakes the oldest of them.
+    /// Tells the oldest pending handshake to give up.
     displace: Notify,
 }
 
 impl Shares {
-    /// The most connections of one client, while the proxy has so many. Each takes two files.
+    /// The connection limit for one client while the proxy has `open` connections, each with two
+    /// files.
     fn share(&self, open: usize) -> usize {
         let files = self.files.load(Relaxed);
         let is_crowded = files > 0 && 2 * (open + self.opening.get()) >= files / 8 * 7;
         if is_crowded { open / 8 } else { usize::MAX }
     }
 
-    /// Counts a connection of a program. `None`: it has its share.
+    /// Counts a program's new connection. `None` if the program has used up its share.
     pub(super) fn admit(&self, caller: &str, open: usize) -> Option<CountedConnection> {
         let mut callers = self.callers.locked();
         if !callers.contains_key(caller) {
@@ -46,7 +48,7 @@ impl Shares {
         callers.entry(caller.to_owned()).or_default().add_up_to(self.share(open))
     }
 
-    /// Counts a handshake. Returns if it has to make room for a newer one.
+    /// Counts a pending handshake while awaited. Completes when it must give way to a newer one.
     pub(super) async fn displaced(&self, open: usize) {
         if self.handshakes.get() > self.share(open) {
             self.displace.notify_one();

@@ -1,4 +1,4 @@
-//! The sockets of a proxy. It needs more of the operating system's than [`quorate_host::net`] has.
+//! The proxy's sockets, which need options that [`quorate_host::net`] does not offer.
 
 use std::{
     io,
@@ -30,25 +30,25 @@ use super::{
     plan::Address,
 };
 
-/// Time without a packet after which the other host is asked whether it still exists.
+/// Idle time before the first TCP keepalive probe.
 const KEEPALIVE: Duration = Duration::from_secs(60);
-/// Longest time for a host name. The caller may give up earlier.
-const BY_NAME: Duration = Duration::from_secs(60);
+/// Timeout for resolving a DNS name and connecting to it. The caller may give up earlier.
+const CONNECT_BY_NAME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One end of a connection.
 pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {
-    /// Lets the other end see that the connection is broken, not complete, when this is dropped.
+    /// Makes dropping the socket send a reset, so that the peer sees the connection as broken.
     fn reset(&self);
 
     /// Makes an idle connection fail within seconds when the other host is gone.
     fn keep_alive(&self) {}
 
-    /// What has become of the bytes that were written.
+    /// Whether the peer has acknowledged the bytes that were written.
     fn delivery(&self) -> Delivery {
         Delivery::Complete
     }
 
-    /// Its own address and that of the other end, if it is a TCP connection of this host.
+    /// The local and the remote address, if this is a real TCP connection.
     fn ends(&self) -> Option<(SocketAddr, SocketAddr)> {
         None
     }
@@ -56,10 +56,10 @@ pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {
 
 /// Opens connections.
 pub trait Network {
-    /// Its connections.
+    /// The type of this network's connections.
     type Socket: Socket;
 
-    /// Connects to an address. `from`: the own address, if that is possible.
+    /// Connects to an address, with `from` as the source address if possible.
     fn connect(
         to: &Address,
         from: Option<Ipv4Addr>,
@@ -77,15 +77,14 @@ pub enum Stream {
     Tcp(TcpStream),
     /// Over a Unix socket.
     Unix(UnixStream),
-    /// Of a simulated host.
+    /// Over the simulator's network.
     Simulated(quorate_host::net::TcpStream),
 }
 
-/// Sets what every TCP connection needs: no delay, and an end if the other host is gone. A listener
-/// passes that on to its connections.
+/// Sets `TCP_NODELAY` and TCP keepalive. Accepted connections inherit both from their listener.
 ///
 /// # Errors
-/// Those of the system.
+/// Fails if the operating system refuses a socket option.
 pub fn prepare(socket: &socket2::Socket) -> io::Result<()> {
     socket.set_tcp_nodelay(true)?;
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE);
@@ -93,10 +92,10 @@ pub fn prepare(socket: &socket2::Socket) -> io::Result<()> {
 }
 
 impl Stream {
-    /// Lets the runtime of this thread drive a socket that does not block.
+    /// Registers a non-blocking socket with this thread's runtime.
     ///
     /// # Errors
-    /// Those of the system.
+    /// Fails if the runtime cannot register the socket.
     pub fn new(socket: OwnedSocket, is_tcp: bool) -> io::Result<Self> {
         match is_tcp {
             true => TcpStream::from_std(socket.into()).map(Self::Tcp),
@@ -142,7 +141,8 @@ impl Network for System {
     #[expect(clippy::disallowed_methods, reason = "a simulated host has returned before")]
     async fn connect((host, port): &Address, from: Option<Ipv4Addr>) -> io::Result<Stream> {
         if require_os().is_err() {
-            let stream = Box::pin(connect::open(host, *port, Instant::now() + BY_NAME));
+            let stream =
+                Box::pin(connect::open(host, *port, Instant::now() + CONNECT_BY_NAME_TIMEOUT));
             return stream.await.map(Stream::Simulated).map_err(io::Error::other);
         }
         let stream = match (host.parse::<IpAddr>(), *port) {
@@ -150,13 +150,19 @@ impl Network for System {
             (Ok(_), 0) => return Err(io::Error::other("it has no port")),
             (Ok(ip), port) => {
                 let socket = if ip.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-                if let Some(from) = from.filter(|_| ip.is_ipv4() || ip.is_loopback()) {
+                if let Some(from) = from
+                    && (ip.is_ipv4() || ip.is_loopback())
+                {
                     bind(&socket, from, ip.is_ipv4())?;
                 }
                 socket.connect(SocketAddr::new(ip, port)).await?
             }
             (Err(_), port) => {
-                let stream = Box::pin(connect::connect(host, port, Instant::now() + BY_NAME));
+                let stream = Box::pin(connect::connect(
+                    host,
+                    port,
+                    Instant::now() + CONNECT_BY_NAME_TIMEOUT,
+                ));
                 stream.await.map_err(io::Error::other)?
             }
         };
@@ -165,12 +171,13 @@ impl Network for System {
     }
 }
 
-/// Uses a virtual address. If the host does not have these, 127 takes the place of its first byte.
+/// Binds a socket to the virtual address `from` as its source. If the host has no virtual
+/// addresses, uses the loopback address with the same last three bytes.
 fn bind(socket: &TcpSocket, from: Ipv4Addr, is_ipv4: bool) -> io::Result<()> {
     proxy::defer_port_choice(socket)?;
     if !is_ipv4 {
         let Some(from) = kernel::source_v6(from) else { return Ok(()) };
-        // IPv6 otherwise accepts only the addresses of interfaces.
+        // Without this option, IPv6 can bind only to addresses that an interface has.
         proxy::allow_any_source(socket)?;
         return socket.bind((from, 0).into());
     }

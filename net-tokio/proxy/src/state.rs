@@ -1,4 +1,5 @@
-//! What a proxy knows. New connections use the latest state, and open ones go on as they are.
+//! A proxy's current configuration. New connections use the latest one, and open connections
+//! continue unless it forbids them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,20 +20,20 @@ use super::{
     targets::Targets,
 };
 
-/// A [`Setup`], and what follows from it.
+/// A [`Setup`], with the state that the proxy derives from it.
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) setup: Arc<Setup>,
     pub(super) own: BTreeMap<String, LocalService>,
-    /// Whether this host has the address at which others reach it. Behind NAT, it has not.
+    /// Whether a local interface has the host's advertised address, which is not so behind NAT.
     pub(super) has_address: bool,
 }
 
-/// What belongs to a service of this proxy.
+/// The runtime state of a service that this proxy serves.
 #[derive(Clone, Debug)]
 pub(super) struct LocalService {
     pub(super) identity: Arc<Identity>,
-    /// Which instance is next.
+    /// The round-robin position among the service's local instances.
     pub(super) turn: Arc<Turns>,
     /// The connections to the service.
     pub(super) inbound: ConnectionCount,
@@ -53,8 +54,9 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// A proxy that refuses everything until it has a [`Setup`]. `allows_plain_text`: it connects
-    /// to instances on hosts without a proxy, if everybody may connect to them anyway.
+    /// A proxy that refuses everything until it has a [`Setup`]. With `allows_plain_text`, it
+    /// connects to instances on hosts without a proxy if their intentions allow connections by
+    /// default.
     pub fn new(allows_plain_text: bool) -> Self {
         Self { allows_plain_text, ..Self::default() }
     }
@@ -64,12 +66,13 @@ impl Proxy {
         Arc::clone(&self.state.load().setup)
     }
 
-    /// The connections that it carries. A caller adds those that it is about to pass in.
+    /// The number of connections. Callers also count those that they are about to hand to the
+    /// proxy.
     pub const fn connections(&self) -> &ConnectionCount {
         &self.connections
     }
 
-    /// Tells it the limit of open files, so that no client takes all of them.
+    /// Tells the proxy its limit of open files, so that it can keep one client from taking all.
     #[doc(hidden)]
     pub fn set_file_limit(&self, files: u64) {
         self.shares.files.store(usize::try_from(files).unwrap_or(0), Relaxed);
@@ -86,7 +89,8 @@ impl Proxy {
         let mut own = BTreeMap::new();
         for (name, service) in &setup.services {
             let before = old.own.get(name);
-            let (key, certificate) = (&service.key, &service.certificate);
+            let key = &service.key;
+            let certificate = &service.certificate;
             let identity = before.map(|own| &own.identity);
             match Identity::renew(identity, [key, certificate, &setup.authorities]) {
                 Ok(identity) => {
@@ -112,10 +116,11 @@ impl Proxy {
         self.ledger.revoke(|service| setup.is_denied(service));
     }
 
-    /// Replaces the instances of a destination. Connections that its rules forbid end here, too,
-    /// because Envoy at the other end would keep them.
+    /// Replaces the instances of a destination. Outgoing connections that its intentions now deny
+    /// are ended on this side, because an Envoy at the other end would keep them open.
     pub fn set_reach(&self, targets: &Targets, reach: Endpoints) {
-        let (service, rules) = (reach.service.clone(), reach.rules.clone());
+        let service = reach.service.clone();
+        let rules = reach.rules.clone();
         if reach.omitted > 0 {
             self.warn(format!(
                 "{} instances of {service} get no connections: their host has too many",
@@ -128,17 +133,17 @@ impl Proxy {
         }
     }
 
-    /// What has happened since the last call.
+    /// The traffic between each pair of services since the last call.
     pub fn counts(&self) -> Vec<Count> {
         self.ledger.take()
     }
 
-    /// Writes a warning about a connection, unless the log has just got the same.
+    /// Logs a warning about a connection, unless an identical one was logged recently.
     pub fn warn(&self, line: String) {
         self.ledger.warn(line);
     }
 
-    /// Whether the caller may write such a warning itself. If so, it counts as written.
+    /// Whether the rate limit lets the caller log this warning now. If so, it counts as logged.
     #[doc(hidden)]
     pub fn admit_warning(&self, line: &str) -> bool {
         self.ledger.admit_warning(line)

@@ -1,4 +1,4 @@
-//! The instances of a service, and which one is next.
+//! The instances of a destination, and the order in which to try them.
 
 use std::{
     collections::BTreeMap,
@@ -27,16 +27,16 @@ const FAILURE_PENALTY: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub(super) address: Address,
-    pub(super) way: Transport,
+    pub(super) transport: Transport,
     weight: u32,
-    /// See [`Endpoints::selectors`].
+    /// The instances to ask a host proxy for. See [`Endpoints::selectors`].
     pub(super) selectors: Vec<String>,
 }
 
-/// A [`Endpoints`] whose targets can be taken in turns.
+/// An [`Endpoints`] value with its targets parsed, and split by whether they use TLS.
 #[derive(Debug)]
 pub(super) struct PeerSet {
-    /// Without its targets.
+    /// The endpoints without their targets, which have moved to `secure` and `plain`.
     pub(super) reach: Endpoints,
     secure: Vec<Peer>,
     pub(super) plain: Vec<Peer>,
@@ -47,39 +47,44 @@ pub(super) struct PeerSet {
 pub(super) enum TargetsError {
     #[error("the agent has not answered yet")]
     NoAnswer,
-    /// See [`Targets::set_problem`].
+    /// The agent has sent this error instead of the instances.
     #[error("{0}")]
     Agent(String),
 }
 
-/// The healthy instances of a service, as far as the agent has told them.
+/// The healthy instances of a destination, as last reported by the agent.
 #[derive(Debug)]
 pub struct Targets {
-    /// What programs want to reach, for the log.
+    /// The destination's name, for the log.
     pub(super) name: String,
     known: watch::Sender<Result<Arc<PeerSet>, TargetsError>>,
     next: AtomicUsize,
-    /// Those that have failed, and when.
+    /// The targets to which a connection has recently failed, and when.
     failed: Mutex<BTreeMap<Address, Instant>>,
 }
 
 impl Targets {
-    /// None is known yet. `name`: what programs want to reach.
+    /// Creates the targets of the destination `name`, with no instances known yet.
     pub fn new(name: String) -> Self {
         let known = watch::Sender::new(Err(TargetsError::NoAnswer));
-        // So that proxies do not all begin with the same instance.
+        // Start at a random position, so that proxies do not all begin with the same instance.
         let next = AtomicUsize::new(random::u32().unwrap_or(0) as usize);
         Self { name, known, next, failed: Mutex::default() }
     }
 
     pub(super) fn set(&self, mut reach: Endpoints) {
         let all = std::mem::take(&mut reach.targets).into_iter();
-        let all = all.filter_map(|(target, way)| {
+        let all = all.filter_map(|(target, transport)| {
             let selectors = reach.selectors.remove(&target).unwrap_or_default();
-            Some(Peer { address: split(&target)?, way, weight: reach.weight(&target), selectors })
+            Some(Peer {
+                address: split(&target)?,
+                transport,
+                weight: reach.weight(&target),
+                selectors,
+            })
         });
         let (plain, mut secure): (_, Vec<_>) =
-            all.partition(|target| target.way == Transport::Plain);
+            all.partition(|target| target.transport == Transport::Plain);
         if let Ok(old) = self.latest()
             && reach.is_unseen
             && reach.service == old.reach.service
@@ -89,7 +94,8 @@ impl Targets {
         let _ = self.known.send_replace(Ok(Arc::new(PeerSet { reach, secure, plain })));
     }
 
-    /// Notes why the agent does not tell them. Those of a known service stay.
+    /// Records why the agent sends no instances. If the service is already known, its instances
+    /// stay.
     pub fn set_problem(&self, why: &str) {
         self.known.send_if_modified(|known| {
             if known.as_ref().ok().is_none_or(|set| set.reach.service.is_empty()) {
@@ -99,17 +105,17 @@ impl Targets {
         });
     }
 
-    /// Whether the agent has told them.
+    /// Whether the agent has sent the destination's instances.
     pub fn is_known(&self) -> bool {
         self.known.borrow().is_ok()
     }
 
-    /// The latest ones, or why there are none.
+    /// The latest instances, or why they are unknown.
     pub(super) fn latest(&self) -> Result<Arc<PeerSet>, TargetsError> {
         self.known.borrow().clone()
     }
 
-    /// Waits until the agent has told them, but no longer than `limit`.
+    /// Waits until the agent has sent the instances, but no longer than `limit`.
     pub async fn wait(&self, limit: Duration) {
         if !self.is_known() {
             let _ = timeout(limit, self.known.subscribe().wait_for(Result::is_ok)).await;
@@ -124,7 +130,8 @@ impl Targets {
         with_plain: bool,
     ) -> impl Iterator<Item = &'a Peer> + Send + use<'a> {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        let all = known.secure.iter().chain(known.plain.iter().filter(|_| with_plain));
+        let plain = if with_plain { &known.plain[..] } else { &[] };
+        let all = known.secure.iter().chain(plain);
         let all = all.map(|target| (target, target.weight));
         let mut failed = self.failed.locked();
         failed.retain(|_, at| at.elapsed() < FAILURE_PENALTY);

@@ -71,7 +71,8 @@ impl Ca {
             instances: ports.iter().map(instance).collect(),
             ..Service::default()
         };
-        let (authorities, services) = (self.certificate.clone(), [(name.into(), service)].into());
+        let authorities = self.certificate.clone();
+        let services = [(name.into(), service)].into();
         Setup { trust_domain: "test".into(), authorities, services, ..Setup::default() }
     }
 }
@@ -130,7 +131,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Noted<S> {
 
 type Side = Pipe<Noted<DuplexStream>, Noted<DuplexStream>>;
 
-/// Both sides after the handshake, with buffers of these sizes, and their programs.
+/// Two connected pipes after their handshake, and the streams of the client and the service. The
+/// arguments are the buffer sizes of the three links.
 async fn sides_of([near, between, far]: [usize; 3]) -> ([Side; 2], [DuplexStream; 2]) {
     let ca = Ca::new();
     let [web, db] = ["web", "db"].map(|name| {
@@ -139,10 +141,11 @@ async fn sides_of([near, between, far]: [usize; 3]) -> ([Side; 2], [DuplexStream
         Identity::renew(None, [&service.key, &service.certificate, &setup.authorities]).unwrap()
     });
     let client =
-        web.client("db", (&Default::default(), Transport::Native), "db.test".into(), &[]).unwrap();
-    // Sockets have room for a handshake.
+        web.client("db", &Default::default(), Transport::Native, "db.test".into(), &[]).unwrap();
+    // Like a real socket, the link between the proxies must be able to buffer a handshake.
     let (a, b) = duplex(between.max(4000));
-    let ((program, near), (service, far)) = (duplex(near), duplex(far));
+    let (program, near) = duplex(near);
+    let (service, far) = duplex(far);
 
     let server = tokio::spawn(Opening::new(b.into(), db.server(false).unwrap(), Vec::new()));
     let mut client = Opening::new(Noted::from(a), client, Vec::new()).await.unwrap();
@@ -172,7 +175,7 @@ fn bytes(seed: u64, length: usize) -> Vec<u8> {
     (0..length as u64).map(|n| next(n + seed * 7919)).collect()
 }
 
-/// Small and large numbers, and those around the size of a record.
+/// Generates small and large sizes, and sizes around that of a TLS record.
 fn size() -> impl Strategy<Value = usize> {
     prop_oneof![20..200_usize, 16_380..16_390_usize, 200..300_000_usize]
 }
@@ -191,7 +194,8 @@ proptest! {
         parts in [size(), size()],
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        let (to, back) = (bytes(1, lengths[0]), bytes(2, lengths[1]));
+        let to = bytes(1, lengths[0]);
+        let back = bytes(2, lengths[1]);
         let counts: [pipe::Bytes; 2] = Default::default();
         let (a, b, at_program, at_service) = runtime.block_on(async {
             let ([mut near, mut far], [program, service]) = sides_of(buffers).await;
@@ -222,7 +226,8 @@ async fn echo() -> u16 {
 
 /// Lets a proxy accept connections of others. Returns its address.
 async fn listen(proxy: &Arc<Proxy>) -> String {
-    let (listener, proxy) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::clone(proxy));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let proxy = Arc::clone(proxy);
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((stream, from)) = listener.accept().await {
@@ -238,7 +243,7 @@ async fn ask(proxy: &Arc<Proxy>, targets: &Arc<Targets>) -> io::Result<TcpStream
     let mut stream = TcpStream::connect(listener.local_addr()?).await?;
     stream.write_all(b"ping").await?;
     let accepted = Stream::Tcp(listener.accept().await?.0);
-    // The program learns the result, too.
+    // Ignore the result, because a failure also shows in the read below.
     let _ = Arc::clone(proxy).let_out::<System>(accepted, ("web", Arc::clone(targets)), SOON).await;
     let mut got = [0; 4];
     timeout(SOON, stream.read_exact(&mut got)).await??;
@@ -261,10 +266,12 @@ async fn assert_reset(mut stream: TcpStream) {
 async fn a_rule_ends_what_it_forbids_on_either_side() {
     let ca = Ca::new();
     let open = ca.setup("db", &[echo().await]);
-    let (web, db) = (proxy(ca.setup("web", &[])), proxy(open.clone()));
+    let web = proxy(ca.setup("web", &[]));
+    let db = proxy(open.clone());
     let found = reach("db", &[listen(&db).await]);
     let to_db = targets(&web, found.clone());
-    let (first, mut closed) = (ask(&web, &to_db).await.unwrap(), open.clone());
+    let first = ask(&web, &to_db).await.unwrap();
+    let mut closed = open.clone();
     closed.services.get_mut("db").unwrap().rules.sources.insert("web".into(), false);
     db.set(closed);
     assert_reset(first).await;
@@ -273,7 +280,7 @@ async fn a_rule_ends_what_it_forbids_on_either_side() {
     let [count] = &counts[..] else { panic!("{counts:?}") };
     assert_eq!((&*count.source, count.connections, count.refused, count.sent), ("web", 1, 2, 4));
 
-    // Envoy would keep the connection.
+    // The client's proxy also ends a denied connection, because an Envoy as server would keep it.
     db.set(open);
     let with =
         |default| Endpoints { rules: Some(Rules { default, ..Rules::default() }), ..found.clone() };
@@ -285,9 +292,11 @@ async fn a_rule_ends_what_it_forbids_on_either_side() {
 
 #[tokio::test]
 async fn both_sides_must_be_who_they_say() {
-    let (ca, port) = (Ca::new(), echo().await);
+    let ca = Ca::new();
+    let port = echo().await;
     let web = proxy(ca.setup("web", &[]));
-    let (db, mail) = (ca.setup("db", &[port]), ca.setup("mail", &[port]));
+    let db = ca.setup("db", &[port]);
+    let mail = ca.setup("mail", &[port]);
     let disguised =
         Setup { services: [("db".into(), mail.services["mail"].clone())].into(), ..mail };
     let disguised = targets(&web, reach("db", &[listen(&proxy(disguised)).await]));
@@ -314,12 +323,15 @@ async fn nobody_notices_a_dead_instance_or_proxy() {
 #[tokio::test]
 async fn a_service_has_a_limit_of_connections() {
     let ca = Ca::new();
-    let (web, mut db) = (proxy(ca.setup("web", &[])), ca.setup("db", &[echo().await]));
+    let web = proxy(ca.setup("web", &[]));
+    let mut db = ca.setup("db", &[echo().await]);
     db.services.get_mut("db").unwrap().most = 2;
-    let (setup, db) = (db.clone(), proxy(db));
+    let setup = db.clone();
+    let db = proxy(db);
     let to_db = targets(&web, reach("db", &[listen(&db).await]));
     let [first, _second] = [ask(&web, &to_db).await.unwrap(), ask(&web, &to_db).await.unwrap()];
-    // A new setup keeps the count, and an old one that is still in use is no connection.
+    // A new setup must keep the connection count, and a reference to the old state must not add to
+    // it.
     let _old = db.state.load_full();
     db.set(setup);
     assert!(ask(&web, &to_db).await.is_err());
@@ -337,7 +349,8 @@ async fn a_service_has_a_limit_of_connections() {
 
 #[tokio::test]
 async fn plain_text_needs_the_flag_and_a_service_without_rules() {
-    let (setup, target) = (Ca::new().setup("web", &[]), format!("127.0.0.1:{}", echo().await));
+    let setup = Ca::new().setup("web", &[]);
+    let target = format!("127.0.0.1:{}", echo().await);
     for (flag, default, works) in [(true, true, true), (false, true, false), (true, false, false)] {
         let web = Arc::new(Proxy::new(flag));
         web.set(setup.clone());

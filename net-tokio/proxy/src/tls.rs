@@ -7,10 +7,10 @@ use tokio_rustls::rustls::{
     unbuffered::{ConnectionState, EncodeError, EncryptError, InsufficientSizeError},
 };
 
-/// How much was written, or how much room it needs.
+/// The number of bytes written to a buffer, or the room that the write would need.
 type Added = Result<usize, InsufficientSizeError>;
 
-/// A buffer that keeps its size, because clearing it would cost time.
+/// An output buffer that stays initialized between uses, because zeroing it again would cost time.
 #[derive(Debug)]
 pub(super) struct Buffer {
     bytes: Vec<u8>,
@@ -22,12 +22,12 @@ impl Buffer {
         Self { bytes: vec![0; size], used: 0 }
     }
 
-    /// What was written since the last call.
+    /// Returns what was written since the last call, and empties the buffer.
     pub(super) fn take(&mut self) -> &[u8] {
         &self.bytes[..std::mem::take(&mut self.used)]
     }
 
-    /// Lets `write` add something. It returns the number of bytes, or how many it needs.
+    /// Lets `write` append to the buffer. If `write` needs more room, grows the buffer and retries.
     fn add(
         &mut self,
         mut write: impl FnMut(&mut [u8]) -> Result<Added, rustls::Error>,
@@ -44,37 +44,41 @@ impl Buffer {
     }
 }
 
-/// One side of a connection.
+/// The TLS state of our end of a connection.
 pub(super) enum Tls {
     Client(Box<UnbufferedClientConnection>),
     Server(Box<UnbufferedServerConnection>),
-    /// The other host has no proxy, so the bytes stay as they are.
+    /// No encryption, because the other host has no proxy.
     None,
 }
 
-/// What a side does next.
+/// The state of a TLS connection after a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    /// It waits for the handshake to go on.
+    /// The handshake needs more data from the peer.
     Handshake,
-    /// It can send.
+    /// Application data can be sent.
     Ready,
-    /// It can send, but the other side has said that nothing more follows from there.
+    /// The peer has sent `close_notify`. Our side can still send.
     Ended,
 }
 
-/// The same steps for both sides, which have different types.
+/// The body of [`Tls::step`]. It is a macro because rustls has different types for client and
+/// server.
 macro_rules! steps {
     ($connection:expr, $input:expr, $plain:expr, $out:expr, $say:expr) => {{
-        let (connection, input) = ($connection, $input);
-        let (mut used, mut next, mut failed) = (0, Next::Handshake, None);
+        let connection = $connection;
+        let input = $input;
+        let mut used = 0;
+        let mut next = Next::Handshake;
+        let mut failed = None;
         loop {
             let status = connection.process_tls_records(&mut input[used..]);
             used += status.discard;
             let state = match status.state {
                 Ok(state) => state,
                 Err(_) if let Some(first) = failed.take() => break Err(first),
-                // There may be a message about it for the other side.
+                // Go on after the first error, so that rustls can emit its alert for the peer.
                 Err(e) => {
                     failed = Some(e);
                     continue;
@@ -113,7 +117,7 @@ macro_rules! steps {
                     break Ok((used, if is_ended { next } else { Next::Ready }));
                 }
                 ConnectionState::Closed => break Ok((used, Next::Ended)),
-                // Nobody may send before the handshake is over.
+                // The handshake needs more input, and no data can be sent before it is over.
                 _ => break Ok((used, next)),
             }
         }
@@ -124,18 +128,18 @@ macro_rules! steps {
 #[derive(Clone, Copy)]
 pub(super) enum Say<'a> {
     Data(&'a [u8]),
-    /// Nothing more follows.
+    /// The end of our data (`close_notify`).
     End,
 }
 
 impl Tls {
-    /// Reads complete records, and then sends something. `input` must begin with what the last call
-    /// has left. `plain` gets what was in them, and `out`
-    /// what has to be written. Returns how much of the input was used, and what comes next.
+    /// Decrypts the complete records in `input` into `plain`, and then encrypts `say`. `out` gets
+    /// the bytes for the peer. `input` must begin with what the last call has left unused. Returns
+    /// the number of input bytes used, and the connection's state.
     ///
     /// # Errors
-    /// The other side has broken the protocol, or its certificate is not good. `out` then has the
-    /// reason for it.
+    /// Fails if the peer violates the protocol, or its certificate is refused. `out` then has the
+    /// TLS alert to send.
     pub(super) fn step(
         &mut self,
         input: &mut [u8],
@@ -158,7 +162,7 @@ impl Tls {
         }
     }
 
-    /// What both sides have agreed on.
+    /// The negotiated TLS parameters and the peer's certificates. `None` without TLS.
     pub(super) fn state(&self) -> Option<&CommonState> {
         match self {
             Self::Client(connection) => Some(connection),

@@ -8,7 +8,8 @@ use super::*;
 /// answer waits in the proxies.
 async fn connected() -> (TcpStream, TcpStream) {
     let bind = || TcpListener::bind("127.0.0.1:0");
-    let (service, near) = (bind().await.unwrap(), bind().await.unwrap());
+    let service = bind().await.unwrap();
+    let near = bind().await.unwrap();
     let ca = Ca::new();
     let db = proxy(ca.setup("db", &[service.local_addr().unwrap().port()]));
     let web = proxy(ca.setup("web", &[]));
@@ -37,7 +38,8 @@ async fn all_that_was_sent_arrives_before_the_reset() {
     for (length, is_from_service) in [(9, true), (200_000, true), (9, false), (200_000, false)] {
         let (program, service) = connected().await;
         let (from, mut to) = if is_from_service { (service, program) } else { (program, service) };
-        let (sent, mut got) = (bytes(1, length), Vec::new());
+        let sent = bytes(1, length);
+        let mut got = Vec::new();
         let read = async {
             sleep(Duration::from_millis(200)).await;
             timeout(SOON, to.read_to_end(&mut got)).await.unwrap()
@@ -56,7 +58,7 @@ async fn an_answer_to_an_unread_upload_arrives() {
         let upload = async { while writer.write_all(&[0; 50_000]).await.is_ok() {} };
         let refuse = async {
             service.read_exact(&mut [0; 9]).await.unwrap();
-            // The upload fills all buffers meanwhile.
+            // Wait until the upload has filled all buffers.
             sleep(Duration::from_millis(200)).await;
             service.write_all(b"413").await.unwrap();
             if has_end {
@@ -71,7 +73,7 @@ async fn an_answer_to_an_unread_upload_arrives() {
     }
 }
 
-/// The write gets the error, and the read after it looks like a regular end.
+/// The proxy's write consumes the reset, so its next read looks like a regular end of the stream.
 #[tokio::test]
 async fn a_reset_during_an_upload_is_not_a_regular_end() {
     let (mut program, service) = connected().await;

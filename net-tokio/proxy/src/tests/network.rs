@@ -1,4 +1,4 @@
-//! Two proxies on simulated hosts, with delays, cuts, a crash, and directions that end alone.
+//! Tests of two proxies on a simulated network, with delays, partitions, a crash and half-closes.
 
 use std::cell::RefCell;
 
@@ -19,8 +19,8 @@ impl Network for Simulated {
     }
 }
 
-/// A host with a proxy, and a service that answers only after its client has ended its direction:
-/// with everything in reverse.
+/// Adds a host with a proxy and a service. The service waits for its client to half-close, and then
+/// sends all bytes back in reverse.
 fn add_db(sim: &mut Sim<'_>, name: &'static str, setup: Setup) {
     sim.host(name, move || {
         let proxy = proxy(setup.clone());
@@ -53,20 +53,23 @@ fn add_db(sim: &mut Sim<'_>, name: &'static str, setup: Setup) {
     });
 }
 
-/// Returns for each connection whether it was complete. One that is not must have been reset.
+/// Runs a simulation. Returns for each connection whether it completed; the others must be reset.
 fn run(seed: u64, mut faults: impl FnMut(&mut Sim<'_>, u64)) -> Vec<bool> {
     let mut builder = Builder::new();
     builder.rng_seed(seed).tcp_capacity(1024).simulation_duration(Duration::from_secs(600));
     builder.tick_duration(Duration::from_millis(5)).max_message_latency(Duration::from_millis(60));
-    let (mut sim, ca) = (builder.build(), Ca::new());
+    let mut sim = builder.build();
+    let ca = Ca::new();
     add_db(&mut sim, "one", ca.setup("db", &[7000]));
     add_db(&mut sim, "two", ca.setup("db", &[7000]));
-    let (web, results) = (proxy(ca.setup("web", &[])), std::rc::Rc::new(RefCell::new(Vec::new())));
+    let web = proxy(ca.setup("web", &[]));
+    let results = std::rc::Rc::new(RefCell::new(Vec::new()));
     let found = std::rc::Rc::clone(&results);
     sim.client("web", async move {
         let to_db = targets(&web, reach("db", &["one:20999".into(), "two:20999".into()]));
         let each = (0..CONNECTIONS).map(|n| {
-            let (web, to_db) = (Arc::clone(&web), Arc::clone(&to_db));
+            let web = Arc::clone(&web);
+            let to_db = Arc::clone(&to_db);
             async move {
                 sleep(Duration::from_millis(n * 150)).await;
                 let (program, near) = duplex(30_000);
@@ -100,7 +103,8 @@ fn run(seed: u64, mut faults: impl FnMut(&mut Sim<'_>, u64)) -> Vec<bool> {
 #[test]
 fn a_cut_delays_connections_and_ends_none() {
     for seed in 0..12 {
-        // TCP sends again what a cut has lost. It lasts for a minute, far longer than the patience.
+        // `hold` models a partition, after which TCP retransmits. It lasts for a minute, far longer
+        // than the connect timeout.
         let begin = 10 + seed * 17;
         let done = run(seed, |sim, step| match step.checked_sub(begin) {
             Some(0) => sim.hold("web", "one"),
@@ -121,7 +125,7 @@ fn a_crash_breaks_only_its_own_connections_and_says_so() {
                 sim.bounce("one");
             }
         });
-        // The last one begins after the crash.
+        // Some connections must complete on the surviving host. The last begins after the crash.
         assert!(done.iter().filter(|is_done| **is_done).count() >= 3, "seed {seed}: {done:?}");
         broken += done.iter().filter(|is_done| !**is_done).count();
     }

@@ -1,4 +1,4 @@
-//! Rules, hosts and tokens that lose their rights, in paused time.
+//! Tests that new intentions, revoked hosts and refused tokens end connections, in paused time.
 
 use rcgen::SerialNumber;
 use tokio::time::sleep;
@@ -9,7 +9,7 @@ use crate::{handshake::Verdict, plan::Address};
 const SECOND: Duration = Duration::from_secs(1);
 const DENIAL: &str = "Permission denied: the token lacks a rule";
 
-/// Its services accept a connection after two seconds, and keep it.
+/// A network whose services accept a connection after two seconds, and keep it open.
 struct Slow;
 
 impl Network for Slow {
@@ -33,12 +33,13 @@ fn db_setup(ca: &Ca) -> Setup {
 
 type Client = Opening<Noted<DuplexStream>>;
 
-/// Connects `web` on the host with this tag. `meanwhile` runs before the service has accepted it.
+/// Connects to `db` as `web` on the host with the tag `host`. `meanwhile` runs before the service
+/// has accepted the connection.
 async fn connect(ca: &Ca, host: u64, db: &Arc<Proxy>, meanwhile: impl FnOnce()) -> Client {
     let serial = SerialNumber::from_slice(&[&[0x52][..], &host.to_be_bytes(), &[0; 10]].concat());
     let web = ca.identity("web", |params| params.serial_number = Some(serial));
     let name = plan::server_name("db", "dc1", "test");
-    let tls = web.client("db", (&Address::default(), Transport::Proxy), name, &[]).unwrap();
+    let tls = web.client("db", &Address::default(), Transport::Proxy, name, &[]).unwrap();
     let (near, far) = duplex(100_000);
     tokio::spawn(Arc::clone(db).let_in::<Slow>(Noted::from(far), None, Ipv4Addr::LOCALHOST.into()));
     let mut client = Opening::new(near.into(), tls, Vec::new()).await.unwrap();
@@ -100,7 +101,8 @@ async fn screened(
 
 #[tokio::test(start_paused = true)]
 async fn with_a_refused_token_the_programs_of_a_service_are_known_and_refused() {
-    let (web, to_db) = (proxy(Ca::new().setup("web", &[80])), Targets::new("db".into()));
+    let web = proxy(Ca::new().setup("web", &[80]));
+    let to_db = Targets::new("db".into());
     assert_eq!(screened(&web, ("web", &[]), &to_db).await, Ok(()));
     web.set_problem(DENIAL);
     assert_eq!(web.setup().left_out["web"]["80"].port, 80);
@@ -110,7 +112,8 @@ async fn with_a_refused_token_the_programs_of_a_service_are_known_and_refused() 
 
 #[tokio::test(start_paused = true)]
 async fn a_program_that_fits_several_services_gets_past_the_intention_of_none() {
-    let (proxy, to_db) = (Proxy::default(), Targets::new("db".into()));
+    let proxy = Proxy::default();
+    let to_db = Targets::new("db".into());
     let screen = |candidates| screened(&proxy, ("one.node", candidates), &to_db);
     proxy.set_reach_problem(&to_db, "the agent is down");
     assert!(screen(&["web", "shop"]).await.unwrap_err().ends_with("the agent is down"));

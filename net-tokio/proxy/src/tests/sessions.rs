@@ -39,8 +39,8 @@ impl Ca {
 
 /// Begins a connection to the instance of `db` with this port.
 fn begin(from: &Identity, port: u16, selectors: &[String]) -> Tls {
-    let to = (&("host".to_owned(), port), Transport::Proxy);
-    from.client("db", to, "db.test".into(), selectors).unwrap()
+    let to = ("host".to_owned(), port);
+    from.client("db", &to, Transport::Proxy, "db.test".into(), selectors).unwrap()
 }
 
 /// Completes a handshake. Returns whether it has resumed a session, and the offered selectors.
@@ -65,7 +65,7 @@ fn web_and_db() -> [Arc<Identity>; 2] {
     ["web", "db"].map(|name| ca.identity(name, |_| {}))
 }
 
-/// Begins so many connections at the same time. Returns how many of them resume a session.
+/// Begins `count` connections at the same time. Returns how many of them resume a session.
 async fn resumed([web, db]: &[Arc<Identity>; 2], port: u16, count: usize) -> usize {
     let mut resumed = 0;
     for client in Vec::from_iter((0..count).map(|_| begin(web, port, &[]))) {
@@ -95,7 +95,8 @@ async fn sessions_are_kept_for_up_to_256_instances() {
 #[tokio::test]
 async fn a_server_keeps_no_sessions_for_clients_without_tickets() {
     let ca = Ca::new();
-    let (db, [key, certificate]) = (ca.identity("db", |_| {}), ca.issue("web", |_| {}));
+    let db = ca.identity("db", |_| {});
+    let [key, certificate] = ca.issue("web", |_| {});
     let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(der(&ca.certificate)).unwrap();
@@ -115,7 +116,8 @@ async fn a_server_keeps_no_sessions_for_clients_without_tickets() {
 
 #[tokio::test]
 async fn a_client_names_the_instances_that_it_accepts() {
-    let ([web, db], selectors) = (web_and_db(), ["db-1", "db-2"].map(plan::selector));
+    let [web, db] = web_and_db();
+    let selectors = ["db-1", "db-2"].map(plan::selector);
     assert_eq!(complete(begin(&web, 1, &selectors), &db).await.unwrap().1, selectors);
 }
 
