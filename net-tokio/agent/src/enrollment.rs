@@ -226,13 +226,24 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
             || handle.history().notices.hold(Notice::new(NoticeKind::ProxyToken, HOST_TOKEN, ""));
         held.resize_with(usize::from(standing != Standing::Enrolled), hold);
     };
+    let mut had_token = false;
     loop {
         sleep(POLL_INTERVAL).await;
         let dropped = handle.stats().await.map_or(0, |stats| stats.get(Counter::DropKey));
         let view = handle.view();
         note_servers(&mut known_servers, &view);
         let is_served = has_leader(&view) && !handle.store().meets_unknown_ca();
-        if is_served && is_token(&handle, &host.token) && dropped == explained {
+        // A restore takes the first server's token away until `enroll_self` has created it again.
+        // So the loss of a token gets the usual grace, and its return outdates an earlier refusal.
+        let has_token = is_token(&handle, &host.token);
+        let was_refused = *known_standing.borrow() == Standing::Unknown;
+        if had_token && !has_token {
+            polls_left = polls_left.max(FIRST_REQUEST_POLLS);
+        } else if !had_token && has_token && was_refused {
+            set_standing(Standing::Enrolled);
+        }
+        had_token = has_token;
+        if is_served && has_token && dropped == explained {
             (polls_left, reported) = (FIRST_REQUEST_POLLS, None);
             set_standing(Standing::Enrolled);
             continue;
