@@ -133,6 +133,13 @@ fn tokens_of_another_datacenter_work_without_it() {
     let there = spec(&lab, "dc2", 21).arg(acl("replication"));
     let there = there.arg(r#"-hcl=primary_datacenter = "dc1""#);
     let mut two = there.start();
+    eventually("dc2 has a leader", SOON, || {
+        ask(&two, "GET", "/v1/status/leader", "").1.contains("127.0.0.21")
+    });
+    // Before the first copy, a valid token must not be called unknown: clients do not retry a 403.
+    let path = format!("/v1/operator/autopilot/configuration?token={first}");
+    let (status, body) = ask(&two, "PUT", &path, "{}");
+    assert_eq!(status, 500, "{body}");
     let path = format!("/v1/agent/join/127.0.0.21?wan=1&token={first}");
     eventually("they know each other", SOON, || ask(&one, "PUT", &path, "").0 == 200);
     let own = format!("/v1/acl/token/self?token={first}");
