@@ -1,6 +1,6 @@
 //! What the tables of commands and settings know, as rows for the manual.
 //!
-//! Only `tests/reference.rs` calls this, so the linker leaves it out of the binary.
+//! Only `tests/manual/reference.rs` calls this, so the linker leaves it out of the binary.
 
 use crate::{
     cli::table::{

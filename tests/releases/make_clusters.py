@@ -3,7 +3,7 @@
     make_clusters.py PROGRAM DIRECTORY
 
 It needs root, libfaketime, and `consul` in PATH. Each example has a JSON file with the responses of
-the agents that wrote it. tests/upgrade/clusters.rs compares them with those of later versions.
+the agents that wrote it. tests/compatibility/released_data/clusters.rs compares them with those of later versions.
 """
 
 import gzip

@@ -135,13 +135,13 @@ const BENCHMARKS: [&str; 17] = [
 
 /// Scripts that are used in a way that [`started_by`] does not see, and the file that uses each.
 const HELPERS: [(&str, &str); 7] = [
-    ("compare-with-consul", "tests/consul.rs"),
+    ("compare-with-consul", "tests/compatibility/recorded_answers.rs"),
     ("debian-packages", "scripts/image"),
     ("harness.py", "scripts/agent-memory"),
     ("migration_lab.py", "scripts/try-migrate"),
     ("many-envoys", "scripts/try-envoy"),
-    ("screenshot", "tests/picture.rs"),
-    ("two-hosts", "tests/two_hosts.rs"),
+    ("screenshot", "tests/ui/readme_picture.rs"),
+    ("two-hosts", "tests/manual/tours.rs"),
 ];
 
 /// Adds the scripts that a shell script names outside its comments, and those that they name.

@@ -99,14 +99,14 @@ fn each_guarantee_has_a_check() {
 fn missing_checks_are_found() {
     let repository = Repository::read();
     for (checks, count) in [
-        ("`lost-write`, `scripts/try-proxy`, `tests/tidy.rs::no_leftovers`", 0),
+        ("`lost-write`, `scripts/try-proxy`, `tests/tidy/mod.rs::no_leftovers`", 0),
         ("`lost-write`, `lost-nothing`", 1),
         // A word of scenarios is documented and in the sources, but is no invariant.
         ("`heal`", 1),
         ("`scripts/try-nothing`", 1),
-        ("`tests/tidy.rs::nothing`, `tests/nothing.rs::no_leftovers`", 2),
+        ("`tests/tidy/mod.rs::nothing`, `tests/nothing.rs::no_leftovers`", 2),
         // A helper is no test.
-        ("`tests/tidy.rs::root`", 1),
+        ("`tests/tidy/mod.rs::root`", 1),
         // The page then has no rows, either.
         ("by hand", 2),
     ] {

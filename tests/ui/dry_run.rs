@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::{
-    access::{MANAGEMENT, ask, token},
+    acl::tokens::{MANAGEMENT, ask, token},
     support::lab,
 };
 

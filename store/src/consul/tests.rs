@@ -1,5 +1,5 @@
-//! Records in the shape of newer versions and of Consul Enterprise. `tests/moving.rs` restores a
-//! real snapshot.
+//! Records in the shape of newer versions and of Consul Enterprise. `tests/migration/import.rs`
+//! restores a real snapshot.
 
 use serde_json::{Value, json};
 

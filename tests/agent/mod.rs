@@ -1,0 +1,11 @@
+//! One agent as a process: its addresses, files, signals, logs and HTTP server.
+
+pub(crate) mod addresses;
+mod damaged_files;
+pub(crate) mod data_dir;
+mod hostile_input;
+mod http_server;
+mod log_destinations;
+mod reload;
+mod signals;
+mod watches;

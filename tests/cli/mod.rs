@@ -1,0 +1,8 @@
+//! The command line: its usage, errors and output.
+
+mod demo;
+mod encodings;
+mod errors;
+mod service_commands;
+mod usage;
+mod watch_tables;

@@ -1,0 +1,290 @@
+//! Clusters from `init` and `join`, and migrations from Consul, as releases have left them.
+//! `tests/releases/make_clusters.py` has written them.
+//!
+//! The certificates of the agents have expired since. The agent CA lasts 30 years, and the open
+//! invitation 25.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use serde_json::Value;
+
+use super::{SOON, TOKEN, answers_as, copy, releases};
+use crate::{
+    acl::tokens::ask,
+    enrollment::joining::Host,
+    support::{Agent, Lab, eventually, lab, quorate},
+};
+
+/// A token with the templated policy `builtin/service` for `web`.
+const TEMPLATED: &str = "44444444-2222-3333-4444-555555555555";
+/// One with `builtin/global-read-only`. In a migration, it is a management token from Consul.
+const READER: &str = "55555555-2222-3333-4444-555555555555";
+/// A management token that was deleted just before the client `c1` crashed.
+const DELETED: &str = "66666666-2222-3333-4444-555555555555";
+/// A token with the templated policy `builtin/metrics`.
+const METRICS: &str = "88888888-2222-3333-4444-555555555555";
+
+/// The example with this name, of each release that has one.
+fn examples(name: &str) -> Vec<PathBuf> {
+    let all = releases().into_iter().map(|release| release.join(name));
+    let all: Vec<PathBuf> = all.filter(|path| path.exists()).collect();
+    assert!(!all.is_empty(), "no release has {name}");
+    all
+}
+
+fn text(path: &Path) -> String {
+    fs::read_to_string(path).expect("a text file").trim().to_owned()
+}
+
+/// Copies the files of a host, and replaces the package's paths in its settings.
+fn install(example: &Path, dir: &Path) {
+    let _ = fs::remove_dir_all(dir);
+    copy(example, dir);
+    let [etc, data] = ["etc", "data"].map(|name| dir.join(name).display().to_string());
+    for name in ["etc/cluster.hcl", "etc/host.json", "data/enrollment/cluster.hcl"] {
+        if let Ok(settings) = fs::read_to_string(dir.join(name)) {
+            let moved = settings.replace("/etc/quorate.d", &etc).replace("/var/lib/quorate", &data);
+            fs::write(dir.join(name), moved).expect("the settings");
+        }
+    }
+}
+
+/// Two servers, a client that may register only `db`, and one that has enrolled by itself.
+fn hosts<'a>(lab: &'a Lab, example: &Path) -> [Host<'a>; 4] {
+    [("s1", 11), ("s2", 12), ("c1", 13), ("c2", 14)]
+        .map(|(name, number)| installed(lab, example, name, number))
+}
+
+/// One host of an example, with its files.
+fn installed<'a>(lab: &'a Lab, example: &Path, name: &'a str, number: u8) -> Host<'a> {
+    let host = Host::new(lab, name, number);
+    install(&example.join(name), &host.dir);
+    host
+}
+
+fn fresh<'a>(lab: &'a Lab, name: &'a str, number: u8) -> Host<'a> {
+    let host = Host::new(lab, name, number);
+    let _ = fs::remove_dir_all(&host.dir);
+    host
+}
+
+/// Waits until a request has this status.
+fn gets(agent: &Agent, token: &str, (method, path, body): (&str, &str, &str), status: u16) {
+    let what = format!("{method} {path} with {token} gets {status}");
+    eventually(&what, SOON, || ask(agent, token, method, &format!("/v1/{path}"), body).0 == status);
+}
+
+fn check_tokens(agent: &Agent) {
+    let register = |service| ("PUT", "agent/service/register", service);
+    gets(agent, TEMPLATED, register(r#"{"Name": "web"}"#), 200);
+    gets(agent, TEMPLATED, register(r#"{"Name": "db"}"#), 403);
+    gets(agent, READER, ("GET", "agent/self", ""), 200);
+    gets(agent, READER, register(r#"{"Name": "web"}"#), 403);
+    gets(agent, DELETED, ("GET", "agent/self", ""), 403);
+}
+
+#[test]
+fn an_enrolled_client_starts_without_its_servers() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("enrolled") {
+        let [_, _, c1, _] = hosts(&lab, &example);
+        let agent = c1.start();
+        check_tokens(&agent);
+        let token = text(&c1.file("cluster/host-token"));
+        answers_as(&agent, &token, &example.join("external.json"));
+    }
+}
+
+#[test]
+fn an_enrolled_cluster_keeps_its_hosts_invitations_and_external_nodes() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("enrolled") {
+        let hosts = hosts(&lab, &example);
+        let (agents, [s1, s2, c1, _]) = (hosts.each_ref().map(Host::start), &hosts);
+        for (host, agent) in [s1, s2].into_iter().zip(&agents) {
+            host.ok("acl token read -self");
+            for file in ["saved.json", "answers.json", "external.json"] {
+                let token = text(&host.file("cluster/management-token"));
+                answers_as(agent, &token, &example.join(file));
+            }
+        }
+        check_tokens(&agents[3]);
+        c1.ok("acl token read -self");
+        c1.ok("services register -name=db -id=db-2");
+        c1.fails("services register -name=web", "403");
+        assert!(s1.ok("init").contains("has created its cluster already"));
+
+        // The new host gets the rotated gossip key, and the terms of its invitation.
+        let (new, invitation) = (fresh(&lab, "new", 15), text(&example.join("invitation")));
+        let agent = new.set_up(&format!("join {invitation}"));
+        agent.line(&format!("cluster ID: {}", text(&example.join("cluster-id"))), SOON);
+        new.ok("services register -name=web");
+        new.fails("services register -name=db", "403");
+        for name in ["s2", "c1", "c2", "new"] {
+            s1.sees(name, "alive");
+        }
+
+        // Only the record of a host says which tokens are its own.
+        let [_first, _second, client, container] = agents;
+        drop((client, container));
+        for name in ["c1", "c2"] {
+            let has_token = || s2.ok("acl token list").contains(&format!("Host token of {name}"));
+            assert!(has_token());
+            s1.sees(name, "failed");
+            s1.ok(&format!("force-leave -prune {name}"));
+            eventually("its token is deleted", SOON, || !has_token());
+        }
+    }
+}
+
+#[test]
+fn an_enrolled_cluster_continues_from_its_snapshot() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("enrolled") {
+        for scheduled in fs::read_dir(example.join("s2/data/snapshots")).expect("snapshots") {
+            let path = scheduled.expect("a snapshot").path();
+            let content = quorate(&["snapshot", "inspect", path.to_str().unwrap()]);
+            assert!(content.stdout.contains("Agent CAs          1"), "{content:?}");
+        }
+        let (host, snapshot) = (fresh(&lab, "new", 11), lab.path("cluster.snap"));
+        fs::copy(example.join("cluster.snap"), &snapshot).expect("a copy");
+        let agent = host.set_up(&format!("init -restore={}", snapshot.display()));
+        let old = example.join("s1/etc/cluster");
+        assert_eq!(text(&host.file("cluster/ca.pem")), text(&old.join("ca.pem")));
+        host.ok(&format!("snapshot restore {}", snapshot.display()));
+        let token = text(&old.join("management-token"));
+        answers_as(&agent, &token, &example.join("external.json"));
+        assert_eq!(ask(&agent, &token, "GET", "/v1/kv/color?raw", ""), (200, "\"red\"".into()));
+        let tokens = ask(&agent, &token, "GET", "/v1/acl/tokens", "").1;
+        for name in ["s1", "s2", "c1", "c2"] {
+            assert!(tokens.contains(&format!("Host token of {name}")), "{tokens}");
+        }
+        check_tokens(&agent);
+    }
+}
+
+#[test]
+fn a_restored_cluster_keeps_its_transactions_and_its_floor_of_lock_indexes() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("restored") {
+        let server = installed(&lab, &example, "server", 31);
+        // Without this file, the external nodes have to come from the Raft log.
+        fs::remove_file(server.dir.join("data/catalog")).expect("the saved catalog");
+        let agent = server.start();
+        server.ok("acl token read -self");
+        let token = text(&server.file("cluster/management-token"));
+        answers_as(&agent, &token, &example.join("answers.json"));
+        gets(&agent, METRICS, ("GET", "prometheus/agents", ""), 200);
+
+        let read = |key: &str| agent.get(&format!("/v1/kv/{key}?token={token}")).json();
+        let held = read("lock");
+        let session = held[0]["Session"].as_str().expect("a session");
+        gets(&agent, &token, ("PUT", &format!("kv/new?acquire={session}"), ""), 200);
+        // Each key was acquired once, so both indexes are just above the floor.
+        assert_eq!(read("new")[0]["LockIndex"], held[0]["LockIndex"]);
+    }
+}
+
+#[test]
+fn no_snapshot_brings_back_the_token_of_an_evicted_host() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("restored") {
+        let server = installed(&lab, &example, "server", 31);
+        let agent = server.start();
+        // A restore has dropped the record of this host, so the server only remembers its token.
+        server.ok("force-leave -evict late");
+        for (snapshot, token) in [
+            ("before-eviction.snap", "evicted/etc/cluster/host-token"),
+            ("with-late-host.snap", "late-token"),
+        ] {
+            let file = lab.path(snapshot);
+            fs::copy(example.join(snapshot), &file).expect("a copy");
+            server.ok(&format!("snapshot restore {}", file.display()));
+            gets(&agent, &text(&example.join(token)), ("GET", "acl/token/self", ""), 403);
+        }
+    }
+}
+
+#[test]
+fn an_evicted_host_waits_for_join_without_asking_a_server() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("restored") {
+        let agent = installed(&lab, &example, "evicted", 33).start();
+        agent.line("evicted was removed or replaced", SOON);
+    }
+}
+
+#[test]
+fn a_host_with_an_unknown_token_announces_only_the_services_that_were_allowed() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("restored") {
+        let host = installed(&lab, &example, "limited", 32);
+        // With a token that the ACL replica lacks, only `allowed-services` withholds `web`.
+        let token = text(&host.file("cluster/host-token"));
+        let settings = text(&host.file("cluster.hcl")).replace(&token, DELETED);
+        fs::write(host.file("cluster.hcl"), settings).expect("the settings");
+        let mut agent = host.start();
+        agent.ready();
+        let services = || ask(&agent, &token, "GET", "/v1/catalog/services", "").1;
+        eventually("db is announced", SOON, || services().contains(r#""db""#));
+        assert!(!services().contains(r#""web""#));
+    }
+}
+
+#[test]
+fn a_ttl_check_expires_while_its_agent_is_stopped() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("stopped") {
+        let host = Host::new(&lab, "stopped", 41);
+        install(&example, &host.dir);
+        let mut agent = host.start();
+        agent.ready();
+        // The check was passing. A TTL that began again would last an hour.
+        eventually("the check is critical", SOON, || {
+            agent.get("/v1/agent/checks").json()["ttl"]["Status"] == "critical"
+        });
+    }
+}
+
+/// Starts the server of a migration. Consul is gone, with its data directory: an agent that had
+/// forgotten its adoption would not start.
+fn start_without_consul(lab: &Lab, example: &Path) -> Agent {
+    let host = Host::new(lab, "one", 21);
+    install(example, &host.dir);
+    let settings = text(&host.file("host.json"));
+    let missing = lab.path("consul").display().to_string();
+    fs::write(host.file("host.json"), settings.replace("/var/lib/consul", &missing)).unwrap();
+    let mut agent = host.start();
+    agent.ready();
+    agent
+}
+
+#[test]
+fn a_live_migration_goes_on() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("migrating") {
+        let agent = start_without_consul(&lab, &example);
+        // This token is a copy of Consul's.
+        answers_as(&agent, READER, &example.with_extension("json"));
+    }
+}
+
+#[test]
+fn a_migrated_cluster_keeps_the_data_and_the_indexes_of_consul() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("migrated") {
+        let (agent, file) = (start_without_consul(&lab, &example), example.with_extension("json"));
+        answers_as(&agent, READER, &file);
+        let kept: Value = serde_json::from_str(&text(&file)).expect("JSON");
+        let index = kept["kv/?recurse"][0]["ModifyIndex"].as_u64().expect("an index");
+        let path = format!("/v1/kv/count?cas={index}");
+        assert_eq!(ask(&agent, READER, "PUT", &path, "new").1.trim(), "true");
+        let written = agent.get(&format!("/v1/kv/count?token={READER}")).json();
+        assert!(written[0]["ModifyIndex"].as_u64() > Some(index), "{written}");
+        // The settings still have it as the initial management token, and it was deleted.
+        gets(&agent, TOKEN, ("GET", "acl/tokens", ""), 403);
+    }
+}

@@ -1,0 +1,547 @@
+//! Enrolled hosts after `join`: their removal, new secrets, and their policy.
+
+use std::{
+    fs,
+    io::{Read as _, Write as _},
+    net::{TcpListener, TcpStream},
+    os::unix::fs::{MetadataExt as _, lchown, symlink},
+    path::{Path, PathBuf},
+    thread,
+    time::Duration,
+};
+
+use crate::{
+    enrollment::joining::Host,
+    support::{Agent, Lab, eventually, lab, until},
+};
+
+pub(crate) const SOON: Duration = Duration::from_secs(60);
+
+pub(crate) fn secret(host: &Host<'_>, kind: &str) -> String {
+    fs::read_to_string(host.file(&format!("cluster/{kind}-token"))).unwrap().trim().into()
+}
+
+pub(crate) fn is_revoked(at: &Host<'_>, secret: &str) {
+    at.fails(&format!("acl token read -self -token={secret}"), "ACL not found");
+}
+
+/// The secret of a new token with these rules.
+pub(crate) fn token(lab: &Lab, at: &Host<'_>, name: &str, rules: &str) -> String {
+    at.ok(&format!("acl policy create -name={name} -rules=@{}", lab.write(name, rules).display()));
+    let token = at.ok(&format!("acl token create -policy-name={name} -format=json"));
+    let token: serde_json::Value = serde_json::from_str(&token).unwrap();
+    token["SecretID"].as_str().unwrap().to_owned()
+}
+
+fn has_voters(at: &Host<'_>, count: usize) -> bool {
+    at.ok("operator raft list-peers").matches("true").count() == count
+}
+
+#[test]
+fn an_evicted_live_server_stays_out_until_it_joins_again() {
+    let Some(lab) = lab!() else { return };
+    let [s1, s2] = [("s1", 11), ("s2", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _first = s1.set_up("init");
+    let mut second = s2.set_up(&s1.invite("-server"));
+    s2.ok("services register -name=db");
+    eventually("both vote", SOON, || has_voters(&s1, 2));
+    let snapshot = lab.path("backup.snap").display().to_string();
+    s1.ok(&format!("snapshot save {snapshot}"));
+    let key = || s1.ok("keyring -list").split_whitespace().rev().nth(1).unwrap().to_owned();
+    let (old_key, old) = (key(), ["host", "management"].map(|kind| secret(&s2, kind)));
+    s1.fails("force-leave -evict s1", "cannot evict itself");
+    s1.fails("force-leave -evict s3", "No node found");
+    for (has, lacks) in [("keyring", "acl"), ("acl", "keyring")] {
+        let token = token(&lab, &s1, has, &format!("operator = \"write\"\n{has} = \"write\""));
+        let line = format!("force-leave -evict -token={token} s2");
+        s1.fails(&line, &format!("lacks permission '{lacks}:write'"));
+        s2.ok("acl token read -self");
+    }
+
+    s1.ok("force-leave -evict s2");
+    assert!(has_voters(&s1, 1) && key() != old_key);
+    assert!(!s1.ok("members").contains("s2") && !s1.ok("catalog services").contains("db"));
+    s1.ok(&format!("snapshot restore {snapshot}"));
+    old.iter().for_each(|secret| is_revoked(&s1, secret));
+    eventually("its record is gone again", SOON, || !s1.ok("hosts").contains("s2"));
+    second.kill();
+    let second = s2.start();
+    second.line("s2 was removed or replaced, so its agent waits", SOON);
+
+    s2.ok(&s1.invite("-server"));
+    eventually("it votes again", SOON, || has_voters(&s2, 2));
+    old.iter().for_each(|secret| is_revoked(&s1, secret));
+}
+
+#[test]
+fn the_disk_of_a_pruned_server_gets_neither_data_nor_a_vote() {
+    let Some(lab) = lab!() else { return };
+    let [s1, s2] = [("s1", 11), ("s2", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _first = s1.set_up("init");
+    let mut second = s2.set_up(&s1.invite("-server"));
+    let has_ids = || !s1.ok("hosts -format=json").contains(r#""NodeID": null"#);
+    eventually("both vote", SOON, || has_voters(&s1, 2) && has_ids());
+    s2.ok("leave");
+    second.kill();
+    s1.ok("force-leave -prune s2");
+    let second = s2.start();
+    second.line("s2 was removed or replaced, so its agent waits", SOON);
+    assert!(has_voters(&s1, 1) && !second.tail().contains("joined the other servers"));
+
+    s2.ok(&s1.invite("-server"));
+    eventually("it votes again", SOON, || has_voters(&s2, 2));
+}
+
+#[test]
+fn join_restarts_an_agent_without_a_data_directory_unless_it_has_the_last_copy() {
+    let Some(lab) = lab!() else { return };
+    let [s1, s2, c1] = [("s1", 11), ("s2", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let agents = [s1.set_up("init"), c1.set_up(&s1.invite(""))];
+    s1.ok("kv put a 1");
+    for host in [&s1, &c1] {
+        fs::rename(host.dir.join("data"), host.dir.join("lost")).unwrap();
+    }
+    assert!(s1.run("doctor").stdout.contains("the files in its data_dir are gone"));
+    assert!(c1.ok(&s1.invite("")).contains("Restart the agent"));
+    s1.fails(&s1.invite("-server"), "run 'quorate snapshot save FILE' now");
+    s1.ok(&format!("snapshot save {}", lab.path("backup.snap").display()));
+
+    // One of two is no majority.
+    let _second = s2.set_up(&s1.invite("-server"));
+    eventually("both vote", SOON, || has_voters(&s1, 2));
+    agents[0].line("the files of this agent were removed", SOON);
+    s1.fails(&(s1.invite("-server") + " -rotate"), "until the others are a majority");
+}
+
+#[test]
+fn join_replaces_the_tokens_of_any_running_host() {
+    let Some(lab) = lab!() else { return };
+    let [s1, s2, c1] = [("s1", 11), ("s2", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let agents = [s1.set_up("init"), s2.set_up(&s1.invite("-server")), c1.set_up(&s1.invite(""))];
+    eventually("both vote", SOON, || has_voters(&s1, 2));
+    let mut old = vec![secret(&s1, "management"), secret(&s2, "management")];
+    let mut rotate = String::new();
+    let _renewal = c1.spawn("", &format!("certificate web -out={}", lab.path("tls").display()));
+    let leaf = || fs::read(lab.path("tls/web.crt")).ok();
+    eventually("web has a certificate", SOON, || leaf().is_some());
+    let first = leaf();
+    for ((host, role), agent) in [(&s1, "-server"), (&s2, "-server"), (&c1, "")].iter().zip(&agents)
+    {
+        old.push(secret(host, "host"));
+        // A power failure after the last rotation can leave this file.
+        fs::write(host.file("cluster/host-token.new"), secret(host, "host")).unwrap();
+        rotate = format!("{} -rotate", s1.invite(role));
+        host.ok(&rotate);
+        agent.line("the agent restarts with its new secrets", SOON);
+        host.ok("acl token read -self");
+        s1.ok("kv put a 1");
+    }
+    old.iter().for_each(|secret| is_revoked(&s1, secret));
+    eventually("it gets another one with the new token", SOON, || leaf() != first);
+    // An interrupted rotation has left this file, and a proxy with the old token.
+    fs::write(c1.file("cluster/restart-pending"), "").unwrap();
+    c1.fails(&rotate, "with this invitation, but without -rotate");
+    for verb in ["Restart", "Start"] {
+        assert!(c1.ok(&s1.invite("")).contains(&format!("{verb} the agent and the proxy")));
+    }
+    assert_eq!(s2.ok("acl token list").matches("token of").count(), 5);
+    s1.ok("doctor");
+}
+
+#[test]
+fn the_policy_of_a_host_binds_its_files_and_cannot_be_taken_away() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let server = s1.set_up("init");
+    let client = c1.set_up(&s1.invite("-service=shop"));
+    let operator = token(&lab, &s1, "operator", r#"operator = "read""#);
+    for (token, header) in [(&operator, Some("true")), (&secret(&s1, "management"), None)] {
+        let reply = server.get(&format!("/v1/quorate/hosts?token={token}"));
+        assert_eq!(reply.header("x-consul-results-filtered-by-acls"), header, "{reply:?}");
+    }
+    assert!(s1.run(&format!("hosts -token={operator}")).stderr.contains("ACLs hide entries"));
+    fs::write(c1.file("all.hcl"), r#"services = [{ name = "db" }, { name = "shop" }]"#).unwrap();
+    c1.ok("reload");
+    client.line("service not announced: no token of this host may write db", SOON);
+    eventually("only shop is announced", SOON, || s1.ok("catalog services") == "consul\nshop");
+    assert!(s1.run("doctor").stdout.contains("db is not in the catalog"));
+    let listed = s1.ok("hosts");
+    let row: Vec<_> = listed.lines().nth(1).unwrap().split_whitespace().collect();
+    assert_eq!(row[..5], ["c1", "client", "alive", env!("CARGO_PKG_VERSION"), "shop"]);
+
+    let (id, db) = (row[5], r#"service "db" { policy = "write" }"#);
+    let update = |rules: &str| {
+        format!("acl policy update -id={id} -rules=@{}", lab.write("rules", rules).display())
+    };
+    let detach = format!("acl token update -id={id} -policy-name=global-management");
+    for line in [update(db), detach, format!("acl policy delete -id={id}")] {
+        s1.fails(&line, "'quorate force-leave -evict c1'");
+    }
+    let own = format!(r#"{db} node "c1" {{ policy = "write" }} agent "c1" {{ policy = "write" }}"#);
+    let nodes = r#"node_prefix "" { policy = "read" }"#;
+    s1.fails(&update(&own), &format!(r#"with {nodes}, service_prefix "" {{ policy = "read" }};"#));
+    s1.ok(&update(&format!(r#"{own} {nodes} service_prefix "" {{ policy = "deny" }}"#)));
+    eventually("only db is announced", SOON, || s1.ok("catalog services") == "consul\ndb");
+}
+
+#[test]
+fn a_narrower_token_withdraws_what_the_former_one_has_registered() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let mut client = c1.set_up(&s1.invite(""));
+    let other = token(&lab, &s1, "other", r#"service_prefix "" { policy = "write" }"#);
+    for flags in ["-name=db", "-name=old", "-name=web", &format!("-name=app -token={other}")] {
+        c1.ok(&format!("services register {flags}"));
+    }
+    let saved = || fs::read(c1.dir.join("data/allowed-services")).unwrap_or_default();
+    eventually("it is saved", SOON, || saved().windows(4).any(|id| id == b"\x03web"));
+    client.kill();
+    c1.ok(&format!("{} -rotate", s1.invite("-service=web")));
+    let _client = c1.start();
+    let has = |names: &str| s1.ok("catalog services") == names;
+    eventually("db is withdrawn", SOON, || has("app\nconsul\nweb"));
+    let is_reported = || c1.run("doctor").stdout.contains("old is not in the catalog");
+    eventually("doctor names it", SOON, is_reported);
+    c1.ok("services deregister -id=old");
+    c1.ok(&format!("services register -name=db -token={other}"));
+    eventually("db has a token again", SOON, || has("app\nconsul\ndb\nweb") && !is_reported());
+}
+
+#[test]
+fn a_file_of_a_limited_host_may_have_a_token_of_its_own() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let token = "3f0c6a52-3c1e-4d0b-9f6e-2b7d8a41c903";
+    s1.ok(&format!("acl token create -service-identity=db -secret={token}"));
+    c1.ok(&format!("{} {}", s1.invite("-service=shop"), c1.flags()));
+    let db = format!(r#"{{ name = "db", token = "{token}", connect {{ sidecar_service {{}} }} }}"#);
+    fs::write(c1.file("all.hcl"), format!(r#"services = [{db}, {{ name = "web" }}]"#)).unwrap();
+    let client = c1.start();
+    client.line("no token of this host may write web", SOON);
+    let has = |names: &str| s1.ok("catalog services") == names;
+    eventually("db is announced", SOON, || has("consul\ndb\ndb-sidecar-proxy"));
+    fs::write(c1.file("all.hcl"), r#"services = [{ name = "db" }]"#).unwrap();
+    c1.ok("reload");
+    eventually("db needs its token", SOON, || has("consul"));
+}
+
+#[test]
+fn a_host_that_is_newer_than_a_restored_snapshot_keeps_its_services_and_its_limit() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let snapshot = lab.path("backup.snap").display().to_string();
+    s1.ok(&format!("snapshot save {snapshot}"));
+    let mut client = c1.set_up(&s1.invite("-service=shop"));
+    let define = |tag: &str| {
+        let shop = format!(r#"{{ name = "shop", tags = ["{tag}"] }}"#);
+        fs::write(c1.file("all.hcl"), format!(r#"services = [{shop}, {{ name = "db" }}]"#))
+            .unwrap();
+    };
+    let listed =
+        || s1.ok("catalog services -tags").split_whitespace().collect::<Vec<_>>().join(" ");
+    define("old");
+    c1.ok("reload");
+    eventually("shop is announced", SOON, || listed() == "consul shop old");
+    s1.ok(&format!("snapshot restore {snapshot}"));
+    client.line("this host is not enrolled", SOON);
+    client.kill();
+    define("new");
+    client = c1.start();
+    client.line("this host is not enrolled", SOON);
+    eventually("only shop is announced again", SOON, || listed() == "consul shop new");
+
+    // Version 0.5.0 keeps no such file, and has announced all services.
+    client.kill();
+    fs::remove_file(c1.dir.join("data/allowed-services")).unwrap();
+    define("upgraded");
+    let _client = c1.start();
+    eventually("the upgrade drops nothing", SOON, || listed() == "consul db shop upgraded");
+}
+
+#[test]
+fn revocations_outlast_the_loss_of_all_servers() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let mut server = s1.set_up("init");
+    c1.ok(&format!("{} {}", s1.invite(""), c1.flags()));
+    let [older, newer] = ["older", "newer"].map(|name| lab.path(name).display().to_string());
+    s1.ok(&format!("snapshot save {older}"));
+    s1.ok("force-leave -evict c1");
+    s1.ok(&format!("snapshot save {newer}"));
+    server.kill();
+    fs::remove_dir_all(&s1.dir).unwrap();
+    let _server = s1.set_up(&format!("init -restore={newer}"));
+    s1.ok(&format!("snapshot restore {newer}"));
+    c1.start().line("c1 was removed or replaced, so its agent waits", SOON);
+    s1.ok(&format!("snapshot restore {older}"));
+    is_revoked(&s1, &secret(&c1, "host"));
+}
+
+#[test]
+fn the_servers_from_before_init_restore_get_no_client_back() {
+    let Some(lab) = lab!() else { return };
+    let [s1, s2, s3, c1] =
+        [("s1", 11), ("s2", 12), ("s3", 13), ("c1", 14)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let (first, join) = (s1.set_up("init"), s1.invite("-server -uses=2"));
+    let mut servers = [first, s2.set_up(&join), s3.set_up(&join)];
+    let _client = c1.set_up(&s1.invite(""));
+    let has_ids = || s1.ok("hosts -format=json").matches(r#""Cluster""#).count() == 3;
+    eventually("all vote", SOON, || has_voters(&s1, 3) && has_ids());
+    let snapshot = lab.path("backup.snap").display().to_string();
+    s1.ok(&format!("snapshot save {snapshot}"));
+    let token = format!("-token={}", secret(&s2, "management"));
+    servers.iter_mut().for_each(Agent::kill);
+    fs::remove_dir_all(&s1.dir).unwrap();
+    let _server = s1.set_up(&format!("init -restore={snapshot}"));
+    let shows = |host: &Host<'_>, text: &str| {
+        let found = until(text, SOON, || match host.run("doctor").stdout {
+            shown if shown.contains(text) => Ok(shown),
+            shown => Err(shown),
+        });
+        found.0
+    };
+    shows(&c1, "fix: after 'init -restore', keep the other servers off");
+    s1.ok(&format!("snapshot restore {snapshot}"));
+    c1.ok(&format!("kv put {token} a new"));
+    for (host, text) in [(&s1, "fault former-server on s2, s3: "), (&c1, "Examined")] {
+        let shown = shows(host, text);
+        assert!(!shown.contains("systemctl start") && !shown.contains("start the host"), "{shown}");
+    }
+    let keys = || c1.run(&format!("keyring -list -local-only {token}")).stdout;
+    eventually("the old gossip key is gone", SOON, || keys().matches("= [").count() == 1);
+
+    let _former = [s2.start(), s3.start()];
+    s2.ok("kv put a former");
+    // Each agent asks the servers within 20 s of a packet that it cannot decrypt, most within 3 s.
+    for _ in 0..12 {
+        assert_eq!(c1.ok(&format!("kv get {token} a")), "new");
+        thread::sleep(Duration::from_millis(500));
+    }
+    assert!(!shows(&s1, "fault former-server on s2, s3: ").contains("split-cluster"));
+}
+
+#[test]
+fn a_replacement_is_announced_and_needs_the_services_of_the_old_host() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1, twin] = [("s1", 11), ("c1", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let server = s1.set_up("init");
+    let mut client = c1.set_up(&s1.invite(""));
+    twin.is_refused(&s1.invite(""), "repeat this in some seconds if that agent has just stopped");
+    // With its own token, a host may narrow its services.
+    let said = c1.ok(&format!("{} -rotate", s1.invite("-service=db")));
+    assert!(!said.contains("replaced") && !server.tail().contains("host replaced"), "{said}");
+    client.kill();
+    s1.sees("c1", "failed");
+    twin.is_refused(&s1.invite("-service=shop"), "or 'quorate force-leave -evict c1'");
+    let old = secret(&c1, "host");
+    s1.ok(&format!("acl token read -self -token={old}"));
+    let said = twin.ok(&format!("{} {}", s1.invite("-service=shop -service=db"), twin.flags()));
+    assert!(said.contains("this host has replaced another one named c1"), "{said}");
+    server.line("host replaced: c1", SOON);
+    is_revoked(&s1, &old);
+}
+
+#[test]
+fn pruning_a_replaced_host_spares_its_successor_that_is_about_to_join() {
+    let Some(lab) = lab!() else { return };
+    let [s1, old, new] = [("s1", 11), ("c1", 12), ("c1", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
+    let _server = s1.set_up("init");
+    old.set_up(&s1.invite("")).kill();
+    s1.sees("c1", "failed");
+    new.ok(&format!("{} {}", s1.invite(""), new.flags()));
+    let (_successor, said) = thread::scope(|scope| {
+        let prune = scope.spawn(|| s1.run("force-leave -prune c1"));
+        eventually("the name is free", SOON, || !s1.ok("members").contains("failed"));
+        (new.start(), prune.join().unwrap())
+    });
+    assert!((said.stdout + &said.stderr).contains("c1 is alive, so it stays a member"));
+    s1.ok(&format!("acl token read -self -token={}", secret(&new, "host")));
+}
+
+#[test]
+fn an_old_vm_gives_its_name_back_when_the_quorum_can_do_without_it() {
+    let Some(lab) = lab!() else { return };
+    let hosts = [("s1", 11), ("s2", 12), ("s4", 13), ("s3", 14)];
+    let [s1, s2, old, new] = hosts.map(|(name, ip)| Host::new(&lab, name, ip));
+    let votes = |ip: u8| {
+        let peers = s1.run("operator raft list-peers").stdout;
+        peers.lines().any(|line| line.contains(&format!("127.0.0.{ip}:")) && line.contains("true"))
+    };
+    let _first = s1.set_up("init");
+    let mut second = s2.set_up(&s1.invite("-server"));
+    let snapshot = lab.path("backup.snap").display().to_string();
+    s1.ok(&format!("snapshot save {snapshot}"));
+    // It is renamed, so that its successor does not revoke it.
+    old.ok(&format!("{} {}", s1.invite("-server"), old.flags()));
+    fs::write(old.file("renamed.hcl"), r#"node_name = "s3""#).unwrap();
+    let mut former = old.start();
+    eventually("all vote", SOON, || votes(12) && votes(13));
+    s1.ok(&format!("snapshot restore {snapshot}"));
+    former.kill();
+    s1.sees("s3", "failed");
+    let mut successor = new.set_up(&s1.invite("-server"));
+    eventually("the successor votes", SOON, || votes(14));
+    successor.kill();
+    s1.sees("s3", "failed");
+    let former = old.start();
+    eventually("the old VM votes instead", SOON, || votes(13) && has_voters(&s1, 3));
+    second.kill();
+    s1.sees("s2", "failed");
+
+    let _successor = new.start();
+    // Both ask the leader within this time.
+    thread::sleep(Duration::from_secs(30));
+    assert!(!former.tail().contains("was removed or replaced"), "{}", former.tail());
+    s1.ok("kv put quorum 1");
+    let _second = s2.start();
+    former.line("s3 was removed or replaced, so its agent waits", SOON);
+}
+
+#[test]
+fn hosts_that_are_evicted_or_replaced_between_two_restores_stay_revoked() {
+    let Some(lab) = lab!() else { return };
+    let hosts = [("s1", 11), ("c1", 12), ("c2", 13), ("c2", 14)];
+    let [s1, c1, c2, twin] = hosts.map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let [early, late] = ["early", "late"].map(|name| lab.path(name).display().to_string());
+    eventually("it has its token", SOON, || s1.ok("hosts").contains("s1"));
+    s1.ok(&format!("snapshot save {early}"));
+    let client = c1.set_up(&s1.invite(""));
+    c2.set_up(&s1.invite("")).kill();
+    s1.sees("c2", "failed");
+    s1.ok(&format!("snapshot save {late}"));
+    s1.ok(&format!("snapshot restore {early}"));
+    twin.is_refused(&s1.invite("-service=shop"), "or 'quorate force-leave -evict c2'");
+    let said = twin.ok(&format!("{} {}", s1.invite(""), twin.flags()));
+    assert!(said.contains("this host has replaced another one named c2"), "{said}");
+    s1.ok("force-leave -evict c1");
+    client.line("c1 was removed or replaced, so its agent waits", SOON);
+    s1.ok(&format!("snapshot restore {late}"));
+    [&c1, &c2].into_iter().for_each(|host| is_revoked(&s1, &secret(host, "host")));
+    eventually("its record goes", SOON, || !s1.ok("hosts").contains("c1 "));
+}
+
+#[test]
+fn a_host_does_not_replace_itself_after_a_restore_was_undone() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let [early, late] = ["early", "late"].map(|name| lab.path(name).display().to_string());
+    eventually("it has its token", SOON, || s1.ok("hosts").contains("s1"));
+    s1.ok(&format!("snapshot save {early}"));
+    let mut client = c1.set_up(&s1.invite(""));
+    s1.ok(&format!("snapshot save {late}"));
+    c1.ok("leave");
+    s1.sees("c1", "left");
+    client.kill();
+    let mut former = Vec::new();
+    for snapshot in [early, late] {
+        let old = secret(&c1, "host");
+        s1.ok(&format!("snapshot restore {snapshot}"));
+        former.iter().for_each(|secret: &String| is_revoked(&s1, secret));
+        let said = c1.ok(&s1.invite(""));
+        assert!(!said.contains("replaced") && secret(&c1, "host") != old, "{said}");
+        former.push(old);
+    }
+}
+
+#[test]
+fn doctor_names_an_eviction_until_the_gossip_key_is_rotated() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let server = s1.set_up("init");
+    c1.ok(&format!("{} {}", s1.invite(""), c1.flags()));
+    // The command is interrupted after this request.
+    let path = format!("/v1/agent/force-leave/c1?evict&token={}", secret(&s1, "management"));
+    assert_eq!(server.put(&path).status, 200);
+    let is_named = || s1.run("doctor").stdout.contains("fault gossip-key-exposed on s1");
+    eventually("doctor names it", SOON, is_named);
+    // With a token that nobody knows, its agent does not leave, like one of version 0.5.0.
+    let unknown = r#"enrollment { host_token = "3f0c6a52-3c1e-4d0b-9f6e-2b7d8a41c903" }"#;
+    fs::write(c1.file("token.hcl"), unknown).unwrap();
+    let mut client = c1.start();
+    s1.sees("c1", "alive");
+    s1.fails("keyring -rotate", "c1 was evicted, but is a live member");
+    client.kill();
+    s1.ok("keyring -rotate");
+    eventually("it is repaired", SOON, || !is_named());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn root_follows_no_link_of_the_user_of_the_agent() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let (victim, secret) = (lab.write("victim", "of root"), lab.path("secret"));
+    let plant = |target: &Path, link: PathBuf| {
+        let _ = fs::remove_file(&link);
+        symlink(target, &link).unwrap();
+        for path in [link.parent().unwrap(), &link] {
+            lchown(path, Some(4711), None).unwrap();
+        }
+    };
+    fs::create_dir_all(s1.dir.join("data")).unwrap();
+    plant(&victim, s1.dir.join("data/founder.tmp"));
+    let _server = s1.set_up("init");
+
+    // The agent's user owns the settings of a host that has enrolled by itself.
+    let join = s1.invite("-uses=2");
+    c1.ok(&format!("{join} {}", c1.flags()));
+    plant(&victim, c1.file("cluster/host-token.tmp"));
+    lchown(c1.file("cluster/host-token"), Some(4711), None).unwrap();
+    c1.ok(&join);
+    assert_eq!(fs::metadata(c1.file("cluster/host-token")).unwrap().uid(), 4711);
+    fs::rename(c1.file("cluster/ca.pem"), &secret).unwrap();
+    plant(&secret, c1.file("cluster/ca.pem"));
+    c1.fails(&join, "another user has put a link");
+    fs::remove_file(c1.file("cluster/ca.pem")).unwrap();
+    fs::hard_link(&secret, c1.file("cluster/ca.pem")).unwrap();
+    c1.fails(&join, "another user has put a link");
+    fs::remove_dir_all(c1.file("cluster")).unwrap();
+    plant(&s1.file("cluster"), c1.file("cluster"));
+    c1.fails(&join, "user 4711 controls the symbolic link");
+    assert_eq!(fs::read_to_string(&victim).unwrap(), "of root");
+
+    // A command would send the content of any file to the agent.
+    s1.ok("invite -list");
+    fs::rename(s1.file("cluster/management-token"), &secret).unwrap();
+    plant(&secret, s1.file("cluster/management-token"));
+    s1.fails("invite -list", "403");
+}
+
+fn echoes(mut stream: &TcpStream) -> bool {
+    stream.set_read_timeout(Some(SOON)).unwrap();
+    stream.write_all(b"x").and_then(|()| stream.read_exact(&mut [0])).is_ok()
+}
+
+#[test]
+fn only_the_mesh_connections_of_a_removed_host_end() {
+    let Some(lab) = lab!() else { return };
+    let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
+    let _server = s1.set_up("init");
+    let mut client = c1.set_up(&s1.invite(""));
+    let db = TcpListener::bind("127.0.0.1:0").unwrap();
+    let flags = format!("-service-addr={} -listen=127.0.0.11:21000", db.local_addr().unwrap());
+    thread::spawn(move || {
+        for stream in db.incoming().flatten() {
+            thread::spawn(move || std::io::copy(&mut &stream, &mut &stream));
+        }
+    });
+    s1.ok("intention create shop db");
+    let proxy = s1.spawn("", &format!("connect proxy -service=db -register {flags}"));
+    let open = |port: u16| TcpStream::connect(("127.0.0.1", port)).ok().filter(echoes);
+    let [(_own, kept), (_other, ended)] = [(&s1, 9191), (&c1, 9192)].map(|(host, port)| {
+        let proxy = host.spawn("", &format!("connect proxy -service=shop -upstream=db:{port}"));
+        (proxy, until("shop reaches db", SOON, || open(port).ok_or_else(String::new)).0)
+    });
+    // Its proxy goes on without its agent.
+    client.kill();
+    assert!(echoes(&ended));
+    s1.ok("force-leave -evict c1");
+    proxy.line("connections ended: shop to db count=1 (the other host was removed", SOON);
+    assert!(!echoes(&ended) && open(9192).is_none());
+    assert!(echoes(&kept) && open(9191).is_some());
+}

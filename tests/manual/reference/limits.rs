@@ -1,0 +1,186 @@
+//! Replaces the numbers in `docs/reference/limits.md` by the values of their constants.
+//!
+//! Most constants are private, so this reads them from the source files.
+
+use regex::{Captures, Regex};
+
+use super::Code;
+
+/// The file that names the constant of each number. Its first lines describe the format.
+pub(super) const OWNERS: &str = "tests/manual/reference/limits.txt";
+
+/// Each unit with its size in bytes or seconds, the largest first.
+const UNITS: [&[(&str, u64)]; 3] = [
+    &[("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("bytes", 1)],
+    &[("h", 3600), ("hours", 3600), ("minutes", 60), ("s", 1)],
+    &[("", 1)],
+];
+/// A number with its unit. Code, status codes, fractions and names are matched to skip them.
+const NUMBER: &str = concat!(
+    r"`[^`]*`|status (?:is )?\d+|\d+/\d+|[A-Za-z]-?\d+",
+    r"|(\d+(?:,\d{3})*)(?: ([KMG]iB|bytes|hours|h|minutes|s)(?-u:\b))?",
+);
+
+/// Reads an integer expression at the beginning of a text. A duration counts in seconds.
+struct Expression<'a> {
+    rest: &'a str,
+    code: &'a Code,
+    /// The source file whose names it uses.
+    file: &'a str,
+}
+
+impl Expression<'_> {
+    fn eat(&mut self, token: &str) -> bool {
+        let rest = self.rest.trim_start().strip_prefix(token);
+        self.rest = rest.unwrap_or(self.rest);
+        rest.is_some()
+    }
+
+    /// The operators from this level of precedence on.
+    fn binary(&mut self, level: usize) -> Option<u64> {
+        let Some(operators) = [&["<<"][..], &["+", "-"], &["*", "/"]].get(level).copied() else {
+            return self.operand();
+        };
+        let mut value = self.binary(level + 1)?;
+        while let Some(operator) = operators.iter().find(|operator| self.eat(operator)) {
+            let other = self.binary(level + 1)?;
+            value = match *operator {
+                "<<" => value << other,
+                "+" => value + other,
+                "-" => value - other,
+                "*" => value * other,
+                _ => value / other,
+            };
+        }
+        Some(value)
+    }
+
+    fn operand(&mut self) -> Option<u64> {
+        for (open, factor) in [
+            ("(", 1),
+            ("Some(", 1),
+            ("Duration::from_secs(", 1),
+            ("Duration::from_mins(", 60),
+            ("Duration::from_hours(", 3600),
+        ] {
+            if self.eat(open) {
+                return self.binary(0).filter(|_| self.eat(")")).map(|value| value * factor);
+            }
+        }
+        if self.eat("`") {
+            let (before, rest) = self.rest.split_once('`')?;
+            self.rest = rest;
+            return self.after(self.file, before);
+        }
+        let rest = self.rest.trim_start();
+        let end = rest.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(rest.len());
+        let word;
+        (word, self.rest) = rest.split_at(end);
+        word.replace('_', "").parse().ok().or_else(|| self.constant(word))
+    }
+
+    /// A constant of this file, or else the only one with this name.
+    fn constant(&self, name: &str) -> Option<u64> {
+        let head = format!("const {name}: ");
+        let all = || self.code.iter().map(|(_, text)| text.as_str());
+        let is_own = self.file.contains(&head);
+        let file = if is_own { self.file } else { only(all().filter(|t| t.contains(&head)))? };
+        let (_, rest) = only(file.split(&head).skip(1))?.split_once('=')?;
+        Expression { rest, file, ..*self }.binary(0)
+    }
+
+    /// The value behind a text that a file has once with a value.
+    fn after(&self, file: &str, before: &str) -> Option<u64> {
+        let places = file.split(before).skip(1);
+        only(places.filter_map(|rest| Expression { rest, file, code: self.code }.binary(0)))
+    }
+}
+
+fn only<T>(mut all: impl Iterator<Item = T>) -> Option<T> {
+    all.next().filter(|_| all.next().is_none())
+}
+
+/// The values of a line such as `FILE: A; B`. `None`: the number is written by hand.
+fn values(line: &str, code: &Code) -> Result<Vec<Option<u64>>, String> {
+    let (path, list) = line.split_once(": ").ok_or(format!("{OWNERS}: no colon in '{line}'"))?;
+    if path == "by hand" {
+        return Ok(vec![None]);
+    }
+    let found = code.iter().find(|(known, _)| known == path);
+    let (_, file) = found.ok_or(format!("{OWNERS}: there is no {path}"))?;
+    let value = |text| {
+        let mut expression = Expression { rest: text, code, file };
+        let value = expression.binary(0).filter(|_| expression.rest.is_empty());
+        value.map(Some).ok_or(format!("{OWNERS}: {text} has no value in {path}, or several"))
+    };
+    list.split("; ").map(value).collect()
+}
+
+/// A value as the page shows it. An unchanged one keeps its unit.
+fn shown(old: &Captures<'_>, value: u64) -> String {
+    let unit = old.get(2).map_or("", |unit| unit.as_str());
+    let units = UNITS.iter().find(|all| all.iter().any(|(name, _)| *name == unit)).unwrap();
+    let count: u64 = old[1].replace(',', "").parse().unwrap();
+    if units.iter().any(|(name, size)| *name == unit && count * size == value) {
+        return old[0].to_owned();
+    }
+    let (unit, size) = units.iter().find(|(_, size)| value.is_multiple_of(*size)).unwrap();
+    let mut digits = (value / size).to_string();
+    for at in (1..digits.len()).rev().skip(2).step_by(3) {
+        digits.insert(at, ',');
+    }
+    format!("{digits} {unit}").trim_end().to_owned()
+}
+
+/// The page with the values of the code, or all mistakes in `owners`.
+pub(super) fn render(page: &str, owners: &str, code: &Code) -> Result<String, String> {
+    let number = Regex::new(NUMBER).unwrap();
+    let count = |line: &str| number.captures_iter(line).filter(|c| c.get(1).is_some()).count();
+    let mut lines = Vec::from_iter(page.lines().map(|line| (line, Vec::<Option<u64>>::new())));
+    let (mut wrong, mut current) = (Vec::new(), None::<usize>);
+    for entry in owners.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        if let Some(entry) = entry.strip_prefix("    ") {
+            match (values(entry, code), current) {
+                (Ok(values), Some(at)) => lines[at].1.extend(values),
+                (Ok(_), None) => {}
+                (Err(mistake), _) => wrong.push(mistake),
+            }
+            continue;
+        }
+        let is_it =
+            |line: &str| line.trim_start_matches("| ").starts_with(entry) && count(line) > 0;
+        current = only((0..lines.len()).filter(|at| is_it(lines[*at].0)));
+        if current.is_none() {
+            wrong.push(format!("{OWNERS}: '{entry}' must begin exactly one line with numbers"));
+        }
+    }
+    let mut out = String::new();
+    for (line, values) in lines {
+        let (numbers, known) = (count(line), values.len());
+        if numbers != known {
+            wrong.push(format!("{OWNERS} has {known} constants for {numbers} numbers in: {line}"));
+        }
+        let mut values = values.into_iter();
+        let replace = |found: &Captures<'_>| match found.get(1).and_then(|_| values.next()?) {
+            Some(value) => shown(found, value),
+            None => found[0].to_owned(),
+        };
+        out = out + &number.replace_all(line, replace) + "\n";
+    }
+    if wrong.is_empty() { Ok(out) } else { Err(wrong.join("\n")) }
+}
+
+#[test]
+fn numbers_follow_their_constants() {
+    let file = "const A: usize = 3 << 19;\nconst B: Duration = Duration::from_secs(2 * C + 60);\n\
+                struct S { n: usize }\nS { n: 1_000_000 - 1 }";
+    let code = vec![("a.rs".into(), file.into()), ("b.rs".into(), "const C: u64 = 30;".into())];
+    let page = "| Body | 1 MiB in 5 s; 7 of `a{1}`, 8 | status 400 |\n";
+    let owners = "Body\n    a.rs: A; B; `n: `\n    by hand: an example\n";
+    let want = "| Body | 1,536 KiB in 2 minutes; 999,999 of `a{1}`, 8 | status 400 |\n";
+    assert_eq!(render(page, owners, &code).as_deref(), Ok(want));
+    let mistake = |page: &str, owners: &str| render(page, owners, &code).unwrap_err();
+    assert!(mistake(&format!("{page}| New | 5 |\n"), owners).contains("0 constants for 1"));
+    assert!(mistake("", owners).contains("'Body' must begin exactly one line"));
+    assert!(mistake(page, &owners.replace("A;", "GONE;")).contains("GONE has no value in a.rs"));
+}

@@ -1,0 +1,7 @@
+//! The servers and their Raft cluster: bootstrap, failover, operation and snapshots.
+
+mod bootstrap;
+mod failover;
+mod operator;
+mod scheduled_snapshots;
+mod snapshots;
