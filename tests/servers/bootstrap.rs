@@ -1,6 +1,6 @@
 //! Tests of the bootstrap quorum: start order, crashes, restarts, conflicts and status output.
 
-use std::{thread, time::Duration};
+use std::{ops::Range, thread, time::Duration};
 
 use crate::support::{Agent, Lab, Random, Spec, lab, until};
 use serde_json::Value;
@@ -11,6 +11,8 @@ const SOON: Duration = Duration::from_secs(20);
 const CLUSTERS: usize = 5;
 /// Number of rounds in each of them.
 const ROUNDS: u64 = 20;
+/// Number of those rounds that a plain `cargo test` runs.
+const QUICK_ROUNDS: u64 = 2;
 
 /// Server number `n`. It tries to join all others.
 fn server(lab: &Lab, n: usize, expect: u8) -> Spec {
@@ -175,10 +177,21 @@ fn two_quorums_that_are_joined_stay_separate() {
 #[test]
 fn a_quorum_forms_despite_crashes() {
     let Some(lab) = lab!() else { return };
+    crash_all_clusters(&lab, 0..QUICK_ROUNDS);
+}
+
+#[test]
+#[ignore = "needs a minute of CPU time"]
+fn a_quorum_forms_despite_many_more_crashes() {
+    let Some(lab) = lab!() else { return };
+    crash_all_clusters(&lab, QUICK_ROUNDS..ROUNDS);
+}
+
+fn crash_all_clusters(lab: &Lab, rounds: Range<u64>) {
     thread::scope(|scope| {
         for cluster in 0..CLUSTERS {
-            let lab = &lab;
-            scope.spawn(move || (0..ROUNDS).for_each(|round| crashes(lab, cluster, round)));
+            let rounds = rounds.clone();
+            scope.spawn(move || rounds.for_each(|round| crashes(lab, cluster, round)));
         }
     });
 }

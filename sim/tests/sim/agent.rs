@@ -6,11 +6,29 @@ use sim_agent::{SCENARIOS, Scenario, run};
 
 use super::sim;
 
+/// A scenario with whole agents takes seconds, so a plain `cargo test` replays one in this many.
+const SAMPLE: usize = 16;
+
 #[test]
-fn all_scenarios_pass() {
-    let files: Vec<_> = fs::read_dir(SCENARIOS).unwrap().map(|e| e.unwrap().path()).collect();
+fn a_sample_of_the_scenarios_passes() {
+    replay(|position| position % SAMPLE == 0);
+}
+
+#[test]
+#[ignore = "needs minutes of CPU time"]
+fn long_simulation_of_the_other_scenarios() {
+    replay(|position| position % SAMPLE != 0);
+}
+
+/// Replays the scenario files that `is_chosen` picks by their position in alphabetical order.
+fn replay(is_chosen: fn(usize) -> bool) {
+    let mut files: Vec<_> = fs::read_dir(SCENARIOS).unwrap().map(|e| e.unwrap().path()).collect();
     assert!(!files.is_empty());
-    for path in files {
+    files.sort();
+    for (position, path) in files.into_iter().enumerate() {
+        if !is_chosen(position) {
+            continue;
+        }
         let scenario = Scenario::parse(&fs::read_to_string(&path).unwrap()).unwrap();
         assert_eq!(run(&scenario, false).failure, None, "{}", path.display());
     }

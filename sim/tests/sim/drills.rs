@@ -28,10 +28,11 @@ fn gossip_passes_its_drills() {
     passes(Subject::Gossip, 16);
 }
 
-/// `.ci/run release` has all of them.
+/// Tries a sample of the link faults. `.ci/run release` tries all of them.
 #[cfg(feature = "turmoil")]
 #[test]
-fn whole_agents_serve_beside_a_blocked_link() {
+#[ignore = "needs minutes of CPU time"]
+fn long_simulation_of_whole_agents_beside_a_blocked_link() {
     for seed in (0..sim_agent::LINK_FAULTS).step_by(71) {
         let scenario = sim_agent::generate_link_fault(seed);
         assert_eq!(sim_agent::run(&scenario, false).failure, None, "{scenario}");
@@ -40,7 +41,8 @@ fn whole_agents_serve_beside_a_blocked_link() {
 
 #[cfg(feature = "turmoil")]
 #[test]
-fn whole_agents_pass_each_drill() {
+#[ignore = "needs minutes of CPU time"]
+fn long_simulation_of_whole_agents_in_each_drill() {
     for seed in 0..40 {
         let scenario = sim_agent::generate_drills(seed);
         assert_eq!(sim_agent::run(&scenario, false).failure, None, "{scenario}");
