@@ -5,14 +5,39 @@ use std::fs;
 use super::{Source, root, sources};
 
 /// The pages of the manual whose guarantees the table lists.
-const PAGES: [&str; 7] = [
-    "../guides/store.md",
-    "../guides/services.md",
+const PAGES: [&str; 32] = [
     "../concepts/architecture.md",
-    "../guides/access.md",
-    "../guides/proxy.md",
+    "../concepts/consistency.md",
+    "../concepts/outages.md",
+    "../concepts/service-mesh.md",
     "../getting-started/secure-cluster.md",
+    "../guides/access.md",
+    "../guides/acl-replication.md",
+    "../guides/auth-methods.md",
+    "../guides/backups.md",
+    "../guides/enable-acls.md",
+    "../guides/external-services.md",
+    "../guides/locks.md",
+    "../guides/monitoring.md",
+    "../guides/moving-from-consul.md",
+    "../guides/proxy.md",
     "../guides/recovery.md",
+    "../guides/servers.md",
+    "../guides/services.md",
+    "../guides/store.md",
+    "../guides/suggest-services.md",
+    "../guides/tag-override.md",
+    "../reference/acl-policies.md",
+    "../reference/acl-rules.md",
+    "../reference/agent.md",
+    "../reference/envoy-reference.md",
+    "../reference/from-consul.md",
+    "../reference/kv.md",
+    "../reference/limits.md",
+    "../reference/mesh-reference.md",
+    "../reference/services-reference.md",
+    "../reference/snapshots.md",
+    "../reference/web-ui.md",
 ];
 
 /// Where checks are looked up.
@@ -54,15 +79,16 @@ impl Repository {
 
     /// What is wrong with a table that should have rows for these pages.
     fn findings(&self, table: &str, pages: &[&str]) -> Vec<String> {
-        let (mut findings, mut missing, mut page) = (Vec::new(), pages.to_vec(), None);
+        let mut findings = Vec::new();
+        let mut missing = pages.to_vec();
+        // The header of the current group, which links to the pages that state its guarantees.
+        let mut header = "";
         // The first two rows are the head.
         for row in table.lines().filter(|line| line.starts_with('|')).skip(2) {
             match cells(row)[..] {
-                [link, "", ""] if link.starts_with("**[") => {
-                    page = pages.iter().find(|page| link.ends_with(&format!("]({page})**")));
-                }
+                [links, "", ""] if links.starts_with("**[") => header = links,
                 [guarantee, _, checks] if quoted(checks).next().is_some() => {
-                    missing.retain(|other| Some(other) != page);
+                    missing.retain(|page| !header.contains(&format!("]({page})**")));
                     let unknown = quoted(checks).filter(|check| !self.has_check(check));
                     findings.extend(unknown.map(|check| format!("{guarantee}: no check {check}")));
                 }
