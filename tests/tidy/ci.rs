@@ -162,9 +162,27 @@ fn started_by(path: &str, scripts: &[String], started: &mut Vec<String>) {
     }
 }
 
+fn scripts() -> Vec<String> {
+    files_in("scripts").into_iter().filter(|name| name != "README.md").collect()
+}
+
+#[test]
+fn the_index_lists_each_script() {
+    let index = read("scripts/README.md");
+    let rows = index.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` |"));
+    let listed: Vec<&str> = rows.map(|(name, _)| name).collect();
+    for name in scripts() {
+        assert!(listed.contains(&name.as_str()), "add {name} to scripts/README.md");
+    }
+    for name in listed {
+        assert!(root().join("scripts").join(name).exists(), "scripts/{name} does not exist");
+    }
+}
+
 #[test]
 fn each_script_runs_in_ci_or_is_a_benchmark() {
-    let (scripts, mut known) = (files_in("scripts"), BENCHMARKS.map(String::from).to_vec());
+    let scripts = scripts();
+    let mut known = BENCHMARKS.map(String::from).to_vec();
     for (helper, user) in HELPERS {
         assert!(read(user).contains(helper.trim_end_matches(".py")), "{user} lacks {helper}");
         known.push(helper.to_owned());

@@ -192,7 +192,8 @@ routes! {
         "counters and gauges; as text with `?format=prometheus`, or with Prometheus's `Accept`";
     GET "/v1/agent/connect/ca/roots" Public, Shows, Stays, Host => run!(ca::roots),
         "the authorities that sign for services, and for agents; `?pem=true`; blocking";
-    GET "/v1/connect/ca/roots" Public, Shows, Stays, Dc => run!(ca::roots), "the same";
+    GET "/v1/connect/ca/roots" Public, Shows, Stays, Dc => run!(ca::roots),
+        "like `/v1/agent/connect/ca/roots`, but for any datacenter";
     GET "/v1/agent/connect/ca/leaf/{*service}" Identity, ShowsSecret, Stays, Host => run!(ca::leaf),
         "a certificate for a service, with its key; blocking";
     POST "/v1/agent/connect/authorize" HandlerChecks, Changes, Stays, Host => run!(ca::authorize),
@@ -245,7 +246,7 @@ routes! {
     PUT "/v1/agent/service/maintenance/{*id}" ServiceId(Write), Changes, Both, Host =>
         run!(local::maintain), "take a service out of DNS, or back; `?enable=&reason=`";
     PUT "/v1/agent/maintenance" ThisNode, Changes, Both, Host => run!(local::maintain),
-        "the same for all services of this agent";
+        "take all services of this agent out of DNS, or back";
     GET "/v1/agent/checks" Filtered, Shows, Stays, Host => run!(local::checks),
         filter list(fields::CHECK), "the checks of this agent";
     PUT "/v1/agent/check/register" HandlerChecks, Changes, Both, Host =>
@@ -255,7 +256,7 @@ routes! {
     PUT "/v1/agent/check/pass/{*id}" CheckId, Changes, Both, Host =>
         run!(local::report, CheckStatus::Passing), "report that a TTL check passes; `?note=`";
     PUT "/v1/agent/check/warn/{*id}" CheckId, Changes, Both, Host =>
-        run!(local::report, CheckStatus::Warning), "the same, with a warning";
+        run!(local::report, CheckStatus::Warning), "report that a TTL check has a warning";
     PUT "/v1/agent/check/fail/{*id}" CheckId, Changes, Both, Host =>
         run!(local::report, CheckStatus::Critical), "report that a TTL check fails";
     PUT "/v1/agent/check/update/{*id}" CheckId, Changes, Both, Host => run!(local::update),
@@ -264,7 +265,7 @@ routes! {
         run!(local::health_of_name),
         "the health of a service on this agent, also as status code; `?format=text`";
     GET "/v1/agent/health/service/id/{*id}" ServiceId(Read), Shows, Stays, Host =>
-        run!(local::health_of_id), "the same for one instance";
+        run!(local::health_of_id), "the health of one instance on this agent";
     PUT "/v1/catalog/register" HandlerChecks, Changes, Catalog, DcInBody [Addresses] =>
         run!(register::register), "register a node without an agent, with a service and checks";
     PUT "/v1/catalog/deregister" HandlerChecks, Changes, Catalog, DcInBody [Addresses] =>
@@ -280,7 +281,7 @@ routes! {
         "one member and its services";
     GET "/v1/catalog/node-services/{*node}" Filtered, Shows, Stays, Dc [Addresses] =>
         Handler::Blocking(catalog::node_services, Topic::node),
-        filter within("/Services", fields::SERVICE), "the same, with a list of services";
+        filter within("/Services", fields::SERVICE), "one member and a list of its services";
     GET "/v1/catalog/services" Filtered, Shows, Stays, Dc [Cached, Addresses] =>
         Handler::Blocking(service::names, |_| Topic::Services),
         filter by_handler(fields::CATALOG_SERVICE),
@@ -391,11 +392,12 @@ routes! {
     GET "/v1/quorate/proxy/setup" HandlerResolves, ShowsSecret, Stays, Proxy => run!(proxy::setup),
         "for a proxy: its certificates, rules and ports, and each change";
     PUT "/v1/quorate/proxy/host/{port}" HandlerResolves, Changes, Stays, Proxy => run!(proxy::host),
-        "the same for the proxy of the whole host, which other hosts reach on this port";
+        "the setup of the proxy of the whole host, which other hosts reach on this port";
     GET "/v1/quorate/proxy/reach/{*service}" HandlerChecks, Shows, Stays, Proxy =>
         run!(proxy::reach), "for a proxy: where a service accepts connections, and each change";
     GET "/v1/quorate/instances/{*service}" HandlerChecks, Shows, Stays, Dc =>
-        run!(proxy::instances), "the same once, for other datacenters; blocking";
+        run!(proxy::instances),
+        "for other datacenters: where a service accepts connections; blocking";
     GET "/v1/quorate/history" Filtered, Shows, Stays, Dc => run!(history::list),
         "what has changed; `?since=`, `?until=`, `?service=`, `?node=`, `?limit=`";
     GET "/v1/quorate/problems" Filtered, Shows, Stays, Dc =>
