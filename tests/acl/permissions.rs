@@ -19,7 +19,7 @@ const SOON: Duration = Duration::from_secs(60);
 const REGISTER: &str = "/v1/agent/service/register";
 const CHECK: &str = "/v1/agent/check/register";
 const CATALOG: &str = "/v1/catalog/register";
-/// Everything except `db`.
+/// ACL rules that grant write access to all services except `db` and `api.web`.
 const ALL_BUT_DB: &str = r#"service_prefix "" { policy = "write" intentions = "write" }
     service "db" { policy = "deny" } service "api.web" { policy = "deny" }"#;
 
@@ -38,7 +38,7 @@ fn done(agent: &Agent, token: &str, path: &str, body: &Value) {
     assert_eq!(status, 200, "{path} {body}: {why}");
 }
 
-/// The request is refused because this permission is missing.
+/// Asserts that the request is refused because the token lacks `permission` on `name`.
 fn lacks(agent: &Agent, token: &str, path: &str, body: &Value, (permission, name): (&str, &str)) {
     let (status, why) = put(agent, token, path, body);
     let why = why.replace('\\', "");
@@ -88,7 +88,8 @@ fn no_field_of_a_service_reaches_another_one() {
         ] {
             let fields = service.as_object_mut().unwrap();
             let name = fields.remove("Name").unwrap_or("web".into());
-            let (mut local, mut listed) = (service.clone(), service);
+            let mut local = service.clone();
+            let mut listed = service;
             (local["Name"], listed["Service"]) = (name.clone(), name);
             if node == "one" {
                 lacks(&agent, &web, REGISTER, &local, missing);
@@ -107,7 +108,7 @@ fn no_field_of_a_service_reaches_another_one() {
     ] {
         lacks(&agent, &web, REGISTER, &json!({ "Name": "web", "Connect": connect }), DB);
     }
-    // A proxy belongs to its destination, too.
+    // Changing a sidecar proxy or its checks also needs write access to its destination.
     for path in ["service/deregister/db-1-sidecar-proxy", "check/fail/service:db-1-sidecar-proxy:1"]
     {
         lacks(&agent, &web, &format!("/v1/agent/{path}"), &json!({}), DB);
@@ -128,7 +129,8 @@ fn the_port_of_a_service_and_its_listener_belong_to_it() {
     let (web, _) = token(&agent, "others", ALL_BUT_DB);
     done(&agent, MANAGEMENT, REGISTER, &json!({ "Name": "db", "Port": 5432 }));
     let at = |name: &str, address: &str| json!({ "Name": name, "Port": 5432, "Address": address });
-    // Only the host's proxy gives ports a meaning, and what is registered can stay.
+    // Ports are protected only once the host's proxy is registered. A service that had the port
+    // before then can still register again.
     done(&agent, &web, REGISTER, &at("early", ""));
     done(&agent, MANAGEMENT, REGISTER, &json!({ "Name": "quorate-proxy", "Port": 20_999 }));
     done(&agent, &web, REGISTER, &at("early", ""));
@@ -258,14 +260,14 @@ fn no_check_replaces_or_shows_that_of_another_service() {
         lacks(&agent, &web, CHECK, &check, missing);
         lacks(&agent, &web, REGISTER, &json!({ "Name": "web", "Check": check }), missing);
     }
-    // The default ID of this check is that of the first one of db's sidecar.
+    // This service's check would get the same default ID as the first check of db's sidecar.
     let service = json!({ "Name": "web", "ID": "db-1-sidecar-proxy:1", "Check": { "TTL": "1h" } });
     lacks(&agent, &web, REGISTER, &service, DB);
     let checks = ask(&agent, MANAGEMENT, "GET", "/v1/agent/checks", "").1;
     let checks: Value = serde_json::from_str(&checks).unwrap();
     assert_eq!(checks["service:db-1"]["ServiceID"], "db-1");
 
-    // An external node stays as it is.
+    // Without `node:write`, a registration cannot change the fields of an external node.
     let mut far = json!({ "Node": "far", "Address": "127.0.0.99", "NodeMeta": { "rack": "a" },
         "Service": { "Service": "web" }, "Check": { "CheckID": "web", "ServiceID": "web" } });
     done(&agent, &web, CATALOG, &far);
@@ -283,7 +285,7 @@ fn no_spelling_gives_the_identity_of_another_service_or_of_a_host() {
     let leaf = |token: &str, name: &str| {
         ask(&agent, token, "GET", &format!("/v1/agent/connect/ca/leaf/{name}"), "")
     };
-    // The agent has these in its cache.
+    // The management token asks first, so that the certificates are in the agent's cache.
     for name in ["web", "DB", "one.node", "one.NODE"] {
         assert_eq!(leaf(MANAGEMENT, name).0, 200, "{name}");
         assert_eq!(leaf(&web, name).0, if name == "web" { 200 } else { 403 }, "{name}");
@@ -298,7 +300,7 @@ fn no_spelling_gives_the_identity_of_another_service_or_of_a_host() {
     lacks(&agent, &web, "/v1/config", &entry, ("service:write", "Db"));
 }
 
-/// With a DNS name in the certificate, no client takes the common name for one.
+/// TLS clients treat the common name as a host name only if the certificate has no DNS SAN.
 #[test]
 #[ignore = "needs openssl"]
 fn a_service_named_like_a_host_name_gets_no_certificate_for_that_name() {
@@ -329,7 +331,8 @@ fn the_initial_management_token_stays_deleted() {
     assert_eq!(ask(&agent, &other, "DELETE", &path, "").0, 200);
     let file = lab.path("all.snap").display().to_string();
     assert_eq!(agent.run(&["snapshot", "save", &format!("-token={other}"), &file]).code, Some(0));
-    // The leader writes the default policy together with the token, if that is missing.
+    // The leader would recreate the token in the same write as the default policy. Once the policy
+    // "allow" is in effect, the test can therefore check that the token is still gone.
     let stays_deleted = |agent: &mut Agent, name: &str| {
         agent.kill();
         *agent = server(&lab, name, "allow").start();
@@ -463,7 +466,7 @@ fn no_route_gives_a_read_only_client_a_secret() {
             "/v1/acl/token/" => &accessor,
             _ => "web",
         };
-        // These answers have no end, or no body.
+        // Skip the routes that stream forever or send no body.
         if method == "HEAD" || ["/v1/agent/monitor", "/v1/quorate/proxy/reach/"].contains(&head) {
             continue;
         }

@@ -18,7 +18,8 @@ use crate::{
 
 const SOON: Duration = Duration::from_secs(60);
 const LEVELS: [&str; 3] = ["deny", "read", "write"];
-/// What `$kind` creates. `NAME` is a new name.
+/// The placeholders in `routes.txt`, each with the request and body that create such a record.
+/// `NAME` is replaced by an unused name.
 const RECORDS: [(&str, &str, &str); 8] = [
     ("$session", "PUT /v1/session/create", ""),
     ("$query", "POST /v1/query", r#"{"Name": "NAME", "Service": {"Service": "web"}}"#),
@@ -31,7 +32,8 @@ const RECORDS: [(&str, &str, &str); 8] = [
 ];
 const INTENTION: &str = r#"{"SourceName": "NAME", "DestinationName": "db", "Action": "allow"}"#;
 const BINDING: &str = r#"{"AuthMethod": "jwt", "BindType": "service", "BindName": "NAME"}"#;
-/// The reads that block in Consul begin with one of these, and contain none of the next.
+/// Consul supports blocking queries on the paths that begin with one of these prefixes and contain
+/// no word of [`NOT_BLOCKING`].
 const BLOCKING: &str = "acl/ agent/connect/ catalog/ config/ connect/ coordinate/ event/ health/ \
     internal/ui/ kv/ query session/";
 const NOT_BLOCKING: &str = "/check? /configuration /datacenters /exact? /execute /explain \
@@ -45,12 +47,14 @@ fn rules(levels: &[(&str, &str)], others: &str) -> String {
     let wholes = ["keyring", "mesh", "operator"].map(|k| format!("{k} = {:?}\n", level(k)));
     // With acl:write, a token can give itself any other permission.
     let acl = if levels.iter().any(|(kind, _)| *kind == "acl") { level("acl") } else { "deny" };
-    let (service, intention) = (level("service"), level("intention"));
+    let service = level("service");
+    let intention = level("intention");
     let rest = format!("service_prefix \"\" {{ policy = {service:?} intentions = {intention:?} }}");
     format!("{}{}acl = {acl:?}\n{rest}", prefixes.concat(), wholes.concat())
 }
 
-/// The status and the first line of the body. Some responses have no end.
+/// Sends a request, and returns the status and the first line of the body. The rest is not read,
+/// because some routes stream forever.
 fn answer(agent: &Agent, secret: &str, request: &str, body: &str) -> String {
     let mut stream = TcpStream::connect(agent.http()).unwrap();
     stream.set_read_timeout(Some(SOON)).unwrap();
@@ -80,7 +84,7 @@ fn create(agent: &Agent, request: &str, body: &str) -> String {
     made["AccessorID"].as_str().or(made["ID"].as_str()).unwrap_or_default().to_owned()
 }
 
-/// Gives the agent something to show and to change. `config`: that of an auth method.
+/// Creates the records that the requests read and change. `config` configures the auth method.
 fn fill(agent: &Agent, config: &Value) {
     let web = json!({ "Name": "web", "Port": 80, "Connect": { "Native": true },
         "Check": { "TTL": "1h", "Status": "passing" } });
@@ -105,10 +109,12 @@ fn fill(agent: &Agent, config: &Value) {
     });
 }
 
-/// The requests of the file, each with the permissions above it.
+/// The requests in `routes.txt`, each with the permissions in the heading of its section.
 fn requests() -> Vec<(String, String)> {
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/routes.txt");
-    let (text, mut needs, mut all) = (std::fs::read_to_string(file).unwrap(), "", Vec::new());
+    let text = std::fs::read_to_string(file).unwrap();
+    let mut needs = "";
+    let mut all = Vec::new();
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         match line.starts_with('[') {
             true => needs = line.trim_matches(['[', ']']),
@@ -138,7 +144,8 @@ pub(crate) fn permissions() -> BTreeMap<String, BTreeSet<String>> {
     all
 }
 
-/// Each read that blocks in Consul has an index, and does not answer at once with the same one.
+/// Asserts that each route that supports blocking queries in Consul returns an index, and blocks
+/// when it is given that index.
 fn reads_block(agent: &Agent) {
     const WAIT: Duration = Duration::from_millis(400);
     let mut paths = Vec::new();
@@ -163,7 +170,7 @@ fn reads_block(agent: &Agent) {
         let Some(first) = index(path) else { return false };
         let began = Instant::now();
         let second = index(&format!("{path}&index={first}&wait={WAIT:?}"));
-        // A busy machine only makes it longer.
+        // A lower bound is safe, because a busy machine only makes the query take longer.
         second.is_some_and(|second| second != first || began.elapsed() >= WAIT / 2)
     };
     let wrong = thread::scope(|scope| {
@@ -196,7 +203,8 @@ fn each_route_needs_exactly_its_permissions() {
     let made = ask(&agent, MANAGEMENT, "PUT", "/v1/acl/token", wanted).1;
     let scraper =
         serde_json::from_str::<Value>(&made).unwrap()["SecretID"].as_str().unwrap().to_owned();
-    let (mut secrets, mut wrong) = (BTreeMap::new(), Vec::new());
+    let mut secrets = BTreeMap::new();
+    let mut wrong = Vec::new();
     let mut secret = |rules: String| -> String {
         let name = format!("p{}", secrets.len());
         secrets.entry(rules).or_insert_with_key(|rules| token(&agent, &name, rules).0).clone()
@@ -209,7 +217,8 @@ fn each_route_needs_exactly_its_permissions() {
         }
         let parts = Vec::from_iter(line.split(" | "));
         let part = |word| parts.iter().find_map(|part| part.strip_prefix(word));
-        let (with, without) = (part("with ").unwrap_or("200"), part("without ").unwrap_or("403"));
+        let with = part("with ").unwrap_or("200");
+        let without = part("without ").unwrap_or("403");
         let body = parts.get(1).filter(|part| !part.starts_with("with")).unwrap_or(&"");
         let needs = Vec::from_iter(heading.split(' ').filter_map(|need| need.split_once(':')));
         let mut callers = vec![("no token".to_owned(), String::new(), heading.is_empty())];

@@ -1,4 +1,4 @@
-//! Access control on real agents: it works without servers, and nobody learns a secret.
+//! Tests of ACL tokens on real agents: they work while servers are down, and no secret leaks.
 
 use std::{path::Path, time::Duration};
 
@@ -84,9 +84,11 @@ fn tokens_work_while_all_servers_are_down() {
     let specs: Vec<Spec> = (11..=13).map(|n| server(&lab, n, &acl)).collect();
     let mut servers: Vec<Agent> = specs.iter().map(Spec::spawn).collect();
     servers.iter_mut().for_each(Agent::ready);
-    // These follow their cluster: their configuration says nothing about access control.
-    let (spec, other_spec) = (client(&lab, 14), client(&lab, 15));
-    let (mut agent, other) = (spec.start(), other_spec.start());
+    // The clients have no ACL settings, so they take them from the servers.
+    let spec = client(&lab, 14);
+    let other_spec = client(&lab, 15);
+    let mut agent = spec.start();
+    let other = other_spec.start();
     let rules = r#"node_prefix "" { policy = "read" } agent_prefix "" { policy = "read" }"#;
     let (reader, _) = token(&agent, "reader", rules);
     let (old, accessor) = token(&agent, "old", rules);
@@ -101,7 +103,7 @@ fn tokens_work_while_all_servers_are_down() {
         assert_eq!(ask(agent, "", "GET", "/v1/catalog/nodes", ""), (200, "[]".into()));
         assert_eq!(agent.dig("n11.node.consul", RecordType::A).answers().len(), 0);
     }
-    // The configuration has a first token, so nobody can create another one.
+    // With `initial_management` in the configuration, the ACL bootstrap is refused.
     assert_eq!(ask(&agent, "", "PUT", "/v1/acl/bootstrap", "").0, 403);
     // Clients of Consul before version 1.4 create tokens that contain their rules.
     let body = r#"{"ID": "by-hand", "Rules": "node \"\" { policy = \"read\" }"}"#;
@@ -124,7 +126,7 @@ fn tokens_work_while_all_servers_are_down() {
         eventually("the others are known", SOON, || nodes(&agent, &reader).1.contains("n15"));
         assert_eq!((status(&agent, &old, myself), nodes(&agent, &old).0), (403, 403));
         assert_eq!(nodes(&agent, "").1, "[]");
-        // The same after a restart, from the copy on disk.
+        // The next round expects the same answers after a restart, from the ACL replica on disk.
         agent.kill();
         agent = spec.start();
     }
@@ -144,21 +146,22 @@ fn tokens_work_while_all_servers_are_down() {
     }
 }
 
-/// The token of a program. What it does without a rule becomes its policy. `secret`: the token of
-/// an operator.
+/// Creates a token without rules, makes requests with it, and gives it the policy that is suggested
+/// from those requests. `secret` is an operator's token.
 fn with_suggested_policy(lab: &Lab, agent: &Agent, secret: &str) -> String {
     let address = format!("-http-addr={}", agent.http());
     let made = ask(agent, secret, "PUT", "/v1/acl/token", r#"{"Description": "The shop!"}"#).1;
     let made: Value = serde_json::from_str(&made).unwrap();
-    let (shop, accessor) =
-        (made["SecretID"].as_str().unwrap(), made["AccessorID"].as_str().unwrap());
+    let shop = made["SecretID"].as_str().unwrap();
+    let accessor = made["AccessorID"].as_str().unwrap();
     assert_eq!(ask(agent, shop, "PUT", "/v1/kv/shop/a", "1").0, 200);
     assert_eq!(ask(agent, shop, "GET", "/v1/kv/open", "").0, 404);
-    // Others may have had the same answer before.
+    // The read must count for this token even if another token got the same answer before.
     for token in ["", shop] {
         assert_eq!(ask(agent, token, "GET", "/v1/catalog/nodes", "").0, 200);
     }
-    let (dir, token) = (lab.path("policies"), format!("-token={secret}"));
+    let dir = lab.path("policies");
+    let token = format!("-token={secret}");
     let dir = format!("-dir={}", dir.display());
     let mut commands = String::new();
     eventually("a policy is suggested", SOON, || {
@@ -194,7 +197,7 @@ fn an_open_cluster_is_closed_step_by_step() {
             assert!(servers[n].process.wait(SOON).is_some());
             specs[n] = server(&lab, n + 11, acl);
             servers[n] = specs[n].start();
-            // Nobody without a token notices the first step.
+            // Requests without a token must still find the leader after each restart.
             let has_two = || agent.get("/v1/status/leader").body.contains("8300");
             eventually("there is a leader", SOON, has_two);
         }
@@ -250,7 +253,8 @@ fn a_refusal_names_the_rule_that_is_in_the_way() {
     }
 }
 
-/// The public key of another system, and a token for the service `web` that ends in the year 2100.
+/// The public key of an external JWT issuer. It has signed [`WEB`], a JWT for the service `web`
+/// that expires in the year 2100.
 pub(crate) const KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
     MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEyn/pE5sAkXJ1YYJNKMDZhEHg1Ons\n\
     AZJ7jbKvRbSTGo5NzJfX7/z0U50bptHVYvox1KQ/7NgZ6m2upb83dg7gMw==\n\
@@ -341,7 +345,8 @@ fn one_server_closes_the_cluster_and_snapshots_keep_tokens() {
     });
 
     let (secret, accessor) = token(&all[0], "reader", r#"key_prefix "" { policy = "read" }"#);
-    let (file, with) = (lab.path("all.snap"), format!("-token={MANAGEMENT}"));
+    let file = lab.path("all.snap");
+    let with = format!("-token={MANAGEMENT}");
     let snapshot = |command| {
         let done = all[0].run(&["snapshot", command, &with, file.to_str().unwrap()]);
         assert_eq!(done.code, Some(0), "{done:?}");
@@ -369,7 +374,7 @@ fn dns_has_a_token_of_its_own_and_why_says_how_much_one_sees() {
         agent.dig("n11.node.consul", RecordType::A).answers().len() == 1
     });
     assert_eq!(ask(&agent, "", "GET", "/v1/catalog/nodes", "").1, "[]");
-    // Who may not see everything gets no promise that all is well.
+    // `why` must not claim that all is healthy if the token can read only part of the catalog.
     let why = |token: &str| agent.run(&["why", &format!("-token={token}")]).stdout;
     assert_eq!(why(&reader), "No known problems, but this token can read only 1 node.\n");
     assert_eq!(why(MANAGEMENT), "All nodes and instances are healthy.\n");
@@ -397,7 +402,8 @@ fn lists_of_keys_and_sessions_say_that_something_is_missing() {
     let tokens = format!("tokens {{ initial_management = \"{MANAGEMENT}\" }}");
     let acl = format!("enabled = true default_policy = \"deny\" {tokens}");
     let server = lab.agent("n11", "127.0.0.11").server().arg(format!("-hcl=acl {{ {acl} }}"));
-    let (server, client) = (server.start(), client(&lab, 12).start());
+    let server = server.start();
+    let client = client(&lab, 12).start();
     let rules = r#"key_prefix "a/" { policy = "read" } session "n11" { policy = "read" }"#;
     let (reader, _) = token(&server, "reader", rules);
     for (path, body) in [
@@ -423,7 +429,7 @@ fn lists_of_keys_and_sessions_say_that_something_is_missing() {
         ("/v1/session/node/n12?", true),
         ("/v1/connect/intentions?consistent", true),
     ] {
-        // Without a token, nobody learns that there is more.
+        // Anonymous requests do not get the header, because it reveals that hidden results exist.
         for (token, says) in [(&*reader, is_filtered), (MANAGEMENT, false), ("", false)] {
             for agent in [&server, &client] {
                 let path = format!("{path}&token={token}");
@@ -510,7 +516,8 @@ fn a_token_that_gets_another_policy_keeps_its_roles() {
     assert!(shown.contains("- second\n") && shown.contains("night"), "{shown}");
 }
 
-/// The copy is as old as the last change, so its age would look like a failure for a while.
+/// The saved ACL replica has the time of its last change. Unless the agent confirms it with a
+/// server right after a restart, `acl_copy_age` looks like a replication failure.
 #[test]
 fn a_restart_confirms_the_copy_of_tokens_at_once() {
     let Some(lab) = lab!() else { return };
@@ -528,7 +535,7 @@ fn a_restart_confirms_the_copy_of_tokens_at_once() {
     saved["confirmed"] = 1.into();
     std::fs::write(&file, saved.to_string()).unwrap();
     let agent = spec.start();
-    // A question that waits for a change takes 30 s.
+    // The timeout is below the 30 s that a blocking query for changes would take.
     eventually("the copy is confirmed", Duration::from_secs(20), || {
         let info = agent.run(&["info", &format!("-token={MANAGEMENT}")]).stdout;
         let age = info.lines().find_map(|line| line.trim().strip_prefix("acl_copy_age = "));

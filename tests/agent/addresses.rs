@@ -92,7 +92,8 @@ fn two_agents_share_one_address_with_other_ports() {
 #[ignore = "needs IPv6"]
 fn ipv6() {
     let Some(lab) = lab!() else { return };
-    let (data_one, data_two) = (lab.path("one"), lab.path("two"));
+    let data_one = lab.path("one");
+    let data_two = lab.path("two");
     let data_one = format!("-data-dir={}", data_one.display());
     let data_two = format!("-data-dir={}", data_two.display());
     let words = ["agent", "-node=six-one", "-bind=::1", "-client=::1", &data_one];
@@ -233,7 +234,7 @@ fn docker_does_not_change_the_address() {
     let is_at = |want: &str| {
         eventually(want, SOON, || shown("127.0.0.1:8500") == [format!("{want}:8301")]);
     };
-    // The first lease comes after the start.
+    // The agent starts with only Docker's bridge, before eth0 gets its DHCP lease.
     interface("docker0", "172.17.0.1/16", "up");
     let agent = started(&["agent", "-node=a", &data], "127.0.0.1:8500");
     is_at("172.17.0.1");
@@ -248,7 +249,7 @@ fn docker_does_not_change_the_address() {
     is_at("10.1.0.7");
 }
 
-/// Its gossip port is published at another address, and its connections come from 127.0.0.12.
+/// The client advertises a NAT address for gossip, but its connections come from 127.0.0.12.
 #[test]
 #[ignore = "needs namespaces, nft and NAT in the kernel"]
 fn a_client_behind_nat_uses_the_servers() {
@@ -295,7 +296,8 @@ fn dns_answers_from_the_address_that_was_asked() {
 #[ignore = "needs namespaces"]
 fn gossip_leaves_from_the_advertised_address() {
     let Some(lab) = lab!(private) else { return };
-    // Without a rule for it, packets to the loopback addresses leave from 127.0.0.1.
+    // An agent that binds 0.0.0.0 sends from 127.0.0.1 by default, and not from the address that it
+    // advertises.
     let one =
         lab.agent("agent-one", "127.0.0.10").arg("-bind=0.0.0.0").arg("-advertise=127.0.0.10");
     let one = one.start();
@@ -314,7 +316,8 @@ fn gossip_leaves_from_the_advertised_address() {
 #[ignore = "needs namespaces"]
 fn one_host_with_many_connections_keeps_nobody_out() {
     let Some(lab) = lab!(private) else { return };
-    // A connection to one of these comes from the same address, which is no loopback address.
+    // A local connection to one of these addresses also has it as its source, so the agent treats
+    // the client as remote.
     for n in 1..=3 {
         interface(&format!("eth{n}"), &format!("10.9.0.{n}/24"), "up");
     }

@@ -60,7 +60,7 @@ fn damaged_intentions_are_fetched_again() {
         client.kill();
         damage(&file, r#""source":"web""#, r#""source":"wec""#);
         if !has_checksum {
-            // As version 0.4.0 writes it.
+            // Remove the checksum, because version 0.4.0 wrote the file without one.
             let saved = text(&file);
             fs::write(&file, format!("{}}}", saved.split_once(r#","checksum""#).unwrap().0))
                 .unwrap();
@@ -107,7 +107,8 @@ fn damaged_certificates_are_replaced() {
     let _server = lab.agent("server", "127.0.0.11").server().arg(&key).arg(issue).start();
     let spec = lab.agent("client", "127.0.0.12").arg("-retry-join=127.0.0.11").arg(&key);
     let spec = spec.arg("-hcl=auto_encrypt { tls = true }");
-    let (mut client, file) = (spec.start(), spec.data().join("certificates.pem"));
+    let mut client = spec.start();
+    let file = spec.data().join("certificates.pem");
     for is_running in [true, false] {
         has(&file, "CERTIFICATE-----\nMII");
         if !is_running {

@@ -1,5 +1,5 @@
-//! The data directory: `kill -9` at any moment never makes it unreadable nor takes a generation
-//! back; a disk that is full or read-only is said clearly.
+//! Tests of the data directory: `kill -9` at any moment leaves it readable and never lowers the
+//! stored generation, and a full or read-only disk gives a clear error.
 
 use std::{
     fs,
@@ -29,7 +29,8 @@ fn stored(lab: &Lab, dir: &Path) -> Option<Durable> {
     let copy = lab.path("copy");
     let _ = fs::remove_dir_all(&copy);
     fs::create_dir(&copy).expect("a folder");
-    let (mut slots, mut id) = (0, 0);
+    let mut slots = 0;
+    let mut id = 0;
     for entry in fs::read_dir(dir).expect("the directory is readable") {
         let entry = entry.expect("the directory is readable");
         let name = entry.file_name();
@@ -53,8 +54,8 @@ fn start_time(lab: &Lab, spec: &Spec) -> Duration {
     took
 }
 
-/// How long to wait with a kill: into the start, or into the writes of an agent that runs (its
-/// peers, about a second after they are known; its leave).
+/// Picks the delay before a kill, so that it hits the agent during its start, while it saves its
+/// peers (about a second after it learns of them), or while it leaves.
 fn moment(kill: u32, agent: &mut Agent, random: &mut Random, span_us: usize) -> Duration {
     let mut below = |us| Duration::from_micros(random.below(us) as u64);
     match kill % 25 {
@@ -80,11 +81,12 @@ fn two_hundred_kills_at_any_moment() {
     let span_us = usize::try_from(start_time(&lab, &spec).as_micros()).expect("a short time") * 2;
     let mut random = Random::new(200);
     let mut last = stored(&lab, spec.data()).expect("it ran");
-    let (mut full, mut saved) = (0, 0);
+    let mut full = 0;
+    let mut saved = 0;
     for kill in 0..KILLS {
         let mut agent = spec.spawn();
         let at = moment(kill, &mut agent, &mut random, span_us);
-        // The point is the random moment; there is nothing to wait for.
+        // A fixed sleep is intended here: the kill has to come at a random moment.
         thread::sleep(at);
         agent.kill();
         let state = stored(&lab, spec.data()).expect("it was there before");
@@ -107,7 +109,7 @@ fn two_hundred_kills_at_any_moment() {
     assert!(full > 0 && saved < KILLS, "the moments are not spread: {full}, {saved}");
     assert!(full < KILLS, "all starts were complete before the kill");
 
-    // And it is an agent like any other in the end.
+    // After all the kills, the agent still starts and rejoins its cluster.
     let agent = spec.start();
     let both = [("agent-one", "alive"), ("agent-two", "alive")];
     agent.sees(&both, SOON);
@@ -136,7 +138,7 @@ fn kills_from_the_very_first_moment_of_a_directory() {
     }
 }
 
-/// A start that must fail over its disk: exit code 1 and one line that says why and what to do.
+/// Asserts that the agent fails to start, with exit code 1 and one error line. Returns the line.
 fn refused(mut agent: Agent) -> String {
     assert_eq!(agent.process.wait(SOON), Some(1), "{}", agent.tail());
     let said = agent.process.lines_with("==> ");
@@ -175,7 +177,7 @@ fn a_full_disk() {
     }
     assert!(said.contains(&data.display().to_string()), "{said}");
 
-    // With room again it starts. After that, it needs no more space to start again.
+    // With free space, the agent starts. Later starts work even on a full disk.
     fs::remove_file(disk.join("filler")).expect("removed");
     drop(full.start());
     let mut before = stored(&lab, &data).expect("it ran");
@@ -203,7 +205,8 @@ fn the_proxy_of_a_host_starts_again_on_a_full_disk() {
     let agent = lab.agent("agent-two", "127.0.0.11").arg("-join=127.0.0.10").arg(data).start();
     server.sees(&[("agent-one", "alive"), ("agent-two", "alive")], SOON);
     let start = |port: u16| {
-        let (http, port) = (format!("-http-addr={}", agent.http()), format!("-listen=:{port}"));
+        let http = format!("-http-addr={}", agent.http());
+        let port = format!("-listen=:{port}");
         let words = ["connect", "proxy", "-virtual=false", &http, &port];
         crate::support::process::Process::start(crate::support::binary::path(), &words)
     };
@@ -231,7 +234,7 @@ fn a_disk_that_fills_up_while_the_agent_runs() {
     let both = [("agent-one", "alive"), ("agent-two", "alive")];
     one.sees(&both, SOON);
     two.sees(&both, SOON);
-    // It says so, goes on, and catches up once there is room.
+    // The agent logs the error, keeps running, and saves its state once there is space.
     let line = one.line("No space left on device", SOON);
     assert!(line.text.contains("free some space"), "{}", line.text);
     assert_eq!(stored(&lab, &data).expect("readable").generation, before.generation);
@@ -273,7 +276,7 @@ fn a_file_of_another_user_stops_the_start_and_is_kept() {
     );
     let start = Vec::from_iter(start.split(' '));
     let mut files = Vec::from_iter(fs::read_dir(&data).unwrap().map(|e| e.unwrap().path()));
-    // `init` and `join` write the first two as root.
+    // `init` and `join` write the files `founder` and `address` as root, so these are exempt.
     let is_exempt = |file: &Path| {
         ["founder", "address"].iter().any(|name| file.ends_with(name))
             || file.extension().is_some_and(|extension| extension == "tmp")
@@ -337,7 +340,8 @@ fn a_directory_of_a_newer_version_is_refused_and_left_as_it_is() {
     // Later versions share the start of the state files: a name, the version, and the version
     // with all bits inverted.
     let file = spec.data().join("state.0");
-    let (version, inverted) = (99_u32.to_le_bytes(), (!99_u32).to_le_bytes());
+    let version = 99_u32.to_le_bytes();
+    let inverted = (!99_u32).to_le_bytes();
     let newer = [&b"quorate\0"[..], &version, &inverted, b"something else"].concat();
     let known = fs::read(&file).expect("the slot")[8];
     fs::write(&file, newer).expect("written");
@@ -379,7 +383,7 @@ fn no_other_user_can_open_the_lock() {
     let Some(lab) = lab!() else { return };
     let dir = lab.path("private");
     fs::create_dir(&dir).unwrap();
-    // As version 0.4.0 has left it.
+    // Version 0.4.0 left the lock file readable for all users.
     fs::write(dir.join("lock"), "").unwrap();
     fs::set_permissions(dir.join("lock"), fs::Permissions::from_mode(0o644)).unwrap();
     let _open = DataDir::open(&dir, None).unwrap();
@@ -403,7 +407,7 @@ fn a_certificate_is_used_although_the_disk_is_full() {
     let mut client = spec.start();
     writes(&client);
     client.kill();
-    // As if it had expired while the host was off.
+    // Remove the certificate, as if it had expired while the host was off.
     let file = disk.join("data/certificates.pem");
     fs::remove_file(&file).unwrap();
     fill(&disk);

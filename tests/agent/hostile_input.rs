@@ -80,7 +80,8 @@ fn connect(to: SocketAddr) -> TcpStream {
 fn random_datagrams_on_the_gossip_port() {
     let Some(lab) = lab!() else { return };
     let mut pair = Pair::start(&lab);
-    let (mut random, socket) = (Random::new(1), attacker());
+    let mut random = Random::new(1);
+    let socket = attacker();
     const PACKETS: u64 = 20_000;
     for i in 0..PACKETS {
         let len = random.below(if i % 10 == 0 { 9000 } else { 1500 });
@@ -88,7 +89,7 @@ fn random_datagrams_on_the_gossip_port() {
         // Ignore errors: some packets may be lost.
         let _ = socket.send_to(&packet, pair.one.gossip());
         if i % 200 == 0 {
-            // The same task reads the packets and answers this request, so it has caught up then.
+            // Let the agent catch up: one task both reads the packets and answers this request.
             assert_eq!(pair.one.get("/v1/agent/self").status, 200);
         }
     }
@@ -133,7 +134,8 @@ fn real_datagrams_with_damage_and_replays() {
     let Some(lab) = lab!() else { return };
     let pair = Pair::start(&lab);
     let packets = record(&lab, &pair);
-    let (mut random, socket) = (Random::new(2), attacker());
+    let mut random = Random::new(2);
+    let socket = attacker();
     let before = pair.one.metric("drop_checksum");
     for _ in 0..10_000 {
         let mut packet = packets[random.below(packets.len())].clone();
@@ -292,7 +294,8 @@ fn invalid_dns_queries() {
     let Some(lab) = lab!() else { return };
     let mut pair = Pair::start(&lab);
     let to = pair.one.dns();
-    let (mut random, socket) = (Random::new(4), attacker());
+    let mut random = Random::new(4);
+    let socket = attacker();
     let good = dns::question("agent-two.node.consul.", RecordType::A, Some(1232));
     let good = good.to_vec().expect("a question");
     for i in 0..10_000 {

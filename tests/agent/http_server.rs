@@ -13,14 +13,14 @@ use crate::support::{binary, eventually, lab, process::resident_kib, until};
 const SOON: Duration = Duration::from_secs(30);
 /// Blocking queries that wait at the same time. More than the usual limit of open files.
 const WAITING: usize = 3000;
-/// Accepted memory of a waiting query, with a debug build.
+/// The most memory that one waiting query may use in a debug build.
 const QUERY_KIB: u64 = 32;
 
 #[test]
 fn waiting_queries_do_not_keep_others_out() {
     let Some(lab) = lab!() else { return };
     let one = lab.agent("agent-one", "127.0.0.10").start();
-    // Afterwards, so that the agent has to raise its own limit.
+    // Raise the limit only after the start, so that the agent has to raise its own.
     quorate_host::process::raise_file_limit();
     let index = one.get("/v1/catalog/nodes").index();
     let before = resident_kib(one.process.pid());

@@ -65,7 +65,7 @@ fn lines_go_to_syslog_and_to_files_that_are_rotated() {
     assert!(names[0].starts_with("quorate-1") && names[2] == "quorate.log", "{names:?}");
 }
 
-/// As below a supervisor that hangs.
+/// The agent's output pipe fills up, as it does under a supervisor that hangs.
 #[test]
 fn the_agent_works_while_nobody_reads_its_output() {
     let Some(_lab) = lab!() else { return };

@@ -202,7 +202,7 @@ fn log_files_and_json_have_the_same_lines() {
     assert!(text.contains("member left: agent-one"), "{text}");
 }
 
-/// As in a unit with `Type=notify`. Without the first message, systemd stops the agent after 90 s.
+/// Mimics a unit with `Type=notify`. Without `READY=1`, systemd stops the agent after 90 s.
 #[test]
 fn systemd_hears_that_the_agent_is_ready_reloads_and_stops() {
     let Some(lab) = lab!() else { return };
@@ -249,7 +249,7 @@ fn systemd_can_listen_in_the_abstract_namespace() {
     assert_eq!(&buffer[..n], b"READY=1\n");
 }
 
-/// As in a unit with `WatchdogSec`.
+/// Mimics a unit with `WatchdogSec`, in which systemd expects regular keep-alive messages.
 #[test]
 fn systemd_hears_that_the_agent_works_and_leaves_by_command() {
     let Some(lab) = lab!() else { return };

@@ -103,7 +103,7 @@ fn a_handler_ends_with_its_command() {
     let Some(lab) = lab!() else { return };
     let one = lab.agent("agent-one", "127.0.0.10").start();
     let file = lab.path("pids");
-    // Both the shell and the program that it has started.
+    // Record the PIDs of the shell and of its child, because both must end with the command.
     let script = format!("sleep 1000 & echo $$ $! > {}; wait", file.display());
     let http = format!("-http-addr={}", one.http());
     let mut command = Process::start(binary::path(), &["watch", &http, "-type=nodes", &script]);
@@ -121,7 +121,8 @@ fn a_handler_ends_with_its_command() {
 fn with_nohup_a_watch_goes_on_without_its_terminal() {
     let Some(lab) = lab!() else { return };
     let one = lab.agent("agent-one", "127.0.0.10").server().start();
-    let (file, http) = (lab.path("runs"), format!("-http-addr={}", one.http()));
+    let file = lab.path("runs");
+    let http = format!("-http-addr={}", one.http());
     let put = |value: &str| quorate(&["kv", "put", &http, "a", value]).code == Some(0);
     eventually("a key", SOON, || put("1"));
     let script = format!("echo >> {}", file.display());
@@ -151,7 +152,8 @@ fn requests_carry_the_state_and_failures_are_logged() {
     );
     let one = lab.agent("agent-one", "127.0.0.10").arg(config).start();
     let mut request = BufReader::new(server.accept().unwrap().0);
-    let (mut head, mut length) = (String::new(), 0);
+    let mut head = String::new();
+    let mut length = 0;
     while !head.ends_with("\r\n\r\n") {
         let start = head.len();
         request.read_line(&mut head).unwrap();
@@ -176,8 +178,9 @@ fn requests_carry_the_state_and_failures_are_logged() {
 #[test]
 fn a_handler_finishes_its_work_when_the_agent_stops() {
     let Some(lab) = lab!() else { return };
-    let (begun, done) = (lab.path("begun"), lab.path("done"));
-    // It runs for as long as the agent does, and a little longer.
+    let begun = lab.path("begun");
+    let done = lab.path("done");
+    // The handler keeps running until the agent exits or the test creates the `.stop` file.
     let script = "touch \"$0\"; while kill -0 $PPID && [ ! -e \"$0.stop\" ]; do sleep .01; done; \
                   touch \"$1\"";
     let config =

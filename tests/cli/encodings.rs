@@ -1,5 +1,4 @@
-//! Files and requests as people and programs save and send them, and names with characters that
-//! change a terminal.
+//! Tests of text encodings in files and requests, and of control characters in names.
 
 use std::{fs, time::Duration};
 
@@ -25,7 +24,7 @@ fn put(agent: &Agent, path: &str, body: &[u8]) -> http::Reply {
     http::request_with(agent.http(), "PUT", path, body).unwrap()
 }
 
-/// Runs a command for keys. Their flags come before the first argument.
+/// Runs a `kv` subcommand. `-http-addr` is inserted first, because flags precede arguments.
 fn kv(agent: &Agent, words: &[&str]) -> Output {
     let addr = format!("-http-addr={}", agent.http());
     quorate(&[&["kv", words[0], &addr], &words[1..]].concat())
@@ -69,7 +68,7 @@ fn requests_and_files_are_read_in_the_encodings_of_windows() {
     }
     let out = kv(&agent, &["import", r#"[{"key": "/a", "value": ""}]"#]);
     assert!(out.stdout == "Imported: /a\n" && out.stderr.contains("leading slash"), "{out:?}");
-    // The value of a key stays as it is.
+    // KV values are binary data, so their encoding is never converted.
     let bytes = &saved("x")[2];
     fs::write(&file, bytes).unwrap();
     assert_eq!(kv(&agent, &["put", "raw", &at]).code, Some(0));

@@ -161,7 +161,8 @@ fn refused(args: &[&str]) -> String {
 fn invalid_configurations() {
     let Some(lab) = lab!() else { return };
     let data = format!("-data-dir={}", lab.path("data").display());
-    let (data, bind) = (data.as_str(), "-bind=127.0.0.10");
+    let data = data.as_str();
+    let bind = "-bind=127.0.0.10";
     let file = lab.write("wrong.json", r#"{"data_dirr": "/x"}"#);
     let file = file.display().to_string();
     let config = format!("-config-file={file}");
@@ -244,7 +245,7 @@ fn a_second_agent_with_the_same_name_cannot_join() {
     assert_eq!(m[0]["Addr"], ONE);
 }
 
-/// The others in its list may be down for good.
+/// The server must not wait for its `-retry-join` addresses, which may be down for good.
 #[test]
 fn a_single_server_answers_although_others_in_its_list_do_not() {
     let Some(lab) = lab!() else { return };

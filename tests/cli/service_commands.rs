@@ -86,7 +86,7 @@ fn monitor_shows_more_than_the_agent_logs() {
     let mut a = lab.agent("agent-one", "127.0.0.11").server().arg("-log-level=err").start();
     let text = start(&a, &["monitor", "-log-level=info"]);
     let json = start(&a, &["monitor", "-log-json"]);
-    // A client has no line before the server has one for it.
+    // `monitor` prints nothing until the agent logs, so reload until both commands show a line.
     until("both are connected", SOON, || {
         let _ = a.put("/v1/agent/reload");
         let has = |p: &Process| !p.lines_with("reload").is_empty();
@@ -97,7 +97,7 @@ fn monitor_shows_more_than_the_agent_logs() {
     assert!(!a.tail().contains("[INFO]"), "{}", a.tail());
     let out = a.run(&["monitor", "-log-level=loud"]);
     assert!(out.stderr.contains("Unknown log level: loud"), "{}", out.stderr);
-    // An open log does not delay the exit.
+    // A connected `monitor` does not delay the agent's exit.
     a.terminate();
     text.line("The log has ended", SOON);
 }

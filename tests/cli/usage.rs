@@ -234,7 +234,7 @@ fn validate_finds_what_would_end_the_start() {
         run(&["validate", dir.path().to_str().expect("UTF-8")])
     };
     for (text, want) in [
-        // Other files may have the rest of the configuration.
+        // Even a setting that another file might supply is reported as missing.
         (String::new(), "data_dir cannot be empty"),
         ("service { name = \"a\" } service { name = \"a\" port = 1 }".into(), "has the same ID as"),
     ] {
@@ -242,9 +242,9 @@ fn validate_finds_what_would_end_the_start() {
         assert!(code == Some(1) && err.contains(want), "{text}: {err}");
     }
     for (text, want) in [
-        // An application may register the service.
+        // Only a warning, because an application may register the service later.
         ("check { name = \"a\" service_id = \"web\" ttl = \"1s\" }", "ServiceID \"web\" does not"),
-        // A flag of the agent may allow scripts.
+        // Only a warning, because a flag of the agent may allow scripts.
         ("check { name = \"a\" args = [\"true\"] interval = \"1s\" }", "Scripts are disabled on"),
     ] {
         let (code, _, err) = check(&format!("{base}{text}"));

@@ -44,7 +44,8 @@ impl Terminal {
             .spawn()
             .expect("the command");
         let output = Arc::new(Mutex::new(Vec::new()));
-        let (mut reader, all) = (terminal.try_clone().expect("a reader"), Arc::clone(&output));
+        let mut reader = terminal.try_clone().expect("a reader");
+        let all = Arc::clone(&output);
         std::thread::spawn(move || {
             let mut part = [0; 4096];
             while let Ok(size @ 1..) = reader.read(&mut part) {
@@ -58,7 +59,7 @@ impl Terminal {
         String::from_utf8_lossy(&self.output.lock().unwrap()).into_owned()
     }
 
-    /// Waits until the screen has as many lines, and one that contains each of the texts.
+    /// Waits until the screen has `count` lines and shows each of `parts`.
     fn shows(&self, count: usize, parts: &[&str]) {
         until(&format!("{count} lines with {parts:?}"), SOON, || {
             let text = self.text();

@@ -45,7 +45,7 @@ fn a_watch_of_an_empty_prefix_returns_when_its_neighbour_changes() {
     let path = format!("/v1/kv/config/application/?recurse&index={first}");
     let woken = wait_during(&agent, &path, || put(&agent, "/v1/kv/config/web/size", &json!(2)));
     assert!(woken.status == 404 && woken.index() > first);
-    // Spring keeps the first index.
+    // Spring Cloud Consul repeats the query with the old index, which must return at once.
     assert_eq!(agent.get(&path).index(), woken.index());
 }
 
@@ -54,7 +54,7 @@ fn dns_follows_a_service_that_is_read_changed_and_written_back() {
     let Some(lab) = lab!() else { return };
     let agent = server(&lab, "");
     let old = json!({"Address": "192.0.2.1", "Port": 5432});
-    // Version 0.6 has added these addresses to external services, too.
+    // Version 0.6 added tagged addresses to external services, so test with and without them.
     for (name, tagged) in [("new", json!(null)), ("old", json!({"lan_ipv4": old, "wan_ipv4": old}))]
     {
         let mut service = old.clone();

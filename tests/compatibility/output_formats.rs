@@ -19,7 +19,8 @@ fn pair(lab: &Lab) -> (Agent, Agent) {
     let one = lab.agent("agent-one", "127.0.0.10").server().arg(format!("-node-id={ID_ONE}"));
     let two = lab.agent("agent-two", "127.0.0.11").arg("-join=127.0.0.10");
     let two = two.arg(format!("-node-id={ID_TWO}")).arg("-node-meta=rack:7");
-    let (one, two) = (one.start(), two.arg("-node-meta=env:test").start());
+    let one = one.start();
+    let two = two.arg("-node-meta=env:test").start();
     one.says("/v1/status/leader", "\"127.0.0.10:8300\"", SOON);
     for agent in [&one, &two] {
         agent.sees(&[("agent-one", "alive"), ("agent-two", "alive")], SOON);

@@ -1,4 +1,4 @@
-//! Data directories of released versions. `tests/releases/make` has written them.
+//! Tests that the data directories of all releases still load. `tests/releases/make` wrote them.
 
 mod clusters;
 
@@ -12,7 +12,8 @@ use serde_json::Value;
 
 use crate::support::{Agent, eventually, lab, until};
 
-/// An agent that restarts alone gives an error in place of an empty list for 30 s.
+/// Longer than the 30 s for which an agent that restarts alone answers with an error in place of an
+/// empty list.
 const SOON: Duration = Duration::from_secs(60);
 /// The management token of the servers in the examples.
 const TOKEN: &str = "11111111-2222-3333-4444-555555555555";
@@ -48,7 +49,7 @@ fn changes(place: &str, older: &Value, newer: &Value) -> Vec<String> {
     match (older, newer) {
         (Value::Object(older), Value::Object(newer)) => older
             .iter()
-            // A check runs again after the start, and these count changes of the agent.
+            // Skip fields that a restart changes: checks run again, and indexes are local.
             .filter(|(key, _)| !["Output", "CreateIndex", "ModifyIndex"].contains(&key.as_str()))
             .flat_map(|(key, value)| {
                 changes(&format!("{place}.{key}"), value, newer.get(key).unwrap_or(&Value::Null))
@@ -100,7 +101,7 @@ fn the_data_of_every_release_is_read() {
         copy(&release.join("data"), spec.data());
         let agent = spec.start();
         answers_as(&agent, TOKEN, &release.join("answers.json"));
-        // It knows the other member and the key of the cluster.
+        // The agent has kept its node ID, the other member and the gossip key.
         let id = fs::read_to_string(release.join("data/node-id")).expect("an ID");
         assert_eq!(agent.get("/v1/agent/self").json()["Config"]["NodeID"], id.trim());
         agent.sees(&[("one", "alive"), ("two", "failed")], SOON);
@@ -110,8 +111,8 @@ fn the_data_of_every_release_is_read() {
     }
 }
 
-/// Keys, sessions, tokens and prepared queries, with certificates that the cluster has made. They
-/// have expired since.
+/// The data has keys, sessions, tokens and prepared queries. It also has certificates from the
+/// cluster's own CA, which have expired since the release.
 #[test]
 fn the_data_of_every_released_server_is_read() {
     let Some(lab) = lab!() else { return };
@@ -141,7 +142,8 @@ fn the_snapshot_of_every_release_restores_the_mesh() {
         let acl = format!("-hcl=acl {{ enabled = true tokens {{ master = \"{TOKEN}\" }} }}");
         let spec = lab.agent("three", "127.0.0.12").server().arg(acl);
         let _ = fs::remove_dir_all(spec.data());
-        let (agent, file) = (spec.start(), release.join("server.snap"));
+        let agent = spec.start();
+        let file = release.join("server.snap");
         let words = ["snapshot", "restore", &format!("-token={TOKEN}"), file.to_str().unwrap()];
         eventually("it is restored", SOON, || agent.run(&words).code == Some(0));
         let answers = fs::read_to_string(release.join("server.json")).expect("the answers");

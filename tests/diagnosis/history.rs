@@ -1,4 +1,4 @@
-//! What has changed is remembered by every agent, and is the same on all of them.
+//! Tests that every agent records the same history of changes in the cluster.
 
 use std::time::Duration;
 
@@ -34,7 +34,8 @@ fn texts(agent: &Agent) -> Vec<String> {
 
 fn are_same(a: &Agent, b: &Agent) {
     until("both have the same history", SOON, || {
-        let (a, b) = (history(a), history(b));
+        let a = history(a);
+        let b = history(b);
         if a == b { Ok(()) } else { Err(format!("{a:#?} {b:#?}")) }
     });
 }
@@ -42,11 +43,12 @@ fn are_same(a: &Agent, b: &Agent) {
 #[test]
 fn all_agents_remember_the_same() {
     let Some(lab) = lab!() else { return };
-    let (one, mut two, mut three) =
-        (spec(&lab, 1).start(), spec(&lab, 2).start(), spec(&lab, 3).start());
+    let one = spec(&lab, 1).start();
+    let mut two = spec(&lab, 2).start();
+    let mut three = spec(&lab, 3).start();
     for agent in [&one, &two, &three] {
         agent.sees(&[("n1", "alive"), ("n2", "alive"), ("n3", "alive")], SOON);
-        // What was there before is no change.
+        // The history omits the state at startup, so wait until the agent records changes.
         eventually("it takes notes", SOON, || {
             put(agent, "/v1/event/fire/start", "");
             texts(agent).contains(&"event start".to_owned())
@@ -75,7 +77,7 @@ fn all_agents_remember_the_same() {
     are_same(&one, &two);
     are_same(&one, &three);
 
-    // What DNS would have answered before.
+    // `why -at` shows what DNS would have answered at an earlier time.
     assert_eq!(is_in_dns(&three), 0);
     let at = |second: i64| three.run(&["why", "web", &format!("-at={second}")]).stdout;
     assert_eq!(at(healthy), "web on n2 (127.0.0.12:80): in DNS\n");
@@ -83,7 +85,7 @@ fn all_agents_remember_the_same() {
     let before = three.run(&["why", "web", "-at=24h"]).stderr;
     assert!(before.contains("its history begins at 20"), "{before}");
 
-    // An agent that was not there fills the gap.
+    // An agent that was stopped fetches the changes that it has missed.
     three.process.signal(Signal::TERM);
     assert!(three.process.wait(SOON).is_some(), "{}", three.tail());
     // Of two changes in a second, only the last one counts.
@@ -109,8 +111,9 @@ fn all_agents_remember_the_same() {
 #[test]
 fn an_agent_that_was_away_knows_since_when() {
     let Some(lab) = lab!() else { return };
-    let (one, mut two, mut three) =
-        (spec(&lab, 1).start(), spec(&lab, 2).start(), spec(&lab, 3).start());
+    let one = spec(&lab, 1).start();
+    let mut two = spec(&lab, 2).start();
+    let mut three = spec(&lab, 3).start();
     one.sees(&[("n1", "alive"), ("n2", "alive"), ("n3", "alive")], SOON);
     let web = r#"{"Name": "web", "Port": 80, "Check": {"TTL": "1h", "Status": "passing"}}"#;
     put(&one, "/v1/agent/service/register", web);
@@ -120,7 +123,7 @@ fn an_agent_that_was_away_knows_since_when() {
         put(&one, "/v1/event/fire/start", "");
         texts(&one).contains(&"event start".to_owned())
     });
-    // What happens while it is away has its own time.
+    // Changes while n3 is down must keep their real time, and not get that of its restart.
     three.kill();
     put(&one, "/v1/agent/check/fail/service:web", "");
     two.kill();
@@ -149,7 +152,8 @@ fn an_agent_that_was_away_knows_since_when() {
 #[test]
 fn a_service_that_is_gone_with_its_host_is_an_outage() {
     let Some(lab) = lab!() else { return };
-    let (one, mut two) = (spec(&lab, 1).start(), spec(&lab, 2).start());
+    let one = spec(&lab, 1).start();
+    let mut two = spec(&lab, 2).start();
     one.sees(&[("n1", "alive"), ("n2", "alive")], SOON);
     eventually("it takes notes", SOON, || {
         put(&one, "/v1/event/fire/start", "");
@@ -165,7 +169,7 @@ fn a_service_that_is_gone_with_its_host_is_an_outage() {
         put(&two, "/v1/agent/service/register", &format!("{{\"Name\": \"{name}\"}}"));
     }
     one.says("/v1/catalog/services", r#"{"consul":[],"job":[],"web":[]}"#, SOON);
-    // Changes of one second are one change.
+    // Wait, because the history merges changes within one second.
     std::thread::sleep(Duration::from_millis(1100));
     put(&two, "/v1/agent/service/deregister/job", "");
     std::thread::sleep(Duration::from_millis(2100));

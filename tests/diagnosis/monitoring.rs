@@ -1,4 +1,5 @@
-//! Scrapes of all agents through one. `scripts/try-manual` does that with a real Prometheus.
+//! Tests of scraping the metrics of all agents through one agent. `scripts/try-manual` does the
+//! same with a real Prometheus.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
 
@@ -31,7 +32,8 @@ fn one_agent_lists_and_scrapes_all_others_also_without_a_server() {
     let [s1, c1, c2] = [("s1", 11), ("c1", 12), ("c2", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
     let mut server = s1.set_up("init -datacenter=east");
     let join = s1.invite("-uses=2");
-    let (client, other) = (c1.set_up(&join), c2.set_up(&join));
+    let client = c1.set_up(&join);
+    let other = c2.set_up(&join);
     let [token, _] = create(&s1, METRICS);
     let has = |node: &str, line: &str| {
         let (status, text) = scrape(&client, &token, node);
@@ -53,7 +55,7 @@ fn one_agent_lists_and_scrapes_all_others_also_without_a_server() {
     let first = json!({ "targets": ["127.0.0.12:8500"], "labels": labels });
     assert!(targets().len() == 3 && targets().contains(&first), "{:?}", targets());
 
-    // A change that follows the token has arrived, so both replicas have the token.
+    // Wait for a later write to reach both clients, which shows that they have the token too.
     s1.ok("intention create web db");
     for agent in [&client, &other] {
         let path = "/v1/connect/intentions";

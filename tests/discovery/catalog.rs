@@ -79,7 +79,7 @@ fn a_restart_without_leaving_changes_no_answer() {
             false => Err(one.tail()),
         }
     });
-    // An agent that does not come back is missed after a while, and a killed one at once.
+    // If the agent does not come back, its service leaves DNS after a grace period.
     two.terminate();
     finds(&one, false);
 }
@@ -113,11 +113,12 @@ fn an_agent_that_hears_from_nobody_keeps_answering() {
     finds(&one, true);
     others.iter_mut().for_each(|agent| agent.process.signal(Signal::STOP));
     let failed = [("four", "failed"), ("one", "alive"), ("three", "failed"), ("two", "failed")];
-    // Alone, an agent suspects others for long.
+    // Without confirmations from other members, a suspicion takes longer to time out.
     one.sees(&failed, 2 * SOON);
     assert_eq!(web(&one).len(), 1, "{}", one.tail());
     one.line("this agent is probably cut off", SOON);
-    // It sees no exit, and a refused port looks like a firewall. The operator knows better.
+    // The isolated agent cannot tell killed agents from a firewall, so it keeps their services
+    // until the operator runs `force-leave`.
     others.iter_mut().for_each(Agent::kill);
     assert_eq!(one.run(&["force-leave", "two"]).code, Some(0));
     finds(&one, false);
@@ -177,7 +178,7 @@ fn a_host_without_an_agent_survives_a_power_cut_and_gives_way_to_an_agent() {
         "ServiceID": "other"}}"#,
     );
     assert!(lost.body.contains("no service with the ID 'other' on 'box'"), "{}", lost.body);
-    // Agents save it within a second.
+    // Wait until the agents have saved the external node, which takes up to a second.
     std::thread::sleep(Duration::from_secs(3));
     agents.iter_mut().for_each(Agent::kill);
 
@@ -284,7 +285,7 @@ fn a_service_that_an_agent_does_not_have_can_be_registered_on_its_node_for_a_whi
     has_port(None);
     assert_eq!(one.get("/v1/health/node/two").json().as_array().map(Vec::len), Some(1));
 
-    // If the agent gets the service itself, that one counts, and nothing remains of the other.
+    // A registration at the agent itself completely replaces the one made through the catalog.
     assert_eq!(register(3).0, 200);
     has_port(Some(3));
     assert_eq!(put(&two, "/v1/agent/service/register", r#"{"Name": "web", "Port": 4}"#).0, 200);
@@ -334,7 +335,8 @@ fn a_service_in_a_file_outlasts_what_is_done_over_http() {
 fn the_response_to_a_held_registration_ends_when_another_one_replaces_it() {
     let Some(lab) = lab!() else { return };
     let one = lab.agent("one", "127.0.0.10").start();
-    let (path, body) = ("/v1/agent/service/register?hold", br#"{"Name": "web"}"#);
+    let path = "/v1/agent/service/register?hold";
+    let body = br#"{"Name": "web"}"#;
     let to = one.http();
     let held = std::thread::spawn(move || http::request_with(to, "PUT", path, body));
     finds(&one, true);

@@ -1,5 +1,5 @@
-//! Responses about a packed catalog that are too large for the event loop. The HTTP server runs in
-//! this process, with a fixed view.
+//! Tests of HTTP responses that are too large to build on the event loop, from a catalog whose
+//! records are packed to save memory. The HTTP server runs in this process, with a fixed view.
 
 use std::{collections::BTreeMap, io::Read as _, sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ use crate::support::http::{Reply, read_reply};
 const SOON: Duration = Duration::from_secs(60);
 const INDEX: u64 = 1 << 42;
 const SERVICES: [&str; 3] = ["api", "Cache", "web"];
-/// With checks whose notes have this many bytes, those of 80 nodes need a stream.
+/// A size of check notes, in bytes, at which the list of the checks of 80 nodes is streamed.
 const LONG_NOTES: usize = 12_000;
 const ALL_CHECKS: &str = "/v1/health/state/any";
 
@@ -43,11 +43,13 @@ fn member(n: u16) -> Member {
 fn records(n: u16, notes: usize) -> BTreeMap<RecordKey, Body> {
     let mut all = BTreeMap::new();
     let check = |service_id: &str, status| {
-        let (service_id, notes) = (service_id.into(), "x".repeat(notes));
+        let service_id = service_id.into();
+        let notes = "x".repeat(notes);
         CheckRecord { service_id, status, notes, ..CheckRecord::default() }.encode().unwrap()
     };
     for slot in 0..9 {
-        let (id, name) = (format!("i{slot}"), SERVICES[usize::from(n + slot) % 3].into());
+        let id = format!("i{slot}");
+        let name = SERVICES[usize::from(n + slot) % 3].into();
         let record = ServiceRecord { name, tags: vec![format!("t{slot}")], ..Default::default() };
         all.insert(RecordKey::service(&id).unwrap(), record.encode().unwrap());
         let status =
@@ -60,13 +62,14 @@ fn records(n: u16, notes: usize) -> BTreeMap<RecordKey, Body> {
     all
 }
 
-/// `is_packed`: whether the node with a number is.
+/// Builds a view of `nodes` nodes. `is_packed(n)` says whether node n's records are packed.
 fn view(nodes: u16, notes: usize, is_packed: fn(u16) -> bool) -> View {
     let members = Vec::from_iter((1..=nodes).map(member));
     let mut view = View::new(INDEX, members[0].record.id, "dc1".parse().unwrap(), members);
     let mut bulk = BulkLoad::default();
     for n in 1..=nodes {
-        let (owner, all) = (member(n).record.id, records(n, notes));
+        let owner = member(n).record.id;
+        let all = records(n, notes);
         if is_packed(n) {
             assert!(bulk.add(owner, &PackedRecords::from(&all), INDEX));
         } else {
@@ -91,7 +94,8 @@ impl Server {
     }
 
     async fn send(&self, path: &str, version_and_headers: &str) -> DuplexStream {
-        let ((mut client, stream), http) = (duplex(64 << 10), self.http.clone());
+        let (mut client, stream) = duplex(64 << 10);
+        let http = self.http.clone();
         tokio::spawn(async move { http.serve(stream).await });
         let head = format!("GET {path} {version_and_headers}\r\nConnection: close\r\n\r\n");
         client.write_all(head.as_bytes()).await.unwrap();
@@ -116,7 +120,7 @@ impl Server {
         format!("[{}]", all.join(","))
     }
 
-    /// Number of those who hold the view, apart from the agent and this function.
+    /// The number of references to the view, apart from those of the agent and of this function.
     fn readers(&self) -> usize {
         Arc::strong_count(&self.handle.view()) - 2
     }
@@ -153,10 +157,12 @@ async fn a_packed_catalog_gives_the_same_responses_and_stays_packed() {
         "/v1/quorate/problems",
         "/v1/quorate/timeline?since=1790000000&until=1790000060",
     ] {
-        let (got, wanted) = (packed.get(path).await.body, plain.get(path).await.body);
+        let got = packed.get(path).await.body;
+        let wanted = plain.get(path).await.body;
         assert!(got == wanted && got.len() > 50, "{path}: {got:.300}");
     }
-    // The first call forgets that something was read, and the second one would release it.
+    // The reads must have left nothing unpacked. `release_idle` needs two calls to show that: the
+    // first clears the marks of recent use, and the second would release the records.
     let mut services = packed.handle.view().services.clone();
     assert_eq!([services.release_idle(), services.release_idle()], [false; 2]);
     let each = SERVICES.into_iter().map(|name| format!("/v1/prometheus/sd?service={name}"));
@@ -169,7 +175,8 @@ async fn the_counts_of_the_web_ui_are_those_of_the_lists() {
     let page = server.get("/v1/internal/ui/catalog?summary&services=3&checks=0").await.json();
     let targets = server.get("/v1/prometheus/sd").await.json();
     let checks = server.get(ALL_CHECKS).await.json();
-    let (targets, checks) = (targets.as_array().unwrap(), checks.as_array().unwrap());
+    let targets = targets.as_array().unwrap();
+    let checks = checks.as_array().unwrap();
     assert_eq!(
         (&page["checks"]["total"], &page["services"]["total"]),
         (&checks.len().into(), &3.into())
@@ -203,7 +210,8 @@ async fn a_stream_has_the_bytes_and_headers_of_a_whole_response() {
     let path = format!("{ALL_CHECKS}?pretty&filter=Node!=n2");
     let bytes = rest(server.send(&path, "HTTP/1.0\r\nAccept-Encoding: gzip").await).await;
     let (head, body) = bytes.split_at(bytes.windows(4).position(|w| w == b"\r\n\r\n").unwrap() + 4);
-    let (head, mut text) = (String::from_utf8_lossy(head), String::new());
+    let head = String::from_utf8_lossy(head);
+    let mut text = String::new();
     assert!(head.contains("Content-Encoding: gzip") && !head.contains("Content-Length"), "{head}");
     GzDecoder::new(body).read_to_string(&mut text).unwrap();
     let mut elements: Vec<Value> = serde_json::from_str(&wanted).unwrap();
@@ -219,11 +227,12 @@ async fn a_stream_has_the_bytes_and_headers_of_a_whole_response() {
 async fn clients_that_do_not_read_hold_few_views_and_not_for_long() {
     let mut server = Server::new(view(80, LONG_NOTES, |_| true));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (addr, socket) = (listener.local_addr().unwrap(), TcpSocket::new_v4().unwrap());
+    let addr = listener.local_addr().unwrap();
+    let socket = TcpSocket::new_v4().unwrap();
     let listeners = vec![Listener::Tcp(listener, None)];
     let http = HttpServer::start(server.handle.clone(), listeners, HttpConfig::default());
     server.http = http.streams();
-    // One client has this connection, and another one all the rest.
+    // This TCP connection counts as one client, and the in-memory ones below as another.
     socket.set_recv_buffer_size(64 << 10).unwrap();
     let mut old = socket.connect(addr).await.unwrap();
     let request = format!("GET {ALL_CHECKS} HTTP/1.0\r\nConnection: keep-alive\r\n\r\n");
@@ -240,7 +249,7 @@ async fn clients_that_do_not_read_hold_few_views_and_not_for_long() {
         assert_eq!(&start, b"HTTP/1.1 200 OK");
     }
     let mut waiting = server.send(ALL_CHECKS, "HTTP/1.1").await;
-    // Other large responses do not wait for them.
+    // Other large responses do not wait for the stalled streams.
     assert!(server.get("/v1/health/checks/web").await.body.len() > 1 << 20);
     let readers = async |wanted| {
         while server.readers() != wanted {

@@ -79,7 +79,7 @@ fn named_ports_reach_all_agents_and_survive_a_crash() {
         ("api.service.other.port", None),
         ("_other._tcp.api.service", None),
         ("one.node.grpc.port", None),
-        // Resolvers that ask for one label after the other pass these.
+        // These partial names must exist, because resolvers with QNAME minimization ask for them.
         ("port", Some(&[])),
         ("port.dc1", Some(&[])),
         ("grpc.port.dc1.dc", Some(&[])),
@@ -90,7 +90,7 @@ fn named_ports_reach_all_agents_and_survive_a_crash() {
         has_ports(&one, name, want);
     }
 
-    // A change of another port than the default one is a change, too.
+    // The content hash also changes with a port other than the default one.
     let hash = || two.get("/v1/agent/service/api").json()["ContentHash"].clone();
     let before = hash();
     let changed = lab.write("changed.hcl", &API.replace("9090", "9091"));
@@ -158,7 +158,8 @@ fn a_name_can_have_several_tags() {
     ] {
         has_ports(&one, name, want);
     }
-    // A tag with a dot comes first, also while its instances are not healthy.
+    // The tag `a.b` takes precedence over the tags `a` and `b`, even if its instances are
+    // unhealthy.
     add("web", 6, &["a.b"]);
     has_ports(&one, "a.b.web.service", Some(&[6]));
     assert_eq!(one.put("/v1/agent/service/maintenance/i6?enable=true").status, 200);

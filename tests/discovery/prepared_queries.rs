@@ -8,7 +8,7 @@ use crate::support::{Agent, eventually, http, lab};
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// Status and body.
+/// Sends a request, and returns status and body. After an I/O error, the status is 0.
 fn ask(agent: &Agent, method: &str, path: &str, body: &str) -> (u16, String) {
     let reply = http::request_with(agent.http(), method, path, body.as_bytes());
     reply.map_or_else(|e| (0, e.to_string()), |r| (r.status, r.body))

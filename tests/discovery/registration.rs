@@ -12,7 +12,7 @@ use hickory_proto::rr::RecordType;
 
 use crate::support::{Agent, Lab, Spec, until};
 
-/// Less than the time between two complete comparisons, so that those cannot hide a lost event.
+/// Shorter than the interval of full resyncs, so that a resync cannot hide a lost event.
 const SOON: Duration = Duration::from_secs(25);
 
 /// An agent with these settings. It keeps its services when it stops.

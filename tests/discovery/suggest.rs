@@ -25,7 +25,8 @@ const REDIRECT: &[u8] =
     b"HTTP/1.1 301 Moved\r\nLocation: http://127.0.0.1:9100/\r\nContent-Length: 0\r\n\r\n";
 const MYSQL: &[u8] = b"\x4a\0\0\0\x0a8.0.36\0";
 
-/// A network of its own, in which this process only passes sockets on, like systemd.
+/// A simulated machine in its own network namespace. The test process opens sockets and passes them
+/// to programs, as systemd does.
 struct Host {
     lab: Lab,
     programs: Vec<Process>,
@@ -40,7 +41,8 @@ struct Server {
 /// Listens, and gives each client this answer. `speaks_first`: without waiting for a request.
 fn serve(address: &str, speaks_first: bool, answer: &'static [u8]) -> Server {
     let socket = TcpListener::bind(address).unwrap();
-    let (accepting, got) = (socket.try_clone().unwrap(), Arc::new(Mutex::new(Vec::new())));
+    let accepting = socket.try_clone().unwrap();
+    let got = Arc::new(Mutex::new(Vec::new()));
     let record = Arc::clone(&got);
     thread::spawn(move || {
         for mut stream in accepting.incoming().flatten() {
@@ -53,7 +55,7 @@ fn serve(address: &str, speaks_first: bool, answer: &'static [u8]) -> Server {
     Server { socket, got }
 }
 
-/// A port that accepts nothing. So each connection to it stays in its queue.
+/// A listener that never accepts, so that any probe stays in its backlog for the test to find.
 fn untouchable(address: &str) -> TcpListener {
     let socket = TcpListener::bind(address).unwrap();
     socket.set_nonblocking(true).unwrap();
@@ -61,7 +63,7 @@ fn untouchable(address: &str) -> TcpListener {
 }
 
 impl Host {
-    /// Without a network of its own, the command would ask the programs of this machine.
+    /// `lab` must have its own network namespace, or `suggest` would probe this machine's programs.
     fn new(lab: Lab) -> Self {
         let added = Process::start(Path::new("ip"), &["address", "add", "10.0.0.7", "dev", "lo"]);
         assert_eq!(added.finish(SOON).code, Some(0));
@@ -94,7 +96,8 @@ impl Host {
 
     /// Answers like a container engine.
     fn engine(&self, containers: &Value) {
-        let (socket, body) = (UnixListener::bind(self.lab.path("engine")), containers.to_string());
+        let socket = UnixListener::bind(self.lab.path("engine"));
+        let body = containers.to_string();
         let socket = socket.unwrap();
         thread::spawn(move || {
             for mut stream in socket.incoming().flatten() {
@@ -175,11 +178,14 @@ fn an_agent_starts_with_the_output_and_all_checks_pass() {
     let _mongo = host.server("mongod", "0.0.0.0:27017", false, b"abcdefgh\x01\0\0\0\x01\0\0\0");
     let _rabbit = host.server("rabbitmq", "0.0.0.0:5672", false, b"\x01\0\0\0\0\x02\0\0\n\0\n");
     let metrics = host.server("prometheus", "0.0.0.0:9090", false, OK);
-    let (web, moved) = (serve("0.0.0.0:80", false, OK), serve("0.0.0.0:8080", false, REDIRECT));
-    let (stream, printer) = (untouchable("0.0.0.0:9000"), untouchable("0.0.0.0:9100"));
+    let web = serve("0.0.0.0:80", false, OK);
+    let moved = serve("0.0.0.0:8080", false, REDIRECT);
+    let stream = untouchable("0.0.0.0:9000");
+    let printer = untouchable("0.0.0.0:9100");
     host.program("nginx", &[web.socket.as_fd(), moved.socket.as_fd(), stream.as_fd()]);
     host.program("p910nd\n}", &[printer.as_fd()]);
-    let (blocking, liar) = (untouchable("10.0.0.7:3307"), untouchable("0.0.0.0:22"));
+    let blocking = untouchable("10.0.0.7:3307");
+    let liar = untouchable("0.0.0.0:22");
     host.program("mariadbd", &[blocking.as_fd()]);
     let log = UdpSocket::bind("0.0.0.0:514").unwrap();
     host.program("My_Log", &[log.as_fd(), liar.as_fd()]);
@@ -228,8 +234,8 @@ fn each_port_that_is_left_out_has_a_reason() {
     let mut host = Host::new(lab);
     let ports = [7001, 7002, 7003, 7004, 7005, 40_000];
     let ports = ports.map(|port| untouchable(&format!("0.0.0.0:{port}")));
-    let (local, client) =
-        (untouchable("127.0.0.1:7006"), UdpSocket::bind("0.0.0.0:40001").unwrap());
+    let local = untouchable("127.0.0.1:7006");
+    let client = UdpSocket::bind("0.0.0.0:40001").unwrap();
     let mut all: Vec<_> = ports.iter().map(TcpListener::as_fd).collect();
     all.extend([local.as_fd(), client.as_fd()]);
     host.program("shop", &all);
@@ -246,13 +252,14 @@ fn each_port_that_is_left_out_has_a_reason() {
         ("catalog", far("there", "10.0.0.8", 7004)),
         ("agent/service", json!({"Name": "db", "Address": "10.0.0.8", "Port": 7005})),
     ] {
-        let (path, body) = (format!("/v1/{path}/register"), body.to_string());
+        let path = format!("/v1/{path}/register");
+        let body = body.to_string();
         let reply = http::request_with(agent.http(), "PUT", &path, body.as_bytes()).unwrap();
         assert_eq!(reply.status, 200);
     }
-    // Only the number of these says what they may be.
-    let (unknown, _redis) =
-        (untouchable("0.0.0.0:9100"), serve("0.0.0.0:6379", false, b"+PONG\r\n"));
+    // No named program owns these sockets, so `suggest` can only guess from the port numbers.
+    let unknown = untouchable("0.0.0.0:9100");
+    let _redis = serve("0.0.0.0:6379", false, b"+PONG\r\n");
     let _other = serve("0.0.0.0:5432", false, b"what do you mean by that?");
 
     let out = host.suggest(&[]);
@@ -304,7 +311,8 @@ fn published_ports_belong_to_their_containers() {
     let Some(lab) = lab!(private) else { return };
     let mut host = Host::new(lab);
     let _redis = host.server("docker-proxy", "0.0.0.0:7000", false, b"+PONG\r\n");
-    let (mysql, hidden) = (untouchable("0.0.0.0:3306"), untouchable("0.0.0.0:7002"));
+    let mysql = untouchable("0.0.0.0:3306");
+    let hidden = untouchable("0.0.0.0:7002");
     host.program("docker-proxy", &[mysql.as_fd(), hidden.as_fd()]);
     let _web = serve("0.0.0.0:8000", false, OK);
     let port = |ip: &str, public: u16, private: u16| {
@@ -375,7 +383,7 @@ fn labels_count_as_for_the_agent_and_replicas_share_a_name() {
     assert_eq!(all["api:1"]["Tags"], json!(["a", odd]));
     assert_eq!(all["api:1"]["Meta"], json!({"team": odd}));
 
-    // A replica that comes later joins those that are registered.
+    // A new replica gets the service name under which the other replica is already registered.
     drop(agent);
     host.lab.write("config/a.hcl", "service { name = \"shop\", port = 8001 }");
     let out = host.suggest(&[]);
@@ -398,7 +406,7 @@ fn a_check_sees_whether_a_port_is_open_without_a_connection() {
     all_checks_are(&agent, "passing");
     assert!(sockets.0.accept().is_err());
     drop(sockets);
-    // Another address, and another protocol.
+    // Listeners on the same ports do not pass the checks if their address or protocol differs.
     let _others = (untouchable("127.0.0.1:7000"), untouchable("0.0.0.0:7001"));
     all_checks_are(&agent, "critical");
     let body = br#"{"Name": "a", "Listening": "localhost", "Interval": "1s"}"#;

@@ -48,7 +48,8 @@ fn an_evicted_live_server_stays_out_until_it_joins_again() {
     let snapshot = lab.path("backup.snap").display().to_string();
     s1.ok(&format!("snapshot save {snapshot}"));
     let key = || s1.ok("keyring -list").split_whitespace().rev().nth(1).unwrap().to_owned();
-    let (old_key, old) = (key(), ["host", "management"].map(|kind| secret(&s2, kind)));
+    let old_key = key();
+    let old = ["host", "management"].map(|kind| secret(&s2, kind));
     s1.fails("force-leave -evict s1", "cannot evict itself");
     s1.fails("force-leave -evict s3", "No node found");
     for (has, lacks) in [("keyring", "acl"), ("acl", "keyring")] {
@@ -106,7 +107,7 @@ fn join_restarts_an_agent_without_a_data_directory_unless_it_has_the_last_copy()
     s1.fails(&s1.invite("-server"), "run 'quorate snapshot save FILE' now");
     s1.ok(&format!("snapshot save {}", lab.path("backup.snap").display()));
 
-    // One of two is no majority.
+    // A second server is not enough to replace the first, because one of two is no majority.
     let _second = s2.set_up(&s1.invite("-server"));
     eventually("both vote", SOON, || has_voters(&s1, 2));
     agents[0].line("the files of this agent were removed", SOON);
@@ -169,7 +170,8 @@ fn the_policy_of_a_host_binds_its_files_and_cannot_be_taken_away() {
     let row: Vec<_> = listed.lines().nth(1).unwrap().split_whitespace().collect();
     assert_eq!(row[..5], ["c1", "client", "alive", env!("CARGO_PKG_VERSION"), "shop"]);
 
-    let (id, db) = (row[5], r#"service "db" { policy = "write" }"#);
+    let id = row[5];
+    let db = r#"service "db" { policy = "write" }"#;
     let update = |rules: &str| {
         format!("acl policy update -id={id} -rules=@{}", lab.write("rules", rules).display())
     };
@@ -253,7 +255,7 @@ fn a_host_that_is_newer_than_a_restored_snapshot_keeps_its_services_and_its_limi
     client.line("this host is not enrolled", SOON);
     eventually("only shop is announced again", SOON, || listed() == "consul shop new");
 
-    // Version 0.5.0 keeps no such file, and has announced all services.
+    // Mimic an upgrade from version 0.5.0, which had no such file and announced all services.
     client.kill();
     fs::remove_file(c1.dir.join("data/allowed-services")).unwrap();
     define("upgraded");
@@ -285,7 +287,8 @@ fn the_servers_from_before_init_restore_get_no_client_back() {
     let Some(lab) = lab!() else { return };
     let [s1, s2, s3, c1] =
         [("s1", 11), ("s2", 12), ("s3", 13), ("c1", 14)].map(|(n, ip)| Host::new(&lab, n, ip));
-    let (first, join) = (s1.set_up("init"), s1.invite("-server -uses=2"));
+    let first = s1.set_up("init");
+    let join = s1.invite("-server -uses=2");
     let mut servers = [first, s2.set_up(&join), s3.set_up(&join)];
     let _client = c1.set_up(&s1.invite(""));
     let has_ids = || s1.ok("hosts -format=json").matches(r#""Cluster""#).count() == 3;
@@ -374,7 +377,8 @@ fn an_old_vm_gives_its_name_back_when_the_quorum_can_do_without_it() {
     let mut second = s2.set_up(&s1.invite("-server"));
     let snapshot = lab.path("backup.snap").display().to_string();
     s1.ok(&format!("snapshot save {snapshot}"));
-    // It is renamed, so that its successor does not revoke it.
+    // The old VM enrolls under another name and is then renamed to s3, so that the enrollment of
+    // its successor does not revoke it.
     old.ok(&format!("{} {}", s1.invite("-server"), old.flags()));
     fs::write(old.file("renamed.hcl"), r#"node_name = "s3""#).unwrap();
     let mut former = old.start();
@@ -392,7 +396,7 @@ fn an_old_vm_gives_its_name_back_when_the_quorum_can_do_without_it() {
     s1.sees("s2", "failed");
 
     let _successor = new.start();
-    // Both ask the leader within this time.
+    // Within this time, both the old VM and its successor ask the leader about the name.
     thread::sleep(Duration::from_secs(30));
     assert!(!former.tail().contains("was removed or replaced"), "{}", former.tail());
     s1.ok("kv put quorum 1");
@@ -454,12 +458,12 @@ fn doctor_names_an_eviction_until_the_gossip_key_is_rotated() {
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
     let server = s1.set_up("init");
     c1.ok(&format!("{} {}", s1.invite(""), c1.flags()));
-    // The command is interrupted after this request.
+    // Send only the first request of `force-leave -evict`, as if the command was interrupted.
     let path = format!("/v1/agent/force-leave/c1?evict&token={}", secret(&s1, "management"));
     assert_eq!(server.put(&path).status, 200);
     let is_named = || s1.run("doctor").stdout.contains("fault gossip-key-exposed on s1");
     eventually("doctor names it", SOON, is_named);
-    // With a token that nobody knows, its agent does not leave, like one of version 0.5.0.
+    // Give c1 an unknown token, so that its agent ignores the eviction as version 0.5.0 does.
     let unknown = r#"enrollment { host_token = "3f0c6a52-3c1e-4d0b-9f6e-2b7d8a41c903" }"#;
     fs::write(c1.file("token.hcl"), unknown).unwrap();
     let mut client = c1.start();
@@ -475,7 +479,8 @@ fn doctor_names_an_eviction_until_the_gossip_key_is_rotated() {
 fn root_follows_no_link_of_the_user_of_the_agent() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
-    let (victim, secret) = (lab.write("victim", "of root"), lab.path("secret"));
+    let victim = lab.write("victim", "of root");
+    let secret = lab.path("secret");
     let plant = |target: &Path, link: PathBuf| {
         let _ = fs::remove_file(&link);
         symlink(target, &link).unwrap();
@@ -505,7 +510,7 @@ fn root_follows_no_link_of_the_user_of_the_agent() {
     c1.fails(&join, "user 4711 controls the symbolic link");
     assert_eq!(fs::read_to_string(&victim).unwrap(), "of root");
 
-    // A command would send the content of any file to the agent.
+    // Commands must not follow a link here, or they would send any file to the agent as a token.
     s1.ok("invite -list");
     fs::rename(s1.file("cluster/management-token"), &secret).unwrap();
     plant(&secret, s1.file("cluster/management-token"));
@@ -537,7 +542,7 @@ fn only_the_mesh_connections_of_a_removed_host_end() {
         let proxy = host.spawn("", &format!("connect proxy -service=shop -upstream=db:{port}"));
         (proxy, until("shop reaches db", SOON, || open(port).ok_or_else(String::new)).0)
     });
-    // Its proxy goes on without its agent.
+    // The proxy of c1 keeps its connections open after its agent is killed.
     client.kill();
     assert!(echoes(&ended));
     s1.ok("force-leave -evict c1");

@@ -38,7 +38,8 @@ impl<'a> Host<'a> {
 
     /// Runs a command as root of this host would.
     pub(crate) fn spawn(&self, variable: &str, line: &str) -> Process {
-        let (etc, program) = (self.dir.join("etc"), binary::path().display());
+        let etc = self.dir.join("etc");
+        let program = binary::path().display();
         let own = format!("QUORATE_CONFIG_DIR={} CONSUL_HTTP_ADDR={}", etc.display(), self.ip);
         let line = format!("{own} {variable} {program} {line}");
         Process::start(Path::new("env"), &Vec::from_iter(line.split_whitespace()))
@@ -65,7 +66,8 @@ impl<'a> Host<'a> {
     }
 
     pub(crate) fn start(&self) -> Agent {
-        let (dir, client) = (self.dir.join("etc"), format!("-client={}", self.ip));
+        let dir = self.dir.join("etc");
+        let client = format!("-client={}", self.ip);
         let words = ["agent", "-config-dir", dir.to_str().unwrap(), &client, "-until-stdin-ends"];
         self.lab.agent(self.name, &self.ip).spawn_words(&words)
     }
@@ -149,14 +151,15 @@ fn a_bad_invitation_gets_a_clear_error_and_leaves_nothing_behind() {
     let [s1, other, c1, new, twin] = [("s1", 11), ("x", 12), ("c1", 13), ("c2", 14), ("S1", 15)]
         .map(|(name, ip)| Host::new(&lab, name, ip));
     let _servers = [s1.set_up("init"), other.set_up("init")];
-    let (expired, used) = (s1.invite("-ttl=1s"), s1.invite(""));
+    let expired = s1.invite("-ttl=1s");
+    let used = s1.invite("");
     twin.is_refused(&used, "the node name S1 belongs to a live member");
     Host { ip: "192.0.2.1".into(), ..Host::new(&lab, "c2", 14) }.is_refused(&used, "cannot listen");
     new.is_refused(&used[..used.len() - 1], "mistyped or incomplete");
     c1.ok(&format!("{used} {}", c1.flags()));
     new.is_refused(&used, "the invitation is used up");
     Host::new(&lab, "c1", 16).is_refused(&s1.invite(""), "a host that has just enrolled");
-    // As if it had died before its last step.
+    // Remove the settings, as if `join` had crashed before its last step.
     fs::remove_file(c1.file("cluster.hcl")).unwrap();
     let _client = c1.set_up(&used);
 
@@ -218,7 +221,8 @@ fn a_client_cannot_become_a_server() {
     let _client = c1.set_up(&join);
     let settings = fs::read_to_string(c1.file("cluster.hcl")).unwrap();
     let key = settings.lines().find(|line| line.starts_with("encrypt")).unwrap();
-    let (ca, issued) = (c1.file("cluster/ca.pem"), c1.dir.join("data/certificates.pem"));
+    let ca = c1.file("cluster/ca.pem");
+    let issued = c1.dir.join("data/certificates.pem");
     let start = |name, ip, more: &str| {
         let hcl = format!("-hcl={key}\nca_file = {ca:?}\nverify_server_hostname = true\n{more}");
         lab.agent(name, ip).arg("-server").arg("-retry-join=127.0.0.11").arg(hcl).spawn()
@@ -236,7 +240,8 @@ fn a_rotation_reaches_a_client_that_was_off_and_locks_out_a_removed_one() {
     let Some(lab) = lab!() else { return };
     let [s1, c1, c2] = [("s1", 11), ("c1", 12), ("c2", 13)].map(|(n, ip)| Host::new(&lab, n, ip));
     let _server = s1.set_up("init");
-    let (old, join) = (s1.ok("keyring -list"), s1.invite("-uses=2"));
+    let old = s1.ok("keyring -list");
+    let join = s1.invite("-uses=2");
     for host in [&c1, &c2] {
         host.set_up(&join).kill();
         s1.sees(host.name, "failed");
@@ -315,7 +320,8 @@ fn an_agent_enrolls_with_a_variable_and_restarts_without_it() {
     let variable = s1.invite("-uses=unlimited").replace("join ", "QUORATE_INVITATION=");
     let check = r#"enable_local_script_checks = true
         check { name = "e", args = ["sh", "-c", "echo [$QUORATE_INVITATION]"], interval = "1s" }"#;
-    let (file, flags) = (lab.write("check.hcl", check).display().to_string(), c1.flags());
+    let file = lab.write("check.hcl", check).display().to_string();
+    let flags = c1.flags();
     let line = format!("agent {flags} -client={} -config-file={file} -until-stdin-ends", c1.ip);
     server.kill();
     let empty = c1.spawn("QUORATE_INVITATION=", &line).finish(SOON);
@@ -407,7 +413,8 @@ fn the_agent_ca_lasts_30_years() {
     let [from, to] = years.map(|year| str::from_utf8(year).unwrap().parse::<u8>().unwrap());
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let year = (1970 + now / 31_556_952 - 2000) as u8;
-    // It begins in 1970, whatever the clock says. Its years have no leap days.
+    // The CA is valid from 1970, whatever the clock says. Its 30 years are counted without leap
+    // days, so they may end in the 29th calendar year.
     assert!(from == 70 && (29..=30).contains(&(to - year)), "from {from} to {to}");
 }
 

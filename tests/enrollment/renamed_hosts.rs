@@ -53,7 +53,8 @@ fn join_ends_the_tokens_of_a_former_name_and_keeps_added_policies() {
         host.ok("acl token read -self").split_whitespace().nth(1).map(String::from).unwrap()
     };
     fs::write(c1.file("renamed.hcl"), r#"node_name = "c2""#).unwrap();
-    let (_client, old) = (c1.start(), secret(&c1, "host"));
+    let _client = c1.start();
+    let old = secret(&c1, "host");
     token(&lab, &s1, "keys", r#"key_prefix "" { policy = "write" }"#);
     s1.ok(&format!("acl token update -id={} -merge-policies -policy-name=keys", id(&c1)));
     eventually("it is listed", SOON, || s1.ok("hosts").contains("alive, no record"));
@@ -73,7 +74,8 @@ fn join_ends_the_tokens_of_a_former_name_and_keeps_added_policies() {
     eventually("doctor names it", SOON, || s1.run("doctor").stdout.contains("host-denied on c2"));
 
     // A management token without its policy counts as lost.
-    let (join, old) = (s1.invite("-server"), secret(&s1, "management"));
+    let join = s1.invite("-server");
+    let old = secret(&s1, "management");
     let reader = token(&lab, &s1, "reader", r#"operator = "read" acl = "read""#);
     s1.ok(&format!("acl token update -id={} -policy-name=keys", id(&s1)));
     assert!(s1.ok(&format!("hosts -token={reader}")).contains("no management token"));

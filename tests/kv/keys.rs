@@ -32,7 +32,7 @@ fn each_path_is_a_key_of_its_own() {
     }
     assert_eq!(one.get("/v1/kv/?keys").status, 200);
     assert_eq!(one.get("/v1/kv/?keys").body, "[]");
-    // The address of an agent may end with a slash.
+    // Doubled slashes before the key are ignored, because a client's base URL may end with one.
     assert_eq!(one.request("PUT", "//v1//kv/c").body, "true");
     assert_eq!(one.get("/v1/kv/?keys").body, "[\"c\"]");
 }

@@ -34,7 +34,8 @@ fn programs_with_the_same_lock_run_one_after_the_other() {
     let Some(lab) = lab!() else { return };
     let a = lab.agent("agent-one", "127.0.0.11").server().start();
     for (flags, together) in [(&["-n=1"][..], 1), (&["-n=2"], 2)] {
-        let (out, go) = (lab.path(&format!("out-{together}")), lab.path(&format!("go-{together}")));
+        let out = lab.path(&format!("out-{together}"));
+        let go = lab.path(&format!("go-{together}"));
         let program = format!(
             "echo begin >> {0}; until [ -e {1} ]; do sleep 0.02; done; echo end >> {0}",
             out.display(),
@@ -42,7 +43,7 @@ fn programs_with_the_same_lock_run_one_after_the_other() {
         );
         let mut holders: Vec<_> = (0..together).map(|_| lock(&a, flags, &program)).collect();
         says(&out, &"begin\n".repeat(together));
-        // The last one has to wait.
+        // All slots of the lock are taken, so one more contender has to wait.
         holders.push(lock(&a, flags, &program));
         holders[together].line("Attempting lock acquisition", SOON);
         let late = lock(&a, &[flags, &["-try=100ms"]].concat(), "echo never").finish(SOON);
@@ -77,7 +78,8 @@ fn a_program_stops_with_its_lock() {
         [("-n=1", &[Signal::TERM][..]), ("-n=1", &stray_and_quit), ("-n=1", &[]), ("-n=2", &[])]
     {
         let mut holder = lock(&a, &[flag], &program);
-        let (child, is_lost) = (started(), signals.is_empty());
+        let child = started();
+        let is_lost = signals.is_empty();
         assert!(exists(child));
         if is_lost {
             let sessions = a.get("/v1/session/list").json();
@@ -90,7 +92,7 @@ fn a_program_stops_with_its_lock() {
         assert!(!exists(child) && holder.lines_with("never").is_empty(), "{}", holder.tail());
         fs::remove_file(&pid).expect("a file");
     }
-    // After SIGKILL, the kernel tells the program.
+    // If `lock` itself gets SIGKILL, the kernel sends its child the parent-death signal.
     let address = format!("-http-addr={}", a.http());
     let program = format!("echo $$ > {}; exec sleep 100", pid.display());
     let mut holder = Process::start(binary::path(), &["lock", &address, "other", &program]);

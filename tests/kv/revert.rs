@@ -10,7 +10,8 @@ use crate::{
 const SOON: Duration = Duration::from_secs(60);
 
 fn kv(agent: &Agent, line: &str) -> Output {
-    let (addr, mut words) = (format!("-http-addr={}", agent.http()), vec!["kv"]);
+    let addr = format!("-http-addr={}", agent.http());
+    let mut words = vec!["kv"];
     words.extend(line.split(' '));
     words.insert(2, &addr);
     quorate(&words)
@@ -27,7 +28,7 @@ fn fails(agent: &Agent, line: &str, why: &str) {
     assert!(out.code == Some(1) && out.stderr.contains(why), "{line}: {out:?}");
 }
 
-/// Saves a snapshot under the name that a schedule gives it at an hour of a day in 2020.
+/// Saves a snapshot with the file name of a scheduled one from `hour` o'clock on 2020-01-01.
 fn save(agent: &Agent, dir: &Path, hour: u8) -> String {
     let file = dir.join(format!("dc1-s1-0000000a-20200101T{hour:02}0000Z-{hour}.snap"));
     let file = file.display().to_string();
@@ -62,7 +63,8 @@ fn root_on_a_server_gets_a_key_back_with_one_command() {
 #[test]
 fn the_time_and_the_prefix_choose_what_is_written() {
     let Some(lab) = lab!() else { return };
-    let (agent, dir) = (lab.agent("s1", "127.0.0.11").server().start(), lab.path("backups"));
+    let agent = lab.agent("s1", "127.0.0.11").server().start();
+    let dir = lab.path("backups");
     fs::create_dir(&dir).unwrap();
     eventually("a write", SOON, || kv(&agent, "put app/a first").code == Some(0));
     ok(&agent, "put app/retired x");
@@ -70,7 +72,7 @@ fn the_time_and_the_prefix_choose_what_is_written() {
     ok(&agent, "delete app/retired");
     let session = agent.put("/v1/session/create").json()["ID"].as_str().unwrap().to_owned();
     let lock = format!("-acquire -session={session} app/lock");
-    // It spans several parts of the snapshot.
+    // This value is large enough to span several chunks of the snapshot.
     let large = format!("app/large @{}", lab.write("large", &"x".repeat(400 << 10)).display());
     for line in ["app/a second", "app/b b", "app/c c", "-ttl=9h app/ttl x", &lock, &large] {
         ok(&agent, &format!("put {line}"));

@@ -157,7 +157,7 @@ fn consul_esm_updates_checks() {
     assert_eq!(put(&a, "/v1/txn", &json!([gone[0]])).0, 200);
     assert_eq!(a.get("/v1/catalog/service/db").body, "[]");
 
-    // The agent of a node removes what it does not have itself, but only after a while.
+    // A transaction can add records to an agent's node. The agent removes them only later.
     let own = json!([
         { "Service": { "Verb": "set", "Node": "one", "Service": { "ID": "b", "Service": "db" } } },
         { "Check": { "Verb": "set", "Check": {
@@ -224,13 +224,13 @@ fn a_node_id_moves_to_a_new_name() {
     }
     let get = json!([{ "Node": { "Verb": "get", "Node": { "ID": ID } } }]);
     assert_eq!(put(&client, "/v1/txn", &get).1["Results"][0]["Node"]["Node"], "new");
-    // A healthy node keeps its name.
+    // Another node ID cannot take the name of a healthy node.
     let check = json!({ "CheckID": "serfHealth", "Status": "passing" });
     let body = json!({ "Node": "new", "SkipNodeUpdate": true, "Check": check });
     assert_eq!(put(&client, "/v1/catalog/register", &body).0, 200);
     assert_eq!(register(&client, "new", &ID.replace('a', "b")), 400);
     assert_eq!(register(&client, "new", ID), 200);
-    // An agent keeps its ID.
+    // An external node cannot take the node ID of an agent.
     let own: Value = serde_json::from_str(&client.get("/v1/catalog/node/one").body).unwrap();
     assert_eq!(register(&client, "other", own["Node"]["ID"].as_str().unwrap()), 400);
 }
@@ -248,7 +248,8 @@ fn records_are_refused_where_consul_refuses_them_or_readers_would_stop() {
     for (fields, status) in
         [(proxy(65), 400), (meta("consul-a"), 400), (meta("consul"), 200), (proxy(64), 200)]
     {
-        let (mut local, mut service) = (fields.clone(), fields);
+        let mut local = fields.clone();
+        let mut service = fields;
         (local["Name"], service["Service"]) = ("web".into(), "web".into());
         let external = json!({ "Node": "ext", "Address": "192.0.2.1", "Service": service });
         assert_eq!(put(&client, "/v1/agent/service/register", &local).0, status, "{local}");

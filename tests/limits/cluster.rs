@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::{SOON, accepted, put, refused, text};
 use crate::support::{Agent, Lab, eventually, lab};
 
-/// With it, an agent packs records from 1 KiB on.
+/// A catalog limit so low that an agent starts to pack its records at 1 KiB.
 const SMALL_CATALOG: &str = "catalog_max_size = 65536";
 
 fn client(lab: &Lab, n: u8, limits: &str, join: &Agent) -> Agent {
@@ -17,7 +17,8 @@ fn client(lab: &Lab, n: u8, limits: &str, join: &Agent) -> Agent {
 
 fn service(name: &str, id: u8, tag: &str) -> super::Request {
     let check = json!({"TTL": "1h", "Status": "passing"});
-    let (id, address) = (format!("{name}{id}"), format!("10.9.0.{id}"));
+    let address = format!("10.9.0.{id}");
+    let id = format!("{name}{id}");
     let body = json!({"Name": name, "ID": id, "Address": address, "Tags": [tag], "Check": check});
     put("agent/service/register", &body)
 }
@@ -66,14 +67,14 @@ fn a_full_leader_keeps_the_sessions_of_nodes_that_it_lacks() {
     let server = spec().arg("-hcl=limits { max_members = 2 }").start();
     server.line("raise limits.max_members)", SOON);
     eventually("it leads", SOON, || server.get("/v1/session/list").status == 200);
-    // This one outlasts the leader's patience with missing nodes.
+    // Use a session as a timer: its TTL is longer than the leader's grace period for missing nodes.
     accepted(&server, "session", &put("session/create", &json!({"Name": "timer", "TTL": "12s"})));
     let sessions = || server.get("/v1/session/list").json();
     eventually("its end", 3 * SOON, || !sessions().to_string().contains("timer"));
     assert_eq!(sessions().as_array().unwrap().len(), 2);
 }
 
-/// Each agent has its own indexes.
+/// Removes the index fields before a comparison, because each agent has its own indexes.
 fn without_indexes(mut json: Value) -> Value {
     match &mut json {
         Value::Array(all) => all.iter_mut().for_each(|v| *v = without_indexes(v.take())),

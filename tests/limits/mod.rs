@@ -178,7 +178,7 @@ fn the_time_of_a_filter_is_limited() {
         let reply = agent.get(&format!("/v1/agent/checks?filter={}", slow(512, "Notes")));
         assert_eq!(reply.body.contains(why), is_refused, "{bytes}: {:.300}", reply.body);
     }
-    // It would search 6 GB.
+    // With these checks, the filter would have to search 6 GB of text.
     for n in 0..40 {
         let checks = vec![json!({"TTL": "1h", "Notes": text(8 * KIB)}); 25];
         accepted(&agent, "checks", &service(&json!({"ID": format!("s{n}"), "Checks": checks})));
@@ -197,7 +197,7 @@ fn open_requests_share_a_limit() {
     let agent = capped_agent(&lab);
     let large = filter(&any_of(900, &matches("a")));
     let mut waiting = Vec::new();
-    // The agent compiles more than 100,000 expressions for that.
+    // The timeout is long, because the agent has to compile more than 100,000 expressions.
     eventually("the memory is used up", 5 * SOON, || {
         let index = agent.get("/v1/catalog/nodes").index();
         for _ in 0..10 {
@@ -393,7 +393,8 @@ const MESH: &[Input] = &[
     ("Meta value", 512, "length 512", |n| config_entry("web", &json!({"a": text(n)}))),
     ("copies of 512 bytes of Meta", 2048, "1048576 bytes", |n| {
         let source = |n| json!({"Name": format!("s{n}"), "Action": "allow"});
-        let (meta, sources) = (json!({"a": text(504)}), Value::from_iter((0..n).map(source)));
+        let meta = json!({"a": text(504)});
+        let sources = Value::from_iter((0..n).map(source));
         let kind = "service-intentions";
         put("config", &json!({"Kind": kind, "Name": "api", "Meta": meta, "Sources": sources}))
     }),
@@ -488,7 +489,7 @@ fn files_that_commands_read() {
     for (command, limit) in COMMANDS {
         let why = format!("the limit is {limit} bytes");
         for size in [*limit, limit + 1] {
-            // It is no valid input, so the command ends as soon as it has read it.
+            // The content is invalid, so that the command exits as soon as it has read the file.
             let mut file = File::create(&path).unwrap();
             file.write_all(b"\xff\xff").and_then(|()| file.set_len(size as u64)).unwrap();
             let said = error(command, &path);
@@ -522,7 +523,8 @@ fn configuration_files() {
     let dir = lab.path("conf.d");
     std::fs::create_dir(&dir).unwrap();
     (0..16).for_each(|n| std::fs::hard_link(&large, dir.join(format!("{n}.json"))).unwrap());
-    let (dir, why) = (dir.to_str().unwrap(), "the limit is 67108864 bytes for all files");
+    let dir = dir.to_str().unwrap();
+    let why = "the limit is 67108864 bytes for all files";
     assert!(!error(&[dir]).contains(why));
     lab.write("conf.d/more.json", " ");
     assert!(error(&[dir]).contains(why));

@@ -17,7 +17,7 @@ use serde_json::json;
 use super::{KIB, MIB, SOON, accepted, capped, capped_agent, put, refused, text};
 use crate::support::{Agent, dns, eventually, lab, until};
 
-/// A connection on which the agent has got these bytes, and has begun its reply with `start`.
+/// Sends `request` on a new connection. Returns the connection if the reply begins with `start`.
 fn answered(to: SocketAddr, request: &[u8], start: &str) -> Option<TcpStream> {
     let mut stream = TcpStream::connect_timeout(&to, SOON).ok()?;
     stream.set_read_timeout(Some(SOON)).and_then(|()| stream.write_all(request)).ok()?;
@@ -47,10 +47,10 @@ const BUSY: &str = "HTTP/1.1 429";
 #[ignore = "needs namespaces"]
 fn connections() {
     let Some(lab) = lab!(private) else { return };
-    // A connection to it comes from the same address, which is no loopback address.
+    // A local connection to this address also has it as its source, so the client counts as remote.
     let added = Command::new("ip").args(["addr", "add", "10.9.0.1/32", "dev", "lo"]).status();
     assert!(added.unwrap().success());
-    // The agent inherits it, and uses half for HTTP.
+    // The agent inherits this limit on open files, and uses half of it for HTTP connections.
     setrlimit(Resource::Nofile, Rlimit { current: Some(1000), maximum: Some(1000) }).unwrap();
     let agent = capped(lab.agent("one", "127.0.0.10").arg("-client=127.0.0.10 10.9.0.1"));
     let remote = |port| SocketAddr::from(([10, 9, 0, 1], port));
@@ -81,7 +81,7 @@ fn request_heads() {
     let agent = capped_agent(&lab);
     let try_head = |bytes, start| answered(agent.http(), &head(bytes), start);
     assert!(try_head(128 * KIB, OK).is_some() && try_head(128 * KIB + 1, OK).is_none());
-    // Bodies that do not arrive hold all but 512 KiB of the memory.
+    // Announce bodies without sending them, to reserve all but 512 KiB of the memory for requests.
     let body = b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: 524288\r\n\
                  Expect: 100-continue\r\n\r\n";
     let _bodies = Vec::from_iter((0..511).map(|_| answered(agent.http(), body, "").unwrap()));
@@ -151,9 +151,11 @@ fn check_output(agent: &Agent, id: &str) -> String {
 #[test]
 fn answers_of_other_servers() {
     let Some(lab) = lab!() else { return };
-    let (agent, url) = (capped_agent(&lab), web_server());
+    let agent = capped_agent(&lab);
+    let url = web_server();
     for (redirects, output) in [(10, "200 OK"), (11, "stopped after 10 redirects")] {
-        let (id, http) = (format!("c{redirects}"), format!("{url}/{redirects}/200"));
+        let id = format!("c{redirects}");
+        let http = format!("{url}/{redirects}/200");
         let check = json!({"Name": id, "HTTP": http, "Interval": "1s"});
         accepted(&agent, "check", &put("agent/check/register", &check));
         eventually(output, SOON, || check_output(&agent, &id).contains(output));

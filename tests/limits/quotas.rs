@@ -7,7 +7,7 @@ use crate::support::{Agent, Lab, eventually, lab};
 
 const KV: &str = "raise limits.kv_max_total_size";
 const SESSIONS: &str = "raise limits.session_max_total_size";
-/// What a session on the node `one` counts with its default check.
+/// The bytes of quota that a session on the node `one` uses, with its default check.
 const SESSION_BYTES: usize = 512 + "one".len() + 32 + "serfHealth".len();
 
 fn server(lab: &Lab, kv_bytes: usize, sessions: usize) -> Agent {
@@ -16,7 +16,7 @@ fn server(lab: &Lab, kv_bytes: usize, sessions: usize) -> Agent {
     capped(lab.agent("one", "127.0.0.10").arg(format!("-hcl=limits {{ {limits} }}")))
 }
 
-/// A write of a key with one letter, which counts so many bytes.
+/// A write of a one-letter key that uses `counted` bytes of the quota.
 fn write(key_and_query: &str, counted: usize) -> Request {
     (format!("PUT /v1/kv/{key_and_query}"), text(counted - 257))
 }

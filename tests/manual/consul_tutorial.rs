@@ -55,7 +55,8 @@ fn two(lab: &Lab) -> Agent {
 }
 
 fn joined_pair(lab: &Lab) -> (Agent, Agent) {
-    let (one, two) = (one(lab), two(lab));
+    let one = one(lab);
+    let two = two(lab);
     let out = one.run(&["join", TWO]);
     assert_eq!(out, ok("Successfully joined cluster by contacting 1 nodes.\n"));
     let both = [("agent-one", "alive"), ("agent-two", "alive")];
@@ -91,7 +92,8 @@ fn assert_found(agent: &Agent, name: &str, ip: &str) {
 #[test]
 fn two_agents_form_a_cluster_after_a_join() {
     let Some(lab) = lab!() else { return };
-    let (one, two) = (one(&lab), two(&lab));
+    let one = one(&lab);
+    let two = two(&lab);
     assert_eq!(one.members(), [("agent-one".to_owned(), "alive".to_owned())]);
     assert_eq!(two.members(), [("agent-two".to_owned(), "alive".to_owned())]);
     let rows = members(&one);

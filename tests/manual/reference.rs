@@ -37,7 +37,8 @@ fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).expect(path)
 }
 
-/// Writes a page if the variable is set. Otherwise, says how it differs.
+/// Rewrites a changed page if [`REWRITE`] is set in the environment. Otherwise, returns how the
+/// page differs.
 fn update(path: &str, old: &str, new: &str) -> Option<String> {
     if old == new {
         return None;
@@ -114,7 +115,8 @@ fn the_notes_of_a_command_name_only_its_flags() {
 
 #[test]
 fn the_limits_are_those_of_the_code() {
-    let (path, owners) = ("docs/reference/limits.md", read(limits::OWNERS));
+    let path = "docs/reference/limits.md";
+    let owners = read(limits::OWNERS);
     let old = read(path);
     let new = limits::render(&old, &owners, &code()).unwrap_or_else(|wrong| panic!("{wrong}"));
     if let Some(wrong) = update(path, &old, &new) {

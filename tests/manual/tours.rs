@@ -42,7 +42,7 @@ esac
 consul agent -config-dir=/etc/consul.d/ > agent.log &
 "#;
 
-/// Joins them with a command. Before that, servers only know those of their own datacenter.
+/// Joins the two datacenters with `join -wan`. Before that, servers know only their own.
 const JOIN: &str = r#"
 if [ $NODE = dc1-server-1 ]; then
     check 'consul members -wan | grep -o "dc.-server-..dc." | xargs' \
@@ -52,7 +52,7 @@ if [ $NODE = dc1-server-1 ]; then
 fi
 "#;
 
-/// Joins them with a configuration file.
+/// Joins the two datacenters with `retry_join_wan` in a configuration file.
 const JOIN_AT_START: &str = r#"
 wan='
 retry_join_wan = ["dc2-server-1", "dc2-server-2"]
@@ -60,7 +60,7 @@ retry_interval_wan = "1s"
 '
 "#;
 
-/// Servers and clients can ask for what is in both datacenters. One of each kind is enough here.
+/// Queries both datacenters, from one server and one client of each.
 const ASK: &str = r#"
 case $NODE in
 *-[2-9]) exit ;;
@@ -128,7 +128,8 @@ fn on_two_hosts(scripts: &[String; 2]) {
 fn follow(page: &str, from: &str, to: &str) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let text = fs::read_to_string(root.join(page)).expect("the page");
-    let (from, to) = (text.find(from).expect(from), text.find(to).expect(to));
+    let from = text.find(from).expect(from);
+    let to = text.find(to).expect(to);
     let (agents, others): (Vec<Step>, Vec<Step>) = steps(&text[from..to])
         .into_iter()
         .partition(|step| step.command.starts_with("quorate agent "));
@@ -195,7 +196,7 @@ fn consuls_tutorial_on_datacenters() {
     run(["--datacenters".to_owned(), script]);
 }
 
-/// The same tutorial has another way to join them.
+/// The other way to join in Consul's tutorial on datacenters: `retry_join_wan`.
 #[test]
 #[ignore = "needs namespaces, dig and curl"]
 fn datacenters_join_when_they_start() {
@@ -221,7 +222,7 @@ fn agents_on_one_network_need_no_address() {
 fn all_programs_find_names_of_the_cluster_and_all_others() {
     let Some(_lab) = lab!(private) else { return };
     require(&["getent", "awk"]);
-    // A checkout below /tmp is hidden from the hosts.
+    // Embed the script, because the hosts cannot see a checkout below /tmp.
     let names = quoted(include_str!("../../packaging/names"));
     let site = "quorate agent -dev -node=site -domain=company -bind=172.20.20.10 -client=0.0.0.0 \
          -dns-port=53 > agent.log &

@@ -1,4 +1,4 @@
-//! Agents that find each other without addresses.
+//! Tests of automatic joining, in which agents find each other without configured addresses.
 
 use std::{
     fs::Permissions, os::unix::fs::PermissionsExt, path::Path, process::Command, time::Duration,
@@ -30,7 +30,7 @@ fn a_program_prints_addresses() {
     two.sees(&BOTH, SOON);
 }
 
-/// Amazon's program itself needs its cloud. This one prints what it prints.
+/// A script stands in for the AWS CLI, because the real one needs access to AWS.
 #[test]
 fn amazons_program_finds_agents_with_a_tag() {
     let Some(lab) = lab!() else { return };
@@ -101,7 +101,7 @@ fn twenty_agents_know_a_name_and_a_token() {
 
     let mut agents: Vec<Agent> = (0..10).map(start).collect();
     agents.iter_mut().for_each(Agent::ready);
-    // It forgets the first half.
+    // Restart the agent at which the others meet, so that it forgets the first ten.
     point.kill();
     agents.extend((10..20).map(start));
     let point = meeting.start();

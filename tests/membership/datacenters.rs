@@ -1,4 +1,4 @@
-//! Several datacenters: they answer each other's questions, and do not need each other.
+//! Tests of WAN federation: datacenters answer each other's requests, and keep working alone.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn spec(lab: &Lab, datacenter: &str, n: usize) -> Spec {
     }
 }
 
-/// Status and body.
+/// Sends a request, and returns status and body. After an I/O error, the status is 0.
 fn ask(agent: &Agent, method: &str, path: &str, body: &str) -> (u16, String) {
     let reply = http::request_with(agent.http(), method, path, body.as_bytes());
     reply.map_or_else(|e| (0, e.to_string()), |r| (r.status, r.body))
@@ -29,8 +29,10 @@ fn ask(agent: &Agent, method: &str, path: &str, body: &str) -> (u16, String) {
 #[test]
 fn a_datacenter_that_is_cut_off_disturbs_nobody() {
     let Some(lab) = lab!() else { return };
-    let (here, there) = (spec(&lab, "dc1", 11), spec(&lab, "dc2", 21));
-    let (mut one, mut other) = (here.start(), there.start());
+    let here = spec(&lab, "dc1", 11);
+    let there = spec(&lab, "dc2", 21);
+    let mut one = here.start();
+    let mut other = there.start();
     let dns = r#"-hcl=dns_config { fallback_datacenters = ["dc2"] }"#;
     let client = spec(&lab, "dc1", 12).arg(dns).start();
     let far = "/v1/kv/far?dc=dc2&raw";
@@ -46,13 +48,14 @@ fn a_datacenter_that_is_cut_off_disturbs_nobody() {
     assert_eq!(client.dig(name, RecordType::A).answers().len(), 1);
 
     // Without a healthy instance here, the other datacenter helps out.
-    let (local, any) = ("web.service.dc1.consul", "web.service.consul");
+    let local = "web.service.dc1.consul";
+    let any = "web.service.consul";
     let web = r#"{"Name": "web", "Address": "10.9.9.9", "Port": 80}"#;
     assert_eq!(ask(&other, "PUT", "/v1/agent/service/register", web).0, 200);
     eventually("it is found there", SOON, || {
         client.dig(any, RecordType::A).answers() == [format!("{any}. 0 IN A 10.9.9.9")]
     });
-    // Resolvers ask for both kinds of addresses. Without a name, they would forget the other one.
+    // Resolvers ask for both A and AAAA. NXDOMAIN for AAAA would make them discard the A record.
     let other_kind = client.dig(any, RecordType::AAAA);
     assert_eq!((other_kind.code(), other_kind.answers().len()), (ResponseCode::NoError, 0));
     assert_eq!(client.dig(local, RecordType::A).code(), ResponseCode::NXDomain);
@@ -61,11 +64,11 @@ fn a_datacenter_that_is_cut_off_disturbs_nobody() {
     assert_eq!(ask(&one, "GET", path, ""), (200, "[]".into()));
     let found = ask(&one, "GET", &format!("{path}&fallback_datacenters=dc9,dc2"), "");
     assert!(found.0 == 200 && found.1.contains(r#""Datacenter":"dc2""#), "{found:?}");
-    // The other datacenter does not get the list, so it does not ask back.
+    // The fallback list is not forwarded, even if percent-encoded, so dc2 does not ask dc1 back.
     let encoded = "/v1/health/service/none?%66allback_datacenters=dc2,dc1";
     assert_eq!(ask(&one, "GET", encoded, ""), (200, "[]".into()));
 
-    // The process does not run, as if the line was cut: nothing ends its connections.
+    // Pause dc2's server to simulate a cut link: its connections stay open, but nothing answers.
     other.process.signal(Signal::STOP);
     eventually("it does not answer", SOON, || ask(&client, "GET", far, "").0 == 500);
     assert_eq!(client.dig(name, RecordType::A).answers().len(), 1, "the last answer counts");
@@ -74,7 +77,7 @@ fn a_datacenter_that_is_cut_off_disturbs_nobody() {
     assert_eq!(ask(&client, "PUT", "/v1/kv/near", "y").0, 200);
     let why = || one.run(&["why"]).stdout;
     eventually("why says it", SOON, || why().starts_with("datacenter dc2: does not answer for "));
-    // With another key, it could not come back.
+    // Changing the gossip key is refused, because the unreachable datacenter could not rejoin.
     let refused = client.run(&["keyring", &format!("-use={KEY}")]);
     assert!(refused.stderr.contains("nothing was changed, because"), "{refused:?}");
     other.process.signal(Signal::CONT);
@@ -83,14 +86,16 @@ fn a_datacenter_that_is_cut_off_disturbs_nobody() {
     // After a restart of everything, they find each other again.
     one.kill();
     other.kill();
-    let (_one, _other) = (here.start(), there.start());
+    let _one = here.start();
+    let _other = there.start();
     eventually("they know each other", SOON, || ask(&client, "GET", far, "").0 == 200);
 }
 
 #[test]
 fn a_server_leaves_in_peace_while_another_datacenter_is_silent() {
     let Some(lab) = lab!() else { return };
-    let (here, mut other) = (spec(&lab, "dc1", 11).start(), spec(&lab, "dc2", 21).start());
+    let here = spec(&lab, "dc1", 11).start();
+    let mut other = spec(&lab, "dc2", 21).start();
     let joined = here.run(&["join", "-wan", "127.0.0.21"]);
     assert_eq!(joined.code, Some(0), "{joined:?}");
     other.process.signal(Signal::STOP);
@@ -103,7 +108,7 @@ fn a_token_travels_along_and_nobody_gets_another_one() {
     const SECRET: &str = "2b8e1f5c-9d0a-4c3e-8f77-6a1d5e0c4b92";
     let Some(lab) = lab!() else { return };
     let here = spec(&lab, "dc1", 11).start();
-    // This agent takes everybody without a token for an operator.
+    // In dc2, the default token is the management token. Forwarded requests must not get it.
     let tokens = format!(r#"tokens {{ initial_management = "{SECRET}" default = "{SECRET}" }}"#);
     let acl = format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" {tokens} }}"#);
     let there = spec(&lab, "dc2", 21).arg(acl).start();
@@ -144,7 +149,7 @@ fn tokens_of_another_datacenter_work_without_it() {
     eventually("they know each other", SOON, || ask(&one, "PUT", &path, "").0 == 200);
     let own = format!("/v1/acl/token/self?token={first}");
     eventually("the token is copied", SOON, || ask(&two, "GET", &own, "").0 == 200);
-    // A change there goes to the first datacenter, and comes back.
+    // An ACL write in the secondary datacenter goes to the primary, and is replicated back.
     let policy = r#"{"Name": "a", "Rules": "key \"a\" { policy = \"write\" }"}"#;
     let path = format!("/v1/acl/policy?token={first}");
     assert_eq!(ask(&two, "PUT", &path, policy).0, 200);
@@ -161,7 +166,7 @@ fn tokens_of_another_datacenter_work_without_it() {
     assert_eq!(ask(&two, "PUT", &path, r#"{"Local": true}"#).0, 200);
 }
 
-/// Copying all tokens is optional. Then the servers ask the first datacenter about those in use.
+/// Without token replication, the servers ask the primary datacenter about each token in use.
 #[test]
 fn a_token_counts_where_it_exists() {
     let Some(lab) = lab!() else { return };
@@ -188,7 +193,7 @@ fn a_token_counts_where_it_exists() {
     let unknown = write(&two, "aaaaaaaa-1111-4222-8333-555555555555");
     assert_eq!(unknown, (403, "ACL not found".into()));
 
-    // The owner of a local token is nobody in particular elsewhere.
+    // In another datacenter, a request with a local token counts as anonymous.
     assert_eq!(write(&one, &token).0, 200);
     let local = create(&two, "token", r#"{"Local": true, "Policies": [{"Name": "a"}]}"#);
     assert_eq!(write(&two, &local).0, 200);
@@ -205,7 +210,8 @@ fn a_token_counts_where_it_exists() {
     eventually("everybody may read it", SOON, reads);
 }
 
-/// The tokens: one for management, and a global and a local one with the policy `a`.
+/// Asserts that the ACLs of `two` follow those of the primary, `one`. `first` is the management
+/// token, and the tokens `global` and `local` have the policy `a`.
 fn follows_the_primary([one, two]: [&Agent; 2], [first, global, local]: [&str; 3]) {
     let acl = |agent: &Agent, method: &str, path: &str, body: &str| {
         let (status, body) = ask(agent, method, &format!("/v1/acl/{path}?token={first}"), body);
@@ -217,7 +223,7 @@ fn follows_the_primary([one, two]: [&Agent; 2], [first, global, local]: [&str; 3
         let own: serde_json::Value = serde_json::from_str(&own).unwrap();
         own["AccessorID"].as_str().unwrap().to_owned()
     };
-    // Reads have unused records, too, but not the local tokens of the primary datacenter.
+    // The secondary also lists records that nobody uses, but not the primary's local tokens.
     acl(two, "PUT", "role", r#"{"Name": "unused"}"#);
     acl(two, "PUT", "token", r#"{"Description": "unused"}"#);
     acl(one, "PUT", "token", r#"{"Description": "elsewhere", "Local": true}"#);
@@ -229,12 +235,13 @@ fn follows_the_primary([one, two]: [&Agent; 2], [first, global, local]: [&str; 3
 
     let path = format!("token/{}", accessor(global));
     acl(one, "PUT", &path, "{}");
-    let (id, token) = (format!("-id={}", accessor(global)), format!("-token={first}"));
+    let id = format!("-id={}", accessor(global));
+    let token = format!("-token={first}");
     let updated = two.run(&["acl", "token", "update", &id, &token, "-description=x"]);
     assert_eq!(updated.code, Some(0), "{updated:?}");
     assert!(acl(one, "GET", &path, "")["Policies"].is_null(), "the revocation stays");
 
-    // Only the local token has the policy now. It keeps it, and gets its changes.
+    // A policy that only a local token uses stays in effect, and its changes are replicated.
     let status = |method: &str| ask(two, method, &format!("/v1/kv/a?token={local}"), "").0;
     assert_eq!(status("PUT"), 200);
     let id = acl(two, "GET", "policy/name/a", "")["ID"].as_str().unwrap().to_owned();
@@ -249,7 +256,8 @@ fn follows_the_primary([one, two]: [&Agent; 2], [first, global, local]: [&str; 3
 #[test]
 fn a_server_can_move_and_a_datacenter_can_go() {
     let Some(lab) = lab!() else { return };
-    let (one, mut other) = (spec(&lab, "dc1", 11).start(), spec(&lab, "dc2", 21).start());
+    let one = spec(&lab, "dc1", 11).start();
+    let mut other = spec(&lab, "dc2", 21).start();
     let client = spec(&lab, "dc1", 13).start();
     let mut two = spec(&lab, "dc1", 12).arg("-server").start();
     assert_eq!(one.run(&["join", "-wan", "127.0.0.21"]).code, Some(0));
@@ -261,7 +269,7 @@ fn a_server_can_move_and_a_datacenter_can_go() {
     assert!(two.process.wait(SOON).is_some(), "{}", two.tail());
     let moved = lab.agent("n12", "127.0.0.14").arg("-server").arg("-retry-join=127.0.0.11");
     two = moved.arg(format!("-encrypt={KEY}")).start();
-    // It does not know the other datacenter at first, but its neighbour does.
+    // The moved server does not know dc2 at first, but the client's requests must work throughout.
     eventually("it answers for dc2 again", SOON, || {
         let found = asked(&client);
         assert_eq!(found.0, 200, "{found:?}");
@@ -281,7 +289,8 @@ fn the_next_datacenter_helps_if_the_first_one_is_gone() {
     let Some(lab) = lab!() else { return };
     let dns = r#"-hcl=dns_config { fallback_datacenters = ["dc2", "dc3"] }"#;
     let one = spec(&lab, "dc1", 11).arg(dns).start();
-    let (mut two, three) = (spec(&lab, "dc2", 21).start(), spec(&lab, "dc3", 31).start());
+    let mut two = spec(&lab, "dc2", 21).start();
+    let three = spec(&lab, "dc3", 31).start();
     assert_eq!(one.run(&["join", "-wan", "127.0.0.21", "127.0.0.31"]).code, Some(0));
     let register = |agent: &Agent, n: usize| {
         let web = format!(r#"{{"Name": "web", "Address": "10.0.0.{n}"}}"#);
@@ -299,7 +308,7 @@ fn the_next_datacenter_helps_if_the_first_one_is_gone() {
         })
     };
     eventually("the first one answers", SOON, || come_from(2));
-    // Not earlier: DNS prefers the nearer datacenter, which on one host is either.
+    // Register in dc3 only now: DNS prefers the nearer datacenter, which on one machine is either.
     register(&three, 3);
     let (_, found) = ask(&one, "GET", "/v1/query/any/execute", "");
     assert!(found.contains(r#""Failovers":1"#), "{found}");
@@ -309,7 +318,7 @@ fn the_next_datacenter_helps_if_the_first_one_is_gone() {
     assert!(found.contains(r#""Failovers":2"#), "{found}");
 }
 
-/// Consul 1.8.7 answers like this.
+/// The expected translation of WAN addresses is that of Consul 1.8.7.
 #[test]
 fn an_agent_that_wants_them_gets_the_addresses_for_hosts_outside() {
     let Some(lab) = lab!() else { return };

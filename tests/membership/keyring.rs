@@ -52,7 +52,8 @@ fn count_problems(agents: &[Agent]) -> u64 {
 
 /// Replaces the key `old` by `new`. Returns the number of problems meanwhile.
 fn rotate(agents: &[Agent], old: &str, new: &str) -> u64 {
-    let (problems_before, probes) = (count_problems(agents), |a: &Agent| a.metric("probes"));
+    let problems_before = count_problems(agents);
+    let probes = |a: &Agent| a.metric("probes");
     let before: Vec<u64> = agents.iter().map(probes).collect();
     assert_eq!(listed(&agents[1]), format!("{GATHERING}  {old} [5/5]\n"));
     done(&agents[0], &["keyring", "-install", new, "-relay-factor=3"]);
@@ -82,7 +83,8 @@ fn rotate(agents: &[Agent], old: &str, new: &str) -> u64 {
 #[test]
 fn the_key_can_be_changed_without_failed_probes() {
     let Some(lab) = lab!() else { return };
-    let (mut old, mut new) = (key(), key());
+    let mut old = key();
+    let mut new = key();
     let mut agents = cluster(&lab, 5, &old);
     // On a busy machine, a probe can fail at any time. Only repeated problems are caused by the new
     // key.
@@ -112,14 +114,15 @@ fn the_key_can_be_changed_without_failed_probes() {
     let out = late.run(&["join", "127.0.0.10"]);
     assert_eq!(out.code, Some(1));
     assert!(out.stderr.contains("encryption keys do not match"), "{}", out.stderr);
-    // The new key in -encrypt would not be enough.
+    // The error must name the saved keyring, because changing -encrypt alone would not help.
     assert!(out.stderr.contains("serf/local.keyring"), "{}", out.stderr);
 }
 
 #[test]
 fn an_operation_can_be_repeated_if_a_member_does_not_answer() {
     let Some(lab) = lab!() else { return };
-    let (old, new) = (key(), key());
+    let old = key();
+    let new = key();
     let mut agents = cluster(&lab, 3, &old);
     done(&agents[0], &["keyring", "-install", &new]);
     agents[2].process.signal(rustix::process::Signal::STOP);
@@ -167,11 +170,12 @@ fn errors_of_unencrypted_agents_and_damaged_keyrings() {
     assert!(!tail.contains("half a key"));
 }
 
-/// Other servers may not even reach the port for other datacenters.
+/// A key change must not depend on the WAN pool, whose port may be blocked in a lone datacenter.
 #[test]
 fn the_pool_of_all_datacenters_does_not_matter_to_a_single_one() {
     let Some(lab) = lab!() else { return };
-    let (old, new) = (key(), key());
+    let old = key();
+    let new = key();
     let encrypt = format!("-encrypt={old}");
     let one = lab.agent("one", "127.0.0.10").server().arg("-serf-wan-port=-1").arg(&encrypt);
     let one = one.start();
@@ -186,7 +190,8 @@ fn the_pool_of_all_datacenters_does_not_matter_to_a_single_one() {
 #[test]
 fn keys_can_stay_off_the_disk() {
     let Some(lab) = lab!() else { return };
-    let (old, new) = (key(), key());
+    let old = key();
+    let new = key();
     let spec = lab.agent("one", "127.0.0.10").server().arg(format!("-encrypt={old}"));
     let file = lab.path("data-one/serf/local.keyring");
     let one = spec.clone().arg("-disable-keyring-file").start();
@@ -209,7 +214,8 @@ fn keys_can_stay_off_the_disk() {
 #[test]
 fn a_list_can_have_only_some_of_the_keys() {
     let Some(lab) = lab!() else { return };
-    let (old, new) = (key(), key());
+    let old = key();
+    let new = key();
     let spec = lab.agent("one", "127.0.0.10").server().arg(format!("-encrypt={old}"));
     let one = spec.start();
     let other = lab.agent("two", "127.0.0.11").server().arg(format!("-encrypt={old}"));
@@ -217,7 +223,8 @@ fn a_list_can_have_only_some_of_the_keys() {
     let all = || one.run(&["keyring", "-list"]).stdout;
     eventually("both datacenters", SOON, || all().contains("dc2 (LAN)"));
     done(&other, &["keyring", &format!("-install={new}")]);
-    let (primary, both) = (format!("  {old} [1/1]\n"), all());
+    let primary = format!("  {old} [1/1]\n");
+    let both = all();
     assert!(both.contains(&new), "{both}");
     let list = |words: &[&str]| one.run(&[&["keyring"], words].concat());
     let local = list(&["-list", "-local-only"]).stdout;
@@ -234,21 +241,24 @@ fn a_list_can_have_only_some_of_the_keys() {
         assert_eq!(wrong.code, Some(1), "{words:?}: {}", wrong.stdout);
     }
     let reply = |method: &str, value: &str| {
-        let (path, body) = (format!("/v1/operator/keyring?local-only={value}"), "{}".as_bytes());
+        let path = format!("/v1/operator/keyring?local-only={value}");
+        let body = "{}".as_bytes();
         crate::support::http::request_with(one.http(), method, &path, body).expect("a reply").status
     };
     assert_eq!((reply("GET", "0"), reply("GET", "x"), reply("PUT", "true")), (200, 400, 400));
 }
 
-/// Otherwise, a server that restarts with the old key would not find other datacenters.
+/// If the WAN pool changed its key alone, a server that restarts with the old key would not find
+/// the other datacenters.
 #[test]
 fn a_refused_change_leaves_the_pool_of_all_servers_as_it_is() {
     let Some(lab) = lab!() else { return };
-    let (old, new) = (key(), key());
+    let old = key();
+    let new = key();
     let encrypt = format!("-encrypt={old}");
     let one = lab.agent("one", "127.0.0.10").server().arg(&encrypt).start();
     done(&one, &["keyring", &format!("-install={new}")]);
-    // It does not know the new key.
+    // This agent joins after the installation, so it lacks the new key.
     let two = lab.agent("two", "127.0.0.11").arg(&encrypt).arg("-retry-join=127.0.0.10").start();
     two.sees(&[("one", "alive"), ("two", "alive")], SOON);
     let refused = one.run(&["keyring", &format!("-use={new}")]);

@@ -75,7 +75,7 @@ fn a_container_without_a_volume_restarts_at_once_and_leaves_nothing_behind() {
         web.sees(&both, SOON);
         one.sees(&both, SOON);
     }
-    // Scripts know members by name, so the last line about the name says that it is there.
+    // Scripts track members by name, so the log must not say "reaped" of a name that is in use.
     one.line("member replaced: web 127.0.0.11:8301", SOON);
     assert_eq!(one.process.lines_with("member reaped: web").len(), 0, "{}", one.tail());
 }

@@ -1,4 +1,5 @@
-//! What an agent remembers: its cluster after a power cut, and not a key that never worked.
+//! Tests of restarts: an agent remembers its members after a power cut, but does not keep a gossip
+//! key that never worked.
 
 use std::{process::Command, time::Duration};
 
@@ -57,7 +58,8 @@ fn key() -> String {
 #[test]
 fn a_wrong_key_at_the_first_start_can_be_corrected() {
     let Some(lab) = lab!() else { return };
-    let (right, wrong) = (format!("-encrypt={}", key()), format!("-encrypt={}", key()));
+    let right = format!("-encrypt={}", key());
+    let wrong = format!("-encrypt={}", key());
     let one = lab.agent("one", "127.0.0.10").arg(&right).start();
     let two = lab.agent("two", "127.0.0.11");
     let mut refused = two.clone().arg(&wrong).arg("-join=127.0.0.10").spawn();

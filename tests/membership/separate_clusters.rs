@@ -77,11 +77,12 @@ fn clients_follow_a_new_server_at_their_join_address() {
 fn clients_follow_a_new_server_after_the_old_one_was_pruned() {
     let Some(lab) = lab!() else { return };
     let mut old = lab.agent("old", "127.0.0.10").server().start();
-    // The server fails and is pruned between two rounds.
+    // With this long interval, the server fails and is pruned between two join attempts.
     let client = |name, ip| {
         lab.agent(name, ip).arg("-retry-interval=8s").arg("-retry-join=127.0.0.10").start()
     };
-    let (a, _b) = (client("a", "127.0.0.11"), client("b", "127.0.0.12"));
+    let a = client("a", "127.0.0.11");
+    let _b = client("b", "127.0.0.12");
     a.sees(&[("a", "alive"), ("b", "alive"), ("old", "alive")], SOON);
     old.kill();
     a.sees(&[("a", "alive"), ("b", "alive"), ("old", "failed")], SOON);

@@ -154,7 +154,8 @@ fn connections_outlive_a_failed_agent_but_not_a_dead_host() {
     let Some(lab) = lab!(private) else { return };
     let one = lab.agent("one", "127.0.0.11").server().start();
     let mut two = lab.agent("two", "127.0.0.12").arg("-retry-join=127.0.0.11").start();
-    let (inner, outer) = (lab.path("db.sock"), lab.path("upstream.sock"));
+    let inner = lab.path("db.sock");
+    let outer = lab.path("upstream.sock");
     let service = UnixListener::bind(&inner).unwrap();
     let settings = json!({ "DestinationServiceName": "db", "LocalServiceSocketPath": inner });
     register(

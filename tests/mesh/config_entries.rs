@@ -48,7 +48,7 @@ fn what_a_client_writes_comes_back() {
         entry.as_object().unwrap().iter().for_each(|(key, value)| assert_eq!(&read[key], value));
     }
 
-    // Files repeat blocks, and spell names in their own way.
+    // HCL files may repeat blocks, and write field names in snake case.
     let file = lab.write(
         "web.hcl",
         r#"kind = "service-defaults" name = "web" upstream_config {
@@ -94,7 +94,7 @@ fn what_a_client_writes_comes_back() {
 fn intention_commands_know_the_default_namespace() {
     let Some(lab) = lab!() else { return };
     let agent = server(&lab);
-    // Version 0.5.0 has stored such names.
+    // Version 0.5.0 stored service names with the prefix `default/`.
     let old = json!({"SourceName": "default/a", "DestinationName": "default/b", "Action": "deny"});
     let id = ask(&agent, "POST", "/v1/connect/intentions", &old).1["ID"].take();
     let delete = format!("delete {}", id.as_str().unwrap());
@@ -121,7 +121,8 @@ fn what_is_refused_is_named() {
     let Some(lab) = lab!() else { return };
     let agent = server(&lab);
     let source = |more: &str| format!(r#"{{"Sources": [{{"Name": "a", {more}}}]}}"#);
-    let (service, rules) = ("service-defaults", "service-intentions");
+    let service = "service-defaults";
+    let rules = "service-intentions";
     for (kind, entry, want) in [
         (service, r#"{"Mode": "transparent"}"#.into(), "Mode: quorate has no transparent proxy"),
         (service, r#"{"MutualTLSMode": "permissive"}"#.into(), "no permissive mTLS"),
@@ -146,7 +147,7 @@ fn what_is_refused_is_named() {
     let (status, why) = ask(&agent, "PUT", "/v1/agent/service/register", &web);
     assert!(status == 400 && why.to_string().contains("needs either LocalBindPort"), "{why}");
 
-    // The limits of Meta hold for all its copies, too.
+    // An entry's Meta is copied to each of its sources, and the limits count all copies.
     let meta =
         |keys: usize| -> Value { (0..keys).map(|n| (n.to_string(), "v".repeat(512))).collect() };
     let sources = |count: usize| -> Value {
@@ -168,7 +169,7 @@ fn cas_and_blocking_queries_take_effect() {
         let path = format!("{WEB}?index={index}&wait=30s");
         let agent = &agent;
         let waiting = scope.spawn(move || get(agent, &path).1);
-        // Without blocking, the old entry would be back by now.
+        // Give the query time to return the old entry, which it would do if it did not block.
         thread::sleep(Duration::from_millis(200));
         assert_eq!(write(agent, "service-defaults", "web", json!({"Protocol": "http"})).0, 200);
         assert_eq!(waiting.join().unwrap()["Protocol"], "http");
@@ -186,7 +187,8 @@ fn cas_and_blocking_queries_take_effect() {
     // Each source that leaves raises the index of its entry, which keeps its Meta.
     let path = "/v1/config/service-intentions/db";
     let sources = ["a", "b"].map(|name| json!({"Name": name, "Action": "allow"}));
-    let (kind, meta) = ("service-intentions", json!({"owner": "shop"}));
+    let kind = "service-intentions";
+    let meta = json!({"owner": "shop"});
     let entry = json!({"Kind": kind, "Name": "db", "Meta": meta, "Sources": sources});
     assert_eq!(ask(&agent, "PUT", "/v1/config", &entry).0, 200);
     let [c, d] = ["c", "d"].map(|name| {

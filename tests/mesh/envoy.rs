@@ -32,7 +32,7 @@ struct Envoy {
     to: h2::SendStream<Bytes>,
     from: h2::RecvStream,
     unread: Vec<u8>,
-    /// The version that it announces is 1 and this.
+    /// The minor version that this client announces, as in Envoy 1.`minor`.
     minor: Option<u8>,
     versions: BTreeMap<String, BTreeMap<String, String>>,
 }
@@ -70,11 +70,12 @@ impl Envoy {
     fn send(&mut self, request: Request) {
         let mut body = Request { node: Some(Node { id: PROXY.into(), metadata: None }), ..request }
             .encode_to_vec();
-        // `node.user_agent_build_version.version`. Protocol Buffers merge both nodes.
+        // Append `node.user_agent_build_version.version`. Protobuf merges the repeated `node`
+        // field.
         body.extend(self.minor.iter().flat_map(|minor| [10, 8, 66, 6, 10, 4, 8, 1, 16, *minor]));
         let length = u32::try_from(body.len()).unwrap().to_be_bytes();
         self.to.send_data([&[0][..], &length, &body].concat().into(), false).unwrap();
-        // The connection is served only inside the runtime.
+        // Let the runtime run, because the connection's task sends the data only then.
         self.runtime.block_on(tokio::task::yield_now());
     }
 
@@ -210,8 +211,8 @@ fn envoy_gets_changes_and_nothing_else_also_after_a_restart() {
 #[test]
 fn a_stream_waits_for_its_token() {
     let Some(lab) = lab!() else { return };
-    let (root, own) =
-        ("9d1b8e5c-1111-4444-8888-000000000000", "9d1b8e5c-1111-4444-8888-000000000001");
+    let root = "9d1b8e5c-1111-4444-8888-000000000000";
+    let own = "9d1b8e5c-1111-4444-8888-000000000001";
     let acl = format!(r#"enabled = true, default_policy = "deny", tokens {{ master = "{root}" }}"#);
     let spec = lab.agent("one", "127.0.0.11").server().arg("-grpc-port=8502");
     let agent = spec.arg(format!("-hcl=acl {{ {acl} }}")).start();
@@ -232,7 +233,7 @@ fn a_stream_waits_for_its_token() {
     let file = agent.run(&words).stdout;
     assert!([PROXY, own, "127.0.0.11", "8502"].iter().all(|part| file.contains(part)), "{file}");
 
-    // Without its token, Envoy loses its listeners, also one that comes back with them.
+    // When its token is deleted, Envoy loses its listeners, even if it reconnects with them.
     assert_eq!(envoy.get::<Listener>(&[]).len(), 2);
     let id = agent.get(&format!("/v1/acl/token/self?token={own}")).json()["AccessorID"].take();
     let path = format!("/v1/acl/token/{}{as_root}", id.as_str().unwrap());
@@ -255,7 +256,8 @@ fn the_port_with_tls_asks_for_a_certificate() {
     );
     let agent = lab.agent("one", "127.0.0.11").server().arg("-grpc-tls-port=8503").arg(tls).start();
     register_web(&agent, "");
-    // Nomad reads only this one from the version that the agent reports.
+    // `GRPCPort` must show the TLS port, because Nomad reads no other field for the Consul version
+    // that the agent reports.
     assert_eq!(agent.get("/v1/agent/self").json()["DebugConfig"]["GRPCPort"], 8503);
     let open = |tls| Envoy::open((agent.ip, 8503).into(), tls, DELTA, "");
     let stranger = TlsSettings { ca_file: Some(certificate.clone()), ..TlsSettings::default() };
@@ -278,7 +280,8 @@ fn the_port_has_only_the_paths_and_the_method_for_proxies() {
         assert!(reply.status == 403 && reply.body.contains("only for proxies"), "{path}");
     }
     for path in ["/v1/quorate/proxy/none", "/v1/quorate/proxy/../../agent/self"] {
-        let (here, there) = (http::request(at, "GET", path).unwrap(), agent.get(path));
+        let here = http::request(at, "GET", path).unwrap();
+        let there = agent.get(path);
         assert_eq!((here.status, here.body), (404, there.body), "{path}");
     }
     let mut old = Envoy::open(at, None, "StreamAggregatedResources", "").unwrap();

@@ -1,4 +1,4 @@
-//! The proxy of a host beside other users, other networks, and a token that is revoked.
+//! Tests of the per-host proxy with other Unix users, other networks and a revoked token.
 
 use std::{
     io::{Read, Write},
@@ -51,7 +51,8 @@ fn socket_of(user: u32, at: &str) -> (Socket, SocketAddr) {
     sockets_of(user, at, 1).remove(0)
 }
 
-/// Several of them. Each change of the user has to reach all threads, which takes long.
+/// Creates `count` TCP sockets that belong to a user. They are made in one batch, because each
+/// `seteuid` has to reach all threads, which is slow.
 fn sockets_of(user: u32, at: &str, count: usize) -> Vec<(Socket, SocketAddr)> {
     let at = at.parse().unwrap();
     let set_user = |user: u32| nix::unistd::seteuid(user.into()).unwrap();
@@ -87,8 +88,8 @@ impl Server {
     fn on((socket, at): (Socket, SocketAddr), name: &'static str) -> Self {
         socket.set_reuse_address(true).unwrap();
         socket.bind(&at.into()).and_then(|()| socket.listen(99)).unwrap();
-        let (listener, (to, received)) =
-            (TcpListener::from(socket.try_clone().unwrap()), channel());
+        let listener = TcpListener::from(socket.try_clone().unwrap());
+        let (to, received) = channel();
         thread::spawn(move || {
             while let Ok((mut stream, from)) = listener.accept() {
                 let to = to.clone();
@@ -182,7 +183,7 @@ fn a_migration_sends_nothing_to_another_user_on_the_port_of_consul() {
     assert!(said.contains("uid=7003 listens there"), "{said}");
     assert!(other.1.try_recv().is_err());
     agent.kill();
-    // Whoever owns Consul's data is Consul.
+    // The agent trusts a listener as Consul if its user owns Consul's data directory.
     std::os::unix::fs::chown(&consul, Some(STRANGER), None).unwrap();
     spec.start().run(&["migrate", "start"]);
     assert!(other.1.recv_timeout(SOON).unwrap().contains("X-Quorate-For-Consul"));
@@ -254,7 +255,7 @@ fn a_program_cannot_pass_for_its_host() {
     };
     [SHOP, STRANGER].into_iter().for_each(&mut send_and_close);
     assert_eq!(db.1.recv_timeout(SOON).unwrap(), STRANGER.to_string());
-    // On a kernel without the filter, nobody knows who it was.
+    // Without the tc filter, the proxy cannot identify the owner of a closed socket.
     sh("tc filter delete dev lo egress").unwrap();
     send_and_close(SHOP);
     proxy.line("gone before it could be identified", SOON);
@@ -270,10 +271,11 @@ fn a_revoked_token_ends_connections_and_a_stopped_agent_does_not() {
     let acl = r#"acl { enabled = true default_policy = "deny" tokens { master = "root" } }"#;
     let hcl = format!("{SERVICES}\n{acl}");
     let mut first = agent(&lab, &hcl);
-    let (id, secret) =
-        ("5b1f8c0e-7a52-4c1d-9e33-2f6a8d4b7c90", "5b1f8c0e-7a52-4c1d-9e33-2f6a8d4b7c91");
+    let id = "5b1f8c0e-7a52-4c1d-9e33-2f6a8d4b7c90";
+    let secret = "5b1f8c0e-7a52-4c1d-9e33-2f6a8d4b7c91";
     let send = |agent: &Agent, method: &str, path: &str, body: Value| {
-        let (path, body) = (format!("/v1/{path}?token=root"), body.to_string());
+        let path = format!("/v1/{path}?token=root");
+        let body = body.to_string();
         let status = || http::request_with(agent.http(), method, &path, body.as_bytes());
         eventually(&path, SOON, || status().unwrap().status == 200);
     };
@@ -298,7 +300,8 @@ fn a_revoked_token_ends_connections_and_a_stopped_agent_does_not() {
     let is_reset = |mut stream: TcpStream| {
         stream.read(&mut [0]).is_err_and(|e| e.kind() == std::io::ErrorKind::ConnectionReset)
     };
-    let (of_shop, of_host) = (open(SHOP), open(STRANGER));
+    let of_shop = open(SHOP);
+    let of_host = open(STRANGER);
     first.kill();
     proxy.line("cannot get the settings of this proxy", SOON);
     assert!(ask(SHOP, DB).starts_with("db "), "while the agent is down");
@@ -359,7 +362,8 @@ fn a_sidecar_checks_the_owner_and_keeps_no_old_intentions_when_it_is_deregistere
         "Name": "again", "Kind": "connect-proxy", "Port": 21_000,
         "Proxy": { "DestinationServiceName": "db" },
     });
-    let (path, body) = ("/v1/agent/service/register", body.to_string());
+    let path = "/v1/agent/service/register";
+    let body = body.to_string();
     assert_eq!(http::request_with(first.http(), "PUT", path, body.as_ref()).unwrap().status, 200);
     let flags = [flags[0], flags[1], flags[2], "-service=shop", "-upstream=db:5000"];
     let client = Process::start(binary::path(), &flags);
@@ -467,7 +471,7 @@ fn prepare_leaves_a_range_in_use_alone_and_can_be_undone() {
 fn a_user_with_many_connections_keeps_nobody_out() {
     let Some(lab) = lab!(private) else { return };
     require_virtual_addresses();
-    // The agent and the proxy inherit it.
+    // The agent and the proxy inherit this limit on open files.
     setrlimit(Resource::Nofile, Rlimit { current: Some(2048), maximum: Some(2048) }).unwrap();
     let _db = Server::start(POSTGRES, "127.0.0.1:7000", "db");
     let agent = agent(&lab, SERVICES);
@@ -479,13 +483,14 @@ fn a_user_with_many_connections_keeps_nobody_out() {
     };
     let hold = |all: Vec<_>| Vec::from_iter(all.into_iter().map(open));
 
-    // The proxy has to ask its agent for the instances.
+    // Exhaust the agent's HTTP connections. The proxy must still get the instances from it.
     let held = hold(sockets(&agent.http().to_string(), 1100));
     agent.line("http: connection refused", SOON);
     reaches_db(SHOP);
     drop(held);
 
-    let (busy, idle) = (sockets(DB, 600), sockets("127.0.0.11:20999", 600));
+    let busy = sockets(DB, 600);
+    let idle = sockets("127.0.0.11:20999", 600);
     let is_greeted = |stream: &TcpStream| stream.peek(&mut [0]).is_ok_and(|bytes| bytes > 0);
     let held = Vec::from_iter(busy.into_iter().map(open).take_while(is_greeted));
     proxy.line("has too many, and the proxy is short of open files", SOON);

@@ -1,4 +1,4 @@
-//! Certificates for services, and rules for who may connect.
+//! Tests of intentions, and of the certificates that identify services.
 
 use std::{net::TcpListener, process::Command, time::Duration};
 
@@ -33,9 +33,10 @@ pub(crate) fn get(agent: &Agent, path: &str) -> (u16, Value) {
     ask(agent, "GET", path, &Value::Null)
 }
 
-/// Whether a certificate counts for somebody who knows these CAs.
+/// Whether `openssl verify` accepts a certificate when it trusts these CAs.
 pub(crate) fn is_accepted(lab: &Lab, certificate: &str, cas: &str) -> bool {
-    let (chain, known) = (lab.path("chain.pem"), lab.path("known.pem"));
+    let chain = lab.path("chain.pem");
+    let known = lab.path("known.pem");
     std::fs::write(&chain, certificate).unwrap();
     std::fs::write(&known, cas).unwrap();
     let mut verify = Command::new("openssl");
@@ -115,13 +116,14 @@ fn a_new_ca_ends_no_connection() {
     let old_roots = roots();
     let key = new_key().unwrap();
     let mut own = for_authority("Shop CA", Duration::from_secs(1_000_000)).unwrap();
-    // Programs such as openssl name keys in another way.
+    // Use an arbitrary key identifier, because tools such as openssl derive theirs differently.
     own.key_identifier_method = KeyIdMethod::PreSpecified(vec![7; 20]);
-    let (certificate, key) = (own.self_signed(&key).unwrap().pem(), key.serialize_pem());
+    let certificate = own.self_signed(&key).unwrap().pem();
+    let key = key.serialize_pem();
     let config = json!({ "Provider": "consul", "Config": {
         "LeafCertTTL": "2h", "RootCert": certificate, "PrivateKey": key,
     }});
-    // Somebody waits for the next certificate.
+    // A blocking query for the leaf certificate must return when the CA changes.
     let path = format!("/v1/agent/connect/ca/leaf/web?wait=60s&index={}", old["ModifyIndex"]);
     let new = std::thread::scope(|scope| {
         let waiting = scope.spawn(|| get(&client, &path).1);
@@ -130,7 +132,8 @@ fn a_new_ca_ends_no_connection() {
         waiting.join().unwrap()
     });
     assert_ne!(old["CertPEM"], new["CertPEM"]);
-    let (old, new) = (old["CertPEM"].as_str().unwrap(), new["CertPEM"].as_str().unwrap());
+    let old = old["CertPEM"].as_str().unwrap();
+    let new = new["CertPEM"].as_str().unwrap();
     let new_roots = roots();
     assert!(new_roots.contains(&old_roots) && new_roots.contains(certificate.trim()));
     for (certificate, known) in
@@ -156,7 +159,8 @@ fn who_may_change_a_service_gets_its_certificate() {
     let token = json!({ "Policies": [{ "Name": "web" }] });
     let (_, token) = ask(&server, "PUT", &with("/v1/acl/token", TOKEN), &token);
     let text = |name: &str| token[name].as_str().unwrap().to_owned();
-    let (secret, accessor) = (text("SecretID"), text("AccessorID"));
+    let secret = text("SecretID");
+    let accessor = text("AccessorID");
     let leaf = |service: &str, token: &str| {
         get(&client, &with(&format!("/v1/agent/connect/ca/leaf/{service}"), token)).0
     };
@@ -178,7 +182,8 @@ fn a_program_gets_its_certificate_in_files() {
         agent.run(&["certificate", "web", &out, "-once", "-reload=exit 3"]).code == Some(0)
     });
     let read = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap();
-    let (certificate, key) = (read("web.crt"), read("web.key"));
+    let certificate = read("web.crt");
+    let key = read("web.key");
     assert_eq!(read("web.pem"), key + &certificate);
     let again = agent.run(&["certificate", "web", &out, "-once", "-reload=exit 3"]);
     assert!(again.stderr.contains("'exit 3' has failed: exit status 3"), "{again:?}");
@@ -216,7 +221,7 @@ fn a_secondary_datacenter_signs_under_the_root_of_the_primary_while_that_is_down
     assert!(is_accepted(&lab, leaf["CertPEM"].as_str().unwrap(), roots.as_str().unwrap()));
 }
 
-/// Servers of two datacenters that know each other. The first one keeps the rules of both.
+/// Starts the servers of two federated datacenters, of which the first is the primary.
 fn datacenters(lab: &Lab, acl: [&str; 2]) -> (Agent, Agent) {
     let one = lab.agent("one", "127.0.0.11").server().arg(format!("-hcl={}", acl[0])).start();
     let two = lab.agent("two", "127.0.0.21").server().arg("-datacenter=dc2");
@@ -253,7 +258,7 @@ fn datacenters_with_one_ca(lab: &Lab) -> (Agent, Agent) {
 fn rules_and_certificates_count_in_all_datacenters() {
     let Some(lab) = lab!() else { return };
     let (one, two) = datacenters_with_one_ca(&lab);
-    // What somebody writes in one of them counts at once there, and in the other one.
+    // A write in the secondary datacenter takes effect at once, there and in the primary.
     let rule = json!({ "SourceName": "web", "DestinationName": "db", "Action": "allow" });
     let (status, created) = ask(&two, "POST", &managed("connect/intentions"), &rule);
     assert_eq!(status, 200, "{created}");
@@ -326,7 +331,8 @@ fn a_new_cluster_has_the_rules_of_its_configuration() {
     assert_eq!(check(&agent, "web"), false);
 }
 
-/// Reports as the proxy of the source does: its name, the destination, and what has happened once.
+/// Reports connection counts as the source's proxy does. Each item has a source, a destination, and
+/// the name of a counter to raise by one.
 pub(crate) fn report(agent: &Agent, token: &str, all: &[(&str, &str, &str)]) {
     let count = |&(from, to, what): &(&str, &str, &str)| -> Value {
         json!({ "source": from, "destination": to, what: 1 })
@@ -399,7 +405,7 @@ fn why_knows_refusals_and_dependents_without_servers() {
     assert_eq!(client.put("/v1/agent/check/fail/service:db").status, 200);
     let shown = prints(&client, &["why", "db"], "\nThese depend on db: api, web (through api)\n");
     assert!(shown.contains(refusal), "{shown}");
-    // The same for a service of which no instance is left.
+    // `why` also lists the dependents of a service that has no instance left.
     prints(&client, &["why", "api"], "\nThese depend on api: web\n");
 }
 
@@ -438,7 +444,7 @@ fn tokens_decide_who_reports_and_who_sees_connections() {
     let token = json!({ "Policies": [{ "Name": "web" }] });
     let (_, token) = ask(&agent, "PUT", &with("acl/token?", MANAGEMENT), &token);
     let web = token["SecretID"].as_str().unwrap();
-    // `db` and the other host are not its own end, and `*` is no name.
+    // web's token cannot report for `db` or another host, and `*` is not a valid source.
     let sources = ["web", "web", "one.node", "two.node", "db", "*"];
     report(&agent, web, &sources.map(|source| (source, "db", "connections")));
     report(&agent, "", &[("web", "db", "connections")]);
@@ -481,7 +487,8 @@ fn requests_at_the_same_time_make_one_ca() {
     let Some(lab) = lab!() else { return };
     let server = lab.agent("server", "127.0.0.11").server().start();
     eventually("it leads", SOON, || ask(&server, "PUT", "/v1/kv/a", &Value::Null).0 == 200);
-    let (to, path) = (server.http(), "/v1/connect/ca/roots");
+    let to = server.http();
+    let path = "/v1/connect/ca/roots";
     let all: Vec<_> =
         (0..20).map(|_| std::thread::spawn(move || http::request(to, "GET", path))).collect();
     all.into_iter().for_each(|one| assert_eq!(one.join().unwrap().unwrap().status, 200));

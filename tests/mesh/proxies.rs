@@ -89,7 +89,8 @@ fn services_connect_through_proxies_without_an_agent() {
 }
 
 fn register(agent: &Agent, service: &serde_json::Value) {
-    let (path, body) = ("/v1/agent/service/register", service.to_string());
+    let path = "/v1/agent/service/register";
+    let body = service.to_string();
     assert_eq!(http::request_with(agent.http(), "PUT", path, body.as_bytes()).unwrap().status, 200);
 }
 
@@ -98,7 +99,7 @@ fn is_open(stream: &mut TcpStream) -> bool {
     stream.write_all(b"a").and_then(|()| stream.read_exact(&mut [0])).is_ok()
 }
 
-/// A process that another one has started.
+/// A proxy that its predecessor has started during a handover. It is stopped on drop.
 struct Heir(Pid);
 
 impl Drop for Heir {
@@ -125,10 +126,10 @@ fn one_proxy_serves_a_host_and_hands_over_to_the_next() {
               local_bind_port = 5001 },
         ] } } } }"#,
     );
-    let app =
+    let app_spec =
         lab.agent("app", "127.0.0.11").server().arg(format!("-config-file={}", shop.display()));
-    let (mut app, again, other) =
-        (app.start(), app, lab.agent("other", "127.0.0.12").arg("-retry-join=127.0.0.11"));
+    let mut app = app_spec.start();
+    let other = lab.agent("other", "127.0.0.12").arg("-retry-join=127.0.0.11");
     let mut far = other.start();
     echo("127.0.0.1:7000");
     register(&far, &json!({ "Name": "db", "Port": 7000 }));
@@ -157,7 +158,7 @@ fn one_proxy_serves_a_host_and_hands_over_to_the_next() {
     app.kill();
     near.line("cannot get the instances of db", SOON);
     let before = near.lines_with("received the instances of db").len();
-    let _app = again.start();
+    let _app = app_spec.start();
     eventually("the proxy hears from its agent", SOON, || {
         near.lines_with("received the instances of db").len() > before
     });
@@ -290,7 +291,8 @@ fn proxy_token(agent: &Agent, ttl: &str) -> [String; 2] {
         "NodeIdentities": [{ "NodeName": "one", "Datacenter": "dc1" }],
         "ExpirationTTL": ttl,
     });
-    let (path, body) = ("/v1/acl/token?token=root", token.to_string());
+    let path = "/v1/acl/token?token=root";
+    let body = token.to_string();
     let made = http::request_with(agent.http(), "PUT", path, body.as_bytes()).unwrap().json();
     ["SecretID", "AccessorID"].map(|field| made[field].as_str().unwrap().to_owned())
 }
@@ -309,7 +311,8 @@ fn a_reload_reads_the_token_file_and_ends_no_connection() {
     let agent = closed_host(&lab);
     let [secret, accessor] = proxy_token(&agent, "1h");
     let variable = format!("CONSUL_HTTP_TOKEN_FILE={}", lab.write("token", &secret).display());
-    let (program, address) = (binary::path().to_str().unwrap(), "-http-addr=127.0.0.11:8500");
+    let program = binary::path().to_str().unwrap();
+    let address = "-http-addr=127.0.0.11:8500";
     let words = [variable.as_str(), program, "connect", "proxy", address, "-virtual=false"];
     let mut old = Process::start("env".as_ref(), &words);
     let mut before = connect_to_db();
@@ -333,7 +336,7 @@ fn a_reload_reads_the_token_file_and_ends_no_connection() {
     connect_to_db();
 }
 
-/// It waits for a minute, the shortest lifetime of a token.
+/// This test takes a minute, which is the shortest lifetime of a token.
 #[test]
 fn connections_end_when_the_token_of_the_proxy_expires() {
     let Some(lab) = lab!() else { return };
@@ -364,7 +367,7 @@ fn the_registration_of_a_stopped_proxy_stays_for_three_days() {
     assert!(is_registered(&spec.start()));
 }
 
-/// Only these can be reached while the agent is down.
+/// While its agent is down, a proxy can reach only the instances that it has cached.
 #[tokio::test(start_paused = true)]
 async fn a_proxy_keeps_the_instances_of_a_service_for_a_week_after_its_last_connection() {
     let proxy = Arc::new(Proxy::new(false));

@@ -146,16 +146,17 @@ fn usual_records() -> Vec<(u8, Value)> {
 struct State {
     index: u64,
     records: Vec<(u8, Value)>,
-    /// Those of the host in the catalog.
+    /// The services that Consul's catalog lists for this host.
     services: Vec<Value>,
     checks: Vec<Value>,
     other_members: Vec<Value>,
     has_failed_server: bool,
     /// The paths of all writes so far.
     writes: Vec<String>,
-    /// The tokens, whose number is their index. Without any, ACLs are off.
+    /// The ACL tokens. Their count serves as the index of the list. Without any, ACLs are off.
     tokens: Vec<Value>,
-    /// Whether a snapshot is being sent. It ends when that is cleared.
+    /// Stalls a snapshot. The test sets `Some(false)`, the mock changes it to `Some(true)` when a
+    /// snapshot is requested, and the snapshot goes on once the test sets `None`.
     is_stuck: Option<bool>,
 }
 
@@ -183,7 +184,8 @@ impl State {
             ),
             "agent/checks" => json!({ "ttl": self.checks.first() }),
             "internal/ui/nodes" => {
-                let (services, checks) = (&self.services, &self.checks);
+                let services = &self.services;
+                let checks = &self.checks;
                 let own =
                     json!({ "Node": "one", "Address": IP, "Services": services, "Checks": checks });
                 json!([own, peer])
@@ -202,7 +204,7 @@ impl State {
     }
 }
 
-/// A Consul server, as far as a migration asks it.
+/// A mock of a Consul server, with only the endpoints that a migration uses.
 #[derive(Clone)]
 struct Consul(Arc<Mutex<State>>, PathBuf);
 
@@ -211,7 +213,7 @@ impl Consul {
         Self::start_with(lab, "")
     }
 
-    /// `settings`: more of them for quorate, in HCL.
+    /// Starts the mock and a quorate agent. `settings` is additional HCL for the agent.
     fn start_with(lab: &Lab, settings: &str) -> (Self, Agent) {
         let consul = Self(Arc::default(), lab.path("consul"));
         for dir in ["serf", "services"] {
@@ -219,7 +221,8 @@ impl Consul {
         }
         fs::write(consul.1.join("serf/local.snapshot"), "").unwrap();
         let listener = TcpListener::bind((IP, 0)).unwrap();
-        let (addr, own) = (listener.local_addr().unwrap(), consul.clone());
+        let addr = listener.local_addr().unwrap();
+        let own = consul.clone();
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let own = own.clone();
@@ -290,7 +293,8 @@ impl Consul {
 
 /// Runs `migrate`, and finds programs only in `programs`.
 fn migrate_with(agent: &Agent, programs: &Path, line: &str) -> Output {
-    let (path, program) = (programs.display(), binary::path().display());
+    let path = programs.display();
+    let program = binary::path().display();
     let line = format!("PATH={path} {program} migrate {line} -http-addr={}", agent.http());
     Process::start(Path::new("env"), &Vec::from_iter(line.split(' '))).finish(SOON)
 }
@@ -320,8 +324,8 @@ fn has_service(agent: &Agent, id: &str) {
 fn an_ordinary_cluster_needs_no_force_and_keeps_its_root() {
     let Some(lab) = lab!() else { return };
     let (consul, agent) = Consul::start(&lab);
-    let (key, mut params) =
-        (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+    let key = rcgen::KeyPair::generate().unwrap();
+    let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let root = params.self_signed(&key).unwrap().pem();
     let defaults = json!({
@@ -512,7 +516,9 @@ fn todays_records_are_imported_and_a_mesh_rule_counts() {
     let Some(lab) = lab!() else { return };
     let node = json!({ "Node": "db1", "Address": "192.0.2.9", "PeerName": "", "Locality": null,
         "Datacenter": "dc1", "SkipNodeUpdate": false, "Token": "", "CreateIndex": 5 });
-    let (mut service, mut check, mut records) = (node.clone(), node.clone(), usual_records());
+    let mut service = node.clone();
+    let mut check = node.clone();
+    let mut records = usual_records();
     service["Service"] = json!({ "ID": "db", "Service": "db", "Port": 1, "Ports": null, "Kind": "",
         "SocketPath": "", "Weights": { "Passing": 1, "Warning": 1 }, "PeerName": "",
         "Locality": { "Region": "eu", "Zone": "a" }, "LocallyRegisteredAsSidecar": false,
@@ -528,7 +534,7 @@ fn todays_records_are_imported_and_a_mesh_rule_counts() {
     }
     records.push((19, json!({ "ID": "00000000-0000-0000-0000-000000000001", "Name": "all" })));
     records.push((19, json!({ "ID": "closed", "Name": "closed", "Rules": "mesh = \"deny\"" })));
-    // Here, the default does not count.
+    // Tokens with two policies: their combined rules decide, and not the default policy.
     let two = json!([{ "ID": "nomad" }, { "ID": "reader" }]);
     records.push((17, json!({ "AccessorID": "two", "SecretID": "t", "Policies": two })));
     records.push((17, json!({ "SecretID": "anonymous" })));
@@ -564,7 +570,7 @@ fn after_a_forced_abort_writes_still_go_to_consul() {
     succeeds(&agent, "start");
     succeeds(&agent, "host");
     assert_eq!((abort(false).status, abort(true).status), (400, 200));
-    // quorate would answer `true`, and with an ID.
+    // `[]` is the mock's answer. quorate itself would answer with `true` or with a session ID.
     for path in ["/v1/kv/a", "/v1/session/create"] {
         assert_eq!(agent.request("PUT", path).body, "[]");
     }

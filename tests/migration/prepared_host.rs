@@ -20,7 +20,7 @@ const SETTINGS: &str = "etc/quorate-consul.d/00-migration.hcl";
 const ADOPTED: &str = "lib/quorate/consul-adopted";
 const STORE: &str = "lib/quorate/store.redb";
 
-/// Its agent is stopped.
+/// Creates the files of a host on which `migrate prepare` has run, without starting an agent.
 fn prepare(lab: &Lab) {
     for dir in ["bin", "etc/quorate-consul.d", "etc/systemd/system", "lib/quorate/lost+found"] {
         fs::create_dir_all(lab.path(dir)).unwrap();
@@ -29,7 +29,7 @@ fn prepare(lab: &Lab) {
         let script = format!("#!/bin/sh\necho \"$@\" >> {}\n", lab.path("calls").display());
         fs::set_permissions(lab.write(name, &script), fs::Permissions::from_mode(0o755)).unwrap();
     }
-    // The host has no connections.
+    // A stub of `ss` that lists no connections.
     let ss = lab.write("bin/ss", "#!/bin/sh\n");
     fs::set_permissions(ss, fs::Permissions::from_mode(0o755)).unwrap();
     let record = json!({
@@ -195,7 +195,7 @@ fn cleanup_follows_templates_and_links_and_refuses_before_any_change() {
         );
         lab.write("bin/systemctl", &script);
     };
-    // The template may also mean the other instance.
+    // With two Consul instances, `consul@%i` may also mean the other one, so cleanup refuses.
     systemctl("a b");
     for line in ["cleanup -dry-run", "cleanup"] {
         is_refused(&lab, line, "would stop with it: app@a.service");

@@ -9,9 +9,9 @@ const SOON: Duration = Duration::from_secs(20);
 /// Number of clusters in the test with random crashes. They run at the same time, as they mostly
 /// wait.
 const CLUSTERS: usize = 5;
-/// Number of rounds in each of them.
+/// Number of rounds of random crashes in each cluster.
 const ROUNDS: u64 = 20;
-/// Number of those rounds that a plain `cargo test` runs.
+/// Number of rounds of random crashes that a plain `cargo test` runs.
 const QUICK_ROUNDS: u64 = 2;
 
 /// Server number `n`. It tries to join all others.
@@ -134,7 +134,8 @@ fn a_moved_server_is_listed_at_its_new_address() {
 #[test]
 fn servers_with_another_bootstrap_expect_are_not_counted() {
     let Some(lab) = lab!() else { return };
-    let (one, two) = (server(&lab, 1, 3).start(), server(&lab, 2, 3).start());
+    let one = server(&lab, 1, 3).start();
+    let two = server(&lab, 2, 3).start();
     let odd = server(&lab, 3, 5).start();
     let conflict = "bootstrap: different -bootstrap-expect: ";
     one.line(&format!("{conflict}agent-3 127.0.0.13:8301 has 5, this server has 3"), SOON);
@@ -166,7 +167,8 @@ fn two_quorums_that_are_joined_stay_separate() {
     let Some(lab) = lab!() else { return };
     let one = lab.agent("agent-one", "127.0.0.10").server().start();
     let two = lab.agent("agent-two", "127.0.0.11").server().start();
-    let (a, b) = (quorum(&one).0, quorum(&two).0);
+    let a = quorum(&one).0;
+    let b = quorum(&two).0;
     assert_ne!(a, b);
     assert_eq!(two.run(&["join", "127.0.0.10"]).code, Some(0));
     one.line(&format!("belongs to {b}, this server belongs to {a}"), SOON);

@@ -46,7 +46,7 @@ fn voters(agent: &Agent) -> usize {
     agent.get("/v1/status/peers").json().as_array().map_or(0, Vec::len)
 }
 
-/// The place of the leader.
+/// Waits for a leader, and returns its position in `agents`.
 fn leader(agents: &[Agent]) -> usize {
     let find = || {
         let leader = agents[0].get("/v1/status/leader").body;
@@ -76,7 +76,7 @@ fn nothing_is_lost_with_the_leader() {
     let held = client.get("/v1/kv/lock").json()[0]["Session"].clone();
     assert_eq!(held, session.as_str(), "a session outlives an election");
 
-    // The lost one comes back with what it has missed. `stale` asks its own copy.
+    // The former leader restarts and catches up. `stale` reads from its own copy of the store.
     servers[lost] = specs[lost].start();
     eventually("it has caught up", SOON, || {
         servers[lost].get("/v1/kv/after?stale&raw").body == "2"
@@ -88,7 +88,7 @@ fn nothing_is_lost_with_the_leader() {
     assert_eq!(read(&servers[1], "after"), "2");
 }
 
-/// More than the store can write without more space.
+/// A value so large that the store needs more disk space to write it.
 fn large() -> String {
     "x".repeat(500_000)
 }
@@ -256,7 +256,7 @@ fn a_server_that_is_down_is_not_healthy() {
     eventually("one is not", SOON, || health(&servers[2]) == some);
 }
 
-/// Both agents have come back without anything, so they have other IDs.
+/// The two servers restart with empty data directories, so they have new node IDs.
 #[test]
 fn after_the_loss_of_two_data_directories_errors_name_the_server_that_has_the_data() {
     let Some(lab) = lab!() else { return };
@@ -360,7 +360,8 @@ fn after_the_loss_of_two_disks_the_third_server_brings_the_data_back() {
     eventually("all vote again", SOON, || voters(&one) == 3);
 }
 
-/// One of the first servers is gone for good, so nobody has to wait for it.
+/// One of the original servers was replaced, so the server with the empty disk must not wait for
+/// it.
 #[test]
 fn a_lost_disk_is_filled_again_after_another_server_was_replaced() {
     let Some(lab) = lab!() else { return };

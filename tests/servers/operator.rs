@@ -1,5 +1,5 @@
-//! What operators do with servers: let another one lead, replace one, and say in a file how they
-//! work.
+//! Tests of operator tasks: transferring leadership, replacing a server, and configuring autopilot
+//! and sessions in a file.
 
 use std::time::Duration;
 
@@ -71,7 +71,7 @@ fn another_server_leads_and_a_lost_one_is_replaced() {
     eventually("three vote", SOON, || voters() == 3);
 }
 
-/// It would be missing at each vote, and the others would soon be too few.
+/// If the former server stayed a voter, it would count against the quorum like a failed one.
 #[test]
 fn a_server_that_becomes_a_client_does_not_vote_any_more() {
     let Some(lab) = lab!() else { return };
@@ -116,7 +116,7 @@ fn files_say_how_servers_replace_each_other_and_how_short_sessions_are() {
     assert!(why.contains("must be between 2s and 24h"), "{why}");
     eventually("it ends by itself", SOON, || client.get("/v1/session/list").body == "[]");
 
-    // What an operator says counts from then on.
+    // A setting from `set-config` overrides the file, also after a restart.
     assert_eq!(client.run(&["operator", "autopilot", "set-config", "-min-quorum=1"]).code, Some(0));
     one.terminate();
     one.process.wait(SOON);

@@ -17,7 +17,7 @@ const SOON: Duration = Duration::from_secs(60);
 const TOKEN: &str = "11111111-2222-3333-4444-555555555555";
 const ACLS: &str = r#"-hcl=acl { enabled = true, default_policy = "deny" }"#;
 const EACH_SECOND: &str = r#"-hcl=snapshots { interval = "1s" }"#;
-/// Time in which snapshots would come with [`EACH_SECOND`].
+/// Long enough for several snapshots with [`EACH_SECOND`], so that a test can show that none came.
 const SOME_INTERVALS: Duration = Duration::from_secs(3);
 
 fn files(dir: &Path) -> Vec<PathBuf> {
@@ -30,7 +30,8 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 #[test]
 fn one_command_restores_a_scheduled_snapshot_onto_new_servers_with_acls() {
     let Some(lab) = lab!() else { return };
-    let (dir, token) = (lab.path("backups"), format!("-token={TOKEN}"));
+    let dir = lab.path("backups");
+    let token = format!("-token={TOKEN}");
     let schedule = format!(r#"-hcl=snapshots {{ interval = "1s", retain = 2, dir = {dir:?} }}"#);
     let spec = lab.agent("s1", "127.0.0.11").server().arg(ACLS).arg(schedule);
     let management = format!(r#"-hcl=acl {{ tokens {{ initial_management = "{TOKEN}" }} }}"#);
@@ -78,9 +79,11 @@ fn a_snapshot_without_tokens_leaves_the_bootstrap_to_nobody_else() {
 fn a_restore_makes_a_snapshot_due() {
     let Some(lab) = lab!() else { return };
     let spec = lab.agent("s1", "127.0.0.11").server().arg("-hcl=snapshots {}");
-    let (server, dir) = (spec.start(), spec.data().join("snapshots"));
+    let server = spec.start();
+    let dir = spec.data().join("snapshots");
     server.line("snapshot saved and verified", SOON);
-    let (empty, backup) = (files(&dir), lab.path("backup.snap").display().to_string());
+    let empty = files(&dir);
+    let backup = lab.path("backup.snap").display().to_string();
     let addr = format!("-http-addr={}", server.http());
     assert_eq!(quorate(&["kv", "put", &addr, "k", "saved"]).code, Some(0));
     for verb in ["save", "restore"] {
@@ -224,7 +227,8 @@ fn a_snapshot_leaves_free_space_and_is_retried() {
     assert!(line.contains("MiB free") && files(&dir).is_empty(), "{line}");
     fs::remove_file(filler).unwrap();
     server.line("snapshot saved and verified", SOON);
-    // Three times 2.75 MiB are a little more than 8 MiB.
+    // The free space needed grows by three times the store's size, here 2.75 MiB: from 64 MiB to
+    // just over 72 MiB, which is more than the disk has.
     let value = format!("@{}", lab.write("value", &"x".repeat(256 << 10)).display());
     let addr = format!("-http-addr={}", server.http());
     for key in 0..11 {
@@ -240,7 +244,8 @@ fn a_command_that_hangs_is_killed_after_ten_minutes() {
     const SPEED: u32 = 60;
     let Some(lab) = lab!() else { return };
     require(&["faketime"]);
-    let (speed, data) = (format!("+0 x{SPEED}"), format!("-data-dir={}", lab.path("s1").display()));
+    let speed = format!("+0 x{SPEED}");
+    let data = format!("-data-dir={}", lab.path("s1").display());
     let command = r#"-hcl=snapshots { command = ["sh", "-c", "exec sleep 36000", "{}"] }"#;
     let mut words = vec!["-m", "-f", &speed, binary::path().to_str().unwrap(), "agent", &data];
     words.extend(["-server", "-bootstrap-expect=1", "-bind=127.0.0.11", "-client=127.0.0.11"]);
@@ -248,7 +253,7 @@ fn a_command_that_hangs_is_killed_after_ten_minutes() {
     let began = std::time::Instant::now();
     let mut server = Process::start(Path::new("faketime"), &words);
     let line = server.line("scheduled snapshot failed: snapshots.command", 2 * SOON).text;
-    // A busy machine only makes it later.
+    // A lower bound is safe, because a busy machine only delays the kill.
     assert!(began.elapsed() * SPEED >= Duration::from_secs(600) && line.contains("600s"), "{line}");
     server.close_stdin();
     server.wait(SOON);

@@ -1,5 +1,5 @@
-//! Copies of everything that servers keep: from every agent and datacenter, in parts, and whole or
-//! not at all.
+//! Tests of saving and restoring snapshots: it works through every agent and datacenter, large
+//! snapshots are streamed, and a restore is atomic.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -44,10 +44,11 @@ fn agent(lab: &Lab, datacenter: &str, n: usize) -> Spec {
 fn every_agent_saves_and_restores() {
     let Some(lab) = lab!() else { return };
     let [one, follower, client] = [11, 12, 13].map(|n| agent(&lab, "dc1", n).start());
-    let (far, far_client) = (agent(&lab, "dc2", 21).start(), agent(&lab, "dc2", 23).start());
+    let far = agent(&lab, "dc2", 21).start();
+    let far_client = agent(&lab, "dc2", 23).start();
     assert_eq!(far.run(&["join", "-wan", "127.0.0.11"]).code, Some(0));
     write(&one, "color", b"red");
-    // More than waits anywhere on the way.
+    // The value is larger than any buffer on the way, so the snapshot has to be streamed.
     let large: Vec<u8> = (0..9_000_000_u64).map(|n| b'a' + (n * n % 9973 % 23) as u8).collect();
     write(&one, "large", &large);
     write(&far, "color", b"white");
@@ -68,7 +69,7 @@ fn every_agent_saves_and_restores() {
     }
     assert_eq!(read(&far).0, "white");
 
-    // What is cut off or damaged changes nothing, and the next one works.
+    // A truncated or damaged snapshot changes nothing, and the next restore still works.
     let good = fs::read(&file).unwrap();
     let mut bad = good.clone();
     bad[good.len() / 2] ^= 1;
@@ -99,7 +100,8 @@ fn snapshots_of_every_release_are_restored() {
             format!("-hcl=acl {{ enabled = true, tokens {{ initial_management = \"{TOKEN}\" }} }}");
         let spec = lab.agent(&format!("n{n}"), &format!("127.0.0.{}", 11 + n)).server();
         let agent = spec.arg(access).start();
-        let (file, token) = (releases.join(name), format!("-token={TOKEN}"));
+        let file = releases.join(name);
+        let token = format!("-token={TOKEN}");
         eventually("it is restored", SOON, || {
             agent.run(&["snapshot", "restore", &token, file.to_str().unwrap()]).code == Some(0)
         });
@@ -166,7 +168,7 @@ fn a_snapshot_restores_everything_onto_a_new_server() {
     write(&new, "color", b"blue");
     register(&new, "later");
     eventually("it has a CA of its own", SOON, || agent_cas(&new).len() == 1);
-    // The second time, nothing is added.
+    // Restore twice, to show that the second restore adds no further CA.
     for _ in 0..2 {
         done(&new.run(&["snapshot", "restore", name]), "Restored snapshot\n");
     }
@@ -182,12 +184,13 @@ fn a_snapshot_restores_everything_onto_a_new_server() {
     }
     let found = new.get("/v1/health/service/db?passing").json();
     assert_eq!(found.as_array().map(Vec::len), Some(1), "{found}");
-    let (node, check) = (&found[0]["Node"], &found[0]["Checks"][0]);
+    let node = &found[0]["Node"];
+    let check = &found[0]["Checks"][0];
     assert!(node["Node"] == "Managed-DB" && node["Meta"]["kind"] == "managed", "{found}");
     assert_eq!(check["Name"], "up");
 }
 
-/// As after a restore from a snapshot that has no CA.
+/// The server creates a new CA, as it also does after a restore from a snapshot without one.
 #[test]
 fn a_client_gets_the_ca_of_a_server_that_has_lost_its_disk() {
     let Some(lab) = lab!() else { return };

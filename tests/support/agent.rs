@@ -103,7 +103,7 @@ impl Spec {
         self
     }
 
-    /// Makes it a single server.
+    /// Makes the agent a server that bootstraps a cluster by itself.
     pub(crate) fn server(self) -> Self {
         self.arg("-server").arg("-bootstrap-expect=1")
     }
@@ -170,17 +170,17 @@ impl Agent {
         SocketAddr::new(IpAddr::V4(self.ip), port)
     }
 
-    /// Gossip, UDP and TCP.
+    /// The agent's gossip address, for UDP and TCP.
     pub(crate) fn gossip(&self) -> SocketAddr {
         self.at(8301)
     }
 
-    /// HTTP.
+    /// The address of the agent's HTTP API.
     pub(crate) fn http(&self) -> SocketAddr {
         self.at(8500)
     }
 
-    /// DNS, UDP and TCP.
+    /// The agent's DNS address, for UDP and TCP.
     pub(crate) fn dns(&self) -> SocketAddr {
         self.at(8600)
     }
@@ -196,7 +196,7 @@ impl Agent {
                 panic!("{} has stopped ({status}):\n{}", self.name, self.process.tail());
             }
             match http::request(self.http(), "GET", "/v1/agent/self") {
-                // With access control, it needs a token.
+                // With ACLs, a 403 also shows that the agent is up.
                 Ok(r) if matches!(r.status, 200 | 403) => Ok(()),
                 Ok(r) => Err(format!("{}: {}\n{}", r.status, r.body, self.process.tail())),
                 Err(e) => Err(format!("{e}\n{}", self.process.tail())),
@@ -233,7 +233,7 @@ impl Agent {
     /// Waits until the reply to a `GET` request has exactly this body.
     ///
     /// # Panics
-    /// After `within`.
+    /// If the body still differs after `within`.
     pub(crate) fn says(&self, path: &str, body: &str, within: Duration) {
         until(&format!("{}: {path} is {body}", self.name), within, || {
             let said = self.get(path).body;
@@ -259,7 +259,7 @@ impl Agent {
     /// also knows their services then. Returns the time it took.
     ///
     /// # Panics
-    /// After `within`.
+    /// If the member list still differs after `within`.
     pub(crate) fn sees(&self, wanted: &[(&str, &str)], within: Duration) -> Duration {
         let mut wanted: Vec<(String, String)> =
             wanted.iter().map(|(n, s)| ((*n).to_owned(), (*s).to_owned())).collect();
@@ -321,12 +321,12 @@ impl Agent {
     /// Waits for a log line that contains `part`.
     ///
     /// # Panics
-    /// After `within`.
+    /// If no such line is logged before `within` has passed.
     pub(crate) fn line(&self, part: &str, within: Duration) -> Line {
         self.process.line(part, within)
     }
 
-    /// The last lines of its output.
+    /// The last lines of the agent's output.
     pub(crate) fn tail(&self) -> String {
         self.process.tail()
     }

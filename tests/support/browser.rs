@@ -27,7 +27,7 @@ const SOON: Duration = Duration::from_secs(60);
 
 /// Chromium expects file descriptors 3 and 4, which [`Command`] cannot set.
 const SCRIPT: &str = r#"exec "$0" "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#;
-/// The second line switches off everything that needs a network.
+/// Chromium's flags. Several of them turn off background features that would use the network.
 const FLAGS: [&str; 9] = [
     "--headless",
     "--disable-gpu",
@@ -136,7 +136,7 @@ impl Browser {
             let message = message.unwrap_or_else(|e| panic!("no answer to {method}: {e}"));
             if message["id"] == id {
                 let error = &message["error"];
-                // The page was loading another one at that moment.
+                // This error only means that the page was navigating during the call.
                 let is_gone = error["message"] == "Inspected target navigated or closed";
                 assert!(error.is_null() || is_gone, "{method}: {error}");
                 return message["result"].clone();

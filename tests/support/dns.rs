@@ -109,7 +109,7 @@ pub(crate) fn question(name: &str, kind: RecordType, edns: Option<u16>) -> Messa
 /// Sends a query over UDP. It is repeated if there is no reply.
 ///
 /// # Errors
-/// The system's error, or `InvalidData` if the reply cannot be decoded.
+/// Fails if the socket fails or times out, or with `InvalidData` if the reply cannot be decoded.
 pub(crate) fn udp(to: SocketAddr, m: &Message) -> io::Result<Answer> {
     let any: IpAddr = match to {
         SocketAddr::V4(_) => [0, 0, 0, 0].into(),
@@ -137,7 +137,7 @@ pub(crate) fn udp(to: SocketAddr, m: &Message) -> io::Result<Answer> {
 /// Sends a query over TCP.
 ///
 /// # Errors
-/// As [`udp`].
+/// Fails if the connection fails or times out, or if the reply cannot be decoded.
 pub(crate) fn tcp(to: SocketAddr, m: &Message) -> io::Result<Answer> {
     let mut stream = TcpStream::connect_timeout(&to, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;

@@ -50,7 +50,7 @@ impl Reply {
 /// Sends a request without a body.
 ///
 /// # Errors
-/// The system's error, or `InvalidData` if the reply is invalid.
+/// Fails if the connection fails or times out, or with `InvalidData` if the reply is not HTTP.
 pub(crate) fn request(to: SocketAddr, method: &str, path: &str) -> io::Result<Reply> {
     request_with(to, method, path, b"")
 }
@@ -58,7 +58,7 @@ pub(crate) fn request(to: SocketAddr, method: &str, path: &str) -> io::Result<Re
 /// Sends a request with a body.
 ///
 /// # Errors
-/// As [`request`].
+/// Fails if the connection fails or times out, or with `InvalidData` if the reply is not HTTP.
 pub(crate) fn request_with(
     to: SocketAddr,
     method: &str,
@@ -81,7 +81,7 @@ pub(crate) fn request_with(
 /// Reads a reply until the connection is closed.
 ///
 /// # Errors
-/// As [`request`].
+/// Fails if reading fails, or with `InvalidData` if the reply is not HTTP.
 pub(crate) fn read_reply(mut stream: impl Read) -> io::Result<Reply> {
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes)?;

@@ -101,8 +101,8 @@ fn run_inside(way: &[&str], name: &str) {
         .stdin(Stdio::null())
         .output()
         .expect("unshare runs");
-    let (stdout, stderr) =
-        (String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
+    let stdout = String::from_utf8_lossy(&out.stdout);
+    let stderr = String::from_utf8_lossy(&out.stderr);
     // The test runner captures only the output of these macros.
     print!("{stdout}");
     eprint!("{stderr}");

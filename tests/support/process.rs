@@ -28,7 +28,7 @@ pub(crate) enum Source {
 pub(crate) struct Line {
     /// The time at which it was read.
     pub(crate) at: Instant,
-    /// The stream.
+    /// Whether the line came from standard output or standard error.
     pub(crate) source: Source,
     /// The text, without a newline.
     pub(crate) text: String,
@@ -149,7 +149,7 @@ impl Process {
     /// if a signal ended it.
     ///
     /// # Panics
-    /// After `within`. The message contains the last lines.
+    /// If the process still runs after `within`. The message contains its last lines.
     pub(crate) fn wait(&mut self, within: Duration) -> Option<i32> {
         let what = format!("the end of {}", self.what);
         let (status, _) =
@@ -187,7 +187,7 @@ impl Process {
     /// Waits for a line that contains `part`.
     ///
     /// # Panics
-    /// After `within`. The message contains the last lines.
+    /// If no such line comes before `within` has passed. The message contains the last lines.
     pub(crate) fn line(&self, part: &str, within: Duration) -> Line {
         self.line_after(0, part, within)
     }
@@ -195,7 +195,7 @@ impl Process {
     /// Waits for a line that contains `part`, ignoring the first `skip` lines.
     ///
     /// # Panics
-    /// After `within`. The message contains the last lines.
+    /// If no such line comes before `within` has passed. The message contains the last lines.
     pub(crate) fn line_after(&self, skip: usize, part: &str, within: Duration) -> Line {
         let deadline = Instant::now() + within;
         let mut log = locked(&self.log);
@@ -223,7 +223,7 @@ impl Process {
     /// Closes standard input and waits until the process has ended. Returns its output.
     ///
     /// # Panics
-    /// After `within`.
+    /// If the process still runs after `within`.
     pub(crate) fn finish(mut self, within: Duration) -> Output {
         self.close_stdin();
         let code = self.wait(within);

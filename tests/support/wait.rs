@@ -11,7 +11,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// Calls `look` until it returns a value. Returns the value and the time it took.
 ///
 /// # Panics
-/// After `within`. The message contains `what` and the last error.
+/// If `look` still fails after `within`. The message contains `what` and the last error.
 pub(crate) fn until<T>(
     what: &str,
     within: Duration,
@@ -32,7 +32,7 @@ pub(crate) fn until<T>(
 /// Waits until `holds` returns `true`. Returns the time it took.
 ///
 /// # Panics
-/// After `within`. The message contains `what`.
+/// If `holds` is still false after `within`. The message contains `what`.
 pub(crate) fn eventually(
     what: &str,
     within: Duration,

@@ -1,10 +1,11 @@
-//! Checks that README's second command compiles nothing again that the first one has compiled.
+//! Checks Cargo features: the tests reuse the dependencies that were compiled for README's demo,
+//! and the packaged binary has no test features.
 
 use std::{collections::BTreeSet, process::Command};
 
 use super::root;
 
-/// Each package that such a build compiles, with its features.
+/// The packages that `cargo tree` lists with these arguments, each with its features.
 fn builds(arguments: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--offline", "--prefix=none", "--format={p} {f}"])
@@ -19,7 +20,8 @@ fn builds(arguments: &[&str]) -> BTreeSet<String> {
 
 #[test]
 fn the_demo_and_the_tests_share_their_dependencies() {
-    let (demo, tests) = (builds(&["--edges=no-dev"]), builds(&["--workspace"]));
+    let demo = builds(&["--edges=no-dev"]);
+    let tests = builds(&["--workspace"]);
     assert!(demo.iter().any(|package| package.starts_with("tokio ")), "{demo:?}");
     let again = Vec::from_iter(demo.difference(&tests));
     assert!(again.is_empty(), "give these more features in bin/features/Cargo.toml: {again:#?}");

@@ -127,13 +127,13 @@ fn missing_checks_are_found() {
     for (checks, count) in [
         ("`lost-write`, `scripts/try-proxy`, `tests/tidy/mod.rs::no_leftovers`", 0),
         ("`lost-write`, `lost-nothing`", 1),
-        // A word of scenarios is documented and in the sources, but is no invariant.
+        // `heal` is a keyword of scenarios: it is in the docs and the sources, but is no invariant.
         ("`heal`", 1),
         ("`scripts/try-nothing`", 1),
         ("`tests/tidy/mod.rs::nothing`, `tests/nothing.rs::no_leftovers`", 2),
         // A helper is no test.
         ("`tests/tidy/mod.rs::root`", 1),
-        // The page then has no rows, either.
+        // Two findings: the row names no check, which also leaves its page without a valid row.
         ("by hand", 2),
     ] {
         let table = format!("| G | B | C |\n|-|-|-|\n| **[A](a.md)** | | |\n| a | | {checks} |\n");

@@ -323,15 +323,16 @@ fn expand<'a>(text: &'a str, above: &str, found: &mut Vec<String>) -> &'a str {
     rest.strip_prefix(" as ").map_or(rest, |r| r.split_at(r.find([',', '}', ';']).unwrap_or(0)).1)
 }
 
-/// All paths after `crate::` in the code of a module, and after `super::` in its imports, and what
-/// is above them.
+/// The paths that a module uses, with all their prefixes: those after `crate::` anywhere in its
+/// code, and those after `super::` in its imports.
 fn imported(code: &str, module: &str) -> Vec<String> {
     let mut found = Vec::new();
     for (at, start) in code.match_indices("crate::") {
         expand(&code[at + start.len()..], "", &mut found);
     }
     for (at, start) in code.match_indices("super::") {
-        let (before, after) = (&code[..at], &code[at + start.len()..]);
+        let before = &code[..at];
+        let after = &code[at + start.len()..];
         let levels = 2 + (at - before.trim_end_matches(start).len()) / start.len();
         // Indented code may belong to an inner module.
         let is_import = !before.lines().next_back().is_some_and(|line| line.starts_with(' '));
@@ -373,7 +374,8 @@ fn layered_crates(all: &[Source]) -> BTreeSet<String> {
 fn modules_use_only_those_below_them() {
     let all = sources();
     let mut findings = Findings::default();
-    let (mut lists, mut arrows) = (0, 0);
+    let mut lists = 0;
+    let mut arrows = 0;
     for src in layered_crates(&all) {
         let (more_lists, more_arrows) = layers_of(&src, &all, &mut findings);
         lists += more_lists;
@@ -385,7 +387,8 @@ fn modules_use_only_those_below_them() {
 
 /// Checks the lists of one crate. Returns the number of lists, and of uses between their modules.
 fn layers_of(src: &str, all: &[Source], findings: &mut Findings) -> (usize, usize) {
-    let (mut lists, mut arrows) = (0, 0);
+    let mut lists = 0;
+    let mut arrows = 0;
     for list in all.iter().filter(|s| s.is_in(src)) {
         let layers = layers(list);
         if layers.is_empty() {

@@ -3,7 +3,8 @@
 use super::{Findings, Source, sources};
 
 const PRODUCT: [&str; 4] = ["bin/src/", "core/src/", "net-tokio/", "store/src/"];
-/// The second has `Disk::open` for programs that use only the store. The agent does not call it.
+/// The paths that may have platform-specific code. `disk/unix.rs` has `Disk::open` for programs
+/// that use only the store; the agent does not call it.
 const ALLOWED: [&str; 2] = ["net-tokio/host/src/sys", "store/src/disk/unix.rs"];
 /// Crates and modules that differ between systems. `os` is that of std, `signal` that of tokio.
 const MODULES: [&str; 10] = [
@@ -24,7 +25,7 @@ fn is_boundary(c: char) -> bool {
 }
 
 fn find(s: &Source, findings: &mut Findings) {
-    // Open parentheses of a condition, which can have several lines.
+    // The number of open parentheses in a `cfg` condition, which can span several lines.
     let mut depth = 0_usize;
     for (number, line) in s.code() {
         let mut modules =
@@ -69,7 +70,8 @@ fn platform_code_is_found() {
         ("(rustix::process::geteuid())", 1),
         ("#[cfg(test)]\nunix::connect(signal)", 0),
     ] {
-        let (lines, mut findings) = (text.lines().map(String::from).collect(), Findings::default());
+        let lines = text.lines().map(String::from).collect();
+        let mut findings = Findings::default();
         find(&Source { path: "bin/src/a.rs".into(), lines }, &mut findings);
         assert_eq!(findings.0.lines().count(), count, "{text}");
     }

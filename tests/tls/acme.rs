@@ -87,7 +87,8 @@ fn a_name_needs_permission_for_every_service_that_it_can_lead_to() {
     let rules = json!({ "Name": "dots", "Rules": r#"service_prefix "v" { policy = "write" }"# });
     manage(&agent, "PUT", "acl/policy", &rules);
     let dots = manage(&agent, "PUT", "acl/token", &json!({ "Policies": [{ "Name": "dots" }] }));
-    let (mut web, mut dotted) = (Client::new(&agent), Client::new(&agent));
+    let mut web = Client::new(&agent);
+    let mut dotted = Client::new(&agent);
     web.register(&token(&agent, &["web"])[0], "account");
     dotted.register(dots["SecretID"].as_str().unwrap(), "account");
     for (name, want) in [
@@ -128,12 +129,13 @@ fn a_host_gets_all_names_that_dns_has_for_it() {
     }
 }
 
-/// Section 6.
+/// Tests the checks of requests in RFC 8555, section 6.
 #[test]
 fn requests_are_checked() {
     let Some(lab) = lab!() else { return };
     let agent = server(&lab, "one", "");
-    let (client, order) = (Client::registered(&agent), identifiers(&[WEB]));
+    let client = Client::registered(&agent);
+    let order = identifiers(&[WEB]);
     let with = |by: &Client<'_>, path: &str, name: &str, value: Value| {
         let mut head = by.head(path);
         head[name] = value;
@@ -167,15 +169,17 @@ fn requests_are_checked() {
     assert!(directory["revokeCert"].is_string() && directory["keyChange"].is_string());
 }
 
-/// Section 7.3. The client asks two agents in turn.
+/// Tests account management (RFC 8555, section 7.3). The client asks two agents in turn.
 #[test]
 fn an_account_gets_another_key_and_is_deactivated() {
     let Some(lab) = lab!() else { return };
     let one = server(&lab, "one", "");
     let two = lab.agent("two", "127.0.0.12").arg("-retry-join=127.0.0.11").start();
     two.sees(&[("one", "alive"), ("two", "alive")], SOON);
-    let (mut old, mut new) = (Client::registered(&one), Client::new(&one));
-    let (other, account) = (Client::registered(&one), old.account.clone());
+    let mut old = Client::registered(&one);
+    let mut new = Client::new(&one);
+    let other = Client::registered(&one);
+    let account = old.account.clone();
     let change = |to: &Client<'_>, old_key: Value| {
         let head = json!({ "alg": "EdDSA", "url": to.url("key-change"), "jwk": to.public_key() });
         old.post("key-change", &to.sign(&head, &json!({ "account": account, "oldKey": old_key })))
@@ -203,14 +207,15 @@ fn an_account_gets_another_key_and_is_deactivated() {
     assert_eq!(outcome(&new.create_account(&json!({}))), "401 unauthorized");
 }
 
-/// Sections 7.4 and 7.5.
+/// Tests orders and authorizations (RFC 8555, sections 7.4 and 7.5).
 #[test]
 #[ignore = "needs openssl"]
 fn an_order_is_fulfilled_as_it_is_or_refused() {
     let Some(lab) = lab!() else { return };
     require(&["openssl"]);
     let agent = server(&lab, "one", "");
-    let (client, other) = (Client::registered(&agent), Client::registered(&agent));
+    let client = Client::registered(&agent);
+    let other = Client::registered(&agent);
     let order_with = |name: &str, value: Value| {
         let mut wanted = identifiers(&[WEB, WEB]);
         wanted[name] = value;
@@ -265,14 +270,15 @@ fn der(lab: &Lab, chain: &str) -> String {
     encode(fs::read(lab.path("leaf.der")).unwrap())
 }
 
-/// Section 7.6, and RFC 9773.
+/// Tests revocation (RFC 8555, section 7.6) and renewal information (RFC 9773).
 #[test]
 #[ignore = "needs openssl"]
 fn a_revoked_certificate_is_due_for_renewal() {
     let Some(lab) = lab!() else { return };
     require(&["openssl"]);
     let agent = server(&lab, "one", "");
-    let (client, holder) = (Client::registered(&agent), Client::new(&agent));
+    let client = Client::registered(&agent);
+    let holder = Client::new(&agent);
     for by in [&client, &holder] {
         let revoke = json!({ "certificate": der(&lab, &client.get_for(WEB, &holder.key).body) });
         let hex = openssl(&lab, "x509 -in chain.pem -noout -serial").replace("serial=", "");
@@ -306,9 +312,10 @@ fn an_order_is_ready_again_if_its_client_disconnects() {
     eventually("it has a leader", SOON, || agent.put("/v1/kv/a").status == 200);
     let client = Client::registered(&agent);
     let reply = client.post("order", &identifiers(&[WEB]));
-    let (url, order) = (reply.header("location").unwrap(), reply.json());
-    let (path, csr) =
-        (order["finalize"].as_str().unwrap(), csr(&[WEB], &KeyPair::generate().unwrap()));
+    let url = reply.header("location").unwrap();
+    let order = reply.json();
+    let path = order["finalize"].as_str().unwrap();
+    let csr = csr(&[WEB], &KeyPair::generate().unwrap());
     server.process.signal(Signal::STOP);
     let stream =
         client.begin(path, &client.sign(&client.head(path), &json!({ "csr": encode(&csr) })));

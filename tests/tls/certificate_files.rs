@@ -39,7 +39,7 @@ fn an_agent_that_restarts_without_servers_has_its_certificates() {
     assert_eq!(get(&client, LEAF), leaf);
     let now = fs::metadata(&file).unwrap();
     assert_eq!((now.ino(), now.permissions().mode() & 0o777), (saved.ino(), 0o600));
-    // The rest works without the file.
+    // If the file is damaged, the agent still starts, but without the saved certificates.
     client.kill();
     fs::write(&file, "damaged").unwrap();
     client = spec.start();
@@ -56,7 +56,8 @@ fn configure(lab: &Lab, text: &str) -> String {
 #[test]
 fn the_agent_keeps_certificates_in_files() {
     let Some(lab) = lab!() else { return };
-    let (dir, runs) = (lab.path("tls"), lab.path("runs"));
+    let dir = lab.path("tls");
+    let runs = lab.path("runs");
     let web = format!(
         r#"certificate {{ service = "web", out = {dir:?}, reload = "echo web >> {}" }}"#,
         runs.display()
@@ -84,7 +85,7 @@ fn the_agent_keeps_certificates_in_files() {
     eventually("the other one is there", SOON, || read("db.key").contains("PRIVATE KEY"));
     assert_eq!(lines(), "web\n", "what has not changed goes on");
 
-    // Nobody keeps the first one any more.
+    // `web` is no longer in the configuration, so its files are not renewed.
     let config = json!({ "Provider": "consul", "Config": { "LeafCertTTL": "2h" } });
     assert_eq!(ask(&agent, "PUT", "/v1/connect/ca/configuration", &config).0, 200);
     assert_eq!(read("web.crt"), certificate);
@@ -110,8 +111,9 @@ fn why_says_that_a_certificate_cannot_be_renewed() {
     let why = |name: &[&str]| client.run(&[&["why"], name].concat()).stdout;
     until("the problem is known", SOON, || {
         assert_eq!(get(&client, LEAF).0, 200);
-        let (one, all) = (why(&["web"]), why(&[]));
-        // The two lines count seconds, so they differ if the machine is busy.
+        let one = why(&["web"]);
+        let all = why(&[]);
+        // Compare only parts of the lines, because the remaining seconds can differ between calls.
         let tells = |line: &str| {
             line.starts_with("certificate of web on client: expires in ")
                 && line.contains("No cluster leader")
@@ -156,7 +158,7 @@ fn the_page_shows_rules_and_certificates() {
     assert_eq!(agent.run(&["intention", "create", "web", "db"]).code, Some(0));
     browser.shows(&["Intentions: only web may connect to db"]);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    // Real ones live for days.
+    // Fake the agent's answer, because a real certificate would take days to come near its expiry.
     let problem = json!([{
         "Kind": "certificate", "Status": "warning", "Service": "db", "ServiceID": "", "Node": "one",
         "Name": "db.service.consul", "Since": now - 600, "Expires": now + 7230, "Instances": 1,

@@ -19,7 +19,8 @@ use crate::support::{Agent, Lab, Spec, dns, eventually, http, lab, quorate, unti
 
 const SOON: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(10);
-/// A certificate lives for 6 s and is replaced after 2 s. So this is ten lifetimes.
+/// How many certificates the test waits for. Each lives for 6 s and is replaced after 2 s, so they
+/// span ten lifetimes.
 const CERTIFICATES: usize = 30;
 const NODES: [(&str, &str); 5] = [
     ("server-1", "127.0.0.10"),
@@ -43,10 +44,11 @@ fn clients(port: u16) -> [SocketAddr; 2] {
 impl Load {
     fn start() -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let (until_then, until_now) = (Arc::clone(&stop), Arc::clone(&stop));
+        let stop_writes = Arc::clone(&stop);
+        let stop_lookups = Arc::clone(&stop);
         let writes = thread::spawn(move || {
             let mut number = 0;
-            while !until_then.load(Ordering::Relaxed) {
+            while !stop_writes.load(Ordering::Relaxed) {
                 let path = format!("/v1/kv/n/{number}");
                 until("a write", SOON, || {
                     let each = clients(8500).map(|to| http::request(to, "PUT", &path));
@@ -60,7 +62,7 @@ impl Load {
         });
         let lookups = thread::spawn(move || {
             let mut number = 0;
-            while !until_now.load(Ordering::Relaxed) {
+            while !stop_lookups.load(Ordering::Relaxed) {
                 let question = dns::question("web.service.consul", RecordType::A, None);
                 let each = clients(8600).map(|to| dns::udp(to, &question));
                 let found = each.iter().flatten().any(|answer| !answer.answers().is_empty());
@@ -124,9 +126,11 @@ fn certificates_and_cas_change_without_an_outage() {
         (0..3).for_each(|n| restart(&mut agents, n, &spec(&lab, n, &key, &settings)));
         let want = "auto_encrypt { tls = true } verify_server_hostname = true \
                     ports { https = 8501 }";
-        for n in (3..5).filter(|_| round == 0) {
-            let web = if n == 4 { web } else { "" };
-            restart(&mut agents, n, &spec(&lab, n, &key, &format!("{want} {web}")));
+        if round == 0 {
+            for n in 3..5 {
+                let web = if n == 4 { web } else { "" };
+                restart(&mut agents, n, &spec(&lab, n, &key, &format!("{want} {web}")));
+            }
         }
     }
     // Without a certificate, nobody reaches the servers any more.
@@ -143,7 +147,8 @@ fn certificates_and_cas_change_without_an_outage() {
         (parts[0].clone(), parts[1..].concat())
     };
     let (_, first) = parts();
-    let (mut seen, mut cas) = (BTreeSet::new(), first.clone());
+    let mut seen = BTreeSet::new();
+    let mut cas = first.clone();
     until("ten lifetimes", 10 * SOON, || {
         let (own, now) = parts();
         seen.insert(own);
@@ -201,7 +206,8 @@ fn datacenters_accept_the_certificates_of_each_other() {
         let spec = lab.agent(name, ip).server().arg(format!("-datacenter={datacenter}"));
         spec.arg(format!("-encrypt={key}")).arg(format!("-hcl={issue}")).start()
     };
-    let (here, mut there) = (start("one", "127.0.0.10", "dc1"), start("two", "127.0.0.11", "dc2"));
+    let here = start("one", "127.0.0.10", "dc1");
+    let mut there = start("two", "127.0.0.11", "dc2");
     let cas = |agent: &Agent| agent.get("/v1/connect/ca/roots?pem=true").body;
     for agent in [&here, &there] {
         eventually("a certificate", SOON, || cas(agent).contains("CERTIFICATE"));
@@ -217,7 +223,7 @@ fn datacenters_accept_the_certificates_of_each_other() {
     works(&there);
     let first = cas(&here);
     eventually("other authorities", SOON, || !cas(&here).contains(&first));
-    // New connections need new certificates.
+    // Restart a server to force new handshakes, which use certificates from the new CAs.
     there.kill();
     there = start("two", "127.0.0.11", "dc2");
     works(&there);

@@ -54,7 +54,7 @@ fn write_files(lab: &Lab, agent: &Agent, dir: &str) -> String {
     agent.run(&["certificate", "web", "-once", &out]).stderr
 }
 
-/// Sets a CA. Returns `ca.crt` of before, and the first `web.crt` from the new CA.
+/// Configures a new CA. Returns the previous `ca.crt`, and the first `web.crt` from the new CA.
 fn rotate(lab: &Lab, agent: &Agent, certificate: &str, key: &str) -> (String, String) {
     let files = || {
         assert_eq!(write_files(lab, agent, "tls"), "");
@@ -232,9 +232,11 @@ fn clients_of_the_old_ca_and_of_the_company_accept_a_rotated_chain() {
         };
         make_ca(&lab, name, &format!("{P256} -subj /CN={name} {CA} {parent}"))
     };
-    let ([plain, plain_key], [root, _]) = (make("plain", ""), make("root", ""));
+    let [plain, plain_key] = make("plain", "");
+    let [root, _] = make("root", "");
     let [middle, _] = make("middle", "root");
-    let ([first, first_key], [second, second_key]) = (make("a", "middle"), make("b", "middle"));
+    let [first, first_key] = make("a", "middle");
+    let [second, second_key] = make("b", "middle");
     for (bundle, key, anchor) in [
         (plain.clone(), plain_key, &plain),
         (format!("{root}{first}{middle}"), first_key, &root),

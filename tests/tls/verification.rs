@@ -108,7 +108,7 @@ fn everybody_needs_a_certificate() {
     }
 }
 
-/// HTTPS has a certificate of the operator, whose CA the servers know.
+/// A server of dc2 is refused if its certificate is for dc1, although the same CA has signed it.
 #[test]
 fn a_server_needs_a_certificate_for_its_datacenter() {
     let Some(lab) = lab!() else { return };
@@ -160,7 +160,8 @@ fn a_new_cluster_can_issue_certificates_beside_those_of_the_operator() {
         let spec = lab.agent(name, ip).arg("-server").arg("-bootstrap-expect=2");
         spec.arg(format!("-encrypt={key}")).arg(format!("-hcl={settings}")).start()
     };
-    let (one, two) = (start("agent-one", "127.0.0.10"), start("agent-two", "127.0.0.11"));
+    let one = start("agent-one", "127.0.0.10");
+    let two = start("agent-two", "127.0.0.11");
     for agent in [&one, &two] {
         agent.sees(&[("agent-one", "alive"), ("agent-two", "alive")], SOON);
         eventually("a write", SOON, || agent.put("/v1/kv/a").status == 200);
@@ -181,13 +182,15 @@ fn what_does_not_fit_together_is_found_before_the_start() {
     make(&dir, "tls cert create -client");
     let check = |certificate: &str, key: &str| {
         let file = |name: &str| dir.join(name).display().to_string();
-        let (certificate, key) = (file(certificate), file(key));
+        let certificate = file(certificate);
+        let key = file(key);
         let files = format!("cert_file = \"{certificate}\" key_file = \"{key}\"");
         let text = format!("data_dir = \"/tmp\" {files}");
         let path = lab.write("agent.hcl", &text).display().to_string();
         quorate(&["validate", &path])
     };
-    let (first, second) = ("dc1-client-consul-0.pem", "dc1-client-consul-1-key.pem");
+    let first = "dc1-client-consul-0.pem";
+    let second = "dc1-client-consul-1-key.pem";
     let out = check(first, second);
     assert!(out.stderr.contains("belongs to another certificate"), "{}", out.stderr);
     let out = check(first, "dc1-client-consul-0-key.pem");
@@ -213,9 +216,10 @@ pub(crate) fn write_expired(dir: &Path) {
     write_valid(dir, end - Duration::from_secs(3600), end);
 }
 
-/// The same with a certificate that is valid between two times.
+/// Writes a CA, and a certificate that is valid from `begin` to `end`.
 pub(crate) fn write_valid(dir: &Path, begin: SystemTime, end: SystemTime) {
-    let (own, key) = (new_key().unwrap(), new_key().unwrap());
+    let own = new_key().unwrap();
+    let key = new_key().unwrap();
     let day = Duration::from_secs(86_400);
     let ca = for_authority("An authority", day).unwrap();
     let write = |name: &str, text: String| fs::write(dir.join(name), text).unwrap();

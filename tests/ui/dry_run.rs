@@ -1,4 +1,4 @@
-//! The routes that the web UI asks before a write.
+//! Tests of the routes with which the web UI checks permissions and input before a write.
 
 use serde_json::json;
 

@@ -17,7 +17,7 @@ use crate::{
 const SOON: Duration = Duration::from_secs(60);
 /// A text that does something if the page takes it for markup.
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
-/// The same without spaces, which the names of nodes cannot contain.
+/// Like [`MARKUP`], but without spaces, which node names cannot contain.
 const NODE: &str = "<img/src/onerror=alert(1)>";
 /// Accepted number of elements in the page, however large the cluster is.
 const ELEMENTS: u64 = 3000;
@@ -39,7 +39,7 @@ fn open(browser: &mut Browser, agent: &Agent, view: &str) {
     browser.open(&format!("http://{}/ui/#/{view}", agent.http()));
 }
 
-/// What there is when an agent starts is no change.
+/// Waits until the agent records changes in its history, which omits the state at startup.
 fn takes_notes(agent: &Agent) {
     until("it takes notes", SOON, || {
         send(agent, "/v1/event/fire/start", "");
@@ -48,10 +48,11 @@ fn takes_notes(agent: &Agent) {
     });
 }
 
-/// The page has only asked this agent, and no script has failed.
+/// Asserts that the page has sent requests only to this agent, and that no script has failed.
 fn is_clean(browser: &Browser, agent: &Agent) {
     let own = |path| format!("http://{}/{path}/", agent.http());
-    let (page, api) = (own("ui"), own("v1"));
+    let page = own("ui");
+    let api = own("v1");
     assert!(browser.requests.iter().any(|url| url.starts_with(&api)));
     let other = browser.requests.iter().find(|u| !u.starts_with(&page) && !u.starts_with(&api));
     assert_eq!(other, None);
@@ -82,7 +83,7 @@ fn the_page_says_why_an_instance_is_not_in_dns() {
     browser.shows(&["Not in DNS", "Health check “HTTP” is critical", "503 Service Unavailable"]);
     let in_dns = one.dig("web.service.consul.", RecordType::A).answers();
     assert!(in_dns.len() == 1 && in_dns[0].ends_with("127.0.0.10"), "{in_dns:?}");
-    // What changes back within a second is no change.
+    // Wait, because the history drops a change that is undone within a second.
     std::thread::sleep(Duration::from_millis(1100));
     send(&two, "/v1/agent/check/pass/web-2", "");
     send(&one, "/v1/agent/service/maintenance/web-1?enable=true&reason=new+disk", "");
@@ -329,12 +330,12 @@ fn the_page_shows_other_datacenters() {
     open(&mut browser, &one, "services");
     browser.shows(&["from one", "dc1", "dc2"]);
     assert!(!browser.text().contains("far"));
-    // It loads the page again, which must not happen before the browser has answered.
+    // Choosing a datacenter reloads the page, so delay it until the browser has answered this call.
     let choose = "const all = document.getElementById('datacenter'); all.value = 'dc2'; \
                   setTimeout(() => all.dispatchEvent(new Event('change')), 50) && 0";
     browser.value(choose);
     browser.shows(&["far", "from one"]);
-    // As in the bookmarks of Consul's page.
+    // Bookmarked URLs of Consul's UI work, too.
     browser.open(&format!("http://{}/ui/dc2/nodes", one.http()));
     browser.shows(&["two", "server", "127.0.0.11"]);
     browser.open(&format!("http://{}/ui/dc1/nodes", one.http()));
@@ -359,7 +360,7 @@ fn the_page_shows_what_was_down_and_why() {
     std::thread::sleep(Duration::from_millis(1100));
     open(&mut browser, &one, "");
     browser.shows(&["The last hour", "deploy: v2", "web", "not in DNS for"]);
-    // The first thing that somebody on call sees.
+    // The first page explains the outage, because somebody on call looks there first.
     let outage = ["its only instance is not in DNS", "Disk full", "before that: deploy: v2"];
     browser.shows(&outage);
     let button = "[...document.querySelectorAll('[data-do=copy]')].map(b => b.dataset.text)";
@@ -406,7 +407,7 @@ fn the_page_asks_before_it_breaks_a_value() {
                 area.form.requestSubmit(); return window.asked; })()";
     let asked = browser.value(save);
     assert!(asked.as_str().unwrap().contains("locked by “worker” on one"), "{asked}");
-    // It was deleted and written anew, without a lock.
+    // Another client deletes the key and writes it again, without a lock.
     let path = "/v1/kv/app/config";
     http::request_with(one.http(), "DELETE", path, b"").unwrap();
     http::request_with(one.http(), "PUT", path, br#"{"a": 1}"#).unwrap();
@@ -469,7 +470,7 @@ fn the_page_takes_a_token() {
         if found.contains("node") { Ok(()) } else { Err(found) }
     });
     assert!(!one.get(&path).body.contains("unused"));
-    // It loads the page again, which must not happen before the browser has answered.
+    // Logging in reloads the page, so delay it until the browser has answered this call.
     let enter = format!(
         "document.getElementById('token').value = '{SECRET}'; \
          setTimeout(() => document.getElementById('access').requestSubmit(), 50) && 0"
@@ -479,7 +480,7 @@ fn the_page_takes_a_token() {
     assert!(!browser.text().contains(SECRET));
 }
 
-/// Consul's page needs no more than that.
+/// Consul's UI needs only read access to nodes and services, so such tokens must work here too.
 #[test]
 #[ignore = "needs Chromium"]
 fn a_token_for_nodes_and_services_is_enough_for_the_page() {
@@ -511,7 +512,7 @@ fn a_token_for_nodes_and_services_is_enough_for_the_page() {
     is_clean(&browser, &one);
 }
 
-/// An agent of version 0.5 lacks the route for the page, too.
+/// The page has to work without its summary route, because agents of version 0.5 lack it.
 #[test]
 #[ignore = "needs Chromium"]
 fn without_its_route_the_page_counts_a_thousand_nodes_itself() {

@@ -61,7 +61,7 @@ fn of_a_small_cluster() {
     browser.size(1200, 700);
     browser.open(&format!("http://{}/ui/", agents[0].http()));
     browser.shows(&["7 alive", "leader", "7 healthy"]);
-    // What has happened shall fill the timeline.
+    // Spread some incidents over time, so that the timeline in the picture is not empty.
     let wait = |seconds| thread::sleep(Duration::from_secs(seconds));
     let fail = |node: usize, check: &str, why: &str| {
         let path = format!("/v1/agent/check/update/{check}");

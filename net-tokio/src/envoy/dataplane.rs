@@ -1,4 +1,5 @@
-//! `GetSupportedDataplaneFeatures`. consul-k8s uses a server only after it has answered this.
+//! The gRPC method `GetSupportedDataplaneFeatures`, which a server must answer before consul-k8s
+//! uses it.
 
 use std::time::Duration;
 
@@ -11,8 +12,9 @@ use super::grpc::{GrpcCall, StreamEnd, UNAUTHENTICATED, UNAVAILABLE};
 
 pub(super) const METHOD: &str =
     "/hashicorp.consul.dataplane.DataplaneService/GetSupportedDataplaneFeatures";
-/// Watching the servers, signing certificates over gRPC, Envoy's bootstrap parameters, and FIPS.
-/// quorate has none of them. Without the first, clients keep the addresses that they were given.
+/// Consul's IDs of the dataplane features: watching the servers, signing certificates over gRPC,
+/// Envoy's bootstrap parameters, and FIPS. quorate reports all as unsupported. Clients that cannot
+/// watch the servers keep the addresses that they were given.
 const FEATURES: [i32; 4] = [1, 2, 3, 4];
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -18,7 +18,7 @@ use super::{
     resources::{Kind, ProxySetup, Resources},
 };
 
-/// What Envoy sends.
+/// The fuzz targets for input from Envoy: gRPC frames, and sequences of xDS requests.
 pub const XDS: [Parser; 2] = [
     Parser { check: frames, seeds: || vec![requests().iter().flat_map(framed).collect()] },
     Parser { check: session, seeds: || vec![requests().iter().flat_map(line).collect()] },
@@ -42,7 +42,7 @@ fn resources(upstream: &str) -> Resources {
     all
 }
 
-/// A subscription to each kind, and a request that ends it.
+/// Seed requests: for each resource type, one that subscribes and one that unsubscribes.
 fn requests() -> Vec<Request> {
     let pair = |kind: Kind| {
         let names: Vec<_> = RESOURCES[0].of(kind).keys().cloned().collect();
@@ -59,9 +59,10 @@ fn requests() -> Vec<Request> {
     Kind::ALL.into_iter().flat_map(pair).collect()
 }
 
-/// The requests in a stream that arrives in parts of this size, and why it ends early.
+/// Decodes a stream in chunks of `size` bytes. Returns the requests, and the error if there is one.
 fn read(stream: &[u8], size: usize) -> (Vec<Request>, Option<StreamEnd>) {
-    let (mut unread, mut all) = (BytesMut::new(), Vec::new());
+    let mut unread = BytesMut::new();
+    let mut all = Vec::new();
     for part in stream.chunks(size) {
         unread.extend_from_slice(part);
         loop {
@@ -75,7 +76,8 @@ fn read(stream: &[u8], size: usize) -> (Vec<Request>, Option<StreamEnd>) {
     (all, None)
 }
 
-/// The bytes of a stream. It does not matter how they are cut.
+/// Checks that a stream decodes to the same requests however it is split into chunks, and that the
+/// requests survive a round trip.
 fn frames(data: &[u8]) -> bool {
     let whole = read(data, usize::MAX);
     assert_eq!(read(data, 3), whole);
@@ -84,14 +86,14 @@ fn frames(data: &[u8]) -> bool {
     !whole.0.is_empty()
 }
 
-/// A request with a byte behind it that is in no UTF-8 text. Unlike a length, it stays correct
-/// when the fuzzer changes the request.
+/// Encodes a request followed by the separator 0xff, which occurs in no UTF-8 text. Unlike a length
+/// prefix, a separator stays correct when the fuzzer changes the request.
 fn line(request: &Request) -> Vec<u8> {
     [request.encode_to_vec(), vec![0xff]].concat()
 }
 
-/// Requests, between which the resources change. Envoy gets only what it has asked for, has all
-/// of that afterwards, and gets nothing twice.
+/// Plays a sequence of requests while the resources change. Checks that Envoy gets exactly the
+/// resources that it has subscribed to, and nothing twice.
 fn session(data: &[u8]) -> bool {
     let mut delta = Delta::default();
     let mut wanted = BTreeMap::<Kind, BTreeSet<String>>::new();
@@ -106,8 +108,12 @@ fn session(data: &[u8]) -> bool {
             if is_first && names.is_empty() && matches!(kind, Kind::Cluster | Kind::Listener) {
                 names.insert("*".into());
             }
-            let versions = request.initial_resource_versions.iter().filter(|_| is_first);
-            held.extend(versions.map(|(name, version)| ((kind, name.clone()), version.clone())));
+            if is_first {
+                let versions = request.initial_resource_versions.iter();
+                held.extend(
+                    versions.map(|(name, version)| ((kind, name.clone()), version.clone())),
+                );
+            }
         }
         if delta.read(request).is_err() {
             return false;

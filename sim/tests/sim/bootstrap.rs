@@ -21,7 +21,7 @@ fn formation(seed: u64) -> String {
     )
 }
 
-/// Fault of a server, and the lines that follow.
+/// Each way in which server nX fails, with the scenario lines that follow the fault.
 const ENDS: &[(&str, &str)] = &[
     ("crash", "at 4s restart nX join nY nZ\nwithin 6s quorum n1 n2 n3\n"),
     ("crash", "at 700ms restart nX join nY nZ\nwithin 6s quorum n1 n2 n3\n"),
@@ -32,7 +32,8 @@ const ENDS: &[(&str, &str)] = &[
     ("crash", "at 4s restart nX fresh join nY nZ\nwithin 6s quorum\n"),
 ];
 
-/// One time between each two steps of the formation, and one before the first.
+/// The times at which to inject a fault: one after each step of the bootstrap, and one before the
+/// first step.
 fn moments(seed: u64) -> Vec<u64> {
     let scenario = Scenario::parse(&(formation(seed) + "within 3s quorum n1 n2 n3\n")).unwrap();
     let options = Options { sink: Sink::Memory(Vec::new()), ..Options::default() };

@@ -1,4 +1,4 @@
-//! Two clusters in one network.
+//! Tests that two clusters in one network stay apart when they reuse each other's addresses.
 
 use sim::{
     aim::Aim,

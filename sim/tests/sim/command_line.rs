@@ -76,7 +76,8 @@ fn an_input_is_never_overwritten() {
 #[test]
 fn constants_may_be_set_in_any_order() {
     let folder = folder();
-    let (min, max) = (["--set", "unreachable.min=50000"], ["--set", "unreachable.max=90000"]);
+    let min = ["--set", "unreachable.min=50000"];
+    let max = ["--set", "unreachable.max=90000"];
     for set in [[min, max], [max, min]] {
         let out = sim(folder.path(), &[&["run", "ok.scn"], &set.concat()[..]].concat());
         assert_eq!(out.status.code(), Some(0), "{set:?}: {out:?}");

@@ -1,4 +1,4 @@
-//! The pool of the servers of all datacenters, with its slower constants.
+//! Tests of the WAN gossip pool, which has longer timeouts than the LAN pool.
 
 use sim::{
     Program,
@@ -6,14 +6,15 @@ use sim::{
     sweep::{Sweep, sweep},
 };
 
-/// After a cut, the other side reports servers as failed that it could not reach. They need time to
-/// answer that.
+/// Seeds that once failed. After a partition heals, each side reports the servers that it could not
+/// reach as failed, and those servers need time to refute the reports.
 const REGRESSIONS: [u64; 2] = [36_122_242_980, 36_122_267_522];
 
 #[test]
 fn mistakes_do_not_come_back() {
     for first in REGRESSIONS {
-        let (aim, program) = (Aim::Datacenters, Program::wan());
+        let aim = Aim::Datacenters;
+        let program = Program::wan();
         let report = sweep(&Sweep { aim, first, seeds: 1, program, ..Sweep::default() }, || {});
         assert!(report.failed.is_empty(), "{:?}", report.failed);
     }

@@ -1,4 +1,4 @@
-//! Drills: one fault or procedure at a time, with close bounds.
+//! Runs the drills: simulations of a single fault or procedure, with tight bounds on the outcome.
 
 use sim::drill::{Subject, known_fault};
 

@@ -64,7 +64,7 @@ fn copies(recorded: &[Injected]) -> Vec<Injected> {
         let cut = draws.below(p.bytes.len() as u64) as usize;
         out.push(like(flipped));
         out.push(like(p.bytes[..cut].to_vec()));
-        // Two unchanged copies, the second ones in reverse order.
+        // Replay each packet twice unchanged. The second replays arrive in reverse order.
         out.push(like(p.bytes.clone()));
         out.push(Injected { at: last + LATE_NS + (last - p.at) / 8, ..p.clone() });
     }

@@ -19,7 +19,7 @@ mod reproduce;
 mod scenarios;
 mod store;
 
-/// Fails; its three members are all alive.
+/// A scenario that fails: it expects n3 to be declared failed, but all members stay alive.
 const FAILS: &str = "cluster 3 seed 4\nat 0s join all via n1\nat 5s heal\n\
     within 3s n3 failed everywhere\n";
 

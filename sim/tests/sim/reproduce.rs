@@ -45,7 +45,8 @@ fn shows(folder: &Path, text: &str, check: &str) -> Vec<Event> {
     let events = events(&trace);
     let first = events.iter().find(|e| e.event == "violation").expect("a violation");
     assert!(first.detail.starts_with(check), "{first:?}");
-    let (ms, s) = (first.t / 1_000_000 % 1000, first.t / 1_000_000_000);
+    let ms = first.t / 1_000_000 % 1000;
+    let s = first.t / 1_000_000_000;
     assert!(text.contains(&format!("{check} at {s}.{ms:03}s on n{}", first.node)), "{text}");
     let (_, page) = follow(folder, text, "page:");
     assert!(page.starts_with("<!") && page.contains(check), "{check} is not in the page");
@@ -86,7 +87,7 @@ fn a_trace_that_was_written_is_named() {
 fn a_seed_that_fails_in_a_sweep_names_its_trace_and_its_page() {
     let folder = tempfile::tempdir().expect("a folder");
     let folder = folder.path();
-    // Streams time out before they transfer anything.
+    // Make the seed fail: with this timeout, streams end before they transfer anything.
     let flags = ["--set", "stream_timeout=1", "--encrypt"];
     let sweep = ["sweep", "--seeds", "1", "--first", "1", "--jobs", "1"];
     let out = sim(folder, &[&sweep[..], &flags].concat());

@@ -11,7 +11,7 @@ use sim::{
     world::{Options, Outcome},
 };
 
-/// One of this number of scenarios also runs twice, and once encrypted.
+/// One in this many scenarios is also run a second time, and once more with encryption.
 const SOME: usize = 3;
 const REPEAT: &str = "cargo run --release -p sim --";
 
@@ -38,13 +38,16 @@ fn all_pass(are_large: bool) {
     for (n, (name, scenario)) in chosen.enumerate() {
         let first = run(&scenario, Sink::Hash);
         for f in &first.failures {
-            let (check, ms, node) = (&f.check, f.t / 1_000_000, f.node);
+            let check = &f.check;
+            let ms = f.t / 1_000_000;
+            let node = f.node;
             failed.push(format!("{name}: {check} at {ms} ms on n{node}: {}", f.message));
             failed.push(format!("  {REPEAT} run sim/scenarios/{name}"));
         }
         let is_repeated = !are_large && n % SOME == 0;
         if is_repeated && run(&scenario, Sink::Hash).hash != first.hash {
-            let (a, b) = (run(&scenario, memory()), run(&scenario, memory()));
+            let a = run(&scenario, memory());
+            let b = run(&scenario, memory());
             let show = |e: Option<&_>| e.map_or_else(|| "(end)".into(), render);
             let (x, y) = first_difference(&a.trace, &b.trace).unwrap_or_default();
             failed.push(format!("{name}: two runs differ:\n{}\n{}", show(x), show(y)));

@@ -1,4 +1,4 @@
-//! The tokens in a snapshot of Consul may do what that Consul has let them do.
+//! Tests that tokens imported from a Consul snapshot keep the permissions that they had in Consul.
 
 use serde_json::{Value, json};
 
@@ -30,7 +30,7 @@ fn result_for<'a>(results: &'a str, token: &str) -> &'a str {
     lines.find(|(_, names)| names.split(' ').any(|name| name == token || name == "*")).unwrap().0
 }
 
-/// The length of the list that is a response, or its main part.
+/// The number of items in a response, or in its main field such as `Nodes`.
 fn length(body: &str) -> usize {
     let json: Value = serde_json::from_str(body).unwrap_or_default();
     let part = ["Nodes", "Services", "db", "web"].iter().find_map(|field| json.get(field));
@@ -41,7 +41,8 @@ fn length(body: &str) -> usize {
     }
 }
 
-/// A list may be shorter, because it lacks Consul's second agent and what has expired.
+/// Whether a response matches the one recorded from Consul. A list may be shorter, because it lacks
+/// Consul's second agent and expired records.
 fn agrees(recorded: &str, status: u16, body: &str) -> bool {
     let count = recorded.split(' ').find_map(|word| word.strip_prefix("n=")?.parse::<usize>().ok());
     recorded.starts_with(&status.to_string())

@@ -20,7 +20,8 @@ use crate::{
 
 /// A token with the templated policy `builtin/service` for `web`.
 const TEMPLATED: &str = "44444444-2222-3333-4444-555555555555";
-/// One with `builtin/global-read-only`. In a migration, it is a management token from Consul.
+/// A token with the policy `builtin/global-read-only`. In the examples of migrations, this secret
+/// is a management token from Consul.
 const READER: &str = "55555555-2222-3333-4444-555555555555";
 /// A management token that was deleted just before the client `c1` crashed.
 const DELETED: &str = "66666666-2222-3333-4444-555555555555";
@@ -103,7 +104,8 @@ fn an_enrolled_cluster_keeps_its_hosts_invitations_and_external_nodes() {
     let Some(lab) = lab!() else { return };
     for example in examples("enrolled") {
         let hosts = hosts(&lab, &example);
-        let (agents, [s1, s2, c1, _]) = (hosts.each_ref().map(Host::start), &hosts);
+        let agents = hosts.each_ref().map(Host::start);
+        let [s1, s2, c1, _] = &hosts;
         for (host, agent) in [s1, s2].into_iter().zip(&agents) {
             host.ok("acl token read -self");
             for file in ["saved.json", "answers.json", "external.json"] {
@@ -118,7 +120,8 @@ fn an_enrolled_cluster_keeps_its_hosts_invitations_and_external_nodes() {
         assert!(s1.ok("init").contains("has created its cluster already"));
 
         // The new host gets the rotated gossip key, and the terms of its invitation.
-        let (new, invitation) = (fresh(&lab, "new", 15), text(&example.join("invitation")));
+        let new = fresh(&lab, "new", 15);
+        let invitation = text(&example.join("invitation"));
         let agent = new.set_up(&format!("join {invitation}"));
         agent.line(&format!("cluster ID: {}", text(&example.join("cluster-id"))), SOON);
         new.ok("services register -name=web");
@@ -127,7 +130,7 @@ fn an_enrolled_cluster_keeps_its_hosts_invitations_and_external_nodes() {
             s1.sees(name, "alive");
         }
 
-        // Only the record of a host says which tokens are its own.
+        // Removing a host must delete its token, which only the stored host record links to it.
         let [_first, _second, client, container] = agents;
         drop((client, container));
         for name in ["c1", "c2"] {
@@ -149,7 +152,8 @@ fn an_enrolled_cluster_continues_from_its_snapshot() {
             let content = quorate(&["snapshot", "inspect", path.to_str().unwrap()]);
             assert!(content.stdout.contains("Agent CAs          1"), "{content:?}");
         }
-        let (host, snapshot) = (fresh(&lab, "new", 11), lab.path("cluster.snap"));
+        let host = fresh(&lab, "new", 11);
+        let snapshot = lab.path("cluster.snap");
         fs::copy(example.join("cluster.snap"), &snapshot).expect("a copy");
         let agent = host.set_up(&format!("init -restore={}", snapshot.display()));
         let old = example.join("s1/etc/cluster");
@@ -276,7 +280,8 @@ fn a_live_migration_goes_on() {
 fn a_migrated_cluster_keeps_the_data_and_the_indexes_of_consul() {
     let Some(lab) = lab!() else { return };
     for example in examples("migrated") {
-        let (agent, file) = (start_without_consul(&lab, &example), example.with_extension("json"));
+        let agent = start_without_consul(&lab, &example);
+        let file = example.with_extension("json");
         answers_as(&agent, READER, &file);
         let kept: Value = serde_json::from_str(&text(&file)).expect("JSON");
         let index = kept["kv/?recurse"][0]["ModifyIndex"].as_u64().expect("an index");
@@ -284,7 +289,8 @@ fn a_migrated_cluster_keeps_the_data_and_the_indexes_of_consul() {
         assert_eq!(ask(&agent, READER, "PUT", &path, "new").1.trim(), "true");
         let written = agent.get(&format!("/v1/kv/count?token={READER}")).json();
         assert!(written[0]["ModifyIndex"].as_u64() > Some(index), "{written}");
-        // The settings still have it as the initial management token, and it was deleted.
+        // The token was deleted, and stays so although the settings name it as
+        // `initial_management`.
         gets(&agent, TOKEN, ("GET", "acl/tokens", ""), 403);
     }
 }

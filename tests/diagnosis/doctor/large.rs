@@ -1,4 +1,5 @@
-//! Surveys and rules without processes: a thousand hosts, and reports that are hard to provoke.
+//! Tests of `doctor` without agent processes: a survey of a thousand hosts, and findings from
+//! reports that are hard to provoke in a real cluster.
 
 use std::{
     collections::BTreeSet,
@@ -26,7 +27,8 @@ use store::server::Lead;
 use crate::support::lab;
 
 fn member(n: u16, role: Role, status: Status) -> Member {
-    let (id, [high, low]) = (NodeId::from_bytes(u128::from(n).to_be_bytes()), n.to_be_bytes());
+    let id = NodeId::from_bytes(u128::from(n).to_be_bytes());
+    let [high, low] = n.to_be_bytes();
     let addr = SocketAddr::from(([127, 1, high, low], 8301));
     let record = Record::of_client(id, format!("n{n}").parse().unwrap(), addr);
     Member::new(Arc::new(Record { protocol: (1, 5), role, ..record }), status)
@@ -61,7 +63,8 @@ pub(crate) fn info(record: &Record) -> AgentInfo {
 
 /// The doctor of the first member, on its real port, but without gossip.
 fn doctor(members: &[Member]) -> Arc<Doctor> {
-    let (info, addr) = (info(&members[0].record), members[0].record.addr);
+    let info = info(&members[0].record);
+    let addr = members[0].record.addr;
     let (handle, _) = AgentHandle::new(info, view(members), Default::default());
     let mut port = GossipStreams(Gossip::bind(addr, addr.ip(), Default::default()).unwrap());
     let (doctor, serve) = Doctor::new(handle, port.0.for_doctor(), Default::default());
@@ -100,11 +103,13 @@ fn a_thousand_hosts_of_which_some_are_down_or_hang() {
     });
 }
 
-/// The findings of three servers. The first has reached the last, and the second reports this.
+/// The findings for three servers, where the first has reached the third, and the second sends the
+/// report `second`.
 fn findings(second: &Value) -> String {
     let role = Role::Server { port: 8300, expect: 3, bootstrap: false };
     let all = [1, 2, 3].map(|n| member(n, role, Status::Alive));
-    let (mut view, voters) = (view(&all), all.each_ref().map(|m| m.record.id));
+    let mut view = view(&all);
+    let voters = all.each_ref().map(|m| m.record.id);
     let lead = Lead { term: 1, is_serving: true, voters: voters.into(), ..Lead::default() };
     view.set_lead(voters[0], Some(lead));
     let reports = [tested("Gossip", "Works"), second.clone(), json!({"snapshots": {}})];
@@ -157,7 +162,7 @@ fn a_restore_comes_before_join() {
     // Another client has asked the new server first.
     let repairs = token_repairs(Role::Client, &[json!([]), json!([refused])]);
     assert!(repairs[0].starts_with("after 'init -restore'"), "{repairs:?}");
-    // No client has asked it yet.
+    // No client has contacted the new server yet, so the only symptom is a failed join.
     let alone = json!({"is_enrolled": true, "join_error": "encryption keys differ"});
     let repairs = repairs_of("join-failed", Role::Client, &[alone]);
     assert!(repairs[0].ends_with("restore a snapshot first"), "{repairs:?}");
@@ -185,7 +190,7 @@ fn reports_and_their_findings() {
         report["notices"] = json!([{"kind": "Unknown", "subject": subject, "detail": ""}]);
         report
     };
-    // It reaches the first server, so the last one is to blame.
+    // The second server reaches the first, so the rejection is the fault of the third.
     let mut one_refuses = tested("Server", "Rejected");
     let mut works = tested("Server", "Works")["tests"][0].take();
     works["to"] = json!(NodeId::from_bytes(1_u128.to_be_bytes()));

@@ -1,5 +1,5 @@
-//! Public reports of Consul clusters that did not form, or lost their leader. A number is that of
-//! an issue in <https://github.com/hashicorp/consul>.
+//! Tests `doctor` on publicly reported Consul clusters that did not form, or lost their leader. The
+//! issue numbers refer to <https://github.com/hashicorp/consul>.
 
 use super::{JOIN, SOON, prints};
 use crate::{
@@ -29,7 +29,7 @@ fn names(agent: &Agent, cause: &str) {
     prints(agent, &["doctor"], cause);
 }
 
-/// 454, a comment of 2016-05-09.
+/// Reproduces the comment of 2016-05-09 in Consul issue 454.
 #[test]
 #[ignore = "needs namespaces"]
 fn all_servers_are_in_bootstrap_mode() {
@@ -41,7 +41,7 @@ fn all_servers_are_in_bootstrap_mode() {
     names(&all[0], "First run 'quorate snapshot save FILE'");
 }
 
-/// 990.
+/// Reproduces Consul issue 990.
 #[test]
 #[ignore = "needs namespaces"]
 fn two_of_three_servers_are_down() {
@@ -51,7 +51,7 @@ fn two_of_three_servers_are_down() {
     names(&all[0], "quorum-lost on s2, s3: 2 of 3");
 }
 
-/// 1455. That version had no autopilot.
+/// Reproduces Consul issue 1455. Consul had no autopilot then, so dead servers are kept here.
 #[test]
 #[ignore = "needs namespaces"]
 fn a_replaced_server_still_counts() {
@@ -61,7 +61,8 @@ fn a_replaced_server_still_counts() {
     all[2].kill();
     let _new = server(&lab, 4, 3).arg(JOIN).arg(old).start();
     has_voters(&all[0], 4);
-    // A write commits the new voter. The leader stays, because it may not have gossiped that yet.
+    // A write commits the new voter. The test then spares the leader, which may not have gossiped
+    // the new voter yet.
     let put = ["kv", "put", "-http-addr=127.0.0.11:8500", "a", "b"];
     eventually("a write", SOON, || quorate(&put).code == Some(0));
     let peers = prints(&all[0], &["operator", "raft", "list-peers"], "leader");
@@ -70,7 +71,7 @@ fn a_replaced_server_still_counts() {
     names(&all[kept], &format!("quorum-lost on s{}, s3: 2 of 4", 2 - kept));
 }
 
-/// 1509.
+/// Reproduces Consul issue 1509.
 #[test]
 #[ignore = "needs namespaces"]
 fn five_servers_expect_different_numbers() {
@@ -80,7 +81,7 @@ fn five_servers_expect_different_numbers() {
     names(&all[0], "bootstrap-mismatch on s1, s2, s3, s4, s5");
 }
 
-/// 2213.
+/// Reproduces Consul issue 2213.
 #[test]
 #[ignore = "needs namespaces"]
 fn the_second_of_two_servers_is_killed() {
@@ -92,7 +93,7 @@ fn the_second_of_two_servers_is_killed() {
     names(&first[0], "quorum-lost on s2: 1 of 2");
 }
 
-/// 4516.
+/// Reproduces Consul issue 4516.
 #[test]
 #[ignore = "needs namespaces"]
 fn a_machine_with_two_of_four_servers_is_lost() {
@@ -102,7 +103,7 @@ fn a_machine_with_two_of_four_servers_is_lost() {
     names(&all[0], "quorum-lost on s3, s4: 2 of 4");
 }
 
-/// 5006.
+/// Reproduces Consul issue 5006.
 #[test]
 #[ignore = "needs namespaces"]
 fn a_server_cannot_resolve_the_others() {
@@ -114,7 +115,7 @@ fn a_server_cannot_resolve_the_others() {
     assert!(prints(&third, &["doctor"], "join-failed on s3").contains("servers.invalid"));
 }
 
-/// 8129.
+/// Reproduces Consul issue 8129.
 #[test]
 #[ignore = "needs namespaces"]
 fn a_reinstalled_server_has_another_gossip_key() {
@@ -132,7 +133,7 @@ fn a_reinstalled_server_has_another_gossip_key() {
     names(&all[0], "has another gossip key");
 }
 
-/// 8720.
+/// Reproduces Consul issue 8720.
 #[test]
 #[ignore = "needs namespaces"]
 fn a_client_has_the_node_id_of_the_server() {
@@ -144,7 +145,7 @@ fn a_client_has_the_node_id_of_the_server() {
     names(&first[0], "rename its data_dir and keep it");
 }
 
-/// <https://github.com/mantl/mantl/issues/1700>.
+/// Reproduces <https://github.com/mantl/mantl/issues/1700>.
 #[test]
 #[ignore = "needs namespaces"]
 fn the_certificates_have_expired() {

@@ -172,7 +172,7 @@ fn a_host_token_that_the_proxy_cannot_read_is_found() {
     let s1 = Host::new(&lab, "s1", 11);
     s1.ok(&format!("init {}", s1.flags()));
     let [dir, etc] = [&s1.dir, &s1.dir.join("etc")].map(|path| path.display().to_string());
-    // The user may not be able to enter the directory of the build.
+    // Copy the binary, because the unprivileged user may have no access to the build directory.
     let program = format!("{dir}/quorate");
     fs::copy(binary::path(), &program).unwrap();
     run("chmod", &["755", lab.path("").to_str().unwrap()]);
@@ -199,7 +199,8 @@ fn a_host_token_that_the_proxy_cannot_read_is_found() {
 fn root_on_a_client_examines_that_host() {
     let Some(lab) = lab!() else { return };
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
-    let (mut server, _client) = (s1.set_up("init"), c1.set_up(&s1.invite("")));
+    let mut server = s1.set_up("init");
+    let _client = c1.set_up(&s1.invite(""));
     let finds = |host: &Host<'_>, text: &str| {
         eventually(text, SOON, || host.run("doctor").stdout.contains(text));
     };

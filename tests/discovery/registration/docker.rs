@@ -1,4 +1,4 @@
-//! Containers.
+//! Tests of registering containers as services, with a mock of the Docker engine.
 
 use std::{fs, net::TcpListener};
 
@@ -53,7 +53,8 @@ fn a_container_is_in_dns_of_all_agents_while_it_runs_and_is_healthy() {
     let one = spec.start();
     let two = lab.agent("two", "127.0.0.11").arg("-join=127.0.0.10").start();
     one.line("docker connected", SOON);
-    let (mut a, b) = (container("a", 8001, &[]), container("b", 8002, &[]));
+    let mut a = container("a", 8001, &[]);
+    let b = container("b", 8002, &[]);
     a["State"]["Health"] = json!({"Status": "starting", "Log": null});
     run(&mock, &[&a, &b]);
     event(&mock, "start", "a", "");
@@ -68,7 +69,7 @@ fn a_container_is_in_dns_of_all_agents_while_it_runs_and_is_healthy() {
     }
     assert!(two.get("/v1/health/service/web").body.contains("unhealthy: exit code 1 no"));
 
-    // A death counts although the engine does not answer for that container.
+    // A `die` event removes the service even while the inspection of its container hangs.
     mock.state().answers.insert("/containers/b/json".into(), (0, String::new()));
     event(&mock, "restart", "b", "");
     event(&mock, "die", "b", "");
@@ -80,7 +81,8 @@ fn a_container_is_in_dns_of_all_agents_while_it_runs_and_is_healthy() {
 fn only_the_stop_signal_removes_a_running_container() {
     let Some(lab) = lab!() else { return };
     let (mock, spec) = engine(&lab, "");
-    let (a, mut b) = (container("a", 8001, &[]), container("b", 8002, &[]));
+    let a = container("a", 8001, &[]);
+    let mut b = container("b", 8002, &[]);
     b["Config"]["StopSignal"] = json!("SIGQUIT");
     run(&mock, &[&a, &b]);
     let one = spec.start();
@@ -101,7 +103,8 @@ fn restarts_change_nothing_for_containers_that_still_run() {
     let _listeners = [8001, 8003].map(|port| TcpListener::bind(("127.0.0.10", port)).unwrap());
     let mut a = container("a", 8001, &[]);
     a["State"]["Health"] = json!({"Status": "healthy"});
-    let (b, c) = (container("b", 8002, &[]), container("c", 8003, &["SERVICE_NAME=db"]));
+    let b = container("b", 8002, &[]);
+    let c = container("c", 8003, &["SERVICE_NAME=db"]);
     run(&mock, &[&a, &b, &c]);
     let mut one = spec.start();
     has(&one, "web", &[8001, 8002]);
@@ -129,7 +132,7 @@ fn restarts_change_nothing_for_containers_that_still_run() {
     assert_eq!((ports(&one, "web"), ports(&one, "db")), (vec![8001], vec![]));
     assert!(one.process.lines_with("one:a:80").is_empty(), "{}", one.tail());
 
-    // After a reboot, nothing of this runs.
+    // A changed boot ID means that none of the saved containers is still running.
     one.kill();
     mock.set_down(true);
     let mut saved: Value =
@@ -149,7 +152,8 @@ fn restarts_change_nothing_for_containers_that_still_run() {
 fn a_lost_event_and_a_removal_by_hand_are_repaired() {
     let Some(lab) = lab!() else { return };
     let (mock, spec) = engine(&lab, "");
-    let (a, b) = (container("a", 8001, &[]), container("b", 8002, &[]));
+    let a = container("a", 8001, &[]);
+    let b = container("b", 8002, &[]);
     run(&mock, &[&a, &b]);
     let one = spec.start();
     one.line("docker connected", SOON);
@@ -176,7 +180,7 @@ fn an_event_does_not_wait_for_a_slow_round() {
     event(&mock, "start", "z", "");
     has(&one, "web", &[8001]);
     assert_eq!(asked("c199"), 0);
-    // The fifth batch begins after the time for the next round, which has to wait.
+    // The next resync is due before the fifth batch of containers, and must wait for this one.
     eventually("the round goes on", 4 * SOON, || asked("c135") == 1);
     assert_eq!((asked("c100"), asked("/containers/json")), (1, 1));
 }
@@ -228,7 +232,7 @@ fn what_users_have_registered_stays() {
     has(&one, "web", &[8002]);
     assert_eq!(ports(&one, "mine"), [1]);
     assert_eq!(one.get("/v1/agent/checks").json()["service:one:a:80"]["Status"], "passing");
-    // A version without this feature finds nothing of a container in its file.
+    // Containers stay out of `services.json`, so that an older version does not load them.
     let saved = fs::read(spec.data().join("services.json")).unwrap();
     assert!(serde_json::from_slice::<Value>(&saved).unwrap()["services"]["one:b:80"].is_null());
 }
@@ -251,7 +255,7 @@ fn labels_run_commands_only_if_the_operator_allows_it() {
     saves(&spec, FILE, "Script");
     one.kill();
 
-    // Neither the saved script nor the label counts now.
+    // `enable_script_checks` alone allows neither the saved script check nor the one in the label.
     lab.write("one.hcl", &(settings(&lab, "") + "enable_script_checks = true"));
     mock.set_down(true);
     let one = spec.start();

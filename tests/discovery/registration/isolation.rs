@@ -84,7 +84,8 @@ fn allowed_services_protects_the_ports_and_dns_names_of_other_services() {
         let reply = http::request_with(one.http(), "PUT", path, body.as_bytes()).unwrap();
         assert_eq!(reply.status, 200);
     }
-    let (a, b) = (container("a", 8001, &[]), container("b", 8002, &["SERVICE_TAGS=admin,v1"]));
+    let a = container("a", 8001, &[]);
+    let b = container("b", 8002, &["SERVICE_TAGS=admin,v1"]);
     run(&mock, &[&a, &b]);
     event(&mock, "start", "a", "");
     event(&mock, "start", "b", "");
@@ -129,7 +130,8 @@ fn the_checks_of_a_container_never_count_for_another_service() {
     one.line("the check service:db:1 belongs to another service", SOON);
     one.line("service registered: web id=api", SOON);
     one.line("service not registered: id=db:", SOON);
-    let (path, body) = ("/v1/agent/service/register", br#"{"Name": "api", "Port": 2}"#);
+    let path = "/v1/agent/service/register";
+    let body = br#"{"Name": "api", "Port": 2}"#;
     assert_eq!(http::request_with(one.http(), "PUT", path, body).unwrap().status, 200);
     assert_eq!((ports(&one, "db"), ports(&one, "api")), (vec![1], vec![2]));
     saves(&spec, FILE, "service:db:health");

@@ -11,7 +11,7 @@ use std::{
 
 use serde_json::Value;
 
-/// What the server knows.
+/// The mock's prepared answers, and the requests and connections that it has received.
 #[derive(Default)]
 pub(super) struct State {
     /// The status and the body by path, without the query. Other paths do not exist. With the
@@ -21,10 +21,10 @@ pub(super) struct State {
     pub(super) token: Option<String>,
     /// The paths of all requests so far, with their queries.
     pub(super) asked: Vec<String>,
-    /// More headers of all answers, each with the end of its line.
+    /// Extra header lines for every response, each ending in CRLF.
     pub(super) headers: &'static str,
     is_down: bool,
-    /// The connections that wait for events, and those that wait in vain.
+    /// The connections that are subscribed to events.
     listeners: Vec<UnixStream>,
     hanging: Vec<UnixStream>,
 }
@@ -49,7 +49,7 @@ impl Mock {
         self.state().answers.insert(path.to_owned(), (200, body.to_string()));
     }
 
-    /// While it is down, it closes all connections.
+    /// Simulates an outage: while the mock is down, it closes all connections.
     pub(super) fn set_down(&self, is_down: bool) {
         let mut state = self.state();
         state.is_down = is_down;
@@ -91,6 +91,7 @@ fn answer(mut stream: UnixStream, state: &Mutex<State>) {
     if status == 0 {
         return state.hanging.push(stream);
     }
-    let (length, more) = (body.len(), state.headers);
+    let length = body.len();
+    let more = state.headers;
     let _ = write!(stream, "HTTP/1.1 {status} X\r\n{more}Content-Length: {length}\r\n\r\n{body}");
 }

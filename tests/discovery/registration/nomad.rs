@@ -1,4 +1,4 @@
-//! Nomad's list.
+//! Tests of registering the services of Nomad allocations, with a mock of a Nomad client.
 
 use std::net::TcpListener;
 
@@ -53,7 +53,8 @@ fn next_round(mock: &Mock, id: &str) {
 fn services_are_in_dns_of_all_agents_with_their_checks() {
     let Some(lab) = lab!() else { return };
     let (mock, spec) = client(&lab, "");
-    let (mut a, b) = (allocation(&mock, "a", "default", 8001), allocation(&mock, "b", "qa", 8002));
+    let mut a = allocation(&mock, "a", "default", 8001);
+    let b = allocation(&mock, "b", "qa", 8002);
     check(&mock, "a", "pending");
     mock.set(ALLOCATIONS, &json!([a, b]));
     let one = spec.start();
@@ -84,7 +85,7 @@ fn services_are_in_dns_of_all_agents_with_their_checks() {
     mock.set(ALLOCATIONS, &json!([a, b]));
     has(&two, "web", &[8003]);
 
-    // So the servers list it after a lost connection.
+    // Nomad's servers list an allocation as `unknown` after they lose contact with its client.
     a["ClientStatus"] = json!("unknown");
     mock.set(ALLOCATIONS, &json!([a, b]));
     let page = json!({"Service": "web", "Status": "failure", "StatusCode": 404, "Output": "page"});
@@ -94,7 +95,7 @@ fn services_are_in_dns_of_all_agents_with_their_checks() {
     eventually("the check has the status", SOON, has_page);
     has(&two, "web", &[8003]);
 
-    // Nomad's list still has the services.
+    // The services of a failed allocation are removed, although Nomad still lists them.
     a["ClientStatus"] = json!("failed");
     mock.set(ALLOCATIONS, &json!([a, b]));
     one.says("/v1/health/service/web", "[]", SOON);

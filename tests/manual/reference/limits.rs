@@ -36,7 +36,7 @@ impl Expression<'_> {
         rest.is_some()
     }
 
-    /// The operators from this level of precedence on.
+    /// Evaluates an expression whose operators have at least the precedence `level`.
     fn binary(&mut self, level: usize) -> Option<u64> {
         let Some(operators) = [&["<<"][..], &["+", "-"], &["*", "/"]].get(level).copied() else {
             return self.operand();
@@ -64,7 +64,11 @@ impl Expression<'_> {
             ("Duration::from_hours(", 3600),
         ] {
             if self.eat(open) {
-                return self.binary(0).filter(|_| self.eat(")")).map(|value| value * factor);
+                let value = self.binary(0)?;
+                if !self.eat(")") {
+                    return None;
+                }
+                return Some(value * factor);
             }
         }
         if self.eat("`") {
@@ -89,7 +93,8 @@ impl Expression<'_> {
         Expression { rest, file, ..*self }.binary(0)
     }
 
-    /// The value behind a text that a file has once with a value.
+    /// Evaluates the expression that follows `before` in `file`. `None` unless there is exactly
+    /// one.
     fn after(&self, file: &str, before: &str) -> Option<u64> {
         let places = file.split(before).skip(1);
         only(places.filter_map(|rest| Expression { rest, file, code: self.code }.binary(0)))
@@ -97,7 +102,11 @@ impl Expression<'_> {
 }
 
 fn only<T>(mut all: impl Iterator<Item = T>) -> Option<T> {
-    all.next().filter(|_| all.next().is_none())
+    let first = all.next()?;
+    if all.next().is_some() {
+        return None;
+    }
+    Some(first)
 }
 
 /// The values of a line such as `FILE: A; B`. `None`: the number is written by hand.
@@ -110,8 +119,10 @@ fn values(line: &str, code: &Code) -> Result<Vec<Option<u64>>, String> {
     let (_, file) = found.ok_or(format!("{OWNERS}: there is no {path}"))?;
     let value = |text| {
         let mut expression = Expression { rest: text, code, file };
-        let value = expression.binary(0).filter(|_| expression.rest.is_empty());
-        value.map(Some).ok_or(format!("{OWNERS}: {text} has no value in {path}, or several"))
+        match expression.binary(0) {
+            Some(value) if expression.rest.is_empty() => Ok(Some(value)),
+            _ => Err(format!("{OWNERS}: {text} has no value in {path}, or several")),
+        }
     };
     list.split("; ").map(value).collect()
 }
@@ -137,7 +148,8 @@ pub(super) fn render(page: &str, owners: &str, code: &Code) -> Result<String, St
     let number = Regex::new(NUMBER).unwrap();
     let count = |line: &str| number.captures_iter(line).filter(|c| c.get(1).is_some()).count();
     let mut lines = Vec::from_iter(page.lines().map(|line| (line, Vec::<Option<u64>>::new())));
-    let (mut wrong, mut current) = (Vec::new(), None::<usize>);
+    let mut wrong = Vec::new();
+    let mut current = None::<usize>;
     for entry in owners.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         if let Some(entry) = entry.strip_prefix("    ") {
             match (values(entry, code), current) {
@@ -156,7 +168,8 @@ pub(super) fn render(page: &str, owners: &str, code: &Code) -> Result<String, St
     }
     let mut out = String::new();
     for (line, values) in lines {
-        let (numbers, known) = (count(line), values.len());
+        let numbers = count(line);
+        let known = values.len();
         if numbers != known {
             wrong.push(format!("{OWNERS} has {known} constants for {numbers} numbers in: {line}"));
         }

@@ -36,14 +36,17 @@ pub(super) fn code(cell: &str) -> impl Iterator<Item = &str> {
 type Line<'a> = (&'a str, Option<(&'a str, Vec<String>)>);
 
 fn lines(page: &str) -> Vec<Line<'_>> {
-    let (mut name, mut headings, mut all) = (None, None, Vec::new());
+    let mut name = None;
+    let mut headings = None;
+    let mut all = Vec::new();
     for line in page.lines() {
         if line == END || marker(line).is_some() {
             (name, headings) = (marker(line), None);
         } else if name.is_some() && headings.is_none() && line.starts_with('|') {
             headings = Some(cells(line));
         }
-        all.push((line, name.zip(headings.clone()).filter(|_| line.starts_with('|'))));
+        let table = if line.starts_with('|') { name.zip(headings.clone()) } else { None };
+        all.push((line, table));
     }
     all
 }
@@ -52,7 +55,7 @@ fn is_row(line: &str) -> bool {
     line.starts_with("| `")
 }
 
-/// A row for names that have the same facts.
+/// Formats one table row for several names whose generated cells are equal.
 fn format(same: &[&Row], by_hand: &[String]) -> String {
     let names = Vec::from_iter(same.iter().map(|(name, _)| format!("`{name}`"))).join(", ");
     let cells = [&names].into_iter().chain(&same[0].1).chain(by_hand);
@@ -69,10 +72,12 @@ pub(super) fn render(page: &str, table: &str, rows: &[Row]) -> String {
     let facts = rows.first().map_or(0, |(_, facts)| facts.len());
     // Each line with the names in it.
     let mut out: Vec<(String, Vec<&Row>)> = Vec::new();
-    let (mut listed, mut start) = (BTreeSet::new(), None);
+    let mut listed = BTreeSet::new();
+    let mut start = None;
     for (line, within) in lines(page) {
         let columns = within.filter(|(name, _)| *name == table).map(|(_, all)| all.len());
-        let Some(columns) = columns.filter(|_| is_row(line)) else {
+        let row_columns = if is_row(line) { columns } else { None };
+        let Some(columns) = row_columns else {
             out.push((line.to_owned(), Vec::new()));
             if line.starts_with("|-") && start.is_none() {
                 start = columns.map(|columns| (out.len(), columns - 1 - facts));

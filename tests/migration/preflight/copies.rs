@@ -37,7 +37,8 @@ fn a_registration_replaces_a_file_and_each_field_is_compared() {
         consul.state().services = vec![other];
         assert!(differences().contains(field), "{field}: {}", differences());
     }
-    // Only quorate reads its files again, and then only Consul.
+    // A reload of quorate keeps the registration. The configuration file applies again once Consul
+    // has dropped the registration, as its own reload does.
     assert_eq!(agent.run(&["reload"]).code, Some(0));
     has_port(81);
     fs::remove_file(consul.1.join("services/web")).unwrap();
@@ -52,7 +53,7 @@ fn a_ttl_check_without_an_update_has_the_status_that_consul_shows() {
     fs::create_dir(consul.1.join("checks")).unwrap();
     let file = json!({ "Check": check("passing"), "ChkType": { "TTL": "24h" } });
     lab.write("consul/checks/ttl", &file.to_string());
-    // When it expires, no file changes.
+    // Consul changes no file when a TTL expires, so the status has to come from its API.
     for status in ["passing", "critical"] {
         consul.state().checks = vec![check(status)];
         let all = || agent.get("/v1/agent/checks").json();
@@ -67,7 +68,7 @@ fn a_repaired_loss_no_longer_counts() {
     let gateway = (22, json!({ "Kind": "ingress-gateway", "Name": "edge" }));
     consul.state().records = vec![gateway, super::resource("mesh", "TCPRoute")];
     assert!(succeeds(&agent, "start").contains("Losses: gateways, other\n"));
-    // As with a KV key, no index that the leader watches changes.
+    // Remove a record without changing any index that the leader watches, as deleting a key does.
     consul.state().records.pop();
     let status = succeeds(&agent, "status");
     assert!(status.contains("Losses: gateways\n") && status.contains("left: one\n"), "{status}");

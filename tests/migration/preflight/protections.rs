@@ -136,7 +136,7 @@ fn a_restore_under_consuls_hosts_or_sidecars_needs_the_loss_of_caller_identity_a
     eventually("a leader", SOON, || agent.request("PUT", "/v1/kv/old").status == 200);
     let restore = |node: &str, accepted: &str| {
         let mut records = host(node, json!({ "Config": { "protocol": "http" } }));
-        // A part of the snapshot is in the log before the refusal.
+        // With this large value, a part of the snapshot reaches the Raft log before the refusal.
         records.push((2, json!({ "Key": "new", "Value": "x".repeat(400_000) })));
         records.push((17, json!({ "SecretID": "s" })));
         agent.run(&["snapshot", "restore", "-accept", accepted, &save(&lab, &records)])
@@ -240,7 +240,7 @@ fn the_status_names_a_token_that_was_created_after_the_start() {
     let unknown = json!([{ "TemplateName": "builtin/new" }]);
     create(json!({ "AccessorID": "late", "SecretID": "s", "TemplatedPolicies": unknown }));
     eventually("it is named", SOON, || status().contains("token late: denies everything"));
-    // Consul would accept what this token registers.
+    // quorate must refuse this token's registrations itself, because Consul would accept them.
     for kind in ["service", "check"] {
         let path = format!("/v1/agent/{kind}/register");
         let body =

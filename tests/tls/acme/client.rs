@@ -94,8 +94,10 @@ impl<'a> Client<'a> {
 
     /// Sends a request without reading its answer.
     pub(super) fn begin(&self, path: &str, signed: &Value) -> TcpStream {
-        let (to, body) = (self.agent.http(), signed.to_string());
-        let (path, length) = (path.rsplit("/acme/").next().unwrap(), body.len());
+        let to = self.agent.http();
+        let body = signed.to_string();
+        let path = path.rsplit("/acme/").next().unwrap();
+        let length = body.len();
         let mut stream = TcpStream::connect(to).unwrap();
         let request = format!(
             "POST /acme/{path} HTTP/1.1\r\nHost: {to}\r\nContent-Type: application/jose+json\r\n\
@@ -121,12 +123,14 @@ impl<'a> Client<'a> {
         reply
     }
 
-    /// Binds the account to a token. `url`: the one that the binding names.
+    /// Creates an account with an external account binding to the token `secret`. `url` goes into
+    /// the header of the binding.
     pub(super) fn register(&mut self, secret: &str, url: &str) -> http::Reply {
         let settings = self.agent.get(&format!("/v1/acme/key?token={secret}")).json();
         let text = |name: &str| settings[name].as_str().unwrap().to_owned();
         let head = json!({ "alg": "HS256", "kid": text("KeyID"), "url": self.url(url) });
-        let (head, payload) = (encode(head.to_string()), encode(self.public_key().to_string()));
+        let head = encode(head.to_string());
+        let payload = encode(self.public_key().to_string());
         let key = URL_SAFE_NO_PAD.decode(text("HMACKey")).unwrap();
         let signature = encode(hmac(&key, &format!("{head}.{payload}")));
         let binding = json!({ "protected": head, "payload": payload, "signature": signature });

@@ -1,4 +1,4 @@
-//! Requests after which somebody is no member any more.
+//! Handlers that remove a member from the cluster: `leave` and `force-leave`.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -20,11 +20,12 @@ use crate::{
     state::{ServerState, until_stopped},
 };
 
-/// Time for the server to stop after a leave, before the leave is answered anyway.
+/// How long `leave` waits for the HTTP server to stop before it replies anyway.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for a live host to learn that it was removed, and to leave.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(12);
-/// Time for the leader to remove a voter. Otherwise, it does that within a minute.
+/// How long a request waits for the leader to remove a voter. After a timeout, the leader still
+/// removes the voter by itself within a minute.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for a running host to become a member once its name is free. It tries every 5 seconds.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(7);
@@ -33,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// `PUT /v1/agent/leave`.
 pub(crate) async fn leave(server: &ServerState, _: &Call<'_>) -> Result<Reply, ApiError> {
     server.leave().await?;
-    // The agent now stops this server. After the answer, its ports are free.
+    // Reply only once the agent stops this HTTP server, so that the caller finds the ports free.
     let _ = timeout(LEAVE_TIMEOUT, until_stopped(server.stop.clone())).await;
     Ok(Reply::empty(StatusCode::OK).closing())
 }
@@ -75,11 +76,12 @@ fn voter_of(name: &str, gone: &[&HostSummary], mut missing: Vec<NodeId>) -> Opti
     host.voter().or_else(|| missing.pop().filter(|_| missing.is_empty() && unreported == 1))
 }
 
-/// Removes a pruned server from Raft. A new leader cannot tell it from one that it has not met.
+/// Removes a pruned server from the Raft configuration. The removal is requested explicitly,
+/// because a new leader cannot tell a pruned server from one that it has not yet seen in gossip.
 async fn remove_voter(handle: &AgentHandle, call: &Call<'_>, id: NodeId) {
     let votes = || {
         let view = handle.view();
-        // A new leader takes requests a moment before gossip names it.
+        // Do not require a known leader: a new one takes requests a moment before gossip names it.
         !is_alive(&view, id) && view.voters().contains(&id)
     };
     let removal = async {
@@ -118,7 +120,7 @@ async fn remove_member(
     name: &Name,
     prune: bool,
 ) -> Result<bool, RequestError> {
-    // As in Consul, the pool of all datacenters forgets a server, too.
+    // As in Consul, a server is also removed from the WAN pool.
     let elsewhere = match handle.datacenters() {
         Some(all) => all.force_leave(name.as_str(), handle.info.label.as_str(), prune).await,
         None => None,
@@ -205,7 +207,8 @@ pub(crate) async fn force(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     if is_wan(call.query) {
         return force_in_wan(handle, call).await;
     }
-    // The node's names are case-sensitive, but the view ignores case.
+    // The gossip layer compares names case-sensitively, so take the exact spelling from the view,
+    // whose lookup ignores case.
     let view = handle.view();
     let is_external = view.by_name(call.param).is_some_and(|m| m.external.is_some());
     let known = view.member_by_name(call.param).map(|m| m.record.name.clone());
@@ -228,7 +231,7 @@ pub(crate) async fn force(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     // After the wait for an evicted host, its name may belong to a successor.
     let revoke = async || Ok::<_, ApiError>(is_revoked || revoke_host(handle, call).await?);
     match removed {
-        // This agent is alive, so nothing happens. In Consul, that is a success.
+        // The request names this agent itself, so nothing happens. Consul reports success, too.
         Err(RequestError::Command(e @ CommandError::Myself(_))) => {
             return Ok(Reply::text(Content::Text, e.to_string()));
         }
@@ -263,7 +266,7 @@ async fn force_in_wan(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, Ap
     }
 }
 
-/// The answer for a member that is alive.
+/// The reply to `force-leave` for a member that is alive, and therefore stays in the cluster.
 fn stays(
     handle: &AgentHandle,
     call: &Call<'_>,

@@ -1,4 +1,4 @@
-//! Tests of the answers, with the requests that Envoy sends.
+//! Tests of the delta xDS responses to the requests that Envoy sends.
 
 use quorate_proxy::plan::Transport;
 
@@ -18,7 +18,7 @@ fn request(kind: Kind, names: &[&str]) -> Request {
     Request { type_url: kind.url().into(), resource_names_subscribe, ..Request::default() }
 }
 
-/// An Envoy that has connected again, and has these resources.
+/// The stream state for an Envoy that has reconnected and already has these resources.
 fn with(all: &Resources) -> Delta {
     let mut delta = Delta::default();
     for (kind, names) in WANTED {
@@ -29,7 +29,7 @@ fn with(all: &Resources) -> Delta {
     delta
 }
 
-/// The answers, one line each.
+/// The pending responses, one line each: the resource type, then `+added` and `-removed` names.
 fn answers(delta: &mut Delta, all: &Resources) -> Vec<String> {
     let line = |answer: Response| {
         let added = answer.resources.iter().map(|r| format!(" +{}", r.name));
@@ -44,7 +44,7 @@ fn usual() -> Resources {
     resources(&setup(), Some(&reach(&[("10.0.0.1:21000", Transport::Proxy)])))
 }
 
-/// An Envoy that is up to date.
+/// The stream state for an Envoy that has received all current resources.
 fn settled() -> Delta {
     let mut delta = with(&usual());
     delta.answers(&usual());
@@ -53,7 +53,8 @@ fn settled() -> Delta {
 
 #[test]
 fn envoy_gets_what_it_asks_for_once() {
-    let (mut delta, all) = (Delta::default(), usual());
+    let mut delta = Delta::default();
+    let all = usual();
     assert!(answers(&mut delta, &all).is_empty());
     for ((kind, names), want) in WANTED.into_iter().zip([
         "Cluster +local_app +service_DB",
@@ -64,7 +65,7 @@ fn envoy_gets_what_it_asks_for_once() {
     ]) {
         delta.read(request(kind, names)).unwrap();
         assert_eq!(answers(&mut delta, &all), [want]);
-        // The confirmation.
+        // Envoy's ACK causes no further response.
         delta.read(request(kind, &[])).unwrap();
         assert!(answers(&mut delta, &all).is_empty());
     }
@@ -103,7 +104,8 @@ fn a_changed_cluster_gets_its_instances_again() {
 
 #[test]
 fn a_listener_is_removed_before_its_cluster() {
-    let (mut setup, mut delta) = (setup(), settled());
+    let mut setup = setup();
+    let mut delta = settled();
     setup.sidecars.get_mut(ID).unwrap().upstreams.clear();
     let want = ["Listener -upstream:127.0.0.1:5000", "Cluster -service_DB"];
     assert_eq!(answers(&mut delta, &resources(&setup, None)), want);

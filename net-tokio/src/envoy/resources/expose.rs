@@ -16,18 +16,14 @@ fn port(value: &Value) -> Option<u16> {
     u16::try_from(value.as_u64()?).ok().filter(|port| *port > 0)
 }
 
-/// Adds a listener for each port, and a cluster for each port of the service.
+/// Adds an Envoy listener for each `ListenerPort`, and a cluster for each `LocalPathPort`.
 pub(super) fn add(all: &mut Resources, sidecar: &Sidecar) {
     let local = if sidecar.local.1 == 0 { "127.0.0.1" } else { &sidecar.local.0 };
     let mut listeners = BTreeMap::<u16, Vec<Route>>::new();
     for exposed in sidecar.settings["Expose"]["Paths"].as_array().into_iter().flatten() {
-        let (Some(outer), Some(inner), Some(path)) = (
-            port(&exposed["ListenerPort"]),
-            port(&exposed["LocalPathPort"]),
-            exposed["Path"].as_str(),
-        ) else {
-            continue;
-        };
+        let Some(outer) = port(&exposed["ListenerPort"]) else { continue };
+        let Some(inner) = port(&exposed["LocalPathPort"]) else { continue };
+        let Some(path) = exposed["Path"].as_str() else { continue };
         let is_http2 = matches!(exposed["Protocol"].as_str(), Some("http2" | "grpc"));
         let name = format!("exposed_{}_{inner}", if is_http2 { "http2" } else { "http" });
         let mut cluster = parts::local(&name, &(local.to_owned(), inner), 0, 0);
@@ -38,13 +34,14 @@ pub(super) fn add(all: &mut Resources, sidecar: &Sidecar) {
             cluster.protocol_options.insert(key.to_owned(), options);
         }
         all.add(&name, &cluster, false);
-        // The path of a check may have parameters. Envoy compares paths without them.
+        // Strip the query string that a check's path may have, because Envoy matches without it.
         let path = path.split('?').next().unwrap_or_default().to_owned();
-        let (matches, route) = (Some(RouteMatch { path }), Some(RouteAction { cluster: name }));
+        let matches = Some(RouteMatch { path });
+        let route = Some(RouteAction { cluster: name });
         listeners.entry(outer).or_default().push(Route { matches, route });
     }
-    let host = match &sidecar.listen {
-        Some((host, 1..)) => host,
+    let address = match &sidecar.listen {
+        Some((address, 1..)) => address,
         _ => sidecar.settings["Config"]["bind_address"].as_str().unwrap_or_default(),
     };
     for (port, routes) in listeners {
@@ -57,7 +54,7 @@ pub(super) fn add(all: &mut Resources, sidecar: &Sidecar) {
         };
         let chain =
             FilterChain { filters: vec![parts::filter(&manager)], ..FilterChain::default() };
-        for at in parts::dual_stack(sidecar, &(host.to_owned(), port)) {
+        for at in parts::dual_stack(sidecar, &(address.to_owned(), port)) {
             let listener = parts::listener("exposed", &at, chain.clone());
             all.add(&listener.name, &listener, false);
         }

@@ -12,17 +12,17 @@ use regex::escape;
 use super::parts::matching;
 use crate::envoy::message::StringMatcher;
 
-/// The rest of a name: printable ASCII without a slash.
+/// Matches the rest of a service name: printable ASCII without a slash.
 const SEGMENT_PATTERN: &str = "[ -.0-~]*";
 /// Longest name in a certificate.
 const MAX_NAME_BYTES: usize = 512;
-/// Most nodes of the trie in one regular expression. Envoy refuses large ones.
+/// The maximum number of trie nodes in one regular expression, because Envoy refuses large ones.
 const MAX_NODES: usize = 32;
 
-/// Matchers of which one fits the certificate of each allowed service, from any datacenter.
+/// SAN matchers that together accept the certificates of the allowed services, from any datacenter.
 pub(super) fn allowed_clients(rules: &Rules) -> Vec<StringMatcher> {
     let exceptions = rules.sources.iter().filter(|(_, is_allowed)| **is_allowed != rules.default);
-    // No certificate has another name.
+    // Skip names that cannot occur in a certificate: those that are too long or not ASCII.
     let exceptions = exceptions.map(|(name, _)| name.as_str());
     let exceptions = exceptions.filter(|name| name.is_ascii() && name.len() <= MAX_NAME_BYTES);
     let names: Vec<_> = match rules.default {
@@ -30,7 +30,7 @@ pub(super) fn allowed_clients(rules: &Rules) -> Vec<StringMatcher> {
         false => exceptions.map(escape).collect(),
     };
     if names.is_empty() {
-        // Without matchers, Envoy accepts every certificate.
+        // An empty list would make Envoy accept every certificate, so use a matcher that fits none.
         return vec![StringMatcher { exact: "nobody".into(), ..StringMatcher::default() }];
     }
     names.iter().map(|name| matching(format!("(?i){}", uri("[^/]+", "[^/]+", name)))).collect()
@@ -38,8 +38,9 @@ pub(super) fn allowed_clients(rules: &Rules) -> Vec<StringMatcher> {
 
 /// Regular expressions that together match every name except those in `denied`, which is sorted.
 ///
-/// RE2 has no negation, so they follow the trie of these names: an allowed name leaves it, or ends
-/// where no denied one does. Each denied name has expressions for the nodes that it adds.
+/// RE2 has no negation, so the expressions follow the trie of the denied names. A name is allowed
+/// if it branches off the trie, or ends at a node where no denied name ends. Each denied name
+/// contributes expressions for the nodes that no earlier name has covered.
 fn all_but(denied: &[&str]) -> Vec<String> {
     if denied.is_empty() {
         return vec![SEGMENT_PATTERN.into()];
@@ -48,7 +49,8 @@ fn all_but(denied: &[&str]) -> Vec<String> {
     let mut trie = BTreeMap::<&str, String>::new();
     for name in denied {
         for at in 0..=name.len() {
-            let (node, next) = (trie.entry(&name[..at]).or_default(), character(name, at));
+            let node = trie.entry(&name[..at]).or_default();
+            let next = character(name, at);
             if !node.ends_with(&next) {
                 node.push_str(&next);
             }
@@ -74,7 +76,7 @@ fn all_but(denied: &[&str]) -> Vec<String> {
     all
 }
 
-/// A character of a name, escaped. Empty: the name has ended.
+/// The byte of `name` at position `at` as a regex escape, or an empty string past the end.
 fn character(name: &str, at: usize) -> String {
     name.as_bytes().get(at).map(|byte| format!("\\x{byte:02x}")).unwrap_or_default()
 }
