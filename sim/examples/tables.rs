@@ -1,4 +1,4 @@
-//! Measures the constants of the protocol with other values than ours:
+//! Measures how the protocol behaves when its constants differ from the defaults:
 //!
 //! ```console
 //! $ cargo run --release -p sim --example tables [CONSTANT...]
@@ -16,7 +16,7 @@ use sim::{
 /// Number of nodes, number of seeds, and cases of [`compare::CASES`].
 type Runs = (u32, u64, &'static [&'static str]);
 
-/// How fast updates reach everybody.
+/// Runs that measure how fast updates reach all members.
 const SPREAD: &[Runs] =
     &[(128, 5, &["start-loss-10", "crash"]), (50, 10, &["partition", "leave-loss-30"])];
 

@@ -1,4 +1,4 @@
-//! Names of broken expectations, the same in both layers.
+//! The names under which broken expectations are reported.
 //!
 //! The shrinker takes two failures of one name for the same failure. So an expectation that no node
 //! could observe has another name than one that a node saw broken.
@@ -11,11 +11,12 @@ pub const NOBODY: &str = "unobserved";
 /// Why a condition does not hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Wrong {
-    /// It does not hold on this node (0: on no node), and what is true there.
+    /// The condition is false on the node with this number (0: no particular node). The text says
+    /// what the node sees instead.
     On(usize, String),
     /// No live node can tell, so the condition would hold whatever the nodes do.
     Nobody,
-    /// It is about an event of this name, which was never sent.
+    /// The condition refers to a user event of this name, which was never sent.
     Unsent(String),
 }
 
@@ -25,7 +26,7 @@ pub(crate) fn wrong<T>(h: usize, what: String) -> Result<T, Wrong> {
 }
 
 impl Wrong {
-    /// The node; 0: none.
+    /// The number of the node on which the condition is false, or 0 for no particular node.
     pub(crate) const fn node(&self) -> usize {
         match self {
             Self::On(h, _) => *h,
@@ -43,7 +44,7 @@ impl Wrong {
     }
 }
 
-/// `within-failed`, `for-not-failed`, ...
+/// The name under which a failure of `e` is reported, such as `within-failed`.
 pub(crate) fn check_of(e: &Expect) -> String {
     match e {
         Expect::Within(_, Condition::Converged) => "within-converged".to_owned(),

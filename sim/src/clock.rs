@@ -14,9 +14,9 @@ const WALL_AT_START: u64 = 2_000_000_000_000_000_000;
 pub struct Clock {
     /// World time at which the drift or the freeze changed last.
     base: u64,
-    /// What the monotonic clock showed then.
+    /// What the monotonic clock showed at `base`.
     shown: u64,
-    /// Parts per million too fast.
+    /// How much too fast the clock runs, in parts per million.
     drift_ppm: i32,
     frozen: bool,
     /// Wall clock minus (world time and drift), in nanoseconds.

@@ -64,7 +64,8 @@ pub const CASES: &[(&str, &str)] = &[
     ("leave-loss-30", "at 29s net loss 30%\nat 30s leave n{last}\n"),
 ];
 
-/// Lifeguard's interval experiment: some members are paused and run in turns.
+/// The case for the interval experiment of the Lifeguard paper: eight members alternate between
+/// being paused and running.
 const BLOCKED: &str = "blocked-8";
 /// Start and end of the experiment, and ranges of one pause and one run, in milliseconds.
 const BLOCKED_FROM_TO: (u64, u64) = (30_000, 150_000);
@@ -73,7 +74,7 @@ const BLOCKED_RUNS: (u64, u64) = (250, 4000);
 
 /// The case that measures only what is sent from 80 s to 200 s of a quiet run.
 pub const REST: &str = "rest";
-/// Durations of its two runs. The result is the difference between them.
+/// The last lines of the short and the long run of `REST`, whose difference is the result.
 const REST_TAILS: [&str; 2] = ["for 79s n1 not left on n1\n", "for 199s n1 not left on n1\n"];
 /// What every case waits for at its end.
 const TAIL: &str = "within 120s converged\nfor 60s n1 not left on n1\n";
@@ -104,9 +105,9 @@ pub struct Row {
     pub profile: String,
     /// False failures of healthy members, per node and hour.
     pub false_per_node_hour: f64,
-    /// Number of those false failures, in all runs.
+    /// Total number of false failures of healthy members, in all runs.
     pub false_failures: u64,
-    /// Number of those that were reported by healthy members.
+    /// Number of `false_failures` whose reporter was healthy too.
     pub at_healthy: u64,
     /// Failures reported about processes that had not ended, for whatever reason, per run.
     pub live_per_run: f64,

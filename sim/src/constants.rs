@@ -105,7 +105,7 @@ fn is_on(n: u64) -> bool {
     n != 0
 }
 
-/// Values are within [`Unit::highest`], so they fit.
+/// Converts a value to the type of its field. It fits, because [`Unit::highest`] limits it.
 fn narrowed<T: TryFrom<u64> + Default>(n: u64) -> T {
     T::try_from(n).unwrap_or_default()
 }
@@ -169,7 +169,7 @@ pub const CONSTANTS: &[Constant] = &[
 ///
 /// # Errors
 ///
-/// A text that names the unknown constant or the possible values.
+/// Fails if the constant is unknown or a value is invalid. The message says what is allowed.
 pub fn parse(text: &str) -> Result<Vec<Profile>, String> {
     let (constant, values) = named(text)?;
     let profile = |value: &str| {
@@ -186,7 +186,7 @@ pub fn parse(text: &str) -> Result<Vec<Profile>, String> {
 ///
 /// # Errors
 ///
-/// As [`parse`].
+/// Fails if a constant is unknown, a value is invalid, or the constants contradict each other.
 pub fn change(tuning: &mut Tuning, texts: &[String]) -> Result<(), String> {
     for text in texts {
         let (constant, value) = named(text)?;
@@ -383,7 +383,7 @@ mod tests {
         assert_eq!(error("observers"), "`observers` is not of the form NAME=VALUE");
         assert_eq!(error("nack_percent=101"), "`101` is not a valid nack_percent; use 0 to 100 %");
         assert_eq!(error("observers=3,"), "`` is not a valid observers; use 0 to 100000");
-        // This would run forever at one point in time.
+        // An interval of 0 must be refused, because its timer would fire forever at one instant.
         assert!(parse("reconnect_interval=0").is_err());
         assert_eq!(
             error("probe_timeout=1000"),

@@ -8,7 +8,7 @@ use quorate_core::{Durable, PersistToken};
 
 use crate::scenario::DiskFault;
 
-/// A copy on disk.
+/// One of the two copies of the node's state on disk.
 #[derive(Clone, Debug)]
 struct Slot {
     sequence: u64,
@@ -37,11 +37,11 @@ pub enum Found {
 /// Effect of a crash on the write that is in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AtCrash {
-    /// It is complete, but was not acknowledged.
+    /// The write is complete, but was not acknowledged.
     Kept,
-    /// It is lost.
+    /// The write is lost.
     Lost,
-    /// Its copy is damaged.
+    /// The write leaves the copy that it was overwriting unreadable.
     Torn,
 }
 
@@ -52,7 +52,7 @@ pub struct Disk<T = PersistToken> {
     sequence: u64,
     writing: Option<Pending<T>>,
     waiting: Option<Pending<T>>,
-    /// The backup of a copy.
+    /// The state that a `backup` step has saved, for a later `restore`.
     backup: Option<Durable>,
     full: bool,
     lose_unsynced: bool,
@@ -122,7 +122,8 @@ impl<T> Disk<T> {
         self.slots[at] = Some(Slot { sequence: self.sequence, state, readable });
     }
 
-    /// The process ends, with or without its host.
+    /// Handles a crash or power loss. `chance` decides what becomes of the write in progress,
+    /// unless a disk fault of the scenario overrides it.
     pub fn crash(&mut self, chance: AtCrash) {
         let at_crash = match (self.lose_unsynced, self.tear_next) {
             (true, _) => AtCrash::Lost,
@@ -133,7 +134,7 @@ impl<T> Disk<T> {
             match at_crash {
                 AtCrash::Kept => self.store(p.state, true),
                 AtCrash::Lost => {}
-                // Only an existing file is ever overwritten in place. A new one is renamed.
+                // The first write cannot tear, because a new file is created by an atomic rename.
                 AtCrash::Torn if self.sequence == 0 => {}
                 AtCrash::Torn => self.store(p.state, false),
             }

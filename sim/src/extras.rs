@@ -21,7 +21,8 @@ pub const KINDS: &[(&str, &str)] = &[
     ("queues", "short queues of datagrams and events"),
     ("services", "applications register, change and remove services"),
 ];
-/// The first kinds are chosen together, the others each by itself.
+/// Number of leading entries of `KINDS` that share one random sequence. Each later kind has a
+/// sequence of its own.
 const TOGETHER: usize = 3;
 /// Queue length at which most clusters overflow now and then.
 const SHORT: u32 = 4;
@@ -69,7 +70,7 @@ pub(crate) fn add(
 }
 
 impl Extras<'_> {
-    /// Adds the kinds that are chosen together.
+    /// Adds each of the first `TOGETHER` kinds with a probability of 40%.
     fn most(&mut self) {
         let most = &KINDS[..TOGETHER];
         let chosen: Vec<bool> = most.iter().map(|_| self.draws.percent(40)).collect();
@@ -157,7 +158,7 @@ impl Extras<'_> {
         });
         let (end, at) = (self.end(), self.calm);
         self.lines.insert(end, Line::At(at, Action::Crash { nodes: NodeSet::one(new) }));
-        // Must come after the last step before the calm phase is checked.
+        // Insert the restart just before the first `within` line, which checks the calm phase.
         let looked = |l: &Line| matches!(l, Line::Expect(Expect::Within(..)));
         let last = self.lines.iter().position(looked).unwrap_or(self.lines.len());
         let nodes = NodeSet::one(old);
@@ -182,7 +183,7 @@ mod tests {
         assert_eq!(words.len(), super::KINDS.len());
     }
 
-    /// Otherwise the sweep would spend its seeds on queues that no release has.
+    /// Short queues must stay rare, or a sweep would waste seeds on limits that no release has.
     #[test]
     fn few_scenarios_have_short_queues() {
         let short = |seed: &u64| generate(*seed).to_string().contains("queues ");

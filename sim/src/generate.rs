@@ -16,11 +16,11 @@ use crate::{
 
 pub use crate::extras::KINDS as EXTRAS;
 
-/// The cluster has formed by then.
+/// The time at which faults begin, late enough for the cluster to have formed.
 const CHAOS_FROM_MS: u64 = 12_000;
 /// Time within which all members must agree after the last fault.
 const CALM: Time = Time::from_secs(60);
-/// Time after that in which no live member may be declared failed.
+/// Time in the calm phase during which no live member may be declared failed.
 const QUIET: Time = Time::from_secs(30);
 /// Time within which an event of the calm phase reaches all members.
 const TOLD: Time = Time::from_secs(20);
@@ -60,7 +60,7 @@ pub const FAULTS: &[(&str, &str)] = &[
 const DRAWERS: &[Kind] = &[
     ("loss", |s| {
         let percent = s.draws.between(1, 40) as u32;
-        let burst = s.draws.percent(30).then(|| Rate::percent(5));
+        let burst = if s.draws.percent(30) { Some(Rate::percent(5)) } else { None };
         s.net(LinkSettings { loss: Some(Rate::percent(percent)), burst, ..Default::default() });
     }),
     ("latency", |s| {
@@ -138,7 +138,8 @@ const DRAWERS: &[Kind] = &[
     }),
     ("leave", |s| {
         let n = s.node();
-        // A node that came back after a leave may know only n, and contacts no other node.
+        // A node that came back after a leave may know only `n`. Treat such nodes as newcomers, so
+        // that they are told whom to join after `n` has left.
         let back = |m: &u32| *m != n && s.without_peers[*m as usize] && !s.down[*m as usize];
         let back: Vec<u32> = (1..=s.nodes).filter(back).collect();
         s.newcomers.extend(back);
@@ -350,7 +351,7 @@ impl Sketch {
         let emptied = self.bring_back(&mut there);
         for &n in &there {
             if self.down[n as usize] {
-                let join = self.is_without_peers(n).then(|| self.others(n));
+                let join = if self.is_without_peers(n) { Some(self.others(n)) } else { None };
                 let options = StartOptions { join, ..Default::default() };
                 self.step(Action::Restart { nodes: NodeSet::one(n), options });
             }
@@ -459,8 +460,11 @@ pub fn generate(seed: u64) -> Scenario {
     }
     s.calm_down();
     let mut draws = Draws::new(seed, Purpose::Draw, 2);
-    let expect = (servers > 0 && draws.percent(50))
-        .then(|| u8::try_from(draws.between(1, u64::from(servers))).unwrap_or(1));
+    let expect = if servers > 0 && draws.percent(50) {
+        Some(u8::try_from(draws.between(1, u64::from(servers))).unwrap_or(1))
+    } else {
+        None
+    };
     Scenario {
         about: Vec::new(),
         cluster: Cluster { nodes, servers, expect, seed },

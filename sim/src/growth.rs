@@ -58,13 +58,12 @@ pub fn scenario(size: u32, patience: u64) -> String {
     )
 }
 
-/// Runs the steps, and returns a line of the table for each. `Err`: the same, followed by what went
-/// wrong.
+/// Runs the scenario for `size` hosts, and returns one table row per measurement.
 ///
 /// # Errors
 ///
-/// An invariant was broken, or the size is not possible. With our own constants, also an
-/// expectation that was not met in time.
+/// Fails if the size is invalid, an invariant is broken, or quorate's own constants miss a time
+/// bound. The error has the rows measured so far, followed by the failures.
 pub fn measure(size: u32, name: &str, program: &Program) -> Result<String, String> {
     let patience = if program.unbounded { 12 } else { 1 };
     let scenario = Scenario::parse(&scenario(size, patience)).map_err(|e| format!("{e}\n"))?;
@@ -74,7 +73,7 @@ pub fn measure(size: u32, name: &str, program: &Program) -> Result<String, Strin
     outcome.measures.spans.sort_by_key(|span| span.line);
     let rows = ROWS.iter().zip(&outcome.measures.spans);
     let mut table: String = rows.map(|(what, span)| row(size, name, what, span)).collect();
-    // Other constants promise other times.
+    // The time bounds hold only for our constants. With others, only safety invariants (S) count.
     let counts = |check: &str| !program.unbounded || check.starts_with('S');
     let failures: Vec<_> = outcome.failures.iter().filter(|f| counts(&f.check)).collect();
     for f in &failures {

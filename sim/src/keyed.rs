@@ -14,11 +14,11 @@ pub enum Purpose {
     Latency = 1,
     /// Is the packet lost?
     Loss,
-    /// Is this quarter second of a link lost?
+    /// Does a link lose all packets in this quarter of a second?
     Burst,
-    /// Does it arrive twice, and when?
+    /// Does the packet arrive twice, and when?
     Duplicate,
-    /// Is it delayed, and for how long?
+    /// Is the packet delayed, and for how long?
     Reorder,
     /// Is a bit flipped, and which?
     Corrupt,
@@ -50,7 +50,7 @@ pub enum Purpose {
     Extra,
     /// Everything in a run of the replicated store.
     Store,
-    /// Tokens and agents in such a run.
+    /// Tokens and agents in a run of the replicated store.
     Access,
     /// Everything in a run of drills.
     Drill,
@@ -76,7 +76,7 @@ impl Keyed {
         h.finish()
     }
 
-    /// Below `bound`; 0 if `bound` is 0.
+    /// A random number below `bound`, or 0 if `bound` is 0.
     pub fn below(&self, purpose: Purpose, subject: u64, n: u64, bound: u64) -> u64 {
         scale(self.bits(purpose, subject, n), bound)
     }
@@ -91,7 +91,7 @@ impl Keyed {
         min + self.below(purpose, subject, n, max.saturating_sub(min).saturating_add(1))
     }
 
-    /// 32 bytes.
+    /// 32 random bytes that depend on all arguments.
     pub fn bytes32(&self, purpose: Purpose, subject: u64, n: u64) -> [u8; 32] {
         let mut out = [0; 32];
         for (i, chunk) in out.chunks_mut(8).enumerate() {
@@ -133,7 +133,7 @@ impl Draws {
         self.keyed.bits(self.purpose, self.subject, self.n)
     }
 
-    /// Below `bound`; 0 if `bound` is 0.
+    /// The next random number below `bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         scale(self.bits(), bound)
     }

@@ -5,7 +5,8 @@ mod cli;
 
 use std::process::ExitCode;
 
-/// It asks for huge pages. With thousands of nodes, most of the time is spent waiting for memory.
+/// mimalloc uses huge pages, which speeds up runs with thousands of nodes: those spend most of
+/// their time waiting for memory.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -77,7 +77,7 @@ impl Profile {
     }
 }
 
-/// With more nodes, links are not checked one by one.
+/// The largest number of nodes for which the link of every pair is examined.
 const PAIRS: u32 = 1000;
 
 /// Links from one set of nodes to another.
@@ -92,7 +92,7 @@ struct Links {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Isolation {
-    /// A step, until another step ends it.
+    /// An `isolate` step, which lasts until `mend` or `heal`.
     Step = 1,
     /// The down phase of a flap.
     Flap = 2,
@@ -252,13 +252,13 @@ impl Network {
         self.passes(a, b) && self.passes(b, a)
     }
 
-    /// Can packets pass both ways over fair links?
+    /// Can packets pass both ways, over links that are good enough for the liveness bounds?
     pub fn is_fair_between(&self, a: u32, b: u32) -> bool {
         let fair = |from, to| self.profile(from, to).is_fair();
         self.connects(a, b) && fair(a, b) && fair(b, a)
     }
 
-    /// Are all links fair and none blocked?
+    /// Are all links open, and good enough for the liveness bounds?
     pub fn is_fair(&self, highest: u32) -> bool {
         if !self.any_block && self.rules.is_empty() {
             return self.base.is_fair();

@@ -1,13 +1,13 @@
 //! The recent past of the network: how long two nodes have been able to reach each other.
 //!
-//! Both layers use it to decide whether a failure is false. Only the path between the two nodes
-//! counts, whatever happens to others.
+//! The simulator uses this history to decide whether a reported failure is false. Only the path
+//! between the two nodes counts, whatever happens to others.
 
 use std::collections::VecDeque;
 
 use crate::network::Network;
 
-/// Older networks are not needed.
+/// How long past states of the network are kept. No check looks back further.
 const KEPT_NS: u64 = 61_000_000_000;
 /// After this time without a disturbance, no node has a reason to mark a member failed.
 const GRACE_NS: u64 = 10_000_000_000;
@@ -19,7 +19,7 @@ pub(crate) struct Paths {
 }
 
 impl Paths {
-    /// The network may have changed now. Returns whether it did.
+    /// Records the state `before` if it differs from `after`. Returns whether the network changed.
     pub(crate) fn changed(&mut self, now: u64, before: Network, after: &Network) -> bool {
         if before == *after {
             return false;

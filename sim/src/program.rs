@@ -23,7 +23,7 @@ pub enum DueFirst {
 pub struct Program {
     /// Constants of the protocol.
     pub tuning: Tuning,
-    /// What it handles first after a stall.
+    /// Whether a node handles packets or expired timers first after a stall.
     pub due_first: DueFirst,
     /// All packets and streams are encrypted.
     pub encrypted: bool,
@@ -43,7 +43,7 @@ impl Program {
         Self { tuning, ..Self::default() }
     }
 
-    /// The constants for servers of several datacenters. They promise other times.
+    /// The constants of the WAN pool. They are slower, so the liveness bounds are not checked.
     pub fn wan() -> Self {
         Self { unbounded: true, ..Self::tuned(Tuning::wan()) }
     }
@@ -65,7 +65,7 @@ pub fn keyring(keys: &[KeyNo]) -> Option<Keyring> {
     let (first, others) = keys.split_first()?;
     let mut ring = Keyring::new(key(*first));
     for k in others {
-        // A scenario cannot name more keys than fit.
+        // This cannot fail, because a scenario cannot name more keys than a keyring holds.
         let _ = ring.install(key(*k));
     }
     Some(ring)

@@ -17,7 +17,7 @@ pub const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
 ///
 /// # Errors
 ///
-/// The error of reading a folder.
+/// Fails if a folder cannot be read.
 pub fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let mut out = Vec::new();
     let mut folders = vec![folder.to_owned()];
@@ -35,7 +35,7 @@ pub fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(out)
 }
 
-/// `S2-resurrection-1a2b3c4d.scn`
+/// A file name from the failed check and a hash of the scenario: `S2-resurrection-1a2b3c4d.scn`.
 pub fn file_name(check: &str, scenario: &Scenario) -> String {
     let mut hash = 0;
     for chunk in scenario.to_string().as_bytes().chunks(8) {
@@ -52,7 +52,7 @@ pub fn file_name(check: &str, scenario: &Scenario) -> String {
 ///
 /// # Errors
 ///
-/// The error of creating the folder or writing a file.
+/// Fails if the folder cannot be created or is not writable.
 pub fn prepare(folder: &Path) -> io::Result<()> {
     fs::create_dir_all(folder)?;
     let probe = folder.join(format!(".sim-{}", std::process::id()));
@@ -64,7 +64,7 @@ pub fn prepare(folder: &Path) -> io::Result<()> {
 ///
 /// # Errors
 ///
-/// The error of creating the folder or writing the file.
+/// Fails if the folder cannot be created or the file cannot be written.
 pub fn keep(folder: &Path, check: &str, message: &str, scenario: &Scenario) -> io::Result<PathBuf> {
     fs::create_dir_all(folder)?;
     let mut scenario = scenario.clone();

@@ -21,7 +21,7 @@ thread_local! {
     static PANICKED_AT: Cell<Option<String>> = const { Cell::new(None) };
 }
 
-/// The payload of a panic has no location, but the hook receives it.
+/// Installs a panic hook, once, that records the location, which a panic's payload lacks.
 fn listen() {
     static LISTENS: Once = Once::new();
     LISTENS.call_once(|| {
@@ -46,7 +46,7 @@ pub fn run(scenario: Scenario, options: Options) -> Result<Outcome, LoadError> {
 ///
 /// # Errors
 ///
-/// As [`run`].
+/// Returns [`LoadError`] if the scenario cannot be run.
 pub fn traced(scenario: Scenario, program: Program) -> Result<Outcome, LoadError> {
     let options = |sink| Options { sink, program: program.clone(), ..Options::default() };
     kept(|sink| run(scenario.clone(), options(sink)))
@@ -55,7 +55,10 @@ pub fn traced(scenario: Scenario, program: Program) -> Result<Outcome, LoadError
 fn kept(run: impl Fn(Sink) -> Result<Outcome, LoadError>) -> Result<Outcome, LoadError> {
     let mut outcome = run(Sink::Memory(Vec::new()))?;
     let panic = outcome.failures.first().filter(|f| f.check == Invariant::S10.name());
-    let Some(panic) = panic.filter(|_| outcome.trace.is_empty()) else { return Ok(outcome) };
+    let Some(panic) = panic else { return Ok(outcome) };
+    if !outcome.trace.is_empty() {
+        return Ok(outcome);
+    }
     // The panic destroyed the trace in memory, so a second run writes it line by line.
     let lines = Written::default();
     run(Sink::Lines(Box::new(lines.clone()), None))?;

@@ -15,7 +15,7 @@ use crate::{
 
 /// Time by which a cluster has formed if it is told to join at the start.
 const FORMED: Time = Time::from_secs(10);
-/// Number of other seeds that are tried before a node is kept.
+/// Number of other seeds to try when removing a node makes the failure disappear.
 const OTHER_SEEDS: u64 = 12;
 
 /// The result of shrinking.
@@ -183,8 +183,8 @@ impl<R: Fn(Scenario) -> Option<Failure>, F: FnMut(usize)> Shrinker<R, F> {
         }
     }
 
-    /// If the failure is not about an expectation, the remaining ones only make the run longer. A
-    /// step does that, too, and cannot fail once the bug is fixed.
+    /// If an invariant has failed, expectations serve only to make the run long enough. Replaces
+    /// them with a final step, which also prolongs the run but cannot fail once the bug is fixed.
     fn end_plainly(&mut self) {
         let is_asked = ["within", "for", "never", "sometimes"];
         if is_asked.iter().any(|w| self.failure.check.starts_with(w)) {

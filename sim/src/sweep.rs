@@ -68,7 +68,7 @@ pub struct Report {
     pub goals: BTreeSet<Goal>,
     /// A hash over the traces of all runs, in the order of seeds.
     pub hash: u64,
-    /// Number of occurrences.
+    /// Number of entries of the event queue that all runs have handled.
     pub occurrences: u64,
     /// Virtual time of all runs together, nanoseconds.
     pub virtual_ns: u128,

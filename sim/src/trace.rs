@@ -71,7 +71,6 @@ kinds! {
     Failed = "failed",
     /// A member left.
     Left = "left",
-    /// An unverified member was dropped.
     /// A member was reaped.
     Reaped = "reaped",
     /// The node refuted a suspicion of itself.
@@ -84,7 +83,6 @@ kinds! {
     KeyringFinished = "keyring-finished",
     /// Two members have the same name.
     NameConflict = "name-conflict",
-    /// The node gave up its name, because another member had it first.
     /// A member became degraded, or is no longer degraded.
     Degraded = "degraded",
     /// The node noticed that it was paused.
@@ -246,7 +244,7 @@ impl Trace {
     ///
     /// # Errors
     ///
-    /// The first error of the writer.
+    /// Returns the first error that occurred while writing or flushing the trace.
     pub fn finish(self) -> std::io::Result<Vec<Event>> {
         match self.sink {
             Sink::Hash => Ok(Vec::new()),

@@ -12,11 +12,11 @@ use crate::{
 pub(super) const REQUIRED: &[&str] =
     &["quorum", "bootstrap-asked", "bootstrap-released", "bootstrap-conflict"];
 
-/// Faults begin until then. The formation itself takes about a second after the joins.
+/// The latest time at which a fault begins. Forming a quorum takes about a second after the joins.
 const CHAOS_MS: u64 = 4_000;
 /// From here on all faults have ended and every node knows all others.
 const CALM_MS: u64 = 30_000;
-/// Time within which the servers must form one quorum after that.
+/// Time after `CALM_MS` within which the servers must form one quorum.
 const LIVELY: Time = Time::from_secs(5);
 
 struct Sketch {
@@ -139,7 +139,8 @@ impl Sketch {
                 let wait = self.draws.between(1, 3_000);
                 self.at(t + wait, disk(DiskFault::Ok));
             }
-            // The last readable copy may be damaged, so the server does not start again.
+            // Corruption counts as a loss, because it may hit the last readable copy of the state,
+            // and then the server cannot start again.
             2 if self.lose(n) => self.at(t, disk(DiskFault::Corrupt)),
             3 if self.lose(n) => {
                 let (back, wait) = (self.draws.between(50, t), self.draws.between(1, 500));
@@ -167,7 +168,7 @@ impl Sketch {
         };
         let (from, to, direction) = (NodeSet::All, NodeSet::All, Direction::OneWay);
         self.at(CHAOS_MS + 6_000, Action::Link(LinkLine { from, direction, to, settings }));
-        // A node that is told to join a failed host would wait for it.
+        // Leave dead servers out of the join targets, because a joining node would wait for them.
         let there: Vec<u32> = (1..=self.servers).filter(|n| !self.dead.contains(n)).collect();
         let down: Vec<u32> = self.down.iter().copied().filter(|n| !self.lost.contains(n)).collect();
         if !down.is_empty() {
@@ -185,7 +186,8 @@ impl Sketch {
     }
 }
 
-/// The scenario of a seed. There are never enough servers for two quorums: both would be right.
+/// Generates the scenario of a seed. It never has enough servers for two disjoint quorums, because
+/// the protocol would then be allowed to form both.
 pub(super) fn bootstrap(seed: u64) -> Scenario {
     let mut draws = Draws::new(seed, Purpose::Draw, 1);
     let expect: u32 = if draws.percent(80) { 3 } else { 5 };

@@ -29,7 +29,7 @@ impl Sketch {
         self.at_ms += self.draws.between(0, most_ms);
     }
 
-    /// The options of a new host of a cluster.
+    /// The start options with which a new host joins cluster `side`.
     fn enters(&self, side: usize) -> String {
         format!("{}join n{}{}", ["", "foreign "][side], side + 1, self.keys[side])
     }
@@ -48,7 +48,8 @@ impl Sketch {
         self.hosts[side].retain(|h| *h != n);
         self.hosts[1 - side].push(n);
         self.step(&format!("restart n{n} fresh {}", self.enters(1 - side)));
-        // An agent that belongs nowhere yet joins whoever answers.
+        // Restore the links to the founders, because an agent without a cluster would otherwise
+        // join whichever cluster answers.
         self.step(&format!("mend n{n} n1 n2"));
         self.at_ms += 15_000;
     }
@@ -56,12 +57,14 @@ impl Sketch {
     fn fault(&mut self, has_servers: bool) {
         let side = self.draws.below(2) as usize;
         let Some(n) = self.member(side) else { return };
-        let stale = self.member(1 - side).filter(|_| has_servers);
+        let foreign_member = self.member(1 - side);
+        let stale = if has_servers { foreign_member } else { None };
         match (self.draws.below(6), stale) {
             (0 | 1, _) => self.reuse(side),
             (2, _) => self.step(&format!("isolate n{n}")),
             (3, _) => self.step(&format!("register web on n{n}")),
-            // Without servers, a join address of another cluster is a reason to merge.
+            // Join through an address of the other cluster. This case needs servers, because two
+            // clusters without servers would rightly merge.
             (4, Some(stale)) => self.step(&format!("restart n{n} join n{stale} n{}", side + 1)),
             _ => self.step(&format!("restart n{n}")),
         }

@@ -1,5 +1,5 @@
-//! Scenarios of the servers of three datacenters, 80 to 250 ms apart: lines are cut, and servers
-//! are replaced. They need the constants of that pool (`--profile wan`).
+//! Scenarios for the WAN gossip pool of three datacenters, 80 to 250 ms apart: links are cut, and
+//! servers are replaced. Run them with `--profile wan`.
 
 use crate::{
     keyed::{Draws, Purpose},
@@ -21,7 +21,7 @@ pub(super) fn datacenters(seed: u64) -> Scenario {
     let sizes = [(); 3].map(|()| draws.between(1, 5));
     let all = [0, 1, 2].map(|which| group(&sizes, which));
     let nodes: u64 = sizes.iter().sum();
-    // One way, so a round trip takes twice as long.
+    // These latencies are one-way, so a round trip takes 80 to 250 ms.
     let lines = [(0, 1), (0, 2), (1, 2)].map(|(a, b)| {
         let (least, most) = (draws.between(40, 80), draws.between(80, 125));
         let loss = draws.between(0, 2);

@@ -59,7 +59,7 @@ impl Sketch {
         t
     }
 
-    /// Old packets again, or random ones.
+    /// Adds a step at time `t` that replays old packets or sends random ones.
     fn injection(&mut self, t: u64) {
         let nodes = NodeSet::one(self.node());
         let action = if self.draws.percent(60) {
@@ -87,7 +87,7 @@ pub(super) fn keys(seed: u64) -> Scenario {
         s.injection(t);
     }
     if s.draws.percent(30) {
-        // Before the first rotation: a member that is away during one misses the new key.
+        // Restart before the first rotation, because a member that is down would miss the new key.
         let n = s.node();
         s.at(6_000, Action::Crash { nodes: NodeSet::one(n) });
         let join = Some(NodeSet::of((1..=nodes).filter(|m| *m != n)));

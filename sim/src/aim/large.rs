@@ -32,7 +32,8 @@ impl Text {
         self.now += seconds * 1000 + self.draws.below(1000);
     }
 
-    /// Up to `most` hosts with neighbouring numbers, without the first one.
+    /// A random range of up to `most` hosts, such as `n4..n9`. It never includes n1, the join
+    /// target.
     fn some(&mut self, most: u64) -> String {
         let first = self.draws.between(2, self.nodes - most);
         format!("n{first}..n{}", first + self.draws.below(most))
@@ -60,7 +61,7 @@ impl Text {
             }
             _ => self.within(2, "converged"),
         }
-        // Observers are chosen, and have had a heartbeat.
+        // Wait until every node has chosen its observers and sent them a heartbeat.
         self.now += 3000;
     }
 
@@ -111,7 +112,7 @@ impl Text {
         self.within(5, "converged");
     }
 
-    /// These hosts do not fail until a fault ends.
+    /// Expects that `nodes` are not declared failed for `ms`, then ends the fault with step `end`.
     fn for_a_while(&mut self, ms: u64, nodes: &str, end: &str) {
         self.lines += &format!("for {ms}ms {nodes} not failed\n");
         self.now += ms;

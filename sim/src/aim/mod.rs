@@ -59,7 +59,7 @@ impl Aim {
         }
     }
 
-    /// The flag that selects it, with a space before it; empty for [`Aim::Everything`].
+    /// The command-line flag for this aim, with a leading space. Empty for [`Aim::Everything`].
     pub const fn flag(self) -> &'static str {
         match self {
             Self::Everything => "",
@@ -71,8 +71,8 @@ impl Aim {
         }
     }
 
-    /// Number of seeds after which a sweep has met all required goals. Of sweeps with 100 seeds of
-    /// [`Aim::Bootstrap`], one in ten misses a goal.
+    /// Number of seeds within which a sweep must meet all required goals. [`Aim::Bootstrap`] needs
+    /// more, because one in ten of its sweeps with 100 seeds misses a goal.
     pub const fn meets_all_within(self) -> u64 {
         match self {
             Self::Everything | Self::Keys | Self::Datacenters | Self::Large | Self::Clusters => 100,

@@ -1,4 +1,5 @@
-//! The commands for the agent layer: `agent`, and `run`, `shrink` and `render` for its files.
+//! The commands that simulate whole agents: `agent`, and `run`, `shrink` and `render` for `.agent`
+//! files.
 
 use std::{
     collections::BTreeSet,
@@ -56,16 +57,16 @@ pub(super) struct AgentFlags {
     #[arg(long, conflicts_with_all = ["dense", "doctor", "drills"])]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=3650))]
     days: Option<u64>,
-    /// Block one link or port of three servers and two clients. 210 seeds have all of them.
+    /// Block one link or port among three servers and two clients. 210 seeds cover all cases.
     #[arg(long, conflicts_with_all = ["dense", "doctor", "drills", "days"])]
     links: bool,
-    /// Cut groups of agents off from their cluster, and judge each of their answers.
+    /// Cut groups of agents off from their cluster, and check each answer that they give.
     #[arg(long, conflicts_with_all = ["dense", "doctor", "drills", "days", "links"])]
     outages: bool,
     /// Skip the seeds whose cluster lacks this feature, such as invite.
     #[arg(long, value_name = "FEATURE")]
     only: Option<String>,
-    /// Count the failures in tests/known-failures.txt, too.
+    /// Also fail on the known failures listed in tests/known-failures.txt.
     #[arg(long)]
     strict: bool,
     /// List the steps of scenario files, and run nothing.
@@ -105,7 +106,7 @@ impl AgentFlags {
     }
 }
 
-/// Whether a file is a scenario of this layer.
+/// Whether a file is a scenario of whole agents, judging by its extension.
 pub(super) fn is_scenario(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "agent")
 }
@@ -236,7 +237,7 @@ fn summary(path: &Path, outcome: &Outcome) -> bool {
     outcome.failure.is_none()
 }
 
-/// Runs scenario files, or all of this layer. Returns true if all pass.
+/// Runs `files`, or all agent scenarios if `files` is empty. Returns true if all pass.
 pub(super) fn run(files: &[PathBuf], events: bool) -> Result<bool, Error> {
     let mut files = files.to_vec();
     if files.is_empty() {

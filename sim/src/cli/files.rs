@@ -18,21 +18,22 @@ pub(super) fn spare<'a>(
     Ok(())
 }
 
-/// Are both paths the same file? A terminal or a pipe may be input and output at once.
+/// Whether both paths are the same regular file. Terminals and pipes do not count, because they can
+/// safely be input and output at once.
 fn are_one(a: &Path, b: &Path) -> bool {
     let (Ok(a), Ok(b)) = (fs::canonicalize(a), fs::canonicalize(b)) else { return false };
     let (Ok(x), Ok(y)) = (fs::metadata(&a), fs::metadata(&b)) else { return false };
     x.is_file() && (a == b || are_linked(&x, &y))
 }
 
-/// Are they hard links to one file?
+/// Whether `a` and `b` are hard links to the same file.
 #[cfg(unix)]
 fn are_linked(a: &fs::Metadata, b: &fs::Metadata) -> bool {
     use std::os::unix::fs::MetadataExt as _;
     (a.dev(), a.ino()) == (b.dev(), b.ino())
 }
 
-/// Hard links cannot be detected here.
+/// Always false, because hard links are detected only on Unix.
 #[cfg(not(unix))]
 const fn are_linked(_: &fs::Metadata, _: &fs::Metadata) -> bool {
     false

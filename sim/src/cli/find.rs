@@ -29,7 +29,7 @@ fn bar(length: u64) -> ProgressBar {
     bar
 }
 
-/// A panic in a run is reported as a failure of that run.
+/// Suppresses panic messages, because a panic is already reported as a failure of its run.
 pub(super) fn silence_panics() {
     std::panic::set_hook(Box::new(|_| {}));
 }
@@ -87,7 +87,7 @@ pub(super) fn drill(
     let (progress, began) = (bar(seeds), stopwatch());
     let run = |seed| {
         subject.run(seed).or_else(|violation| {
-            let known = sim::drill::known_fault(&violation).filter(|_| !is_strict);
+            let known = if is_strict { None } else { sim::drill::known_fault(&violation) };
             known.inspect(|fault| println!("known, in seed {seed}: {}: {fault}", violation.rule));
             known.map(|_| Default::default()).ok_or(violation)
         })
@@ -186,7 +186,8 @@ fn print_failed(aim: Aim, f: &Failed, program_flags: &ProgramFlags) {
 /// Shrinks a file or a seed. Returns true if it failed.
 pub(super) fn shrink(
     file: Option<&Path>,
-    (aim, seed): (Aim, Option<u64>),
+    aim: Aim,
+    seed: Option<u64>,
     keep: Option<PathBuf>,
     budget: usize,
     program_flags: &ProgramFlags,

@@ -8,12 +8,12 @@ use super::Error;
 /// A set of constants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(super) enum Profile {
-    /// Our constants.
+    /// quorate's default constants.
     #[default]
     Quorate,
     /// memberlist's constants, on the same state machine.
     Memberlist,
-    /// Those for servers of several datacenters.
+    /// The constants of the WAN pool, which connects the servers of several datacenters.
     Wan,
 }
 
@@ -97,7 +97,7 @@ impl ProgramFlags {
         format!("{profile}{set}{encrypted}")
     }
 
-    /// A command with the same flags.
+    /// The shell command that runs the subcommand `what` with these flags.
     pub(super) fn line(&self, what: &str) -> String {
         format!("{REPEAT} -- {what}{}", self.flags())
     }

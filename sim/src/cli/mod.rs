@@ -34,7 +34,7 @@ struct Cli {
     command: Command,
 }
 
-/// What runs a scenario.
+/// The simulator that runs a scenario.
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 enum Layer {
     /// The protocol in a discrete-event simulation.
@@ -57,7 +57,7 @@ enum Command {
         /// Print every event.
         #[arg(long, conflicts_with = "trace")]
         events: bool,
-        /// What runs the scenarios.
+        /// Simulator to use: the gossip protocol alone, or whole agents.
         #[arg(long, value_enum, default_value_t)]
         layer: Layer,
         #[command(flatten)]
@@ -87,12 +87,12 @@ enum Command {
         #[arg(long)]
         events: bool,
     },
-    /// Let a healthy cluster meet one fault at a time, and check outcomes, times and costs.
+    /// Apply one fault at a time to a healthy cluster, and check outcomes, times and costs.
     Drill {
-        /// What is drilled. For whole agents, use `sim agent --drills`.
+        /// Component to test. For whole agents, use `sim agent --drills`.
         #[arg(value_enum)]
         subject: sim::drill::Subject,
-        /// Count the failures in tests/known-failures.txt, too.
+        /// Also fail on the known failures listed in tests/known-failures.txt.
         #[arg(long)]
         strict: bool,
         #[command(flatten)]
@@ -115,7 +115,7 @@ enum Command {
         /// Folder for the result. Default: the project's regressions.
         #[arg(long, value_name = "FOLDER")]
         keep: Option<PathBuf>,
-        /// Highest number of runs.
+        /// Maximum number of runs to spend on shrinking.
         #[arg(long, default_value_t = 5000)]
         budget: usize,
         #[command(flatten)]
@@ -130,7 +130,7 @@ enum Command {
         /// Kind of the generated scenario.
         #[arg(long, value_enum, default_value_t, conflicts_with = "file")]
         aim: Aim,
-        /// Print only the events that led to this one.
+        /// Print only the event with this sequence number and the events that led to it.
         #[arg(long, value_name = "SEQ")]
         causes_of: Option<u64>,
         /// Print only events of this node.
@@ -208,7 +208,7 @@ enum Command {
     },
     /// List the project's scenarios, the words of the language, or the scenario of a seed.
     List {
-        /// List the words of the language and the goals.
+        /// List the keywords of the scenario language, and the goals that `sometimes` accepts.
         #[arg(long, group = "what", conflicts_with = "aim")]
         words: bool,
         /// List the fault kinds of sweeps and the cases of compare.
@@ -288,7 +288,7 @@ fn for_others(command: Command) -> Result<bool, Error> {
         Command::Store { range, profile, events: true } => find::store_events(range.first, profile),
         Command::Store { range, profile, events: false } => find::store(&range, profile),
         Command::Shrink { file, seed, aim, keep, budget, program_flags } => {
-            find::shrink(file.as_deref(), (aim, seed), keep, budget, &program_flags)
+            find::shrink(file.as_deref(), aim, seed, keep, budget, &program_flags)
         }
         Command::Render {
             file,
@@ -322,7 +322,7 @@ fn for_others(command: Command) -> Result<bool, Error> {
         }
         Command::Growth { sizes, profiles } => find::growth(&sizes, &profiles),
         Command::Corpus { folder, files, seeds } => corpus::write(&folder, &files, seeds),
-        Command::List { words, faults, seed, aim, .. } => show::list(words, faults, (aim, seed)),
+        Command::List { words, faults, seed, aim, .. } => show::list(words, faults, aim, seed),
     }
 }
 

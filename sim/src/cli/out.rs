@@ -8,7 +8,7 @@ use std::{
 
 use super::Error;
 
-/// 128 and the number of SIGPIPE.
+/// The exit code that a shell shows for SIGPIPE: 128 plus the signal number 13.
 const NOBODY_READS: i32 = 141;
 
 /// Writes text. Errors other than a closed pipe are printed and end the program.

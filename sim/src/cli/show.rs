@@ -188,11 +188,7 @@ fn summary(path: &Path, o: &Outcome, wall: f64) {
 }
 
 /// Prints the requested list.
-pub(super) fn list(
-    words: bool,
-    faults: bool,
-    (aim, seed): (Aim, Option<u64>),
-) -> Result<bool, Error> {
+pub(super) fn list(words: bool, faults: bool, aim: Aim, seed: Option<u64>) -> Result<bool, Error> {
     if let Some(seed) = seed {
         print_lines(aim.draw(seed).to_string().lines().map(str::to_owned))?;
     } else if words {

@@ -44,7 +44,7 @@ pub(super) fn read(file: Option<&Path>, aim: Aim, run_flags: &RunFlags) -> Resul
         }
         return Ok(Run { name, text: None, events: events_of(file, path)? });
     }
-    // A pipe can be read only once.
+    // Keep reading from the open file instead of reopening it, because it may be a pipe.
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes).map_err(|e| at(&e))?;
     let text = scenario::decode(&bytes).map_err(|e| at(&e))?;

@@ -71,7 +71,7 @@ impl Collector {
         }
     }
 
-    /// Sorts the recording of one run.
+    /// Distributes the recording of one run among the fuzz targets.
     fn take(&mut self, r: Recorder, sealed: bool) {
         for raw in &r.datagrams {
             if sealed {

@@ -22,7 +22,7 @@ const STREAM_BYTES: usize = 8 << 10;
 struct Heard {
     reader: FrameReader,
     broken: bool,
-    /// Lengths of the parts in which it arrived, then all of it.
+    /// The lengths of the chunks in which `bytes` arrived.
     cuts: Vec<u16>,
     bytes: Vec<u8>,
 }
@@ -58,8 +58,8 @@ fn host(a: SocketAddr) -> u8 {
 }
 
 impl Recorder {
-    /// Records until that time of the world, in nanoseconds. Inputs of nodes are recorded only in
-    /// unencrypted runs, because they are stored unencrypted anyway.
+    /// Records until virtual time `until`, in nanoseconds. In an encrypted (`sealed`) run, no node
+    /// inputs are recorded: they are stored in plaintext, so the unencrypted run covers them.
     pub fn new(until: u64, sealed: bool) -> Self {
         Self { until, sealed, ..Self::default() }
     }
@@ -165,7 +165,8 @@ impl Recorder {
                 let number = name.as_str().trim_start_matches('n').parse().unwrap_or(0);
                 node.tape.add(Step::ForceLeave(number, u8::from(*prune)));
             }
-            // Other commands contain keys and names that the player does not have.
+            // Skip other commands: they contain keys and names that the fuzz target cannot
+            // reproduce.
             _ => {}
         }
     }

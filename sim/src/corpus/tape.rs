@@ -44,7 +44,7 @@ pub enum Step<'a> {
     Raw {
         /// Number of the host.
         from: u8,
-        /// All of it.
+        /// The whole datagram, including its header.
         bytes: &'a [u8],
     },
     /// A host connects.
@@ -80,7 +80,8 @@ pub enum Step<'a> {
     Join(u8),
     /// An operator makes the node leave.
     Leave,
-    /// An operator declares that host as left, and prunes it if the number is odd.
+    /// An operator force-leaves the host with the first number. An odd second number also prunes
+    /// it.
     ForceLeave(u8, u8),
     /// An operator installs, uses or removes a key.
     Key(u8, u8),
@@ -97,7 +98,7 @@ pub enum Step<'a> {
 /// Identifies a stream: the n-th that was accepted, or the n-th that the node opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stream {
-    /// Was it accepted here?
+    /// True if the node accepted the stream, and false if the node opened it.
     pub accepted: bool,
     /// Its number, up to 127.
     pub number: u8,
@@ -141,7 +142,7 @@ impl<'a> Reader<'a> {
         Stream { accepted: b & 1 == 1, number: b >> 1 }
     }
 
-    /// The head.
+    /// Reads the header of the recording, which describes the node.
     pub fn head(&mut self) -> Head {
         let [flags, role, host] = self.array();
         let (seed, disk) = (self.array(), self.blob());
@@ -179,7 +180,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Kinds of steps.
+/// Number of variants of [`Step`].
 const KINDS: u8 = 19;
 
 /// Writes a recording.
@@ -190,7 +191,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// A recording of that node.
+    /// Begins a recording for the node that `head` describes.
     pub fn new(head: &Head) -> Self {
         let mut bytes = vec![u8::from(head.sealed), head.role, head.host];
         bytes.extend_from_slice(&head.seed);
@@ -211,12 +212,12 @@ impl Writer {
         }
     }
 
-    /// Is it full?
+    /// Whether the recording has reached its size limit, and so ignores further steps.
     pub const fn is_full(&self) -> bool {
         self.full
     }
 
-    /// The bytes.
+    /// Returns the encoded recording.
     pub fn finish(self) -> Vec<u8> {
         self.bytes
     }

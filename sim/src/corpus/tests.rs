@@ -16,7 +16,7 @@ fn seeds_are_a_function_of_the_scenarios() {
         let seeds = all.get(target).unwrap_or_else(|| panic!("no seeds for {target}"));
         assert!(seeds.values().all(|s| s.len() <= *size), "{target}");
     }
-    // Three nodes, one of them twice.
+    // There is one recording per process: three nodes, and one restart.
     assert_eq!(all["node"].len(), 4);
 }
 

@@ -76,7 +76,8 @@ struct Server {
     draws: Draws,
     file: Watched,
     disk: Option<Disk>,
-    /// What the file must have. It does not use `Image::apply`, which is under test.
+    /// The expected contents of the file. The drill updates this model without `Image::apply`,
+    /// because that function is under test.
     model: Image,
     writes: u64,
 }
@@ -123,12 +124,16 @@ impl Server {
         self.model.entries.keys().next_back().copied().unwrap_or(self.model.base.index)
     }
 
-    /// Some have several parts.
+    /// A random state. Some states are so large that their snapshot has several parts.
     fn state(&mut self) -> State {
         let (mut state, size) = (State::default(), choose(&mut self.draws, &[9, 9, 999, 150_000]));
         for index in 1..self.draws.between(2, 5) {
             let set = Verb::Set(vec![self.draws.bits() as u8; size].into(), 0);
-            let expire = self.draws.percent(20).then_some(Verb::Expire { after_ms: 1, now_ms: 1 });
+            let expire = if self.draws.percent(20) {
+                Some(Verb::Expire { after_ms: 1, now_ms: 1 })
+            } else {
+                None
+            };
             let ops = [set].into_iter().chain(expire);
             let ops = ops.map(|verb| Op { key: index.to_string().into(), verb });
             state.apply(index, Command::Keys(ops.collect()));
@@ -136,7 +141,7 @@ impl Server {
         state
     }
 
-    /// Entries that replace those from `first` on.
+    /// A write of `count` log entries, which replace the log from index `first` on.
     fn entries(&mut self, first: u64, count: u64, size: usize) -> Write {
         let (term, byte) = (self.model.hard.term, self.draws.bits() as u8);
         let entry = |index| LogEntry {
@@ -230,12 +235,14 @@ fn move_journal(s: &mut Server) -> Checked {
     }
     let (first, is_cut) = (s.last() + 1, s.draws.percent(50));
     let mut writes = vec![s.entries(first, if is_cut { 3 } else { 1 }, 20_000)];
-    writes.extend(is_cut.then(|| s.entries(first, 1, 9)));
+    if is_cut {
+        writes.push(s.entries(first, 1, 9));
+    }
     s.write(&writes)
 }
 
-/// Nothing stays of a snapshot that a smaller one has overtaken. The log shrinks faster than new
-/// entries come.
+/// Checks that an unfinished snapshot leaves nothing behind when a smaller one supersedes it, and
+/// that compaction removes log entries faster than new ones arrive.
 fn supersede(s: &mut Server) -> Checked {
     let write = s.entries(s.last() + 1, 800, 1);
     let (at, state) = (write.entries[799].at, State::default());
@@ -288,7 +295,8 @@ fn retry(s: &mut Server) -> Checked {
     s.write(&write)
 }
 
-/// A snapshot that is written between other writes replaces the log, unless it is given up.
+/// Checks that a snapshot, written in steps between other writes, replaces the log entries that it
+/// covers, unless the snapshot is abandoned.
 fn compact(s: &mut Server) -> Checked {
     for _ in 0..s.draws.between(1, 3) {
         let count = choose(&mut s.draws, &[5, 400]);
@@ -321,7 +329,7 @@ fn compact(s: &mut Server) -> Checked {
             s.write(&[write])?;
             taken += 1;
         }
-        // Other writes wait for a step, so each removes only a part of a long log.
+        // A compaction step blocks other writes, so it must remove only a part of a long log.
         let least = if fate > 2 { steps + count as usize / 200 } else { 0 };
         ensure!((least..80).contains(&taken), "{taken} steps for {count} entries");
     }
@@ -350,7 +358,8 @@ fn damage(s: &mut Server) -> Checked {
     flip().map_err(|e| e.to_string())
 }
 
-/// A saved snapshot reads back. A cut or changed one never yields its last part.
+/// Checks that a saved snapshot can be read back, and that a truncated or corrupted file never
+/// yields the last part, which would complete a restore.
 fn save(s: &mut Server) -> Checked {
     let (state, index, mut file) = (s.state(), s.draws.below(1 << 40), Vec::new());
     let body = vec![7; choose(&mut s.draws, &[9, 9, 600_000])];

@@ -31,12 +31,12 @@ use crate::{
     store::{Report, Violation},
 };
 
-/// The error says what was seen.
+/// The result of a drill or of one of its steps. The error describes the unexpected behavior.
 type Checked<T = ()> = Result<T, String>;
 /// The name of an invariant, and the drill that checks it.
 type Drill<C> = (&'static str, fn(&mut C) -> Checked);
 
-/// What is drilled.
+/// The component that a set of drills tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Subject {
     /// Raft servers with the KV store, sessions and autopilot.
@@ -51,7 +51,7 @@ impl Subject {
     /// Runs the drills of a seed.
     ///
     /// # Errors
-    /// The first invariant that was broken.
+    /// Returns the first invariant that a drill finds broken.
     pub fn run(self, seed: u64) -> Result<Report, Violation> {
         let draws = Draws::new(seed, Purpose::Drill, self as u64);
         match self {

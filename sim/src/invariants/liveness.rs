@@ -20,13 +20,14 @@ pub const JOIN_LOSS_PPM: u32 = 200_000;
 pub const KILLED_NS: u64 = 1_000_000_000;
 /// L2: the same for a host that lost power.
 pub const SILENT_NS: u64 = 6_000_000_000;
-/// L2: the same for all other failures, at up to 30% packet loss. A node in the worst health begins
-/// a probe every 9 s, which takes as long. A suspicion takes 4 s and up to 30 s more, and an
-/// unverified member 1 s more: 53 s.
+/// L2: time until any other failure is detected, at up to 30% packet loss. The worst case is 53 s:
+/// a node with the worst health score waits 9 s for its next probe, the probe takes 9 s, a
+/// suspicion lasts up to 34 s, and an unverified member adds 1 s.
 pub const DEAD_NS: u64 = 60_000_000_000;
 /// L3: time after the last disturbance until every running node is alive in all lists that have it.
 pub const MERGE_NS: u64 = 15_000_000_000;
-/// L4: the same if only the two nodes concerned are undisturbed.
+/// L4: time until a running node is alive again in another node's list, if these two are
+/// undisturbed while faults go on elsewhere.
 pub const STAYS_NS: u64 = 60_000_000_000;
 /// L5: time after the last change until all lists are equal.
 pub const DIGEST_NS: u64 = 5_000_000_000;
@@ -130,7 +131,7 @@ impl Look {
     /// Do all members of each cluster have the same list?
     ///
     /// # Errors
-    /// L5.
+    /// Returns a violation of L5 if two members of one cluster have different lists.
     pub fn digests(&self, talk: impl Fn(&Viewer, &Viewer) -> bool) -> Result<(), Late> {
         let Some(first) = self.viewers.first() else { return Ok(()) };
         if self.viewers.iter().all(|v| v.digest == first.digest) {
@@ -170,7 +171,7 @@ impl Look {
     ///
     /// # Errors
     ///
-    /// L1.
+    /// Returns a violation of L1 if such a viewer does not list the member.
     pub fn joined(
         &self,
         subject: u32,
@@ -200,7 +201,7 @@ impl Look {
     ///
     /// # Errors
     ///
-    /// L2.
+    /// Returns a violation of L2 if a node still lists the member as alive.
     pub fn detected(&self, subject: u32) -> Result<(), Late> {
         let live = |e: &Entry| e.subject == subject && e.state.is_live();
         let held = self.viewers.iter().find(|v| self.lists[v.list].iter().any(live));
@@ -232,7 +233,7 @@ impl Look {
 ///
 /// # Errors
 ///
-/// `broken`, which is L3 or L4.
+/// Returns a violation of `broken` (L3 or L4) if that has lasted longer than the bound allows.
 pub fn stays(
     broken: Invariant,
     viewer: &Viewer,
@@ -295,7 +296,7 @@ mod tests {
             caught(joined(&look, |_| true), Invariant::L1, 2);
             joined(&look, |v| v.node != 2).unwrap();
         }
-        // n1 and n2 were never told about each other.
+        // n1 and n2 have never heard of n3, so it is a separate cluster and they need not list it.
         let apart = look(&[(1, 3, None), (2, 3, None), (3, 1, None), (3, 2, None)]);
         joined(&apart, |_| true).unwrap();
         let mut restarted = look(&[]);

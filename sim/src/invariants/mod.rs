@@ -99,7 +99,7 @@ impl Invariant {
 /// A broken invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which one.
+    /// The invariant that was broken.
     pub invariant: Invariant,
     /// Details as text.
     pub message: String,
@@ -129,7 +129,7 @@ pub struct Seen {
 /// Kinds of membership events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Told {
-    /// New or back.
+    /// The member is new, or alive again.
     Alive,
     /// Published a change.
     Updated,
@@ -152,7 +152,7 @@ struct View {
     incarnation: u32,
     /// State according to the events: alive, failed or left; none if it is no member.
     told: Option<State>,
-    /// Number of the last list that contained it.
+    /// The `Observer::round` of the last checked member list that contained this member.
     listed: u8,
 }
 
@@ -166,7 +166,7 @@ impl View {
     }
 }
 
-/// The record of one process.
+/// What the checker has recorded about the member list of one process.
 #[derive(Clone, Debug, Default)]
 struct Observer {
     itself: u32,
@@ -248,9 +248,9 @@ impl Subject {
 pub struct Checker {
     subjects: Vec<Subject>,
     observers: Vec<Observer>,
-    /// S11.
+    /// The state for checking S11, the bootstrap agreement.
     pub quorums: Quorums,
-    /// S12.
+    /// The state for checking S12, the delivery of user events.
     pub events: Events,
     /// Not every list is checked, so a member may already be failed or left when it first appears.
     rare_lists: bool,
@@ -280,7 +280,8 @@ impl Checker {
     ///
     /// # Errors
     ///
-    /// S1 if its own version goes down, even across restarts. S4.
+    /// Fails if the member's version goes down, even across restarts (S1), or if the member
+    /// publishes two contents under one version (S4).
     pub fn publishes(&mut self, own: Seen) -> Result<(), Violation> {
         let subject = self.subject(own.subject);
         if let Some((version, content)) = subject.published.last().copied() {
@@ -314,7 +315,7 @@ impl Checker {
     ///
     /// # Errors
     ///
-    /// S1.
+    /// Fails if the version is not above those of the member's earlier processes (S1).
     pub fn begins(&mut self, own: Seen) -> Result<(), Violation> {
         match self.subject(own.subject).highest() {
             Some(v) if own.version <= v && !self.subject(own.subject).restored => broken(
@@ -371,7 +372,8 @@ impl Checker {
     ///
     /// # Errors
     ///
-    /// S1, S2, S3, S4, S7.
+    /// Fails if the event contradicts what the member has published (S3, S4), or what the observer
+    /// has reported before (S1, S2, S7).
     pub fn tells(&mut self, observer: u32, told: Told, seen: Seen) -> Result<(), Violation> {
         self.checks_origin(seen)?;
         let Some(o) = self.observers.get_mut(observer as usize) else { return Ok(()) };
@@ -434,7 +436,7 @@ impl Checker {
     ///
     /// # Errors
     ///
-    /// S6.
+    /// Fails if the refutation does not raise the member's version (S6).
     pub fn refutes(&mut self, subject: u32, version: Version) -> Result<(), Violation> {
         let subject = self.subject(subject);
         match subject.highest() {
@@ -469,7 +471,8 @@ impl Checker {
     ///
     /// # Errors
     ///
-    /// S1, S2, S3, S4, S7, S8.
+    /// Fails if the list contradicts what members have published (S3, S4) or what the observer has
+    /// reported before (S1, S2, S7), or if it exceeds a limit (S8).
     pub fn lists(
         &mut self,
         observer: u32,

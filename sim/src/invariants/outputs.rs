@@ -12,7 +12,7 @@ pub const OUTPUTS_MAX: usize = 64;
 ///
 /// # Errors
 ///
-/// S8.
+/// Fails if there are too many datagrams, or one is too large (S8).
 pub fn outputs(limits: &Limits, datagrams: usize, largest: usize) -> Result<(), Violation> {
     if largest > limits.datagram_bytes {
         return broken(
@@ -30,7 +30,7 @@ pub fn outputs(limits: &Limits, datagrams: usize, largest: usize) -> Result<(), 
 ///
 /// # Errors
 ///
-/// S8.
+/// Fails if the node keeps a closed stream, or more streams or claims than its limits allow (S8).
 pub fn held(limits: &Limits, streams: usize, open: usize, claims: usize) -> Result<(), Violation> {
     if streams > open {
         return broken(Invariant::S8, format!("{streams} streams kept, {open} are open"));
@@ -55,7 +55,7 @@ pub fn held(limits: &Limits, streams: usize, open: usize, claims: usize) -> Resu
 ///
 /// # Errors
 ///
-/// S9.
+/// Fails if a forged or replayed packet had an effect (S9).
 pub fn encrypted(genuine: bool, unchanged: bool) -> Result<(), Violation> {
     if !genuine && !unchanged {
         return broken(Invariant::S9, "a forged or replayed packet had an effect".into());
@@ -67,7 +67,7 @@ pub fn encrypted(genuine: bool, unchanged: bool) -> Result<(), Violation> {
 ///
 /// # Errors
 ///
-/// S5; S8 if its own cluster cannot read it.
+/// Fails if the member calls itself suspect or failed (S5), or the datagram is unreadable (S8).
 pub fn own_claims(
     label: &Label,
     ring: Option<&wire::Keyring>,
@@ -81,7 +81,8 @@ pub fn own_claims(
     let Some(body) = opened else {
         return broken(Invariant::S8, "members cannot read a datagram of their own".into());
     };
-    // Decoding all messages would take a seventh of a run.
+    // Decode only the member's claims about itself: decoding everything would take a seventh of the
+    // run time.
     let is_own = |m: &(u8, &[u8])| m.0 == wire::CLAIM && wire::Packed::peek_id(m.1) == Some(own);
     let claims = wire::bodies(&body).flatten().filter(is_own);
     let decoded = claims.filter_map(|(tag, body)| wire::Message::decode(tag, body).ok());
@@ -92,7 +93,7 @@ pub fn own_claims(
 ///
 /// # Errors
 ///
-/// S5; S8 if it contains a claim that cannot be read.
+/// Fails if the member calls itself suspect or failed (S5), or a claim is unreadable (S8).
 pub(super) fn own_message(own: NodeId, m: &wire::Message) -> Result<(), Violation> {
     let said = |id: NodeId, state: State| {
         if id == own && matches!(state, State::Suspect | State::Failed) {

@@ -21,7 +21,7 @@ impl StreamReader {
     ///
     /// # Errors
     ///
-    /// S5 if it accuses itself; S8 if the other side cannot read it.
+    /// Fails if the member calls itself suspect or failed (S5), or the bytes are unreadable (S8).
     pub fn writes(
         &mut self,
         is_opener: bool,

@@ -9,7 +9,7 @@ use super::{Invariant, Violation, broken};
 /// Lamport time and id of an event.
 pub type EventKey = (u64, EventId);
 
-/// The record of one process.
+/// The user events that one process has delivered, and its Lamport clock.
 #[derive(Clone, Debug, Default)]
 struct Hearer {
     told: BTreeSet<EventKey>,
@@ -46,7 +46,7 @@ impl Events {
     ///
     /// # Errors
     ///
-    /// S12 if it did so before, or if the event was never sent.
+    /// Fails if the process has delivered the event before, or nobody has sent it (S12).
     pub fn tells(&mut self, at: u32, key: EventKey) -> Result<(), Violation> {
         let (time, id) = key;
         if !self.fired.contains(&key) {
@@ -58,7 +58,7 @@ impl Events {
         Ok(())
     }
 
-    /// Has the process at `at` delivered it?
+    /// Whether the process at index `at` has delivered the event `key`.
     pub fn was_told(&self, at: u32, key: &EventKey) -> bool {
         self.hearers.get(at as usize).is_some_and(|h| h.told.contains(key))
     }
@@ -67,7 +67,8 @@ impl Events {
     ///
     /// # Errors
     ///
-    /// S12 if the clock went back, S8.
+    /// Fails if the clock went back (S12), or the node keeps more events than its limits allow
+    /// (S8).
     pub fn shows(
         &mut self,
         at: u32,

@@ -77,7 +77,7 @@ fn columns<'a>(c: &Content<'a>, texts: &mut Texts<'a>) -> Columns {
     let mut out = Columns::default();
     let (mut t, mut seq) = (0, 0);
     for e in c.kept.places.iter().map(|i| c.events[*i]) {
-        // Times never go back in our traces; in others they are corrected.
+        // Our traces never go back in time, but an edited file might, so clamp the difference.
         out.t.push(e.t.saturating_sub(t));
         t = t.max(e.t);
         out.seq.push(e.seq - seq);
@@ -101,7 +101,7 @@ fn data(c: &Content<'_>) -> Result<String, serde_json::Error> {
     let data = Data {
         name: clip(c.name, super::MAX_TEXT),
         scenario: clip(c.text.unwrap_or_default(), MAX_SCENARIO),
-        // As text, because numbers of a script have 53 bits.
+        // The seed is a string, because JavaScript numbers have only 53 bits of precision.
         seed: c.scenario.map(|s| s.cluster.seed.to_string()),
         nodes: c.highest,
         servers: c.scenario.map_or(0, |s| s.cluster.servers),
@@ -141,7 +141,7 @@ fn inert(json: &str) -> String {
     json.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026")
 }
 
-/// The page.
+/// Renders the complete HTML page.
 pub(super) fn write(c: &Content<'_>) -> String {
     // If the data could not be serialized, the page would say so.
     let json = match data(c) {

@@ -17,9 +17,9 @@ use crate::{
 
 /// Highest number of spans in which a node runs or does not.
 const MAX_SPANS: usize = 100_000;
-/// Highest number of bands.
+/// Maximum number of bands, each of which shows on the page how long a fault was active.
 const MAX_BANDS: usize = 2_000;
-/// Highest number of parts of a band; with more, it stays whole.
+/// Limit on the node ranges into which bands are split. Beyond it, a band is drawn unsplit.
 const MAX_REACHES: usize = 20_000;
 
 macro_rules! words {
@@ -87,7 +87,7 @@ pub(super) struct Span {
     pub life: Life,
 }
 
-/// The nodes of a band: first and last, the end of the fault for them, and their group.
+/// A range of nodes that a fault affects, with the time it ends for them and their partition group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Reach {
     pub first: u32,
@@ -150,7 +150,7 @@ pub(super) fn action(e: &Event) -> Option<Action> {
     if e.node != 0 || e.event != Kind::Step.name() {
         return None;
     }
-    // The line that `saturate` needs.
+    // Wrap the step in a minimal scenario. A `saturate` step parses only with a `cores` line.
     let text = format!("cluster {MAX_NODES} seed 0\ncores 1\nat 0s {}\n", e.detail);
     match Scenario::parse(&text).ok()?.lines.pop() {
         Some(Line::At(_, action)) => Some(action),
@@ -277,7 +277,8 @@ impl Reader {
         self.begin_on(kind, a, t, nodes, Some(lasts));
     }
 
-    /// Hosts without a process lose power, too. A running one shows it by its stop event.
+    /// Marks hosts whose process had already ended as powered off. A running process needs no
+    /// handling here, because the trace has a stop event for it.
     fn power_off(&mut self, nodes: &NodeSet, t: u64) {
         for n in nodes.numbers(self.highest) {
             let ended = |l: &(Life, u64)| matches!(l.0, Life::Crashed | Life::Left | Life::Refused);

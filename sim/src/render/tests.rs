@@ -198,7 +198,7 @@ fn bands_end_where_the_fault_does() {
         ("link n1 -> n2 loss 6%", 15, 20),
     ];
     let mut found = bands(&html);
-    // Whether neighbours print as a span is the printer's affair.
+    // Normalize the labels, because `n2 n3` and `n2..n3` are both correct.
     for b in &mut found {
         b.0 = b.0.replace("n2 n3", "n2..n3").replace("partition n1 n2", "partition n1..n2");
     }
@@ -237,7 +237,7 @@ fn the_page_needs_no_network() {
         assert!(!html.contains(word), "{word}");
     }
     assert!(html.contains("default-src 'none'"));
-    // Names go to text nodes and the canvas only.
+    // The script must use no API that could interpret a name as markup or code.
     for word in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval("] {
         assert!(!html.contains(word), "{word}");
     }
@@ -272,7 +272,7 @@ fn a_large_trace_is_cut_but_not_what_led_to_the_failure() {
     assert_eq!(seqs.len(), 100);
     assert_eq!(seqs[..2], [3, 7], "causes of the failure");
     assert!(seqs.contains(&29_000) && (1..=30).all(|k| seqs.contains(&(k * 1_000))));
-    // Beside these the newest messages, without a gap.
+    // The page must also keep every event after `complete_after`, without a gap.
     let complete_after = d["complete_after"].as_u64().unwrap();
     assert!((complete_after + 1..=30_000).all(|seq| seqs.contains(&seq)), "{complete_after}");
     assert!(!seqs.contains(&complete_after));

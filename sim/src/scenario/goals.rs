@@ -92,7 +92,7 @@ impl Goal {
     }
 }
 
-/// Number of wrong, missing or added characters in similar words.
+/// The largest edit distance at which a name is suggested for a misspelled word.
 const NEAR: usize = 3;
 
 /// The names in `known` and the counters that are similar to `word`, the most similar first.

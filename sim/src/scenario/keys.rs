@@ -27,16 +27,16 @@ impl fmt::Display for KeyNo {
 /// A keyring operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyVerb {
-    /// All members accept it too.
+    /// Adds the key to the keyring of all members.
     Install,
-    /// All members encrypt with it.
+    /// Makes all members encrypt with the key.
     Use,
-    /// No member accepts it any more.
+    /// Removes the key from the keyring of all members.
     Remove,
 }
 
 impl KeyVerb {
-    /// Word by verb: parser and printer read this table.
+    /// The keyword of each verb, for both the parser and the printer.
     pub(super) const WORDS: &[(&str, Self)] =
         &[("install", Self::Install), ("use", Self::Use), ("remove", Self::Remove)];
 }
@@ -50,21 +50,21 @@ impl fmt::Display for KeyVerb {
 /// What a forged packet says about a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forgery {
-    /// It failed.
+    /// The member has failed.
     Accuse,
-    /// It left.
+    /// The member has left.
     Leave,
-    /// It left and must be removed from the list.
+    /// The member has left and must be removed from the list.
     Prune,
-    /// It runs at the address that the packet comes from.
+    /// The member runs at the address that the packet comes from.
     Move,
 }
 
 impl Forgery {
-    /// All of them.
+    /// All kinds of forgery.
     pub const ALL: [Self; 4] = [Self::Accuse, Self::Leave, Self::Prune, Self::Move];
 
-    /// Word by forgery: parser and printer read this table.
+    /// The keyword of each forgery, for both the parser and the printer.
     pub(super) const WORDS: &[(&str, Self)] = &[
         ("accuse", Self::Accuse),
         ("leave", Self::Leave),
@@ -88,7 +88,7 @@ fn one_key(w: &mut Words<'_>) -> Result<KeyNo, ParseError> {
     w.value("a key from k1 to k8", key)
 }
 
-/// `k1 k2`: the first one encrypts. Each key may stand once.
+/// Parses a list of distinct keys such as `k1 k2`. The first key encrypts.
 pub(super) fn keys(w: &mut Words<'_>) -> Result<Vec<KeyNo>, ParseError> {
     let mut out = vec![one_key(w)?];
     while let Some(k) = key(w.peek()) {
@@ -101,7 +101,7 @@ pub(super) fn keys(w: &mut Words<'_>) -> Result<Vec<KeyNo>, ParseError> {
     Ok(out)
 }
 
-/// `install k2 on n1`
+/// Parses the arguments of a `key` step, such as `install k2 on n1`.
 pub(super) fn key_step(w: &mut Words<'_>) -> Result<Action, ParseError> {
     let verb = w.choice(KeyVerb::WORDS)?;
     let key = one_key(w)?;
@@ -109,7 +109,7 @@ pub(super) fn key_step(w: &mut Words<'_>) -> Result<Action, ParseError> {
     Ok(Action::Key { verb, key, on })
 }
 
-/// `n2 accuse n3 highest`, `n2 move n3`
+/// Parses the arguments of a `forge` step, such as `n2 accuse n3 highest` or `n2 move n3`.
 pub(super) fn forge(w: &mut Words<'_>) -> Result<Action, ParseError> {
     let nodes = parse::nodes(w)?;
     let forgery = w.choice(Forgery::WORDS)?;
@@ -118,7 +118,7 @@ pub(super) fn forge(w: &mut Words<'_>) -> Result<Action, ParseError> {
     Ok(Action::Forge { nodes, forgery, about, highest })
 }
 
-/// ` keys k1 k2`
+/// Prints each key with a leading space, as in ` k1 k2`.
 pub(super) fn print_keys(f: &mut fmt::Formatter<'_>, keys: &[KeyNo]) -> fmt::Result {
     keys.iter().try_for_each(|k| write!(f, " {k}"))
 }

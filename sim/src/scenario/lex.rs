@@ -41,7 +41,7 @@ impl<'a> Words<'a> {
         self.at >= self.words.len()
     }
 
-    /// The next word; empty at the end. It stays the next one.
+    /// Returns the next word without consuming it, or an empty string at the end of the line.
     pub(super) fn peek(&self) -> &'a str {
         self.words.get(self.at).map_or("", |w| w.1)
     }
@@ -94,8 +94,8 @@ impl<'a> Words<'a> {
         self.at
     }
 
-    /// Fails if a word of `order` follows. All were optional from position `first` on, so this one
-    /// comes too late or twice. The error says which.
+    /// Call this after parsing the optional keywords `order`, which began at position `first`.
+    /// Fails if one of them still follows, and says whether it is repeated or out of order.
     pub(super) fn in_order(&self, first: usize, order: &[&str]) -> Result<(), ParseError> {
         let word = self.peek();
         let Some(turn) = order.iter().position(|w| *w == word) else { return Ok(()) };
@@ -117,7 +117,7 @@ impl<'a> Words<'a> {
         ParseError { line: self.line, column, expected: what.to_owned(), found }
     }
 
-    /// A time.
+    /// Parses the next word as a time.
     pub(super) fn time(&mut self) -> Result<Time, ParseError> {
         self.value(&format!("a time such as 5s or 20ms ({UNITS_TEXT}), at most 40 days"), time)
     }
@@ -149,7 +149,7 @@ fn word_len(text: &str) -> usize {
     text.char_indices().find(|x| ends(*x)).map_or(text.len(), |x| x.0)
 }
 
-/// A number of digits only that fits.
+/// Parses a word of ASCII digits. Returns `None` for a sign or an overflow.
 pub(super) fn digits(w: &str) -> Option<u64> {
     let all = !w.is_empty() && w.bytes().all(|b| b.is_ascii_digit());
     if all { w.parse().ok() } else { None }
@@ -187,13 +187,13 @@ pub(super) const UNITS: &[(&str, u64)] = &[
 /// The units as errors name them.
 pub(super) const UNITS_TEXT: &str = "in ns, us, ms, s, or in whole m or h";
 
-/// `1.5s`
+/// Parses a time such as `1.5s`.
 pub(super) fn time(w: &str) -> Option<Time> {
     let (name, unit) = UNITS.iter().find(|(n, _)| {
         w.strip_suffix(n).is_some_and(|rest| rest.ends_with(|c: char| c.is_ascii_digit()))
     })?;
     let number = w.strip_suffix(name)?;
-    // A fraction of an hour or a minute may not be exact.
+    // Minutes and hours must be whole numbers, because their fractions may not convert exactly.
     let n = if *unit > 1_000_000_000 {
         digits(number)?.checked_mul(*unit)?
     } else {
@@ -202,15 +202,15 @@ pub(super) fn time(w: &str) -> Option<Time> {
     Some(Time(n)).filter(|t| *t <= MAX_TIME)
 }
 
-/// `1ms..20ms`, or one time for both.
+/// Parses a range such as `1ms..20ms`. A single time stands for both ends.
 pub(super) fn time_range(w: &str) -> Option<(Time, Time)> {
     let (min, max) = w.split_once("..").unwrap_or((w, w));
     let (min, max) = (time(min)?, time(max)?);
-    // A higher latency would be a partition.
+    // Limit latencies to 60 s, because a slower link is in effect a partition.
     if min <= max && max <= Time::from_secs(60) { Some((min, max)) } else { None }
 }
 
-/// `0.1%`
+/// Parses a rate such as `0.1%`.
 pub(super) fn rate(w: &str) -> Option<Rate> {
     let n = decimal(w.strip_suffix('%')?, 10_000)?;
     u32::try_from(n).ok().filter(|n| *n <= 1_000_000).map(Rate)
@@ -224,7 +224,7 @@ fn sign(w: &str) -> (bool, &str) {
     }
 }
 
-/// `+200ppm`
+/// Parses a clock drift such as `+200ppm`.
 pub(super) fn drift(w: &str) -> Option<Drift> {
     let (minus, rest) = sign(w);
     let n = i32::try_from(digits(rest.strip_suffix("ppm")?)?).ok()?;
@@ -232,26 +232,26 @@ pub(super) fn drift(w: &str) -> Option<Drift> {
     Some(Drift(n)).filter(|d| d.0.abs() <= Drift::MAX)
 }
 
-/// `-1.5s`
+/// Parses a signed time such as `-1.5s`.
 pub(super) fn offset(w: &str) -> Option<Offset> {
     let (minus, rest) = sign(w);
     let n = i64::try_from(time(rest)?.0).ok()?;
     Some(Offset(if minus { -n } else { n }))
 }
 
-/// `20x`
+/// Parses a factor such as `20x`.
 pub(super) fn factor(w: &str) -> Option<Factor> {
     let n = u32::try_from(digits(w.strip_suffix('x')?)?).ok()?;
     Some(Factor(n)).filter(|f| (1..=Factor::MAX).contains(&f.0))
 }
 
-/// `n5`
+/// Parses a node such as `n5`.
 pub(super) fn node(w: &str) -> Option<u32> {
     let n = u32::try_from(digits(w.strip_prefix('n')?)?).ok()?;
     Some(n).filter(|n| (1..=MAX_NODES).contains(n))
 }
 
-/// `n5` or `n5..n9`
+/// Parses a node or a range of nodes: `n5` or `n5..n9`.
 pub(super) fn span(w: &str) -> Option<Span> {
     let (first, last) = w.split_once("..").unwrap_or((w, w));
     let span = Span { first: node(first)?, last: node(last)? };

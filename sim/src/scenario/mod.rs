@@ -109,7 +109,7 @@ pub enum Direction {
     Both,
 }
 
-/// `n1 -> n2 loss 100%`.
+/// Settings for the links between two sets of nodes, as in `n1 -> n2 loss 100%`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkLine {
     /// Sending nodes.
@@ -122,7 +122,7 @@ pub struct LinkLine {
     pub settings: LinkSettings,
 }
 
-/// `n3 drift +200ppm offset -1.5s step +3s`.
+/// Settings for the clocks of some nodes, as in `n3 drift +200ppm offset -1.5s step +3s`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClockLine {
     /// Nodes whose clocks change.
@@ -146,7 +146,7 @@ pub struct ServerLine {
     pub bootstrap: bool,
 }
 
-/// `protocol n3 1..2`.
+/// The protocol versions that some nodes speak, as in `protocol n3 1..2`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProtocolLine {
     /// Which nodes.
@@ -177,11 +177,11 @@ pub enum DiskFault {
 /// What an application does with a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServiceVerb {
-    /// Registers it, or changes it if it is there.
+    /// Registers the service, or changes it if it exists.
     Register,
-    /// Changes it if it is there.
+    /// Changes the service if it exists.
     Change,
-    /// Removes it.
+    /// Removes the service.
     Deregister,
 }
 
@@ -194,8 +194,8 @@ pub struct StartOptions {
     pub new_address: bool,
     /// With another node's name.
     pub name: Option<NodeNo>,
-    /// As a member of a second cluster, named `x3` on host 3. It needs an empty disk, and lasts
-    /// until the next one.
+    /// Starts the node in a second cluster, under a name such as `x3` for host 3. This takes effect
+    /// only with an empty disk, and lasts until the disk is emptied again.
     pub foreign: bool,
     /// Protocol versions of the program: oldest and newest.
     pub protocol: Option<(u8, u8)>,
@@ -231,9 +231,9 @@ pub enum Action {
     Pause { nodes: NodeSet, lasts: Time },
     /// `suspend n5 for 3s`: the virtual machine and its monotonic clock stop.
     Suspend { nodes: NodeSet, lasts: Time },
-    /// `saturate 500 for 10s`
+    /// `saturate 500 for 10s`: 500 other busy processes compete for the shared CPU cores.
     Saturate { processes: u32, lasts: Time },
-    /// `starve n1 20x for 10s`
+    /// `starve n1 20x for 10s`: the process gets only a twentieth of the CPU time.
     Starve { nodes: NodeSet, factor: Factor, lasts: Time },
     /// `clock n2 step +3s`
     Clock(ClockLine),
@@ -249,13 +249,13 @@ pub enum Action {
     Leave { nodes: NodeSet },
     /// `force-leave n4 on n1`
     ForceLeave { nodes: NodeSet, on: Option<NodeSet> },
-    /// `replay n1 10s`
+    /// `replay n1 10s`: what n1 has sent in the last 10 s is sent again.
     Replay { nodes: NodeSet, window: Time },
-    /// `garbage n2 100`
+    /// `garbage n2 100`: n2 receives 100 random or altered datagrams.
     Garbage { nodes: NodeSet, count: u32 },
     /// `event deploy on n1`: applications at these nodes send an event to all members.
     Event { name: Topic, on: NodeSet },
-    /// `retag n2`: it publishes other metadata.
+    /// `retag n2`: the node publishes new metadata.
     Retag { nodes: NodeSet },
     /// `register web on n1`: applications at these nodes register, change or remove a service.
     Service { verb: ServiceVerb, name: Topic, on: NodeSet },
@@ -319,13 +319,13 @@ pub enum Expect {
     Within(Time, Condition),
     /// True all the time for this duration after the last step above.
     For { lasts: Time, nodes: NodeSet, not: bool, held: Held, viewers: Viewers },
-    /// `never false-failed`
+    /// `never false-failed`: no running and reachable member is declared failed.
     NeverFalseFailed,
-    /// `never quorum`
+    /// `never quorum`: the servers form no bootstrap quorum.
     NeverQuorum,
-    /// `never drop-key`
+    /// `never drop-key`: the named goal must not occur in the run.
     Never(Goal),
-    /// `sometimes suspicion-refuted`
+    /// `sometimes suspicion-refuted`: the named goal must occur at least once.
     Sometimes(Goal),
 }
 

@@ -59,7 +59,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<&str, ParseError> {
     })
 }
 
-/// Some editors put it at the start of a UTF-8 file.
+/// The byte order mark, which some editors put at the start of a UTF-8 file.
 const BOM: char = '\u{feff}';
 
 /// The text without a byte order mark.
@@ -134,9 +134,9 @@ fn not_there(mut words: Words<'_>, missing: Missing) -> ParseError {
 /// Something that a line refers to and the scenario lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Missing {
-    /// A node that is in the cluster or started later.
+    /// A node that is neither in the initial cluster nor started later.
     Node(u32),
-    /// A line `cores`.
+    /// The `cores` line that a `saturate` step needs.
     Cores,
 }
 
@@ -267,7 +267,8 @@ fn never(w: &mut Words<'_>) -> Result<Expect, ParseError> {
     if w.take("false-failed") {
         return Ok(Expect::NeverFalseFailed);
     }
-    // A quorum fails the run at once. Other goals are checked at the end.
+    // `never quorum` has its own variant, because it fails the run as soon as a quorum forms. Other
+    // goals are checked at the end.
     if w.take("quorum") {
         return Ok(Expect::NeverQuorum);
     }
@@ -291,7 +292,7 @@ fn goal(w: &mut Words<'_>, also: &[&str]) -> Result<Goal, ParseError> {
     }))
 }
 
-/// `n4 expect 5`, `n4 bootstrap`, or `n4` alone: no expect.
+/// Parses a server's bootstrap flags: `n4 expect 5`, `n4 bootstrap`, or only `n4` for neither.
 fn server(w: &mut Words<'_>) -> Result<ServerLine, ParseError> {
     let nodes = nodes(w)?;
     let bootstrap = w.take("bootstrap");
@@ -302,7 +303,7 @@ fn server(w: &mut Words<'_>) -> Result<ServerLine, ParseError> {
     Ok(ServerLine { nodes, expect, bootstrap })
 }
 
-/// `1..2`
+/// Parses a range of protocol versions such as `1..2`.
 pub(super) fn versions(w: &mut Words<'_>) -> Result<(u8, u8), ParseError> {
     let parse = |x: &str| {
         let (min, max) = x.split_once("..")?;
@@ -360,20 +361,21 @@ pub(super) fn settings(w: &mut Words<'_>) -> Result<LinkSettings, ParseError> {
     if s == LinkSettings::default() { Err(w.expected(what)) } else { Ok(s) }
 }
 
-/// `n1 -> n2 loss 100%`
+/// Parses links and their settings, such as `n1 -> n2 loss 100%`.
 pub(super) fn link(w: &mut Words<'_>) -> Result<LinkLine, ParseError> {
     let (from, direction, to) = ends(w)?;
     Ok(LinkLine { from, direction, to, settings: settings(w)? })
 }
 
-/// `n1 -> n2`
+/// Parses the ends and the direction of a link, such as `n1 -> n2`.
 pub(super) fn ends(w: &mut Words<'_>) -> Result<(NodeSet, Direction, NodeSet), ParseError> {
     let from = nodes(w)?;
     let direction = w.choice(&[("->", Direction::OneWay), ("<->", Direction::Both)])?;
     Ok((from, direction, nodes(w)?))
 }
 
-/// `n3 drift +200ppm offset -1.5s`, and `step` if this is a step.
+/// Parses clock settings such as `n3 drift +200ppm offset -1.5s`. The keyword `step` is allowed
+/// only in an `at` line (`is_step`).
 pub(super) fn clock(w: &mut Words<'_>, is_step: bool) -> Result<ClockLine, ParseError> {
     let mut c = ClockLine { nodes: nodes(w)?, drift: None, offset: None, step: None };
     let a_time = format!("a signed time such as -1.5s ({})", lex::UNITS_TEXT);

@@ -122,7 +122,7 @@ impl fmt::Display for ServerLine {
 }
 
 impl DiskFault {
-    /// Word by fault: parser and printer read this table.
+    /// The keyword of each fault, for both the parser and the printer.
     pub(super) const WORDS: &[(&str, Self)] = &[
         ("lose-unsynced", Self::LoseUnsynced),
         ("torn", Self::Torn),
@@ -141,7 +141,7 @@ impl fmt::Display for DiskFault {
 }
 
 impl ServiceVerb {
-    /// Word by verb: parser and printer read this table.
+    /// The keyword of each verb, for both the parser and the printer.
     pub(super) const WORDS: &[(&str, Self)] =
         &[("register", Self::Register), ("change", Self::Change), ("deregister", Self::Deregister)];
 }
@@ -153,7 +153,7 @@ impl fmt::Display for ServiceVerb {
 }
 
 impl Held {
-    /// Word by state: parser and printer read this table.
+    /// The keyword of each state, for both the parser and the printer.
     pub(super) const WORDS: &[(&str, Self)] = &[
         ("alive", Self::Alive),
         ("suspect", Self::Suspect),

@@ -377,7 +377,7 @@ fn every_node_begins_with_one_keyring() {
         let error = error(&format!("cluster 3\n{word}\n{word}\n"));
         assert!(error.starts_with("line 3, column 1: expected `"), "{error}");
     }
-    // The keys of a restart are independent of that.
+    // The `keys` option of a restart does not count as a second `keys` line.
     let started = "cluster 3\nkeys k1\nat 1s restart n1 keys k2\nat 2s restart n2 keys k2 k1\n";
     assert!(Scenario::parse(started).is_ok());
 }
@@ -416,7 +416,8 @@ fn an_unknown_goal_is_answered_with_what_is_near_or_with_all() {
     for (line, others) in [("sometimes", 1), ("sometimes luck", 2), ("never luck", 3)] {
         let error = error(line);
         assert!(GOALS.iter().all(|(name, ..)| error.contains(&format!("`{name}`"))), "{error}");
-        // Each goal, one counter, the word itself, and what only `never` takes.
+        // The error quotes each goal, one counter, the wrong word, and the words special to
+        // `never`.
         assert_eq!(error.matches('`').count(), 2 * (GOALS.len() + others), "{error}");
     }
     assert!(error("never luck").contains("(`false-failed`, "));
@@ -450,7 +451,7 @@ fn a_byte_order_mark_says_nothing() {
     assert_eq!(Scenario::parse(&format!("\u{feff}{plain}")), Scenario::parse(plain));
     let error = Scenario::parse("\u{feff}clutser 3").unwrap_err();
     assert_eq!((error.line, error.column, error.found.as_str()), (1, 1, "clutser"));
-    // Elsewhere it is an ordinary character.
+    // After the start of the file, a byte order mark is not skipped, and so is an error.
     assert!(Scenario::parse("cluster 3\n\u{feff}at 1s heal\n").is_err());
 }
 

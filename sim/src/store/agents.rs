@@ -29,7 +29,7 @@ use crate::keyed::{Draws, Purpose};
 const DATACENTER: &str = "dc1";
 /// The secret of a token that may do everything.
 const MANAGEMENT: &str = "99999999-9999-4999-8999-999999999999";
-/// The number of the first caller. Those below are clients.
+/// The ID of the agents' first caller. Lower IDs belong to the KV clients in `client.rs`.
 const FIRST_CALLER: usize = 100;
 const AGENTS: usize = 3;
 /// Number of tokens of an operator.
@@ -46,9 +46,10 @@ enum Role {
 /// What a caller waits for.
 #[derive(Debug)]
 enum Operation {
-    /// A newer copy. The answer agrees with what the log said when it was sent.
+    /// An update of the agent's ACL replica. Once a server has answered, this holds the ACLs in
+    /// that server's state, which the updated replica must match.
     Update(Option<ExpectedAcls>),
-    /// The answer to a request with the token of this accessor, which needs a right.
+    /// The answer to a request that uses a token. `needed` is the permission that it requires.
     Use {
         accessor: String,
         secret: String,
@@ -60,12 +61,12 @@ enum Operation {
 
 #[derive(Debug, Default)]
 struct CallerState {
-    /// Names the current attempt.
+    /// The number of the current attempt, by which late answers to earlier ones are ignored.
     request: u64,
     doing: Option<Operation>,
     sent: u64,
     pending: Option<PendingRequest>,
-    /// Whether the last question for a newer copy has waited in vain.
+    /// Whether the last blocking query for ACL changes has timed out.
     has_waited: bool,
 }
 
@@ -75,9 +76,9 @@ struct Agent {
     copy: AclReplica,
     /// Whether the leader has confirmed the copy since the last restart.
     is_confirmed: bool,
-    /// What is on its disk.
+    /// The index and the entries of the ACL replica that the agent has saved to disk.
     saved: (u64, Entries),
-    /// The same as for hosts.
+    /// The agent's side of a network partition. It reaches only hosts in the same group.
     group: u64,
 }
 
@@ -103,7 +104,7 @@ const fn role(caller: usize) -> (usize, Role) {
 }
 
 impl Agents {
-    /// Four seeds in ten have agents.
+    /// Creates the agents of a run. Only seeds that end in 0, 3, 6 or 7 have agents and ACLs.
     pub(super) fn new(seed: u64, profile: Profile) -> Self {
         let number = if matches!(seed % 10, 0 | 3 | 6 | 7) { AGENTS } else { 0 };
         Self {
@@ -124,7 +125,7 @@ impl Agents {
         !self.all.is_empty()
     }
 
-    /// The version that servers speak. Some runs have those that do not know access control.
+    /// The protocol version that servers announce. Runs without ACLs use an older version.
     pub(super) const fn version(&self) -> u8 {
         if self.is_on() { PROTOCOL_VERSIONS.1 } else { store::versions::RELEASED }
     }
@@ -149,23 +150,23 @@ impl Agents {
         }
     }
 
-    /// Clients may do everything.
+    /// The credentials of the KV clients: the management token, if ACLs are enabled.
     pub(super) fn client(&self) -> Caller {
         Caller::new(if self.is_on() { MANAGEMENT } else { "" })
     }
 
-    /// Whether a caller still waits. `None`: it is a client.
+    /// Whether a caller still waits for this attempt. `None` if the ID belongs to a KV client.
     pub(super) fn waits(&self, (caller, request): AttemptId) -> Option<bool> {
         let asking = self.callers.get(caller.checked_sub(FIRST_CALLER)?)?;
         Some(asking.request == request && asking.doing.is_some())
     }
 
-    /// Each agent gets a group. It cannot reach hosts in another one.
+    /// Assigns each agent to one side of a network partition, by one bit of `bits`.
     pub(super) fn separate(&mut self, bits: u64) {
         self.all.iter_mut().zip(32..).for_each(|(agent, n)| agent.group = bits >> n & 1);
     }
 
-    /// History begins again: what operators were told may be lost.
+    /// Resets the model after a recovery from quorum loss, which may lose acknowledged changes.
     pub(super) fn forget(&mut self) {
         self.tokens.forget();
         for asking in &mut self.callers {
@@ -176,7 +177,7 @@ impl Agents {
         self.all.iter_mut().for_each(|agent| agent.copy.confirmed = None);
     }
 
-    /// The group of a caller. `None`: it is a client, which reaches all hosts.
+    /// The caller's side of a network partition. `None` for a KV client, which reaches all hosts.
     fn group(&self, caller: usize) -> Option<u64> {
         self.all.get(caller.checked_sub(FIRST_CALLER)? / 3).map(|agent| agent.group)
     }
@@ -186,7 +187,7 @@ impl Agents {
         self.group(caller).is_none_or(|own| own == group)
     }
 
-    /// A server answers. Returns a broken rule.
+    /// Checks a reply at the moment when a server sends it. Returns the broken invariant, if any.
     pub(super) fn on_reply(
         &mut self,
         (caller, request): AttemptId,
@@ -200,7 +201,8 @@ impl Agents {
             let truth = ExpectedAcls::of(state);
             match doing {
                 Operation::Update(expected) => *expected = Some(truth),
-                // Without access control, only the latest state may be shown to everybody.
+                // Skip consistent reads while ACLs are still off, because everybody may make those.
+                // Stale reads are checked even then, since the server may merely lag.
                 Operation::Use { accessor, secret, needed: Some(_), is_stale }
                     if *is_stale || truth.is_on() =>
                 {
@@ -219,7 +221,7 @@ impl Agents {
         None
     }
 
-    /// The end of a run: all copies have everything.
+    /// Checks at the end of a run that every agent's ACL replica matches `state`.
     pub(super) fn on_end(&self, state: &State) -> Option<(&'static str, String)> {
         let truth = ExpectedAcls::of(state);
         let wrong = |agent: &Agent| -> Option<Broken> {
@@ -229,20 +231,20 @@ impl Agents {
         self.all.iter().find_map(wrong).map(|(_, what)| ("old-copy", what))
     }
 
-    /// 16 random bytes, as in an ID, and the ID.
+    /// Draws 16 random bytes, and returns them with the UUID that a server derives from them.
     fn id(&mut self) -> ([u8; 16], String) {
         let (a, b) = (self.draws.bits(), self.draws.bits());
         let bytes = (u128::from(a) << 64 | u128::from(b)).to_le_bytes();
         (bytes, SessionId::from_random(bytes).to_string())
     }
 
-    /// A request with some token, also with one that was deleted.
+    /// Draws a request that uses a random token, which may already be deleted.
     fn use_token(&mut self) -> Option<(Operation, Call)> {
         let token = self.draws.pick(&self.tokens.tokens).cloned()?;
         let key = format!("t/{}", self.draws.below(3)).into();
         let is_stale = self.draws.percent(20);
-        // Its rights may change while it waits.
-        let after = self.draws.percent(30).then_some(self.seen);
+        // Make some queries blocking, so that the token's permissions can change while they wait.
+        let after = if self.draws.percent(30) { Some(self.seen) } else { None };
         let query =
             |query| Request::Query { query, is_stale, after, time: Duration::ZERO, ack: None };
         let (needed, request) = match self.draws.below(100) {
@@ -298,7 +300,7 @@ impl Agents {
         self.send(change, [first, second])
     }
 
-    /// The same for rules between services.
+    /// Draws the next change that operator `owner` makes to its intentions.
     fn change_rules(&mut self, owner: usize) -> (Operation, Call) {
         let is_settled = |d: &&Document| d.owner == owner && d.since.is_some();
         let known: Vec<Document> =
@@ -306,7 +308,8 @@ impl Agents {
         let (first, destination) = self.id();
         let (second, _) = self.id();
         let is_new = known.len() < 2;
-        let known = self.draws.pick(&known).cloned().filter(|_| !is_new);
+        let picked = self.draws.pick(&known).cloned();
+        let known = if is_new { None } else { picked };
         let old = known.unwrap_or(Document { destination, owner, number: 0, since: None });
         let is_deleted = old.number != 0 && self.draws.percent(20);
         let number = if is_deleted { 0 } else { self.draws.between(1, DOCUMENTS - 1) };
@@ -338,7 +341,7 @@ fn request(change: &Change, random: [[u8; 16]; 2]) -> Request {
     let policy = |p: &Policy| {
         let access = format!("{:?}", p.access).to_lowercase();
         let rules = format!("key_prefix \"t/\" {{ policy = \"{access}\" }}");
-        // A name that belongs to this one alone.
+        // Policy names must be unique, so the ID serves as the name.
         serde_json::json!({ "Name": p.id, "Rules": rules }).to_string()
     };
     let token = |t: &Token| serde_json::json!({ "Policies": [{ "ID": t.policy }] }).to_string();
@@ -402,7 +405,8 @@ impl World {
                 let has_waited = agents.callers[caller - FIRST_CALLER].has_waited;
                 if agents.draws.percent(2) && self.now < RECOVERED {
                     agents.all[n].restart();
-                    // It decides with that until it hears from a server.
+                    // The agent authorizes with its saved replica until a server answers, so check
+                    // that replica too.
                     let broken = agents.tokens.rules.check(&agents.all[n].copy, 0);
                     if let Some((rule, what)) = broken {
                         self.checks.fail(rule, format!("agent {n} after a restart: {what}"));
@@ -417,7 +421,7 @@ impl World {
             agents.tokens.begin(change);
         }
         agents.callers[caller - FIRST_CALLER].doing = Some(doing);
-        // After the faults, a change has to wake a blocking query.
+        // After the faults, use the longer timeout, so that a timeout cannot hide a missed wake-up.
         let timeout = if self.now < RECOVERED { BLOCKING_TIMEOUT } else { ATTEMPT_TIMEOUT };
         let ids = &agents.all[n].write_ids;
         Some(PendingRequest::new(self.now, ids, call.caller, call.request, timeout))
@@ -447,7 +451,7 @@ impl World {
         }
         asking.request += 1;
         let (sent, now) = (asking.sent, self.now);
-        // It is gone if history has begun again.
+        // There is no pending request if a recovery from quorum loss has discarded it.
         let pending = asking.pending.as_mut();
         let Some(completion) = pending.and_then(|p| p.on_answer(now, answer, &mut agents.draws))
         else {
@@ -466,7 +470,7 @@ impl World {
                 Some(Operation::Use { accessor, needed, is_stale, .. }),
                 Completion::Answered(answer),
             ) => {
-                let verdict = verdict(&answer).filter(|_| !is_stale);
+                let verdict = if is_stale { None } else { verdict(&answer) };
                 verdict.and_then(|v| agents.tokens.check(sent, &accessor, needed, v))
             }
             (Some(Operation::Change(change)), completion) => {
@@ -484,7 +488,7 @@ impl World {
         self.after(pause, Event::Caller(caller));
     }
 
-    /// The state of a host with everything. Copies are compared with it.
+    /// Compares the agents' ACL replicas with the state of the most up-to-date server.
     pub(super) fn check_copies(&mut self) {
         let newest =
             self.hosts.iter().filter_map(StoreHost::replica).max_by_key(|r| r.state().index());
@@ -496,7 +500,7 @@ impl World {
 }
 
 impl Agents {
-    /// An agent takes over an answer, which has to agree with `truth`.
+    /// Applies an answer to the ACL replica of agent `n`, and checks the result against `truth`.
     fn update(
         &mut self,
         n: usize,
@@ -526,14 +530,15 @@ impl Agents {
             Completion::Answered(Response::Managed(_, managed)) if managed.status == 200 => {
                 self.tokens.finish(now, change);
             }
-            // Access control is not on yet.
+            // Status 401 means that ACLs are not enabled yet, so the change had no effect.
             Completion::Answered(Response::Managed(_, managed)) if managed.status == 401 => {
                 self.tokens.take_back(now, &change);
             }
             Completion::Refused | Completion::Answered(Response::Upgrade(_)) => {
                 self.tokens.take_back(now, &change)
             }
-            // It may have happened, and nobody relies on it.
+            // The change may have been applied or not, so the model keeps the item marked as
+            // uncertain.
             Completion::InDoubt | Completion::TimedOut => {}
             Completion::Answered(other) => {
                 let what = match &other {
@@ -559,7 +564,7 @@ impl Agent {
         }
     }
 
-    /// Asks for a newer copy.
+    /// Builds the query for the next update of the agent's ACL replica.
     fn ask(&self, has_waited: bool) -> (Operation, Call) {
         let (query, options) = next_acl_query(&self.copy, self.is_confirmed);
         let (request, _) =

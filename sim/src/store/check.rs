@@ -12,8 +12,8 @@ use store::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Time after a change until all queries that wait for it must be answered, in microseconds. It
-/// includes that of a write to a disk.
+/// Microseconds after a change within which all blocking queries for it must be answered. This
+/// allows for one disk write.
 const MAX_WAKE_DELAY: u64 = 100_000;
 
 /// A broken rule, with its name.
@@ -25,10 +25,10 @@ pub struct Violation {
     pub what: String,
 }
 
-/// A client that believes to hold the lock.
+/// A client's belief that it holds the lock.
 #[derive(Clone, Copy, Debug)]
 struct Belief {
-    /// The end of its belief, in microseconds.
+    /// The time until which the client relies on the lock, in microseconds.
     until: u64,
     lock_index: u64,
 }
@@ -36,8 +36,9 @@ struct Belief {
 /// Collects what clients and servers see.
 #[derive(Debug, Default)]
 pub(super) struct Checks {
-    /// The state at each index that a server has shown: a hash of what clients see, and what the
-    /// cluster keeps for itself. That is larger, and changes less often.
+    /// The state at each Raft index, for comparing servers: a hash of the data that clients see,
+    /// and the table of internal records. The table is shared instead of hashed, because it is
+    /// larger and changes less often.
     states: BTreeMap<u64, (u64, Rc<Table>)>,
     /// The highest index that any answer has named.
     answered: u64,
@@ -47,7 +48,8 @@ pub(super) struct Checks {
     highest_lock: u64,
     /// The values of refused writes.
     refused: std::collections::BTreeSet<bytes::Bytes>,
-    /// The index at which each value was written. No two writes have the same one.
+    /// The index at which each value was written. Every write has a unique value, so a second index
+    /// means that a write was applied twice.
     values: BTreeMap<bytes::Bytes, u64>,
     pub(super) violation: Option<Violation>,
 }
@@ -57,7 +59,7 @@ impl Checks {
         self.violation.get_or_insert(Violation { rule, what });
     }
 
-    /// A server shows its state.
+    /// Checks a server's state, which must equal that of every other server at the same index.
     pub(super) fn on_state(&mut self, state: &State) {
         let seen = (state, state.keys().expiry());
         let hash =
@@ -73,7 +75,7 @@ impl Checks {
             self.fail("log-agreement", what);
         }
         for (key, entry) in state.keys().tree("") {
-            // Those of locks also change when a session ends.
+            // Check only the writers' keys: the index of a lock also changes when its session ends.
             if first.is_none() && key.starts_with('k') {
                 self.on_value(&entry.value, entry.modify_index);
             }
@@ -86,17 +88,17 @@ impl Checks {
         }
     }
 
-    /// What a request that begins now has to see.
+    /// The lowest index that a request which begins now may observe.
     pub(super) const fn begin(&self) -> u64 {
         self.answered
     }
 
-    /// The same for a request that reads one key.
+    /// The lowest index of `key` that a read which begins now may observe.
     pub(super) fn known(&self, key: &Key) -> u64 {
         self.known.get(key).map_or(0, |known| known.0)
     }
 
-    /// A write was answered. `floor`: from [`Checks::begin`].
+    /// Checks an acknowledged write. `floor` is what [`Checks::begin`] returned when it was sent.
     pub(super) fn on_write(&mut self, now: u64, floor: u64, index: u64, key: Option<&Key>) {
         if index <= floor {
             let what = format!("a write got index {index}, but {floor} was answered before");
@@ -127,13 +129,13 @@ impl Checks {
             self.fail("woken-early", what);
         }
         let last = self.known.entry(key.clone()).or_default();
-        // Somebody may read a write before it is answered.
+        // A read can see a write that is not acknowledged yet. Later reads must then see it too.
         if index > last.0 {
             *last = (index, now);
         }
     }
 
-    /// A request from the time `sent` has waited for a change, and had no answer.
+    /// Checks that a blocking query, which began at `sent` and has timed out, missed no change.
     pub(super) fn on_silence(&mut self, now: u64, sent: u64, request: &Request) {
         if let Request::Query { query: Query::Key(key), after: Some(after), .. } = request
             && let Some((index, written)) = self.known.get(key)

@@ -44,16 +44,16 @@ struct Locker {
     /// When the last successful renewal was sent.
     renewed: u64,
     lock_index: u64,
-    /// When it gives the lock back.
+    /// The time at which the client releases the lock.
     done: u64,
 }
 
 /// A client.
 #[derive(Debug)]
 pub(super) struct Client {
-    /// `None`: a writer.
+    /// The state of a client that competes for the lock. `None` for a client that writes keys.
     locker: Option<Locker>,
-    /// The server that it takes for the leader.
+    /// The server that the client believes to be the leader.
     server: usize,
     /// Names the current attempt. Late answers to earlier ones are ignored.
     pub(super) request: u64,
@@ -62,26 +62,26 @@ pub(super) struct Client {
     write_ids: Arc<WriteIds>,
     /// When the first attempt was sent that may have had an effect.
     sent: u64,
-    /// What the answer has to contain, see [`Checks::begin`].
+    /// The lowest index that the answer may have, from [`Checks::begin`].
     floor: u64,
-    /// The same for the key that it reads.
+    /// The lowest index that the key being read may have, from [`Checks::known`].
     key_floor: u64,
     /// The index of the last change that a writer has seen.
     seen: u64,
     pub(super) answered: u64,
-    /// Number of requests that were refused since then.
+    /// Number of requests that were refused since the last answer.
     refused: u32,
     last_answer: u64,
 }
 
-/// After so many refused requests, a client asks one server after the other.
+/// After this many refusals, a client stops guessing the leader and tries the servers in turn.
 const MAX_RANDOM_GUESSES: u32 = 15;
 
 fn value(client: usize, request: u64) -> bytes::Bytes {
     format!("{client}-{request}-{}", "x".repeat((request % 60) as usize)).into()
 }
 
-/// The flags of a value, by which its writer knows it.
+/// KV flags that are unique to a request, so that a client can recognize its own write.
 const fn flags(client: usize, request: u64) -> u64 {
     request << 8 | client as u64
 }
@@ -138,10 +138,10 @@ impl Client {
         }
     }
 
-    /// History begins again. A lock may be lost as well.
+    /// Resets the client after a recovery from quorum loss, which may lose writes and locks.
     pub(super) fn forget(&mut self) {
         (self.floor, self.key_floor, self.seen) = (0, 0, 0);
-        // The other requests may name an index or a session that is lost.
+        // Only a writer's write is retried. Other requests may refer to a lost index or session.
         if self.locker.is_some() || !matches!(self.current, Some(Request::Write(_))) {
             (self.current, self.pending) = (None, None);
         }
@@ -217,7 +217,8 @@ impl World {
         if client.request != request {
             return;
         }
-        // What comes later, such as the end of its time, means nothing any more.
+        // Advance the number, so that later events of this attempt, such as its timeout, are
+        // ignored.
         client.request += 1;
         let stays = !matches!(
             answer,
@@ -243,7 +244,8 @@ impl World {
         let mut pause = self.draws.between(1_000, 180_000);
         match completion {
             Completion::Answered(Response::SessionEnds) => client.lose(&mut self.checks, number),
-            // Its token may do everything. Only a server that is behind may not know it.
+            // The client has the management token, so only a stale read on a lagging server may be
+            // denied.
             Completion::Answered(Response::Denied(why)) => {
                 if !matches!(what, Request::Query { is_stale: true, .. }) {
                     self.checks.fail("wrong-rights", why);
@@ -251,7 +253,8 @@ impl World {
             }
             Completion::Refused => self.refused(&what),
             Completion::TimedOut => {
-                // Nothing has changed, or the server is gone.
+                // A timeout is correct only if the key has not changed or the server was
+                // unreachable.
                 self.checks.on_silence(self.now, client.sent, &what);
                 if let Request::Query { query, .. } = what {
                     client.current = Some(read(query, false, None));
@@ -269,7 +272,8 @@ impl World {
         self.wake_client(number, pause);
     }
 
-    /// A client takes another server for the leader. Nobody misses the real one again and again.
+    /// Makes a client try another server. After many wrong guesses it tries the servers in turn, so
+    /// that bad luck cannot keep it from the leader.
     fn ask_another(&mut self, number: usize) {
         let drawn = self.any_server();
         let client = &mut self.clients[number];
@@ -285,7 +289,7 @@ impl World {
         self.draws.pick(&running).copied().unwrap_or(0)
     }
 
-    /// A refused write has no effect, not even later.
+    /// Records the values of a refused write, to check that they never appear in the store.
     fn refused(&mut self, what: &Request) {
         if let Request::Write(Command::Keys(ops)) = what {
             for op in ops {
@@ -330,10 +334,12 @@ impl Client {
                     }
                     _ => None,
                 };
-                // Deleting a key that does not exist changes nothing.
+                // A delete may have found no key and changed nothing, so it sets no floor for the
+                // key's index.
                 let deletes = matches!(what, Request::Write(Command::Keys(ops))
                     if matches!(ops[0].verb, Verb::Delete));
-                checks.on_write(now, self.floor, *index, key.filter(|_| !deletes));
+                let changed_key = if deletes { None } else { key };
+                checks.on_write(now, self.floor, *index, changed_key);
                 let Some(locker) = &mut self.locker else { return pause };
                 let is_done = !matches!(outcome, Outcome::Refused(_));
                 return locker.answered(now, self.sent, number, outcome, is_done, checks);
@@ -377,7 +383,7 @@ impl Client {
         self.seen = entry.map_or(0, |e| e.modify_index);
     }
 
-    /// The session has ended.
+    /// Gives up the lock because the session has ended, and starts over with a new session.
     fn lose(&mut self, checks: &mut Checks, number: usize) {
         if let Some(locker) = &mut self.locker {
             checks.on_release(number);
@@ -385,12 +391,13 @@ impl Client {
         }
     }
 
-    /// The last request may have had an effect or not.
+    /// Handles a request whose outcome is unknown.
     fn doubt(&mut self, checks: &mut Checks, number: usize) {
         if let Some(locker) = &mut self.locker
             && locker.step != Step::Hold
         {
-            // A new session is the simplest way to know again.
+            // The client cannot know whether it holds the lock, so it starts over with a new
+            // session.
             checks.on_release(number);
             locker.step = Step::Create;
         }
@@ -421,7 +428,8 @@ impl Locker {
         match self.step {
             Step::Create => {
                 let mut id = [number as u8; 16];
-                // Some bits of the bytes before are the same in all UUIDs.
+                // Start at byte 9, because the UUID's version and variant overwrite bits of earlier
+                // bytes.
                 id[9..13].copy_from_slice(&(request as u32).to_le_bytes());
                 self.session = SessionId::from_random(id);
                 self.renewed = now;
@@ -438,7 +446,7 @@ impl Locker {
         }
     }
 
-    /// The lock is this client's for as long as its session surely lives.
+    /// Tells the checker that this client relies on the lock until one TTL after its last renewal.
     fn hold(&self, now: u64, number: usize, checks: &mut Checks) {
         let until = self.renewed + TTL_MS * 1000;
         if self.step == Step::Hold && until > now {

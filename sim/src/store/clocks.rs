@@ -1,7 +1,7 @@
 //! Runs in which wall clocks step by hours, and what must hold for TTLs.
 //!
-//! One key has a TTL that is longer than the run and shorter than a step. Those of clients have
-//! TTLs of less than a second.
+//! One key has a TTL that is longer than the run and shorter than a clock step, so it expires only
+//! if a step is mishandled. The clients' keys have TTLs of less than a second.
 
 use store::{
     server::{Call, Request},
@@ -19,7 +19,7 @@ const START_MS: u64 = 1_800_000_000_000;
 const HOUR_MS: i64 = 3_600_000;
 const LONG_KEY: &str = "long";
 const LONG_TTL_MS: u64 = 600_000;
-/// By how much the remaining TTL of that key may be wrong, in milliseconds.
+/// The allowed error in the remaining TTL of `LONG_KEY`, in milliseconds.
 const TOLERANCE_MS: u64 = 2_500;
 
 impl World {
@@ -32,7 +32,9 @@ impl World {
     /// Tells a server the time, if the run has clock steps.
     pub(super) fn read_clocks(&mut self, n: usize) {
         let (wall, monotonic) = self.clocks(n);
-        if let Some(server) = self.hosts[n].server.as_mut().filter(|_| self.has_clock_steps) {
+        if self.has_clock_steps
+            && let Some(server) = self.hosts[n].server.as_mut()
+        {
             server.set_clocks(wall, monotonic);
         }
     }
@@ -43,7 +45,7 @@ impl World {
         self.after(500_000, Event::Fault(Fault::WriteLongKey));
         for (from, to) in [(2_000_000, HEAL), (2_000_000, HEAL), (7_000_000, 8_000_000)] {
             let (at, n) = (self.draws.between(from, to), self.draws.below(self.hosts.len() as u64));
-            let host = self.draws.percent(70).then_some(n as usize);
+            let host = if self.draws.percent(70) { Some(n as usize) } else { None };
             let error = (self.draws.below(5).cast_signed() - 2) * HOUR_MS;
             self.after(at, Event::Fault(Fault::ClockStep(host, error)));
         }
@@ -68,7 +70,8 @@ impl World {
         self.on_request(n, OPERATOR, Call { caller: self.agents.client(), ..request.into() });
     }
 
-    /// At the end, only the key with the long TTL is left, with the rest of it.
+    /// Checks at the end of a run that all short TTLs have expired, and that `LONG_KEY` has the
+    /// correct remaining TTL.
     pub(super) fn check_ttls(&mut self) {
         let Some(since) = self.long_key_since else { return };
         let Some(n) = self.hosts.iter().position(StoreHost::leads) else { return };

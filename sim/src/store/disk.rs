@@ -27,9 +27,9 @@ enum Change {
 
 #[derive(Clone, Debug, Default)]
 struct Content {
-    /// What the process reads.
+    /// The contents that the process reads, including unsynced changes.
     current: Vec<u8>,
-    /// What is safe.
+    /// The contents as of the last sync, which survive a power loss.
     synced: Vec<u8>,
     unsynced: Vec<Change>,
     /// Number of changes until the host loses power.
@@ -86,7 +86,8 @@ impl File {
                             }
                         }
                     }
-                    // The length belongs to the file system, which has a journal.
+                    // A resize always survives, because the file system journals the length of a
+                    // file.
                     resize @ Change::Resize(_) => apply(&mut c.synced, &resize),
                 }
             }
@@ -143,7 +144,8 @@ pub(super) struct SimDisk {
     kind: Kind,
     /// A copy from an earlier moment.
     backup: Option<Box<Image>>,
-    /// In a model: a snapshot that is complete after this number of writes.
+    /// For `Kind::Model`: the number of writes until the pending snapshot is complete, and that
+    /// snapshot.
     snapshot: Option<(u32, Box<Snapshot>)>,
 }
 
@@ -226,7 +228,8 @@ impl SimDisk {
                             new.apply(write);
                             *image = Some(Box::new(new));
                         }
-                        // The first write contains an identity.
+                        // Nothing is stored on an empty disk until a write brings the server's
+                        // identity.
                         (None, None) => {}
                     }
                 }
@@ -237,12 +240,12 @@ impl SimDisk {
         }
     }
 
-    /// The process dies while it writes. `loses_power`: so does its host.
+    /// Kills the process in the middle of `writes`. With `loses_power`, unsynced data may be lost.
     pub(super) fn crash(&mut self, writes: &[Write], loses_power: bool, draws: &mut Draws) {
         match &mut self.kind {
             Kind::Model(_) => {
                 if draws.percent(50) {
-                    // A model cannot fail.
+                    // The result can be ignored, because writes to the in-memory model cannot fail.
                     let _ = self.write(writes);
                 }
                 self.snapshot = None;
@@ -251,7 +254,7 @@ impl SimDisk {
                 let after = u32::try_from(draws.below(24)).unwrap_or(0);
                 file.fail_after(Some(after));
                 if let Some(mut disk) = disk.take() {
-                    // It fails when the power goes.
+                    // Errors are expected here: the file starts to fail at the moment of the crash.
                     if writes.is_empty() || disk.write(writes).is_ok() {
                         while disk.step().is_ok_and(|is_left| is_left) {}
                     }
@@ -275,7 +278,10 @@ impl SimDisk {
     /// Loses everything, or everything since the last backup.
     pub(super) fn lose(&mut self, restores: bool) {
         match &mut self.kind {
-            Kind::Model(image) => *image = self.backup.take().filter(|_| restores),
+            Kind::Model(image) => {
+                let backup = self.backup.take();
+                *image = if restores { backup } else { None };
+            }
             Kind::File(file, disk) => (*file, *disk) = (File::default(), None),
         }
     }

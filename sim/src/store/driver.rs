@@ -14,14 +14,14 @@ use store::{
 use super::{Event, HEAL, World, host::AttemptId};
 use crate::keyed::Draws;
 
-/// Timeout of an attempt, in microseconds. That of the agent is longer than a run.
+/// Timeout of an attempt, in microseconds. The real agent's timeout would outlast a whole run.
 pub(super) const ATTEMPT_TIMEOUT: u64 = 1_500_000;
-/// The same for a blocking query.
+/// Timeout of an attempt at a blocking query, in microseconds.
 pub(super) const BLOCKING_TIMEOUT: u64 = 400_000;
 /// Time between two attempts, in microseconds.
 pub(super) const RETRY_INTERVAL: u64 = LEADER_POLL_INTERVAL.as_micros() as u64;
 
-/// A request without a result.
+/// A request that is still in progress, possibly over several attempts.
 #[derive(Debug)]
 pub(super) struct PendingRequest {
     request: LeaderRequest,
@@ -34,9 +34,9 @@ pub(super) struct PendingRequest {
 #[derive(Debug)]
 pub(super) enum Completion {
     Answered(Response),
-    /// It had no effect.
+    /// The request certainly had no effect.
     Refused,
-    /// It may have an effect or not.
+    /// The request may or may not have taken effect.
     InDoubt,
     /// A blocking query has seen no change.
     TimedOut,
@@ -83,7 +83,7 @@ impl PendingRequest {
             self.request.check_retry(elapsed, status).err().map(Err)
         })?;
         Some(match result {
-            // These responses are only about the last attempt.
+            // These responses refuse only the last attempt. An earlier one may have been applied.
             Ok(Response::Busy | Response::Disk(_)) if self.is_in_doubt() => Completion::InDoubt,
             Ok(Response::Busy | Response::Disk(_)) => Completion::Refused,
             Ok(response) => Completion::Answered(response),
@@ -94,14 +94,15 @@ impl PendingRequest {
 }
 
 impl World {
-    /// Sends the next attempt. `host`: the one that the sender takes for the leader.
+    /// Sends the next attempt to `host`, which the sender believes to be the leader.
     pub(super) fn send_attempt(
         &mut self,
         from: AttemptId,
         pending: &mut PendingRequest,
         host: Option<usize>,
     ) {
-        // All servers run this version, whichever they announce.
+        // Every simulated server runs the current code, so it knows write IDs even if it announces
+        // an older version.
         let leader = host.map(|n| &self.hosts[n]).map(|host| KnownLeader {
             id: host.node,
             term: host.term(),

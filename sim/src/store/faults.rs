@@ -20,9 +20,9 @@ pub(super) enum Fault {
     Partition(u64),
     /// The disk takes up to 0.3 s for each write, or is full.
     Disk(usize, bool),
-    /// The hosts believe for a while that this one has failed.
+    /// Gossip wrongly reports this host as failed for a while.
     FalseAlarm(usize),
-    /// The disk is copied.
+    /// The host's disk is backed up, so that `LoseDisk` can restore an outdated copy.
     BackUp(usize),
     /// The host comes back without its disk, or with an old copy of it.
     LoseDisk(usize, bool),
@@ -44,7 +44,7 @@ pub(super) enum Fault {
     Heal,
     /// An operator lets this server continue alone.
     Recover(usize),
-    /// The clients have stopped: remembers what all servers must have at the end.
+    /// Not a fault: once the clients have stopped, records the index that all servers must reach.
     None,
 }
 
@@ -56,7 +56,7 @@ impl World {
         let servers = self.hosts.len() as u64;
         let n = self.draws.below(servers) as usize;
         let at = self.draws.between(1_000_000, HEAL - 1_000_000);
-        // One of these in a run: each takes away a copy of the log.
+        // A run has at most one of these faults, because they can take away a copy of the log.
         let once = match self.draws.below(20) {
             0..3 if servers > 2 => Some(Fault::LoseDisk(n, false)),
             3..6 if servers > 2 => Some(Fault::LoseDisk(n, true)),
@@ -72,7 +72,8 @@ impl World {
         }
         self.after(HEAL, Event::Fault(Fault::Heal));
         if matches!(once, Some(Fault::Join | Fault::Leave(_))) && self.draws.percent(50) {
-            // The servers change again. At the end, none of the first ones may be left.
+            // Change the membership a second time, so that some runs end without any initial
+            // server.
             let later = self.draws.between(at, HEAL);
             let other = (n + 1) % servers as usize;
             let again = if servers > 2 && self.draws.percent(50) {
@@ -83,8 +84,8 @@ impl World {
             self.after(later, Event::Fault(again));
         }
         if matches!(once, Some(Fault::LoseDisk(_, true) | Fault::LoseDisks(..))) {
-            // Only another server can know that a disk is old. If it is down as well, two copies
-            // of the log are missing.
+            // Add no further faults. Only another server can detect an outdated disk, and if that
+            // server were down too, two copies of the log would be missing.
             return;
         }
         for _ in 0..self.draws.below(7) {
@@ -208,8 +209,8 @@ impl World {
         }
     }
 
-    /// The last server with data may come back later than the others. They must not begin without
-    /// it.
+    /// Powers off all hosts, and wipes every disk except that of `last`. The wiped servers may
+    /// return first, and must not begin a new log without `last`.
     fn lose_disks(&mut self, last: usize, after: u64) {
         self.survivor = Some(last);
         for n in 0..self.hosts.len() {
@@ -237,7 +238,8 @@ impl World {
         }
     }
 
-    /// What only the lost servers had is lost, and the operator was told so.
+    /// Lets server `last` continue alone. Writes that only the lost servers had may disappear, as
+    /// documented, so the checks start over from the state of `last`.
     fn recover(&mut self, last: usize) {
         match self.hosts[last].replica().map(Replica::state) {
             Some(state) => self.checks.continue_from(state),

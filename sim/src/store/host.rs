@@ -15,7 +15,7 @@ use super::{Event, World, disk::SimDisk};
 /// A client that waits, and the number of its request.
 pub(super) type AttemptId = (usize, u64);
 
-/// The one who asks as an operator or as the agent itself. Nobody hears the answer.
+/// The sender ID for requests of an operator or of the server's own agent. Answers are dropped.
 pub(super) const OPERATOR: AttemptId = (usize::MAX, 0);
 
 /// A host with its process and its disk.
@@ -28,14 +28,14 @@ pub(super) struct StoreHost {
     pub(super) disk: SimDisk,
     /// Time between two ticks by this host's clock, in microseconds.
     pub(super) tick: u64,
-    /// By how much its wall clock is ahead, in milliseconds.
+    /// Milliseconds by which the host's wall clock is ahead.
     pub(super) clock_error: i64,
     /// What the disk is writing.
     pub(super) writing: Vec<Write>,
     waiting: Vec<Write>,
     /// The last write that the server has asked for.
     last_write: u64,
-    /// A snapshot that is written after this write.
+    /// A snapshot that waits to be written, with the number of the write that must finish first.
     snapshot: Option<(u64, Box<Snapshot>)>,
     pub(super) paused_until: u64,
     pub(super) is_full: bool,
@@ -44,13 +44,13 @@ pub(super) struct StoreHost {
     version: u8,
     /// What this host knows of the others.
     members: Members,
-    /// What all agents are told about this host.
+    /// The Raft status that this host announces to all agents through gossip.
     lead: Option<Lead>,
-    /// Until then, the others take it for failed.
+    /// The time until which the other hosts wrongly see this host as failed.
     pub(super) accused_until: u64,
-    /// It has left for good.
+    /// Whether the server has left the cluster permanently.
     pub(super) has_left: bool,
-    /// It never comes back.
+    /// Whether the host is destroyed, and so never restarts.
     pub(super) is_lost: bool,
     /// The index of the state that was checked last.
     checked: u64,
@@ -87,7 +87,7 @@ impl StoreHost {
         self.server.as_ref().and_then(Server::replica)
     }
 
-    /// The term in which it leads, as all agents hear it.
+    /// The Raft term that this host announces through gossip, or 0 if it announces none.
     pub(super) fn term(&self) -> u64 {
         self.lead.as_ref().map_or(0, |lead| lead.term)
     }
@@ -96,7 +96,8 @@ impl StoreHost {
         self.replica().is_some_and(Replica::is_serving)
     }
 
-    /// Whether it votes, as far as its agent knows, or others still count its vote.
+    /// Whether this server is a voter according to gossip, in its own view or that of other
+    /// servers.
     pub(super) fn votes(&self) -> bool {
         let Members { first, leads, all, .. } = &self.members;
         let (own, first) = (first.as_ref(), first.iter().flat_map(|(_, v)| v.iter().copied()));
@@ -152,11 +153,12 @@ impl World {
             expiry_ticks: 5,
         };
         host.boot += 1;
-        // A pause is that of a process.
+        // A pause of the previous process does not apply to the new one.
         host.paused_until = 0;
         (host.writing, host.waiting) = (Vec::new(), Vec::new());
         (host.last_write, host.snapshot, host.checked) = (0, None, 0);
-        // The agent keeps the catalog on disk, but asks who is alive.
+        // A restarted agent still has the servers' announcements in its saved catalog, but has to
+        // learn again which members are alive.
         host.members.all.clear();
         let own = host.lead.take();
         host.know(host.node, Presence::Alive, own);
@@ -183,7 +185,7 @@ impl World {
         host.disk.crash(&writing, loses_power, &mut self.draws);
     }
 
-    /// Membership tells a host how another one is doing.
+    /// Simulates gossip: updates what host `n` knows about host `other`.
     pub(super) fn hear(&mut self, n: usize, other: usize) {
         let about = &self.hosts[other];
         let is_reached = self.groups[n] == self.groups[other];
@@ -207,7 +209,10 @@ impl World {
     pub(super) fn on_tick(&mut self, n: usize, boot: u32) {
         self.read_clocks(n);
         let host = &mut self.hosts[n];
-        let Some(server) = host.server.as_mut().filter(|_| host.boot == boot) else { return };
+        if host.boot != boot {
+            return;
+        }
+        let Some(server) = host.server.as_mut() else { return };
         server.set_problem(host.is_full.then(|| "the disk is full".to_owned()));
         if self.agents.has_expiry() && !self.has_clock_steps {
             server.set_time(self.now / 1000);
@@ -281,7 +286,7 @@ impl World {
         self.drain(n);
     }
 
-    /// The operator of a host or its own agent asks it for something.
+    /// Sends server `n` a request from its operator or its own agent, and ignores the answer.
     pub(super) fn tell(&mut self, n: usize, request: Request) {
         if let Some(server) = &mut self.hosts[n].server {
             server.request(request.into(), OPERATOR);
@@ -289,8 +294,8 @@ impl World {
         }
     }
 
-    /// A leader that this host can reach, and what it confirms to it. The host may not have heard
-    /// yet that there is a newer one.
+    /// Picks another host that acts as leader and that `n` can reach, and returns it with the
+    /// acknowledgement that `n` would send. That leader may already be deposed.
     fn other_leader(&mut self, n: usize) -> Option<(usize, Ack)> {
         let ack = self.hosts[n].server.as_ref()?.ack()?;
         let leaders: Vec<usize> = (0..self.hosts.len())
@@ -299,7 +304,7 @@ impl World {
         self.draws.pick(&leaders).map(|leader| (*leader, ack))
     }
 
-    /// Does what the server wants.
+    /// Carries out all pending outputs of server `n`.
     pub(super) fn drain(&mut self, n: usize) {
         while let Some(output) = self.hosts[n].server.as_mut().and_then(Server::poll) {
             let host = &mut self.hosts[n];

@@ -1,7 +1,8 @@
-//! What must hold for the rules between services.
+//! The invariants of intentions.
 //!
-//! An operator writes all rules for a destination at once, as one document. Its number says what is
-//! in it. So each copy shows whether it has a document as a whole, and which one.
+//! An operator writes all intentions for a destination at once, as one config entry, here called a
+//! document. A document's number encodes its contents. The checker can therefore tell which
+//! document an agent's replica has, and whether it is complete.
 
 use std::collections::BTreeMap;
 
@@ -12,19 +13,19 @@ use super::tokens::Broken;
 
 /// The sources in a document. The last one stands for all others.
 const SOURCES: [&str; 4] = ["a", "b", "c", "*"];
-/// Two bits of a document's number for each source.
+/// Number of possible documents: a document's number has two bits for each source.
 pub(super) const DOCUMENTS: u64 = 1 << (2 * SOURCES.len());
 
 /// The rules for a destination.
 #[derive(Clone, Debug)]
 pub(super) struct Document {
-    /// A name that belongs to this one alone.
+    /// The destination service, which no other document uses.
     pub(super) destination: String,
-    /// The operator that uses it.
+    /// The only operator that changes this document.
     pub(super) owner: usize,
-    /// 0: it is deleted.
+    /// The encoded intentions, which `content` decodes. 0 means that the document is deleted.
     pub(super) number: u64,
-    /// From when on every newer copy must have this. `None`: a change is on its way.
+    /// Replicas fetched after this time must have the document. `None` while a change is pending.
     pub(super) since: Option<u64>,
 }
 
@@ -54,7 +55,7 @@ const fn action(allows: bool) -> &'static str {
     if allows { "allow" } else { "deny" }
 }
 
-/// The documents that operators have written since history began.
+/// The documents that operators have written since the start or the last recovery.
 #[derive(Debug, Default)]
 pub(super) struct Rules {
     pub(super) all: Vec<Document>,
@@ -69,19 +70,19 @@ impl Rules {
         self.find(&new.destination).into_iter().for_each(|known| known.since = since);
     }
 
-    /// An operator sends this. From now on, it may count.
+    /// Records that an operator has sent `new`, which may appear in replicas from now on.
     pub(super) fn begin(&mut self, new: &Document) {
         if self.find(&new.destination).is_none() {
             self.all.push(Document { number: 0, ..new.clone() });
         }
     }
 
-    /// It was acknowledged.
+    /// Records that the leader has acknowledged the write of `new`.
     pub(super) fn finish(&mut self, new: &Document) {
         self.find(&new.destination).into_iter().for_each(|known| known.number = new.number);
     }
 
-    /// An agent has a copy of what the servers know since `sent`.
+    /// Checks the intentions in an agent's replica, which was requested at time `sent`.
     pub(super) fn check(&self, copy: &AclReplica, sent: u64) -> Option<Broken> {
         let listed: Vec<_> = copy.book.intentions().iter().collect();
         self.all.iter().find_map(|document| {

@@ -59,9 +59,9 @@ enum Event {
     /// A caller of an agent acts.
     Caller(usize),
     Request(usize, AttemptId, Call),
-    /// `None`: the client no longer waits.
+    /// The answer to an attempt arrives. `None` stands for a timeout or a refused connection.
     Answer(AttemptId, Option<Response>),
-    /// The first host hears from membership how the second one is doing.
+    /// The first host learns the state of the second host through gossip.
     Hear(usize, usize),
     Fault(Fault),
 }
@@ -113,13 +113,13 @@ struct World {
     checks: Checks,
     /// Hosts in different groups cannot reach each other.
     groups: Vec<u64>,
-    /// In percent.
+    /// Packet loss, in percent.
     loss: u64,
-    /// In microseconds.
+    /// Network latency, in microseconds.
     latency: u64,
     /// After the loss of most disks, an operator lets this server continue alone.
     survivor: Option<usize>,
-    /// What all servers must have at the end.
+    /// The Raft index that all servers must have applied at the end.
     last_index: u64,
     has_clock_steps: bool,
     /// When the key with the long TTL was written, in milliseconds.
@@ -300,7 +300,7 @@ impl World {
             _ => None,
         };
         if let Some(until) = host.map(|n| self.hosts[n].paused_until).filter(|u| *u > self.now) {
-            // The kernel keeps it for the process.
+            // The process is paused, so deliver the event when it resumes, as a kernel would.
             return self.after(until - self.now, event);
         }
         match event {
@@ -341,7 +341,7 @@ impl World {
         self.after(delay, Event::Packet(to, bytes));
     }
 
-    /// All others hear from membership how a host is doing, at about this time from now.
+    /// Lets all other hosts learn the state of `n` through gossip, after 1 to 1.5 times `delay`.
     fn tell_others(&mut self, n: usize, delay: u64) {
         for other in (0..self.hosts.len()).filter(|other| *other != n) {
             let delay = delay + self.draws.below(delay / 2 + 1);
@@ -355,7 +355,8 @@ impl World {
         indexes.map(|r| r.state().index()).max().unwrap_or(0)
     }
 
-    /// Everything works again, so all clients must have had answers, and all servers agree.
+    /// Runs the final checks. All faults have ended, so every client must have had an answer again,
+    /// and all servers must agree.
     fn finish(&mut self) {
         if self.checks.violation.is_some() {
             return;

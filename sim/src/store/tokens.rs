@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::intentions::{Document, Rules};
 
-/// The names of what the log has for access control begin with this.
+/// The key prefix of ACL records in the replicated state.
 const ACL_PREFIX: &str = "acl/";
 /// Number of secrets that are compared.
 const MAX_COMPARED_SECRETS: usize = 40;
@@ -29,11 +29,11 @@ pub(super) type Entries = Vec<(String, Vec<u8>)>;
 #[derive(Clone, Debug)]
 pub(super) struct Policy {
     pub(super) id: String,
-    /// The operator that uses it.
+    /// The only operator that changes this policy.
     pub(super) owner: usize,
     pub(super) access: Access,
     pub(super) is_deleted: bool,
-    /// From when on the leader must know this. `None`: a change is on its way.
+    /// The time from which the leader must enforce this policy. `None` while a change is pending.
     pub(super) since: Option<u64>,
 }
 
@@ -45,7 +45,7 @@ pub(super) struct Token {
     /// The ID of its policy.
     pub(super) policy: String,
     pub(super) is_deleted: bool,
-    /// The same as for a policy.
+    /// The time from which the leader must know this token. `None` while a change is pending.
     pub(super) since: Option<u64>,
 }
 
@@ -63,13 +63,13 @@ pub(super) enum Change {
     SetRules(Document),
 }
 
-/// Everything that operators have done since history began.
+/// The model of all ACL changes since the start of the run or the last recovery.
 #[derive(Debug, Default)]
 pub(super) struct Tokens {
     pub(super) policies: Vec<Policy>,
     pub(super) tokens: Vec<Token>,
     pub(super) rules: Rules,
-    /// The latest secrets, also of earlier histories.
+    /// The latest token secrets, including those from before a recovery.
     secrets: Vec<String>,
 }
 
@@ -82,7 +82,7 @@ impl Tokens {
         self.tokens.iter_mut().find(|t| t.accessor == accessor)
     }
 
-    /// Sets from when on the leader must know an item.
+    /// Sets the time from which the leader must know the item that `change` affects.
     fn set_since(&mut self, change: &Change, since: Option<u64>) {
         match change {
             Change::AddPolicy(p) | Change::SetPolicy(p) | Change::DeletePolicy(p) => {
@@ -95,7 +95,7 @@ impl Tokens {
         }
     }
 
-    /// An operator asks for a change. From now on, it may have happened.
+    /// Records that an operator has sent `change`, which may take effect at any time from now on.
     pub(super) fn begin(&mut self, change: &Change) {
         match change {
             Change::AddPolicy(p) => self.policies.push(p.clone()),
@@ -111,14 +111,14 @@ impl Tokens {
         self.set_since(change, None);
     }
 
-    /// The change was carried out.
+    /// Applies an acknowledged change to the model.
     pub(super) fn finish(&mut self, now: u64, change: Change) {
         self.set_since(&change, Some(now));
         match change {
             Change::SetPolicy(new) => {
                 self.policy(&new.id).into_iter().for_each(|p| p.access = new.access);
             }
-            // By default, nothing is allowed.
+            // The default policy is deny, so a deleted policy acts like one that denies.
             Change::DeletePolicy(old) => {
                 let policy = self.policy(&old.id).into_iter();
                 policy.for_each(|p| (p.access, p.is_deleted) = (Access::Deny, true));
@@ -143,14 +143,15 @@ impl Tokens {
         }
     }
 
-    /// History begins again.
+    /// Clears the model after a recovery from quorum loss, which may lose acknowledged changes.
     pub(super) fn forget(&mut self) {
         self.policies.clear();
         self.tokens.clear();
         self.rules.all.clear();
     }
 
-    /// A request of a token was answered by the leader. `sent`: when it was sent.
+    /// Checks the leader's decision on a request that was sent at time `sent` with token
+    /// `accessor`.
     pub(super) fn check(
         &self,
         sent: u64,
@@ -204,28 +205,28 @@ impl Tokens {
     }
 }
 
-/// The entries of a book.
+/// The records of an ACL state, sorted by key.
 pub(super) fn entries(book: &AclState) -> Entries {
     let mut entries: Entries = book.entries().collect();
     entries.sort();
     entries
 }
 
-/// What the log says at some moment.
+/// The ACL records in a server's state at one moment, which an agent's replica must match.
 #[derive(Debug)]
 pub(super) struct ExpectedAcls {
-    /// Sorted by name.
+    /// All ACL records, sorted by key.
     entries: Vec<(Key, Rc<Content>)>,
-    /// Those of tokens.
+    /// The values in `entries` that are tokens.
     tokens: Vec<Rc<Content>>,
 }
 
 /// The value of an entry.
 #[derive(Debug)]
 struct Content {
-    /// Without what only servers or only agents have.
+    /// The JSON value, without the fields that only servers or only agents store.
     public: Rc<Value>,
-    /// Of a token: its secret and its accessor.
+    /// The secret and the accessor ID, if the entry is a token.
     owner: Option<(String, String)>,
 }
 
@@ -233,8 +234,8 @@ struct Content {
 const MAX_CACHED_VALUES: usize = 2000;
 
 thread_local! {
-    /// The same few values are compared again and again, so each is read once. They are found by a
-    /// hash of their text. Those with the same public part share it, and are equal at first sight.
+    /// Parsed values by the hash of their text, cached because the same few are compared again and
+    /// again. `PUBLIC` interns their public parts, so that equal parts share one pointer.
     static READ: RefCell<BTreeMap<u128, Rc<Content>>> = RefCell::default();
     static PUBLIC: RefCell<BTreeMap<String, Rc<Value>>> = RefCell::default();
 }
@@ -269,11 +270,11 @@ impl Content {
 
 impl ExpectedAcls {
     pub(super) fn of(state: &State) -> Self {
-        // Only servers know which initial management tokens were used.
+        // Skip the records of used initial management tokens, because agents do not receive them.
         let own = state.own().tree(ACL_PREFIX).filter(|(key, _)| !key.starts_with("acl/initial/"));
         let own = own.map(|(key, entry)| (key.clone(), read(&entry.value)));
         let mut entries: Vec<_> = own.collect();
-        // A book always has a switch.
+        // An agent's replica always has the record that turns ACLs on or off, so add its default.
         for (key, value) in AclState::default().entries() {
             if let Err(at) = entries.binary_search_by(|entry| (*entry.0).cmp(&key)) {
                 entries.insert(at, (key.into(), read(&value)));

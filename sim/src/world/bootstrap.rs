@@ -29,7 +29,10 @@ impl World {
 
     /// Checks what the server at `h` has on disk now, if it has changed (S11).
     pub(super) fn checks_memory(&mut self, h: usize) {
-        let Some(node) = self.hosts[h].node.as_ref().filter(|_| self.hosts[h].is_server) else {
+        if !self.hosts[h].is_server {
+            return;
+        }
+        let Some(node) = self.hosts[h].node.as_ref() else {
             return;
         };
         let (memory, local) = (node.bootstrap_memory(), node.local());

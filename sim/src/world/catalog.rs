@@ -29,14 +29,14 @@ pub(super) struct Services {
     backup: CatalogCopy,
 }
 
-/// A service. Every number gives another content.
+/// The record of service `name`. Each `n` gives a different body.
 fn record(name: &Topic, n: u64) -> Option<(RecordKey, Body)> {
     let mut content = n.to_le_bytes().to_vec();
     content.resize(if name.as_str().starts_with("large") { 3000 } else { 60 }, 0);
     Some((RecordKey::service(name.as_str()).ok()?, Body::new(content).ok()?))
 }
 
-/// Whoever registers a shared service. Members have the number of their identity.
+/// The owner index for shared services. Other services have their member's index as the owner.
 const ANYONE: u32 = u32::MAX;
 
 fn hash(key: &RecordKey, body: &Body) -> u64 {
@@ -53,14 +53,15 @@ impl Services {
         Command::SetRecords { changes, replace: true }
     }
 
-    /// An agent starts.
+    /// Gives a starting node its saved catalog, and registers the host's services.
     pub(super) fn start(&self, node: &mut Node, now: Instant) {
-        // Half of the agents work as in a large catalog.
+        // Half of the agents pack all records, to exercise code that otherwise needs a large
+        // catalog.
         if node.record().id.as_bytes()[15].is_multiple_of(2) {
             node.pack_records_from(0);
         }
         node.restore_catalog(self.copy.clone());
-        // A node refuses commands only if it leaves.
+        // The result can be ignored, because a node refuses commands only while it leaves.
         node.command(now, self.command()).ok();
     }
 
@@ -75,7 +76,7 @@ impl World {
     pub(super) fn service_step(&mut self, h: usize, verb: ServiceVerb, name: &Topic) {
         let Some((key, body)) = record(name, self.now) else { return };
         if name.as_str().starts_with("shared") {
-            let body = Some(body).filter(|_| verb != ServiceVerb::Deregister);
+            let body = if verb == ServiceVerb::Deregister { None } else { Some(body) };
             self.written.extend(body.iter().map(|b| (ANYONE, hash(&key, b))));
             self.shared.insert(key.clone());
             self.has_changed();
@@ -129,12 +130,14 @@ impl World {
         }
     }
 
-    /// S13: takes what has changed in the catalog of `h`.
+    /// Takes the catalog changes of `h`, and checks that each record was really registered (S13).
     pub(super) fn checks_records(&mut self, h: usize, node: &mut Node) {
         while let Some(c) = node.poll_record() {
-            let (Some(body), true) = (c.body, self.is_small) else { continue };
-            let anyone = is_shared(c.owner).then_some(ANYONE);
-            let owner = anyone.or_else(|| self.identity_of(c.owner));
+            if !self.is_small {
+                continue;
+            }
+            let Some(body) = c.body else { continue };
+            let owner = if is_shared(c.owner) { Some(ANYONE) } else { self.identity_of(c.owner) };
             if !owner.is_some_and(|o| self.written.contains(&(o, hash(&c.key, &body)))) {
                 let message = format!("{:?} of {} was never registered there", c.key, c.owner);
                 self.check(h, Err(Violation { invariant: Invariant::S13, message }));
@@ -142,7 +145,7 @@ impl World {
         }
     }
 
-    /// L7 for the catalog of `h` and the services of `owner`.
+    /// Checks that the catalog of `h` has exactly the services that `owner` has registered (L7).
     pub(super) fn checks_services(&self, h: usize, owner: usize) -> Result<(), Late> {
         let (Some(node), Some(other)) = (&self.hosts[h].node, &self.hosts[owner].node) else {
             return Ok(());

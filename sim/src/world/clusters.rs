@@ -17,7 +17,7 @@ impl World {
         let host = &mut self.hosts[h];
         host.cluster = Default::default();
         if host.is_foreign != options.foreign && options.name.is_none() {
-            let foreign = Name::new(format!("x{h}")).ok().filter(|_| options.foreign);
+            let foreign = if options.foreign { Name::new(format!("x{h}")).ok() } else { None };
             host.name = foreign.unwrap_or_else(|| name(host.number));
         }
         host.is_foreign = options.foreign;
@@ -34,7 +34,7 @@ impl World {
         }
     }
 
-    /// S14: `h` reports an event about a member.
+    /// Checks that a member about which `h` reports an event belongs to the cluster of `h` (S14).
     pub(super) fn checks_cluster(&mut self, h: usize, subject: u32, record: &Record) {
         if self.foreign.contains(&subject) != self.hosts[h].is_foreign {
             let message = format!("{} belongs to another cluster", record.name);
@@ -42,8 +42,9 @@ impl World {
         }
     }
 
-    /// The join of host `n` by `h`, as `retry_join` does it. If it was refused, and the agents
-    /// cannot know that they belong together, an operator merges them.
+    /// The command with which `h` joins host `n`. Normally this is the automatic join of
+    /// `retry_join`. If that was refused, and the agents cannot know that they belong together, it
+    /// is an operator's explicit join, which merges them.
     pub(super) fn join_command(&self, h: usize, n: u32) -> Command {
         let (host, other) = (&self.hosts[h], &self.hosts[n as usize]);
         let (joining, addr) = (&host.joining, other.addr);
@@ -55,8 +56,8 @@ impl World {
         Command::AutoJoin { addr, is_fallback }
     }
 
-    /// Whether `a` and `b` are in parts that the operator has not merged yet. One can still list
-    /// the other, for example if that has founded its cluster during its join.
+    /// Whether `a` and `b` have different cluster IDs that only an operator can merge. They may
+    /// still list each other, for example if one of them founded its cluster during a join.
     pub(super) fn await_merge(&self, a: usize, b: usize) -> bool {
         let ids = self.hosts[a].cluster.id().zip(self.hosts[b].cluster.id());
         ids.is_some_and(|(a, b)| a != b) && self.needs_operator(a)
@@ -108,7 +109,8 @@ impl World {
             return;
         };
         if *result == Err(JoinError::OtherCluster) {
-            // The operator does not wait for the next round.
+            // If an operator has to merge the clusters, repeat this target at once with an explicit
+            // join.
             if joining.foreign.insert(n) && matches!(self.join_command(h, n), Command::Join { .. })
             {
                 self.hosts[h].joining.next -= 1;

@@ -30,8 +30,8 @@ use crate::{
 const WRITE_NS: (u64, u64) = (200_000, 5_000_000);
 /// Time between two rounds of join attempts.
 const JOIN_RETRY_NS: u64 = 2_000_000_000;
-/// The same for a node that has joined: some addresses may not have answered, or all members may
-/// fail.
+/// Time between two rounds of join attempts after a success. The rounds go on because some
+/// addresses may not have answered, or all members may fail later.
 const JOIN_AGAIN_NS: u64 = 30_000_000_000;
 /// Time between two attempts of a round.
 const JOIN_NEXT_NS: u64 = 1_000_000;
@@ -230,7 +230,8 @@ impl World {
         self.with_node(h, |node, now| node.handle_datagram(now, from, bytes));
     }
 
-    /// As above. A forged, damaged or replayed datagram must have no effect (S9).
+    /// Passes a datagram to the node in an encrypted run, and checks that a forged, damaged or
+    /// replayed one has no effect (S9).
     fn takes_encrypted(&mut self, h: usize, from: SocketAddr, bytes: &[u8]) {
         let hash = datagram_hash(bytes);
         // A node that is starting or has left does not read packets, so it does not remember them.

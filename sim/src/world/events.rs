@@ -47,7 +47,7 @@ pub(super) fn content(r: &Record) -> u64 {
     h.finish()
 }
 
-/// The same for a record that many nodes share. `last` is the member's record from the last call.
+/// Like `content`, but cached in `last`, because many nodes share one record of a member.
 fn shared_content(last: &mut Option<(Arc<Record>, u64)>, record: &Arc<Record>) -> u64 {
     match last {
         Some((known, hash)) if Arc::ptr_eq(known, record) => *hash,
@@ -307,7 +307,8 @@ impl World {
             }
         }
         if self.ring.is_some() && node.stats().get(Counter::DropKey) > 0 {
-            // An encrypted packet has a tag instead of a checksum.
+            // Encrypted packets have no checksum: damaged ones fail authentication instead. Count
+            // that as meeting the goals that only unencrypted packets can reach.
             self.goals.insert(Goal::Counted(Counter::DropChecksum));
             self.goals.insert(Goal::Counted(Counter::ImplausibleEvents));
         }

@@ -10,7 +10,7 @@ use quorate_core::{
 use super::{World, drive::label, events::is_running, host::address};
 use crate::scenario::Forgery;
 
-/// A forged move is this many incarnations ahead, where the member does not get by itself.
+/// A forged address change raises the incarnation by this much, more than the member would itself.
 const MOVE_AHEAD: u32 = 100;
 
 /// A datagram that was sent, or that is to arrive.

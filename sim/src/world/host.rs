@@ -75,7 +75,7 @@ pub(super) enum OnStream {
 }
 
 impl OnStream {
-    /// Bytes that the kernel buffers for it.
+    /// Number of bytes that this event occupies in the kernel's receive buffer.
     pub(super) fn bytes(&self) -> usize {
         if let Self::Data(b) = self { b.len() } else { 0 }
     }
@@ -112,7 +112,7 @@ pub(super) struct GossipHost {
     pub process: Process,
     /// A wake-up is planned.
     pub waking: bool,
-    /// From 1.
+    /// The host's number, counted from 1.
     pub number: u32,
     /// Time of the planned deadline.
     pub timer_at: u64,
@@ -136,7 +136,7 @@ pub(super) struct GossipHost {
     pub sent: Vec<u32>,
     /// Bytes of the datagrams and streams that it has sent.
     pub sent_bytes: u64,
-    /// Index in the slab by stream number.
+    /// Maps the number of each of the node's streams to its slot in `World::conns`.
     pub streams: BTreeMap<u64, u32>,
     /// Number of datagrams in the inbox, which is the socket's buffer.
     pub inbox_datagrams: usize,
@@ -160,7 +160,7 @@ pub(super) struct GossipHost {
     pub writes: u64,
     /// The last datagrams, if the scenario replays them: time, receiver, bytes.
     pub history: VecDeque<(u64, u32, Vec<u8>)>,
-    /// The same for the streams that it opened.
+    /// The last streams that the node opened, if the scenario replays them.
     pub recorded_streams: VecDeque<RecordedStream>,
     /// Hashes of the encrypted datagrams that this process has received.
     pub delivered: BTreeSet<u64>,
@@ -169,7 +169,7 @@ pub(super) struct GossipHost {
     /// The cluster identity on its disk, and those that are being written.
     pub cluster: ClusterIdentity,
     pub clusters_asked: Vec<(PersistToken, ClusterIdentity)>,
-    /// It belongs to the second cluster.
+    /// Whether the host belongs to the second cluster of the scenario.
     pub is_foreign: bool,
     pub services: Services,
     pub joining: Joining,

@@ -153,7 +153,8 @@ impl World {
         match told {
             Told::Failed => self.learns_claim(subject, record, State::Failed),
             Told::Left => self.learns_claim(subject, record, State::Left),
-            // Each node removes members by itself.
+            // Reaping is a local decision without a claim, but the lists differ until all nodes
+            // have done it.
             Told::Reaped => self.has_changed(),
             // When clusters merge, members learn of each other although no version changes.
             Told::Alive => {
@@ -365,7 +366,8 @@ impl World {
 
     /// L7: every catalog has what the owners' applications have registered, and nothing else.
     fn checks_catalogs(&self, look: &Look, calm: u64) -> Result<(), Late> {
-        // Members of the first protocol version do not pass on digests of the catalog.
+        // Version 1 of the protocol passes on no catalog digests, so such members need a longer
+        // bound.
         let is_old = |v: &Viewer| self.hosts[v.node as usize].speaks.1 < 2;
         // With heavy loss, TCP's backoff can stall a comparison, which is repeated after 3 s.
         let is_lossy = self.liveness.loss > JOIN_LOSS_PPM / 2;
@@ -484,9 +486,9 @@ mod tests {
         let lines = |t| format!("at {t}s crash n2\nat 130s heal\n");
         assert_eq!(breaks(&lines(70), |_| ()), [""; 0]);
         assert_eq!(breaks(&lines(70), slow), ["L2-detection"]);
-        // The cluster must have been well for a minute.
+        // An earlier failure passes, because the tight bound applies only after a healthy minute.
         assert_eq!(breaks(&lines(40), slow), [""; 0]);
-        // Earlier packet loss is no excuse.
+        // Packet loss that has ended long before does not relax the bound.
         let before = "at 1s link n1 -> n2 loss 10%\nat 5s link all -> all loss 0%\n";
         assert_eq!(breaks(&format!("{before}{}", lines(70)), slow), ["L2-detection"]);
         let still = "at 1s link n1 -> n2 loss 10%\n";
@@ -526,7 +528,7 @@ mod tests {
         assert!(world().run().failures.is_empty());
         let mut w = world();
         w.run_until(20_000_000_000);
-        // As if it had left without telling any other member.
+        // Tell the checker that n3 has left, although no other member has heard of a leave.
         w.has_left(3);
         assert_eq!(w.run().failures[0].check, "L6-leave");
     }

@@ -128,7 +128,7 @@ impl Failure {
 pub struct Measures {
     /// Failures reported about members that were running and reachable all the time.
     pub false_failures: u64,
-    /// Number of those that were reported by members with enough CPU time.
+    /// Number of `false_failures` whose reporter had enough CPU time.
     pub false_at_healthy: u64,
     /// Failures reported about processes that had not ended: paused, isolated or well.
     pub live_failures: u64,
@@ -140,7 +140,7 @@ pub struct Measures {
     pub spans: Vec<Span>,
     /// Datagrams sent.
     pub datagrams: u64,
-    /// Their size without IP and UDP headers.
+    /// Total size of the sent datagrams, without IP and UDP headers.
     pub datagram_bytes: u64,
     /// Bytes written to streams.
     pub stream_bytes: u64,
@@ -168,7 +168,7 @@ pub struct Span {
 pub struct Outcome {
     /// Hash of the trace.
     pub hash: u64,
-    /// Occurrences handled.
+    /// Number of entries of the event queue that were handled.
     pub occurrences: u64,
     /// Events in the trace.
     pub events: u64,
@@ -182,7 +182,7 @@ pub struct Outcome {
     pub measures: Measures,
     /// The datagrams that were sent, if they were kept.
     pub recorded: Vec<Injected>,
-    /// The kept events, if they were kept.
+    /// The events of the trace, if the sink kept them in memory.
     pub trace: Vec<Event>,
     /// The first error of writing the trace, if there was one.
     pub trace_error: Option<String>,
@@ -206,7 +206,7 @@ pub struct World {
     hosts: Vec<GossipHost>,
     /// All members so far: ID and host.
     identities: Vec<(NodeId, u32)>,
-    /// The indexes of those that belong to the second cluster.
+    /// The indexes in `identities` of the members that belong to the second cluster.
     foreign: BTreeSet<u32>,
     claims: Arc<shared::Claims>,
     /// The record of each member that was checked last, and its hash.
@@ -524,7 +524,7 @@ fn limits(scenario: &Scenario, mut limits: Limits) -> Limits {
     limits
 }
 
-/// `n3`, which is always a valid name.
+/// The node name of host `n`, such as `n3`.
 fn name(n: u32) -> Name {
     let text = format!("n{n}");
     Name::new(text).unwrap_or_else(|e| unreachable!("a letter and digits are a name: {e}"))

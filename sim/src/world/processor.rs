@@ -34,9 +34,9 @@ const STREAM_NS: u64 = 60_000;
 /// CPU time for a timer, a command, or a completed write.
 const OTHER_NS: u64 = 30_000;
 
-/// No turn is planned.
+/// The value of `Share::wakes_at` while no turn on the CPU is planned.
 const NEVER: u64 = u64::MAX;
-/// A busy process of somebody else in the queue for a core.
+/// In the queue for a core, this host number stands for an unrelated busy process.
 const BUSY: u32 = 0;
 
 /// The current or next turn of a starved process, and the number of turns so far.
@@ -89,7 +89,7 @@ impl Share {
         *self = Self { core: self.core, in_line: self.in_line, turn: self.turn, ..Self::default() };
     }
 
-    /// The time at which it may run.
+    /// The earliest time from `now` on at which the process gets the CPU.
     fn runs_at(&mut self, now: u64, keyed: &Keyed, subject: u64) -> u64 {
         if !self.is_starved(now) {
             return now;
@@ -171,7 +171,7 @@ impl World {
         self.queue.plan(at, Plan::Wake(h as u32));
     }
 
-    /// As above, but replaces an earlier plan because its conditions have changed.
+    /// Like `wake_later`, but replaces a turn that was planned under conditions that have changed.
     pub(super) fn wake_anew(&mut self, h: usize) {
         let host = &mut self.hosts[h];
         if !host.share.in_line {

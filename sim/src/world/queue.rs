@@ -7,15 +7,15 @@ use std::{cmp::Ordering, collections::BinaryHeap};
 pub(super) enum Part {
     /// The first packet of a connection arrives.
     SynArrives,
-    /// It was lost: try again.
+    /// The SYN or its answer was lost, so the opener sends the SYN again.
     SynRetry,
     /// The answer arrives at the opener.
     Opened,
     /// The refusal arrives at the opener.
     Refused,
-    /// The current segment arrives, from the opener or at the opener.
+    /// The segment that this side has sent arrives at the other side.
     Arrives(Side),
-    /// It was lost: try again.
+    /// This side retransmits a lost segment.
     Retry(Side),
     /// This side receives a reset, because the other kernel does not know the stream.
     ResetArrives(Side),
@@ -84,14 +84,15 @@ impl PartialOrd for Entry {
     }
 }
 
-/// Reversed: the heap gives its greatest first.
+/// The order is reversed, so that the max-heap returns the earliest entry first.
 impl Ord for Entry {
     fn cmp(&self, other: &Self) -> Ordering {
         (other.time, other.sequence).cmp(&(self.time, self.sequence))
     }
 }
 
-/// The queue.
+/// The simulator's event queue. Entries with equal times keep their order of insertion, which makes
+/// runs deterministic.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queue {
     heap: BinaryHeap<Entry>,
@@ -100,7 +101,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    /// Plans something.
+    /// Schedules `plan` for the virtual time `time`.
     pub(super) fn plan(&mut self, time: u64, plan: Plan) {
         self.sequence += 1;
         self.heap.push(Entry { time, sequence: self.sequence, plan });

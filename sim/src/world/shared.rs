@@ -1,4 +1,4 @@
-//! What is the same in all nodes is kept once. Without that, 10,000 nodes would need 60 GB.
+//! Shares decoded claims among all simulated nodes. Otherwise 10,000 nodes would need 60 GB.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -21,7 +21,7 @@ pub(super) const fn index_in(id: NodeId) -> u32 {
 }
 
 impl Claims {
-    /// There is another member.
+    /// Adds an empty list of claims for a new member.
     pub(super) fn add_member(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Vec::new());
     }

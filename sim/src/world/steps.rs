@@ -100,7 +100,8 @@ impl World {
         }
     }
 
-    /// Makes all changes of the network.
+    /// Applies `change` to the network. Every change must go through here, so that the history of
+    /// paths and the liveness checks learn of it.
     fn changes_paths(&mut self, change: impl FnOnce(&mut Self)) {
         let before = self.network.clone();
         change(self);
@@ -241,7 +242,7 @@ impl World {
         }
     }
 
-    /// Runs at the named nodes, or at the first other running one.
+    /// Force-leaves `nodes` at the nodes `on`, or by default at the first other running node.
     fn force_leave(&mut self, nodes: &NodeSet, on: Option<&NodeSet>) {
         let names: Vec<_> = nodes
             .numbers(self.highest())

@@ -42,7 +42,7 @@ const BACKLOG: usize = 128;
 /// Bytes of the largest segment.
 const SEGMENT: usize = 32 * 1024;
 
-/// One direction of a stream.
+/// An item in the send queue of one direction of a stream.
 #[derive(Debug)]
 enum Chunk {
     Bytes(Vec<u8>),
@@ -112,7 +112,7 @@ impl Conn {
         }
     }
 
-    /// The data from `side`.
+    /// The direction of the stream in which `side` sends.
     fn from(&mut self, side: Side) -> &mut Direction {
         match side {
             Side::Opener => &mut self.forth,
@@ -174,7 +174,8 @@ impl World {
         let target = number_of(to).filter(|n| (*n as usize) < self.hosts.len()).unwrap_or(0);
         let seq = self.note(h, Kind::Open, Some(target), (0, id.number()), Default::default);
         let host = &self.hosts[h];
-        // No host answers at an address that is no longer in use: host 0 never runs.
+        // Route an address that is no longer in use to host 0, which never runs and so never
+        // answers.
         let target = if self.hosts[target as usize].addr == to { target } else { 0 };
         let opener =
             End { host: host.number, life: host.life, id: Some(id), open: true, ready: false };
@@ -381,7 +382,7 @@ impl World {
         c.from(side).busy = false;
         c.end(side).ready = false;
         self.tell(slot, generation, side, OnStream::Failed(error));
-        // If there is no process, it does not use the stream either.
+        // If the process has ended, nobody will close this end, so close it here.
         if let Some(c) = self.conns.get(slot, generation) {
             let end = c.end(side);
             let h = end.host as usize;
@@ -410,7 +411,8 @@ impl World {
         let d = c.from(side);
         match chunk {
             Chunk::Bytes(mut bytes) => {
-                // The first cut is random, the others are by size.
+                // Sometimes split the write at a random point, to test partial reads. Then split by
+                // segment size.
                 d.draws += 1;
                 let n = keyed.below(Purpose::Cut, link, d.draws ^ id.number() << 32, 4);
                 if n == 0 && bytes.len() > 1 {

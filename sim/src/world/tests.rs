@@ -15,7 +15,7 @@ fn passes(text: &str) -> Outcome {
     o
 }
 
-/// The check that fails.
+/// Runs a scenario that must fail, and returns the name of the first failed check.
 fn fails(text: &str) -> String {
     let o = run_text(text);
     o.failures.first().map_or_else(|| panic!("{text} passes"), |f| f.check.clone())
@@ -200,7 +200,7 @@ fn replayed_packets_come_from_the_past_and_garbage_is_dropped() {
 #[test]
 fn a_replayed_stream_gets_only_a_head_if_it_is_encrypted() {
     let text = "cluster 3 seed 1\nKEYS\nat 0s join all via n1\nat 5s replay n2 5s\nat 6s heal\n";
-    // Magic, format, mode and label, then the ID of the key and the random number.
+    // The length of a stream header: magic, format, mode and label, then key ID and nonce.
     let head = 4 + "dc1".len() as u32 + 4 + 16;
     for (keys, says_more) in [("keys k1", false), ("", true)] {
         let o = passes(&text.replace("KEYS", keys));
@@ -298,7 +298,8 @@ fn a_forged_packet_is_refuted_and_has_no_effect_on_an_encrypted_cluster() {
         ("forge n2 accuse n3 highest", false),
         ("forge n2 leave n3", true),
         ("forge n2 prune n3", true),
-        // A higher generation replaces it, as after a move to another address.
+        // The member overrides this forgery with a higher generation, as after a real address
+        // change.
         ("forge n2 move n3", false),
     ] {
         let text = text.replace("FORGE", forge);

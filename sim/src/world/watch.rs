@@ -28,9 +28,9 @@ pub(super) struct Watch {
     from: u64,
     until: u64,
     done: bool,
-    /// Some running node's view was checked for it.
+    /// Whether the expectation was checked against at least one running node.
     seen: bool,
-    /// The node at which it failed last, which is checked first.
+    /// The node at which the condition was last false. The next check begins there, to fail fast.
     suspect: usize,
     /// The bytes that each host had sent at its beginning. Empty before that, and after its end.
     sent: Vec<u64>,
@@ -73,7 +73,8 @@ impl World {
         if self.polling && !self.now.is_multiple_of(POLL_NS) {
             return;
         }
-        // Coordinates change without a change of a view.
+        // An `rtt` condition is checked at every poll, because coordinates change without setting
+        // `dirty`.
         let moves = |w: &Watch| matches!(w.expect, Expect::Within(_, Condition::Rtt { .. }));
         let moving = self.watches.iter().any(|w| moves(w) && self.active(w));
         if std::mem::take(&mut self.dirty) || moving {
@@ -249,14 +250,15 @@ impl World {
             return Err(Wrong::Nobody);
         }
         for group in groups {
-            // By index of the member, because this list is compared with thousands of others.
+            // Use vectors indexed by member for speed: thousands of lists are compared with them.
             let mut live: Vec<Option<Version>> = vec![None; self.identities.len()];
             let mut gone: Vec<Option<State>> = vec![None; self.identities.len()];
             for &h in &group {
                 let version = self.hosts[h].node.as_ref().map(|n| n.local().record.version);
                 live[self.hosts[h].identity as usize] = version;
             }
-            // Those before it have agreed last time.
+            // Begin at `first`, which most likely still disagrees: the nodes before it agreed last
+            // time.
             let (before, after) = group.split_at(group.partition_point(|h| *h < first));
             for &h in after.iter().chain(before) {
                 self.agrees(h, &live, &mut gone, group.len())?;

@@ -17,7 +17,7 @@ fn write(state: &mut State, command: fn(Vec<Op>) -> Command, key: &str, verb: Ve
     state.apply(state.index() + 1, command(vec![Op { key: key.into(), verb }]));
 }
 
-/// Some parts are empty.
+/// Splits `bytes` into parts of a random size, with an empty part before each.
 fn cut(bytes: &[u8], draws: &mut Draws) -> Vec<Bytes> {
     let parts = bytes.chunks(draws.between(1, 40) as usize).map(Bytes::copy_from_slice);
     parts.flat_map(|part| [Bytes::new(), part]).collect()
@@ -54,13 +54,20 @@ pub(super) fn inspect(draws: &mut Draws) -> Checked {
         write(&mut state, Command::Keys, "key-0", Verb::Expire { after_ms: 5, now_ms: 7 });
     }
     let (tokens, is_bootstrapped) = (draws.below(4) as usize, draws.percent(30));
-    let mut own = Vec::from_iter(is_bootstrapped.then(|| "acl-first".to_owned()));
+    let mut own = Vec::new();
+    if is_bootstrapped {
+        own.push("acl-first".to_owned());
+    }
     for (kind, count) in [("token", tokens), ("policy", draws.below(3) as usize)] {
         own.extend((0..count).map(|n| format!("acl/{kind}/{n}")));
-        kinds.extend((count > 0).then(|| (kind.to_owned(), count)));
+        if count > 0 {
+            kinds.insert(kind.to_owned(), count);
+        }
     }
-    // It is about the whole kind.
-    own.extend(draws.percent(30).then(|| "acl/role/".to_owned()));
+    // A key without an ID stands for the whole kind, so it must not be counted as a role.
+    if draws.percent(30) {
+        own.push("acl/role/".to_owned());
+    }
     own.iter().for_each(|key| write(&mut state, Command::Own, key, Verb::Set("{}".into(), 0)));
 
     let (mut file, mut saved) = (Vec::new(), Vec::new());
@@ -79,7 +86,7 @@ pub(super) fn inspect(draws: &mut Draws) -> Checked {
     let contents = Contents { keys: values.len(), sessions: 0 };
     ensure_eq!(State::inventory(all()), Some((contents, kinds)), "its inventory");
     for is_secondary in [false, true] {
-        // The anonymous token is always there.
+        // The anonymous token always exists, so only a second token shows that ACLs are in use.
         let has_acls = is_bootstrapped || is_secondary && tokens > 1;
         let found = State::lacks_acls(all(), is_secondary);
         ensure_eq!(found, !own.is_empty() && !has_acls, "it lacks ACLs with {own:?}");

@@ -1,4 +1,4 @@
-//! Services on their way to all members.
+//! Drills for the replication of the catalog to all members of a gossip pool.
 
 use std::ops::Range;
 
@@ -18,21 +18,23 @@ use super::{
 };
 use crate::drill::{Checked, choose};
 
-/// Time in which gossip reaches all members, and the same for anti-entropy.
+/// Milliseconds within which gossip brings a change to all members.
 const GOSSIP: u64 = 150;
+/// Milliseconds within which anti-entropy repairs a change that gossip has missed.
 const REPAIR: u64 = 3000;
 
-/// Similar records with new contents. The size 0 removes them.
+/// One service record of `size` bytes per number, with new contents. Size 0 gives removals.
 fn records(p: &mut Pool, name: &str, numbers: Range<usize>, size: usize) -> Vec<Entry> {
     let record = |number| {
         let text = format!("\x03web {0:x} http://host/{number} {0:x} ", p.draws.bits());
         let body = Body::new(Vec::from(&text.repeat(size / text.len() + 1)[..size])).ok();
-        Some((RecordKey::service(&format!("{name}-{number}")).ok()?, body.filter(|_| size > 0)))
+        let body = if size > 0 { body } else { None };
+        Some((RecordKey::service(&format!("{name}-{number}")).ok()?, body))
     };
     numbers.filter_map(record).collect()
 }
 
-/// `owner`: `None` for shared records.
+/// Applies `changes` to the model of the catalog. `owner` is `None` for shared records.
 fn note(p: &mut Pool, owner: Option<usize>, changes: Vec<Entry>) {
     for (key, body) in changes {
         let name = (owner.map_or(shared_owner(&key), |n| p.id(n)), key);
@@ -67,7 +69,8 @@ fn publish_shared(
     p.share(n, entries)
 }
 
-/// A small change needs no stream and a few datagrams. No change costs nothing.
+/// Checks that a small change costs a few datagrams and no stream, and that a registration which
+/// changes nothing is free.
 pub(super) fn register(p: &mut Pool) -> Checked {
     let ((n, _), members) = (p.pair(), p.running().len());
     for (count, size) in [(2, 100), (1, 200), (2, 0)] {
@@ -77,7 +80,8 @@ pub(super) fn register(p: &mut Pool) -> Checked {
         p.within(STEP * (members as u64 / 2 + 1), have_records)?;
         p.wait(GOSSIP);
         ensure_eq!(p.total(|c| c.streams), 0, "streams for a small change");
-        // A digest that crosses the change causes a comparison later.
+        // A digest that was in flight during the change causes a catalog comparison later, so wait
+        // before counting the costs.
         p.wait(1000);
         ensure_eq!(p.total(|c| c.changes), count * members, "reported changes");
         let (datagrams, streams) = (p.total(|c| c.datagrams), p.total(|c| c.streams));
@@ -92,7 +96,8 @@ pub(super) fn register(p: &mut Pool) -> Checked {
     Ok(())
 }
 
-/// After a burst of 32 changes, an agent publishes at most 50 a second. None is left behind.
+/// Checks that after a burst of 32 changes an agent publishes at most 50 a second, and that this
+/// rate limit loses no change.
 pub(super) fn burst(p: &mut Pool) -> Checked {
     let ((n, _), mut published) = (p.pair(), 0);
     for change in 0..200 {
@@ -139,7 +144,7 @@ pub(super) fn miss(p: &mut Pool) -> Checked {
     let bytes = p.total(|c| c.stream_bytes);
     ensure!(bytes < 60_000, "{bytes} bytes repair two small changes");
     if p.draws.percent(30) {
-        // It gets no datagram for long, and asks over streams.
+        // The member receives no datagrams for a long time, so it has to catch up over streams.
         p.hosts[deaf].is_deaf = true;
         p.wait(10_000);
         publish(p, owner, "large", 0..2, 70)?;
@@ -154,7 +159,8 @@ pub(super) fn miss(p: &mut Pool) -> Checked {
     publish(p, owner, "large", 0..60, 0)
 }
 
-/// With its copy of the catalog, an agent answers at once and fetches only the news.
+/// Checks that an agent which restarts with a saved catalog serves that copy at once, and fetches
+/// only the changes that it has missed.
 pub(super) fn restart(p: &mut Pool) -> Checked {
     let (n, other) = p.pair();
     publish(p, other, "large", 0..60, 2000)?;
@@ -170,7 +176,7 @@ pub(super) fn restart(p: &mut Pool) -> Checked {
     let copy = decode(&bytes).ok_or("the copy is not read")?;
     ensure!(copy == p.node(n)?.catalog().copy() && copy != CatalogCopy::default(), "another copy");
     if p.draws.percent(50) {
-        // It returns with a disk from before its last start.
+        // Restart the agent from an outdated disk, copied before its last start.
         let disk = p.hosts[n].config.durable.clone();
         p.kill(n);
         p.start(n, copy.clone())?;
@@ -193,13 +199,14 @@ pub(super) fn restart(p: &mut Pool) -> Checked {
     publish(p, other, "large", 0..60, 0)
 }
 
-/// Any agent changes and removes shared records. One that was away brings none back.
+/// Checks that any agent can change and remove shared records, and that an agent which missed a
+/// removal does not bring the record back.
 pub(super) fn share(p: &mut Pool) -> Checked {
     let ((a, b), count) = (p.pair(), choose(&mut p.draws, &[1, 5, 200]));
     let ids: Vec<_> =
         records(p, "external", 0..count, 0).iter().map(|r| shared_owner(&r.0)).collect();
     for n in [a, b] {
-        // Tombstones count as owners.
+        // Each shared record has an owner ID of its own. Its tombstone keeps that ID in `owners`.
         let owners = |n| {
             p.node(n)
                 .map_or(0, |node| node.catalog().owners().filter(|id| ids.contains(id)).count())
@@ -218,7 +225,8 @@ pub(super) fn share(p: &mut Pool) -> Checked {
     p.start(a, copy)
 }
 
-/// New agents join through each other. None calls its catalog complete before it is.
+/// Checks that new agents which join through each other never report their catalog as complete
+/// while they lack records.
 pub(super) fn join(p: &mut Pool) -> Checked {
     let ((first, _), count) = (p.pair(), choose(&mut p.draws, &[1, 150, 400]));
     let name = p.now.to_string();
@@ -252,7 +260,8 @@ pub(super) fn join(p: &mut Pool) -> Checked {
     new.into_iter().try_for_each(|n| dismiss(p, n))
 }
 
-/// Limits refuse all of a change. An agent without room keeps to its limit, and asks seldom.
+/// Checks that a change which exceeds a limit is refused as a whole. An agent with a full catalog
+/// must stay within its limit, and seldom request the records that it lacks.
 pub(super) fn overflow(p: &mut Pool) -> Checked {
     let (n, _) = p.pair();
     let entries = records(p, "external", 0..CATALOG_BYTES / 8000, 8000);

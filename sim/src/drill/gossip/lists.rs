@@ -12,8 +12,9 @@ use super::{
 };
 use crate::drill::Checked;
 
-/// Time in which a join is answered, and in which a dead agent is found.
+/// Milliseconds within which a join is answered.
 const JOIN: u64 = 50;
+/// Milliseconds within which a dead agent is detected.
 const DETECTION: u64 = 3000;
 
 fn prune(p: &mut Pool, via: usize, n: usize) -> Checked {
@@ -21,7 +22,8 @@ fn prune(p: &mut Pool, via: usize, n: usize) -> Checked {
     p.order(via, Command::ForceLeave { name: p.hosts[n].config.name.clone(), prune: true })
 }
 
-/// After a restart of all agents, one that stays away has failed, unless another has its name.
+/// Checks that after a restart of all agents, a member that does not return is listed as failed,
+/// unless another member has taken its name.
 pub(super) fn remember(p: &mut Pool) -> Checked {
     let ((via, _), gone) = (p.pair(), p.add()?);
     enter(p, gone, via, JOIN)?;
@@ -36,7 +38,7 @@ pub(super) fn remember(p: &mut Pool) -> Checked {
     }
     others.into_iter().try_for_each(|n| p.start(n, CatalogCopy::default()))?;
     p.wait(if is_replaced { 10_000 } else { 0 });
-    let state = Some(State::Failed).filter(|_| !is_replaced);
+    let state = if is_replaced { None } else { Some(State::Failed) };
     let is_known = |p: &Pool| p.node(via).is_ok_and(|node| node.member(p.id(gone)).is_some());
     p.within(10_000, |p| {
         ensure_eq!(is_known(p), !is_replaced, "the absent member is listed");
@@ -79,7 +81,8 @@ pub(super) fn heal(p: &mut Pool) -> Checked {
     dismiss(p, new)
 }
 
-/// A full list drops members that are gone for a new one, and has further places for servers.
+/// Checks that a full member list evicts departed members to admit a new one, and has reserved
+/// places for servers.
 pub(super) fn overflow(p: &mut Pool) -> Checked {
     let ((via, _), [small, gone, heir, client, server]) = (p.pair(), [(); 5].map(|()| p.add()));
     let (small, gone, heir, client, server) = (small?, gone?, heir?, client?, server?);

@@ -17,8 +17,9 @@ use super::{
 };
 use crate::drill::{Checked, choose};
 
-/// Time in which a join is answered, and in which all members hear of a change.
+/// Milliseconds within which a join is answered.
 const JOIN: u64 = 50;
+/// Milliseconds within which all members hear of a change.
 const GOSSIP: u64 = 300;
 
 fn start(p: &mut Pool, n: usize) -> Checked {
@@ -68,7 +69,7 @@ pub(super) fn rest(p: &mut Pool) -> Checked {
     p.measure();
     p.wait(20_000);
     let (datagrams, bytes) = (p.total(|c| c.datagrams), p.total(|c| c.datagram_bytes));
-    // A ping, an ack and a digest in each second.
+    // Each member may send a ping, an ack and a digest per second: about 60 datagrams in 20 s.
     ensure!(datagrams <= 62 * p.running().len(), "{datagrams} datagrams in 20 s");
     ensure!(bytes <= 130 * datagrams, "{bytes} bytes in {datagrams} datagrams");
     ensure_eq!(p.total(|c| c.streams + c.writes + c.changes), 0, "streams, writes and changes");
@@ -76,7 +77,7 @@ pub(super) fn rest(p: &mut Pool) -> Checked {
     Ok(())
 }
 
-/// Each of the others has reported this number of matching events.
+/// Checks that every running member except `n` has reported exactly `count` matching events.
 fn reported(p: &Pool, n: usize, count: usize, matches: fn(&&Event) -> bool) -> Checked {
     for other in p.others(n) {
         let events = &p.hosts[other].events;
@@ -152,7 +153,8 @@ pub(super) fn forget_records(p: &mut Pool, n: usize) {
     p.model.retain(|(owner, _), _| *owner != id);
 }
 
-/// A join waits until the dead holder of its name has failed, or a busy agent has time.
+/// Checks that a join waits instead of failing: until the dead holder of the node name is declared
+/// failed, or until an overloaded agent accepts streams again.
 pub(super) fn take_name(p: &mut Pool) -> Checked {
     let ((via, old), n) = (p.pair(), p.add()?);
     p.hosts[n].config.name = p.hosts[old].config.name.clone();
@@ -254,7 +256,7 @@ pub(super) fn rejoin(p: &mut Pool) -> Checked {
     let (n, via) = p.pair();
     p.kill(n);
     p.within(3000, |p| p.lists(n, Some(State::Failed)))?;
-    // Nobody else can find it there.
+    // Move the agent to a new port, so that the other members cannot reconnect to it first.
     let port = p.hosts[n].config.addr.port() + 1;
     p.hosts[n].config.addr.set_port(port);
     let (seconds, gives_up) =

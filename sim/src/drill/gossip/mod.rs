@@ -22,7 +22,7 @@ const DRILLS_PER_RUN: usize = 14;
 const FAILED_KEPT: u64 = 60_000;
 const LEFT_KEPT: u64 = 20_000;
 const CATALOG_BYTES: usize = 2 << 20;
-/// What a record counts towards that limit besides its ID and its body.
+/// Bytes that a record counts towards `CATALOG_BYTES` in addition to its ID and its body.
 const RECORD_OVERHEAD: usize = 128;
 
 const DRILLS: [Drill<Pool>; 18] = [

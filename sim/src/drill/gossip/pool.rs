@@ -19,12 +19,13 @@ pub(super) const STEP: u64 = 5;
 
 pub(super) type Records = BTreeMap<(NodeId, RecordKey), Body>;
 
-/// What members have done.
+/// Counts of a member's traffic and disk writes, on which the drills put limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cost {
     pub(super) datagrams: usize,
     pub(super) datagram_bytes: usize,
-    /// Those to agents that run. A saved peer that is gone is tried until `reconnect_timeout`.
+    /// Streams opened to running agents. Attempts to reach stopped agents do not count, because a
+    /// saved peer is retried until `reconnect_timeout`.
     pub(super) streams: usize,
     pub(super) stream_bytes: usize,
     pub(super) writes: usize,
@@ -41,18 +42,18 @@ enum Input {
 
 pub(super) struct PoolHost {
     pub(super) node: Option<Box<Node>>,
-    /// Its field `durable` is the disk.
+    /// The node's configuration. `config.durable` serves as the host's disk.
     pub(super) config: Config,
-    /// The cluster ID on that disk.
+    /// The cluster identity that the node has persisted.
     cluster: ClusterIdentity,
-    /// What an agent would have in its index.
+    /// The catalog records that the node has reported, as an agent would index them.
     pub(super) index: Records,
     pub(super) events: Vec<Event>,
     pub(super) cost: Cost,
     pub(super) is_cut: bool,
-    /// It gets streams, but no datagrams.
+    /// Whether datagrams to this host are dropped. Streams still work.
     pub(super) is_deaf: bool,
-    /// It resets this many new streams, as an overloaded agent does.
+    /// Number of incoming streams that this host will reset, as an overloaded agent does.
     pub(super) resets: u64,
     streams: BTreeMap<StreamId, (usize, StreamId)>,
 }
@@ -61,7 +62,7 @@ pub(super) struct Pool {
     pub(super) draws: Draws,
     pub(super) now: u64,
     pub(super) hosts: Vec<PoolHost>,
-    /// What all catalogs must have.
+    /// The records that every member's catalog is expected to contain.
     pub(super) model: Records,
     pub(super) tuning: Arc<Tuning>,
     pub(super) limits: Arc<Limits>,
@@ -70,7 +71,7 @@ pub(super) struct Pool {
     network: Vec<(usize, Input)>,
 }
 
-/// A new client on the host with this number, which is also in its address.
+/// The configuration of a new client agent on host `n`. The address is derived from `n`.
 pub(super) fn client(
     n: usize,
     draws: &mut Draws,
@@ -92,12 +93,14 @@ pub(super) fn client(
     })
 }
 
-/// Updates an index as an agent does. Returns the number of single changes.
+/// Applies the node's catalog changes to `index`, as an agent does. Returns the number of changes
+/// that were reported one by one, and not as a packed set.
 pub(super) fn take_records(node: &mut Node, index: &mut Records, draws: &mut Draws) -> usize {
     node.poll_packed_records(|owner, _, packed| {
         let (takes, all) = (draws.percent(50), packed.unpack());
-        let taken = all.iter().filter(|_| takes);
-        index.extend(taken.map(|record| ((owner, record.to_key()), record.to_body())));
+        if takes {
+            index.extend(all.iter().map(|record| ((owner, record.to_key()), record.to_body())));
+        }
         takes
     });
     let mut count = 0;
@@ -191,7 +194,7 @@ impl Pool {
         (first, choose(&mut self.draws, &others))
     }
 
-    /// All others list a member in this state.
+    /// Checks that all other running members list `n` in `state`, or not at all for `None`.
     pub(super) fn lists(&self, n: usize, state: Option<State>) -> Checked {
         for other in self.others(n) {
             let found = self.node(other)?.member(self.id(n)).map(|member| member.state);
@@ -200,7 +203,7 @@ impl Pool {
         Ok(())
     }
 
-    /// Forgets all costs and events.
+    /// Begins a measurement by resetting the costs and events of all hosts.
     pub(super) fn measure(&mut self) {
         for host in &mut self.hosts {
             (host.cost, host.events) = Default::default();
@@ -256,7 +259,7 @@ impl Pool {
         result.ok_or_else(|| format!("the join of n{n} has no result"))
     }
 
-    /// A join has its result within this time.
+    /// Lets `n` join through `via`, and returns the result. Fails if that takes too long.
     pub(super) fn join(
         &mut self,
         n: usize,

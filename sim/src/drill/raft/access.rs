@@ -15,7 +15,7 @@ use super::{
 };
 use crate::drill::{Checked, choose};
 
-/// Servers that do not know templated policies refuse it.
+/// The snapshot format of a state with templated policies. Older servers refuse this format.
 const FORMAT_WITH_TEMPLATES: u8 = 4;
 
 pub(super) fn create_token(c: &mut Cluster, rules: &str, mut token: Value) -> Checked<Caller> {
@@ -26,7 +26,8 @@ pub(super) fn create_token(c: &mut Cluster, rules: &str, mut token: Value) -> Ch
     Ok(Caller::new(token["SecretID"].as_str().ok_or("no secret")?))
 }
 
-/// Whether a request is carried out, and shows what it asks for.
+/// Whether the leader carries out `request` for `caller`. An answer that ACL filtering has left
+/// empty counts as a refusal.
 fn is_allowed(c: &mut Cluster, caller: &Caller, request: Request) -> Checked<bool> {
     let is_empty = |answer: &Answer| match answer {
         Answer::Entries(all) => all.is_empty(),
@@ -50,7 +51,7 @@ fn is_allowed(c: &mut Cluster, caller: &Caller, request: Request) -> Checked<boo
     })
 }
 
-/// A token without rules for ACLs and operators gets no route that needs one.
+/// Checks that routes which need `acl` or `operator` permission refuse `caller`, who has neither.
 fn refuse_routes(c: &mut Cluster, caller: &Caller) -> Checked {
     let guarded = ROUTES.iter().filter(|r| matches!(r.right, Right::Acl(_) | Right::Operator(_)));
     for route in guarded.skip(c.draws.below(4) as usize).step_by(4) {
@@ -116,7 +117,7 @@ pub(super) fn expire(c: &mut Cluster) -> Checked {
     c.wait(2000)?;
     ensure!(!is_allowed(c, &caller, set("t/a"))?, "it works after its time");
     if c.draws.percent(30) {
-        // The servers are paused for most of that hour.
+        // Skip most of the hour for which the deletion waits, as if the servers were paused.
         c.now += 3_590_000;
         c.expect((7900, 9000), "it is deleted after an hour", |c| Ok(count(c)? == before))?;
         c.hosts[leader].clock_error = 0;
@@ -125,7 +126,7 @@ pub(super) fn expire(c: &mut Cluster) -> Checked {
     c.hosts[leader].clock_error = 0;
     c.wait(100)?;
     ensure!(!is_allowed(c, &caller, set("t/a"))?, "it works again after a step back");
-    // A server that has restarted knows of no step.
+    // Restart the servers, so that they forget the clock step and no longer delay the deletion.
     for n in c.running() {
         c.stop(n, Presence::Failed);
         c.start(n);
@@ -135,7 +136,8 @@ pub(super) fn expire(c: &mut Cluster) -> Checked {
     c.expect((900, 2000), "it is deleted", |c| Ok(count(c)? == before))
 }
 
-/// Updates an agent's replica. Returns whether it gets everything, and the number of records.
+/// Updates an agent's ACL replica from the leader. Returns whether the leader sent a full copy, and
+/// the number of records sent.
 pub(super) fn update(c: &mut Cluster, replica: &mut AclReplica) -> Checked<(bool, usize)> {
     let query = read(Query::Access(replica.index), false, None);
     let Response::Answer(index, Answer::Access { is_whole, records }) = c.ask(query.into())? else {
@@ -146,7 +148,8 @@ pub(super) fn update(c: &mut Cluster, replica: &mut AclReplica) -> Checked<(bool
     Ok((is_whole, count))
 }
 
-/// A replica gets only the changes. Grants for another datacenter do not count in it.
+/// Checks that an ACL replica is updated incrementally, and ignores permissions that are limited to
+/// another datacenter.
 pub(super) fn replicate(c: &mut Cluster) -> Checked {
     if c.control.switch.is_none() {
         return Ok(());
@@ -188,7 +191,7 @@ pub(super) fn replicate(c: &mut Cluster) -> Checked {
         allowed[1..].contains(&true),
         "intentions"
     );
-    // After a recovery, it is the next one.
+    // A recovery stores `lock-floor`, which needs the next higher snapshot format.
     let format = FORMAT_WITH_TEMPLATES + u8::from(c.state()?.own().get("lock-floor").is_some());
     ensure_eq!(c.state()?.to_bytes()[0], format, "the format of snapshots");
     // A prepared query ends with its session, and leaves its name free at once.

@@ -73,7 +73,7 @@ fn summary(c: &mut Cluster, node: &str) -> Checked<HostSummary> {
     c.operate(ListHosts { node: Some(node.into()) })?.pop().ok_or_else(|| "no record".into())
 }
 
-/// A server reports its node ID, which is that of the host `n` of the cluster.
+/// Lets the enrolled server `host` report `node(n)` as its node ID.
 fn confirm(
     c: &mut Cluster,
     host: &HostRequest,
@@ -98,17 +98,18 @@ fn services(terms: &InvitationTerms) -> Vec<String> {
     if terms.services.is_empty() { vec!["*".into()] } else { names.collect() }
 }
 
-/// A host asks for the name of another one.
+/// A test case in which a new host enrolls under the node name of an existing host.
 #[derive(Debug)]
 struct Claim {
     old: InvitationTerms,
     new: InvitationTerms,
-    /// The old host has enrolled a moment ago, or has lost its token.
+    /// Whether the old host has enrolled only a moment ago.
     is_young: bool,
+    /// Whether the token of the old host has been deleted.
     is_deleted: bool,
     is_alive: Option<bool>,
     is_returning: bool,
-    /// Whether the former token of the new host is that of the old one. `None`: it had none.
+    /// Whether the new host proves that it had the old host's token. `None`: it sends no proof.
     has_proof: Option<bool>,
     is_unfit: bool,
 }
@@ -118,7 +119,7 @@ impl Claim {
         self.has_proof.is_some_and(|is_right| is_right || self.is_deleted)
     }
 
-    /// A part of the reason for its refusal.
+    /// Text that the leader's refusal must contain, or `None` if the enrollment must succeed.
     fn refusal(&self) -> Option<&'static str> {
         let (old, new, is_other) = (&self.old, &self.new, !self.is_same_host());
         let (is_alive, is_held) = (self.is_alive == Some(true), is_other && !self.is_deleted);
@@ -180,7 +181,8 @@ impl Claim {
     }
 }
 
-/// A name goes to the host that has it, or else only if no other host can lose by that.
+/// Checks, for random cases, that a host can enroll again under its own name, and that a different
+/// host gets the name only if that cannot harm the current holder.
 pub(super) fn take_name(draws: &mut Draws) -> Checked {
     let c = &mut with_ca(draws)?;
     for n in 0..12 {
@@ -237,7 +239,8 @@ pub(super) fn list(draws: &mut Draws) -> Checked {
     if draws.percent(30) { limit_revocations(c) } else { Ok(()) }
 }
 
-/// Of too many revocations, the oldest go. Those of ephemeral hosts displace no others.
+/// Checks that the oldest revocations are dropped at the limit, and that revocations of ephemeral
+/// hosts never displace those of other hosts.
 fn limit_revocations(c: &mut Cluster) -> Checked {
     const LIMIT: u64 = 4096;
     let (count, mut ops) = (LIMIT + 5, Vec::new());
@@ -275,7 +278,8 @@ fn enroll_first(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// A record follows the reports of its server, and `join` repairs it.
+/// Checks that a server's host record reflects what the server reports, and that `join` repairs the
+/// record.
 pub(super) fn report(draws: &mut Draws) -> Checked {
     let (c, mut replica) = (&mut with_ca(draws)?, AclReplica::default());
     enroll_first(c)?;
@@ -313,7 +317,7 @@ pub(super) fn report(draws: &mut Draws) -> Checked {
     }
     c.operate(RemoveHost { node: "s".into(), keys: None })?;
     has_tokens(c, &host, false)?;
-    // A later initial token of the server has become its own, too.
+    // An initial management token that the server reported later must be revoked with it, too.
     has_tokens(c, &HostRequest { token: spare, management: None, ..host.clone() }, false)?;
     update(c, &mut replica)?;
     let tag = host_tag(&host.token);
@@ -327,7 +331,8 @@ pub(super) fn report(draws: &mut Draws) -> Checked {
 pub(super) fn return_server(draws: &mut Draws) -> Checked {
     let c = &mut with_ca(draws)?;
     let host = admit(c, "s", &terms(true))?;
-    // The node ID of the next server of this cluster, or of another one.
+    // ID 1 is the node ID that the next added server will have. ID 7 is that of an unrelated
+    // server.
     let (id, case) = (choose(draws, &[1, 1, 1, 1, 7]), draws.below(7));
     confirm(c, &host, id, (None, None))?;
     if case == 0 {

@@ -41,12 +41,13 @@ fn attempt(request: &mut LeaderRequest) -> Checked<Attempt> {
     send(request, leader())?.call.attempt.ok_or_else(|| "a write has no ID".into())
 }
 
-/// `None`: the connection is lost.
+/// The outcome of an attempt that got `response`. `None` stands for a lost connection.
 fn delivery(response: Option<Response>) -> Delivery {
     response.map_or(Delivery::Lost, Delivery::Answered)
 }
 
-/// A request gets 7 s more after one broken connection, or a wait for a change.
+/// Checks when the agent gives up on a request. The deadline is extended by 7 s after the first
+/// broken connection, or after a blocking query has waited.
 fn wait(ids: &Arc<WriteIds>) -> Checked {
     // When each attempt begins and ends, and when the agent gives up, in seconds.
     for (request, attempts, response, due) in [
@@ -83,7 +84,8 @@ fn wait(ids: &Arc<WriteIds>) -> Checked {
     Ok(())
 }
 
-/// Only the first attempt at a renewal is cut short, and gets a new connection.
+/// Checks that only the first attempt to renew a session has a short timeout, after which the agent
+/// uses a new connection.
 fn renew(ids: &Arc<WriteIds>) -> Checked {
     let renewal = Request::Renew(SessionId::from_random([1; 16]));
     for (request, due) in [(renewal, [(2, true), (15, false)]), (get(None), [(15, false); 2])] {
@@ -99,7 +101,8 @@ fn renew(ids: &Arc<WriteIds>) -> Checked {
     Ok(())
 }
 
-/// A write is in doubt for good if an old leader has not named it, or one leader insists.
+/// Checks when the outcome of a write stays unknown: if it went to a leader too old for write IDs,
+/// or if the same leader keeps answering that it does not know.
 fn doubt(ids: &Arc<WriteIds>) -> Checked {
     let manage =
         Request::Manage(Box::new(RemoveHost { node: "n".into(), keys: None }.encode([0; 32])));
@@ -130,7 +133,8 @@ fn doubt(ids: &Arc<WriteIds>) -> Checked {
     Ok(())
 }
 
-/// A write names the oldest one that is open, and the latest index that the agent has seen.
+/// Checks that each write carries the number of the agent's oldest unfinished write, and the latest
+/// Raft index that the agent has seen.
 fn number(ids: &Arc<WriteIds>) -> Checked {
     let mut open = Vec::from_iter((0..3).map(|_| begin(ids, set("x"))));
     while !open.is_empty() {
@@ -147,7 +151,7 @@ fn number(ids: &Arc<WriteIds>) -> Checked {
         (Response::Filtered(Box::new(names(30))), 30),
         (Response::Answer(99, Answer::Access { is_whole: true, records: Vec::new() }), 30),
         (Response::Managed(0, managed.clone()), 30),
-        // After a recovery, the log may be shorter.
+        // The agent must accept a lower index, because a recovery can shorten the log.
         (Response::Managed(25, managed), 25),
     ] {
         let result = begin(ids, get(None)).on_delivery(NOW, delivery(Some(response)));
@@ -156,7 +160,7 @@ fn number(ids: &Arc<WriteIds>) -> Checked {
     Ok(())
 }
 
-/// Each attempt has the ID, the doubts and the time that follow from the earlier ones.
+/// Runs all checks of how earlier attempts determine the contents and timeout of a retry.
 pub(super) fn retry(draws: &mut Draws) -> Checked {
     let ids = Arc::new(WriteIds::new(draws.bits()));
     [wait, renew, doubt, number].into_iter().try_for_each(|check| check(&ids))

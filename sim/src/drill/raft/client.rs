@@ -18,14 +18,14 @@ use crate::drill::{Checked, choose};
 enum Trouble {
     /// No connection works.
     Blocked,
-    /// Not for the first 10 s, in which the agent's own server reads its file.
+    /// No connection works for the first 10 s, while the agent's own server loads its file.
     Loading,
     NoQuorum,
-    /// The first connection breaks after 8 s, and the answer with it.
+    /// The first connection breaks after 8 s, so the answer is lost.
     Broken,
-    /// The same, and the next leader is too old to know write IDs.
+    /// The first connection breaks, and the next leader is too old to know write IDs.
     OldLeader,
-    /// The same, and there is no next leader.
+    /// The first connection breaks, and no new leader is elected.
     LastLeader,
     /// The leader does not know what has become of the request.
     Forgetful,
@@ -38,7 +38,7 @@ fn drive(
     trouble: Trouble,
 ) -> Checked<(Result<(), RetryError>, u64)> {
     let (ids, call) = (Arc::new(WriteIds::new(c.draws.bits())), c.call(request));
-    // As from an earlier write, the agent learns the index.
+    // Complete another write first, so that the agent knows the current Raft index.
     let mut first = LeaderRequest::new(&ids, call.caller.clone(), set("x"), REQUEST_TIMEOUT);
     let answer = Delivery::Answered(c.ask(c.call(set("x")))?);
     first.on_delivery(Duration::ZERO, answer).map_err(|e| e.to_string())?;
@@ -48,12 +48,14 @@ fn drive(
     while elapsed.as_secs() < 60 {
         let is_first = elapsed.is_zero();
         let knows_write_ids = is_first || trouble != Trouble::OldLeader;
-        let leader = Some(KnownLeader { id, term, knows_write_ids });
-        let leader = leader.filter(|_| is_first || trouble != Trouble::LastLeader);
+        let has_leader = is_first || trouble != Trouble::LastLeader;
+        let leader =
+            if has_leader { Some(KnownLeader { id, term, knows_write_ids }) } else { None };
         let is_loading = trouble == Trouble::Loading && elapsed.as_secs() < 10;
         let is_blocked = is_loading || matches!(trouble, Trouble::Blocked | Trouble::NoQuorum);
-        let delivery = match request.next_attempt(elapsed, leader).filter(|_| !is_blocked) {
+        let delivery = match request.next_attempt(elapsed, leader) {
             None => Delivery::NotSent,
+            Some(_) if is_blocked => Delivery::NotSent,
             Some(_) if trouble == Trouble::Forgetful => Delivery::Answered(Response::Unknown),
             Some(sent) if breaks && is_first => {
                 c.ask(sent.call)?;

@@ -25,22 +25,23 @@ const TTL: u64 = 100 * HOUR as u64;
 /// What happens to a server before it leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Past {
-    /// It is cut off while the clock of the leader steps.
+    /// The server is cut off while the leader's clock steps.
     MissedStep,
-    /// The same, and it gets a snapshot instead of the entries.
+    /// The server misses the leader's clock step, and catches up from a snapshot instead of the
+    /// log.
     HiddenStep,
-    /// It gets a write with a TTL seconds late.
+    /// The server is cut off, so it receives a write with a TTL seconds late.
     Cut,
     Paused,
-    /// It starts with a wrong clock, and then gets a write with a TTL.
+    /// The server starts with a wrong clock, and then receives a write with a TTL.
     WrongClock,
-    /// Its clock is behind, and only an old entry shows that.
+    /// The server's clock is behind, which only the time in an old log entry reveals.
     EarlyClock,
-    /// It has led without a quorum when its clock stepped.
+    /// The server was a leader without a quorum when its clock stepped.
     Deposed,
 }
 
-/// Returns the server with that past.
+/// Puts a server through the events that `past` describes, and returns its index.
 fn prepare(c: &mut Cluster, past: Past, step: i64) -> Checked<usize> {
     let (leader, n) = (c.leader()?, c.follower());
     match past {
@@ -77,13 +78,13 @@ fn prepare(c: &mut Cluster, past: Past, step: i64) -> Checked<usize> {
     Ok(n)
 }
 
-/// A new leader goes on with the time of the previous one, whatever it has missed.
+/// Checks that a new leader continues its predecessor's clock for TTLs, whatever it has missed.
 pub(super) fn inherit(draws: &mut Draws) -> Checked {
     use Past::{Cut, Deposed, EarlyClock, HiddenStep, MissedStep, Paused, WrongClock};
     let past =
         choose(draws, &[MissedStep, HiddenStep, Cut, Paused, WrongClock, EarlyClock, Deposed]);
     let (c, step) = (&mut open(draws, 3)?, choose(draws, &[-HOUR, HOUR]));
-    // Without a TTL, a step needs no entry.
+    // While no key has a TTL, a clock step must not cause a log entry.
     let leader = c.leader()?;
     for error in [step, 0] {
         c.hosts[leader].clock_error = error;
@@ -129,7 +130,8 @@ fn remove_external(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// A session that returns, as after a restore, inherits nothing from its earlier life.
+/// Checks that when a session ID reappears, as after a restore, the leader does not apply the
+/// timers of the earlier session to it.
 pub(super) fn judge_anew(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 1)?;
     for (ttl, first, pause, then) in [

@@ -37,7 +37,7 @@ pub(super) const SNAPSHOT_AFTER_BYTES: usize = 20_000;
 pub(super) const PART_BYTES: usize = 1000;
 const EPOCH: u64 = 1_800_000_000_000;
 
-/// What servers have done.
+/// Counts of the servers' traffic and disk writes, on which the drills put limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cost {
     pub(super) packets: u64,
@@ -53,31 +53,31 @@ pub(super) struct ServerHost {
     pub(super) server: Option<Server<u64>>,
     pub(super) disk: Option<Image>,
     writing: VecDeque<Write>,
-    /// What gossip says about it.
+    /// The state of this host according to gossip. `None`: gossip does not know the host.
     pub(super) presence: Option<Presence>,
     pub(super) lead: Option<Lead>,
     pub(super) protocol: u8,
     pub(super) is_full: bool,
-    /// Its disk hangs without an error.
+    /// Whether writes to the host's disk hang without an error.
     pub(super) is_stuck: bool,
-    /// Neither packets nor gossip reach it.
+    /// Whether the host is cut off from both Raft packets and gossip.
     pub(super) is_cut: bool,
-    /// Only gossip reaches it.
+    /// Whether Raft packets to the host are dropped. Gossip still reaches the host.
     pub(super) is_deaf: bool,
-    /// Its process stands still, and packets wait for it.
+    /// Whether the server process is paused. Its packets are queued meanwhile.
     pub(super) is_paused: bool,
-    /// Its disk finishes one write in each tick.
+    /// Whether the host's disk finishes only one write per tick.
     pub(super) is_slow: bool,
-    /// Gossip says that it is no server.
+    /// Whether gossip reports this host as a client agent.
     pub(super) is_client: bool,
-    /// The servers that only its own gossip takes for failed.
+    /// The servers that this host alone sees as failed in gossip.
     pub(super) unseen: Vec<usize>,
     pub(super) clock_error: i64,
-    /// The clock steps that it has noticed.
+    /// The steps of the wall clock that the server has detected, in milliseconds.
     pub(super) steps: Vec<i64>,
     pub(super) reports: Vec<Event>,
     phase: u64,
-    /// Whether it has started or got a packet since it was last polled.
+    /// Whether the server has started or received a packet since it was last polled.
     has_input: bool,
 }
 
@@ -89,10 +89,11 @@ pub(super) struct Cluster {
     /// Number of initial voters. Each drill ends with as many servers.
     pub(super) size: usize,
     pub(super) control: Control,
-    /// What gossip says about all sessions.
+    /// The health that gossip reports for the node and checks of every session.
     pub(super) health: Health,
-    /// What they depend on now, and the anchor with which each was last judged.
+    /// The current anchor of every session, which identifies the node and checks it depends on.
     pub(super) anchor: Option<Anchor>,
+    /// The anchor that the leader passed when it last asked for each session's health.
     pub(super) judged: RefCell<BTreeMap<SessionId, Option<Anchor>>>,
     pub(super) cost: Cost,
     /// Whether a clock has stepped while a key had a TTL.
@@ -131,7 +132,8 @@ pub(super) fn last_index(disk: &Image) -> u64 {
     disk.entries.keys().next_back().copied().unwrap_or(disk.base.index)
 }
 
-/// A server tells others only what its disk would remember.
+/// Checks that the sender of `packet` has persisted what the packet promises, such as a vote or
+/// appended entries. Otherwise a crash could make the server break the promise.
 fn check_promise(disk: &Image, packet: &Packet) -> Checked {
     /// Kind, receiver, sender, term, term and index of an entry, and further fields up to `reject`.
     type Head = (u8, u64, u64, u64, u64, u64, Vec<LogEntry>, [u64; 3], bool);
@@ -211,7 +213,7 @@ impl Cluster {
         self.hosts[n].has_input = true;
     }
 
-    /// A host loses power, and gossip says this about it.
+    /// Powers off host `n`, and lets gossip report the host as `presence`.
     pub(super) fn stop(&mut self, n: usize, presence: Presence) {
         self.hosts[n].server = None;
         self.hosts[n].writing.clear();
@@ -244,7 +246,9 @@ impl Cluster {
     pub(super) fn gossip(&mut self) {
         for n in self.running() {
             let (members, host) = (self.members(n), &mut self.hosts[n]);
-            if let Some(server) = host.server.as_mut().filter(|_| !host.is_cut) {
+            if !host.is_cut
+                && let Some(server) = host.server.as_mut()
+            {
                 server.set_members(members);
             }
         }
@@ -259,10 +263,13 @@ impl Cluster {
         replica.ok_or_else(|| format!("server {n} has no replica"))
     }
 
-    /// The server that agents would ask.
+    /// The index of the serving leader that agents can reach. Fails if there is none.
     pub(super) fn leader(&self) -> Checked<usize> {
         let leads = |n: &usize| {
-            let lead = self.hosts[*n].lead.as_ref().filter(|_| !self.hosts[*n].is_cut);
+            if self.hosts[*n].is_cut {
+                return false;
+            }
+            let lead = self.hosts[*n].lead.as_ref();
             let term = lead.filter(|lead| lead.is_serving).map(|lead| lead.term);
             self.replica(*n).is_ok_and(|r| r.is_serving() && Some(r.term()) == term)
         };
@@ -308,7 +315,10 @@ impl Cluster {
         }
         for n in 0..self.hosts.len() {
             let (wall, host) = (self.wall_clock(n), &mut self.hosts[n]);
-            let Some(server) = host.server.as_mut().filter(|_| !host.is_paused) else { continue };
+            if host.is_paused {
+                continue;
+            }
+            let Some(server) = host.server.as_mut() else { continue };
             host.steps.extend(server.set_clocks(wall, self.now + 777 * n as u64));
             let is_tick = self.now % TICK == host.phase;
             let has_input = std::mem::take(&mut host.has_input) || !host.writing.is_empty();
@@ -378,7 +388,9 @@ impl Cluster {
         let is_lost = is_lost || self.loses.is_some_and(|loses| loses(&packet.body));
         if !(is_lost || self.hosts[from].is_cut || self.hosts[to].is_cut || self.hosts[to].is_deaf)
         {
-            self.network.extend(self.is_doubled.then(|| (to, packet.clone())));
+            if self.is_doubled {
+                self.network.push((to, packet.clone()));
+            }
             self.network.push((to, packet));
         }
         Ok(())
@@ -398,7 +410,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Something happens in this range of times from now.
+    /// Waits for a condition, which must become true between `earliest` and `latest` ms from now.
     pub(super) fn expect(
         &mut self,
         (earliest, latest): (u64, u64),
@@ -421,7 +433,7 @@ impl Cluster {
         Call { caller, ..request.into() }
     }
 
-    /// Returns the number of the answer.
+    /// Sends `call` to server `n`. Returns the request number under which the answer will appear.
     pub(super) fn send_call(&mut self, n: usize, call: Call) -> Checked<u64> {
         self.requests += 1;
         self.hosts[n].server.as_mut().ok_or("it does not run")?.request(call, self.requests);
@@ -448,7 +460,7 @@ impl Cluster {
         self.answer(sent, ANSWER)
     }
 
-    /// An acknowledged write is on the disks of a quorum.
+    /// Writes through the leader, and checks that the acknowledged write is on a quorum of disks.
     pub(super) fn write(&mut self, command: Command) -> Checked<Outcome> {
         let response = self.ask(self.call(Request::Write(command)))?;
         let Response::Written(index, outcome) = response else {
@@ -486,7 +498,8 @@ impl Cluster {
         }
     }
 
-    /// A request of the HTTP API, such as `PUT /v1/acl/token`. An item follows after a space.
+    /// Builds an HTTP API request from a `line` such as `PUT /v1/acl/token`. An optional third word
+    /// is the ID or name that the path refers to.
     pub(super) fn route(&mut self, line: &str, body: &serde_json::Value) -> Manage {
         let mut words = line.split(' ');
         let [method, path, item] = [(); 3].map(|()| words.next().unwrap_or_default().to_owned());

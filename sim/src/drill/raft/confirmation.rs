@@ -1,4 +1,5 @@
-//! A server takes part only with the newest disk that has its number.
+//! Drills for the confirmation of a start: a server may take part in Raft only after its peers have
+//! confirmed that its disk is not an outdated copy.
 
 use quorate_core::{ClusterId, NodeId};
 use store::{
@@ -18,13 +19,14 @@ use crate::{drill::Checked, keyed::Draws};
 const LOG: LogId = LogId { cluster: ClusterId::from_random([9; 16]), recovery: (1, 0) };
 const ASK: Body = Body::Ask(Position { term: 1, index: 1 });
 
-/// One of five initial voters. The drill plays the others.
+/// The identity of voter `n` of five. Voter 0 is under test, and the drill plays the others.
 fn peer(n: usize) -> Identity {
     let start = Start { disk: 10 + n as u64, number: 2, nonce: 7 };
     Identity { node: node(n), id: n as u64 + 1, log_id: LOG, start }
 }
 
-/// `last`: what gossip says about the last of the others.
+/// Starts the replica under test from `image`. Gossip reports voter 4 as `last`, and the other
+/// voters as alive.
 fn begin(mut image: Image, last: Presence, draws: &mut Draws) -> Replica {
     image.start(draws.bits());
     let mut replica = Replica::new(image, Settings::new(draws.bits()));
@@ -33,7 +35,7 @@ fn begin(mut image: Image, last: Presence, draws: &mut Draws) -> Replica {
     replica
 }
 
-/// What it does besides writing to its disk.
+/// Takes the replica's outputs, and returns all except the disk writes.
 fn drain(replica: &mut Replica) -> Vec<Output> {
     let mut outputs = Vec::new();
     while let Some(output) = replica.poll() {
@@ -63,7 +65,8 @@ fn receivers(outputs: &[Output], body: &Body) -> Vec<NodeId> {
     outputs.iter().filter_map(receiver).collect()
 }
 
-/// It needs all living voters, or after a second a majority. It asks only those that are missing.
+/// Checks that a starting replica waits for confirmations from all live voters, or from a majority
+/// after a second. It must ask again only the voters that have not answered.
 fn gather(replica: &mut Replica, last: Presence, is_late: bool) -> Checked {
     let own = replica.identity().start;
     ensure_eq!(receivers(&drain(replica), &ASK), [1, 2, 3, 4].map(node), "the first questions");
@@ -87,7 +90,7 @@ fn gather(replica: &mut Replica, last: Presence, is_late: bool) -> Checked {
     Ok(())
 }
 
-/// It confirms only the latest start of a disk.
+/// Checks that the replica confirms a peer's start only if it is the latest start of that disk.
 fn answer(replica: &mut Replica) -> Checked {
     let known = peer(1);
     let with = |start| Identity { start, ..known };
@@ -110,7 +113,8 @@ fn answer(replica: &mut Replica) -> Checked {
     Ok(())
 }
 
-/// It is replaced, and does nothing more.
+/// Checks that the packet `body` makes the replica ask to be replaced for the reason `due`, and
+/// then stay idle. Returns the disk image for the replacement.
 fn replace(replica: &mut Replica, from: Identity, body: Body, due: Why) -> Checked<Image> {
     let Some(Output::Replace(image, why)) = tell(replica, from, body).pop() else {
         return Err(format!("it is not replaced as {due:?}"));
@@ -153,7 +157,8 @@ pub(super) fn confirm(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// The leader confirms no disk that lacks entries. If its answer is lost, a heartbeat shows that.
+/// Checks that the leader does not confirm a follower whose restored disk lacks acknowledged
+/// entries. If the refusal is lost, the follower must detect the gap from a heartbeat.
 pub(super) fn restore_disk(draws: &mut Draws) -> Checked {
     let (c, is_lost) = (&mut open(draws, 3)?, draws.percent(50));
     let n = c.follower();

@@ -103,7 +103,8 @@ pub(super) fn block(c: &mut Cluster) -> Checked {
     let servers = c.hosts.iter_mut().filter_map(|host| host.server.as_mut());
     servers.for_each(|server| server.forget_clients(|client| *client == gone));
     while !waiting.is_empty() {
-        let key = Some(choose(&mut c.draws, &keys)).filter(|_| c.draws.percent(80));
+        let chosen = choose(&mut c.draws, &keys);
+        let key = if c.draws.percent(80) { Some(chosen) } else { None };
         match key {
             Some(key) => _ = c.write(Command::Keys(vec![op(key, Verb::Set("".into(), c.now))]))?,
             None => create_session(c, 0, 0).and_then(|id| end_session(c, id))?,
@@ -120,7 +121,7 @@ pub(super) fn block(c: &mut Cluster) -> Checked {
         waiting.retain(|(sent, _)| !c.answers.contains_key(sent));
     }
     ensure!(!c.answers.contains_key(&gone), "a client that has gone is remembered");
-    // An index from another cluster does not block.
+    // A query whose index is far ahead, as if from another cluster, must return at once.
     c.ask(c.call(read(Query::Key("x".into()), false, Some(u64::MAX / 2)))).map(drop)
 }
 
@@ -173,7 +174,8 @@ pub(super) fn repeat(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// So many agents write that the leader forgets the oldest, but not the latest.
+/// Overflows the table that deduplicates writes, and checks that the leader forgets the oldest
+/// agents but not the latest.
 fn outnumber(c: &mut Cluster) -> Checked {
     let mut all = Vec::new();
     for _ in 0..4200 {
@@ -189,7 +191,8 @@ fn outnumber(c: &mut Cluster) -> Checked {
 /// Sends a part of a snapshot. Its first attempt or its first answer may be lost.
 fn send_part(c: &mut Cluster, command: Command) -> Checked {
     let first = first_attempt(c)?;
-    // The entry that remembers the enrolled hosts comes before the last part.
+    // If hosts are enrolled, the leader logs an extra entry about them before the last part, which
+    // shifts the expected index by one.
     let remembers = matches!(command, Command::Restore { is_last: true, .. })
         && c.state()?.own().tree(store::manage::HOSTS).next().is_some();
     let index = first.known + 1 + u64::from(remembers);

@@ -31,7 +31,8 @@ const RULES: [&str; 3] = ["acl/intention/", "acl-name/intention/", "acl/config/"
 const CAS: [&str; 1] = ["acl/authority/"];
 
 type Records = BTreeMap<String, Bytes>;
-/// The number of groups that a round has sent, and whether it has changed the copy.
+/// The result of one round of ACL replication: how many groups of records the primary datacenter
+/// sent, and whether the secondary changed.
 type Round = (usize, bool);
 
 fn records(c: &Cluster, prefixes: &[&str]) -> Checked<Records> {
@@ -59,7 +60,8 @@ fn follow(copy: &mut Cluster, news: Option<News>, is_partial: bool) -> Checked<F
     copy.run("", FollowAcls { news, used })?.map_err(|e| e.to_string())
 }
 
-/// One round of replication. `used`: without a replication token, the secrets that are new.
+/// Runs one round of ACL replication. For a secondary without a replication token, `used` has the
+/// secrets of the tokens that were newly used there.
 fn replicate(primary: &mut Cluster, copy: &mut Cluster, used: Option<&[&str]>) -> Checked<Round> {
     let groups = match (follow(copy, None, used.is_some())?, used) {
         (Followed::Digests(digests), None) => primary.operate(CompareAcls { digests })?,
@@ -74,7 +76,8 @@ fn replicate(primary: &mut Cluster, copy: &mut Cluster, used: Option<&[&str]>) -
     Ok((count, matches!(followed, Followed::Applied(true))))
 }
 
-/// Whether the copy passes a request on. It never repeats one that may have had an effect there.
+/// Whether the secondary datacenter `copy` forwards a request to the primary. Also checks that it
+/// never repeats a request that the primary may have applied.
 fn passes(copy: &mut Cluster, line: &str, body: &Value) -> Checked<bool> {
     let (request, first) =
         (Request::Manage(Box::new(copy.route(line, body))), first_attempt(copy)?);
@@ -94,7 +97,8 @@ fn status(copy: &mut Cluster) -> Checked<Value> {
     serde_json::from_str(&copy.submit("", request)?.body).map_err(|e| e.to_string())
 }
 
-/// With a replication token, a copy has all global tokens. A change costs one group.
+/// Checks that a secondary with a replication token has all global tokens, and that one change
+/// transfers only one group of records.
 pub(super) fn copy_all(draws: &mut Draws) -> Checked {
     let (c, copy) = (&mut closed(draws, 1)?, &mut healthy(draws, 1, secondary(Some(DENY)))?);
     ensure_eq!(records(copy, &["acl/token/"])?.len(), 1, "the tokens of a new secondary");
@@ -137,7 +141,8 @@ pub(super) fn copy_all(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// Without one, it has what belongs to the tokens that were used there, and keeps its own.
+/// Checks that a secondary without a replication token copies only the tokens used there, with
+/// their policies and roles, and keeps its own records.
 pub(super) fn copy_used(draws: &mut Draws) -> Checked {
     let (c, has_rights) = (&mut closed(draws, 1)?, draws.percent(50));
     let management = Some(secret(c));
@@ -169,7 +174,7 @@ pub(super) fn copy_used(draws: &mut Draws) -> Checked {
         }
         replicate(c, copy, Some(new))?;
         ensure!(!replicate(c, copy, Some(&[]))?.1, "a second round changes the copy");
-        // What everybody may do there stays, if an operator has set it.
+        // The secondary keeps its anonymous token if an operator has given that token permissions.
         let copied = &all[usize::from(has_rights)..count];
         let mut due = own.clone();
         due.extend(records(c, &ACLS)?.into_iter().filter(|(key, _)| is_among(key, copied)));
@@ -205,7 +210,8 @@ fn replicate_mesh(primary: &mut Cluster, copy: &mut Cluster) -> Checked<Round> {
     Ok((count, matches!(followed, Followed::Applied(true))))
 }
 
-/// A copy has the intentions and config entries. It gets the CA with its key only with ACLs.
+/// Checks that a secondary copies intentions and config entries, and receives the CA with its
+/// private key only if ACLs are enabled.
 pub(super) fn copy_mesh(draws: &mut Draws) -> Checked {
     let switch = draws.percent(50).then_some(DENY);
     let c = &mut healthy(draws, 1, control(switch))?;

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::drill::{Checked, choose};
 
-/// The leader looks at sessions twice a second.
+/// Milliseconds within which the leader reviews all sessions, which it does twice a second.
 const REVIEW: u64 = 600;
 pub(super) const HOUR: i64 = 3_600_000;
 
@@ -94,14 +94,14 @@ pub(super) fn session(c: &mut Cluster) -> Checked {
         c.wait(delay - 700)?;
         c.fill(1)?;
     }
-    // Shortly before the end of the delay, a request waits for it.
+    // Shortly before the lock delay ends, an acquire must wait for that end instead of failing.
     let response = c.ask_at(c.leader()?, Request::Write(acquire(next)), 900)?;
     let is_acquired = matches!(response, Response::Written(_, Outcome::Found(_)));
     ensure!(is_acquired && c.now >= free_at, "at {} of {free_at}: {response:?}", c.now);
     end_session(c, next)
 }
 
-/// Returns when the key expires.
+/// Writes `key` with a TTL of `after_ms`, and returns the time at which the key expires.
 pub(super) fn put(c: &mut Cluster, key: &str, after_ms: u64) -> Checked<u64> {
     let verbs = [Verb::Set("".into(), 0), Verb::Expire { after_ms, now_ms: 0 }];
     let end = c.now + after_ms;
@@ -163,7 +163,7 @@ pub(super) fn key(c: &mut Cluster) -> Checked {
     c.answer(waiting, 0).map(drop)
 }
 
-/// For 5 s, a new leader spares the keys that are less than 30 s overdue.
+/// Checks that for its first 5 s, a new leader deletes no key that expired less than 30 s ago.
 pub(super) fn spare(c: &mut Cluster) -> Checked {
     put(c, "old", 1000)?;
     put(c, "recent", 30_000)?;

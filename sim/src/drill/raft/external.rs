@@ -16,7 +16,7 @@ use super::cluster::{ANSWER, Cluster, op};
 use crate::drill::{Checked, choose};
 
 const NODES: [&str; 3] = ["a", "ab", "b"];
-/// Each transaction writes a KV key below this.
+/// Prefix of the KV key that each transaction writes along with its catalog change.
 const MARKER: &str = "external/";
 
 /// The records that exist, each with the node ID or the service that it names.
@@ -34,7 +34,7 @@ fn list(c: &mut Cluster, after: Option<RecordKey>) -> Checked<Vec<SharedRecord>>
     Ok(c.run("", ListExternal { after })?.map_err(|e| e.to_string())?.0)
 }
 
-/// One write of an agent, and the copies by which it has decided.
+/// An agent's write to the catalog, with the possibly outdated records on which it is based.
 #[derive(Debug)]
 struct Write {
     key: RecordKey,
@@ -51,7 +51,8 @@ impl Write {
             1 => (key(RecordKind::SERVICE, &format!("{node}\0{item}"))?, ["", "1", "2"]),
             _ => (key(RecordKind::CHECK, &format!("{node}\0{item}"))?, ["", "x", "y"]),
         };
-        let reference = c.draws.percent(70).then(|| choose(&mut c.draws, &references));
+        let reference =
+            if c.draws.percent(70) { Some(choose(&mut c.draws, &references)) } else { None };
         let reads_nodes = c.draws.percent(50);
         let is_read = |r: &&SharedRecord| {
             r.key == key || reads_nodes && r.key.kind == RecordKind::NODE && r.body.is_some()
@@ -63,7 +64,7 @@ impl Write {
         Ok(Self { key, reference, seen, is_transaction: c.draws.percent(30) })
     }
 
-    /// The model after it. `None`: it is outdated.
+    /// The model after this write, or `None` if the write is based on outdated records.
     fn apply(&self, model: &Model) -> Option<Model> {
         let is_current = |r: &SharedRecord| r.body == model.get(&r.key).copied().and_then(body);
         let is_unseen = |key: &RecordKey| self.seen.iter().all(|copy| copy.key != *key);
@@ -115,7 +116,7 @@ fn verdict(c: &mut Cluster, sent: u64) -> Checked<Verdict> {
     }
 }
 
-/// The model after a write, if that explains its verdict.
+/// The model after `write`, or `None` if the leader's `verdict` contradicts the model.
 fn explain(model: &Model, write: &Write, verdict: &Verdict) -> Option<Model> {
     match (verdict, write.apply(model)) {
         (Verdict::Outdated(missed), None) if !missed.is_empty() => Some(model.clone()),
@@ -161,7 +162,8 @@ pub(super) fn submit(c: &mut Cluster, change: Change) -> Checked<Verdict> {
     Ok(c.run("", WriteExternal { change })?.map_err(|e| e.to_string())?.0)
 }
 
-/// The log adopts what was written by gossip, but no copy from before a removal.
+/// Checks that the Raft log adopts records that were written by gossip, except for copies that are
+/// older than the record's removal.
 fn adopt(c: &mut Cluster, all: &[SharedRecord]) -> Checked {
     for (place, stored) in all.iter().enumerate() {
         ensure_eq!(list(c, Some(stored.key.clone()))?, all[place + 1..], "the next page");
@@ -175,7 +177,8 @@ fn adopt(c: &mut Cluster, all: &[SharedRecord]) -> Checked {
     Ok(())
 }
 
-/// The log equals a model, in which a write counts exactly if its copies are current.
+/// Checks concurrent writes against a model, in which a write succeeds exactly if the records that
+/// its agent has read are still current.
 pub(super) fn write(c: &mut Cluster) -> Checked {
     let (mut model, mut history) = (Model::new(), vec![Vec::new()]);
     for _ in 0..30 {

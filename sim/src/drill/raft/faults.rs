@@ -133,7 +133,8 @@ pub(super) fn fill_disk(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// What the cluster keeps for itself, without the anchors of sessions. Only a leader needs those.
+/// The internal records that a server needs as soon as it starts. Records under `session/` are left
+/// out, because only a leader needs them.
 fn needed_at_start(state: &State) -> impl Iterator<Item = impl PartialEq> {
     state.own().tree("").filter(|(key, _)| !key.starts_with("session/"))
 }
@@ -190,7 +191,7 @@ pub(super) fn lose_quorum(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// A server whose disk is empty or an old copy never votes under its old number.
+/// Checks that a server whose disk is empty or an old copy never votes under its old Raft ID.
 pub(super) fn lose_disk(c: &mut Cluster) -> Checked {
     let n = c.follower();
     let (mut backup, id) = (c.hosts[n].disk.clone(), c.replica(n)?.identity().id);

@@ -54,7 +54,8 @@ pub(super) fn invite(
     Ok(HostRequest { node, token, management, invitation, is_returning: false })
 }
 
-/// `is_alive`: what gossip says about the member with the host's name.
+/// Asks the leader to enroll `host`, and returns the HTTP status. `is_alive` is what gossip says
+/// about the existing member with the host's name.
 pub(super) fn request(c: &mut Cluster, host: &HostRequest, is_alive: Option<bool>) -> Checked<u16> {
     let random = [0; 32].map(|_| c.draws.bits() as u8);
     status(
@@ -80,7 +81,8 @@ pub(super) fn has_tokens(c: &mut Cluster, host: &HostRequest, is_due: bool) -> C
     Ok(())
 }
 
-/// An invitation admits its number of hosts, in their role, for its time, and under free names.
+/// Checks that an invitation enforces its number of uses, its role and its expiry, and admits no
+/// host under a name that is taken.
 pub(super) fn enroll(c: &mut Cluster) -> Checked {
     if c.control.switch.is_none() {
         return Ok(());

@@ -28,13 +28,14 @@ fn whole(bytes: Vec<u8>) -> Command {
     Command::Restore { offset: 0, part: bytes.into(), is_last: true }
 }
 
-/// Only a snapshot from the past of this log leaves fencing tokens alone, whatever its node IDs.
+/// Checks that a restore makes fencing tokens jump ahead, unless the snapshot is an earlier state
+/// of this same Raft log. Equal node IDs alone do not prove that.
 pub(super) fn restore_foreign(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 1)?;
     let (own, twin) = (c.snapshot()?, open(draws, 1)?.snapshot()?);
     let mut later = own.clone();
     later.apply(LAST, Command::Keys(Vec::new()));
-    // Version 0.5.0 names no files.
+    // Snapshots of version 0.5.0 identify servers only by node ID, and not by their Raft files.
     let [old, old_foreign] = [0, 1].map(|n| State::new(Servers::new(&[node(n)])));
     for (saved, jumps) in
         [(own, false), (old, false), (twin, true), (later, true), (old_foreign, true)]
@@ -46,7 +47,8 @@ pub(super) fn restore_foreign(draws: &mut Draws) -> Checked {
         {
             c.write(Command::Restore { offset, part: part.to_vec().into(), is_last })?;
         }
-        // Or the next start would restore it again.
+        // The server must save a snapshot after a restore, or its next start would replay the
+        // restore.
         c.wait(10)?;
         let saved_at = c.hosts[0].disk.as_ref().and_then(|disk| disk.snapshot.as_ref());
         ensure_eq!(saved_at.map(|(at, _)| at.index), Some(c.state()?.index()), "its snapshot");
@@ -60,7 +62,8 @@ fn record(kind: u8, fields: impl Serialize) -> Vec<u8> {
     postcard::to_allocvec(&(kind, fields)).unwrap_or_default()
 }
 
-/// Consul has the tokens of this cluster, a session, and keys with and without locks.
+/// Encodes an import from Consul with this cluster's tokens and policies, `session`, and keys with
+/// and without locks.
 fn data(c: &Cluster, session: &Session) -> Checked<Vec<u8>> {
     let own = c.state()?.own();
     let acls = own.tree("acl/token/").chain(own.tree("acl/policy/"));
@@ -98,7 +101,7 @@ fn has_imported(c: &mut Cluster, session: &Session, is_handover: bool) -> Checke
     ensure_eq!(Vec::from_iter(state.sessions().iter()), [session], "the sessions");
     let keys = ["plain", "free", "held"];
     ensure_eq!(keys.map(|key| state.keys().index_of(key)), [500, 501, 502], "the indexes");
-    // Consul may have had a lock delay.
+    // A handover puts a lock delay on the released lock, because Consul may have had one running.
     let delays = keys.map(|key| state.sessions().is_delayed(key));
     ensure_eq!(delays, [false, is_handover, false], "the lock delays");
     ensure_eq!(state.own().get(METHOD).is_some(), is_handover, "the auth method stays");
@@ -110,7 +113,8 @@ fn has_imported(c: &mut Cluster, session: &Session, is_handover: bool) -> Checke
     Ok(())
 }
 
-/// The data of Consul replaces all. A key that has had a higher index here gets a new one.
+/// Checks that an import from Consul replaces all data. A key that had a higher index before the
+/// import must get a new index, so that its index does not go back.
 pub(super) fn import(draws: &mut Draws) -> Checked {
     let c = &mut closed(draws, 1)?;
     c.write(Command::Own(vec![op(METHOD, Verb::Set("{}".into(), 0))]))?;
@@ -154,7 +158,7 @@ fn refuse_clients(c: &mut Cluster, session: &Session) -> Checked {
     Ok(())
 }
 
-/// During a live migration, only an import with the current fence counts.
+/// Checks that a live migration accepts only an import that carries the current fencing value.
 pub(super) fn migrate(draws: &mut Draws) -> Checked {
     let c = &mut closed(draws, 3)?;
     c.write(Command::Own(vec![op(METHOD, Verb::Set("{}".into(), 0))]))?;

@@ -28,7 +28,8 @@ fn is_accepted(c: &mut Cluster, n: usize) -> Checked<bool> {
     Ok(c.run("", TransferLeadership { id: Some(node(n).to_string()) })?.is_ok())
 }
 
-/// The chosen server leads, or else the next one that keeps up. Only the two tell the agents.
+/// Checks that a leadership transfer goes to the chosen server, or else to the next one that is up
+/// to date. Only the old and the new leader may announce a change to the agents.
 pub(super) fn transfer(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 5)?;
     let (old, term, chosen) = (c.leader()?, c.term()?, c.follower());
@@ -51,8 +52,9 @@ pub(super) fn transfer(draws: &mut Draws) -> Checked {
     c.expect((0, 500), "the next server leads", |c| Ok(c.leader()? == due))
 }
 
-/// A server that gets the lead on its way out keeps it for a moment. Agents hear of a new leader
-/// once a live predecessor can answer its clients, or after a second.
+/// Checks that a server which is elected while it retires or leaves stays leader for a moment. A
+/// new leader is announced to agents once its live predecessor can answer the clients that wait
+/// there, or after a second.
 pub(super) fn pass_on(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 3)?;
     for request in [Request::Retire, Request::Leave] {
@@ -168,7 +170,8 @@ pub(super) fn review(draws: &mut Draws) -> Checked {
         ANSWER
     };
     c.expect((0, time), "it is removed", |c| Ok(c.votes(n)?.is_none()))?;
-    // An old server that may join at any moment counts, too.
+    // A server of an older version blocks newer commands even outside the Raft configuration,
+    // because it may join at any moment.
     (c.hosts[n].is_client, c.hosts[n].protocol) = (false, NAMES - 1);
     let expire = Command::Keys(vec![op("none", Verb::Expire { after_ms: 1, now_ms: 0 })]);
     for presence in [Presence::Alive, Presence::Failed] {

@@ -1,4 +1,4 @@
-//! The anchors of sessions, and fencing tokens after a loss.
+//! Drills for the anchors that tie sessions to their nodes, and for fencing tokens after data loss.
 
 use quorate_core::NodeId;
 use store::{
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::drill::Checked;
 
-/// The leader looks at sessions twice a second.
+/// Milliseconds within which the leader reviews all sessions, which it does twice a second.
 const REVIEW: u64 = 600;
 
 fn has_anchor(c: &mut Cluster, id: SessionId, due: Anchor) -> Checked {
@@ -56,8 +56,8 @@ pub(super) fn fencing_token(c: &mut Cluster) -> Checked<u64> {
     end_session(c, id).map(|()| token)
 }
 
-/// Fencing tokens jump ahead exactly if a snapshot is from another log. One without tokens leaves
-/// the tokens alone.
+/// Checks that fencing tokens jump ahead exactly if a restored snapshot is from another Raft log. A
+/// snapshot without ACL tokens must leave the existing ACL tokens in place.
 pub(super) fn restore(c: &mut Cluster) -> Checked {
     let Response::Answer(_, Answer::Copy(saved)) =
         c.ask(c.call(read(Query::Snapshot, false, None)))?

@@ -30,7 +30,8 @@ fn whole(saved: &State, offset: u64) -> Command {
     Command::Restore { offset, part: saved.to_bytes().into(), is_last: true }
 }
 
-/// Servers remember 16 MiB of answers. Only open writes count, and the oldest agents go first.
+/// Checks that servers keep up to 16 MiB of answers for retried writes. Only writes that an agent
+/// may still retry count, and the oldest agents are evicted first.
 pub(super) fn remember(draws: &mut Draws) -> Checked {
     let value = |key, size| op(key, Verb::Set(vec![0; size].into(), 0));
     let state = &mut state_after([Command::Keys(vec![value("a", 60_000), value("b", 70_000)])]);
@@ -61,7 +62,7 @@ pub(super) fn remember(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// A command or a snapshot needs the oldest version that knows all of it.
+/// Checks that each command and snapshot requires the lowest version that supports its contents.
 fn need_versions() -> Checked {
     let expire = op("a", Verb::Expire { after_ms: 1, now_ms: 0 });
     let token = |json| Command::Own(vec![put("acl/token/t", json)]);
@@ -84,13 +85,14 @@ fn need_versions() -> Checked {
     Ok(())
 }
 
-/// A server that has just read its snapshot repeats a part only if that cannot restore twice.
+/// Checks that a server which has just loaded its snapshot accepts a retried part of a restore only
+/// if that cannot apply the restore twice.
 fn repeat_parts() -> Checked {
     let part = |offset, is_last| Command::Restore { offset, part: Bytes::from("12345"), is_last };
     let mut state = State::from_bytes(&state_after([]).to_bytes()).ok_or("no snapshot")?;
     ensure_eq!(state.find_part((0, 0, false), 0), WriteStatus::Not, "an empty part");
     ensure!(!apply(&mut state, part(0, false)).1.all, "a first part wakes all queries");
-    // Whether it is applied, if anybody knows.
+    // `due` is whether the part counts as applied, or `None` if the server cannot know.
     for (part, known, due) in [
         ((0, 5, false), 0, Some(true)),
         ((0, 9, false), 0, Some(false)),

@@ -40,11 +40,13 @@ fn add(members: &mut Members, n: usize, member: Option<Member>, lead: Option<Lea
 /// What a server with an empty disk does.
 #[derive(Debug, PartialEq, Eq)]
 enum Start {
-    /// It begins a log as an initial voter, at once or after a minute.
+    /// The server begins a log as an initial voter at once.
     Votes,
+    /// The server begins a log as an initial voter after a minute.
     VotesLater,
     Joins,
-    /// It says that it has no data. The number of its reports about server 1.
+    /// The server announces that it has no data, and waits. The value counts its reports about
+    /// server 1.
     Waits(usize),
 }
 
@@ -105,14 +107,15 @@ pub(super) fn start(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// The leader and the obstacle follow from the voters of the own cluster.
+/// Checks that only the voters of an agent's own cluster determine whether the agent sees a leader,
+/// or a lost quorum.
 fn judge_voters(draws: &mut Draws) -> Checked {
     let size = choose(draws, &[3, 4, 5]);
     let (voters, leader) = (nodes(size), draws.below(size as u64 + 1) as usize);
     let mut members = Members { first: OWN.map(|id| (id, nodes(1))), ..Members::new(node(0)) };
     let (mut whole, mut empty, mut down) = (Vec::new(), Vec::new(), Vec::new());
     for n in 0..size {
-        // Version 0.2.0 names no cluster.
+        // `None` stands for a server of version 0.2.0, which announces no cluster ID.
         let cluster = if n == 0 { OWN } else { choose(draws, &[OWN, None]) };
         let said = Lead { voters: voters.clone(), ..lead(5, n == leader, cluster) };
         let (list, member, said) = match if n == 0 { 0 } else { draws.below(5) } {
@@ -140,7 +143,8 @@ fn judge_voters(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// A server that leaves waits for the newest of the others, and for a failed one if none is alive.
+/// Checks whose announcement a leaving server waits for: that of the most up-to-date other server,
+/// which may be a failed one only if none is alive.
 fn judge_leaver() -> Checked {
     use Presence::{Alive, Failed, Left};
     for (others, is_due) in [
@@ -175,7 +179,7 @@ pub(super) fn conclude(draws: &mut Draws) -> Checked {
         add(&mut members, 0, Some(member), None);
         ensure_eq!(members.obstacle(), due, "before the bootstrap, with {member:?}");
     }
-    // Without data of its own cluster, any leader counts.
+    // A server that has no data or no cluster ID accepts the leader of any cluster.
     for (cluster, own) in [(OWN, lead(0, false, OWN)), (None, lead(5, false, None))] {
         let mut members =
             Members { first: cluster.map(|id| (id, nodes(1))), ..Members::new(node(0)) };

@@ -42,7 +42,7 @@ use cluster::{Cluster, last_index, node};
 const DRILLS_PER_RUN: usize = 22;
 const KV_QUOTA_BYTES: usize = 200_000;
 
-/// The first ones also work with a single server.
+/// The drills that share one cluster. Those that also work with a single server come first.
 const DRILLS: [Drill<Cluster>; 35] = [
     ("raft-rest", data::rest),
     ("write-cost", data::write),
@@ -84,7 +84,7 @@ const FOR_ONE_SERVER: usize = 22;
 
 const SEPARATE_PER_RUN: usize = 7;
 
-/// These set up their own servers, if they need any, and leave them in any state.
+/// The drills that set up their own servers, if they need any, and need not leave them healthy.
 const SEPARATE: &[Drill<Draws>] = &[
     ("acl-rules", rules::decide),
     ("acl-rules", rules::grant),

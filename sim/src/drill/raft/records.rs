@@ -33,7 +33,8 @@ pub(super) fn record(c: &mut Cluster, node: &str) -> Checked<Option<HostSummary>
     Ok(listed.cloned())
 }
 
-/// An operator can change the services of a host, but cannot take its DNS away.
+/// Checks that an operator can change the services in a host's policy, but cannot remove the
+/// permissions that the host needs to answer DNS queries.
 fn edit_policy(c: &mut Cluster, host: &HostSummary) -> Checked {
     let (path, node) = (format!("/v1/acl/policy/{{}} {}", host.id), &host.node);
     ensure!(c.manage(&format!("DELETE {path}"), &Value::Null).is_err(), "its policy is deleted");
@@ -87,11 +88,11 @@ fn confirm(c: &mut Cluster, host: &HostRequest) -> Checked {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ending {
     Removal,
-    /// Another host takes its name.
+    /// Another host takes the node name.
     Replacement,
-    /// It enrolls again, with new secrets.
+    /// The host enrolls again, with new secrets.
     Rotation,
-    /// An operator deletes its token.
+    /// An operator deletes the host's token.
     Deletion,
 }
 
@@ -104,7 +105,7 @@ fn enroll(c: &mut Cluster, host: &HostRequest, former: Option<&str>) -> Checked<
     .err())
 }
 
-/// Returns the host that then has its name.
+/// Ends the enrollment of `host` as `ending` says. Returns the new holder of its name, if any.
 fn end(c: &mut Cluster, host: &HostRequest, ending: Ending) -> Checked<Option<HostRequest>> {
     let old = record(c, &host.node)?.ok_or("no record")?;
     if ending == Ending::Deletion {
@@ -123,8 +124,9 @@ fn end(c: &mut Cluster, host: &HostRequest, ending: Ending) -> Checked<Option<Ho
     let is_returning = ending == Ending::Rotation;
     let heir = HostRequest { is_returning, ..invite(c, &host.node, old.server, Some(1))? };
     if is_returning {
-        // The agent has seen that the live server is at another address. A client's own word
-        // about that does not count.
+        // Try to enroll a clone while the original is alive. For a server, the agent that forwards
+        // the request reports the original's other address as an obstacle. A cloned client must be
+        // refused without such a report.
         let former = Some(proof_of("another token"));
         let obstacle = old.server.then(|| "a copy".into());
         let clone = EnrollHost {
@@ -140,7 +142,8 @@ fn end(c: &mut Cluster, host: &HostRequest, ending: Ending) -> Checked<Option<Ho
     }
     ensure_eq!(enroll(c, &heir, is_returning.then_some(&host.token))?, None, "{ending:?}");
     let node_id = record(c, &host.node)?.and_then(|new| new.node_id);
-    ensure_eq!(node_id, old.node_id.filter(|_| is_returning), "the node ID after {ending:?}");
+    let expected_id = if is_returning { old.node_id } else { None };
+    ensure_eq!(node_id, expected_id, "the node ID after {ending:?}");
     has_tokens(c, &heir, true).map(|()| Some(heir))
 }
 
@@ -166,7 +169,7 @@ pub(super) fn revoke(c: &mut Cluster) -> Checked {
     let endings = [Ending::Removal, Ending::Replacement, Ending::Rotation, Ending::Deletion];
     let ending = choose(&mut c.draws, &endings);
     let heir = end(c, &host, ending)?;
-    let management = host.management.clone().filter(|_| ending != Ending::Deletion);
+    let management = if ending == Ending::Deletion { None } else { host.management.clone() };
     let revoked = HostRequest { management, ..host.clone() };
     let is_removed = ending != Ending::Deletion && !(ending == Ending::Rotation && is_server);
     for is_restored in [false, true] {

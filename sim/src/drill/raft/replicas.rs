@@ -21,7 +21,7 @@ use crate::{
 
 const SWITCH: &str = "acl/switch/";
 
-/// `null` deletes the record.
+/// Encodes an ACL record as the leader sends it. A `null` value encodes a deletion.
 fn record(key: &str, value: &Value) -> (Key, Bytes) {
     (key.into(), if value.is_null() { Bytes::new() } else { value.to_string().into() })
 }
@@ -91,7 +91,8 @@ pub(super) fn follow(draws: &mut Draws) -> Checked {
     expire()
 }
 
-/// A token that was refused as expired stays so when the clock goes back, until it is another one.
+/// Checks that a token which was refused as expired stays refused when the clock goes back, until
+/// its record is replaced by a different one.
 fn expire() -> Checked {
     let (token, longer) = (json!({"expires": 1000}), json!({"expires": 1500}));
     for (is_whole, updates, works) in [
@@ -126,7 +127,8 @@ pub(super) fn connect(draws: &mut Draws) -> Checked {
             json!({"source": source, "destination": destination, "allows": allows, "port": 1});
         set(&mut book, &format!("acl/intention/{id}"), &rule);
         model.retain(|_, (own, _)| *own != id);
-        // The deletion of the rule that had these names comes later in the same update.
+        // If another intention had this source and destination, delete it only after the new one
+        // was added. A real update can have that order.
         if let Some((old, _)) = model.insert((destination, source), (id, allows)) {
             set(&mut book, &format!("acl/intention/{old}"), &Value::Null);
         }
@@ -172,7 +174,7 @@ pub(super) fn cache(draws: &mut Draws) -> Checked {
     if switch == ALLOW {
         return Ok(());
     }
-    // Together they have 40 MiB of rules, and 32 MiB are kept.
+    // Overflow the cache: these tokens have 40 MiB of rules together, and the limit is 32 MiB.
     let tokens = Vec::from_iter((0..160).map(|n| n.to_string()));
     for token in &tokens {
         set(&mut book, &format!("acl/token/{token}"), &json!({"policies": ["p", token]}));

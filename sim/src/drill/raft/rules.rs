@@ -19,15 +19,16 @@ use crate::{
     keyed::Draws,
 };
 
-/// The names in rules. With each also followed by `~`, they meet every rule.
+/// The resource names in generated rules. Testing each name, and each name followed by `~`,
+/// exercises every exact rule and every prefix rule.
 const NAMES: [&str; 6] = ["", "a", "ab", "abc", "aB", "b"];
 const KINDS: [Kind; 4] = [Kind::Key, Kind::Service, Kind::Node, Kind::Intention];
 const WHOLES: [Whole; 3] = [Whole::Acl, Whole::Keyring, Whole::Operator];
-/// Only keys have the last one.
+/// The access levels to draw from. `List` comes last, because only key rules allow it.
 const LEVELS: [Access; 5] =
     [Access::Read, Access::Write, Access::Write, Access::Deny, Access::List];
 
-/// Its name in rules.
+/// The keyword for an enum variant in ACL rules: the variant's name in lower case.
 fn word(value: impl Debug) -> String {
     format!("{value:?}").to_lowercase()
 }
@@ -72,7 +73,8 @@ impl Model {
                     |kind, access| Rule { kind, is_prefix, name: spelling(kind, name), access };
                 self.items.push(rule(kind, access));
                 if kind == Kind::Service {
-                    let own = draws.percent(50).then(|| choose(draws, &LEVELS[..4]));
+                    let own =
+                        if draws.percent(50) { Some(choose(draws, &LEVELS[..4])) } else { None };
                     fields.extend(own.map(|own| format!(" intentions = {:?}", word(own))));
                     let usual = if access == Access::Deny { access } else { Access::Read };
                     self.items.push(rule(Kind::Intention, own.unwrap_or(usual)));
@@ -90,7 +92,7 @@ impl Model {
         lines.join("\n")
     }
 
-    /// The strongest of the rules with exactly this head.
+    /// The access level that takes precedence among the rules for exactly this name or prefix.
     fn rule(&self, kind: Kind, is_prefix: bool, name: &str) -> Option<Access> {
         let is_it = |r: &&Rule| (r.kind, r.is_prefix, &*r.name) == (kind, is_prefix, name);
         self.items.iter().filter(is_it).map(|rule| rule.access).max()
@@ -107,7 +109,7 @@ impl Model {
         rule.map_or(!self.switch.denies, |rule| rule != Access::Deny && rule >= access)
     }
 
-    /// The decisions about all names that begin like this.
+    /// Whether the model allows `access`, for each test name that begins with `start`.
     fn below(&self, kind: Kind, start: &str, access: Access) -> Vec<bool> {
         let start = spelling(kind, start);
         let names = NAMES.into_iter().filter(|name| spelling(kind, name).starts_with(&start));
@@ -116,7 +118,8 @@ impl Model {
     }
 }
 
-/// A refusal names these rules and no others, and says if one has to replace a `deny`.
+/// Checks that a refusal names exactly the missing `rules`, and says whether one of them has to
+/// replace a `deny` rule.
 fn names_rules(result: Result<(), Denied>, rules: &[String], has_deny: bool) -> Checked {
     let Err(refusal) = result.map_err(|e| e.to_string()) else {
         ensure!(rules.is_empty(), "it is allowed without {rules:?}");
@@ -137,7 +140,7 @@ fn check_items(model: &Model, who: &Who, name: &str) -> Checked {
             ensure_eq!(who.may_some(kind, name, access), some, "some {kind:?} below {name:?}");
             if kind != Kind::Intention {
                 let rule = format!("{} {{ policy = {:?} }}", head(kind, false, name), word(access));
-                let rules = Vec::from_iter((!is_due).then_some(rule));
+                let rules = if is_due { Vec::new() } else { vec![rule] };
                 let has_deny = model.rule(kind, false, &spelling(kind, name)) == Some(Access::Deny);
                 names_rules(who.check(kind, name, access), &rules, has_deny)?;
             }
@@ -148,7 +151,8 @@ fn check_items(model: &Model, who: &Who, name: &str) -> Checked {
     Ok(())
 }
 
-/// Only those who may write the rest of a tree learn of its narrower rules.
+/// Checks write access to the KV tree at `start`. A refusal may reveal rules for keys inside the
+/// tree only to a token that may write the rest of the tree.
 fn check_tree(model: &Model, who: &Who, start: &str) -> Checked {
     let is_due = !model.below(Kind::Key, start, Access::Write).contains(&false);
     ensure_eq!(who.may_change_tree(start), is_due, "the tree {start:?}");
@@ -161,7 +165,7 @@ fn check_tree(model: &Model, who: &Who, start: &str) -> Checked {
     }
     let has_deny = lacking.iter().any(|at| rule(at) == Some(Access::Deny));
     let heads = lacking.iter().map(|(is_prefix, name)| head(Kind::Key, *is_prefix, name));
-    // A longer list is cut.
+    // A refusal truncates a list of more than five rules, so such a list cannot be compared.
     if lacking.len() > 5 {
         return Ok(());
     }
@@ -185,7 +189,7 @@ fn check_wholes(model: &Model, who: &Who) -> Checked {
     Ok(())
 }
 
-/// What only the leader decides: the settings of all proxies, and ACME accounts.
+/// Checks the permissions that only the leader enforces: for `proxy-defaults` and ACME accounts.
 fn check_leader(c: &mut Cluster, model: &Model, token: &Value) -> Checked {
     let (mesh, operator) = (model.whole("mesh"), model.whole("operator"));
     let usual = mesh.or(operator).is_none() && !model.switch.denies;
@@ -271,7 +275,7 @@ pub(super) fn grant(draws: &mut Draws) -> Checked {
         let [reads, writes] = [Access::Read, Access::Write].map(|a| who.may(Kind::Key, "ab", a));
         ensure_eq!([reads, writes, who.may_scrape()], due, "the rights of {body}");
         ensure!(!who.is_host(), "{body} counts as a host");
-        // Agents must not be able to guess a secret from its hash.
+        // Only random secrets have a hash in the replica, because others could be guessed from it.
         let is_random = who.accessor() != ANONYMOUS;
         ensure_eq!(replica.book.hash_of(who.accessor()).is_some(), is_random, "a hash for {body}");
         let is_local = is_random.then(|| body["Local"] == true);
@@ -281,7 +285,8 @@ pub(super) fn grant(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// What a token does by default is suggested until one of its rules allows it.
+/// Checks that `acl suggest` proposes a rule for each request that only the default policy allows,
+/// until the token has such a rule.
 pub(super) fn suggest(draws: &mut Draws) -> Checked {
     type Action = fn(&Who) -> bool;
     let c = &mut healthy(draws, 1, control(Some(ALLOW)))?;

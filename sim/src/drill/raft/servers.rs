@@ -17,7 +17,7 @@ use crate::drill::{Checked, choose};
 /// Time in which a new server has copied the data and votes.
 const PROMOTION: u64 = 2000;
 
-/// The leader answers its clients, and a live server takes over at once.
+/// Checks that a retiring leader answers its clients, and that a live server takes over at once.
 pub(super) fn hand_over(c: &mut Cluster) -> Checked {
     let (old, term, dead) = (c.leader()?, c.term()?, c.follower());
     ensure_eq!(c.ask_at(dead, Request::Retire, 0)?, Response::Done, "a follower retires");
@@ -144,7 +144,7 @@ fn leave(c: &mut Cluster, n: usize) -> Checked {
     Ok(())
 }
 
-/// A server joins, and any one leaves.
+/// Adds a voter, and then checks that a randomly chosen server can leave.
 pub(super) fn remove(c: &mut Cluster) -> Checked {
     add_voter(c, 0)?;
     let all = c.running();
@@ -169,7 +169,8 @@ pub(super) fn keep_quorum(c: &mut Cluster) -> Checked {
     add_voter(c, 0)
 }
 
-/// A write that an older server does not know fails and names it. A newer one leads first.
+/// Checks that a write which an older server does not support fails with that server's name, and
+/// that newer servers are preferred as leaders.
 pub(super) fn downgrade(c: &mut Cluster) -> Checked {
     let (old, leader) = (c.follower(), c.leader()?);
     let expire = Command::Keys(vec![op("none", Verb::Expire { after_ms: 1, now_ms: 0 })]);

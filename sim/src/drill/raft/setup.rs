@@ -98,7 +98,7 @@ impl Cluster {
         }
     }
 
-    /// The leader writes nothing by itself for this long.
+    /// Waits for `time` ms, and checks that the leader appends nothing to its log meanwhile.
     pub(super) fn rests(&mut self, time: u64) -> Checked {
         let before = self.replica(self.leader()?)?.last();
         self.wait(time)?;

@@ -1,4 +1,4 @@
-//! How ACLs begin and end, and what a server answers while it cannot know the tokens.
+//! Drills for enabling and disabling ACLs, and for servers whose copy of the tokens is outdated.
 
 use serde_json::{Value, json};
 use store::{
@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{drill::Checked, keyed::Draws};
 
-/// Time in which the leader has looked twice at what ACLs need.
+/// Milliseconds within which the leader runs its periodic ACL maintenance twice.
 const REVIEWS: u64 = 1200;
 const LIST: &str = "GET /v1/acl/policies";
 
@@ -35,7 +35,8 @@ fn expect_switch(c: &mut Cluster, due: Switch) -> Checked {
     })
 }
 
-/// The strictest server counts, until it has left. One that lags knows by gossip that ACLs are on.
+/// Checks that the strictest ACL settings among the servers apply until that server has left. A
+/// server whose log lags must learn from gossip that ACLs are enabled.
 pub(super) fn enable(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 3)?;
     let [first, second] = c.followers()[..] else { return Err("no followers".into()) };
@@ -63,14 +64,15 @@ pub(super) fn enable(draws: &mut Draws) -> Checked {
     c.stop(second, Presence::Failed);
     c.wait(REVIEWS)?;
     expect_switch(c, DENY)?;
-    // What it has announced outlasts it.
+    // The announcement of a server that has left stays in gossip, but must no longer count.
     c.hosts[second].presence = Some(Presence::Left);
     c.gossip();
     expect_switch(c, ALLOW)?;
     configure(c, first, Switch::default())
 }
 
-/// ACLs and initial config entries wait for an old server. Nobody is told that there are no ACLs.
+/// Checks that ACLs and initial config entries are set up only once an old server is upgraded.
+/// Meanwhile, no client may be told that ACLs are disabled.
 pub(super) fn await_upgrade(draws: &mut Draws) -> Checked {
     let is_on = draws.percent(60);
     let entries = vec![br#"{"Kind": "service-defaults", "Name": "web"}"#.into()];
@@ -113,7 +115,8 @@ pub(super) fn initialize(draws: &mut Draws) -> Checked {
         c.rests(REVIEWS)?;
         c.control.management = Some(OPERATOR.into());
     }
-    // Only a forward step delays the deletion of expired tokens.
+    // Step the clock back. Unlike a forward step, this must not delay the deletion of expired
+    // tokens.
     c.hosts[0].clock_error = -5000;
     c.wait(100)?;
     let token = c.manage("PUT /v1/acl/token", &json!({"ExpirationTTL": "1m"}))?;
@@ -122,7 +125,8 @@ pub(super) fn initialize(draws: &mut Draws) -> Checked {
     c.expect((0, REVIEWS), "it is deleted", |c| Ok(c.state()?.own().get(&key).is_none()))
 }
 
-/// A server refuses a token or an index only if it has all entries. That costs a leader nothing.
+/// Checks that a server rejects an unknown token or index only if its log is up to date, and that
+/// this rule causes no extra work on the leader.
 pub(super) fn judge(draws: &mut Draws) -> Checked {
     let (c, mut replica) = (&mut closed(draws, 3)?, AclReplica::default());
     let (old, follower) = (c.leader()?, c.follower());
@@ -174,7 +178,8 @@ pub(super) fn filter(draws: &mut Draws) -> Checked {
             if matches!(found.first(), Some(Found::Read(entries)) if entries.len() == 1));
         ensure!(is_right, "attempt {doubts} at a transaction gets {response:?}");
     }
-    // A prepared query goes with its session. Its name is free before the leader has noticed that.
+    // A prepared query ends with its session, so its name must be free at once, even before the
+    // leader's next cleanup.
     let query = |id: String| json!({"Name": "q", "Session": id, "Service": {"Service": "s"}});
     c.manage("POST /v1/query", &query(session.to_string()))?;
     end_session(c, session)?;

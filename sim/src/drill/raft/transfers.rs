@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{drill::Checked, keyed::Draws};
 
-/// Writes so much that the leader drops the entries before it.
+/// Writes so much that the leader compacts its log, so a lagging follower needs a snapshot.
 pub(super) fn outrun(c: &mut Cluster) -> Checked {
     for _ in 0..6 {
         c.write(Command::Keys(vec![op("filler", Verb::Set(vec![1; 6000].into(), c.now))]))?;
@@ -83,8 +83,9 @@ pub(super) fn replace_tail(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// With a large state, snapshots are rare, and the log in memory stays short. It grows for a live
-/// follower that gets a snapshot, but only by the size of that. A leader that leaves waits for it.
+/// Checks that with a large state, snapshots are rare and the log in memory stays short. While a
+/// live follower receives a snapshot, the log may grow by at most the snapshot's size, and a
+/// leaving leader waits for that follower.
 pub(super) fn keep_log(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 3)?;
     let (leader, n) = (c.leader()?, c.follower());

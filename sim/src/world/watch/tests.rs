@@ -19,7 +19,7 @@ fn breaks(check: &str, lines: [&str; 2]) {
     assert_eq!(unlike(check, lines), "");
 }
 
-/// The messages of the failures.
+/// Describes what went wrong, unless scenario `broken` fails `check` and scenario `whole` passes.
 fn unlike(check: &str, [broken, whole]: [&str; 2]) -> String {
     let mut wrong = String::new();
     let found = failures(broken);
@@ -42,7 +42,7 @@ fn never_false_failed() {
         )
     };
     breaks("false-failed", [&lossy("97%", ""), &lossy("20%", "")]);
-    // Faults of other members are no excuse, but a blocked path is.
+    // Faults at other members do not justify a false failure, but a completely blocked path does.
     let flap = "at 20s flap n5 every 2s for 60s\n";
     breaks("false-failed", [&lossy("97%", flap), &lossy("100%", flap)]);
 }

@@ -30,9 +30,10 @@ use crate::{
 pub(super) type Peer = Arc<Record>;
 
 pub(super) const DONE: Message = Message::Done(());
-/// No member has this address and this ID.
+/// A source address that belongs to no member.
 pub(super) const OUTSIDER: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::new(10, 9, 9, 9)), 8301);
+/// A node ID that belongs to no member, for claims by a third party.
 pub(super) const WITNESS: NodeId = NodeId::from_random([9; 16]);
 
 /// A message in a datagram.
@@ -47,7 +48,7 @@ pub(super) struct Stream {
     id: StreamId,
     pub(super) addr: SocketAddr,
     pub(super) began: u64,
-    /// What the agent has named, if it has opened the stream.
+    /// The purpose that the agent has announced, if the agent opened the stream.
     pub(super) purpose: Option<Purpose>,
     pub(super) is_open: bool,
     inbox: Vec<Message>,
@@ -58,11 +59,12 @@ pub(super) struct Stream {
 pub(super) struct Bench {
     pub(super) draws: Draws,
     pub(super) now: u64,
-    /// Its field `durable` is the disk.
+    /// The agent's configuration. `config.durable` serves as its disk.
     pub(super) config: Config,
     pub(super) node: Node,
-    /// Addresses that answer no ping, and those that also refuse streams.
+    /// Addresses that answer no ping.
     pub(super) mute: BTreeSet<SocketAddr>,
+    /// Addresses that answer no ping and also refuse streams.
     pub(super) dead: BTreeSet<SocketAddr>,
     /// This many new streams never connect.
     pub(super) lost_connects: usize,
@@ -70,12 +72,12 @@ pub(super) struct Bench {
     pub(super) differs: bool,
     pub(super) sent: Vec<Sent>,
     pub(super) datagrams: usize,
-    /// A drill names a stream by its place here.
+    /// All streams so far. Drills refer to a stream by its index in this list.
     pub(super) streams: Vec<Stream>,
     pub(super) events: Vec<Event>,
     pub(super) writes: usize,
     pub(super) index: Records,
-    /// Changes of it that were reported one by one.
+    /// Number of changes to `index` that the node has reported one by one.
     pub(super) changes: usize,
     pub(super) invalid: Option<String>,
     places: BTreeMap<StreamId, usize>,
@@ -130,7 +132,8 @@ pub(super) fn welcome(peer: &Peer) -> Message {
     Message::Welcome(Welcome { record: Record::clone(peer) })
 }
 
-/// The newest changes of a catalog in which all buckets differ.
+/// A `Tops` message, which lists the newest change of each owner in `items`, and marks all digest
+/// buckets as different.
 pub(super) fn tops(items: Vec<(NodeId, Top)>, last: bool) -> Message {
     Message::Tops(Tops { bits: [u64::MAX; 4], items: BoundedVec::truncated(items), last })
 }
@@ -140,7 +143,7 @@ pub(super) fn is_welcome(messages: &[Message]) -> bool {
 }
 
 impl Bench {
-    /// The agent has not started yet.
+    /// Creates the test bench. The drill can adjust the configuration before it calls `start`.
     pub(super) fn new(mut draws: Draws) -> Checked<Self> {
         let tuning = Arc::new(Tuning { observers: 0, ..Tuning::default() });
         let config = client(0, &mut draws, tuning, Arc::default())?;
@@ -207,7 +210,7 @@ impl Bench {
         self.boot(copy).map(|()| self.drain())
     }
 
-    /// The agent waits for its disk until the next input.
+    /// Starts the agent, but leaves its first disk write pending until the next input.
     pub(super) fn boot(&mut self, copy: CatalogCopy) -> Checked {
         let seed = [0; 32].map(|_| self.draws.bits() as u8);
         self.node =
@@ -218,7 +221,8 @@ impl Bench {
         Ok(())
     }
 
-    /// The agent joins these members through the first one. `promise` precedes their list.
+    /// Lets the agent join through the first of `peers`, which answers with the list of all
+    /// `peers`. `promise` is an optional message to send before that list.
     pub(super) fn enter(&mut self, peers: &[Peer], promise: Option<Message>) -> Checked {
         let s = self.join(&peers[0])?;
         self.say(s, [welcome(&peers[0])].into_iter().chain(promise));
@@ -228,7 +232,8 @@ impl Bench {
         Ok(())
     }
 
-    /// The agent starts, and comes to rest among this many members without services.
+    /// Starts the agent, joins it to `count` new members without services, and waits until gossip
+    /// has settled. Returns the members.
     pub(super) fn form(&mut self, count: usize) -> Checked<Vec<Peer>> {
         let peers = self.peers(count)?;
         self.start()?;
@@ -390,7 +395,7 @@ impl Bench {
         self.streams.iter().filter(|stream| stream.purpose == Some(purpose)).count()
     }
 
-    /// Those of them that are still open.
+    /// The indexes of the streams that the agent has opened for `purpose` and that are still open.
     pub(super) fn open(&self, purpose: Purpose) -> Vec<usize> {
         let is_open = |stream: &Stream| stream.is_open && stream.purpose == Some(purpose);
         (0..self.streams.len()).filter(|s| is_open(&self.streams[*s])).collect()
@@ -436,8 +441,9 @@ impl Bench {
             }
             self.sent.push(Sent { to, message, is_beside_ping: cookie.is_some() });
         }
-        if let Some(cookie) =
-            cookie.filter(|_| !self.mute.contains(&to) && !self.dead.contains(&to))
+        if let Some(cookie) = cookie
+            && !self.mute.contains(&to)
+            && !self.dead.contains(&to)
         {
             let ack = Ack { cookie, version: Version::default(), root: self.root() };
             self.deliver(to, &Message::Ack(ack));

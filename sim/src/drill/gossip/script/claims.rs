@@ -11,7 +11,8 @@ use super::bench::{Bench, OUTSIDER, Peer, WITNESS, alive, changed, claim, left, 
 use crate::drill::{Checked, choose};
 
 const FAILED: Statement = Statement::Failed { by: WITNESS };
-/// A reported failure counts once the member has been suspected for this long.
+/// Milliseconds for which a member must have been suspected before the agent accepts another
+/// member's report of its failure.
 const TIME_TO_ANSWER: u64 = 150;
 
 fn at(peer: &Peer, version: Version) -> Peer {
@@ -28,13 +29,14 @@ const fn reported(event: &Event) -> Option<State> {
     }
 }
 
-/// The stronger claim wins, and the sender of a weaker one is corrected. A reported failure is a
-/// suspicion first.
+/// Checks that the claim with higher precedence wins, and that the agent corrects the sender of an
+/// outdated claim. A reported failure must first be treated as a suspicion.
 pub(super) fn weigh(b: &mut Bench) -> Checked {
     let peer = b.form(3)?.remove(0);
     let (mut known, mut since) = ((peer.version, State::Alive), b.now);
     for step in 0..40 {
-        // No suspicion times out in the sum of these times.
+        // Even all these waits together are shorter than the suspicion timeout, so only claims
+        // change the member's state.
         b.wait(if step % 5 == 4 { TIME_TO_ANSWER + 10 } else { 0 });
         let generation = known.0.generation + choose(&mut b.draws, &[0, 1, 1, 1, 1, 2]) - 1;
         let record = at(&peer, Version { generation, incarnation: b.draws.below(4) as u32 });
@@ -55,7 +57,7 @@ pub(super) fn weigh(b: &mut Bench) -> Checked {
         };
         let found = b.node.member(peer.id).map(|m| (m.record.version, m.state));
         ensure_eq!(found, Some(due), "{rank:?} after {known:?}");
-        let correction = Some(known).filter(|_| order == Order::Older);
+        let correction = if order == Order::Older { Some(known) } else { None };
         ensure_eq!(b.told(OUTSIDER, &peer), correction, "the answer to {rank:?}");
         let event = match (known.1, due.1) {
             (State::Alive, State::Suspect) | (State::Left, State::Failed) => None,
@@ -72,7 +74,8 @@ pub(super) fn weigh(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// No old claim brings a reaped member back. Whoever is out of date hears the last one.
+/// Checks that no outdated claim brings a reaped member back, and that its sender is told the
+/// latest claim about the member.
 pub(super) fn remove(b: &mut Bench) -> Checked {
     b.tuning().reconnect_timeout = Duration::from_secs(1);
     let peers = b.form(3)?;
@@ -100,7 +103,8 @@ pub(super) fn remove(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Only a stream from a member's own address proves that it exists, and any version of it.
+/// Checks that only a stream from a member's own address verifies the member, or makes the agent
+/// accept an implausibly high version of its record.
 pub(super) fn introduce(b: &mut Bench) -> Checked {
     let peers = b.form(2)?;
     let far = changed(&peers[0], |r| r.version.incarnation += LARGEST_STEP.incarnation);
@@ -118,7 +122,8 @@ pub(super) fn introduce(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// A member that has lately had to say that it is alive gets more time. Other news do not count.
+/// Checks that a member which has recently refuted a suspicion gets a longer suspicion timeout.
+/// Other updates of its record must not extend the timeout.
 pub(super) fn refute(b: &mut Bench) -> Checked {
     b.tuning().unresponsive = TimeoutRange::millis(1000, 1000);
     let peers = b.form(6)?;

@@ -12,17 +12,18 @@ use crate::drill::{Checked, choose};
 
 type Ids = BTreeSet<NodeId>;
 
-/// What the other side knows of a member.
+/// How the peer's entry for a member compares with the agent's entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum There {
     Same,
     Newer,
     Older,
     Missing,
-    /// It lists one that the agent has removed.
+    /// The peer still lists a member that the agent has removed.
     Kept,
-    /// It has removed one that has failed here, or one that is alive here.
+    /// The peer has removed a member that the agent lists as failed.
     Reaped,
+    /// The peer has removed a member that the agent lists as alive.
     Doubted,
 }
 
@@ -34,7 +35,7 @@ fn summaries(items: &[Summary], last: bool) -> Message {
     Message::Summaries(Summaries { items: BoundedVec::truncated(items.to_vec()), last })
 }
 
-/// The members that these messages summarize, call removed, and ask for.
+/// Three sets of member IDs in `messages`: known to the sender, removed by it, and requested.
 fn named(messages: &[Message]) -> [Ids; 3] {
     let [mut known, mut removed, mut wanted]: [Ids; 3] = Default::default();
     for message in messages {
@@ -94,7 +95,7 @@ pub(super) fn differ(b: &mut Bench) -> Checked {
     serve(b, &via, those(&[Kept, Reaped]))
 }
 
-/// The same on the other side of an exchange.
+/// Checks that the agent also sends exactly the differences when the peer opens the exchange.
 fn serve(b: &mut Bench, peer: &Peer, removed: Ids) -> Checked {
     let all: Ids = b.node.members().map(|m| m.record.id).chain([b.id()]).collect();
     let own = b.join(peer)?;
@@ -116,7 +117,8 @@ fn change(b: &mut Bench) -> Checked {
     b.order(Command::SetMeta(meta))
 }
 
-/// Counts the exchanges in this time, and ends each without news. `each` runs every 25 ms.
+/// Counts the exchanges that the agent opens within `time` ms, and answers each without any
+/// updates. Calls `each` every 25 ms.
 fn exchanges(b: &mut Bench, time: u64, each: impl Fn(&mut Bench) -> Checked) -> Checked<usize> {
     let before = b.count(Purpose::Sync);
     for _ in 0..time / 25 {
@@ -127,7 +129,8 @@ fn exchanges(b: &mut Bench, time: u64, each: impl Fn(&mut Bench) -> Checked) -> 
     Ok(b.count(Purpose::Sync) - before)
 }
 
-/// Another digest causes an exchange soon: one at a time, and ever less often if it is in vain.
+/// Checks that a differing member digest soon causes an exchange of lists. Exchanges must run one
+/// at a time, and back off while they bring no updates.
 pub(super) fn pace(b: &mut Bench) -> Checked {
     let peer = b.form(3)?.remove(0);
     let ping = |b: &mut Bench| {
@@ -178,8 +181,8 @@ pub(super) fn push_and_pull(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Each part of a long list has the time of a whole one, up to the member limit. Until the last
-/// part, the agent compares nothing.
+/// Checks that each part of a long member list restarts the stream's timeout, up to the member
+/// limit. The agent must begin no comparison before the last part has arrived.
 pub(super) fn long_list(b: &mut Bench) -> Checked {
     b.limits().members = 300;
     let meta = Pairs::new([("m", "x".repeat(470))]).map_err(|e| e.to_string())?;

@@ -42,7 +42,8 @@ pub(super) fn fail(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// A join under a member's name or ID waits until that has answered, failed or moved, or for 8 s.
+/// Checks that a join under an existing member's name or ID is held until that member has answered,
+/// failed or moved, for at most 8 s.
 pub(super) fn hold(b: &mut Bench) -> Checked {
     let (holder, new, friend) = (b.form(3)?.remove(0), b.peer()?, b.peer()?);
     let refusal = |p: &Peer| [Message::Reject(Reject::NameTaken { holder: p.id, addr: p.addr })];
@@ -81,8 +82,8 @@ pub(super) fn hold(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// A clone leaves its ID to the holder at once if a third member has refused it, and enters only
-/// through a join.
+/// Checks that an agent with a duplicate node ID gives the ID up at once if a third member has
+/// refused it, and that the agent enters the cluster only through a join.
 pub(super) fn give_way(b: &mut Bench) -> Checked {
     let (via, third) = (b.peer()?, b.peer()?);
     for addr in [via.addr, third.addr] {
@@ -127,7 +128,8 @@ pub(super) fn invite(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// An agent follows a referral. Those that are referred to it wait until it has a list or gives up.
+/// Checks that a joining agent follows a referral to another member. Joiners that are referred to
+/// the agent must wait until it has a member list itself, or gives up.
 pub(super) fn follow(b: &mut Bench) -> Checked {
     let peers = b.peers(6)?;
     let [seed, source, slow, broken, next, friend] = [0, 1, 2, 3, 4, 5].map(|n| &peers[n]);
@@ -154,7 +156,8 @@ pub(super) fn follow(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Beyond 16,384 records a second, a crowd gathers. Eight get the list, and each serves eight more.
+/// Checks that joiners are queued once the agent sends more than 16,384 member records a second.
+/// Eight joiners get the member list, and eight more are referred to each of those.
 pub(super) fn refer(b: &mut Bench) -> Checked {
     let come = |b: &mut Bench, peer: &Peer| {
         let s = b.call(peer, Purpose::Join);

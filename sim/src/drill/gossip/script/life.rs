@@ -51,7 +51,8 @@ pub(super) fn search(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Once it has found a member, it tries one at a time, and only those that nobody knows of.
+/// Checks that once a restarted agent has found a member, it tries its saved peers one at a time,
+/// and only the peers that the cluster does not know.
 pub(super) fn miss(b: &mut Bench) -> Checked {
     let peers = b.peers(6)?;
     let [met, moved, displaced, removed, replaced, absent] = [0, 1, 2, 3, 4, 5].map(|n| &peers[n]);
@@ -78,7 +79,8 @@ pub(super) fn miss(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// It saves 128 peers, live ones first, and writes only if that changes them.
+/// Checks that the agent saves up to 128 peers, preferring live ones, and writes to disk only when
+/// the saved peers change.
 pub(super) fn save(b: &mut Bench) -> Checked {
     let count = choose(&mut b.draws, &[6, 6, SAVED_PEERS + 1]);
     b.form(count)?;
@@ -106,7 +108,8 @@ pub(super) fn save(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Failed members are contacted every 5 s. A member hears what an operator says about it.
+/// Checks that the agent contacts failed members every 5 s, and that it tells a member when an
+/// operator forces that member to leave.
 pub(super) fn lose(b: &mut Bench) -> Checked {
     let peers = b.form(4)?;
     let [live, first, second, gone] = [0, 1, 2, 3].map(|n| &peers[n]);
@@ -147,7 +150,8 @@ fn confirm(b: &mut Bench, peer: &Peer) -> Checked {
     Ok(())
 }
 
-/// A leave goes to six members until three have confirmed it. Nothing new begins meanwhile.
+/// Checks that a leaving agent notifies six members until three have confirmed the leave, and
+/// starts no other work meanwhile.
 pub(super) fn leave(b: &mut Bench) -> Checked {
     let mut peers = b.form(8)?;
     confirm(b, &peers.remove(0))?;

@@ -1,6 +1,7 @@
 //! Drills for one agent whose peers follow a script: the rules of docs/protocol.md one by one.
 //!
-//! In a pool, gossip and anti-entropy make up for each other's mistakes. Here nobody does.
+//! In a pool of real nodes, gossip and anti-entropy hide each other's bugs. Scripted peers repair
+//! nothing, so each broken rule shows.
 
 mod bench;
 mod claims;
@@ -18,7 +19,8 @@ use crate::{
 };
 use bench::Bench;
 
-/// With the percentage of seeds that run each. The rare ones need many members or records.
+/// The drills, each with the percentage of seeds that run it. Drills that need many members or
+/// records are slow, so they run rarely.
 const DRILLS: [(u64, Drill<Bench>); 37] = [
     (50, ("claim-order", claims::weigh)),
     (50, ("claim-order", claims::remove)),
@@ -70,7 +72,8 @@ pub(super) fn run(draws: &mut Draws) -> Result<(), Violation> {
     Ok(())
 }
 
-/// All that the agent has sent was valid, and it has been told exactly what its catalog has.
+/// Checks that the agent has sent only valid messages, and that the records which the node has
+/// reported match its catalog.
 fn settle(b: &Bench) -> Checked {
     ensure_eq!(b.invalid, None, "what it has sent");
     let catalog = b.node.catalog();

@@ -1,4 +1,4 @@
-//! What a catalog takes, keeps and tells, against a model of its records.
+//! Drills that compare the records which a catalog accepts, stores and sends with a model.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,8 @@ type Set = BTreeMap<RecordKey, Body>;
 /// A service with a body of this size. The size 0 removes it.
 pub(super) fn entry(id: &str, size: usize) -> Checked<Entry> {
     let body = Body::new(vec![size as u8; size]).map_err(|e| e.to_string())?;
-    Ok((RecordKey::service(id).map_err(|e| e.to_string())?, Some(body).filter(|_| size > 0)))
+    let body = if size > 0 { Some(body) } else { None };
+    Ok((RecordKey::service(id).map_err(|e| e.to_string())?, body))
 }
 
 /// The agent registers a service.
@@ -65,7 +66,7 @@ fn size(all: &pool::Records) -> usize {
     all.iter().map(|((_, key), body)| RECORD_OVERHEAD + key.id().len() + body.len()).sum()
 }
 
-/// What the agent tells a member that knows an owner's records up to a change.
+/// The agent's answer to a request for an owner's records since a given change.
 struct Answer {
     top: Top,
     is_whole: bool,
@@ -88,7 +89,8 @@ fn ask(b: &mut Bench, peer: &Peer, owner: NodeId, after: u64) -> Checked<Answer>
     Err("a request for records is not answered".into())
 }
 
-/// A few records change. Seldom, more come or go than a replica remembers.
+/// Changes a few records of `set`. Occasionally adds or removes 70, which is more changes than a
+/// replica remembers.
 fn edit(b: &mut Bench, set: &mut Set) -> Checked {
     if b.draws.percent(8) {
         let size = usize::from(!set.contains_key(&entry("many-0", 0)?.0));
@@ -103,7 +105,8 @@ fn edit(b: &mut Bench, set: &mut Set) -> Checked {
     Ok(())
 }
 
-/// Answers the request for a gap. Returns whether that took all records.
+/// Answers the agent's request for the changes that it has missed since `known`. Returns whether
+/// the owner's whole set of records had to be sent.
 fn repair(b: &mut Bench, known: u64, changes: Records, all: Records) -> Checked<bool> {
     let (s, way) = (b.only(Purpose::Catalog)?, b.draws.below(4));
     ensure_eq!(wanted(&b.heard(s)), [(all.owner, known)], "the request for a gap");
@@ -115,8 +118,9 @@ fn repair(b: &mut Bench, known: u64, changes: Records, all: Records) -> Checked<
     Ok(way < 2)
 }
 
-/// A replica that misses changes is always a set that its owner has published, in plain and in
-/// packed form. It brings others up to date, with only the last change if they lack no more.
+/// Checks that a replica, packed or not, always equals a set of records that its owner has
+/// published, even if it misses changes. A peer that is only one change behind must get only that
+/// change from the replica.
 pub(super) fn follow(b: &mut Bench) -> Checked {
     let (peers, packs) = (b.form(2)?, b.draws.percent(50));
     b.node.pack_records_from(if packs { 0 } else { usize::MAX });
@@ -199,7 +203,7 @@ pub(super) fn decode(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// The IDs of the services in the announcement of a new one.
+/// Registers service `id`, and returns the IDs of all services in the resulting announcement.
 fn announce(b: &mut Bench, id: &str) -> Checked<String> {
     b.measure();
     set(b, id)?;
@@ -210,8 +214,9 @@ fn announce(b: &mut Bench, id: &str) -> Checked<String> {
     found.ok_or_else(|| "a change is not announced".into())
 }
 
-/// An announcement repeats the changes since the last pause. An owner that hears of an unknown
-/// change of its own publishes all records above it, at most once a second.
+/// Checks that an announcement repeats the changes since the last quiet period. An agent that hears
+/// of a change to its own records which it does not know must republish all of them under a higher
+/// change number, at most once a second.
 pub(super) fn publish(b: &mut Bench) -> Checked {
     let (peer, me) = (b.form(2)?.remove(0), b.id());
     for (time, id, due) in [(0, "a", "a"), (600, "b", "b"), (300, "c", "bc"), (300, "d", "bcd")] {
@@ -272,7 +277,8 @@ pub(super) fn name(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Writes a shared record as a client does, or as the log does. Returns whether it must be taken.
+/// Writes a shared record, as an API client or as the Raft log would. Returns whether the catalog
+/// is expected to accept the record.
 fn share(b: &mut Bench, (key, body): Entry, fits: impl Fn(usize) -> bool) -> Checked<bool> {
     let (limit, old) = (b.config.limits.catalog_bytes, b.node.catalog().shared(key.clone()));
     if b.draws.percent(50) {
@@ -294,8 +300,8 @@ fn share(b: &mut Bench, (key, body): Entry, fits: impl Fn(usize) -> bool) -> Che
     Ok(!is_stale && fits(limit))
 }
 
-/// A full catalog takes what does not make it larger, and what the cluster needs. It passes on what
-/// it takes at once.
+/// Checks that a full catalog still accepts changes that do not enlarge it, and the records that
+/// the cluster needs to work. Accepted changes must be gossiped at once.
 pub(super) fn fill(b: &mut Bench) -> Checked {
     let limit = b.draws.between(1000, 2000) as usize;
     b.limits().catalog_bytes = limit;

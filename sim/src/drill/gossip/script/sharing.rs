@@ -18,7 +18,7 @@ const NOT_YET: Message = Message::Reject(Reject::Unavailable);
 /// An agent compares catalogs this long after a digest has differed.
 const DELAY: u64 = 250;
 
-/// All records of an owner after its change with this number: one service of that many bytes.
+/// The record set of `owner` after change `number`: one service with a body of `number` bytes.
 pub(super) fn service(owner: &Peer, number: u64) -> Checked<Records> {
     let entries = vec![entry("web", number as usize)?];
     let (top, entries) = (Top::of(number, &entries), BoundedVec::truncated(entries));
@@ -82,7 +82,8 @@ fn verdict(b: &mut Bench, peer: &Peer) -> Vec<Message> {
     b.heard(s)
 }
 
-/// Whether it tells a new member with this protocol version that the cluster has records.
+/// Whether the agent sends a catalog digest to a joiner with protocol `version`. The digest tells
+/// the joiner to expect records.
 fn promises(b: &mut Bench, version: u8) -> Checked<bool> {
     let new = changed(&b.peer()?, |r| r.protocol.1 = version);
     let s = b.call(&new, Purpose::Join);
@@ -120,7 +121,8 @@ pub(super) fn load(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// For 10 s after a join has promised records, an empty catalog counts for nobody.
+/// Checks that for 10 s after a join has announced records, a comparison with an empty catalog does
+/// not make the agent's catalog count as complete.
 pub(super) fn expect(b: &mut Bench) -> Checked {
     let peers = b.peers(3)?;
     let peer = &peers[0];
@@ -145,8 +147,8 @@ pub(super) fn expect(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// A saved catalog is current if a member has its digest, unless an owner in it is unknown. The
-/// records of that one go with the first comparison.
+/// Checks that a saved catalog counts as current if a member has the same digest, unless the
+/// catalog has records of an unknown owner. The first comparison must remove those records.
 pub(super) fn restore(b: &mut Bench) -> Checked {
     let peers = b.form(2)?;
     let all = [service(&peers[0], 5)?, service(&peers[1], 5)?];
@@ -167,7 +169,8 @@ pub(super) fn restore(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Members without a catalog hear nothing of it, and no agent waits for theirs.
+/// Checks that members whose version has no catalog get no catalog messages, and that the agent
+/// does not wait for records from them.
 pub(super) fn meet_old(b: &mut Bench) -> Checked {
     let tags = Pairs::new([(BUILD_TAG, "0.1.0")]).map_err(|e| e.to_string())?;
     let first = changed(&b.peer()?, |r| r.protocol = (1, 1));
@@ -192,8 +195,8 @@ fn insist(b: &mut Bench, peer: &Peer, time: u64) -> usize {
     b.count(Purpose::Catalog) - before
 }
 
-/// A comparison follows a digest that stays different, and carries exactly the differences. After
-/// one in vain, the next one waits for 1 s.
+/// Checks that a digest which stays different causes a comparison that carries exactly the
+/// differences. After a comparison that brought nothing, the next one must wait for 1 s.
 pub(super) fn compare(b: &mut Bench) -> Checked {
     let peers = b.form(4)?;
     let (peer, me) = (&peers[0], b.id());
@@ -231,7 +234,8 @@ pub(super) fn compare(b: &mut Bench) -> Checked {
     answer(b, peer, &peers[3], buckets)
 }
 
-/// The same on the other side. The agent has these `buckets`, and no records of `new`.
+/// Checks the agent's answers in a catalog comparison that `peer` opens. `buckets` are the agent's
+/// own bucket digests, and the agent has no records of `new`.
 fn answer(b: &mut Bench, peer: &Peer, new: &Peer, buckets: Vec<Message>) -> Checked {
     let s = b.call(peer, Purpose::Catalog);
     b.say(s, buckets);
@@ -248,7 +252,8 @@ fn answer(b: &mut Bench, peer: &Peer, new: &Peer, buckets: Vec<Message>) -> Chec
     Ok(())
 }
 
-/// If a member answers only over streams, no digest arrives. So the catalogs are compared.
+/// Checks that the agent compares catalogs with a member that answers only over streams, because
+/// the digests in that member's datagrams never arrive.
 pub(super) fn lack_datagrams(b: &mut Bench) -> Checked {
     let peer = b.form(1)?.remove(0);
     b.mute.insert(peer.addr);

@@ -39,8 +39,9 @@ impl News {
     }
 }
 
-/// News go to two successors and a random member at once, and soon again. They are sent
-/// `4 * ceil(log10(n + 1))` times, services at most six times. After two rounds, echoes count.
+/// Checks that an update goes at once to two successors in the ring and a random member, and is
+/// soon repeated. It is sent `4 * ceil(log10(n + 1))` times, or at most six times for a service.
+/// After two rounds, copies received from others count towards that limit.
 pub(super) fn repeat(b: &mut Bench) -> Checked {
     let (count, limit) = choose(&mut b.draws, &[(8, 4), (16, 8), (16, 8)]);
     let mut peers = b.form(count)?;
@@ -89,8 +90,11 @@ pub(super) fn flood(b: &mut Bench) -> Checked {
             *copies.entry(claim.id()).or_default() += 1;
         }
     }
-    let newest = new.iter().rev().take(room.min(150) / 2).chain(new.iter().filter(|_| room > 16));
-    let least = newest.map(|peer| copies.get(&peer.id).copied().unwrap_or(0)).min();
+    let mut newest: Vec<_> = new.iter().rev().take(room.min(150) / 2).collect();
+    if room > 16 {
+        newest.extend(new.iter());
+    }
+    let least = newest.iter().map(|peer| copies.get(&peer.id).copied().unwrap_or(0)).min();
     let due = if room == 16 { 8 } else { 2 * FANOUT };
     ensure_eq!(least, Some(due), "copies of the update that is sent least");
     ensure_eq!(b.node.stats().queued_claims, 0, "updates that stay");
@@ -105,7 +109,8 @@ pub(super) fn flood(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Gossip also goes to a member that has failed lately. What nobody needs is dropped.
+/// Checks that gossip also goes to a recently failed member, and that queued updates are dropped
+/// when no receiver is left.
 pub(super) fn dwindle(b: &mut Bench) -> Checked {
     b.tuning().gossip_to_failed = Duration::from_secs(2);
     let peer = changed(&b.form(1)?[0], |_| {});
