@@ -131,29 +131,30 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn never_back_and_when_is_the_first_instant(
-            changes in proptest::collection::vec(
-                (0u64..SECOND, -500_000i32..500_000, any::<bool>()),
-                0..9,
-            ),
-            ahead in 0u64..10 * SECOND,
-        ) {
-            let mut c = Clock::new(0, 17);
-            let (mut t, mut last) = (0, 17);
-            for (dt, ppm, frozen) in changes {
-                t += dt;
-                prop_assert!(c.monotonic(t) >= last);
-                last = c.monotonic(t);
-                c.set_drift(t, ppm);
-                c.set_frozen(t, frozen);
-                prop_assert_eq!(c.monotonic(t), last);
+            #[test]
+            fn never_back_and_when_is_the_first_instant(
+                changes in proptest::collection::vec(
+                    (0u64..SECOND, -500_000i32..500_000, any::<bool>()),
+                    0..9,
+                ),
+                ahead in 0u64..10 * SECOND,
+            ) {
+                let mut c = Clock::new(0, 17);
+    let mut t = 0;
+    let mut last = 17;
+                for (dt, ppm, frozen) in changes {
+                    t += dt;
+                    prop_assert!(c.monotonic(t) >= last);
+                    last = c.monotonic(t);
+                    c.set_drift(t, ppm);
+                    c.set_frozen(t, frozen);
+                    prop_assert_eq!(c.monotonic(t), last);
+                }
+                c.set_frozen(t, false);
+                let goal = last + ahead;
+                let when = c.when(goal).unwrap();
+                prop_assert!(c.monotonic(when) >= goal);
+                prop_assert!(when == t || c.monotonic(when - 1) < goal);
             }
-            c.set_frozen(t, false);
-            let goal = last + ahead;
-            let when = c.when(goal).unwrap();
-            prop_assert!(c.monotonic(when) >= goal);
-            prop_assert!(when == t || c.monotonic(when - 1) < goal);
         }
-    }
 }

@@ -17,9 +17,9 @@ use crate::{
 /// A named set of constants.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Profile {
-    /// Its name in the table.
+    /// The profile's name in the table.
     pub name: String,
-    /// Its constants.
+    /// The constants with which the nodes run.
     pub program: Program,
 }
 
@@ -136,7 +136,8 @@ struct Job<'a> {
 
 impl Job<'_> {
     fn run(&self) -> Option<Measures> {
-        let (n, program) = (self.size.max(2), &self.profile.program);
+        let n = self.size.max(2);
+        let program = &self.profile.program;
         if self.case == REST {
             rest(n, self.seed, program)
         } else {
@@ -233,7 +234,8 @@ fn blocked(first: u32, last: u32, seed: u64) -> String {
 /// Both are equal up to the end of the shorter one.
 fn rest(size: u32, seed: u64, program: &Program) -> Option<Measures> {
     let [early, late] = REST_TAILS.map(|tail| measure(&scenario(size, "", tail, seed), program));
-    let (early, mut late) = (early?, late?);
+    let early = early?;
+    let mut late = late?;
     late.datagrams -= early.datagrams;
     late.datagram_bytes -= early.datagram_bytes;
     late.stream_bytes -= early.stream_bytes;

@@ -207,10 +207,12 @@ fn named(text: &str) -> Result<(&'static Constant, &str), String> {
 
 impl Constant {
     fn give(&self, tuning: &mut Tuning, value: &str) -> Result<u64, String> {
-        let (low, high) = (self.lowest, self.unit.highest());
+        let low = self.lowest;
+        let high = self.unit.highest();
         let v: Option<u64> = value.parse().ok().filter(|v| (low..=high).contains(v));
         let v = v.ok_or_else(|| {
-            let (name, unit) = (self.name, self.unit.name());
+            let name = self.name;
+            let unit = self.unit.name();
             format!("`{value}` is not a valid {name}; use {low} to {high}{unit}")
         })?;
         (self.set)(tuning, v);
@@ -220,10 +222,12 @@ impl Constant {
 
 /// One line for each constant: its value here and in memberlist's profile.
 pub fn help() -> String {
-    let (ours, theirs) = (Tuning::default(), Tuning::memberlist());
+    let ours = Tuning::default();
+    let theirs = Tuning::memberlist();
     let mut out = "Constants for --set, our value, and memberlist's where it differs:\n".to_owned();
     for c in CONSTANTS {
-        let (a, b) = ((c.get)(&ours), (c.get)(&theirs));
+        let a = (c.get)(&ours);
+        let b = (c.get)(&theirs);
         let differs = if a == b { String::new() } else { format!("  memberlist {b}") };
         // Writing to a string does not fail.
         let _ = writeln!(out, "  {:<24}{a}{}{differs}", c.name, c.unit.name());

@@ -85,7 +85,8 @@ impl Extras<'_> {
 
     /// One forged packet. In an encrypted run it has no effect.
     fn forge(&mut self) -> Action {
-        let (nodes, about) = (self.node(), self.node());
+        let nodes = self.node();
+        let about = self.node();
         let forgery = self.draws.pick(&Forgery::ALL).copied().unwrap_or(Forgery::Accuse);
         let highest = forgery == Forgery::Accuse && self.draws.percent(50);
         Action::Forge { nodes, forgery, about, highest }
@@ -147,7 +148,8 @@ impl Extras<'_> {
     /// because either of them may have lost the name.
     fn twin(&mut self) {
         self.nodes += 1;
-        let (new, old) = (self.nodes, self.one());
+        let new = self.nodes;
+        let old = self.one();
         let join = Some(NodeSet::of(1..new));
         let options = StartOptions { name: Some(NodeNo(old)), join, ..StartOptions::default() };
         let nodes = NodeSet::one(new);
@@ -156,7 +158,8 @@ impl Extras<'_> {
             let options = options.take().unwrap_or_default();
             Action::Start { nodes: nodes.clone(), options }
         });
-        let (end, at) = (self.end(), self.calm);
+        let end = self.end();
+        let at = self.calm;
         self.lines.insert(end, Line::At(at, Action::Crash { nodes: NodeSet::one(new) }));
         // Insert the restart just before the first `within` line, which checks the calm phase.
         let looked = |l: &Line| matches!(l, Line::Expect(Expect::Within(..)));

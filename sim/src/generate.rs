@@ -71,11 +71,14 @@ const DRAWERS: &[Kind] = &[
     }),
     ("noise", |s| {
         let mut rate = |n| Some(Rate(s.draws.below(n) as u32 + 1));
-        let (dup, reorder, corrupt) = (rate(100_000), rate(200_000), rate(20_000));
+        let dup = rate(100_000);
+        let reorder = rate(200_000);
+        let corrupt = rate(20_000);
         s.net(LinkSettings { dup, reorder, corrupt, ..Default::default() });
     }),
     ("link", |s| {
-        let (from, to) = (s.node(), s.node());
+        let from = s.node();
+        let to = s.node();
         let direction = s.direction();
         let loss = Some(Rate::percent(s.draws.between(30, 100) as u32));
         let settings = LinkSettings { loss, ..Default::default() };
@@ -94,12 +97,14 @@ const DRAWERS: &[Kind] = &[
     }),
     ("isolate", |s| s.on_one(|nodes| Action::Isolate { nodes })),
     ("cut", |s| {
-        let (from, to) = (NodeSet::one(s.node()), NodeSet::one(s.node()));
+        let from = NodeSet::one(s.node());
+        let to = NodeSet::one(s.node());
         let direction = s.direction();
         s.step(Action::Cut { from, direction, to });
     }),
     ("flap", |s| {
-        let (every, lasts) = (Time::from_millis(s.draws.between(200, 4000)), s.lasts());
+        let every = Time::from_millis(s.draws.between(200, 4000));
+        let lasts = s.lasts();
         s.on_one(|nodes| Action::Flap { nodes, every, lasts });
     }),
     ("heal", |s| s.step(Action::Heal)),
@@ -112,7 +117,8 @@ const DRAWERS: &[Kind] = &[
         s.on_one(|nodes| Action::Suspend { nodes, lasts });
     }),
     ("starve", |s| {
-        let (lasts, factor) = (s.lasts(), Factor(s.draws.between(5, 300) as u32));
+        let lasts = s.lasts();
+        let factor = Factor(s.draws.between(5, 300) as u32);
         s.on_one(|nodes| Action::Starve { nodes, factor, lasts });
     }),
     ("crash", |s| {
@@ -145,7 +151,8 @@ const DRAWERS: &[Kind] = &[
         s.newcomers.extend(back);
         s.lose(n, Action::Leave { nodes: NodeSet::one(n) });
         // A node that has left does not rejoin by itself.
-        (s.without_peers[n as usize], s.forgets) = (true, true);
+        s.without_peers[n as usize] = true;
+        s.forgets = true;
         s.later(2_000);
         s.maybe_restart(n, StartOptions::default());
     }),
@@ -260,7 +267,8 @@ impl Sketch {
     }
 
     fn lose(&mut self, n: u32, action: Action) {
-        (self.down[n as usize], self.ended[n as usize]) = (true, true);
+        self.down[n as usize] = true;
+        self.ended[n as usize] = true;
         self.step(action);
     }
 
@@ -324,7 +332,9 @@ impl Sketch {
         }
         let options =
             StartOptions { fresh: true, join: Some(self.others(n)), ..Default::default() };
-        (self.down[n as usize], self.unsure[n as usize], self.forgets) = (false, false, true);
+        self.down[n as usize] = false;
+        self.unsure[n as usize] = false;
+        self.forgets = true;
         self.step(Action::Restart { nodes: NodeSet::one(n), options });
         Some(n)
     }
@@ -345,7 +355,9 @@ impl Sketch {
             corrupt: Some(Rate(0)),
             ..Default::default()
         };
-        let (from, to, direction) = (NodeSet::All, NodeSet::All, Direction::OneWay);
+        let from = NodeSet::All;
+        let to = NodeSet::All;
+        let direction = Direction::OneWay;
         self.step(Action::Link(LinkLine { from, direction, to, settings }));
         let mut there = self.last_deaths();
         let emptied = self.bring_back(&mut there);
@@ -394,16 +406,19 @@ impl Sketch {
             return;
         }
         if let Some(n) = draws.pick(sure) {
-            let (name, on) = (calm_one.clone(), NodeSet::one(*n));
+            let name = calm_one.clone();
+            let on = NodeSet::one(*n);
             let at = Time::from_millis(self.at_ms);
             self.lines.insert(calm, Line::At(at, Action::Event { name, on }));
-            let (name, viewers) = (calm_one, Viewers::Everywhere);
+            let name = calm_one;
+            let viewers = Viewers::Everywhere;
             self.lines.push(Line::Expect(Expect::Within(TOLD, Condition::Event { name, viewers })));
         }
         for _ in 0..draws.between(1, 6) {
             let after = draws.below(calm as u64 - 1) as usize;
             let Some(Line::At(at, _)) = self.lines.get(after) else { continue };
-            let (at, nodes) = (*at, draws.between(1, u64::from(self.first)) as u32);
+            let at = *at;
+            let nodes = draws.between(1, u64::from(self.first)) as u32;
             let on = NodeSet::one(nodes);
             let action = Action::Event { name: deploy.clone(), on };
             self.lines.insert(after + 1, Line::At(at, action));

@@ -28,11 +28,15 @@ const ROWS: [&str; 7] = [
 /// The rack has 40 hosts. The upgrade restarts 100 hosts of the previous protocol version, ten per
 /// second. In small clusters, both concern a fifth of the hosts.
 pub fn scenario(size: u32, patience: u64) -> String {
-    let (rack, old) = ((size / 5).min(40), (size / 5).min(100));
-    let (killed, lost, first_old) = (size, size - 1, size / 2);
+    let rack = (size / 5).min(40);
+    let old = (size / 5).min(100);
+    let killed = size;
+    let lost = size - 1;
+    let first_old = size / 2;
     let rack = format!("n4..n{}", 3 + rack);
     let [upgrade, rest, killing, losing, rack_loss] = [10, 25, 35, 38, 43].map(|s| s * patience);
-    let (short, long) = (5 * patience, 10 * patience);
+    let short = 5 * patience;
+    let long = 10 * patience;
     let (oldest, newest) = PROTOCOL_VERSIONS;
     let mut text = format!(
         "cluster {size} servers 3 expect 3 seed 1\nnet bandwidth 125000000\n\
@@ -42,7 +46,8 @@ pub fn scenario(size: u32, patience: u64) -> String {
         newest - 1,
     );
     for nth in 0..old {
-        let (at, node) = (upgrade * 1000 + u64::from(nth) * 100, first_old + nth);
+        let at = upgrade * 1000 + u64::from(nth) * 100;
+        let node = first_old + nth;
         // Writing to a string does not fail.
         let _ = writeln!(text, "at {at}ms restart n{node} protocol {oldest}..{newest}");
         if nth == 0 {

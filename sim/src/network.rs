@@ -70,7 +70,8 @@ impl Profile {
             }
         }
         if let Some((Time(min), Time(max))) = s.latency {
-            (self.latency_min_ns, self.latency_max_ns) = (min, max);
+            self.latency_min_ns = min;
+            self.latency_max_ns = max;
         }
         self.mtu = s.mtu.unwrap_or(self.mtu);
         self.bandwidth = s.bandwidth.unwrap_or(self.bandwidth);
@@ -230,7 +231,8 @@ impl Network {
         }
         let isolated = |n: u32| self.isolated.get(n as usize).is_some_and(|alone| *alone != 0);
         let group = |n: u32| self.groups.get(n as usize).copied().unwrap_or(0);
-        let (a, b) = (group(from), group(to));
+        let a = group(from);
+        let b = group(to);
         isolated(from)
             || isolated(to)
             || (a != 0 && b != 0 && a & b == 0)

@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn what_happens_to_others_excuses_nobody() {
-        let (mut p, mut network) = (Paths::default(), Network::default());
+        let mut p = Paths::default();
+        let mut network = Network::default();
         let mut isolate = |t: u64, n: u32, on: bool| {
             let before = network.clone();
             network.isolate(n, Isolation::Step, on);

@@ -70,7 +70,8 @@ fn shrink_by(
         s.end_plainly();
         s.round();
         if s.best == before || s.cut_short {
-            let (runs, cut_short) = (s.runs, s.cut_short);
+            let runs = s.runs;
+            let cut_short = s.cut_short;
             return Some(Shrunk { scenario: s.best, failure: s.failure, runs, cut_short });
         }
     }
@@ -165,7 +166,8 @@ impl<R: Fn(Scenario) -> Option<Failure>, F: FnMut(usize)> Shrinker<R, F> {
         let c = self.best.cluster;
         if c.servers > 0 {
             let mut candidate = self.best.clone();
-            (candidate.cluster.servers, candidate.cluster.expect) = (0, None);
+            candidate.cluster.servers = 0;
+            candidate.cluster.expect = None;
             self.accepts(candidate);
         }
     }
@@ -526,7 +528,8 @@ mod tests {
     }
 
     fn panic(message: &str, place: Option<&str>) -> Failure {
-        let (check, place) = ("S10-panic".into(), place.map(str::to_owned));
+        let check = "S10-panic".into();
+        let place = place.map(str::to_owned);
         Failure { check, t: 0, node: 0, message: message.into(), cause: 0, place }
     }
 
@@ -554,7 +557,8 @@ mod tests {
         let small = shrink(s, &Program::default(), 500, |_| {}).unwrap();
         assert_eq!(small.failure.check, "for-failed");
         // Without n1, no other node could observe n2.
-        let (nodes, message) = (small.scenario.cluster.nodes, small.failure.message);
+        let nodes = small.scenario.cluster.nodes;
+        let message = small.failure.message;
         assert!(nodes == 2 && message.contains("n2 is "), "{nodes} nodes: {message}");
     }
 

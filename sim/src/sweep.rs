@@ -51,7 +51,7 @@ impl Default for Sweep {
 pub struct Failed {
     /// The seed.
     pub seed: u64,
-    /// Its scenario.
+    /// The scenario that was generated from the seed.
     pub scenario: Scenario,
     /// The first failure.
     pub failure: Failure,
@@ -105,7 +105,8 @@ pub fn sweep(what: &Sweep, progress: impl Fn() + Sync) -> Report {
 
 /// A generated scenario that cannot be run is a failure, too.
 fn not_loaded(e: &LoadError) -> Failure {
-    let (check, message) = ("load".to_owned(), e.to_string());
+    let check = "load".to_owned();
+    let message = e.to_string();
     Failure { check, t: 0, node: 0, message, cause: 0, place: None }
 }
 

@@ -14,7 +14,7 @@ macro_rules! kinds {
         pub enum Kind { $($(#[$doc])* $variant,)+ }
 
         impl Kind {
-            /// Its name in the trace.
+            /// The name of this kind of event in the trace.
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)+ }
             }
@@ -147,11 +147,11 @@ pub struct Fact {
 
 /// What happens to the events.
 pub enum Sink {
-    /// They are counted and hashed.
+    /// Events are only counted and hashed.
     Hash,
-    /// They are kept in memory.
+    /// Events are kept in memory.
     Memory(Vec<Event>),
-    /// They are written as JSON lines. The first error ends the writing and is kept.
+    /// Events are written as JSON lines. The first error ends the writing and is kept.
     Lines(Box<dyn std::io::Write + Send>, Option<std::io::Error>),
 }
 

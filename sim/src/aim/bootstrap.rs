@@ -58,7 +58,8 @@ impl Sketch {
     }
 
     fn fault(&mut self) {
-        let (t, n) = (self.moment(), self.server());
+        let t = self.moment();
+        let n = self.server();
         let nodes = NodeSet::one(n);
         match self.draws.below(9) {
             0 | 1 => {
@@ -143,7 +144,8 @@ impl Sketch {
             // and then the server cannot start again.
             2 if self.lose(n) => self.at(t, disk(DiskFault::Corrupt)),
             3 if self.lose(n) => {
-                let (back, wait) = (self.draws.between(50, t), self.draws.between(1, 500));
+                let back = self.draws.between(50, t);
+                let wait = self.draws.between(1, 500);
                 self.at(back, disk(DiskFault::Backup));
                 self.at(t, Action::Crash { nodes: nodes.clone() });
                 self.at(t + wait, disk(DiskFault::Restore));
@@ -166,7 +168,9 @@ impl Sketch {
             reorder: Some(Rate(0)),
             ..Default::default()
         };
-        let (from, to, direction) = (NodeSet::All, NodeSet::All, Direction::OneWay);
+        let from = NodeSet::All;
+        let to = NodeSet::All;
+        let direction = Direction::OneWay;
         self.at(CHAOS_MS + 6_000, Action::Link(LinkLine { from, direction, to, settings }));
         // Leave dead servers out of the join targets, because a joining node would wait for them.
         let there: Vec<u32> = (1..=self.servers).filter(|n| !self.dead.contains(n)).collect();

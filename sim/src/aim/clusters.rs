@@ -74,7 +74,9 @@ impl Sketch {
 /// The scenario of a seed.
 pub(super) fn clusters(seed: u64) -> Scenario {
     let mut draws = Draws::new(seed, Purpose::Draw, 7);
-    let (nodes, has_servers, loss) = (draws.between(4, 10), draws.percent(60), draws.below(4));
+    let nodes = draws.between(4, 10);
+    let has_servers = draws.percent(60);
+    let loss = draws.below(4);
     let keys = [["", ""], [" keys k1", " keys k1"], [" keys k1", " keys k2"]];
     let keys = keys[draws.below(3) as usize];
     let servers = if has_servers { " servers 2 expect 1" } else { "" };

@@ -23,7 +23,8 @@ pub(super) fn datacenters(seed: u64) -> Scenario {
     let nodes: u64 = sizes.iter().sum();
     // These latencies are one-way, so a round trip takes 80 to 250 ms.
     let lines = [(0, 1), (0, 2), (1, 2)].map(|(a, b)| {
-        let (least, most) = (draws.between(40, 80), draws.between(80, 125));
+        let least = draws.between(40, 80);
+        let most = draws.between(80, 125);
         let loss = draws.between(0, 2);
         format!("link {} <-> {} latency {least}ms..{most}ms loss {loss}%", all[a], all[b])
     });

@@ -41,7 +41,8 @@ impl Text {
 
     /// All hosts join through the first one.
     fn form(&mut self) {
-        let (kind, loss) = (self.draws.below(5), self.draws.between(1, 10));
+        let kind = self.draws.below(5);
+        let loss = self.draws.between(1, 10);
         if kind == 0 {
             self.step(&format!("net loss {loss}%"));
         }
@@ -53,7 +54,8 @@ impl Text {
             }
             1 => {
                 self.now += self.draws.between(1, 600);
-                let (lost, how) = (self.some(20), self.loss());
+                let lost = self.some(20);
+                let how = self.loss();
                 self.step(&format!("{how} {lost}"));
                 self.within(20, "converged");
                 self.step(&format!("restart {lost} join n1"));
@@ -70,7 +72,9 @@ impl Text {
     }
 
     fn fault(&mut self) {
-        let (one, few, lasts) = (self.some(1), self.some(8), self.draws.between(100, 6000));
+        let one = self.some(1);
+        let few = self.some(8);
+        let lasts = self.draws.between(100, 6000);
         match self.draws.below(8) {
             0 => {
                 let how = self.loss();

@@ -221,7 +221,8 @@ fn print_known(all: &[(u64, Outcome)]) {
     for known in known_failures() {
         let seeds = all.iter().filter(|(_, outcome)| outcome.known.contains_key(&known));
         if let Some((first, _)) = seeds.clone().next() {
-            let (invariant, count) = (known.invariant, seeds.count());
+            let invariant = known.invariant;
+            let count = seeds.count();
             println!("known, in {count} seeds from {first}: {invariant}: {}", known.fault);
         }
     }

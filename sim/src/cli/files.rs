@@ -11,7 +11,8 @@ pub(super) fn spare<'a>(
 ) -> Result<(), Error> {
     for input in inputs {
         if are_one(output, input) {
-            let (output, input) = (output.display(), input.display());
+            let output = output.display();
+            let input = input.display();
             return Err(format!("{output}: would overwrite the input {input}"));
         }
     }

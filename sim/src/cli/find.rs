@@ -84,7 +84,8 @@ pub(super) fn drill(
 ) -> Result<bool, Error> {
     let SeedFlags { seeds, first, jobs, max_failures } = *range;
     silence_panics();
-    let (progress, began) = (bar(seeds), stopwatch());
+    let progress = bar(seeds);
+    let began = stopwatch();
     let run = |seed| {
         subject.run(seed).or_else(|violation| {
             let known = if is_strict { None } else { sim::drill::known_fault(&violation) };
@@ -131,7 +132,8 @@ pub(super) fn sweep(
     program_flags: &ProgramFlags,
 ) -> Result<bool, Error> {
     let SeedFlags { seeds, first, jobs, max_failures } = *range;
-    let (jobs, program) = (threads(jobs), program_flags.program()?);
+    let jobs = threads(jobs);
+    let program = program_flags.program()?;
     let what = Sweep { aim, first, seeds, jobs, program, max_failures };
     keep.map_or(Ok(()), prepare)?;
     silence_panics();
@@ -175,7 +177,9 @@ fn prepare(folder: &Path) -> Result<(), Error> {
 }
 
 fn print_failed(aim: Aim, f: &Failed, program_flags: &ProgramFlags) {
-    let (check, at, node) = (&f.failure.check, seconds(f.failure.t), f.failure.node);
+    let check = &f.failure.check;
+    let at = seconds(f.failure.t);
+    let node = f.failure.node;
     println!("seed {}: {check} at {at} on n{node}: {}", f.seed, f.failure.message);
     let which = format!("--seed {}{}", f.seed, aim.flag());
     println!("  repeat: {}", program_flags.line(&format!("shrink {which}")));
@@ -277,7 +281,8 @@ pub(super) fn compare(what: &compare::Comparison, csv: Option<&Path>) -> Result<
 
 /// Prints the table of each size as soon as its run has ended. Returns true if all pass.
 pub(super) fn growth(sizes: &[u32], names: &[String]) -> Result<bool, Error> {
-    let (profiles, smallest) = (profiles(names, &[])?, growth::SMALLEST);
+    let profiles = profiles(names, &[])?;
+    let smallest = growth::SMALLEST;
     if let Some(n) = sizes.iter().find(|n| !(smallest..=MAX_NODES).contains(*n)) {
         return Err(format!("cannot measure {n} hosts; use sizes from {smallest} to {MAX_NODES}"));
     }

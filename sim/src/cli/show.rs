@@ -134,7 +134,8 @@ fn run_one(
     if let Some(seed) = run_flags.seed {
         scenario.cluster.seed = seed;
     }
-    let (program, sink) = (program.clone(), sink(trace, events)?);
+    let program = program.clone();
+    let sink = sink(trace, events)?;
     let options = Options { sink, program, ..Options::default() };
     let began = stopwatch();
     let outcome = runner::run(scenario, options).map_err(|e| format!("{}: {e}", path.display()))?;

@@ -71,9 +71,11 @@ impl Recorder {
             Role::Client => 0,
             Role::Server { expect, .. } => expect.saturating_add(1),
         };
-        let (host, durable) = (host(config.addr), config.durable.clone());
+        let host = host(config.addr);
+        let durable = config.durable.clone();
         let tape = Writer::new(&Head { sealed: false, role, host, seed, durable });
-        let (accepted, heard) = (BTreeMap::new(), BTreeMap::new());
+        let accepted = BTreeMap::new();
+        let heard = BTreeMap::new();
         self.nodes.insert(h, Node { tape, now, accepted, heard });
     }
 
@@ -227,7 +229,8 @@ fn hear(heard: &mut Heard, bytes: &[u8], tape: &mut Writer, on: Stream) -> Vec<M
         heard.cuts.push(u16::try_from(bytes.len()).unwrap_or(u16::MAX));
         heard.bytes.extend_from_slice(bytes);
     }
-    let (mut said, reader) = (Vec::new(), &mut heard.reader);
+    let mut said = Vec::new();
+    let reader = &mut heard.reader;
     reader.push(bytes);
     if heard.broken || !matches!(reader.label(), Ok(Some(_))) || reader.key().is_some() {
         return said;

@@ -20,9 +20,9 @@ pub struct Head {
     pub role: u8,
     /// Number of its host, which determines its address and name.
     pub host: u8,
-    /// Its random seed.
+    /// The seed of the node's random generator.
     pub seed: [u8; 32],
-    /// Its disk.
+    /// The state on the node's disk when it starts.
     pub durable: Durable,
 }
 
@@ -60,7 +60,7 @@ pub enum Step<'a> {
         on: Stream,
         /// The message's tag.
         tag: u8,
-        /// Its body.
+        /// The message's body.
         body: &'a [u8],
     },
     /// Bytes that are passed on unchanged.
@@ -100,7 +100,7 @@ pub enum Step<'a> {
 pub struct Stream {
     /// True if the node accepted the stream, and false if the node opened it.
     pub accepted: bool,
-    /// Its number, up to 127.
+    /// The stream's position among the accepted or the opened streams, up to 127.
     pub number: u8,
 }
 
@@ -145,7 +145,8 @@ impl<'a> Reader<'a> {
     /// Reads the header of the recording, which describes the node.
     pub fn head(&mut self) -> Head {
         let [flags, role, host] = self.array();
-        let (seed, disk) = (self.array(), self.blob());
+        let seed = self.array();
+        let disk = self.blob();
         let durable = postcard::from_bytes(disk)
             .unwrap_or_else(|_| Durable::new(NodeId::from_bytes([host; 16])));
         Head { sealed: flags & 1 == 1, role, host, seed, durable }

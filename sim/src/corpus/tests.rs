@@ -23,7 +23,10 @@ fn seeds_are_a_function_of_the_scenarios() {
 #[test]
 fn tapes_hold_every_kind_of_input() {
     let all = collect([scenario()]).unwrap();
-    let (mut datagrams, mut said, mut commands, mut timeouts) = (0, 0, 0, 0);
+    let mut datagrams = 0;
+    let mut said = 0;
+    let mut commands = 0;
+    let mut timeouts = 0;
     for tape in all["node"].values() {
         let mut r = tape::Reader::new(tape);
         let head = r.head();

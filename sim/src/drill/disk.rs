@@ -86,7 +86,8 @@ pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
     let drills: Vec<_> = (0..DRILLS_PER_RUN).map(|_| choose(&mut draws, &DRILLS)).collect();
     let log_id = LogId { cluster: ClusterId::from_random([9; 16]), recovery: (0, 0) };
     let model = Image::empty(NodeId::from_random([1; 16]), log_id, 1);
-    let (file, first) = (Watched::default(), model.to_write());
+    let file = Watched::default();
+    let first = model.to_write();
     let mut server = Server { draws, disk: file.open().ok(), file, model, writes: 0 };
     server.write(&[first]).map_err(|what| Violation { rule: "startup", what })?;
     perform(&mut server, drills, |s| {
@@ -126,7 +127,8 @@ impl Server {
 
     /// A random state. Some states are so large that their snapshot has several parts.
     fn state(&mut self) -> State {
-        let (mut state, size) = (State::default(), choose(&mut self.draws, &[9, 9, 999, 150_000]));
+        let mut state = State::default();
+        let size = choose(&mut self.draws, &[9, 9, 999, 150_000]);
         for index in 1..self.draws.between(2, 5) {
             let set = Verb::Set(vec![self.draws.bits() as u8; size].into(), 0);
             let expire = if self.draws.percent(20) {
@@ -143,7 +145,8 @@ impl Server {
 
     /// A write of `count` log entries, which replace the log from index `first` on.
     fn entries(&mut self, first: u64, count: u64, size: usize) -> Write {
-        let (term, byte) = (self.model.hard.term, self.draws.bits() as u8);
+        let term = self.model.hard.term;
+        let byte = self.draws.bits() as u8;
         let entry = |index| LogEntry {
             at: Position { term, index },
             data: vec![byte; size].into(),
@@ -157,7 +160,9 @@ impl Server {
 
     /// Changes the model as Raft may, and returns the write for that.
     fn change(&mut self) -> Write {
-        let (last, count, random) = (self.last(), self.draws.between(1, 4), self.draws.bits());
+        let last = self.last();
+        let count = self.draws.between(1, 4);
+        let random = self.draws.bits();
         let model = &mut self.model;
         match self.draws.below(40) {
             0 => {
@@ -169,7 +174,8 @@ impl Server {
                 let at = Position { term: model.hard.term, index };
                 let snapshot = Some((at, self.state()));
                 self.model.entries.clear();
-                (self.model.snapshot, self.model.base) = (snapshot.clone(), at);
+                self.model.snapshot = snapshot.clone();
+                self.model.base = at;
                 Write { snapshot, base: Some(at), clears_log: true, ..Write::default() }
             }
             3..6 => model.start(random),
@@ -214,7 +220,8 @@ fn move_journal(s: &mut Server) -> Checked {
         match s.draws.below(6) {
             0 => write = s.entries(s.last() - 5, 1, 9),
             1 => {
-                (s.model.base, write.base) = (append.entries[1].at, Some(append.entries[1].at));
+                s.model.base = append.entries[1].at;
+                write.base = Some(append.entries[1].at);
                 s.model.entries.retain(|index, _| *index > append.entries[1].at.index);
             }
             2 => {
@@ -233,7 +240,8 @@ fn move_journal(s: &mut Server) -> Checked {
         }
         s.write(&[append]).and_then(|()| s.write(&[write]))?;
     }
-    let (first, is_cut) = (s.last() + 1, s.draws.percent(50));
+    let first = s.last() + 1;
+    let is_cut = s.draws.percent(50);
     let mut writes = vec![s.entries(first, if is_cut { 3 } else { 1 }, 20_000)];
     if is_cut {
         writes.push(s.entries(first, 1, 9));
@@ -245,12 +253,14 @@ fn move_journal(s: &mut Server) -> Checked {
 /// that compaction removes log entries faster than new ones arrive.
 fn supersede(s: &mut Server) -> Checked {
     let write = s.entries(s.last() + 1, 800, 1);
-    let (at, state) = (write.entries[799].at, State::default());
+    let at = write.entries[799].at;
+    let state = State::default();
     s.write(&[write])?;
     s.disk()?.begin(at, at, Box::new(std::iter::repeat((vec![7], false))));
     (0..2).try_for_each(|_| s.disk()?.step().map(drop).map_err(|e| e.to_string()))?;
     s.disk()?.begin(at, at, Box::new([(state.to_bytes(), true)].into_iter()));
-    let (length, mut steps) = (s.model.entries.len(), 0);
+    let length = s.model.entries.len();
+    let mut steps = 0;
     while s.disk()?.step().map_err(|e| e.to_string())? {
         steps += 1;
         ensure!(steps <= 2 + length / 300, "{steps} steps do not remove {length} entries");
@@ -258,7 +268,8 @@ fn supersede(s: &mut Server) -> Checked {
         s.write(&[write])?;
     }
     s.model.entries.retain(|index, _| *index > at.index);
-    (s.model.snapshot, s.model.base) = (Some((at, state)), at);
+    s.model.snapshot = Some((at, state));
+    s.model.base = at;
     Ok(())
 }
 
@@ -266,7 +277,8 @@ fn supersede(s: &mut Server) -> Checked {
 fn append(s: &mut Server) -> Checked {
     let mut costly = 0;
     for _ in 0..100 {
-        let (write, before) = (s.entries(s.last() + 1, 1, 200), s.file.writes().len());
+        let write = s.entries(s.last() + 1, 1, 200);
+        let before = s.file.writes().len();
         s.write(&[write])?;
         costly += usize::from(s.file.writes().len() > before + 1);
     }
@@ -277,7 +289,8 @@ fn append(s: &mut Server) -> Checked {
 /// A power failure leaves all of a batch or nothing.
 fn tear(s: &mut Server) -> Checked {
     write_many(s)?;
-    let (before, writes) = (s.model.clone(), s.batch());
+    let before = s.model.clone();
+    let writes = s.batch();
     s.file.0.fail_after(Some(choose(&mut s.draws, &[0, 1, 1, 3, 6, 12])));
     let has_failed = s.write(&writes).is_err();
     let found = s.reboot()?;
@@ -303,12 +316,14 @@ fn compact(s: &mut Server) -> Checked {
         let write = s.entries(s.last() + 1, count, 20);
         let [base, at] = [4, 2].map(|back| write.entries[count as usize - back].at);
         s.write(&[write])?;
-        let (snapshot, mut parts) = (Snapshot { at, state: s.state(), base }, Vec::new());
+        let snapshot = Snapshot { at, state: s.state(), base };
+        let mut parts = Vec::new();
         snapshot.encode(|part| {
             parts.push(part);
             true
         });
-        let (steps, fate) = (parts.len(), s.draws.below(6));
+        let steps = parts.len();
+        let fate = s.draws.below(6);
         s.disk()?.begin(at, base, Box::new(parts.into_iter()));
         if fate == 0 {
             (0..steps).try_for_each(|_| s.disk()?.step().map(drop).map_err(|e| e.to_string()))?;
@@ -321,7 +336,8 @@ fn compact(s: &mut Server) -> Checked {
             s.file.0.fail_after(None);
         } else {
             s.model.entries.retain(|index, _| *index > base.index);
-            (s.model.snapshot, s.model.base) = (Some((at, snapshot.state)), base);
+            s.model.snapshot = Some((at, snapshot.state));
+            s.model.base = base;
         }
         let mut taken = 0;
         while s.disk()?.step().map_err(|e| e.to_string())? {
@@ -346,7 +362,8 @@ fn damage(s: &mut Server) -> Checked {
     }
     s.power_off();
     let (offset, length) = choose(&mut s.draws, &places[1..3]);
-    let (at, file) = (offset + s.draws.below(length as u64), s.file.clone());
+    let at = offset + s.draws.below(length as u64);
+    let file = s.file.clone();
     let flip = || {
         let mut byte = [0];
         file.read(at, &mut byte)?;
@@ -361,13 +378,17 @@ fn damage(s: &mut Server) -> Checked {
 /// Checks that a saved snapshot can be read back, and that a truncated or corrupted file never
 /// yields the last part, which would complete a restore.
 fn save(s: &mut Server) -> Checked {
-    let (state, index, mut file) = (s.state(), s.draws.below(1 << 40), Vec::new());
+    let state = s.state();
+    let index = s.draws.below(1 << 40);
+    let mut file = Vec::new();
     let body = vec![7; choose(&mut s.draws, &[9, 9, 600_000])];
     let extras = Extras { external: vec![(1, "far".into(), body.into())], ..Extras::default() };
-    let extras = s.draws.percent(70).then_some(extras);
+    let extras = if s.draws.percent(70) { Some(extras) } else { None };
     archive::pack_with(index, &state, extras.as_ref(), &mut file).map_err(|e| e.to_string())?;
     let read = |file: &[u8]| {
-        let (mut parts, mut is_whole, mut extras) = (Vec::new(), false, None);
+        let mut parts = Vec::new();
+        let mut is_whole = false;
+        let mut extras = None;
         let take = |part, is_last| {
             parts.push(part);
             is_whole |= is_last;

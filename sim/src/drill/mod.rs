@@ -17,7 +17,8 @@ macro_rules! ensure {
 /// Ends the drill unless two values are equal.
 macro_rules! ensure_eq {
     ($got:expr, $due:expr, $($what:tt)+) => {{
-        let (got, due) = (&$got, &$due);
+        let got = &$got;
+        let due = &$due;
         ensure!(got == due, "{}: {got:?} instead of {due:?}", format_args!($($what)+));
     }};
 }

@@ -18,7 +18,7 @@ pub const JOIN_LOSS_PPM: u32 = 200_000;
 /// L2: time until no list has a killed process as alive, if its host is up and nothing went wrong
 /// for a minute before.
 pub const KILLED_NS: u64 = 1_000_000_000;
-/// L2: the same for a host that lost power.
+/// L2: time until no list has a host that lost power as alive, in an otherwise healthy cluster.
 pub const SILENT_NS: u64 = 6_000_000_000;
 /// L2: time until any other failure is detected, at up to 30% packet loss. The worst case is 53 s:
 /// a node with the worst health score waits 9 s for its next probe, the probe takes 9 s, a
@@ -38,16 +38,16 @@ pub const CATALOG_NS: u64 = 5_000_000_000;
 pub struct Entry {
     /// Index of the member, assigned by the caller.
     pub subject: u32,
-    /// Its state.
+    /// The member's state in this list.
     pub state: State,
-    /// Its version.
+    /// The version of the member's record in this list.
     pub version: Version,
 }
 
 /// A running node.
 #[derive(Clone, Copy, Debug)]
 pub struct Viewer {
-    /// Its number.
+    /// The number of the node's host.
     pub node: u32,
     /// Index of its member.
     pub subject: u32,
@@ -102,7 +102,8 @@ impl Look {
                 let Some(&j) = by_subject.get(&e.subject) else { continue };
                 let other = &self.viewers[j];
                 if i != j && talk(v, other) {
-                    let (a, b) = (root(&of, i), root(&of, j));
+                    let a = root(&of, i);
+                    let b = root(&of, j);
                     of[a.max(b)] = a.min(b);
                 }
             }
@@ -245,7 +246,10 @@ pub fn stays(
     if lasts_ns < within {
         return Ok(());
     }
-    let (n, now, state, then) = (other.node, other.generation, held.state, held.version);
+    let n = other.node;
+    let now = other.generation;
+    let state = held.state;
+    let then = held.version;
     let message = format!("n{n} runs in generation {now}, but is {state} at {then} here");
     late(viewer.node, broken, message)
 }
@@ -269,7 +273,8 @@ mod tests {
             };
             look.lists.push((1..=3).filter_map(entry).collect());
             let digest = odd.iter().filter(|o| o.0 == node).count() as u64;
-            let (list, generation) = (node as usize - 1, 1);
+            let list = node as usize - 1;
+            let generation = 1;
             look.viewers.push(Viewer { node, subject: node, generation, digest, list });
         }
         look

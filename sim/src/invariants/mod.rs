@@ -68,7 +68,7 @@ pub enum Invariant {
 }
 
 impl Invariant {
-    /// Its name in failures, file names and docs.
+    /// The invariant's name in failures, file names and docs.
     pub const fn name(self) -> &'static str {
         match self {
             Self::S1 => "S1-version-goes-down",
@@ -120,7 +120,7 @@ fn broken<T>(invariant: Invariant, message: String) -> Result<T, Violation> {
 pub struct Seen {
     /// Index of the member, assigned by the caller.
     pub subject: u32,
-    /// Its version.
+    /// The version of the member's record.
     pub version: Version,
     /// A hash of its record.
     pub content: u64,
@@ -162,7 +162,8 @@ impl View {
     }
 
     const fn set_version(&mut self, v: Version) {
-        (self.generation, self.incarnation) = (v.generation, v.incarnation);
+        self.generation = v.generation;
+        self.incarnation = v.incarnation;
     }
 }
 
@@ -481,7 +482,8 @@ impl Checker {
     ) -> Result<(), Violation> {
         let Some(o) = self.observers.get_mut(observer as usize) else { return Ok(()) };
         o.round = o.round.wrapping_add(1).max(1);
-        let (round, lossy) = (o.round, std::mem::take(&mut o.lossy));
+        let round = o.round;
+        let lossy = std::mem::take(&mut o.lossy);
         let mut count = 0;
         for (seen, state) in members {
             count += 1;

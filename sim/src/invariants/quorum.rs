@@ -128,7 +128,8 @@ mod tests {
     }
 
     fn promised(a: &Arc<Attempt>) -> Memory {
-        let (attempt, ballot) = (Arc::clone(a), Ballot::ZERO);
+        let attempt = Arc::clone(a);
+        let ballot = Ballot::ZERO;
         Memory { instance: 1, epoch: 0, stage: Stage::Promised { attempt, ballot, accepted: None } }
     }
 
@@ -147,11 +148,9 @@ mod tests {
 
     #[test]
     fn each_breach_of_s11_is_caught() {
-        let (a, b, free) = (attempt(1, &[1, 2]), attempt(2, &[2, 3]), |epoch| Memory {
-            instance: 1,
-            epoch,
-            stage: Stage::Free,
-        });
+        let a = attempt(1, &[1, 2]);
+        let b = attempt(2, &[2, 3]);
+        let free = |epoch| Memory { instance: 1, epoch, stage: Stage::Free };
         let a_final = [(1, promised(&a)), (2, promised(&a)), (1, fin(&a))];
         assert_eq!(last(&a_final), "fine");
         assert!(last(&[(1, promised(&a)), (1, fin(&a))]).contains("never promised"));

@@ -136,7 +136,8 @@ fn s6_a_refutation_that_waited_for_the_disk_is_not_out() {
 #[test]
 fn s5_a_node_accuses_itself() {
     let label = Label::new("dc1").unwrap();
-    let (own, other) = (NodeId::from_bytes([1; 16]), NodeId::from_bytes([2; 16]));
+    let own = NodeId::from_bytes([1; 16]);
+    let other = NodeId::from_bytes([2; 16]);
     let datagram = |about, statement| {
         let record = Record {
             version: v(1, 0),

@@ -75,7 +75,8 @@ struct Columns {
 
 fn columns<'a>(c: &Content<'a>, texts: &mut Texts<'a>) -> Columns {
     let mut out = Columns::default();
-    let (mut t, mut seq) = (0, 0);
+    let mut t = 0;
+    let mut seq = 0;
     for e in c.kept.places.iter().map(|i| c.events[*i]) {
         // Our traces never go back in time, but an edited file might, so clamp the difference.
         out.t.push(e.t.saturating_sub(t));

@@ -243,8 +243,8 @@ impl Reader {
                     self.end_kind(kind, t);
                 }
             }
-            Action::Pause { nodes, lasts } => self.stops(Fault::Pause, a, t, (nodes, *lasts)),
-            Action::Suspend { nodes, lasts } => self.stops(Fault::Suspend, a, t, (nodes, *lasts)),
+            Action::Pause { nodes, lasts } => self.stops(Fault::Pause, a, t, nodes, *lasts),
+            Action::Suspend { nodes, lasts } => self.stops(Fault::Suspend, a, t, nodes, *lasts),
             Action::Starve { nodes, lasts, .. } => {
                 self.release(Fault::Starve, nodes, t);
                 self.begin_on(Fault::Starve, a, t, nodes, Some(*lasts));
@@ -267,7 +267,7 @@ impl Reader {
     }
 
     /// Running processes stop for a while. The trace shows when they resume.
-    fn stops(&mut self, kind: Fault, a: &Action, t: u64, (nodes, lasts): (&NodeSet, Time)) {
+    fn stops(&mut self, kind: Fault, a: &Action, t: u64, nodes: &NodeSet, lasts: Time) {
         let life = if kind == Fault::Pause { Life::Paused } else { Life::Suspended };
         for n in nodes.numbers(self.highest) {
             if self.lives.get(&n).is_some_and(|l| l.0 == Life::Running) {
@@ -437,7 +437,8 @@ impl Reader {
 
 /// Splits `r`. The parts within `gone` end at the given time.
 fn without(r: Reach, gone: Reach) -> Vec<Reach> {
-    let (first, last) = (r.first.max(gone.first), r.last.min(gone.last));
+    let first = r.first.max(gone.first);
+    let last = r.last.min(gone.last);
     if first > last || r.until <= gone.until {
         return vec![r];
     }

@@ -72,7 +72,7 @@ impl Goal {
         Counter::ALL.iter().find(same).map(|c| Self::Counted(*c))
     }
 
-    /// Its name.
+    /// The goal's name in scenarios.
     pub fn name(self) -> String {
         match self {
             Self::Named(i) => GOALS.get(i).map_or_else(String::new, |g| g.0.to_owned()),

@@ -205,7 +205,8 @@ pub(super) fn time(w: &str) -> Option<Time> {
 /// Parses a range such as `1ms..20ms`. A single time stands for both ends.
 pub(super) fn time_range(w: &str) -> Option<(Time, Time)> {
     let (min, max) = w.split_once("..").unwrap_or((w, w));
-    let (min, max) = (time(min)?, time(max)?);
+    let min = time(min)?;
+    let max = time(max)?;
     // Limit latencies to 60 s, because a slower link is in effect a partition.
     if min <= max && max <= Time::from_secs(60) { Some((min, max)) } else { None }
 }

@@ -289,7 +289,7 @@ pub enum Held {
 pub enum Viewers {
     /// Every live node.
     Everywhere,
-    /// Those of these nodes that run.
+    /// The running nodes of this set.
     On(NodeSet),
 }
 

@@ -307,7 +307,8 @@ fn server(w: &mut Words<'_>) -> Result<ServerLine, ParseError> {
 pub(super) fn versions(w: &mut Words<'_>) -> Result<(u8, u8), ParseError> {
     let parse = |x: &str| {
         let (min, max) = x.split_once("..")?;
-        let (min, max): (u8, u8) = (min.parse().ok()?, max.parse().ok()?);
+        let min: u8 = min.parse().ok()?;
+        let max: u8 = max.parse().ok()?;
         (1 <= min && min <= max && max <= PROTOCOL_VERSIONS.1).then_some((min, max))
     };
     w.value("protocol versions such as 1..2, from 1 to 4", parse)

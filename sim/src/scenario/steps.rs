@@ -116,7 +116,8 @@ fn partition(w: &mut Words<'_>) -> Result<Action, ParseError> {
 }
 
 fn options(w: &mut Words<'_>, restart: bool) -> Result<StartOptions, ParseError> {
-    let (mut o, first) = (StartOptions::default(), w.place());
+    let mut o = StartOptions::default();
+    let first = w.place();
     if restart {
         o.fresh = w.take("fresh");
         if w.take("at") {

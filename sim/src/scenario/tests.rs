@@ -458,7 +458,8 @@ fn a_byte_order_mark_says_nothing() {
 #[test]
 fn a_wrong_word_is_answered_with_all_that_may_stand_there() {
     let error = |text: &str| Scenario::parse(text).unwrap_err().to_string();
-    let (lines, steps) = (error("cluster 3\nx"), error("cluster 3\nat 5s x"));
+    let lines = error("cluster 3\nx");
+    let steps = error("cluster 3\nat 5s x");
     for (text, _) in VOCABULARY.iter().skip(1) {
         let mut words = text.split(' ');
         let word = words.next().unwrap();

@@ -171,7 +171,8 @@ impl Agents {
         self.tokens.forget();
         for asking in &mut self.callers {
             if !matches!(asking.doing, Some(Operation::Update(_))) {
-                (asking.doing, asking.pending) = (None, None);
+                asking.doing = None;
+                asking.pending = None;
             }
         }
         self.all.iter_mut().for_each(|agent| agent.copy.confirmed = None);
@@ -233,7 +234,8 @@ impl Agents {
 
     /// Draws 16 random bytes, and returns them with the UUID that a server derives from them.
     fn id(&mut self) -> ([u8; 16], String) {
-        let (a, b) = (self.draws.bits(), self.draws.bits());
+        let a = self.draws.bits();
+        let b = self.draws.bits();
         let bytes = (u128::from(a) << 64 | u128::from(b)).to_le_bytes();
         (bytes, SessionId::from_random(bytes).to_string())
     }
@@ -256,7 +258,8 @@ impl Agents {
             _ => (None, manage("GET", "acl/token/self", "", "", [[0; 16]; 2])),
         };
         let is_stale = is_stale && needed == Some(Access::Read);
-        let (accessor, secret) = (token.accessor, token.secret);
+        let accessor = token.accessor;
+        let secret = token.secret;
         let caller = Caller::new(&secret);
         Some((
             Operation::Use { accessor, secret, needed, is_stale },
@@ -275,8 +278,8 @@ impl Agents {
         let tokens: Vec<Token> = self.tokens.tokens.iter().filter(is_own).cloned().collect();
         let access = [Access::Read, Access::Write, Access::Write, Access::Deny];
         let access = self.draws.pick(&access).copied().unwrap_or(Access::Write);
-        let (policy, token) =
-            (self.draws.pick(&policies).cloned(), self.draws.pick(&tokens).cloned());
+        let policy = self.draws.pick(&policies).cloned();
+        let token = self.draws.pick(&tokens).cloned();
         let (first, id) = self.id();
         let (second, secret) = self.id();
         let draw = self.draws.below(100);
@@ -450,20 +453,22 @@ impl World {
             return;
         }
         asking.request += 1;
-        let (sent, now) = (asking.sent, self.now);
+        let sent = asking.sent;
+        let now = self.now;
         // There is no pending request if a recovery from quorum loss has discarded it.
         let pending = asking.pending.as_mut();
         let Some(completion) = pending.and_then(|p| p.on_answer(now, answer, &mut agents.draws))
         else {
             return self.after(RETRY_INTERVAL, Event::Caller(caller));
         };
-        (asking.pending, asking.has_waited) = (None, matches!(completion, Completion::TimedOut));
+        asking.pending = None;
+        asking.has_waited = matches!(completion, Completion::TimedOut);
         let broken = match (asking.doing.take(), completion) {
             (
                 Some(Operation::Update(Some(truth))),
                 Completion::Answered(Response::Answer(index, answer)),
             ) => {
-                let wrong = agents.update(n, (index, answer), &truth);
+                let wrong = agents.update(n, index, answer, &truth);
                 wrong.or_else(|| agents.tokens.rules.check(&agents.all[n].copy, sent))
             }
             (
@@ -504,7 +509,8 @@ impl Agents {
     fn update(
         &mut self,
         n: usize,
-        (index, answer): (u64, Answer),
+        index: u64,
+        answer: Answer,
         truth: &ExpectedAcls,
     ) -> Option<Broken> {
         let Answer::Access { is_whole, records } = answer else {

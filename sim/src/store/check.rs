@@ -113,13 +113,7 @@ impl Checks {
 
     /// A read of one key was answered, with the index of its last change. `after`: the client was
     /// waiting for a change after this index.
-    pub(super) fn on_key_read(
-        &mut self,
-        now: u64,
-        (floor, after): (u64, u64),
-        index: u64,
-        key: &Key,
-    ) {
+    pub(super) fn on_key_read(&mut self, now: u64, floor: u64, after: u64, index: u64, key: &Key) {
         if index < floor {
             let what = format!("{key} had index {index}, but {floor} was answered before");
             self.fail("stale-read", what);
@@ -199,7 +193,8 @@ impl Checks {
         self.states.clear();
         self.values.clear();
         self.holders.clear();
-        (self.answered, self.highest_lock) = (state.index(), 0);
+        self.answered = state.index();
+        self.highest_lock = 0;
         let known = state.keys().tree("").map(|(key, e)| (key.clone(), (e.modify_index, 0)));
         self.known = known.collect();
     }

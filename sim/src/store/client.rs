@@ -140,10 +140,13 @@ impl Client {
 
     /// Resets the client after a recovery from quorum loss, which may lose writes and locks.
     pub(super) fn forget(&mut self) {
-        (self.floor, self.key_floor, self.seen) = (0, 0, 0);
+        self.floor = 0;
+        self.key_floor = 0;
+        self.seen = 0;
         // Only a writer's write is retried. Other requests may refer to a lost index or session.
         if self.locker.is_some() || !matches!(self.current, Some(Request::Write(_))) {
-            (self.current, self.pending) = (None, None);
+            self.current = None;
+            self.pending = None;
         }
         if let Some(locker) = &mut self.locker {
             locker.step = Step::Create;
@@ -164,12 +167,14 @@ impl World {
         let mut pending = pending.unwrap_or_else(|| self.next_request(number));
         let client = &mut self.clients[number];
         if !pending.is_in_doubt() {
-            (client.sent, client.floor) = (self.now, self.checks.begin());
+            client.sent = self.now;
+            client.floor = self.checks.begin();
             if let Some(Request::Query { query: Query::Key(key), .. }) = &client.current {
                 client.key_floor = self.checks.known(key);
             }
         }
-        let (from, host) = ((number, client.request), client.server % self.hosts.len());
+        let from = (number, client.request);
+        let host = client.server % self.hosts.len();
         self.send_attempt(from, &mut pending, Some(host));
         self.clients[number].pending = Some(pending);
     }
@@ -182,7 +187,7 @@ impl World {
             (Some(request), _) => request,
             (None, Some(locker)) => {
                 let draw = self.draws.below(100);
-                locker.next(now, (number, client.request), draw, &mut self.checks)
+                locker.next(now, number, client.request, draw, &mut self.checks)
             }
             (None, None) => {
                 let key: Key = format!("k{}", self.draws.below(KEYS)).into();
@@ -262,7 +267,8 @@ impl World {
             }
             Completion::InDoubt => client.doubt(&mut self.checks, number),
             Completion::Answered(answer) => {
-                (client.answered, client.refused) = (client.answered + 1, 0);
+                client.answered = client.answered + 1;
+                client.refused = 0;
                 if !matches!(what, Request::Query { is_stale: true, .. }) {
                     client.last_answer = self.now;
                 }
@@ -314,7 +320,7 @@ impl Client {
     ) -> u64 {
         match answer {
             Response::Answer(index, answer) => {
-                self.take_read((now, *index), what, answer, checks);
+                self.take_read(now, *index, what, answer, checks);
             }
             Response::Written(index, outcome) => {
                 if !belongs(outcome, what) {
@@ -356,7 +362,8 @@ impl Client {
 
     fn take_read(
         &mut self,
-        (now, index): (u64, u64),
+        now: u64,
+        index: u64,
         what: &Request,
         answer: &Answer,
         checks: &mut Checks,
@@ -376,7 +383,7 @@ impl Client {
             _ if *is_stale => {}
             Query::Key(key) => {
                 let after = after.unwrap_or(0);
-                checks.on_key_read(now, (self.key_floor, after), index, key);
+                checks.on_key_read(now, self.key_floor, after, index, key);
             }
             _ => checks.on_read(self.floor, index),
         }
@@ -408,7 +415,8 @@ impl Locker {
     fn next(
         &mut self,
         now: u64,
-        (number, request): (usize, u64),
+        number: usize,
+        request: u64,
         draw: u64,
         checks: &mut Checks,
     ) -> Request {
@@ -424,7 +432,8 @@ impl Locker {
                 _ => Step::Create,
             };
         }
-        let (text, flags) = (value(number, request), flags(number, request));
+        let text = value(number, request);
+        let flags = flags(number, request);
         match self.step {
             Step::Create => {
                 let mut id = [number as u8; 16];
@@ -440,7 +449,8 @@ impl Locker {
             Step::Hold => read(Query::Key(LOCK.into()), false, None),
             Step::Unlock => keys(LOCK, Verb::Unlock(text, flags, self.session)),
             Step::End => {
-                let (sessions, delays) = (vec![self.session], Vec::new());
+                let sessions = vec![self.session];
+                let delays = Vec::new();
                 Request::Write(Command::End { sessions, delays })
             }
         }
@@ -465,7 +475,8 @@ impl Locker {
     ) -> u64 {
         match self.step {
             Step::Create => {
-                (self.step, self.renewed) = (Step::Acquire, sent);
+                self.step = Step::Acquire;
+                self.renewed = sent;
             }
             Step::Acquire if is_done => {
                 if let Outcome::Found(found) = outcome
@@ -473,7 +484,8 @@ impl Locker {
                 {
                     self.lock_index = entry.lock_index;
                 }
-                (self.step, self.done) = (Step::Hold, now + 600_000);
+                self.step = Step::Hold;
+                self.done = now + 600_000;
                 self.hold(now, number, checks);
             }
             Step::Acquire => {

@@ -44,7 +44,8 @@ impl World {
     pub(super) fn plan_clock_steps(&mut self) {
         self.after(500_000, Event::Fault(Fault::WriteLongKey));
         for (from, to) in [(2_000_000, HEAL), (2_000_000, HEAL), (7_000_000, 8_000_000)] {
-            let (at, n) = (self.draws.between(from, to), self.draws.below(self.hosts.len() as u64));
+            let at = self.draws.between(from, to);
+            let n = self.draws.below(self.hosts.len() as u64);
             let host = if self.draws.percent(70) { Some(n as usize) } else { None };
             let error = (self.draws.below(5).cast_signed() - 2) * HOUR_MS;
             self.after(at, Event::Fault(Fault::ClockStep(host, error)));

@@ -202,7 +202,8 @@ impl SimDisk {
             (&mut self.kind, self.snapshot.take_if(|(left, _)| *left == 0))
         {
             let Snapshot { at, state, base } = *snapshot;
-            let (snapshot, base) = (Some((at, state)), Some(base));
+            let snapshot = Some((at, state));
+            let base = Some(base);
             image.apply(&Write { snapshot, base, ..Write::default() });
         }
         Ok(())

@@ -175,7 +175,8 @@ impl World {
     fn join(&mut self) {
         let n = self.hosts.len();
         let is_model = self.draws.percent(90);
-        let (members, version) = (members(node(n), &self.voters), self.agents.version());
+        let members = members(node(n), &self.voters);
+        let version = self.agents.version();
         self.hosts.push(StoreHost::new(members, 50_000, is_model, version));
         self.groups.push(0);
         self.after(0, Event::Fault(Fault::Start(n)));
@@ -230,7 +231,8 @@ impl World {
         for n in 0..self.hosts.len() {
             let host = &mut self.hosts[n];
             host.paused_until = host.paused_until.min(self.now);
-            (host.is_full, host.is_slow) = (false, false);
+            host.is_full = false;
+            host.is_slow = false;
             self.on_fault(Fault::Start(n));
         }
         if let Some(last) = self.survivor {

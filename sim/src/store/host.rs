@@ -100,7 +100,8 @@ impl StoreHost {
     /// servers.
     pub(super) fn votes(&self) -> bool {
         let Members { first, leads, all, .. } = &self.members;
-        let (own, first) = (first.as_ref(), first.iter().flat_map(|(_, v)| v.iter().copied()));
+        let own = first.as_ref();
+        let first = first.iter().flat_map(|(_, v)| v.iter().copied());
         let cluster = own.map(|(cluster, _)| *cluster);
         let presence = |id| all.get(&id).map_or(Presence::Failed, |m| m.presence);
         voters(leads, cluster, first).contains(&self.node)
@@ -155,8 +156,11 @@ impl World {
         host.boot += 1;
         // A pause of the previous process does not apply to the new one.
         host.paused_until = 0;
-        (host.writing, host.waiting) = (Vec::new(), Vec::new());
-        (host.last_write, host.snapshot, host.checked) = (0, None, 0);
+        host.writing = Vec::new();
+        host.waiting = Vec::new();
+        host.last_write = 0;
+        host.snapshot = None;
+        host.checked = 0;
         // A restarted agent still has the servers' announcements in its saved catalog, but has to
         // learn again which members are alive.
         host.members.all.clear();
@@ -164,7 +168,8 @@ impl World {
         host.know(host.node, Presence::Alive, own);
         let server = Server::new(found, host.members.clone(), settings);
         host.server = Some(server.with_control(self.agents.control()));
-        let (boot, after) = (host.boot, self.draws.below(host.tick));
+        let boot = host.boot;
+        let after = self.draws.below(host.tick);
         self.after(after, Event::Tick(n, boot));
         for other in (0..self.hosts.len()).filter(|other| *other != n) {
             let after = self.draws.between(20_000, 60_000);
@@ -195,7 +200,8 @@ impl World {
             true => Presence::Alive,
             false => Presence::Failed,
         };
-        let (node, mut lead) = (about.node, about.lead.clone());
+        let node = about.node;
+        let mut lead = about.lead.clone();
         let host = &mut self.hosts[n];
         if !is_reached {
             lead = host.members.leads.get(&node).cloned();
@@ -218,7 +224,8 @@ impl World {
             server.set_time(self.now / 1000);
         }
         server.tick(&is_good);
-        let (clients, agents) = (&self.clients, &self.agents);
+        let clients = &self.clients;
+        let agents = &self.agents;
         server.forget_clients(|(client, number)| {
             let is_agent = agents.waits((*client, *number)).map(|waits| !waits);
             is_agent.unwrap_or_else(|| {
@@ -263,7 +270,8 @@ impl World {
         let host = &mut self.hosts[n];
         if host.writing.is_empty() && !host.waiting.is_empty() {
             host.writing = std::mem::take(&mut host.waiting);
-            let (boot, longest) = (host.boot, if host.is_slow { 300_000 } else { 3_000 });
+            let boot = host.boot;
+            let longest = if host.is_slow { 300_000 } else { 3_000 };
             let takes = self.draws.between(200, longest);
             self.after(takes, Event::Written(n, boot));
         }

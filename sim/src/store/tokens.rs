@@ -190,7 +190,8 @@ impl Tokens {
     ) -> Option<Broken> {
         for secret in &self.secrets {
             let who = copy.book.who(secret, 0).filter(|who| who.is_controlled());
-            let (has, must) = (who.as_ref().map(|who| who.accessor()), truth.owner(secret));
+            let has = who.as_ref().map(|who| who.accessor());
+            let must = truth.owner(secret);
             if has != must {
                 let rule = if must.is_none() { "deleted-token" } else { "wrong-copy" };
                 return Some((rule, format!("a secret belongs to {has:?}, not to {must:?}")));

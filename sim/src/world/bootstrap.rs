@@ -35,7 +35,8 @@ impl World {
         let Some(node) = self.hosts[h].node.as_ref() else {
             return;
         };
-        let (memory, local) = (node.bootstrap_memory(), node.local());
+        let memory = node.bootstrap_memory();
+        let local = node.local();
         if self.hosts[h].memory.as_ref() == Some(memory) {
             return;
         }
@@ -141,7 +142,8 @@ fn describe(m: &Memory) -> String {
             let accepted = accepted.map_or_else(String::new, |(b, o)| {
                 format!(", accepted {o:?} in ballot {}", b.round)
             });
-            let (cluster, round) = (attempt.cluster, ballot.round);
+            let cluster = attempt.cluster;
+            let round = ballot.round;
             format!("promised {cluster} in epoch {epoch}, ballot {round}{accepted}")
         }
     }

@@ -106,7 +106,8 @@ impl World {
     /// one.
     pub(super) fn saves_catalog(&mut self, h: usize) {
         let host = &mut self.hosts[h];
-        let (n, life) = (u64::from(host.number), u64::from(host.life));
+        let n = u64::from(host.number);
+        let life = u64::from(host.life);
         let coin = if self.is_small { self.keyed.below(Purpose::Crash, !n, life, 3) } else { 0 };
         match (coin, &host.node) {
             (0, Some(node)) => host.services.copy = node.catalog().copy(),

@@ -46,8 +46,10 @@ impl World {
     /// `retry_join`. If that was refused, and the agents cannot know that they belong together, it
     /// is an operator's explicit join, which merges them.
     pub(super) fn join_command(&self, h: usize, n: u32) -> Command {
-        let (host, other) = (&self.hosts[h], &self.hosts[n as usize]);
-        let (joining, addr) = (&host.joining, other.addr);
+        let host = &self.hosts[h];
+        let other = &self.hosts[n as usize];
+        let joining = &host.joining;
+        let addr = other.addr;
         let was_refused = joining.foreign.contains(&n);
         if was_refused && host.is_foreign == other.is_foreign && self.needs_operator(h) {
             return Command::Join { addr };

@@ -44,7 +44,8 @@ impl World {
 
     /// The mean round trip: half way between the lowest and the highest latencies.
     fn mean_rtt_ns(&self, a: usize, b: usize) -> u64 {
-        let (a_to_b, b_to_a) = (self.profile(a, b as u32), self.profile(b, a as u32));
+        let a_to_b = self.profile(a, b as u32);
+        let b_to_a = self.profile(b, a as u32);
         let mean = |min: u64, max: u64| min / 2 + max / 2;
         mean(a_to_b.latency_min_ns, a_to_b.latency_max_ns)
             + mean(b_to_a.latency_min_ns, b_to_a.latency_max_ns)

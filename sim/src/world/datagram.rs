@@ -105,7 +105,8 @@ impl World {
                 }
                 let from = self.hosts[h].addr;
                 if self.record {
-                    let (at, from) = (self.now, self.hosts[h].number);
+                    let at = self.now;
+                    let from = self.hosts[h].number;
                     self.recorded.push(Injected { at, from, to: n, bytes: bytes.clone() });
                 }
                 self.travel(h, n, from, to, bytes);
@@ -260,7 +261,9 @@ impl World {
             let salt = self.now ^ u64::from(i);
             let mut bytes = self.packets.buffer();
             let len = (draws.bits() ^ salt) % 1401;
-            if let (true, Some(real)) = (draws.percent(50), self.hosts[h].history.back()) {
+            if draws.percent(50)
+                && let Some(real) = self.hosts[h].history.back()
+            {
                 bytes.extend_from_slice(&real.2);
                 for _ in 0..=draws.below(4) {
                     let at = draws.below(bytes.len() as u64) as usize;

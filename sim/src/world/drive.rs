@@ -97,7 +97,8 @@ impl World {
         node.restore_cluster(host.cluster.clone());
         host.services.start(&mut node, now);
         host.process = Process::Up;
-        (host.well_since, host.started_at) = (self.now, self.now);
+        host.well_since = self.now;
+        host.started_at = self.now;
         let version = node.local().record.version;
         host.node = Some(Box::new(node));
         host.revision = u64::MAX;
@@ -315,7 +316,8 @@ impl World {
     pub(super) fn drain(&mut self, h: usize) {
         let Some(mut node) = self.hosts[h].node.take() else { return };
         let now = self.hosts[h].clock_shows(self.now);
-        let (mut datagrams, mut largest) = (0, 0);
+        let mut datagrams = 0;
+        let mut largest = 0;
         while let Some(persist) = node.poll_persist() {
             self.hosts[h].clusters_asked.push((persist.token, node.cluster().clone()));
             self.persists(h, persist);
@@ -349,7 +351,8 @@ impl World {
         self.checks_records(h, &mut node);
         let checked = invariants::outputs(&self.limits, datagrams, largest);
         self.check(h, checked);
-        let (held, open) = (node.open_streams(), self.hosts[h].streams.len());
+        let held = node.open_streams();
+        let open = self.hosts[h].streams.len();
         let checked = invariants::held(&self.limits, held, open, node.stats().queued_claims);
         self.check(h, checked);
         self.checks_events(h, &node);
@@ -408,7 +411,9 @@ impl World {
     pub(super) fn begin_write(&mut self, h: usize) {
         let host = &mut self.hosts[h];
         host.writes += 1;
-        let (subject, n, life) = (u64::from(host.number), host.writes, host.life);
+        let subject = u64::from(host.number);
+        let n = host.writes;
+        let life = host.life;
         let (min, max) = WRITE_NS;
         let takes = self.keyed.between(Purpose::Disk, subject, n, min, max);
         self.queue.plan(self.now + takes, Plan::Disk(h as u32, life));
@@ -474,7 +479,8 @@ impl World {
                 let is_alone = host.node.as_ref().is_none_or(|n| {
                     !n.members().any(|m| m.state.is_live() && m.record.id != n.record().id)
                 });
-                let (joining, life) = (&mut host.joining, host.life);
+                let joining = &mut host.joining;
+                let life = host.life;
                 if joining.next == 0 && is_alone {
                     joining.answered.clear();
                 }

@@ -149,7 +149,8 @@ impl World {
             };
             (String::new(), format!("{} {}{evidence}", record.name, record.version))
         });
-        (self.cause, self.told_last) = (outer, seq);
+        self.cause = outer;
+        self.told_last = seq;
         self.meets(goal);
         let Some(subject) = subject else {
             return self.fail(
@@ -256,7 +257,8 @@ impl World {
             return;
         }
         let before = host.published.replace(version);
-        let (subject, record) = (host.identity, Arc::clone(&local.record));
+        let subject = host.identity;
+        let record = Arc::clone(&local.record);
         self.learns_claim(subject, &record, State::Alive);
         if before.is_none() {
             self.has_begun(h);

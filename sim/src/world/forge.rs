@@ -38,7 +38,8 @@ impl World {
         let (Some(by), Some(subject)) = (&self.hosts[h].node, &self.hosts[about].node) else {
             return;
         };
-        let (by, own) = (by.record().id, subject.record());
+        let by = by.record().id;
+        let own = subject.record();
         let from = self.hosts[h].addr;
         let mut record = Record::clone(own);
         if highest {
@@ -68,7 +69,8 @@ impl World {
     /// Datagrams of a test arrive at their host at the time that they name.
     pub(super) fn plan_injections(&mut self, all: Vec<Injected>) {
         for x in all {
-            let (from, to) = (address(x.from, 0), address(x.to, 0));
+            let from = address(x.from, 0);
+            let to = address(x.to, 0);
             self.arrives_in(x.at, from, to, x.bytes);
         }
     }

@@ -130,7 +130,7 @@ pub(super) struct GossipHost {
     pub revision: u64,
     /// Number of tombstones that the node has dropped.
     pub tombstones_dropped: u64,
-    /// Its process is a server.
+    /// Whether the host runs a server, and not a client agent.
     pub is_server: bool,
     /// Packets sent to each host so far, by its number.
     pub sent: Vec<u32>,
@@ -178,7 +178,7 @@ pub(super) struct GossipHost {
     pub protocol: Option<(u8, u8)>,
     /// The protocol versions of its latest process.
     pub speaks: (u8, u8),
-    /// Its own version at the last check; none before it was running.
+    /// The version of the node's own record at the last check. `None` until the node is running.
     pub published: Option<Version>,
     /// The bootstrap state on its disk at the last check.
     pub memory: Option<Memory>,

@@ -303,7 +303,8 @@ impl World {
     fn checks_failures(&mut self, look: &Look) -> Result<(), Late> {
         let all = std::mem::take(&mut self.liveness.died);
         let still = |d: &Died| {
-            let (host, gone) = (&self.hosts[d.h], self.liveness.disturbed_at > d.t);
+            let host = &self.hosts[d.h];
+            let gone = self.liveness.disturbed_at > d.t;
             !gone && (host.life == d.life || host.identity != d.subject)
         };
         let (due, waits): (Vec<_>, Vec<_>) =
@@ -317,7 +318,8 @@ impl World {
         let before = std::mem::take(&mut self.liveness.missed);
         for (a, b, held) in look.missed() {
             let pair = (a.node, b.node);
-            let (x, y) = (a.node as usize, b.node as usize);
+            let x = a.node as usize;
+            let y = b.node as usize;
             let found = look.knows(b, a) || held.state == State::Failed && self.has_address(x, y);
             if !found || !self.can_communicate(a, b) || self.is_named_twice(b) {
                 continue;
@@ -334,7 +336,8 @@ impl World {
 
     /// Does `h` know the current address of the member on `other`?
     fn has_address(&self, h: usize, other: usize) -> bool {
-        let (subject, addr) = (self.hosts[other].identity, self.hosts[other].addr);
+        let subject = self.hosts[other].identity;
+        let addr = self.hosts[other].addr;
         let theirs = |id| self.identity_of(id) == Some(subject);
         let node = self.hosts[h].node.as_ref();
         node.is_some_and(|n| n.members().any(|m| m.record.addr == addr && theirs(m.record.id)))
@@ -342,7 +345,8 @@ impl World {
 
     /// Does another process have the same name? Then one of them leaves or is refused.
     fn is_named_twice(&self, v: &Viewer) -> bool {
-        let (own, name) = (v.node, &self.hosts[v.node as usize].name);
+        let own = v.node;
+        let name = &self.hosts[v.node as usize].name;
         self.hosts.iter().any(|h| h.number != own && h.is_up() && h.name == *name)
     }
 
@@ -390,11 +394,13 @@ impl World {
 
     /// Are both in one cluster, with a common protocol version, and can they decrypt each other?
     fn can_communicate(&self, a: &Viewer, b: &Viewer) -> bool {
-        let (a, b) = (a.node as usize, b.node as usize);
+        let a = a.node as usize;
+        let b = b.node as usize;
         if self.await_merge(a, b) {
             return false;
         }
-        let ((old, new), (from, to)) = (self.hosts[a].speaks, self.hosts[b].speaks);
+        let (old, new) = self.hosts[a].speaks;
+        let (from, to) = self.hosts[b].speaks;
         let ring = |h: usize| self.hosts[h].node.as_ref().and_then(|n| n.keyring());
         let opens = match (ring(a), ring(b)) {
             (None, None) => true,
@@ -417,7 +423,8 @@ impl World {
             if host.share.is_starved(self.now) {
                 continue;
             }
-            let (subject, digest) = (host.identity, node.digest());
+            let subject = host.identity;
+            let digest = node.digest();
             let own = node.record().version;
             let list = *known.entry(digest).or_insert_with(|| {
                 let itself = Entry { subject, state: State::Alive, version: own };
@@ -428,7 +435,8 @@ impl World {
                 look.lists.push(listed.chain([itself]).collect());
                 look.lists.len() - 1
             });
-            let (node, generation) = (host.number, own.generation);
+            let node = host.number;
+            let generation = own.generation;
             look.viewers.push(Viewer { node, subject, generation, digest, list });
         }
         look
@@ -464,13 +472,16 @@ mod tests {
     /// Failed members are not contacted again.
     fn unsought(t: &mut Tuning) {
         t.reconnect_interval = Duration::from_secs(300);
-        (t.gossip_to_failed, t.isolated_after) = (Duration::ZERO, Duration::ZERO);
+        t.gossip_to_failed = Duration::ZERO;
+        t.isolated_after = Duration::ZERO;
     }
 
     /// Updates spread with pings only.
     fn untold(t: &mut Tuning) {
         t.gossip_interval = Duration::from_secs(100);
-        (t.immediate_gossip, t.digest_quiet, t.retransmit_mult) = (false, Duration::ZERO, 1);
+        t.immediate_gossip = false;
+        t.digest_quiet = Duration::ZERO;
+        t.retransmit_mult = 1;
     }
 
     #[test]

@@ -393,7 +393,8 @@ impl World {
     }
 
     fn occur(&mut self, plan: Plan) {
-        (self.cause, self.told_last) = (0, 0);
+        self.cause = 0;
+        self.told_last = 0;
         match plan {
             Plan::Datagram(slot) => self.datagram_arrives(slot),
             Plan::Timer(h) => self.timer_fires(h as usize),
@@ -422,7 +423,8 @@ impl World {
             self.check_sometimes();
             self.check_observers();
         }
-        let (hash, events) = (self.trace.hash(), self.trace.count());
+        let hash = self.trace.hash();
+        let events = self.trace.count();
         let (trace, trace_error) = match self.trace.finish() {
             Ok(events) => (events, None),
             Err(e) => (Vec::new(), Some(e.to_string())),
@@ -458,7 +460,8 @@ impl World {
         text: impl FnOnce() -> (String, String),
     ) -> u64 {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let (t, cause) = (self.now, self.cause);
+        let t = self.now;
+        let cause = self.cause;
         self.trace.add(Fact { t, cause, node: h as u32, kind, to, bytes, mark }, text)
     }
 
@@ -473,7 +476,8 @@ impl World {
         }
         let cause = self.say(h, Kind::Violation, || format!("{check}: {message}"));
         if self.failures.len() < Self::FAILURES {
-            let (t, node) = (self.now, h as u32);
+            let t = self.now;
+            let node = h as u32;
             self.failures.push(Failure { check, t, node, message, cause, place: None });
         }
     }
@@ -518,7 +522,8 @@ impl World {
 fn limits(scenario: &Scenario, mut limits: Limits) -> Limits {
     for line in &scenario.lines {
         if let Line::Queues(n) = line {
-            (limits.transmits, limits.events) = (*n as usize, *n as usize);
+            limits.transmits = *n as usize;
+            limits.events = *n as usize;
         }
     }
     limits

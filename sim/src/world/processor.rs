@@ -62,7 +62,7 @@ pub(super) struct Share {
     handled: u32,
     /// Time since which it has a shared core.
     core: Option<u64>,
-    /// It waits in the queue for a core.
+    /// Whether the process waits in the queue for a core.
     in_line: bool,
 }
 
@@ -330,7 +330,8 @@ impl World {
             Some(BUSY) => self.queue.plan(self.now + QUANTUM_NS, Plan::Busy),
             Some(h) => {
                 let share = &mut self.hosts[h as usize].share;
-                (share.in_line, share.core) = (false, Some(self.now));
+                share.in_line = false;
+                share.core = Some(self.now);
                 share.wakes_at = self.now;
                 self.queue.plan(self.now, Plan::Wake(h));
             }
@@ -351,7 +352,8 @@ mod tests {
         let sum: u64 = draws.iter().map(|d| d / 20_000).sum();
         assert!(sum > mean * 94 / 100 && sum < mean * 106 / 100, "{sum}");
         let beyond = |d| draws.iter().filter(|x| **x > d).count();
-        let (one, two) = (beyond(mean), beyond(2 * mean));
+        let one = beyond(mean);
+        let two = beyond(2 * mean);
         assert!((6_600..8_100).contains(&one) && (2_400..3_000).contains(&two), "{one}, {two}");
         assert_eq!(draws.iter().max(), Some(&(mean * LONGEST)));
     }
@@ -360,7 +362,9 @@ mod tests {
     fn who_is_starved_twentyfold_runs_a_twentieth_of_the_time() {
         let hour = 3_600_000_000_000;
         let mut share = Share { starved: (hour, 20), ..Share::default() };
-        let (mut at, mut ran, mut turns) = (0, 0, 0_u64);
+        let mut at = 0;
+        let mut ran = 0;
+        let mut turns = 0_u64;
         while share.runs_at(at, &Keyed::new(1), 7) < hour {
             ran += share.turn.ends - share.turn.starts;
             turns += 1;
@@ -373,7 +377,8 @@ mod tests {
     #[test]
     fn turns_are_a_function_of_time() {
         let starved = Share { starved: (u64::MAX, 50), ..Share::default() };
-        let (mut often, mut once) = (starved, starved);
+        let mut often = starved;
+        let mut once = starved;
         for s in 0..60 {
             often.runs_at(s * 1_000_000_000, &Keyed::new(1), 7);
         }

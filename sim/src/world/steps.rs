@@ -58,7 +58,8 @@ impl World {
     fn act_on_nodes(&mut self, action: &Action) {
         match action {
             Action::Flap { nodes, every, lasts } => {
-                let (every, until) = (every.as_nanos(), self.now + lasts.as_nanos());
+                let every = every.as_nanos();
+                let until = self.now + lasts.as_nanos();
                 self.each(nodes, |w, h| w.begin_flapping(h, every, until));
             }
             Action::Crash { nodes } => self.each(nodes, |w, h| {

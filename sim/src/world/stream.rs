@@ -211,7 +211,9 @@ impl World {
 
     fn send_syn(&mut self, slot: u32, generation: u32) {
         let Some(c) = self.conns.get(slot, generation) else { return };
-        let (from, to, attempt) = (c.opener.host, c.acceptor.host, c.attempt);
+        let from = c.opener.host;
+        let to = c.acceptor.host;
+        let attempt = c.attempt;
         c.attempt += 1;
         match self.stream_packet(from, to, 0) {
             Some(delay) if self.hosts[to as usize].receives(self.now) => {
@@ -272,7 +274,9 @@ impl World {
 
     fn syn_arrives(&mut self, slot: u32, generation: u32) {
         let Some(c) = self.conns.get(slot, generation) else { return };
-        let (from, to, attempt) = (c.opener.host, c.acceptor.host, c.attempt - 1);
+        let from = c.opener.host;
+        let to = c.acceptor.host;
+        let attempt = c.attempt - 1;
         let host = &self.hosts[to as usize];
         let full = host.is_stopped(self.now) && host.inbox.len() >= BACKLOG + RECEIVE_BYTES / 1024;
         if !host.receives(self.now) || full {
@@ -300,7 +304,8 @@ impl World {
         if c.acceptor.id.is_some() {
             return;
         }
-        let (h, from) = (c.acceptor.host as usize, c.opener.host);
+        let h = c.acceptor.host as usize;
+        let from = c.opener.host;
         let host = &mut self.hosts[h];
         host.accepted += 1;
         let id = StreamId::accepted(host.accepted);
@@ -338,7 +343,8 @@ impl World {
         if !end.open {
             return;
         }
-        let (h, life) = (end.host as usize, end.life);
+        let h = end.host as usize;
+        let life = end.life;
         if self.hosts[h].life != life || !self.hosts[h].is_up() {
             return;
         }
@@ -353,9 +359,11 @@ impl World {
     /// The process at one end handles a stream event.
     pub(super) fn takes_stream(&mut self, slot: u32, generation: u32, side: Side, what: OnStream) {
         let Some(c) = self.conns.get(slot, generation) else { return };
-        let (opener, is_playback) = (c.opener.host, c.is_playback());
+        let opener = c.opener.host;
+        let is_playback = c.is_playback();
         let end = c.end(side);
-        let (h, Some(id)) = (end.host as usize, end.id) else { return };
+        let h = end.host as usize;
+        let Some(id) = end.id else { return };
         // The process has closed the stream meanwhile.
         if !end.open && !matches!(what, OnStream::Failed(_)) {
             return;
@@ -459,13 +467,16 @@ impl World {
         if d.busy || d.queue.is_empty() {
             return;
         }
-        (d.busy, d.attempt, d.since) = (true, 0, now);
+        d.busy = true;
+        d.attempt = 0;
+        d.since = now;
         self.transmit(slot, generation, side);
     }
 
     fn transmit(&mut self, slot: u32, generation: u32, side: Side) {
         let Some(c) = self.conns.get(slot, generation) else { return };
-        let (from, to) = (c.end(side).host, c.end(other(side)).host);
+        let from = c.end(side).host;
+        let to = c.end(other(side)).host;
         let d = c.from(side);
         let attempt = d.attempt;
         d.attempt += 1;
@@ -483,7 +494,8 @@ impl World {
     fn resend(&mut self, slot: u32, generation: u32, side: Side) {
         let now = self.now;
         let Some(c) = self.conns.get(slot, generation) else { return };
-        let (host, is_played) = (c.end(side).host as usize, c.is_played_from(side));
+        let host = c.end(side).host as usize;
+        let is_played = c.is_played_from(side);
         let d = c.from(side);
         if !d.busy {
             return;
@@ -509,7 +521,8 @@ impl World {
         let Some(c) = self.conns.get(slot, generation) else { return };
         let to = other(side);
         let end = c.end(to);
-        let (open, h) = (end.open, end.host as usize);
+        let open = end.open;
+        let h = end.host as usize;
         let host = &self.hosts[h];
         let buffered = host.inbox.iter().map(held_bytes).sum::<usize>();
         let stalls = open && !host.inbox.is_empty() && buffered >= RECEIVE_BYTES;
@@ -541,7 +554,8 @@ impl World {
     fn answer_reset(&mut self, slot: u32, generation: u32, side: Side) {
         let Some(c) = self.conns.get(slot, generation) else { return };
         c.from(side).queue.clear();
-        let (from, to) = (c.end(other(side)).host, c.end(side).host);
+        let from = c.end(other(side)).host;
+        let to = c.end(side).host;
         // If the reset is lost, the sender's next segment causes another one.
         let delay = self.stream_packet(from, to, 0).unwrap_or(RETRY * 2);
         if self.network.is_blocked(from, to) {

@@ -145,7 +145,8 @@ fn a_fast_clock_probes_more_often() {
         ));
         o.trace.iter().filter(|e| e.event == "send" && e.node == 2).count()
     };
-    let (slow, fast) = (count("-300000ppm"), count("+300000ppm"));
+    let slow = count("-300000ppm");
+    let fast = count("+300000ppm");
     assert!(fast * 10 > slow * 13, "{slow} and {fast}");
 }
 
@@ -240,7 +241,8 @@ fn bandwidth_holds_for_streams_too() {
         let data = o.trace.iter().filter(|e| e.event == "data" && e.node == 30);
         data.filter(|e| e.bytes > 500).map(|e| e.t).next()
     };
-    let (free, slow) = (arrives("net loss 0%").unwrap(), arrives("net bandwidth 2000").unwrap());
+    let free = arrives("net loss 0%").unwrap();
+    let slow = arrives("net bandwidth 2000").unwrap();
     assert!(free < 60_100_000_000 && slow > 60_250_000_000, "{free} and {slow}");
 }
 

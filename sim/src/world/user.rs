@@ -50,7 +50,8 @@ impl World {
         if node.event_time() == 0 {
             return;
         }
-        let (remembered, queued) = (node.recent_events().len(), node.queued_events());
+        let remembered = node.recent_events().len();
+        let queued = node.queued_events();
         let checked = self.checker.events.shows(h as u32, node.event_time(), remembered, queued);
         self.check(h, checked);
     }

@@ -48,7 +48,10 @@ impl World {
             let until = base.saturating_add(lasts).as_nanos();
             let from = base.as_nanos();
             let number = self.watches.len() as u32;
-            let (done, seen, suspect, sent) = (false, false, 0, Vec::new());
+            let done = false;
+            let seen = false;
+            let suspect = 0;
+            let sent = Vec::new();
             self.watches.push(Watch { line: i, expect, from, until, done, seen, suspect, sent });
             self.queue.plan(until, Plan::Deadline(number));
             self.queue.plan(from, Plan::Poll);
@@ -98,7 +101,8 @@ impl World {
             Ok(()) => {
                 let w = &mut self.watches[i];
                 w.done = true;
-                let (line, took) = (w.line, self.now - w.from);
+                let line = w.line;
+                let took = self.now - w.from;
                 self.measures.met_ns.push((line, took));
                 self.measure_span(i, true);
                 self.say(0, Kind::Met, || format!("{condition} after {} ms", took / 1_000_000));
@@ -131,7 +135,8 @@ impl World {
         let sent = || self.hosts.iter().zip(&before).skip(1).map(|(h, b)| h.sent_bytes - b);
         if let Some(most) = sent().max() {
             let average = sent().sum::<u64>() / sent().count() as u64;
-            let (line, ns) = (w.line, self.now - w.from);
+            let line = w.line;
+            let ns = self.now - w.from;
             self.measures.spans.push(Span { line, is_met, ns, average, most });
         }
     }
@@ -278,7 +283,8 @@ impl World {
         let wrong = |what: String| wrong(h, format!("n{h}: {what}"));
         let mut found = 0;
         for m in node.members() {
-            let (id, name) = (m.record.id, &m.record.name);
+            let id = m.record.id;
+            let name = &m.record.name;
             let Some(i) = self.identity_of(id).map(|i| i as usize) else {
                 return wrong(format!("{name} ({id}) never existed"));
             };

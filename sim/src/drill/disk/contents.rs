@@ -43,9 +43,12 @@ fn of_consul(values: &Values) -> Vec<u8> {
 
 /// Counts, keys and ACLs equal what was written, however the snapshot is cut into parts.
 pub(super) fn inspect(draws: &mut Draws) -> Checked {
-    let (mut state, mut values, mut kinds) = (State::default(), Values::new(), BTreeMap::new());
+    let mut state = State::default();
+    let mut values = Values::new();
+    let mut kinds = BTreeMap::new();
     for n in 0..draws.between(1, 5) {
-        let (key, value) = (format!("key-{n}"), Bytes::from(draws.bits().to_string()));
+        let key = format!("key-{n}");
+        let value = Bytes::from(draws.bits().to_string());
         write(&mut state, Command::Keys, &key, Verb::Set(value.clone(), 0));
         values.insert(key.into(), value);
     }
@@ -53,7 +56,8 @@ pub(super) fn inspect(draws: &mut Draws) -> Checked {
     if expires {
         write(&mut state, Command::Keys, "key-0", Verb::Expire { after_ms: 5, now_ms: 7 });
     }
-    let (tokens, is_bootstrapped) = (draws.below(4) as usize, draws.percent(30));
+    let tokens = draws.below(4) as usize;
+    let is_bootstrapped = draws.percent(30);
     let mut own = Vec::new();
     if is_bootstrapped {
         own.push("acl-first".to_owned());
@@ -70,7 +74,8 @@ pub(super) fn inspect(draws: &mut Draws) -> Checked {
     }
     own.iter().for_each(|key| write(&mut state, Command::Own, key, Verb::Set("{}".into(), 0)));
 
-    let (mut file, mut saved) = (Vec::new(), Vec::new());
+    let mut file = Vec::new();
+    let mut saved = Vec::new();
     archive::pack(state.index(), &state, &mut file).map_err(|e| e.to_string())?;
     let pieces = cut(&file, draws);
     let joined = || Joined::new(pieces.iter().cloned().map(Ok));

@@ -72,7 +72,8 @@ fn publish_shared(
 /// Checks that a small change costs a few datagrams and no stream, and that a registration which
 /// changes nothing is free.
 pub(super) fn register(p: &mut Pool) -> Checked {
-    let ((n, _), members) = (p.pair(), p.running().len());
+    let (n, _) = p.pair();
+    let members = p.running().len();
     for (count, size) in [(2, 100), (1, 200), (2, 0)] {
         p.measure();
         publish(p, n, "small", 0..count, size)?;
@@ -84,7 +85,8 @@ pub(super) fn register(p: &mut Pool) -> Checked {
         // before counting the costs.
         p.wait(1000);
         ensure_eq!(p.total(|c| c.changes), count * members, "reported changes");
-        let (datagrams, streams) = (p.total(|c| c.datagrams), p.total(|c| c.streams));
+        let datagrams = p.total(|c| c.datagrams);
+        let streams = p.total(|c| c.streams);
         ensure!(
             datagrams <= 12 * members && streams <= members,
             "{datagrams} datagrams, {streams} streams"
@@ -99,7 +101,8 @@ pub(super) fn register(p: &mut Pool) -> Checked {
 /// Checks that after a burst of 32 changes an agent publishes at most 50 a second, and that this
 /// rate limit loses no change.
 pub(super) fn burst(p: &mut Pool) -> Checked {
-    let ((n, _), mut published) = (p.pair(), 0);
+    let (n, _) = p.pair();
+    let mut published = 0;
     for change in 0..200 {
         let digest = p.node(n)?.catalog().digest();
         publish(p, n, "busy", change % 3..change % 3 + 1, 60)?;
@@ -115,14 +118,16 @@ pub(super) fn burst(p: &mut Pool) -> Checked {
 
 /// Streams carry large changes, but only what is new.
 pub(super) fn deploy(p: &mut Pool) -> Checked {
-    let ((n, _), members) = (p.pair(), p.running().len());
+    let (n, _) = p.pair();
+    let members = p.running().len();
     let (count, size) = choose(&mut p.draws, &[(40, 2000), (100, 1500), (300, 300)]);
     for (count, size) in [(count, size), (2, 1500), (1, 1500)] {
         p.measure();
         publish(p, n, "large", 0..count, size)?;
         p.within(GOSSIP + 20 * members as u64, have_records)?;
         p.wait(1000);
-        let (bytes, streams) = (p.total(|c| c.stream_bytes), p.total(|c| c.streams));
+        let bytes = p.total(|c| c.stream_bytes);
+        let streams = p.total(|c| c.streams);
         let limit = (count * (size + 20) + 1000) * (members - 1) + 3000 * members;
         ensure!(bytes <= limit && streams <= 2 * members, "{bytes} bytes on {streams} streams");
     }
@@ -202,7 +207,8 @@ pub(super) fn restart(p: &mut Pool) -> Checked {
 /// Checks that any agent can change and remove shared records, and that an agent which missed a
 /// removal does not bring the record back.
 pub(super) fn share(p: &mut Pool) -> Checked {
-    let ((a, b), count) = (p.pair(), choose(&mut p.draws, &[1, 5, 200]));
+    let (a, b) = p.pair();
+    let count = choose(&mut p.draws, &[1, 5, 200]);
     let ids: Vec<_> =
         records(p, "external", 0..count, 0).iter().map(|r| shared_owner(&r.0)).collect();
     for n in [a, b] {
@@ -228,11 +234,13 @@ pub(super) fn share(p: &mut Pool) -> Checked {
 /// Checks that new agents which join through each other never report their catalog as complete
 /// while they lack records.
 pub(super) fn join(p: &mut Pool) -> Checked {
-    let ((first, _), count) = (p.pair(), choose(&mut p.draws, &[1, 150, 400]));
+    let (first, _) = p.pair();
+    let count = choose(&mut p.draws, &[1, 150, 400]);
     let name = p.now.to_string();
     publish_shared(p, first, &name, 0..count, 40)?;
     settle(p)?;
-    let (mut via, mut new) = (first, Vec::new());
+    let mut via = first;
+    let mut new = Vec::new();
     let is_honest = |p: &Pool, n: &usize| {
         let catalog = p.node(*n)?.catalog();
         let is_whole = catalog.bytes() == p.node(first)?.catalog().bytes();
@@ -240,7 +248,8 @@ pub(super) fn join(p: &mut Pool) -> Checked {
         Ok(())
     };
     for _ in 0..p.draws.between(1, 5) {
-        let (n, members) = (p.add()?, p.running().len());
+        let n = p.add()?;
+        let members = p.running().len();
         p.start(n, CatalogCopy::default())?;
         let result = p.join(n, via, 50)?;
         ensure!(result.as_ref().is_ok_and(|n| *n >= members), "{result:?} of {members} members");
@@ -275,14 +284,16 @@ pub(super) fn overflow(p: &mut Pool) -> Checked {
         let result = p.command(n, Command::SetRecords { changes, replace: false });
         ensure!(matches!(result, Err(CommandError::TooManyRecords(_))), "too many: {result:?}");
     }
-    let (small, count) = (p.add()?, choose(&mut p.draws, &[35, 100]));
+    let small = p.add()?;
+    let count = choose(&mut p.draws, &[35, 100]);
     publish(p, n, "large", 0..count, 2000)?;
     settle(p)?;
     std::sync::Arc::make_mut(&mut p.hosts[small].config.limits).catalog_bytes = 65_536;
     p.start(small, CatalogCopy::default())?;
     p.join(small, n, 50)?.map_err(|e| e.to_string())?;
     p.wait(15_000);
-    let (bytes, drops) = (p.node(small)?.catalog().bytes(), p.node(small)?.catalog_drops());
+    let bytes = p.node(small)?.catalog().bytes();
+    let drops = p.node(small)?.catalog_drops();
     ensure!(bytes <= 65_536 && (1..=4).contains(&drops), "{bytes} bytes after {drops} drops");
     let streams = p.hosts[small].cost.streams;
     ensure!(streams <= 22, "{streams} streams in 15 s");

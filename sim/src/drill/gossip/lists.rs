@@ -25,7 +25,8 @@ fn prune(p: &mut Pool, via: usize, n: usize) -> Checked {
 /// Checks that after a restart of all agents, a member that does not return is listed as failed,
 /// unless another member has taken its name.
 pub(super) fn remember(p: &mut Pool) -> Checked {
-    let ((via, _), gone) = (p.pair(), p.add()?);
+    let (via, _) = p.pair();
+    let gone = p.add()?;
     enter(p, gone, via, JOIN)?;
     settle(p)?;
     let others = p.others(gone);
@@ -53,7 +54,8 @@ pub(super) fn remember(p: &mut Pool) -> Checked {
 
 /// An agent that was cut off learns who has joined, changed and gone meanwhile, and tells its news.
 pub(super) fn heal(p: &mut Pool) -> Checked {
-    let ((cut, via), gone) = (p.pair(), p.add()?);
+    let (cut, via) = p.pair();
+    let gone = p.add()?;
     enter(p, gone, via, JOIN)?;
     settle(p)?;
     p.hosts[cut].is_cut = true;
@@ -84,8 +86,13 @@ pub(super) fn heal(p: &mut Pool) -> Checked {
 /// Checks that a full member list evicts departed members to admit a new one, and has reserved
 /// places for servers.
 pub(super) fn overflow(p: &mut Pool) -> Checked {
-    let ((via, _), [small, gone, heir, client, server]) = (p.pair(), [(); 5].map(|()| p.add()));
-    let (small, gone, heir, client, server) = (small?, gone?, heir?, client?, server?);
+    let (via, _) = p.pair();
+    let [small, gone, heir, client, server] = [(); 5].map(|()| p.add());
+    let small = small?;
+    let gone = gone?;
+    let heir = heir?;
+    let client = client?;
+    let server = server?;
     Arc::make_mut(&mut p.hosts[small].config.limits).members = p.running().len() + 2;
     p.hosts[server].config.role = Role::Server { port: 8300, expect: 0, bootstrap: false };
     enter(p, small, via, JOIN).and_then(|()| enter(p, gone, via, JOIN))?;

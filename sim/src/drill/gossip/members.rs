@@ -68,7 +68,8 @@ pub(super) fn rest(p: &mut Pool) -> Checked {
     p.wait(10_000);
     p.measure();
     p.wait(20_000);
-    let (datagrams, bytes) = (p.total(|c| c.datagrams), p.total(|c| c.datagram_bytes));
+    let datagrams = p.total(|c| c.datagrams);
+    let bytes = p.total(|c| c.datagram_bytes);
     // Each member may send a ping, an ack and a digest per second: about 60 datagrams in 20 s.
     ensure!(datagrams <= 62 * p.running().len(), "{datagrams} datagrams in 20 s");
     ensure!(bytes <= 130 * datagrams, "{bytes} bytes in {datagrams} datagrams");
@@ -88,7 +89,8 @@ fn reported(p: &Pool, n: usize, count: usize, matches: fn(&&Event) -> bool) -> C
 
 /// A change, an event or a refutation reaches all at once, and its gossip ends soon.
 pub(super) fn retag(p: &mut Pool) -> Checked {
-    let ((n, other), members) = (p.pair(), p.running().len());
+    let (n, other) = p.pair();
+    let members = p.running().len();
     let meta = Pairs::new([("at", p.now.to_string())]).map_err(|e| e.to_string())?;
     let time = STEP * (members as u64 / 2 + 2);
     p.order(n, Command::SetMeta(meta))?;
@@ -97,7 +99,8 @@ pub(super) fn retag(p: &mut Pool) -> Checked {
     p.order(n, Command::UserEvent { name: "deploy".into(), payload: Vec::new() })?;
     p.within(time, |p| reported(p, n, 1, |e| matches!(e, Event::User { .. })))?;
     p.wait(2000);
-    let (datagrams, streams) = (p.total(|c| c.datagrams), p.total(|c| c.streams));
+    let datagrams = p.total(|c| c.datagrams);
+    let streams = p.total(|c| c.streams);
     ensure!(
         datagrams <= 32 * members && streams <= members,
         "{datagrams} datagrams, {streams} streams"
@@ -115,12 +118,16 @@ pub(super) fn retag(p: &mut Pool) -> Checked {
 
 /// A join that cannot work fails at once, with its reason.
 pub(super) fn refuse(p: &mut Pool) -> Checked {
-    let ((via, other), n) = (p.pair(), p.add()?);
+    let (via, other) = p.pair();
+    let n = p.add()?;
     ensure_eq!(p.join(via, via, 0)?, Err(JoinError::Myself), "a join with itself");
     ensure_eq!(p.join(via, n, JOIN)?, Err(JoinError::Stream(StreamError::Refused)), "nobody");
     let holder = choose(&mut p.draws, &[via, other]);
-    let (theirs, seed) = (p.hosts[holder].config.clone(), p.hosts[via].config.clone());
-    let (own, id, addr) = (&mut p.hosts[n].config, theirs.durable.id, theirs.addr);
+    let theirs = p.hosts[holder].config.clone();
+    let seed = p.hosts[via].config.clone();
+    let own = &mut p.hosts[n].config;
+    let id = theirs.durable.id;
+    let addr = theirs.addr;
     let error = match p.draws.below(5) {
         0 => {
             own.label = Label::new("dc2").map_err(|e| e.to_string())?;
@@ -156,7 +163,8 @@ pub(super) fn forget_records(p: &mut Pool, n: usize) {
 /// Checks that a join waits instead of failing: until the dead holder of the node name is declared
 /// failed, or until an overloaded agent accepts streams again.
 pub(super) fn take_name(p: &mut Pool) -> Checked {
-    let ((via, old), n) = (p.pair(), p.add()?);
+    let (via, old) = p.pair();
+    let n = p.add()?;
     p.hosts[n].config.name = p.hosts[old].config.name.clone();
     p.kill(old);
     forget_records(p, old);
@@ -174,7 +182,8 @@ pub(super) fn take_name(p: &mut Pool) -> Checked {
 /// A leave is confirmed at once, and takes the member's services with it.
 pub(super) fn dismiss(p: &mut Pool, n: usize) -> Checked {
     p.measure();
-    let (is_late, enough) = (p.draws.percent(30), p.others(n).len().min(3));
+    let is_late = p.draws.percent(30);
+    let enough = p.others(n).len().min(3);
     p.hosts[n].is_deaf = is_late;
     p.order(n, Command::Leave)?;
     p.wait(JOIN);

@@ -72,7 +72,8 @@ fn are_alive(p: &Pool) -> Checked {
 /// Each agent has been told exactly the records that exist.
 fn have_records(p: &Pool) -> Checked {
     for n in p.running() {
-        let (index, model) = (&p.hosts[n].index, &p.model);
+        let index = &p.hosts[n].index;
+        let model = &p.model;
         ensure!(index == model, "n{n} has other records: {} of {}", index.len(), model.len());
     }
     Ok(())
@@ -92,9 +93,11 @@ fn settle(p: &mut Pool) -> Checked {
     let datagrams = p.total(|c| c.datagrams);
     ensure!(datagrams <= 15 * p.running().len(), "{datagrams} datagrams a second do not end");
     let sizes = p.model.iter().map(|((_, key), body)| key.id().len() + body.len());
-    let (bytes, all) = (sizes.sum::<usize>() + RECORD_OVERHEAD * p.model.len(), p.running());
+    let bytes = sizes.sum::<usize>() + RECORD_OVERHEAD * p.model.len();
+    let all = p.running();
     for &n in &all {
-        let (catalog, disk) = (p.node(n)?.catalog(), &p.hosts[n].config.durable);
+        let catalog = p.node(n)?.catalog();
+        let disk = &p.hosts[n].config.durable;
         let due = (true, bytes, p.node(all[0])?.catalog().digest());
         ensure_eq!((catalog.is_synced(), catalog.bytes(), catalog.digest()), due, "n{n}'s catalog");
         for ((owner, key), body) in p.model.iter().step_by(p.model.len() / 4 + 1) {

@@ -97,7 +97,8 @@ pub(super) fn client(
 /// that were reported one by one, and not as a packed set.
 pub(super) fn take_records(node: &mut Node, index: &mut Records, draws: &mut Draws) -> usize {
     node.poll_packed_records(|owner, _, packed| {
-        let (takes, all) = (draws.percent(50), packed.unpack());
+        let takes = draws.percent(50);
+        let all = packed.unpack();
         if takes {
             index.extend(all.iter().map(|record| ((owner, record.to_key()), record.to_body())));
         }
@@ -116,7 +117,8 @@ pub(super) fn take_records(node: &mut Node, index: &mut Records, draws: &mut Dra
 
 impl Pool {
     pub(super) fn new(draws: Draws, tuning: Tuning, limits: Limits) -> Self {
-        let (tuning, limits) = (Arc::new(tuning), Arc::new(limits));
+        let tuning = Arc::new(tuning);
+        let limits = Arc::new(limits);
         let (hosts, model, network) = Default::default();
         Self { draws, now: 10_000, hosts, model, tuning, limits, inputs: 0, accepted: 0, network }
     }
@@ -124,7 +126,8 @@ impl Pool {
     /// Adds a host that does not run yet.
     pub(super) fn add(&mut self) -> Checked<usize> {
         let n = self.hosts.len();
-        let (tuning, limits) = (Arc::clone(&self.tuning), Arc::clone(&self.limits));
+        let tuning = Arc::clone(&self.tuning);
+        let limits = Arc::clone(&self.limits);
         let config = client(n, &mut self.draws, tuning, limits)?;
         let (node, index, events, cost, is_cut, is_deaf, resets, streams) = Default::default();
         let cluster = ClusterIdentity::default();
@@ -145,14 +148,16 @@ impl Pool {
     }
 
     pub(super) fn start(&mut self, n: usize, copy: CatalogCopy) -> Checked {
-        let (seed, config) = ([0; 32].map(|_| self.draws.bits() as u8), &self.hosts[n].config);
+        let seed = [0; 32].map(|_| self.draws.bits() as u8);
+        let config = &self.hosts[n].config;
         let mut node = Node::new(config.clone(), seed, self.clock()).map_err(|e| e.to_string())?;
         node.restore_cluster(self.hosts[n].cluster.clone());
         if self.draws.percent(50) {
             node.pack_records_from(0);
         }
         node.restore_catalog(copy);
-        (self.hosts[n].node, self.hosts[n].index) = (Some(Box::new(node)), Records::new());
+        self.hosts[n].node = Some(Box::new(node));
+        self.hosts[n].index = Records::new();
         let own = self.model.iter().filter(|((owner, _), _)| *owner == self.id(n));
         let changes = own.map(|((_, key), body)| (key.clone(), Some(body.clone()))).collect();
         self.order(n, Command::SetRecords { changes, replace: true })
@@ -228,7 +233,8 @@ impl Pool {
 
     /// Writes shared records as an agent does in a cluster without servers.
     pub(super) fn share(&mut self, n: usize, entries: Vec<Entry>) -> Checked {
-        let (now, now_ms) = (self.clock(), self.now);
+        let now = self.clock();
+        let now_ms = self.now;
         let node = self.hosts[n].node.as_mut().ok_or("it is down")?;
         node.check_shared(now, &entries).map_err(|e| e.to_string())?;
         let changed = entries.into_iter().filter_map(|(key, body)| {
@@ -377,7 +383,8 @@ impl Pool {
             return self.network.push(failure(StreamError::Reset));
         }
         self.accepted += 1;
-        let (theirs, ip) = (StreamId::accepted(self.accepted), self.hosts[n].config.addr.ip());
+        let theirs = StreamId::accepted(self.accepted);
+        let ip = self.hosts[n].config.addr.ip();
         self.hosts[n].streams.insert(id, (to, theirs));
         self.hosts[to].streams.insert(theirs, (n, id));
         let from = SocketAddr::new(ip, 40_000);

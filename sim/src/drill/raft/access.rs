@@ -73,10 +73,13 @@ pub(super) fn permit(c: &mut Cluster) -> Checked {
          {} \"t/z\" {{ policy = {below:?} }}",
         choose(&mut c.draws, &["key", "key_prefix"])
     );
-    let (caller, id) = (create_token(c, &rules, json!({}))?, create_session(c, 0, 0)?);
+    let caller = create_token(c, &rules, json!({}))?;
+    let id = create_session(c, 0, 0)?;
     c.ask(c.call(set("t/a")))?;
-    let (get, write) = (|query| read(query, false, None), Request::Write);
-    let (reads, index) = (keys != "deny", c.state()?.keys().index_of("t/a"));
+    let get = |query| read(query, false, None);
+    let write = Request::Write;
+    let reads = keys != "deny";
+    let index = c.state()?.keys().index_of("t/a");
     let lists = reads && (keys != "read" || !switch.lists_need_rule);
     let other = Box::new(new_session(c, 0, 0));
     let ending = Command::End { sessions: vec![id, other.id], delays: Vec::new() };
@@ -109,7 +112,8 @@ pub(super) fn expire(c: &mut Cluster) -> Checked {
         return Ok(());
     }
     let count = |c: &Cluster| Ok::<_, String>(c.state()?.own().tree("acl/token/").count());
-    let (before, end) = (count(c)?, c.now + 60_000);
+    let before = count(c)?;
+    let end = c.now + 60_000;
     let rules = r#"key "t/a" { policy = "write" }"#;
     let caller = create_token(c, rules, json!({"ExpirationTTL": "1m"}))?;
     let leader = c.leader()?;
@@ -154,7 +158,8 @@ pub(super) fn replicate(c: &mut Cluster) -> Checked {
     if c.control.switch.is_none() {
         return Ok(());
     }
-    let (mut replica, name) = (AclReplica::default(), format!("r{}", c.now));
+    let mut replica = AclReplica::default();
+    let name = format!("r{}", c.now);
     let places = [(); 4].map(|()| choose(&mut c.draws, &["dc1", "dc2"]));
     let rules = r#"key "k" { policy = "write" }"#;
     c.manage(

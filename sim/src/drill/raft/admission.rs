@@ -34,7 +34,7 @@ fn terms(is_server: bool) -> InvitationTerms {
 
 fn random_terms(draws: &mut Draws) -> InvitationTerms {
     let is_server = draws.percent(30);
-    let uses = (is_server || draws.percent(50)).then_some(1);
+    let uses = if is_server || draws.percent(50) { Some(1) } else { None };
     let services = choose(draws, &[&[][..], &["web"], &["Web"], &["db", "web"]]);
     let services = services.iter().copied().map(str::to_owned).collect();
     InvitationTerms { uses, services, ..terms(is_server) }
@@ -47,9 +47,11 @@ fn with_ca(draws: &mut Draws) -> Checked<Cluster> {
 }
 
 fn invite(c: &mut Cluster, node: &str, terms: &InvitationTerms) -> Checked<HostRequest> {
-    let (invitation, token) = (secret(c), secret(c));
+    let invitation = secret(c);
+    let token = secret(c);
     c.operate(CreateInvitation::new(&invitation, terms.clone()))?;
-    let (management, invitation) = (terms.is_server.then(|| secret(c)), Some(invitation));
+    let management = if terms.is_server { Some(secret(c)) } else { None };
+    let invitation = Some(invitation);
     Ok(HostRequest { node: node.into(), token, management, invitation, is_returning: false })
 }
 
@@ -78,9 +80,11 @@ fn confirm(
     c: &mut Cluster,
     host: &HostRequest,
     n: usize,
-    (cluster, initial): (Option<&str>, Option<&str>),
+    cluster: Option<&str>,
+    initial: Option<&str>,
 ) -> Checked {
-    let (cluster, initial) = (cluster.map(str::to_owned), initial.map(str::to_owned));
+    let cluster = cluster.map(str::to_owned);
+    let initial = initial.map(str::to_owned);
     let report = ServerReport { node_id: node(n).to_string(), cluster, ca: proof_of(CA), initial };
     c.run(&host.token, ConfirmServer { report })?.map(drop).map_err(|e| e.to_string())
 }
@@ -121,8 +125,11 @@ impl Claim {
 
     /// Text that the leader's refusal must contain, or `None` if the enrollment must succeed.
     fn refusal(&self) -> Option<&'static str> {
-        let (old, new, is_other) = (&self.old, &self.new, !self.is_same_host());
-        let (is_alive, is_held) = (self.is_alive == Some(true), is_other && !self.is_deleted);
+        let old = &self.old;
+        let new = &self.new;
+        let is_other = !self.is_same_host();
+        let is_alive = self.is_alive == Some(true);
+        let is_held = is_other && !self.is_deleted;
         let is_trusted = new.is_server && self.has_proof.is_some() && !self.is_unfit;
         let is_limited = !new.is_server && !new.services.is_empty();
         let is_group = old.uses.is_none() && new.uses.is_none();
@@ -141,7 +148,7 @@ impl Claim {
     fn check(&self, c: &mut Cluster, name: &str) -> Checked {
         let old = admit(c, name, &self.old)?;
         if self.old.is_server {
-            confirm(c, &old, 7, (Some("cluster"), None))?;
+            confirm(c, &old, 7, Some("cluster"), None)?;
         }
         if self.is_deleted {
             delete_token(c, &old.token)?;
@@ -161,7 +168,8 @@ impl Claim {
             renamed: None,
         };
         let request = request.encode([0; 32].map(|_| c.draws.bits() as u8));
-        let (answer, is_same) = (c.submit("", request.clone())?, self.is_same_host());
+        let answer = c.submit("", request.clone())?;
+        let is_same = self.is_same_host();
         let replaced = EnrollHost::replaced(&request, &answer);
         if let Some(why) = self.refusal() {
             ensure!(answer.body.contains(why) && replaced.is_none(), "it gets {}", answer.body);
@@ -170,7 +178,8 @@ impl Claim {
         ensure_eq!(answer.decode::<EnrollHost>(), Ok(is_same), "the answer");
         ensure_eq!(replaced.as_deref(), (!is_same).then_some(name), "the replaced host");
         has_tokens(c, &old, false).and(has_tokens(c, &new, true))?;
-        let (host, is_kept) = (summary(c, name)?, is_same && self.old.is_server);
+        let host = summary(c, name)?;
+        let is_kept = is_same && self.old.is_server;
         ensure_eq!(host.services, services(&self.new), "its services");
         let due = (is_kept.then(|| node(7)), is_kept);
         ensure_eq!((host.voter(), host.cluster.is_some()), due, "its node ID and cluster");
@@ -220,7 +229,8 @@ pub(super) fn list(draws: &mut Draws) -> Checked {
     create(c, "2")?;
     let due = json!([["revoked", 1], ["open", 2], ["used", 0], ["open", 1]]);
     ensure_eq!(listed(c)?, due, "the list");
-    let (token, management) = (secret(c), Some(secret(c)));
+    let token = secret(c);
+    let management = Some(secret(c));
     let refusal = c.run("", enrollment(&HostRequest { token, management, ..client }))?.err();
     ensure!(refusal.is_some_and(|r| r.to_string().contains("only for clients")), "another role");
     let many = InvitationTerms { services: vec!["s".into(); 65], ..terms(false) };
@@ -243,7 +253,8 @@ pub(super) fn list(draws: &mut Draws) -> Checked {
 /// hosts never displace those of other hosts.
 fn limit_revocations(c: &mut Cluster) -> Checked {
     const LIMIT: u64 = 4096;
-    let (count, mut ops) = (LIMIT + 5, Vec::new());
+    let count = LIMIT + 5;
+    let mut ops = Vec::new();
     for n in 0..count {
         let value = format!(r#"{{"is_ephemeral": {}, "index": {}}}"#, n < LIMIT + 3, count - n);
         let verb = Verb::Set(value.into(), 0);
@@ -281,7 +292,8 @@ fn enroll_first(c: &mut Cluster) -> Checked {
 /// Checks that a server's host record reflects what the server reports, and that `join` repairs the
 /// record.
 pub(super) fn report(draws: &mut Draws) -> Checked {
-    let (c, mut replica) = (&mut with_ca(draws)?, AclReplica::default());
+    let c = &mut with_ca(draws)?;
+    let mut replica = AclReplica::default();
     enroll_first(c)?;
     let host = admit(c, "s", &terms(true))?;
     let management = host.management.clone().unwrap_or_default();
@@ -289,7 +301,7 @@ pub(super) fn report(draws: &mut Draws) -> Checked {
         [(Some("a"), "a", 1), (Some("a"), "a", 0), (None, "a", 0), (Some("b"), "b", 1)]
     {
         let index = c.state()?.index();
-        confirm(c, &host, 7, (cluster, None))?;
+        confirm(c, &host, 7, cluster, None)?;
         ensure_eq!(c.state()?.index(), index + writes, "the index after a report of {cluster:?}");
         ensure_eq!(summary(c, "s")?.cluster, Some(due.to_owned()), "its cluster");
     }
@@ -301,11 +313,12 @@ pub(super) fn report(draws: &mut Draws) -> Checked {
     ensure_eq!(token["Description"], "Host token of s", "its description");
     // Only a random secret that no other host has takes the place of a deleted token.
     delete_token(c, &management)?;
-    let (heir, spare) = (secret(c), secret(c));
+    let heir = secret(c);
+    let spare = secret(c);
     for (initial, lacks) in
         [(&*management, 1), ("guessable", 1), (OPERATOR, 1), (&*heir, 0), (&*spare, 0)]
     {
-        confirm(c, &host, 7, (None, Some(initial)))?;
+        confirm(c, &host, 7, None, Some(initial))?;
         ensure_eq!(summary(c, "s")?.lacks.len(), lacks, "what it lacks with {initial}");
     }
     c.write(Command::Own(vec![op(&format!("acl/policy/{id}"), Verb::Delete)]))?;
@@ -333,8 +346,9 @@ pub(super) fn return_server(draws: &mut Draws) -> Checked {
     let host = admit(c, "s", &terms(true))?;
     // ID 1 is the node ID that the next added server will have. ID 7 is that of an unrelated
     // server.
-    let (id, case) = (choose(draws, &[1, 1, 1, 1, 7]), draws.below(7));
-    confirm(c, &host, id, (None, None))?;
+    let id = choose(draws, &[1, 1, 1, 1, 7]);
+    let case = draws.below(7);
+    confirm(c, &host, id, None, None)?;
     if case == 0 {
         delete_token(c, &host.token)?;
         c.write(Command::Own(vec![op("acl/host/s", Verb::Delete)]))?;
@@ -351,7 +365,7 @@ pub(super) fn return_server(draws: &mut Draws) -> Checked {
         _ => ("s", true, Some(1), true),
     };
     let next = admit(c, name, &terms(is_server))?;
-    reported.map_or(Ok(()), |n| confirm(c, &next, n, (None, None)))?;
+    reported.map_or(Ok(()), |n| confirm(c, &next, n, None, None))?;
     let new = c.add();
     c.wait(400)?;
     let what = format!("after {name} has enrolled with {reported:?}, it joins");

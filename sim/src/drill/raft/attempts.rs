@@ -60,7 +60,8 @@ fn wait(ids: &Arc<WriteIds>) -> Checked {
         (set("x"), &[(0, 3), (3, 6)], None, 13),
         (set("x"), &[(0, 15), (15, 20)], None, 22),
     ] {
-        let (what, mut request) = (format!("{request:?} at {attempts:?}"), begin(ids, request));
+        let what = format!("{request:?} at {attempts:?}");
+        let mut request = begin(ids, request);
         request.next_attempt(NOW, Some(leader()));
         request.on_delivery(NOW, Delivery::NotSent).map_err(|e| e.to_string())?;
         let mut now = NOW;
@@ -108,8 +109,8 @@ fn doubt(ids: &Arc<WriteIds>) -> Checked {
         Request::Manage(Box::new(RemoveHost { node: "n".into(), keys: None }.encode([0; 32])));
     for knows_write_ids in [true, false] {
         for (request, is_named) in [(set("x"), true), (manage.clone(), knows_write_ids)] {
-            let (mut request, first) =
-                (begin(ids, request), KnownLeader { knows_write_ids, ..leader() });
+            let mut request = begin(ids, request);
+            let first = KnownLeader { knows_write_ids, ..leader() };
             send(&mut request, first)?;
             let refused = request.on_delivery(NOW, delivery(Some(Response::NotLeader)));
             ensure_eq!(refused, Ok(None), "after a refusal");
@@ -123,7 +124,8 @@ fn doubt(ids: &Arc<WriteIds>) -> Checked {
     for (response, terms, ends) in
         [(unknown.clone(), 1, true), (unknown, 2, false), (None, 1, false)]
     {
-        let (mut request, mut has_ended) = (begin(ids, set("x")), false);
+        let mut request = begin(ids, set("x"));
+        let mut has_ended = false;
         for n in 0..100 {
             send(&mut request, KnownLeader { term: n % terms, ..leader() })?;
             has_ended |= request.on_delivery(NOW, delivery(response.clone())).is_err();
@@ -138,12 +140,13 @@ fn doubt(ids: &Arc<WriteIds>) -> Checked {
 fn number(ids: &Arc<WriteIds>) -> Checked {
     let mut open = Vec::from_iter((0..3).map(|_| begin(ids, set("x"))));
     while !open.is_empty() {
-        let (oldest, new) = (attempt(&mut open[0])?.name, attempt(&mut begin(ids, set("x")))?.name);
+        let oldest = attempt(&mut open[0])?.name;
+        let new = attempt(&mut begin(ids, set("x")))?.name;
         ensure!(new.open == oldest.number && new.number > new.open, "{new:?} after {oldest:?}");
         open.remove(0);
     }
-    let (managed, names) =
-        (Managed::failed(""), |index| Response::Answer(index, Answer::Expiry(None)));
+    let managed = Managed::failed("");
+    let names = |index| Response::Answer(index, Answer::Expiry(None));
     for (response, due) in [
         (Response::Written(10, Outcome::Done), 10),
         (names(20), 20),

@@ -37,13 +37,16 @@ fn drive(
     request: Request,
     trouble: Trouble,
 ) -> Checked<(Result<(), RetryError>, u64)> {
-    let (ids, call) = (Arc::new(WriteIds::new(c.draws.bits())), c.call(request));
+    let ids = Arc::new(WriteIds::new(c.draws.bits()));
+    let call = c.call(request);
     // Complete another write first, so that the agent knows the current Raft index.
     let mut first = LeaderRequest::new(&ids, call.caller.clone(), set("x"), REQUEST_TIMEOUT);
     let answer = Delivery::Answered(c.ask(c.call(set("x")))?);
     first.on_delivery(Duration::ZERO, answer).map_err(|e| e.to_string())?;
     let mut request = LeaderRequest::new(&ids, call.caller, call.request, REQUEST_TIMEOUT);
-    let (id, term, mut elapsed) = (node(c.leader()?), c.term()?, Duration::ZERO);
+    let id = node(c.leader()?);
+    let term = c.term()?;
+    let mut elapsed = Duration::ZERO;
     let breaks = matches!(trouble, Trouble::Broken | Trouble::OldLeader | Trouble::LastLeader);
     while elapsed.as_secs() < 60 {
         let is_first = elapsed.is_zero();

@@ -43,17 +43,20 @@ enum Past {
 
 /// Puts a server through the events that `past` describes, and returns its index.
 fn prepare(c: &mut Cluster, past: Past, step: i64) -> Checked<usize> {
-    let (leader, n) = (c.leader()?, c.follower());
+    let leader = c.leader()?;
+    let n = c.follower();
     match past {
         Past::MissedStep | Past::HiddenStep => {
-            (c.hosts[n].is_cut, c.hosts[leader].clock_error) = (true, step);
+            c.hosts[n].is_cut = true;
+            c.hosts[leader].clock_error = step;
             c.wait(5000)?;
             if past == Past::HiddenStep {
                 outrun(c)?;
             }
         }
         Past::Cut | Past::Paused => {
-            (c.hosts[n].is_cut, c.hosts[n].is_paused) = (past == Past::Cut, past == Past::Paused);
+            c.hosts[n].is_cut = past == Past::Cut;
+            c.hosts[n].is_paused = past == Past::Paused;
             put(c, "other", TTL)?;
             c.wait(5000)?;
             c.hosts[n].is_paused = false;
@@ -67,7 +70,8 @@ fn prepare(c: &mut Cluster, past: Past, step: i64) -> Checked<usize> {
             }
         }
         Past::Deposed => {
-            (c.hosts[leader].is_cut, c.hosts[leader].clock_error) = (true, step);
+            c.hosts[leader].is_cut = true;
+            c.hosts[leader].clock_error = step;
             c.wait(600)?;
             c.tell(leader, Some(Presence::Failed));
             expect_successor(c, leader, 500)?;
@@ -83,7 +87,8 @@ pub(super) fn inherit(draws: &mut Draws) -> Checked {
     use Past::{Cut, Deposed, EarlyClock, HiddenStep, MissedStep, Paused, WrongClock};
     let past =
         choose(draws, &[MissedStep, HiddenStep, Cut, Paused, WrongClock, EarlyClock, Deposed]);
-    let (c, step) = (&mut open(draws, 3)?, choose(draws, &[-HOUR, HOUR]));
+    let c = &mut open(draws, 3)?;
+    let step = choose(draws, &[-HOUR, HOUR]);
     // While no key has a TTL, a clock step must not cause a log entry.
     let leader = c.leader()?;
     for error in [step, 0] {
@@ -112,7 +117,8 @@ fn remove_external(c: &mut Cluster) -> Checked {
     let write = |c: &mut Cluster, writes| submit(c, Change { writes, ..Change::default() });
     let mut ids = Vec::new();
     for host in [None, Some(node(0))] {
-        let (node, node_checks) = ("Ext".into(), vec!["own".into(), "unknown".into()]);
+        let node = "Ext".into();
+        let node_checks = vec!["own".into(), "unknown".into()];
         let mut session = Session { node, node_checks, ..new_session(c, 0, 0) };
         Anchor::new(host, 0).attach(&mut session);
         create(c, &session)?;

@@ -233,7 +233,8 @@ impl Cluster {
         let mut members = Members { first, is_first: n < self.size, ..Members::new(node(n)) };
         let unseen = &self.hosts[n].unseen;
         for (n, host) in self.hosts.iter().enumerate() {
-            let (Some(presence), protocol) = (host.presence, host.protocol) else { continue };
+            let Some(presence) = host.presence else { continue };
+            let protocol = host.protocol;
             let presence = if unseen.contains(&n) { Presence::Failed } else { presence };
             let member =
                 Member { presence, is_leaving: false, is_server: !host.is_client, protocol };
@@ -245,7 +246,8 @@ impl Cluster {
 
     pub(super) fn gossip(&mut self) {
         for n in self.running() {
-            let (members, host) = (self.members(n), &mut self.hosts[n]);
+            let members = self.members(n);
+            let host = &mut self.hosts[n];
             if !host.is_cut
                 && let Some(server) = host.server.as_mut()
             {
@@ -314,7 +316,8 @@ impl Cluster {
             }
         }
         for n in 0..self.hosts.len() {
-            let (wall, host) = (self.wall_clock(n), &mut self.hosts[n]);
+            let wall = self.wall_clock(n);
+            let host = &mut self.hosts[n];
             if host.is_paused {
                 continue;
             }
@@ -357,7 +360,8 @@ impl Cluster {
                 }
                 Output::Snapshot(taken) => {
                     self.cost.snapshots += 1;
-                    let (snapshot, base) = (Some((taken.at, taken.state)), Some(taken.base));
+                    let snapshot = Some((taken.at, taken.state));
+                    let base = Some(taken.base);
                     host.writing.push_back(Write { snapshot, base, ..Write::default() });
                 }
                 Output::Reply(client, response) => {
@@ -503,7 +507,8 @@ impl Cluster {
     pub(super) fn route(&mut self, line: &str, body: &serde_json::Value) -> Manage {
         let mut words = line.split(' ');
         let [method, path, item] = [(); 3].map(|()| words.next().unwrap_or_default().to_owned());
-        let (random, body) = ([0; 32].map(|_| self.draws.bits() as u8), body.to_string().into());
+        let random = [0; 32].map(|_| self.draws.bits() as u8);
+        let body = body.to_string().into();
         Manage { method, path, item, body, random, ..Manage::default() }
     }
 

@@ -160,9 +160,11 @@ pub(super) fn confirm(draws: &mut Draws) -> Checked {
 /// Checks that the leader does not confirm a follower whose restored disk lacks acknowledged
 /// entries. If the refusal is lost, the follower must detect the gap from a heartbeat.
 pub(super) fn restore_disk(draws: &mut Draws) -> Checked {
-    let (c, is_lost) = (&mut open(draws, 3)?, draws.percent(50));
+    let c = &mut open(draws, 3)?;
+    let is_lost = draws.percent(50);
     let n = c.follower();
-    let (backup, id) = (c.hosts[n].disk.clone(), c.replica(n)?.identity().id);
+    let backup = c.hosts[n].disk.clone();
+    let id = c.replica(n)?.identity().id;
     c.fill(3)?;
     c.wait(200)?;
     if is_lost {

@@ -17,7 +17,8 @@ use crate::drill::{Checked, choose};
 
 /// Without clients, servers send only heartbeats, and write once a minute.
 pub(super) fn rest(c: &mut Cluster) -> Checked {
-    let (seconds, servers) = (choose(&mut c.draws, &[3, 3, 61]), c.size as u64);
+    let seconds = choose(&mut c.draws, &[3, 3, 61]);
+    let servers = c.size as u64;
     let before = c.replica(c.leader()?)?.last();
     c.cost = Cost::default();
     c.wait(seconds * 1000)?;
@@ -31,7 +32,8 @@ pub(super) fn rest(c: &mut Cluster) -> Checked {
 
 /// A write costs one round trip, and one write on each disk. Snapshots keep the log short.
 pub(super) fn write(c: &mut Cluster) -> Checked {
-    let (count, servers) = (c.draws.between(20, 250), c.size as u64);
+    let count = c.draws.between(20, 250);
+    let servers = c.size as u64;
     c.cost = Cost::default();
     c.fill(count)?;
     let cost = c.cost;
@@ -52,17 +54,21 @@ pub(super) fn write(c: &mut Cluster) -> Checked {
 /// A read needs the confirmation of a quorum, and asks no more servers than that.
 pub(super) fn read_cheaply(c: &mut Cluster) -> Checked {
     let get = |ack| {
-        let (query, time) = (Query::Key("data/0".into()), Default::default());
+        let query = Query::Key("data/0".into());
+        let time = Default::default();
         Request::Query { query, is_stale: false, after: None, time, ack }
     };
     c.wait(5000)?;
-    let (leader, follower) = (c.leader()?, c.follower());
+    let leader = c.leader()?;
+    let follower = c.follower();
     for request in [get(None), set("refused")] {
         ensure_eq!(c.ask_at(follower, request, 0)?, Response::NotLeader, "at a follower");
     }
     let ack = |n: usize| c.hosts[n].server.as_ref().and_then(Server::ack).ok_or("no ack");
-    let (own, valid) = (ack(leader)?, ack(follower)?);
-    let (old, unknown) = (Ack { term: valid.term - 1, ..valid }, Ack { id: 999, ..valid });
+    let own = ack(leader)?;
+    let valid = ack(follower)?;
+    let old = Ack { term: valid.term - 1, ..valid };
+    let unknown = Ack { id: 999, ..valid };
     for ack in [None, Some(own), Some(valid), Some(old), Some(unknown)] {
         c.cost = Cost::default();
         let sent = c.send(leader, get(ack))?;
@@ -88,14 +94,16 @@ pub(super) fn block(c: &mut Cluster) -> Checked {
     let keys = ["w/a", "w/a/1", "w/b/1", "w/b/2", "x"];
     keys.iter().try_for_each(|key| c.ask(c.call(set(key))).map(drop))?;
     c.wait(200)?;
-    let (mut waiting, running) = (Vec::new(), c.running());
+    let mut waiting = Vec::new();
+    let running = c.running();
     for _ in 0..12 {
         let query = match c.draws.below(5) {
             0 => Query::Sessions(None),
             1 | 2 => Query::Key(choose(&mut c.draws, &keys).into()),
             _ => Query::Tree(choose(&mut c.draws, &["w/", "w/a", "w/b", "w/b/"]).into()),
         };
-        let (n, index) = (choose(&mut c.draws, &running), c.state()?.index_of(&query.topic()));
+        let n = choose(&mut c.draws, &running);
+        let index = c.state()?.index_of(&query.topic());
         waiting.push((c.send(n, read(query.clone(), n != c.leader()?, Some(index)))?, query));
     }
     c.wait(ANSWER)?;
@@ -167,7 +175,8 @@ pub(super) fn repeat(c: &mut Cluster) -> Checked {
     if c.size == 1 && c.draws.percent(50) {
         outnumber(c)?;
     } else {
-        let (name, term) = (Name { number: 2, open: 2, ..first.name }, c.term()?);
+        let name = Name { number: 2, open: 2, ..first.name };
+        let term = c.term()?;
         c.ask(named(c, Attempt { name, term, ..first }))?;
     }
     ensure_eq!(c.ask(again(c.term()?, 3))?, Response::Unknown, "a forgotten write");
@@ -207,7 +216,8 @@ fn send_part(c: &mut Cluster, command: Command) -> Checked {
 /// A restore is atomic, gives everything a new index, and wakes blocking queries.
 pub(super) fn restore(c: &mut Cluster) -> Checked {
     c.fill(5)?;
-    let (session, model) = (create_session(c, 0, 0)?, c.model.clone());
+    let session = create_session(c, 0, 0)?;
+    let model = c.model.clone();
     let Response::Answer(_, Answer::Copy(saved)) =
         c.ask(c.call(read(Query::Snapshot, false, None)))?
     else {
@@ -215,7 +225,8 @@ pub(super) fn restore(c: &mut Cluster) -> Checked {
     };
     end_session(c, session)?;
     c.fill(5)?;
-    let (before, bytes) = (c.state()?.keys().clone(), Bytes::from(saved.to_bytes()));
+    let before = c.state()?.keys().clone();
+    let bytes = Bytes::from(saved.to_bytes());
     let half = bytes.slice(..bytes.len() / 2);
     for (offset, part) in [(0, half.clone()), (7, bytes.clone())] {
         let outcome = c.write(Command::Restore { offset, part, is_last: true })?;
@@ -227,7 +238,8 @@ pub(super) fn restore(c: &mut Cluster) -> Checked {
         c.expect((599_000, 602_000), "abandoned parts go", |c| Ok(c.state()?.index() > index))?;
     }
     let query = read(Query::Tree("data/".into()), false, Some(c.state()?.index()));
-    let (waiting, mut parts) = (c.send(c.leader()?, query)?, Vec::new());
+    let waiting = c.send(c.leader()?, query)?;
+    let mut parts = Vec::new();
     let size = choose(&mut c.draws, &[701, 2500, 100_000]);
     saved.to_parts(size, |part, is_last| {
         let offset = (parts.len() * size) as u64;

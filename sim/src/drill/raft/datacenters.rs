@@ -56,7 +56,8 @@ fn create(c: &mut Cluster, kind: &str, body: &Value) -> Checked<String> {
 }
 
 fn follow(copy: &mut Cluster, news: Option<News>, is_partial: bool) -> Checked<Followed> {
-    let (news, used) = (news.map(Box::new), is_partial.then(|| "true".into()));
+    let news = news.map(Box::new);
+    let used = is_partial.then(|| "true".into());
     copy.run("", FollowAcls { news, used })?.map_err(|e| e.to_string())
 }
 
@@ -79,8 +80,8 @@ fn replicate(primary: &mut Cluster, copy: &mut Cluster, used: Option<&[&str]>) -
 /// Whether the secondary datacenter `copy` forwards a request to the primary. Also checks that it
 /// never repeats a request that the primary may have applied.
 fn passes(copy: &mut Cluster, line: &str, body: &Value) -> Checked<bool> {
-    let (request, first) =
-        (Request::Manage(Box::new(copy.route(line, body))), first_attempt(copy)?);
+    let request = Request::Manage(Box::new(copy.route(line, body)));
+    let first = first_attempt(copy)?;
     let call = copy.call(request);
     let response = copy.ask(Call { attempt: Some(first), ..call.clone() })?;
     if matches!(&response, Response::Managed(_, managed) if managed.status == 200) {
@@ -100,7 +101,8 @@ fn status(copy: &mut Cluster) -> Checked<Value> {
 /// Checks that a secondary with a replication token has all global tokens, and that one change
 /// transfers only one group of records.
 pub(super) fn copy_all(draws: &mut Draws) -> Checked {
-    let (c, copy) = (&mut closed(draws, 1)?, &mut healthy(draws, 1, secondary(Some(DENY)))?);
+    let c = &mut closed(draws, 1)?;
+    let copy = &mut healthy(draws, 1, secondary(Some(DENY)))?;
     ensure_eq!(records(copy, &["acl/token/"])?.len(), 1, "the tokens of a new secondary");
     ensure_eq!(status(copy)?["ReplicatedIndex"], 0, "before the first round");
     let policy = create(c, "policy", &json!({"Name": "old"}))?;
@@ -113,7 +115,8 @@ pub(super) fn copy_all(draws: &mut Draws) -> Checked {
     let compare = |c: &mut Cluster, copy: &mut Cluster, absent: &[&String]| -> Checked {
         let rounds = [replicate(c, copy, None)?, replicate(c, copy, None)?];
         ensure_eq!(rounds, [(1, true), (0, false)], "two rounds after a change");
-        let (mut due, mut got) = (records(c, &ACLS)?, records(copy, &ACLS)?);
+        let mut due = records(c, &ACLS)?;
+        let mut got = records(copy, &ACLS)?;
         due.retain(|key, _| !is_among(key, absent));
         ensure!(got.remove(&format!("acl/token/{own}")).is_some(), "its local token is gone");
         ensure_eq!(got, due, "the copy");
@@ -144,7 +147,8 @@ pub(super) fn copy_all(draws: &mut Draws) -> Checked {
 /// Checks that a secondary without a replication token copies only the tokens used there, with
 /// their policies and roles, and keeps its own records.
 pub(super) fn copy_used(draws: &mut Draws) -> Checked {
-    let (c, has_rights) = (&mut closed(draws, 1)?, draws.percent(50));
+    let c = &mut closed(draws, 1)?;
+    let has_rights = draws.percent(50);
     let management = Some(secret(c));
     let copy = &mut healthy(draws, 1, Control { management, ..control(Some(DENY)) })?;
     let edit_anonymous = format!("PUT /v1/acl/token/{{}} {ANONYMOUS}");
@@ -157,9 +161,13 @@ pub(super) fn copy_used(draws: &mut Draws) -> Checked {
     let own = records(copy, &ACLS)?;
     let [public, direct, shared] =
         ["public", "direct", "shared"].map(|name| create(c, "policy", &json!({"Name": name})));
-    let (public, direct, shared) = (public?, direct?, shared?);
+    let public = public?;
+    let direct = direct?;
+    let shared = shared?;
     let role = create(c, "role", &json!({"Name": "r", "Policies": [{"ID": shared}]}))?;
-    let (used, local, anonymous) = (secret(c), secret(c), ANONYMOUS.to_owned());
+    let used = secret(c);
+    let local = secret(c);
+    let anonymous = ANONYMOUS.to_owned();
     let token = json!({"SecretID": used, "Roles": [{"ID": role}], "Policies": [{"ID": direct}]});
     let token = create(c, "token", &token)?;
     create(c, "token", &json!({"SecretID": local, "Local": true, "Roles": [{"ID": role}]}))?;
@@ -213,7 +221,7 @@ fn replicate_mesh(primary: &mut Cluster, copy: &mut Cluster) -> Checked<Round> {
 /// Checks that a secondary copies intentions and config entries, and receives the CA with its
 /// private key only if ACLs are enabled.
 pub(super) fn copy_mesh(draws: &mut Draws) -> Checked {
-    let switch = draws.percent(50).then_some(DENY);
+    let switch = if draws.percent(50) { Some(DENY) } else { None };
     let c = &mut healthy(draws, 1, control(switch))?;
     let copy = &mut healthy(draws, 1, secondary(switch))?;
     match switch {
@@ -221,7 +229,8 @@ pub(super) fn copy_mesh(draws: &mut Draws) -> Checked {
         None => drop(with_ca(c, EnsureCa {}.encode([1; 32]))?),
     }
     with_ca(copy, EnsureCa {}.encode([2; 32]))?;
-    let (own_ca, post) = (records(copy, &CAS)?, "POST /v1/connect/intentions");
+    let own_ca = records(copy, &CAS)?;
+    let post = "POST /v1/connect/intentions";
     let rule = |to: &str| json!({"SourceName": "a", "DestinationName": to, "Action": "allow"});
     ensure!(!passes(copy, post, &rule("own"))?, "it passes on rules before it has a copy");
     replicate_mesh(c, copy)?;

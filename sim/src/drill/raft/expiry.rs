@@ -57,7 +57,8 @@ fn acquire(id: SessionId) -> Command {
 
 /// A session ends after twice its TTL, 10 s after its node has failed, or at once with its check.
 pub(super) fn session(c: &mut Cluster) -> Checked {
-    let (ttl, delay) = (c.draws.between(1000, 3000), choose(&mut c.draws, &[0, 2000, 3000]));
+    let ttl = c.draws.between(1000, 3000);
+    let delay = choose(&mut c.draws, &[0, 2000, 3000]);
     let (first, cause, ttl, time) = choose(
         &mut c.draws,
         &[
@@ -81,8 +82,8 @@ pub(super) fn session(c: &mut Cluster) -> Checked {
     let query = read(Query::Key("lock".into()), false, Some(c.state()?.index()));
     let waiting = c.send(c.leader()?, query)?;
     c.health = cause;
-    let (times, what) =
-        ((time.saturating_sub(100), time + REVIEW), format!("the end by {cause:?}"));
+    let times = (time.saturating_sub(100), time + REVIEW);
+    let what = format!("the end by {cause:?}");
     c.expect(times, &what, |c| Ok(c.state()?.sessions().get(id).is_none()))?;
     let free_at = c.now + delay;
     c.health = Health::Good;
@@ -125,7 +126,8 @@ fn step_clock(c: &mut Cluster, n: usize, error: i64) -> Checked {
 
 /// Neither clock steps, nor new leaders, nor restarts change a TTL.
 pub(super) fn key(c: &mut Cluster) -> Checked {
-    let (has_steps, running) = (c.draws.percent(70), c.running());
+    let has_steps = c.draws.percent(70);
+    let running = c.running();
     let end = put(c, "long", 40_000)?;
     while c.now + 25_000 < end {
         let n = if c.draws.percent(50) { c.leader()? } else { choose(&mut c.draws, &running) };

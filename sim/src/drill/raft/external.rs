@@ -45,7 +45,8 @@ struct Write {
 
 impl Write {
     fn new(c: &mut Cluster, copies: &[SharedRecord]) -> Checked<Self> {
-        let (node, item) = (choose(&mut c.draws, &NODES), choose(&mut c.draws, &["x", "y"]));
+        let node = choose(&mut c.draws, &NODES);
+        let item = choose(&mut c.draws, &["x", "y"]);
         let (key, references) = match c.draws.below(3) {
             0 => (key(RecordKind::NODE, node)?, ["", "id-1", "id-2"]),
             1 => (key(RecordKind::SERVICE, &format!("{node}\0{item}"))?, ["", "1", "2"]),
@@ -180,7 +181,8 @@ fn adopt(c: &mut Cluster, all: &[SharedRecord]) -> Checked {
 /// Checks concurrent writes against a model, in which a write succeeds exactly if the records that
 /// its agent has read are still current.
 pub(super) fn write(c: &mut Cluster) -> Checked {
-    let (mut model, mut history) = (Model::new(), vec![Vec::new()]);
+    let mut model = Model::new();
+    let mut history = vec![Vec::new()];
     for _ in 0..30 {
         let draw = |c: &mut Cluster| {
             let age = choose(&mut c.draws, &[0, 0, 0, 1, 5]);

@@ -18,7 +18,8 @@ pub(super) fn expect_successor(c: &mut Cluster, old: usize, time: u64) -> Checke
 
 /// If gossip reports the death of the leader, the first election succeeds in less than a second.
 pub(super) fn kill_leader(c: &mut Cluster) -> Checked {
-    let (old, term) = (c.leader()?, c.term()?);
+    let old = c.leader()?;
+    let term = c.term()?;
     c.stop(old, Presence::Alive);
     c.wait(300)?;
     c.tell(old, Some(Presence::Failed));
@@ -33,7 +34,8 @@ pub(super) fn kill_leader(c: &mut Cluster) -> Checked {
 
 /// A leader that is cut off answers all its clients, and acknowledges nothing.
 pub(super) fn depose_leader(c: &mut Cluster) -> Checked {
-    let (old, index) = (c.leader()?, c.state()?.index());
+    let old = c.leader()?;
+    let index = c.state()?.index();
     let get = |after| read(Query::Key("data/lost".into()), false, after);
     let blocked = c.send(old, get(Some(index)))?;
     c.wait(ANSWER)?;
@@ -66,10 +68,13 @@ pub(super) fn depose_leader(c: &mut Cluster) -> Checked {
 pub(super) fn fall_behind(c: &mut Cluster) -> Checked {
     c.fill(20)?;
     c.wait(200)?;
-    let (n, term, missed) = (c.follower(), c.term()?, choose(&mut c.draws, &[0, 5, 100, 100]));
+    let n = c.follower();
+    let term = c.term()?;
+    let missed = choose(&mut c.draws, &[0, 5, 100, 100]);
     c.stop(n, Presence::Failed);
     c.fill(missed)?;
-    (c.cost, c.part_loss) = (Cost::default(), choose(&mut c.draws, &[0, 0, 10]));
+    c.cost = Cost::default();
+    c.part_loss = choose(&mut c.draws, &[0, 0, 10]);
     c.start(n);
     c.wait(10)?;
     ensure!(!c.replica(n)?.is_ready(), "it is ready at once");
@@ -94,7 +99,8 @@ pub(super) fn lag(c: &mut Cluster) -> Checked {
     c.hosts[n].is_cut = true;
     c.tell(n, Some(Presence::Failed));
     c.fill(150)?;
-    (c.hosts[n].is_cut, c.cost) = (false, Cost::default());
+    c.hosts[n].is_cut = false;
+    c.cost = Cost::default();
     c.tell(n, Some(Presence::Alive));
     c.expect((0, 1000), "a transfer begins", |c| Ok(c.cost.parts >= 3))?;
     c.part_loss = 100;
@@ -144,7 +150,8 @@ fn needed_at_start(state: &State) -> impl Iterator<Item = impl PartialEq> {
 pub(super) fn lose_power(c: &mut Cluster) -> Checked {
     let count = choose(&mut c.draws, &[1, 100]);
     c.fill(count)?;
-    let (all, before) = (c.running(), c.state()?.clone());
+    let all = c.running();
+    let before = c.state()?.clone();
     all.iter().for_each(|n| c.stop(*n, Presence::Failed));
     let first = choose(&mut c.draws, &all);
     c.start(first);
@@ -194,7 +201,8 @@ pub(super) fn lose_quorum(c: &mut Cluster) -> Checked {
 /// Checks that a server whose disk is empty or an old copy never votes under its old Raft ID.
 pub(super) fn lose_disk(c: &mut Cluster) -> Checked {
     let n = c.follower();
-    let (mut backup, id) = (c.hosts[n].disk.clone(), c.replica(n)?.identity().id);
+    let mut backup = c.hosts[n].disk.clone();
+    let id = c.replica(n)?.identity().id;
     match c.draws.below(4) {
         0 => backup = None,
         1 => c.fill(3)?,

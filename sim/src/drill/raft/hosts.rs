@@ -34,7 +34,8 @@ pub(super) fn invite(
     is_server: bool,
     uses: Option<u64>,
 ) -> Checked<HostRequest> {
-    let (invitation, operator) = (secret(c), c.control.management.clone().unwrap_or_default());
+    let invitation = secret(c);
+    let operator = c.control.management.clone().unwrap_or_default();
     let terms = InvitationTerms { is_server, ttl_ms: 40_000, uses, services: Vec::new() };
     let wrong = choose(
         &mut c.draws,
@@ -49,8 +50,10 @@ pub(super) fn invite(
         let create = CreateInvitation::new(&invitation, terms.clone()).encode([0; 32]);
         ensure_eq!(status(c, &operator, create)?, due, "{terms:?}");
     }
-    let (token, management) = (secret(c), is_server.then(|| secret(c)));
-    let (node, invitation) = (node.into(), Some(invitation));
+    let token = secret(c);
+    let management = if is_server { Some(secret(c)) } else { None };
+    let node = node.into();
+    let invitation = Some(invitation);
     Ok(HostRequest { node, token, management, invitation, is_returning: false })
 }
 
@@ -87,9 +90,11 @@ pub(super) fn enroll(c: &mut Cluster) -> Checked {
     if c.control.switch.is_none() {
         return Ok(());
     }
-    let (name, is_server) = (format!("host-{}", c.now), c.draws.percent(50));
+    let name = format!("host-{}", c.now);
+    let is_server = c.draws.percent(50);
     let host = invite(c, &name, is_server, Some(1))?;
-    let (other, token) = (format!("{name}-2"), secret(c));
+    let other = format!("{name}-2");
+    let token = secret(c);
     for (wrong, due) in [
         (HostRequest { node: "a\"b".into(), ..host.clone() }, 400),
         (HostRequest { token: "chosen".into(), ..host.clone() }, 400),
@@ -114,7 +119,8 @@ pub(super) fn enroll(c: &mut Cluster) -> Checked {
         403,
         "a clone"
     );
-    let (is_returning, is_heir_server) = (c.draws.percent(50), c.draws.percent(50));
+    let is_returning = c.draws.percent(50);
+    let is_heir_server = c.draws.percent(50);
     let heir = HostRequest { is_returning, ..invite(c, &name, is_heir_server, Some(2))? };
     for is_alive in [Some(true), None] {
         ensure_eq!(request(c, &heir, is_alive)?, 409, "the name of a host that lives or starts");

@@ -32,7 +32,8 @@ fn whole(bytes: Vec<u8>) -> Command {
 /// of this same Raft log. Equal node IDs alone do not prove that.
 pub(super) fn restore_foreign(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 1)?;
-    let (own, twin) = (c.snapshot()?, open(draws, 1)?.snapshot()?);
+    let own = c.snapshot()?;
+    let twin = open(draws, 1)?.snapshot()?;
     let mut later = own.clone();
     later.apply(LAST, Command::Keys(Vec::new()));
     // Snapshots of version 0.5.0 identify servers only by node ID, and not by their Raft files.
@@ -40,7 +41,8 @@ pub(super) fn restore_foreign(draws: &mut Draws) -> Checked {
     for (saved, jumps) in
         [(own, false), (old, false), (twin, true), (later, true), (old_foreign, true)]
     {
-        let (before, bytes) = (fencing_token(c)?, saved.to_bytes());
+        let before = fencing_token(c)?;
+        let bytes = saved.to_bytes();
         c.wait(100)?;
         let cut = draws.below(2) as usize * 5;
         for (offset, part, is_last) in [(0, &bytes[..5], false), (cut as u64, &bytes[cut..], true)]
@@ -135,7 +137,8 @@ fn progress(c: &mut Cluster) -> Checked<Progress> {
 
 /// While Consul owns the data, clients can neither read nor change the copy.
 fn refuse_clients(c: &mut Cluster, session: &Session) -> Checked {
-    let (get, follower) = (read(Query::Key("x".into()), true, None), c.follower());
+    let get = read(Query::Key("x".into()), true, None);
+    let follower = c.follower();
     let create = Request::Write(Command::CreateSession(Box::new(session.clone())));
     for request in [get.clone(), set("x"), create] {
         let response = c.ask(c.call(request.clone()))?;

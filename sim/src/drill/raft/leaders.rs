@@ -32,7 +32,9 @@ fn is_accepted(c: &mut Cluster, n: usize) -> Checked<bool> {
 /// to date. Only the old and the new leader may announce a change to the agents.
 pub(super) fn transfer(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 5)?;
-    let (old, term, chosen) = (c.leader()?, c.term()?, c.follower());
+    let old = c.leader()?;
+    let term = c.term()?;
+    let chosen = c.follower();
     c.tell(chosen, Some(Presence::Failed));
     let accepted = [is_accepted(c, old)?, is_accepted(c, chosen)?, is_accepted(c, 9)?];
     ensure_eq!(accepted, [true, false, false], "the leader, a failed and an unknown server");
@@ -41,7 +43,8 @@ pub(super) fn transfer(draws: &mut Draws) -> Checked {
     c.transfer(chosen)?;
     c.wait(300)?;
     ensure_eq!((c.term()?, c.cost.announcements), (term + 1, 2), "the term and announcements");
-    let (next, lags) = ((chosen + 1) % 5, draws.percent(40));
+    let next = (chosen + 1) % 5;
+    let lags = draws.percent(40);
     c.hosts[next].is_deaf = lags;
     for _ in 0..if lags { 70 } else { 0 } {
         c.ask(c.call(set("x")))?;
@@ -58,12 +61,14 @@ pub(super) fn transfer(draws: &mut Draws) -> Checked {
 pub(super) fn pass_on(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 3)?;
     for request in [Request::Retire, Request::Leave] {
-        let (n, is_leaving) = ((c.leader()? + 1) % 3, draws.percent(50));
+        let n = (c.leader()? + 1) % 3;
+        let is_leaving = draws.percent(50);
         if is_leaving {
             c.ask_at(n, request.clone(), 0)?;
         }
         c.transfer(n)?;
-        let (began, times) = (c.now, if is_leaving { 300..700 } else { 0..100 });
+        let began = c.now;
+        let times = if is_leaving { 300..700 } else { 0..100 };
         while c.replica(n)?.is_serving() && c.now < began + times.end {
             let is_busy = c.ask_at(n, request.clone(), 0)? == Response::Busy;
             ensure_eq!(is_busy, request == Request::Retire, "a leader is needed");
@@ -72,7 +77,8 @@ pub(super) fn pass_on(draws: &mut Draws) -> Checked {
         ensure!(times.contains(&(c.now - began)), "it leads for {} ms", c.now - began);
         c.wait(300)?;
     }
-    let (old, new) = (c.leader()?, c.follower());
+    let old = c.leader()?;
+    let new = c.follower();
     let (presence, times) =
         choose(draws, &[(Presence::Alive, (900, 1200)), (Presence::Failed, (0, 200))]);
     ensure!(is_accepted(c, new)?, "a transfer is refused");
@@ -85,10 +91,12 @@ pub(super) fn pass_on(draws: &mut Draws) -> Checked {
 /// A leader whose gossip is cut off ends no session, and hands over to a voter that it cannot see.
 pub(super) fn lose_gossip(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 5)?;
-    let (session, n) = (create_session(c, 0, 0)?, c.follower());
+    let session = create_session(c, 0, 0)?;
+    let n = c.follower();
     let [next, second, third, fourth] = [1, 2, 3, 4].map(|step| (n + step) % 5);
     c.transfer(n)?;
-    (c.hosts[n].unseen, c.health) = (vec![second, third, fourth], Health::Bad);
+    c.hosts[n].unseen = vec![second, third, fourth];
+    c.health = Health::Bad;
     if draws.percent(50) {
         c.stop(next, Presence::Failed);
     }
@@ -103,7 +111,9 @@ pub(super) fn lose_gossip(draws: &mut Draws) -> Checked {
 /// A leader stays if its disk is only slow, or is full while the others are no quorum.
 pub(super) fn keep_lead(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 3)?;
-    let (leader, term, follower) = (c.leader()?, c.term()?, c.follower());
+    let leader = c.leader()?;
+    let term = c.term()?;
+    let follower = c.follower();
     let mut writes = Vec::new();
     match draws.below(3) {
         0 => {
@@ -155,7 +165,8 @@ fn interrupt_learner(c: &mut Cluster) -> Checked {
 pub(super) fn review(draws: &mut Draws) -> Checked {
     interrupt_learner(&mut open(draws, 1)?)?;
     let c = &mut open(draws, 3)?;
-    let (leader, n) = (c.leader()?, c.follower());
+    let leader = c.leader()?;
+    let n = c.follower();
     c.restart(n);
     c.expect((1800, 2300), "a restarted server is ready", |c| Ok(c.replica(n)?.is_ready()))?;
     c.stop(n, Presence::Alive);
@@ -172,7 +183,8 @@ pub(super) fn review(draws: &mut Draws) -> Checked {
     c.expect((0, time), "it is removed", |c| Ok(c.votes(n)?.is_none()))?;
     // A server of an older version blocks newer commands even outside the Raft configuration,
     // because it may join at any moment.
-    (c.hosts[n].is_client, c.hosts[n].protocol) = (false, NAMES - 1);
+    c.hosts[n].is_client = false;
+    c.hosts[n].protocol = NAMES - 1;
     let expire = Command::Keys(vec![op("none", Verb::Expire { after_ms: 1, now_ms: 0 })]);
     for presence in [Presence::Alive, Presence::Failed] {
         c.tell(n, Some(presence));
@@ -186,7 +198,8 @@ pub(super) fn review(draws: &mut Draws) -> Checked {
 /// A recovery keeps all of the log, exceeds all terms, and forgets earlier clients and servers.
 pub(super) fn recover(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 3)?;
-    let (last, lost) = (c.leader()?, c.followers());
+    let last = c.leader()?;
+    let lost = c.followers();
     lost.iter().for_each(|n| c.stop(*n, Presence::Alive));
     let query = read(Query::Key("x".into()), true, Some(c.state()?.index()));
     let dropped = [c.send(last, set("uncommitted"))?, c.send(last, query)?];

@@ -25,7 +25,9 @@ fn has_anchor(c: &mut Cluster, id: SessionId, due: Anchor) -> Checked {
 /// A session keeps the anchor with which it began, or else gets the first one that is known.
 pub(super) fn anchor(c: &mut Cluster) -> Checked {
     let at = |host: Option<NodeId>, stamp| Anchor::new(host, stamp);
-    let (own, first, later) = (at(Some(node(0)), 3), at(Some(node(1)), 4), at(None, 5));
+    let own = at(Some(node(0)), 3);
+    let first = at(Some(node(1)), 4);
+    let later = at(None, 5);
     ensure!(own.has_host_of(at(Some(node(0)), 9)) && !own.has_host_of(first), "its host");
     let mut session = new_session(c, 0, 0);
     own.attach(&mut session);
@@ -64,11 +66,13 @@ pub(super) fn restore(c: &mut Cluster) -> Checked {
     else {
         return Err("no snapshot".into());
     };
-    let (before, is_foreign) = (fencing_token(c)?, c.draws.percent(50));
+    let before = fencing_token(c)?;
+    let is_foreign = c.draws.percent(50);
     let now = c.wall_clock(c.leader()?);
     if is_foreign {
         let tokens = |c: &Cluster| Checked::Ok(c.state()?.own().tree("acl/token/").count());
-        let (kept, part) = (tokens(c)?, State::new(Servers::default()).to_bytes().into());
+        let kept = tokens(c)?;
+        let part = State::new(Servers::default()).to_bytes().into();
         c.write(Command::Restore { offset: KEEPS_ACLS, part, is_last: true })?;
         ensure_eq!((tokens(c)?, c.state()?.keys().tree("").count()), (kept, 0), "tokens and keys");
     }

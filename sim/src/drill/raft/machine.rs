@@ -44,7 +44,9 @@ pub(super) fn remember(draws: &mut Draws) -> Checked {
         _ => None,
     };
     let mut new = || Name { writer: draws.bits(), number: 1, open: 1 };
-    let (first, large, busy) = (write(state, "a", new()), write(state, "b", new()), new());
+    let first = write(state, "a", new());
+    let large = write(state, "b", new());
+    let busy = new();
     for number in (1..400).chain([400; 400]) {
         write(state, "a", Name { number, open: number, ..busy });
     }
@@ -163,7 +165,8 @@ fn restart_delay(id: SessionId) -> Checked {
 /// Snapshots come in parts of the wanted size, and replace only what they should.
 pub(super) fn restore(draws: &mut Draws) -> Checked {
     let state = state_after([Command::Keys(vec![put("a", &"x".repeat(50)), put("b", "")])]);
-    let (size, mut parts) = (draws.between(1, 20) as usize, Vec::new());
+    let size = draws.between(1, 20) as usize;
+    let mut parts = Vec::new();
     state.to_parts(size, |part, _| {
         parts.push(part);
         parts.len() < 3

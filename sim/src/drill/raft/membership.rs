@@ -52,7 +52,8 @@ enum Start {
 
 fn observe(members: Members, seed: u64) -> Checked<Start> {
     let mut server = Server::<u64>::new(None, members, Settings::new(seed));
-    let (mut reports, mut is_announced) = (0, false);
+    let mut reports = 0;
+    let mut is_announced = false;
     for tick in 0..MINUTE_TICKS + 100 {
         server.tick_with(None);
         while let Some(output) = server.poll() {
@@ -77,7 +78,8 @@ fn observe(members: Members, seed: u64) -> Checked<Start> {
 
 /// A server with an empty disk begins no log while another one may have the data.
 pub(super) fn start(draws: &mut Draws) -> Checked {
-    let (data, leading) = (lead(5, false, OWN), lead(5, true, OWN));
+    let data = lead(5, false, OWN);
+    let leading = lead(5, true, OWN);
     // The number of initial voters, what gossip says about server 1, and whether server 2 leads.
     let cases = [
         (3, Some(ALIVE), Some(data.clone()), false, Start::Votes),
@@ -96,7 +98,8 @@ pub(super) fn start(draws: &mut Draws) -> Checked {
         (1, Some(CLIENT), None, false, Start::Votes),
     ];
     for (size, other, said, is_led, due) in cases {
-        let (first, is_first) = (OWN.map(|id| (id, nodes(size))), draws.percent(80));
+        let first = OWN.map(|id| (id, nodes(size)));
+        let is_first = draws.percent(80);
         let mut members = Members { first, is_first, ..Members::new(node(0)) };
         add(&mut members, 0, Some(ALIVE), None);
         add(&mut members, 1, other, said);
@@ -111,9 +114,12 @@ pub(super) fn start(draws: &mut Draws) -> Checked {
 /// or a lost quorum.
 fn judge_voters(draws: &mut Draws) -> Checked {
     let size = choose(draws, &[3, 4, 5]);
-    let (voters, leader) = (nodes(size), draws.below(size as u64 + 1) as usize);
+    let voters = nodes(size);
+    let leader = draws.below(size as u64 + 1) as usize;
     let mut members = Members { first: OWN.map(|id| (id, nodes(1))), ..Members::new(node(0)) };
-    let (mut whole, mut empty, mut down) = (Vec::new(), Vec::new(), Vec::new());
+    let mut whole = Vec::new();
+    let mut empty = Vec::new();
+    let mut down = Vec::new();
     for n in 0..size {
         // `None` stands for a server of version 0.2.0, which announces no cluster ID.
         let cluster = if n == 0 { OWN } else { choose(draws, &[OWN, None]) };
@@ -130,7 +136,8 @@ fn judge_voters(draws: &mut Draws) -> Checked {
         add(&mut members, n, Some(member), Some(said));
     }
     // A server without data may be an unknown voter that has got another ID.
-    let (unknown, spares) = (size - members.all.len(), 12..12 + draws.below(3) as usize);
+    let unknown = size - members.all.len();
+    let spares = 12..12 + draws.below(3) as usize;
     empty.extend(spares.clone().take(unknown).map(node));
     spares.for_each(|n| add(&mut members, n, Some(ALIVE), Some(lead(0, false, OWN))));
     add(&mut members, 9, Some(ALIVE), Some(lead(4, false, OWN)));
@@ -143,8 +150,8 @@ fn judge_voters(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// Checks whose announcement a leaving server waits for: that of the most up-to-date other server,
-/// which may be a failed one only if none is alive.
+/// Checks whose announcement decides whether a leaving server still counts as a voter: that of the
+/// other live server with the highest term, or of a failed server if none is alive.
 fn judge_leaver() -> Checked {
     use Presence::{Alive, Failed, Left};
     for (others, is_due) in [

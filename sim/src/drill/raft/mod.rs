@@ -162,7 +162,9 @@ fn has_initial_settings(c: &mut Cluster) -> Checked {
 
 fn settle(c: &mut Cluster) -> Checked {
     for host in &mut c.hosts {
-        (host.is_cut, host.is_full, host.is_stuck) = (false, false, false);
+        host.is_cut = false;
+        host.is_full = false;
+        host.is_stuck = false;
     }
     c.gossip();
     c.within(10_000, is_healthy)?;
@@ -179,10 +181,14 @@ fn settle(c: &mut Cluster) -> Checked {
 
 /// All servers vote and have caught up, and they tell agents and operators so.
 fn is_healthy(c: &Cluster) -> Checked {
-    let (leader, running) = (c.leader()?, c.running());
-    let (last, voters) = (c.replica(leader)?.last(), running.iter().map(|n| node(*n)));
+    let leader = c.leader()?;
+    let running = c.running();
+    let last = c.replica(leader)?.last();
+    let voters = running.iter().map(|n| node(*n));
     for &n in &running {
-        let (replica, host, leads) = (c.replica(n)?, &c.hosts[n], n == leader);
+        let replica = c.replica(n)?;
+        let host = &c.hosts[n];
+        let leads = n == leader;
         ensure!(replica.is_ready() && replica.behind() == 0, "server {n} is not ready");
         let role = if leads { Role::Leader } else { Role::Follower };
         ensure_eq!((replica.role(), replica.leader()), (Some(role), Some(node(leader))), "{n}");

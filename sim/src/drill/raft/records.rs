@@ -28,7 +28,8 @@ fn operator(c: &Cluster) -> String {
 pub(super) fn record(c: &mut Cluster, node: &str) -> Checked<Option<HostSummary>> {
     let all = c.run(&operator(c), ListHosts { node: None })?.map_err(|e| e.to_string())?;
     let one = c.run(&operator(c), ListHosts { node: Some(node.to_uppercase()) })?;
-    let (one, listed) = (one.map_err(|e| e.to_string())?, all.iter().find(|h| h.node == node));
+    let one = one.map_err(|e| e.to_string())?;
+    let listed = all.iter().find(|h| h.node == node);
     ensure_eq!(one.first().map(|h| &h.id), listed.map(|h| &h.id), "the record of {node}");
     Ok(listed.cloned())
 }
@@ -36,7 +37,8 @@ pub(super) fn record(c: &mut Cluster, node: &str) -> Checked<Option<HostSummary>
 /// Checks that an operator can change the services in a host's policy, but cannot remove the
 /// permissions that the host needs to answer DNS queries.
 fn edit_policy(c: &mut Cluster, host: &HostSummary) -> Checked {
-    let (path, node) = (format!("/v1/acl/policy/{{}} {}", host.id), &host.node);
+    let path = format!("/v1/acl/policy/{{}} {}", host.id);
+    let node = &host.node;
     ensure!(c.manage(&format!("DELETE {path}"), &Value::Null).is_err(), "its policy is deleted");
     let own = format!("node {node:?} {{ policy = \"write\" }}\n");
     let services = "service_prefix \"\" { policy = \"read\" }\n\
@@ -67,9 +69,12 @@ fn edit_policy(c: &mut Cluster, host: &HostSummary) -> Checked {
 fn confirm(c: &mut Cluster, host: &HostRequest) -> Checked {
     let cas = vec![(format!("{AGENT_CAS}1").into(), CA.to_owned())];
     c.run(&operator(c), RestoreAgentCas { cas })?.map_err(|e| e.to_string())?;
-    let (id, initial, is_server) = (secret(c), secret(c), host.management.is_some());
+    let id = secret(c);
+    let initial = secret(c);
+    let is_server = host.management.is_some();
     let report = |c: &mut Cluster, ca: &str| {
-        let (node_id, initial) = (id.clone(), Some(initial.clone()));
+        let node_id = id.clone();
+        let initial = Some(initial.clone());
         let report = ServerReport { node_id, cluster: None, ca: proof_of(ca), initial };
         Checked::Ok(c.run(&host.token, ConfirmServer { report })?.is_ok())
     };
@@ -97,7 +102,8 @@ enum Ending {
 }
 
 fn enroll(c: &mut Cluster, host: &HostRequest, former: Option<&str>) -> Checked<Option<Refusal>> {
-    let (host, former) = ((host.clone(), Some(former.is_some())), former.map(proof_of));
+    let host = (host.clone(), Some(former.is_some()));
+    let former = former.map(proof_of);
     Ok(c.run(
         "",
         EnrollHost { host, former, obstacle: None, member: None, rival: None, renamed: None },
@@ -152,8 +158,9 @@ pub(super) fn revoke(c: &mut Cluster) -> Checked {
     if c.control.switch.is_none() {
         return Ok(());
     }
-    let (name, is_server) = (format!("record-{}", c.now), c.draws.percent(50));
-    let uses = (is_server || c.draws.percent(50)).then_some(1);
+    let name = format!("record-{}", c.now);
+    let is_server = c.draws.percent(50);
+    let uses = if is_server || c.draws.percent(50) { Some(1) } else { None };
     let host = invite(c, &name, is_server, uses)?;
     ensure_eq!(request(c, &host, None)?, 200, "the enrollment");
     let first = record(c, &name)?.ok_or("no record")?;

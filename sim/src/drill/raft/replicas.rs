@@ -52,9 +52,13 @@ fn examples() -> Vec<(&'static str, Value, bool)> {
 
 /// After any updates, a replica has the leader's records, saves them, and names the deleted tokens.
 pub(super) fn follow(draws: &mut Draws) -> Checked {
-    let (mut replica, mut model, all) = (AclReplica::default(), BTreeSet::new(), examples());
+    let mut replica = AclReplica::default();
+    let mut model = BTreeSet::new();
+    let all = examples();
     for index in 1..12 {
-        let (is_whole, before, mut records) = (draws.percent(30), model.clone(), Vec::new());
+        let is_whole = draws.percent(30);
+        let before = model.clone();
+        let mut records = Vec::new();
         model.retain(|_| !is_whole);
         for (key, value, _) in &all {
             if draws.percent(40) {
@@ -94,7 +98,8 @@ pub(super) fn follow(draws: &mut Draws) -> Checked {
 /// Checks that a token which was refused as expired stays refused when the clock goes back, until
 /// its record is replaced by a different one.
 fn expire() -> Checked {
-    let (token, longer) = (json!({"expires": 1000}), json!({"expires": 1500}));
+    let token = json!({"expires": 1000});
+    let longer = json!({"expires": 1500});
     for (is_whole, updates, works) in [
         (true, vec![&token], false),
         (false, vec![&token], false),
@@ -115,14 +120,16 @@ fn expire() -> Checked {
 /// The intention with the most exact destination decides, then the most exact source, then the
 /// default.
 pub(super) fn connect(draws: &mut Draws) -> Checked {
-    let (mut book, mut model) = (AclState::new("dc1"), BTreeMap::new());
+    let mut book = AclState::new("dc1");
+    let mut model = BTreeMap::new();
     for _ in 0..12 {
         let switch = choose(draws, &[DENY, ALLOW, Switch { is_on: false, ..DENY }]);
         let default = choose(draws, &[None, None, Some(true), Some(false)]);
         set(&mut book, SWITCH, &json!(switch));
         book.set_default_for_connections(default);
         let [source, destination] = [(); 2].map(|()| choose(draws, &[ALL, "a", "b"]));
-        let (id, allows) = (choose(draws, &["1", "2", "3", "4"]), draws.percent(50));
+        let id = choose(draws, &["1", "2", "3", "4"]);
+        let allows = draws.percent(50);
         let rule =
             json!({"source": source, "destination": destination, "allows": allows, "port": 1});
         set(&mut book, &format!("acl/intention/{id}"), &rule);
@@ -132,7 +139,8 @@ pub(super) fn connect(draws: &mut Draws) -> Checked {
         if let Some((old, _)) = model.insert((destination, source), (id, allows)) {
             set(&mut book, &format!("acl/intention/{old}"), &Value::Null);
         }
-        let (all, usual) = (book.intentions(), default.unwrap_or(switch != DENY));
+        let all = book.intentions();
+        let usual = default.unwrap_or(switch != DENY);
         for (from, to) in [("a", "a"), ("a", "b"), ("b", "c"), ("c", "a")] {
             let order = [(to, from), (to, ALL), (ALL, from), (ALL, ALL)];
             let rule = order.iter().find_map(|names| model.get(names));
@@ -158,7 +166,8 @@ pub(super) fn connect(draws: &mut Draws) -> Checked {
 
 /// Tokens share cached answers only while they have the same rules, and the cache has a limit.
 pub(super) fn cache(draws: &mut Draws) -> Checked {
-    let (mut book, switch) = (AclState::new("dc1"), choose(draws, &[DENY, DENY, ALLOW]));
+    let mut book = AclState::new("dc1");
+    let switch = choose(draws, &[DENY, DENY, ALLOW]);
     let id = |book: &AclState, token: &str| book.owner(token, 0).map(|who| who.rights_id());
     set(&mut book, SWITCH, &json!(switch));
     for (token, policies) in [("a", &["p", "q"][..]), ("b", &["q", "p", "q"]), ("c", &["q"])] {

@@ -175,7 +175,8 @@ fn check_tree(model: &Model, who: &Who, start: &str) -> Checked {
 fn check_wholes(model: &Model, who: &Who) -> Checked {
     for access in [Access::Read, Access::Write] {
         for whole in WHOLES {
-            let (rule, usual) = (model.whole(&word(whole)), !model.switch.denies);
+            let rule = model.whole(&word(whole));
+            let usual = !model.switch.denies;
             let is_due = rule.map_or(usual && whole != Whole::Acl, |rule| rule.allows(access));
             let rules = (!is_due).then(|| format!("{} = {:?}", word(whole), word(access)));
             let has_deny = rule == Some(Access::Deny);
@@ -191,7 +192,8 @@ fn check_wholes(model: &Model, who: &Who) -> Checked {
 
 /// Checks the permissions that only the leader enforces: for `proxy-defaults` and ACME accounts.
 fn check_leader(c: &mut Cluster, model: &Model, token: &Value) -> Checked {
-    let (mesh, operator) = (model.whole("mesh"), model.whole("operator"));
+    let mesh = model.whole("mesh");
+    let operator = model.whole("operator");
     let usual = mesh.or(operator).is_none() && !model.switch.denies;
     let is_due = usual || mesh.or(operator) == Some(Access::Write);
     let entry = json!({"Kind": "proxy-defaults", "Name": "global"});
@@ -218,9 +220,11 @@ fn resolve(c: &mut Cluster, replica: &mut AclReplica, secret: &str) -> Checked<W
 
 /// A token with a policy and a role decides as the model does, and a refusal names what is missing.
 pub(super) fn decide(draws: &mut Draws) -> Checked {
-    let (denies, lists_need_rule) = (draws.percent(60), draws.percent(50));
+    let denies = draws.percent(60);
+    let lists_need_rule = draws.percent(50);
     let switch = Switch { is_on: true, denies, lists_need_rule };
-    let (c, mut replica) = (&mut healthy(draws, 1, control(Some(switch)))?, AclReplica::default());
+    let c = &mut healthy(draws, 1, control(Some(switch)))?;
+    let mut replica = AclReplica::default();
     for round in 0..3 {
         let mut model = Model { switch, ..Model::default() };
         let [own, shared] = ["own", "shared"].map(|name| format!("{name}-{round}"));
@@ -248,7 +252,8 @@ pub(super) fn decide(draws: &mut Draws) -> Checked {
 
 /// Built-in policies and legacy tokens grant what their descriptions say.
 pub(super) fn grant(draws: &mut Draws) -> Checked {
-    let (c, mut replica) = (&mut closed(draws, 1)?, AclReplica::default());
+    let c = &mut closed(draws, 1)?;
+    let mut replica = AclReplica::default();
     let metrics = json!([{"TemplateName": "builtin/metrics"}]);
     let read_only = json!([{"Name": "builtin/global-read-only"}]);
     let anonymous = format!("PUT /v1/acl/token/{{}} {ANONYMOUS}");
@@ -290,10 +295,12 @@ pub(super) fn grant(draws: &mut Draws) -> Checked {
 pub(super) fn suggest(draws: &mut Draws) -> Checked {
     type Action = fn(&Who) -> bool;
     let c = &mut healthy(draws, 1, control(Some(ALLOW)))?;
-    let (mut replica, seen) = (AclReplica::default(), Arc::new(Seen::default()));
+    let mut replica = AclReplica::default();
+    let seen = Arc::new(Seen::default());
     replica.book.set_seen(Arc::clone(&seen));
     let write = |head: &str| format!("{head} {{ policy = \"write\" }}");
-    let (key, tree) = (write("key \"a\""), write("key_prefix \"a\""));
+    let key = write("key \"a\"");
+    let tree = write("key_prefix \"a\"");
     let node = write("node \"a\"");
     let actions: [(Action, [&str; 3]); 3] = [
         (

@@ -19,7 +19,9 @@ const PROMOTION: u64 = 2000;
 
 /// Checks that a retiring leader answers its clients, and that a live server takes over at once.
 pub(super) fn hand_over(c: &mut Cluster) -> Checked {
-    let (old, term, dead) = (c.leader()?, c.term()?, c.follower());
+    let old = c.leader()?;
+    let term = c.term()?;
+    let dead = c.follower();
     ensure_eq!(c.ask_at(dead, Request::Retire, 0)?, Response::Done, "a follower retires");
     let is_cut = c.draws.percent(30);
     c.tell(dead, Some(if is_cut { Presence::Failed } else { Presence::Alive }));
@@ -172,7 +174,8 @@ pub(super) fn keep_quorum(c: &mut Cluster) -> Checked {
 /// Checks that a write which an older server does not support fails with that server's name, and
 /// that newer servers are preferred as leaders.
 pub(super) fn downgrade(c: &mut Cluster) -> Checked {
-    let (old, leader) = (c.follower(), c.leader()?);
+    let old = c.follower();
+    let leader = c.leader()?;
     let expire = Command::Keys(vec![op("none", Verb::Expire { after_ms: 1, now_ms: 0 })]);
     c.tell(old, None);
     c.write(expire.clone())?;

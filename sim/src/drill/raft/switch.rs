@@ -53,10 +53,8 @@ pub(super) fn enable(draws: &mut Draws) -> Checked {
     c.hosts[second].is_deaf = true;
     expect_switch(c, ALLOW)?;
     c.wait(100)?;
-    let (has_switch, response) = (
-        c.replica(second)?.state().own().get("acl/switch/").is_some(),
-        c.ask_at(second, stale_read(), 0)?,
-    );
+    let has_switch = c.replica(second)?.state().own().get("acl/switch/").is_some();
+    let response = c.ask_at(second, stale_read(), 0)?;
     ensure!(has_switch || response == Response::NotLeader, "a server that lags: {response:?}");
     c.hosts[second].is_deaf = false;
     ensure_eq!(c.status("", LIST, &Value::Null)?, 403, "without a token");
@@ -80,7 +78,8 @@ pub(super) fn await_upgrade(draws: &mut Draws) -> Checked {
     let current = std::mem::replace(&mut c.hosts[2].protocol, RELEASED);
     c.gossip();
     c.wait(3500)?;
-    let (leader, old) = (c.leader()?, vec![node(2)]);
+    let leader = c.leader()?;
+    let old = vec![node(2)];
     let reports = c.hosts[leader].reports.iter().filter(|e| **e == Event::Outdated(old.clone()));
     ensure_eq!(reports.count(), usize::from(is_on), "reports of the old server");
     let list = Request::Manage(Box::new(c.route(LIST, &Value::Null)));
@@ -128,8 +127,10 @@ pub(super) fn initialize(draws: &mut Draws) -> Checked {
 /// Checks that a server rejects an unknown token or index only if its log is up to date, and that
 /// this rule causes no extra work on the leader.
 pub(super) fn judge(draws: &mut Draws) -> Checked {
-    let (c, mut replica) = (&mut closed(draws, 3)?, AclReplica::default());
-    let (old, follower) = (c.leader()?, c.follower());
+    let c = &mut closed(draws, 3)?;
+    let mut replica = AclReplica::default();
+    let old = c.leader()?;
+    let follower = c.follower();
     c.ask_at(old, set("x"), 3 * STEP)?;
     let ahead = read(Query::Key("x".into()), true, Some(1_000_000));
     ensure!(matches!(c.ask_at(old, ahead.clone(), 0)?, Response::Answer(..)), "a foreign index");

@@ -26,7 +26,8 @@ pub(super) fn outrun(c: &mut Cluster) -> Checked {
 }
 
 fn expect_transfer(c: &mut Cluster, n: usize, parts: u64) -> Checked {
-    (c.hosts[n].is_cut, c.cost) = (false, Cost::default());
+    c.hosts[n].is_cut = false;
+    c.cost = Cost::default();
     c.expect((0, 1000), "a transfer begins", |c| Ok(c.cost.parts >= parts))
 }
 
@@ -88,11 +89,14 @@ pub(super) fn replace_tail(draws: &mut Draws) -> Checked {
 /// leaving leader waits for that follower.
 pub(super) fn keep_log(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 3)?;
-    let (leader, n) = (c.leader()?, c.follower());
+    let leader = c.leader()?;
+    let n = c.follower();
     let base = |c: &Cluster| Checked::Ok(c.replica(leader)?.progress().ok_or("no log")?.snapshot);
     c.write(Command::Keys(vec![op("large", Verb::Set(vec![0; 60_000].into(), 0))]))?;
     c.wait(200)?;
-    (c.hosts[n].is_cut, c.cost, c.part_loss) = (true, Cost::default(), 100);
+    c.hosts[n].is_cut = true;
+    c.cost = Cost::default();
+    c.part_loss = 100;
     let before = c.state()?.index();
     outrun(c)?;
     ensure!(c.cost.snapshots == 0 && base(c)?.index > before, "{:?}, {:?}", c.cost, base(c));

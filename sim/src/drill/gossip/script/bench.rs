@@ -189,10 +189,12 @@ impl Bench {
     /// A host that the agent has never heard of.
     pub(super) fn peer(&mut self) -> Checked<Peer> {
         self.hosts += 1;
-        let (tuning, limits) = (Arc::clone(&self.config.tuning), Arc::clone(&self.config.limits));
+        let tuning = Arc::clone(&self.config.tuning);
+        let limits = Arc::clone(&self.config.limits);
         let Config { durable, name, addr, .. } =
             client(self.hosts, &mut self.draws, tuning, limits)?;
-        let (version, protocol) = (Version { generation: 3, incarnation: 1 }, PROTOCOL_VERSIONS);
+        let version = Version { generation: 3, incarnation: 1 };
+        let protocol = PROTOCOL_VERSIONS;
         Ok(Arc::new(Record { version, protocol, ..Record::of_client(durable.id, name, addr) }))
     }
 
@@ -293,7 +295,8 @@ impl Bench {
     // ---- datagrams ----
 
     fn deliver(&mut self, from: SocketAddr, message: &Message) {
-        let (head, mut bytes) = (wire::stream_head(&self.config.label), Vec::new());
+        let head = wire::stream_head(&self.config.label);
+        let mut bytes = Vec::new();
         wire::begin_datagram(&head, &mut bytes);
         wire::append_message(message, &mut bytes);
         wire::finish_datagram(&head, &mut bytes);
@@ -322,7 +325,8 @@ impl Bench {
     }
 
     pub(super) fn ping(&mut self, peer: &Peer) {
-        let (cookie, from) = (self.draws.bits(), Sender { id: peer.id, version: peer.version });
+        let cookie = self.draws.bits();
+        let from = Sender { id: peer.id, version: peer.version };
         let ping = Ping { cookie, from, target: Mark::new(cookie, self.id()), root: self.root() };
         self.gossip(peer.addr, &Message::Ping(ping));
     }
@@ -349,7 +353,9 @@ impl Bench {
 
     fn add_stream(&mut self, id: StreamId, addr: SocketAddr) -> usize {
         let (purpose, inbox, reader, has_head) = Default::default();
-        let (s, began, is_open) = (self.streams.len(), self.now, true);
+        let s = self.streams.len();
+        let began = self.now;
+        let is_open = true;
         self.streams.push(Stream { id, addr, began, purpose, is_open, inbox, reader, has_head });
         self.places.insert(id, s);
         s
@@ -415,7 +421,8 @@ impl Bench {
         let mut bytes = Vec::new();
         loop {
             if let Some(write) = self.node.poll_persist() {
-                (self.config.durable, self.writes) = (write.state, self.writes + 1);
+                self.config.durable = write.state;
+                self.writes = self.writes + 1;
                 self.node.handle_persisted(self.clock(), write.token);
             } else if let Some(sent) = self.node.poll_transmit(self.clock(), &mut bytes) {
                 self.invalid = self.receive(sent.to, &bytes).err().or(self.invalid.take());

@@ -33,17 +33,20 @@ const fn reported(event: &Event) -> Option<State> {
 /// outdated claim. A reported failure must first be treated as a suspicion.
 pub(super) fn weigh(b: &mut Bench) -> Checked {
     let peer = b.form(3)?.remove(0);
-    let (mut known, mut since) = ((peer.version, State::Alive), b.now);
+    let mut known = (peer.version, State::Alive);
+    let mut since = b.now;
     for step in 0..40 {
         // Even all these waits together are shorter than the suspicion timeout, so only claims
         // change the member's state.
         b.wait(if step % 5 == 4 { TIME_TO_ANSWER + 10 } else { 0 });
         let generation = known.0.generation + choose(&mut b.draws, &[0, 1, 1, 1, 1, 2]) - 1;
         let record = at(&peer, Version { generation, incarnation: b.draws.below(4) as u32 });
-        let (suspect, gone) = (suspicion(Evidence::Unresponsive), left(&peer).statement);
+        let suspect = suspicion(Evidence::Unresponsive);
+        let gone = left(&peer).statement;
         let all = [Statement::Alive, Statement::Alive, suspect, FAILED, FAILED, gone];
         let news = claim(&record, choose(&mut b.draws, &all));
-        let (order, rank) = (compare(known, news.rank()), news.rank());
+        let order = compare(known, news.rank());
+        let rank = news.rank();
         b.measure();
         b.tell(news);
         let due = match (order, known.1, rank.1) {
@@ -69,7 +72,10 @@ pub(super) fn weigh(b: &mut Bench) -> Checked {
         ensure_eq!(events, Vec::from_iter(event), "events from {known:?} to {due:?}");
         let is_reported = b.events.iter().any(|event| matches!(event, Event::Suspected { .. }));
         ensure_eq!(is_reported, due != known && due.1 == State::Suspect, "a reported suspicion");
-        (known, since) = (due, if due.1 == known.1 { since } else { b.now });
+        if due.1 != known.1 {
+            since = b.now;
+        }
+        known = due;
     }
     Ok(())
 }
@@ -79,7 +85,8 @@ pub(super) fn weigh(b: &mut Bench) -> Checked {
 pub(super) fn remove(b: &mut Bench) -> Checked {
     b.tuning().reconnect_timeout = Duration::from_secs(1);
     let peers = b.form(3)?;
-    let (old, peer) = (&peers[0], changed(&peers[0], |_| {}));
+    let old = &peers[0];
+    let peer = changed(&peers[0], |_| {});
     b.fail(&peer)?;
     b.wait(2000);
     let last = Some((peer.version, State::Failed));

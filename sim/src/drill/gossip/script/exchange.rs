@@ -52,11 +52,13 @@ fn named(messages: &[Message]) -> [Ids; 3] {
 /// An exchange carries exactly the differences, in both directions.
 pub(super) fn differ(b: &mut Bench) -> Checked {
     use There::{Doubted, Kept, Missing, Newer, Older, Reaped, Same};
-    let (mut peers, new) = (b.form(12)?, b.peer()?);
+    let mut peers = b.form(12)?;
+    let new = b.peer()?;
     let via = peers.remove(0);
     let mut theirs =
         [&via, &new, &b.node.local().record].map(|p| summary(p, State::Alive)).to_vec();
-    let (mut all, mut removed) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut removed = Vec::new();
     for peer in peers {
         let there = choose(&mut b.draws, &[Same, Newer, Older, Missing, Kept, Reaped, Doubted]);
         let same = summary(&peer, State::Alive);
@@ -86,7 +88,8 @@ pub(super) fn differ(b: &mut Bench) -> Checked {
         ensure_eq!((b.state(peer).is_some(), b.pings(peer) > 0), due, "listed, probed: {there:?}");
     }
     b.say(s, [summaries(&theirs[..2], false), summaries(&theirs[2..], true)]);
-    let (heard, wanted) = (b.heard(s), &those(&[Newer]) | &Ids::from([new.id]));
+    let heard = b.heard(s);
+    let wanted = &those(&[Newer]) | &Ids::from([new.id]);
     ensure_eq!(listed(&heard), those(&[Older, Missing, Doubted]), "the members that it offers");
     ensure_eq!(named(&heard), [Ids::new(), those(&[Kept]), wanted], "what it names");
     ensure_eq!(heard.last(), Some(&DONE), "its last message");
@@ -99,7 +102,8 @@ pub(super) fn differ(b: &mut Bench) -> Checked {
 fn serve(b: &mut Bench, peer: &Peer, removed: Ids) -> Checked {
     let all: Ids = b.node.members().map(|m| m.record.id).chain([b.id()]).collect();
     let own = b.join(peer)?;
-    let (s, same) = (b.call(peer, Purpose::Sync), b.heard(own));
+    let s = b.call(peer, Purpose::Sync);
+    let same = b.heard(own);
     b.say(s, same);
     ensure!(named(&b.heard(s))[0].is_empty(), "it summarizes buckets that do not differ");
     let s = b.call(peer, Purpose::Sync);
@@ -188,7 +192,8 @@ pub(super) fn long_list(b: &mut Bench) -> Checked {
     let meta = Pairs::new([("m", "x".repeat(470))]).map_err(|e| e.to_string())?;
     let peers = b.peers(120)?;
     let peers = Vec::from_iter(peers.iter().map(|p| changed(p, |r| r.meta = meta.clone())));
-    let (part, via) = (list(peers.iter().map(alive)), &peers[0]);
+    let part = list(peers.iter().map(alive));
+    let via = &peers[0];
     b.start()?;
     let s = b.join(via)?;
     b.differs = true;

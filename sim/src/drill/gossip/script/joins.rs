@@ -45,9 +45,12 @@ pub(super) fn fail(b: &mut Bench) -> Checked {
 /// Checks that a join under an existing member's name or ID is held until that member has answered,
 /// failed or moved, for at most 8 s.
 pub(super) fn hold(b: &mut Bench) -> Checked {
-    let (holder, new, friend) = (b.form(3)?.remove(0), b.peer()?, b.peer()?);
+    let holder = b.form(3)?.remove(0);
+    let new = b.peer()?;
+    let friend = b.peer()?;
     let refusal = |p: &Peer| [Message::Reject(Reject::NameTaken { holder: p.id, addr: p.addr })];
-    let (me, namesake) = (b.node.local().record, changed(&new, |r| r.name = holder.name.clone()));
+    let me = b.node.local().record;
+    let namesake = changed(&new, |r| r.name = holder.name.clone());
     for other in [&me, &holder] {
         let s = b.call(&changed(&new, |r| r.name = other.name.clone()), Purpose::Join);
         ensure_eq!(b.heard(s), refusal(other), "a join under the name of one that answers");
@@ -85,10 +88,13 @@ pub(super) fn hold(b: &mut Bench) -> Checked {
 /// Checks that an agent with a duplicate node ID gives the ID up at once if a third member has
 /// refused it, and that the agent enters the cluster only through a join.
 pub(super) fn give_way(b: &mut Bench) -> Checked {
-    let (via, third) = (b.peer()?, b.peer()?);
+    let via = b.peer()?;
+    let third = b.peer()?;
     for addr in [via.addr, third.addr] {
         b.start()?;
-        let (s, id, me) = (b.join(&via)?, b.id(), b.node.local().record);
+        let s = b.join(&via)?;
+        let id = b.id();
+        let me = b.node.local().record;
         b.say(s, [Message::Reject(Reject::NameTaken { holder: id, addr })]);
         ensure_eq!(b.join_result(&via), Some(Err(JoinError::IdTaken { id, addr })), "the result");
         if addr == third.addr {
@@ -116,7 +122,9 @@ pub(super) fn invite(b: &mut Bench) -> Checked {
     ensure_eq!(b.events, [Event::KeysDiffer { addr: peer.addr }], "another key");
     b.measure();
     gossip(b);
-    let (s, holder, addr) = (b.only(Purpose::Join)?, peer.id, peer.addr);
+    let s = b.only(Purpose::Join)?;
+    let holder = peer.id;
+    let addr = peer.addr;
     b.say(s, [Message::Reject(Reject::NameTaken { holder, addr })]);
     let record = b.node.local().record;
     ensure_eq!(b.events, [Event::Refused { record, holder, addr }], "a taken name");
@@ -134,9 +142,12 @@ pub(super) fn follow(b: &mut Bench) -> Checked {
     let peers = b.peers(6)?;
     let [seed, source, slow, broken, next, friend] = [0, 1, 2, 3, 4, 5].map(|n| &peers[n]);
     b.start()?;
-    let (first, second, third) = (b.join(seed)?, b.join(slow)?, b.join(broken)?);
+    let first = b.join(seed)?;
+    let second = b.join(slow)?;
+    let third = b.join(broken)?;
     b.say(first, [Message::Refer(source.addr)]);
-    let (s, waiting) = (b.only(Purpose::Referred)?, arrive(b, next, Purpose::Referred, friend));
+    let s = b.only(Purpose::Referred)?;
+    let waiting = arrive(b, next, Purpose::Referred, friend);
     let unavailable = [Message::Reject(Reject::Unavailable)];
     b.say(third, unavailable.clone());
     let found = (b.streams[s].addr, b.heard(waiting).len(), b.join_result(seed));
@@ -164,7 +175,9 @@ pub(super) fn refer(b: &mut Bench) -> Checked {
         b.say(s, [DONE]);
         (s, b.heard(s))
     };
-    let (mut members, mut records, mut crowd) = (b.form(120)?.len() + 1, 0, Vec::new());
+    let mut members = b.form(120)?.len() + 1;
+    let mut records = 0;
+    let mut crowd = Vec::new();
     while crowd.len() < FANOUT {
         let peer = b.peer()?;
         let (s, heard) = come(b, &peer);
@@ -172,7 +185,8 @@ pub(super) fn refer(b: &mut Bench) -> Checked {
             crowd.push((peer, s));
         } else {
             ensure!(crowd.is_empty() && records < 17_000, "no crowd after {records} records");
-            (members, records) = (members + 1, records + members);
+            records += members;
+            members += 1;
         }
     }
     ensure!(records > 15_000, "a crowd after {records} records");

@@ -28,12 +28,15 @@ fn restart_with(b: &mut Bench, peers: Vec<Peer>) -> Checked {
 
 /// A lone agent tries three saved peers at a time, in turn, and never itself.
 pub(super) fn search(b: &mut Bench) -> Checked {
-    let (mut peers, me, has_left) = (b.peers(7)?, b.config.clone(), b.draws.percent(50));
+    let mut peers = b.peers(7)?;
+    let me = b.config.clone();
+    let has_left = b.draws.percent(50);
     peers[0] = changed(&peers[0], |r| r.name = me.name.clone());
     let with_id = changed(&b.peer()?, |r| r.id = me.durable.id);
     let with_addr = changed(&b.peer()?, |r| r.addr = me.addr);
     b.dead.extend(peers.iter().map(|peer| peer.addr));
-    (b.config.durable.left, b.config.rejoin_after_leave) = (has_left, has_left);
+    b.config.durable.left = has_left;
+    b.config.rejoin_after_leave = has_left;
     restart_with(b, [&peers[..], &[with_id, with_addr]].concat())?;
     let listed = peers.iter().filter(|peer| b.state(peer).is_some()).count();
     ensure!(listed <= 3, "{listed} peers have failed before they were tried");
@@ -84,9 +87,11 @@ pub(super) fn miss(b: &mut Bench) -> Checked {
 pub(super) fn save(b: &mut Bench) -> Checked {
     let count = choose(&mut b.draws, &[6, 6, SAVED_PEERS + 1]);
     b.form(count)?;
-    let (peers, is_large) = (b.config.durable.peers.to_vec(), count > SAVED_PEERS);
+    let peers = b.config.durable.peers.to_vec();
+    let is_large = count > SAVED_PEERS;
     ensure_eq!(peers.len(), count.min(SAVED_PEERS), "saved peers");
-    let (new, heir) = (b.peer()?, b.peer()?);
+    let new = b.peer()?;
+    let heir = b.peer()?;
     for (news, matters) in [
         (vec![alive(&new)], !is_large),
         (vec![alive(&changed(&peers[0], |_| {}))], false),

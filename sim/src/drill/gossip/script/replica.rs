@@ -77,7 +77,8 @@ struct Answer {
 fn ask(b: &mut Bench, peer: &Peer, owner: NodeId, after: u64) -> Checked<Answer> {
     let s = b.call(peer, Purpose::Catalog);
     b.say(s, [Message::WantRecords(BoundedVec::truncated(vec![(owner, after)])), DONE]);
-    let (mut entries, mut parts) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut parts = 0;
     for message in b.heard(s) {
         let Message::Records(part) = message else { break };
         entries.extend(part.entries.into_inner());
@@ -108,7 +109,8 @@ fn edit(b: &mut Bench, set: &mut Set) -> Checked {
 /// Answers the agent's request for the changes that it has missed since `known`. Returns whether
 /// the owner's whole set of records had to be sent.
 fn repair(b: &mut Bench, known: u64, changes: Records, all: Records) -> Checked<bool> {
-    let (s, way) = (b.only(Purpose::Catalog)?, b.draws.below(4));
+    let s = b.only(Purpose::Catalog)?;
+    let way = b.draws.below(4);
     ensure_eq!(wanted(&b.heard(s)), [(all.owner, known)], "the request for a gap");
     if way == 0 {
         b.say(s, [hint(&changes)]);
@@ -122,18 +124,23 @@ fn repair(b: &mut Bench, known: u64, changes: Records, all: Records) -> Checked<
 /// published, even if it misses changes. A peer that is only one change behind must get only that
 /// change from the replica.
 pub(super) fn follow(b: &mut Bench) -> Checked {
-    let (peers, packs) = (b.form(2)?, b.draws.percent(50));
+    let peers = b.form(2)?;
+    let packs = b.draws.percent(50);
     b.node.pack_records_from(if packs { 0 } else { usize::MAX });
-    let (owner, mut set, mut held) = (peers[0].id, Set::new(), vec![(0, Set::new())]);
+    let owner = peers[0].id;
+    let mut set = Set::new();
+    let mut held = vec![(0, Set::new())];
     for number in 1..=12 {
         let before = set.clone();
         edit(b, &mut set)?;
         if b.draws.percent(30) {
             continue;
         }
-        let (top, (known, old)) = (top(number, &set), held[held.len() - 1].clone());
+        let top = top(number, &set);
+        let (known, old) = held[held.len() - 1].clone();
         let last = Some(difference(&before, &set)).filter(|all| all.len() < 9).unwrap_or_default();
-        let (missing, mut result) = (difference(&old, &set), old);
+        let missing = difference(&old, &set);
+        let mut result = old;
         apply(&mut result, &last);
         b.gossip(peers[0].addr, &Message::Records(records(owner, top, false, last)));
         let all = records(owner, top, true, difference(&Set::new(), &set));
@@ -163,10 +170,12 @@ pub(super) fn follow(b: &mut Bench) -> Checked {
 
 /// A large set travels in few parts, and is not packed.
 pub(super) fn split(b: &mut Bench) -> Checked {
-    let (peers, (count, size)) = (b.form(2)?, choose(&mut b.draws, &[(270, 2000), (4200, 1)]));
+    let peers = b.form(2)?;
+    let (count, size) = choose(&mut b.draws, &[(270, 2000), (4200, 1)]);
     b.node.pack_records_from(0);
     let all = (0..count).map(|n| entry(&format!("{n:04}"), size)).collect::<Checked<Vec<_>>>()?;
-    let (owner, top) = (peers[0].id, Top::of(1, &all));
+    let owner = peers[0].id;
+    let top = Top::of(1, &all);
     b.gossip(peers[0].addr, &Message::Records(records(owner, top, false, Vec::new())));
     let s = b.only(Purpose::Catalog)?;
     for (n, part) in all.chunks(count / 3).enumerate() {
@@ -184,13 +193,15 @@ pub(super) fn split(b: &mut Bench) -> Checked {
 pub(super) fn decode(b: &mut Bench) -> Checked {
     let large = (0..8).map(|n| entry(&n.to_string(), 60_000)).collect::<Checked<Vec<_>>>()?;
     let small = vec![entry("web", 50)?];
-    let (large, small) = ((Top::of(1, &large), large), (Top::of(1, &small), small));
+    let large = (Top::of(1, &large), large);
+    let small = (Top::of(1, &small), small);
     let owners = Vec::from_iter(b.peers(11)?.iter().map(|peer| peer.id).chain([b.id()]));
     let sets = Vec::from_iter(owners.iter().enumerate().map(|(n, owner)| {
         let (top, entries) = if n < 9 { &large } else { &small };
         (owner, top, entries)
     }));
-    let (bytes, mut decoder) = (postcard::to_allocvec(&sets), CatalogDecoder::default());
+    let bytes = postcard::to_allocvec(&sets);
+    let mut decoder = CatalogDecoder::default();
     bytes.map_err(|e| e.to_string())?.chunks(65_536).for_each(|part| decoder.push(part));
     b.start_with(decoder.finish().ok_or("the copy is not read")?)?;
     for (n, (owner, _, entries)) in sets.into_iter().enumerate() {
@@ -218,7 +229,8 @@ fn announce(b: &mut Bench, id: &str) -> Checked<String> {
 /// of a change to its own records which it does not know must republish all of them under a higher
 /// change number, at most once a second.
 pub(super) fn publish(b: &mut Bench) -> Checked {
-    let (peer, me) = (b.form(2)?.remove(0), b.id());
+    let peer = b.form(2)?.remove(0);
+    let me = b.id();
     for (time, id, due) in [(0, "a", "a"), (600, "b", "b"), (300, "c", "bc"), (300, "d", "bcd")] {
         b.wait(time);
         ensure_eq!(announce(b, id)?, due, "an announcement after {time} ms");
@@ -265,7 +277,8 @@ pub(super) fn name(b: &mut Bench) -> Checked {
         ];
         ensure_eq!(found, [extra == 0; 3], "an ID and bodies {extra} above their limits");
     }
-    let (id, mut hashes) = (b.draws.bits().to_string(), BTreeMap::new());
+    let id = b.draws.bits().to_string();
+    let mut hashes = BTreeMap::new();
     for (kind, end, body) in [(1, "a", "bc"), (2, "a", "bc"), (1, "b", "bc"), (1, "ab", "c")] {
         let key =
             RecordKey::new(RecordKind(kind), &(id.clone() + end)).map_err(|e| e.to_string())?;
@@ -280,10 +293,12 @@ pub(super) fn name(b: &mut Bench) -> Checked {
 /// Writes a shared record, as an API client or as the Raft log would. Returns whether the catalog
 /// is expected to accept the record.
 fn share(b: &mut Bench, (key, body): Entry, fits: impl Fn(usize) -> bool) -> Checked<bool> {
-    let (limit, old) = (b.config.limits.catalog_bytes, b.node.catalog().shared(key.clone()));
+    let limit = b.config.limits.catalog_bytes;
+    let old = b.node.catalog().shared(key.clone());
     if b.draws.percent(50) {
         // Clients leave the last sixteenth to writes that other agents accept at the same time.
-        let (entries, room) = (vec![(key.clone(), body.clone())], limit - limit / 16);
+        let entries = vec![(key.clone(), body.clone())];
+        let room = limit - limit / 16;
         let due = if fits(room) { Ok(()) } else { Err(CommandError::CatalogFull) };
         ensure_eq!(b.node.catalog_room(), room.saturating_sub(size(&b.index)), "room");
         ensure_eq!(b.node.check_shared(b.clock(), &entries), due, "the check of a write");
@@ -305,7 +320,9 @@ fn share(b: &mut Bench, (key, body): Entry, fits: impl Fn(usize) -> bool) -> Che
 pub(super) fn fill(b: &mut Bench) -> Checked {
     let limit = b.draws.between(1000, 2000) as usize;
     b.limits().catalog_bytes = limit;
-    let (peer, mut model, mut drops) = (b.form(2)?.remove(0), pool::Records::new(), 0);
+    let peer = b.form(2)?.remove(0);
+    let mut model = pool::Records::new();
+    let mut drops = 0;
     for number in 1..=40 {
         let bytes = choose(&mut b.draws, &[0, 10, 100, 100, 400]);
         let (mut key, body) = entry(&b.draws.below(4).to_string(), bytes)?;

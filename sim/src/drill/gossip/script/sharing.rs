@@ -21,7 +21,8 @@ const DELAY: u64 = 250;
 /// The record set of `owner` after change `number`: one service with a body of `number` bytes.
 pub(super) fn service(owner: &Peer, number: u64) -> Checked<Records> {
     let entries = vec![entry("web", number as usize)?];
-    let (top, entries) = (Top::of(number, &entries), BoundedVec::truncated(entries));
+    let top = Top::of(number, &entries);
+    let entries = BoundedVec::truncated(entries);
     Ok(Records { owner: owner.id, top, whole: true, more: false, entries })
 }
 
@@ -93,7 +94,8 @@ fn promises(b: &mut Bench, version: u8) -> Checked<bool> {
 /// A large catalog arrives in batches, and is reported at once at the end. Until then, the agent
 /// tells others that it lacks records.
 pub(super) fn load(b: &mut Bench) -> Checked {
-    let (peers, stranger) = (b.peers(140)?, b.peer()?);
+    let peers = b.peers(140)?;
+    let stranger = b.peer()?;
     let all: Vec<_> = peers.iter().map(|peer| service(peer, 9)).collect::<Checked<_>>()?;
     b.start()?;
     let packs = b.draws.percent(50);
@@ -153,7 +155,8 @@ pub(super) fn restore(b: &mut Bench) -> Checked {
     let peers = b.form(2)?;
     let all = [service(&peers[0], 5)?, service(&peers[1], 5)?];
     all.iter().for_each(|r| b.gossip(OUTSIDER, &Message::Records(r.clone())));
-    let (copy, root) = (b.node.catalog().copy(), b.node.catalog().digest());
+    let copy = b.node.catalog().copy();
+    let root = b.node.catalog().digest();
     for known in [2, 1] {
         b.config.durable.peers = Arc::default();
         b.start_with(copy.clone())?;
@@ -199,7 +202,8 @@ fn insist(b: &mut Bench, peer: &Peer, time: u64) -> usize {
 /// differences. After a comparison that brought nothing, the next one must wait for 1 s.
 pub(super) fn compare(b: &mut Bench) -> Checked {
     let peers = b.form(4)?;
-    let (peer, me) = (&peers[0], b.id());
+    let peer = &peers[0];
+    let me = b.id();
     set(b, "own")?;
     for owner in &peers[..2] {
         b.gossip(OUTSIDER, &Message::Records(service(owner, 2)?));
@@ -211,7 +215,8 @@ pub(super) fn compare(b: &mut Bench) -> Checked {
     ensure_eq!(b.count(Purpose::Catalog), 1, "comparisons although the digests became equal");
     let counts = [insist(b, peer, DELAY - 50), insist(b, peer, 100), insist(b, peer, 500)];
     ensure_eq!(counts, [0, 1, 0], "comparisons before and after the delay, and beside one");
-    let (s, late) = (b.only(Purpose::Catalog)?, service(&peers[2], 2)?);
+    let s = b.only(Purpose::Catalog)?;
+    let late = service(&peers[2], 2)?;
     b.gossip(OUTSIDER, &Message::Records(late.clone()));
     ensure!(has(b, &late), "a later comparison holds records back");
     b.wait(1000);
@@ -240,7 +245,8 @@ fn answer(b: &mut Bench, peer: &Peer, new: &Peer, buckets: Vec<Message>) -> Chec
     let s = b.call(peer, Purpose::Catalog);
     b.say(s, buckets);
     ensure!(offered(&b.heard(s)).is_empty(), "it offers buckets that do not differ");
-    let (s, news) = (b.call(peer, Purpose::Catalog), [service(peer, 3)?, service(new, 1)?]);
+    let s = b.call(peer, Purpose::Catalog);
+    let news = [service(peer, 3)?, service(new, 1)?];
     b.say(s, [Message::Buckets(BoundedVec::default())]);
     ensure_eq!(offered(&b.heard(s)), BTreeSet::from_iter(b.node.catalog().owners()), "it offers");
     b.wait(5000);
@@ -300,7 +306,8 @@ pub(super) fn fetch(b: &mut Bench) -> Checked {
 pub(super) fn back_off(b: &mut Bench) -> Checked {
     b.limits().catalog_bytes = 4000;
     let peers = b.form(2)?;
-    let (large, small) = (&peers[0], &peers[1]);
+    let large = &peers[0];
+    let small = &peers[1];
     let too_much = Records { more: b.draws.percent(50), ..service(large, 5000)? };
     b.gossip(OUTSIDER, &Message::Records(service(small, 1)?));
     b.gossip(large.addr, &hint(&Records { more: false, ..too_much.clone() }));
@@ -311,7 +318,8 @@ pub(super) fn back_off(b: &mut Bench) -> Checked {
     {
         b.wait(time);
         insist(b, small, DELAY);
-        let (s, all) = (b.only(Purpose::Catalog)?, [too_much.clone(), service(small, number)?]);
+        let s = b.only(Purpose::Catalog)?;
+        let all = [too_much.clone(), service(small, number)?];
         b.say(s, [offer(&all)]);
         let asked = serve(b, s, &all);
         drops += u64::from(asks);

@@ -50,7 +50,8 @@ pub(super) fn repeat(b: &mut Bench) -> Checked {
         for is_echo_late in [false, true] {
             b.measure();
             news.make(b, &mut peers)?;
-            let (first, mut ring) = (b.receivers(|m| news.is(m)), peers.clone());
+            let first = b.receivers(|m| news.is(m));
+            let mut ring = peers.clone();
             ring.sort_by_key(|peer| (peer.id < me, peer.id));
             let has_ring = ring[..2].iter().all(|peer| first.contains(&peer.addr));
             ensure!(first.len() == FANOUT && has_ring, "{news:?} goes to {first:?} at once");
