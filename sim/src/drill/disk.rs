@@ -212,7 +212,8 @@ fn write_many(s: &mut Server) -> Checked {
     Ok(())
 }
 
-/// Small writes of each kind keep their effect when a large one moves them into the database.
+/// Checks that small writes of each kind survive when a large write moves them from the journal
+/// into the database.
 fn move_journal(s: &mut Server) -> Checked {
     for _ in 0..s.draws.between(2, 6) {
         let append = s.entries(s.last() + 1, 7, 9);
@@ -273,7 +274,7 @@ fn supersede(s: &mut Server) -> Checked {
     Ok(())
 }
 
-/// Most small writes are a single write to the file.
+/// Checks that most small log appends cost a single write to the file.
 fn append(s: &mut Server) -> Checked {
     let mut costly = 0;
     for _ in 0..100 {
@@ -286,7 +287,7 @@ fn append(s: &mut Server) -> Checked {
     Ok(())
 }
 
-/// A power failure leaves all of a batch or nothing.
+/// Checks that a power failure leaves all of a batch or nothing.
 fn tear(s: &mut Server) -> Checked {
     write_many(s)?;
     let before = s.model.clone();
@@ -299,7 +300,7 @@ fn tear(s: &mut Server) -> Checked {
     Ok(())
 }
 
-/// After an error of the disk, the same write succeeds.
+/// Checks that a write which failed with a disk error succeeds when it is retried.
 fn retry(s: &mut Server) -> Checked {
     let write = [s.entries(s.last() + 1, 3, 9000)];
     s.file.0.fail_after(Some(s.draws.below(3) as u32));
@@ -352,7 +353,7 @@ fn compact(s: &mut Server) -> Checked {
     Ok(())
 }
 
-/// A damaged write is reported if others were acknowledged after it.
+/// Checks that a damaged write is reported if others were acknowledged after it.
 fn damage(s: &mut Server) -> Checked {
     let mut places = Vec::new();
     for _ in 0..4 {

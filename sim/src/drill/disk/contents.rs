@@ -41,7 +41,8 @@ fn of_consul(values: &Values) -> Vec<u8> {
     file
 }
 
-/// Counts, keys and ACLs equal what was written, however the snapshot is cut into parts.
+/// Checks that counts, keys and ACLs equal what was written, however the snapshot is cut into
+/// parts.
 pub(super) fn inspect(draws: &mut Draws) -> Checked {
     let mut state = State::default();
     let mut values = Values::new();

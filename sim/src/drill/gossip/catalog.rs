@@ -116,7 +116,7 @@ pub(super) fn burst(p: &mut Pool) -> Checked {
     p.within(500, have_records)
 }
 
-/// Streams carry large changes, but only what is new.
+/// Checks that large catalog changes travel over streams, which carry only the changed records.
 pub(super) fn deploy(p: &mut Pool) -> Checked {
     let (n, _) = p.pair();
     let members = p.running().len();
@@ -135,7 +135,7 @@ pub(super) fn deploy(p: &mut Pool) -> Checked {
     p.within(GOSSIP + 20 * members as u64, have_records)
 }
 
-/// A member that has missed changes gets them, and passes its own on.
+/// Checks that a member that has missed changes gets them, and passes its own on.
 pub(super) fn miss(p: &mut Pool) -> Checked {
     let (owner, deaf) = p.pair();
     publish(p, owner, "large", 0..60, 2000)?;

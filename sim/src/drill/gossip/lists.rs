@@ -52,7 +52,8 @@ pub(super) fn remember(p: &mut Pool) -> Checked {
     }
 }
 
-/// An agent that was cut off learns who has joined, changed and gone meanwhile, and tells its news.
+/// Checks that an agent that was cut off learns who has joined, changed and gone meanwhile, and
+/// tells its news.
 pub(super) fn heal(p: &mut Pool) -> Checked {
     let (cut, via) = p.pair();
     let gone = p.add()?;

@@ -44,7 +44,8 @@ pub(super) fn form(p: &mut Pool) -> Checked {
     p.within(GOSSIP, are_alive)
 }
 
-/// Hundreds join through one member at once, which sends its list to only some of them.
+/// Checks that hundreds of agents can join through one member at once, and that this member sends
+/// its list to only some of them.
 pub(super) fn crowd(p: &mut Pool) -> Checked {
     let new: Vec<_> = (0..p.draws.between(220, 240)).map(|_| p.add()).collect::<Checked<_>>()?;
     for &n in &new {
@@ -63,7 +64,7 @@ pub(super) fn crowd(p: &mut Pool) -> Checked {
     enter(p, late, 0, JOIN)
 }
 
-/// Without changes, members only probe each other.
+/// Checks that without changes, members only probe each other.
 pub(super) fn rest(p: &mut Pool) -> Checked {
     p.wait(10_000);
     p.measure();
@@ -87,7 +88,8 @@ fn reported(p: &Pool, n: usize, count: usize, matches: fn(&&Event) -> bool) -> C
     Ok(())
 }
 
-/// A change, an event or a refutation reaches all at once, and its gossip ends soon.
+/// Checks that a metadata change, a user event or a refutation reaches all members quickly, and
+/// that the gossip about it soon ends.
 pub(super) fn retag(p: &mut Pool) -> Checked {
     let (n, other) = p.pair();
     let members = p.running().len();
@@ -116,7 +118,7 @@ pub(super) fn retag(p: &mut Pool) -> Checked {
     Ok(())
 }
 
-/// A join that cannot work fails at once, with its reason.
+/// Checks that a join that cannot work fails at once, with its reason.
 pub(super) fn refuse(p: &mut Pool) -> Checked {
     let (via, other) = p.pair();
     let n = p.add()?;
@@ -179,7 +181,7 @@ pub(super) fn take_name(p: &mut Pool) -> Checked {
     Ok(())
 }
 
-/// A leave is confirmed at once, and takes the member's services with it.
+/// Checks that a leave is confirmed at once, and takes the member's services with it.
 pub(super) fn dismiss(p: &mut Pool, n: usize) -> Checked {
     p.measure();
     let is_late = p.draws.percent(30);
@@ -199,7 +201,7 @@ pub(super) fn dismiss(p: &mut Pool, n: usize) -> Checked {
     reported(p, n, 1, |event| matches!(event, Event::Left { .. }))
 }
 
-/// An agent that has left returns only with `rejoin_after_leave`, or if it is told to.
+/// Checks that an agent that has left returns only with `rejoin_after_leave`, or if it is told to.
 pub(super) fn leave(p: &mut Pool) -> Checked {
     let (n, via) = p.pair();
     if p.draws.percent(30) {
@@ -225,7 +227,7 @@ pub(super) fn leave(p: &mut Pool) -> Checked {
     publish(p, n, "web", 0..1, 80)
 }
 
-/// A failed member keeps its services until it is reaped, or an operator removes it.
+/// Checks that a failed member keeps its services until it is reaped, or an operator removes it.
 pub(super) fn reap(p: &mut Pool) -> Checked {
     let (n, via) = p.pair();
     let [name, own] = [n, via].map(|n| p.hosts[n].config.name.clone());
@@ -260,7 +262,7 @@ pub(super) fn reap(p: &mut Pool) -> Checked {
     enter(p, n, via, JOIN)
 }
 
-/// A restarted agent tries its saved peers every 2 s, until `reconnect_timeout`.
+/// Checks that a restarted agent tries its saved peers every 2 s, until `reconnect_timeout`.
 pub(super) fn rejoin(p: &mut Pool) -> Checked {
     let (n, via) = p.pair();
     p.kill(n);

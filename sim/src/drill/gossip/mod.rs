@@ -69,7 +69,7 @@ fn are_alive(p: &Pool) -> Checked {
     p.running().into_iter().try_for_each(|n| p.lists(n, Some(State::Alive)))
 }
 
-/// Each agent has been told exactly the records that exist.
+/// Checks that each agent has been told exactly the records that exist.
 fn have_records(p: &Pool) -> Checked {
     for n in p.running() {
         let index = &p.hosts[n].index;

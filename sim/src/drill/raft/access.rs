@@ -63,7 +63,8 @@ fn refuse_routes(c: &mut Cluster, caller: &Caller) -> Checked {
     Ok(())
 }
 
-/// Each kind of request needs its permission. Lists leave out what the token may not read.
+/// Checks that each kind of request needs its permission. Lists leave out what the token may not
+/// read.
 pub(super) fn permit(c: &mut Cluster) -> Checked {
     let Some(switch) = c.control.switch else { return Ok(()) };
     let keys = choose(&mut c.draws, &["deny", "read", "list", "write"]);
@@ -106,7 +107,8 @@ pub(super) fn permit(c: &mut Cluster) -> Checked {
     if sessions == "write" { Ok(()) } else { end_session(c, id) }
 }
 
-/// An expired token is refused and deleted. After a forward clock step, the deletion waits.
+/// Checks that an expired token is refused and deleted. After a forward clock step, the deletion
+/// waits.
 pub(super) fn expire(c: &mut Cluster) -> Checked {
     if c.control.switch.is_none() {
         return Ok(());

@@ -210,7 +210,8 @@ pub(super) fn take_name(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// The list has the invitations in their order, with status and uses, until a week after their end.
+/// Checks that invitations are listed in order, with their status and uses, until a week after they
+/// end.
 pub(super) fn list(draws: &mut Draws) -> Checked {
     let c = &mut closed(draws, 1)?;
     let listed = |c: &mut Cluster| -> Checked<Value> {
@@ -268,7 +269,7 @@ fn limit_revocations(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// The first server needs a management token instead of an invitation.
+/// Checks that the first server needs a management token instead of an invitation.
 fn enroll_first(c: &mut Cluster) -> Checked {
     let rules = "operator = \"write\"\nnode_prefix \"\" { policy = \"read\" }";
     let weak = create_token(c, rules, json!({}))?;
@@ -340,7 +341,8 @@ pub(super) fn report(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// The disk of a removed server joins again only if that server may have enrolled again.
+/// Checks that the disk of a removed server joins again only if that server may have enrolled
+/// again.
 pub(super) fn return_server(draws: &mut Draws) -> Checked {
     let c = &mut with_ca(draws)?;
     let host = admit(c, "s", &terms(true))?;

@@ -78,7 +78,8 @@ fn drive(
     Err("the agent never gives up".into())
 }
 
-/// A request waits 7 s for a leader. Only a write that may have been applied is in doubt.
+/// Checks that a request waits 7 s for a leader, and that its outcome is reported as unknown only
+/// for a write that may have been applied.
 pub(super) fn retry(c: &mut Cluster) -> Checked {
     let get = c.route("GET /v1/operator/autopilot/configuration", &serde_json::Value::Null);
     let end = Request::Write(Command::End { sessions: Vec::new(), delays: Vec::new() });

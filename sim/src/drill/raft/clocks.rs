@@ -110,7 +110,8 @@ fn create(c: &mut Cluster, session: &Session) -> Checked {
     c.write(Command::CreateSession(Box::new(session.clone()))).map(drop)
 }
 
-/// A session on an external node ends with that node or its check, before gossip knows of that.
+/// Checks that a session on an external node ends as soon as that node or its check is removed,
+/// without waiting for gossip.
 fn remove_external(c: &mut Cluster) -> Checked {
     let own = [key(RecordKind::NODE, "ext")?, key(RecordKind::CHECK, "ext\0own")?];
     let other = key(RecordKind::CHECK, "ext\0other")?;

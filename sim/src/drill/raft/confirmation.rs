@@ -125,7 +125,8 @@ fn replace(replica: &mut Replica, from: Identity, body: Body, due: Why) -> Check
     Ok(*image)
 }
 
-/// A server waits for the confirmation of its start. Packets for an earlier start change nothing.
+/// Checks that a starting server waits until its peers confirm that its disk is current, and
+/// ignores packets meant for an earlier start.
 pub(super) fn confirm(draws: &mut Draws) -> Checked {
     let last = if draws.percent(50) { Presence::Alive } else { Presence::Failed };
     let image = Image::of_first_voter(node(0), LOG, 10, &[0, 1, 2, 3, 4].map(node));

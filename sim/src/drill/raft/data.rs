@@ -15,7 +15,7 @@ use super::{
 };
 use crate::drill::{Checked, choose};
 
-/// Without clients, servers send only heartbeats, and write once a minute.
+/// Checks that without clients, servers send only heartbeats, and write once a minute.
 pub(super) fn rest(c: &mut Cluster) -> Checked {
     let seconds = choose(&mut c.draws, &[3, 3, 61]);
     let servers = c.size as u64;
@@ -30,7 +30,8 @@ pub(super) fn rest(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// A write costs one round trip, and one write on each disk. Snapshots keep the log short.
+/// Checks that a write costs one round trip, and one write on each disk. Snapshots keep the log
+/// short.
 pub(super) fn write(c: &mut Cluster) -> Checked {
     let count = c.draws.between(20, 250);
     let servers = c.size as u64;
@@ -51,7 +52,7 @@ pub(super) fn write(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// A read needs the confirmation of a quorum, and asks no more servers than that.
+/// Checks that a read needs the confirmation of a quorum, and asks no more servers than that.
 pub(super) fn read_cheaply(c: &mut Cluster) -> Checked {
     let get = |ack| {
         let query = Query::Key("data/0".into());
@@ -89,7 +90,7 @@ pub(super) fn read_cheaply(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// Exactly those blocking queries return whose results have changed.
+/// Checks that exactly those blocking queries return whose results have changed.
 pub(super) fn block(c: &mut Cluster) -> Checked {
     let keys = ["w/a", "w/a/1", "w/b/1", "w/b/2", "x"];
     keys.iter().try_for_each(|key| c.ask(c.call(set(key))).map(drop))?;
@@ -144,7 +145,7 @@ fn named(c: &Cluster, attempt: Attempt) -> Call {
     Call { attempt: Some(attempt), ..c.call(Request::Write(Command::Keys(ops))) }
 }
 
-/// A write is applied once, in whatever order its attempts arrive.
+/// Checks that a write is applied once, in whatever order its attempts arrive.
 pub(super) fn repeat(c: &mut Cluster) -> Checked {
     let first = first_attempt(c)?;
     let mut call = named(c, first);
@@ -213,7 +214,7 @@ fn send_part(c: &mut Cluster, command: Command) -> Checked {
     Ok(())
 }
 
-/// A restore is atomic, gives everything a new index, and wakes blocking queries.
+/// Checks that a restore is atomic, gives everything a new index, and wakes blocking queries.
 pub(super) fn restore(c: &mut Cluster) -> Checked {
     c.fill(5)?;
     let session = create_session(c, 0, 0)?;

@@ -33,7 +33,7 @@ pub(super) fn new_session(c: &mut Cluster, ttl_ms: u64, delay: u64) -> Session {
     }
 }
 
-/// A write that changes the sessions wakes the blocking queries for them.
+/// Checks that a write that changes the sessions wakes the blocking queries for them.
 fn change_sessions(c: &mut Cluster, command: Command) -> Checked {
     let query = read(Query::Sessions(None), true, Some(c.state()?.sessions().index()));
     let waiting = c.send(c.leader()?, query)?;
@@ -55,7 +55,8 @@ fn acquire(id: SessionId) -> Command {
     Command::Keys(vec![op("lock", Verb::Lock("".into(), 0, id))])
 }
 
-/// A session ends after twice its TTL, 10 s after its node has failed, or at once with its check.
+/// Checks that a session ends after twice its TTL, 10 s after its node has failed, or as soon as
+/// its health check fails.
 pub(super) fn session(c: &mut Cluster) -> Checked {
     let ttl = c.draws.between(1000, 3000);
     let delay = choose(&mut c.draws, &[0, 2000, 3000]);
@@ -124,7 +125,7 @@ fn step_clock(c: &mut Cluster, n: usize, error: i64) -> Checked {
     Ok(())
 }
 
-/// Neither clock steps, nor new leaders, nor restarts change a TTL.
+/// Checks that neither clock steps, nor new leaders, nor restarts change a TTL.
 pub(super) fn key(c: &mut Cluster) -> Checked {
     let has_steps = c.draws.percent(70);
     let running = c.running();

@@ -16,7 +16,8 @@ pub(super) fn expect_successor(c: &mut Cluster, old: usize, time: u64) -> Checke
     c.expect((0, time), "another server leads", |c| Ok(c.leader()? != old))
 }
 
-/// If gossip reports the death of the leader, the first election succeeds in less than a second.
+/// Checks that if gossip reports the death of the leader, the first election succeeds in less than
+/// a second.
 pub(super) fn kill_leader(c: &mut Cluster) -> Checked {
     let old = c.leader()?;
     let term = c.term()?;
@@ -32,7 +33,7 @@ pub(super) fn kill_leader(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// A leader that is cut off answers all its clients, and acknowledges nothing.
+/// Checks that a leader that is cut off answers all its clients, and acknowledges nothing.
 pub(super) fn depose_leader(c: &mut Cluster) -> Checked {
     let old = c.leader()?;
     let index = c.state()?.index();
@@ -64,7 +65,8 @@ pub(super) fn depose_leader(c: &mut Cluster) -> Checked {
     expect_successor(c, old, ELECTION)
 }
 
-/// A follower returns without an election. It gets one snapshot, and only if it is far behind.
+/// Checks that a follower returns without an election. It gets one snapshot, and only if it is far
+/// behind.
 pub(super) fn fall_behind(c: &mut Cluster) -> Checked {
     c.fill(20)?;
     c.wait(200)?;
@@ -93,7 +95,8 @@ pub(super) fn fall_behind(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// A server that lags is not ready, so it saves no scheduled snapshot. A broken transfer resumes.
+/// Checks that a server that lags is not ready, so it saves no scheduled snapshot. A broken
+/// transfer resumes.
 pub(super) fn lag(c: &mut Cluster) -> Checked {
     let n = c.follower();
     c.hosts[n].is_cut = true;
@@ -118,7 +121,8 @@ pub(super) fn lag(c: &mut Cluster) -> Checked {
     c.expect((0, 1000), "it catches up", |c| Ok(c.replica(n)?.is_ready()))
 }
 
-/// A leader with a full disk is replaced at once, and one whose disk hangs after some seconds.
+/// Checks that a leader with a full disk is replaced at once, and one whose disk hangs after some
+/// seconds.
 pub(super) fn fill_disk(c: &mut Cluster) -> Checked {
     let old = c.leader()?;
     if c.size > 1 && c.draws.percent(40) {
@@ -145,8 +149,8 @@ fn needed_at_start(state: &State) -> impl Iterator<Item = impl PartialEq> {
     state.own().tree("").filter(|(key, _)| !key.starts_with("session/"))
 }
 
-/// After a power failure, a server has its ACLs and voters before it hears from another one. The
-/// next leader also has the anchors of sessions.
+/// Checks that after a power failure, a server has its ACLs and voters before it hears from another
+/// one. The next leader also has the anchors of sessions.
 pub(super) fn lose_power(c: &mut Cluster) -> Checked {
     let count = choose(&mut c.draws, &[1, 100]);
     c.fill(count)?;
@@ -166,7 +170,8 @@ pub(super) fn lose_power(c: &mut Cluster) -> Checked {
     Ok(())
 }
 
-/// Without a quorum, writes fail at once, stale reads work, and the log names the missing servers.
+/// Checks that without a quorum, writes fail at once, stale reads work, and the log names the
+/// missing servers.
 pub(super) fn lose_quorum(c: &mut Cluster) -> Checked {
     c.fill(2)?;
     let mut lost = c.running();

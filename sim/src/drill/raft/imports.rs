@@ -96,7 +96,8 @@ fn send(c: &mut Cluster, data: &[u8], fences: &[Fence]) -> Checked<Outcome> {
     outcome(c, whole(bytes.collect()))
 }
 
-/// Keys keep their indexes, and later writes get higher ones.
+/// Checks that imported keys keep the indexes that they had in Consul, and that later writes get
+/// higher ones.
 fn has_imported(c: &mut Cluster, session: &Session, is_handover: bool) -> Checked {
     let state = c.state()?;
     ensure_eq!(state.restored(), state.index(), "the index of the restore");
@@ -135,7 +136,7 @@ fn progress(c: &mut Cluster) -> Checked<Progress> {
     c.operate(ReadMigration { node: "n".into() })
 }
 
-/// While Consul owns the data, clients can neither read nor change the copy.
+/// Checks that while Consul owns the data, clients can neither read nor change the copy.
 fn refuse_clients(c: &mut Cluster, session: &Session) -> Checked {
     let get = read(Query::Key("x".into()), true, None);
     let follower = c.follower();

@@ -88,7 +88,8 @@ pub(super) fn pass_on(draws: &mut Draws) -> Checked {
     c.expect(times, "agents hear of the new leader", is_announced)
 }
 
-/// A leader whose gossip is cut off ends no session, and hands over to a voter that it cannot see.
+/// Checks that a leader whose gossip is cut off ends no session, and hands over to a voter that it
+/// cannot see.
 pub(super) fn lose_gossip(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 5)?;
     let session = create_session(c, 0, 0)?;
@@ -108,7 +109,8 @@ pub(super) fn lose_gossip(draws: &mut Draws) -> Checked {
     c.expect((0, 1200), "an unseen voter leads", |c| Ok(c.leader()? == second))
 }
 
-/// A leader stays if its disk is only slow, or is full while the others are no quorum.
+/// Checks that a leader keeps leading if its disk is only slow, or if the disk is full but the
+/// other servers would have no quorum.
 pub(super) fn keep_lead(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 3)?;
     let leader = c.leader()?;
@@ -147,7 +149,7 @@ pub(super) fn keep_lead(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// A new server that falls silent begins its stabilization time anew.
+/// Checks that a new server that falls silent begins its stabilization time anew.
 fn interrupt_learner(c: &mut Cluster) -> Checked {
     c.manage(AUTOPILOT, &json!({"LastContactThreshold": "0s", "MaxTrailingLogs": 0}))?;
     let usual = Autopilot { cleanup_dead_servers: false, ..Autopilot::default() };
@@ -161,7 +163,7 @@ fn interrupt_learner(c: &mut Cluster) -> Checked {
     c.expect((4000, 5500), "it votes", |c| Ok(c.votes(new)? == Some(true)))
 }
 
-/// A dead server is removed at once on request, and so is one that returns as a client.
+/// Checks that a dead server is removed at once on request, and so is one that returns as a client.
 pub(super) fn review(draws: &mut Draws) -> Checked {
     interrupt_learner(&mut open(draws, 1)?)?;
     let c = &mut open(draws, 3)?;
@@ -195,7 +197,8 @@ pub(super) fn review(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// A recovery keeps all of the log, exceeds all terms, and forgets earlier clients and servers.
+/// Checks that a recovery from quorum loss keeps the whole log, continues in a term above all
+/// earlier ones, and forgets earlier clients and servers.
 pub(super) fn recover(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 3)?;
     let last = c.leader()?;
@@ -220,7 +223,8 @@ pub(super) fn recover(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// A server without a leader reports each new reason once, and lets stale blocking queries wait.
+/// Checks that a server without a leader reports each new cause of the outage once, and lets stale
+/// blocking queries keep waiting.
 pub(super) fn explain(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 3)?;
     let last = c.follower();

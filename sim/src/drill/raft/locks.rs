@@ -22,7 +22,8 @@ fn has_anchor(c: &mut Cluster, id: SessionId, due: Anchor) -> Checked {
     Ok(())
 }
 
-/// A session keeps the anchor with which it began, or else gets the first one that is known.
+/// Checks that a session keeps the anchor (the identity of its node and checks) with which it was
+/// created. A session without one must get the first anchor that becomes known.
 pub(super) fn anchor(c: &mut Cluster) -> Checked {
     let at = |host: Option<NodeId>, stamp| Anchor::new(host, stamp);
     let own = at(Some(node(0)), 3);

@@ -112,7 +112,7 @@ fn repeat_parts() -> Checked {
     Ok(())
 }
 
-/// A snapshot from before the ACL bootstrap replaces the tokens only if it has some.
+/// Checks that a snapshot from before the ACL bootstrap replaces the tokens only if it has some.
 fn keep_acls() -> Checked {
     let own =
         |keys: &[&str]| state_after([Command::Own(keys.iter().map(|k| put(k, "")).collect())]);
@@ -130,7 +130,8 @@ fn keep_acls() -> Checked {
     Ok(())
 }
 
-/// A restored lock delay begins anew. An entry that was meant for the earlier one does not end it.
+/// Checks that a restore restarts a lock delay, and that a log entry meant to end the earlier delay
+/// does not end the new one.
 fn restart_delay(id: SessionId) -> Checked {
     let session = Session {
         id,
@@ -162,7 +163,7 @@ fn restart_delay(id: SessionId) -> Checked {
     Ok(())
 }
 
-/// Snapshots come in parts of the wanted size, and replace only what they should.
+/// Checks that snapshots come in parts of the wanted size, and replace only what they should.
 pub(super) fn restore(draws: &mut Draws) -> Checked {
     let state = state_after([Command::Keys(vec![put("a", &"x".repeat(50)), put("b", "")])]);
     let size = draws.between(1, 20) as usize;

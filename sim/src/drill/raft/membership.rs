@@ -76,7 +76,7 @@ fn observe(members: Members, seed: u64) -> Checked<Start> {
     Ok(Start::Waits(reports))
 }
 
-/// A server with an empty disk begins no log while another one may have the data.
+/// Checks that a server with an empty disk begins no log while another one may have the data.
 pub(super) fn start(draws: &mut Draws) -> Checked {
     let data = lead(5, false, OWN);
     let leading = lead(5, true, OWN);
@@ -173,7 +173,7 @@ fn judge_leaver() -> Checked {
     Ok(())
 }
 
-/// Agents find the leader of their cluster, or the reason why there is none.
+/// Checks that agents find the leader of their cluster, or the reason why there is none.
 pub(super) fn conclude(draws: &mut Draws) -> Checked {
     (0..30).try_for_each(|_| judge_voters(draws))?;
     for (member, missing, due) in [

@@ -65,7 +65,8 @@ fn edit_policy(c: &mut Cluster, host: &HostSummary) -> Checked {
     Ok(())
 }
 
-/// Only a server that has the agent CA records its node ID. Its initial token is created once.
+/// Checks that only a server that has the agent CA records its node ID. Its initial token is
+/// created once.
 fn confirm(c: &mut Cluster, host: &HostRequest) -> Checked {
     let cas = vec![(format!("{AGENT_CAS}1").into(), CA.to_owned())];
     c.run(&operator(c), RestoreAgentCas { cas })?.map_err(|e| e.to_string())?;
@@ -153,7 +154,7 @@ fn end(c: &mut Cluster, host: &HostRequest, ending: Ending) -> Checked<Option<Ho
     has_tokens(c, &heir, true).map(|()| Some(heir))
 }
 
-/// The secrets of a host end with its record, and no restore brings them back.
+/// Checks that the secrets of a host end with its record, and no restore brings them back.
 pub(super) fn revoke(c: &mut Cluster) -> Checked {
     if c.control.switch.is_none() {
         return Ok(());

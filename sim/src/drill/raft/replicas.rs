@@ -50,7 +50,8 @@ fn examples() -> Vec<(&'static str, Value, bool)> {
     ]
 }
 
-/// After any updates, a replica has the leader's records, saves them, and names the deleted tokens.
+/// Checks that after any updates, a replica has the leader's records, saves them, and names the
+/// deleted tokens.
 pub(super) fn follow(draws: &mut Draws) -> Checked {
     let mut replica = AclReplica::default();
     let mut model = BTreeSet::new();
@@ -117,8 +118,8 @@ fn expire() -> Checked {
     Ok(())
 }
 
-/// The intention with the most exact destination decides, then the most exact source, then the
-/// default.
+/// Checks that the intention with the most exact destination decides, then the most exact source,
+/// then the default.
 pub(super) fn connect(draws: &mut Draws) -> Checked {
     let mut book = AclState::new("dc1");
     let mut model = BTreeMap::new();
@@ -164,7 +165,8 @@ pub(super) fn connect(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// Tokens share cached answers only while they have the same rules, and the cache has a limit.
+/// Checks that tokens share cached answers only while they have the same rules, and the cache has a
+/// limit.
 pub(super) fn cache(draws: &mut Draws) -> Checked {
     let mut book = AclState::new("dc1");
     let switch = choose(draws, &[DENY, DENY, ALLOW]);

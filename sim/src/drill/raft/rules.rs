@@ -218,7 +218,8 @@ fn resolve(c: &mut Cluster, replica: &mut AclReplica, secret: &str) -> Checked<W
     replica.book.who(secret, 0).ok_or_else(|| "an agent lacks a token".into())
 }
 
-/// A token with a policy and a role decides as the model does, and a refusal names what is missing.
+/// Checks that a token with a policy and a role decides as the model does, and a refusal names what
+/// is missing.
 pub(super) fn decide(draws: &mut Draws) -> Checked {
     let denies = draws.percent(60);
     let lists_need_rule = draws.percent(50);
@@ -250,7 +251,7 @@ pub(super) fn decide(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// Built-in policies and legacy tokens grant what their descriptions say.
+/// Checks that built-in policies and legacy tokens grant what their descriptions say.
 pub(super) fn grant(draws: &mut Draws) -> Checked {
     let c = &mut closed(draws, 1)?;
     let mut replica = AclReplica::default();

@@ -67,7 +67,8 @@ fn expect_removal(c: &mut Cluster, n: usize, times: (u64, u64)) -> Checked {
     c.expect(times, "a server is removed", |c| Ok(c.votes(n)?.is_none()))
 }
 
-/// A dead server goes once it has been dead for 10 s and is replaced, if the settings allow it.
+/// Checks that autopilot removes a server that has been dead for 10 s and has a replacement, if its
+/// settings allow that.
 pub(super) fn replace(c: &mut Cluster) -> Checked {
     let stabilization = choose(&mut c.draws, &[0, 3000]);
     let wanted = Autopilot {
@@ -102,7 +103,7 @@ pub(super) fn replace(c: &mut Cluster) -> Checked {
     configure(c, Autopilot::default())
 }
 
-/// A new server that dies before it votes is removed. If it returns, it begins anew.
+/// Checks that a new server that dies before it votes is removed. If it returns, it begins anew.
 pub(super) fn abandon_learner(c: &mut Cluster) -> Checked {
     let server_stabilization_time = Duration::from_secs(5);
     configure(c, Autopilot { server_stabilization_time, ..Autopilot::default() })?;
@@ -154,7 +155,7 @@ pub(super) fn remove(c: &mut Cluster) -> Checked {
     leave(c, n)
 }
 
-/// A server stays a voter while the others would have no quorum without it.
+/// Checks that a server stays a voter while the others would have no quorum without it.
 pub(super) fn keep_quorum(c: &mut Cluster) -> Checked {
     let n = c.follower();
     let dead: Vec<_> = c.followers().into_iter().filter(|f| *f != n).take(c.size / 2).collect();
@@ -192,7 +193,7 @@ pub(super) fn downgrade(c: &mut Cluster) -> Checked {
     meet_newer_entry(c, old)
 }
 
-/// A server stops at an entry of a newer version, and keeps its log.
+/// Checks that a server stops at an entry of a newer version, and keeps its log.
 fn meet_newer_entry(c: &mut Cluster, n: usize) -> Checked {
     c.fill(1)?;
     c.stop(n, Presence::Failed);

@@ -95,7 +95,8 @@ pub(super) fn await_upgrade(draws: &mut Draws) -> Checked {
     c.rests(REVIEWS)
 }
 
-/// Each initial management token is created once, and closes the bootstrap.
+/// Checks that each initial management token is created only once, and disables the ACL bootstrap
+/// endpoint.
 pub(super) fn initialize(draws: &mut Draws) -> Checked {
     let c = &mut closed(draws, 1)?;
     ensure_eq!(c.status("", "PUT /v1/acl/bootstrap", &json!({}))?, 403, "a bootstrap");
@@ -152,7 +153,8 @@ pub(super) fn judge(draws: &mut Draws) -> Checked {
     Ok(())
 }
 
-/// Answers leave out what a token may not read, and say so. That includes the answer to a retry.
+/// Checks that answers leave out what a token may not read, and say so. That includes the answer to
+/// a retry.
 pub(super) fn filter(draws: &mut Draws) -> Checked {
     let c = &mut closed(draws, 1)?;
     let caller = create_token(c, r#"key "t/b" { policy = "read" }"#, json!({}))?;

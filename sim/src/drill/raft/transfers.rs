@@ -31,8 +31,8 @@ fn expect_transfer(c: &mut Cluster, n: usize, parts: u64) -> Checked {
     c.expect((0, 1000), "a transfer begins", |c| Ok(c.cost.parts >= parts))
 }
 
-/// A snapshot brings the voters and the tokens, and wakes blocking queries. Its transfer survives
-/// repeated packets, and a restart of the receiver.
+/// Checks that a snapshot brings the voters and the tokens, and wakes blocking queries. Its
+/// transfer survives repeated packets, and a restart of the receiver.
 pub(super) fn install(draws: &mut Draws) -> Checked {
     let c = &mut closed(draws, 3)?;
     let n = c.follower();
@@ -61,7 +61,8 @@ pub(super) fn install(draws: &mut Draws) -> Checked {
     settle(c)
 }
 
-/// A snapshot replaces all that a deposed leader has written, and its clients get an answer.
+/// Checks that a snapshot replaces all that a deposed leader has written, and its clients get an
+/// answer.
 pub(super) fn replace_tail(draws: &mut Draws) -> Checked {
     let c = &mut open(draws, 3)?;
     let old = c.leader()?;

@@ -49,7 +49,7 @@ fn named(messages: &[Message]) -> [Ids; 3] {
     [known, removed, wanted]
 }
 
-/// An exchange carries exactly the differences, in both directions.
+/// Checks that an exchange carries exactly the differences, in both directions.
 pub(super) fn differ(b: &mut Bench) -> Checked {
     use There::{Doubted, Kept, Missing, Newer, Older, Reaped, Same};
     let mut peers = b.form(12)?;
@@ -168,7 +168,8 @@ pub(super) fn pace(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// With memberlist's constants, whole lists are exchanged at an interval, whatever the digests say.
+/// Checks that with memberlist's constants, whole lists are exchanged at an interval, whatever the
+/// digests say.
 pub(super) fn push_and_pull(b: &mut Bench) -> Checked {
     let seconds = b.draws.between(2, 4);
     b.tuning().full_sync_interval = Duration::from_secs(seconds);

@@ -18,7 +18,8 @@ fn arrive(b: &mut Bench, peer: &Peer, purpose: Purpose, member: &Peer) -> usize 
     s
 }
 
-/// Each of several joins has its own result. Only one that got no answer at all is repeated.
+/// Checks that each of several concurrent joins gets its own result, and that a join is retried
+/// only if it got no answer at all.
 pub(super) fn fail(b: &mut Bench) -> Checked {
     let peers = b.peers(5)?;
     b.limits().streams = 4;
@@ -108,7 +109,8 @@ pub(super) fn give_way(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// A lone agent joins those who gossip to it, at most once a second, and reports their refusals.
+/// Checks that a lone agent joins those who gossip to it, at most once a second, and reports their
+/// refusals.
 pub(super) fn invite(b: &mut Bench) -> Checked {
     let peer = b.peer()?;
     let gossip = |b: &mut Bench| b.gossip(peer.addr, &Message::Claim(alive(&peer)));

@@ -26,7 +26,7 @@ fn restart_with(b: &mut Bench, peers: Vec<Peer>) -> Checked {
     b.start()
 }
 
-/// A lone agent tries three saved peers at a time, in turn, and never itself.
+/// Checks that a lone agent tries three saved peers at a time, in turn, and never itself.
 pub(super) fn search(b: &mut Bench) -> Checked {
     let mut peers = b.peers(7)?;
     let me = b.config.clone();
@@ -140,7 +140,7 @@ pub(super) fn lose(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// An agent confirms only a leave that the member itself announces.
+/// Checks that an agent confirms only a leave that the member itself announces.
 fn confirm(b: &mut Bench, peer: &Peer) -> Checked {
     let forced = claim(peer, Statement::Left { by: WITNESS, prune: false });
     for (claim, is_own) in

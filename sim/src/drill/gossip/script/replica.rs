@@ -168,7 +168,7 @@ pub(super) fn follow(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// A large set travels in few parts, and is not packed.
+/// Checks that a large set of records is sent in few messages, and is not stored in packed form.
 pub(super) fn split(b: &mut Bench) -> Checked {
     let peers = b.form(2)?;
     let (count, size) = choose(&mut b.draws, &[(270, 2000), (4200, 1)]);
@@ -189,7 +189,8 @@ pub(super) fn split(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// A saved catalog is packed from 4 MiB on while it is read, except for the agent's own records.
+/// Checks that the decoder of a saved catalog switches to the packed form after 4 MiB, except for
+/// the agent's own records.
 pub(super) fn decode(b: &mut Bench) -> Checked {
     let large = (0..8).map(|n| entry(&n.to_string(), 60_000)).collect::<Checked<Vec<_>>>()?;
     let small = vec![entry("web", 50)?];
@@ -264,7 +265,7 @@ pub(super) fn publish(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// IDs and bodies have limits, and all parts of a record count for the hash of a set.
+/// Checks that IDs and bodies have limits, and all parts of a record count for the hash of a set.
 pub(super) fn name(b: &mut Bench) -> Checked {
     for extra in [0, 1] {
         let bytes = vec![0; Body::MAX + extra];
@@ -359,7 +360,8 @@ pub(super) fn fill(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// The last 4,096 removals of shared records have tombstones, which do not count for the digest.
+/// Checks that the last 4,096 removals of shared records have tombstones, which do not count for
+/// the digest.
 pub(super) fn forget(b: &mut Bench) -> Checked {
     let version = |n: usize, number, size| {
         entry(&n.to_string(), size).map(|(key, body)| SharedRecord { key, number, body })

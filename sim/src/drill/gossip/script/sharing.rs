@@ -91,8 +91,8 @@ fn promises(b: &mut Bench, version: u8) -> Checked<bool> {
     Ok(b.heard(s).iter().any(|m| matches!(m, Message::CatalogDigest(_))))
 }
 
-/// A large catalog arrives in batches, and is reported at once at the end. Until then, the agent
-/// tells others that it lacks records.
+/// Checks that a large catalog arrives in batches, and is reported at once at the end. Until then,
+/// the agent tells others that it lacks records.
 pub(super) fn load(b: &mut Bench) -> Checked {
     let peers = b.peers(140)?;
     let stranger = b.peer()?;
@@ -276,7 +276,8 @@ pub(super) fn lack_datagrams(b: &mut Bench) -> Checked {
     Err("no probe tries a stream".into())
 }
 
-/// Announced records are fetched once, on up to three streams, which end after 3 s of silence.
+/// Checks that announced records are fetched once, on up to three streams, which end after 3 s of
+/// silence.
 pub(super) fn fetch(b: &mut Bench) -> Checked {
     let peers = b.form(6)?;
     let all: Vec<_> = peers.iter().map(|peer| service(peer, 5)).collect::<Checked<_>>()?;
@@ -302,7 +303,8 @@ pub(super) fn fetch(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// After a comparison has brought more than fits, the agent asks for no new owners for 30 s.
+/// Checks that after a comparison has overflowed its catalog, the agent requests no records of new
+/// owners for 30 s.
 pub(super) fn back_off(b: &mut Bench) -> Checked {
     b.limits().catalog_bytes = 4000;
     let peers = b.form(2)?;

@@ -71,7 +71,8 @@ pub(super) fn repeat(b: &mut Bench) -> Checked {
     Ok(())
 }
 
-/// Many updates cause few immediate rounds, and are repeated less. The queue keeps its limit.
+/// Checks that a flood of updates causes only a few immediate gossip rounds, that each update is
+/// retransmitted less often, and that the queue stays within its limit.
 pub(super) fn flood(b: &mut Bench) -> Checked {
     let room = choose(&mut b.draws, &[16, 2048]);
     b.limits().queued_claims = room;
