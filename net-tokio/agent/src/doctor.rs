@@ -40,7 +40,7 @@ use crate::{
 pub use facts::DoctorConfig;
 use latest::{Latest, MAX_AGE, Reuse};
 pub use scrape::{ScrapeError, Scraper};
-use wire::{Dialer, REPORTS_SINCE};
+use wire::{Dialer, REPORTS_SINCE, SessionKind};
 
 /// Time for all agents to report.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(4500);
@@ -53,7 +53,7 @@ const MIN_REPORT_REUSE: Duration = Duration::from_secs(1);
 const QUICK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time for an election, and for gossip to judge a member that does not answer.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Agents that are asked at the same time.
+/// Maximum number of agents that are asked at the same time.
 const MAX_ASKED: usize = 2048;
 /// Agents that are asked before other tasks, such as gossip, get their turn.
 const ASKED_IN_A_ROW: usize = 32;
@@ -76,7 +76,7 @@ pub struct Doctor {
 }
 
 impl Doctor {
-    /// Creates it. The second result answers other agents.
+    /// Creates the doctor, and a future that must be run to answer other agents.
     pub fn new(
         handle: AgentHandle,
         sockets: TestSockets,
@@ -114,27 +114,30 @@ impl Doctor {
         let mut streams = dialer.sockets.listen();
         Box::pin(async move {
             while let Some(stream) = streams.recv().await {
-                let (own, dialer) = (Arc::clone(&self), dialer.clone());
+                let own = Arc::clone(&self);
+                let dialer = dialer.clone();
                 task::spawn(async move {
-                    // The other side reports a failure.
+                    // Errors are ignored here, because the asking agent reports them.
                     let _ = timeout(SURVEY_TIMEOUT, own.answer(&dialer, stream)).await;
                 });
             }
         })
     }
 
-    /// Asks all agents. `None`: this one stops.
+    /// Collects the reports of all agents. Returns `None` if this agent is stopping.
     pub fn survey(self: &Arc<Self>) -> BoxFuture<'_, Option<Arc<Survey>>> {
         self.survey_within(Duration::ZERO)
     }
 
-    /// The same for callers that poll: once a minute, and when the membership has changed.
+    /// Like [`Self::survey`] for callers that poll. It reuses a survey for up to a minute, unless
+    /// the membership has changed.
     pub fn cached_survey(self: &Arc<Self>) -> BoxFuture<'_, Option<Arc<Survey>>> {
         self.survey_within(MAX_AGE)
     }
 
-    /// The same without a wait for silent agents. If the survey is slow, the result is the last
-    /// one, or has only this agent. What this agent knows by itself is always current.
+    /// Like [`Self::survey`], without waiting for silent agents. If the survey is slow, the result
+    /// is the previous survey, or has only this agent. This agent's in-memory state is always
+    /// current.
     pub async fn quick_survey(self: &Arc<Self>) -> Option<Arc<Survey>> {
         let handle = &self.dialer.handle;
         let reuse = Reuse { if_unchanged: MAX_REUSE, ..Reuse::default() };
@@ -158,7 +161,8 @@ impl Doctor {
         self: &Arc<Self>,
         if_unchanged: Duration,
     ) -> BoxFuture<'_, Option<Arc<Survey>>> {
-        let (view, work) = (self.dialer.handle.view(), Box::pin(Arc::clone(self).ask_all()));
+        let view = self.dialer.handle.view();
+        let work = Box::pin(Arc::clone(self).ask_all());
         let reuse = Reuse { always: self.reuse_time(), if_unchanged };
         Box::pin(async move { self.survey.get_or_run(&view, reuse, work).await })
     }
@@ -169,16 +173,20 @@ impl Doctor {
     }
 
     async fn ask_all(self: Arc<Self>) -> Survey {
-        let (handle, began) = (&self.dialer.handle, Instant::now());
-        let (before, end) = (handle.view(), began + SURVEY_TIMEOUT);
-        let (mut responses, mut asked) = (BTreeMap::new(), JoinSet::new());
+        let handle = &self.dialer.handle;
+        let began = Instant::now();
+        let before = handle.view();
+        let end = began + SURVEY_TIMEOUT;
+        let mut responses = BTreeMap::new();
+        let mut asked = JoinSet::new();
         let mut members: Vec<_> = before.members().filter(|m| is_expected(&before, m)).collect();
         members.sort_by_cached_key(|m| (m.record.id != before.local_id, m.status));
         for (n, m) in (1_usize..).zip(members) {
             if n.is_multiple_of(ASKED_IN_A_ROW) {
                 yield_now().await;
             }
-            let (id, addr) = (m.record.id, m.record.addr);
+            let id = m.record.id;
+            let addr = m.record.addr;
             let is_old = m.record.protocol.1 < REPORTS_SINCE && id != before.local_id;
             if is_old && m.status == Status::Alive {
                 responses.insert(id, Response::TooOld);
@@ -202,7 +210,8 @@ impl Doctor {
         let has_refuted = |m: &&Member| {
             before.member(m.record.id).is_some_and(|old| old.record.version < m.record.version)
         };
-        // Gossip is about to tell whether such a member has failed, or only cannot be reached.
+        // Wait for gossip to tell whether a silent member has failed, or is only unreachable from
+        // here.
         let is_doubtful = |m: &Member| {
             let is_silent = matches!(responses.get(&m.record.id), Some(Response::Missing(_)));
             is_silent && m.status == Status::Alive && !has_refuted(&m)
@@ -210,7 +219,8 @@ impl Doctor {
         loop {
             let view = handle.view();
             let is_electing = view.leader().is_none() && obstacle(&view).is_none();
-            if began.elapsed() >= SETTLE_TIMEOUT || !is_electing && !view.members().any(is_doubtful)
+            if began.elapsed() >= SETTLE_TIMEOUT
+                || (!is_electing && !view.members().any(is_doubtful))
             {
                 let refuting =
                     view.nodes_by_id().filter(has_refuted).map(|m| m.record.id).collect();
@@ -233,7 +243,8 @@ impl Doctor {
             self.dialer.knock(addr).await.map_err(|e| e.reach)?;
             return Err(Reach::Unknown);
         }
-        let (mut session, ahead) = self.dialer.open(id, addr, false).await.map_err(|e| e.reach)?;
+        let (mut session, ahead) =
+            self.dialer.open(id, addr, SessionKind::Report).await.map_err(|e| e.reach)?;
         let report = session.receive(wire::MAX_REPORT_BYTES).await.map_err(|_| Reach::Unknown)?;
         Ok(Response::Report(Arc::new(report), ahead))
     }
@@ -257,7 +268,7 @@ impl Doctor {
         if let Some(counter) = counter {
             return ports::count_datagrams(session, counter).await;
         } else if dialer.label != self.dialer.label {
-            // Reports stay in their datacenter.
+            // Refuse WAN connections, because reports must stay in their datacenter.
             return Err(io::ErrorKind::PermissionDenied.into());
         } else if session.is_scrape {
             return self.scraper.answer(session).await;

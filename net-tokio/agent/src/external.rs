@@ -1,9 +1,10 @@
-//! Writes to the catalog that no agent owns. The Raft log owns external nodes, see
-//! [`store::state::external`]. The gossiped shared records are its copy, from which agents answer.
+//! Writes external nodes, which belong to no agent. The Raft log is their source of truth, see
+//! [`store::state::external`]. Agents answer reads from a gossiped copy, the shared records.
 //!
-//! An agent decides on a write by its copy, commits it, and merges the result before it answers.
-//! The leader repairs what is left: it spreads what the copy lacks, and adopts what was written by
-//! gossip. Without servers, or with one of an earlier version, the copy is all there is.
+//! An agent plans a write from its copy, commits it through Raft, and merges the result before it
+//! answers. The leader reconciles the two: it gossips what the copy lacks, and commits what was
+//! written only by gossip. Without servers, or with a server of an earlier version, only the copy
+//! is written.
 //!
 //! The leader also keeps the checks of the type `session` in step with their sessions.
 
@@ -43,14 +44,14 @@ use crate::{
 /// The kinds of records that the log owns, in the order in which they depend on each other.
 /// Coordinates are measurements, and only gossiped.
 const KINDS: [RecordKind; 3] = [RecordKind::NODE, RecordKind::SERVICE, RecordKind::CHECK];
-/// Time between two looks of the leader for changes.
+/// Time between the leader's checks of whether the log or the gossiped copy has changed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause after a comparison, for each record. Comparing one takes about a twentieth of that.
+/// The pause after a reconciliation, per record. It limits that work to about 5% of a core.
 const PAUSE_PER_RECORD: Duration = Duration::from_micros(50);
-/// Time for the leader to say that a refusal comes from an outdated copy.
+/// Time to wait for the leader to check that a refusal was not based on an outdated copy.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of tombstones in the log. An agent that was away while more records were removed brings
-/// back the oldest ones.
+/// Maximum number of tombstones in the log. An agent that was away during more removals than this
+/// brings the oldest removed records back.
 const MAX_TOMBSTONES: usize = 65_536;
 /// Number of tombstones that one entry of the log drops.
 const MAX_FORGOTTEN: usize = 4096;
@@ -61,13 +62,13 @@ pub enum WriteError {
     /// The catalog is full, or the agent stops.
     #[error(transparent)]
     Node(#[from] RequestError),
-    /// The leader has not taken it.
+    /// The request to the leader has failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The leader has refused it.
+    /// The leader has refused the write.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// Each attempt was outdated.
+    /// Every attempt conflicted with a change that this agent had not seen yet.
     #[error(
         "nothing was written: others keep changing the same node, or this agent's catalog is too \
          full to follow them; try again"
@@ -75,14 +76,14 @@ pub enum WriteError {
     Contended,
 }
 
-/// What an agent has decided by a view.
+/// A write to the catalog, as planned from one view.
 #[derive(Clone, Debug, Default)]
 pub struct Draft {
     /// The shared records that the decision depends on, besides those that it writes.
     pub reads: BTreeSet<RecordKey>,
-    /// In their order.
+    /// The records to write or remove, in order.
     pub writes: Vec<Entry>,
-    /// Whether Raft has to order it, if the cluster has servers.
+    /// Whether the write must go through Raft, if the cluster has servers.
     pub needs_order: bool,
     /// Whether the request is refused. Nothing is written then, not even KV keys.
     pub is_refused: bool,
@@ -124,7 +125,8 @@ async fn copies(
     Ok(on_node(handle, read).await??)
 }
 
-/// Takes the records that are newer than this agent's copies. A node's coordinate goes with it.
+/// Merges the records that are newer than this agent's copies. Removing a node also removes its
+/// network coordinate.
 async fn merge(handle: &AgentHandle, records: Vec<SharedRecord>) -> Result<(), RequestError> {
     on_node(handle, move |node, now| {
         let gone = records.iter().filter(|r| r.key.kind == RecordKind::NODE && r.body.is_none());
@@ -132,7 +134,7 @@ async fn merge(handle: &AgentHandle, records: Vec<SharedRecord>) -> Result<(), R
         node.merge_shared(now, records);
         let gone = gone.into_iter().filter(|key| node.catalog().shared(key.clone()).body.is_none());
         let entries = gone.filter_map(|key| Some((coordinate_key(key.id()).ok()?, None))).collect();
-        // It fails if the agent is leaving.
+        // Ignore the error that the command returns while the agent is leaving.
         let _ = node.command(now, quorate_core::Command::SetShared { entries });
     })
     .await
@@ -154,20 +156,32 @@ async fn await_cluster(handle: &AgentHandle) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Carries out what `decide` makes of the current view, and operations on KV keys: all or none. It
-/// asks again if the view was outdated. Afterwards, this agent's view has the result.
+/// Atomically carries out the write that `decide` plans from the current view, together with
+/// operations on KV keys. Afterwards, this agent's view has the result.
+///
+/// The view comes from gossip and may be stale, so the write is optimistic. It carries the version
+/// of every record that the plan depends on, and commits only if the log has no newer one.
+/// Otherwise the agent merges the newer records and calls `decide` again. A refusal is checked in
+/// the same way, because it may rest on stale data too. Without Raft, a local lock serializes the
+/// writes.
 pub async fn write<T>(
     handle: &AgentHandle,
     caller: &Caller,
     ops: &[Op],
     decide: impl Fn(&View) -> (Draft, T),
 ) -> Result<(T, KeyResults), WriteError> {
-    let (mut keys, mut turn, mut has_old_leader) = (BTreeSet::new(), None, false);
+    let mut keys = BTreeSet::new();
+    let mut turn = None;
+    let mut has_old_leader = false;
     let end = Instant::now() + 3 * LEADER_TIMEOUT;
-    for attempt in (0_u64..).take_while(|_| Instant::now() < end) {
+    for attempt in 0_u64.. {
+        if Instant::now() >= end {
+            break;
+        }
         let view = handle.view();
         let (mut draft, mut decision) = decide(&view);
-        let (needs_order, used) = (draft.needs_order, Arc::downgrade(&view));
+        let needs_order = draft.needs_order;
+        let used = Arc::downgrade(&view);
         drop(view);
         if needs_order && !draft.is_refused {
             await_cluster(handle).await?;
@@ -182,7 +196,8 @@ pub async fn write<T>(
         keys.extend(draft.keys().cloned());
         let wanted = if draft.is_refused { Vec::new() } else { draft.writes.clone() };
         let seen = copies(handle, keys.iter().cloned().collect(), wanted).await?;
-        // The view must not be older than the copies that vouch for it.
+        // Plan again if the view has changed, or `seen` could name newer versions than the plan
+        // used.
         if !used.ptr_eq(&Arc::downgrade(&handle.view())) {
             (draft, decision) = decide(&handle.view());
             if draft.needs_order != needs_order || !draft.keys().all(|key| keys.contains(key)) {
@@ -191,6 +206,7 @@ pub async fn write<T>(
         }
         let (writes, ops) = if draft.is_refused { Default::default() } else { (draft.writes, ops) };
         let change = Change { seen, writes, now_ms: now_ms(), forget: Vec::new() };
+        debug_assert!(is_logged || turn.is_some(), "a write outside Raft must hold the lock");
         let committed = match (is_logged, draft.is_refused) {
             (false, _) => commit_locally(handle, caller, ops, &change).await,
             (true, false) => commit(handle, caller, ops, &change).await,
@@ -237,7 +253,7 @@ pub async fn write_keys(
     }
 }
 
-/// Writes a change and KV keys in one entry of the log, and takes the result.
+/// Writes a change and KV keys in one Raft entry, and merges the result into this agent's copy.
 async fn commit(
     handle: &AgentHandle,
     caller: &Caller,
@@ -252,16 +268,17 @@ async fn commit(
             Ok(found) => found,
             refused => return Ok(Committed::Done(refused)),
         };
-        (found.pop().as_ref().and_then(Verdict::from_found).ok_or(StoreError::Unknown)?, found)
+        let verdict = found.pop().as_ref().and_then(Verdict::from_found);
+        (verdict.ok_or(StoreError::Unknown)?, found)
     };
     match verdict {
         Verdict::Written(number, changed) => {
             let bodies = BTreeMap::from_iter(change.writes.iter().cloned());
             let record = |(key, exists): (RecordKey, bool)| {
-                let body = bodies.get(&key).cloned().flatten().filter(|_| exists);
+                let body = if exists { bodies.get(&key).cloned().flatten() } else { None };
                 SharedRecord { key, number, body }
             };
-            // It is committed. If this agent stops now, the leader spreads it.
+            // The write is committed, so a failed merge is no error: the leader gossips it later.
             let _ = merge(handle, changed.into_iter().map(record).collect()).await;
             Ok(Committed::Done(Ok(found)))
         }
@@ -300,12 +317,13 @@ async fn commit_locally(
 
 /// Cuts a list into parts of about [`PAGE_BYTES`].
 fn pages<T>(all: Vec<T>, size: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
-    let (mut pages, mut bytes) = (Vec::<Vec<T>>::new(), 0);
+    let mut pages = Vec::<Vec<T>>::new();
+    let mut bytes = 0;
     for item in all {
         bytes += size(&item);
-        match pages.last_mut().filter(|_| bytes <= PAGE_BYTES) {
-            Some(page) => page.push(item),
-            None => {
+        match pages.last_mut() {
+            Some(page) if bytes <= PAGE_BYTES => page.push(item),
+            _ => {
                 bytes = size(&item);
                 pages.push(vec![item]);
             }
@@ -320,7 +338,8 @@ pub async fn replace(handle: &AgentHandle, changes: Vec<Entry>) -> Result<(), Wr
     copies(handle, Vec::new(), changes.clone()).await?;
     let (mut owned, others): (Vec<_>, _) =
         changes.into_iter().partition(|(key, _)| KINDS.contains(&key.kind));
-    // Removals make room. No instance appears before its checks.
+    // Removals come first, to make room. Checks come before their services, so that no instance
+    // appears without its checks.
     owned.sort_by_key(|(key, body)| {
         let rank = KINDS.iter().position(|kind| *kind == key.kind).unwrap_or(0);
         if body.is_none() { rank } else { 2 * KINDS.len() - rank }
@@ -351,7 +370,7 @@ pub async fn reconcile(handle: &AgentHandle) -> Result<usize, WriteError> {
     reconcile_and_list(handle, &mut BTreeSet::new()).await
 }
 
-/// The same. Adds the keys of the checks of the type `session` in the log.
+/// Does the work of [`reconcile`], and collects the keys of the log's checks of the type `session`.
 async fn reconcile_and_list(
     handle: &AgentHandle,
     session_checks: &mut BTreeSet<RecordKey>,
@@ -360,18 +379,25 @@ async fn reconcile_and_list(
         return Ok(0);
     }
     let mut unlisted = BTreeSet::from_iter(copied_keys(handle).await?);
-    let (mut newer, mut tombstones, mut after, mut count) = (Vec::new(), Vec::new(), None, 0);
+    let mut newer = Vec::new();
+    let mut tombstones = Vec::new();
+    let mut after = None;
+    let mut count = 0;
     loop {
         let Binary(page) = handle.store().run(&Caller::Anybody, ListExternal { after }).await??;
         let Some(last) = page.last() else { break };
-        (after, count) = (Some(last.key.clone()), count + page.len());
+        after = Some(last.key.clone());
+        count += page.len();
         let keys = page.iter().map(|stored| stored.key.clone()).collect();
-        let (copies, mut missing) = (copies(handle, keys, Vec::new()).await?, Vec::new());
+        let copies = copies(handle, keys, Vec::new()).await?;
+        let mut missing = Vec::new();
         for (stored, copy) in page.into_iter().zip(copies) {
             unlisted.remove(&stored.key);
-            let check = stored.body.as_ref().filter(|_| stored.key.kind == RecordKind::CHECK);
-            let check = check.and_then(|body| CheckRecord::decode(body));
-            if check.as_ref().and_then(followed_session).is_some() {
+            if stored.key.kind == RecordKind::CHECK
+                && let Some(body) = &stored.body
+                && let Some(check) = CheckRecord::decode(body)
+                && followed_session(&check).is_some()
+            {
                 session_checks.insert(stored.key.clone());
             }
             if copy.supersedes(&stored) {
@@ -394,7 +420,7 @@ async fn reconcile_and_list(
         ..Change::default()
     }));
     for mut change in changes {
-        // What others have written in the meantime needs no adoption any more.
+        // On a conflict, retry without the records for which the log now has a newer version.
         while let Committed::Outdated(missed) =
             commit(handle, &Caller::Anybody, &[], &change).await?
         {
@@ -404,7 +430,7 @@ async fn reconcile_and_list(
     Ok(count)
 }
 
-/// The index of the last change of external nodes in the log of this server. 0: there was none.
+/// The Raft index of the last change of external nodes on this server, or 0 if there was none.
 async fn last_change(handle: &AgentHandle) -> Option<u64> {
     let guards = handle.store().own_entries(GUARDS, true, POLL_INTERVAL).await?;
     Some(guards.iter().map(|(_, guard)| guard.modify_index).max().unwrap_or(0))
@@ -426,13 +452,13 @@ fn correction(view: &View, key: &RecordKey, sessions: &[Session]) -> Option<Entr
     Some((key.clone(), Some(record.encode().ok()?)))
 }
 
-/// Lets these checks pass while their sessions exist. Returns the pause until the next look, which
-/// is longer if there are many sessions.
+/// Makes checks of the type `session` pass while their sessions exist. Returns the pause until the
+/// next call, which is longer if there are many sessions.
 async fn follow_sessions(
     handle: &AgentHandle,
     checks: &BTreeSet<RecordKey>,
 ) -> Result<Duration, WriteError> {
-    // A query would get only the sessions that the anonymous token may read.
+    // Bypass ACLs: a normal query would get only the sessions that the anonymous token may read.
     let Some(sessions) = handle.store().own_sessions().await else { return Ok(Duration::ZERO) };
     for key in checks {
         if correction(&handle.view(), key, &sessions).is_some() {
@@ -448,14 +474,19 @@ async fn follow_sessions(
 
 /// While this server leads, reconciles after each change of the log or of the copy.
 pub async fn follow(handle: AgentHandle) {
-    let (mut reconciled, mut session_checks, mut due) = (None, BTreeSet::new(), Instant::now());
+    let mut reconciled = None;
+    let mut session_checks = BTreeSet::new();
+    let mut due = Instant::now();
     loop {
         sleep(POLL_INTERVAL).await;
         let view = handle.view();
         let leads = view.lead().is_some_and(|(id, _)| id == view.local_id) && has_log(&view);
         drop(view);
         let revision = handle.changes().jobs().revision();
-        let Some(index) = (if leads { last_change(&handle).await } else { None }) else { continue };
+        if !leads {
+            continue;
+        }
+        let Some(index) = last_change(&handle).await else { continue };
         if !session_checks.is_empty() && due <= Instant::now() {
             match follow_sessions(&handle, &session_checks).await {
                 Ok(pause) => due = Instant::now() + pause,
@@ -467,9 +498,11 @@ pub async fn follow(handle: AgentHandle) {
         }
         let is_unused = index == 0 && copied_keys(&handle).await.is_ok_and(|all| all.is_empty());
         let mut found = BTreeSet::new();
-        match if is_unused { Ok(0) } else { reconcile_and_list(&handle, &mut found).await } {
+        let result = if is_unused { Ok(0) } else { reconcile_and_list(&handle, &mut found).await };
+        match result {
             Ok(count) => {
-                (reconciled, session_checks) = (Some((index, revision)), found);
+                reconciled = Some((index, revision));
+                session_checks = found;
                 sleep(PAUSE_PER_RECORD * u32::try_from(count).unwrap_or(u32::MAX)).await;
             }
             Err(e) => tracing::debug!(error = %e, "external nodes not reconciled: {e}"),

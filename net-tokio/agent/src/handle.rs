@@ -30,7 +30,7 @@ use crate::{
     services::{CheckTls, Local, LocalParts},
 };
 
-/// A handle of a running agent. Clones are cheap. What [`NodeHandle`] can do, this one can, too.
+/// A handle of a running agent. Clones are cheap. It dereferences to a [`NodeHandle`].
 #[derive(Clone, Debug)]
 pub struct AgentHandle {
     node: NodeHandle,
@@ -46,16 +46,16 @@ pub struct AgentHandle {
 pub(crate) struct Proxies {
     /// How many processes do the work of a registered proxy, by its ID.
     pub(crate) claims: watch::Sender<BTreeMap<String, usize>>,
-    /// When other datacenters were last asked for their CAs, and these by datacenter.
+    /// When other datacenters were last asked for their CAs, and the CAs in PEM by datacenter.
     pub authorities: watch::Sender<(Option<Instant>, BTreeMap<String, String>)>,
-    /// The instances of the services that they connect to.
+    /// The cached instances of each service that a proxy connects to.
     pub found: Mutex<BTreeMap<String, Weak<CachedEndpoints>>>,
 }
 
 /// The instances of a service at an index.
 #[derive(Debug)]
 pub(crate) struct CachedEndpoints {
-    /// The index of the view that it comes from.
+    /// The combined index of the topics from which the instances were computed.
     pub index: u64,
     /// The instances.
     pub reach: Arc<Endpoints>,
@@ -71,7 +71,7 @@ impl Deref for AgentHandle {
     }
 }
 
-/// The other side of a handle.
+/// The counterparts of an [`AgentHandle`], for the tasks that serve it.
 #[derive(Debug)]
 pub struct HandleParts {
     /// What the handle reads.
@@ -89,18 +89,18 @@ pub struct HandleConfig {
     pub access: AccessConfig,
     /// The data directory, if there is one.
     pub data_dir: Option<PathBuf>,
-    /// Protects other connections than gossip.
+    /// The gossip keys and certificates for RPC connections.
     pub keys: Keys,
     /// Certificates for checks, if they may use any.
     pub check_tls: Option<CheckTls>,
     /// Whether a server of the store starts in this process.
     pub runs_store: bool,
-    /// The servers of all datacenters, if this agent is one of them.
+    /// The WAN pool, if this agent is a server in it.
     pub datacenters: Option<Arc<Datacenters>>,
 }
 
 impl AgentHandle {
-    /// Creates a handle and the other side of it. Up to 256 commands are queued.
+    /// Creates the handle of a client agent, and its counterparts. Up to 256 commands are queued.
     pub fn new(
         info: AgentInfo,
         published: impl Into<Published>,
@@ -113,29 +113,32 @@ impl AgentHandle {
         (handle, HandleParts { published, requests, local })
     }
 
-    /// The same for any agent. Also returns what receives requests for the store's server in this
-    /// process.
+    /// Creates a handle for a client or server from an existing node handle. Also returns the
+    /// receiver of requests for the Raft server in this process.
     pub fn with(
         node: NodeHandle,
         published: Published,
         config: HandleConfig,
     ) -> (Self, LocalParts, mpsc::Receiver<LocalRequest>) {
         let HandleConfig { access, data_dir, keys, check_tls, runs_store, datacenters } = config;
-        let place = (node.info.name.to_string(), node.info.label.to_string());
+        let name = node.info.name.to_string();
+        let datacenter = node.info.label.to_string();
         let Published { view, changes, history } = published.clone();
-        let (local, parts) = Local::new(&place.0, Arc::clone(&view), changes, check_tls);
+        let (local, parts) = Local::new(&name, Arc::clone(&view), changes, check_tls);
         let links = Links::new(view, keys);
         let (server, requests) = servers::channel();
         let server = runs_store.then_some(server);
         let store = Store::new(links, history, server, datacenters, node.info.domain.clone());
         let store = Arc::new(store);
-        let gate = AclResolver::new(access, data_dir, place, published, Arc::clone(&store));
-        let access = Arc::new(gate);
-        let (distances, proxies) = Default::default();
+        let resolver =
+            AclResolver::new(access, data_dir, name, datacenter, published, Arc::clone(&store));
+        let access = Arc::new(resolver);
+        let distances = Arc::default();
+        let proxies = Arc::default();
         (Self { node, local, store, access, distances, proxies }, parts, requests)
     }
 
-    /// The node alone.
+    /// The handle of this agent's gossip node.
     pub const fn node(&self) -> &NodeHandle {
         &self.node
     }
@@ -155,7 +158,7 @@ impl AgentHandle {
         self.store.keys().get().is_some_and(|used| used.keys().next() == keys.keys().next())
     }
 
-    /// Who may do what.
+    /// The resolver for ACL tokens.
     pub const fn access(&self) -> &Arc<AclResolver> {
         &self.access
     }
@@ -164,18 +167,18 @@ impl AgentHandle {
         &self.proxies
     }
 
-    /// The network coordinates.
+    /// The network coordinates, cached for up to a second.
     ///
     /// # Errors
-    /// The node does not answer.
+    /// Fails if the agent has stopped, or if the node is busy and nothing is cached.
     pub async fn distances(&self) -> Result<Arc<(Instant, Coordinates)>, Unknown> {
         self.distances.get(&self.node).await
     }
 
-    /// The same, as they are now.
+    /// The current network coordinates, read afresh from the node.
     ///
     /// # Errors
-    /// The node does not answer.
+    /// Fails if the agent has stopped, or if the node is busy and nothing is cached.
     pub async fn latest_distances(&self) -> Result<Arc<(Instant, Coordinates)>, Unknown> {
         self.distances.latest(&self.node).await
     }
@@ -185,21 +188,22 @@ impl AgentHandle {
         self.distances.sort(&self.node, view, near).await
     }
 
-    /// The servers of all datacenters. `None`: this agent is not one of them.
+    /// The WAN pool. `None` if this agent is not a server in it.
     pub fn datacenters(&self) -> Option<&Arc<Datacenters>> {
         self.store.datacenters()
     }
 
-    /// Leaves the cluster. A server first leaves the log of the store. Returns the number of
+    /// Leaves the cluster. A server first leaves the Raft configuration. Returns the number of
     /// members that confirmed, once the agent has released its gossip sockets and its data
     /// directory.
     ///
     /// # Errors
-    /// As [`NodeHandle::leave`].
+    /// Fails if the agent is already leaving, or has stopped.
     pub async fn leave(&self) -> Result<usize, RequestError> {
         self.store.leave().await;
         if let Some(all) = self.datacenters() {
-            // First, because the agent stops after the other one. Nobody has to confirm it.
+            // Leave the WAN pool first, because leaving the LAN pool stops the agent. This is best
+            // effort.
             let _ = all.node().leave().await;
         }
         self.node.leave().await

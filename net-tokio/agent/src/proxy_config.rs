@@ -1,4 +1,4 @@
-//! Tells proxies what they need, and each change of it: quorate's own, and Envoy.
+//! Streams configuration to service mesh proxies, both quorate's own and Envoy.
 //!
 //! A module uses only those below it in this list:
 //!
@@ -11,9 +11,9 @@
 //! - `error` says why there is nothing to send.
 //!
 //! A proxy gets nothing until everything is known, and keeps the last state while something is
-//! missing. So a restart of the agent, or an outage of the servers, ends no connection. A
-//! token that is refused does. All permissions are those of the proxy's own token. The one that has
-//! registered a service does not count.
+//! missing. A restart of the agent or an outage of the servers therefore ends no connection, but a
+//! refused token does. Only the proxy's own token counts for permissions, and not the token that
+//! registered a service.
 
 mod endpoints;
 mod error;

@@ -5,22 +5,22 @@
 //!
 //! - `leader_client` sends requests to the leader, by the rules of [`store::client`].
 //! - `reads` has queries, and avoids servers that lag.
-//! - `detour` lets another server forward them.
+//! - `detour` lets another server forward requests if this agent cannot reach the leader.
 //! - `reconnect` keeps the agents of a large cluster from connecting to a new leader at once.
 //! - `leader_transfer` lets another server lead, before this one stops and during an upgrade.
 //! - `server` runs the server of this agent, which is in [`store::server`].
 //! - `sessions` says whether a session may go on.
 //! - `disk` writes in the background, many changes at a time.
-//! - `datacenters` passes questions to other datacenters.
+//! - `datacenters` forwards requests to other datacenters.
 //! - `listener` accepts connections of other agents.
-//! - `history` compares what this agent remembers with the leader.
-//! - `sign` signs certificates for agents. `leaves` has those of the services of this one.
+//! - `history` synchronizes this agent's history of changes with the leader's.
+//! - `sign` signs certificates for agents. `leaves` caches the certificates of local services.
 //! - `enroll` answers hosts with an invitation.
 //! - `stats` has the metrics.
 //! - `stream` lets servers answer requests for snapshots.
 //! - `replication` copies tokens from another datacenter.
 //! - `trust` accepts certificates that other datacenters have issued.
-//! - [`access`] decides who may do what. `login` asks other systems whose tokens these are.
+//! - [`access`] enforces ACLs. `login` verifies the bearer tokens of auth methods.
 
 pub mod access;
 mod datacenters;
@@ -93,7 +93,7 @@ pub use sign::CertifyError;
 pub(crate) use stats::{Metric, StoreStats, Summary, Value};
 pub use store::client::ReadOptions;
 
-/// Time for a server to leave the log.
+/// Time that a leaving server waits for its removal from the Raft configuration.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for a server to answer where its log ends.
 pub(crate) const LOG_END_TIMEOUT: Duration = Duration::from_secs(2);
@@ -110,25 +110,25 @@ pub enum StoreError {
          before you repeat it"
     )]
     Unknown,
-    /// The client lacks a right. The text says which one.
+    /// The caller lacks an ACL permission, which the text names.
     #[error("{0}")]
     Denied(String),
     /// Too many writes wait.
     #[error("too many writes are waiting for the servers' disks; try again")]
     Busy,
-    /// The leader cannot write. Its name and the reason.
+    /// The leader cannot write to its disk. Holds the leader's name and the reason.
     #[error("the leader {0} cannot write to its disk: {1}")]
     Disk(String, String),
     /// Nobody knows the datacenter.
     #[error("No path to datacenter")]
     NoDatacenter,
-    /// A datacenter does not answer, or no server of this one can ask it.
+    /// The named datacenter is known, but none of its servers answers.
     #[error("the datacenter {0} cannot be reached; see 'members -wan' and the log of a server")]
     CutOff(String),
-    /// No server of this datacenter can ask the other one.
+    /// No local server answers, so the request cannot be forwarded to the named datacenter.
     #[error("no server of this datacenter answers, and only they can ask {0}")]
     NoServer(String),
-    /// Some servers do not know the request. Their names.
+    /// Some servers are too old to understand the request. Holds their names.
     #[error("these servers are too old for this request: {0}; upgrade them, and try again")]
     Upgrade(String),
 }
@@ -147,43 +147,45 @@ pub(crate) struct ReplicaCopy {
 /// The store as every agent sees it.
 pub struct Store {
     view: Arc<ArcSwap<View>>,
-    /// The server in this process, if it is one.
+    /// Sends requests to the Raft server in this process. `None` on a client agent.
     server: Option<mpsc::Sender<LocalRequest>>,
-    /// Whether that server still reads its file.
+    /// Whether the local server is still loading its database file.
     pub(crate) is_reading: AtomicBool,
-    /// What that server can confirm to the leader. It must be set before a packet leaves that says
-    /// something else.
+    /// The local server's acknowledgement of the leader, which is attached to reads so that the
+    /// leader can confirm its leadership. It must be updated before a Raft packet that contradicts
+    /// it is sent.
     ack: Mutex<Option<Ack>>,
-    /// The leader that it follows, and its term.
+    /// The leader and the term according to the local server's Raft replica.
     raft_leader: Mutex<Option<(NodeId, u64)>>,
     freshness: Mutex<reads::Freshness>,
-    /// Whether that server lags although the cluster has a leader.
+    /// Whether the local server lags although the cluster has a leader.
     is_left_behind: watch::Sender<bool>,
-    /// Who waits for a copy of that server's replica.
+    /// The pending call of [`Self::copy_replica`], which the local server answers on a tick.
     pub(crate) copy_request: Mutex<Option<oneshot::Sender<ReplicaCopy>>>,
-    /// Who waits for its sessions.
+    /// The pending call of [`Self::own_sessions`], which the local server answers on a tick.
     sessions_request: Mutex<Option<oneshot::Sender<Vec<Session>>>>,
     links: Links,
     detour: Mutex<Option<detour::Detour>>,
-    /// The servers of all datacenters, if this agent is one of them.
+    /// The WAN pool, if this agent is a server in it.
     datacenters: Option<Arc<Datacenters>>,
     logins: Logins,
     pub(crate) host: enroll::OwnHost,
     /// The certificates of services.
     pub leaves: leaves::Leaves,
     domain: String,
-    /// Whom to ask about unknown tokens.
-    keeper: Mutex<PrimaryState>,
+    /// The state of replication from the primary datacenter.
+    replication: Mutex<PrimaryState>,
     write_ids: Arc<WriteIds>,
     history: Arc<History>,
-    /// For the metrics.
+    /// The local server's counters and timings, which the metrics report.
     pub stats: Arc<StoreStats>,
 }
 
 store::shows!(Store {});
 
 impl Store {
-    /// `server`: the way to the one in this process, for which [`start`] gets the other side.
+    /// Creates the store. On a server, `server` is the sending end of [`channel`], and [`start`]
+    /// gets the receiving end.
     pub(crate) fn new(
         links: Links,
         history: Arc<History>,
@@ -209,8 +211,8 @@ impl Store {
             sessions_request: Mutex::default(),
             logins: Logins::default(),
             host: enroll::OwnHost::default(),
-            keeper: Mutex::default(),
-            // Without random numbers, no agent starts.
+            replication: Mutex::default(),
+            // The default is never used: an agent without a source of randomness does not start.
             write_ids: Arc::new(WriteIds::new(random::u64().unwrap_or_default())),
             stats: Arc::default(),
         }
@@ -218,26 +220,30 @@ impl Store {
 
     /// The server in this process, once it has read its file.
     fn server(&self) -> Option<&mpsc::Sender<LocalRequest>> {
-        self.server.as_ref().filter(|_| !self.is_reading.load(Ordering::Relaxed))
+        if self.is_reading.load(Ordering::Relaxed) {
+            return None;
+        }
+        self.server.as_ref()
     }
 
-    /// Copies the replica of the server in this process, once it has caught up with a leader. No
-    /// ACL applies, so this is no request that a client could send. `None`: a later call waits.
+    /// Copies the local server's replica, once it has caught up with a leader. This bypasses ACLs,
+    /// so it is deliberately not a request that a client could send. Returns `None` if a later call
+    /// has superseded this one.
     pub(crate) async fn copy_replica(&self) -> Option<ReplicaCopy> {
         let (request, copy) = oneshot::channel();
         *self.copy_request.locked() = Some(request);
         copy.await.ok()
     }
 
-    /// All sessions, from the server in this process. No ACL applies here either. `None`: that
-    /// server does not lead, or Consul has the sessions.
+    /// Lists all sessions at the local server, bypassing ACLs. Returns `None` if the server does
+    /// not lead, or if Consul still holds the sessions during a live migration.
     pub(crate) async fn own_sessions(&self) -> Option<Vec<Session>> {
         let (request, sessions) = oneshot::channel();
         *self.sessions_request.locked() = Some(request);
         timeout(REQUEST_TIMEOUT, sessions).await.ok()?.ok()
     }
 
-    /// Why this agent reaches no other one, or not the leader, if it knows.
+    /// Why this agent cannot reach other agents or the leader, if the cause is known.
     pub fn trouble(&self) -> Option<String> {
         self.history.trouble(&self.view.load())
     }
@@ -256,7 +262,8 @@ impl Store {
         let operations = if let Command::Keys(ops) = &command { ops.len() } else { 0 };
         match self.ask_leader(caller, Request::Write(command), REQUEST_TIMEOUT).await? {
             Response::Written(index, mut outcome) => {
-                // Version 0.3.0 takes the name for one more.
+                // A leader of version 0.3.0 treats the write ID as one more operation, and returns
+                // an extra result for it.
                 if let Outcome::Found(found) = &mut outcome {
                     found.truncate(operations);
                 }
@@ -272,8 +279,8 @@ impl Store {
         Ok(response != Response::SessionEnds)
     }
 
-    /// Sends a request of the HTTP API to the leader, which answers it. The index is that of its
-    /// state.
+    /// Lets the leader answer a request of the HTTP API. Returns the Raft index of the leader's
+    /// state, and the response.
     pub async fn manage(
         &self,
         caller: &Caller,
@@ -295,7 +302,7 @@ impl Store {
         Ok(self.manage(caller, operation.encode(leaves::random()?)).await?.1.decode::<O>())
     }
 
-    /// Removes a server from the log.
+    /// Removes a server from the Raft configuration.
     pub async fn remove_server(&self, caller: &Caller, server: NodeId) -> Result<(), StoreError> {
         self.ask_leader(caller, Request::Remove(server), REQUEST_TIMEOUT).await.map(drop)
     }
@@ -324,7 +331,10 @@ impl Store {
         }
     }
 
-    /// The future is large. Boxed, it is compiled once, and KV requests do not copy it.
+    /// Runs a management request at the local server, and does the IO that the server asks for:
+    /// verifying a login, signing a certificate, or contacting the primary datacenter.
+    ///
+    /// The future is large, so it is boxed: it is compiled once, and KV requests do not copy it.
     #[inline(never)]
     fn manage_self(
         &self,
@@ -337,7 +347,8 @@ impl Store {
                 return Some(self.forward_change(&caller, &primary, &asked).await);
             }
             let mut proof = None;
-            // An auth method may change in the meantime.
+            // The server asks for another proof if the auth method has changed during verification,
+            // so allow a few rounds.
             for _ in 0..3 {
                 let request = Manage { proof: proof.take(), ..(*asked).clone() };
                 let request = Request::Manage(Box::new(request));
@@ -368,7 +379,7 @@ impl Store {
         })
     }
 
-    /// Answers what the store cannot know.
+    /// Verifies a login or signs a certificate for the store, which does no IO or signing itself.
     async fn find_out(&self, question: Question, asked: &Manage) -> Result<Proof, String> {
         match question {
             Question::Login(question) => {
@@ -386,18 +397,19 @@ impl Store {
     async fn hand_in(&self, call: Call) -> Option<Response> {
         let (tx, rx) = oneshot::channel();
         self.server()?.send((call, tx)).await.ok()?;
-        // It may have been carried out before the server stopped.
+        // If the server stops without replying, the request may still have been carried out.
         Some(rx.await.unwrap_or(Response::Unknown))
     }
 
-    /// Takes this server out of the log, so that the others do not count it any more. Gives up
-    /// after a few seconds if they cannot agree on that.
+    /// Removes this server from the Raft configuration, so that it no longer counts for the quorum.
+    /// Gives up after a few seconds if the change does not commit.
     pub async fn leave(&self) {
         self.retire().await;
         let own = self.view.load().local_id;
         let end = Instant::now() + LEAVE_TIMEOUT;
         let is_needed = || self.view.load().is_needed();
-        // One without a vote may be getting it, so it stays until its replica was removed.
+        // A learner may be in the middle of its promotion to voter, so it keeps asking until its
+        // replica has been removed.
         let is_learner = !is_needed();
         while self.server().is_some() && Instant::now() < end {
             let leader = self.view.load().lead().map(|(node, _)| node).filter(|l| *l != own);
@@ -437,7 +449,8 @@ impl Store {
         }
     }
 
-    /// This agent, if it is a server, or another one. One with an open connection comes first.
+    /// Picks a server for a stale read: the local server, or else a live one, preferably with an
+    /// open connection.
     fn any_server(&self) -> Option<NodeId> {
         let view = self.view.load();
         let own = self.server().map(|_| view.local_id);

@@ -72,7 +72,7 @@ pub struct LocalConfig {
 }
 
 impl LocalConfig {
-    /// What an agent without other services and checks would refuse.
+    /// The errors that these definitions would cause on an agent with no other registrations.
     pub fn mistakes(&self) -> Vec<LocalError> {
         let mut registry = Registry::new("");
         registry.settings = self.settings;
@@ -85,7 +85,7 @@ impl LocalConfig {
 pub struct CheckTls {
     /// The certificates.
     pub certificates: Arc<Certificates>,
-    /// A name that servers may have in their certificate instead of their host's.
+    /// A name that a checked server's certificate may have instead of the check's host name.
     pub name: String,
 }
 
@@ -99,22 +99,23 @@ pub struct LocalParts {
     saved: watch::Sender<Progress>,
 }
 
-/// See the module documentation.
+/// The services and checks of this agent, which background tasks publish and save.
 #[derive(Debug)]
 pub struct Local {
     registry: Mutex<Registry>,
-    /// The definitions in files, which registrations may have replaced. Lock the registry first.
+    /// The definitions in configuration files, which registrations may have replaced in the
+    /// registry. To avoid deadlocks, lock `registry` before this field.
     files: Mutex<LocalConfig>,
-    /// Number of registrations by connection so far.
+    /// Counts the calls of [`Local::hold`], to give each registration a distinct source.
     connections: AtomicU64,
     changes: watch::Sender<u64>,
-    /// Number of changes that cannot wait to be saved.
+    /// The number of the latest change that must be saved without delay.
     urgent: watch::Sender<u64>,
-    /// Whether the agent stops. Then everything is written into one file.
+    /// Whether the agent is stopping, in which case the journal is folded into `services.json`.
     stops: AtomicBool,
     published: watch::Receiver<Progress>,
     saved: watch::Receiver<Progress>,
-    /// What other agents have, for checks that are an alias of it.
+    /// The cluster's catalog, for alias checks of other nodes.
     view: Arc<ArcSwap<View>>,
     view_changes: Arc<Changes>,
     /// Certificates for checks, if they may use any.
@@ -149,7 +150,7 @@ impl Local {
 
     /// The services and checks. Keep the guard only for a moment.
     pub fn registry(&self) -> MutexGuard<'_, Registry> {
-        // Each change of the registry is complete before code runs that may panic.
+        // A poisoned lock is safe to use: each change is complete before code runs that may panic.
         self.registry.locked()
     }
 
@@ -170,7 +171,7 @@ impl Local {
         for id in registry.take_unsettled() {
             runner::settle(self, registry, &id);
         }
-        // The lock on the registry keeps others from counting in between.
+        // The caller holds the registry's lock, so the number read back is that of this change.
         self.changes.send_modify(|n| *n += 1);
         *self.changes.borrow()
     }
@@ -201,7 +202,8 @@ impl Local {
     /// also remove its checks that are not in the definition.
     ///
     /// # Errors
-    /// [`LocalError`]. Only after [`LocalError::NotSaved`], the new definition is in effect.
+    /// Fails if the definition is refused, or cannot be published or saved. After
+    /// [`LocalError::NotSaved`], the new definition is in effect anyway.
     pub async fn register(
         self: &Arc<Self>,
         service: ServiceDefinition,
@@ -210,7 +212,8 @@ impl Local {
         self.register_by(service, replace_checks, false).await
     }
 
-    /// The same. `is_by_host`: with the token of this host, whose policy then binds the service.
+    /// Like [`Local::register`]. `is_by_host` says that the request used this host's own token, so
+    /// the service is subject to the host's policy.
     #[doc(hidden)]
     pub async fn register_by(
         self: &Arc<Self>,
@@ -219,13 +222,15 @@ impl Local {
         is_by_host: bool,
     ) -> Result<(), LocalError> {
         let name = service.record.name.clone();
-        let (id, mut is_new) = (service.id.clone(), false);
+        let id = service.id.clone();
+        let mut is_new = false;
         let change = |r: &mut Registry| {
             is_new = !r.services().contains_key(&service.id);
             r.put_requested(service, replace_checks, is_by_host)
         };
         match self.define(change).await {
-            // As in Consul. One that was there before stays, because programs use it.
+            // As in Consul, a new service that cannot be saved is removed again. An existing
+            // service stays, because clients depend on it.
             Err(LocalError::NotSaved(e)) if is_new => {
                 let (_, number) = self.edit(|r| r.remove_service(&id));
                 reached(&self.published, number).await?;
@@ -241,15 +246,16 @@ impl Local {
     /// replaced.
     ///
     /// # Errors
-    /// [`LocalError`].
+    /// Fails if the definition is refused, or cannot be published.
     pub async fn hold(self: &Arc<Self>, service: ServiceDefinition) -> Result<Held, LocalError> {
         let number = self.connections.fetch_add(1, Ordering::Relaxed);
-        let (id, source) = (service.id.clone(), Source::Connection(number));
+        let id = service.id.clone();
+        let source = Source::Connection(number);
         let name = service.record.name.clone();
-        // It also cleans up if the caller is gone before this has finished.
+        // Create the guard first, so that it removes the service if this future is cancelled.
         let held = Held { local: Arc::clone(self), id, source };
         match self.define(|r| r.put_service(service, source, true)).await {
-            // It is never saved, so a full disk is no obstacle.
+            // A held service is never saved, so a full disk is no obstacle.
             Err(LocalError::NotSaved(_)) => {}
             done => done?,
         }
@@ -264,7 +270,7 @@ impl Local {
     /// Removes a service with its checks, if it exists.
     ///
     /// # Errors
-    /// [`LocalError::NotSaved`], [`LocalError::Node`] or [`LocalError::Stopped`].
+    /// Fails if the change cannot be saved or published, or if the agent has stopped.
     pub async fn deregister(self: &Arc<Self>, id: &str) -> Result<(), LocalError> {
         if self.define(|r| Ok(r.remove_service(id))).await? {
             tracing::info!(service_id = %id, "service deregistered: id={id}");
@@ -272,10 +278,10 @@ impl Local {
         Ok(())
     }
 
-    /// Gives a service other tags, if it allows that. They stay until it is registered again.
+    /// Replaces the tags of a service with `enable_tag_override`, until it is registered again.
     ///
     /// # Errors
-    /// As [`Local::deregister`].
+    /// Fails if the change cannot be saved or published, or if the agent has stopped.
     pub async fn set_tags(self: &Arc<Self>, id: &str, tags: Vec<String>) -> Result<(), LocalError> {
         let line = format!("tags changed through the catalog: id={id} tags={tags:?}");
         if self.define(|r| Ok(r.set_tags(id, tags))).await? {
@@ -287,7 +293,7 @@ impl Local {
     /// Registers a check. One with the same ID is replaced.
     ///
     /// # Errors
-    /// [`LocalError`].
+    /// Fails if the definition is refused, or cannot be saved or published.
     pub async fn register_check(
         self: &Arc<Self>,
         check: CheckDefinition,
@@ -298,7 +304,7 @@ impl Local {
     /// Removes a check, if it exists.
     ///
     /// # Errors
-    /// As [`Local::deregister`].
+    /// Fails if the change cannot be saved or published, or if the agent has stopped.
     pub async fn deregister_check(self: &Arc<Self>, id: &str) -> Result<(), LocalError> {
         self.define(|r| Ok(r.remove_check(id))).await.map(drop)
     }
@@ -307,7 +313,7 @@ impl Local {
     /// failure ends sessions, so it also waits for the disk: a crash must not undo it.
     ///
     /// # Errors
-    /// [`LocalError::NoTtl`], [`LocalError::Node`] or [`LocalError::Stopped`].
+    /// Fails if no TTL check has this ID, the result cannot be published, or the agent has stopped.
     pub async fn report_ttl(
         self: &Arc<Self>,
         id: &str,
@@ -328,18 +334,23 @@ impl Local {
             }
             match registry.report(id, result) {
                 Some(change) => (Some(change), self.signal(&mut registry)),
-                // An earlier report of this failure may still wait.
+                // Nothing has changed, but an earlier report of this failure may not be saved yet.
                 None if fails => (None, *self.changes.borrow()),
                 None => return Ok(()),
             }
         };
-        change.inspect(|change| log_status(id, change));
+        if let Some(change) = &change {
+            log_status(id, change);
+        }
         if fails && self.saved.borrow().0 < number {
             self.urgent.send_replace(number);
-            // It is in effect on a full disk, too, and the log has that error.
+            // A disk error is only logged, because the result is in effect regardless.
             reached(&self.saved, number).await?;
         }
-        reached(&self.published, number).await?.map_or(Ok(()), |e| Err(LocalError::Node(e)))
+        match reached(&self.published, number).await? {
+            Some(e) => Err(LocalError::Node(e)),
+            None => Ok(()),
+        }
     }
 
     /// Looks at a check, and stores a new result if there is one. `None` if the check is gone.
@@ -358,8 +369,8 @@ impl Local {
         Some(seen)
     }
 
-    /// Makes the services of a source equal to those that it has found. Returns a line for each one
-    /// that is refused.
+    /// Replaces the services of a discovery source, such as Docker, with `found`. Returns a log
+    /// line for each service that is refused.
     pub fn set_found(self: &Arc<Self>, source: Source, found: &[Found]) -> Vec<String> {
         let room = self.view.load().room;
         let (done, _) = self.edit(|registry| {
@@ -370,15 +381,15 @@ impl Local {
         done.refused
     }
 
-    /// The same for what an earlier run has found. Call it before [`start`], which gives the checks
-    /// their last results.
+    /// Restores the services that a discovery source found in an earlier run. Call this before
+    /// [`start`], which gives the checks their last results.
     pub fn restore_found(&self, source: Source, found: &[Found], settings: CheckSettings) {
         let mut registry = self.registry();
         registry.settings = settings;
         registry.set_found(source, found);
     }
 
-    /// Changes which services this host announces. `change` returns whether it has.
+    /// Changes which services this host announces. `change` returns whether it changed anything.
     pub(crate) fn restrict(self: &Arc<Self>, change: impl FnOnce(&mut Registry) -> bool) {
         let mut registry = self.registry();
         if change(&mut registry) {
@@ -386,18 +397,18 @@ impl Local {
         }
     }
 
-    /// Removes a service that was critical for too long.
+    /// Removes a service that was critical for too long, or whose holding connection has ended.
     fn expel(self: &Arc<Self>, id: &str) {
         let (_, number) = self.edit(|registry| registry.remove_service(id));
         self.urgent.send_replace(number);
         tracing::info!(service_id = %id, "service deregistered: id={id}");
     }
 
-    /// Turns the maintenance mode of a service, or of the node (`None`), on or off. In this mode,
-    /// it is critical.
+    /// Turns maintenance mode on or off for a service, or for the node (`None`). The mode is a
+    /// critical check.
     ///
     /// # Errors
-    /// [`LocalError::UnknownService`], and those of [`Local::deregister`].
+    /// Fails if the service is unknown, or if the change cannot be saved or published.
     pub async fn set_maintenance(
         self: &Arc<Self>,
         service: Option<&str>,
@@ -421,7 +432,8 @@ impl Local {
                 return Err(LocalError::UnknownService(service_id.to_owned()));
             }
             match (enable, registry.checks().contains_key(&check.id)) {
-                // The first reason stays.
+                // Add the check only if it is missing, so that enabling twice keeps the first
+                // reason.
                 (true, false) => registry.put_check(check, Source::Api)?,
                 (false, true) => drop(registry.remove_check(&check.id)),
                 _ => {}
@@ -435,8 +447,8 @@ impl Local {
     /// state.
     ///
     /// # Errors
-    /// What is wrong with definitions: then nothing has changed. Or what is wrong with the node or
-    /// the disk.
+    /// Returns the errors of invalid definitions, in which case nothing has changed, or the error
+    /// from publishing or saving the change.
     pub async fn reload(self: &Arc<Self>, config: LocalConfig) -> Vec<LocalError> {
         let done = self.define(|registry| {
             let old = std::mem::replace(&mut registry.settings, config.settings);
@@ -508,8 +520,8 @@ pub struct LocalTasks {
 /// directory, or `None` to save nothing.
 ///
 /// # Errors
-/// What is wrong with the first definition in the configuration that is not accepted, or
-/// [`LocalError::Newer`].
+/// Fails at the first invalid definition in the configuration, or with [`LocalError::Newer`] if a
+/// newer version has written the saved file.
 pub fn start(
     local: &Arc<Local>,
     node: &NodeHandle,
@@ -533,14 +545,15 @@ pub fn start(
     Ok(LocalTasks { local: Arc::clone(local), _tasks: [publisher, saver, remover] })
 }
 
-/// Reads the file. One that cannot be read is kept under another name.
+/// Reads the saved services and checks. An unreadable file is set aside under another name.
 fn load(dir: &Path) -> Result<Stored, LocalError> {
     let path = dir.join(store::FILE);
     match Stored::load(dir) {
         Ok(stored) => Ok(stored),
         Err(StoreError::Newer(version)) => Err(LocalError::Newer { path, version }),
         Err(e) => {
-            let (kept, path) = (set_aside(&path), path.display());
+            let kept = set_aside(&path);
+            let path = path.display();
             tracing::error!(
                 %path, error = %e,
                 "services registered over HTTP are lost: cannot read {path}: {e} ({kept}); \
@@ -554,7 +567,7 @@ fn load(dir: &Path) -> Result<Stored, LocalError> {
 /// Tells the node of all changes.
 async fn publish(local: Arc<Local>, node: NodeHandle, done: watch::Sender<Progress>) {
     let mut changes = local.changes();
-    // The node may know records of an earlier run that are gone.
+    // The first update replaces all records, because the node may have some from an earlier run.
     let mut replace = true;
     loop {
         let number = *changes.borrow_and_update();

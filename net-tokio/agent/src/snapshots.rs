@@ -40,23 +40,24 @@ const DEFAULT_RETAIN: NonZeroUsize = NonZeroUsize::new(24).unwrap();
 const RETRY_BACKOFF: Duration = Duration::from_secs(60);
 /// Time for a server to find a leader and to catch up, before that counts as a failure.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The command may run for an interval, but at least for this long.
+/// `snapshots.command` may run for one snapshot interval, but at least for this long.
 const MIN_COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
-/// Time from a restore to its snapshot. External nodes and the first server's tokens follow it.
+/// Time from a restore to the next snapshot. The delay lets the snapshot include the external nodes
+/// and the first server's tokens, which are written after the restore.
 const RESTORE_DELAY: Duration = Duration::from_secs(3);
-/// For this long, a new server need not copy its snapshots elsewhere.
+/// Grace period in which `doctor` does not expect a new server to copy its snapshots elsewhere.
 const SETUP_TIME: Duration = Duration::from_hours(24);
 
 /// The settings in `snapshots`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotConfig {
-    /// `None`: the configuration does not mention snapshots, so there are none.
+    /// Whether snapshots are scheduled. They are not if the configuration leaves this unset.
     pub enabled: Option<bool>,
     /// Time between two snapshots.
     pub interval: Duration,
     /// Number of snapshots to keep.
     pub retain: NonZeroUsize,
-    /// `None`: `snapshots` in the data directory.
+    /// The directory for the snapshots. The default is `snapshots` in the data directory.
     pub dir: Option<PathBuf>,
     /// A program and its arguments, which copies each snapshot elsewhere.
     pub command: Vec<String>,
@@ -70,10 +71,12 @@ impl Default for SnapshotConfig {
 }
 
 impl SnapshotConfig {
-    /// Where the snapshots go. `None`: there are none.
+    /// The directory for the snapshots, or `None` if none are saved.
     pub fn directory(&self, data_dir: Option<&Path>) -> Option<PathBuf> {
-        let dir = self.dir.clone().or_else(|| Some(data_dir?.join("snapshots")));
-        dir.filter(|_| self.enabled == Some(true))
+        if self.enabled != Some(true) {
+            return None;
+        }
+        self.dir.clone().or_else(|| Some(data_dir?.join("snapshots")))
     }
 }
 
@@ -94,11 +97,11 @@ enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// What `quorate doctor` says. It has its own findings about leaders.
+    /// The notice for `quorate doctor`. A missing leader gets none, because it has its own finding.
     fn notice(&self) -> Option<Notice> {
         let why = match self {
             Self::NotReady => return None,
-            // The output may have credentials.
+            // Omit the command's output, which may contain credentials.
             Self::Command(..) => "snapshots.command has failed".to_owned(),
             other => other.to_string(),
         };
@@ -106,7 +109,7 @@ impl SnapshotError {
     }
 }
 
-/// Saves snapshots in a directory, until it is dropped.
+/// Saves snapshots in `dir` on schedule, until the future is dropped.
 pub async fn run(handle: AgentHandle, config: SnapshotConfig, dir: PathBuf) {
     let stats = &handle.store().stats;
     stats.update_snapshots(|_| {});
@@ -138,19 +141,23 @@ pub async fn run(handle: AgentHandle, config: SnapshotConfig, dir: PathBuf) {
     }
 }
 
-/// Tells `quorate doctor` if the snapshots stay on the disk of the data, until it is dropped.
+/// Holds a notice for `quorate doctor` if the snapshots stay on the same disk as the data.
 #[doc(hidden)]
 pub async fn note_if_local(handle: AgentHandle, config: SnapshotConfig, data_dir: PathBuf) {
-    let dir = config.directory(Some(&data_dir));
-    let Some(dir) = dir.filter(|_| config.command.is_empty()) else { return };
+    if !config.command.is_empty() {
+        return;
+    }
+    let Some(dir) = config.directory(Some(&data_dir)) else { return };
     let look = spawn_blocking(move || {
-        // A file system of another size is another one, and may be on another host.
+        // File systems are told apart by their size. A different one may be remote, so it is
+        // accepted.
         let size =
             |dir: &Path| dir.ancestors().find_map(|dir| Some(fs::disk_space(dir).ok()?.total));
         let created = fs::metadata(data_dir.join("node-id")).ok().and_then(|file| file.modified);
         let created = created.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         let age = created.and_then(|time| clock::since_epoch().checked_sub(time));
-        (size(&dir) == size(&data_dir)).then(|| age.unwrap_or_default())
+        let is_same_disk = size(&dir) == size(&data_dir);
+        is_same_disk.then_some(age.unwrap_or_default())
     });
     let Ok(Some(age)) = look.await else { return };
     let hold = |detail| handle.history().notices.hold(Notice::about(SNAPSHOTS_LOCAL, detail));
@@ -166,9 +173,9 @@ struct Schedule<'a> {
     handle: &'a AgentHandle,
     config: SnapshotConfig,
     dir: PathBuf,
-    /// The cluster ID, the number that stands for it in the last name, and its servers.
+    /// From the last snapshot: the cluster ID, the number `CLUSTER` in its name, and the servers.
     cluster: Option<(ClusterId, u32, Servers)>,
-    /// When to save the next one. `None`: the directory was not read yet.
+    /// When to save the next snapshot. `None` until the directory has been read.
     due: Option<Instant>,
     /// The Raft index of the newest snapshot.
     index: u64,
@@ -177,7 +184,7 @@ struct Schedule<'a> {
 }
 
 impl Schedule<'_> {
-    /// Does what is due. Returns the time of the next snapshot.
+    /// Saves a snapshot if one is due, and runs a pending command. Returns when the next is due.
     async fn advance(&mut self) -> Result<Instant, SnapshotError> {
         let mut due = match self.due {
             Some(due) => due,
@@ -195,17 +202,20 @@ impl Schedule<'_> {
         Ok(due)
     }
 
-    /// Waits until the next one is due. A restore brings that forward: no snapshot has its data.
+    /// Waits until the next snapshot is due. A restore makes it due early, because no scheduled
+    /// snapshot has the restored data yet.
     async fn wait(&mut self, due: Instant) {
-        let (mut restored, saved) = (self.handle.store().stats.restored.subscribe(), self.index);
+        let mut restored = self.handle.store().stats.restored.subscribe();
+        let saved = self.index;
         if timeout_at(due, restored.wait_for(|index| *index > saved)).await.is_ok() {
             sleep(RESTORE_DELAY.min(due.saturating_duration_since(Instant::now()))).await;
             self.due = Some(Instant::now());
         }
     }
 
-    /// Continues the schedule of an earlier run, so that restarts push no snapshot out. That run
-    /// may have ended before the command did, so the command gets the newest file again.
+    /// Continues the schedule of an earlier run, so that frequent restarts do not rotate old
+    /// snapshots out. That run may have ended before the command did, so the command gets the
+    /// newest file again.
     async fn resume(&mut self) -> Result<Instant, SnapshotError> {
         let (series, ..) = self.copy().await?;
         self.pending = spawn_blocking(move || series.newest()).await??;
@@ -216,12 +226,15 @@ impl Schedule<'_> {
         Ok(Instant::now() + wait)
     }
 
-    /// Waits until the replica is current. An outage must not push good snapshots out.
+    /// Copies the replica once it is current, so that an outage does not replace good snapshots
+    /// with stale ones.
     async fn copy(&mut self) -> Result<(Series, Box<State>, Extras), SnapshotError> {
-        let (info, store) = (&self.handle.info, self.handle.store());
+        let info = &self.handle.info;
+        let store = self.handle.store();
         let current = async {
             loop {
-                // The CAs cannot be read while ACLs are being turned on. `init -restore` needs one.
+                // Retry until the agent CAs can be read, because `init -restore` needs them. They
+                // are unreadable while ACLs are being turned on.
                 if let Some(copy) = store.copy_replica().await
                     && let Some(agent_cas) = store.export_agent_cas().await
                     && !(agent_cas.is_empty() && store.is_enrolled())
@@ -240,9 +253,11 @@ impl Schedule<'_> {
                 (u32::from_str_radix(&digits, 16).unwrap_or(0), false)
             }
         };
-        let (dir, host) = (self.dir.clone(), format!("{}-{}", info.label, info.name));
-        let unknown = (!is_known).then(|| servers.clone());
-        let find = move || Series::cluster(&dir, &host, first, (last_index, unknown.as_ref()));
+        let dir = self.dir.clone();
+        let host = format!("{}-{}", info.label, info.name);
+        let servers_to_check = if is_known { None } else { Some(servers.clone()) };
+        let find =
+            move || Series::cluster(&dir, &host, first, last_index, servers_to_check.as_ref());
         let number = spawn_blocking(find).await?;
         self.cluster = Some((cluster, number, servers));
         let name = format!("{}-{}-{number:08x}", info.label, info.name);
@@ -251,10 +266,13 @@ impl Schedule<'_> {
 
     async fn save(&mut self) -> Result<Instant, SnapshotError> {
         let (series, state, mut extras) = self.copy().await?;
-        // If the leader is lost just now, the copies are still worth saving.
+        // If reconciling fails, the gossiped copy of the external nodes is still worth saving.
         let _ = crate::external::reconcile(self.handle).await;
-        let (began, time, index) = (Instant::now(), clock::since_epoch(), state.index());
-        let (view, retain) = (self.handle.view(), self.config.retain.get());
+        let began = Instant::now();
+        let time = clock::since_epoch();
+        let index = state.index();
+        let view = self.handle.view();
+        let retain = self.config.retain.get();
         let saving = spawn_blocking(move || {
             extras.external = external::export(&view);
             series.save(&state, &extras, time, retain)
@@ -262,7 +280,8 @@ impl Schedule<'_> {
         let file = saving.await??;
         let path = file.display();
         tracing::info!(%path, %index, "snapshot saved and verified: {path} index={index}");
-        (self.index, self.pending) = (index, Some((file, time)));
+        self.index = index;
+        self.pending = Some((file, time));
         Ok(began + self.config.interval)
     }
 

@@ -6,7 +6,7 @@
 //!
 //! **To add a blocking endpoint:**
 //!
-//! 1. Choose its topic in the route table (`http/router.rs`). If none of them fits, add one here.
+//! 1. Choose its topic in the route table (`http/src/routes.rs`). If none fits, add a [`Topic`].
 //!    A topic is what one query waits for. It is not a type of record: [`Topic::Service`] covers
 //!    everything that a lookup of that service returns, which includes nodes and checks.
 //! 2. Where the data changes (`pool/driver/publish.rs`), add the topic to the [`Touched`] of that
@@ -46,8 +46,8 @@ struct Table {
 }
 
 impl Table {
-    /// Each node has two topics, whose names would take ten times the memory. If two topics had the
-    /// same hash, a query would return early.
+    /// Hashes a topic, because the names of each node's two topics would take ten times the memory.
+    /// A collision only makes a blocking query return early.
     fn key(&self, topic: &Topic) -> u64 {
         self.changed.hasher().hash_one(topic)
     }
@@ -70,7 +70,7 @@ impl Changes {
         Self(Mutex::new(table), Jobs::default())
     }
 
-    /// The way to the driver for work on shared records.
+    /// The queue through which the gossip driver runs jobs on shared records.
     pub(crate) const fn jobs(&self) -> &Jobs {
         &self.1
     }
@@ -109,7 +109,7 @@ impl Changes {
         }
     }
 
-    /// A topic has changed that the view does not contain, at this time since 1970.
+    /// Records a change of a topic whose data is not in the view, such as intentions.
     pub fn change(&self, topic: Topic, since_epoch: Duration) {
         let index = next_index(self.0.locked().latest, since_epoch);
         self.publish(index, Touched(vec![(topic, true)]));
@@ -122,10 +122,13 @@ impl Changes {
 
     /// Waits until the topic has changed after the index `since`, but no longer than `limit`.
     pub async fn wait(&self, topic: &Topic, since: u64, limit: Duration) {
-        let (current, latest) = (self.index(topic), self.0.locked().latest);
+        let current = self.index(topic);
+        let latest = self.0.locked().latest;
         if since < current {
             return;
         }
+        // Indexes of different agents cannot be compared. With another agent's index, wait only
+        // briefly, because the client may already have missed a change.
         let (since, limit) =
             if is_own(since, latest) { (since, limit) } else { (current, limit.min(FOREIGN_WAIT)) };
         self.wait_until(topic, limit, || self.index(topic) > since).await;
@@ -166,7 +169,8 @@ struct Waiter<'a> {
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         let mut table = self.changes.0.locked();
-        // The table and this waiter have one reference each. New ones need the lock.
+        // Two references, the table's and this waiter's, mean that this is the last waiter. No new
+        // one can appear while the lock is held.
         if Arc::strong_count(&self.wake) == 2 {
             table.waiting.remove(self.topic);
         }
@@ -202,7 +206,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_query_waits_for_its_own_topic_only() {
-        let (first, second) = (STEP, 2 * STEP);
+        let first = STEP;
+        let second = 2 * STEP;
         let changes = Arc::new(Changes::new(first));
         let web = waiting(&changes, Topic::node("Web"), first).await;
         let db = waiting(&changes, Topic::node("db"), first).await;
@@ -247,7 +252,7 @@ mod tests {
             assert!(start.elapsed() < 2 * FOREIGN_WAIT);
             changes.publish(5 * STEP, touched(&[Topic::Nodes]));
         }
-        // A lower index means that something has changed, whoever it is from.
+        // A query with a lower index returns at once, even if the index is from another agent.
         let start = Instant::now();
         changes.wait(&Topic::Nodes, 3, LONG).await;
         assert_eq!(start.elapsed(), Duration::ZERO);

@@ -50,7 +50,7 @@ impl EventLog {
         self.changes.wake(&Topic::Events);
     }
 
-    /// Lists only later events from now on. The others stay known, so that they do not come back.
+    /// Hides all current events from listings. They stay stored, so that they are not added again.
     #[doc(hidden)]
     pub fn hide_all(&self) {
         let events = self.events.locked();
@@ -91,7 +91,8 @@ mod tests {
     use super::*;
 
     fn event(n: u8, time: u64, name: &str) -> FiredEvent {
-        let (id, name) = (EventId::from_bytes([n; 16]), name.to_owned());
+        let id = EventId::from_bytes([n; 16]);
+        let name = name.to_owned();
         FiredEvent { id, name, payload: vec![], filters: Filters::default(), version: 1, time }
     }
 

@@ -5,8 +5,8 @@
 //! on disk. Agents compare their histories with that of the leader (`servers/history.rs`), which
 //! also fills what they have missed.
 //!
-//! Times are whole seconds, as in the records of checks. So most agents remember the same from the
-//! beginning.
+//! Times are whole seconds, as in the records of checks, so most agents record identical entries
+//! even before they compare.
 
 mod file;
 mod past;
@@ -43,12 +43,12 @@ pub use quorate_catalog::history::{
 };
 pub(crate) use quorate_catalog::history::{STEP, Span};
 
-/// An agent that has just found its cluster learns for so many seconds what there is. Nothing of
-/// that is a change, apart from what happens to its own services and checks.
+/// Seconds after finding its cluster in which an agent is still learning the existing state. In
+/// that time it records only the changes of its own services and checks.
 const WARMUP_SECONDS: u64 = 3;
-/// Seconds after which the silence of another datacenter counts. Connections take a moment.
+/// Seconds before a silent datacenter is reported, because connecting takes a moment.
 const WAN_SILENCE_SECONDS: u64 = 5;
-/// An event can be the reason for what happens in so many seconds after it.
+/// A user event is considered a possible cause of changes for this many seconds after it.
 const EVENT_CAUSE_SECONDS: u64 = 1800;
 /// Bytes of an event's payload that are kept.
 const MAX_PAYLOAD_BYTES: usize = 256;
@@ -58,14 +58,14 @@ pub fn now() -> u64 {
     clock::since_epoch().as_secs()
 }
 
-/// A certificate of a service that is about to expire, because this agent has got no other one.
+/// A service's certificate that is about to expire, because this agent could not renew it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expiring {
-    /// When half of its life was over, in seconds since 1970.
+    /// When half of the certificate's lifetime was over, in seconds since 1970.
     pub since: u64,
     /// When it expires, in seconds since 1970.
     pub end: u64,
-    /// Why there is no other one.
+    /// Why the renewal has failed.
     pub why: String,
 }
 
@@ -78,16 +78,16 @@ impl Wake for SaveWaker {
     }
 }
 
-/// See the module documentation.
+/// The changes that this agent has seen in the cluster, and its current connectivity problems.
 #[derive(Debug)]
 pub struct History {
     log: Mutex<Log>,
     file: Mutex<Option<File>>,
     /// See [`History::news`].
     unsaved: Arc<Notify>,
-    /// This agent.
+    /// The node ID of this agent.
     own: NodeId,
-    /// Whether all services and checks that it had at its start are known.
+    /// Whether this agent has published all services and checks that it had at startup.
     knows_own: AtomicBool,
     /// Whether there is a cluster to join that this agent knows nothing of.
     expects_cluster: AtomicBool,
@@ -95,10 +95,10 @@ pub struct History {
     lessons: AtomicU64,
     /// See [`History::trouble`].
     cut_off: Mutex<Option<(u64, String)>>,
-    /// Since which second no connection to the leader works, why, and whether that has lasted long
-    /// enough to count.
+    /// Since which second connections to the leader fail, why, and whether that has lasted long
+    /// enough to be reported.
     unreachable: Mutex<Option<(u64, String, bool)>>,
-    /// See [`History::silent`]. Each with whether it has lasted long enough to count.
+    /// For each silent datacenter: since which second, and whether that is long enough to report.
     silent: Mutex<BTreeMap<String, (u64, bool)>>,
     /// See [`History::expiring`].
     expiring: Mutex<BTreeMap<String, Expiring>>,
@@ -107,7 +107,7 @@ pub struct History {
 }
 
 impl History {
-    /// `own`: this agent.
+    /// Creates an empty history for the agent with the ID `own`.
     pub fn new(own: NodeId) -> Self {
         Self {
             log: Mutex::default(),
@@ -125,7 +125,7 @@ impl History {
         }
     }
 
-    /// These other datacenters do not answer now.
+    /// Records which other datacenters do not answer now.
     pub fn note_silent(&self, datacenters: Vec<String>) {
         let mut known = self.silent.locked();
         let counting = known.values().filter(|(_, counts)| *counts).count();
@@ -139,23 +139,23 @@ impl History {
         }
     }
 
-    /// These certificates expire soon.
+    /// Records which service certificates could not be renewed.
     pub(crate) fn note_expiring(&self, certificates: BTreeMap<String, Expiring>) {
         self.note(&mut *self.expiring.locked(), certificates);
     }
 
-    /// This agent has looked for its cluster. `why`: it has found nobody.
+    /// Records the result of a join round. `why` is the failure if the agent has found nobody.
     pub fn looked(&self, why: Option<String>) {
         let mut known = self.cut_off.locked();
         let since = known.as_ref().map_or_else(now, |(since, _)| *since);
         self.note(&mut *known, why.map(|why| (since, why)));
     }
 
-    /// This agent has asked the leader at this second. `why`: no connection to it works.
+    /// Records an attempt to reach the leader. `why` is the cause if the connection failed.
     pub fn asked(&self, second: u64, why: Option<String>) {
         let mut known = self.unreachable.locked();
         let since = known.as_ref().map_or(second, |(since, ..)| *since);
-        // A leader that restarts closes its connections, too.
+        // Report a failure only after two seconds, because a leader's restart causes a brief one.
         self.note(&mut *known, why.map(|why| (since, why, since + 2 <= second)));
     }
 
@@ -165,12 +165,12 @@ impl History {
         }
     }
 
-    /// Others have told what this agent has missed.
+    /// Increments [`History::lessons`], after a change that the view's index does not reflect.
     pub(crate) fn learned(&self) {
         self.lessons.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The changes.
+    /// Locks the log of changes.
     pub fn log(&self) -> MutexGuard<'_, Log> {
         self.log.locked()
     }
@@ -180,14 +180,14 @@ impl History {
         let (file, mut log) = File::open(dir);
         log.saver = Some(Arc::new(SaveWaker(self.news())).into());
         if log.bytes() > 0 {
-            // The end of the file may be damaged.
+            // Trigger a save, which rewrites the file if its end is damaged.
             self.unsaved.notify_one();
         }
         *self.log() = log;
         *self.file.locked() = Some(file);
     }
 
-    /// Writes what is new. It waits for the disk. Returns whether everything is saved.
+    /// Writes unsaved changes, blocking on disk IO. Returns whether everything is saved.
     pub fn save(&self) -> bool {
         let mut file = self.file.locked();
         file.as_mut().is_none_or(|file| file.save(&self.log))
@@ -198,8 +198,8 @@ impl History {
         Arc::clone(&self.unsaved)
     }
 
-    /// All services and checks are known that this agent had at its start. Whatever happens to them
-    /// from now on is a change.
+    /// Notes that this agent has published the services and checks that it had at startup. From now
+    /// on, their updates are recorded as changes.
     pub fn know_own(&self) {
         self.knows_own.store(true, Ordering::Relaxed);
     }
@@ -214,10 +214,12 @@ impl History {
         is_synced || !self.expects_cluster.load(Ordering::Relaxed)
     }
 
-    /// Changes follow that were seen at this time since 1970. `None`: they are none, because this
-    /// agent still learns what there is. `is_synced`: whether it has heard from its cluster.
+    /// Starts recording changes seen at `time` (since 1970). Returns `None` while this agent is
+    /// still learning the existing state, which is no change. `is_synced` says whether it has heard
+    /// from its cluster.
     pub fn at(&self, time: Duration, is_synced: bool) -> Option<ChangeRecorder<'_>> {
-        let (mut log, at) = (self.log(), time.as_secs());
+        let mut log = self.log();
+        let at = time.as_secs();
         let mut is_learning = true;
         if self.is_complete(is_synced) {
             let ready = *log.ready.get_or_insert(at + WARMUP_SECONDS);
@@ -226,25 +228,30 @@ impl History {
             }
             is_learning = at < ready;
         }
-        let only = (is_learning && self.knows_own.load(Ordering::Relaxed)).then_some(self.own);
-        (only.is_some() || !is_learning).then_some(ChangeRecorder { log, at, only })
+        if !is_learning {
+            return Some(ChangeRecorder { log, at, only: None });
+        }
+        if !self.knows_own.load(Ordering::Relaxed) {
+            return None;
+        }
+        Some(ChangeRecorder { log, at, only: Some(self.own) })
     }
 
     /// Whether this agent knows its cluster, and so can compare its history with that of others.
-    /// `is_synced`: as above.
+    /// `is_synced` says whether it has heard from its cluster.
     pub fn is_ready(&self, is_synced: bool) -> bool {
         self.at(Duration::from_secs(now()), is_synced).is_some_and(|c| c.only.is_none())
     }
 
-    /// The index of the latest change of a member's health. An agent that was started later knows
-    /// from others when a member has failed.
+    /// The index of the latest change of a member's health. For a failed member it uses the time in
+    /// the history, so that it is right even if this agent started after the failure.
     pub fn health_index(&self, m: &Member) -> u64 {
         let has_failed = m.status == Status::Failed;
         let since = if has_failed { self.log().failed_since(m.record.id) } else { 0 };
         index_at(m.check_index, since)
     }
 
-    /// Why this agent reaches no other one, or not the leader, if it knows.
+    /// Why this agent cannot reach other agents or the leader, if the cause is known.
     pub fn trouble(&self, view: &View) -> Option<String> {
         let is_other = |m: &Member| m.record.id != view.local_id && m.status == Status::Alive;
         let is_alone = !view.members().any(is_other);
@@ -275,34 +282,38 @@ impl History {
         self.expiring.locked().clone()
     }
 
-    /// The services of nodes that have left after this second: when, and which node.
+    /// The services that vanished because their node left after this second, with time and node.
     pub fn left(&self, after: u64) -> BTreeMap<String, (u64, NodeId)> {
         let log = self.log();
         let ends = || log.within((after, u64::MAX)).filter(|(_, change)| change.after.is_none());
         let nodes = ends().filter(|(key, _)| matches!(key.what, What::Node));
         let nodes: BTreeMap<NodeId, u64> = nodes.map(|(key, _)| (key.node, key.at)).collect();
         let services = ends().filter_map(|(key, change)| {
-            // What was deregistered before is not missing: jobs do that when they end.
+            // Ignore services that were deregistered well before their node left, as finished jobs
+            // are.
             let is_left = nodes.get(&key.node).is_some_and(|at| key.at.abs_diff(*at) < 2);
             let is_service = matches!(&key.what, What::Record(r) if r.kind == RecordKind::SERVICE);
-            let record = change.before.as_ref().filter(|_| is_left && is_service)?;
+            if !is_left || !is_service {
+                return None;
+            }
+            let record = change.before.as_ref()?;
             Some((ServiceRecord::decode(record)?.name, (key.at, key.node)))
         });
         services.collect()
     }
 
-    /// Since which second a node was away that has come back around this `second`.
+    /// If `node` came back around `second`, returns the second at which its absence began.
     pub fn away_before(&self, node: NodeId, second: u64) -> Option<u64> {
         self.log().away_before(node, second)
     }
 
-    /// Increases whenever others have told what this agent has missed.
+    /// A counter that grows when missed changes arrive, or the recorded problems change.
     pub fn lessons(&self) -> u64 {
         self.lessons.load(Ordering::Relaxed)
     }
 
-    /// The second, title and payload of the event that may be the reason for something that has
-    /// happened to a service at this second. `fits`: whether one with this name and payload may be.
+    /// The time, title and payload of a user event that may have caused a change of `service` at
+    /// `second`. `fits` selects candidates by their name and payload.
     pub fn event_before(
         &self,
         second: u64,
@@ -312,25 +323,29 @@ impl History {
         let log = self.log();
         let near = log.within((second.saturating_sub(EVENT_CAUSE_SECONDS), second + 1)).rev();
         let events = near.filter_map(|(key, change)| {
-            let event = EventState::decode(change.after.as_ref()?);
-            let event = event.filter(|_| matches!(key.what, What::Event(_)))?;
+            if !matches!(key.what, What::Event(_)) {
+                return None;
+            }
+            let event = EventState::decode(change.after.as_ref()?)?;
             let payload = String::from_utf8_lossy(&event.payload).into_owned();
-            (fits(&event.name, &payload) && event.filters.may_mean(service))
-                .then(|| (key.at, event.title(), payload))
+            if !fits(&event.name, &payload) || !event.filters.may_mean(service) {
+                return None;
+            }
+            Some((key.at, event.title(), payload))
         });
         let events: Vec<_> = events.collect();
-        // One that names the service says more than a later one.
+        // Prefer an event that mentions the service over a more recent one that does not.
         let names = |text: &str| text.to_lowercase().contains(&service.to_lowercase());
         let of_service = events.iter().find(|(_, title, payload)| names(title) || names(payload));
         of_service.or(events.first()).cloned()
     }
 }
 
-/// Takes changes of the same time.
+/// Records changes that were all seen in the same second.
 pub struct ChangeRecorder<'a> {
     log: MutexGuard<'a, Log>,
     at: u64,
-    /// The agent whose services and checks are the only ones that count now.
+    /// During warm-up, this agent's ID: only its own services and checks are recorded then.
     only: Option<NodeId>,
 }
 
@@ -342,7 +357,7 @@ impl ChangeRecorder<'_> {
         }
     }
 
-    /// These records are about to replace those in `services`.
+    /// Records how `new` differs from `services`. Call it before applying `new` to them.
     pub fn records(&mut self, services: &Services, new: &[RecordChange]) {
         for changes in new.chunk_by(|a, b| a.owner == b.owner) {
             if self.only.is_none_or(|only| only == changes[0].owner) {
@@ -359,7 +374,7 @@ impl ChangeRecorder<'_> {
                 RecordKind::CHECK => {
                     let [old, record] = [&before, body].map(|b| CheckRecord::decode(b.as_ref()?));
                     let record = record.filter(|r| old.is_some_and(|old| old.status != r.status));
-                    // Its agent knows best when it has changed. A wrong clock does not count.
+                    // Use the time from the check's own agent, unless its clock is clearly wrong.
                     let is_plausible = |since: &u64| *since > 0 && self.at.abs_diff(*since) < 60;
                     record.map(|r| r.since).filter(is_plausible).unwrap_or(self.at)
                 }
@@ -370,7 +385,7 @@ impl ChangeRecorder<'_> {
         }
     }
 
-    /// A node has changed.
+    /// Records the change of a node.
     pub fn node(&mut self, id: NodeId, before: Option<&Member>, after: Option<&Member>) {
         if self.only.is_some() {
             return;
@@ -379,17 +394,17 @@ impl ChangeRecorder<'_> {
         self.add(self.at, What::Node, id, change);
     }
 
-    /// This server leads.
+    /// Records that the named server leads.
     pub fn leader(&mut self, name: &str) {
         let after = encode(&name);
         let before = std::mem::replace(&mut self.log.leader, after.clone());
-        // The first one leads for longer than this agent knows.
+        // The first leader that this agent sees is no change: it was elected at an unknown time.
         if before.is_some() {
             self.add(self.at, What::Leader, NodeId::from_bytes([0; 16]), Change { before, after });
         }
     }
 
-    /// Somebody has sent an event.
+    /// Records a user event.
     pub(crate) fn event(&mut self, id: EventId, name: &str, payload: &[u8], filters: Filters) {
         let payload = payload[..payload.len().min(MAX_PAYLOAD_BYTES)].to_vec();
         let after = encode(&EventState { name: name.to_owned(), payload, filters });
@@ -435,7 +450,7 @@ mod tests {
         assert_eq!(asked(112, Some("no TLS")), Some((110, "no TLS".to_owned())));
         assert_eq!(asked(113, None), None);
 
-        // An agent that is alone has other reasons.
+        // An agent that is alone reports why it cannot join, and not why the leader is unreachable.
         asked(120, Some("no TLS"));
         asked(122, Some("no TLS"));
         let view = View::new(1, history.own, Label::new("dc1").unwrap(), Vec::new());

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 /// Number of jobs that wait for the driver.
 const QUEUE_CAPACITY: usize = 256;
 
-/// The driver calls what a job returns once it has published the view.
+/// Work on the node. It returns a callback, which the driver calls after publishing the view.
 pub(crate) type Job = Box<dyn FnOnce(&mut Node, Instant) -> Box<dyn FnOnce()> + Send>;
 
 #[derive(Debug)]
@@ -23,33 +23,41 @@ pub(crate) struct Jobs {
     sender: mpsc::Sender<Job>,
     receiver: Mutex<Option<mpsc::Receiver<Job>>>,
     revision: AtomicU64,
-    /// Held from the comparison to the write, where Raft does not order writes.
+    /// Makes the check and the write of shared records atomic when they do not go through Raft.
     pub(crate) turn: tokio::sync::Mutex<()>,
 }
 
-// The public handles that contain it promise this. `turn` guards no data.
+// Public handles that contain `Jobs` must stay `RefUnwindSafe`. That holds, because `turn` guards
+// no data.
 impl RefUnwindSafe for Jobs {}
 
 impl Default for Jobs {
     fn default() -> Self {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        let (revision, turn) = Default::default();
-        Self { sender, receiver: Mutex::new(Some(receiver)), revision, turn }
+        Self {
+            sender,
+            receiver: Mutex::new(Some(receiver)),
+            revision: AtomicU64::new(0),
+            turn: tokio::sync::Mutex::default(),
+        }
     }
 }
 
 impl Jobs {
-    /// The driver's end. Only the first call gets jobs.
+    /// Takes the driver's end of the queue. Later calls get a closed channel.
     pub(crate) fn receiver(&self) -> mpsc::Receiver<Job> {
         self.receiver.locked().take().unwrap_or_else(|| mpsc::channel(1).1)
     }
 
-    /// Runs a job. Afterwards, the view has all that the node had. `None`: no driver runs.
+    /// Runs a job, and returns once the view reflects it. Returns `None` if no driver runs.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce(&mut Node, Instant) -> T + Send + 'static,
     ) -> Option<T> {
-        self.receiver.locked().is_none().then_some(())?;
+        let has_driver = self.receiver.locked().is_none();
+        if !has_driver {
+            return None;
+        }
         let (reply, result) = oneshot::channel();
         let job: Job = Box::new(move |node, now| {
             let done = job(node, now);

@@ -11,12 +11,12 @@ use quorate_catalog::doctor::report::{Notice, NoticeKind};
 use quorate_host::sync::Lock as _;
 use tokio::time::Instant;
 
-/// How long an event counts. The node repeats some only once a minute.
+/// Time for which an event is reported. It exceeds a minute, the interval at which some recur.
 const EVENT_TTL: Duration = Duration::from_secs(100);
-/// Most events of one kind.
+/// Maximum number of remembered events of one kind.
 const MAX_EVENTS: usize = 16;
 
-/// See the module documentation.
+/// The problems that the parts of this agent have noticed, for `quorate doctor`.
 #[derive(Debug, Default)]
 pub struct Notices(Mutex<CurrentNotices>);
 
@@ -32,7 +32,8 @@ struct CurrentNotices {
 pub(crate) struct Inspection(Arc<Mutex<dyn Fn() -> Option<Notice> + Send>>);
 
 impl Inspection {
-    /// It blocks. While one run hangs, others find nothing, and take no more threads.
+    /// Runs the inspection, which may block. Concurrent calls return `None` at once, so that a hung
+    /// inspection ties up only one thread.
     pub(crate) fn run(&self) -> Option<Notice> {
         (self.0.try_lock().ok()?)()
     }
@@ -60,7 +61,7 @@ impl Notices {
         notice
     }
 
-    /// Lets each report ask a function whether the configuration is valid. It may block.
+    /// Sets the function that checks the configuration for each `doctor` report. `look` may block.
     #[doc(hidden)]
     pub fn inspect_with(&self, look: impl Fn() -> Option<Notice> + Send + 'static) {
         self.0.locked().inspection = Some(Inspection(Arc::new(Mutex::new(look))));

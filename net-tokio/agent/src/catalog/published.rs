@@ -1,4 +1,4 @@
-//! Where the driver writes and everybody reads.
+//! The cluster state that the gossip driver publishes, and all other tasks read.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ pub struct Published {
     pub view: Arc<ArcSwap<View>>,
     /// When the data of each topic last changed. Call [`Changes::publish`] after storing the view.
     pub changes: Arc<Changes>,
-    /// What has changed before.
+    /// The history of past changes.
     pub history: Arc<History>,
 }
 

@@ -1,5 +1,5 @@
-//! Writes a reply. Records with the name of the question refer to it. The library would write most
-//! names in full, because it shortens only the first 120 of a reply.
+//! Encodes a reply, with a compression pointer for each record that has the question's name.
+//! Hickory compresses only the first 120 names of a reply, and would write the rest in full.
 
 use hickory_proto::{
     ProtoError,
@@ -44,7 +44,8 @@ impl BinEncodable for Named<'_> {
 /// bytes allow. The header that it returns says how many have fitted.
 pub(super) fn encode(
     reply: &Answer,
-    (answers, additionals): (usize, usize),
+    answers: usize,
+    additionals: usize,
     metadata: &Metadata,
     queries: &Queries,
     edns: Option<&Edns>,

@@ -24,7 +24,7 @@ use crate::{
     servers::StoreError,
 };
 
-/// The answers that are remembered. The size counts them as packets.
+/// Limits of the cache for other datacenters' answers. Each answer counts with its packet size.
 const CAPACITY: Capacity = Capacity {
     entries: 4096,
     bytes: 16 << 20,
@@ -36,23 +36,23 @@ const CAPACITY: Capacity = Capacity {
 /// A datacenter, the name in a question in lower case, and its type.
 type Key = (String, String, RecordType);
 
-/// How long the names of the datacenters count.
+/// Time for which the list of datacenters is cached.
 const DATACENTERS_TTL: Duration = Duration::from_secs(10);
-/// Time that asking for them may take.
+/// Time limit for fetching the list of datacenters.
 const DATACENTERS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The field beside those of a prepared query that has the settings of the agent that was asked.
+/// The JSON field, next to those of a prepared query, with the forwarding agent's DNS settings.
 const SETTINGS: &str = "AgentSettings";
 
-/// The JSON that goes with a query. Version 0.5 ignores the settings. Without a prepared query,
-/// the ID is `null`, so that no version can read one from it.
+/// The JSON that accompanies a forwarded query. Version 0.5 ignores the settings. Without a
+/// prepared query, `ID` is `null`, so that no version can parse the JSON as a prepared query.
 fn details(prepared: Option<&Prepared>, zone: &Zone) -> String {
     let mut all = prepared.map_or_else(|| json!({ "ID": null }), |query| json!(query));
     all[SETTINGS] = json!(zone.answer_settings());
     all.to_string()
 }
 
-/// The settings in such JSON. `None`: it is from version 0.5.
+/// The DNS settings in the JSON from [`details`]. `None` if the sender runs version 0.5.
 pub(super) fn settings_in(details: &str) -> Option<AnswerSettings> {
     let mut all: Value = serde_json::from_str(details).ok()?;
     serde_json::from_value(all.get_mut(SETTINGS)?.take()).ok()
@@ -60,7 +60,7 @@ pub(super) fn settings_in(details: &str) -> Option<AnswerSettings> {
 
 #[derive(Debug)]
 pub(super) struct RemoteDatacenters {
-    /// Their last answers, which count again while they cannot be reached.
+    /// The last answers of other datacenters, which are served while those are unreachable.
     answers: Mutex<BoundedCache<Key, (Instant, Answer)>>,
     names: Mutex<Option<(Instant, Vec<String>)>>,
 }
@@ -72,7 +72,7 @@ impl Default for RemoteDatacenters {
 }
 
 impl RemoteDatacenters {
-    /// Whether there is a datacenter with this name. If no server says it, there is none.
+    /// Whether a datacenter with this name exists. `false` if no server answers in time.
     pub(super) async fn knows(&self, handle: &AgentHandle, name: &str) -> bool {
         let is_in = |all: &[String]| all.iter().any(|known| known.eq_ignore_ascii_case(name));
         if let Some((then, all)) = &*self.names.locked()
@@ -84,14 +84,15 @@ impl RemoteDatacenters {
         is_in(&self.names.locked().insert((Instant::now(), all.unwrap_or_default())).1)
     }
 
-    /// Lets a datacenter answer a query, which may be a prepared one. If it cannot be reached, its
-    /// last answer counts, as far as `zone` allows. `None`: nobody knows the datacenter.
-    /// Also returns whether it is such an old answer.
+    /// Forwards a query, which may be for a prepared query, to a datacenter. If that is
+    /// unreachable, uses its last answer as long as `zone` allows. Also returns whether it was
+    /// unreachable. Returns `None` if the datacenter is unknown.
     pub(super) async fn ask(
         &self,
         handle: &AgentHandle,
         request: &Request,
-        (datacenter, prepared): (&str, Option<&Prepared>),
+        datacenter: &str,
+        prepared: Option<&Prepared>,
         zone: &Zone,
     ) -> Option<(Answer, bool)> {
         let max_age = zone.config.max_age();
@@ -100,7 +101,8 @@ impl RemoteDatacenters {
             (datacenter.to_owned(), query.name().to_lowercase().to_ascii(), query.query_type());
         let is_tcp = request.protocol() != Protocol::Udp;
         let prepared = details(prepared, zone);
-        let (query, is_outside) = (request.as_slice().to_vec().into(), handle.info.translates);
+        let query = request.as_slice().to_vec().into();
+        let is_outside = handle.info.translates;
         let asked = Asked::Dns { query, is_tcp, prepared, is_outside };
         let caller = handle.access().elsewhere(&handle.access().dns_caller()).await;
         let known = || self.answers.locked();

@@ -62,7 +62,7 @@ fn form_error(head: &[u8; 12], packet: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// A reply that waits for another server. Empty: there is none.
+/// A reply that waits for another server. An empty result means that no reply is sent.
 pub(super) type PendingReply = BoxFuture<'static, Vec<u8>>;
 
 /// Writes the reply to a packet into the empty `out`, unless it is pending or there is none.
@@ -70,11 +70,12 @@ pub(super) fn reply_to(
     state: &ResponderState<'_>,
     relay: Option<&Arc<Relay>>,
     packet: &[u8],
-    (from, protocol): (SocketAddr, Protocol),
+    from: SocketAddr,
+    protocol: Protocol,
     out: &mut Vec<u8>,
 ) -> Option<PendingReply> {
     let counters = &state.responder.counters;
-    if state.write_reply(packet, (from, protocol), out).is_some() {
+    if state.write_reply(packet, from, protocol, out).is_some() {
         count(&counters.dns_queries);
         return None;
     }
@@ -85,7 +86,8 @@ pub(super) fn reply_to(
         return None;
     };
     let decode = || Request::from_bytes(packet.to_vec(), from, protocol);
-    let Some(Ok(request)) = is_decodable(head, packet).then(decode) else {
+    let decoded = if is_decodable(head, packet) { decode().ok() } else { None };
+    let Some(request) = decoded else {
         count(&counters.dns_drop_malformed);
         form_error(head, packet, out);
         return None;
@@ -93,12 +95,13 @@ pub(super) fn reply_to(
     count(&counters.dns_queries);
     let responder = Arc::clone(state.responder);
     let ours = async move { responder.respond(&request, None).await };
-    let mut reply: PendingReply = match relay.filter(|_| from.ip().to_canonical().is_loopback()) {
-        None => Box::pin(ours),
-        Some(relay) => {
-            let (relay, packet) = (Arc::clone(relay), packet.to_vec());
+    let mut reply: PendingReply = match relay {
+        Some(relay) if from.ip().to_canonical().is_loopback() => {
+            let relay = Arc::clone(relay);
+            let packet = packet.to_vec();
             Box::pin(async move { relay.reply(&packet, protocol == Protocol::Tcp, ours).await })
         }
+        _ => Box::pin(ours),
     };
     // A reply that needs no other server is ready at the first poll.
     match reply.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
@@ -121,21 +124,21 @@ pub async fn reply_to_packet(
         Transport::Tcp => Protocol::Tcp,
     };
     let mut out = Vec::new();
-    let pending = reply_to(&responder.state(), None, packet, (from, protocol), &mut out);
+    let pending = reply_to(&responder.state(), None, packet, from, protocol, &mut out);
     if let Some(reply) = pending {
         out = reply.await;
     }
     Some(out).filter(|bytes| !bytes.is_empty())
 }
 
-/// The reply to a query that another datacenter has passed on. Empty: there is none.
+/// The reply to a query that another datacenter has forwarded, or no bytes if it gets none.
 pub async fn reply_to_other(
     responder: &Responder,
     packet: &[u8],
     is_tcp: bool,
     other: &Other,
 ) -> Vec<u8> {
-    // Whoever passes it on limits the size for the client.
+    // Use a loopback client, which gets large replies: the forwarding agent limits the size itself.
     let from = SocketAddr::from(([127, 0, 0, 1], 53));
     let protocol = if is_tcp { Protocol::Tcp } else { Protocol::Udp };
     match Request::from_bytes(packet.to_vec(), from, protocol) {

@@ -49,27 +49,27 @@ use crate::{
 
 /// The option that explains an error (RFC 8914).
 const EXTENDED_ERROR: EdnsCode = EdnsCode::Unknown(15);
-/// Number of host names that are followed, one after the other.
+/// Maximum length of a chain of CNAME records that is followed.
 const MAX_CNAME_DEPTH: usize = 4;
 /// Time for the leader to give a service its virtual address.
 const LEADER_TIME: Duration = Duration::from_secs(2);
 
-/// A datacenter that has passed a query on.
+/// The context of a query that another datacenter has forwarded.
 #[derive(Debug)]
 pub struct Other {
     caller: Caller,
-    /// The prepared query that it is about.
+    /// The definition of the prepared query being looked up, if any.
     prepared: Option<Prepared>,
-    /// Whether it wants the addresses for hosts outside.
+    /// Whether the answer should use WAN addresses.
     is_outside: bool,
-    /// Those of the agent that the client has asked.
+    /// The DNS settings of the agent that the client has asked.
     settings: Option<AnswerSettings>,
 }
 
 impl Other {
-    /// `prepared`: the JSON that has come with the query, or nothing.
+    /// Builds the context. `prepared` is the JSON that came with the query, and may be empty.
     pub fn new(caller: &Caller, prepared: &str, is_outside: bool) -> Self {
-        // Whoever has no token must not get the one that this agent uses itself.
+        // A caller without a token must stay anonymous, and not get this agent's default token.
         let is_nobody = caller.secret().is_empty();
         let caller = if is_nobody { Caller::new(NOBODY) } else { caller.clone() };
         let settings = settings_in(prepared);
@@ -93,17 +93,19 @@ pub struct Responder {
 pub(super) struct ResponderState<'a> {
     pub responder: &'a Arc<Responder>,
     view: Arc<View>,
-    /// `None`: the DNS token is unknown.
+    /// The permissions of the DNS token. `None` if the token is unknown.
     who: Option<Who>,
     next_context: Cell<Context>,
 }
 
 impl ResponderState<'_> {
-    /// Writes the reply to a usual query into the empty `out`. `None`: `out` is of no use.
+    /// The hot path: writes the reply to a common query into the empty `out`. After `None`, the
+    /// query needs the general path, and the content of `out` must be discarded.
     pub(super) fn write_reply(
         &self,
         packet: &[u8],
-        (from, protocol): (SocketAddr, Protocol),
+        from: SocketAddr,
+        protocol: Protocol,
         out: &mut Vec<u8>,
     ) -> Option<()> {
         let query = wire::Query::parse(packet)?;
@@ -117,7 +119,8 @@ impl ResponderState<'_> {
 
 impl Responder {
     pub(super) fn state(self: &Arc<Self>) -> ResponderState<'_> {
-        let (view, access) = (self.handle.view(), self.handle.access());
+        let view = self.handle.view();
+        let access = self.handle.access();
         let who = access.somebody(&access.dns_caller());
         let next_context = Cell::new(self.context(&view, 0, None));
         ResponderState { responder: self, view, who, next_context }
@@ -132,7 +135,8 @@ impl Responder {
     pub fn new(handle: AgentHandle, zone: Zone, seed: u64) -> Self {
         let recursors = zone.config.recursors.clone();
         let forwarder = Forwarder::new(recursors, zone.config.recursor_timeout);
-        let (elsewhere, seed) = (RemoteDatacenters::default(), AtomicU64::new(seed));
+        let elsewhere = RemoteDatacenters::default();
+        let seed = AtomicU64::new(seed);
         Self { handle, zone, forwarder, elsewhere, seed, counters: Arc::default() }
     }
 
@@ -144,8 +148,9 @@ impl Responder {
             // Serial numbers wrap by definition (RFC 1982).
             now_unix_s: now.as_secs() as u32,
             is_outside: other.is_some_and(|other| other.is_outside),
-            // The queries of a batch count up from it. With the step of the generator, each
-            // answer would repeat the draws of the one before.
+            // Leave a large gap, because the queries of a batch count up from this seed. The gap
+            // must differ from the random generator's own step, or each answer would repeat the
+            // previous answer's draws.
             seed: self.seed.fetch_add(1 << 32, Ordering::Relaxed),
         }
     }
@@ -168,19 +173,20 @@ impl Responder {
         let theirs = other.and_then(|o| self.zone.with_settings(o.settings.as_ref()?));
         let theirs = theirs.map(Box::new);
         let zone = theirs.as_deref().unwrap_or(&self.zone);
-        let gate = self.handle.access();
-        let caller = other.map_or_else(|| gate.dns_caller(), |other| other.caller.clone());
-        // These answers say nothing about the cluster, so they do not wait for its tokens.
+        let access = self.handle.access();
+        let caller = other.map_or_else(|| access.dns_caller(), |other| other.caller.clone());
+        // Outside names and `addr` lookups reveal nothing about the cluster, so they need no token.
         let is_public = || {
             let name = zone.parse(question.name);
             matches!(name, ParsedName::Outside | ParsedName::Inside(_, _, QueryTarget::Addr(_)))
         };
-        let Some(who) = gate.somebody(&caller).or_else(|| is_public().then(Who::unrestricted))
-        else {
-            return Answer::bare(ResponseCode::ServFail);
+        let who = match access.somebody(&caller) {
+            Some(who) => who,
+            None if is_public() => Who::unrestricted(),
+            None => return Answer::bare(ResponseCode::ServFail),
         };
         let prepared = other.and_then(|other| other.prepared.as_ref());
-        // What waits is boxed. Otherwise each query would allocate and copy room for it.
+        // The slow futures are boxed. Otherwise each query would allocate and copy room for them.
         match answer(zone, &view, question, cx, &who, prepared) {
             Outcome::Reply(reply) => reply,
             Outcome::Forward => {
@@ -195,15 +201,15 @@ impl Responder {
                 found.authorities.iter_mut().for_each(|soa| soa.name = question.name.clone());
                 found
             }
-            // Nobody passes a question on twice.
+            // A query from another datacenter is never forwarded again.
             Outcome::Pass(_, reply) | Outcome::FallBack(reply) if other.is_some() => reply,
             Outcome::Pass(datacenter, unknown) => {
-                let asked = self.elsewhere.ask(&self.handle, request, (&datacenter, None), zone);
+                let asked = self.elsewhere.ask(&self.handle, request, &datacenter, None, zone);
                 Box::pin(asked).await.map_or(unknown, |(answer, _)| answer)
             }
             Outcome::Prepared(name, unknown) => {
-                let asked = (request, question, cx);
-                Box::pin(self.prepared(zone, asked, who, &name)).await.unwrap_or(unknown)
+                let found = self.prepared(zone, request, question, cx, who, &name);
+                Box::pin(found).await.unwrap_or(unknown)
             }
             Outcome::Virtual(name, unknown) => {
                 Box::pin(self.virtual_address(question, &name, unknown)).await
@@ -217,14 +223,16 @@ impl Responder {
     async fn prepared(
         &self,
         zone: &Zone,
-        (request, question, cx): (&Request, Question<'_>, Context),
+        request: &Request,
+        question: Question<'_>,
+        cx: Context,
         client: Who,
         name: &str,
     ) -> Option<Answer> {
-        let gate = self.handle.access();
-        let mut query = match gate.prepared(name).await {
+        let access = self.handle.access();
+        let mut query = match access.prepared(name).await {
             Ok(query) => query,
-            Err(NotPrepared::Unknown) if gate.has_prepared_below(name) => {
+            Err(NotPrepared::Unknown) if access.has_prepared_below(name) => {
                 return Some(Answer::found());
             }
             Err(NotPrepared::Unknown | NotPrepared::Template(_)) => return None,
@@ -232,11 +240,11 @@ impl Responder {
                 return Some(Answer::bare(ResponseCode::ServFail));
             }
         };
-        let Ok(who) = gate.asker(&query, client) else {
+        let Ok(who) = access.asker(&query, client) else {
             return Some(Answer::bare(ResponseCode::Refused));
         };
         let mut view = self.handle.view();
-        // A resolver in front says for whom it asks.
+        // A forwarding resolver names the real client in the EDNS Client Subnet option.
         let subnet = request.edns.as_ref().and_then(subnet);
         let mut options = Vec::new();
         if query.service.near == CLIENT {
@@ -285,8 +293,8 @@ impl Responder {
         self.first_of(&self.zone, request, self.handle.store().nearest_first(all).await, None).await
     }
 
-    /// The answer of the first datacenter that knows the name. It may have no record of this type.
-    /// Old answers count if there are no others.
+    /// The answer of the first datacenter that knows the name, even without a record of this type.
+    /// Cached answers of unreachable datacenters are used only if there is no fresh one.
     async fn first_of(
         &self,
         zone: &Zone,
@@ -296,7 +304,7 @@ impl Responder {
     ) -> Option<Answer> {
         let mut old = None;
         for datacenter in datacenters {
-            match self.elsewhere.ask(&self.handle, request, (&datacenter, prepared), zone).await {
+            match self.elsewhere.ask(&self.handle, request, &datacenter, prepared, zone).await {
                 Some((answer, _)) if answer.code != ResponseCode::NoError => {}
                 Some((answer, false)) => return Some(answer),
                 found => old = old.or(found),
@@ -305,9 +313,9 @@ impl Responder {
         old.map(|(answer, _)| answer)
     }
 
-    /// The answer to a question, with the addresses of the host name to which a service leads.
-    /// Clients do not follow an alias by themselves. Another datacenter that asks does, because
-    /// names without a datacenter mean something else there.
+    /// Answers a question and follows CNAME records, because stub resolvers do not. For a forwarded
+    /// query, the originating datacenter follows them, because a name without a datacenter must be
+    /// resolved there.
     async fn reply(&self, request: &Request, max_bytes: u16, other: Option<&Other>) -> Answer {
         let mut reply = self.direct(request, max_bytes, other).await;
         let mut next = if other.is_none() { followed(request, &reply) } else { None };
@@ -321,7 +329,7 @@ impl Responder {
     }
 }
 
-/// The question that follows from an answer of the cluster, if that is only an alias.
+/// The query for a CNAME's target, if an authoritative reply consists only of that CNAME.
 fn followed(request: &Request, reply: &Answer) -> Option<Request> {
     let [Record { data: RData::CNAME(alias), .. }] = &reply.answers[..] else { return None };
     let kind = match request.queries.queries().first()?.query_type() {
@@ -332,7 +340,10 @@ fn followed(request: &Request, reply: &Answer) -> Option<Request> {
     let mut message = Message::query();
     message.metadata.recursion_desired = true;
     message.add_query(Query::query(alias.0.clone(), kind));
-    let packet = message.to_vec().ok().filter(|_| reply.authoritative)?;
+    if !reply.authoritative {
+        return None;
+    }
+    let packet = message.to_vec().ok()?;
     Request::from_bytes(packet, request.src(), request.protocol()).ok()
 }
 
@@ -344,7 +355,7 @@ fn subnet(edns: &Edns) -> Option<ClientSubnet> {
 
 /// Converts the reply of a recursor, or of another datacenter.
 pub(super) fn forwarded(m: Message) -> Answer {
-    // Other options are between the two servers only.
+    // Drop all other EDNS options, such as cookies, which apply to one hop only.
     let kept = |code| m.edns.as_ref()?.option(code).cloned();
     let options = [EdnsCode::Subnet, EXTENDED_ERROR].into_iter().filter_map(kept).collect();
     Answer {
@@ -366,8 +377,8 @@ fn reply_edns(theirs: &Edns, limit: u16, reply: &Answer) -> Edns {
     let mut ours = Edns::new();
     ours.set_max_payload(limit).set_dnssec_ok(theirs.flags().dnssec_ok);
     let has_subnet = reply.options.iter().any(|option| matches!(option, EdnsOption::Subnet(_)));
-    if let Some(mut subnet) = subnet(theirs).filter(|_| !has_subnet) {
-        // The answer is for everybody.
+    if !has_subnet && let Some(mut subnet) = subnet(theirs) {
+        // Scope 0 tells resolvers that the answer is valid for all clients.
         subnet.set_scope_prefix(0);
         ours.options_mut().insert(EdnsOption::Subnet(subnet));
     }
@@ -376,12 +387,13 @@ fn reply_edns(theirs: &Edns, limit: u16, reply: &Answer) -> Edns {
 }
 
 impl Responder {
-    /// The encoded reply to a query. Nothing if it cannot be encoded. `other`: the datacenter that
-    /// has passed it on.
+    /// The encoded reply to a query, or no bytes if encoding fails. `other` is set if another
+    /// datacenter has forwarded the query.
     pub(super) async fn respond(&self, request: &Request, other: Option<&Other>) -> Vec<u8> {
         let edns_bytes = request.edns.as_ref().map(Edns::max_payload);
         let limit = |protocol| limit_bytes(protocol, request.src().ip(), edns_bytes);
-        let (size, limit) = (limit(Protocol::Udp), limit(request.protocol()));
+        let size = limit(Protocol::Udp);
+        let limit = limit(request.protocol());
         let mut reply = self.reply(request, limit, other).await;
         let edns = request.edns.as_ref().map(|e| reply_edns(e, size, &reply));
         if edns.is_none() && reply.code.high() > 0 {
@@ -399,8 +411,10 @@ impl Responder {
         metadata.authoritative = reply.authoritative;
         metadata.truncation = reply.truncated;
         metadata.response_code = reply.code;
-        let all = (reply.answers.len(), reply.additionals.len());
-        let encoded = encode(&reply, all, &metadata, &request.queries, edns.as_ref(), limit);
+        let answers = reply.answers.len();
+        let additionals = reply.additionals.len();
+        let encoded =
+            encode(&reply, answers, additionals, &metadata, &request.queries, edns.as_ref(), limit);
         encoded.inspect_err(log).map(|(_, bytes)| bytes).unwrap_or_default()
     }
 }

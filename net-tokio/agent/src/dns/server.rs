@@ -73,7 +73,8 @@ impl DnsServer {
     /// Starts a server on sockets that are already bound. Needs a tokio runtime.
     ///
     /// # Errors
-    /// [`DnsError`]; nothing is running then.
+    /// Fails if a domain is invalid, a recursor is this server itself, or the operating system
+    /// reports an error. Nothing is left running then.
     pub fn start(
         handle: AgentHandle,
         config: DnsConfig,
@@ -83,7 +84,7 @@ impl DnsServer {
         Self::start_on(handle, config, udp, tcp.into_iter().map(TcpListener::Os).collect())
     }
 
-    /// The same, also on a simulated host.
+    /// Like [`Self::start`], with listeners that may also be simulated.
     pub fn start_on(
         handle: AgentHandle,
         config: DnsConfig,
@@ -93,7 +94,7 @@ impl DnsServer {
         Self::start_limited(handle, config, udp, tcp, MAX_CONNECTIONS)
     }
 
-    /// The same with another maximum number of TCP connections.
+    /// Like [`Self::start_on`], with another maximum number of TCP connections.
     #[doc(hidden)]
     pub fn start_limited(
         handle: AgentHandle,
@@ -124,17 +125,19 @@ impl DnsServer {
     /// Also listens on an address that another program uses, as soon as it is free.
     ///
     /// # Errors
-    /// [`DnsError::OwnRecursor`].
+    /// Fails if `addr` is also a recursor, which would forward queries in a loop.
     pub fn add_busy(&mut self, addr: SocketAddr) -> Result<(), DnsError> {
         check_recursors(addr, self.responder.recursors())?;
         let relay = relay(&self.responder, addr);
-        let (responder, passing) = (Arc::clone(&self.responder), relay.clone());
+        let responder = Arc::clone(&self.responder);
+        let passing = relay.clone();
         self.tasks.spawn(async move {
             let socket = bind_when_free(|| DatagramSocket::bind(addr)).await;
             tracing::info!(%addr, "port is free: DNS {addr}");
             serve_udp(socket, responder, passing).await;
         });
-        let (responder, limit) = (Arc::clone(&self.responder), self.limit.clone());
+        let responder = Arc::clone(&self.responder);
+        let limit = self.limit.clone();
         self.tasks.spawn(async move {
             serve_tcp(bind_when_free(|| TcpListener::bind(addr)).await, responder, relay, limit)
                 .await;
@@ -159,10 +162,14 @@ fn check_recursors(listen: SocketAddr, recursors: &[SocketAddr]) -> Result<(), D
         r.port() == listen.port()
             && (r.ip() == listen.ip() || listen.ip().is_unspecified() && is_local(r.ip()))
     };
-    recursors.iter().find(is_own).map_or(Ok(()), |own| Err(DnsError::OwnRecursor(*own)))
+    match recursors.iter().find(is_own) {
+        Some(own) => Err(DnsError::OwnRecursor(*own)),
+        None => Ok(()),
+    }
 }
 
-/// What passes other names on, for programs of this host that ask on the usual port.
+/// The relay that forwards local programs' queries for other domains to the system's DNS servers.
+/// It is used only on port 53, and only without recursors.
 fn relay(responder: &Responder, listen: SocketAddr) -> Option<Arc<Relay>> {
     let is_on = listen.port() == relay::PORT && responder.recursors().is_empty();
     is_on.then(|| Arc::new(Relay::new(Path::new(relay::SERVERS))))
@@ -186,7 +193,8 @@ async fn serve_tcp(
             count(&responder.counters.dns_connections_refused);
             continue;
         };
-        let (responder, relay) = (Arc::clone(&responder), relay.clone());
+        let responder = Arc::clone(&responder);
+        let relay = relay.clone();
         connections.spawn(async move {
             if let Err(error) = serve_connection(stream, from, &responder, relay.as_ref()).await {
                 debug!(text.error = %error, text.client = %from, "DNS connection closed");
@@ -210,11 +218,11 @@ async fn serve_connection(
     loop {
         let packet = match next_query(&mut stream, &mut waiting).await {
             Ok(packet) => packet,
-            // The client may only have closed its own direction.
+            // Send the pending replies first, because the client may only have half-closed.
             Err(error) => return drain(&mut waiting, 0).await.and(Err(error)),
         };
         let mut out = Vec::new();
-        let pending = reply_to(&responder.state(), relay, &packet, (from, Protocol::Tcp), &mut out);
+        let pending = reply_to(&responder.state(), relay, &packet, from, Protocol::Tcp, &mut out);
         match pending {
             Some(reply) => {
                 let writer = Arc::clone(&writer);
@@ -236,7 +244,7 @@ async fn drain(waiting: &mut WaitingReplies, rest: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads a query while others wait for their replies.
+/// Reads the next query. The idle timeout runs only while no reply is pending.
 async fn next_query(stream: &mut ReadHalf, waiting: &mut WaitingReplies) -> io::Result<Vec<u8>> {
     drain(waiting, MAX_WAITING - 1).await?;
     let mut query = pin!(read_query(stream));

@@ -214,7 +214,8 @@ fn questions_about_the_domain_and_services() {
     assert_rows(table);
 }
 
-/// Resolvers ask for one label after the other, and stop at a name that does not exist.
+/// Intermediate names must exist, because resolvers with QNAME minimization ask for one label after
+/// the other, and stop at NXDOMAIN.
 #[test]
 fn names_with_others_below_them_exist() {
     let view = services::with(vec![
@@ -228,7 +229,8 @@ fn names_with_others_below_them_exist() {
         }
         other => panic!("{name}: {other:?}"),
     };
-    // With the owner of the SOA record, which must not be above what a resolver forwards.
+    // Each name comes with the expected owner of its SOA record. The owner must not lie above the
+    // subdomain that a resolver forwards to the agent.
     for (name, owner) in [
         ("", ""),
         ("dc1.", "dc1."),
@@ -262,7 +264,7 @@ fn names_with_others_below_them_exist() {
     {
         assert_eq!(ask(name, RecordType::A).code, ResponseCode::NXDomain, "{name}");
     }
-    // They have no records but their own SOA record.
+    // Intermediate names such as `service.consul` have no records except their own SOA record.
     let got = ask("service.", RecordType::SOA);
     assert_eq!((lines(&got.answers), got.authorities.len()), (vec![soa_of("service")], 0));
     assert!(ask("service.", RecordType::NS).answers.is_empty());
@@ -302,7 +304,8 @@ fn hosts_are_found_under_the_name_that_they_have_already() {
 
 #[test]
 fn questions_about_other_datacenters_are_passed_on() {
-    let (zone, v) = (Zone::new(&info(), DnsConfig::default()).unwrap(), view(members()));
+    let zone = Zone::new(&info(), DnsConfig::default()).unwrap();
+    let v = view(members());
     for name in [
         "agent-two.node.dc2.consul.",
         "v1.web.service.DC2.consul.",
@@ -318,7 +321,7 @@ fn questions_about_other_datacenters_are_passed_on() {
         let got = ask(&zone, &v, name, RecordType::A, UDP);
         assert!(matches!(&got, Outcome::Datacenter(name, _) if name == "dc2"), "{name}: {got:?}");
     }
-    // An address is the same everywhere.
+    // An `addr` name encodes its answer, so it is not forwarded to its datacenter.
     let got = reply(DnsConfig::default(), &v, "7f000001.addr.dc2.consul.", RecordType::A, UDP);
     assert_eq!(got.answers.len(), 1);
 }
@@ -327,7 +330,8 @@ fn questions_about_other_datacenters_are_passed_on() {
 fn another_datacenter_may_help_out_if_a_name_has_none() {
     let fallback_datacenters = vec!["dc2".to_owned()];
     let config = DnsConfig { fallback_datacenters, ..DnsConfig::default() };
-    let (zone, v) = (Zone::new(&info(), config).unwrap(), view(members()));
+    let zone = Zone::new(&info(), config).unwrap();
+    let v = view(members());
     for (name, may) in [
         ("none.service.consul.", true),
         ("v1.none.service.alt.example.", true),
@@ -391,7 +395,7 @@ fn reverse_lookups() {
         assert_eq!(shown(&got), want);
         assert!(got.authoritative);
     }
-    // Other types get no name.
+    // Query types other than PTR do not get the node's name.
     let own = "11.20.20.172.in-addr.arpa.";
     for kind in [RecordType::NS, RecordType::A, RecordType::SOA] {
         let got = reply(DnsConfig::default(), &v, own, kind, UDP);

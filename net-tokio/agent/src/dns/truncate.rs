@@ -52,7 +52,7 @@ pub(super) fn fit(
     let available = limit.saturating_sub(opt);
     // Encodes the first answers and additional records to see how many fit.
     let measure = |reply: &Answer, answers: usize, additionals: usize| {
-        let written = encode(reply, (answers, additionals), metadata, queries, None, available);
+        let written = encode(reply, answers, additionals, metadata, queries, None, available);
         written.map(|(header, _)| header)
     };
     let written = measure(reply, reply.answers.len(), reply.additionals.len())?;
@@ -60,12 +60,15 @@ pub(super) fn fit(
         return Ok(());
     }
     let counts = written.counts;
-    let (mut answers, authorities) = (counts.answers.into(), counts.authorities.into());
+    let mut answers = counts.answers.into();
+    let authorities = counts.authorities.into();
     let is_cut = answers < reply.answers.len() || authorities < reply.authorities.len();
     let mut additionals = if is_cut { 0 } else { counts.additionals.into() };
     if addresses(reply, answers) > additionals {
-        // As in Consul, an instance is left out together with its address.
-        let (mut fitting, mut too_many) = (0, answers + 1);
+        // As in Consul, an SRV record is left out together with its address. Bisect for the largest
+        // number of instances that fit with their addresses.
+        let mut fitting = 0;
+        let mut too_many = answers + 1;
         while too_many - fitting > 1 {
             let middle = usize::midpoint(fitting, too_many);
             match measure(reply, middle, addresses(reply, middle))?.metadata.truncation {
@@ -74,7 +77,8 @@ pub(super) fn fit(
             }
         }
         if fitting > 0 {
-            (answers, additionals) = (fitting, addresses(reply, fitting));
+            answers = fitting;
+            additionals = addresses(reply, fitting);
         }
     }
     if is_cut || answers < reply.answers.len() {
@@ -108,7 +112,7 @@ fn upper_bound(reply: &Answer, queries: &Queries) -> usize {
             RData::NS(n) => n.0.len() + 1,
             RData::PTR(n) => n.0.len() + 1,
             RData::SRV(s) => s.target.len() + 7,
-            // Forwarded records have to be measured.
+            // The size of other types is unknown, so force the caller to measure by encoding.
             _ => usize::from(u16::MAX),
         };
         r.name.len() + 11 + data

@@ -1,8 +1,9 @@
 //! DNS over UDP.
 //!
-//! Where the system has batches, a socket moves to a thread at its first query. That needs two
-//! system calls per batch, and does not wait for the rest of the agent. A thread that gets a full
-//! batch wakes a further one, which helps until the queue is empty.
+//! Where the operating system can receive and send datagrams in batches, a socket moves to its own
+//! thread at its first query. The thread needs two system calls per batch, and does not wait for
+//! the rest of the agent. A thread that gets a full batch wakes a further thread, which helps until
+//! the queue is empty.
 
 use std::{
     io,
@@ -27,10 +28,10 @@ use super::{
     responder::Responder,
 };
 
-/// More threads would only contend for the socket's queue.
+/// Maximum number of threads per socket. More would only contend for the socket's queue.
 const MAX_THREADS: usize = 4;
-/// Replies that wait for other servers, and as many that wait for their turn. Threads can outrun
-/// the event loop, so further queries of this kind are dropped, as by a full socket.
+/// Maximum number of replies that wait for other servers. As many again can be queued. The threads
+/// can outrun the event loop, so further forwarded queries are dropped, as by a full socket buffer.
 const MAX_PENDING: usize = 1024;
 
 pub(super) async fn serve_udp(
@@ -38,7 +39,7 @@ pub(super) async fn serve_udp(
     responder: Arc<Responder>,
     relay: Option<Arc<Relay>>,
 ) {
-    // An error shows again when the socket is read.
+    // Wait for the first query. An error can be ignored, because it recurs when the socket is read.
     let _ = socket.readable().await;
     let (pending, mut replies) = mpsc::channel(MAX_PENDING);
     let threads = socket.for_batches().and_then(|socket| {
@@ -66,7 +67,8 @@ pub(super) async fn serve_udp(
         let shared = Arc::downgrade(&threads.shared);
         forwards.spawn(async move {
             let bytes = reply.await;
-            if let Some(shared) = shared.upgrade().filter(|_| !bytes.is_empty())
+            if !bytes.is_empty()
+                && let Some(shared) = shared.upgrade()
                 && let Err(error) = shared.socket.try_reply(&bytes, query)
             {
                 log_unsent(error, query);
@@ -106,7 +108,8 @@ impl Shared {
 
     fn serve(self: &Arc<Self>, number: usize) {
         let _runtime = self.runtime.enter();
-        let (mut batch, mut next) = (Batch::new(MAX_QUERY_BYTES), None::<Worker>);
+        let mut batch = Batch::new(MAX_QUERY_BYTES);
+        let mut next = None::<Worker>;
         loop {
             let received = batch.receive(&self.socket, number == 1);
             if self.is_stopped.load(Ordering::SeqCst) {
@@ -133,11 +136,11 @@ impl Shared {
         for (packet, query, out) in batch.requests().filter(|(_, got, _)| got.from.port() != 0) {
             let state = state.get_or_insert_with(|| self.responder.state());
             let relay = self.relay.as_ref();
-            let answer = || reply_to(state, relay, packet, (query.from, Protocol::Udp), out);
+            let answer = || reply_to(state, relay, packet, query.from, Protocol::Udp, out);
             match catch_unwind(AssertUnwindSafe(answer)) {
                 Ok(Some(reply)) => drop(self.pending.try_send((reply, query))),
                 Ok(None) => {}
-                // A bug costs this query, and not all further ones.
+                // A panic drops only this query, and the thread keeps serving.
                 Err(_) => out.clear(),
             }
         }
@@ -150,7 +153,8 @@ async fn serve_on_event_loop(
     relay: Option<Arc<Relay>>,
 ) {
     let mut forwards = JoinSet::new();
-    let (mut buf, mut out) = (vec![0; MAX_QUERY_BYTES], Vec::new());
+    let mut buf = vec![0; MAX_QUERY_BYTES];
+    let mut out = Vec::new();
     loop {
         while forwards.try_join_next().is_some() {}
         let got = match socket.recv(&mut buf).await {
@@ -162,9 +166,10 @@ async fn serve_on_event_loop(
                 continue;
             }
         };
-        let (packet, client) = (&buf[..got.len], (got.from, Protocol::Udp));
+        let packet = &buf[..got.len];
         out.clear();
-        if let Some(reply) = reply_to(&responder.state(), relay.as_ref(), packet, client, &mut out)
+        if let Some(reply) =
+            reply_to(&responder.state(), relay.as_ref(), packet, got.from, Protocol::Udp, &mut out)
         {
             let socket = Arc::clone(&socket);
             forwards.spawn(async move { send(&socket, &reply.await, got).await });

@@ -15,12 +15,14 @@ use tokio::time::sleep;
 use crate::handle::AgentHandle;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// So many polls in a row must find members, and no catalog. The node tries every 5 s at least.
+/// Number of consecutive polls with live members but no catalog before a warning. The node tries to
+/// sync at least every 5 s.
 const MAX_POLLS: u32 = 6;
 
-/// Ends when the agent has compared its catalog with that of another one.
+/// Warns if the catalog does not arrive. Returns after the first catalog sync with another agent.
 pub(super) async fn watch(handle: AgentHandle) {
-    let (mut polls, mut notice) = (0_u32, None);
+    let mut polls = 0_u32;
+    let mut notice = None;
     loop {
         sleep(POLL_INTERVAL).await;
         let view = handle.view();

@@ -66,20 +66,24 @@ pub(super) async fn measure(handle: &AgentHandle, config: &DoctorConfig) -> Repo
     );
     notices.extend(invalid);
     let (disk, is_removed) = disk.unwrap_or_default();
-    notices.extend(is_removed.then(|| Notice::new(NoticeKind::Unknown, DATA_REMOVED, "")));
+    if is_removed {
+        notices.push(Notice::new(NoticeKind::Unknown, DATA_REMOVED, ""));
+    }
     Report { disk, lag: lag.unwrap_or(0), unresolved_domain, notices, ..config.settings.clone() }
 }
 
-/// Adds what the agent has in memory.
+/// Completes the report from [`measure`] with the state that the agent has in memory.
 pub(super) fn read(
     handle: &AgentHandle,
     config: &DoctorConfig,
     started: Instant,
     measured: Report,
 ) -> Report {
-    let (gate, keys, history) = (handle.access(), handle.store().keys(), handle.history());
+    let resolver = handle.access();
+    let keys = handle.store().keys();
+    let history = handle.history();
     let mut notices = history.notices.all();
-    // `measured` may be an earlier report.
+    // `measured` may be a complete earlier report, so keep only the notices that `measure` adds.
     let is_measured = |n: &&Notice| {
         n.kind == NoticeKind::Unknown
             && [CONFIG_INVALID, DATA_REMOVED, TOKEN_UNREADABLE, USER_UNKNOWN].contains(&&*n.subject)
@@ -90,7 +94,7 @@ pub(super) fn read(
     }
     notices.extend(handle.view().explain_doubt().map(|text| Notice::about(IN_DOUBT, text)));
     let own_keys = gossip_key_ids(handle);
-    if gate.with_book(|acls| !acls.revoked().key_holders(&own_keys).is_empty()) {
+    if resolver.with_book(|acls| !acls.revoked().key_holders(&own_keys).is_empty()) {
         notices.insert(Notice::about(KEY_EXPOSED, ""));
     }
     let early = config.certificates.iter().filter_map(|tls| tls.not_valid_yet());
@@ -109,7 +113,7 @@ pub(super) fn read(
         interval: config.snapshot_interval.as_secs(),
         age: now().saturating_sub(stats.last_success).min(started.elapsed().as_secs()),
     });
-    let anonymous = gate.somebody(&store::access::Caller::Anybody);
+    let anonymous = resolver.somebody(&store::access::Caller::Anybody);
     Report {
         notices: notices.into_iter().collect(),
         join_error: history.cut_off().map(|(_, why)| shortened(without_output(&why))),
@@ -120,8 +124,8 @@ pub(super) fn read(
         lacks_tls: !keys.tls().is_some_and(requires_tls),
         allows_by_default: anonymous.as_ref().is_some_and(Who::by_default),
         certificate: config.certificates.iter().filter_map(expiry).min(),
-        acl_age: gate.age().map_or(0, |age| age.min(started.elapsed()).as_secs()),
-        // Without a copy of the ACLs, no token is to blame.
+        acl_age: resolver.age().map_or(0, |age| age.min(started.elapsed()).as_secs()),
+        // Skip this without a copy of the ACLs, when the DNS token is not what hides services.
         hidden_from_dns: anonymous.map(|_| hidden_from_dns(handle)).unwrap_or_default(),
         ..measured
     }
@@ -130,13 +134,14 @@ pub(super) fn read(
 /// Asks the host's resolver for a name that needs no ACL permission. An agent without port 53 is
 /// not set up for that, and the query would only leak to other DNS servers.
 async fn unresolved_domain(handle: &AgentHandle) -> Option<String> {
-    let (info, ip) = (&handle.info, Ipv4Addr::new(192, 0, 2, 1));
+    let info = &handle.info;
+    let ip = Ipv4Addr::new(192, 0, 2, 1);
     info.dns_addrs.iter().find(|addr| addr.port() == 53)?;
     let domain = info.domain.trim_matches('.');
     let name = format!("{:08x}.addr.{}.{domain}.", ip.to_bits(), info.label);
     let found = timeout(OPEN_TIMEOUT, lookup_host(&name, 0)).await;
     let works = matches!(found, Ok(Ok(all)) if all.iter().any(|addr| addr.ip() == ip));
-    (!works).then(|| domain.to_owned())
+    if works { None } else { Some(domain.to_owned()) }
 }
 
 async fn invalid_configuration(handle: &AgentHandle) -> Option<Notice> {
@@ -146,7 +151,7 @@ async fn invalid_configuration(handle: &AgentHandle) -> Option<Notice> {
 
 /// The services whose `connect.user` this host does not have.
 async fn unknown_users(handle: &AgentHandle) -> Vec<Notice> {
-    // Such a host has no users to look up.
+    // There are no users to look up in a simulation, or on a platform without the proxy.
     if require_os().is_err() || lacks(Feature::Proxy).is_some() {
         return Vec::new();
     }
@@ -176,9 +181,11 @@ async fn disk(dir: Option<PathBuf>) -> Option<(Option<(u64, u64)>, bool)> {
     timeout(OPEN_TIMEOUT, spawn_blocking(look)).await.ok()?.ok()
 }
 
-/// How much of the leader's present log this server still lacks after a while.
+/// The number of the leader's current log entries that this server has not applied after a short
+/// wait.
 async fn lag(handle: &AgentHandle) -> Option<u64> {
-    let (leader, store) = (handle.view().lead()?.0, handle.store());
+    let leader = handle.view().lead()?.0;
+    let store = handle.store();
     if !handle.info.role.is_server() || leader == handle.info.id {
         return None;
     }
@@ -192,11 +199,12 @@ async fn lag(handle: &AgentHandle) -> Option<u64> {
 }
 
 fn hidden_from_dns(handle: &AgentHandle) -> Vec<String> {
-    let (gate, view) = (handle.access(), handle.view());
-    if !gate.is_controlled() || handle.info.dns_addrs.is_empty() {
+    let resolver = handle.access();
+    let view = handle.view();
+    if !resolver.is_controlled() || handle.info.dns_addrs.is_empty() {
         return Vec::new();
     }
-    let who = gate.somebody(&gate.dns_caller()).map(Who::unobserved);
+    let who = resolver.somebody(&resolver.dns_caller()).map(Who::unobserved);
     let may = |kind, name: &str| who.as_ref().is_some_and(|who| who.may(kind, name, Access::Read));
     let is_hidden = |service: &ServiceListing<'_>| {
         // A saved catalog can have services of hosts that are no members any more.
@@ -204,7 +212,7 @@ fn hidden_from_dns(handle: &AgentHandle) -> Vec<String> {
         !may(Kind::Service, service.name())
             || nodes.peek().is_some() && !nodes.any(|m| may(Kind::Node, m.record.name.as_str()))
     };
-    // Nobody looks proxies up by name.
+    // Do not report proxies or the servers' own service, which clients need not find in DNS.
     let is_wanted = |name: &&str| {
         ![SERVER_SERVICE, HOST_PROXY].contains(name) && !name.ends_with("-sidecar-proxy")
     };

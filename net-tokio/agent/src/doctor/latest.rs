@@ -21,9 +21,9 @@ pub(super) const MAX_AGE: Duration = Duration::from_secs(60);
 /// How old a result may be.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Reuse {
-    /// If the leader is the same.
+    /// The maximum age as long as the leader is the same.
     pub(super) always: Duration,
-    /// If members, leader and voters are as they were when the work began.
+    /// The maximum age if members, leader and voters are all as they were when the work began.
     pub(super) if_unchanged: Duration,
 }
 
@@ -51,12 +51,13 @@ impl<T: Send + Sync + 'static> Latest<T> {
     pub(super) fn get(&self, view: &View, reuse: Reuse) -> Option<Arc<T>> {
         let last = self.finished.load_full().filter(|last| last.leader == leader(view))?;
         let age = last.at.elapsed();
-        (age < reuse.always || age < reuse.if_unchanged && last.membership == membership(view))
-            .then(|| Arc::clone(&last.result))
+        let is_reusable =
+            age < reuse.always || (age < reuse.if_unchanged && last.membership == membership(view));
+        if is_reusable { Some(Arc::clone(&last.result)) } else { None }
     }
 
-    /// Otherwise does the work, unless it is running. It goes on if the caller gives up, so no
-    /// caller can start it twice. `None`: the agent stops.
+    /// Returns a recent result, waits for a run in progress, or runs `work`. The work continues if
+    /// its caller gives up, so that it never runs twice at once. Returns `None` if the agent stops.
     pub(super) async fn get_or_run(
         &self,
         view: &View,
@@ -71,10 +72,13 @@ impl<T: Send + Sync + 'static> Latest<T> {
         if let Some(last) = self.finished.load_full().filter(|last| last.at >= asked) {
             return Some(Arc::clone(&last.result));
         }
-        let (finished, membership) = (Arc::clone(&self.finished), membership(view));
-        let ((sender, result), leader) = (oneshot::channel(), leader(view));
+        let finished = Arc::clone(&self.finished);
+        let membership = membership(view);
+        let (sender, result) = oneshot::channel();
+        let leader = leader(view);
         task::spawn(async move {
-            let (result, at) = (Arc::new(work.await), Instant::now());
+            let result = Arc::new(work.await);
+            let at = Instant::now();
             let done = Finished { at, leader, membership, result: Arc::clone(&result) };
             finished.store(Some(Arc::new(done)));
             drop((turn, sender.send(result)));

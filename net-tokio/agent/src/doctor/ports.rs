@@ -14,7 +14,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::wire::{Dialer, MAX_MESSAGE_BYTES, OpenError, REPORTS_SINCE, Session};
+use super::wire::{Dialer, MAX_MESSAGE_BYTES, OpenError, REPORTS_SINCE, Session, SessionKind};
 use crate::pool::gossip::DatagramCounter;
 
 /// Number of live neighbours that are tested, and the limit for failed and degraded members.
@@ -24,15 +24,15 @@ const MAX_TESTERS: usize = 32;
 /// Most servers that are tested in each gossip pool.
 const MAX_SERVERS: usize = 16;
 const TEST_TIMEOUT: Duration = Duration::from_millis(2400);
-/// A test has this many rounds, each with this many small datagrams and a large one. With 5% loss,
-/// fewer than one test in a million loses a quarter.
+/// A UDP test has this many rounds, each with this many small datagrams and one large datagram. At
+/// 5% packet loss, fewer than one test in a million loses the quarter that counts as lossy.
 const ROUNDS: u8 = 8;
 const SMALL_DATAGRAMS: u8 = ROUNDS * ROUNDS;
 const ROUND_INTERVAL: Duration = Duration::from_millis(5);
-/// Intervals for which the receiver waits for the rest.
+/// Number of round intervals for which the receiver waits for late datagrams.
 const LATE_ROUNDS: usize = 30;
 
-/// The other members, beginning behind this agent.
+/// The other members in the order of node IDs, starting after this agent and wrapping around.
 fn ring(view: &View) -> Vec<&Member> {
     let others = view.members().filter(|m| m.record.id != view.local_id && is_expected(view, m));
     let mut all: Vec<_> = others.collect();
@@ -41,7 +41,8 @@ fn ring(view: &View) -> Vec<&Member> {
 }
 
 fn targets(view: &View, wan: Option<&View>) -> BTreeSet<(NodeId, Port, SocketAddr)> {
-    let (others, mut all) = (ring(view), BTreeSet::new());
+    let others = ring(view);
+    let mut all = BTreeSet::new();
     let new = || others.iter().filter(|m| m.record.protocol.1 >= REPORTS_SINCE);
     let alive = new().filter(|m| m.status == Status::Alive).take(NEIGHBOURS);
     let degraded = new().take(MAX_TESTERS).filter(|m| m.is_degraded).take(NEIGHBOURS);
@@ -52,17 +53,21 @@ fn targets(view: &View, wan: Option<&View>) -> BTreeSet<(NodeId, Port, SocketAdd
     let proxy = |m: &Member| {
         let instance = view.services.of_node(m.record.id)?.instance(HOST_PROXY)?;
         let addr = SocketAddr::new(m.record.addr.ip(), instance.port);
-        (view.health(instance) != CheckStatus::Critical).then_some((m.record.id, Port::Proxy, addr))
+        if view.health(instance) == CheckStatus::Critical {
+            return None;
+        }
+        Some((m.record.id, Port::Proxy, addr))
     };
     if view.local().and_then(proxy).is_some() {
-        // To look for the instance on each node would unpack a large catalog.
+        // Use the listing, because looking for the proxy on each node would unpack a large catalog.
         let hosts = view.services.listing(HOST_PROXY).into_iter().flat_map(|s| s.nodes());
         let hosts: BTreeSet<_> = hosts.collect();
         let hosts = others.iter().filter(|m| hosts.contains(&m.record.id));
         all.extend(hosts.filter_map(|m| proxy(m)).take(NEIGHBOURS));
     }
-    // A single datacenter does not need the WAN port.
-    let Some((wan, servers)) = wan.map(|wan| (wan, ring(wan))) else { return all };
+    // Test the WAN port only if there is another datacenter.
+    let Some(wan) = wan else { return all };
+    let servers = ring(wan);
     if servers.iter().any(|m| !wan.datacenter(m).eq_ignore_ascii_case(view.label.as_str())) {
         let chosen = servers.iter().take(MAX_SERVERS);
         all.extend(chosen.map(|m| (m.record.id, Port::Wan, m.record.addr)));
@@ -75,7 +80,10 @@ pub(super) async fn test(lan: &Dialer, wan: Option<&Dialer>) -> Vec<PortTest> {
     let pool = lan.handle.datacenters().map(|all| all.node().view());
     let mut tests = JoinSet::new();
     for (to, port, addr) in targets(&lan.handle.view(), pool.as_deref()) {
-        let dialer = wan.filter(|_| port == Port::Wan).unwrap_or(lan).clone();
+        let dialer = match wan {
+            Some(wan) if port == Port::Wan => wan.clone(),
+            _ => lan.clone(),
+        };
         let in_pool = pool.as_ref().and_then(|view| view.member(to));
         let is_new = in_pool.is_some_and(|m| m.record.protocol.1 >= REPORTS_SINCE);
         tests.spawn(async move {
@@ -98,7 +106,7 @@ pub(super) async fn test(lan: &Dialer, wan: Option<&Dialer>) -> Vec<PortTest> {
 }
 
 async fn send_datagrams(dialer: &Dialer, to: NodeId, addr: SocketAddr) -> Result<(), OpenError> {
-    let (mut session, _) = dialer.open(to, addr, true).await?;
+    let (mut session, _) = dialer.open(to, addr, SessionKind::DatagramTest).await?;
     for _ in 0..ROUNDS {
         (0..=ROUNDS).for_each(|n| dialer.sockets.send(addr, session.nonce, n == 0));
         sleep(ROUND_INTERVAL).await;
@@ -112,7 +120,7 @@ async fn send_datagrams(dialer: &Dialer, to: NodeId, addr: SocketAddr) -> Result
     }
 }
 
-/// The other side of that test.
+/// The receiving side of [`send_datagrams`]: reports how many datagrams have arrived.
 pub(super) async fn count_datagrams(
     mut session: Session,
     counter: DatagramCounter,

@@ -14,17 +14,17 @@ use serde::{Deserialize, Serialize};
 use store::access::Caller;
 use tokio::time::timeout;
 
-use super::wire::{Dialer, MAX_MESSAGE_BYTES, Session};
+use super::wire::{Dialer, MAX_MESSAGE_BYTES, Session, SessionKind};
 use crate::metrics::{
     snapshot::{Snapshot, Sources},
     text::Format,
 };
 
-/// The protocol version from which agents answer.
+/// The first protocol version whose agents answer requests for metrics.
 const SCRAPES_SINCE: u8 = 6;
 /// Less than the 10 seconds after which Prometheus gives up.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(9);
-/// Enough for the most pairs of services, with the longest names.
+/// The size limit for metrics. It fits the maximum number of service pairs with the longest names.
 const MAX_METRICS_BYTES: usize = 32 << 20;
 
 #[derive(Serialize, Deserialize)]
@@ -36,19 +36,19 @@ struct Request {
 /// The metrics, or why the agent does not give them.
 type Response = Result<String, String>;
 
-/// Why there are no metrics of an agent. Each variant has its name.
+/// Why the metrics of an agent cannot be fetched. Each variant holds the agent's name.
 #[derive(Debug, thiserror::Error)]
 pub enum ScrapeError {
-    /// It is no member, or has left.
+    /// The agent is not a member, or has left.
     #[error("no agent has the name {0:?}; see 'quorate members'")]
     Unknown(String),
-    /// It does not know the request.
+    /// The agent is too old to understand the request.
     #[error("the agent of {0} is older than version 0.6; upgrade it")]
     TooOld(String),
     /// The connection has failed.
     #[error("the agent of {0} does not answer on its gossip port; run 'quorate doctor'")]
     Unreachable(String),
-    /// It has answered with this reason.
+    /// The agent has refused, for the given reason.
     #[error("the agent of {0} gives no metrics: {1}")]
     Refused(String, String),
 }
@@ -65,12 +65,13 @@ impl Scraper {
         Self { dialer, sources: OnceLock::new() }
     }
 
-    /// From now on, this agent gives its metrics.
+    /// Starts serving this agent's metrics from `sources`.
     pub fn offer(&self, sources: &Sources) {
         self.sources.get_or_init(|| sources.clone());
     }
 
-    /// The metrics of a member. It gets `token`, so check first that this may do nothing else.
+    /// Fetches the metrics of a member. That member receives `token`, so the caller must first
+    /// check that the token permits nothing but scraping.
     pub fn scrape<'a>(
         &'a self,
         node: &'a str,
@@ -97,7 +98,7 @@ impl Scraper {
     }
 
     async fn ask(&self, to: &Record, request: &Request) -> Option<Response> {
-        let (mut session, _) = self.dialer.open_for(to.id, to.addr, false, true).await.ok()?;
+        let (mut session, _) = self.dialer.open(to.id, to.addr, SessionKind::Metrics).await.ok()?;
         session.send(request).await.ok()?;
         session.receive(MAX_METRICS_BYTES).await.ok()
     }

@@ -21,22 +21,32 @@ use crate::{
     },
 };
 
-/// The protocol version from which agents answer.
+/// The first protocol version whose agents answer requests for reports.
 pub(super) const REPORTS_SINCE: u8 = 5;
 pub(super) const MAX_REPORT_BYTES: usize = 256 << 10;
-/// The limit for all other messages.
+/// The size limit for messages other than reports and metrics.
 pub(super) const MAX_MESSAGE_BYTES: usize = 1024;
 /// Time to connect, with all handshakes.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Attempts that begin in that time. TCP alone repeats a lost SYN only once.
+/// Number of connection attempts within [`OPEN_TIMEOUT`], in which TCP repeats a lost SYN only
+/// once.
 const ATTEMPTS: u32 = 5;
-/// When a handshake that hangs gets a competitor.
+/// The round in which a second connection is opened if the first handshake still hangs.
 const SECOND_HANDSHAKE_ROUND: u32 = 3;
 
+/// What a connection to another agent's doctor is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SessionKind {
+    Report,
+    DatagramTest,
+    Metrics,
+}
+
+/// The first message on a connection. The recorded examples of releases call it `Question`.
 #[derive(Serialize, Deserialize)]
-struct Question {
+struct SessionRequest {
     to: NodeId,
-    /// That of the test datagrams that follow. `None` asks for the report.
+    /// The nonce of the test datagrams that follow. `None` asks for the report.
     nonce: Option<u64>,
     /// Asks for the metrics instead. The token follows after the greeting.
     #[serde(default)]
@@ -45,7 +55,8 @@ struct Question {
 
 #[derive(Serialize, Deserialize)]
 struct Greeting {
-    /// Since 1970. `None`: this is another agent, and says no more.
+    /// The answering agent's clock in ms since 1970. `None` if it is not the agent that was asked
+    /// for.
     clock_ms: Option<u64>,
 }
 
@@ -97,13 +108,15 @@ pub(super) struct Dialer {
 
 impl Dialer {
     pub(super) fn lan(handle: AgentHandle, sockets: TestSockets) -> Self {
-        let (label, keys) = (handle.info.label.clone(), handle.store().keys().clone());
+        let label = handle.info.label.clone();
+        let keys = handle.store().keys().clone();
         Self { handle, sockets, label, keys }
     }
 
     pub(super) fn wan(handle: AgentHandle, sockets: TestSockets) -> Option<Self> {
         let pool = handle.datacenters()?;
-        let (label, keys) = (pool.node().view().label.clone(), pool.keys().clone());
+        let label = pool.node().view().label.clone();
+        let keys = pool.keys().clone();
         Some(Self { handle, sockets, label, keys })
     }
 
@@ -116,9 +129,10 @@ impl Dialer {
         begin: impl Fn(Self, TcpStream) -> BoxFuture<'static, Result<T, OpenError>>,
     ) -> Result<T, OpenError> {
         let source = self.sockets.source().map_err(|_| Reach::Unreachable)?;
-        let (mut connecting, mut beginning) = (JoinSet::new(), JoinSet::new());
+        let mut connecting = JoinSet::new();
+        let mut beginning = JoinSet::new();
         for round in 0..rounds {
-            // More connections would only add to the load of a host that is slow.
+            // During a handshake, open only one more connection, so as not to overload a slow host.
             match (round, beginning.is_empty()) {
                 (ATTEMPTS.., true) => break,
                 (_, true) | (SECOND_HANDSHAKE_ROUND, _) => {
@@ -156,7 +170,8 @@ impl Dialer {
     pub(super) async fn greet_server(&self, id: NodeId, addr: SocketAddr) -> Result<(), OpenError> {
         let begin = move |own: Self, stream| -> BoxFuture<'static, _> {
             Box::pin(async move {
-                let (view, keys) = (own.handle.view(), own.handle.store().keys());
+                let view = own.handle.view();
+                let keys = own.handle.store().keys();
                 let route = Route::of(&view, id).ok_or(Reach::Unknown)?;
                 let (_, mut wr) = route.begin(stream, &view, keys, Purpose::Everything).await?;
                 let _ = wr.finish().await;
@@ -166,34 +181,29 @@ impl Dialer {
         self.dial(addr, ATTEMPTS, begin).await
     }
 
-    /// Asks an agent for its report, or to count datagrams. Also returns by how many ms its clock
-    /// is ahead: at least, and at most.
+    /// Opens a session with an agent. Also returns the lower and upper bound of how many ms that
+    /// agent's clock is ahead.
     pub(super) async fn open(
         &self,
         to: NodeId,
         addr: SocketAddr,
-        is_test: bool,
+        kind: SessionKind,
     ) -> Result<(Session, (i64, i64)), OpenError> {
-        self.open_for(to, addr, is_test, false).await
-    }
-
-    /// The same, or asks for its metrics.
-    pub(super) async fn open_for(
-        &self,
-        to: NodeId,
-        addr: SocketAddr,
-        is_test: bool,
-        is_scrape: bool,
-    ) -> Result<(Session, (i64, i64)), OpenError> {
+        let is_test = kind == SessionKind::DatagramTest;
+        let is_scrape = kind == SessionKind::Metrics;
         let begin = move |own: Self, stream| -> BoxFuture<'static, _> {
             Box::pin(async move {
-                let (label, keys) = (&own.label, own.keys.get());
+                let label = &own.label;
+                let keys = own.keys.get();
                 let plain = Connection::Plain(stream);
                 let (rd, wr) =
                     link::begin(plain, label, keys.as_ref(), Purpose::Everything, None).await?;
                 let nonce = random::u64().map_err(|_| Reach::Unknown)?;
-                let (mut session, sent) = (Session { rd, wr, nonce, is_scrape }, now_ms());
-                session.send(&Question { to, nonce: is_test.then_some(nonce), is_scrape }).await?;
+                let mut session = Session { rd, wr, nonce, is_scrape };
+                let sent = now_ms();
+                session
+                    .send(&SessionRequest { to, nonce: is_test.then_some(nonce), is_scrape })
+                    .await?;
                 let Greeting { clock_ms } = session.receive(MAX_MESSAGE_BYTES).await?;
                 let text = "another agent answers there".into();
                 let theirs = clock_ms.ok_or(OpenError { reach: Reach::Stranger, text })?;
@@ -204,17 +214,19 @@ impl Dialer {
         self.dial(addr, if is_test { ATTEMPTS } else { 2 * ATTEMPTS }, begin).await
     }
 
-    /// The other side of [`Self::open`], which has to know the gossip key and this node's ID.
+    /// Accepts a session from [`Self::open`]. The peer must know the gossip key and this node's ID.
     pub(super) async fn accept(
         &self,
         stream: TcpStream,
     ) -> io::Result<(Session, Option<DatagramCounter>)> {
-        let (info, keys) = (&self.handle.info, self.keys.get());
+        let info = &self.handle.info;
+        let keys = self.keys.get();
         let pools = [PoolCredentials { label: &self.label, keys: keys.as_ref() }];
-        let (plain, admit) = (Connection::Plain(stream), |_, _| std::future::ready(Ok(())));
+        let plain = Connection::Plain(stream);
+        let admit = |_, _| std::future::ready(Ok(()));
         let (rd, wr, ..) = link::answer(plain, &pools, Purpose::Everything, admit).await?;
         let mut session = Session { rd, wr, nonce: 0, is_scrape: false };
-        let Question { to, nonce, is_scrape } = session.receive(MAX_MESSAGE_BYTES).await?;
+        let SessionRequest { to, nonce, is_scrape } = session.receive(MAX_MESSAGE_BYTES).await?;
         session.is_scrape = is_scrape;
         if to != info.id {
             session.send(&Greeting { clock_ms: None }).await?;
@@ -236,7 +248,7 @@ fn connect_error(e: &io::Error) -> Reach {
         | Kind::TimedOut
         | Kind::InvalidInput
         | Kind::PermissionDenied => Reach::Unreachable,
-        // Such as too many open files, which says nothing about the other host.
+        // Local errors, such as too many open files, say nothing about the other host.
         _ => Reach::Unknown,
     }
 }
@@ -248,7 +260,7 @@ mod tests {
 
     #[test]
     fn the_messages_of_version_0_5_0_are_read() {
-        assert_eq!(kept_json::<Question>("Question")[0].nonce, Some(7));
+        assert_eq!(kept_json::<SessionRequest>("Question")[0].nonce, Some(7));
         assert_eq!(kept_json::<Greeting>("Greeting")[0].clock_ms, Some(300));
     }
 }

@@ -21,7 +21,8 @@ use crate::servers::tests::rig::{
 };
 
 fn node_with_id(name: &str, id: &str) -> Entry {
-    let (id, address) = (id.into(), "127.0.1.1".into());
+    let id = id.into();
+    let address = "127.0.1.1".into();
     let record = NodeRecord { name: name.into(), id, address, ..NodeRecord::default() };
     (node_key(name).unwrap(), record.encode().ok())
 }
@@ -67,7 +68,9 @@ fn is_first_page(call: &Call) -> bool {
 
 /// A leader whose log changes all the time, and always has these records.
 fn leader_with(rig: &Rig, records: Vec<SharedRecord>) -> Agent {
-    let (agent, page, mut modify_index) = (rig.start(server(1)), managed(&Binary(records)), 0);
+    let agent = rig.start(server(1));
+    let page = managed(&Binary(records));
+    let mut modify_index = 0;
     rig.lead(1, 1);
     agent.script(move |call| {
         modify_index += 1;
@@ -132,7 +135,8 @@ fn only_an_ordered_write_goes_to_the_log() {
 #[test]
 fn a_write_or_a_restore_without_room_changes_nothing() {
     simulate(async |rig| {
-        let (agent, body) = (rig.start(client(1)), Body::new(vec![0; Body::MAX]).ok());
+        let agent = rig.start(client(1));
+        let body = Body::new(vec![0; Body::MAX]).ok();
         let large = |n: usize| (node_key(&n.to_string()).unwrap(), body.clone());
         let all = Vec::from_iter((0..=CATALOG_BYTES / Body::MAX).map(large));
         for result in [put(&agent, ordered(all.clone())).await, replace(&agent, all).await] {
@@ -177,7 +181,8 @@ fn without_servers_one_of_two_conditional_writes_wins() {
 #[test]
 fn a_write_is_decided_again_if_the_view_changes_in_the_meantime() {
     simulate(async |rig| {
-        let (agent, is_first) = (rig.start(client(1)), Cell::new(true));
+        let agent = rig.start(client(1));
+        let is_first = Cell::new(true);
         let decide = |_: &View| {
             let name = if is_first.replace(false) { "early" } else { "late" };
             if name == "early" {
@@ -205,7 +210,8 @@ fn a_write_learns_from_the_log_which_other_records_it_depends_on() {
 #[test]
 fn a_write_that_is_outdated_again_and_again_pauses_between_attempts() {
     simulate(async |rig| {
-        let ((agent, _running), mut attempts) = (rig.start_leader(None).await, 0..20);
+        let (agent, _running) = rig.start_leader(None).await;
+        let mut attempts = 0..20;
         agent.script(move |_| attempts.next().map(|_| managed(&Binary(Verdict::Outdated(vec![])))));
         let (result, time) = timed(put(&agent, ordered(vec![node("a")]))).await;
         assert!(result.is_ok() && (ms(100)..secs(2)).contains(&time), "{result:?} {time:?}");
@@ -217,7 +223,8 @@ fn the_copy_takes_a_write_for_which_the_leader_is_too_old() {
     let unsupported = Response::Managed(0, Managed { status: 501, body: String::new() });
     for refusal in [unsupported, Response::Upgrade(Vec::new())] {
         simulate(async |rig| {
-            let ((agent, _running), mut refusal) = (rig.start_leader(None).await, Some(refusal));
+            let (agent, _running) = rig.start_leader(None).await;
+            let mut refusal = Some(refusal);
             agent.script(move |_| refusal.take());
             put(&agent, ordered(vec![node("a")])).await.unwrap();
             assert!(has(&agent, node("a")).await && changes(&agent).len() == 1);
@@ -227,7 +234,8 @@ fn the_copy_takes_a_write_for_which_the_leader_is_too_old() {
 
 #[test]
 fn pages_are_as_full_as_they_may_be() {
-    let (half, large) = (PAGE_BYTES / 2, 2 * PAGE_BYTES);
+    let half = PAGE_BYTES / 2;
+    let large = 2 * PAGE_BYTES;
     let want = [vec![half, half], vec![1, half], vec![large], vec![1, 1]];
     assert_eq!(pages(want.concat(), |size| *size), want);
 }
@@ -276,7 +284,8 @@ fn an_adoption_leaves_out_what_others_have_written_in_the_meantime() {
 #[test]
 fn only_the_leader_adopts_what_was_gossiped_and_an_unused_log_is_not_read() {
     simulate(async |rig| {
-        let ((leader, _running), follower) = (rig.start_leader(None).await, rig.start(server(2)));
+        let (leader, _running) = rig.start_leader(None).await;
+        let follower = rig.start(server(2));
         follower.script(|_| Some(Response::NotLeader));
         let _tasks =
             [&leader, &follower].map(|agent| Task::start(follow(AgentHandle::clone(agent))));
@@ -308,7 +317,8 @@ fn the_leader_reads_sessions_only_for_checks_and_less_often_if_there_are_many() 
             let check = CheckRecord { kind: kind.into(), ..CheckRecord::default() };
             let check = (RecordKey::check("a\0check").unwrap(), check.encode().ok());
             let agent = leader_with(&rig, vec![record(1, check)]);
-            let (_task, mut looks) = (Task::start(follow(AgentHandle::clone(&agent))), 0);
+            let _task = Task::start(follow(AgentHandle::clone(&agent)));
+            let mut looks = 0;
             for _ in 0..300 {
                 sleep(ms(10)).await;
                 if let Some(leader) = agent.wants_sessions() {

@@ -21,7 +21,8 @@ impl Snapshot {
         let uptime_s = uptime.as_secs_f64().max(1.0);
         let counters =
             self.counters.iter().map(|(n, count)| SampleJson::counter(name(n), *count, uptime_s));
-        let (mut counters, mut samples) = (Vec::from_iter(counters), Vec::new());
+        let mut counters = Vec::from_iter(counters);
+        let mut samples = Vec::new();
         for (name, _, value) in &self.named {
             let name = (*name).to_owned();
             match value {
@@ -75,16 +76,20 @@ struct SampleJson<T> {
 impl SampleJson<u64> {
     /// Consul treats a counter as samples with the value 1.
     fn counter(name: String, count: u64, uptime_s: f64) -> Self {
-        let (one, rate, labels) = (u64::from(count > 0), count as f64 / uptime_s, Labels::new());
+        let one = u64::from(count > 0);
+        let rate = count as f64 / uptime_s;
+        let labels = Labels::new();
         Self { name, count, rate, sum: count, min: one, max: one, mean: one, stddev: 0, labels }
     }
 }
 
 impl SampleJson<f64> {
-    /// In milliseconds.
+    /// Converts a summary of durations in milliseconds.
     fn times(name: String, s: &Summary, uptime_s: f64) -> Self {
         let Summary { count, sum, min, max, .. } = *s;
-        let (rate, mean, stddev) = (sum / uptime_s, s.mean(), s.deviation());
+        let rate = sum / uptime_s;
+        let mean = s.mean();
+        let stddev = s.deviation();
         Self { name, count, rate, sum, min, max, mean, stddev, labels: Labels::new() }
     }
 }

@@ -23,11 +23,11 @@ pub(super) const PREFIX: &str = "quorate";
 /// What the parts of an agent count, and its certificates.
 #[derive(Clone, Debug, Default)]
 pub struct Sources {
-    /// The HTTP server.
+    /// The counters of the HTTP server.
     pub http: Arc<HttpCounters>,
-    /// The driver.
+    /// The counters of the gossip driver.
     pub io: Arc<IoCounters>,
-    /// The DNS server, if there is one.
+    /// The counters of the DNS server, if there is one.
     pub dns: Option<Arc<DnsCounters>>,
     /// The agent's certificates.
     pub certificates: Vec<Arc<Certificates>>,
@@ -39,7 +39,7 @@ pub struct Snapshot {
     pub(super) gauges: Vec<(&'static str, u64)>,
     pub(super) members: [(Status, usize); 4],
     pub(super) counters: Vec<(&'static str, u64)>,
-    /// Those with Consul's names, and what a server says about the store. These names are complete.
+    /// Metrics whose names get no prefix: those with Consul's names, and those of the store.
     pub(super) named: Vec<Metric>,
     /// What proxies have counted for each pair of services.
     pub pairs: Vec<Count>,
@@ -48,7 +48,7 @@ pub struct Snapshot {
 /// A counter that each pair of services has: its name, its help, and its value.
 type OfPair = (&'static str, &'static str, fn(&Count) -> u64);
 
-/// All of them.
+/// The counters that are reported for each pair of services.
 pub(super) const OF_PAIRS: [OfPair; 5] = [
     ("proxy_connections", "connections between two services", |pair| pair.connections),
     ("proxy_refused", "connections that a rule has refused or ended", |pair| pair.refused),
@@ -57,8 +57,8 @@ pub(super) const OF_PAIRS: [OfPair; 5] = [
     ("proxy_received_bytes", "bytes from the destination to the source", |pair| pair.received),
 ];
 
-/// The labels of these counters. The proxies of both ends count a connection, and `side` says
-/// which one this is.
+/// The labels of a pair's counters. The proxies at both ends count a connection, so `side` tells
+/// them apart.
 pub(super) fn labels(pair: &Count) -> [(&'static str, &str); 3] {
     let side = if pair.is_incoming { "destination" } else { "source" };
     [("source", &pair.source), ("destination", &pair.destination), ("side", side)]
@@ -78,7 +78,9 @@ impl Snapshot {
             stats.iter().chain(sources.http.iter()).chain(sources.io.iter()).collect();
         counters.extend(sources.dns.iter().flat_map(|dns| dns.iter()));
         let (pairs, dropped) = handle.access().counts();
-        counters.extend((dropped > 0).then_some(("proxy_counts_dropped", dropped)));
+        if dropped > 0 {
+            counters.push(("proxy_counts_dropped", dropped));
+        }
         let mut gauges = vec![
             ("awareness", u64::from(stats.awareness)),
             ("degraded", stats.degraded as u64),
@@ -104,8 +106,8 @@ impl Snapshot {
         Self { gauges, members: statuses.map(|s| (s, view.count(s))), counters, named, pairs }
     }
 
-    /// All metrics except those of pairs, with their complete names. That of a gauge of members
-    /// ends with their status.
+    /// All metrics except those of service pairs, with their complete names. The name of a member
+    /// gauge ends with the status that it counts.
     pub(super) fn all(&self) -> Vec<(String, Value)> {
         let name = |name: &str| format!("{PREFIX}.{name}");
         let gauges = self.gauges.iter().map(|(n, value)| (name(n), Value::Gauge(*value)));

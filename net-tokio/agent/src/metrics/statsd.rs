@@ -17,7 +17,7 @@ use crate::{handle::AgentHandle, servers::Value};
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum size of a packet, as in Consul.
 const PACKET_BYTES: usize = 1400;
-/// The usual port of both programs.
+/// The default port of statsd and DogStatsD.
 const DEFAULT_PORT: u16 = 8125;
 
 /// Where metrics are sent (`telemetry`).
@@ -27,7 +27,7 @@ pub struct Telemetry {
     pub statsd: Option<String>,
     /// Address of a program that takes tags, such as Datadog's agent (`dogstatsd_addr`).
     pub dogstatsd: Option<String>,
-    /// Tags for it, such as `env:prod` (`dogstatsd_tags`).
+    /// Tags for DogStatsD, such as `env:prod` (`dogstatsd_tags`).
     pub tags: Vec<String>,
     /// Whether the gauges for statsd do not contain the name of the host (`disable_hostname`).
     pub without_host: bool,
@@ -45,18 +45,20 @@ type Reported = HashMap<String, (u64, f64)>;
 
 /// Sends all metrics again and again.
 pub async fn report(handle: AgentHandle, sources: Sources, config: Telemetry) {
-    let (mut ticks, mut before) = (interval(INTERVAL), Reported::new());
+    let mut ticks = interval(INTERVAL);
+    let mut before = Reported::new();
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut statsd, mut dogstatsd) = (Receiver::default(), Receiver::default());
+    let mut statsd = Receiver::default();
+    let mut dogstatsd = Receiver::default();
     let host = process::host_name();
     let mut pairs = Vec::new();
     loop {
         ticks.tick().await;
-        // The agent is busy or stops.
+        // Skip this report if the agent is too busy to answer, or is stopping.
         let Ok(Some(stats)) = timeout(INTERVAL, handle.stats()).await else { continue };
         let now = Snapshot::new(&handle, &stats, &sources);
         let values = changed(now.all(), &mut before);
-        let host = (!config.without_host).then_some(host.as_str());
+        let host = if config.without_host { None } else { Some(host.as_str()) };
         let mut plain = lines(&values, host, &[]);
         plain.extend(lines_of_pairs(&now.pairs, &pairs, None));
         let mut tagged = lines(&values, None, &config.tags);
@@ -67,16 +69,18 @@ pub async fn report(handle: AgentHandle, sources: Sources, config: Telemetry) {
     }
 }
 
-/// The lines for the counters of pairs of services that have grown. `tags`: those of a program that
-/// takes tags. For others, the labels are the end of the name, as in Consul.
+/// The lines for the counters of service pairs that have grown. With `tags` (DogStatsD), the labels
+/// become tags. Without, they are appended to the name, as in Consul.
 fn lines_of_pairs(now: &[Count], before: &[Count], tags: Option<&[String]>) -> Vec<String> {
     let before: HashMap<_, _> = before.iter().map(|pair| (labels(pair), pair)).collect();
-    // Other characters have a meaning in a line, and dots have one in a name.
+    // Replace characters that are statsd syntax. Dots separate the parts of a name, so only tags
+    // keep them.
     let is_kept = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.' && tags.is_some();
     let plain = |text: &str| text.replace(|c| !is_kept(c), "_");
     let mut out = Vec::new();
     for pair in now {
-        let (labels, old) = (labels(pair), before.get(&labels(pair)));
+        let labels = labels(pair);
+        let old = before.get(&labels);
         for (name, _, value) in OF_PAIRS {
             let new = value(pair).saturating_sub(old.map_or(0, |old| value(old)));
             if new == 0 {
@@ -97,8 +101,8 @@ fn lines_of_pairs(now: &[Count], before: &[Count], tags: Option<&[String]>) -> V
     out
 }
 
-/// The metrics with their values as statsd expects them, such as `5|c`. Counters and times since
-/// the last report count, so those without a change are left out.
+/// The metrics with their values as statsd expects them, such as `5|c`. Counters and timers report
+/// the difference since the last report, and are left out if unchanged.
 fn changed(metrics: Vec<(String, Value)>, before: &mut Reported) -> Vec<(String, String)> {
     let mut out = Vec::new();
     for (name, value) in metrics {
@@ -116,7 +120,7 @@ fn changed(metrics: Vec<(String, Value)>, before: &mut Reported) -> Vec<(String,
         let text = match (new, value) {
             (0, _) => continue,
             (1, Value::Summary(_)) => format!("{mean:.3}|ms"),
-            // One line stands for all of them.
+            // Send the mean once, with a sample rate that makes it count for all new samples.
             (_, Value::Summary(_)) => format!("{mean:.3}|ms|@{:.6}", 1.0 / new as f64),
             _ => format!("{new}|c"),
         };
@@ -125,7 +129,7 @@ fn changed(metrics: Vec<(String, Value)>, before: &mut Reported) -> Vec<(String,
     out
 }
 
-/// The lines for a program. As in Consul, `host` is the second part of the names of gauges.
+/// Formats statsd lines. As in Consul, `host` becomes the second part of each gauge's name.
 fn lines(values: &[(String, String)], host: Option<&str>, tags: &[String]) -> Vec<String> {
     let tags = if tags.is_empty() { String::new() } else { format!("|#{}", tags.join(",")) };
     let line = |(name, value): &(String, String)| match (host, name.split_once('.')) {
@@ -160,7 +164,10 @@ impl Receiver {
 async fn send(to: &str, lines: &[String]) -> io::Result<()> {
     // The port can be left out, also after an IPv6 address.
     let is_bare = to.parse::<std::net::Ipv6Addr>().is_ok();
-    let (host, port) = host_and_port(to).ok().filter(|_| !is_bare).unwrap_or((to, DEFAULT_PORT));
+    let (host, port) = match host_and_port(to) {
+        Ok(parts) if !is_bare => parts,
+        _ => (to, DEFAULT_PORT),
+    };
     let addr = lookup_host(host.trim_matches(['[', ']']), port).await?.into_iter().next();
     let addr = addr.ok_or_else(|| io::Error::other("the name has no address"))?;
     let socket = UdpClient::connect(addr).await?;
@@ -184,14 +191,16 @@ mod tests {
     fn counters_and_times_are_those_since_the_last_report() {
         let metrics = |count, sum| {
             let mut times = Summary::default();
-            (times.count, times.sum) = (count, sum);
+            times.count = count;
+            times.sum = sum;
             vec![
                 ("consul.runtime.alloc_bytes".to_owned(), Value::Gauge(5)),
                 ("quorate.http_requests".to_owned(), Value::Counter(count)),
                 ("consul.raft.commitTime".to_owned(), Value::Summary(Box::new(times))),
             ]
         };
-        let (mut before, tags) = (Reported::new(), ["env:prod".to_owned(), "b".to_owned()]);
+        let mut before = Reported::new();
+        let tags = ["env:prod".to_owned(), "b".to_owned()];
         let mut report = |count, sum, host, tags: &[String]| {
             lines(&changed(metrics(count, sum), &mut before), host, tags).concat()
         };
@@ -211,7 +220,8 @@ mod tests {
     #[test]
     fn pairs_have_tags_or_long_names() {
         let pair = |connections, sent| {
-            let (source, destination) = ("one.node".to_owned(), "d:b".to_owned());
+            let source = "one.node".to_owned();
+            let destination = "d:b".to_owned();
             [Count { source, destination, connections, sent, ..Count::default() }]
         };
         insta::assert_snapshot!(lines_of_pairs(&pair(2, 50), &[], None).concat(), @r"

@@ -14,7 +14,7 @@ use quorate_proxy::plan::Count;
 use super::snapshot::{OF_PAIRS, PREFIX, Snapshot, labels};
 use crate::servers::{Metric, Value};
 
-/// The two formats.
+/// A text format for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// The text format of OpenMetrics.
@@ -40,7 +40,7 @@ impl Format {
 
 const OPEN_METRICS: &str = "application/openmetrics-text";
 
-/// How much a client wants a type, from 0 to 1.
+/// The quality value, from 0 to 1, that an `Accept` header gives to a media type.
 fn weight(accepted: &str, wanted: &str) -> f32 {
     let all = accepted.split(',').filter_map(|kind| {
         let mut parts = kind.split(';').map(str::trim);
@@ -56,14 +56,14 @@ impl Snapshot {
     /// All metrics in a format.
     ///
     /// # Errors
-    /// The library refuses one of them.
+    /// Fails if `prometheus_client` cannot encode a metric.
     pub fn text(self, format: Format) -> Result<String, fmt::Error> {
         let others = named(&self.named, format) + &pairs(&self.pairs) + &process();
         let mut registry = Registry::with_prefix(PREFIX);
         registry.register_collector(Box::new(self));
         let mut text = String::new();
         encode(&mut text, &registry)?;
-        // The library cannot write names without its prefix, nor summaries.
+        // Insert the rest by hand: `prometheus_client` cannot write summaries or unprefixed names.
         let end = text.rfind("# EOF").unwrap_or(text.len());
         text.insert_str(end, &others);
         Ok(if format == Format::Prometheus { to_prometheus(&text) } else { text })
@@ -83,22 +83,23 @@ impl Collector for Snapshot {
             gauge(*n as u64).encode(members.encode_family(&[("status", status.as_str())])?)?;
         }
         for (name, value) in &self.counters {
-            let (counter, help) = (ConstCounter::new(*value), name.replace('_', " "));
+            let counter = ConstCounter::new(*value);
+            let help = name.replace('_', " ");
             counter.encode(encoder.encode_descriptor(name, &help, None, Counter)?)?;
         }
         Ok(())
     }
 }
 
-/// Metrics with complete names.
+/// Formats the metrics whose names get no prefix.
 fn named(metrics: &[Metric], format: Format) -> String {
     let mut out = String::new();
     for (name, help, value) in metrics {
         let name = name.replace('.', "_");
         let kind = match value {
             Value::Gauge(_) => "gauge",
-            // In OpenMetrics, a counter would have to end with `_total`, and dashboards look for
-            // Consul's names. Without a type, both formats can be read.
+            // OpenMetrics requires counters to end with `_total`, but dashboards expect Consul's
+            // names. Leaving out the type keeps those names valid.
             Value::Counter(_) if format == Format::OpenMetrics => "",
             Value::Counter(_) => "counter",
             Value::Summary(_) => "summary",
@@ -120,13 +121,17 @@ fn named(metrics: &[Metric], format: Format) -> String {
     out
 }
 
-/// The counters of pairs of services in the OpenMetrics format. The library does not escape labels.
+/// Formats the counters of service pairs by hand, because `prometheus_client` does not escape
+/// labels.
 fn pairs(all: &[Count]) -> String {
+    if all.is_empty() {
+        return String::new();
+    }
     let mut out = String::new();
     let label = |(name, text): (&str, &str)| {
         format!("{name}=\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
     };
-    for (name, help, value) in OF_PAIRS.iter().filter(|_| !all.is_empty()) {
+    for (name, help, value) in OF_PAIRS {
         out += &format!("# HELP {PREFIX}_{name} {help}.\n# TYPE {PREFIX}_{name} counter\n");
         for pair in all {
             let labels = labels(pair).map(label).join(",");
@@ -137,9 +142,10 @@ fn pairs(all: &[Count]) -> String {
 }
 
 /// The metrics of this process in the OpenMetrics format, with the names that all of Prometheus's
-/// libraries use. What the system does not say is missing.
+/// libraries use. Values that the operating system does not report are left out.
 fn process() -> String {
-    let (used, mut out) = (usage(), String::new());
+    let used = usage();
+    let mut out = String::new();
     let mut add = |name: &str, help: &str, value: Option<f64>| {
         let Some(value) = value else { return };
         let (kind, end) = if name == "cpu_seconds" { ("counter", "_total") } else { ("gauge", "") };
@@ -158,23 +164,23 @@ fn process() -> String {
     out
 }
 
-/// Turns a text in the OpenMetrics format into the older one. There, the names of counters are
-/// complete in all lines, and nothing marks the end.
+/// Converts OpenMetrics text to the older Prometheus format, which has `_total` in the `HELP` and
+/// `TYPE` lines of counters too, and no `# EOF`.
 fn to_prometheus(text: &str) -> String {
     let counter =
         |line: &str| line.strip_prefix("# TYPE ")?.strip_suffix(" counter").map(String::from);
     let mut counters: HashSet<String> = text.lines().filter_map(counter).collect();
-    // Those with Consul's names are complete already.
+    // Counters with Consul's names have no `_total` suffix, so leave them unchanged.
     counters.retain(|name| !text.contains(&format!("\n{name} ")));
     let mut out = String::with_capacity(text.len() + 16 * counters.len());
     for line in text.lines().filter(|line| *line != "# EOF") {
         let mut words = line.splitn(4, ' ');
         let name = words.by_ref().nth(2).filter(|name| counters.contains(*name));
-        match name.filter(|_| line.starts_with("# ")) {
-            Some(name) => {
+        match name {
+            Some(name) if line.starts_with("# ") => {
                 out.extend([&line[..7], name, "_total ", words.next().unwrap_or(""), "\n"])
             }
-            None => out.extend([line, "\n"]),
+            _ => out.extend([line, "\n"]),
         }
     }
     out
@@ -220,7 +226,8 @@ mod tests {
 
     #[test]
     fn names_of_services_are_escaped() {
-        let (source, destination) = (r#"a"b\"#.to_owned(), "db".to_owned());
+        let source = r#"a"b\"#.to_owned();
+        let destination = "db".to_owned();
         let text = pairs(&[Count { source, destination, sent: 7, ..Count::default() }]);
         let want = r#"_sent_bytes_total{source="a\"b\\",destination="db",side="source"} 7"#;
         assert!(text.lines().any(|line| line.ends_with(want)), "{text}");

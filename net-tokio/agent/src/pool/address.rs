@@ -51,7 +51,7 @@ pub enum AddressError {
     /// Neither an IP address nor a host name.
     #[error("'{0}' is not a valid address; use an IP address or host name, with or without :port")]
     Host(String),
-    /// A question to Amazon's cloud without a tag, or about containers.
+    /// `provider=aws` lacks a tag, or asks for ECS containers.
     #[error("provider=aws needs tag_key and tag_value, and cannot find containers (service=ecs)")]
     Aws,
     /// A query of Google's cloud without a valid tag or label.
@@ -77,7 +77,7 @@ pub enum AddressError {
 /// Names are not resolved.
 ///
 /// # Errors
-/// [`AddressError`], except for the variants about resolving.
+/// Fails if the text is empty, or has an invalid host or port.
 pub fn parse_join_addr(text: &str, default_port: u16) -> Result<JoinAddr, AddressError> {
     let text = text.trim();
     if text.is_empty() {
@@ -144,7 +144,7 @@ impl JoinAddr {
     /// Resolves a name. Returns 1 to [`MAX_CANDIDATES`] addresses, in the resolver's order.
     ///
     /// # Errors
-    /// [`AddressError::Lookup`] or [`AddressError::NoAddress`], for names only.
+    /// Fails if a name cannot be resolved or has no address. An IP address never fails.
     pub async fn candidates(&self) -> Result<Vec<SocketAddr>, AddressError> {
         let failed = |host: &str, cause| AddressError::Lookup { host: host.to_owned(), cause };
         let (name, hosts) = match self {

@@ -18,12 +18,12 @@ use crate::pool::address::{AddressError, JoinAddr, parse_join_addr};
 pub(crate) use error::{DiscoverError, without_output};
 pub use rendezvous::{DEFAULT_PORT as DEFAULT_RENDEZVOUS_PORT, MeetingPoint};
 
-/// What an agent tells those that it asks for others.
+/// What this agent announces about itself in mDNS and at a meeting point.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Own {
-    /// Its gossip address.
+    /// The agent's gossip address.
     pub addr: SocketAddr,
-    /// Names of its cluster: one for each encryption key, the primary one first.
+    /// Hashed names of the agent's cluster: one for each gossip key, the primary key first.
     pub(crate) clusters: Vec<String>,
 }
 
@@ -34,7 +34,7 @@ impl Own {
             let hash = Sha256::new().chain_update(key).chain_update(label.as_str()).finalize();
             store::hex(&hash[..8])
         };
-        // The ID of a key is no secret. Without a key, its place is taken by zeros.
+        // Hash the ID of each key, which is not secret. An unencrypted cluster uses an ID of zeros.
         let clusters = match keys {
             Some(keys) => keys.keys().map(|key| name(&key.id().0)).collect(),
             None => vec![name(&[0; 4])],
@@ -52,15 +52,15 @@ pub enum Source {
     Exec {
         /// The program and its arguments.
         command: Vec<String>,
-        /// Variables of its environment, for secrets.
+        /// Environment variables that pass secrets to the program.
         variables: Vec<(&'static str, String)>,
         /// The gossip port of addresses without one.
         port: u16,
     },
-    /// All hosts on the same network. The name is that of their service, or `None` for the one of
+    /// Multicast DNS on the local network. Holds the mDNS service name, or `None` to derive it from
     /// the cluster.
     Mdns(Option<Name>),
-    /// Another agent that knows some.
+    /// An agent with `-rendezvous`, which introduces agents to each other.
     Meeting(MeetingPoint),
 }
 
@@ -70,7 +70,7 @@ impl Source {
     /// get the `default_port`.
     ///
     /// # Errors
-    /// [`AddressError`] if the text is neither.
+    /// Fails if the text has none of these forms, or lacks a setting that its provider needs.
     pub fn parse(text: &str, default_port: u16) -> Result<Self, AddressError> {
         if let Some(command) = text.trim().strip_prefix("exec:") {
             let command: Vec<_> = command.split_whitespace().map(String::from).collect();
@@ -96,8 +96,8 @@ impl Source {
         matches!(self, Self::Exec { .. })
     }
 
-    /// The addresses to try now. There may be none, because there is no other agent yet. `own` is
-    /// what this agent tells of itself.
+    /// The addresses to try now, which may be none if there is no other agent yet. `own` describes
+    /// this agent for mDNS and meeting points.
     pub(crate) async fn addresses(&self, own: &Own) -> Result<Vec<SocketAddr>, DiscoverError> {
         match self {
             Self::Addr(addr) => addr.candidates().await.map_err(DiscoverError::Address),
@@ -110,10 +110,11 @@ impl Source {
     }
 }
 
-/// The addresses in a text, separated by white space. Names are resolved. One that does not exist
-/// counts only if there is nothing else.
+/// Parses and resolves addresses separated by white space. A name that cannot be resolved is an
+/// error only if no address was found at all.
 async fn parse_list(text: &str, default_port: u16) -> Result<Vec<SocketAddr>, AddressError> {
-    let (mut out, mut error) = (Vec::new(), None);
+    let mut out = Vec::new();
+    let mut error = None;
     for word in text.split_whitespace() {
         let addr = parse_join_addr(word, default_port)?;
         match addr.candidates().await {
@@ -121,5 +122,8 @@ async fn parse_list(text: &str, default_port: u16) -> Result<Vec<SocketAddr>, Ad
             Err(e) => error = Some(e),
         }
     }
-    error.filter(|_| out.is_empty()).map_or(Ok(out), Err)
+    match error {
+        Some(error) if out.is_empty() => Err(error),
+        _ => Ok(out),
+    }
 }

@@ -56,7 +56,8 @@ pub use restarts::stopping;
 const BATCH: usize = 64;
 /// Number of batches read before the timers run.
 const BATCHES: usize = 8;
-/// A long member list is published in parts of this size. Changes that wait take ten times as much.
+/// While a long member list arrives, the view is published after each part of this size, because
+/// unpublished changes take ten times as much memory.
 const LIST_PART_BYTES: usize = 128 << 10;
 /// Size of the receive buffer: no datagram is larger.
 const DATAGRAM_BYTES: usize = 65_536;
@@ -104,7 +105,7 @@ pub struct Parts<N: Net, C> {
     pub events: Arc<EventLog>,
 }
 
-/// Sending fails if the requester has stopped waiting.
+/// The channel for a command's result. Sending fails if the requester has stopped waiting.
 type Reply<T> = oneshot::Sender<Result<T, RequestError>>;
 
 fn confirm(reply: Reply<()>, done: Result<CommandOutcome, CommandError>) {
@@ -125,8 +126,8 @@ pub struct Driver<N: Net, C> {
     io: Arc<IoCounters>,
     joins: Vec<(JoinId, Reply<usize>)>,
     keyrings: Vec<(KeyringId, Reply<Box<KeyringReport>>)>,
-    /// They are answered when the driver has released its sockets and files, so that an agent can
-    /// start in the same place.
+    /// Pending leave requests. They are answered only after the driver has released its sockets and
+    /// files, so that a new agent can use them at once.
     leaves: Vec<Reply<usize>>,
     user_events: UserEvents,
     limit_warnings: full::LimitWarnings,
@@ -212,7 +213,9 @@ impl<N: Net, C: Clock> Driver<N, C> {
         let leaves = std::mem::take(&mut self.leaves);
         self.finish().await;
         if let Stopped::Left { confirmed } = stopped {
-            leaves.into_iter().for_each(|reply| drop(reply.send(Ok(confirmed))));
+            for reply in leaves {
+                drop(reply.send(Ok(confirmed)));
+            }
         }
         stopped
     }
@@ -256,12 +259,16 @@ impl<N: Net, C: Clock> Driver<N, C> {
         datagrams || streams || requests || jobs
     }
 
-    /// Handles up to [`BATCH`] inputs from one source. Returns `true` if there were so many.
+    /// Handles up to [`BATCH`] inputs from one source. Returns `true` if the batch was full.
     fn batch<T>(&mut self, next: fn(&mut Self) -> Option<T>, handle: fn(&mut Self, T)) -> bool {
-        (0..BATCH).all(|_| next(self).map(|input| handle(self, input)).is_some())
+        for _ in 0..BATCH {
+            let Some(input) = next(self) else { return false };
+            handle(self, input);
+        }
+        true
     }
 
-    /// Jobs wait during the first comparison of the catalog: the view is behind the node then.
+    /// The next job, if any. Jobs wait during the first catalog sync, when the view lags the node.
     fn next_job(&mut self) -> Option<Job> {
         if self.node.is_comparing() { None } else { self.jobs.try_recv().ok() }
     }
@@ -334,7 +341,10 @@ impl<N: Net, C: Clock> Driver<N, C> {
                 confirm(reply, run(Command::ForceLeave { name, prune }));
             }
             Request::Suspect { id, reply } => confirm(reply, run(Command::Suspect(id))),
-            Request::Fire { event, reply } => UserEvents::fire(&mut self.node, now, *event, reply),
+            Request::Fire { event, reply } => {
+                let (name, payload, filters) = *event;
+                UserEvents::fire(&mut self.node, now, name, payload, filters, reply);
+            }
             Request::SetMeta { meta, reply } => {
                 let changes = meta::entry(&meta).into_iter().collect();
                 let records = Command::SetRecords { changes, replace: false };
@@ -388,8 +398,8 @@ impl<N: Net, C: Clock> Driver<N, C> {
         }
     }
 
-    /// Publishes a change of the catalog before the requester gets the reply: to readers, and to
-    /// the first members.
+    /// Sends the first gossip about a catalog change and publishes the view. Call this before
+    /// replying, so that the requester can read its own write.
     fn tell_all(&mut self, now: Instant) {
         self.transmit(now);
         self.publisher.publish(&mut self.node, now);
@@ -516,7 +526,8 @@ impl<N: Net, C: Clock> Driver<N, C> {
     /// node has no events for its own state.
     fn log_local_state(&mut self) {
         let id = self.node.cluster().id();
-        if std::mem::replace(&mut self.logged_cluster, id) != id && id.is_some() {
+        let previous_id = std::mem::replace(&mut self.logged_cluster, id);
+        if id.is_some() && id != previous_id {
             events::cluster(self.node.cluster(), self.publisher.pool());
         }
         let local = self.node.local();

@@ -54,14 +54,14 @@ struct Shared {
 /// The hosts with which an agent talks. The default is all of them.
 #[derive(Debug, Default)]
 pub struct Allowed {
-    /// The setting, for the log.
+    /// The name of the setting that lists `networks`, for log lines.
     key: &'static str,
     networks: Vec<IpNet>,
     logged: Mutex<Option<Instant>>,
 }
 
 impl Allowed {
-    /// The hosts in `networks`, which are those in the setting `key`. Without any, all hosts.
+    /// Allows the addresses in `networks`, or all if it is empty. `key` names the setting in logs.
     pub fn new(key: &'static str, networks: &[IpNet]) -> Self {
         Self { key, networks: networks.to_vec(), logged: Mutex::default() }
     }
@@ -103,7 +103,8 @@ impl Bound {
             let port = udp.local_addr().map_err(|e| (true, e))?.port();
             match TcpListener::bind(SocketAddr::new(addr.ip(), port)) {
                 Ok(tcp) => {
-                    let (udp, tcp) = (Arc::new(udp), Arc::new(tcp));
+                    let udp = Arc::new(udp);
+                    let tcp = Arc::new(tcp);
                     return Ok(Self { udp, tcp, source: Some(source) });
                 }
                 // The port that was free for UDP is taken for TCP. Try another one.
@@ -129,25 +130,26 @@ impl Gossip {
     /// if this host has that address. Nothing is exchanged with hosts that are not `allowed`.
     ///
     /// # Errors
-    /// The system's error, and whether it concerns UDP (`true`) or TCP (`false`).
+    /// Fails if a socket cannot be bound. The flag is `true` for UDP and `false` for TCP.
     pub fn bind(
         addr: SocketAddr,
         source: IpAddr,
         allowed: Allowed,
     ) -> Result<Self, (bool, io::Error)> {
         let bound = ArcSwap::from_pointee(Bound::new(addr, source)?);
-        let (moved, diversion) = Default::default();
-        Ok(Self(Arc::new(Shared { bound, moved, allowed, diversion })))
+        let shared =
+            Shared { bound, moved: Notify::new(), allowed, diversion: Diversion::default() };
+        Ok(Self(Arc::new(shared)))
     }
 
-    fn allows(&self, host: SocketAddr) -> bool {
-        self.0.allowed.has(host.ip())
+    fn allows(&self, peer: SocketAddr) -> bool {
+        self.0.allowed.has(peer.ip())
     }
 
     /// The bound port.
     ///
     /// # Errors
-    /// The system's error, which is not expected.
+    /// Fails if the operating system cannot report the listener's address.
     pub fn port(&self) -> io::Result<u16> {
         self.0.bound.load().tcp.local_addr().map(|a| a.port())
     }
@@ -172,9 +174,9 @@ impl Relocation {
     /// users of the UDP socket notice that when they wait for it the next time.
     ///
     /// # Errors
-    /// The new sockets cannot be bound. The old ones stay in use.
+    /// Fails if the new sockets cannot be bound. The old ones then stay in use.
     pub fn move_to(&self, addr: Option<SocketAddr>, source: IpAddr) -> io::Result<()> {
-        // The agent has stopped otherwise.
+        // If the sockets are gone, the agent has stopped and there is nothing to move.
         let Some(shared) = self.0.upgrade() else { return Ok(()) };
         let bound = match addr {
             Some(addr) => Bound::new(addr, source).map_err(|(_, e)| e)?,
@@ -204,7 +206,7 @@ impl Udp for Gossip {
             }
         };
         let from = canonical(from);
-        // An empty datagram has no effect.
+        // Report a datagram from a disallowed address as empty, so that the node ignores it.
         Ok((if self.allows(from) { len } else { 0 }, from))
     }
 
@@ -391,9 +393,10 @@ mod tests {
     async fn hosts_outside_the_allowed_networks_get_nothing() {
         let allowed = Allowed::new("a setting", &["127.0.0.2/32".parse().unwrap()]);
         let any = "127.0.0.1:0".parse().unwrap();
-        let (mut gossip, other) =
-            (Gossip::bind(any, LOCALHOST, allowed).unwrap(), bind("127.0.0.1:0"));
-        let (mut buf, inside) = ([0; 8], SocketAddr::from(([127, 0, 0, 2], 0)));
+        let mut gossip = Gossip::bind(any, LOCALHOST, allowed).unwrap();
+        let other = bind("127.0.0.1:0");
+        let mut buf = [0; 8];
+        let inside = SocketAddr::from(([127, 0, 0, 2], 0));
         for (text, want) in [("out", 0), ("in", 2)] {
             let from = if text == "in" { inside } else { SocketAddr::new(LOCALHOST, 0) };
             let socket = UdpSocket::bind(from).await.unwrap();
@@ -417,7 +420,8 @@ mod tests {
     #[tokio::test]
     async fn the_sockets_move_while_they_are_in_use() {
         let gossip = bind("127.0.0.1:0");
-        let (old, mut listener) = (addr(&gossip), gossip.clone());
+        let old = addr(&gossip);
+        let mut listener = gossip.clone();
         let accepted = tokio::spawn(async move { listener.accept().await.map(|(_, from)| from) });
         tokio::task::yield_now().await;
         let relocation = gossip.relocation();
@@ -431,7 +435,7 @@ mod tests {
         assert!(gossip.try_send_to(b"x", new).is_err() && gossip.connect(new).await.is_err());
         relocation.move_to(None, LOCALHOST).unwrap();
         gossip.connect(new).await.unwrap();
-        // The way to move them does not keep them open.
+        // A `Relocation` does not keep the sockets open.
         drop(gossip);
         assert!(TcpStream::connect(new).await.is_err());
         relocation.move_to(None, LOCALHOST).unwrap();

@@ -8,9 +8,9 @@ use tokio::time::{Instant, timeout};
 
 use crate::pool::node::{Coordinates, NodeHandle};
 
-/// The name that means the agent itself.
+/// The value of `near` that means this agent.
 pub(crate) const AGENT: &str = "_agent";
-/// The name that means the node of the client.
+/// The value of `near` that means the client's node.
 pub(crate) const CLIENT: &str = "_ip";
 
 /// Time for which coordinates are cached, because the node has to copy all of them.
@@ -27,7 +27,7 @@ pub enum Unknown {
     Busy,
 }
 
-/// Coordinates with their time.
+/// Network coordinates, and when they were read from the node.
 type Measured = (Instant, Coordinates);
 
 /// The latest coordinates from the node.
@@ -43,7 +43,7 @@ impl Distances {
         }
     }
 
-    /// The same without the cache, for clients that wait for changes.
+    /// Reads the coordinates afresh, for blocking queries that have just seen them change.
     pub(crate) async fn latest(&self, node: &NodeHandle) -> Result<Arc<Measured>, Unknown> {
         match timeout(TIMEOUT, node.coordinates()).await {
             Ok(Some(now)) => {
@@ -69,7 +69,7 @@ impl Distances {
 /// The view with its members sorted by their distance from `near`, if that has a coordinate.
 pub fn sorted(known: &Coordinates, view: Arc<View>, near: &str) -> Arc<View> {
     let from = match near {
-        // Clients usually ask the agent of their own host.
+        // `_ip` is treated like `_agent`, because clients usually ask the agent of their own host.
         AGENT | CLIENT => Some(view.local_id),
         name => view.by_name(name).map(|m| m.record.id),
     };

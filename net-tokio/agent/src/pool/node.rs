@@ -24,7 +24,7 @@ use crate::catalog::{
 
 /// Time for a living member to object to its removal.
 const OBJECTION_TIME: Duration = Duration::from_secs(1);
-/// Time between two looks at it.
+/// Time between checks of whether a suspected member has refuted the suspicion.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A command to the driver, with a channel for the reply.
@@ -92,7 +92,7 @@ pub enum Request {
         /// The result.
         reply: oneshot::Sender<Result<(), RequestError>>,
     },
-    /// Draw other random numbers, and encrypt with another key.
+    /// Reseed the node's random number generator, and derive a fresh encryption key.
     Reseed {
         /// Random bytes.
         seed: [u8; 32],
@@ -110,7 +110,7 @@ pub enum Request {
     },
     /// Change records that belong to no agent.
     SetShared {
-        /// Their names, each with its content or `None`.
+        /// The key of each record, with its new content or `None` to remove it.
         entries: Vec<Entry>,
         /// The result.
         reply: oneshot::Sender<Result<(), RequestError>>,
@@ -133,7 +133,7 @@ pub enum Request {
     JoinNode {
         /// The agent's gossip address.
         addr: SocketAddr,
-        /// Its node ID.
+        /// The agent's node ID.
         id: NodeId,
         /// Number of members learned.
         reply: oneshot::Sender<Result<usize, RequestError>>,
@@ -166,7 +166,7 @@ impl Coordinates {
         Self::new(node.local().record.id, node.coordinate(), node.coordinates())
     }
 
-    /// Adds those of nodes without an agent.
+    /// Adds the coordinates of external nodes.
     #[must_use]
     pub fn with(mut self, hosts: impl IntoIterator<Item = (NodeId, Coordinate)>) -> Self {
         self.0.extend(hosts);
@@ -182,7 +182,7 @@ impl Coordinates {
 /// Why a command failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// The node refused it.
+    /// The node refused the command.
     #[error(transparent)]
     Command(#[from] CommandError),
     /// The join failed.
@@ -200,13 +200,13 @@ pub enum RequestError {
     Stopped,
 }
 
-/// Returns an event as it was sent.
+/// The reply channel of [`Request::Fire`], which receives the event as it was sent.
 pub(crate) type FireReply = oneshot::Sender<Result<FiredEvent, RequestError>>;
 
 /// Why a running agent stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stopped {
-    /// It left the cluster on request.
+    /// The agent left the cluster on request.
     Left {
         /// Number of members that confirmed the leave.
         confirmed: usize,
@@ -265,9 +265,9 @@ impl fmt::Display for Stopped {
 pub struct NodeHandle {
     /// Data that does not change while the agent runs.
     pub info: Arc<AgentInfo>,
-    /// The port for addresses to join that have none. Behind NAT, it is not the advertised one.
+    /// The default port for join addresses. Behind NAT, it differs from the advertised port.
     pub join_port: u16,
-    /// The networks in which members may be. Empty: all.
+    /// The networks from which members are accepted. If empty, all are.
     pub allowed: Arc<[IpNet]>,
     published: Published,
     requests: mpsc::Sender<Request>,
@@ -275,11 +275,12 @@ pub struct NodeHandle {
 }
 
 impl NodeHandle {
-    /// Creates a handle, and what receives its commands. Up to 256 of them are queued.
+    /// Creates a handle, and the driver's receiver for its commands. Up to 256 commands are queued.
     pub fn new(info: AgentInfo, published: Published) -> (Self, mpsc::Receiver<Request>) {
         let (tx, requests) = mpsc::channel(256);
         let events = Arc::new(EventLog::new(Arc::clone(&published.changes)));
-        let (join_port, info) = (info.advertise.port(), Arc::new(info));
+        let join_port = info.advertise.port();
+        let info = Arc::new(info);
         let allowed = Arc::default();
         (Self { info, join_port, allowed, published, requests: tx, events }, requests)
     }
@@ -294,10 +295,12 @@ impl NodeHandle {
         &self.published.history
     }
 
-    /// Whether the view contains the services of the whole cluster. Until an agent that was told to
-    /// join a cluster has heard from one, a service that is missing in its view may exist all the
-    /// same. So may those of its own host once it has left, because it may only be restarted, and
-    /// after a restart those of members that it has not listed again.
+    /// Whether the view contains the services of the whole cluster. A missing service may still
+    /// exist in three cases:
+    ///
+    /// - This agent was told to join a cluster, and has not heard from it yet.
+    /// - This agent has left, perhaps only to restart, which hides its own services.
+    /// - This agent has restarted, and has not yet listed all of its former members again.
     pub fn is_complete(&self, view: &View) -> bool {
         let has_left = view.local().is_some_and(|m| m.status == Status::Left);
         !has_left
@@ -317,7 +320,7 @@ impl NodeHandle {
         rx.await.ok()
     }
 
-    /// The same for a request that can fail.
+    /// Like [`Self::request`] for a command that can fail. A stopped agent is an error too.
     async fn command<T>(
         &self,
         make: impl FnOnce(oneshot::Sender<Result<T, RequestError>>) -> Request,
@@ -328,12 +331,13 @@ impl NodeHandle {
     /// Joins the cluster of the agent at `addr`. Returns the number of members learned.
     ///
     /// # Errors
-    /// [`RequestError::Join`], [`RequestError::Command`] or [`RequestError::Stopped`].
+    /// Fails if the other agent is unreachable or refuses, or if this agent is leaving or stopped.
     pub async fn join(&self, addr: SocketAddr) -> Result<usize, RequestError> {
         self.command(|reply| Request::Join { addr, reply }).await
     }
 
-    /// The same for an address that may be stale, see [`quorate_core::Command::AutoJoin`].
+    /// Like [`Self::join`] for an address that may be stale. See
+    /// [`quorate_core::Command::AutoJoin`].
     pub async fn auto_join(
         &self,
         addr: SocketAddr,
@@ -342,7 +346,7 @@ impl NodeHandle {
         self.command(|reply| Request::AutoJoin { addr, is_fallback, reply }).await
     }
 
-    /// The same for one agent, see [`quorate_core::Command::JoinNode`].
+    /// Like [`Self::join`] for an agent whose ID is known. See [`quorate_core::Command::JoinNode`].
     pub async fn join_node(&self, addr: SocketAddr, id: NodeId) -> Result<usize, RequestError> {
         self.command(|reply| Request::JoinNode { addr, id, reply }).await
     }
@@ -365,7 +369,8 @@ impl NodeHandle {
     pub async fn force_leave(&self, name: Name, prune: bool) -> Result<bool, RequestError> {
         let has_name = |m: &&Member| m.record.name.eq_ignore_case(&name) && m.external.is_none();
         let named = || Vec::from_iter(self.view().members().filter(has_name).map(|m| m.record.id));
-        // The node removes by name, and so do the callers. So no member with it may be alive.
+        // Several members can share a name, and removal goes by name, here and in the callers. So
+        // check that none of them is alive.
         let mut gone = Vec::new();
         while named() != [self.info.id]
             && let Some(id) = named().into_iter().find(|id| gone.iter().all(|(g, _)| g != id))
@@ -376,15 +381,17 @@ impl NodeHandle {
             }
             gone.push((id, version));
         }
-        // One of them may have objected while the next one was asked.
+        // A member may have refuted its suspicion late, while the next member was being checked.
         if gone.iter().any(|(id, asked)| self.live_version(*id) > *asked) {
             return Ok(false);
         }
         let remove =
             || self.command(|reply| Request::ForceLeave { name: name.clone(), prune, reply });
         remove().await?;
-        for _ in (1..gone.len()).filter(|_| prune) {
-            let _ = remove().await;
+        if prune {
+            for _ in 1..gone.len() {
+                let _ = remove().await;
+            }
         }
         Ok(true)
     }
@@ -394,8 +401,8 @@ impl NodeHandle {
         self.view().by_id(id).filter(|m| m.status == Status::Alive).map(|m| m.record.version)
     }
 
-    /// Asks another member whether it is alive. All members would believe that it has left, and
-    /// drop its services until it objects.
+    /// Suspects a member, and returns whether it refutes that in time. Without this check, a
+    /// force-leave of a live member would drop its services everywhere until it objects.
     async fn is_alive(&self, id: NodeId) -> Result<bool, RequestError> {
         let Some(version) = self.live_version(id) else { return Ok(false) };
         self.command(|reply| Request::Suspect { id, reply }).await?;
@@ -420,7 +427,7 @@ impl NodeHandle {
     ///
     /// # Errors
     /// [`RequestError::Command`] if the name is invalid, the event is too large, there are too many
-    /// events at once, or the agent is leaving. [`RequestError::Stopped`].
+    /// events at once, or the agent is leaving. [`RequestError::Stopped`] if it has stopped.
     pub async fn fire(
         &self,
         name: String,
@@ -443,13 +450,13 @@ impl NodeHandle {
     ///
     /// # Errors
     /// [`RequestError::Command`] if other members cannot reach the address, or if the agent is
-    /// leaving. [`RequestError::Stopped`].
+    /// leaving. [`RequestError::Stopped`] if the agent has stopped.
     pub async fn set_addr(&self, addr: SocketAddr) -> Result<(), RequestError> {
         self.command(|reply| Request::SetAddr { addr, reply }).await
     }
 
-    /// Lets the node draw other random numbers, and encrypt with another key. `seed` must be
-    /// random.
+    /// Reseeds the node's random number generator, and derives a fresh encryption key. `seed` must
+    /// be random.
     ///
     /// # Errors
     /// [`RequestError::Command`] if the agent is leaving, or [`RequestError::Stopped`].
@@ -484,8 +491,8 @@ impl NodeHandle {
         self.set_all_shared(vec![(key, body)]).await
     }
 
-    /// The same for several records, which readers see together. If the catalog has no room for all
-    /// of them, none is written.
+    /// Like [`Self::set_shared`] for several records, which readers see together. If the catalog
+    /// has no room for all of them, none is written.
     pub async fn set_all_shared(
         &self,
         entries: Vec<(RecordKey, Option<Body>)>,
@@ -508,7 +515,7 @@ impl NodeHandle {
         self.command(|reply| Request::Keyring { op, reply }).await
     }
 
-    /// The same for this agent alone.
+    /// Runs a keyring operation on this agent alone.
     pub(crate) async fn change_own_keyring(&self, op: KeyOp) -> Result<(), RequestError> {
         self.command(|reply| Request::OwnKeyring { op, reply }).await
     }

@@ -1,9 +1,9 @@
 //! Joins the configured addresses. `start_join` is tried once, and the agent stops if it fails.
 //! `retry_join` is tried in rounds. Each round looks for addresses again and joins those that
 //! have not answered yet: behind one of them may be a part of the cluster that nobody else knows.
-//! Beside other members, the pauses between the rounds grow. When no other member is alive, all
-//! addresses are tried again, and so is the address of a member that has failed. A client that has
-//! lost all its servers looks for their replacements in every interval, even after they are pruned.
+//! While other members are alive, the pauses between rounds grow. When none is, all addresses are
+//! tried again, and so is the address of a member that has failed. A client that has lost all its
+//! servers looks for their replacements in every interval, even after they are pruned.
 //!
 //! The default interval is 30 s, but a network that comes late must not cost that long. So an agent
 //! without its cluster also tries between the rounds, at the addresses that have not answered.
@@ -32,19 +32,19 @@ use crate::pool::{
     node::{RequestError, Stopped},
 };
 
-/// Number of targets joined at the same time, and of addresses of each of them.
+/// Maximum number of targets that are joined concurrently, and of concurrent joins per target.
 const CONCURRENT_JOINS: usize = 16;
 
-/// Number of failed addresses in the log of a round. A cloud can have thousands.
+/// Maximum number of failures logged per round, because cloud auto-join can find thousands.
 const LOGGED_FAILURES: usize = 20;
 
-/// Longest pause between two rounds beside other members, in intervals of `retry_join`.
+/// Longest pause between rounds while other members are alive, in intervals of `retry_join`.
 const LONGEST_PAUSE: u32 = 8;
 
 /// Time between two attempts of an agent that reaches none of its join addresses.
 const QUICK_RETRY: Duration = Duration::from_secs(1);
 
-/// Shortest and longest time between two questions to a meeting point.
+/// Shortest and longest time between two requests to a meeting point.
 const MEETING_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(10));
 
 /// Agents to join, with their text in the configuration.
@@ -70,7 +70,7 @@ impl JoinTarget {
     }
 }
 
-/// Leaves out the values of settings such as `secret_access_key`. The log has the rest.
+/// Masks the values of settings such as `secret_access_key`, so that a target can be logged.
 fn without_secrets(text: &str) -> String {
     let hidden = |word: &str| match word.split_once('=') {
         Some((key, _)) if key.contains("secret") || key.contains("token") => format!("{key}=..."),
@@ -79,8 +79,8 @@ fn without_secrets(text: &str) -> String {
     text.split_whitespace().map(hidden).collect::<Vec<_>>().join(" ")
 }
 
-/// Whether the agent waits for others before it answers for all services. A cloud is no reason:
-/// version 0.2 ignored it, and the program that asks it may not be allowed to.
+/// Whether the agent must reach its cluster before its catalog counts as complete. Cloud auto-join
+/// targets do not count: version 0.2 ignored them, and the cloud's CLI may lack permission.
 pub fn awaits(start: &[JoinTarget], retry: &[JoinTarget]) -> bool {
     let is_cloud = |t: &JoinTarget| {
         t.text.split_whitespace().any(|word| matches!(word, "provider=aws" | "provider=gce"))
@@ -88,7 +88,7 @@ pub fn awaits(start: &[JoinTarget], retry: &[JoinTarget]) -> bool {
     start.iter().chain(retry).any(|target| !is_cloud(target))
 }
 
-/// The services for which an agent answers others, because it looks for them itself.
+/// The mDNS services among the join targets. An agent answers for the services that it looks for.
 pub fn mdns_services<'a>(targets: impl Iterator<Item = &'a JoinTarget>) -> Vec<Option<Name>> {
     let service =
         |t: &JoinTarget| if let Source::Mdns(s) = &t.source { Some(s.clone()) } else { None };
@@ -109,13 +109,13 @@ pub trait Join: Clone + Send + Sync + 'static {
     /// Joins the agent at `addr`. Returns the number of members learned.
     fn join(&self, addr: SocketAddr) -> impl Future<Output = Result<usize, RequestError>> + Send;
 
-    /// The same, after most addresses have turned out to belong to another cluster.
+    /// Joins `addr` even if it belongs to another cluster, because most join addresses do.
     fn fall_back(
         &self,
         addr: SocketAddr,
     ) -> impl Future<Output = Result<usize, RequestError>> + Send;
 
-    /// The addresses of failed members that no live one has.
+    /// The addresses of failed members, except those that a live member now has.
     fn lost(&self) -> BTreeSet<SocketAddr>;
 
     /// The addresses of the servers, if none of them is alive.
@@ -124,7 +124,7 @@ pub trait Join: Clone + Send + Sync + 'static {
     /// Whether a member in any state is a server.
     fn lists_server(&self) -> bool;
 
-    /// What the agent tells of itself.
+    /// What the agent announces about itself in mDNS and at a meeting point.
     fn own(&self) -> Own;
 
     /// The addresses of all other members.
@@ -138,19 +138,20 @@ pub trait Join: Clone + Send + Sync + 'static {
         false
     }
 
-    /// There is no other address than the agent's own.
+    /// Called when a round has found no address but the agent's own.
     fn found_only_itself(&self);
 
-    /// A round has ended. `why`: this agent has found nobody.
+    /// Called after each round, with the first failure if the agent is still alone.
     fn looked(&self, _why: Option<String>) {}
 
-    /// The end of the names of the settings, for the log.
+    /// The suffix of the settings' names in log lines, such as `_wan` for `retry_join_wan`.
     fn suffix(&self) -> &'static str {
         ""
     }
 }
 
-/// Whether a server is a cluster by itself. Others in its lists may be down for good.
+/// Whether a server forms a cluster by itself, and so need not wait for its join targets, which may
+/// be down for good.
 pub const fn is_whole(role: Role) -> bool {
     matches!(role, Role::Server { expect: 1, .. } | Role::Server { bootstrap: true, .. })
 }
@@ -163,21 +164,23 @@ type JoinResults = Vec<(SocketAddr, Option<Result<usize, RequestError>>)>;
 struct JoinProgress {
     /// Addresses that have answered.
     answered: BTreeSet<SocketAddr>,
-    /// What programs have printed, by the text of their target. They may ask a cloud, which limits
-    /// such questions, so they run again only if this agent is alone or has lost its servers.
+    /// The addresses that discovery programs have printed, by target. Cloud APIs have rate limits,
+    /// so the programs run again only if this agent is alone or has lost its servers.
     printed: BTreeMap<String, Vec<SocketAddr>>,
     /// Number of rounds since the last server was lost.
     serverless_rounds: u32,
 }
 
 impl JoinProgress {
-    /// Forgets what has become stale. Programs run again in the rounds 1, 2, 4, 8, 16, 24 and so on
-    /// without a server, because all clients of the cluster run them at that time.
+    /// Forgets the addresses that need another join. Without a server, discovery programs run again
+    /// only in the rounds 1, 2, 4, 8, 16, 24 and so on, because all clients then query the cloud at
+    /// once.
     fn expire(&mut self, agent: &impl Join, is_serverless: bool) {
         self.answered = &(&self.answered - &agent.lost()) - &agent.lost_servers();
         if is_serverless {
-            // An address of no member may be that of a pruned server, or of a load balancer.
-            let (others, own) = (agent.others(), agent.own().addr);
+            // Retry addresses of non-members too: they may be pruned servers or load balancers.
+            let others = agent.others();
+            let own = agent.own().addr;
             self.answered.retain(|addr| others.contains(addr) || *addr == own);
         }
         let rounds = if is_serverless { self.serverless_rounds.saturating_add(1) } else { 0 };
@@ -196,7 +199,7 @@ struct Round {
     found_self: bool,
     /// Whether the agent is leaving or has stopped.
     stopping: bool,
-    /// What is known now.
+    /// The progress to carry into the next round.
     known: JoinProgress,
     /// The targets that failed, and why.
     failures: Vec<(String, String)>,
@@ -212,8 +215,9 @@ impl Round {
         self.failures.len() > self.refused.len() && !self.stopping
     }
 
-    /// The addresses of another cluster, if it has more than half of all, not counting the `own`.
-    /// Otherwise, those of the `lost_servers`, if it has more than half of these.
+    /// The addresses at which to follow another cluster. These are all foreign addresses if they
+    /// are a majority of the join addresses, not counting `own`. Otherwise they are the foreign
+    /// ones among `lost_servers`, if they are a majority there.
     fn fallbacks(&self, own: SocketAddr, lost_servers: &BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
         let answered = self.known.answered.iter().filter(|addr| **addr != own).count();
         if self.foreign.len() * 2 > answered + self.failures.len() {
@@ -239,7 +243,8 @@ pub async fn run(
         }
         log_round(&format!("start_join{}", agent.suffix()), &r);
         if r.joined == 0 && !r.foreign.is_empty() {
-            // This agent has a cluster, and may find it again or follow new servers later.
+            // The targets belong to another cluster. Keep retrying instead of stopping, because
+            // this agent may find its own cluster again, or follow new servers later.
             retry.extend(start);
         } else if r.joined == 0 && !r.found_self {
             return Some(Stopped::StartJoinFailed { failures: r.failures });
@@ -253,8 +258,11 @@ async fn retry_rounds(
     targets: &[JoinTarget],
     policy: RetryPolicy,
 ) -> Option<Stopped> {
-    let (mut attempts, mut has_joined, mut pause) = (0_u32, false, 1);
-    let (mut known, mut had_server) = (JoinProgress::default(), false);
+    let mut attempts = 0_u32;
+    let mut has_joined = false;
+    let mut pause = 1;
+    let mut known = JoinProgress::default();
+    let mut had_server = false;
     loop {
         let is_alone = agent.is_alone();
         if is_alone {
@@ -265,7 +273,7 @@ async fn retry_rounds(
         if r.stopping {
             return None;
         }
-        // An address that never answered is no reason to worry while there are other members.
+        // While other members are alive, a round with only failures is not worth logging.
         if is_alone || r.joined > 0 {
             log_round(&format!("retry_join{}", agent.suffix()), &r);
         }
@@ -277,7 +285,7 @@ async fn retry_rounds(
             attempts = attempts.saturating_add(1);
             if policy.max > 0 && attempts >= policy.max {
                 if r.found_self {
-                    // The other agents have this one in their lists and will join it.
+                    // Keep running: this agent is itself a join target, so the others will join it.
                     tracing::warn!(
                         rounds = %attempts,
                         "retry_join: giving up: rounds={attempts} (other agents can still join \
@@ -341,20 +349,21 @@ async fn retry_quickly(
         if !r.was_too_early() {
             return;
         }
-        // A program that has failed runs again, and the cloud that it asks has a rate limit.
+        // Back off if a discovery program has failed, because each retry calls a rate-limited API.
         if targets.iter().any(|t| t.source.is_program() && !known.printed.contains_key(&t.text)) {
             pause *= 2;
         }
     }
 }
 
-/// Joins the agents that a meeting point knows, as long as this one runs. Meeting points forget and
-/// restart, so they are asked again and again: often after a start or an error, rarely later.
+/// Keeps joining the agents that a meeting point knows. Meeting points forget and restart, so they
+/// are polled: often after a start or an error, and rarely later.
 pub async fn meet(agent: impl Join, point: MeetingPoint) {
     let target = JoinTarget { text: point.to_string(), source: Source::Meeting(point) };
-    let (mut changed, mut last) = (Instant::now(), None);
+    let mut changed = Instant::now();
+    let mut last = None;
     loop {
-        // The cluster itself looks for members that have failed.
+        // Skip failed members too, because gossip reconnects to them by itself.
         let answered = if agent.is_alone() { BTreeSet::new() } else { agent.others() };
         let is_new = answered.is_empty();
         let known = JoinProgress { answered, ..JoinProgress::default() };
@@ -371,10 +380,11 @@ pub async fn meet(agent: impl Join, point: MeetingPoint) {
             if is_first {
                 tracing::info!("atlas_join: no other agent has asked with this name and token yet");
             }
-            (changed, last) = (Instant::now(), state);
+            changed = Instant::now();
+            last = state;
         }
         let pause = (changed.elapsed() / 4).clamp(MEETING_PAUSE.0, MEETING_PAUSE.1);
-        // Agents that were started together spread their questions.
+        // Add jitter, so that agents that were started together do not poll together.
         let random = random::u32().unwrap_or_default() % 128;
         sleep(pause * (192 + random) / 256).await;
     }
@@ -408,7 +418,9 @@ async fn round(agent: &impl Join, targets: &[JoinTarget], known: &JoinProgress) 
     for some in targets.chunks(CONCURRENT_JOINS) {
         let mut tasks = JoinSet::new();
         for target in some {
-            let (agent, target, known) = (agent.clone(), target.clone(), known.clone());
+            let agent = agent.clone();
+            let target = target.clone();
+            let known = known.clone();
             tasks.spawn(async move {
                 let failure = |why: DiscoverError| (target.text.clone(), why.to_string());
                 let found = addresses(&agent, &target, &known).await.map_err(failure)?;
@@ -434,13 +446,16 @@ async fn round(agent: &impl Join, targets: &[JoinTarget], known: &JoinProgress) 
     if out.found_self && out.joined == 0 && out.failures.is_empty() {
         agent.found_only_itself();
     }
-    let failure = out.failures.first().filter(|_| out.joined == 0 && agent.is_alone());
-    agent.looked(failure.map(|(_, why)| why.clone()));
+    let failure = match out.failures.first() {
+        Some((_, why)) if out.joined == 0 && agent.is_alone() => Some(why.clone()),
+        _ => None,
+    };
+    agent.looked(failure);
     out
 }
 
-/// Follows another cluster, if the targets still have its addresses. A name may have moved during
-/// the round, and left its address to a stranger.
+/// Joins another cluster at one of the `foreign` addresses. The targets are resolved again first,
+/// because a DNS name may have moved during the round and left its address to an unrelated agent.
 async fn fall_back(
     agent: &impl Join,
     targets: &[JoinTarget],
@@ -468,7 +483,7 @@ async fn addresses(
         return Ok(printed.clone());
     }
     let found = target.source.addresses(&agent.own()).await;
-    // A program that fails beside other members is no reason to run it again and again.
+    // While other members are alive, treat a program's failure as no output, so it is not rerun.
     let is_excused = target.source.is_program() && !agent.is_alone();
     if is_excused { Ok(found.unwrap_or_default()) } else { found }
 }
@@ -479,9 +494,10 @@ async fn contact(
     mut addrs: Vec<SocketAddr>,
     answered: &BTreeSet<SocketAddr>,
 ) -> JoinResults {
-    let (mut results, mut joins) = (Vec::new(), JoinSet::new());
+    let mut results = Vec::new();
+    let mut joins = JoinSet::new();
     if addrs.len() > CONCURRENT_JOINS {
-        // Not all agents of a large cluster should begin with the same ones.
+        // Shuffle, so that the agents of a large cluster do not all join the same addresses first.
         addrs.sort_by_cached_key(|_| random::u32().unwrap_or_default());
     }
     let mut members = BTreeSet::new();
@@ -489,7 +505,7 @@ async fn contact(
         if joins.len() == CONCURRENT_JOINS
             && let Some(Ok(done)) = joins.join_next().await
         {
-            // The other agent has told which members there are. They need no join.
+            // A successful join brings the member list, and known members need no join.
             if matches!(done, (_, Some(Ok(_)))) {
                 members = agent.others();
             }
@@ -521,7 +537,7 @@ fn add_results(out: &mut Round, text: &str, results: JoinResults) {
                 if e == RequestError::Join(JoinError::OtherCluster) {
                     out.foreign.push(addr);
                 }
-                // A proxy in front of an agent that is not up yet closes the connection.
+                // `Closed` is no refusal: a proxy closes connections while its agent is not up yet.
                 use JoinError::{Closed, Stream, TimedOut};
                 if !matches!(e, RequestError::Join(Stream(_) | TimedOut | Closed)) {
                     out.refused.push(addr);

@@ -32,12 +32,14 @@ use crate::{
     servers::leaves::LEAF_POLL_INTERVAL,
 };
 
-/// Most instances of one host that a client names. Each takes 27 bytes in a handshake.
+/// Maximum number of a host's instances that a client proxy names. Each takes 27 bytes in the TLS
+/// handshake.
 const MAX_SELECTORS: usize = 256;
 
 /// Follows the instances of a destination.
 pub fn reach(handle: &AgentHandle, caller: &Caller, to: Destination) -> News<Endpoints> {
-    let (handle, caller) = (handle.clone(), caller.clone());
+    let handle = handle.clone();
+    let caller = caller.clone();
     follow(EndpointsWatch { handle, caller, to, next: Next::Later, found: None, is_missing: false })
 }
 
@@ -46,17 +48,17 @@ struct EndpointsWatch {
     caller: Caller,
     to: Destination,
     next: Next,
-    /// Keeps what all proxies share alive.
+    /// Keeps the cache entry alive that all proxies with this destination share.
     found: Option<Arc<CachedEndpoints>>,
-    /// Whether the prepared query did not exist at the last look.
+    /// Whether the prepared query did not exist when the endpoints were last computed.
     is_missing: bool,
 }
 
-/// When the next look is due.
+/// When to compute the endpoints again.
 enum Next {
     /// When this service has changed after this index.
     Change(String, u64),
-    /// At once: another datacenter waits for a change after this index.
+    /// At once, with a blocking query for this index in another datacenter.
     Ask(String),
     Now,
     Later,
@@ -68,7 +70,8 @@ impl WatchedState for EndpointsWatch {
     async fn look(&mut self) -> Result<Arc<Endpoints>, ProxyConfigError> {
         let before = std::mem::replace(&mut self.next, Next::Later);
         let who = self.handle.access().who(&self.caller).await?;
-        let (name, there) = (&self.to.name, &self.to.datacenter);
+        let name = &self.to.name;
+        let there = &self.to.datacenter;
         let own = self.handle.info.label.as_str();
         let is_remote = !there.is_empty() && !there.eq_ignore_ascii_case(own);
         if self.to.is_query {
@@ -79,7 +82,8 @@ impl WatchedState for EndpointsWatch {
             let was_missing = self.is_missing;
             self.is_missing = found.as_ref().is_err_and(ProxyConfigError::is_missing_query);
             if self.is_missing && !was_missing {
-                // Proxies keep their instances after an error, so an empty list comes first.
+                // Send an empty list before the error, because proxies keep their instances on
+                // errors.
                 self.next = Next::Now;
                 return Ok(Arc::default());
             }
@@ -119,19 +123,19 @@ impl EndpointsWatch {
         let Ok(address) = self.to.name.parse() else {
             return Ok(store::names::key(&self.to.name));
         };
-        let gate = self.handle.access();
-        let read = || gate.with_book(|acls| acls.addresses().name(address).map(str::to_owned));
+        let resolver = self.handle.access();
+        let read = || resolver.with_book(|acls| acls.addresses().name(address).map(str::to_owned));
         if read().is_none() {
-            gate.catch_up().await;
+            resolver.catch_up().await;
         }
         read().ok_or(ProxyConfigError::UnknownAddress(address))
     }
 
     /// What a prepared query finds here, or in the first datacenter that has a healthy instance.
     async fn prepared(&self, client: Who) -> Result<Endpoints, ProxyConfigError> {
-        let gate = self.handle.access();
-        let query = gate.prepared(&self.to.name).await?;
-        let who = gate.asker(&query, client)?;
+        let resolver = self.handle.access();
+        let query = resolver.prepared(&self.to.name).await?;
+        let who = resolver.asker(&query, client)?;
         let wanted = &query.service;
         let mut best = local(&self.handle, &who, wanted, false)?;
         let is_empty =
@@ -160,7 +164,7 @@ impl EndpointsWatch {
         let outside = if self.handle.info.translates { "&outside" } else { "" };
         let path = format!("/v1/quorate/instances/{}?{more}{outside}", escape(name));
         let (index, mut reach) =
-            federation::get::<Endpoints>(&self.handle, &self.caller, (there, path)).await?;
+            federation::get::<Endpoints>(&self.handle, &self.caller, there, path).await?;
         reach.targets.retain(|_, way| *way != Transport::Plain);
         Ok((index, reach))
     }
@@ -172,13 +176,13 @@ fn topics(service: &str) -> [Topic; 4] {
     [Topic::connect(service), Topic::service(service), hosts, Topic::Intentions]
 }
 
-/// A number that changes with them.
+/// A number that changes whenever one of the service's [`topics`] does.
 fn index(handle: &AgentHandle, service: &str) -> u64 {
     topics(service).iter().map(|topic| handle.changes().index(topic)).fold(0, u64::wrapping_add)
 }
 
-/// Waits until the instances of a service have another index than `known`, but no longer than
-/// `limit`. Returns the one that they have then.
+/// Waits until the index of a service's instances differs from `known`, but no longer than `limit`.
+/// Returns the current index.
 pub async fn wait_for_instances(
     handle: &AgentHandle,
     service: &str,
@@ -197,10 +201,10 @@ pub async fn wait_for_instances(
     index(handle, service)
 }
 
-/// The view, if somebody may look for a service in it.
+/// The current view, if `who` may read the service and the catalog is complete.
 fn view_for(handle: &AgentHandle, who: &Who, service: &str) -> Result<Arc<View>, ProxyConfigError> {
     let view = handle.view();
-    // Rights are for the name as it was registered.
+    // ACL rules are case-sensitive, so check the name as it was registered.
     let first = view.services.get(service).and_then(|found| found.instances().iter().next());
     let name = first.map_or_else(|| service.to_owned(), |instance| instance.record().name);
     who.check(Kind::Service, &name, Access::Read)?;
@@ -222,8 +226,11 @@ fn shared(
     }
     let wanted = Wanted { service: name.to_owned(), ..Wanted::default() };
     let (mut reach, mut nodes) = targets(&view, &wanted, false);
-    if let Some(before) = before.as_ref().filter(|_| nodes.is_empty()) {
-        // A proxy goes on while its agent is stopped, and the catalog lacks its services then.
+    if nodes.is_empty()
+        && let Some(before) = &before
+    {
+        // With no instance left, keep the previous targets on nodes that have gone silent. A proxy
+        // keeps serving while its agent is stopped, although the catalog then lacks its services.
         let is_silent = |node| !view.services.has_node(node) || !is_alive(&view, node);
         nodes.clone_from(&before.nodes);
         reach.clone_from(&before.reach);
@@ -248,7 +255,7 @@ fn shared(
 /// for other datacenters.
 ///
 /// # Errors
-/// The caller may not read the service, or the agent does not know the cluster yet.
+/// Fails if the caller may not read the service, or the agent's catalog is not complete yet.
 pub fn local(
     handle: &AgentHandle,
     who: &Who,
@@ -265,7 +272,7 @@ fn is_alive(view: &View, node: NodeId) -> bool {
 
 /// An instance that may get connections.
 struct Candidate {
-    /// Where it accepts them.
+    /// The address and port at which the instance, or its proxy, accepts connections.
     target: String,
     way: Transport,
     instance: Arc<Instance>,
@@ -273,9 +280,9 @@ struct Candidate {
     is_healthy: bool,
 }
 
-/// Where the healthy instances accept connections, and the node of each target. Those with weight 0
-/// count only if there are no others. If none is healthy, those count whose checks passed when
-/// their agent failed: their proxies may still work.
+/// Where the healthy instances accept connections, and the node of each target. Instances with
+/// weight 0 are used only if there are no others. If none is healthy, instances whose checks passed
+/// when their agent failed are used, because their proxies may still work.
 fn targets(
     view: &View,
     wanted: &Wanted,
@@ -283,7 +290,7 @@ fn targets(
 ) -> (Endpoints, BTreeMap<String, NodeId>) {
     let last_resort = view.last_resort(|view, found| {
         for one in candidates(view, wanted, is_outside).iter().filter(|one| one.is_healthy) {
-            // Most proxies do not connect in plain text, so such an instance is second best.
+            // Rank a plain-text instance lower, because most proxies do not connect to it.
             let is_plain = one.way == Transport::Plain;
             found.add(
                 one.instance.node,
@@ -293,13 +300,13 @@ fn targets(
     });
     let mut all = candidates(last_resort.as_ref().unwrap_or(view), wanted, is_outside);
     let rank = |one: &Candidate| (one.is_healthy, one.weight > 0);
-    // Most proxies do not connect in plain text, so such instances displace only failed ones.
+    // Most proxies do not connect to plain-text instances, so those displace only failed ones.
     let best = all.iter().filter(|one| one.way != Transport::Plain).map(rank).max();
     let any = all.iter().map(rank).max();
     let is_healthy = any.is_some_and(|(is_healthy, _)| is_healthy);
     all.retain(|one| {
-        one.is_healthy == is_healthy
-            && Some(rank(one)) == if one.way == Transport::Plain { any } else { best }
+        let required = if one.way == Transport::Plain { any } else { best };
+        one.is_healthy == is_healthy && Some(rank(one)) == required
     });
     let mut reach = Endpoints {
         service: store::names::key(&wanted.service),
@@ -307,7 +314,8 @@ fn targets(
         is_last_resort: last_resort.is_some() || !is_healthy && !all.is_empty(),
         ..Endpoints::default()
     };
-    let (mut nodes, is_selective) = (BTreeMap::new(), is_selective(wanted));
+    let mut nodes = BTreeMap::new();
+    let is_selective = is_selective(wanted);
     for Candidate { target, way, instance, weight, .. } in all {
         if is_selective && way == Transport::Proxy && instance.record().is_ordinary() {
             let named = reach.selectors.entry(target.clone()).or_default();
@@ -326,8 +334,8 @@ fn targets(
     (reach, nodes)
 }
 
-/// Whether a query tells the instances of one host apart. Otherwise the proxy there chooses alone,
-/// so that a client with an old list also reaches instances that have replaced those in it.
+/// Whether a query can select only some of a host's instances. If not, that host's proxy chooses
+/// among them, so that a client with an outdated list also reaches their replacements.
 fn is_selective(wanted: &Wanted) -> bool {
     wanted.only_passing
         || wanted.tags.iter().chain(&wanted.ignore_check_ids).any(|all| !all.is_empty())
@@ -347,7 +355,8 @@ fn candidates(view: &View, wanted: &Wanted, is_outside: bool) -> Vec<Candidate> 
         let behind = settings["DestinationServiceID"].as_str().map(str::to_owned);
         covered.entry(proxy.node).or_default().insert((store::names::key(&wanted.service), behind));
     }
-    let (mut all, none) = (Vec::new(), BTreeSet::new());
+    let mut all = Vec::new();
+    let none = BTreeSet::new();
     for connect in [true, false] {
         wanted.connect = connect;
         for (member, instance) in instances(view, &Who::unrestricted(), &wanted) {
@@ -358,7 +367,7 @@ fn candidates(view: &View, wanted: &Wanted, is_outside: bool) -> Vec<Candidate> 
                 true if record.is_ordinary() => (&instance, Transport::Native),
                 true => (&instance, Transport::Proxy),
                 false if !record.needs_host_proxy(instance.id(), covered) => continue,
-                // An instance without a proxy of its own is behind that of its host.
+                // An instance without a sidecar is reached through its host's proxy.
                 false if let Some(proxy) = host_proxy() => (proxy, Transport::Proxy),
                 false => (&instance, Transport::Plain),
             };
@@ -378,18 +387,21 @@ fn candidates(view: &View, wanted: &Wanted, is_outside: bool) -> Vec<Candidate> 
 /// The instance behind a sidecar that has no weights of its own.
 fn behind<'a>(view: &'a View, proxy: &Instance) -> Option<&'a Arc<Instance>> {
     let record = proxy.record();
-    let settings = record.extra("Proxy").filter(|_| record.weights == Weights::default())?;
+    if record.weights != Weights::default() {
+        return None;
+    }
+    let settings = record.extra("Proxy")?;
     view.services.of_node(proxy.node)?.instance(settings["DestinationServiceID"].as_str()?)
 }
 
-/// The address of an instance itself.
+/// The address and port of an instance. With `is_outside`, WAN addresses are preferred.
 fn address(member: &Member, instance: &Instance, is_outside: bool) -> String {
     let record = instance.record();
     let outside = record.tagged_addresses.iter().find(|a| is_outside && a.name == "wan");
-    match (outside, member.outside().filter(|_| is_outside)) {
+    match (outside, member.outside()) {
         (Some(wan), _) => join(&wan.address, if wan.port > 0 { wan.port } else { record.port }),
         _ if !record.address.is_empty() => join(&record.address, record.port),
-        (_, Some(host)) => join(host, record.port),
+        (_, Some(node_wan)) if is_outside => join(node_wan, record.port),
         _ => join(&member.address(), record.port),
     }
 }
@@ -403,7 +415,8 @@ mod tests {
 
     fn instance(name: &str, id: &str) -> RecordChange {
         let record = ServiceRecord { name: name.into(), port: 80, ..ServiceRecord::default() };
-        let (owner, key) = (NodeId::from_bytes([11; 16]), RecordKey::service(id).unwrap());
+        let owner = NodeId::from_bytes([11; 16]);
+        let key = RecordKey::service(id).unwrap();
         RecordChange { owner, key, body: Some(record.encode().unwrap()) }
     }
 

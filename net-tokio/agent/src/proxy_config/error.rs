@@ -12,16 +12,16 @@ use crate::{
 /// Why a proxy gets no configuration. Proxies of all versions recognize some of these messages.
 #[derive(Debug, thiserror::Error)]
 pub enum ProxyConfigError {
-    /// Its token cannot be resolved.
+    /// The proxy's token cannot be resolved.
     #[error(transparent)]
     Token(#[from] AccessError),
-    /// Only the leader knows its token.
+    /// The leader knows the proxy's token, but it has not reached this agent yet.
     #[error("the agent has not received the token yet")]
     TokenNotReplicated,
-    /// The leader has not said whether its token exists.
+    /// The leader could not be asked whether the proxy's token exists.
     #[error("only the leader can check this token: {0}")]
     TokenUnchecked(StoreError),
-    /// Its token lacks a permission.
+    /// The proxy's token lacks a permission.
     #[error(transparent)]
     Denied(#[from] Denied),
     /// The servers have not answered.
@@ -33,7 +33,7 @@ pub enum ProxyConfigError {
     /// There is no CA.
     #[error("the servers have no authority for services yet")]
     NoCa,
-    /// Its own service has this entry in `Setup::problems`.
+    /// The proxy's own service gets no certificate, for the given reason.
     #[error("{0}")]
     Certificate(String),
     /// The sidecar with this ID is not registered.
@@ -51,13 +51,13 @@ pub enum ProxyConfigError {
     /// The service for the host's proxy is invalid.
     #[error(transparent)]
     Definition(#[from] DefinitionError),
-    /// That service cannot be registered.
+    /// The service for the host's proxy cannot be registered.
     #[error(transparent)]
     Register(#[from] LocalError),
-    /// This datacenter has answered with an error.
+    /// The named datacenter has answered with an error.
     #[error("{0} answers: {1}")]
     RemoteRefused(String, String),
-    /// This datacenter has not answered with HTTP.
+    /// The named datacenter has sent something other than an HTTP response.
     #[error("{0} has answered something else")]
     RemoteUnexpected(String),
     /// The answer of another datacenter cannot be parsed.

@@ -1,4 +1,4 @@
-//! Questions to other datacenters.
+//! Fetches instances and CAs from other datacenters for proxies.
 
 use std::time::Duration;
 
@@ -15,19 +15,20 @@ use crate::{
     rpc::message::{Asked, Replied},
 };
 
-/// Time between two questions for the CAs of other datacenters.
+/// Time between two requests for the CAs of other datacenters.
 const CA_POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// Longest time that a proxy waits for them after the start of the agent.
+/// Longest time that the first proxy waits for the CAs of other datacenters.
 const FIRST_CA_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reads a path in another datacenter. Also returns the index of the answer.
 pub(super) async fn get<T: DeserializeOwned>(
     handle: &AgentHandle,
     caller: &Caller,
-    (there, target): (&str, String),
+    there: &str,
+    target: String,
 ) -> Result<(String, T), ProxyConfigError> {
-    let gate = handle.access();
-    let caller = gate.elsewhere(&gate.caller(caller)).await;
+    let resolver = handle.access();
+    let caller = resolver.elsewhere(&resolver.caller(caller)).await;
     let asked = Asked::http_as(&caller, "GET".into(), target, Bytes::new());
     match handle.store().pass(&caller, there, asked).await? {
         Replied::Http { status: 200, headers, body } => {
@@ -43,16 +44,17 @@ pub(super) async fn get<T: DeserializeOwned>(
     }
 }
 
-/// The CAs of other datacenters that count here, in PEM.
+/// The CAs of other datacenters that local proxies trust, in PEM.
 ///
-/// With access control, datacenters share a CA, or do not trust each other. Without it,
-/// each has its own, because anybody could ask for the key. They accept all of these then: whoever
-/// gets a certificate there may change the rules here anyway.
+/// With ACLs, datacenters share a CA or do not trust each other, so there are none. Without ACLs,
+/// each datacenter has its own CA, because anybody could request a replicated key. All of these CAs
+/// are trusted then: whoever can get a certificate there can also change the intentions here.
 pub(super) async fn cas(handle: &AgentHandle) -> String {
     if handle.access().is_controlled() {
         return String::new();
     }
-    let (all, mut before) = (&handle.proxies().authorities, None);
+    let all = &handle.proxies().authorities;
+    let mut before = None;
     let is_due = all.send_if_modified(|(asked, _)| {
         let is_due = asked.is_none_or(|at| at.elapsed() > CA_POLL_INTERVAL);
         before = if is_due { asked.replace(Instant::now()) } else { None };
@@ -67,15 +69,15 @@ pub(super) async fn cas(handle: &AgentHandle) -> String {
     all.borrow().1.values().map(String::as_str).collect()
 }
 
-/// Those of a datacenter that does not answer stay as they are.
+/// Refreshes the CAs of all other datacenters. A datacenter that does not answer keeps its old CAs.
 async fn ask_all(handle: AgentHandle) {
     let all = handle.store().datacenter_names().await;
     for there in all.into_iter().filter(|name| name != handle.info.label.as_str()) {
         let path = "/v1/connect/ca/roots".to_owned();
-        let Ok((_, found)) = get::<Value>(&handle, &Caller::Anybody, (&there, path)).await else {
+        let Ok((_, found)) = get::<Value>(&handle, &Caller::Anybody, &there, path).await else {
             continue;
         };
-        // The others are for agents.
+        // Skip roots without a trust domain, which sign for agents and not for services.
         let roots = found["Roots"].as_array().into_iter().flatten();
         let roots = roots.filter(|root| root["ExternalTrustDomain"] != "");
         let text = roots.filter_map(|root| Some(format!("{}\n", root["RootCert"].as_str()?)));

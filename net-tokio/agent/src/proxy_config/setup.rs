@@ -38,15 +38,15 @@ use crate::{
 /// Time after which the proxy of a host leaves the catalog if it does not listen.
 const GIVEN_UP: Duration = Duration::from_secs(72 * 3600);
 
-/// The check that warns if it leaves out services. It does not expire: the other one says whether
-/// the proxy runs.
+/// The ID of the check that warns if the host's proxy leaves out services. Its TTL never ends,
+/// because a separate TCP check says whether the proxy runs.
 const COMPLETE: &str = "quorate-proxy:services";
 const ENDLESS_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// What a proxy is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wanted {
-    /// All services of this host. Other hosts reach it on this port.
+    /// All services of this host. Other hosts reach the proxy on this port.
     Host(u16),
     /// The registered proxy with this ID.
     Sidecar(String),
@@ -54,12 +54,12 @@ pub enum Wanted {
     Service(String),
 }
 
-/// Follows what a proxy needs.
+/// Streams a proxy's configuration, with an update after each change.
 pub fn setup(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> News<Setup> {
     follow(setup_watch(handle, caller, wanted))
 }
 
-/// The same with the revoked hosts.
+/// Like [`setup`], but each update also lists the revoked hosts.
 #[doc(hidden)]
 pub fn full_setup(handle: &AgentHandle, caller: &Caller, wanted: Wanted) -> News<FullSetup> {
     follow(FullSetupWatch(setup_watch(handle, caller, wanted)))
@@ -103,18 +103,18 @@ struct SetupWatch {
     wanted: Wanted,
     local: watch::Receiver<u64>,
     claims: watch::Receiver<BTreeMap<String, usize>>,
-    /// That of the rules at the last look.
+    /// The index of [`Topic::Intentions`] when the configuration was last computed.
     index: u64,
-    /// The registration of a sidecar at the last look.
+    /// The sidecar's registration when the configuration was last computed.
     record: Option<ServiceRecord>,
-    /// The last one that was that of a proxy. A sidecar that is deregistered goes on with it, and
-    /// with current intentions: its service may need a while to shut down.
+    /// The last registration that described a proxy. A deregistered sidecar keeps using it, with
+    /// current intentions, because its service may need a while to shut down.
     as_proxy: Option<ServiceRecord>,
     /// Whether the agent knows that this proxy runs.
     has_begun: bool,
-    /// What the check of a host's proxy has got last.
+    /// The last output that was reported to the check [`COMPLETE`].
     told: Option<String>,
-    /// Tells the doctor that its token does not exist.
+    /// Tells `quorate doctor` that the proxy's token does not exist.
     _notice: Option<Arc<Notice>>,
 }
 
@@ -133,20 +133,21 @@ impl WatchedState for SetupWatch {
             }
         }
         self.index = self.handle.changes().index(&Topic::Intentions);
-        let gate = self.handle.access();
+        let resolver = self.handle.access();
         let who = token::resolve(&self.handle, &self.caller).await;
         let is_gone = matches!(who, Err(ProxyConfigError::Token(AccessError::Unknown)));
         let notice = || Notice::new(NoticeKind::ProxyToken, "", "");
         self._notice = is_gone.then(|| self.handle.history().notices.hold(notice()));
         let who = who?;
-        let roots = gate.roots().await?;
+        let roots = resolver.roots().await?;
         let root = roots.last().ok_or(ProxyConfigError::NoCa)?;
-        let (mut setup, optional) = gate.with_book(|acls| self.services(acls))?;
+        let (mut setup, optional) = resolver.with_book(|acls| self.services(acls))?;
         setup.trust_domain.clone_from(&root.domain);
         setup.authorities = roots.iter().map(|root| root.certificate.clone() + "\n").collect();
         setup.authorities += &federation::cas(&self.handle).await;
         self.certify(&mut setup, &who, &roots).await;
-        // A proxy cannot work without these, so it keeps the certificates that it has.
+        // A proxy cannot work without its own certificate. Send an error instead of an update, so
+        // that it keeps the certificates that it has.
         let needs = |name: &str| setup.host.is_empty() || name == setup.host;
         if let Some((_, why)) = setup.problems.iter().find(|(name, _)| needs(name)) {
             return Err(ProxyConfigError::Certificate(why.clone()));
@@ -162,10 +163,10 @@ impl WatchedState for SetupWatch {
         Ok(Arc::new(setup))
     }
 
-    /// Tokens and certificates change without a signal, so it waits no longer than
-    /// [`LEAF_POLL_INTERVAL`].
+    /// Waits no longer than [`LEAF_POLL_INTERVAL`], because tokens and certificates change without
+    /// a signal.
     async fn wait(&mut self) {
-        // A host can have hundreds of sidecars. Only its own registration concerns each.
+        // A host can have hundreds of sidecars, so each wakes only for its own registration.
         let is_new = || match &self.wanted {
             Wanted::Host(_) => true,
             Wanted::Service(_) => false,
@@ -185,9 +186,10 @@ impl WatchedState for SetupWatch {
 }
 
 impl SetupWatch {
-    /// Everything except the certificates, and what [`add_host`] returns.
+    /// Returns the configuration without certificates, and the optional services from [`add_host`].
     fn services(&self, acls: &AclState) -> Result<(Setup, BTreeSet<String>), ProxyConfigError> {
-        let (info, registry) = (&self.handle.info, self.handle.local().registry());
+        let info = &self.handle.info;
+        let registry = self.handle.local().registry();
         let mut setup = Setup {
             datacenter: info.label.as_str().to_owned(),
             address: info.advertise.ip().to_string(),
@@ -214,8 +216,8 @@ impl SetupWatch {
             Wanted::Host(_) => {
                 let name = format!("{}.node", info.name);
                 add(&mut setup, acls, &name, &Value::Null);
-                (setup.host, setup.moved) =
-                    (store::names::key(&name), acls.addresses().moved().clone());
+                setup.host = store::names::key(&name);
+                setup.moved = acls.addresses().moved().clone();
                 optional = add_host(&mut setup, acls, &registry, &self.claims.borrow());
             }
         }
@@ -224,8 +226,9 @@ impl SetupWatch {
 
     /// Adds the certificates. Services that get none move to the problems.
     async fn certify(&self, setup: &mut Setup, who: &Who, roots: &[Root]) {
-        let (store, gate) = (self.handle.store(), self.handle.access());
-        // Each question can take seconds to fail, so one failure counts for all services.
+        let store = self.handle.store();
+        let resolver = self.handle.access();
+        // Each signing request can take seconds to fail, so one failure counts for all services.
         let mut trouble: Option<StoreError> = None;
         let mut gives_addresses = store.trouble().is_none();
         for (name, service) in &mut setup.services {
@@ -238,14 +241,18 @@ impl SetupWatch {
             };
             match leaf {
                 Ok(leaf) => {
-                    (service.key, service.certificate) =
-                        (leaf.key.clone(), leaf.certificate.clone());
-                    // It needs its address before the servers are gone.
-                    gives_addresses = gives_addresses && gate.address(name, true).await.is_ok();
+                    service.key = leaf.key.clone();
+                    service.certificate = leaf.certificate.clone();
+                    // Assign the virtual IP now, because that is impossible during a server outage.
+                    if gives_addresses {
+                        gives_addresses = resolver.address(name, true).await.is_ok();
+                    }
                 }
                 Err(why) => {
                     setup.problems.insert(name.clone(), why.to_string());
-                    trouble = Some(why).filter(|e| !matches!(e, StoreError::Denied(_))).or(trouble);
+                    if !matches!(why, StoreError::Denied(_)) {
+                        trouble = Some(why);
+                    }
                 }
             }
         }
@@ -253,8 +260,8 @@ impl SetupWatch {
         setup.left_out = left_out.map(|(name, service)| (name, service.instances)).collect();
     }
 
-    /// Lets `quorate why` show on all hosts which services the proxy of this one leaves out,
-    /// except the `optional` ones.
+    /// Reports the services that this host's proxy leaves out, except `optional` ones, in a check,
+    /// so that `quorate why` shows them on every host.
     async fn tell(&mut self, setup: &Setup, optional: &BTreeSet<String>) {
         let missing = || setup.problems.iter().filter(|(name, _)| !optional.contains(*name));
         let names = Vec::from_iter(missing().map(|(name, _)| name.as_str())).join(", ");
@@ -286,7 +293,10 @@ impl SetupWatch {
 
 impl Drop for SetupWatch {
     fn drop(&mut self) {
-        let (Wanted::Sidecar(id), true) = (&self.wanted, self.has_begun) else { return };
+        if !self.has_begun {
+            return;
+        }
+        let Wanted::Sidecar(id) = &self.wanted else { return };
         self.handle.proxies().claims.send_modify(|all| {
             all.entry(id.clone()).and_modify(|count| *count -= 1);
             all.retain(|_, count| *count > 0);
@@ -294,7 +304,8 @@ impl Drop for SetupWatch {
     }
 }
 
-/// The leader's refusal of such a name would count as a failure for all other services, too.
+/// Rejects names that cannot appear in a certificate. If the leader refused them instead, that
+/// would count as a failure for all other services too.
 fn fits_certificate(name: &str) -> Result<(), String> {
     match store::names::uri_delimiter(name).or_else(|| name.chars().find(|c| !c.is_ascii())) {
         Some(c) => Err(format!("a certificate cannot have {c:?} in its name; use another name")),
@@ -306,7 +317,7 @@ fn given_name(sidecar: &Sidecar) -> &str {
     sidecar.settings["DestinationServiceName"].as_str().unwrap_or(&sidecar.service)
 }
 
-/// Adds a service, unless it is there. `settings`: those of its proxy.
+/// Adds a service to `setup` unless it is there. `settings` is its proxy's `Proxy` object.
 fn add<'a>(setup: &'a mut Setup, acls: &AclState, name: &str, settings: &Value) -> &'a mut Service {
     setup.services.entry(store::names::key(name)).or_insert_with(|| {
         let defaults = Defaults::of(acls, name);
@@ -327,17 +338,19 @@ fn owned(record: &ServiceRecord) -> Instance {
     Instance { unit: text("Unit"), user: text("User"), ..Instance::default() }
 }
 
-/// Adds the services of the whole host. A proxy that was registered over HTTP belongs to whoever
-/// has done that, and one in a file to the process that asks for it by its ID (`claims`).
-/// Returns the services that have only proxies of the first kind. They are added so that their
-/// programs do not count as the host, and need this proxy for nothing but virtual addresses.
+/// Adds the services of the whole host. It skips the sidecars that another process runs: those
+/// registered over HTTP, and those from a file that a process has requested by ID (`claims`).
+///
+/// Returns the optional services, which have only sidecars registered over HTTP. They are added so
+/// that their programs do not get the host's identity, and need this proxy only for virtual IPs.
 fn add_host(
     setup: &mut Setup,
     acls: &AclState,
     registry: &Registry,
     claims: &BTreeMap<String, usize>,
 ) -> BTreeSet<String> {
-    let (mut covered, mut foreign) = (BTreeSet::new(), BTreeSet::new());
+    let mut covered = BTreeSet::new();
+    let mut foreign = BTreeSet::new();
     for (id, known) in registry.services() {
         let Some(sidecar) = sidecar::read(acls, &known.record) else { continue };
         let behind = sidecar.settings["DestinationServiceID"].as_str().map(str::to_owned);
@@ -357,10 +370,15 @@ fn add_host(
         if !is_foreign {
             needed.insert(name);
         }
-        // Such a port is in the network of an allocation. On the host, somebody else may have it.
+        // Ignore a port inside a Nomad allocation's network: on the host, another program may own
+        // it.
         let port = if is_foreign && id.starts_with(NOMAD) { 0 } else { record.port };
-        // A service sees the proxy's user on a Unix socket, so no client of the API may name one.
-        let socket_path = record.extra("SocketPath").filter(|_| *source == services::Source::File);
+        // Only configuration files may name a Unix socket, because the proxy connects to it with
+        // its own user's privileges.
+        let socket_path = match source {
+            services::Source::File => record.extra("SocketPath"),
+            _ => None,
+        };
         let socket_path = socket_path.as_ref().and_then(Value::as_str).unwrap_or_default();
         let listens = record.port > 0 || !socket_path.is_empty();
         let status = registry.checks_for(id).map(|c| c.shown.status).max();
@@ -383,8 +401,8 @@ fn add_host(
     setup.services.keys().filter(|name| !needed.contains(*name)).cloned().collect()
 }
 
-/// Tells other hosts where the proxy of this one listens. That stays while the proxy is restarted:
-/// without it, others could take this for a host that has none, and send plain text.
+/// Registers this host's proxy in the catalog. The registration outlives restarts of the proxy, or
+/// other hosts could conclude that this host has no proxy, and send plain text.
 async fn register(handle: &AgentHandle, port: u16) -> Result<(), ProxyConfigError> {
     let check = CheckFields {
         name: Some("The proxy of this host listens".into()),
@@ -401,15 +419,17 @@ async fn register(handle: &AgentHandle, port: u16) -> Result<(), ProxyConfigErro
         status: Some("passing".into()),
         ..CheckFields::default()
     };
-    let (name, port) = (Some(HOST_PROXY.to_owned()), Some(port.into()));
+    let name = Some(HOST_PROXY.to_owned());
+    let port = Some(port.into());
     let fields =
         ServiceFields { name, port, checks: vec![check, complete], ..ServiceFields::default() };
     let service = ServiceDefinition::new(fields)?;
     match handle.local().register(service, true).await {
-        // On a full disk, it is in effect all the same.
+        // On a full disk, the registration is in effect although it is not saved.
         Ok(()) | Err(services::LocalError::NotSaved(_)) => Ok(()),
         Err(e) => {
-            // The attempt has changed the registry, which would start the next one at once.
+            // Pause, because the failed attempt has changed the registry, which triggers a retry at
+            // once.
             tokio::time::sleep(LEAF_POLL_INTERVAL).await;
             Err(ProxyConfigError::Register(e))
         }

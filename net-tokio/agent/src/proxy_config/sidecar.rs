@@ -20,7 +20,7 @@ const SERVICE_CONFIG: [&str; 6] = [
     "max_request_headers_kb",
 ];
 
-/// The field of an object, however its name is written. In files, an object may be in a list.
+/// Looks up a field in snake_case or CamelCase. Configuration files may wrap the object in a list.
 fn field<'a>(of: &'a Value, name: &str) -> &'a Value {
     let fields = of.as_object().or_else(|| of[0].as_object());
     let found = fields.into_iter().flatten().find(|(key, _)| plain_name(key) == name);
@@ -31,10 +31,13 @@ fn text(value: &Value) -> Option<String> {
     value.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
 }
 
-/// A number above 0. Programs also write it as a text.
+/// Reads a number above 0, which clients may also send as a string.
 fn number<T: TryFrom<u64>>(value: &Value) -> Option<T> {
     let number = value.as_u64().or_else(|| value.as_str()?.parse().ok())?;
-    T::try_from(number).ok().filter(|_| number > 0)
+    if number == 0 {
+        return None;
+    }
+    T::try_from(number).ok()
 }
 
 /// A host and a port, or a Unix socket. Without a host, it is the loopback address.
@@ -60,13 +63,13 @@ impl<'a> Defaults<'a> {
         }
     }
 
-    /// A setting of the proxy: from its registration, for its service, or for all.
+    /// A proxy setting from its registration, else `service-defaults`, else `proxy-defaults`.
     pub(super) fn number(&self, settings: &Value, name: &str) -> Option<u32> {
         let places = [&settings["Config"], self.service, field(self.proxy, "config")];
         places.into_iter().find_map(|place| number(field(place, name)))
     }
 
-    /// Longest time in milliseconds until an instance of another service accepts a connection.
+    /// The connect timeout for an upstream, in milliseconds.
     fn patience(&self, upstream: &Value) -> u32 {
         let all = field(self.service, "upstreamconfig");
         let mut overrides = field(all, "overrides").as_array().into_iter().flatten();
@@ -129,8 +132,12 @@ pub(super) fn read(acls: &AclState, record: &ServiceRecord) -> Option<Sidecar> {
             is_query: one["DestinationType"] == "prepared_query",
             datacenter: text(&one["Datacenter"]).unwrap_or_default(),
         };
-        // A file can have what is refused over HTTP. The default port would be another server.
-        let listen = address(one, "LocalBind").filter(|_| one["DestinationPort"].is_null())?;
+        // The HTTP API refuses `DestinationPort`, but a file can have it. Skip such an upstream,
+        // because the service's default port would lead to the wrong server.
+        if !one["DestinationPort"].is_null() {
+            return None;
+        }
+        let listen = address(one, "LocalBind")?;
         Some(Upstream { listen, destination, patience_ms: defaults.patience(one) })
     });
     Some(Sidecar {

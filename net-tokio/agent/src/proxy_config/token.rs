@@ -14,24 +14,24 @@ use crate::{
 /// What the token of a proxy may do.
 ///
 /// # Errors
-/// It does not exist, or the agent cannot check it now.
+/// Fails if the token does not exist, or if the agent cannot check it now.
 pub(super) async fn resolve(
     handle: &AgentHandle,
     caller: &Caller,
 ) -> Result<Who, ProxyConfigError> {
-    let gate = handle.access();
-    let is_current = gate.is_confirmed();
-    let why = match gate.who(caller).await {
+    let resolver = handle.access();
+    let is_current = resolver.is_confirmed();
+    let why = match resolver.who(caller).await {
         Ok(who) => return Ok(who),
         Err(e @ AccessError::NoCopy(_)) => return Err(e.into()),
         Err(e) => e.into(),
     };
-    let caller = gate.caller(caller);
+    let caller = resolver.caller(caller);
     if caller.secret().is_empty() || is_current && is_uuid(caller.secret()) {
         return Err(why);
     }
-    // Only the leader knows a secret that somebody has chosen, or a token that is newer than the
-    // saved copy. Its silence revokes nothing.
+    // Only the leader knows a user-chosen secret, or a token that is newer than the saved ACLs.
+    // Report the token as unknown only if the leader says so, and not if it fails to answer.
     match handle.store().run(&caller, ReadOwnToken {}).await {
         Err(StoreError::Denied(_)) | Ok(Err(Refusal::Denied(_))) => Err(why),
         Ok(_) => Err(ProxyConfigError::TokenNotReplicated),

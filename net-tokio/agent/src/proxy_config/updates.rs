@@ -9,11 +9,11 @@ use tokio::{sync::mpsc, time::sleep};
 
 use super::error::ProxyConfigError;
 
-/// Shortest time between two looks at a state. Changes in between come together.
+/// Minimum time between two computations of a state, so that rapid changes share one update.
 const DEBOUNCE: Duration = Duration::from_millis(10);
 
-/// The complete state after each change, or why there is none now. It is followed as long as this
-/// exists.
+/// Receives the complete state after each change, or the reason why there is none now. Dropping it
+/// ends the watch.
 pub type News<T> = mpsc::Receiver<Result<Arc<T>, ProxyConfigError>>;
 
 pub(super) trait WatchedState: Send + 'static {
@@ -73,7 +73,7 @@ mod tests {
 
     use super::*;
 
-    /// A number, and how often it was looked at.
+    /// A watched number, and a count of the calls of `look`.
     struct Number(watch::Receiver<u32>, watch::Sender<u32>);
 
     impl WatchedState for Number {
@@ -93,7 +93,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_state_is_sent_only_if_it_differs_and_quick_changes_come_together() {
-        let (number, looks) = (watch::Sender::new(1), watch::Sender::new(0));
+        let number = watch::Sender::new(1);
+        let looks = watch::Sender::new(0);
         let mut news = follow(Number(number.subscribe(), looks.clone()));
         let mut next = async || Some(*timeout(100 * DEBOUNCE, news.recv()).await.ok()??.unwrap());
         assert_eq!(next().await, Some(1));
@@ -121,7 +122,8 @@ mod tests {
             let mut acls = AclState::new("dc1");
             acls.set_default_for_connections(Some(default));
             for (id, ((from, to), allows)) in given.into_iter().enumerate() {
-                let (from, to) = (names[from], names[to]);
+                let from = names[from];
+                let to = names[to];
                 let rule = json!({"source": from, "destination": to, "allows": allows});
                 acls.set(&format!("acl/intention/{id}"), rule.to_string().as_bytes());
             }

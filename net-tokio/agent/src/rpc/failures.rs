@@ -1,5 +1,5 @@
-//! Why connections between agents fail. What an operator has to repair is in the log, and errors of
-//! commands name it.
+//! Remembers why connections between agents fail. Causes that an operator must repair are logged,
+//! and are included in the errors of failed requests.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +15,7 @@ use quorate_host::sync::Lock as _;
 use tokio::time::Instant;
 use tokio_rustls::rustls::Error;
 
-/// A failure counts for this time, and is logged again after it.
+/// Time for which a failure is remembered. If it recurs afterwards, it is logged again.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
 /// Time in which an agent that starts gets its certificate.
 const STARTUP_GRACE: Duration = Duration::from_secs(5);
@@ -40,7 +40,7 @@ struct Failure {
     is_logged: bool,
 }
 
-/// The recent failures, by the address and the reason. The two directions can have different ones.
+/// Recent failures by address and cause. Inbound and outbound connections can fail differently.
 type RecentFailures = BTreeMap<(IpAddr, Option<LinkError>), Failure>;
 
 /// Why connections have failed lately.
@@ -54,7 +54,7 @@ impl Failures {
         all
     }
 
-    /// Notes that a connection has failed. `what`: the connection.
+    /// Records a failed connection. `what` describes the connection in the log.
     pub(crate) fn add(&self, what: &str, with: SocketAddr, e: &io::Error) {
         let ip = with.ip().to_canonical();
         let why = match e.get_ref().and_then(|e| e.downcast_ref()) {
@@ -62,7 +62,8 @@ impl Failures {
             None if is_closed(e) => LinkError::Closed,
             _ => LinkError::Other(words(e)),
         };
-        // The network, and an agent that starts or stops, repair themselves.
+        // Network errors and restarts heal by themselves, so they get no warning. `NotFound` means
+        // a missing certificate, which is normal only while an agent starts.
         let may_pass = e.kind() == io::ErrorKind::NotFound;
         let is_lasting = may_pass || e.kind() == io::ErrorKind::InvalidData;
         if !is_lasting {
@@ -90,9 +91,10 @@ impl Failures {
         }
     }
 
-    /// Notes that TCP does not reach a server that is alive in gossip. Such an entry has no reason.
+    /// Records that TCP does not reach a server that is alive in gossip, without a known cause.
     pub(crate) fn add_unreachable(&self, to: SocketAddr, e: &io::Error) {
-        let (mut recent, key) = (self.recent(), (to.ip().to_canonical(), None));
+        let mut recent = self.recent();
+        let key = (to.ip().to_canonical(), None);
         if recent.len() >= MAX_FAILURES && !recent.contains_key(&key) {
             return;
         }
@@ -109,7 +111,8 @@ impl Failures {
 
     /// Why connections with this address fail.
     pub(crate) fn with(&self, ip: IpAddr) -> Option<LinkError> {
-        let (ip, recent) = (ip.to_canonical(), self.recent());
+        let ip = ip.to_canonical();
+        let recent = self.recent();
         let with = recent.iter().filter(|((other, why), _)| *other == ip && why.is_some());
         with.max_by_key(|(_, failure)| failure.at).and_then(|((_, why), _)| why.clone())
     }
@@ -121,11 +124,12 @@ impl Failures {
 
     /// Whether the agent at this address has closed connections for longer than it takes to start.
     pub(crate) fn keeps_closing(&self, ip: IpAddr) -> bool {
-        let (key, recent) = ((ip.to_canonical(), Some(LinkError::Closed)), self.recent());
+        let key = (ip.to_canonical(), Some(LinkError::Closed));
+        let recent = self.recent();
         recent.get(&key).is_some_and(|failure| failure.at.elapsed() >= STARTUP_GRACE)
     }
 
-    /// A connection with this address works.
+    /// Forgets the failures for an address, after a connection with it has worked.
     pub(crate) fn clear(&self, ip: IpAddr) {
         self.recent().retain(|(other, _), _| *other != ip.to_canonical());
     }
@@ -165,7 +169,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_agent_that_starts_has_time_for_its_certificate() {
-        let (failures, at) = (Failures::default(), SocketAddr::from(([10, 0, 0, 1], 8300)));
+        let failures = Failures::default();
+        let at = SocketAddr::from(([10, 0, 0, 1], 8300));
         let is_logged = || {
             failures.add("connection", at, &io::Error::new(io::ErrorKind::NotFound, "none yet"));
             failures.recent()[&(at.ip(), Some(LinkError::Other("none yet".into())))].is_logged

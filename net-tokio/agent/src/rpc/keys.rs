@@ -10,12 +10,12 @@ use crate::rpc::failures::Failures;
 /// What protects traffic between agents.
 #[derive(Clone, Debug, Default)]
 pub struct Keys {
-    /// The keys of gossip. `None`: it is not encrypted.
+    /// The gossip keyring. `None` if gossip is not encrypted.
     ring: Arc<RwLock<Option<Keyring>>>,
     /// The ID of the key in `encrypt`.
     configured: Arc<RwLock<Option<[u8; 4]>>>,
     tls: Option<Arc<ServerTls>>,
-    /// Why connections fail that these should protect.
+    /// Recent failures of the connections that use these keys.
     pub(crate) failures: Failures,
 }
 
@@ -26,7 +26,7 @@ pub struct ServerTls {
     pub certificates: Arc<Certificates>,
     /// The domain in the names for which servers need a certificate.
     pub domain: String,
-    /// On servers that issue certificates.
+    /// The issuer of agent certificates. Set only on servers that issue them.
     pub issuer: Option<Issuer>,
     /// Whether the cluster admits hosts by invitation. The gossip key then proves no role: servers
     /// sign their own certificates, and every connection has TLS.
@@ -41,12 +41,13 @@ impl ServerTls {
 }
 
 impl Keys {
-    /// `tls`: the certificates for the server port, if this agent has any.
+    /// Starts without gossip keys. `tls` has the certificates for the server port, if there are
+    /// any.
     pub fn new(tls: Option<ServerTls>) -> Self {
         Self { tls: tls.map(Arc::new), ..Self::default() }
     }
 
-    /// The same certificates with another keyring.
+    /// Returns keys that share these certificates, but have a separate, empty keyring.
     pub fn with_own_ring(&self) -> Self {
         Self { tls: self.tls.clone(), ..Self::default() }
     }
@@ -62,11 +63,13 @@ impl Keys {
         *self.configured.write().unwrap_or_else(PoisonError::into_inner) = id;
     }
 
-    /// Whether that key was removed from the keyring.
+    /// Whether the key in the `encrypt` setting has been removed from the keyring.
     pub(crate) fn is_configured_key_gone(&self) -> bool {
         let id = *self.configured.read().unwrap_or_else(PoisonError::into_inner);
-        // An enrolled agent can always get the current key.
-        let id = id.filter(|_| self.tls().is_none_or(|tls| !tls.is_enrolled));
+        // The setting does not matter to an enrolled agent, which can always fetch the current key.
+        if self.tls().is_some_and(|tls| tls.is_enrolled) {
+            return false;
+        }
         id.zip(self.get()).is_some_and(|(id, ring)| ring.keys().all(|key| key.id().0 != id))
     }
 

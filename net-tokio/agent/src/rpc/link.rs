@@ -24,11 +24,11 @@ use tokio::{
 use crate::rpc::keys::ServerTls;
 
 pub(crate) const MAGIC: [u8; 3] = *b"Qs\x01";
-/// In the head: this side only wants a certificate.
+/// Handshake flag: the connecting agent only wants a certificate.
 const FLAG_CERTIFICATE: u8 = 2;
-/// In the head: this side wants a stream, see [`Purpose::Stream`].
+/// Handshake flag: the connecting agent wants a stream, see [`Purpose::Stream`].
 const FLAG_STREAM: u8 = 4;
-/// In the head: it ends with a node ID.
+/// Handshake flag: the handshake ends with the sender's node ID.
 const FLAG_NODE_ID: u8 = 8;
 /// The protocol version from which servers know [`FLAG_NODE_ID`].
 pub(crate) const NODE_ID_SINCE: u8 = 5;
@@ -40,13 +40,13 @@ const CONTINUATION_BIT: u32 = 1 << 31;
 pub(crate) const MAX_BYTES: usize = 1 << 30;
 /// Time until a connection to a host that does not answer at all is closed.
 pub(crate) const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(8);
-/// The same for requests within a datacenter, which another server can forward.
+/// A shorter [`DEAD_PEER_TIMEOUT`] within a datacenter, where another server can forward requests.
 const LAN_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
-/// The same for Raft packets. The election that follows must end before a session is overdue.
+/// A shorter [`DEAD_PEER_TIMEOUT`] for Raft, so that the election ends before a session is overdue.
 const RAFT_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for streams, whose other side may write to a slow disk or to a slow client.
+/// A longer [`DEAD_PEER_TIMEOUT`] for streams, whose receiver may write to a slow disk or client.
 pub(crate) const STREAM_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(660);
-/// Time for the heads.
+/// Time limit for both sides to exchange their handshakes.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type ReadHalf = Box<dyn AsyncRead + Send + Unpin>;
@@ -97,27 +97,27 @@ fn head(
     out
 }
 
-/// Agents that speak with each other: those of a datacenter, or the servers of all datacenters.
+/// The label and gossip keys of a pool: the LAN pool of a datacenter, or the WAN pool.
 #[derive(Clone, Copy)]
 pub(crate) struct PoolCredentials<'a> {
     pub(crate) label: &'a Label,
-    /// `None`: they do not encrypt.
+    /// `None` if the pool is not encrypted.
     pub(crate) keys: Option<&'a Keyring>,
 }
 
 struct Head<'a> {
-    circle: PoolCredentials<'a>,
-    /// The ID of its key.
+    pool: PoolCredentials<'a>,
+    /// The ID of the gossip key that the peer uses.
     key: [u8; 4],
     salt: Salt,
     purpose: Purpose,
     node: Option<NodeId>,
 }
 
-/// Reads the other side's head. `allowed`: what it may want.
+/// Reads the peer's handshake. `allowed` limits what the peer may use the connection for.
 async fn read_head<'a, R: AsyncRead + Unpin>(
     io: &mut R,
-    circles: &[PoolCredentials<'a>],
+    pools: &[PoolCredentials<'a>],
     allowed: Purpose,
 ) -> io::Result<Head<'a>> {
     let mut start = [0; MAGIC.len() + 2];
@@ -128,18 +128,19 @@ async fn read_head<'a, R: AsyncRead + Unpin>(
     }
     let mut theirs = vec![0; usize::from(length)];
     io.read_exact(&mut theirs).await?;
-    let circle = circles.iter().find(|c| c.label.as_str().as_bytes() == theirs);
-    let circle = *circle.ok_or_else(|| invalid("the other agent belongs to another datacenter"))?;
-    let is_encrypted = circle.keys.is_some();
+    let pool = pools.iter().find(|c| c.label.as_str().as_bytes() == theirs);
+    let pool = *pool.ok_or_else(|| invalid("the other agent belongs to another datacenter"))?;
+    let is_encrypted = pool.keys.is_some();
     if allowed == Purpose::Certificate && mode & FLAG_CERTIFICATE == 0 {
-        // An agent that has just started is about to get one.
+        // `NotFound` delays the warning, because a starting agent is about to get its certificate.
         let why = "it has no certificate, which verify_incoming requires; see auto_encrypt there";
         return Err(io::Error::new(io::ErrorKind::NotFound, why));
     }
     if (mode & 1 == 1) != is_encrypted {
         return Err(invalid("only one of the two agents is encrypted; check -encrypt on both"));
     }
-    let (mut key, mut salt) = ([0; 4], [0; SALT_BYTES]);
+    let mut key = [0; 4];
+    let mut salt = [0; SALT_BYTES];
     if is_encrypted {
         io.read_exact(&mut key).await?;
         io.read_exact(&mut salt).await?;
@@ -148,7 +149,7 @@ async fn read_head<'a, R: AsyncRead + Unpin>(
     let node = id.map(|id| NodeId::from_bytes(id.to_be_bytes()));
     let purpose = if mode & FLAG_STREAM != 0 { Purpose::Stream } else { Purpose::Everything };
     let purpose = if allowed == Purpose::Certificate { allowed } else { purpose };
-    Ok(Head { circle, key, salt, purpose, node })
+    Ok(Head { pool, key, salt, purpose, node })
 }
 
 pub(crate) enum Connection {
@@ -160,7 +161,7 @@ pub(crate) enum Connection {
 pub(crate) enum Purpose {
     /// Requests and packets.
     Everything,
-    /// Only packets. For the other side, it is the same as [`Purpose::Everything`].
+    /// Only Raft packets. The accepting side sees this as [`Purpose::Everything`].
     Raft,
     /// This agent wants a certificate. The one that it has may have expired.
     Certificate,
@@ -169,7 +170,8 @@ pub(crate) enum Purpose {
     Stream,
 }
 
-/// Lets a connection to a server end if that is silent. `is_near`: it is in this datacenter.
+/// Sets the time after which a silent server's connection is closed. `is_near` says whether the
+/// server is in this datacenter.
 pub(crate) fn set_timeout(stream: &TcpStream, purpose: Purpose, is_near: bool) {
     // If an option cannot be set, the connection still works.
     let _ = match purpose {
@@ -180,8 +182,7 @@ pub(crate) fn set_timeout(stream: &TcpStream, purpose: Purpose, is_near: bool) {
     };
 }
 
-/// Protects a connection that this side has opened to a server of `datacenter`, if the operator
-/// wants it.
+/// Starts TLS on an outgoing connection to a server of `datacenter`, if the settings require it.
 pub(crate) async fn open(
     stream: TcpStream,
     tls: Option<&ServerTls>,
@@ -189,14 +190,17 @@ pub(crate) async fn open(
     purpose: Purpose,
 ) -> io::Result<Connection> {
     let Some(tls) = tls else { return Ok(Connection::Plain(stream)) };
-    let (certificates, name) = (&tls.certificates, &tls.server_name(datacenter));
+    let certificates = &tls.certificates;
+    let name = &tls.server_name(datacenter);
     let settings = certificates.settings();
     let opened = match purpose {
-        // Without a CA of the operator, the key of gossip protects the request.
+        // A certificate request uses TLS only if a CA is configured. Otherwise the gossip key
+        // protects it.
         Purpose::Certificate if settings.names_authorities() => {
             certificates.connect_as_stranger(stream, name).await
         }
-        // The servers of a new cluster need each other to make the CA.
+        // Servers that still await their certificates connect without TLS, because a new cluster
+        // needs a quorum to create its CA.
         Purpose::Everything | Purpose::Raft | Purpose::Stream
             if settings.verify_outgoing
                 && (tls.is_enrolled
@@ -213,8 +217,8 @@ pub(crate) async fn open(
     opened.map(Connection::Tls)
 }
 
-/// Protects a connection that the other side has opened. Also returns whether it may do everything,
-/// or only ask for a certificate. `has_key`: it has to know a key of gossip.
+/// Accepts TLS on an incoming connection if the peer starts it. Also returns whether the peer may
+/// do everything, or only request a certificate. `has_key` says whether gossip is encrypted.
 pub(crate) async fn accept(
     stream: TcpStream,
     tls: Option<&ServerTls>,
@@ -238,8 +242,8 @@ pub(crate) async fn accept(
     Err(invalid("it has no TLS, which verify_incoming requires"))
 }
 
-/// Begins a connection that this side has opened. `purpose`: what it is for. `node`: this agent, if
-/// the other side knows [`NODE_ID_SINCE`].
+/// Runs the handshake on an outgoing connection. `node` is this agent's ID, which may be given only
+/// if the peer speaks protocol version [`NODE_ID_SINCE`].
 pub(crate) async fn begin(
     connection: Connection,
     label: &Label,
@@ -260,36 +264,36 @@ pub(crate) async fn begin(
     Ok((rd, wr))
 }
 
-/// Begins a connection that the other side has opened. `circles`: to which it may belong. Returns
-/// the label of its circle and what it wants, too. `purpose`: what it may want. `admit` gets the
-/// label and the node that the other side names, and can refuse it.
+/// Runs the handshake on an incoming connection. The peer must belong to one of `pools`, and
+/// `purpose` limits what it may ask for. `admit` gets the label and node ID that the peer claims,
+/// and can refuse it. Also returns the label of the peer's pool, and the connection's purpose.
 pub(crate) async fn answer<'a, F: Future<Output = io::Result<()>>>(
     connection: Connection,
-    circles: &[PoolCredentials<'a>],
+    pools: &[PoolCredentials<'a>],
     purpose: Purpose,
     admit: impl FnOnce(&'a Label, Option<NodeId>) -> F,
 ) -> io::Result<(Reader, Writer, &'a Label, Purpose)> {
     let (mut rd, mut wr) = halves(connection);
     let own = salt()?;
     let exchange = async {
-        let theirs = read_head(&mut rd.io, circles, purpose).await?;
-        let key = theirs.circle.keys.map(|keys| {
+        let theirs = read_head(&mut rd.io, pools, purpose).await?;
+        let key = theirs.pool.keys.map(|keys| {
             let key = keys.keys().find(|key| key.id().0 == theirs.key);
             key.ok_or_else(|| invalid("the other agent uses an unknown key"))
         });
         let key = key.transpose()?;
-        admit(theirs.circle.label, theirs.node).await?;
+        admit(theirs.pool.label, theirs.node).await?;
         let own_key = key.map(|key| (key.id().0, own));
-        wr.io.write_all(&head(theirs.circle.label, own_key, Purpose::Everything, None)).await?;
+        wr.io.write_all(&head(theirs.pool.label, own_key, Purpose::Everything, None)).await?;
         wr.flush().await?;
         io::Result::Ok((key, theirs))
     };
     let (key, theirs) = timeout(HANDSHAKE_TIMEOUT, exchange).await??;
     (rd.cipher, wr.cipher) = key.map(|key| StreamCipher::pair(key, &theirs.salt, &own)).unzip();
-    Ok((rd, wr, theirs.circle.label, theirs.purpose))
+    Ok((rd, wr, theirs.pool.label, theirs.purpose))
 }
 
-/// They get their ciphers after the heads.
+/// Splits a connection into a reader and a writer, which get their ciphers after the handshake.
 fn halves(connection: Connection) -> (Reader, Writer) {
     let (rd, wr): (ReadHalf, WriteHalf) = match connection {
         Connection::Plain(stream) => {
@@ -347,7 +351,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         self.io.flush().await
     }
 
-    /// Says that nothing follows.
+    /// Shuts down the sending half of the connection.
     pub(crate) async fn finish(&mut self) -> io::Result<()> {
         self.io.shutdown().await
     }
@@ -400,7 +404,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_head_names_its_node_as_in_version_0_5_0() {
-        let (label, node) = (Label::new("dc1").unwrap(), Some(NodeId::from_bytes([2; 16])));
+        let label = Label::new("dc1").unwrap();
+        let node = Some(NodeId::from_bytes([2; 16]));
         let kept = [&b"Qs\x01\x08\x03dc1"[..], &[2; 16]].concat();
         assert_eq!(head(&label, None, Purpose::Everything, node), kept);
         let pools = [PoolCredentials { label: &label, keys: None }];

@@ -3,8 +3,8 @@
 //! A message may grow at its end: older versions skip what follows the part that they know, and
 //! newer ones take the default for what is missing. `docs/formats.md` has the rules.
 //!
-//! Most requests are for the store, and so is their encoding. Each kind has a number. Up to version
-//! 0.3.0, the store and the agents shared one list of them.
+//! Most requests are for the store, and use the store's encoding. Each kind of request has a
+//! numeric tag. Up to version 0.3.0, store and agent requests shared one sequence of tags.
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -21,19 +21,19 @@ use store::{
     server::{self, Call},
 };
 
-/// The numbers of messages.
+/// The tags that tell a Raft packet from a request.
 const PACKET: u32 = 0;
 const REQUEST: u32 = 1;
 
-/// The numbers of requests that are not for the store. The next one is 66: the store continues its
-/// own list.
+/// The tags of requests that are not for the store. The next free tag is 66, because the store
+/// continues its own sequence in the lower numbers.
 const SIGN: u32 = 7;
 const PASS: u32 = 9;
 const HISTORY: u32 = 10;
 const FORWARD: u32 = 64;
 const FORWARD_HISTORY: u32 = 65;
 
-/// The same for answers.
+/// The tags of responses that do not come from the store.
 const SIGNED: u32 = 10;
 const PASSED: u32 = 13;
 const NO_PATH: u32 = 14;
@@ -45,40 +45,40 @@ pub(crate) const SINCE: u8 = 3;
 /// What an agent asks a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Request {
-    /// Something for the store.
+    /// A request for the receiving server's store.
     Store(Call),
-    /// This agent wants a certificate.
+    /// The sending agent wants a certificate.
     Sign(Application),
-    /// A question for a datacenter, and whose it is.
+    /// A request to forward to a datacenter, and its caller.
     Pass(Caller, Box<Passed>),
-    /// What the leader remembers of the cluster. `servers/history.rs` knows what that means.
+    /// A step in comparing histories with the leader. `servers/history.rs` defines the payload.
     History(Bytes),
-    /// Something for the store of this other server, which leads.
+    /// A store request that the receiver should forward to the leader with this ID.
     Forward(NodeId, Call),
-    /// [`Request::History`] for this other server, which leads.
+    /// A [`Request::History`] that the receiver should forward to the leader with this ID.
     ForwardHistory(NodeId, Bytes),
 }
 
 /// A server's answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Response {
-    /// The store's answer. It also has those that refuse a request.
+    /// The store's response. Its error variants also serve to refuse other kinds of requests.
     Store(server::Response),
-    /// The store's answer to a stale read, and for how long the server has not been level with a
-    /// leader. Version 0.6 skips the time.
+    /// The store's answer to a stale read, and how long ago the server was last caught up with a
+    /// leader. Version 0.6 ignores the duration.
     Aged(server::Response, Duration),
     /// A certificate, and those of all CAs of the cluster, in PEM.
     Signed(String),
     /// The answer of a datacenter.
     Passed(Replied),
-    /// No server of the datacenter can be asked. `false`: nobody knows it. After
-    /// [`Request::Forward`]: the leader has not answered. `false`: it has not got the request.
+    /// Forwarding has failed. After [`Request::Pass`], the flag says whether the datacenter is
+    /// known. After [`Request::Forward`], it says whether the leader may have received the request.
     NoPath(bool),
-    /// What the leader remembers.
+    /// The leader's response to [`Request::History`].
     History(Bytes),
 }
 
-/// A question for a datacenter. Its servers answer as if the client had asked them.
+/// A request forwarded to a datacenter, whose servers answer as if the client had asked them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Passed {
     /// The datacenter that has to answer.
@@ -87,10 +87,10 @@ pub(crate) struct Passed {
     pub(crate) asked: Asked,
 }
 
-/// A question that agents pass on.
+/// A request that agents forward to another datacenter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Asked {
-    /// Is anybody there?
+    /// Checks whether the datacenter is reachable.
     Ping,
     /// An HTTP request.
     Http {
@@ -98,7 +98,7 @@ pub enum Asked {
         method: String,
         /// The path with its parameters.
         target: String,
-        /// Names and values.
+        /// The names and values of the request's headers.
         headers: Vec<(String, String)>,
         /// The body.
         body: Bytes,
@@ -109,9 +109,9 @@ pub enum Asked {
         query: Bytes,
         /// Whether the client uses TCP.
         is_tcp: bool,
-        /// The prepared query that it is about, if any, and the agent's DNS settings, in JSON.
+        /// The prepared query being looked up, if any, and the sender's DNS settings, in JSON.
         prepared: String,
-        /// Whether the answer should have the addresses for hosts outside.
+        /// Whether the answer should use WAN addresses.
         is_outside: bool,
     },
 }
@@ -119,23 +119,24 @@ pub enum Asked {
 /// The answer to [`Asked`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Replied {
-    /// Somebody is there.
+    /// The reply to [`Asked::Ping`].
     Pong,
     /// The answer to an HTTP request.
     Http {
         /// The status code.
         status: u16,
-        /// Names and values.
+        /// The names and values of the response's headers.
         headers: Vec<(String, String)>,
         /// The body.
         body: Bytes,
     },
-    /// The answer to a DNS query. Empty: there is none.
+    /// The response packet for a DNS query, or empty if the query gets no response.
     Dns(Bytes),
 }
 
 impl Asked {
-    /// An HTTP request with the caller's token. The other agent must not use its default one.
+    /// An HTTP request with the caller's token. An anonymous caller gets the anonymous token
+    /// explicitly, so that the remote agent does not substitute its own default token.
     pub(crate) fn http_as(caller: &Caller, method: String, target: String, body: Bytes) -> Self {
         let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
         Self::Http { method, target, headers: vec![("x-consul-token".into(), token.into())], body }
@@ -151,7 +152,7 @@ impl Asked {
 }
 
 impl Request {
-    /// The first protocol version that knows it.
+    /// The first protocol version that supports this request.
     pub(crate) fn since(&self) -> u8 {
         match self {
             Self::Store(call) => call.request.since(),
@@ -182,12 +183,12 @@ pub(crate) enum Received {
     Request(u64, Request),
     /// A request with this number that only newer versions know.
     UnknownRequest(u64),
-    /// Something else that only newer versions know. They do not expect an answer.
+    /// A message of a newer version that is not a request, and so needs no answer.
     Unknown,
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    // Only types without a length cannot be encoded.
+    // Postcard fails only on sequences of unknown length, which no message contains.
     postcard::to_allocvec(value).unwrap_or_default()
 }
 
@@ -217,7 +218,7 @@ pub(crate) fn encode_request(number: u64, request: &Request) -> Vec<u8> {
             return encode(&(REQUEST, number, FORWARD_HISTORY, leader, question));
         }
     };
-    // Who asks is the default if it is missing.
+    // The default caller is omitted unless an attempt follows, because decoding assumes it.
     if *caller != Caller::default() || attempt.is_some() {
         bytes.extend(encode(caller));
     }
@@ -240,7 +241,8 @@ pub(crate) fn decode_message(bytes: &[u8]) -> Received {
     received.unwrap_or(Received::Unknown)
 }
 
-/// Decodes who asks. One that this version cannot tell from others must not be taken for anybody.
+/// Decodes the caller, which is the default if omitted. A caller that cannot be decoded fails the
+/// request, instead of being treated as anonymous.
 fn decode_caller(bytes: &[u8]) -> Option<(Caller, &[u8])> {
     if bytes.is_empty() { Some((Caller::default(), bytes)) } else { decode(bytes) }
 }
@@ -275,7 +277,7 @@ fn decode_call(bytes: &[u8]) -> Option<Call> {
 /// Encodes the answer to the request with this number.
 pub(crate) fn encode_response(number: u64, response: &Response) -> Vec<u8> {
     match response {
-        // `true` says that something is left out because of the client's rights.
+        // The trailing `true` says that ACLs have filtered the result.
         Response::Store(server::Response::Filtered(answer)) => encode(&(number, answer, true)),
         Response::Store(answer) => encode(&(number, answer)),
         Response::Aged(server::Response::Filtered(answer), age) => {
@@ -292,8 +294,8 @@ pub(crate) fn encode_response(number: u64, response: &Response) -> Vec<u8> {
 /// Decodes an answer, and the number of its request. `None` if not even its number can be read.
 pub(crate) fn decode_response(bytes: &[u8]) -> Option<(u64, Response)> {
     let (number, rest) = decode(bytes)?;
-    // Servers answer with what the version of the request knows. If one does not, only this
-    // request is in doubt.
+    // Servers send only responses that the requesting version knows. If one is unreadable anyway,
+    // only this request gets an unknown outcome, and the connection stays usable.
     Some((number, decode_answer(rest).unwrap_or(server::Response::Unknown.into())))
 }
 

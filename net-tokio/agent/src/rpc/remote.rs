@@ -1,5 +1,5 @@
-//! Connections to other servers. There is one to each for all requests at the same time, and one
-//! between servers for their packets.
+//! Connections to servers. All concurrent requests to a server share one connection. Servers have a
+//! second connection to each other for Raft packets.
 
 use std::{
     collections::BTreeMap,
@@ -32,12 +32,12 @@ use crate::rpc::{
 
 /// Timeout for opening a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Requests within this time wait for the same new connection. An older attempt may have lost its
-/// first packet, which the system repeats only after a second.
+/// Requests within this time share one connection attempt. Later requests start their own, because
+/// the older attempt may have lost its SYN, which TCP repeats only after a second.
 const SHARED_ATTEMPT_TIME: Duration = Duration::from_millis(100);
 /// About twice the CPU time that a server needs for a new connection.
 const HANDSHAKE_TIME_PER_MEMBER: Duration = Duration::from_micros(500);
-/// Time between two looks at the addresses of a connection.
+/// Time between checks of whether either end of a connection has changed its address.
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of requests that wait to be sent on one connection.
@@ -61,8 +61,8 @@ impl Route {
         Some(Self { server, own: view.local().map(|m| m.record.addr.ip()), to })
     }
 
-    /// Returns when one of the two has another address. The connection is dead then, but the system
-    /// takes seconds to notice that.
+    /// Returns when this agent or the server changes its address. The connection is dead then, but
+    /// the operating system would take seconds to notice.
     pub(crate) async fn changed(&self, view: &ArcSwap<View>) {
         while Self::of(&view.load(), self.server).as_ref() == Some(self) {
             sleep(ROUTE_POLL_INTERVAL).await;
@@ -77,7 +77,8 @@ impl Route {
         keys: &Keys,
         purpose: Purpose,
     ) -> io::Result<(Reader, Writer)> {
-        let (server, ring) = (view.by_id(self.server), keys.get());
+        let server = view.by_id(self.server);
+        let ring = keys.get();
         let datacenter = server.map_or("", |m| view.datacenter(m));
         let reads_id = server.is_some_and(|m| m.record.protocol.1 >= link::NODE_ID_SINCE);
         let node = reads_id.then_some(view.local_id);
@@ -93,7 +94,7 @@ type PendingResponses = (Request, oneshot::Sender<Response>);
 struct Link {
     requests: mpsc::Sender<PendingResponses>,
     opened: Instant,
-    /// Ends it at once.
+    /// Closes the connection at once, which fails its pending requests.
     close: oneshot::Sender<()>,
 }
 
@@ -119,13 +120,14 @@ impl Links {
         self.view.load().by_id(server).is_some_and(|m| m.record.protocol.1 >= version)
     }
 
-    /// Opens a connection. Notes why it fails.
+    /// Opens a connection, and records the cause if that fails.
     pub(crate) async fn connect(
         &self,
         route: Route,
         purpose: Purpose,
     ) -> io::Result<(Reader, Writer)> {
-        let (Self { view, keys, .. }, to) = (self, route.to);
+        let Self { view, keys, .. } = self;
+        let to = route.to;
         let view_now = view.load_full();
         let opened = async {
             let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect_from(to, route.own)).await;
@@ -157,7 +159,8 @@ impl Links {
         self.existing(server).is_some()
     }
 
-    /// Sends a request. `None`: it was not sent. If the connection breaks, the receiver fails.
+    /// Sends a request, or returns `None` if it cannot. The returned receiver fails if the
+    /// connection breaks before the response.
     pub(crate) async fn send(
         &self,
         server: NodeId,
@@ -175,8 +178,10 @@ impl Links {
     /// Ends the connection to a server. The next request opens another one.
     pub(crate) fn close(&self, server: NodeId) {
         let link = self.open.locked().remove(&server);
-        // It may have ended already.
-        let _ = link.map(|link| link.close.send(()));
+        if let Some(link) = link {
+            // Sending fails if the connection has already ended.
+            let _ = link.close.send(());
+        }
     }
 
     /// Lets the next request open another connection, unless the present one is younger than `age`.
@@ -206,11 +211,13 @@ impl Links {
     /// same moment, so they share the attempt.
     pub(crate) async fn open(&self, server: NodeId) -> Option<mpsc::Sender<PendingResponses>> {
         let attempt = {
-            let (time, mut all) = (self.patience().max(SHARED_ATTEMPT_TIME), self.opening.locked());
+            let time = self.patience().max(SHARED_ATTEMPT_TIME);
+            let mut all = self.opening.locked();
             all.retain(|_, (began, end)| !end.initialized() && began.elapsed() < time);
             Arc::clone(&all.entry(server).or_insert_with(|| (Instant::now(), Arc::default())).1)
         };
-        attempt.get_or_init(|| self.add(server)).await.then(|| self.existing(server))?
+        let is_open = *attempt.get_or_init(|| self.add(server)).await;
+        if is_open { self.existing(server) } else { None }
     }
 
     /// The time in which a new leader can accept a connection from every member.
@@ -219,22 +226,22 @@ impl Links {
         HANDSHAKE_TIME_PER_MEMBER * u32::try_from(members).unwrap_or(u32::MAX)
     }
 
-    /// While a connection is this young, a slow server may just be busy with the handshakes of
-    /// other agents. Another connection would add one.
+    /// The minimum age of a connection before it is replaced. Until then, a slow server may just be
+    /// busy with the handshakes of other agents, and reconnecting would add to its load.
     pub(crate) fn patience(&self) -> Duration {
         4 * self.handshake_time()
     }
 
-    /// Returns whether there is a connection now.
+    /// Connects to a server and starts the connection's task. Returns whether a connection exists.
     async fn add(&self, server: NodeId) -> bool {
         let Some(route) = Route::of(&self.view.load(), server) else { return false };
         let Ok((rd, wr)) = self.connect(route, Purpose::Everything).await else { return false };
         let mut open = self.open.locked();
         open.retain(|_, link| !link.requests.is_closed());
-        // Another request may have opened one in the meantime.
+        // Keep the existing connection if a concurrent request has opened one.
         open.entry(server).or_insert_with(|| {
-            let ((requests, rx), (close, closed)) =
-                (mpsc::channel(MAX_QUEUED_REQUESTS), oneshot::channel());
+            let (requests, rx) = mpsc::channel(MAX_QUEUED_REQUESTS);
+            let (close, closed) = oneshot::channel();
             let view = Arc::clone(&self.view);
             let outdated = async move {
                 tokio::select! {
@@ -250,7 +257,7 @@ impl Links {
 }
 
 /// Sends requests and receives answers, until the connection breaks or nobody needs it.
-/// `outdated` returns when it is dead.
+/// `outdated` completes when the connection must be closed at once.
 async fn run(
     mut rd: Reader,
     mut wr: Writer,
@@ -263,8 +270,10 @@ async fn run(
             rd.receive().await.ok().and_then(|bytes| decode_response(&bytes))
         {
             let reply = waiting.locked().remove(&number);
-            // The client may have gone.
-            reply.into_iter().for_each(|reply| drop(reply.send(response.clone())));
+            if let Some(reply) = reply {
+                // Sending fails if the client has stopped waiting.
+                let _ = reply.send(response);
+            }
         }
     };
     let send = async {
@@ -275,13 +284,13 @@ async fn run(
             encode_request(number, &request)
         };
         wr.send_all(requests.recv().await, &mut requests, encode).await?;
-        // Another connection has replaced this one.
+        // Another connection has replaced this one. Stay open for the pending responses.
         while waiting.locked().values().any(|reply| !reply.is_closed()) {
             sleep(ROUTE_POLL_INTERVAL).await;
         }
         io::Result::Ok(())
     };
-    // Whoever waits for an answer then learns that the connection is gone.
+    // Returning drops `waiting`, which tells all pending requests that the connection is gone.
     tokio::select! {
         () = receive => {}
         _ = send => {}
@@ -300,7 +309,7 @@ impl Peers {
         Self { links: Links::new(view, keys), queues: BTreeMap::new() }
     }
 
-    /// Ends the connections to all other servers than these.
+    /// Closes the connections to all nodes for which `is_server` is false.
     pub(crate) fn retain(&mut self, is_server: impl Fn(&NodeId) -> bool) {
         self.queues.retain(|id, _| is_server(id));
     }

@@ -1,8 +1,8 @@
-//! Who may do what at this agent. It decides from its own copy of the tokens and policies, so that
-//! a token works while no server can be reached.
+//! Resolves ACL tokens at this agent. The agent has its own copy of the tokens and policies ("the
+//! copy", an [`AclReplica`]), so that a token works while no server can be reached.
 //!
-//! The copy comes from the leader, which sends what has changed. Nobody else's is taken, because it
-//! could lack the end of a token. The leader checks requests for keys and sessions again.
+//! Only the leader updates the copy, because another server could have missed the deletion of a
+//! token. The leader checks requests for keys and sessions again.
 
 mod config;
 mod connections;
@@ -52,17 +52,18 @@ use traffic::Traffic;
 
 pub use config::{AccessConfig, AgentTokens};
 
-/// Time that a request waits for the first copy, or for a token of a moment ago.
+/// Time that a request waits for the first copy of the ACLs, or for a new token to be replicated.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which a slow disk can delay the deletion of a token.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time between two reports of what clients do without a rule.
+/// Time between reports to the leader of requests that no ACL rule covers, and of mesh traffic.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
-/// Time after which the leader is asked again whose secret it is that somebody has chosen.
+/// Time for which the agent caches which token a user-chosen (non-UUID) secret belongs to.
 const SECRET_CACHE_TTL: Duration = Duration::from_secs(30);
 
-/// With default allow, an agent that has never reached its cluster can be inspected and joined. It
-/// takes nothing that it would carry into the cluster, and does not show the gossip key.
+/// The rules under default allow for an agent that has never reached its cluster. Callers can
+/// inspect it and make it join. They cannot read the gossip key, or write anything that the agent
+/// would later carry into the cluster.
 const BEFORE_THE_JOIN: &str = r#"
     node_prefix "" { policy = "read" }
     service_prefix "" { policy = "read" }
@@ -71,13 +72,13 @@ const BEFORE_THE_JOIN: &str = r#"
     keyring = "deny"
 "#;
 
-/// Why nobody can be identified.
+/// Why a token cannot be resolved.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessError {
-    /// There is no such token, or it has expired. Clients know the text.
+    /// There is no such token, or it has expired. Consul's clients match on this error text.
     #[error("ACL not found")]
     Unknown,
-    /// The agent has no copy yet. The text says why, or where to look.
+    /// The agent has no copy of the ACLs yet. The text says why, or where to look.
     #[error(
         "access control is on, but this agent has not received tokens and policies from a server \
          yet; {0} (to control it without them, use the token in acl.tokens.agent_recovery)"
@@ -85,7 +86,7 @@ pub enum AccessError {
     NoCopy(String),
 }
 
-/// Decides who may do what.
+/// Resolves tokens to permissions, using this agent's copy of the ACLs.
 pub struct AclResolver {
     config: AccessConfig,
     node: String,
@@ -97,19 +98,19 @@ pub struct AclResolver {
     started: Instant,
     /// Whether the leader has confirmed the copy since this agent started.
     is_confirmed: AtomicBool,
-    /// Whether an earlier run has had a copy, even if that cannot be read.
+    /// Whether an earlier run saved a copy of the ACLs, even if the file is now unreadable.
     had_copy: AtomicBool,
-    /// What clients do without a rule.
+    /// Requests that no ACL rule covers, collected for `acl suggest`.
     seen: Arc<Seen>,
     traffic: Mutex<Traffic>,
     tokens: RwLock<AgentTokens>,
     /// Where tokens are kept that were set over HTTP.
     dir: Option<PathBuf>,
-    /// What belongs into that file. It is locked while the file is written.
+    /// The agent tokens that were set over HTTP. The lock is held while they are written to disk.
     kept: Mutex<AgentTokens>,
-    /// Says that a write of that file has failed.
+    /// Wakes [`Self::keep_tokens`] when saving the agent tokens has failed.
     unsaved: Notify,
-    /// Whose secret it is that somebody has chosen, and when the leader has said so.
+    /// Maps each user-chosen secret to its accessor ID and the time when the leader resolved it.
     chosen: Mutex<BTreeMap<String, (String, Instant)>>,
 }
 
@@ -121,19 +122,21 @@ impl AclResolver {
         !secret.is_empty() && self.tokens().recovery.as_deref() == Some(secret)
     }
 
-    /// Begins with the saved copy of the ACLs, if there is one.
+    /// Creates a resolver with an empty copy of the ACLs. [`Self::follow`] loads the saved one.
     pub(crate) fn new(
         config: AccessConfig,
         data_dir: Option<PathBuf>,
-        (node, datacenter): (String, String),
+        node: String,
+        datacenter: String,
         published: Published,
         store: Arc<Store>,
     ) -> Self {
-        let (mut copy, seen) = (AclReplica::default(), Arc::<Seen>::default());
+        let mut copy = AclReplica::default();
+        let seen = Arc::<Seen>::default();
         copy.book = AclState::new(&datacenter);
         copy.book.set_seen(Arc::clone(&seen));
         copy.book.set_default_for_connections(config.connections);
-        let dir = data_dir.filter(|_| config.keeps_tokens);
+        let dir = if config.keeps_tokens { data_dir } else { None };
         let kept = dir.as_deref().map(AgentTokens::kept).unwrap_or_default();
         let tokens = kept.clone().or(config.tokens.clone());
         Self {
@@ -165,7 +168,7 @@ impl AclResolver {
         self.tokens.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether access control is on: here, in the copy, or as the leader says.
+    /// Whether ACLs are enabled by the local configuration, the copy, or the leader's announcement.
     fn is_on(&self, copy: &AclReplica) -> bool {
         let wanted = self.config.switch.is_some_and(|switch| switch.is_on);
         wanted || copy.book.is_on() || self.published.view.load().is_controlled()
@@ -176,7 +179,7 @@ impl AclResolver {
         self.is_on(&self.copy())
     }
 
-    /// Whether a request is allowed if no rule speaks of it. Without ACLs, it is.
+    /// Whether a request that no rule covers is allowed. Always true without ACLs.
     pub fn allows_by_default(&self) -> bool {
         let copy = self.copy();
         if copy.is_usable() {
@@ -185,47 +188,59 @@ impl AclResolver {
         !self.is_on(&copy) || self.config.switch.is_some_and(|switch| !switch.denies)
     }
 
-    /// Whether the leader has confirmed the copy in this run. A saved one may lack new tokens.
+    /// Whether the leader has confirmed this agent's copy of the ACLs since the start. A copy
+    /// loaded from disk may lack new tokens.
     #[doc(hidden)]
     pub fn is_confirmed(&self) -> bool {
         self.is_confirmed.load(Ordering::Acquire)
     }
 
-    /// The time since the leader has last confirmed the copy. `None`: there is none.
+    /// The time since the leader last confirmed the copy of the ACLs. `None` if there is no copy,
+    /// or ACLs are off.
     pub fn age(&self) -> Option<Duration> {
         let copy = self.copy();
-        let confirmed = copy.confirmed.filter(|_| self.is_on(&copy));
-        confirmed.map(|then| clock::now().duration_since(then).unwrap_or_default())
+        let confirmed = copy.confirmed?;
+        if !self.is_on(&copy) {
+            return None;
+        }
+        Some(clock::now().duration_since(confirmed).unwrap_or_default())
     }
 
-    /// The Raft index of the copy. Agents that have the same copy have the same index.
+    /// The Raft index of this agent's copy of the ACLs. Agents with equal copies have the same
+    /// index.
     pub fn copy_index(&self) -> u64 {
         self.copy().index
     }
 
-    /// What default allow means for an agent without a copy. `None`: nobody may do anything.
+    /// The rules that restrict default allow while this agent has no copy of the ACLs. Returns
+    /// `None` if every request must be refused.
     fn rules_without_copy(&self) -> Option<&'static str> {
         let view = self.published.view.load();
-        // Once there are servers, there may be rules that deny, and deleted tokens.
+        // Once the cluster has servers, they may hold deny rules or have deleted tokens, so default
+        // allow is unsafe without a copy.
         let has_servers = !view.voters().is_empty() || self.had_copy.load(Ordering::Acquire);
         if self.config.switch.is_none_or(|switch| switch.denies) || has_servers {
             None
         } else if self.store.history.is_complete(view.is_synced) {
             Some("")
+        } else if self.started.elapsed() >= CATCH_UP_TIMEOUT / 2 {
+            Some(BEFORE_THE_JOIN)
         } else {
-            (self.started.elapsed() >= CATCH_UP_TIMEOUT / 2).then_some(BEFORE_THE_JOIN)
+            None
         }
     }
 
-    /// The owner of the recovery token. Without a copy, default allow gives it no more than it
-    /// gives to anybody. But if no other token works, it must find and end the lack of a leader.
+    /// The permissions of the recovery token. It may control this agent, read nodes, and do what
+    /// default allow grants to everybody. If no other token works for lack of a copy of the ACLs,
+    /// it also gets `operator` access, so that an operator can diagnose and repair a lost quorum.
     fn recovery(&self, copy: &AclReplica) -> Who {
         let about = "the recovery token of this agent";
         let own = format!(
             r#"agent {:?} {{ policy = "write" }} node_prefix "" {{ policy = "read" }}"#,
             self.node
         );
-        match copy.is_usable().then_some("").or_else(|| self.rules_without_copy()) {
+        let default_rules = if copy.is_usable() { Some("") } else { self.rules_without_copy() };
+        match default_rules {
             Some(more) => copy.book.guest(about, &(own + more)),
             None => {
                 let view = self.published.view.load();
@@ -236,7 +251,7 @@ impl AclResolver {
         }
     }
 
-    /// Who has this secret, as far as the copy says.
+    /// Resolves a secret from the local copy of the ACLs, without asking the leader.
     fn known(&self, secret: &str) -> Result<Who, AccessError> {
         let copy = self.copy();
         if !self.is_on(&copy) {
@@ -255,17 +270,18 @@ impl AclResolver {
         let chosen = || {
             let all = self.chosen.locked();
             let (accessor, then) = all.get(secret)?;
-            // Without a leader, it counts as long as the copy has the token.
+            // Without a leader to refresh it, a cached secret stays valid while its token exists.
             let is_fresh = then.elapsed() < SECRET_CACHE_TTL || self.store.known_leader().is_none();
-            copy.book.owner(accessor, now_ms()).filter(|_| is_fresh)
+            let owner = copy.book.owner(accessor, now_ms());
+            if is_fresh { owner } else { None }
         };
         found.or_else(chosen).ok_or(AccessError::Unknown)
     }
 
-    /// Who sends a request.
+    /// Resolves the caller's token, and asks the leader if the local copy lacks it.
     ///
     /// # Errors
-    /// The token is unknown, or this agent knows none yet.
+    /// Fails if the token is unknown, or if this agent has not received the ACLs yet.
     pub async fn who(&self, caller: &Caller) -> Result<Who, AccessError> {
         let caller = self.caller(caller);
         let start = Instant::now();
@@ -286,7 +302,8 @@ impl AclResolver {
 
     /// Finds the owner of a token that the copy lacks.
     async fn look_up(&self, caller: &Caller) -> Result<Who, AccessError> {
-        // This comes first: the tokens may arrive just after the leader has refused this one.
+        // Check this before asking the leader: the primary datacenter's tokens may arrive just
+        // after the leader's refusal, and a valid token would then be reported as unknown.
         let awaited = self.awaited_primary().await;
         // Without a leader, nothing is newer than the copy.
         if self.store.known_leader().is_some()
@@ -306,19 +323,19 @@ impl AclResolver {
         self.known(caller.secret()).ok()
     }
 
-    /// For whom this agent takes those who ask over DNS.
+    /// The caller for DNS queries: the DNS token, else the default token, else anonymous.
     pub(crate) fn dns_caller(&self) -> Caller {
         let tokens = self.tokens();
         let secret = tokens.dns.as_ref().or(tokens.default.as_ref());
         secret.map_or(Caller::Anybody, |secret| Caller::new(secret))
     }
 
-    /// For whom other datacenters take a caller. A local token exists only here, so its owner is
-    /// nobody in particular there.
+    /// The caller to use when a request is forwarded to another datacenter. A local token exists
+    /// only in this datacenter, so its owner is anonymous there.
     pub async fn elsewhere(&self, caller: &Caller) -> Caller {
         let is_local = || self.copy().book.is_local(caller.secret());
         if is_local().is_none() && !caller.secret().is_empty() && self.is_controlled() {
-            // It may be newer than the copy.
+            // The token may be newer than the copy. Resolving it waits until the copy has it.
             let _ = timeout(CATCH_UP_TIMEOUT, self.who(caller)).await;
         }
         match is_local() {
@@ -327,7 +344,7 @@ impl AclResolver {
         }
     }
 
-    /// The caller, or the one for whom this agent takes those without a token.
+    /// Substitutes this agent's default token if the caller has sent no token.
     pub fn caller(&self, caller: &Caller) -> Caller {
         match (caller, &self.tokens().default) {
             (Caller::Anybody, Some(secret)) => Caller::new(secret),
@@ -338,7 +355,7 @@ impl AclResolver {
     /// Changes a token of this agent. An empty one removes it.
     ///
     /// # Errors
-    /// It could not be written to disk. It is in use all the same, and is written later.
+    /// Fails if the token cannot be saved. It takes effect anyway, and the write is retried.
     pub fn set_token(&self, change: impl Fn(&mut AgentTokens)) -> Result<(), PersistError> {
         change(&mut self.tokens.write().unwrap_or_else(PoisonError::into_inner));
         let Some(dir) = &self.dir else { return Ok(()) };
@@ -352,15 +369,17 @@ impl AclResolver {
         let Some(dir) = &self.dir else { return };
         loop {
             self.unsaved.notified().await;
-            let (gate, dir) = (Arc::clone(self), dir.clone());
-            let save = move || gate.kept.locked().save(&dir);
+            let resolver = Arc::clone(self);
+            let dir = dir.clone();
+            let save = move || resolver.kept.locked().save(&dir);
             let report = |e| tracing::warn!(error = %e, "tokens not saved: {e} (trying again)");
             write_until_saved(save, report).await;
         }
     }
 
-    /// Asks the leader whose secret it is. Either the token is newer than the copy, or somebody has
-    /// chosen it. Such a secret could be guessed from its hash, and agents do not get that.
+    /// Asks the leader to resolve a secret that the copy lacks. Either the token is newer than the
+    /// copy, or a user chose its secret. Agents get no hash of a user-chosen secret, because the
+    /// secret could be guessed from it.
     async fn ask(&self, caller: &Caller) -> Result<Who, AccessError> {
         let Ok(Ok(OwnToken { accessor })) = self.store.run(caller, ReadOwnToken {}).await else {
             return Err(AccessError::Unknown);
@@ -386,14 +405,14 @@ impl AclResolver {
     /// The prepared query with this ID or name.
     ///
     /// # Errors
-    /// [`NotPrepared`] says why there is none.
+    /// Fails if no query matches, or if this agent has no copy of the queries. See [`NotPrepared`].
     pub async fn prepared(&self, name: &str) -> Result<Prepared, NotPrepared> {
         let find = || match self.copy() {
             copy if copy.index == 0 => Err(NotPrepared::NoCopy),
             copy => copy.book.queries().find(name),
         };
         match find() {
-            // It may be newer than the copy.
+            // The query may be newer than the local copy, so catch up with the leader first.
             Err(NotPrepared::NoCopy | NotPrepared::Unknown) => {
                 self.catch_up().await;
                 find()
@@ -402,7 +421,7 @@ impl AclResolver {
         }
     }
 
-    /// Whether names of prepared queries end with a dot and this name.
+    /// Whether the name of any prepared query ends with `.NAME`, which makes `name` exist in DNS.
     pub(crate) fn has_prepared_below(&self, name: &str) -> bool {
         self.copy().book.queries().has_below(name)
     }
@@ -410,28 +429,32 @@ impl AclResolver {
     /// For whom a prepared query acts: the owner of its token, or the client.
     ///
     /// # Errors
-    /// Its token does not exist any more.
+    /// Fails if the query's token no longer exists, or the copy of the ACLs is not usable yet.
     pub fn asker(&self, query: &Prepared, client: Who) -> Result<Who, AccessError> {
         if query.token.is_empty() || !self.is_controlled() {
             return Ok(client);
         }
-        // A copy from a time without ACLs may have the token, but not the default policy.
+        // A copy from before ACLs were enabled may have the token but lack the default policy, so
+        // the token counts only if the copy is usable.
         let copy = self.copy();
         let owner = copy.book.owner(&query.token, now_ms());
-        owner.filter(|_| copy.is_usable()).ok_or(AccessError::Unknown)
+        if !copy.is_usable() {
+            return Err(AccessError::Unknown);
+        }
+        owner.ok_or(AccessError::Unknown)
     }
 
     /// Waits until the copy contains what the leader knows now. Without a leader, nothing is newer.
     pub async fn catch_up(&self) {
         let start = Instant::now();
         while self.store.known_leader().is_none() {
-            // An agent that has just started may find one in a moment.
+            // Keep waiting only without a copy: a new agent may find the leader in a moment.
             if self.has_copy() || start.elapsed() > CATCH_UP_TIMEOUT {
                 return;
             }
             sleep(ACL_POLL_INTERVAL).await;
         }
-        // The first copy is on its way. Another question would get everything once more.
+        // Wait for the first copy, because a query with index 0 would transfer all ACLs again.
         while !self.has_copy() {
             if start.elapsed() > CATCH_UP_TIMEOUT {
                 return;
@@ -447,17 +470,17 @@ impl AclResolver {
         }
     }
 
-    /// Whether there is a copy, so that [`AclResolver::with_book`] knows something.
+    /// Whether this agent has a copy of the ACLs for [`AclResolver::with_book`] to read.
     pub fn has_copy(&self) -> bool {
         self.copy().index > 0
     }
 
-    /// Looks something up in the copy.
+    /// Calls `look` with this agent's copy of the ACLs, under a read lock.
     pub fn with_book<T>(&self, look: impl FnOnce(&AclState) -> T) -> T {
         look(&self.copy().book)
     }
 
-    /// Keeps the copy up to date, on disk as well.
+    /// Loads the saved copy of the ACLs, then keeps it up to date in memory and on disk.
     pub async fn follow(self: Arc<Self>, dir: Option<PathBuf>) {
         self.had_copy.store(dir.as_deref().is_some_and(file::exists), Ordering::Release);
         if let Some(saved) = dir.as_deref().and_then(|dir| self.deletions.load_copy(dir)) {
@@ -477,30 +500,31 @@ impl AclResolver {
         );
     }
 
-    /// Finds out whose token DNS uses, because its questions cannot wait for that.
+    /// Resolves the DNS token in the background, because DNS queries cannot wait for the leader.
     async fn ask_for_dns(&self) {
         loop {
             sleep(REPORT_INTERVAL).await;
             let caller = self.dns_caller();
             if self.is_controlled() && self.somebody(&caller).is_none() {
-                // The next look repeats it.
+                // A failure is retried in the next round.
                 let _ = timeout(CATCH_UP_TIMEOUT, self.who(&caller)).await;
             }
         }
     }
 
-    /// What clients do without a rule.
+    /// Requests that no ACL rule covers, collected for `acl suggest`.
     pub const fn seen(&self) -> &Arc<Seen> {
         &self.seen
     }
 
-    /// Tells the leader what clients do without a rule. The log keeps it, so that operators see
-    /// what all agents have seen.
+    /// Reports requests that no ACL rule covers to the leader. They are stored through Raft, so
+    /// that `acl suggest` sees those of all agents.
     async fn report(&self) {
         let mut was_full = false;
         loop {
             sleep(REPORT_INTERVAL).await;
-            if self.seen.is_full() && !std::mem::replace(&mut was_full, true) {
+            if self.seen.is_full() && !was_full {
+                was_full = true;
                 tracing::warn!(
                     "too many requests without an ACL rule: 'acl suggest' misses further \
                      ones (apply its policies, then restart this agent)"
@@ -518,11 +542,15 @@ impl AclResolver {
 
     async fn ask_leader(self: &Arc<Self>, dir: Option<&Path>) {
         loop {
-            // Also without ACLs: intentions and prepared queries must be here before an outage.
+            // Replicate even if ACLs are off: the copy also holds intentions and prepared queries,
+            // which must be available during an outage.
             if self.store.known_leader().is_some() {
                 let (query, mut reading) = next_acl_query(&self.copy(), self.is_confirmed());
-                // After a change, all agents ask at once. They should not time out together, too.
-                reading.blocking.iter_mut().for_each(|(_, wait)| *wait -= jitter(*wait / 3));
+                // After a change, all agents query at once. Jitter keeps them from timing out
+                // together.
+                if let Some((_, wait)) = &mut reading.blocking {
+                    *wait -= jitter(*wait / 3);
+                }
                 let asked = self.store.query(&Caller::Anybody, query, reading).await;
                 if let Ok((index, Answer::Access { is_whole, records }, _)) = asked {
                     let deleted = self.copy().deleted_tokens(is_whole, &records);
@@ -536,22 +564,30 @@ impl AclResolver {
     }
 
     async fn save_deletions(self: &Arc<Self>, dir: Option<&Path>, keys: Vec<String>) {
-        let Some(dir) = dir.filter(|_| !keys.is_empty()) else { return };
-        let (gate, dir, index) = (Arc::clone(self), dir.to_owned(), self.copy().index);
-        let write = spawn_blocking(move || gate.deletions.add(&dir, index, keys));
+        let Some(dir) = dir else { return };
+        if keys.is_empty() {
+            return;
+        }
+        let resolver = Arc::clone(self);
+        let dir = dir.to_owned();
+        let index = self.copy().index;
+        let write = spawn_blocking(move || resolver.deletions.add(&dir, index, keys));
         // A failure empties the saved copy. `keep` writes it again, and reports the error.
         let _ = timeout(DELETION_TIMEOUT, write).await;
     }
 
-    /// Writes the copy to its file when it has changed, a large one less often.
+    /// Saves the copy of the ACLs after each change. The longer a save takes, the longer the pause.
     async fn keep(self: &Arc<Self>, dir: Option<&Path>) {
         let Some(dir) = dir else { return };
         let mut saved = self.copy().index;
         loop {
-            let (index, start) = (self.copy().index, Instant::now());
+            let index = self.copy().index;
+            let start = Instant::now();
             if index != saved {
-                let (gate, dir) = (Arc::clone(self), dir.to_owned());
-                let save = move || gate.deletions.save_copy(&dir, || file::saved(&gate.copy()));
+                let resolver = Arc::clone(self);
+                let dir = dir.to_owned();
+                let save =
+                    move || resolver.deletions.save_copy(&dir, || file::saved(&resolver.copy()));
                 let mut has_failed = false;
                 let report = |e| {
                     has_failed = true;
@@ -560,7 +596,7 @@ impl AclResolver {
                 write_until_saved(save, report).await;
                 saved = index;
                 if has_failed {
-                    // The time says nothing about the size.
+                    // Skip the pause below: the elapsed time reflects retries, not the copy's size.
                     continue;
                 }
             }
@@ -568,7 +604,7 @@ impl AclResolver {
         }
     }
 
-    /// Takes over an answer of the leader.
+    /// Applies the leader's records to the copy of the ACLs, and wakes affected blocking queries.
     #[doc(hidden)]
     pub fn update(&self, index: u64, is_whole: bool, records: Vec<(Key, Bytes)>) {
         let is_about_connections =

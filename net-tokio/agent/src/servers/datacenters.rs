@@ -1,8 +1,8 @@
-//! Questions for other datacenters.
+//! Forwards requests to other datacenters.
 //!
-//! The servers of all datacenters are in a pool of their own. Each of them keeps a connection to
-//! every other datacenter open, and so knows which ones it can reach. All other agents pass their
-//! questions to one of the servers. Whoever answers does it as if the client had asked there.
+//! The servers of all datacenters form the WAN pool. Each server keeps a connection to every other
+//! datacenter open, and so knows which ones it can reach. Other agents forward through a local
+//! server. The remote server answers as if the client had asked it directly.
 
 use std::{
     collections::BTreeMap,
@@ -34,20 +34,20 @@ use crate::{
 
 /// A datacenter counts as cut off if it has not answered for this long.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(900);
-/// Time between an answer and the next look whether a datacenter still answers.
+/// Time between a datacenter's reply to a ping and the next ping.
 const PING_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for the first answer, because a new connection takes several round trips.
 const FIRST_PING_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time between two looks at what has changed.
+/// Time between checks of which server, if any, answers for a datacenter.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Time that any question may take. Blocking queries wait for up to ten minutes, and a bit longer.
+/// Time limit for a forwarded request. It covers a blocking query of ten minutes plus its jitter.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(11 * 60);
 
 type Answer<'a> = BoxFuture<'a, Replied>;
 
-/// Answers questions that other agents pass on.
+/// Answers HTTP and DNS requests that other agents forward.
 pub trait Answers: fmt::Debug + Send + Sync {
-    /// Answers `caller`.
+    /// Answers a forwarded request with the permissions of `caller`.
     fn answer<'a>(&'a self, caller: &'a Caller, asked: Asked) -> Answer<'a>;
 
     /// Answers HTTP requests for snapshots. `is_near`: the agent that passes them on is in this
@@ -57,31 +57,31 @@ pub trait Answers: fmt::Debug + Send + Sync {
 
 /// A datacenter, with the coordinates of its servers by their names.
 pub struct Datacenter {
-    /// Its name.
+    /// The name of the datacenter.
     pub name: String,
     /// The names and network coordinates of its servers.
     pub servers: Vec<(String, Coordinate)>,
-    /// Half of its servers are nearer.
+    /// The median of the estimated round-trip times to the datacenter's servers.
     distance: Duration,
 }
 
-/// The servers of all datacenters, as one of them knows them.
+/// This server's view of the WAN pool, and its connections to other datacenters.
 pub struct Datacenters {
     node: NodeHandle,
     pub(super) links: Links,
-    /// Who answers for each other datacenter, and when it last did.
+    /// For each other datacenter, the server that last answered a ping, and when.
     ways: Mutex<BTreeMap<String, (NodeId, Instant)>>,
 }
 
 store::shows!(Datacenters {});
 
 impl Datacenters {
-    /// `node`: this server in the pool, with its view and the keys of the pool.
+    /// Takes this server's node in the WAN pool, with that pool's view and keys.
     pub fn new(node: NodeHandle, view: Arc<ArcSwap<View>>, keys: Keys) -> Self {
         Self { node, links: Links::new(view, keys), ways: Mutex::default() }
     }
 
-    /// This server in the pool.
+    /// This server's node in the WAN pool.
     pub const fn node(&self) -> &NodeHandle {
         &self.node
     }
@@ -101,16 +101,20 @@ impl Datacenters {
         let mut all = BTreeMap::<String, Vec<NodeId>>::new();
         for m in view.members().filter(|m| m.status != Status::Left) {
             let servers = all.entry(view.datacenter(m).to_ascii_lowercase()).or_default();
-            servers.extend((m.status == Status::Alive).then_some(m.record.id));
+            if m.status == Status::Alive {
+                servers.push(m.record.id);
+            }
         }
         all
     }
 
-    /// All datacenters, the nearest first. Nothing if this server stops.
+    /// All datacenters, the nearest first. Empty if this server is shutting down.
     pub async fn by_distance(&self) -> Vec<Datacenter> {
-        let (view, known) = (self.node.view(), self.node.coordinates().await);
+        let view = self.node.view();
+        let known = self.node.coordinates().await;
         let Some(known) = known else { return Vec::new() };
-        let (here, own) = (known.of(view.local_id), view.local().map(|m| view.datacenter(m)));
+        let here = known.of(view.local_id);
+        let own = view.local().map(|m| view.datacenter(m));
         let mut found = BTreeMap::<&str, Vec<(String, Coordinate)>>::new();
         for m in view.members().filter(|m| m.status != Status::Left) {
             let datacenter = view.datacenter(m);
@@ -137,10 +141,11 @@ impl Datacenters {
         all
     }
 
-    /// Marks a server as left. There, its name has that of its datacenter at the end. Returns
-    /// `None` if there is none, and false if it is alive and stays.
+    /// Marks a server as left in the WAN pool, where it is called `NAME.DATACENTER`. Returns `None`
+    /// if there is no such server, and `Some(false)` if it is alive and stays.
     pub async fn force_leave(&self, name: &str, datacenter: &str, prune: bool) -> Option<bool> {
-        let (view, own) = (self.node.view(), format!("{name}.{datacenter}"));
+        let view = self.node.view();
+        let own = format!("{name}.{datacenter}");
         let found = [own.as_str(), name].into_iter().find_map(|n| view.by_name(n));
         let server = found?.record.name.clone();
         self.node.force_leave(server, prune).await.ok()
@@ -164,10 +169,13 @@ impl Datacenters {
         }
     }
 
+    /// Pings one server of a datacenter for as long as it answers, then moves on to the next.
+    /// Requests use only a server that has answered recently, so that they fail quickly when the
+    /// datacenter is cut off, instead of waiting for a TCP timeout.
     async fn keep_way(self: Arc<Self>, datacenter: String) {
         // Connections fail until both sides accept the certificates of each other.
         let _ = timeout(FIRST_PING_TIMEOUT, self.begin_trust(&datacenter)).await;
-        // Without random numbers, all servers ask the same one.
+        // Start at a random server, so that the local servers do not all ping the same one.
         let mut turn = random::u32().unwrap_or_default() as usize;
         loop {
             let servers = self.servers(&datacenter);
@@ -203,7 +211,7 @@ impl Datacenters {
         (last.elapsed() < UNREACHABLE_TIMEOUT).then_some(server)
     }
 
-    /// Whether a datacenter has been silent for so long that a question need not wait for it.
+    /// Whether a datacenter has been silent for so long that a request should fail at once.
     fn is_lost(&self, datacenter: &str) -> bool {
         let ways = self.ways.locked();
         ways.get(datacenter).is_some_and(|(_, last)| last.elapsed() > 3 * UNREACHABLE_TIMEOUT)
@@ -219,7 +227,7 @@ impl Datacenters {
         others.filter(is_silent).collect()
     }
 
-    /// Asks a datacenter. If the answer is lost, it asks again where that does no harm.
+    /// Sends a request to a datacenter. If the response is lost, retries if that is safe.
     async fn ask(&self, caller: &Caller, passed: Passed) -> Response {
         let datacenter = passed.datacenter.to_ascii_lowercase();
         let repeats = passed.asked.can_repeat();
@@ -244,7 +252,7 @@ impl Datacenters {
                 match answered {
                     Some(response) => return response,
                     None if !repeats => return server::Response::Unknown.into(),
-                    // It has waited for a change until now.
+                    // A blocking query has used up its time by waiting, so restart the retry timer.
                     None if start.elapsed() > 2 * UNREACHABLE_TIMEOUT => start = Instant::now(),
                     None => {}
                 }
@@ -257,18 +265,18 @@ impl Datacenters {
     }
 }
 
-/// Another server may answer.
+/// The response that makes the requesting agent try another server.
 const fn refused() -> Response {
     Response::Store(server::Response::NotLeader)
 }
 
 impl Store {
-    /// The servers of all datacenters. `None`: this agent is not one of them.
+    /// The WAN pool. `None` if this agent is not a server in it.
     pub const fn datacenters(&self) -> Option<&Arc<Datacenters>> {
         self.datacenters.as_ref()
     }
 
-    /// Asks a datacenter, which may be the own one.
+    /// Forwards a request to a server of `datacenter`, which may be the local datacenter.
     pub async fn pass(
         &self,
         caller: &Caller,
@@ -295,7 +303,8 @@ impl Store {
             return all.by_distance().await.into_iter().map(|d| d.name).collect();
         }
         let own = self.view.load().label.to_string();
-        let (method, target) = ("GET".into(), "/v1/catalog/datacenters".into());
+        let method = "GET".into();
+        let target = "/v1/catalog/datacenters".into();
         let asked = Asked::Http { method, target, headers: Vec::new(), body: Default::default() };
         match self.pass(&Caller::Anybody, &own, asked).await {
             Ok(Replied::Http { body, .. }) => serde_json::from_slice(&body).unwrap_or_default(),
@@ -334,7 +343,8 @@ impl Store {
 
     /// Asks the servers of this datacenter, one after the other.
     async fn pass_to_server(&self, caller: &Caller, passed: Passed) -> Response {
-        let (view, start) = (self.view.load_full(), Instant::now());
+        let view = self.view.load_full();
+        let start = Instant::now();
         let repeats = passed.asked.can_repeat();
         let request = Request::Pass(caller.clone(), Box::new(passed));
         // A server that is alone knows no other datacenter. A client may have lost its servers.
@@ -342,7 +352,8 @@ impl Store {
         let mut last = if is_alone { Response::NoPath(false) } else { refused() };
         for server in other_servers(&view) {
             match self.attempt_there(server, request.clone(), FORWARD_TIMEOUT, false).await {
-                // One that has just started knows less than the others.
+                // A server that has just started may not know the datacenter yet, so try the
+                // others.
                 Delivery::Answered(Response::NoPath(is_known)) => {
                     last = Response::NoPath(is_known || last == Response::NoPath(true));
                     if is_known && start.elapsed() >= UNREACHABLE_TIMEOUT {
@@ -360,8 +371,8 @@ impl Store {
         last
     }
 
-    /// Answers a question that another agent has passed on, with the help of `answers`. `is_near`:
-    /// the agent is in this datacenter, so the question may be for another one.
+    /// Answers a request that another agent has forwarded. Only an agent in this datacenter
+    /// (`is_near`) may have its request forwarded again, to another datacenter.
     pub(super) async fn answer(
         &self,
         answers: &Weak<dyn Answers>,
@@ -371,7 +382,10 @@ impl Store {
     ) -> Response {
         let own = self.view.load().label.clone();
         if !passed.datacenter.eq_ignore_ascii_case(own.as_str()) {
-            let Some(all) = self.datacenters().filter(|_| is_near) else { return refused() };
+            if !is_near {
+                return refused();
+            }
+            let Some(all) = self.datacenters() else { return refused() };
             return all.ask(caller, passed).await;
         }
         match (passed.asked, answers.upgrade()) {
@@ -380,7 +394,7 @@ impl Store {
                 Some(reply) => reply,
                 None => answers.answer(caller, asked).await,
             }),
-            // It is starting, or it stops.
+            // There is no handler while this agent starts or stops.
             (_, None) => refused(),
         }
     }

@@ -19,7 +19,7 @@ use crate::rpc::message::{Request, Response};
 
 /// Shortest time between two attempts to open the direct connection.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// No blocking query takes longer.
+/// Upper bound on the wait for a forwarded request, longer than any blocking query.
 const MAX_WAIT: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Copy, Debug)]
@@ -30,12 +30,14 @@ pub(super) struct Detour {
 }
 
 impl Store {
-    /// Sends a request to the leader, on the way that has worked last.
+    /// Sends a request to the leader, directly or through the server of the current detour.
     pub(super) async fn deliver(&self, leader: NodeId, call: Call, time: Duration) -> Delivery {
-        // Only a stream from a server has a whole snapshot, with the agent CAs.
+        // Snapshot queries take no detour: their answer would lack the agent CAs, which only a
+        // snapshot streamed from a server includes.
         let is_snapshot =
             matches!(call.request, server::Request::Query { query: Query::Snapshot, .. });
-        let via = self.via(leader).filter(|_| !is_snapshot);
+        let detour = self.via(leader);
+        let via = if is_snapshot { None } else { detour };
         let began = Instant::now();
         let is_blocking = matches!(call.request, server::Request::Query { after: Some(_), .. });
         let delivery = match via {
@@ -48,7 +50,9 @@ impl Store {
                 }
             }
         };
-        if !(matches!(delivery, Delivery::Answered(_)) || is_blocking && began.elapsed() >= time) {
+        let is_answered = matches!(delivery, Delivery::Answered(_));
+        let has_blocked_to_the_end = || is_blocking && began.elapsed() >= time;
+        if !is_answered && !has_blocked_to_the_end() {
             self.give_up(leader, via);
         }
         delivery
@@ -70,9 +74,11 @@ impl Store {
         Some(detour.via)
     }
 
-    /// Chooses the way after one that has failed, unless another request has done that already.
+    /// Switches to the next route to the leader after `failed` (`None` for the direct connection),
+    /// unless a concurrent request has already switched.
     pub(super) fn give_up(&self, leader: NodeId, failed: Option<NodeId>) {
-        let (view, mut detour) = (self.view.load(), self.detour.locked());
+        let view = self.view.load();
+        let mut detour = self.detour.locked();
         if leader == view.local_id
             || detour.map(|d| (d.leader, d.via)) != failed.map(|via| (leader, via))
         {
@@ -87,7 +93,7 @@ impl Store {
 
     /// Forwards the request of another agent. The leader checks it as if it came directly.
     pub(super) async fn forward(&self, leader: NodeId, call: Call) -> Response {
-        // The server in this process would take it for a request of its own agent.
+        // Never forward to the local server, which would trust the request like one of this agent.
         if leader == self.view.load().local_id {
             return Response::NoPath(false);
         }

@@ -44,15 +44,16 @@ pub(super) type Found = Result<Option<Image>, DiskError>;
 #[derive(Debug)]
 pub(super) struct Writer {
     jobs: mpsc::UnboundedSender<Job>,
-    /// The last write that is on disk.
+    /// Receives the token of the last write of each batch that has reached the disk.
     pub(super) done: mpsc::UnboundedReceiver<u64>,
     /// Why the last attempt failed. Closed when the thread has ended.
     problem: watch::Receiver<Option<String>>,
 }
 
 impl Writer {
-    /// Begins to read what is on disk, which takes seconds if it is much. Then it writes. `None` as
-    /// path: nothing is kept.
+    /// Starts the disk thread, which loads the database and then carries out writes. Loading can
+    /// take seconds, so its result arrives on the returned channel. Without a `path`, nothing is
+    /// persisted.
     pub(super) fn start(
         path: Option<PathBuf>,
         stats: Arc<StoreStats>,
@@ -63,7 +64,7 @@ impl Writer {
         let (found, image) = oneshot::channel();
         let work = async move {
             thread::before_blocking().await;
-            let opened = path.as_ref().map(|path| Disk::open_in(&HostFiles, path)).transpose();
+            let opened = path.as_ref().map(|path| Disk::open_in(&OsFiles, path)).transpose();
             let loaded = opened.and_then(|mut disk| {
                 let image = disk.as_mut().map(Disk::load).transpose()?.flatten();
                 Ok((disk, image))
@@ -73,13 +74,20 @@ impl Writer {
                 Err(e) => return drop(found.send(Err(e))),
             };
             let has_data = image.as_ref().is_some_and(|image| !image.entries.is_empty());
-            // It fails if the agent has stopped in the meantime.
+            // Sending fails if the agent has stopped during the load.
             if found.send(Ok(image)).is_ok() {
                 let file = path.unwrap_or_default();
                 stats.file.get_or_init(|| file.clone());
-                let (next, is_copying) = (None, false);
-                let work =
-                    WriterState { disk, file, stats, has_data, next, is_copying, written, status };
+                let work = WriterState {
+                    disk,
+                    file,
+                    stats,
+                    has_data,
+                    next: None,
+                    is_copying: false,
+                    written,
+                    status,
+                };
                 work.run(waiting).await;
             }
         };
@@ -88,11 +96,11 @@ impl Writer {
     }
 
     pub(super) fn write(&self, write: Write) {
-        // The thread ends only with this sender.
+        // The result can be ignored: the disk thread runs until this sender is dropped.
         let _ = self.jobs.send(Job::Write(Box::new(write)));
     }
 
-    /// Writes a snapshot beside other writes.
+    /// Queues a snapshot, which is written in parts between the log writes.
     pub(super) fn keep(&self, snapshot: Box<Snapshot>) {
         let _ = self.jobs.send(Job::Snapshot(snapshot));
     }
@@ -120,11 +128,14 @@ struct WriterState {
     next: Option<Box<Snapshot>>,
     is_copying: bool,
     written: mpsc::UnboundedSender<u64>,
-    /// Dropped after `disk`: when it is closed, [`Writer::finish`] takes the file for closed.
+    /// The current write error. This field must be dropped after `disk`, because [`Writer::finish`]
+    /// concludes from the closed channel that the file is closed.
     status: watch::Sender<Option<String>>,
 }
 
 impl WriterState {
+    /// Alternates between one batch of log writes and one part of a snapshot, so that a large
+    /// snapshot does not stall commits. A write is acknowledged only once it is on disk.
     async fn run(mut self, mut jobs: mpsc::UnboundedReceiver<Job>) {
         loop {
             let first = match jobs.try_recv() {
@@ -137,12 +148,15 @@ impl WriterState {
                 },
             };
             thread::before_blocking().await;
-            let (mut last, mut writes) = (0, Vec::new());
+            let mut last = 0;
+            let mut writes = Vec::new();
             for job in first.into_iter().chain(std::iter::from_fn(|| jobs.try_recv().ok())) {
                 match job {
                     Job::Write(write) => {
                         last = write.token;
-                        self.next.take_if(|_| write.replaces_state());
+                        if write.replaces_state() {
+                            self.next = None;
+                        }
                         writes.push(*write);
                     }
                     Job::Snapshot(snapshot) => self.next = Some(snapshot),
@@ -159,8 +173,8 @@ impl WriterState {
         }
     }
 
-    /// Keeps a copy of data that other servers' data replaces. An operator may have continued with
-    /// an older server by mistake.
+    /// Backs up the database before other servers' data replaces it, in case an operator has
+    /// recovered the cluster from an outdated server by mistake.
     fn keep_replaced(&mut self, writes: &[Write]) {
         if self.has_data && self.disk.is_some() && writes.iter().any(|write| write.wipes) {
             let copy = self.file.with_extension("redb.replaced");
@@ -184,12 +198,12 @@ impl WriterState {
     async fn write(&mut self, writes: &[Write]) -> bool {
         let began = Instant::now();
         while let Some(Err(e)) = self.disk.as_mut().map(|disk| disk.write(writes)) {
-            let e = Some(e.to_string());
-            if let Some(e) = e.as_ref().filter(|_| *self.status.borrow() != e) {
+            let e = e.to_string();
+            if self.status.borrow().as_ref() != Some(&e) {
                 let path = self.file.display();
                 tracing::error!(%path, error = %e, "store: cannot write {path}, trying again: {e}");
             }
-            self.status.send_replace(e);
+            self.status.send_replace(Some(e));
             if self.written.is_closed() {
                 return false;
             }
@@ -205,15 +219,16 @@ impl WriterState {
     /// Writes the next part of a snapshot.
     fn copy(&mut self) {
         let Some(disk) = &mut self.disk else {
-            // Nothing is kept, so a snapshot would only need memory.
+            // Without a database file, drop the snapshot, which would only occupy memory.
             self.next = None;
             return;
         };
         if !self.is_copying
             && let Some(snapshot) = self.next.take()
         {
-            let (at, base) = (snapshot.at, snapshot.base);
-            // A large state takes long to encode.
+            let at = snapshot.at;
+            let base = snapshot.base;
+            // Encode on another thread, because a large state would hold up log writes.
             let parts =
                 thread::produce("snapshot", MAX_QUEUED_PARTS, move |send| snapshot.encode(send));
             let Ok(parts) = parts else { return };
@@ -224,7 +239,8 @@ impl WriterState {
             return;
         }
         self.is_copying = disk.step().unwrap_or_else(|e| {
-            // The log still has everything. The next snapshot follows when it has grown.
+            // No data is lost, because the log is intact. Another snapshot follows as the log
+            // grows.
             let path = self.file.display();
             tracing::warn!(%path, error = %e, "store: cannot write a snapshot to {path}: {e}");
             false
@@ -232,20 +248,20 @@ impl WriterState {
     }
 }
 
-struct HostFiles;
+struct OsFiles;
 
 #[derive(Debug)]
-struct HostFile(File);
+struct OsFile(File);
 
-impl Files for HostFiles {
+impl Files for OsFiles {
     fn open(&self, path: &Path) -> io::Result<Box<dyn Blocks>> {
         let options = WriteOptions { read: true, ..WriteOptions::IN_PLACE };
-        Ok(Box::new(HostFile(File::open_with(path, options)?)))
+        Ok(Box::new(OsFile(File::open_with(path, options)?)))
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn Blocks>> {
         let options = WriteOptions { read: true, secret: true, ..WriteOptions::NEW };
-        Ok(Box::new(HostFile(File::open_with(path, options)?)))
+        Ok(Box::new(OsFile(File::open_with(path, options)?)))
     }
 
     fn publish(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -255,7 +271,7 @@ impl Files for HostFiles {
     }
 }
 
-impl Blocks for HostFile {
+impl Blocks for OsFile {
     fn size(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len)
     }

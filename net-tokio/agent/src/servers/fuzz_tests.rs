@@ -34,7 +34,7 @@ use crate::rpc::{
     },
 };
 
-/// What other agents send.
+/// The fuzz targets for bytes that other agents send.
 pub const RPC: [Parser; 4] = [
     Parser { check: connection, seeds: connections },
     Parser { check: frames, seeds: || vec![b"\x03\0\0\x80one\x03\0\0\0two\0\0\0\0".to_vec()] },
@@ -51,7 +51,7 @@ static LABELS: LazyLock<[Label; 2]> =
     LazyLock::new(|| ["dc1", "wan"].map(|name| Label::new(name).expect("a label")));
 static KEYS: LazyLock<Keyring> = LazyLock::new(|| Keyring::new(Key::new(&[1; 32]).expect("a key")));
 
-/// The clock advances only while all tasks wait.
+/// Runs a future on a paused clock, which advances only while all tasks wait.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.expect("a runtime").block_on(future)
@@ -62,12 +62,11 @@ async fn answer(
     stream: DuplexStream,
     allowed: Purpose,
 ) -> io::Result<(Reader, Writer, &'static Label, Purpose)> {
-    let circles = [
+    let pools = [
         PoolCredentials { label: &LABELS[0], keys: None },
         PoolCredentials { label: &LABELS[1], keys: Some(&KEYS) },
     ];
-    link::answer(Connection::Tls(Box::new(stream)), &circles, allowed, |_, _| async { Ok(()) })
-        .await
+    link::answer(Connection::Tls(Box::new(stream)), &pools, allowed, |_, _| async { Ok(()) }).await
 }
 
 /// The label of a connection with these bytes, and the messages up to the first error.
@@ -96,8 +95,8 @@ fn connections() -> Vec<Vec<u8>> {
     ]
 }
 
-/// The bytes of a connection. Without the gossip key, nobody is heard where one is needed. Without
-/// a certificate, one can only ask for one.
+/// Feeds raw bytes to a connection. Checks that an encrypted pool accepts no message without the
+/// gossip key, and that a peer without a certificate can only request one.
 fn connection(data: &[u8]) -> bool {
     receive(data, Purpose::Certificate);
     let Some((label, messages)) = receive(data, Purpose::Everything) else { return false };
@@ -105,9 +104,11 @@ fn connection(data: &[u8]) -> bool {
     true
 }
 
-/// Frames that get correct checksums. The messages are exactly their contents.
+/// Adds valid checksums to the input's frames, and checks that exactly their contents arrive.
 fn frames(mut data: &[u8]) -> bool {
-    let (mut bytes, mut expected, mut message) = (HEAD.to_vec(), Vec::new(), Vec::<u8>::new());
+    let mut bytes = HEAD.to_vec();
+    let mut expected = Vec::new();
+    let mut message = Vec::<u8>::new();
     while let Some((&head, rest)) = data.split_first_chunk::<4>() {
         bytes.extend(head);
         let length = u32::from_le_bytes(head);
@@ -116,7 +117,9 @@ fn frames(mut data: &[u8]) -> bool {
         };
         bytes.extend([content, &checksum(content)].concat());
         message.extend(content);
-        expected.extend((length >> 31 == 0).then(|| std::mem::take(&mut message)));
+        if length >> 31 == 0 {
+            expected.push(std::mem::take(&mut message));
+        }
         data = rest;
     }
     assert_eq!(receive(&bytes, Purpose::Everything).expect("a valid head").1, expected);
@@ -139,12 +142,13 @@ fn examples(kind: &str, head: &[u8]) -> Vec<Vec<u8>> {
 }
 
 fn requests() -> Vec<Vec<u8>> {
-    let (key, names) = (fixed_key(1).subject_public_key_info(), vec!["a.node.consul".into()]);
+    let key = fixed_key(1).subject_public_key_info();
+    let names = vec!["a.node.consul".into()];
     let sign = encode_request(7, &Request::Sign(Application { key, names, is_server: false }));
     [examples("Request", &[1, 7]), examples("Message", &[]), vec![sign]].concat()
 }
 
-/// A request or a Raft packet. An agent that passes it on does not change it.
+/// Checks that a request or Raft packet is unchanged after it is encoded and decoded again.
 fn request(data: &[u8]) -> bool {
     let received = decode_message(data);
     let again = match &received {
@@ -159,7 +163,7 @@ fn request(data: &[u8]) -> bool {
     true
 }
 
-/// No agent gets the name of a service or a server by asking for it.
+/// Checks that a certificate request cannot obtain the name of a service or a server.
 fn issue(application: &Application) {
     static CA: LazyLock<Authority> =
         LazyLock::new(|| Authority::create("consul", Duration::from_secs(1 << 30)).expect("a CA"));
@@ -175,7 +179,7 @@ fn issue(application: &Application) {
     }
 }
 
-/// The response of a server.
+/// Checks that a server's response is unchanged after it is encoded and decoded again.
 fn response(data: &[u8]) -> bool {
     let Some((number, response)) = decode_response(data) else { return false };
     assert_eq!(decode_response(&encode_response(number, &response)), Some((number, response)));
@@ -191,8 +195,9 @@ pub fn snapshot_requests() -> Vec<Vec<u8>> {
     vec![[&[201], put.as_bytes(), &file].concat(), [&[40], &get[..]].concat()]
 }
 
-/// HTTP on an encrypted stream, in messages whose size is the first byte. The server must have no
-/// store: then nothing succeeds, not even what any other connection could read.
+/// Sends the input as HTTP over an encrypted snapshot stream. The first byte sets the size of the
+/// messages. `answers` must have no store, so that no request may succeed: snapshots need the
+/// store, and a stream serves no other endpoint.
 pub fn snapshot_stream(answers: Arc<dyn Answers>, data: &[u8]) -> bool {
     let Some((&size, data)) = data.split_first() else { return false };
     let (near, far) = duplex(PIPE_BYTES);
@@ -203,7 +208,8 @@ pub fn snapshot_stream(answers: Arc<dyn Answers>, data: &[u8]) -> bool {
         Ok(())
     };
     let ask = async {
-        let (connection, node) = (Connection::Tls(Box::new(near)), NodeId::from_random([1; 16]));
+        let connection = Connection::Tls(Box::new(near));
+        let node = NodeId::from_random([1; 16]);
         let begun = link::begin(connection, &LABELS[1], Some(&KEYS), Purpose::Stream, Some(node));
         let (mut reader, mut writer) = begun.await?;
         for part in data.chunks(usize::from(size).max(16)) {

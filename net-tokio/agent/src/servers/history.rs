@@ -1,7 +1,9 @@
-//! Agents compare their histories with that of the leader. What they have missed comes from there,
-//! and where they differ, the leader is right: it is in contact with most servers. Only about its
-//! own services and checks, an agent knows more, and the leader asks others about the time when it
-//! was not running.
+//! Synchronizes each agent's history of changes with the leader's.
+//!
+//! The agent sends checksums of time spans, and splits those that differ until the leader can send
+//! their changes. In a conflict the leader wins, because it is in contact with a majority of the
+//! servers. There are two exceptions: an agent's own services and checks, and times when the leader
+//! was not running. The agent offers those changes to the leader.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -17,25 +19,25 @@ use crate::{
     rpc::message::{Request, Response},
 };
 
-/// Time between two comparisons, plus up to the same time again.
+/// Time between two comparisons with the leader. Random jitter can double it.
 const SYNC_INTERVAL: Duration = Duration::from_secs(15);
 /// Time between two attempts until the first comparison.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-/// The same while the reason is known, and somebody may repair it.
+/// Time between attempts while the cause of the failure is known, and an operator may repair it.
 const KNOWN_FAILURE_BACKOFF: Duration = Duration::from_secs(5);
-/// The same after many that have failed.
+/// Upper bound on the time between attempts, which doubles after each unexplained failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
-/// Number of spans in a question.
+/// Maximum number of time spans in one request.
 const SPANS_PER_REQUEST: usize = 32;
-/// A span with more changes is divided into so many parts first.
+/// A span with more changes is not sent whole, but split into [`PARTS_PER_SPAN`] parts.
 const MAX_CHANGES_PER_SPAN: usize = 200;
 const PARTS_PER_SPAN: u64 = 12;
 
 #[derive(Debug, Serialize, Deserialize)]
-enum Question {
-    /// Which of these spans have other sums?
+enum SyncRequest {
+    /// Asks which of these time spans have a different checksum at the leader.
     Compare(Vec<(Span, u64)>),
-    /// What only this agent knows.
+    /// Offers the leader changes that only the sending agent knows.
     Offer(NodeId, Vec<(Key, Change)>),
 }
 
@@ -44,22 +46,22 @@ enum Question {
 enum Found {
     Same,
     Changes(Vec<(Key, Change)>),
-    /// Too much for an answer.
+    /// The span has too many changes for one answer, so the agent must split it.
     Many,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Answer {
-    /// From when on the leader misses nothing, in seconds since 1970.
+    /// The time from which the leader's history is complete, in seconds since 1970.
     since: u64,
-    /// When it was not running.
+    /// The span in which the leader was not running.
     gap: Span,
     found: Vec<Found>,
 }
 
 impl Answer {
-    /// Whether `agent` knows better than the leader.
-    fn leaves(&self, agent: NodeId, key: &Key) -> bool {
+    /// Whether `agent`, and not the leader, is the authority for the change with this key.
+    fn defers_to(&self, agent: NodeId, key: &Key) -> bool {
         let is_own = key.node == agent && matches!(key.what, What::Record(_));
         is_own || key.at < self.since || (self.gap.0..self.gap.1).contains(&key.at)
     }
@@ -73,14 +75,16 @@ fn parts((from, to): Span) -> impl Iterator<Item = Span> {
 }
 
 impl Store {
-    /// Keeps the history like that of the leader. Never returns.
+    /// Keeps this agent's history in sync with the leader's. Never returns.
     pub async fn follow_history(self: Arc<Self>) {
-        let (mut since, mut pause) = (0, INITIAL_BACKOFF);
+        let mut since = 0;
+        let mut pause = INITIAL_BACKOFF;
         loop {
             sleep(pause + jitter(pause)).await;
             let view = self.view.load();
             let leads = view.lead().is_none_or(|(leader, _)| leader == view.local_id);
-            let (own, is_ready) = (view.local_id, self.history.is_ready(view.is_synced));
+            let own = view.local_id;
+            let is_ready = self.history.is_ready(view.is_synced);
             drop(view);
             if leads || !is_ready {
                 continue;
@@ -93,11 +97,11 @@ impl Store {
             };
             if is_done {
                 since = comparison.since;
-                // What this agent has missed until it was ready must not wait.
+                // Compare again soon if the changes missed during startup are not all covered yet.
                 let is_complete = comparison.until > self.history.log().ready.unwrap_or(u64::MAX);
                 pause = if is_complete { SYNC_INTERVAL } else { INITIAL_BACKOFF };
             } else {
-                // Some agents may not use the server port, and do without.
+                // Back off, because a firewall may keep some agents from the server port for good.
                 pause = match self.trouble() {
                     Some(_) => KNOWN_FAILURE_BACKOFF,
                     None => MAX_BACKOFF.min(2 * pause),
@@ -106,7 +110,7 @@ impl Store {
         }
     }
 
-    async fn ask_about(&self, question: &Question) -> Option<Answer> {
+    async fn ask_about(&self, question: &SyncRequest) -> Option<Answer> {
         let question = postcard::to_allocvec(question).ok()?;
         let view = self.view.load();
         let (leader, _) = view.lead().filter(|(leader, _)| *leader != view.local_id)?;
@@ -148,24 +152,24 @@ impl Store {
     }
 }
 
-/// A comparison with the leader, question by question.
+/// The state of one comparison with the leader's history, which takes several requests.
 struct Comparison<'a> {
     history: &'a History,
     own: NodeId,
-    /// From when on the leader misses nothing.
+    /// The time from which the leader's history is complete.
     since: u64,
-    /// Later changes may still be on their way.
+    /// The end of the compared time. Later changes may still be spreading by gossip.
     until: u64,
     /// The spans that are not compared yet, the latest at the end.
     todo: Vec<Span>,
-    /// Those of the last question.
+    /// The spans in the last request.
     asked: Vec<Span>,
-    /// What the leader does not know.
+    /// Changes that the leader lacks, which are offered to it at the end.
     offers: Vec<(Key, Change)>,
 }
 
 impl<'a> Comparison<'a> {
-    /// `since`: from an earlier comparison, or 0.
+    /// Starts a comparison. `since` is the start of the leader's history if known, and else 0.
     fn new(history: &'a History, own: NodeId, since: u64) -> Self {
         let from = history.log().wanted().max(since / STEP * STEP);
         let until = (now() / STEP * STEP).max(from);
@@ -173,19 +177,22 @@ impl<'a> Comparison<'a> {
         Self { history, own, since, until, todo, asked: Vec::new(), offers: Vec::new() }
     }
 
-    fn next(&mut self) -> Option<Question> {
+    fn next(&mut self) -> Option<SyncRequest> {
         self.asked = self.todo.split_off(self.todo.len().saturating_sub(SPANS_PER_REQUEST));
         if self.asked.is_empty() {
             let offers = std::mem::take(&mut self.offers);
-            return (!offers.is_empty()).then_some(Question::Offer(self.own, offers));
+            if offers.is_empty() {
+                return None;
+            }
+            return Some(SyncRequest::Offer(self.own, offers));
         }
         let log = self.history.log();
-        Some(Question::Compare(self.asked.iter().map(|span| (*span, log.sum(*span))).collect()))
+        Some(SyncRequest::Compare(self.asked.iter().map(|span| (*span, log.sum(*span))).collect()))
     }
 
     fn take(&mut self, answer: &Answer) {
         self.since = answer.since;
-        let leaves = |key: &Key| answer.leaves(self.own, key);
+        let is_authority = |key: &Key| answer.defers_to(self.own, key);
         for (span, found) in self.asked.drain(..).zip(&answer.found) {
             match found {
                 Found::Same => {}
@@ -193,11 +200,12 @@ impl<'a> Comparison<'a> {
                 Found::Changes(theirs) => {
                     let known: BTreeSet<&Key> = theirs.iter().map(|(key, _)| key).collect();
                     let mut log = self.history.log();
-                    let is_missing =
-                        |key: &Key| key.at >= answer.since && leaves(key) && !known.contains(key);
+                    let is_missing = |key: &Key| {
+                        key.at >= answer.since && is_authority(key) && !known.contains(key)
+                    };
                     let own = log.within(span).filter(|(key, _)| is_missing(key));
                     self.offers.extend(own.map(|(key, change)| (key.clone(), change.clone())));
-                    log.adopt(span, answer.since, theirs.clone(), leaves);
+                    log.adopt(span, answer.since, theirs.clone(), is_authority);
                     self.history.learned();
                 }
             }
@@ -205,13 +213,13 @@ impl<'a> Comparison<'a> {
     }
 }
 
-fn answer(history: &History, question: Question) -> Answer {
+fn answer(history: &History, question: SyncRequest) -> Answer {
     let mut log = history.log();
     let mut answer = Answer { since: log.since, gap: log.gap(), found: Vec::new() };
     match question {
-        Question::Compare(spans) => {
+        SyncRequest::Compare(spans) => {
             let copy = |(key, change): (&Key, &Change)| (key.clone(), change.clone());
-            // What happened in one step is never divided.
+            // A span of one `STEP` cannot be split, so it is sent however many changes it has.
             let is_small = |span: Span| {
                 log.within(span).nth(MAX_CHANGES_PER_SPAN).is_none() || span.1 - span.0 <= STEP
             };
@@ -222,8 +230,8 @@ fn answer(history: &History, question: Question) -> Answer {
             };
             answer.found = spans.into_iter().map(compare).collect();
         }
-        Question::Offer(agent, mut new) => {
-            new.retain(|(key, _)| answer.leaves(agent, key));
+        SyncRequest::Offer(agent, mut new) => {
+            new.retain(|(key, _)| answer.defers_to(agent, key));
             let since = log.since;
             log.adopt((0, 0), since, new, |_| true);
             history.learned();
@@ -246,7 +254,7 @@ mod tests {
         NodeId::from_bytes([n; 16])
     }
 
-    /// An agent that has seen these services come, at so many seconds, on these nodes.
+    /// A history with one service registration for each pair of a time in seconds and a node.
     fn agent(seen: &[(u64, u8)]) -> History {
         let history = History::new(NodeId::from_bytes([1; 16]));
         for (at, n) in std::iter::once(&(0, 0)).chain(seen) {
@@ -264,7 +272,7 @@ mod tests {
         history.log().within((0, u64::MAX)).map(|(key, _)| key.at - 1000).collect()
     }
 
-    /// Compares with the leader. Returns the number of questions.
+    /// Compares with the leader. Returns the number of requests.
     fn compare(history: &History, own: u8, since: &mut u64, leader: &History) -> usize {
         let mut comparison = Comparison::new(history, node(own), *since);
         let mut count = 0;
@@ -280,7 +288,7 @@ mod tests {
     fn the_leader_is_right_except_about_the_services_of_others() {
         let all: Vec<(u64, u8)> = (10..900).map(|at| (at, 7)).collect();
         let leader = agent(&all);
-        // One of its own, one that the leader has not seen, and one that both have seen.
+        // A change on the agent's own node, one unknown to the leader, and one that both know.
         let other = agent(&[(15, 2), (16, 3), (500, 7)]);
         let mut since = 0;
         compare(&other, 2, &mut since, &leader);
@@ -316,20 +324,21 @@ mod tests {
             (service(50, 3).0, true),
             (service(250, 3).0, true),
         ] {
-            assert_eq!(answer.leaves(node(2), &key), want, "{key:?}");
+            assert_eq!(answer.defers_to(node(2), &key), want, "{key:?}");
         }
     }
 
     #[test]
     fn an_agent_offers_only_what_the_leader_lacks_and_takes() {
-        let (leader, other) = (agent(&[(14, 2)]), agent(&[(14, 2), (15, 2), (16, 3)]));
+        let leader = agent(&[(14, 2)]);
+        let other = agent(&[(14, 2), (15, 2), (16, 3)]);
         let mut comparison = Comparison::new(&other, node(2), 0);
         let question = comparison.next().unwrap();
         comparison.take(&answer(&leader, question));
-        let Some(Question::Offer(_, offers)) = comparison.next() else { panic!("no offer") };
+        let Some(SyncRequest::Offer(_, offers)) = comparison.next() else { panic!("no offer") };
         assert_eq!(Vec::from_iter(offers.iter().map(|(key, _)| key.at)), [1015]);
 
-        answer(&leader, Question::Offer(node(2), vec![service(1015, 2), service(1016, 3)]));
+        answer(&leader, SyncRequest::Offer(node(2), vec![service(1015, 2), service(1016, 3)]));
         assert_eq!((times(&leader), leader.lessons()), (vec![14, 15], 1));
     }
 
@@ -340,7 +349,7 @@ mod tests {
             leader.log().put(key, change);
         }
         let spans = [(1020, 1030), (1030, 2000), (1000, 2000)].map(|span| (span, 1));
-        let found = answer(&leader, Question::Compare(spans.into())).found;
+        let found = answer(&leader, SyncRequest::Compare(spans.into())).found;
         assert!(matches!(found[..], [Found::Changes(_), Found::Changes(_), Found::Many]));
     }
 
@@ -348,7 +357,7 @@ mod tests {
     fn only_a_leader_that_knows_its_cluster_answers() {
         simulate(async |rig| {
             let agent = rig.start(server(1));
-            let question = postcard::to_allocvec(&Question::Compare(Vec::new())).unwrap();
+            let question = postcard::to_allocvec(&SyncRequest::Compare(Vec::new())).unwrap();
             let ask = || agent.store().answer_about_history(&question);
             assert_eq!(ask(), server::Response::NotLeader.into());
             rig.lead(1, 1);
@@ -375,7 +384,7 @@ mod tests {
         peer.seen().requests.windows(2).map(|pair| pair[1].0 - pair[0].0).collect()
     }
 
-    fn question(request: &Request) -> Question {
+    fn question(request: &Request) -> SyncRequest {
         let Request::History(question) = request else { panic!("{request:?}") };
         postcard::from_bytes(question).unwrap()
     }
@@ -383,8 +392,9 @@ mod tests {
     #[test]
     fn an_agent_compares_often_until_it_has_what_it_has_missed_at_its_start() {
         simulate(async |rig| {
-            let (leader, (follower, _task)) = (agent(&[(15, 7)]), follower(&rig));
-            // This one happens while the agent still learns what there is.
+            let leader = agent(&[(15, 7)]);
+            let (follower, _task) = follower(&rig);
+            // This change happens during the agent's initial sync, so the agent does not record it.
             let (key, change) = service(START + 1, 7);
             leader.log().put(key, change);
             follower.history().expect_cluster(true);
@@ -401,7 +411,10 @@ mod tests {
             assert!(pauses[0] < 3 * INITIAL_BACKOFF, "{pauses:?}");
             assert!(pauses[pauses.len() - 1] >= SYNC_INTERVAL, "{pauses:?}");
             let last = question(&peer.requests().pop().unwrap());
-            assert!(matches!(&last, Question::Compare(spans) if spans[0].0.0 == 1000), "{last:?}");
+            assert!(
+                matches!(&last, SyncRequest::Compare(spans) if spans[0].0.0 == 1000),
+                "{last:?}"
+            );
         });
     }
 

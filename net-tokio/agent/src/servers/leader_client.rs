@@ -25,7 +25,7 @@ use crate::{
     rpc::{failures::LinkError, keys::ServerTls, message},
 };
 
-/// An answer that is not from a store leaves the request in doubt.
+/// Extracts the store's response. Any other response leaves the outcome unknown, as if it was lost.
 pub(super) fn of_store(delivery: Delivery<message::Response>) -> Delivery {
     match delivery {
         Delivery::Answered(
@@ -39,7 +39,7 @@ pub(super) fn of_store(delivery: Delivery<message::Response>) -> Delivery {
 impl Store {
     /// Sends a request to the leader. Waits for a new one if necessary.
     ///
-    /// Boxed, it is compiled once, and not for each crate that calls it.
+    /// The future is boxed so that it is compiled once, and not in each calling crate.
     #[inline(never)]
     pub(super) fn ask_leader<'a>(
         &'a self,
@@ -70,8 +70,11 @@ impl Store {
                     if reconnects_if_lost && matches!(delivery, Delivery::Lost) {
                         let age = timeout.max(self.links.patience());
                         self.links.replace(to, age);
-                        // A firewall that has forgotten one connection may have forgotten all.
-                        self.via(to).into_iter().for_each(|via| self.links.replace(via, age));
+                        // A firewall that has lost the state of one connection may have lost all,
+                        // so replace the connection of the detour too.
+                        if let Some(via) = self.via(to) {
+                            self.links.replace(via, age);
+                        }
                     }
                     delivery
                 }
@@ -90,7 +93,8 @@ impl Store {
         }
     }
 
-    /// The leader by gossip, or by the Raft of this server, whose gossip may be blocked.
+    /// The leader with the highest term, according to gossip or the local Raft replica. The replica
+    /// matters when this server's gossip is blocked.
     pub(super) fn known_leader(&self) -> Option<KnownLeader> {
         let view = self.view.load();
         let told = view.lead().map(|(id, lead)| (id, lead.term));
@@ -110,7 +114,7 @@ impl Store {
         StoreError::NoLeader(why)
     }
 
-    /// What an answer means for the client.
+    /// Turns a response that reports a failure into a [`StoreError`].
     fn judge(&self, leader: Option<NodeId>, response: Response) -> Result<Response, StoreError> {
         let view = self.view.load();
         match response {
@@ -132,11 +136,14 @@ impl Store {
         }
     }
 
-    /// Why no leader can be elected. An agent that knows no server may know why it has found none.
+    /// Why no leader can be elected. If no server is known, prefers the reason why joining failed.
     fn obstacle(&self) -> Option<String> {
         let view = self.view.load();
         let why = obstacle(&view)?;
-        Some(self.history.trouble(&view).filter(|_| view.servers().next().is_none()).unwrap_or(why))
+        match self.history.trouble(&view) {
+            Some(trouble) if view.servers().next().is_none() => Some(trouble),
+            _ => Some(why),
+        }
     }
 
     /// Why there was no answer in time. `unreachable`: the leader, if no connection to it works.
@@ -159,7 +166,7 @@ impl Store {
         format!("no server was elected in time; {why}")
     }
 
-    /// Why connections to this leader fail. `None`: they do not, or it may be the network.
+    /// Why connections to the leader fail. `None` if they work, or the network may be the cause.
     fn failure(&self, leader: NodeId) -> Option<String> {
         let view = self.view.load();
         let member = view.by_id(leader)?;
@@ -173,7 +180,7 @@ impl Store {
         Some(format!("{} leads, but the connection to {at} fails: {why}", member.record.name))
     }
 
-    /// Sends a request to the store of a server. `leads`: it has to be the leader.
+    /// Sends a request once to a server's store. With `leads`, stops waiting if it is deposed.
     pub(super) async fn attempt(
         &self,
         server: NodeId,
@@ -194,7 +201,7 @@ impl Store {
         of_store(Box::pin(self.attempt_there(server, call.into(), time, leads)).await)
     }
 
-    /// Sends a request to another agent, which is a server. `leads`: it has to be the leader.
+    /// Sends a request once to a remote server. With `leads`, stops waiting if it is deposed.
     pub(super) async fn attempt_there(
         &self,
         server: NodeId,
@@ -219,7 +226,7 @@ impl Store {
                 Err(_) if Instant::now() >= end => return Delivery::Lost,
                 Err(_) => {}
             }
-            // A host that is gone does not end its connections, nor does a process that hangs.
+            // A dead host or a hung process leaves its connections open, so check gossip as well.
             let view = self.view.load();
             let is_deposed = leads
                 && view.lead().is_some_and(|(leader, _)| leader != server)

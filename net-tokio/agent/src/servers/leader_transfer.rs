@@ -1,5 +1,6 @@
-//! Lets another server lead, so that no write is in doubt: before the leader stops, and during an
-//! upgrade, because older versions stop without that.
+//! Transfers Raft leadership, so that no write has an unknown outcome. A leader does so before it
+//! stops. During an upgrade, a newer server requests the transfer, because older versions stop
+//! without one.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,17 +24,17 @@ use super::{LEADER_POLL_INTERVAL, Store};
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for the last answers to leave this host.
 const FLUSH_TIME: Duration = Duration::from_millis(20);
-/// Time for which all servers must have been alive. An older leader may choose one that has just
-/// started and cannot lead yet. Nobody can write then for a second.
+/// Time for which all servers must have been alive before a transfer. An older leader could
+/// otherwise pick a server that has just started and cannot lead, which stalls writes for a second.
 const STABILIZATION_TIME: Duration = Duration::from_secs(5);
 /// Ticks within which a follower hears from a leader that works.
 const MAX_SILENT_TICKS: u64 = 3;
-/// The protocol version since which a leader asks one server after the other to lead.
+/// The first protocol version whose leaders offer a leadership transfer to each server in turn.
 const ROUND_ROBIN_SINCE: u8 = 3;
 
 impl Store {
-    /// The server in this process is about to stop. If it leads, another one takes over, and this
-    /// one answers those who still wait for it.
+    /// Prepares the local server for stopping. If it leads, it transfers leadership and answers its
+    /// pending requests.
     pub async fn retire(&self) {
         let end = Instant::now() + RETIRE_TIMEOUT;
         while self.server().is_some() && Instant::now() < end {
@@ -44,11 +45,11 @@ impl Store {
         }
     }
 
-    /// Asks a server to let another one lead.
+    /// Asks `leader` in the background to transfer its leadership.
     pub(super) fn relieve(self: &Arc<Self>, leader: NodeId) {
         let store = Arc::clone(self);
         task::spawn(async move {
-            // To a leader that is to remove itself, this means just that.
+            // A leader that is asked to remove itself only transfers leadership.
             store.attempt(leader, Request::Remove(leader).into(), RETIRE_TIMEOUT, true).await;
         });
     }
@@ -62,7 +63,8 @@ pub(super) fn older_leader(view: &View, replica: &Replica) -> Option<NodeId> {
     let own = view.local().map(version)?;
     let now = Duration::from_millis(now_ms());
     let is_settled = |m: &Member| changed_at(m.status_index) + STABILIZATION_TIME <= now;
-    // Those that do not ask in turn might only ask each other.
+    // A leader without round robin could keep passing leadership among old servers, so all other
+    // servers must be newer first.
     let is_sure = |m: &Member| is_settled(m) && (old >= ROUND_ROBIN_SINCE || version(m) > old);
     let mut others = view.live_servers().filter(|m| m.record.id != leader);
     (old < own && others.all(is_sure)).then_some(leader)

@@ -1,6 +1,7 @@
 //! The certificates of services that this agent has asked for. The private keys never leave it.
 //!
-//! They are in a file, too. So an agent that restarts has them while no server can be reached.
+//! The certificates are also saved to a file, so that they survive a restart while no server can be
+//! reached.
 
 mod active;
 
@@ -29,17 +30,18 @@ use active::{ActiveServices, MAX_CERTIFICATES};
 
 /// The file in the data directory.
 const FILE: &str = "service-certificates";
-/// The first version of its format.
+/// The first format version of [`FILE`].
 const VERSION: u32 = 3;
-/// So many bytes of the file cost a pause of one second after it was written.
+/// Limits disk traffic: after a save, the next one waits a second for each this many bytes.
 const SAVED_BYTES_PER_SECOND: usize = 40_000;
 
-/// Seconds between two certificates for a service, if clocks that differ make each one useless. For
-/// those that live for minutes, a third of their life is enough.
+/// Minimum seconds between renewals for a service, in case clock skew makes each new certificate
+/// due at once. A short-lived certificate waits only a third of its lifetime.
 const MIN_RENEWAL_SECONDS: u64 = 60;
 /// Time until the leader is asked again, if it has given no certificate.
 const RETRY_BACKOFF: Duration = Duration::from_secs(5);
-/// Seconds for which a failure counts. Later, nobody seems to need the certificate any more.
+/// Seconds for which a failed renewal is reported. Without a new attempt in that time, the
+/// certificate is presumably no longer needed.
 const FAILURE_TTL_SECONDS: u64 = 600;
 /// Seconds for which an expired certificate is remembered.
 const KEEP_EXPIRED_SECONDS: u64 = 3600;
@@ -55,19 +57,21 @@ pub struct Leaf {
     pub key: String,
     /// The certificate, and that of the CA if others may not know it yet.
     pub certificate: String,
-    /// What is in it.
+    /// The parsed fields of the certificate.
     pub content: IssuedAuthority,
-    /// Changes with each certificate.
+    /// The index for blocking queries, which grows with each renewal.
     pub index: u64,
-    /// The CA that was to sign it, and the host for which. Empty: an unknown CA has signed it.
+    /// The ID of the CA that was active at the request, plus this host's tag if it is enrolled. It
+    /// is emptied to force a renewal if an unknown CA has signed the certificate.
     root: String,
-    /// When it has come, in seconds since 1970. After a clock step, the index can be far ahead.
+    /// When the certificate arrived, in seconds since 1970. `index` cannot serve for this, because
+    /// it can be far ahead after a clock step.
     received: u64,
-    /// A CA from which its chain leads to it, in PEM.
+    /// Caches the CA, in PEM, against which the certificate's chain has been verified.
     anchor: OnceLock<String>,
 }
 
-/// Without the key.
+/// Omits the private key.
 impl fmt::Debug for Leaf {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Leaf").field(&self.content.name).finish()
@@ -75,22 +79,24 @@ impl fmt::Debug for Leaf {
 }
 
 impl Leaf {
-    /// When half of its life is over, in seconds since 1970.
+    /// When half of the certificate's lifetime is over, in seconds since 1970.
     fn half(&self) -> u64 {
         self.received + self.content.end.saturating_sub(self.received) / 2
     }
 
-    /// Whether half of its life is over, another CA signs, or it is not valid yet because a
-    /// clock was wrong. `now`: in seconds since 1970.
+    /// Whether the certificate needs renewal: half of its lifetime is over, the active CA has
+    /// changed, or a wrong clock has made it not valid yet. `now` is in seconds since 1970.
     fn is_due(&self, root: &str, now: u64) -> bool {
         let is_old = now > self.half();
-        // As long as the clocks differ, the next one would be no better.
+        // Limit the rate of renewals, because under clock skew a new certificate is no better.
         let life = self.content.end.saturating_sub(self.content.begin);
         let may_repeat = now.abs_diff(self.received) > MIN_RENEWAL_SECONDS.min(life / 3);
-        root != self.root || (is_old || self.content.begin > now) && may_repeat
+        let is_not_yet_valid = self.content.begin > now;
+        root != self.root || (may_repeat && (is_old || is_not_yet_valid))
     }
 
-    /// Whether those who have these CAs refuse it. The leader can have had others than this agent.
+    /// Whether the certificate chains to none of `roots`, so that peers would refuse it. The leader
+    /// that signed it may have had other CAs than this agent has now.
     fn is_foreign(&self, roots: &[Root]) -> bool {
         let mut cas = roots.iter().rev().map(|root| &root.certificate);
         if cas.clone().any(|ca| self.anchor.get() == Some(ca)) {
@@ -108,11 +114,11 @@ impl Leaf {
 
 #[derive(Debug, Default)]
 struct LeafCache {
-    /// The latest one of each service.
+    /// The latest certificate of each service.
     leaves: BTreeMap<String, Arc<Leaf>>,
-    /// Why a service has got no other one, and when that was, in seconds since 1970.
+    /// The time (seconds since 1970) and the error of each service's last failed renewal.
     failures: BTreeMap<String, (u64, StoreError)>,
-    /// Whether the file lacks some.
+    /// Whether some certificates are not saved yet.
     has_news: bool,
     active: ActiveServices,
 }
@@ -121,14 +127,15 @@ struct LeafCache {
 #[derive(Debug, Default)]
 pub struct Leaves {
     known: Mutex<LeafCache>,
-    /// One request to the leader at a time, so that a service has one certificate. Has the last
-    /// failure that others would share.
+    /// Serializes signing requests, so that concurrent callers get the same certificate. Holds the
+    /// last failure other than a denial, so that other renewals need not wait for it again.
     asking: tokio::sync::Mutex<Option<(Instant, StoreError)>>,
     /// The data directory.
     dir: OnceLock<PathBuf>,
 }
 
 impl Leaves {
+    /// Returns the cached certificate if it is usable, and whether it needs no renewal yet.
     fn find(&self, service: &str, root: &str) -> (Option<Arc<Leaf>>, bool) {
         let now = now_ms() / 1000;
         let known = self.known.locked().leaves.get(service).cloned();
@@ -151,11 +158,13 @@ impl Leaves {
         if leaves.len() > MAX_CERTIFICATES {
             let oldest = leaves.iter().min_by_key(|(_, leaf)| leaf.index);
             let oldest = oldest.map(|(service, _)| service.clone());
-            oldest.and_then(|service| leaves.remove(&service));
+            if let Some(service) = oldest {
+                leaves.remove(&service);
+            }
         }
     }
 
-    /// Notes why a service has got no other certificate.
+    /// Records why the renewal of a service's certificate has failed.
     fn fail(&self, service: &str, why: &StoreError) {
         let mut known = self.known.locked();
         if known.leaves.contains_key(service) {
@@ -166,23 +175,26 @@ impl Leaves {
     /// The certificates that cannot be renewed in time, by service. Forgets those that have
     /// expired.
     fn expiring(&self) -> BTreeMap<String, Expiring> {
-        let (now, mut known) = (now_ms() / 1000, self.known.locked());
+        let now = now_ms() / 1000;
+        let mut known = self.known.locked();
         let LeafCache { leaves, failures, .. } = &mut *known;
         leaves.retain(|_, leaf| leaf.content.end + KEEP_EXPIRED_SECONDS > now);
         failures.retain(|service, (at, why)| {
-            // Who lacks the right may not ask again.
+            // A denial does not expire, because a denied caller might never ask again.
             let counts = matches!(why, StoreError::Denied(_)) || *at + FAILURE_TTL_SECONDS > now;
             counts && leaves.contains_key(service)
         });
         let late = failures.iter().filter_map(|(service, (_, why))| {
             let leaf = leaves.get(service).filter(|leaf| leaf.half() < now)?;
-            let (since, end, why) = (leaf.half(), leaf.content.end, why.to_string());
+            let since = leaf.half();
+            let end = leaf.content.end;
+            let why = why.to_string();
             Some((service.clone(), Expiring { since, end, why }))
         });
         late.collect()
     }
 
-    /// Reads what an earlier run has saved, and saves others there. It waits for the disk.
+    /// Loads the certificates saved in `dir`, where new ones will be saved too. Blocks on disk IO.
     pub fn open(&self, dir: PathBuf) {
         let path = dir.join(FILE);
         let saved = read_sealed::<Vec<Saved<String>>>(&path, VERSION).unwrap_or_else(|why| {
@@ -203,11 +215,11 @@ impl Leaves {
             Some((service, Arc::new(leaf)))
         });
         self.known.locked().leaves = leaves.collect();
-        // It is opened once.
+        // Setting cannot fail, because `open` is called only once.
         let _ = self.dir.set(dir);
     }
 
-    /// Writes the file. It waits for the disk. Returns the time until the next write, which is
+    /// Saves the certificates, blocking on disk IO. Returns the time until the next save, which is
     /// longer for a large file.
     fn save(&self) -> Duration {
         let Some(dir) = self.dir.get() else { return LEAF_POLL_INTERVAL };
@@ -231,11 +243,12 @@ impl Leaves {
         }
     }
 
-    /// The same as [`Leaves::get`], for the CAs that this agent has, with the latest one last. A
-    /// certificate from none of them is renewed, too.
+    /// Like [`Leaves::get`], but also renews a certificate that chains to none of `roots`. These
+    /// are the CAs that this agent knows, with the active CA last.
     ///
     /// # Errors
-    /// There is none, and the leader gives none.
+    /// Fails if the request is denied, or if no valid certificate is cached and the leader cannot
+    /// sign a new one.
     #[doc(hidden)]
     pub async fn get_from(
         &self,
@@ -244,22 +257,26 @@ impl Leaves {
         caller: &Caller,
     ) -> Result<Arc<Leaf>, StoreError> {
         let known = self.known.locked().leaves.get(service).cloned();
-        // A CA that has signed a moment ago may be on its way.
+        // Do not check a brand-new certificate, because its CA may not have reached this agent yet.
         let is_settled =
             |leaf: &Leaf| (now_ms() / 1000).abs_diff(leaf.received) > RETRY_BACKOFF.as_secs();
-        let suspect = known.filter(|leaf| !leaf.root.is_empty() && is_settled(leaf));
-        if let Some(leaf) = suspect.filter(|leaf| leaf.is_foreign(roots)) {
+        if let Some(leaf) = known
+            && !leaf.root.is_empty()
+            && is_settled(&leaf)
+            && leaf.is_foreign(roots)
+        {
             self.keep(service, &Arc::new(Leaf { root: String::new(), ..Leaf::clone(&leaf) }));
         }
         self.get(store, (service, roots.last().map_or("", |root| &root.id)), caller).await
     }
 
-    /// The certificate of a service. `root`: the ID of the CA that signs now. The caller
-    /// must have the right to change the service, and the leader checks that again. While none can
-    /// sign, the old certificate counts as long as it lives.
+    /// Returns the certificate of a service, renewed if it is due. `root` is the ID of the active
+    /// CA. The caller needs `service:write`, which the leader checks again. While no leader can
+    /// sign, the old certificate is returned until it expires.
     ///
     /// # Errors
-    /// There is none, and the leader gives none.
+    /// Fails if the request is denied, or if no valid certificate is cached and the leader cannot
+    /// sign a new one.
     pub async fn get(
         &self,
         store: &Store,
@@ -287,10 +304,12 @@ impl Leaves {
         let applied = match recent {
             Some((_, why)) => Err(why.clone()),
             None => {
-                let applied = apply(store, (service, root), caller).await;
-                let shared = |e: &&StoreError| old.is_some() && !matches!(e, StoreError::Denied(_));
-                let why = applied.as_ref().err().filter(shared);
-                *failed = why.map(|why| (Instant::now(), why.clone()));
+                let applied = request_leaf(store, service, root, caller).await;
+                *failed = match &applied {
+                    Err(StoreError::Denied(_)) => None,
+                    Err(why) if old.is_some() => Some((Instant::now(), why.clone())),
+                    _ => None,
+                };
                 applied
             }
         };
@@ -304,7 +323,10 @@ impl Leaves {
             Err(why) => why,
         };
         self.fail(service, &why);
-        old.filter(|_| !matches!(why, StoreError::Denied(_))).ok_or(why)
+        if matches!(why, StoreError::Denied(_)) {
+            return Err(why);
+        }
+        old.ok_or(why)
     }
 }
 
@@ -314,10 +336,11 @@ impl Store {
         who.is_host() && self.host.tag.get() != Some(&host_tag(caller.secret()))
     }
 
-    /// Refuses the token of another host. This agent's certificates outlast its removal.
+    /// Refuses certificates to the token of another enrolled host, because certificates from this
+    /// agent would stay valid after that host is removed.
     ///
     /// # Errors
-    /// The text for the caller.
+    /// Returns the denial message if the token belongs to another host.
     pub fn permit_leaves(&self, who: &Who, caller: &Caller) -> Result<(), String> {
         const REFUSAL: &str = "Permission denied: a host gets certificates only from its own agent";
         if self.is_other_host(who, caller) { Err(REFUSAL.into()) } else { Ok(()) }
@@ -342,17 +365,18 @@ impl Store {
             return Duration::ZERO;
         }
         let store = Arc::clone(self);
-        // It fails only if it panics, which is in the log.
+        // The task fails only by panicking, and the panic is logged.
         spawn_blocking(move || store.leaves.save()).await.unwrap_or(RETRY_BACKOFF)
     }
 }
 
-/// Time between two looks at a certificate for which somebody waits.
+/// Time between checks of whether a certificate that a client is watching needs renewal.
 pub const LEAF_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-async fn apply(
+async fn request_leaf(
     store: &Store,
-    (service, root): (&str, &str),
+    service: &str,
+    root: &str,
     caller: &Caller,
 ) -> Result<Leaf, StoreError> {
     let broken = |e: String| StoreError::NoLeader(format!("no certificate for {service}: {e}"));
@@ -366,8 +390,11 @@ async fn apply(
     };
     let content = read_authority(&certificate);
     let content = content.ok_or_else(|| broken("the leader has sent none".into()))?;
-    let (key, root, now) = (key.serialize_pem(), root.to_owned(), now_ms());
-    let (received, anchor) = (now / 1000, OnceLock::new());
+    let key = key.serialize_pem();
+    let root = root.to_owned();
+    let now = now_ms();
+    let received = now / 1000;
+    let anchor = OnceLock::new();
     Ok(Leaf { key, certificate, content, index: now, root, received, anchor })
 }
 

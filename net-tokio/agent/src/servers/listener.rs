@@ -44,28 +44,29 @@ use crate::{
     },
 };
 
-/// Time between two looks at this host's address.
+/// Time between checks of whether this host's address has changed.
 const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time after which an agent has to know who connects to it.
+/// Time that a connection from an unknown agent waits for gossip to make that agent a member.
 const UNKNOWN_PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of connections that are accepted before other tasks run. Raft and gossip share the
 /// thread, and each of their messages waits for the TLS handshakes that have begun.
 const ACCEPT_BATCH: u64 = 4;
 
-/// What answers on the server port.
+/// The state that all connections on the server port share.
 pub(super) struct ServerPort {
     pub(super) node: NodeHandle,
     pub(super) store: Arc<Store>,
     /// Takes packets of other servers.
     pub(super) packets: mpsc::Sender<Packet>,
-    /// Has the answers for agents that pass questions on.
+    /// Answers HTTP and DNS requests that other agents forward.
     pub(super) answers: Weak<dyn Answers>,
 }
 
 /// Accepts up to `most` connections at a time. If the agent moves to another address, so does a
 /// port that listens only on its address.
 pub(super) async fn listen(port: ServerPort, mut listener: TcpListener, most: usize) {
-    let (port, limit) = (Arc::new(port), ConnectionLimit::new(most));
+    let port = Arc::new(port);
+    let limit = ConnectionLimit::new(most);
     let bound = listener.local_addr().map(|addr| addr.ip());
     let is_own = |ip: IpAddr| !ip.is_unspecified() && ip == port.node.info.advertise.ip();
     let follows = bound.is_ok_and(is_own);
@@ -99,7 +100,8 @@ pub(super) async fn listen(port: ServerPort, mut listener: TcpListener, most: us
             port.store.keys().failures.add("connection from agent", from, &why);
             continue;
         };
-        let (port, mut running) = (Arc::clone(&port), running.subscribe());
+        let port = Arc::clone(&port);
+        let mut running = running.subscribe();
         task::spawn(async move {
             let served = tokio::select! {
                 biased;
@@ -117,14 +119,15 @@ pub(super) async fn listen(port: ServerPort, mut listener: TcpListener, most: us
 }
 
 fn follow(node: &NodeHandle, listener: &mut TcpListener) {
-    let (Ok(bound), view) = (listener.local_addr(), node.view()) else { return };
+    let Ok(bound) = listener.local_addr() else { return };
+    let view = node.view();
     let own = view.local().map(|m| m.record.addr.ip()).filter(|ip| *ip != bound.ip());
     if let Some(Ok(moved)) = own.map(|ip| TcpListener::bind(SocketAddr::new(ip, bound.port()))) {
         *listener = moved;
     }
 }
 
-/// A connection that counts.
+/// A connection whose peer has completed the handshake and is a member.
 struct Accepted {
     rd: Reader,
     wr: Writer,
@@ -134,17 +137,21 @@ struct Accepted {
     may_replicate: bool,
 }
 
-/// Whether an agent is a member of a pool. `named`: the node that it says it is. Those of 0.4.0 do
-/// not say it, and are known by their address or by the gossip key.
+/// Whether a connecting agent is a member of `pool`. `named` is the node ID that it claims. Agents
+/// of version 0.4.0 send no ID, and are recognized by their address or by the gossip key.
 fn is_member(pool: &NodeHandle, ip: IpAddr, named: Option<NodeId>, has_key: bool) -> bool {
     let view = pool.view();
     let is_agent = |m: Option<&Member>| m.is_some_and(|m| m.external.is_none());
     let is_known = has_key || is_agent(view.by_ip(ip));
     let is_allowed = pool.allowed.is_empty() || pool.allowed.iter().any(|net| net.contains(&ip));
-    named.map_or(is_known, |id| is_agent(view.by_id(id)) && (is_known || is_allowed))
+    match named {
+        Some(id) => is_agent(view.by_id(id)) && (is_known || is_allowed),
+        None => is_known,
+    }
 }
 
-/// Fails if the agent at the other end is no member. `is_near`: it speaks for this datacenter.
+/// Fails unless the connecting agent is a member: of the LAN pool if `is_near`, else of the WAN
+/// pool.
 async fn admit(
     port: &ServerPort,
     from: SocketAddr,
@@ -152,14 +159,18 @@ async fn admit(
     named: Option<NodeId>,
 ) -> io::Result<()> {
     static LOG: ProcessLocal<std::sync::Mutex<LogLimit>> = ProcessLocal::new();
-    let (ip, has_key) = (from.ip().to_canonical(), port.store.keys().get().is_some());
-    let wan = port.store.datacenters().filter(|_| !is_near);
-    let pool = wan.as_ref().map_or(&port.node, |all| all.node());
-    // While two clusters join, the other side may be a moment faster.
+    let ip = from.ip().to_canonical();
+    let has_key = port.store.keys().get().is_some();
+    let pool = match port.store.datacenters() {
+        Some(wan) if !is_near => wan.node(),
+        _ => &port.node,
+    };
+    // Wait briefly, because during a join the peer may learn of this server first.
     let end = Instant::now() + UNKNOWN_PEER_TIMEOUT;
     while !is_member(pool, ip, named, has_key) {
         if Instant::now() >= end {
-            // An agent that has just started knows nobody yet.
+            // Do not warn while this agent knows no other member, as is normal right after its
+            // start.
             if port.node.view().members().nth(1).is_some() && LOG.get().locked().admits() {
                 tracing::warn!(
                     %from,
@@ -173,32 +184,45 @@ async fn admit(
     Ok(())
 }
 
-/// Protects a connection. Returns what it may be for, and whether the other side may take part in
-/// Raft. `None`: it was an enrollment, and is answered.
+/// A connection after the TLS handshake, if any, and what its peer is allowed to do.
+struct Secured {
+    connection: Connection,
+    purpose: Purpose,
+    /// Whether the peer may send Raft packets.
+    may_replicate: bool,
+}
+
+/// Accepts TLS where it is configured. Returns `None` if the connection carried an enrollment,
+/// which has then been served.
 async fn secure(
     port: &ServerPort,
     stream: TcpStream,
     from: SocketAddr,
-) -> io::Result<Option<(Connection, Purpose, bool)>> {
+) -> io::Result<Option<Secured>> {
     let keys = port.store.keys();
     let Some(tls) = keys.tls().filter(|tls| tls.is_enrolled) else {
         let (connection, purpose) = link::accept(stream, keys.tls(), keys.get().is_some()).await?;
-        return Ok(Some((connection, purpose, true)));
+        return Ok(Some(Secured { connection, purpose, may_replicate: true }));
     };
     let _ = stream.set_silence_timeout(link::DEAD_PEER_TIMEOUT);
     let (stream, peer) = tls.certificates.accept_peer(stream).await?;
     if let Some(peer) = peer {
         let is_server = peer.has_name(&tls.server_name(port.node.info.label.as_str()));
-        return Ok(Some((Connection::Tls(stream), Purpose::Everything, is_server)));
+        return Ok(Some(Secured {
+            connection: Connection::Tls(stream),
+            purpose: Purpose::Everything,
+            may_replicate: is_server,
+        }));
     }
     let mut stream = BufReader::new(stream);
     if timeout(link::HANDSHAKE_TIMEOUT, stream.fill_buf()).await??.first() == Some(&FIRST_BYTE) {
         return Box::pin(port.store.serve_enrollment(&mut stream, from)).await.map(|()| None);
     }
-    Ok(Some((Connection::Tls(Box::new(stream)), Purpose::Certificate, false)))
+    let connection = Connection::Tls(Box::new(stream));
+    Ok(Some(Secured { connection, purpose: Purpose::Certificate, may_replicate: false }))
 }
 
-/// Begins a connection, unless it is finished already.
+/// Runs the TLS and RPC handshakes. Returns `None` after serving an enrollment.
 async fn begin(
     port: &ServerPort,
     stream: TcpStream,
@@ -206,21 +230,22 @@ async fn begin(
 ) -> io::Result<Option<Accepted>> {
     let ServerPort { node, store, .. } = port;
     let keys = store.keys().get();
-    // The servers of all datacenters.
+    // Members of the WAN pool connect with that pool's label and keys.
     let others = store.datacenters().map(|all| (all.node().view(), all.keys().get()));
     let socket = stream.options()?;
-    let Some((connection, purpose, may_replicate)) = secure(port, stream, from).await? else {
+    let Some(Secured { connection, purpose, may_replicate }) = secure(port, stream, from).await?
+    else {
         return Ok(None);
     };
     let own = &node.info.label;
-    let mut circles = vec![PoolCredentials { label: own, keys: keys.as_ref() }];
+    let mut pools = vec![PoolCredentials { label: own, keys: keys.as_ref() }];
     if let Some((view, keys)) = &others {
-        circles.push(PoolCredentials { label: &view.label, keys: keys.as_ref() });
+        pools.push(PoolCredentials { label: &view.label, keys: keys.as_ref() });
     }
     let admit = |label, named| admit(port, from, label == own, named);
-    let (rd, wr, label, purpose) = link::answer(connection, &circles, purpose, admit).await?;
+    let (rd, wr, label, purpose) = link::answer(connection, &pools, purpose, admit).await?;
     if purpose == Purpose::Stream {
-        // The other side of a stream may read slowly.
+        // Allow more time, because the receiver of a snapshot stream may read slowly.
         socket.set_user_timeout(link::STREAM_DEAD_PEER_TIMEOUT)?;
     }
     Ok(Some(Accepted { rd, wr, purpose, is_near: label == own, may_replicate }))
@@ -247,7 +272,7 @@ async fn serve(port: &Arc<ServerPort>, stream: TcpStream, from: SocketAddr) -> i
         if purpose == Purpose::Certificate && !is_application {
             break Err(invalid("it only wanted a certificate"));
         }
-        if !is_near && !is_question(&message) {
+        if !is_near && !is_allowed_over_wan(&message) {
             break Err(invalid("other datacenters may only ask questions"));
         }
         match message {
@@ -260,9 +285,10 @@ async fn serve(port: &Arc<ServerPort>, stream: TcpStream, from: SocketAddr) -> i
                 }
             }
             Received::Request(number, request) => {
-                let (port, answers) = (Arc::clone(port), answers.clone());
+                let port = Arc::clone(port);
+                let answers = answers.clone();
                 task::spawn(async move {
-                    // If the other side is gone, nobody waits any more.
+                    // Cancel the request when its connection closes.
                     tokio::select! {
                         response = respond(&port, from, request, is_near) => {
                             let _ = answers.send((number, response)).await;
@@ -284,8 +310,8 @@ async fn serve(port: &Arc<ServerPort>, stream: TcpStream, from: SocketAddr) -> i
     result
 }
 
-/// Whether other datacenters may send this.
-fn is_question(message: &Received) -> bool {
+/// Whether a server of another datacenter may send this message.
+fn is_allowed_over_wan(message: &Received) -> bool {
     match message {
         Received::Request(_, Request::Sign(wanted)) => wanted.is_for_authorities(),
         Received::Request(_, Request::Pass(..)) => true,
@@ -329,12 +355,12 @@ pub(super) async fn ask_store(store: &Store, call: Call) -> server::Response {
             encoded(index, *state).await
         }
         Ok(response) => response.unwrap_or(server::Response::NotLeader),
-        // The client has given up, too.
+        // The client uses the same timeout, so it no longer waits for this response.
         Err(_) => server::Response::Unknown,
     }
 }
 
-/// A whole snapshot, for agents of version 0.3.0.
+/// Encodes a whole snapshot in one response, for agents of version 0.3.0, which lack streams.
 async fn encoded(index: u64, state: State) -> server::Response {
     let encode = move || {
         let mut all = Vec::new();
@@ -391,7 +417,8 @@ mod tests {
     #[tokio::test]
     async fn a_connection_above_the_limit_is_closed_with_a_reason() {
         let (handle, _parts) = AgentHandle::new(info(), view(20), AccessConfig::default());
-        let (node, store) = (handle.node().clone(), Arc::clone(handle.store()));
+        let node = handle.node().clone();
+        let store = Arc::clone(handle.store());
         let (packets, _received) = mpsc::channel(1);
         let port = ServerPort { node, store, packets, answers: Weak::<Nobody>::new() };
         let listener = TcpListener::bind("127.0.0.1:0".parse().unwrap()).unwrap();

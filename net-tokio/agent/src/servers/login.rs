@@ -1,4 +1,4 @@
-//! Finds out whose token of another system it is, for logins at the leader.
+//! Verifies the bearer tokens of auth methods (JWT and Kubernetes), for logins at the leader.
 //!
 //! - `error` says why a login fails.
 //! - `jwt` checks signatures.
@@ -27,25 +27,26 @@ use jwt::{Key, Signed};
 
 pub use jwt::{JwtError, Key as Jwk, Signed as Jws};
 
-/// Time after which the keys of another system are fetched again.
+/// Time for which the public keys of an identity provider are cached.
 const JWKS_TTL: Duration = Duration::from_secs(3600);
-/// The same if a token has another key. Anybody can send such tokens.
+/// Minimum time between fetches of keys for tokens that no cached key verifies. It limits the rate,
+/// because anybody can send such tokens.
 const MIN_JWKS_INTERVAL: Duration = Duration::from_secs(2);
 /// The annotation of a service account that has the name of its service, as in Consul.
 const SERVICE_NAME_ANNOTATION: &str = "consul.hashicorp.com/service-name";
 
-/// The keys of other systems, and when they were fetched. By their address, and the CAs for
-/// it.
+/// The keys of identity providers and when they were fetched, by URL and trusted CAs.
 type JwksCache = BTreeMap<(String, String), (Instant, Arc<[Key]>)>;
 
-/// Checks the tokens of other systems.
+/// Verifies the bearer tokens of auth methods.
 #[derive(Default)]
 pub(crate) struct Logins {
     known: Mutex<JwksCache>,
 }
 
 impl Logins {
-    /// Answers a question of the store. It takes some seconds if another system does not answer.
+    /// Verifies a bearer token, or without one the auth method's configuration. This takes some
+    /// seconds if the identity provider does not answer.
     pub(crate) async fn answer(&self, question: Question) -> Result<Proof, LoginError> {
         let Question { method, bearer } = question;
         let identity = match (method.parse_config().map_err(LoginError::Config)?, bearer) {
@@ -86,7 +87,8 @@ impl Logins {
         Err(LoginError::Signature)
     }
 
-    /// The public keys of a system. `oldest`: they are fetched again if they were known for longer.
+    /// An identity provider's public keys, fetched again if the cached ones are older than
+    /// `oldest`.
     async fn keys(
         &self,
         source: &KeySource,
@@ -114,7 +116,7 @@ impl Logins {
                 all.insert(place, (Instant::now(), Arc::clone(&keys)));
                 Ok(keys)
             }
-            // The system is down. What it has signed still counts.
+            // The provider is down, so keep verifying its tokens with the cached keys.
             (Err(e), Some((_, keys))) if oldest > Duration::ZERO => {
                 tracing::warn!(
                     addr = %address, error = %e,
@@ -127,7 +129,7 @@ impl Logins {
     }
 }
 
-/// Fetches the public keys of a system.
+/// Fetches the public keys of an identity provider.
 async fn fetch_keys(source: &KeySource) -> Result<Arc<[Key]>, DiscoveryError> {
     let get = |url: String| async move {
         let wanted = JsonRequest { url: &url, cas: &source.authorities, ..JsonRequest::default() };
@@ -145,11 +147,12 @@ async fn fetch_keys(source: &KeySource) -> Result<Arc<[Key]>, DiscoveryError> {
     }
     let found = get(set).await?;
     let keys = found["keys"].as_array().ok_or(DiscoveryError::NoKeys)?;
-    // Systems have keys for other purposes, too.
+    // Skip unusable keys, because a key set may also contain keys for encryption.
     Ok(keys.iter().filter_map(Key::from_jwk).collect())
 }
 
-/// Where a provider says that its keys are. Over plain HTTP, anybody on the way could replace them.
+/// The `jwks_uri` of an OIDC discovery document. An HTTPS provider must name an HTTPS URL, because
+/// anybody on the path could replace keys sent over plain HTTP.
 fn place_of_keys<'a>(provider: &str, about: &'a Value) -> Result<&'a str, DiscoveryError> {
     let is_tls = |url: &str| url.get(..8).is_some_and(|s| s.eq_ignore_ascii_case("https://"));
     let place = about["jwks_uri"].as_str().ok_or(DiscoveryError::NoJwksUri)?;
@@ -159,7 +162,7 @@ fn place_of_keys<'a>(provider: &str, about: &'a Value) -> Result<&'a str, Discov
     Ok(place)
 }
 
-/// Asks Kubernetes whose token it is.
+/// Identifies a service account's token with the TokenReview API of Kubernetes.
 async fn review(kubernetes: &Kubernetes, token: &str) -> Result<Identity, LoginError> {
     Signed::parse(token).map_err(LoginError::MalformedAccountToken)?;
     let host = match kubernetes.host.trim_end_matches('/') {
@@ -167,7 +170,8 @@ async fn review(kubernetes: &Kubernetes, token: &str) -> Result<Identity, LoginE
         host => format!("https://{host}"),
     };
     let ask = |path: String, body: Option<Value>| async move {
-        let (cas, token) = (&kubernetes.authority, &kubernetes.token);
+        let cas = &kubernetes.authority;
+        let token = &kubernetes.token;
         fetch(JsonRequest { url: &path, cas, token, body: body.as_ref() }).await
     };
     let body = json!({

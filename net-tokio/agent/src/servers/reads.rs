@@ -1,7 +1,7 @@
 //! Reads of the store, and how old their answers are.
 //!
-//! Any server may answer a stale read, and says for how long it has not been level with a leader.
-//! If that is more than [`MAX_LAG`], the agent asks the leader instead. It keeps the old answer
+//! Any server may answer a stale read, and reports how long ago it was last caught up with a
+//! leader. If that exceeds [`MAX_LAG`], the agent asks the leader instead. It keeps the old answer
 //! only if no leader answers, because working without one is the purpose of stale reads.
 
 use std::time::Duration;
@@ -21,22 +21,22 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{Store, StoreError, listener::ask_store};
 use crate::rpc::message;
 
-/// A server lags if it has not been level with a leader for this long: one election timeout.
+/// A server lags if it has not been caught up with a leader for this long: one election timeout.
 const MAX_LAG: Duration = Duration::from_secs(1);
-/// Time in which the leader has to improve on the answer of a server that lags.
+/// Time to wait for the leader before falling back to a lagging server's answer.
 const LEADER_PATIENCE: Duration = Duration::from_millis(500);
 
 /// The answer to a query.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Read {
-    /// The index of its last change.
+    /// The Raft index at which the result last changed.
     pub index: u64,
     /// What was found.
     pub answer: Answer,
     /// Whether something is left out because of the caller's permissions.
     pub is_filtered: bool,
-    /// For how long the server had not been level with a leader. Version 0.6 says 0.
+    /// How long ago the server was last caught up with a leader. Zero from servers of version 0.6.
     pub age: Duration,
 }
 
@@ -59,11 +59,15 @@ impl Read {
     }
 }
 
-/// When the server in this process was last level with a leader.
+/// Tracks when the local server was last caught up with a leader.
+///
+/// A heartbeat alone does not prove freshness, because the server may still be applying a backlog.
+/// The time of a contact therefore counts only once the commit index of that moment is applied. A
+/// pending contact is kept until then, so that steady writes cannot keep moving the target.
 #[derive(Debug, Default)]
 pub(super) struct Freshness {
     level_at: Option<Instant>,
-    /// A contact with the leader, and the commit index then. It counts once that is applied.
+    /// The time of a contact with the leader, and its commit index, which is not yet applied here.
     contact: Option<(Instant, u64)>,
 }
 
@@ -140,7 +144,7 @@ impl Store {
         Read::new(response, Duration::ZERO).ok_or_else(refusal)
     }
 
-    /// `None`: the query has to go to the leader.
+    /// Tries a stale read at any server. Returns `None` if the query has to go to the leader.
     async fn read_stale(
         &self,
         caller: &Caller,
@@ -152,7 +156,8 @@ impl Store {
             let (request, time) = reading.request(query.clone());
             let call = Call { caller: caller.clone(), ..request.into() };
             let read = self.read_at(self.any_server()?, call, time).await?;
-            // A stale snapshot is how an operator saves the data of one particular server.
+            // A stale snapshot never goes to the leader: operators use it to save one server's
+            // data.
             if !read.lags() || *query == Query::Snapshot || self.known_leader().is_none() {
                 return Some(read);
             }
@@ -189,9 +194,9 @@ impl Store {
         message::Response::Aged(response, self.freshness.locked().age())
     }
 
-    /// Lets the server in this process answer a stale read. A blocking query would miss all changes
-    /// while the others go on without this server, so it gets the old answer then. Its age makes
-    /// the agent turn to the leader.
+    /// Lets the local server answer a stale read. If the cluster goes on without this server, a
+    /// blocking query would miss all changes. In that case the query returns the old answer early,
+    /// whose age makes the requesting agent turn to the leader.
     async fn unless_left_behind<F: Future>(
         &self,
         mut call: Call,
@@ -199,7 +204,7 @@ impl Store {
     ) -> F::Output {
         if matches!(call.request, Request::Query { after: Some(_), .. }) {
             let left_behind = async {
-                // An agent that does not reach the leader comes back, and must not do so at once.
+                // Wait first, or an agent that cannot reach the leader would retry in a busy loop.
                 sleep(MAX_LAG).await;
                 drop(self.is_left_behind.subscribe().wait_for(|is_behind| *is_behind).await);
             };
@@ -215,7 +220,7 @@ impl Store {
         ask(call).await
     }
 
-    /// Takes the progress of the server in this process, once in each tick.
+    /// Updates the age of the local server's data. Called on each tick.
     pub(super) fn follow_freshness(&self, replica: &Replica) {
         let age = {
             let mut freshness = self.freshness.locked();

@@ -11,7 +11,7 @@ use tokio::time::{Duration, Instant, sleep_until};
 
 use super::Store;
 
-/// Time between two looks at the leader and at the connection.
+/// Time between checks of whether the leader has changed, or the connection has opened.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A random time below `max`.
@@ -19,7 +19,8 @@ pub(super) fn jitter(max: Duration) -> Duration {
     max * (random::u32().unwrap_or_default() % 1000) / 1000
 }
 
-/// Whether a request only follows the ACLs. The first one of an agent does not block.
+/// Whether a request is the blocking query that replicates ACLs. An agent's first ACL query does
+/// not block, so it is never delayed.
 pub(super) const fn can_wait(request: &Request) -> bool {
     matches!(request, Request::Query { query: Query::Access(_), after: Some(_), .. })
 }
@@ -42,7 +43,11 @@ impl Store {
 
     /// The leader, if this agent is a client that needs a new connection to reach it.
     fn unconnected_leader(&self) -> Option<NodeId> {
-        let leader = self.known_leader().filter(|_| self.server.is_none())?.id;
-        (!self.links.is_open(self.via(leader).unwrap_or(leader))).then_some(leader)
+        let leader = self.known_leader()?.id;
+        if self.server.is_some() {
+            return None;
+        }
+        let next_hop = self.via(leader).unwrap_or(leader);
+        if self.links.is_open(next_hop) { None } else { Some(leader) }
     }
 }

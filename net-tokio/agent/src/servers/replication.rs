@@ -1,6 +1,6 @@
-//! One datacenter can keep the tokens, policies and roles of all, and the rules and the CA
-//! for connections between services. The leaders of the others copy them into their own logs: all,
-//! or without a right to that, only the tokens that somebody uses.
+//! Replication from the primary datacenter, which owns the global tokens, policies and roles, the
+//! intentions and the mesh CA. The leader of a secondary datacenter copies them into its own Raft
+//! log. With ACLs but no replication token it keeps a *partial copy*: only the tokens in use there.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -24,14 +24,14 @@ use crate::rpc::message::{Asked, Replied};
 
 /// Time after which another datacenter is asked again about a token that it does not know.
 const UNKNOWN_TOKEN_TTL: Duration = Duration::from_secs(10);
-/// Number of such tokens.
+/// Maximum number of secrets that are cached as unknown to the primary datacenter.
 const MAX_UNKNOWN_TOKENS: usize = 1024;
-/// Time after which a partial copy answers a read alone.
+/// Time to wait for the primary datacenter before a read is answered from the partial copy alone.
 const PRIMARY_READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// The parameters that select what a read of tokens, policies or roles returns.
 const READ_PARAMETERS: [&str; 5] = ["policy", "role", "authmethod", "servicename", "expanded"];
-/// Marks [`CompareUsedAcls`] as the request of a server. Agents forward no such header of a client,
-/// and version 0.5 ignores it.
+/// Marks [`CompareUsedAcls`] as the request of a server. Clients cannot forge it, because agents do
+/// not forward this header. Version 0.5 ignores it.
 const REPLICA_HEADER: &str = "x-quorate-replica";
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,10 +40,10 @@ pub(super) enum ReplicationError {
     NoToken,
     #[error("some servers here are too old for that; upgrade them")]
     OldServers,
-    /// It lacks the route. Its name, and what else would help.
+    /// The primary datacenter lacks the endpoint. Holds its name, and advice for the message.
     #[error("{0} is too old for that; upgrade it{1}")]
     OldPrimary(String, &'static str),
-    /// The request to it has failed. The replication status shows the same text.
+    /// The request to the primary datacenter failed. The replication status shows the same text.
     #[error("{0}")]
     Primary(String),
 }
@@ -55,14 +55,14 @@ impl ReplicationError {
     }
 }
 
-/// What this datacenter copies of the tokens that another one keeps.
+/// What a round of replication copies from the primary datacenter.
 #[derive(Clone, Copy)]
 pub(super) enum ReplicationScope<'a> {
-    /// All of them. The caller has a right to that.
+    /// All global ACLs, read with the permissions of this caller.
     All(&'a Caller),
-    /// Those that somebody has used here, and the one with this secret.
+    /// The tokens that have been used in this datacenter, plus the token with this secret.
     Used(Option<&'a str>),
-    /// The rules and the CA for connections between services.
+    /// The intentions, config entries and CA of the service mesh.
     Connections(&'a Caller),
 }
 
@@ -72,44 +72,49 @@ impl ReplicationScope<'_> {
     }
 }
 
-/// Whom a server asks about a token that it does not know: the datacenter that keeps the tokens.
+/// What a server in a secondary datacenter knows about the primary datacenter.
 #[derive(Default)]
 pub(super) struct PrimaryState {
-    /// `None`: this server has a copy of all tokens, or does not lead.
+    /// The datacenter to ask about unknown tokens. `None` if this server replicates all tokens, or
+    /// does not lead.
     name: Option<String>,
-    /// With whose rights it copies the rules for connections.
+    /// The caller whose permissions are used to replicate intentions.
     copier: Caller,
     /// The datacenter whose intentions and config entries replace those of this one.
     intention_source: Option<String>,
-    /// Secrets that it does not know either, and when it has said so.
+    /// Secrets that the primary datacenter does not know either, and when it said so.
     unknown: BTreeMap<String, Instant>,
-    /// Number of its answers that have changed something here. Locked while one is written.
+    /// Counts the primary's responses that have changed local state. Locked while one is applied.
     changes: Arc<tokio::sync::Mutex<u64>>,
 }
 
 impl Store {
     /// Lets this server ask a datacenter about tokens that it does not know, while it leads.
-    /// `copier`: with whose rights it copies the rules for connections.
-    pub(crate) fn set_keeper(&self, name: Option<&str>, copier: &Caller) {
-        let mut keeper = self.keeper.locked();
-        keeper.copier = copier.clone();
-        if keeper.name.as_deref() != name {
-            (keeper.name, keeper.unknown) = (name.map(str::to_owned), BTreeMap::new());
+    /// `copier` is the caller whose permissions are used to replicate intentions.
+    pub(crate) fn set_token_source(&self, name: Option<&str>, copier: &Caller) {
+        let mut replication = self.replication.locked();
+        replication.copier = copier.clone();
+        if replication.name.as_deref() != name {
+            replication.name = name.map(str::to_owned);
+            replication.unknown = BTreeMap::new();
         }
     }
 
     /// Says which datacenter takes the changes of intentions and config entries.
     pub(crate) fn set_intention_source(&self, primary: Option<&str>) {
-        self.keeper.locked().intention_source = primary.map(str::to_owned);
+        self.replication.locked().intention_source = primary.map(str::to_owned);
     }
 
-    /// The datacenter that must take this change. The log names it only after the first
-    /// replication, which would replace an earlier change.
+    /// The primary datacenter, if `request` changes intentions or config entries and must go there.
+    /// The Raft state names the primary only after the first replication, which would overwrite a
+    /// change made locally before it.
     pub(super) fn primary_for(&self, request: &Manage) -> Option<String> {
-        self.keeper.locked().intention_source.clone().filter(|_| request.changes_rules())
+        let primary = self.replication.locked().intention_source.clone()?;
+        if request.changes_rules() { Some(primary) } else { None }
     }
 
-    /// Forwards a change. Its client may use the result in this datacenter at once.
+    /// Forwards a change to the primary datacenter, and replicates right away, because the client
+    /// may use the result in this datacenter at once.
     pub(super) async fn forward_change(
         &self,
         caller: &Caller,
@@ -118,21 +123,21 @@ impl Store {
     ) -> Response {
         let answer = self.ask_primary(caller, primary, request).await;
         let (is_partial, copier) = {
-            let keeper = self.keeper.locked();
-            (keeper.name.is_some(), keeper.copier.clone())
+            let replication = self.replication.locked();
+            (replication.name.is_some(), replication.copier.clone())
         };
         let what = match request.is_about(Subject::Acls) {
             true if is_partial => ReplicationScope::Used(None),
             true => ReplicationScope::All(caller),
             false => ReplicationScope::Connections(&copier),
         };
-        // If the change is not copied now, the next look repeats it.
+        // If this fails, the next regular round of replication copies the change.
         let _ = Box::pin(self.follow(what, primary)).await;
         Response::Managed(0, answer)
     }
 
-    /// Adds the answer of the primary datacenter to that of a partial copy, which lacks unused
-    /// records. A client that changes one would write an outdated version back, too.
+    /// Merges the primary datacenter's answer to an ACL read into the local answer. A partial copy
+    /// lacks unused records, and a client that edits a record from it could write stale data back.
     pub(super) async fn complete_read(
         &self,
         caller: &Caller,
@@ -140,8 +145,11 @@ impl Store {
         here: Managed,
     ) -> Managed {
         let is_denied = here.status == 403 && here.body != UNKNOWN_TOKEN;
-        let primary = self.keeper.locked().name.clone();
-        let Some(primary) = primary.filter(|_| !is_denied) else { return here };
+        let primary = self.replication.locked().name.clone();
+        let Some(primary) = primary else { return here };
+        if is_denied {
+            return here;
+        }
         let scope = ScopeAclRead { item: request.item.clone() }.encode([0; 32]);
         let scope = Request::Manage(Box::new(scope));
         let call = Call { request: scope, caller: caller.clone(), attempt: None };
@@ -150,7 +158,7 @@ impl Store {
         else {
             return here;
         };
-        // The client's agent blocks and filters.
+        // Drop the parameters for blocking and filtering, which the client's own agent handles.
         let mut request = request.clone();
         request.query.retain(|(name, _)| READ_PARAMETERS.contains(&name.as_str()));
         match timeout(PRIMARY_READ_TIMEOUT, self.ask_primary(caller, &primary, &request)).await {
@@ -159,8 +167,9 @@ impl Store {
         }
     }
 
-    /// Answers a server that has a partial copy. `None`: the HTTP API has to answer, because it is
-    /// another request, or the leader is too old.
+    /// Answers the replication request of a secondary datacenter with a partial copy. Returns
+    /// `None` to leave the request to the HTTP API, if it is of another kind or the leader is too
+    /// old.
     pub(super) async fn answer_replica(&self, asked: &Asked) -> Option<Replied> {
         let Asked::Http { headers, body, .. } = asked else { return None };
         if headers.iter().all(|(name, _)| name != REPLICA_HEADER) {
@@ -171,24 +180,30 @@ impl Store {
             Ok((_, answer)) => answer,
             Err(e) => Managed::failed(e.to_string()),
         };
-        (status != 501).then(|| Replied::Http { status, headers: Vec::new(), body: body.into() })
+        if status == 501 {
+            return None;
+        }
+        Some(Replied::Http { status, headers: Vec::new(), body: body.into() })
     }
 
-    /// Asks who has a token that is unknown here. Returns whether it is known now.
+    /// Fetches an unknown token from the primary datacenter. Returns whether anything was copied.
     pub(super) async fn learn_token(&self, caller: &Caller) -> bool {
         let secret = caller.secret();
         let name = {
-            let mut keeper = self.keeper.locked();
-            keeper.unknown.retain(|_, then| then.elapsed() < UNKNOWN_TOKEN_TTL);
-            keeper.name.clone().filter(|_| !keeper.unknown.contains_key(secret))
+            let mut replication = self.replication.locked();
+            replication.unknown.retain(|_, then| then.elapsed() < UNKNOWN_TOKEN_TTL);
+            if secret.is_empty() || replication.unknown.contains_key(secret) {
+                return false;
+            }
+            replication.name.clone()
         };
-        let Some(name) = name.filter(|_| !secret.is_empty()) else { return false };
+        let Some(name) = name else { return false };
         match Box::pin(self.follow(ReplicationScope::Used(Some(secret)), &name)).await {
             Ok(true) => return true,
             Ok(false) => {
-                let mut keeper = self.keeper.locked();
-                if keeper.unknown.len() < MAX_UNKNOWN_TOKENS {
-                    keeper.unknown.insert(secret.to_owned(), Instant::now());
+                let mut replication = self.replication.locked();
+                if replication.unknown.len() < MAX_UNKNOWN_TOKENS {
+                    replication.unknown.insert(secret.to_owned(), Instant::now());
                 }
             }
             Err(why) => tracing::debug!(
@@ -199,7 +214,7 @@ impl Store {
         false
     }
 
-    /// Lets the datacenter that keeps the tokens and rules answer a request about them.
+    /// Sends a management request to the HTTP API of the primary datacenter.
     async fn ask_primary(&self, caller: &Caller, datacenter: &str, request: &Manage) -> Managed {
         let mut target = request.path.replace("{}", &escape(&request.item).replace("%2F", "/"));
         for (name, value) in request.query.iter().filter(|(name, _)| name != "dc") {
@@ -228,18 +243,22 @@ impl Store {
         }
     }
 
-    /// Copies what another datacenter keeps for all into the log of this one, in which this server
-    /// leads. Returns whether there was something new.
+    /// Runs one round of replication from the primary datacenter into the local Raft log. This
+    /// server must lead. Returns whether anything changed.
+    ///
+    /// Rounds run concurrently, because client requests start them too. An older response must
+    /// never be applied after a newer one, or a deleted token could return. Responses are therefore
+    /// applied under a lock, whose counter reveals whether another was applied during the fetch.
     pub(super) async fn follow(
         &self,
         what: ReplicationScope<'_>,
         primary: &str,
     ) -> Result<bool, ReplicationError> {
-        let changes = Arc::clone(&self.keeper.locked().changes);
+        let changes = Arc::clone(&self.replication.locked().changes);
         let before = *changes.lock().await;
         let Some(mut answer) = self.fetch(what, primary).await else { return Ok(false) };
         let mut changes = changes.lock().await;
-        // Another answer has overtaken this one, which may have a token that is deleted by now.
+        // Another round has overtaken this one, so fetch again, this time under the lock.
         if *changes != before && answer.as_ref().is_ok_and(|groups| !groups.is_empty()) {
             let Some(again) = self.fetch(what, primary).await else { return Ok(false) };
             answer = again;
@@ -248,14 +267,15 @@ impl Store {
             Ok(groups) => (News::Groups(groups), Ok(())),
             Err(e) => (News::Failed(e.to_string()), Err(e)),
         };
-        // Some of what that datacenter has may not count here, so only this one knows what is new.
+        // The local store may ignore some of the primary's records, so it decides what is new.
         let followed = fetched.and(self.tell_self(what, Some(news.into())).await)?;
         let is_new = matches!(followed, Some(Followed::Applied(true)));
         *changes += u64::from(is_new);
         Ok(is_new)
     }
 
-    /// `None`: another server leads now, or the disk is full, which is in the log.
+    /// Gives `news` to the local store, or without `news` asks what the store has. Returns `None`
+    /// if another server leads now, or if the disk is full, which is logged elsewhere.
     async fn tell_self(
         &self,
         what: ReplicationScope<'_>,
@@ -272,7 +292,8 @@ impl Store {
         }
     }
 
-    /// Asks that datacenter what differs here. `None`: this server does not lead.
+    /// Asks the primary datacenter for the records that differ. `None` if this server does not
+    /// lead.
     async fn fetch(
         &self,
         what: ReplicationScope<'_>,

@@ -1,5 +1,5 @@
-//! Runs the server of this agent: gives it packets, requests, time and finished writes, and does
-//! what it wants.
+//! Drives this agent's Raft server: feeds it packets, requests, ticks and finished disk writes, and
+//! carries out its outputs.
 
 use std::{
     path::{Path, PathBuf},
@@ -57,15 +57,15 @@ const PEERS_FILE: &str = "raft/peers.json";
 const QUEUE_CAPACITY: usize = 4096;
 /// Number of inputs before the server's output is carried out.
 const MAX_BATCH_INPUTS: usize = 256;
-/// Ticks between two looks at queries whose clients have gone, and at servers that were replaced.
+/// Ticks between cleanups of abandoned queries and of servers that were replaced.
 const CLEANUP_TICKS: u64 = 200;
-/// Time until another attempt to say who leads, if the agent refuses that.
+/// Time before the leader is announced again, after the gossip node has refused the record.
 const ANNOUNCE_BACKOFF: Duration = Duration::from_secs(10);
-/// Ticks between two looks at whether an older server leads.
+/// Ticks between checks of whether the leader runs an older version than this server.
 const LEADER_VERSION_TICKS: u64 = 60;
-/// The same for a leader that agents take for failed.
+/// Ticks between requests for a leadership transfer to a leader that has failed in gossip.
 const UNSEEN_LEADER_TICKS: u64 = 10;
-/// Time in which the servers of an earlier run have answered, or count as failed.
+/// Time that a server without data waits to hear from the members of its previous run.
 const FORMER_SERVERS_TIMEOUT: Duration = Duration::from_secs(15);
 /// A server that has failed for this long may be removed.
 const DEAD_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,17 +76,17 @@ pub struct StoreParts {
     pub node: NodeHandle,
     /// The client side of the store.
     pub store: Arc<Store>,
-    /// The other side of the channel that the store has.
+    /// The receiving end of [`channel`], on which `store` sends local requests.
     pub requests: mpsc::Receiver<LocalRequest>,
     /// The server port.
     pub listener: TcpListener,
-    /// Number of connections from all agents.
+    /// Maximum number of connections on the server port, from all agents together.
     pub max_connections: usize,
-    /// `None`: nothing is kept.
+    /// The data directory. With `None`, nothing is persisted.
     pub data_dir: Option<PathBuf>,
     /// The settings of the server.
     pub control: Control,
-    /// Has the answers for agents that pass questions on.
+    /// Answers HTTP and DNS requests that other agents forward.
     pub answers: Arc<dyn Answers>,
 }
 
@@ -118,7 +118,7 @@ impl StoreServer {
     }
 }
 
-/// The thread that reads the file has panicked.
+/// The error to report if the thread that loads the database has panicked.
 fn stopped() -> DiskError {
     DiskError::Io("reading it has failed; see the log".into())
 }
@@ -133,16 +133,17 @@ async fn read(mut found: oneshot::Receiver<Found>, packets: &mut mpsc::Receiver<
     }
 }
 
-/// A server that has lost its file must not begin a log before it knows who has the data.
+/// Waits for the first gossip sync if this agent remembers peers. A server that has lost its
+/// database must not start a new Raft log before it knows whether other servers have the data.
 async fn hear_of_servers(node: &NodeHandle) {
-    // Nobody answers until gossip has started.
+    // The node runs this job only once gossip has started, so the loop also waits for that.
     let has_peers = || node.changes().jobs().run(|node, _| node.has_saved_peers());
     while !node.view().is_synced && has_peers().await != Some(false) {
         sleep(TICK / 5).await;
     }
 }
 
-/// A way to a server in this process.
+/// Creates the channel for requests to the server in this process.
 pub fn channel() -> (mpsc::Sender<LocalRequest>, mpsc::Receiver<LocalRequest>) {
     mpsc::channel(QUEUE_CAPACITY)
 }
@@ -164,7 +165,8 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
     let stats = Arc::clone(&store.stats);
     let (writer, found) = Writer::start(data_dir.map(|dir| dir.join(FILE)), stats)?;
     let (packet_tx, mut packets) = mpsc::channel(QUEUE_CAPACITY);
-    let driven = (node.clone(), Arc::clone(&store));
+    let driver_node = node.clone();
+    let driver_store = Arc::clone(&store);
     let (stop, mut stopped) = oneshot::channel();
     let (opened_tx, opened) = oneshot::channel();
     let server = task::spawn(async move {
@@ -176,16 +178,16 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
         // Sending fails if nobody waits any more.
         match found {
             Ok(image) => {
-                driven.1.is_reading.store(false, Ordering::Relaxed);
+                driver_store.is_reading.store(false, Ordering::Relaxed);
                 drop(opened_tx.send(Ok(())));
-                let heard = timeout(FORMER_SERVERS_TIMEOUT, hear_of_servers(&driven.0));
+                let heard = timeout(FORMER_SERVERS_TIMEOUT, hear_of_servers(&driver_node));
                 tokio::select! {
                     biased;
                     _ = &mut stopped, if image.is_none() => return writer.finish().await,
                     _ = heard, if image.is_none() => {}
                     else => {}
                 }
-                let driver = Driver::new(driven, (image, control, reset), writer);
+                let driver = Driver::new(driver_node, driver_store, image, control, reset, writer);
                 driver.run(packets, requests, stopped).await;
             }
             Err(e) => drop(opened_tx.send(Err(e))),
@@ -201,8 +203,8 @@ pub fn start(parts: StoreParts) -> Result<StoreServer, DiskError> {
 struct Client {
     reply: oneshot::Sender<Response>,
     since: Instant,
-    /// Whether it wants to create the first token.
-    wants_first: bool,
+    /// Whether the request is an ACL bootstrap.
+    is_acl_bootstrap: bool,
 }
 
 struct Driver {
@@ -213,11 +215,11 @@ struct Driver {
     server: Server<Client>,
     writer: Writer,
     peers: Peers,
-    /// The members that the server knows.
+    /// The version of the member list that was last given to the server.
     members: MembersVersion,
     is_announcing: Arc<AtomicBool>,
     has_skipped_rebase: bool,
-    /// The tick from which it may ask an unseen leader to hand over.
+    /// The earliest tick for the next transfer request to a leader that has failed in gossip.
     relieves_from: u64,
     ticks: u64,
     started: Instant,
@@ -225,12 +227,15 @@ struct Driver {
 
 impl Driver {
     fn new(
-        (node, store): (NodeHandle, Arc<Store>),
-        (image, control, reset): (Option<Image>, Control, Option<PathBuf>),
+        node: NodeHandle,
+        store: Arc<Store>,
+        image: Option<Image>,
+        control: Control,
+        reset: Option<PathBuf>,
         writer: Writer,
     ) -> Self {
         let view = node.view();
-        // Without random numbers, servers call elections at the same time, and again.
+        // The seed randomizes election timeouts, so that servers do not keep splitting the vote.
         let settings = Settings::new(random::u64().unwrap_or(1));
         Self {
             server: Server::new(image, lead::members(&view), settings).with_control(control),
@@ -262,7 +267,7 @@ impl Driver {
             tokio::select! {
                 biased;
                 _ = &mut stop => break,
-                // Time goes on, however many requests there are.
+                // Ticks come before other inputs, so that a flood of requests cannot starve them.
                 _ = ticks.tick() => self.tick(),
                 Some(token) = self.writer.done.recv() => self.server.written(token),
                 Some(packet) = packets.recv() => self.server.receive(packet),
@@ -282,7 +287,7 @@ impl Driver {
         self.writer.finish().await;
     }
 
-    /// Tells the server what has changed around it.
+    /// Gives the server the current members, disk status and time.
     fn look(&mut self) -> Arc<View> {
         let view = self.node.view();
         let version = view.members_version();
@@ -309,11 +314,12 @@ impl Driver {
         let view = self.look();
         self.store.stats.look(self.server.replica());
         let is_full = self.store.history.notices.has_event(NoticeKind::LimitReached);
-        // A saved catalog may be older than a session, and must not become its anchor.
+        // A catalog loaded from disk may be older than a session, so sessions are anchored to their
+        // node and checks only once the catalog is complete.
         let is_complete = self.node.is_complete(&view);
         self.server.tick_with(Some(&|session, anchor| {
             let (health, now) = judge(&view, session, anchor, is_full);
-            (health, now.filter(|_| is_complete))
+            (health, if is_complete { now } else { None })
         }));
         self.store.stats.set_progress(self.server.replica());
         let replica = self.server.replica();
@@ -324,7 +330,8 @@ impl Driver {
         self.answer_copy_request(&view);
         self.answer_sessions_request();
         let is_skipped = self.server.replica().is_some_and(Replica::has_skipped_rebase);
-        if !std::mem::replace(&mut self.has_skipped_rebase, is_skipped) && is_skipped {
+        let was_skipped = std::mem::replace(&mut self.has_skipped_rebase, is_skipped);
+        if is_skipped && !was_skipped {
             tracing::warn!(
                 "store: too many keys have a TTL to rewrite their expiry times after the clock \
                  step; they hold until the servers restart"
@@ -336,7 +343,8 @@ impl Driver {
         {
             self.store.relieve(leader);
         }
-        // A leader that can still send refutes its failure soon, so no tick is left out.
+        // Check on every tick: a leader that can still send refutes its failure in gossip quickly,
+        // so it appears failed only briefly.
         if self.ticks >= self.relieves_from
             && let Some(leader) = self.server.replica().and_then(|r| unseen_leader(&view, r))
         {
@@ -349,14 +357,19 @@ impl Driver {
         }
     }
 
-    /// A snapshot also has the external nodes, so the catalog must be complete.
+    /// Answers a pending [`Store::copy_replica`]. It waits for a complete catalog, because a
+    /// snapshot also contains the external nodes.
     fn answer_copy_request(&self, view: &View) {
         let mut request = self.store.copy_request.locked();
         if let Some(replica) = self.server.replica()
-            && let Some(to) = request.take_if(|_| replica.is_ready() && self.node.is_complete(view))
+            && request.is_some()
+            && replica.is_ready()
+            && self.node.is_complete(view)
+            && let Some(to) = request.take()
         {
             let state = Box::new(replica.copy());
-            let (cluster, last_index) = (replica.identity().log_id.cluster, replica.last().index);
+            let cluster = replica.identity().log_id.cluster;
+            let last_index = replica.last().index;
             // Sending fails if nobody waits any more.
             let _ = to.send(ReplicaCopy { cluster, last_index, state });
         }
@@ -373,8 +386,8 @@ impl Driver {
         }
     }
 
-    /// Marks failed servers as left if the log does not count them any more: they were replaced, or
-    /// never voted.
+    /// Marks failed servers as left if they are not in the Raft configuration, because they were
+    /// replaced or never voted.
     fn remove_replaced(&self, view: &View) {
         let state = self.server.replica().filter(|r| r.is_serving()).map(Replica::state);
         let Some(state) = state.filter(|s| Autopilot::of(s).cleanup_dead_servers) else { return };
@@ -386,7 +399,8 @@ impl Driver {
             is_lost && !is_counted(m) && failed_for() >= DEAD_SERVER_TIMEOUT
         };
         for member in view.servers().filter(is_replaced) {
-            let (node, store) = (self.node.clone(), Arc::clone(&self.store));
+            let node = self.node.clone();
+            let store = Arc::clone(&self.store);
             let name = member.record.name.clone();
             tracing::info!(
                 node = %name,
@@ -396,7 +410,7 @@ impl Driver {
                 if let Some(all) = store.datacenters() {
                     all.force_leave(name.as_str(), node.info.label.as_str(), false).await;
                 }
-                // If it fails, the next look repeats it.
+                // A failure is retried at the next cleanup.
                 let _ = node.force_leave(name, false).await;
             });
         }
@@ -404,19 +418,20 @@ impl Driver {
 
     fn on_request(&mut self, (call, reply): LocalRequest) {
         self.look();
-        let wants_first =
+        let is_acl_bootstrap =
             matches!(&call.request, Request::Manage(m) if BootstrapAcls::ROUTE.is_for(m));
-        if wants_first {
+        if is_acl_bootstrap {
             self.server.set_reset(self.reset.as_deref().and_then(take_reset));
         }
-        self.server.request(call, Client { reply, since: Instant::now(), wants_first });
+        self.server.request(call, Client { reply, since: Instant::now(), is_acl_bootstrap });
     }
 
-    /// Does what the server wants.
+    /// Carries out all pending outputs of the server.
     fn drain(&mut self) {
         while let Some(output) = self.server.poll() {
             *self.store.ack.locked() = self.server.ack();
-            // Before the answer to a write, so that clients find it there.
+            // Publish the progress before replying, so that a client sees its write reflected in
+            // it.
             self.store.stats.set_progress(self.server.replica());
             match output {
                 Output::Send(to, packet) => self.peers.send(to, packet),
@@ -431,7 +446,7 @@ impl Driver {
 
     fn reply(&self, client: Client, mut response: Response) {
         if let Response::Managed(_, managed) = &mut response
-            && client.wants_first
+            && client.is_acl_bootstrap
             && managed.status == 403
             && let Some(own) = self.node.view().local().and_then(View::server_addr)
         {
@@ -457,7 +472,7 @@ impl Driver {
         }
         let node = self.node.clone();
         task::spawn(async move {
-            // If it fails, a later tick repeats it.
+            // If the announcement fails, a later tick repeats it.
             if let Err(RequestError::Command(e)) = node.set_records(vec![record], false).await
                 && e != CommandError::Leaving
             {
@@ -513,10 +528,10 @@ fn log(view: &View, event: &Event) {
     }
 }
 
-/// Reads and removes the file with the index that lets the first token be created again. It must
-/// not count a second time.
+/// Reads the index that allows another ACL bootstrap, and removes its file so that it works once.
 fn take_reset(file: &Path) -> Option<u64> {
-    let (index, path) = (fs::read_to_string(file).ok()?.trim().parse().ok(), file.display());
+    let index = fs::read_to_string(file).ok()?.trim().parse().ok();
+    let path = file.display();
     match (index, fs::remove_file(file)) {
         (Some(_), Err(e)) => tracing::warn!(%path, error = %e, "not removed: {path}: {e}"),
         (None, _) => tracing::warn!(%path, "no reset index in {path}: it needs a number"),

@@ -17,25 +17,25 @@ fn check_ids(session: &Session) -> impl Iterator<Item = &String> {
     session.checks.iter().chain(&session.node_checks).chain(&session.service_checks)
 }
 
-/// For a check of the type `session`: the name of the sessions on its node that it follows.
+/// The `SessionName` that a check of the type `session` tracks. `None` for other checks.
 pub(crate) fn followed_session(check: &CheckRecord) -> Option<String> {
-    (check.kind == "session").then(|| {
-        let fields: Map<String, Value> =
-            serde_json::from_str(&check.definition).unwrap_or_default();
-        let name = fields.iter().find(|(key, _)| key.eq_ignore_ascii_case("SessionName"));
-        name.and_then(|(_, name)| name.as_str()).unwrap_or_default().to_owned()
-    })
+    if check.kind != "session" {
+        return None;
+    }
+    let fields: Map<String, Value> = serde_json::from_str(&check.definition).unwrap_or_default();
+    let name = fields.iter().find(|(key, _)| key.eq_ignore_ascii_case("SessionName"));
+    Some(name.and_then(|(_, name)| name.as_str()).unwrap_or_default().to_owned())
 }
 
-/// Whether a check rules out a session on this node. One that follows the session does not: it is
-/// critical until the session exists.
+/// Whether a critical check forbids a session on this node. An external node's `session` check that
+/// tracks this session is exempt, because it is critical until the session exists.
 #[doc(hidden)]
 pub fn rules_out(check: &Check, node: &Member, session: &Session) -> bool {
     let follows = || followed_session(&check.record()).is_some_and(|name| name == session.name);
     check.status == CheckStatus::Critical && !(node.external.is_some() && follows())
 }
 
-/// What a session on this node depends on now.
+/// The current anchor of a session: the ID of its node, and the newest stamp of its checks.
 #[doc(hidden)]
 pub fn anchor(view: &View, node: &Member, session: &Session) -> Anchor {
     let checks = check_ids(session).filter(|id| *id != NODE_CHECK);
@@ -44,24 +44,29 @@ pub fn anchor(view: &View, node: &Member, session: &Session) -> Anchor {
     Anchor::new(node.external.is_none().then_some(node.record.id), stamp)
 }
 
-/// Judges a session that began with this anchor. Also returns its anchor of now, if all that it
-/// depends on is known and healthy. `is_full`: what is missing may only have had no room here.
+/// Judges a session whose anchor at creation was `began`. Also returns the current anchor, if the
+/// node and all checks are known and healthy.
+///
+/// The leader learns of checks by gossip, so it can miss a short failure, or hear of one that ended
+/// before the session began. Comparing the anchors' stamps tells these cases apart. If the local
+/// catalog `is_full`, a missing node or check may only have been dropped, and ends no session.
 pub(super) fn judge(
     view: &View,
     session: &Session,
     began: Option<Anchor>,
     is_full: bool,
 ) -> (Health, Option<Anchor>) {
-    // It may be new, and not known here yet.
+    // The node may be so new that gossip has not brought it here yet.
     let Some(node) = view.by_name(&session.node) else {
         return (if is_full { Health::Good } else { Health::NodeFailed }, None);
     };
-    let (now, sampled) = (anchor(view, node, session), sample(view, node, session));
+    let now = anchor(view, node, session);
+    let sampled = sample(view, node, session);
     let health = match (began, sampled) {
-        // Its host was replaced, or is so new that the previous one still has the name here.
+        // The node ID differs: the host was replaced, or its predecessor still has the name here.
         (Some(began), _) if !began.has_host_of(now) => Health::CheckMissing,
         (Some(began), _) if now.stamp() > began.stamp() => Health::Bad,
-        // That failure was over before the session began.
+        // The check's failure is older than the session, so news of the recovery is on its way.
         (Some(began), Health::Bad)
             if node.status == Status::Alive && (1..began.stamp()).contains(&now.stamp()) =>
         {
@@ -70,10 +75,11 @@ pub(super) fn judge(
         (_, Health::CheckMissing) if is_full => Health::Good,
         _ => sampled,
     };
-    (health, Some(now).filter(|_| sampled == Health::Good && node.status == Status::Alive))
+    let is_healthy = sampled == Health::Good && node.status == Status::Alive;
+    (health, is_healthy.then_some(now))
 }
 
-/// What the current state of the node and the checks says.
+/// Judges a session only by the current status of its node and checks.
 fn sample(view: &View, node: &Member, session: &Session) -> Health {
     if node.status == Status::Left {
         return Health::Bad;

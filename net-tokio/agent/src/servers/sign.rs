@@ -40,26 +40,26 @@ pub enum CertifyError {
     /// No other server is alive.
     #[error("no server is in reach")]
     NoServer,
-    /// This server does not know the request.
+    /// The named server is too old to understand certificate requests.
     #[error("{0} is too old to issue certificates; upgrade it")]
     IssuerTooOld(String),
-    /// The certificate from this server has expired, or is not valid yet.
+    /// The certificate from the named server has expired, or is not valid yet.
     #[error("the one from {0} is not valid now; correct the clock of this host or of {0}")]
     ClockSkew(String),
     /// The cluster has no CA for agents.
     #[error("the leader has not made an authority yet; set auto_encrypt.allow_tls on all servers")]
     NoCa,
-    /// This server has refused the request.
+    /// The named server has refused the request.
     #[error("{0} issues none; set auto_encrypt.allow_tls there")]
     NotIssuer(String),
-    /// The RPC to this server has failed.
+    /// The RPC to the named server has failed.
     #[error("cannot ask {}: {}", .0, words(.1))]
     Rpc(String, io::Error),
 }
 
 impl Store {
-    /// The CAs that are valid now, the oldest one first. Adds one if it is time for that,
-    /// which only the leader can. `None`: this server does not know them yet.
+    /// The valid agent CAs, oldest first. On the leader, adds a new CA when one is due. Returns
+    /// `None` if this server has no data yet.
     async fn agent_cas(&self, issuer: &Issuer) -> Result<Option<Vec<StoredCa>>, CertifyError> {
         let Some(known) = self.known_cas().await else { return Ok(None) };
         if !issuer.needs_another(&known)? {
@@ -69,13 +69,15 @@ impl Store {
             Some(own) => own.clone(),
             None => Authority::create(&issuer.domain, issuer.settings.authority_lifetime)?,
         };
-        let (now, mut ops) = (now(), Vec::new());
+        let now = now();
+        let mut ops = Vec::new();
         let key = |since: u64| Key::from(format!("{AGENT_CAS}{since:012}"));
         let add = |since, ca: &Authority| Op {
             key: key(since),
             verb: Verb::Cas(ca.to_pem().into(), 0, 0),
         };
-        // The times order the CAs. Those from a clock that was ahead move before the new one.
+        // CAs are ordered by the time in their key. Move those with a future time, from a clock
+        // that was ahead, into the past, so that the new CA comes last.
         let ahead = known.iter().rev().take_while(|(since, _)| *since > now);
         for ((since, ca), age) in ahead.zip(1..) {
             ops.extend([Op { key: key(*since), verb: Verb::Delete }, add(now - age, ca)]);
@@ -96,7 +98,7 @@ impl Store {
         }
     }
 
-    /// Answers another agent.
+    /// Answers another agent's request for a certificate, or for the list of CAs.
     pub(super) async fn answer_application(
         &self,
         issuer: &Issuer,
@@ -130,18 +132,19 @@ impl Store {
         let all = all.iter().filter_map(|(key, entry)| {
             let since = key.strip_prefix(AGENT_CAS)?.parse().ok()?;
             let ca = Authority::from_pem(std::str::from_utf8(&entry.value).ok()?)?;
-            Some((since, ca)).filter(|(_, a)| a.is_valid(now()))
+            if ca.is_valid(now()) { Some((since, ca)) } else { None }
         });
         Some(all.collect())
     }
 
-    /// The same with their private keys, for a snapshot.
+    /// The valid agent CAs with their private keys, for a snapshot.
     pub async fn export_agent_cas(&self) -> Option<Vec<(Key, String)>> {
         let entry = |(since, ca): StoredCa| (format!("{AGENT_CAS}{since:012}").into(), ca.to_pem());
         let end = Instant::now() + LEADER_TIMEOUT;
         loop {
             let cas = self.known_cas().await?;
-            // The CA from `init` enters the log a moment after the start. `init -restore` needs it.
+            // Wait for the CA from `init`, which enters the Raft log a moment after the start,
+            // because `init -restore` needs it in the snapshot.
             if !cas.is_empty() || !self.is_enrolled() || Instant::now() >= end {
                 return Some(cas.into_iter().map(entry).collect());
             }
@@ -159,7 +162,7 @@ impl Store {
             return Ok(());
         }
         let restored = self.run(caller, RestoreAgentCas { cas: cas.to_vec() }).await?;
-        // During an upgrade, the cluster has these CAs anyway.
+        // An old leader is no error: a cluster in the middle of an upgrade already has these CAs.
         if let Err(Refusal::Unsupported(_)) = restored {
             tracing::warn!(
                 "snapshot: the CAs of agents are not restored: the leader is too old; if the \
@@ -186,8 +189,9 @@ impl Store {
         leader.is_some_and(|at| self.keys().failures.keeps_closing(at.ip()))
     }
 
-    /// Issues a certificate to this agent, or asks the other servers for one. Returns it with those
-    /// of all CAs. Without a key, only the CAs that this agent knows as a server.
+    /// Issues a certificate to this agent, or asks the other servers for one. Returns it in PEM
+    /// together with all CA certificates. An application without a public key gets only the CAs
+    /// that this agent knows as a server.
     pub async fn certify(&self, application: &Application) -> Result<String, CertifyError> {
         store::limits::check_certificate_names(&application.names)?;
         let issuer = self.keys().issuer();
@@ -195,26 +199,28 @@ impl Store {
             Some(issuer) => self.agent_cas(issuer).await?.unwrap_or_default(),
             None => Vec::new(),
         };
-        // Such a server needs its certificate to get the log.
+        // A newly enrolled server needs a certificate before it can receive the Raft log, so it
+        // signs with the CA from its enrollment.
         if known.is_empty() {
             known.extend(self.enrollment_ca().map(|ca| (0, ca.clone())));
         }
-        match issuer.filter(|_| !known.is_empty()) {
-            _ if application.is_for_authorities() => {
-                Ok(known.iter().map(|(_, a)| a.certificate()).collect())
-            }
-            Some(issuer) => Ok(issuer.sign(&known, application)?),
-            None => self.apply(application).await,
+        if application.is_for_authorities() {
+            return Ok(known.iter().map(|(_, a)| a.certificate()).collect());
+        }
+        match issuer {
+            Some(issuer) if !known.is_empty() => Ok(issuer.sign(&known, application)?),
+            _ => self.apply(application).await,
         }
     }
 
-    /// Asks the other servers for a certificate, one after the other. Returns it with those of all
-    /// CAs.
+    /// Asks the other servers in turn for a certificate. Returns it together with all CA
+    /// certificates.
     async fn apply(&self, application: &Application) -> Result<String, CertifyError> {
         let view = self.view.load_full();
         let mut problem = CertifyError::NoServer;
         for server in view.live_servers().filter(|m| m.record.id != view.local_id) {
-            let (id, name) = (server.record.id, server.record.name.to_string());
+            let id = server.record.id;
+            let name = server.record.name.to_string();
             problem = if !self.links.knows(id, message::SINCE) {
                 CertifyError::IssuerTooOld(name)
             } else {

@@ -20,7 +20,7 @@ const SAMPLE_TTL: Duration = Duration::from_secs(60);
 /// Number of values that count for the quantiles.
 const MAX_SAMPLES: usize = 1024;
 
-/// How long something took.
+/// Collects the durations of an operation for a summary metric.
 #[derive(Debug, Default)]
 pub(crate) struct Times(Mutex<Summary>);
 
@@ -60,7 +60,7 @@ impl Summary {
         (self.squares / (self.count as f64).max(1.0) - mean * mean).max(0.0).sqrt()
     }
 
-    /// The value that this part of the latest ones does not exceed. Not a number if there are none.
+    /// The quantile `part` (0 to 1) of the recent values, or NaN if there are none.
     pub(crate) fn quantile(&self, part: f64) -> f64 {
         let recent = self.latest.iter().filter(|(at, _)| at.elapsed() < SAMPLE_TTL);
         let mut values: Vec<f64> = recent.map(|(_, ms)| *ms).collect();
@@ -78,13 +78,13 @@ pub(crate) enum Value {
     Summary(Box<Summary>),
 }
 
-/// A metric: its name, what it says, and its value.
+/// A metric's name, help text and value.
 pub(crate) type Metric = (&'static str, &'static str, Value);
 
 /// Counts and times of the server in this process.
 #[derive(Debug, Default)]
 pub struct StoreStats {
-    /// The store's file. It is measured on request, so that writes do not wait for that.
+    /// The database file. Its size is read when metrics are requested, so as not to slow writes.
     pub(super) file: OnceLock<PathBuf>,
     /// Writes to the log by this server as leader.
     pub(super) writes: AtomicU64,
@@ -95,22 +95,23 @@ pub struct StoreStats {
     roles: [AtomicU64; 3],
     now: Mutex<ServerGauges>,
     progress: Mutex<Option<Progress>>,
-    /// `None`: no snapshots are scheduled.
+    /// The results of scheduled snapshots. `None` if none are scheduled.
     snapshots: Mutex<Option<SnapshotStats>>,
-    /// The Raft index of the last restore. The copies of a live migration do not count.
+    /// The Raft index of the last snapshot restore. It is 0 during a live migration, whose imports
+    /// from Consul must not count as restores.
     pub(crate) restored: watch::Sender<u64>,
-    /// While Consul has the data: whether its servers are healthy, and how many may fail.
+    /// During a live migration: whether Consul's servers are healthy, and how many may fail.
     consul: Mutex<Option<(bool, u64)>>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SnapshotStats {
-    /// In seconds since 1970.
+    /// The time of the last successful snapshot, in seconds since 1970.
     pub(crate) last_success: u64,
     pub(crate) failures: u64,
 }
 
-/// The server at its last tick.
+/// The server's role and gauges as of its last tick.
 #[derive(Debug, Default)]
 struct ServerGauges {
     role: Option<Role>,
@@ -118,11 +119,13 @@ struct ServerGauges {
 }
 
 impl StoreStats {
-    /// Notes how the replica is doing. `None`: it does not run.
+    /// Updates the gauges from the replica, which is `None` while it does not run.
     pub(super) fn look(&self, replica: Option<&Replica>) {
         let mut now = self.now.locked();
         let role = replica.and_then(Replica::role);
-        if let Some(new) = role.filter(|_| role != now.role) {
+        if let Some(new) = role
+            && role != now.role
+        {
             self.roles[new as usize].fetch_add(1, Ordering::Relaxed);
         }
         now.role = role;
@@ -131,7 +134,7 @@ impl StoreStats {
         let leads = role == Some(Role::Leader);
         now.gauges = vec![
             ("quorate.store_ready", ready, Value::Gauge(is_ready.into())),
-            // Some programs look for it as soon as the agent answers.
+            // Reported even without a replica: some tools expect it as soon as the agent answers.
             ("consul.server.isLeader", "whether this server leads", Value::Gauge(leads.into())),
         ];
         let Some(replica) = replica else { return };
@@ -160,18 +163,18 @@ impl StoreStats {
         }
     }
 
-    /// Notes how Consul is doing during a live migration. `None`: it does not matter.
+    /// Sets Consul's health and failure tolerance during a live migration, or clears them.
     #[doc(hidden)]
     pub fn set_consul_health(&self, health: Option<(bool, u64)>) {
         *self.consul.locked() = health;
     }
 
-    /// Notes how far the log is. `None`: the replica does not run.
+    /// Records the progress of the Raft log. `replica` is `None` while it does not run.
     pub(super) fn set_progress(&self, replica: Option<&Replica>) {
         *self.progress.locked() = replica.and_then(Replica::progress);
     }
 
-    /// How far the log of this server is. `None`: it has none.
+    /// The progress of this server's Raft log, or `None` if it has no log.
     pub fn progress(&self) -> Option<Progress> {
         *self.progress.locked()
     }
@@ -225,7 +228,7 @@ mod tests {
         let s = times.0.locked().clone();
         assert_eq!((s.count, s.min, s.max), (2000, 1.0, 2000.0));
         assert!((s.mean() - 1000.5).abs() < 0.01 && (s.deviation() - 577.35).abs() < 0.01);
-        // The latest 1024.
+        // Quantiles cover only the latest 1024 values.
         assert!((s.quantile(0.5) - 1489.0).abs() < 1.0 && s.quantile(1.0) == s.max);
     }
 }

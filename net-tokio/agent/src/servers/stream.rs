@@ -1,5 +1,5 @@
-//! Streams between agents, for snapshots: these are too large for a message. Over a stream, a
-//! server answers HTTP requests, and nothing of them is kept in memory on the way.
+//! Byte streams between agents, for snapshots, which are too large for a message. A server answers
+//! HTTP requests over the stream, so no agent on the path holds a whole snapshot in memory.
 
 use std::{
     io,
@@ -23,7 +23,7 @@ use crate::rpc::{
 
 /// Members know streams from this protocol version on.
 const STREAMS_SINCE: u8 = 4;
-/// Size of a part, and of what waits to be sent.
+/// Maximum size of one message of a stream, and the size of its send buffer.
 const PART_BYTES: usize = 64 << 10;
 /// Time for the other side to read the last answer. If its own data were still unread when the
 /// connection is closed, it would get an error instead.
@@ -47,7 +47,7 @@ async fn send(mut from: ReadHalf<DuplexStream>, wr: &mut Writer) -> io::Result<(
 async fn receive(rd: &mut Reader, mut to: WriteHalf<DuplexStream>) -> io::Result<()> {
     loop {
         let part = rd.receive().await?;
-        // After the answer, nobody reads the rest of the request.
+        // Ignore errors: once the handler has responded, it no longer reads the request.
         let _ = to.write_all(&part).await;
     }
 }
@@ -58,7 +58,7 @@ async fn pump(mut rd: Reader, mut wr: Writer, stream: DuplexStream) {
     let mut received = std::pin::pin!(receive(&mut rd, to));
     let is_sent = tokio::select! {
         sent = send(from, &mut wr) => sent.is_ok(),
-        // The answer is complete, or the connection is broken: the reader sees that.
+        // The connection has ended. The stream's reader can tell whether the response is complete.
         _ = received.as_mut() => false,
     };
     if is_sent {
@@ -85,8 +85,8 @@ impl Links {
 }
 
 impl Store {
-    /// Opens a stream to the server that leads, or to any one. `None`: this agent has to answer, or
-    /// the server is too old, or there is none.
+    /// Opens a stream to the leader, or to any server if `is_stale`. Returns `None` if that server
+    /// is this agent, is too old for streams, or cannot be reached.
     pub async fn stream_to_server(&self, is_stale: bool) -> Option<DuplexStream> {
         let end = Instant::now() + LEADER_TIMEOUT;
         loop {
@@ -99,7 +99,7 @@ impl Store {
                 if server == view.local_id || !self.links.knows(server, STREAMS_SINCE) {
                     return None;
                 }
-                // Another server asks the leader, and adds the agent CAs itself.
+                // On a detour, the intermediate server asks the leader and adds the agent CAs.
                 let via = if is_stale { None } else { self.via(server) };
                 if let Some(stream) = self.links.stream(via.unwrap_or(server)).await {
                     return Some(stream);
@@ -116,7 +116,7 @@ impl Store {
     }
 
     /// Opens a stream to a server that answers for another datacenter, or passes the request on.
-    /// `None`: it is too old.
+    /// Returns `None` if that server is too old for streams.
     pub async fn stream_to(&self, datacenter: &str) -> Result<Option<DuplexStream>, StoreError> {
         let Some(all) = self.datacenters().map(Arc::clone) else {
             let knows_streams = |id: &NodeId| self.links.knows(*id, STREAMS_SINCE);

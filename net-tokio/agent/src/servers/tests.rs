@@ -52,15 +52,16 @@ async fn connect(a: (&str, Option<u8>), b: (&str, Option<u8>)) -> (Half, Half) {
     let to = listener.local_addr().unwrap();
     let keys = |n: Option<u8>| n.map(|n| Keyring::new(Key::new(&[n; 32]).unwrap()));
     let side = |label: &str, key, opens, stream: TcpStream| {
-        let (label, keys) = (Label::new(label).unwrap(), keys(key));
+        let label = Label::new(label).unwrap();
+        let keys = keys(key);
         async move {
-            let (connection, keys) =
-                (Connection::Plain(quorate_host::net::TcpStream::Os(stream)), keys.as_ref());
+            let connection = Connection::Plain(quorate_host::net::TcpStream::Os(stream));
+            let keys = keys.as_ref();
             if opens {
                 return begin(connection, &label, keys, ALL, None).await;
             }
-            let circles = [PoolCredentials { label: &label, keys }];
-            answer(connection, &circles, ALL, |_, _| async { Ok(()) })
+            let pools = [PoolCredentials { label: &label, keys }];
+            answer(connection, &pools, ALL, |_, _| async { Ok(()) })
                 .await
                 .map(|(rd, wr, ..)| (rd, wr))
         }
@@ -73,7 +74,8 @@ async fn connect(a: (&str, Option<u8>), b: (&str, Option<u8>)) -> (Half, Half) {
 async fn messages_of_any_size_arrive_in_both_directions() {
     for key in [None, Some(1)] {
         let (a, b) = connect(("dc1", key), ("dc1", key)).await;
-        let ((mut a_in, mut a_out), (mut b_in, mut b_out)) = (a.unwrap(), b.unwrap());
+        let (mut a_in, mut a_out) = a.unwrap();
+        let (mut b_in, mut b_out) = b.unwrap();
         for size in [0, 1, 1 << 20, (1 << 20) + 1, 5 << 20] {
             let there = async {
                 a_out.send(vec![7; size]).await.unwrap();
@@ -131,10 +133,10 @@ fn packet() -> Box<Packet> {
 async fn next(listener: &TcpListener) -> (Received, Reader, Writer) {
     let accepted = async {
         let (stream, _) = listener.accept().await.unwrap();
-        let circles = [PoolCredentials { label: &Label::new("dc1").unwrap(), keys: None }];
+        let pools = [PoolCredentials { label: &Label::new("dc1").unwrap(), keys: None }];
         let (mut rd, wr, ..) = answer(
             Connection::Plain(quorate_host::net::TcpStream::Os(stream)),
-            &circles,
+            &pools,
             ALL,
             |_, _| async { Ok(()) },
         )
@@ -152,7 +154,8 @@ fn request(request: Request) -> message::Request {
 #[tokio::test]
 async fn connections_are_opened_again_when_a_server_has_another_address() {
     let any = SocketAddr::from(([127, 0, 0, 1], 0));
-    let (old, new) = (TcpListener::bind(any).await.unwrap(), TcpListener::bind(any).await.unwrap());
+    let old = TcpListener::bind(any).await.unwrap();
+    let new = TcpListener::bind(any).await.unwrap();
     let port = |l: &TcpListener| l.local_addr().unwrap().port();
     let shared = Arc::new(ArcSwap::from_pointee(view(port(&old))));
 
@@ -165,7 +168,7 @@ async fn connections_are_opened_again_when_a_server_has_another_address() {
     assert!(matches!(second.0, Received::Packet(_)));
 
     shared.store(Arc::new(view(port(&new))));
-    // Nobody has ended the old connections.
+    // The old connections are still open, so the new address alone must fail the pending request.
     assert!(timeout(Duration::from_secs(30), waiting.unwrap()).await.unwrap().is_err());
     let (_, third) = tokio::join!(links.send(PEER, request(Request::Leave)), next(&new));
     assert_eq!(third.0, Received::Request(1, request(Request::Leave)));
@@ -192,7 +195,7 @@ async fn requests_at_the_same_moment_share_one_new_connection() {
         sent.spawn(send);
     }
     tokio::time::resume();
-    // No other connection gets an answer to its head.
+    // Only one handshake is answered, so all requests must share that connection.
     let _only = next(&listener).await;
     assert_eq!(sent.join_all().await.iter().flatten().count(), 50);
 }
@@ -201,7 +204,8 @@ async fn requests_at_the_same_moment_share_one_new_connection() {
 async fn the_agents_of_a_large_cluster_do_not_connect_to_a_new_leader_at_once() {
     let mut view = view(1);
     for n in 1..2000_u128 {
-        let (id, name) = (NodeId::from_bytes(n.to_be_bytes()), Name::new(format!("n{n}")).unwrap());
+        let id = NodeId::from_bytes(n.to_be_bytes());
+        let name = Name::new(format!("n{n}")).unwrap();
         let record = Record::of_client(id, name, ([127, 0, 0, 2], 8301).into());
         view.set_member(id, Some(Member::new(Arc::new(record), Status::Alive)));
     }
@@ -209,7 +213,8 @@ async fn the_agents_of_a_large_cluster_do_not_connect_to_a_new_leader_at_once() 
     let history = Arc::new(crate::catalog::history::History::new(view.local_id));
     let links = Links::new(Arc::new(ArcSwap::from_pointee(view)), Keys::default());
     let store = Arc::new(Store::new(links, history, None, None, "consul".into()));
-    let (began, mut turns) = (Instant::now(), JoinSet::new());
+    let began = Instant::now();
+    let mut turns = JoinSet::new();
     for _ in 0..1000 {
         let store = Arc::clone(&store);
         turns.spawn(async move {
@@ -217,7 +222,7 @@ async fn the_agents_of_a_large_cluster_do_not_connect_to_a_new_leader_at_once() 
             began.elapsed().as_millis() / 101
         });
     }
-    // In virtual time, 100 are expected in each tenth of a second.
+    // The turns are spread evenly: about 100 agents in each tenth of a second.
     let mut counts = [0; 10];
     turns.join_all().await.into_iter().for_each(|tenth| counts[tenth as usize] += 1);
     assert!(counts.iter().all(|count| (1..300).contains(count)), "{counts:?}");
@@ -230,7 +235,7 @@ async fn the_agents_of_a_large_cluster_do_not_connect_to_a_new_leader_at_once() 
     assert!(!can_wait(Query::Access(1), None) && !can_wait(Query::Key("a".into()), blocking));
 }
 
-/// Such as the keys of CAs for certificates.
+/// Internal entries include the private keys of CAs.
 #[tokio::test]
 async fn other_agents_cannot_reach_what_the_cluster_keeps_for_itself() {
     let history = Arc::new(crate::catalog::history::History::new(NodeId::from_bytes([1; 16])));
@@ -261,18 +266,22 @@ async fn other_agents_cannot_reach_what_the_cluster_keeps_for_itself() {
     }
 }
 
-/// A leader that has started since then does not know what became of a write, and never will.
+/// A leader that started after a write was sent can never learn its outcome, so retries are
+/// useless.
 #[tokio::test(start_paused = true)]
 async fn a_write_that_the_leader_does_not_remember_fails_soon() {
     let mut view = view(1);
-    let (id, role) = (view.local_id, Role::Server { port: 2, expect: 1, bootstrap: false });
+    let id = view.local_id;
+    let role = Role::Server { port: 2, expect: 1, bootstrap: false };
     let record = Record {
         role,
         protocol: PROTOCOL_VERSIONS,
         ..Record::of_client(id, Name::new("own").unwrap(), ([127, 0, 0, 1], 1).into())
     };
     view.set_member(id, Some(Member::new(Arc::new(record), Status::Alive)));
-    let (term, is_serving, voters) = (1, true, vec![id]);
+    let term = 1;
+    let is_serving = true;
+    let voters = vec![id];
     view.set_lead(id, Some(Lead { term, is_serving, voters, ..Lead::default() }));
     let history = Arc::new(crate::catalog::history::History::new(NodeId::from_bytes([1; 16])));
     let (sender, mut requests) = mpsc::channel::<LocalRequest>(1);

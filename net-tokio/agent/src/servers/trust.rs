@@ -1,5 +1,5 @@
-//! Certificates that each datacenter issues for itself. Its servers tell those of the others which
-//! CAs it has, protected by the key of their common pool.
+//! Trust between datacenters that each have their own agent CAs. Servers fetch the CAs of other
+//! datacenters over connections that the WAN pool's gossip key protects.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,14 +10,15 @@ use tokio::time::{Instant, sleep};
 use super::datacenters::Datacenters;
 use crate::rpc::message::Response;
 
-/// Time between two questions at most. A new CA signs after one lifetime of a certificate.
+/// Maximum time between requests for a datacenter's CAs. Polling suffices, because a new CA begins
+/// to sign only after one certificate lifetime.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Time after a question that was not answered.
+/// Time before an unanswered request for CAs is retried.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 impl Datacenters {
-    /// Keeps accepting the certificates of a datacenter. Returns if this server has none from its
-    /// cluster.
+    /// Keeps the trusted CAs of another datacenter up to date. Returns at once if this server's own
+    /// certificate is not issued by its cluster.
     pub(super) async fn keep_trust(self: Arc<Self>, datacenter: String) {
         let Some(issuer) = self.keys().issuer().filter(|i| i.serves_servers) else { return };
         let usual = MAX_POLL_INTERVAL.min(issuer.settings.lifetime / 12);
@@ -31,7 +32,7 @@ impl Datacenters {
         }
     }
 
-    /// Whether its servers have lately shown a certificate from an unknown CA, as new ones do.
+    /// Whether a server of `datacenter` has recently presented a certificate from an unknown CA.
     fn meets_unknown_ca(&self, datacenter: &str) -> bool {
         let view = self.node().view();
         let mut servers = self.servers(datacenter).into_iter().filter_map(|id| view.by_id(id));
@@ -41,7 +42,10 @@ impl Datacenters {
     /// Asks a datacenter for its CAs until it answers, or issues no certificates.
     pub(super) async fn begin_trust(&self, datacenter: &str) {
         let is_issuer = self.keys().issuer().is_some_and(|issuer| issuer.serves_servers);
-        let Some(tls) = self.keys().tls().filter(|_| is_issuer) else { return };
+        if !is_issuer {
+            return;
+        }
+        let Some(tls) = self.keys().tls() else { return };
         for turn in 0.. {
             let servers = self.servers(datacenter);
             let Some(server) = servers.get(turn % servers.len().max(1)) else { return };

@@ -1,4 +1,4 @@
-//! Takes over the services and checks of another agent.
+//! Takes over the services and checks of the Consul agent that this agent replaces.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -21,13 +21,13 @@ fn is_current(known: &Service, new: &ServiceRecord, before: Option<&ServiceRecor
             && known.record == ServiceRecord { tags: known.record.tags.clone(), ..new.clone() }
 }
 
-/// Whether Consul's data directory decides about something from this source.
+/// Whether Consul's data directory overrides a service or check from this source.
 const fn is_aligned(source: Source, is_in_directory: bool) -> bool {
     matches!((source, is_in_directory), (Source::Api, _) | (Source::File, true))
 }
 
-/// Whether a registration that had replaced a definition in a file is gone. Consul deletes all of
-/// them when it reads its files again.
+/// Whether Consul has reloaded its configuration files. A reload deletes all registrations that had
+/// replaced a definition in a file, so it shows as such a registration being gone.
 fn has_read_files(
     registry: &Registry,
     files: &LocalConfig,
@@ -47,15 +47,16 @@ fn has_read_files(
 }
 
 impl Local {
-    /// Changes or removes what was registered over HTTP and differs from these definitions. As in
-    /// Consul, they also replace those in files, which count again when they are gone.
-    /// [`Local::adopt`] then adds the missing ones, and names those that are refused.
+    /// Updates or removes HTTP registrations that differ from these definitions. As in Consul, the
+    /// definitions also override those in configuration files, which apply again once the override
+    /// is gone. [`Local::adopt`] then adds the missing definitions, and reports those that are
+    /// refused.
     pub fn align(self: &Arc<Self>, services: &[ServiceDefinition], checks: &[CheckDefinition]) {
         self.align_since(&[], services, checks);
     }
 
-    /// The same if the services were `before` at the last time. New tags in a definition then
-    /// replace overridden ones.
+    /// Like [`Local::align`], given the definitions from the previous call in `before`. Tags that
+    /// have changed since then replace tags that were overridden through the catalog.
     #[doc(hidden)]
     pub fn align_since(
         self: &Arc<Self>,
@@ -69,7 +70,8 @@ impl Local {
         self.edit(|registry| {
             let files = self.files.locked();
             if has_read_files(registry, &files, &services, &checks) {
-                // If that fails, they are removed below, and the catalogs differ.
+                // If restoring the files' definitions fails, the stale registrations are removed
+                // below, and the catalog then differs from Consul's.
                 registry.set_files(files.services.clone(), files.checks.clone());
             }
             let differing = registry.services().iter().filter(|(id, old)| {
@@ -96,13 +98,13 @@ impl Local {
         });
     }
 
-    /// Registers those whose IDs are free, and gives checks their last results. Waits until they
-    /// are on disk. Returns a line for each one that is refused.
+    /// Registers the services and checks whose IDs are free, and gives checks their last results.
+    /// Waits until they are on disk. Returns a log line for each one that is refused.
     ///
     /// A check that is refused stays critical, or else its service would count as healthy.
     ///
     /// # Errors
-    /// [`LocalError::NotSaved`] or [`LocalError::Stopped`].
+    /// Fails if the registrations cannot be saved, or if the agent has stopped.
     pub async fn adopt(
         self: &Arc<Self>,
         services: Vec<ServiceDefinition>,
@@ -127,7 +129,8 @@ impl Local {
                     let CheckDefinition { id, name, service_id, .. } = check;
                     let critical =
                         CheckDefinition::maintenance(id, &name, &service_id, e.to_string());
-                    // It fails if the service is missing, too.
+                    // This fails if the check's service is missing too, and then no check is
+                    // needed.
                     let _ = registry.put_check(critical, Source::Api);
                 }
             }
@@ -136,6 +139,9 @@ impl Local {
             }
         });
         self.urgent.send_replace(number);
-        reached(&self.saved, number).await?.map_or(Ok(refused), |e| Err(LocalError::NotSaved(e)))
+        match reached(&self.saved, number).await? {
+            Some(e) => Err(LocalError::NotSaved(e)),
+            None => Ok(refused),
+        }
     }
 }

@@ -24,29 +24,30 @@ use crate::pool::node::NodeHandle;
 /// Time between two searches for removals whose agent is gone for good. Temporary services and
 /// checks exist at least for this time.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
-/// A request for new tags stays for this long after the agent has changed them. By then, everybody
-/// knows of the change.
+/// A request for new tags stays in the catalog for this long after this agent has applied it, so
+/// that gossip has spread the new tags before the request disappears.
 const TAG_REQUEST_TTL: Duration = Duration::from_secs(2);
 
-/// Whether this agent should obey a request from this generation. A registration after the start
-/// counts more than a request before it.
+/// Whether to obey a request that was addressed to this `generation` of the agent. A request from
+/// before a restart does not apply to something that has been registered again since.
 fn counts(local: &Local, view: &View, key: &RecordKey, generation: u64) -> bool {
     let is_earlier = |m: &Member| generation < m.record.version.generation;
     !view.local().is_some_and(is_earlier) || local.registry().is_restored(key)
 }
 
 /// Does what others have asked of this agent: removes services and checks, and changes tags.
-/// Forgets what other agents should do if they are gone for good.
+/// Also deletes the requests for agents that are gone for good.
 pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
     let me = node.info.id;
     let mut cleans = false;
-    let (mut obeyed, mut known) = (BTreeMap::new(), BTreeMap::new());
+    let mut obeyed = BTreeMap::new();
+    let mut known = BTreeMap::new();
     loop {
         let view = node.view();
         let is_gone = |owner: NodeId| {
             cleans && view.is_synced && view.by_id(owner).is_none_or(|m| m.status == Status::Left)
         };
-        let agent = (!cleans).then_some(me);
+        let agent = if cleans { None } else { Some(me) };
         for (target, generation) in of_agent(&view.removals, agent) {
             let (owner, key) = target;
             if *owner == me {
@@ -77,8 +78,7 @@ pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
             }
         }
         let has = |key: &RecordKey| local.registry().has(key);
-        for target in ended(&view.temporary, &mut known, Instant::now(), (me, agent), has, is_gone)
-        {
+        for target in ended(&view.temporary, &mut known, Instant::now(), me, agent, has, is_gone) {
             forget(&node, temporary_key(&target)).await;
         }
         obeyed.retain(|target, _| view.tags.contains_key(target));
@@ -93,14 +93,16 @@ pub(super) async fn obey(local: Arc<Local>, node: NodeHandle) {
     }
 }
 
-/// The temporary services and checks that this agent has to remove: those on its own node after a
-/// time, or when it has one with the same ID, and those of agents that are gone for good. `known`
-/// remembers since when it knows them. `agent`: whose to look at, or `None` for all.
+/// The temporary services and checks that this agent has to remove. A record on its own node ends
+/// after [`CLEANUP_INTERVAL`], or when the agent has one with the same ID. A record on another node
+/// ends when that agent is gone for good. `known` tracks when each record was first seen. `agent`
+/// limits the search to one node.
 fn ended(
     all: &Temporary,
     known: &mut BTreeMap<RecordOnNode, Instant>,
     now: Instant,
-    (me, agent): (NodeId, Option<NodeId>),
+    me: NodeId,
+    agent: Option<NodeId>,
     has: impl Fn(&RecordKey) -> bool,
     is_gone: impl Fn(NodeId) -> bool,
 ) -> Vec<RecordOnNode> {
@@ -116,7 +118,7 @@ fn ended(
     of_agent(all, agent).map(|(target, _)| target).filter(has_ended).cloned().collect()
 }
 
-/// Gives a service of this agent other tags. Returns whether everybody knows that already.
+/// Applies a request for new tags. Returns whether it was applied long enough ago to be deleted.
 async fn change_tags(
     local: &Arc<Local>,
     view: &View,
@@ -132,7 +134,8 @@ async fn change_tags(
         return is_settled;
     }
     let id = target.1.id();
-    // A service in a file was not registered again at the start, unless the file is another one.
+    // Loading a configuration file at startup does not supersede an older request, unless the tags
+    // in the file have changed.
     let is_same = |s: &Service| s.source == Source::File && tags.from.contains(&s.record.tags);
     let is_in_file = local.registry().services().get(id).is_some_and(is_same);
     if (is_in_file || counts(local, view, &target.1, tags.generation))
@@ -150,16 +153,16 @@ async fn change_tags(
 /// Forgets what was registered under this agent's name while the host had no agent.
 async fn replace_node(node: &NodeHandle, view: &View) {
     let name = node.info.name.as_str();
-    let Ok(host) = node_key(name) else { return };
-    for key in keys_of(view, shared_owner(&host)) {
+    let Ok(external) = node_key(name) else { return };
+    for key in keys_of(view, shared_owner(&external)) {
         forget(node, key_on(name, &key)).await;
     }
     // Does nothing if there is no such node.
-    forget(node, Ok(host)).await;
+    forget(node, Ok(external)).await;
     forget(node, coordinate_key(name)).await;
 }
 
-/// Removes a shared record. If that fails, this agent is leaving.
+/// Removes a shared record. Errors are ignored, because they occur only while this agent leaves.
 async fn forget(node: &NodeHandle, key: Result<RecordKey, TooLong>) {
     let Ok(key) = key else { return };
     let _ = node.set_shared(key, None).await;
@@ -174,19 +177,20 @@ mod tests {
     fn temporary_services_end_after_a_minute_or_when_the_agent_has_them() {
         let [me, other, gone] = [1, 2, 3].map(|n| NodeId::from_bytes([n; 16]));
         let key = |id| RecordKey::service(id).unwrap();
-        let (mut all, mut known) = (Temporary::default(), BTreeMap::new());
+        let mut all = Temporary::default();
+        let mut known = BTreeMap::new();
         for target in [(me, key("new")), (me, key("own")), (other, key("a")), (gone, key("a"))] {
             all.insert_mut(target, Body::new(vec![]).unwrap());
         }
         let start = Instant::now();
         let mut after = |all: &Temporary, seconds| {
             let now = start + Duration::from_secs(seconds);
-            ended(all, &mut known, now, (me, None), |k| k.id() == "own", |id| id == gone)
+            ended(all, &mut known, now, me, None, |k| k.id() == "own", |id| id == gone)
         };
         assert_eq!(after(&all, 0), [(me, key("own")), (gone, key("a"))]);
         assert_eq!(after(&all, 59).len(), 2);
         assert!(after(&all, 60).contains(&(me, key("new"))));
-        // Registered again, it has a new minute.
+        // A service that is registered again gets another full minute.
         all.remove_mut(&(me, key("new")));
         after(&all, 61);
         all.insert_mut((me, key("new")), Body::new(vec![]).unwrap());

@@ -1,7 +1,7 @@
 //! The addresses and ports that belong to a service.
 //!
-//! The host's proxy leads the clients of an instance to its port. With the port of another service,
-//! they would get past that one's intentions.
+//! The host's proxy forwards the clients of an instance to its registered port. An instance that
+//! registered another service's port would let its clients bypass that service's intentions.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -15,7 +15,7 @@ use store::names;
 
 use super::{Found, Local, Registry, Source};
 
-/// The beginning of the IDs of services in jobs of Nomad.
+/// The prefix of the IDs of services that Nomad registers.
 pub const NOMAD: &str = "_nomad-task-";
 /// Stands for all addresses of this host.
 pub const THIS_HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -27,15 +27,17 @@ pub struct Endpoint {
     pub service: String,
     address: String,
     port: u16,
-    /// Whether it is the listener of an upstream.
+    /// Whether this endpoint is the listener of an upstream.
     is_upstream: bool,
 }
 
 impl Endpoint {
-    /// Those of an instance. A proxy has those of its destination and of its upstream listeners.
+    /// The endpoints of an instance. For a proxy, these are its destination's ports and its
+    /// upstream listeners.
     pub fn all(record: &ServiceRecord) -> Vec<Self> {
         if record.is_ordinary() {
-            let (service, address) = (record.name.clone(), record.address.clone());
+            let service = record.name.clone();
+            let address = record.address.clone();
             let own = Self { service, address, port: record.port, is_upstream: false };
             return if own.port > 0 { vec![own] } else { Vec::new() };
         }
@@ -62,29 +64,32 @@ impl Endpoint {
         listeners.chain(exposed).chain([at(local, &proxy["LocalServicePort"])]).flatten().collect()
     }
 
-    /// Those of all instances on this agent, each with the ID of its instance.
+    /// The endpoints of all instances on this agent, each with the ID of its instance.
     pub fn registered(registry: &Registry) -> impl Iterator<Item = (&String, Self)> {
         let all = registry.services();
-        // Anybody can register an ID. Only the service's own token can name it as a destination.
+        // Check the sidecar's destination as well as its ID: anybody can register an ID, but only
+        // the service's own token can name the service as a destination.
         let has_sidecar = |id: &str, name: &str| {
             let sidecar = all.get(&sidecar_id(id)).map(|one| &one.record);
             let proxy = sidecar.filter(|one| one.extra("Kind").is_some_and(|kind| kind == PROXY));
             let proxy = proxy.and_then(|one| one.extra("Proxy")).unwrap_or_default();
             proxy["DestinationServiceName"].as_str().is_some_and(|own| names::same(own, name))
         };
-        // The ports of a Nomad service and its sidecar are inside their allocation.
+        // Skip Nomad's sidecars and their services, whose ports are inside the allocation's
+        // network.
         let on_host = all.iter().filter(move |(id, one)| {
             !id.starts_with(NOMAD) || one.record.is_ordinary() && !has_sidecar(id, &one.record.name)
         });
         on_host.flat_map(|(id, one)| Self::all(&one.record).into_iter().map(move |at| (id, at)))
     }
 
-    /// Whether the clients of an instance can arrive here. `node`: the address of this agent.
+    /// Whether connections to `record` can arrive at this endpoint. `node` is this agent's address.
     pub fn is_reached_by(&self, record: &ServiceRecord, node: Option<IpAddr>) -> bool {
         self.is_at(&record.address, record.port, node)
     }
 
-    /// Whether the clients of one can arrive at the other. Of two upstreams, only one can listen.
+    /// Whether connections to one endpoint can arrive at the other. Two upstream listeners never
+    /// conflict, because only one of them can bind the port.
     pub fn conflicts_with(&self, other: &Self, node: Option<IpAddr>) -> bool {
         !(self.is_upstream && other.is_upstream) && self.is_at(&other.address, other.port, node)
     }
@@ -93,13 +98,13 @@ impl Endpoint {
         self.port == port
             && match (host(address, node), host(&self.address, node)) {
                 (Some(theirs), Some(own)) => own == theirs,
-                // A name can resolve to any address.
+                // Assume a match, because a host name can resolve to any address.
                 _ => true,
             }
     }
 }
 
-/// The host with the address of an instance. `None`: it is a host name.
+/// Parses an instance's address, and maps all local ones to [`THIS_HOST`]. `None` for a host name.
 pub fn host(address: &str, node: Option<IpAddr>) -> Option<IpAddr> {
     let ip = match address {
         "" | "localhost" => THIS_HOST,
@@ -109,14 +114,16 @@ pub fn host(address: &str, node: Option<IpAddr>) -> Option<IpAddr> {
 }
 
 impl Local {
-    /// Protects the services whose names a source may not register. It removes from `all` the
-    /// instances with their ports, and the tags that hide them in DNS. Returns lines for the log.
+    /// Protects the services that a discovery source is not allowed to register. Removes from `all`
+    /// the instances that claim their ports, and the tags that would hide them in DNS. Returns log
+    /// lines.
     pub fn protect_others(
         &self,
         all: &mut Vec<Found>,
         is_allowed: impl Fn(&str) -> bool,
     ) -> Vec<String> {
-        let (view, registry) = (self.view.load(), self.registry());
+        let view = self.view.load();
+        let registry = self.registry();
         let node = view.by_name(&registry.node).map(|own| own.record.addr.ip());
         let services = registry.services();
         let foreign = Endpoint::registered(&registry).filter(|(_, at)| !is_allowed(&at.service));
@@ -127,9 +134,11 @@ impl Local {
         };
         let mut lines = Vec::new();
         all.retain_mut(|Found { id, record, .. }| {
-            // Only a file displaces an instance, so that no token can.
+            // An instance that had the port first yields only to a configuration file, so that no
+            // API caller can displace it.
             let was_first = services.get(id.as_str()).is_some_and(|old| {
-                let (is_found, old) = (matches!(old.source, Source::Found(_)), &old.record);
+                let is_found = matches!(old.source, Source::Found(_));
+                let old = &old.record;
                 is_found && (&old.address, old.port) == (&record.address, record.port)
             });
             let mut rivals = foreign.iter().filter(|(_, of)| !was_first || *of == Source::File);
@@ -144,12 +153,12 @@ impl Local {
             record.tags.retain(|tag| {
                 let name = format!("{tag}.{}", record.name);
                 let hides = !is_allowed(&name) && exists(&name);
-                lines.extend(hides.then(|| {
-                    format!(
+                if hides {
+                    lines.push(format!(
                         "tag not registered: {tag} id={id}: it would hide {name} in DNS, which is \
                          not in allowed_services; use another tag"
-                    )
-                }));
+                    ));
+                }
                 !hides
             });
             true

@@ -1,4 +1,4 @@
-//! The sockets that wait for clients on this host. Nothing is sent to them.
+//! Lists this host's listening sockets from the kernel's table, without connecting to them.
 
 use std::{io, net::IpAddr};
 
@@ -9,13 +9,13 @@ use quorate_host::net::listening_sockets;
 /// The sockets in the network namespace of this process.
 ///
 /// # Errors
-/// The system has no such list, or it cannot be read. The error names the file.
+/// Fails if the system has no socket table, or it cannot be read. The error names the file.
 pub fn sockets(protocol: Protocol) -> io::Result<Vec<Socket>> {
     listening_sockets(protocol == Protocol::Tcp)
 }
 
-/// Whether a socket with the address `bound` takes what is sent to the local address `ip`. The list
-/// does not say whether `::` excludes IPv4, so it counts for both versions.
+/// Whether a socket bound to `bound` receives traffic for the local address `ip`. The socket table
+/// does not say whether `::` excludes IPv4, so `::` covers both IP versions.
 pub fn covers(bound: IpAddr, ip: IpAddr) -> bool {
     bound == ip || bound.is_unspecified() && (bound.is_ipv6() || ip.is_ipv4())
 }

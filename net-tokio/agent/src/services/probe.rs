@@ -25,16 +25,17 @@ use error::ProbeError;
 /// The status and the output, or why there is no result.
 type ProbeResult = Result<(CheckStatus, String), ProbeError>;
 
-/// What a run has: its time, and certificates.
+/// The limits and certificates for one run of a check.
 #[derive(Clone, Copy)]
 pub(super) struct ProbeContext<'a> {
     pub(super) limit: Limit,
     /// Size of the output to keep.
     pub(super) output_bytes: usize,
-    /// Those of the agent, if checks may use them.
+    /// The agent's certificates, if checks may use them.
     pub(super) tls: Option<&'a CheckTls>,
-    /// For a check that a container has defined. It connects only to its own target. It shows no
-    /// client certificate, because the container could relay the connection to an agent.
+    /// Whether a container has defined the check. Such a check connects only to its own target, and
+    /// presents no client certificate, because the container could relay the connection to an
+    /// agent.
     pub(super) is_confined: bool,
 }
 
@@ -50,23 +51,23 @@ pub fn client_tls<'a>(tls: &'a super::Tls, own: Option<&'a CheckTls>) -> impl Se
 }
 
 /// Runs a check once. Checks that do not run by themselves are critical.
-pub(super) async fn run(check: &CheckDefinition, terms: ProbeContext<'_>) -> Outcome {
+pub(super) async fn run(check: &CheckDefinition, context: ProbeContext<'_>) -> Outcome {
     outcome(match &check.probe {
-        Probe::Http { .. } => http::get(&check.probe, terms).await.map(|got| got.1),
-        Probe::Tcp(target) => connect::tcp(target, None, terms).await,
-        Probe::TcpTls { target, tls } => connect::tcp(target, Some(tls), terms).await,
-        Probe::Udp(target) => connect::udp(target, terms).await,
+        Probe::Http { .. } => http::get(&check.probe, context).await.map(|got| got.1),
+        Probe::Tcp(target) => connect::tcp(target, None, context).await,
+        Probe::TcpTls { target, tls } => connect::tcp(target, Some(tls), context).await,
+        Probe::Udp(target) => connect::udp(target, context).await,
         Probe::Listening(target) => connect::listening(target).await,
         Probe::Grpc { target, use_tls, tls } => {
-            http2::health(target, use_tls.then_some(tls), terms).await
+            http2::health(target, use_tls.then_some(tls), context).await
         }
         Probe::H2Ping { target, use_tls, tls } => {
-            http2::ping(target, use_tls.then_some(tls), terms).await
+            http2::ping(target, use_tls.then_some(tls), context).await
         }
-        Probe::OsService(name) => os_service::check(name, terms).await,
-        Probe::Script(args) => script::run(args, terms).await,
+        Probe::OsService(name) => os_service::check(name, context).await,
+        Probe::Script(args) => script::run(args, context).await,
         Probe::Docker { container, args } => {
-            script::run_in_container("docker", container, args, terms).await
+            script::run_in_container("docker", container, args, context).await
         }
         Probe::Ttl(_)
         | Probe::Alias { .. }
@@ -79,7 +80,7 @@ pub(super) async fn run(check: &CheckDefinition, terms: ProbeContext<'_>) -> Out
 /// Runs an HTTP check once, and returns the status of the response.
 ///
 /// # Errors
-/// There is none, for this reason if the connection has failed.
+/// Fails if there is no complete response. Holds the kind of IO error if connecting failed.
 #[doc(hidden)]
 pub async fn http_status(probe: &Probe, time: Duration) -> Result<StatusCode, Option<ErrorKind>> {
     http::get(probe, ProbeContext::new(time, 0)).await.map(|got| got.0).map_err(|e| match e {
@@ -88,7 +89,7 @@ pub async fn http_status(probe: &Probe, time: Duration) -> Result<StatusCode, Op
     })
 }
 
-/// Runs another program of the operator like a script check.
+/// Runs a configured program, such as the one that copies snapshots, the way a script check runs.
 pub(crate) async fn run_program(args: &[String], time: Duration) -> Outcome {
     const OUTPUT_BYTES: usize = 1024;
     outcome(script::run(args, ProbeContext::new(time, OUTPUT_BYTES)).await)
@@ -124,7 +125,8 @@ impl Tail {
 
     /// The text, with a note if the beginning is missing.
     fn text_with_note(self) -> String {
-        let (max, total) = (self.max, self.total);
+        let max = self.max;
+        let total = self.total;
         let text = self.text();
         if total > max { format!("Captured {max} of {total} bytes\n...\n{text}") } else { text }
     }

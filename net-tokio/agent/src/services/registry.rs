@@ -41,7 +41,9 @@ impl Runtime for HostRuntime {
 
 pub(super) fn log_status(check: &str, change: &StatusChange) {
     let StatusChange { old, new: Outcome { status, output } } = change;
-    let (old, new, escaped) = (old.as_str(), status.as_str(), output.escape_debug());
+    let old = old.as_str();
+    let new = status.as_str();
+    let escaped = output.escape_debug();
     let line = format!("check {new}: {check} was={old} output=\"{escaped}\"");
     if *status == CheckStatus::Critical {
         tracing::warn!(check_id = check, status = new, old_status = old, output, "{line}");

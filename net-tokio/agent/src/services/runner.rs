@@ -20,11 +20,11 @@ use super::{
     registry::log_status,
 };
 
-/// Shortest time after which a critical service is removed, as in Consul. A program that only hangs
-/// for a moment would not register it again.
+/// Lower bound on `deregister_critical_service_after`, as in Consul. A program that only hangs for
+/// a moment would not register its service again.
 const REMOVAL_MIN: Duration = Duration::from_secs(60);
 
-/// Longest time between two looks at another node. Its changes are noticed at once.
+/// Longest time between evaluations of an alias of another node. Changes there trigger one at once.
 const ALIAS_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Starts the tasks that a check needs, and ends those that it no longer needs.
@@ -32,7 +32,8 @@ pub(super) fn settle(local: &Arc<Local>, registry: &mut Registry, id: &str) {
     let Some(check) = registry.check_mut(id) else { return };
     let definition = &check.definition;
     if check.runner.is_none() {
-        let (local, definition) = (Arc::downgrade(local), definition.clone());
+        let local = Arc::downgrade(local);
+        let definition = definition.clone();
         check.runner = match &definition.probe {
             Probe::Ttl(_) => Some(Task::start(expire(local, definition))),
             Probe::Alias { .. } => Some(Task::start(follow(local, definition))),
@@ -43,7 +44,8 @@ pub(super) fn settle(local: &Arc<Local>, registry: &mut Registry, id: &str) {
     let service = Some(&definition.service_id).filter(|id| !id.is_empty());
     check.removal = match (check.critical_since, definition.deregister_after, service) {
         (Some(since), Some(after), Some(service)) => {
-            let (local, service) = (Arc::downgrade(local), service.clone());
+            let local = Arc::downgrade(local);
+            let service = service.clone();
             let after = after.max(REMOVAL_MIN);
             Some(Task::start(async move {
                 sleep_until(since + after).await;
@@ -66,8 +68,8 @@ pub(super) fn time_left(check: &Check) -> Option<Duration> {
     Some(ttl.saturating_sub(check.reported.elapsed()))
 }
 
-/// Gives a TTL check what an earlier run has left of its TTL. Whatever the clock says, that is at
-/// most a whole one.
+/// Restores the time that a TTL check had left in an earlier run. It is capped at one full TTL, in
+/// case the clock has gone back.
 pub(super) fn resume(registry: &mut Registry, id: &str, left: Duration) {
     let Some(check) = registry.check_mut(id) else { return };
     let Probe::Ttl(ttl) = check.definition.probe else { return };
@@ -97,7 +99,8 @@ async fn expire(local: Weak<Local>, check: CheckDefinition) {
         let now = Instant::now();
         let end = local.report_if(&check.id, |check| {
             let end = check.reported + ttl;
-            // A check without any report is critical from the beginning.
+            // A check without any report is critical from the start, but has no output. It still
+            // expires once, so that its output says why.
             let is_told =
                 check.latest.status == CheckStatus::Critical && !check.latest.output.is_empty();
             let is_late = end <= now && !is_told;
@@ -105,19 +108,19 @@ async fn expire(local: Weak<Local>, check: CheckDefinition) {
         });
         drop(local);
         let Some(end) = end else { return };
-        // After a report, the check cannot expire sooner than this.
+        // An expired check sleeps a full TTL, because a new report cannot expire any sooner.
         sleep_until(if end > now { end } else { now + ttl }).await;
     }
 }
 
 /// Runs a check at once, and then in each interval. `is_fresh`: it has no result yet.
 async fn repeat(local: Weak<Local>, check: CheckDefinition, is_fresh: bool) {
-    // Checks that were registered together do not stay together.
+    // A random offset keeps checks that were registered together from always running together.
     let random = f64::from(random::u32().unwrap_or(0)) / f64::from(u32::MAX);
     let mut next = Instant::now() + check.interval.mul_f64(random);
     let mut streak = if is_fresh { Streak::complete(&check) } else { Streak::default() };
-    // Programs that register themselves as healthy may not listen yet. Consul leaves them the same
-    // time.
+    // Delay the first run, as Consul does, because a program that registers itself as passing may
+    // not be listening yet.
     if is_fresh && check.status == CheckStatus::Passing {
         sleep_until(next).await;
         next += check.interval;
@@ -130,10 +133,11 @@ async fn repeat(local: Weak<Local>, check: CheckDefinition, is_fresh: bool) {
         }) else {
             return;
         };
-        let (tls, is_confined) = (tls.as_ref(), matches!(source, Source::Found(_)));
-        let terms =
+        let tls = tls.as_ref();
+        let is_confined = matches!(source, Source::Found(_));
+        let context =
             ProbeContext { limit: Limit::new(check.timeout), output_bytes, tls, is_confined };
-        let outcome = probe::run(&check, terms).await;
+        let outcome = probe::run(&check, context).await;
         let Some(local) = local.upgrade() else { return };
         local.report_if(&check.id, |current| {
             let status = streak.add(&check, current.latest.status, outcome.status);
@@ -166,10 +170,13 @@ impl Streak {
         result: CheckStatus,
     ) -> Option<CheckStatus> {
         if result != CheckStatus::Critical {
-            (self.good, self.bad) = (self.good.saturating_add(1), 0);
-            return (self.good >= check.success_before_passing).then_some(result);
+            self.good = self.good.saturating_add(1);
+            self.bad = 0;
+            let is_confirmed = self.good >= check.success_before_passing;
+            return is_confirmed.then_some(result);
         }
-        (self.good, self.bad) = (0, self.bad.saturating_add(1));
+        self.good = 0;
+        self.bad = self.bad.saturating_add(1);
         let warning = check.failures_before_warning;
         if self.bad >= check.failures_before_critical {
             Some(CheckStatus::Critical)
@@ -200,15 +207,17 @@ async fn follow(local: Weak<Local>, check: CheckDefinition) {
     }
 }
 
-/// The same for a service of another node, or for that node if `service` is empty.
+/// Gives an alias check the status of another node's service, or of the node if `service` is empty.
 async fn follow_elsewhere(local: Weak<Local>, id: &str, node: &str, service: &str) {
     let Some(changes) = local.upgrade().map(|l| Arc::clone(&l.view_changes)) else { return };
-    let (services, checks) = (Topic::node(node), Topic::node_checks(node));
+    let services = Topic::node(node);
+    let checks = Topic::node_checks(node);
     loop {
         let indexes = (changes.index(&services), changes.index(&checks));
         let Some(local) = local.upgrade() else { return };
         let view = local.view.load_full();
-        let outcome = (!is_out_of_sight(&view, node)).then(|| elsewhere(&view, node, service));
+        let outcome =
+            if is_out_of_sight(&view, node) { None } else { Some(elsewhere(&view, node, service)) };
         local.report_if(id, |_| ((), outcome));
         drop((local, view));
         tokio::select! {
@@ -218,8 +227,8 @@ async fn follow_elsewhere(local: Weak<Local>, id: &str, node: &str, service: &st
     }
 }
 
-/// Whether this agent cannot tell how a node is. An alias keeps its status then, because a critical
-/// one would count as evidence at every agent.
+/// Whether this agent cannot tell the state of a node. An alias check then keeps its status,
+/// because all other agents would take a critical result for a real failure.
 fn is_out_of_sight(view: &View, node: &str) -> bool {
     match view.by_name(node) {
         Some(m) => view.standing(m.record.id) == Standing::Silent,
@@ -272,9 +281,10 @@ mod tests {
         let check = CheckDefinition::new(fields).unwrap();
         assert_eq!(Streak::complete(&check).add(&check, Critical, Passing), Some(Passing));
         assert_eq!(Streak::complete(&check).add(&check, Passing, Critical), Some(Critical));
-        let (mut streak, mut status) = (Streak::default(), Critical);
+        let mut streak = Streak::default();
+        let mut status = Critical;
         for (result, want) in [
-            // What is critical does not get better by a failure.
+            // Failures below the critical threshold never improve a critical check to a warning.
             (Critical, Critical),
             (Critical, Critical),
             (Passing, Critical),

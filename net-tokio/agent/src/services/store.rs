@@ -1,7 +1,8 @@
-//! What is kept of the services and checks: those that were registered over HTTP, and the last
-//! result of every check. So a restart changes no DNS answer.
+//! Persists the services and checks that were registered over HTTP, and the last result of every
+//! check, so that a restart changes no DNS answer.
 //!
-//! `files` writes it: [`Stored`] is the whole content, and [`JournalEntry`] a line of the journal.
+//! `files` does the IO. [`Stored`] is the whole content, and [`JournalEntry`] a line of the
+//! journal.
 
 mod downgrade;
 mod files;
@@ -53,19 +54,22 @@ pub(super) struct Stored {
 /// Tags that a service got through the catalog.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Tags {
-    /// Those in the configuration file. If it has others now, they count.
+    /// The tags in the configuration file at the time. If the file changes them, `to` is dropped.
     from: Vec<String>,
     to: Vec<String>,
 }
 
 impl Tags {
     fn of(service: &Service) -> Option<Self> {
-        let from = service.first_tags.clone().filter(|_| service.source == Source::File)?;
+        if service.source != Source::File {
+            return None;
+        }
+        let from = service.first_tags.clone()?;
         Some(Self { from, to: service.record.tags.clone() })
     }
 }
 
-/// What has changed: the new content, or `None` if it is no longer kept.
+/// One line of the journal: the new value for each changed ID, or `None` for a removal.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct JournalEntry {
@@ -105,24 +109,31 @@ struct SavedResult {
     /// When the check got this status, in seconds since 1970.
     #[serde(default)]
     since: u64,
-    /// What its sessions compare. Version 0.5.0 has none.
+    /// The stamp by which sessions detect a status change of the check. Version 0.5.0 saves none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     stamp: Option<u64>,
-    /// When its TTL is over, in milliseconds since 1970. Heartbeats cause no writes, so only a stop
-    /// saves it.
+    /// When the check's TTL ends, in milliseconds since 1970. It is saved only at shutdown, because
+    /// heartbeats cause no writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     expires: Option<u64>,
 }
 
 impl SavedResult {
-    /// What has to be kept of a check's result. `stops`: no later one follows.
+    /// The part of a check's state that is saved. `stops` says that the agent is shutting down.
     fn of(check: &Check, stops: bool) -> Option<Self> {
         let is_kept = !matches!(check.source, Source::Connection(_));
-        let (since, stamp) = (check.since, Some(check.stamp));
-        let expires = runner::time_left(check).filter(|_| stops).map(|left| {
-            now_ms().saturating_add(u64::try_from(left.as_millis()).unwrap_or(u64::MAX))
-        });
-        is_kept.then(|| Self { shown: check.shown.clone(), since, stamp, expires })
+        let since = check.since;
+        let stamp = Some(check.stamp);
+        let expires = match runner::time_left(check) {
+            Some(left) if stops => {
+                Some(now_ms().saturating_add(u64::try_from(left.as_millis()).unwrap_or(u64::MAX)))
+            }
+            _ => None,
+        };
+        if !is_kept {
+            return None;
+        }
+        Some(Self { shown: check.shown.clone(), since, stamp, expires })
     }
 }
 
@@ -159,7 +170,7 @@ impl Stored {
 
     /// Reads the file and its journal. Without a file, the content is empty.
     pub(super) fn load(dir: &Path) -> Result<Self, StoreError> {
-        /// Only the version, which may stand before unknown content.
+        /// Reads only the version, because the rest may be in a newer format.
         #[derive(Deserialize)]
         struct Format {
             version: u32,
@@ -217,7 +228,7 @@ impl Stored {
         }
         let errors = registry.set_files(services, checks);
         if !errors.is_empty() {
-            // The start fails. Saved checks would only miss the services of the files.
+            // The start fails anyway. Going on would only warn about checks without a service.
             return errors;
         }
         for (id, Tags { from, to }) in self.tags {
@@ -237,7 +248,8 @@ impl Stored {
         }
         let mut ends = Vec::new();
         for (id, mut last) in self.results {
-            // Version 0.5.0 has saved the password, and a passing check keeps its output.
+            // Version 0.5.0 saved the URL's password in the output. Mask it now, because a passing
+            // check keeps its old output.
             let probe = registry.checks().get(&id).map(|check| &check.definition.probe);
             if let Some(Probe::Http { url, .. }) = probe {
                 last.shown.output = masked_in(&last.shown.output, url);
@@ -246,7 +258,7 @@ impl Stored {
             registry.restore_stamp(&id, last.stamp.unwrap_or(0));
             ends.extend(last.expires.map(|end| (id, end)));
         }
-        // A check that fails now needs a stamp above all restored ones.
+        // Resume TTLs last, because a check that expires now needs a stamp above all restored ones.
         for (id, end) in ends {
             runner::resume(registry, &id, Duration::from_millis(end.saturating_sub(now_ms())));
         }

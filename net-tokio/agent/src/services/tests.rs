@@ -24,7 +24,8 @@ fn passing() -> Outcome {
 
 /// Starts the tasks without an agent, and answers the node's requests.
 fn alone(dir: Option<PathBuf>, config: LocalConfig) -> (Arc<Local>, LocalTasks) {
-    let (info, view) = (quorate_catalog::testing::info(), quorate_catalog::testing::view(20));
+    let info = quorate_catalog::testing::info();
+    let view = quorate_catalog::testing::view(20);
     let (handle, parts) = crate::handle::AgentHandle::new(
         info,
         view,
@@ -52,11 +53,11 @@ async fn a_new_service_that_cannot_be_saved_is_not_registered() {
     let refused = local.register(service("new", checks()), false).await;
     assert!(matches!(refused, Err(LocalError::NotRegistered(_))), "{refused:?}");
     assert!(local.registry().checks().is_empty());
-    // Programs use this one, so it stays.
+    // An existing service stays registered, because clients depend on it.
     let replaced = local.register(service("old", vec![]), false).await;
     assert!(matches!(replaced, Err(LocalError::NotSaved(_))), "{replaced:?}");
     assert_eq!(local.registry().services().keys().collect::<Vec<_>>(), ["old"]);
-    // A connection holds this one, not the disk.
+    // A held service is never saved, so it can be registered despite the disk error.
     drop(local.hold(service("held", vec![])).await.unwrap());
     std::fs::create_dir(&missing).unwrap();
     assert_eq!(local.register(service("new", checks()), false).await, Ok(()));
@@ -118,7 +119,8 @@ fn passing_for(time: Duration) -> ServiceDefinition {
 #[tokio::test]
 async fn a_restart_keeps_only_what_is_left_of_a_ttl() {
     const MINUTE_MS: u64 = 60_000;
-    let (dir, hour) = (tempfile::tempdir().unwrap(), Duration::from_secs(3600));
+    let dir = tempfile::tempdir().unwrap();
+    let hour = Duration::from_secs(3600);
     let start = || alone(Some(dir.path().to_owned()), LocalConfig::default());
     let (local, tasks) = start();
     local.register(passing_for(hour), false).await.unwrap();
@@ -127,14 +129,15 @@ async fn a_restart_keeps_only_what_is_left_of_a_ttl() {
     let mut saved: serde_json::Value =
         serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
     saved.as_object_mut().unwrap().remove("checksum");
-    let (now, end) = (quorate_host::clock::now_ms(), saved["results"]["a"]["expires"].as_u64());
+    let now = quorate_host::clock::now_ms();
+    let end = saved["results"]["a"]["expires"].as_u64();
     assert!((now + 50 * MINUTE_MS..now + 61 * MINUTE_MS).contains(&end.unwrap()), "{saved}");
     for (end, status, minutes) in [
         (Some(now + 20 * MINUTE_MS), CheckStatus::Passing, 10..=20),
         (Some(now - MINUTE_MS), CheckStatus::Critical, 0..=0),
-        // The clock has gone back.
+        // If the clock has gone back, the check gets at most one full TTL.
         (Some(u64::MAX), CheckStatus::Passing, 50..=60),
-        // The agent has crashed.
+        // After a crash no deadline is saved, so the check gets a full TTL.
         (None, CheckStatus::Passing, 50..=60),
     ] {
         saved["results"]["a"]["expires"] = end.into();
@@ -149,13 +152,14 @@ async fn a_restart_keeps_only_what_is_left_of_a_ttl() {
 
 #[tokio::test(start_paused = true)]
 async fn a_status_waits_a_second_for_others_to_share_its_write() {
-    let (dir, second) = (tempfile::tempdir().unwrap(), Duration::from_secs(1));
+    let dir = tempfile::tempdir().unwrap();
+    let second = Duration::from_secs(1);
     let (local, _tasks) = alone(Some(dir.path().to_owned()), LocalConfig::default());
     for name in ["db", "web"] {
         let checks = vec![ttl(name, 3600 * second, None)];
         local.register(service(name, checks), false).await.unwrap();
     }
-    // As when a failure is reported again while it is being saved.
+    // Send a spurious urgent signal, as when a failure is reported again while it is being saved.
     local.urgent.send_modify(|_| {});
     sleep(5 * second).await;
     local.report_ttl("web", passing()).await.unwrap();

@@ -21,15 +21,16 @@ use store::{
 use super::SnapshotError;
 
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
-/// A snapshot leaves this much free, and twice the size of the data: Raft may use the same disk.
+/// A snapshot must leave this much space free, plus twice the size of the data, because Raft may
+/// use the same disk.
 const RESERVED_BYTES: u64 = 64 << 20;
-/// So many series can follow each other under one cluster ID.
+/// Maximum number of series under one cluster ID. Each loss of data starts a new series.
 const MAX_LOSSES: u32 = 64;
 /// Number of parts that wait to be verified.
 const MAX_QUEUED_PARTS: usize = 4;
 
-/// The snapshots of one server in one cluster. Other files are never touched: servers may share a
-/// directory, and one that has lost its data must not delete the backup of it.
+/// The snapshots of one server in one cluster. Other files are never touched, because servers may
+/// share a directory, and a server that has lost its data must not delete its earlier backups.
 pub(super) struct Series {
     dir: PathBuf,
     prefix: String,
@@ -42,14 +43,14 @@ pub(super) struct Series {
 pub struct SnapshotName<'a> {
     /// `DATACENTER-NODE-CLUSTER`.
     series: &'a str,
-    /// When it was saved, since 1970.
+    /// When the snapshot was saved, since 1970.
     pub time: Duration,
-    /// Its Raft index.
+    /// The Raft index of the snapshot.
     pub index: u64,
 }
 
 impl<'a> SnapshotName<'a> {
-    /// `None`: the file has another kind of name.
+    /// Parses a file name. Returns `None` if it is not that of a scheduled snapshot.
     pub fn parse(path: &'a Path) -> Option<Self> {
         let (rest, index) = path.file_name()?.to_str()?.strip_suffix(".snap")?.rsplit_once('-')?;
         let (series, time) = rest.rsplit_once('-')?;
@@ -57,15 +58,15 @@ impl<'a> SnapshotName<'a> {
         Some(Self { series, time: time.as_duration().try_into().ok()?, index: index.parse().ok()? })
     }
 
-    /// `CLUSTER`, which is the same for all snapshots of one Raft log.
+    /// The part `CLUSTER` of the name, which is the same for all snapshots of one Raft log.
     pub fn cluster(&self) -> &'a str {
         self.series.rsplit_once('-').map_or("", |(_, cluster)| cluster)
     }
 
-    /// Whether a server of this datacenter has saved it: the one with this name, or any.
+    /// Whether the snapshot was saved in `datacenter`, by the server `node` if that is given.
     pub fn is_from(&self, datacenter: &str, node: Option<&str>) -> bool {
         let series = self.series.to_ascii_lowercase();
-        let begins = |host: &str| series.strip_prefix(&escape(host).to_ascii_lowercase());
+        let begins = |prefix: &str| series.strip_prefix(&escape(prefix).to_ascii_lowercase());
         match node {
             Some(node) => begins(&format!("{datacenter}-{node}-")) == Some(self.cluster()),
             None => begins(&format!("{datacenter}-")).is_some(),
@@ -73,7 +74,7 @@ impl<'a> SnapshotName<'a> {
     }
 }
 
-/// The name may end up in a shell command.
+/// Escapes special characters in a name, because the file name may end up in a shell command.
 fn escape(name: &str) -> String {
     let escaped = name.chars().map(|c| match c.is_ascii_alphanumeric() || "-._".contains(c) {
         true => c.to_string(),
@@ -91,16 +92,20 @@ impl Series {
         Self { dir, prefix: escape(name) + "-", index }
     }
 
-    /// The number in `CLUSTER` for a log that ends at this index: the last one in use from `first`
-    /// on. If that has a later index, or is from another log than that of `servers`, the data was
-    /// lost, and the next one begins. `None`: no file is read.
+    /// Chooses the number `CLUSTER` in the file names for a Raft log that ends at `last_index`.
+    ///
+    /// A server that has lost its data must not rotate out the snapshots of that data. Normally it
+    /// continues the last series in use, counting from `first`. If that series has a later index,
+    /// or comes from another log than that of `servers`, the next number starts a new series.
+    /// Without `servers`, only the file names are compared.
     pub(super) fn cluster(
         dir: &Path,
         host: &str,
         first: u32,
-        (last_index, servers): (u64, Option<&Servers>),
+        last_index: u64,
+        servers: Option<&Servers>,
     ) -> u32 {
-        // The save reports an error.
+        // An unreadable directory is reported later, when the snapshot is saved.
         let paths = fs::read_dir(dir).unwrap_or_default();
         let newest = (0..MAX_LOSSES).rev().map(|n| first.wrapping_add(n)).find_map(|number| {
             let series = Self::new(dir.into(), &format!("{host}-{number:08x}"), u64::MAX);
@@ -132,7 +137,8 @@ impl Series {
         Ok(all.into_iter().map(|((_, time), path)| (path, time)).collect())
     }
 
-    /// The newest file, if it is still intact. Otherwise it could replace a good copy elsewhere.
+    /// The newest file, unless it is damaged: the command could overwrite a good remote copy with
+    /// it.
     pub(super) fn newest(&self) -> Result<Option<(PathBuf, Duration)>, SnapshotError> {
         let warn = |error: &SnapshotError| tracing::warn!(%error, "last snapshot ignored: {error}");
         Ok(self.list()?.pop().filter(|(path, _)| verify(path).inspect_err(warn).is_ok()))
@@ -146,15 +152,16 @@ impl Series {
         time: Duration,
         retain: usize,
     ) -> Result<PathBuf, SnapshotError> {
-        let (mut older, Self { dir, prefix, index }) = (self.list()?, self);
+        let mut older = self.list()?;
+        let Self { dir, prefix, index } = self;
         let time = Timestamp::UNIX_EPOCH.checked_add(time).unwrap_or(Timestamp::MAX);
         let path = dir.join(format!("{prefix}{}-{index}.snap", time.strftime(TIME_FORMAT)));
         older.retain(|(old, _)| *old != path);
-        // A lower `retain` must help on a full disk.
+        // Prune before writing too, so that lowering `retain` frees space on a full disk.
         prune(&mut older, retain);
         let partial = self.new_partial().map_err(failed(dir))?;
         let written = self.write(&partial, state, extras).and_then(|()| verify(&partial));
-        // The first error says more.
+        // Ignore a failed cleanup, so that the error of the write is the one reported.
         written.inspect_err(|_| drop(fs::remove_file(&partial)))?;
         fs::rename(&partial, &path).map_err(failed(&path))?;
         File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed(dir))?;
@@ -162,7 +169,8 @@ impl Series {
         Ok(path)
     }
 
-    /// Removes what a crash has left. Returns a name that no other user can have prepared.
+    /// Removes partial files left by a crash, and returns the path for a new one. The name is
+    /// random, so that no other user can create the file or a symlink in advance.
     fn new_partial(&self) -> io::Result<PathBuf> {
         let stem = format!(".{}partial", self.prefix);
         let paths = fs::read_dir(&self.dir)?;
@@ -175,7 +183,7 @@ impl Series {
         let options = WriteOptions { secret: true, ..WriteOptions::NEW };
         let file = File::open_with(path, options).map_err(failed(path))?;
         let needed = 3 * (state.keys().size() + state.own().size()) as u64 + RESERVED_BYTES;
-        // Some network file systems report no size.
+        // Skip the check on network file systems that report no size.
         let disk = fs::disk_space(&self.dir).ok().filter(|disk| disk.total > 0);
         if disk.is_some_and(|disk| disk.available < needed) {
             return Err(SnapshotError::NoSpace(self.dir.clone(), needed.div_ceil(1 << 20)));
@@ -218,7 +226,8 @@ mod tests {
     use super::*;
 
     fn save(dir: &Path, name: &str, index: u64, seconds: u64) -> PathBuf {
-        let (series, time) = (Series::new(dir.into(), name, index), Duration::from_secs(seconds));
+        let series = Series::new(dir.into(), name, index);
+        let time = Duration::from_secs(seconds);
         series.save(&State::default(), &Extras::default(), time, 2).unwrap()
     }
 
@@ -228,7 +237,7 @@ mod tests {
         fs::write(dir.path().join(".dc1-s1-aa-partial.7"), "left by a crash").unwrap();
         save(dir.path(), "dc1-s/2-aa", 1, 0);
         save(dir.path(), "dc1-s1-bb", 1, 0);
-        // The server loses its data after the first one, and its clock steps back later.
+        // The server loses its data after the first snapshot, and its clock steps back later.
         for (index, seconds) in [(900, 0), (8, 50), (9, 59), (10, 20), (10, 10), (10, 10)] {
             save(dir.path(), "dc1-s1-aa", index, seconds);
         }
@@ -247,7 +256,7 @@ mod tests {
     #[test]
     fn a_log_that_has_gone_back_begins_another_series() {
         let dir = tempfile::tempdir().unwrap();
-        let cluster = |last_index| Series::cluster(dir.path(), "dc1-s1", 10, (last_index, None));
+        let cluster = |last_index| Series::cluster(dir.path(), "dc1-s1", 10, last_index, None);
         save(dir.path(), "dc1-s1-0000000a", 900, 0);
         assert_eq!([cluster(900), cluster(5)], [10, 11]);
         save(dir.path(), "dc1-s1-0000000b", 5, 0);
@@ -260,7 +269,7 @@ mod tests {
         let [old, new] = [1, 2].map(|n| Servers::new(&[quorate_core::NodeId::from_bytes([n; 16])]));
         let series = Series::new(dir.path().into(), "dc1-s1-0000000a", 9);
         series.save(&State::new(old.clone()), &Extras::default(), Duration::ZERO, 2).unwrap();
-        let cluster = |servers| Series::cluster(dir.path(), "dc1-s1", 10, (900, Some(servers)));
+        let cluster = |servers| Series::cluster(dir.path(), "dc1-s1", 10, 900, Some(servers));
         assert_eq!([cluster(&old), cluster(&new)], [10, 11]);
     }
 

@@ -17,7 +17,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// A server whose log ends at the index 1.
 struct Server {
     handle: AgentHandle,
-    /// Each byte of its cluster ID.
+    /// The byte that is repeated to form the server's cluster ID.
     cluster: Arc<Mutex<u8>>,
     dir: tempfile::TempDir,
 }
@@ -29,7 +29,8 @@ impl Server {
         let (node, _) = NodeHandle::new(info(), published.clone());
         let config = HandleConfig { runs_store: true, ..HandleConfig::default() };
         let (handle, _, mut requests) = AgentHandle::with(node, published, config);
-        let (store, cluster) = (Arc::clone(handle.store()), Arc::new(Mutex::new(0x10)));
+        let store = Arc::clone(handle.store());
+        let cluster = Arc::new(Mutex::new(0x10));
         let byte = Arc::clone(&cluster);
         store.is_reading.store(false, Relaxed);
         tokio::spawn(async move {
@@ -100,7 +101,7 @@ async fn a_restore_that_is_saved_already_brings_no_snapshot_forward() {
 async fn a_series_keeps_its_name_until_the_cluster_changes() {
     let server = Server::start();
     let mut schedule = server.schedule(&[]);
-    // Copies of the lost data may be elsewhere, so its name is not used again.
+    // A series from before a data loss is never continued, because its copies may exist elsewhere.
     let lost = schedule.dir.join("dc1-agent-one-10101010-19700101T000000Z-900.snap");
     fs::create_dir_all(&schedule.dir).and_then(|()| fs::write(&lost, "")).unwrap();
     schedule.save().await.unwrap();
@@ -116,7 +117,8 @@ async fn a_series_keeps_its_name_until_the_cluster_changes() {
 #[tokio::test]
 async fn the_command_gets_a_file_until_it_succeeds_and_doctor_does_not_show_its_output() {
     let server = Server::start();
-    let (file, copies) = (server.dir.path().join("file"), server.dir.path().join("copies"));
+    let file = server.dir.path().join("file");
+    let copies = server.dir.path().join("copies");
     let script = format!("echo password; cat {{}} >>{}", copies.display());
     let mut schedule = server.schedule(&["/bin/sh", "-c", &script]);
     schedule.due = Some(Instant::now() + 60 * MINUTE);

@@ -21,19 +21,20 @@ use super::{Change, Key, Log};
 
 /// The file in the data directory.
 const NAME: &str = "history";
-/// The last byte is the version. Entries may grow at their ends without another one.
+/// The file's header, whose last byte is the format version. Appending fields to entries needs no
+/// new version.
 const START: [u8; 8] = *b"history\x01";
-/// Length and checksum.
+/// The size of an entry's header, which holds its length and checksum.
 const HEAD: usize = 8;
 /// Maximum size of the file in bytes.
 const MAX_BYTES: usize = 1 << 28;
-/// The file may have this many bytes more than twice what is in memory.
+/// The file is compacted when it exceeds twice the size of the log in memory by this many bytes.
 const SLACK: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(super) struct File {
     dir: PathBuf,
-    /// Its size in bytes. `None`: it has to be written anew.
+    /// The file's size in bytes. `None` if the file has to be rewritten.
     size: Option<usize>,
     has_failed: bool,
 }
@@ -55,8 +56,8 @@ fn sum(bytes: &[u8]) -> [u8; 4] {
     [a, b, c, d]
 }
 
-/// The next entry, and its size. `None`: it is damaged. An entry of a later version counts as
-/// nothing.
+/// Parses the next entry and returns it with its size, or `None` if it is damaged. An intact entry
+/// that only a later version can decode yields just its size.
 fn next(bytes: &[u8]) -> Option<(Option<Entry>, usize)> {
     let (length, rest) = bytes.split_first_chunk::<4>()?;
     let (check, rest) = rest.split_first_chunk::<4>()?;
@@ -67,7 +68,8 @@ fn next(bytes: &[u8]) -> Option<(Option<Entry>, usize)> {
 
 impl File {
     pub(super) fn open(dir: PathBuf) -> (Self, Log) {
-        let (path, mut log) = (dir.join(NAME), Log::default());
+        let path = dir.join(NAME);
+        let mut log = Log::default();
         log.is_saved = true;
         let file = Self { dir, size: None, has_failed: false };
         let read = read_file(&path, MAX_BYTES).inspect_err(|e| {
@@ -91,14 +93,15 @@ impl File {
         log.news.clear();
         let first = log.all().next().map(|(key, _)| key.at);
         log.since = first.unwrap_or(0);
-        // An agent that sees no change for a while writes nothing.
+        // Assume a gap from the last write on. The agent may have run longer without seeing a
+        // change.
         let written = fs::metadata(&path).ok().and_then(|m| m.modified);
         let written = written.and_then(|t| t.duration_since(UNIX_EPOCH).ok());
         log.gap = written.map(|t| t.as_secs());
         (Self { size: rest.is_empty().then_some(bytes.len()), ..file }, log)
     }
 
-    /// Adds what is new, or writes everything if the file has become much larger than that. When
+    /// Appends new changes, or rewrites the file if it has become much larger than the log. When
     /// this returns true, everything is on stable storage.
     pub(super) fn save(&mut self, log: &Mutex<Log>) -> bool {
         let mut out = Vec::new();
@@ -191,7 +194,8 @@ mod tests {
     fn a_changed_entry_is_not_read() {
         let place = tempfile::tempdir().unwrap();
         let (mut file, log) = File::open(place.path().to_owned());
-        let (log, path) = (Mutex::new(log), place.path().join(NAME));
+        let log = Mutex::new(log);
+        let path = place.path().join(NAME);
         (1..3).for_each(|at| add(&log, at));
         file.save(&log);
         let mut bytes = std::fs::read(&path).unwrap();
@@ -202,7 +206,8 @@ mod tests {
 
     #[test]
     fn a_failure_is_logged_once_until_a_write_succeeds() {
-        let (place, logged) = (tempfile::tempdir().unwrap(), quorate_fixtures::Log::capture());
+        let place = tempfile::tempdir().unwrap();
+        let logged = quorate_fixtures::Log::capture();
         let dir = place.path().join("missing");
         let (mut file, log) = File::open(dir.clone());
         let log = Mutex::new(log);

@@ -12,17 +12,17 @@ use quorate_catalog::{
 use super::History;
 
 impl History {
-    /// The view as it was at this time, in seconds since 1970. `now`: the current one.
+    /// Reconstructs the view at the time `at` (seconds since 1970) from the current view `now`.
     ///
     /// # Errors
-    /// When the history begins.
+    /// Fails if `at` is before the start of the history, and returns the time of that start.
     pub fn view_at(&self, now: &View, at: u64) -> Result<View, u64> {
         let states = self.log().states_at(now, at)?;
         Ok(restore(now, states))
     }
 
-    /// All services in a span. `now`: the current view. Returns when the span really begins, if the
-    /// agent does not know all of it.
+    /// The health of all services over a time span, given the current view `now`. Also returns the
+    /// actual start of the span, which is later if the history does not cover all of it.
     pub fn timeline(&self, now: &View, (from, to): Span, sees: SeesNode<'_>) -> (u64, Vec<Row>) {
         let (from, changes) = self.log().state_changes(from);
         (from, rows(now, (from, to), &changes, sees))
@@ -57,7 +57,8 @@ mod tests {
             let service_id = "w".into();
             CheckRecord { service_id, status, ..CheckRecord::default() }.encode().ok()
         };
-        let (service, http) = (RecordKey::service("w").unwrap(), RecordKey::check("http").unwrap());
+        let service = RecordKey::service("w").unwrap();
+        let http = RecordKey::check("http").unwrap();
         drop(history.at(Duration::from_secs(90), true));
         for (at, key, body) in [
             (100, &service, web.ok()),

@@ -1,4 +1,4 @@
-//! The hot path must answer as hickory's path does.
+//! The hot path, which writes bytes directly, must answer like the general path through hickory.
 
 use std::{
     collections::BTreeSet,
@@ -63,13 +63,14 @@ fn query(name: &str, kind: RecordType, edns_bytes: Option<u16>) -> Vec<u8> {
     message.to_vec().unwrap()
 }
 
-/// Returns whether the hot path has answered.
+/// Asserts that both paths give the same reply. Returns `false` if the hot path declines the query.
 fn compare(handle: &AgentHandle, zone: &Zone, packet: &[u8], protocol: Protocol) -> bool {
     let seed = packet.iter().map(|byte| u64::from(*byte)).sum();
     let [hot, cold] =
         [(); 2].map(|()| Arc::new(Responder::new(handle.clone(), zone.clone(), seed)));
-    let (from, mut out) = (SocketAddr::from(([10, 0, 0, 9], 4000)), Vec::new());
-    if hot.state().write_reply(packet, (from, protocol), &mut out).is_none() {
+    let from = SocketAddr::from(([10, 0, 0, 9], 4000));
+    let mut out = Vec::new();
+    if hot.state().write_reply(packet, from, protocol, &mut out).is_none() {
         return false;
     }
     let request = Request::from_bytes(packet.to_vec(), from, protocol).unwrap();
@@ -90,7 +91,7 @@ fn compare(handle: &AgentHandle, zone: &Zone, packet: &[u8], protocol: Protocol)
             got.additionals.truncate(expected.additionals.len());
         }
     }
-    // Only the text tells TTLs and the case of names apart.
+    // Compare the text too, because message equality ignores TTLs and the case of names.
     assert_eq!(got.to_string(), expected.to_string());
     assert_eq!(got, expected);
     true
@@ -137,9 +138,10 @@ fn damaged_queries_get_the_same_replies_or_leave_the_hot_path() {
 async fn each_query_of_a_burst_is_answered_from_the_address_that_it_asked() {
     let (handle, _parts) = agent(catalog());
     let socket = DatagramSocket::bind("0.0.0.0:0".parse().unwrap()).unwrap();
-    let (listen, mut clients) = (socket.local_addr().unwrap(), Vec::new());
+    let listen = socket.local_addr().unwrap();
+    let mut clients = Vec::new();
     for n in 0..60 {
-        // It drops replies from other addresses.
+        // A connected socket drops replies that come from another address.
         let client =
             UdpClient::connect(([127, 0, 0, 1 + n % 3], listen.port()).into()).await.unwrap();
         let kind = if n % 4 == 0 { RecordType::ANY } else { RecordType::A };
@@ -152,7 +154,8 @@ async fn each_query_of_a_burst_is_answered_from_the_address_that_it_asked() {
         clients.push((n, client));
     }
     let server = DnsServer::start(handle, DnsConfig::default(), vec![socket], vec![]).unwrap();
-    let (mut buf, mut samples) = ([0; 512], BTreeSet::new());
+    let mut buf = [0; 512];
+    let mut samples = BTreeSet::new();
     for (n, client) in clients {
         let length =
             timeout(Duration::from_secs(30), client.recv(&mut buf)).await.unwrap().unwrap();

@@ -1,4 +1,4 @@
-//! Tests of answers about services. Those in the tables are from Consul 1.8.7.
+//! Tests of answers about services. The expected answers in the tables are from Consul 1.8.7.
 
 use std::collections::BTreeMap;
 
@@ -66,7 +66,7 @@ fn services_are_found_by_name_and_tag() {
         instance(2, "web-2", "10.1.1.2", 8085, &["v1", "Canary"]),
         // The same address with another port.
         instance(2, "web-3", "10.1.1.2", 8086, &["v3"]),
-        // The nodes of these two have failed and left.
+        // The node of `web-4` has failed, and the node of `web-5` has left.
         instance(5, "web-4", "", 1, &["v1"]),
         instance(4, "web-5", "", 1, &["v1"]),
         instance(2, "named", "named.example.com", 81, &[]),
@@ -107,13 +107,13 @@ fn services_are_found_by_name_and_tag() {
         ("six.service", ANY, "@ 0 AAAA 2001:db8::1 | "),
         ("six.service", SRV, &format!("@ 0 SRV 1 1 81 {six} | {six} 0 AAAA 2001:db8::1")),
         ("upper.service", A, "@ 0 A 172.20.20.11 | "),
-        // Consul does not find these.
+        // Unlike Consul, quorate also finds services and tags with dots in their names.
         ("a.b.six.service", AAAA, "@ 0 AAAA 2001:db8::1 | "),
         ("web.dotted.service", AAAA, "@ 0 AAAA fd00::3 | "),
         ("v1.web.dotted.service", AAAA, "@ 0 AAAA fd00::3 | "),
         ("_web.dotted._v1.service", AAAA, "@ 0 AAAA fd00::3 | "),
         ("other.dotted.service", A, "@ 0 A 10.1.1.4 | "),
-        // The node's name is not valid in DNS.
+        // The node's name is not valid in DNS, so the SRV target is an `addr` name.
         (
             "odd.service",
             SRV,
@@ -211,7 +211,7 @@ fn instances_with_a_higher_weight_come_first_more_often() {
     let web = |n: u16, port| instance(2, &format!("web-{n}"), &format!("10.0.0.{n}"), port, &[]);
     let first = first_weights(vec![web(1, 1), web(2, 3), web(3, 10)]);
     assert!((900..1100).contains(&first["1"]), "{first:?}");
-    // The first instances of a long list are drawn.
+    // Weights also apply to a long list, from which only a sample is drawn.
     let first =
         first_weights((1..=200).map(|n| web(n, [1, 3, 3, 10][usize::from(n) % 4])).collect());
     assert!((500..650).contains(&first["1"]), "{first:?}");
@@ -255,7 +255,8 @@ fn few_healthy_instances_among_many_are_found() {
 
 #[test]
 fn the_address_of_a_service_leads_back_to_it() {
-    let (web, db) = ("2.1.1.10.in-addr.arpa.", "11.20.20.172.in-addr.arpa.");
+    let web = "2.1.1.10.in-addr.arpa.";
+    let db = "11.20.20.172.in-addr.arpa.";
     let mut view = with(vec![
         instance(2, "web.dotted", "10.1.1.2", 1, &[]),
         instance(3, "other", "10.1.1.2", 1, &[]),
@@ -303,7 +304,8 @@ fn ttls_and_limits_are_those_of_the_service() {
     assert_eq!(lines(&back.answers), ["3.0.0.10.in-addr.arpa. 7 IN PTR web.service.dc1.consul."]);
     let tcp = Context { max_bytes: u16::MAX, ..UDP };
     let ask = |kind| reply(config.clone(), &view, "web.service.consul.", kind, tcp);
-    let (a, srv) = (ask(RecordType::A), ask(RecordType::SRV));
+    let a = ask(RecordType::A);
+    let srv = ask(RecordType::SRV);
     assert_eq!((a.answers.len(), srv.answers.len()), (2, 9));
     let all = [a.answers, srv.answers, srv.additionals].concat();
     assert!(all.iter().all(|r| r.ttl == 7), "{all:?}");
@@ -315,7 +317,8 @@ fn hosts_and_services_can_have_addresses_of_both_kinds() {
     let with_tag = |id: &str, address: &str, name: &str, other: &str| {
         let mut change = instance(2, id, address, 1, &[]);
         let mut record = ServiceRecord::decode(change.body.as_ref().unwrap()).unwrap();
-        let (name, address) = (name.to_owned(), other.to_owned());
+        let name = name.to_owned();
+        let address = other.to_owned();
         record.tagged_addresses.push(TaggedAddress { name, address, port: 2 });
         change.body = Some(record.encode().unwrap());
         change

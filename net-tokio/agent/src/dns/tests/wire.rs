@@ -140,7 +140,7 @@ async fn replies_fit_their_transport() {
     assert!(!got.metadata.truncation);
     let (got, _) = udp(b.udp, &query(name, RecordType::SRV, Some(65_535))).await;
     assert_eq!((got.answers.len(), got.additionals.len()), (200, 200));
-    // Other hosts get only what is not fragmented.
+    // Clients on other hosts get only as many bytes as fit into an unfragmented datagram.
     let (handle, _parts) = agent(many_servers(200));
     let zone = Zone::new(&handle.info, DnsConfig::default()).unwrap();
     let responder = Arc::new(Responder::new(handle, zone, 1));
@@ -234,7 +234,7 @@ async fn response_codes_of_invalid_queries() {
 
 /// A recursor that answers every query with 192.0.2.`n`, after two forged replies.
 async fn upstream(n: u8, truncate: bool) -> SocketAddr {
-    // Another test may use the port for UDP.
+    // Retry, because another test may hold the same port number for UDP.
     let (tcp, addr, socket) = loop {
         let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = tcp.local_addr().unwrap();
@@ -294,7 +294,8 @@ async fn recursors_are_used_in_order_and_forged_replies_are_ignored() {
     let deaf = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     deaf.connect("127.0.0.1:1").await.unwrap();
     let closed = deaf.local_addr().unwrap();
-    let (first, second) = (upstream(1, false).await, upstream(2, false).await);
+    let first = upstream(1, false).await;
+    let second = upstream(2, false).await;
     let order = vec![closed, silent.local_addr().unwrap(), first, second];
     let b = serve(recursing(order), view(members())).await;
     let q = query("example.com.", RecordType::A, None);
@@ -341,7 +342,7 @@ async fn a_truncated_reply_is_requested_again_over_tcp() {
     assert!(!got.metadata.truncation && got.edns.is_some());
 }
 
-/// A recursor that answers every query with the code of `reply`, and without what that leaves out.
+/// A recursor whose response to every query is shaped by the function `reply`.
 async fn fixed(reply: impl Fn(Message) -> Message + Send + 'static) -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let addr = socket.local_addr().unwrap();
@@ -378,13 +379,13 @@ async fn a_recursor_that_refuses_costs_no_time() {
     let q = query("example.com.", RecordType::A, None);
     for first in refusing {
         let recursors = vec![first, upstream(5, false).await];
-        // The time-out of the first one would be too long for the client.
+        // The client would time out if the server waited for the refusing recursor's timeout.
         let config = DnsConfig { recursor_timeout: SOON * 2, ..recursing(recursors) };
         let b = serve(config, view(members())).await;
         let (got, _) = udp(b.udp, &q).await;
         assert_eq!(lines(&got.answers), ["example.com. 60 IN A 192.0.2.5"]);
     }
-    // If no other one can answer, the client hears why.
+    // If no recursor can answer, the client gets the recursor's response code.
     let b = serve(recursing(vec![unable]), view(members())).await;
     assert_eq!(udp(b.udp, &q).await.0.metadata.response_code, ResponseCode::NotImp);
 }
@@ -424,7 +425,7 @@ async fn what_a_recursor_says_about_its_answer_is_kept() {
     assert_eq!(subnet_of(&got), Some(("192.0.2.0/24".into(), 16)));
     let options = got.edns.unwrap().options().as_ref().len();
     assert_eq!(options, 2, "the cookie is not for the client");
-    // Our own answers are for everybody.
+    // The agent's own answers have scope 0, which means that they are valid for all clients.
     let (got, _) = udp(b.udp, &ask("agent-one.node.consul.")).await;
     assert!(!got.metadata.authentic_data);
     assert_eq!(subnet_of(&got), Some(("192.0.2.0/24".into(), 0)));
@@ -444,7 +445,7 @@ async fn a_slow_query_does_not_hold_up_others_on_its_connection() {
     let own = query("agent-one.node.consul.", RecordType::A, None).to_vec().unwrap();
     let got = Message::from_vec(&send_tcp(&mut stream, &own).await).unwrap();
     assert_eq!((got.metadata.id, got.answers.len()), (4711, 1));
-    // The client has nothing more to ask, and waits.
+    // The client half-closes the connection, and must still get the slow reply.
     stream.shutdown().await.unwrap();
     let mut buf = [0; 512];
     let (len, from) = silent.recv_from(&mut buf).await.unwrap();
@@ -550,9 +551,10 @@ proptest! {
         let (handle, _parts) = agent(view(members()));
         let zone = Zone::new(&handle.info, DnsConfig::default()).unwrap();
         let responder = Arc::new(Responder::new(handle, zone, 1));
-        let client = (([127, 0, 0, 1], 9).into(), hickory_server::net::xfer::Protocol::Udp);
+        let from = ([127, 0, 0, 1], 9).into();
+        let protocol = hickory_server::net::xfer::Protocol::Udp;
         let mut reply = Vec::new();
-        crate::dns::packet::reply_to(&responder.state(), None, &packet, client, &mut reply);
+        crate::dns::packet::reply_to(&responder.state(), None, &packet, from, protocol, &mut reply);
         if !reply.is_empty() {
             prop_assert!(reply.len() >= 12 && reply.len() <= 1232);
             prop_assert_eq!(&reply[..2], &packet[..2]);

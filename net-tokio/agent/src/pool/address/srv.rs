@@ -19,22 +19,23 @@ use quorate_host::{fs, process};
 use resolv_conf::Config;
 use tokio::time::Instant;
 
-/// Longest time in seconds for the answer of a DNS server, and the most attempts, as in the C
-/// library.
-const LIMITS: (u32, u32) = (30, 5);
+/// Upper bound on the `timeout` option of resolv.conf, as in the C library.
+const MAX_TIMEOUT_SECONDS: u32 = 30;
+/// Upper bound on the `attempts` option of resolv.conf, as in the C library.
+const MAX_ATTEMPTS: u32 = 5;
 
 /// Returns host names and ports, those with the best priority first.
 pub(super) async fn lookup(name: &str) -> io::Result<Vec<(String, u16)>> {
     let file = quorate_host::net::resolver_config();
     let file = file.unwrap_or_else(|| fs::read_to_string(SERVERS).unwrap_or_default());
     let config = config(&file, process::variable);
-    let time = Duration::from_secs(config.timeout.clamp(1, LIMITS.0).into());
+    let time = Duration::from_secs(config.timeout.clamp(1, MAX_TIMEOUT_SECONDS).into());
     let forwarder = Forwarder::new(servers(&file), time);
     let mut error = "the name does not exist".to_owned();
     for name in names(name, &config) {
         let began = Instant::now();
         let mut reply = None;
-        for _ in 0..config.attempts.clamp(1, LIMITS.1) {
+        for _ in 0..config.attempts.clamp(1, MAX_ATTEMPTS) {
             reply = ask(&forwarder, &name).await?;
             if reply.is_some() {
                 break;
@@ -42,7 +43,7 @@ pub(super) async fn lookup(name: &str) -> io::Result<Vec<(String, u16)>> {
         }
         let Some(reply) = reply else {
             error = format!("no answer from the DNS servers in {SERVERS}");
-            // They will not answer for the next name, either.
+            // DNS servers that have timed out would also time out for the next search domain.
             if began.elapsed() >= time {
                 break;
             }
@@ -76,7 +77,7 @@ fn targets(reply: &Message) -> Vec<(String, u16)> {
     records.into_iter().filter(exists).map(|srv| (srv.target.to_ascii(), srv.port)).collect()
 }
 
-/// The settings in the file, and those in the environment, which come last.
+/// Parses resolv.conf, with the overrides from `LOCALDOMAIN` and `RES_OPTIONS`.
 fn config(file: &str, variable: impl Fn(&str) -> Option<String>) -> Config {
     let mut text = file.to_owned();
     for (name, keyword) in [("LOCALDOMAIN", "search"), ("RES_OPTIONS", "options")] {
@@ -88,13 +89,13 @@ fn config(file: &str, variable: impl Fn(&str) -> Option<String>) -> Config {
     Config::parse_with_errors(text.as_bytes()).0
 }
 
-/// The DNS servers in the system's configuration. Without one, it is the host itself.
+/// The DNS servers in resolv.conf, or localhost if it lists none.
 fn servers(config: &str) -> Vec<SocketAddr> {
     let found = relay::servers(config);
     if found.is_empty() { vec![(Ipv4Addr::LOCALHOST, relay::PORT).into()] } else { found }
 }
 
-/// The names to try for one that may have no domain.
+/// Expands `name` with the search domains, in the order in which the results are tried.
 fn names(name: &str, config: &Config) -> Vec<Name> {
     let whole = |name: &str| {
         let mut name = Name::from_ascii(name).ok()?;

@@ -5,18 +5,19 @@ use serde_json::json;
 
 use super::Source;
 
-/// Settings with credentials, and the variables in which the program expects them. Everybody can
-/// see its arguments.
+/// Settings with credentials, and the environment variables that pass them to the `aws` CLI.
+/// Arguments would be visible to every user of the machine.
 const SECRETS: [(&str, &str); 3] = [
     ("access_key_id", "AWS_ACCESS_KEY_ID"),
     ("secret_access_key", "AWS_SECRET_ACCESS_KEY"),
     ("session_token", "AWS_SESSION_TOKEN"),
 ];
 
-/// Words such as `tag_key=role`. A part in quotation marks can contain spaces, and a backslash
-/// there stands before a character that means itself.
+/// Splits a text into words such as `tag_key=role`. Inside double quotes, spaces are kept and a
+/// backslash escapes the next character.
 pub(super) fn words(text: &str) -> Vec<String> {
-    let (mut words, mut is_quoted) = (vec![String::new()], false);
+    let mut words = vec![String::new()];
+    let mut is_quoted = false;
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
         let last = words.len() - 1;
@@ -30,12 +31,13 @@ pub(super) fn words(text: &str) -> Vec<String> {
     words
 }
 
-/// Reads `provider=aws tag_key=KEY tag_value=VALUE` with Consul's other settings. `None`: a part of
-/// the tag is missing, or it is about containers (`service=ecs`).
+/// Parses `provider=aws tag_key=KEY tag_value=VALUE` with Consul's other settings. Returns `None`
+/// if the tag's key or value is missing, or for `service=ecs`, which is not supported.
 pub(super) fn parse(text: &str, port: u16) -> Option<Source> {
     let words = words(text);
     let get = |key: &str| words.iter().find_map(|word| word.strip_prefix(key)?.strip_prefix('='));
-    let (key, value) = (get("tag_key")?, get("tag_value")?);
+    let key = get("tag_key")?;
+    let value = get("tag_value")?;
     if get("service") == Some("ecs") {
         return None;
     }

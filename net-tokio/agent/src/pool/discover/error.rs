@@ -25,9 +25,9 @@ pub(crate) enum DiscoverError {
     Read(String, io::Error),
     #[error("the program has not finished within {0:?}")]
     ProgramTimeout(Duration),
-    #[error("the program has failed: {0} ({1})")]
+    #[error("{PROGRAM_FAILED}: {0} ({1})")]
     ProgramFailed(String, ExitStatus),
-    #[error("the program has printed: {0}")]
+    #[error("{PROGRAM_PRINTED}: {0}")]
     Output(AddressError),
     #[error("no name")]
     NoName,
@@ -43,11 +43,17 @@ pub(crate) enum DiscoverError {
     RendezvousTimeout(SocketAddr, Duration),
 }
 
-/// The message of such an error for others to read. A program's output may have credentials.
+/// The prefixes of the messages that quote a program's output. [`without_output`] gets only the
+/// message, because join failures pass through the public `Join::looked` as text.
+const PROGRAM_FAILED: &str = "the program has failed";
+const PROGRAM_PRINTED: &str = "the program has printed";
+
+/// Removes a program's output, which may contain credentials, from the message of a
+/// [`DiscoverError`] before other agents see it.
 pub(crate) fn without_output(message: &str) -> &str {
     match message.split_once(": ") {
-        Some(("the program has failed", _)) => "its program has failed; the log has the output",
-        Some(("the program has printed", _)) => "its program prints no addresses; see the log",
+        Some((PROGRAM_FAILED, _)) => "its program has failed; the log has the output",
+        Some((PROGRAM_PRINTED, _)) => "its program prints no addresses; see the log",
         _ => message,
     }
 }

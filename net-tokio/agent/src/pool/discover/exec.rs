@@ -25,7 +25,8 @@ pub(super) async fn addresses(
         let (program, args) = command.split_first().ok_or(DiscoverError::NoProgram)?;
         let mut child = Program::start(program, args, variables, (Stdio::piped(), Stdio::piped()))
             .map_err(|e| DiscoverError::Spawn(program.clone(), e))?;
-        let (stdout, stderr) = (child.0.stdout.take(), child.0.stderr.take());
+        let stdout = child.0.stdout.take();
+        let stderr = child.0.stderr.take();
         let lost = |e: io::Error| DiscoverError::Read(program.clone(), e);
         let (output, errors) = tokio::try_join!(read(stdout), read(stderr)).map_err(lost)?;
         let status = child.0.wait().await.map_err(lost)?;

@@ -4,8 +4,9 @@
 //! their configuration answer with their gossip address. The name of the service depends on
 //! datacenter and encryption key, so that others do not answer.
 //!
-//! Answers go to all hosts as well. Firewalls would block a direct one, because its sender was not
-//! asked by its address. And one answer is enough for all that ask at the same time.
+//! Answers are multicast as well. A stateful firewall would block a unicast answer, because the
+//! query did not go to its sender's address. One multicast answer also serves all concurrent
+//! queries.
 
 use std::{
     collections::BTreeSet,
@@ -26,20 +27,20 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{DiscoverError, Own};
 
-/// Where all hosts of a network listen.
+/// The multicast address and port of mDNS.
 const GROUP: (Ipv4Addr, u16) = (Ipv4Addr::new(224, 0, 0, 251), 5353);
-/// The question is sent twice, because packets can be lost. Time for answers after each.
+/// Time to wait for answers after each query. There are two queries, because packets can be lost.
 const WAITS: [Duration; 2] = [Duration::from_millis(300), Duration::from_millis(700)];
-/// Shortest time between two answers. It is shorter than the one between the two questions.
+/// Minimum time between answers. It is shorter than the first wait, so a repeated query is
+/// answered.
 const MIN_ANSWER_INTERVAL: Duration = Duration::from_millis(200);
 /// Time after which the agent listens again, in case the host's network has changed.
 const REBIND_INTERVAL: Duration = Duration::from_secs(30);
-/// Number of agents to join. All choose those with the lowest addresses, so that they form one
-/// cluster.
+/// Number of agents to join. Every agent picks the lowest addresses, so that all form one cluster.
 const MAX_JOIN_TARGETS: usize = 5;
 /// Largest accepted packet.
 const PACKET_BYTES: usize = 9000;
-/// Seconds for which others may keep an answer.
+/// The DNS TTL of the answers, in seconds.
 const TTL: u32 = 10;
 
 /// What to ask for: the name of a service, or `None` for that of the cluster.
@@ -60,7 +61,7 @@ pub(super) fn parse(words: &str) -> Option<Service> {
     Some(Some(name))
 }
 
-/// Returns the addresses of some agents that answer. This one is among them if it is the only one.
+/// Returns the lowest addresses among the agents that answer, which can include this agent.
 pub(super) async fn ask(wanted: &Service, own: &Own) -> Result<Vec<SocketAddr>, DiscoverError> {
     let name =
         wanted.clone().or_else(|| service(own.clusters.first()?)).ok_or(DiscoverError::NoName)?;
@@ -69,7 +70,8 @@ pub(super) async fn ask(wanted: &Service, own: &Own) -> Result<Vec<SocketAddr>, 
     let packet = question.to_vec()?;
 
     let socket = bind_multicast(GROUP, own.addr.ip())?;
-    let (mut found, mut buffer) = (BTreeSet::new(), vec![0; PACKET_BYTES]);
+    let mut found = BTreeSet::new();
+    let mut buffer = vec![0; PACKET_BYTES];
     for wait in WAITS {
         let sent = socket.send_to(&packet, GROUP).await;
         sent.map_err(|e| DiscoverError::Multicast(GROUP.0, e))?;
@@ -87,7 +89,7 @@ pub(super) async fn ask(wanted: &Service, own: &Own) -> Result<Vec<SocketAddr>, 
     Ok(found.into_iter().collect())
 }
 
-/// Answers others until it is dropped.
+/// Answers the mDNS queries of other agents until the future is dropped.
 pub async fn respond(services: Vec<Service>, own: impl Fn() -> Own) {
     let mut last = None;
     loop {
@@ -103,7 +105,8 @@ pub async fn respond(services: Vec<Service>, own: impl Fn() -> Own) {
 
 async fn respond_for_a_while(services: &[Service], own: &impl Fn() -> Own) -> io::Result<()> {
     let socket = bind_multicast(GROUP, own().addr.ip())?;
-    let (end, mut buffer) = (Instant::now() + REBIND_INTERVAL, vec![0; PACKET_BYTES]);
+    let end = Instant::now() + REBIND_INTERVAL;
+    let mut buffer = vec![0; PACKET_BYTES];
     let mut pause = Instant::now();
     while let Ok(got) = timeout_at(end, socket.recv_from(&mut buffer)).await {
         let (len, from) = got?;
@@ -114,7 +117,7 @@ async fn respond_for_a_while(services: &[Service], own: &impl Fn() -> Own) -> io
             if from.port() != GROUP.1
                 && let Some(direct) = direct(reply, &buffer[..len])
             {
-                // It may be gone already.
+                // Ignore errors: the querying program may already have exited.
                 let _ = socket.send_to(&direct, from).await;
             }
             pause = Instant::now() + MIN_ANSWER_INTERVAL;
@@ -123,9 +126,9 @@ async fn respond_for_a_while(services: &[Service], own: &impl Fn() -> Own) -> io
     Ok(())
 }
 
-/// The answer to a packet, if it asks for something of this agent.
+/// The answer to a packet, if it queries one of this agent's records.
 fn reply(packet: &[u8], services: &[Service], own: &impl Fn() -> Own) -> Option<Message> {
-    // Most packets are answers. The first bit of the third byte marks them.
+    // Most mDNS packets are answers. Skip them by their QR bit, without parsing.
     if packet.get(2)? & 0x80 != 0 {
         return None;
     }
@@ -141,7 +144,7 @@ fn reply(packet: &[u8], services: &[Service], own: &impl Fn() -> Own) -> Option<
     reply.metadata.authoritative = true;
     for names in services.iter().map(|s| s.clone().map_or_else(of_cluster, |name| vec![name])) {
         for all in names.iter().filter_map(|name| records(name, own.addr)) {
-            // Programs that look for instances ask for the rest next.
+            // A PTR query also gets the instance's other records, which its sender needs next.
             let is_search = is_asked(&all[0]);
             for record in all {
                 if is_asked(&record) {
@@ -155,8 +158,8 @@ fn reply(packet: &[u8], services: &[Service], own: &impl Fn() -> Own) -> Option<
     (!reply.answers.is_empty()).then_some(reply)
 }
 
-/// The same answer for a program that is no responder itself, such as `dig`. It takes only one that
-/// is sent to it, with its question (RFC 6762, 6.7).
+/// Adapts a reply for a legacy querier such as `dig`, which accepts only a unicast answer with its
+/// own ID and question (RFC 6762, 6.7).
 fn direct(mut reply: Message, packet: &[u8]) -> Option<Vec<u8>> {
     let question = Message::from_vec(packet).ok()?;
     reply.metadata.id = question.metadata.id;
@@ -169,12 +172,12 @@ fn direct(mut reply: Message, packet: &[u8]) -> Option<Vec<u8>> {
 fn records(service: &Name, addr: SocketAddr) -> Option<[Record; 4]> {
     let label = addr.to_string().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     let host = Name::from_ascii(format!("agent-{label}.local.")).ok()?;
-    // An instance belongs to the whole service, not to the part of it that was asked for.
+    // An instance is named after the service type, without the subtype that was queried.
     let service_name = service.to_ascii();
     let whole = service_name.split_once("._sub.").map_or(&*service_name, |(_, whole)| whole);
     let instance = Name::from_ascii(format!("agent-{label}.{whole}")).ok()?;
     let srv = SRV::new(0, 0, addr.port(), host.clone());
-    // There are no properties, but there must be a record.
+    // RFC 6763 requires a TXT record even if there are no properties.
     let txt = TXT::new(vec![String::new()]);
     Some([
         Record::from_rdata(service.clone(), TTL, RData::PTR(PTR(instance.clone()))),
@@ -247,8 +250,8 @@ mod tests {
             };
             Some((text(&reply.answers), text(&reply.additionals)))
         };
-        let (instance, host) =
-            ("agent-10-0-0-1-8301._web._tcp.local.", "agent-10-0-0-1-8301.local.");
+        let instance = "agent-10-0-0-1-8301._web._tcp.local.";
+        let host = "agent-10-0-0-1-8301.local.";
         let rest = format!("{instance} SRV, {instance} TXT, {host} A");
         let found = ask("_web._tcp.local.", RecordType::PTR).unwrap();
         assert_eq!(found, ("_web._tcp.local. PTR".into(), rest));
@@ -259,7 +262,7 @@ mod tests {
             assert_eq!(ask(name, kind).unwrap(), (want, String::new()));
         }
         assert_eq!(ask("_web._tcp.local.", RecordType::TXT), None);
-        // The service of the cluster is a part of another one.
+        // A cluster's service is a subtype of `_quorate._tcp`, after which its instances are named.
         let cluster = service("a").unwrap().to_string();
         let (_, rest) = ask(&cluster, RecordType::PTR).unwrap();
         assert!(rest.starts_with("agent-10-0-0-1-8301._quorate._tcp.local. SRV, "), "{rest}");

@@ -1,14 +1,14 @@
 //! Agents that know only a name and a token find each other through a meeting point: an agent that
 //! remembers their addresses for a minute (`Meetings`).
 //!
-//! An agent sends its own address, and gets those of a few others with the same name and token. The
-//! oldest one is the same for all of them, so that they form one cluster. Both messages are
-//! datagrams with words of text:
+//! An agent sends its own address, and gets those of a few others with the same name and token. All
+//! agents get the oldest address, so that they form one cluster. Both messages are datagrams with
+//! words of text:
 //!
-//! - question: `quorate-rendezvous-1`, a random number, the hash of name and token, and the address
+//! - request: `quorate-rendezvous-1`, a random number, the hash of name and token, and the address
 //! - answer: the random number and the addresses
 //!
-//! Name and token themselves are never sent. A question is padded to `QUESTION_BYTES`, and no
+//! Name and token themselves are never sent. A request is padded to `REQUEST_BYTES`, and no
 //! answer is longer, so that nobody can use a meeting point to multiply traffic.
 
 use std::{
@@ -29,22 +29,22 @@ use tokio::time::{Instant, timeout};
 use super::DiscoverError;
 use crate::pool::address::{AddressError, JoinAddr, parse_join_addr};
 
-/// The port of a meeting point, UDP. It was the port of Atlas, too.
+/// The UDP port of a meeting point. HashiCorp's former Atlas service used the same number.
 pub const DEFAULT_PORT: u16 = 7223;
 
-/// The first word of a question.
+/// The first word of a request.
 const MAGIC: &str = "quorate-rendezvous-1";
-/// Length of a question, and the maximum for an answer.
-const QUESTION_BYTES: usize = 512;
-/// Time for an answer.
+/// Length of a request, and the maximum for an answer.
+const REQUEST_BYTES: usize = 512;
+/// Time to wait for a meeting point's answer.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which an address is remembered. Agents repeat their question more often.
+/// Time for which an address is remembered. Agents repeat their request more often.
 const EXPIRY: Duration = Duration::from_secs(60);
-/// Number of names with different tokens that a meeting point remembers.
+/// Maximum number of groups (pairs of name and token) that a meeting point remembers.
 const MAX_GROUPS: usize = 1000;
-/// Number of addresses that it remembers for each of them. Further agents get an answer, too.
+/// Maximum number of remembered addresses per group. Further agents still get an answer.
 const MAX_AGENTS: usize = 32;
-/// Number of the oldest addresses in an answer, and of the newest ones.
+/// An answer has this many of a group's oldest addresses, and as many of its newest.
 const ADDRESSES_PER_END: usize = 3;
 
 /// A hash of name and token.
@@ -100,17 +100,18 @@ impl MeetingPoint {
         Ok(Self { text: endpoint.to_owned(), addr, group: Group::new(name, token) })
     }
 
-    /// Tells the own address, and returns those of others. The own one is among them.
+    /// Registers this agent's address, and returns addresses to join, which can include its own.
     pub(super) async fn ask(&self, own: SocketAddr) -> Result<Vec<SocketAddr>, DiscoverError> {
         let mut nonce = [0; 8];
         random::fill(&mut nonce).map_err(DiscoverError::Random)?;
         let nonce = store::hex(&nonce);
-        let mut question = format!("{MAGIC} {nonce} {} {own} ", self.group).into_bytes();
-        question.resize(QUESTION_BYTES, b'.');
+        let mut request = format!("{MAGIC} {nonce} {} {own} ", self.group).into_bytes();
+        request.resize(REQUEST_BYTES, b'.');
 
-        let (mut found, mut error) = (None, DiscoverError::NoName);
+        let mut found = None;
+        let mut error = DiscoverError::NoName;
         for to in self.addr.candidates().await? {
-            match timeout(TIMEOUT, exchange(to, &question, &nonce)).await {
+            match timeout(TIMEOUT, exchange(to, &request, &nonce)).await {
                 Ok(Ok(addrs)) => found.get_or_insert_with(BTreeSet::new).extend(addrs),
                 Ok(Err(e)) => error = DiscoverError::Rendezvous(to, e),
                 Err(_) => error = DiscoverError::RendezvousTimeout(to, TIMEOUT),
@@ -120,10 +121,10 @@ impl MeetingPoint {
     }
 }
 
-async fn exchange(to: SocketAddr, question: &[u8], nonce: &str) -> io::Result<Vec<SocketAddr>> {
+async fn exchange(to: SocketAddr, request: &[u8], nonce: &str) -> io::Result<Vec<SocketAddr>> {
     let socket = UdpClient::connect(to).await?;
-    socket.send(question).await?;
-    let mut buffer = [0; QUESTION_BYTES];
+    socket.send(request).await?;
+    let mut buffer = [0; REQUEST_BYTES];
     loop {
         let len = socket.recv(&mut buffer).await?;
         let answer = str::from_utf8(&buffer[..len]).unwrap_or_default();
@@ -133,19 +134,19 @@ async fn exchange(to: SocketAddr, question: &[u8], nonce: &str) -> io::Result<Ve
     }
 }
 
-/// Starts to answer questions.
+/// Starts a meeting point on `socket`.
 pub fn start(socket: DatagramSocket) -> Task {
     Task::start(serve(socket))
 }
 
 async fn serve(socket: DatagramSocket) {
     let mut meetings = Meetings::default();
-    let mut buffer = [0; QUESTION_BYTES];
+    let mut buffer = [0; REQUEST_BYTES];
     loop {
         match socket.recv(&mut buffer).await {
             Ok(got) => {
                 if let Some(answer) = meetings.answer(&buffer[..got.len], Instant::now()) {
-                    // An agent without an answer asks again.
+                    // Ignore errors, because an agent without an answer asks again.
                     let _ = socket.send(answer.as_bytes(), got.from, got.to).await;
                 }
             }
@@ -159,20 +160,23 @@ async fn serve(socket: DatagramSocket) {
 
 #[derive(Debug, Default)]
 struct Meetings {
-    /// The addresses with the time of their last question. Those that came first are first.
+    /// The addresses of each group in order of arrival, with the time when each was last seen.
     groups: HashMap<Group, Vec<(SocketAddr, Instant)>>,
     /// Whether there is no space for another name.
     is_full: bool,
 }
 
 impl Meetings {
-    /// Returns `None` if the bytes are not a question.
-    fn answer(&mut self, question: &[u8], now: Instant) -> Option<String> {
-        if question.len() != QUESTION_BYTES {
+    /// Returns `None` if the bytes are not a request.
+    fn answer(&mut self, request: &[u8], now: Instant) -> Option<String> {
+        if request.len() != REQUEST_BYTES {
             return None;
         }
-        let mut words = str::from_utf8(question).ok()?.split(' ');
-        let nonce = words.next().filter(|word| *word == MAGIC).and(words.next())?;
+        let mut words = str::from_utf8(request).ok()?.split(' ');
+        if words.next()? != MAGIC {
+            return None;
+        }
+        let nonce = words.next()?;
         let group = Group::parse(words.next()?)?;
         let addr = words.next()?.parse().ok()?;
         if nonce.len() != 16 {
@@ -237,8 +241,10 @@ mod tests {
 
     #[test]
     fn the_oldest_agents_and_the_newest_ones_are_told() {
-        let (mut all, now) = (Meetings::default(), Instant::now());
-        let (ours, others) = (Group::new("a", "b"), Group::new("a", "c"));
+        let mut all = Meetings::default();
+        let now = Instant::now();
+        let ours = Group::new("a", "b");
+        let others = Group::new("a", "c");
         assert_eq!(all.meet(ours, addr(0), now), addrs([0]));
         assert_eq!(all.meet(others, addr(99), now), addrs([99]));
         for i in 1..6 {
@@ -253,13 +259,14 @@ mod tests {
 
     #[test]
     fn the_memory_is_limited() {
-        let (mut all, now) = (Meetings::default(), Instant::now());
+        let mut all = Meetings::default();
+        let now = Instant::now();
         let group = |i: usize| Group::new("a", &i.to_string());
         for i in 0..2 * MAX_AGENTS {
             all.meet(group(0), addr(i), now);
         }
         assert_eq!(all.groups[&group(0)].len(), MAX_AGENTS);
-        // One that is not remembered hears of the others all the same.
+        // An agent that does not fit into the group still learns the addresses of the others.
         assert_eq!(
             all.meet(group(0), addr(999), now)[..ADDRESSES_PER_END],
             addrs(0..ADDRESSES_PER_END)
@@ -275,18 +282,19 @@ mod tests {
 
     #[test]
     fn answers_are_not_longer_than_questions() {
-        let (mut all, now) = (Meetings::default(), Instant::now());
+        let mut all = Meetings::default();
+        let now = Instant::now();
         let group = Group::new("a", "b");
-        let question = |i: usize| {
+        let request = |i: usize| {
             let addr = format!("[1111:2222:3333:4444:5555:6666:7777:{i:04}%4294967295]:65535");
             let text = format!("{MAGIC} 0123456789abcdef {group} {addr} ");
-            format!("{text:.<QUESTION_BYTES$}").into_bytes()
+            format!("{text:.<REQUEST_BYTES$}").into_bytes()
         };
         for i in 0..20 {
-            let answer = all.answer(&question(i), now).unwrap();
-            assert!(answer.starts_with("0123456789abcdef [") && answer.len() < QUESTION_BYTES);
+            let answer = all.answer(&request(i), now).unwrap();
+            assert!(answer.starts_with("0123456789abcdef [") && answer.len() < REQUEST_BYTES);
         }
-        let valid = question(0);
+        let valid = request(0);
         assert!(all.answer(&valid[1..], now).is_none());
         for i in (0..MAGIC.len() + 16 + 64).filter(|i| valid[*i] != b' ') {
             let mut changed = valid.clone();
@@ -306,7 +314,7 @@ mod tests {
         assert_eq!(point("wrong").ask(addr(3)).await.map_err(|e| e.to_string()), Ok(addrs([3])));
         server.abort();
         assert!(server.await.is_err());
-        // A process that another test starts can hold the socket for a moment.
+        // Retry, because a child process of another test can inherit the socket for a moment.
         for _ in 0..30 {
             if point("t").ask(addr(1)).await.unwrap_err().to_string().contains("refused") {
                 return;

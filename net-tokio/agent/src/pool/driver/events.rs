@@ -10,7 +10,7 @@ use quorate_catalog::doctor::report::{Notice, NoticeKind};
 use quorate_core::{ClusterIdentity, Event, LocalState, Node, NodeId, Record};
 use tracing::{Level, field};
 
-/// `member alive: NAME ADDR` or `member left: NAME` for this agent.
+/// Logs `member alive: NAME ADDR` or `member left: NAME` for this agent.
 pub(super) fn own_state(state: LocalState, record: &Record, pool: Option<&str>) {
     let line = match state {
         LocalState::Running => alive_line(record, Words::of(pool)),
@@ -20,7 +20,7 @@ pub(super) fn own_state(state: LocalState, record: &Record, pool: Option<&str>) 
     emit(level_in(pool, Level::INFO, record), &line, Some(record));
 }
 
-/// `cluster ID: ID`
+/// Logs the ID of the cluster, or of the WAN pool.
 pub(super) fn cluster(identity: &ClusterIdentity, pool: Option<&str>) {
     match pool {
         None => tracing::info!(cluster_id = %identity, "cluster ID: {identity}"),
@@ -34,7 +34,10 @@ pub(super) fn log(event: &Event, node: &Node, pool: Option<&str>) {
     let subject = subject(event);
     let is_gone =
         matches!(event, Event::Suspected { .. } | Event::Failed { .. } | Event::Reaped { .. });
-    let successor = subject.filter(|_| is_gone).and_then(|gone| successor(node, gone));
+    let successor = match subject {
+        Some(gone) if is_gone => successor(node, gone),
+        _ => None,
+    };
     let line = match (event, successor.as_deref()) {
         (Event::Reaped { .. }, Some(Record { name, addr, id, .. })) => {
             Some((Level::INFO, format!("{member} replaced: {name} {addr} id={id}")))
@@ -46,7 +49,8 @@ pub(super) fn log(event: &Event, node: &Node, pool: Option<&str>) {
             Some((Level::WARN, line))
         }
         (Event::Degraded { record, degraded: true }, _) if node.keys_differ(record.addr) => {
-            let (name, addr) = (&record.name, record.addr);
+            let name = &record.name;
+            let addr = record.addr;
             Some((Level::WARN, format!("{member} degraded: {name} {addr} ({other_key})")))
         }
         _ => describe(event, node.local().record.id, words),
@@ -54,7 +58,7 @@ pub(super) fn log(event: &Event, node: &Node, pool: Option<&str>) {
     if let Some((level, line)) = line {
         let subject = successor.as_deref().or(subject);
         let level = match event {
-            // While a WAN link is cut, there would be one each second, among the important ones.
+            // A cut WAN link causes a suspicion every second, which would bury important lines.
             Event::Suspected { .. } | Event::SuspicionRefuted { .. } if pool.is_some() => {
                 Level::DEBUG
             }
@@ -73,7 +77,7 @@ pub(super) fn log(event: &Event, node: &Node, pool: Option<&str>) {
     }
 }
 
-/// What `quorate doctor` should know of an agent that cannot be a member.
+/// The notice for `quorate doctor`, if the event shows that an agent cannot become a member.
 pub(super) fn notice(event: &Event, node: &Node) -> Option<Notice> {
     let (other, holder) = match event {
         Event::KeysDiffer { addr } => {
@@ -106,8 +110,9 @@ fn subject(event: &Event) -> Option<&Record> {
     }
 }
 
-/// The live member, maybe this agent, that has the name of one that is gone. A container without a
-/// volume comes back with a new ID. Log lines identify members by name, and the name is alive.
+/// The live member, possibly this agent, that has taken over the name of `gone`. For example, a
+/// container without a volume comes back with a new ID. Log lines identify members by name, so they
+/// must not report that name as failed.
 fn successor(node: &Node, gone: &Record) -> Option<Arc<Record>> {
     let others = node.members_named(&gone.name).filter(|m| m.state.is_live()).map(|m| m.record);
     let own = Some(node.local().record).filter(|r| r.name.eq_ignore_case(&gone.name));
@@ -119,7 +124,8 @@ fn name_of(node: &Node, id: NodeId) -> String {
     node.member(id).map_or_else(|| id.to_string(), |m| m.record.name.to_string())
 }
 
-/// `pool`: the own datacenter, in the WAN pool. Of its servers, the log says the same already.
+/// Lowers WAN events about this datacenter's servers to debug, because the LAN pool logs them
+/// already. `pool` is the local datacenter's name in the WAN pool, and `None` in the LAN pool.
 fn level_in(pool: Option<&str>, level: Level, member: &Record) -> Level {
     let datacenter = member.name.as_str().rsplit_once('.').map(|(_, datacenter)| datacenter);
     if pool.is_some() && datacenter == pool { Level::DEBUG } else { level }
@@ -162,7 +168,9 @@ fn describe(event: &Event, local: NodeId, words: Words) -> Option<(Level, String
         Event::Reaped { record } => info(format!("{member} reaped: {}", record.name)),
         Event::Refused { record, holder, addr } => warn(refused(record, *holder, *addr, local)),
         Event::NameConflict { other, holder } if holder.id == other.id => {
-            let (id, addr, other) = (holder.id, holder.addr, other.addr);
+            let id = holder.id;
+            let addr = holder.addr;
+            let other = other.addr;
             error(format!("node ID used twice: {id} addr={addr} other={other} ({COPY})"))
         }
         Event::NameConflict { other, holder } => error(format!(
@@ -211,7 +219,8 @@ fn describe(event: &Event, local: NodeId, words: Words) -> Option<(Level, String
 /// What the lines of the LAN and the WAN pool say differently.
 #[derive(Clone, Copy)]
 struct Words {
-    /// Tools that read `member` know only one datacenter.
+    /// "member", or "server" in the WAN pool, so that tools that parse `member` lines see only one
+    /// datacenter.
     member: &'static str,
     other_key: &'static str,
 }
@@ -230,7 +239,7 @@ const OTHER_KEY: &str = "that agent and this one encrypt with different keys; on
                          the cluster's current key, stop the agent, remove serf/local.keyring from \
                          its data directory, and start it with the current key in encrypt";
 
-/// The same for two datacenters.
+/// What to do about two datacenters with different gossip keys.
 const OTHER_POOL_KEY: &str = "that datacenter and this one encrypt with different keys; run \
                               'keyring -install' and 'keyring -use' with the current key on an \
                               agent of the one that lacks it";
@@ -243,7 +252,7 @@ const REUSED: &str = "if an address was reused, remove its former member with 'q
 /// What to do with a copied host.
 const COPY: &str = "if one host is a copy of the other, start it with an empty data directory";
 
-/// A member may not join, because a live one has its name or its ID.
+/// The log line for an agent that may not join, because a live member has its name or its ID.
 fn refused(record: &Record, holder: NodeId, addr: SocketAddr, local: NodeId) -> String {
     let Record { id, name, .. } = record;
     let who = if *id == local {

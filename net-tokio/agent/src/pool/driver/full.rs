@@ -1,4 +1,5 @@
-//! Warns when this agent has no room for what other members have. Their limits may be higher.
+//! Warns when this agent drops members or catalog records because it has reached a limit. Other
+//! agents may have higher limits.
 
 use std::time::Duration;
 
@@ -10,23 +11,36 @@ use crate::catalog::notices::Notices;
 /// Time between two warnings about the same limit.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// For members and for the catalog: the number of drops at the last warning, and the earliest time
-/// of the next one.
+/// Limits the rate of warnings about one limit.
 #[derive(Debug, Default)]
-pub(super) struct LimitWarnings([(u64, Instant); 2]);
+struct Throttle {
+    /// The number of drops at the last warning.
+    drops: u64,
+    next_warning: Instant,
+}
+
+impl Throttle {
+    fn admits(&mut self, drops: u64, now: Instant) -> bool {
+        if drops <= self.drops || now < self.next_warning {
+            return false;
+        }
+        self.drops = drops;
+        self.next_warning = now + WARNING_INTERVAL;
+        true
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct LimitWarnings {
+    members: Throttle,
+    catalog: Throttle,
+}
 
 impl LimitWarnings {
     pub(super) fn log(&mut self, node: &Node, now: Instant, notices: &Notices) {
-        let mut is_due = |kind: usize, drops: u64| {
-            let is_due = drops > self.0[kind].0 && now >= self.0[kind].1;
-            if is_due {
-                self.0[kind] = (drops, now + WARNING_INTERVAL);
-                let setting = ["limits.max_members", "limits.catalog_max_size"][kind];
-                notices.add(Notice::new(NoticeKind::LimitReached, setting, ""));
-            }
-            is_due
-        };
-        if is_due(0, node.stats().get(Counter::DropFull) - node.catalog_drops()) {
+        let member_drops = node.stats().get(Counter::DropFull) - node.catalog_drops();
+        if self.members.admits(member_drops, now) {
+            notices.add(Notice::new(NoticeKind::LimitReached, "limits.max_members", ""));
             let limit = node.limits().members;
             tracing::warn!(
                 limit,
@@ -34,7 +48,8 @@ impl LimitWarnings {
                  missing on this agent; raise limits.max_members)"
             );
         }
-        if is_due(1, node.catalog_drops()) {
+        if self.catalog.admits(node.catalog_drops(), now) {
+            notices.add(Notice::new(NoticeKind::LimitReached, "limits.catalog_max_size", ""));
             let limit = node.limits().catalog_bytes;
             tracing::warn!(
                 limit,

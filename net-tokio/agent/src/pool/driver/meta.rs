@@ -1,7 +1,7 @@
 //! Metadata that does not fit into a member's record.
 //!
-//! The member's record has the part that fits. All of it is in a record of the catalog. Agents that
-//! do not know this kind of record keep it and pass it on, and show the part.
+//! The member's record has as much metadata as fits, and a catalog record has all of it. Older
+//! agents store and forward that catalog record, but show only what is in the member's record.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +14,7 @@ use quorate_core::{
     catalog::{Body, Entry, RecordChange, RecordKey, RecordKind},
 };
 
-/// This agent's record with all of its metadata, or its removal if the member's record has all.
+/// The catalog entry with this agent's full metadata, or a removal if all fits the member record.
 pub fn entry(meta: &Pairs) -> Result<Entry, TooLong> {
     let key = RecordKey::new(RecordKind::META, "")?;
     if meta.fitting() == *meta {
@@ -25,7 +25,7 @@ pub fn entry(meta: &Pairs) -> Result<Entry, TooLong> {
     Ok((key, Some(body)))
 }
 
-/// The record that this agent has published.
+/// The metadata record that this agent has published in the catalog, if any.
 pub(super) fn published(node: &Node) -> Option<Entry> {
     let key = RecordKey::new(RecordKind::META, "").ok()?;
     let body = node.catalog().get(node.local().record.id, &key)?.clone();
@@ -42,7 +42,7 @@ fn decode(body: &[u8]) -> Option<Pairs> {
 pub(super) struct Meta(BTreeMap<NodeId, Pairs>);
 
 impl Meta {
-    /// Takes out the records with metadata. Returns whose they are.
+    /// Removes the metadata records from `records` and stores them. Returns their owners.
     pub(super) fn take(&mut self, records: &mut Vec<RecordChange>) -> BTreeSet<NodeId> {
         let mut owners = BTreeSet::new();
         for r in records.extract_if(.., |r| r.key.kind == RecordKind::META) {
@@ -73,7 +73,8 @@ mod tests {
     #[test]
     fn a_member_has_all_of_its_metadata() {
         let all = Pairs::new((0..40).map(|n| (format!("key-{n}"), "x".repeat(40)))).unwrap();
-        let (id, name) = (NodeId::from_bytes([1; 16]), Name::new("n1").unwrap());
+        let id = NodeId::from_bytes([1; 16]);
+        let name = Name::new("n1").unwrap();
         let sent = Record::of_client(id, name, ([127, 0, 0, 1], 8301).into());
         let sent = Arc::new(Record { meta: all.fitting(), ..sent });
         let mut meta = Meta::default();
@@ -87,7 +88,7 @@ mod tests {
             member.record.meta.clone()
         };
         assert_eq!(shown(vec![entry(&all).unwrap()]), all);
-        // Now all of it is in the member's record.
+        // Once the metadata fits into the member's record, the catalog record is removed.
         assert_eq!(shown(vec![entry(&all.fitting()).unwrap()]), all.fitting());
     }
 }

@@ -39,18 +39,19 @@ const COORDINATE_INTERVAL: Duration = Duration::from_secs(5);
 /// much memory.
 const RECORD_BATCH: usize = 16_384;
 
-/// Services and nodes of a large catalog stay unpacked for one to two times this after a read.
+/// In a large catalog, an unpacked service or node is released after one to two such periods
+/// without a read.
 const UNPACKED_IDLE_TIME: Duration = Duration::from_secs(300);
 
-/// The tag with the role of a server in the pool of all datacenters: its port, how many servers it
-/// expects, and whether it begins alone.
+/// The tag with a server's role in the WAN pool: its port, `bootstrap_expect` and `bootstrap`.
 pub const SERVER_TAG: &str = "server";
 
-/// Turns the nodes of the pool of all datacenters into the servers that they are.
+/// Gives a member of the WAN pool the server role from its [`SERVER_TAG`].
 fn show_server(m: &mut Member) {
     let role = m.record.tags.get(SERVER_TAG).and_then(|text| {
         let mut parts = text.split(' ');
-        let (port, expect) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let port = parts.next()?.parse().ok()?;
+        let expect = parts.next()?.parse().ok()?;
         Some(Role::Server { port, expect, bootstrap: parts.next()?.parse().ok()? })
     });
     if let Some(role) = role {
@@ -58,30 +59,32 @@ fn show_server(m: &mut Member) {
     }
 }
 
-/// Members that have changed, with their standings. `None`: they are gone.
+/// Members that have changed, with their standings. `None` stands for a removed member.
 type Changed = BTreeMap<NodeId, (Option<Member>, Standing)>;
 
 /// Creates and publishes views.
 #[derive(Debug)]
 pub struct Publisher {
     view: View,
-    /// The node's revision in it.
+    /// The node's revision that `view` reflects.
     revision: Option<u64>,
     /// The members that this agent cannot reach directly over UDP.
     degraded: BTreeSet<NodeId>,
-    /// The time from 1970 to the origin of the node's clock, and to the latest change.
-    time: (Duration, Duration),
+    /// The origin of the node's clock, as time since 1970.
+    origin: Duration,
+    /// The time of the latest call of [`Self::publish`], since 1970.
+    unix_time: Duration,
     /// This agent's coordinate at the last change of [`Topic::Coordinates`], and its time.
     coordinate: (Coordinate, Instant),
     shared: Shared,
     meta: Meta,
     restarts: Restarts,
-    /// Whether the log says that this agent hears nobody.
+    /// Whether the warning that this agent is cut off has been logged for the current outage.
     was_cut_off: bool,
-    /// The member list from which the node has its voters.
+    /// The version of the member list from which the node was last told the voters.
     voters_from: Option<MembersVersion>,
     published: Published,
-    /// Where other connections than gossip find the current keys.
+    /// Shares the node's current gossip keys with the RPC connections.
     keys: Keys,
     replaced: Replaced,
     /// When idle services were last released.
@@ -96,7 +99,7 @@ impl Publisher {
         Self::with_keys(node, label, origin, Keys::default())
     }
 
-    /// The same. Other connections than gossip find the current keys in `keys`.
+    /// Like [`Publisher::new`], and keeps `keys` equal to the node's gossip keys, for RPC.
     pub fn with_keys(node: &mut Node, label: Label, origin: Duration, keys: Keys) -> Self {
         let id = node.local().record.id;
         let empty = View::new(first_index(id, origin), id, label, Vec::new());
@@ -104,7 +107,8 @@ impl Publisher {
         let mut publisher = Self {
             published: empty.clone().into(),
             view: empty,
-            time: (origin, origin),
+            origin,
+            unix_time: origin,
             revision: None,
             degraded: BTreeSet::new(),
             coordinate: (node.coordinate(), Instant::ZERO),
@@ -119,13 +123,13 @@ impl Publisher {
         };
         publisher.take_packed(node);
         while publisher.update(node, Instant::ZERO).is_some() {}
-        if !publisher.is_of_all_datacenters() {
+        if !publisher.is_wan() {
             let has_services = |owner| publisher.view.services.has_node(owner);
             let others = node.catalog().owners().filter(|owner| *owner != id && !is_shared(*owner));
             node.judge_view(others.filter(|owner| has_services(*owner)).collect());
             publisher.follow_trust(node, Instant::ZERO);
         }
-        // What was there before is no change.
+        // Publish afresh, so that the state loaded at startup does not count as changes.
         publisher.published = publisher.view.clone().into();
         publisher
     }
@@ -135,15 +139,17 @@ impl Publisher {
         &self.published
     }
 
-    /// Whether the nodes are the servers of all datacenters.
-    fn is_of_all_datacenters(&self) -> bool {
+    /// Whether this publisher belongs to the WAN pool.
+    fn is_wan(&self) -> bool {
         self.view.label.as_str() == ALL_DATACENTERS
     }
 
-    /// The own datacenter, if the nodes are the servers of all datacenters.
+    /// The name of the local datacenter if this is the WAN pool, and `None` for the LAN pool.
     pub fn pool(&self) -> Option<&str> {
-        let own = self.view.local().filter(|_| self.is_of_all_datacenters());
-        own.map(|m| self.view.datacenter(m))
+        if !self.is_wan() {
+            return None;
+        }
+        self.view.local().map(|m| self.view.datacenter(m))
     }
 
     /// Whether records that belong to no agent have changed since the last call.
@@ -155,15 +161,15 @@ impl Publisher {
 
     /// Publishes what has changed at the node.
     pub fn publish(&mut self, node: &mut Node, now: Instant) {
-        self.time.1 = self.time.0 + now.since(Instant::ZERO);
+        self.unix_time = self.origin + now.since(Instant::ZERO);
         self.keys.set(node.keyring());
         let (coordinate, at) = self.coordinate;
         if node.coordinate() != coordinate && now >= at + COORDINATE_INTERVAL {
             self.coordinate = (node.coordinate(), now);
-            self.view.index = next_index(self.view.index, self.time.1);
+            self.view.index = next_index(self.view.index, self.unix_time);
             self.announce(Touched(vec![(Topic::Coordinates, true)]));
         }
-        // Later records are changes, which the history needs one by one.
+        // Load in bulk only before the first sync. Afterwards the history needs each change.
         let mut all = if self.view.is_synced { None } else { self.take_packed(node) };
         if now >= self.released + UNPACKED_IDLE_TIME {
             self.released = now;
@@ -187,8 +193,8 @@ impl Publisher {
         }
     }
 
-    /// Tells the node who votes, and takes how far it trusts its view. Returns the topics that have
-    /// changed, or `None` if the view is up to date.
+    /// Tells the node who votes, and copies into the view whether the node doubts its picture of
+    /// the cluster. Returns the topics that have changed, or `None` if the view is up to date.
     fn follow_trust(&mut self, node: &mut Node, now: Instant) -> Option<Touched> {
         if self.voters_from != Some(self.view.members_version()) {
             self.voters_from = Some(self.view.members_version());
@@ -197,7 +203,8 @@ impl Publisher {
         let is_cut_off = self.view.count(Status::Alive) == 1
             && self.view.count(Status::Failed) > 0
             && node.in_doubt_since().is_some();
-        if !std::mem::replace(&mut self.was_cut_off, is_cut_off) && is_cut_off {
+        let was_cut_off = std::mem::replace(&mut self.was_cut_off, is_cut_off);
+        if is_cut_off && !was_cut_off {
             tracing::warn!(
                 "no other member answers: this agent is probably cut off; their services stay in \
                  DNS until it hears from one"
@@ -218,22 +225,23 @@ impl Publisher {
                 Some(why) => tracing::warn!("this agent is in doubt: {why}"),
                 None => tracing::info!("this agent trusts its view of the cluster again"),
             }
-            self.view.index = next_index(self.view.index, self.time.1);
+            self.view.index = next_index(self.view.index, self.unix_time);
             touched.change(Topic::AllInstances);
         }
         Some(touched)
     }
 
-    /// The digest of the records in the view. While those are not the ones that the node's digest
-    /// covers, it is a number that no other view has.
+    /// The digest of the records in the view. While the view and the node's catalog differ, the
+    /// index is mixed in, so that the digest matches no other agent's.
     fn catalog_digest(&self, node: &Node) -> u64 {
         let differs = node.catalog().has_unpublished() || node.is_comparing();
         node.catalog().digest().wrapping_add(if differs { self.view.index } else { 0 })
     }
 
-    /// Takes the bulk of a large catalog from the disk or from the first comparison.
+    /// Bulk-loads the packed records of a large catalog, from disk or from the first sync.
     fn take_packed(&mut self, node: &mut Node) -> Option<Touched> {
-        let (next, mut touched) = (next_index(self.view.index, self.time.1), None::<Touched>);
+        let next = next_index(self.view.index, self.unix_time);
+        let mut touched = None::<Touched>;
         let mut bulk = BulkLoad::default();
         node.poll_packed_records(|id, name, records| {
             if self.shared.concerns(id)
@@ -297,10 +305,13 @@ impl Publisher {
             && records.is_empty()
             && news.nodes.is_empty()
             && members.is_empty();
-        (!is_same).then(|| self.merge(members, records, news, |id| node.catalog().packed(id)))
+        if is_same {
+            return None;
+        }
+        Some(self.merge(members, records, news, |id| node.catalog().packed(id)))
     }
 
-    /// The members that have changed, and those whose time for a restart has run out.
+    /// Reads the state of the `changed` members, and of members whose announced restart is overdue.
     fn look(&mut self, node: &Node, now: Instant, mut changed: BTreeSet<NodeId>) -> Changed {
         changed.extend(std::iter::from_fn(|| self.restarts.pop_overdue(now)));
         let has_announced =
@@ -339,13 +350,15 @@ impl Publisher {
                 State::Failed => Status::Failed,
                 State::Left => Status::Left,
             };
-            let (suspect, verified) = (m.state == State::Suspect, m.verified);
-            let (is_degraded, failed_by) = (self.degraded.contains(&id), m.failed_by);
+            let suspect = m.state == State::Suspect;
+            let verified = m.verified;
+            let is_degraded = self.degraded.contains(&id);
+            let failed_by = m.failed_by;
             let member = Member::new(m.record, status);
             Member { suspect, verified, is_degraded, failed_by, ..member }
         };
         self.meta.complete(&mut member);
-        if self.is_of_all_datacenters() {
+        if self.is_wan() {
             show_server(&mut member);
         }
         Some(member)
@@ -359,7 +372,7 @@ impl Publisher {
         mut news: News,
         packed: impl Fn(NodeId) -> Option<&'a PackedRecords>,
     ) -> Touched {
-        let next = next_index(self.view.index, self.time.1);
+        let next = next_index(self.view.index, self.unix_time);
         let mut touched = Touched::default();
         if news.requests {
             touched.change(Topic::Removals);
@@ -372,18 +385,19 @@ impl Publisher {
             self.replaced.take(changed, owner);
         }
         let history = Arc::clone(&self.published.history);
-        let history = history.at(self.time.1, self.view.is_synced);
+        let history = history.at(self.unix_time, self.view.is_synced);
         let mut history = history.map(|history| (history, self.view.clone()));
         if let Some((history, before)) = &mut history {
-            // While a copy of the services exists, all of them that change are copied, too.
+            // Drop the old services now: while that copy exists, each update must copy on write.
             history.records(&std::mem::take(&mut before.services), &records);
         }
         records.extend(self.merge_members(members, next, &mut news, &mut touched));
         for id in &news.nodes {
-            self.merge_host(*id, next, &mut touched);
+            self.merge_external_node(*id, next, &mut touched);
         }
         if self.view.silent_count() > 0 && !records.is_empty() {
-            // The checks of silent members depend on which other instances there are.
+            // Wake all check queries: whether an unreachable member's instances are served as a
+            // last resort depends on which other instances exist.
             touched.change(Topic::Checks);
         }
         let mut services = std::mem::take(&mut self.view.services);
@@ -398,13 +412,15 @@ impl Publisher {
                 history.node(id, before.by_id(id), self.view.by_id(id));
             }
             let leader = self.view.lead().and_then(|(id, _)| self.view.by_id(id));
-            leader.into_iter().for_each(|m| history.leader(m.record.name.as_str()));
+            if let Some(leader) = leader {
+                history.leader(leader.record.name.as_str());
+            }
         }
         touched
     }
 
-    /// Takes changed members. Returns the changes of the service that servers offer. A node without
-    /// an agent may appear or vanish with a member of the same name.
+    /// Applies changed members, and returns the resulting changes to the servers' `consul` service.
+    /// External nodes with the same names are added to `news`, because a member hides them.
     fn merge_members(
         &mut self,
         members: Changed,
@@ -442,15 +458,16 @@ impl Publisher {
                 if states().any(|m| m.record.role.is_server()) || self.replaced.has(id) {
                     offers.extend(self.replaced.offer(id, now.as_ref()));
                 }
-                let hosts = states().filter_map(|m| host_id(m.record.name.as_str()));
-                news.nodes.extend(hosts.filter(|id| self.shared.nodes.contains_key(id)));
+                let external = states().filter_map(|m| host_id(m.record.name.as_str()));
+                news.nodes.extend(external.filter(|id| self.shared.nodes.contains_key(id)));
             }
             self.view.set_member(id, now);
         }
         offers
     }
 
-    /// A standing matters to lookups only while some member is silent.
+    /// Sets how a member's failure is judged. That affects lookups, and so wakes queries, only
+    /// while some member is [`Standing::Silent`].
     fn change_standing(&mut self, id: NodeId, standing: Standing, touched: &mut Touched) {
         if self.view.silent_count() > 0 || standing == Standing::Silent {
             touched.change(Topic::Checks);
@@ -462,9 +479,8 @@ impl Publisher {
         self.view.set_standing(id, standing);
     }
 
-    /// Takes what is known of a node without an agent. While a member has its name, readers do not
-    /// see it.
-    fn merge_host(&mut self, id: NodeId, next: u64, touched: &mut Touched) {
+    /// Updates an external node in the view. It is hidden while a member has the same name.
+    fn merge_external_node(&mut self, id: NodeId, next: u64, touched: &mut Touched) {
         let is_taken = |m: &&Member| {
             let member = self.view.member_by_name(m.record.name.as_str());
             member.is_some_and(|m| m.status != Status::Left)
@@ -499,14 +515,14 @@ impl Publisher {
         let is_other = before.is_none_or(|b| b.status != now.status);
         let status_index = index(is_other, |m| m.status_index);
         let create_index = index(false, |m| m.create_index);
-        // One that has left is only in the list of members.
+        // A member that has left has no catalog entry, but its changes show in the member list.
         let is_modified = entry || !is_same && now.status == Status::Left;
         let modify_index = index(is_modified, |m| m.modify_index);
         let check_index = index(check, |m| m.check_index);
         (Member { create_index, modify_index, check_index, status_index, ..now }, !is_same)
     }
 
-    /// A node is gone for good.
+    /// Wakes the queries about a removed node, and forgets its topics.
     fn forget(&self, gone: &Member, touched: &mut Touched) {
         self.touch(Some(gone), &Member { status: Status::Left, ..gone.clone() }, touched);
         touched.forget(Topic::node(gone.record.name.as_str()));
@@ -519,9 +535,12 @@ impl Publisher {
         let listed = |m: &Member| m.status != Status::Left;
         let before = before.filter(|m| listed(m));
         let appears = before.is_some() != listed(now);
-        let both = before.filter(|_| listed(now));
-        let entry = appears || both.is_some_and(|b| !alike(b, now));
-        let check = appears || both.is_some_and(|b| b.is_passing() != now.is_passing());
+        let (entry, check) = match before {
+            Some(before) if listed(now) => {
+                (!alike(before, now), before.is_passing() != now.is_passing())
+            }
+            _ => (appears, appears),
+        };
         let names = [Some(now), before.filter(|b| b.record.name != now.record.name)];
         for name in names.into_iter().flatten().map(|m| m.record.name.as_str()) {
             if entry {
@@ -548,7 +567,8 @@ impl Publisher {
 /// version of its record is not visible.
 fn alike(a: &Member, b: &Member) -> bool {
     let is_same = a.external == b.external;
-    let (a, b) = (&a.record, &b.record);
+    let a = &a.record;
+    let b = &b.record;
     is_same
         && a.name == b.name
         && a.addr == b.addr

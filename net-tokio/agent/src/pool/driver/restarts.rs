@@ -1,5 +1,5 @@
 //! Members that have announced that they stop without leaving. They are probably being upgraded,
-//! so their services count as before for [`RETURN_TIME`] after their failure.
+//! so their services stay available for [`RETURN_TIME`] after their failure.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +14,7 @@ use quorate_core::{
 /// Time for an agent that stopped without leaving to come back.
 const RETURN_TIME: Duration = Duration::from_secs(10);
 
-/// The record of an agent that stops without leaving.
+/// The key of the catalog record with which an agent announces that it stops without leaving.
 pub fn stopping() -> Result<RecordKey, TooLong> {
     RecordKey::new(RecordKind::STOPPING, "")
 }
@@ -22,14 +22,14 @@ pub fn stopping() -> Result<RecordKey, TooLong> {
 /// The failed members, and which of them are expected back.
 #[derive(Debug, Default)]
 pub(super) struct Restarts {
-    /// When each member has failed. Its announcement may arrive later.
+    /// When each member failed. Kept for all, because a restart announcement may arrive afterwards.
     failed: BTreeMap<NodeId, Instant>,
-    /// The members that are expected back, by the end of their time.
+    /// The members that are expected back, ordered by deadline.
     expected: BTreeSet<(Instant, NodeId)>,
 }
 
 impl Restarts {
-    /// Notes that a member is failed. Returns whether its services count as before.
+    /// Notes that a member is failed. Returns whether its services stay available for now.
     pub(super) fn note_failed(&mut self, now: Instant, id: NodeId, has_announced: bool) -> bool {
         let end = *self.failed.entry(id).or_insert(now) + RETURN_TIME;
         let is_expected = has_announced && now < end;
@@ -46,12 +46,13 @@ impl Restarts {
         }
     }
 
-    /// The next member whose time has run out.
+    /// Takes the next member that has not come back within [`RETURN_TIME`].
     pub(super) fn pop_overdue(&mut self, now: Instant) -> Option<NodeId> {
         let (end, id) = *self.expected.first()?;
         if end > now {
             return None;
         }
+        debug_assert!(self.failed.contains_key(&id), "only failed members are expected back");
         self.expected.pop_first();
         Some(id)
     }

@@ -37,12 +37,12 @@ const MAX_QUEUED_CHUNKS: usize = 64;
 const FIRST_CHUNK_BYTES: usize = 512;
 /// Size of the following chunks.
 const CHUNK_BYTES: usize = 16 << 10;
-/// Maximum data waiting to be sent on one stream, besides all members, services and checks.
+/// Maximum bytes queued on one stream, on top of the size of the member list and the catalog.
 const STREAM_BYTES: usize = 16 << 20;
-/// Maximum data waiting to be sent on all streams together, besides twice the services and checks,
-/// and [`CONCURRENT_LISTS`] member lists.
+/// Maximum bytes queued on all streams together, on top of twice the size of the catalog and
+/// [`CONCURRENT_LISTS`] member lists.
 const TOTAL_BYTES: usize = 64 << 20;
-/// A join storm needs eight.
+/// Number of member lists that may be queued at once, as needed when many agents join together.
 const CONCURRENT_LISTS: usize = 8;
 /// Time after `Close` to send the queued data, and again for each [`FLUSH_BYTES`] of it.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -68,7 +68,7 @@ pub(super) enum Input {
     Failed(StreamError),
 }
 
-/// From a stream's task to the driver. The first one of an accepted stream has the link.
+/// From a stream's task to the driver. The first message of an accepted stream carries its link.
 type Message = (StreamId, Input, Option<Link>);
 
 #[derive(Debug)]
@@ -140,7 +140,7 @@ pub(super) struct Streams<N: Net> {
     tasks: JoinSet<()>,
     /// Size of all services and checks in bytes. A member that knows none gets them at once.
     pub(super) catalog_bytes: usize,
-    /// The same for the member list.
+    /// Size of the member list in bytes, which a joining member gets at once.
     pub(super) list_bytes: usize,
 }
 
@@ -182,7 +182,7 @@ impl<N: Net> Streams<N> {
         std::future::pending().await
     }
 
-    /// `None`: the stream was closed or aborted meanwhile.
+    /// Tracks which streams are open, and drops input of a stream that was closed or aborted.
     fn admit(&mut self, (id, input, link): Message) -> Option<(StreamId, Input)> {
         self.links.extend(link.map(|link| (id, link)));
         let is_open = match input {
@@ -202,7 +202,7 @@ impl<N: Net> Streams<N> {
     /// Queues data to send.
     ///
     /// # Errors
-    /// Too much data is waiting, because the remote end does not read. The stream is aborted.
+    /// Fails, and aborts the stream, if too much data is queued because the peer does not read.
     pub(super) fn write(&mut self, id: StreamId, bytes: Vec<u8>) -> Result<(), StreamError> {
         let Some(link) = self.links.get(&id) else { return Ok(()) };
         if !link.waiting.add(bytes.len(), self.catalog_bytes, self.list_bytes) {
@@ -210,7 +210,7 @@ impl<N: Net> Streams<N> {
             self.abort(id);
             return Err(StreamError::TimedOut);
         }
-        // This fails if the task has ended. Its `Failed` follows then.
+        // Sending fails if the stream's task has ended, which it reports with `Input::Failed`.
         let _ = link.outputs.send(Output::Write(bytes));
         Ok(())
     }
@@ -238,7 +238,8 @@ impl<N: Net> Streams<N> {
 
 async fn accept_loop<N: Net>(mut listener: N::Listener, limit: ConnectionLimit, shared: Shared) {
     let Shared { inputs, io, .. } = &shared;
-    let (mut tasks, mut n) = (JoinSet::new(), 0);
+    let mut tasks = JoinSet::new();
+    let mut n = 0;
     loop {
         while tasks.try_join_next().is_some() {}
         let accepted = tokio::select! {
@@ -282,7 +283,7 @@ struct Task {
 }
 
 impl Task {
-    /// Returns whether the driver still runs.
+    /// Sends input to the driver. Returns `false` if the driver has stopped.
     async fn tell(&self, input: Input) -> bool {
         self.inputs.send((self.id, input, None)).await.is_ok()
     }
@@ -307,7 +308,8 @@ async fn run_accepted<N: Net>(
 }
 
 async fn run_opened<N: Net>(net: N, to: SocketAddr, mut task: Task) {
-    let (mut early, mut close) = (Vec::new(), false);
+    let mut early = Vec::new();
+    let mut close = false;
     let mut connect = std::pin::pin!(net.connect(to));
     let connected = loop {
         tokio::select! {
@@ -342,15 +344,16 @@ struct Pump<N: Net> {
 }
 
 enum End {
-    /// Close it after sending the queued data.
+    /// Close the stream after sending the queued data.
     Closed,
-    /// Reset it.
+    /// Reset the connection.
     Abort,
     Broken(io::Error),
 }
 
 impl<N: Net> Pump<N> {
-    /// `early`: what the driver has written already. `is_closed`: it has closed the stream, too.
+    /// Runs a connected stream to its end. `early` is data that the driver queued during the
+    /// connect, and `is_closed` says whether it has already closed the stream.
     async fn run(stream: N::Stream, task: Task, early: Vec<Vec<u8>>, is_closed: bool) {
         let (rd, wr) = tokio::io::split(stream);
         let mut pump = Self { rd, wr, task, queue: early.into(), written: 0 };
@@ -370,7 +373,8 @@ impl<N: Net> Pump<N> {
     async fn exchange(&mut self) -> End {
         let mut buf = vec![0; FIRST_CHUNK_BYTES];
         // How many bytes of the buffer wait for the driver. 0 stands for the end of the stream.
-        let (mut received, mut is_finished) = (None, false);
+        let mut received = None;
+        let mut is_finished = false;
         // A clone, because a permit must not borrow from `self`.
         let inputs = self.task.inputs.clone();
         loop {

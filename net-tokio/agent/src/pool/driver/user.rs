@@ -29,7 +29,9 @@ impl UserEvents {
     pub(crate) fn fire(
         node: &mut Node,
         now: Instant,
-        (name, payload, filters): (String, Vec<u8>, Filters),
+        name: String,
+        payload: Vec<u8>,
+        filters: Filters,
         reply: FireReply,
     ) {
         let wrapped = EventBody::new(&filters, payload.clone());
@@ -63,7 +65,8 @@ impl UserEvents {
     }
 
     fn log_event(&self, node: &Node, event: &UserEvent) {
-        let (name, id) = (event.name.escape_debug(), event.id);
+        let name = event.name.escape_debug();
+        let id = event.id;
         let Some(wrapped) = EventBody::decode(&event.payload) else {
             return tracing::warn!(
                 event = %name, event_id = %id,
@@ -133,12 +136,13 @@ mod tests {
 
     #[test]
     fn events_dropped_by_the_node_are_recovered_once() {
-        let (log, mut node) = (Arc::new(EventLog::default()), node(16));
+        let log = Arc::new(EventLog::default());
+        let mut node = node(16);
         let events = events(&log);
         for i in 0..40 {
             let (reply, _) = oneshot::channel();
-            let event = (format!("e{i}"), vec![i], Filters::default());
-            UserEvents::fire(&mut node, Instant::ZERO, event, reply);
+            let name = format!("e{i}");
+            UserEvents::fire(&mut node, Instant::ZERO, name, vec![i], Filters::default(), reply);
         }
         assert!(drain(&events, &mut node));
         let mut names: Vec<_> = log.list(None).iter().map(|e| e.payload[0]).collect();
@@ -150,12 +154,13 @@ mod tests {
 
     #[test]
     fn filters_are_applied() {
-        let (log, mut node) = (Arc::new(EventLog::default()), node(64));
+        let log = Arc::new(EventLog::default());
+        let mut node = node(64);
         let events = events(&log);
         for pattern in ["^n1$", "^n2$"] {
             let (reply, _) = oneshot::channel();
             let filters = Filters { node: pattern.into(), ..Filters::default() };
-            UserEvents::fire(&mut node, Instant::ZERO, (pattern.into(), vec![], filters), reply);
+            UserEvents::fire(&mut node, Instant::ZERO, pattern.into(), vec![], filters, reply);
         }
         assert!(!drain(&events, &mut node));
         assert_eq!(log.list(None).len(), 1);

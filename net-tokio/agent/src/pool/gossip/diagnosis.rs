@@ -21,11 +21,11 @@ use crate::rpc::link;
 
 /// The beginning of a test datagram. A nonce and zeros follow.
 const MAGIC: &[u8; 2] = b"Qt";
-/// The size of a large one: that of the largest gossip datagram.
+/// The size of a large test datagram, which equals that of the largest gossip datagram.
 const LARGE_BYTES: usize = 1400;
-/// A connection that says nothing for this long goes to the node.
+/// A connection that sends nothing for this long is treated as gossip, and not as RPC.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(2);
-/// Connections that wait for the doctor's task.
+/// Maximum number of RPC connections that wait for the doctor's task.
 const MAX_QUEUED: usize = 128;
 
 /// How many small and large test datagrams have arrived.
@@ -44,7 +44,7 @@ pub(super) struct Diversion {
 }
 
 impl Diversion {
-    /// Counts a datagram, if it belongs to a running test. It is never answered.
+    /// Counts a datagram of a running test, without answering it. Returns `None` for any other.
     pub(super) fn count(&self, datagram: &[u8]) -> Option<()> {
         let nonce = u64::from_le_bytes(*datagram.strip_prefix(MAGIC)?.first_chunk()?);
         let mut all = self.expected.locked();
@@ -54,24 +54,26 @@ impl Diversion {
     }
 }
 
-/// The gossip sockets, as the doctor uses them. It does not keep them open.
+/// The doctor's weak handle to the gossip sockets, which does not keep them open.
 #[derive(Clone, Debug)]
 pub struct TestSockets(pub(super) Weak<Shared>);
 
 impl TestSockets {
-    /// From now on, RPC connections come here.
+    /// Starts diverting RPC connections on the gossip port to the returned receiver.
     pub(crate) fn listen(&self) -> mpsc::Receiver<DivertedStream> {
         let (sender, streams) = mpsc::channel(MAX_QUEUED);
-        self.0.upgrade().inspect(|shared| drop(shared.diversion.streams.set(sender)));
+        if let Some(shared) = self.0.upgrade() {
+            drop(shared.diversion.streams.set(sender));
+        }
         streams
     }
 
-    /// Returns a new connection, unless it is for RPC.
+    /// Hands a new connection to the doctor if it begins like RPC, and otherwise returns it.
     pub(super) async fn divert(self, stream: TcpStream) -> Option<TcpStream> {
         let doctor = self.0.upgrade().and_then(|shared| shared.diversion.streams.get().cloned());
         let Some(doctor) = doctor else { return Some(stream) };
         let mut first = [0; link::MAGIC.len()];
-        // After an error, the node's first read ends the stream.
+        // Ignore errors here: the node meets them again at its first read, and ends the stream.
         let _ = timeout(FIRST_BYTES_TIMEOUT, stream.peek(&mut first)).await;
         if first != link::MAGIC {
             return Some(stream);
@@ -87,16 +89,22 @@ impl TestSockets {
         self.0.upgrade().ok_or(io::ErrorKind::NetworkDown)?.bound.load().source()
     }
 
-    /// Sends a test datagram. One that the host refuses counts as lost.
+    /// Sends a test datagram. If the operating system refuses it, it counts as lost.
     pub(crate) fn send(&self, to: SocketAddr, nonce: u64, is_large: bool) {
         let mut bytes = [&MAGIC[..], &nonce.to_le_bytes()].concat();
-        bytes.resize(if is_large { LARGE_BYTES } else { bytes.len() }, 0);
-        let _ = self.0.upgrade().map(|shared| Gossip(shared).try_send_to(&bytes, to));
+        if is_large {
+            bytes.resize(LARGE_BYTES, 0);
+        }
+        if let Some(shared) = self.0.upgrade() {
+            let _ = Gossip(shared).try_send_to(&bytes, to);
+        }
     }
 
     /// Counts the datagrams with a nonce, until the result is dropped.
     pub(crate) fn expect(&self, nonce: u64) -> DatagramCounter {
-        self.0.upgrade().inspect(|s| _ = s.diversion.expected.locked().insert(nonce, [0; 2]));
+        if let Some(shared) = self.0.upgrade() {
+            shared.diversion.expected.locked().insert(nonce, [0; 2]);
+        }
         DatagramCounter(self.0.clone(), nonce)
     }
 }
@@ -114,6 +122,8 @@ impl DatagramCounter {
 
 impl Drop for DatagramCounter {
     fn drop(&mut self) {
-        self.0.upgrade().inspect(|shared| _ = shared.diversion.expected.locked().remove(&self.1));
+        if let Some(shared) = self.0.upgrade() {
+            shared.diversion.expected.locked().remove(&self.1);
+        }
     }
 }

@@ -18,11 +18,11 @@ struct Fake {
     has_lost: bool,
     /// The ports of the servers, if all of them are gone.
     lost_servers: &'static [u16],
-    /// A live server is listed until then.
+    /// The time until which a live server is in the member list.
     pruned_at: Option<Instant>,
-    /// It is not listed before then.
+    /// The time from which that server is in the member list.
     listed_at: Option<Instant>,
-    /// What the rounds have told it.
+    /// The calls of `found_only_itself` and `looked` that the fake has received.
     told: Arc<Mutex<Vec<String>>>,
 }
 
@@ -131,13 +131,14 @@ async fn start_join_needs_one_success() {
 async fn retry_join_is_tried_until_a_join_succeeds_and_again_when_alone() {
     let fake = Fake::until(6);
     assert_eq!(run(fake.clone(), vec![], targets(&[2]), policy(3)).await, None);
-    // Two failures, three successes, and the end. The limit counts until the first success.
+    // Two failures, three successes, then the fake stops. `retry_max` ends with the first success.
     assert_eq!(fake.calls(), [2; 6]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn addresses_that_have_not_answered_are_tried_again_beside_other_members() {
-    let (fake, began) = (Fake { has_others: true, ..Fake::until(10) }, Instant::now());
+    let fake = Fake { has_others: true, ..Fake::until(10) };
+    let began = Instant::now();
     let policy = RetryPolicy { interval: Duration::from_secs(1), max: 0 };
     assert_eq!(run(fake.clone(), vec![], targets(&[2, 9]), policy).await, None);
     let mut calls = fake.calls();
@@ -152,7 +153,8 @@ async fn addresses_that_have_not_answered_are_tried_again_beside_other_members()
 #[tokio::test]
 async fn programs_run_again_only_if_the_agent_is_alone() {
     let dir = tempfile::tempdir().unwrap();
-    let (program, runs) = (dir.path().join("program"), dir.path().join("runs"));
+    let program = dir.path().join("program");
+    let runs = dir.path().join("runs");
     let text = format!("echo >>{}; echo 127.0.0.1:2 127.0.0.1:9", runs.display());
     std::fs::write(&program, text).unwrap();
     let target = JoinTarget::parse(&format!("exec:/bin/sh {}", program.display()), 8301).unwrap();
@@ -174,7 +176,7 @@ async fn many_addresses_are_tried_in_turn() {
     assert!(!calls.is_sorted());
     calls.sort_unstable();
     assert_eq!(calls, (3..2003).collect::<Vec<_>>());
-    // After the first success, the others are known.
+    // After the first successful join, addresses of known members are skipped.
     let fake = Fake { has_others: true, ..Fake::until(9999) };
     let addrs: Vec<_> = (0..2000).map(|_| ([127, 0, 0, 1], 2).into()).collect();
     let results = contact(&fake, addrs, &BTreeSet::new()).await;
@@ -192,11 +194,11 @@ async fn retry_join_stops_the_agent_after_the_last_round() {
 
 #[tokio::test]
 async fn an_agent_that_lists_itself_is_not_stopped() {
-    // It does not count as a failure that nobody else is there.
+    // Finding only its own address does not count as a failed round.
     let fake = Fake::until(5);
     assert_eq!(run(fake.clone(), targets(&[1]), targets(&[1]), policy(1)).await, None);
     assert_eq!(fake.calls().len(), 5);
-    // It tries the other targets until the limit, and then keeps running.
+    // The agent tries the other targets until `retry_max`, and then keeps running.
     let fake = Fake::until(99);
     assert_eq!(run(fake.clone(), vec![], targets(&[1, 9]), policy(3)).await, None);
     assert_eq!(fake.calls().len(), 6);
@@ -243,8 +245,8 @@ async fn another_cluster_is_followed_if_it_has_most_addresses_of_the_lost_server
 #[tokio::test(start_paused = true)]
 async fn pauses_do_not_grow_without_servers() {
     let fake = Fake { has_others: true, lost_servers: &[9], ..Fake::until(7) };
-    let (policy, began) =
-        (RetryPolicy { interval: Duration::from_secs(1), max: 0 }, Instant::now());
+    let policy = RetryPolicy { interval: Duration::from_secs(1), max: 0 };
+    let began = Instant::now();
     assert_eq!(run(fake, vec![], targets(&[9]), policy).await, None);
     assert_eq!(began.elapsed().as_secs(), 6);
 }
@@ -271,7 +273,8 @@ async fn an_address_of_no_member_is_tried_again_only_after_the_servers_are_gone(
 #[test]
 fn programs_run_again_at_growing_intervals_without_servers() {
     let fake = Fake { has_others: true, lost_servers: &[9], ..Fake::until(99) };
-    let (mut known, mut runs) = (JoinProgress::default(), Vec::new());
+    let mut known = JoinProgress::default();
+    let mut runs = Vec::new();
     for number in 1..=30 {
         known.printed.insert("exec:find".to_owned(), Vec::new());
         known.expire(&fake, true);
@@ -295,7 +298,8 @@ async fn without_servers_a_round_skips_members_and_counts_on() {
 #[tokio::test(start_paused = true)]
 async fn a_server_that_comes_and_goes_between_two_rounds_is_missed() {
     let after = |seconds| Some(Instant::now() + Duration::from_secs(seconds));
-    let (listed_at, pruned_at) = (after(15), after(35));
+    let listed_at = after(15);
+    let pruned_at = after(35);
     let fake = Fake { has_others: true, listed_at, pruned_at, ..Fake::until(99) };
     let policy = RetryPolicy { interval: Duration::from_secs(10), max: 0 };
     let rounds = run(fake.clone(), vec![], targets(&[3]), policy);

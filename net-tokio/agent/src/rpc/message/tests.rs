@@ -1,4 +1,4 @@
-//! Messages are encoded as in earlier versions, which the kept examples of the store show, too.
+//! Checks messages against the examples of each release in `store/src/formats`.
 
 use quorate_catalog::{dns::zone::AnswerSettings, doctor::report::Report};
 use quorate_proxy::{
@@ -43,7 +43,8 @@ fn kept() -> impl Iterator<Item = (&'static str, &'static str, Vec<u8>, u8)> {
 
 fn asked() -> Vec<Asked> {
     let headers = vec![("accept".into(), "*/*".into())];
-    let (method, target) = ("PUT".into(), "/v1/kv/a".into());
+    let method = "PUT".into();
+    let target = "/v1/kv/a".into();
     vec![
         Asked::Ping,
         Asked::Http { method, target, headers, body: "v".into() },
@@ -60,7 +61,7 @@ fn replied() -> Vec<Replied> {
     ]
 }
 
-/// Those that are not for the store, in the order of the examples.
+/// The requests that are not for the store, in the order of the recorded examples.
 fn requests() -> Vec<Request> {
     let names = vec!["localhost".to_owned()];
     let pass = |asked| {
@@ -84,8 +85,10 @@ fn responses() -> Vec<Response> {
 
 #[test]
 fn every_message_is_encoded_as_in_earlier_versions() {
-    let (mut own_requests, mut own_responses) = (Vec::new(), Vec::new());
-    let (mut all_asked, mut all_replied) = (Vec::new(), Vec::new());
+    let mut own_requests = Vec::new();
+    let mut own_responses = Vec::new();
+    let mut all_asked = Vec::new();
+    let mut all_replied = Vec::new();
     for (kind, name, bytes, since) in kept() {
         let message = |head: &[u8]| [head, &bytes[..]].concat();
         match kind {
@@ -97,7 +100,9 @@ fn every_message_is_encoded_as_in_earlier_versions() {
                 assert_eq!(encode_request(300, &request), message, "{name}");
                 assert_eq!(request.since(), since, "{name}");
                 let is_own = !matches!(request, Request::Store(_));
-                own_requests.extend(is_own.then_some(request));
+                if is_own {
+                    own_requests.push(request);
+                }
             }
             "Response" => {
                 let message = message(&[0xac, 2]);
@@ -105,7 +110,9 @@ fn every_message_is_encoded_as_in_earlier_versions() {
                 assert_eq!(encode_response(number, &response), message, "{name}");
                 assert!(name == "Unknown" || response != Answered::Unknown.into(), "{name}");
                 let is_own = !matches!(response, Response::Store(_));
-                own_responses.extend(is_own.then_some(response));
+                if is_own {
+                    own_responses.push(response);
+                }
             }
             "Message" => match decode_message(&bytes) {
                 Received::Packet(packet) => assert_eq!(encode_packet(&packet), bytes),
@@ -176,10 +183,10 @@ fn leave() -> Request {
 fn what_a_newer_version_sends_costs_nobody_else_an_answer() {
     let mut bytes = encode_request(300, &leave());
     assert_eq!(decode_message(&bytes), Received::Request(300, leave()));
-    // Who asks, and something that is not known yet.
+    // Append the default caller and a field of a future version, which is ignored.
     bytes.extend([0, 7, 7]);
     assert_eq!(decode_message(&bytes), Received::Request(300, leave()));
-    // A caller that this version cannot tell from others.
+    // A caller that this version cannot decode makes the whole request unknown.
     let end = bytes.len() - 3;
     bytes[end] = 1;
     assert_eq!(decode_message(&bytes), Received::UnknownRequest(300));
@@ -224,7 +231,8 @@ fn who_asks_and_an_attempt_follow_what_older_versions_read() {
     let name = Name { writer: u64::MAX, number: 300, open: 299 };
     let attempt = Some(Attempt { name, term: 5, doubts: 1, known: 1000 });
     let call = |attempt| Call { attempt, ..server::Request::Leave.into() };
-    let (short, long) = (leave(), Request::Store(call(attempt)));
+    let short = leave();
+    let long = Request::Store(call(attempt));
     let bytes = encode_request(300, &long);
     assert_eq!(decode_message(&bytes), Received::Request(300, long));
     let rest = bytes.strip_prefix(&encode_request(300, &short)[..]).unwrap();

@@ -11,25 +11,25 @@ use quorate_host::fs;
 use serde::{Deserialize, Serialize};
 use store::access::Switch;
 
-/// The tokens that were set over HTTP.
+/// The file for agent tokens that were set over HTTP.
 const TOKENS_FILE: &str = "acl-tokens.json";
 
 /// What the configuration says about access control.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct AccessConfig {
-    /// Whether it is on. `None`: the agent follows its cluster. A server with a value decides for
-    /// the cluster when it leads.
+    /// Whether ACLs are enabled. With `None`, the agent follows its cluster. A server with a value
+    /// imposes it on the cluster when it leads.
     pub switch: Option<Switch>,
-    /// Whether services may connect without a rule (`default_intention_policy`). `None`: what
-    /// access control allows by default.
+    /// Whether services may connect if no intention matches (`default_intention_policy`). With
+    /// `None`, the default ACL policy decides.
     pub connections: Option<bool>,
-    /// The datacenter that keeps the tokens of all (`primary_datacenter`). `None`: this one.
+    /// The datacenter that owns the global tokens (`primary_datacenter`). `None`: this datacenter.
     pub primary: Option<String>,
     /// The secret of a token that may do everything. Servers create it.
     pub management: Option<String>,
     /// The tokens of this agent.
     pub tokens: AgentTokens,
-    /// Whether tokens that were set over HTTP are kept on disk. They count before those above.
+    /// Whether tokens that were set over HTTP are saved to disk. Saved tokens override `tokens`.
     pub keeps_tokens: bool,
 }
 
@@ -37,22 +37,22 @@ pub struct AccessConfig {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AgentTokens {
-    /// For requests without a token, and for DNS if that has none of its own.
+    /// The token for requests that carry none, and for DNS if `dns` is not set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default: Option<String>,
-    /// For DNS.
+    /// The token for DNS queries.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dns: Option<String>,
     /// Controls this agent while no server can be reached.
     #[serde(rename = "agent_recovery", skip_serializing_if = "Option::is_none")]
     pub recovery: Option<String>,
-    /// Copies tokens from the datacenter that keeps them.
+    /// The token with which a secondary datacenter replicates ACLs from the primary.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replication: Option<String>,
 }
 
 impl AgentTokens {
-    /// Those that were set over HTTP.
+    /// Loads the agent tokens that were set over HTTP in an earlier run.
     pub(super) fn kept(dir: &Path) -> Self {
         let path = dir.join(TOKENS_FILE);
         fs::read(&path).and_then(|bytes| from_json(&bytes)).unwrap_or_else(|e| {
@@ -64,12 +64,12 @@ impl AgentTokens {
         })
     }
 
-    /// Writes those that were set over HTTP.
+    /// Saves the agent tokens that were set over HTTP.
     pub(super) fn save(&self, dir: &Path) -> Result<(), PersistError> {
         replace_file_with(dir, TOKENS_FILE, true, |file| write_json(file, self))
     }
 
-    /// These tokens, and the other ones where there are none.
+    /// Fills each unset token from `other`.
     pub(super) fn or(self, other: Self) -> Self {
         Self {
             default: self.default.or(other.default),
@@ -80,5 +80,5 @@ impl AgentTokens {
     }
 }
 
-// Without the secrets.
+// `Debug` shows only `switch`, so that no secret reaches a log.
 store::shows!(AccessConfig { switch });

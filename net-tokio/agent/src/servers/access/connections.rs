@@ -13,7 +13,7 @@ use super::AclResolver;
 use crate::servers::StoreError;
 
 impl AclResolver {
-    /// Lets the leader make something, and waits until the copy has it.
+    /// Runs an operation at the leader, and waits until this agent's copy has its result.
     async fn have_made(&self, operation: impl Operation) -> Result<(), StoreError> {
         let made = self.store.run(&Caller::Anybody, operation).await?.map(drop);
         made.map_err(|e| StoreError::NoLeader(e.to_string()))?;
@@ -24,7 +24,7 @@ impl AclResolver {
     /// The CAs that sign for services, the latest one last.
     ///
     /// # Errors
-    /// There is none yet, and no leader makes one.
+    /// Fails if no CA exists yet and the leader cannot create one.
     pub async fn roots(&self) -> Result<Vec<Root>, StoreError> {
         let read = || self.with_book(|acls| Vec::from_iter(acls.roots().into_iter().cloned()));
         if read().is_empty() {
@@ -36,11 +36,11 @@ impl AclResolver {
         Ok(read())
     }
 
-    /// The virtual address of a service, whose name is in lower case. `exists`: whether it gets one
-    /// if it has none.
+    /// The virtual IP of a service, whose name must be in lower case. If the service `exists` and
+    /// has no virtual IP yet, the leader assigns one.
     ///
     /// # Errors
-    /// It needs one, and no leader gives it.
+    /// Fails if an address must be assigned and the leader is unreachable or refuses.
     pub async fn address(
         &self,
         service: &str,

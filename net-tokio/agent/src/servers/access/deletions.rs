@@ -20,27 +20,30 @@ struct Content {
     tokens: BTreeMap<String, u64>,
 }
 
-/// The deleted tokens that the saved copy may still have. It is locked while its file is written.
+/// The deleted tokens that the saved ACLs may still contain. The lock is held while the list is
+/// written to disk.
 #[derive(Debug, Default)]
 pub(super) struct Deletions(Mutex<Content>);
 
 impl Deletions {
     /// Reads the copy of an earlier run, without the tokens that were deleted after it was saved.
     pub(super) fn load_copy(&self, dir: &Path) -> Option<AclReplica> {
-        let (mut copy, path) = (file::load(dir)?, dir.join(FILE));
+        let mut copy = file::load(dir)?;
+        let path = dir.join(FILE);
         let read = fs::read(&path).and_then(|bytes| from_json::<Content>(&bytes));
         let content = match read.inspect_err(|e| file::warn_unless_missing(&path, e)) {
             Ok(content) => content,
-            Err(e) => return (e.kind() == io::ErrorKind::NotFound).then_some(copy),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Some(copy),
+            Err(_) => return None,
         };
         content.tokens.keys().for_each(|key| copy.book.set(key, &[]));
-        // A restore may have brought them back.
+        // A snapshot restore may have brought these tokens back, so fetch all ACLs again.
         copy.index = copy.index.min(UNVERIFIED);
         self.0.locked().tokens = content.tokens.into_keys().map(|key| (key, 0)).collect();
         Some(copy)
     }
 
-    /// Records that the update of the copy with this index deletes these tokens.
+    /// Saves the keys of tokens that are about to be deleted from the copy with this index.
     pub(super) fn add(
         &self,
         dir: &Path,
@@ -53,6 +56,10 @@ impl Deletions {
     }
 
     /// Saves the current copy, and then forgets the deletions that it contains.
+    ///
+    /// Tokens can be deleted while the copy is written. A deletion must stay on disk as long as the
+    /// saved copy may have its token. It is therefore kept if it was recorded during this call, or
+    /// for the very index that is being saved.
     pub(super) fn save_copy(
         &self,
         dir: &Path,
@@ -66,7 +73,7 @@ impl Deletions {
         if !content.tokens.is_empty() {
             return file::save(dir, FILE, &*content);
         }
-        // A file that stays only makes the next start fetch everything.
+        // Ignore a failure: a leftover file only makes the next start fetch all ACLs.
         let _ = fs::remove_file(dir.join(FILE));
         Ok(())
     }
@@ -78,7 +85,8 @@ mod tests {
 
     #[test]
     fn a_deletion_stays_on_disk_until_a_later_copy_is_saved() {
-        let (dir, deletions) = (tempfile::tempdir().unwrap(), Deletions::default());
+        let dir = tempfile::tempdir().unwrap();
+        let deletions = Deletions::default();
         let dir = dir.path();
         let copy = |index| file::saved(&AclReplica { index, ..AclReplica::default() });
         let after_a_crash = || {

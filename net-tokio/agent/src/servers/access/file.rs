@@ -23,19 +23,20 @@ use serde_json::value::RawValue;
 use store::access::{AclReplica, AclState};
 
 pub(super) const FILE: &str = "access.json";
-/// The index of a copy that may differ from the leader's. No log has it, so the leader sends
-/// everything.
+/// The index given to a copy that may differ from the leader's. No real ACL state has this index,
+/// so the leader answers with all records.
 pub(super) const UNVERIFIED: u64 = 1;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Saved<T> {
     pub(super) index: u64,
-    /// When the leader has last confirmed it, in milliseconds since 1970.
+    /// When the leader last confirmed the copy, in milliseconds since 1970.
     confirmed: u64,
-    /// Version 0.5.0 drops them, and keeps the index.
+    /// Whether the copy includes revocations. Version 0.5.0 drops them but keeps the index, so a
+    /// copy without this flag must be fetched again.
     #[serde(default)]
     has_revocations: bool,
-    /// The values by name.
+    /// The records of the copy, by key.
     entries: T,
 }
 
@@ -73,8 +74,8 @@ impl<'de> Visitor<'de> for Read {
     }
 }
 
-/// Reads the copy of an earlier run. `None`: there is none, or it cannot be read, which is in the
-/// log. The servers have it, too.
+/// Reads the copy of the ACLs that an earlier run saved. Returns `None` if the file is missing or
+/// unreadable. The latter is only logged, because the servers can send a new copy.
 pub(super) fn load(dir: &Path) -> Option<AclReplica> {
     let path = dir.join(FILE);
     read(&path).inspect_err(|e| warn_unless_missing(&path, e)).ok()
@@ -107,7 +108,7 @@ fn read(path: &Path) -> io::Result<AclReplica> {
     })
 }
 
-/// What to write of a copy. It stays as it is now, whatever follows.
+/// Takes a snapshot of the copy for writing, which later updates do not affect.
 pub(super) fn saved(copy: &AclReplica) -> Saved<Written> {
     let confirmed = copy.confirmed.and_then(|t| t.duration_since(UNIX_EPOCH).ok());
     Saved {
@@ -118,9 +119,9 @@ pub(super) fn saved(copy: &AclReplica) -> Saved<Written> {
     }
 }
 
-/// Writes the copy, or a file that corrects it. If that fails, the outdated copy is emptied, which
-/// needs no space: after a restart, it would bring deleted tokens back. The empty file shows that
-/// there are servers.
+/// Writes the copy of the ACLs, or the list of deleted tokens. If the write fails, the outdated
+/// copy could bring deleted tokens back after a restart, so it is truncated, which needs no disk
+/// space. The empty file tells the next run that the cluster has servers.
 pub(super) fn save(dir: &Path, name: &str, saved: &impl Serialize) -> Result<(), PersistError> {
     replace_file_with(dir, name, true, |file| write_json(file, saved)).inspect_err(|_| {
         // If this fails as well, the disk takes no change at all.

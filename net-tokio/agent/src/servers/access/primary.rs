@@ -1,4 +1,4 @@
-//! What this datacenter copies from the one that keeps tokens and rules for all.
+//! The loop that replicates ACLs, intentions and the mesh CA from the primary datacenter.
 
 use std::time::Duration;
 
@@ -8,19 +8,19 @@ use tokio::time::{Instant, sleep};
 use super::{ACL_POLL_INTERVAL, AclResolver};
 use crate::servers::replication::{ReplicationError, ReplicationScope};
 
-/// Time between two looks at the datacenter that keeps the tokens.
+/// Time between two rounds of replication from the primary datacenter.
 const REPLICATION_INTERVAL: Duration = Duration::from_secs(1);
-/// The same for the tokens that somebody has used here, if it does not give all of them.
+/// Time between refreshes of the tokens in use here, if there is no replication token.
 const USED_TOKENS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Tells in the log when a copy ends or goes on.
+/// Logs when replication starts to fail, fails for another reason, or recovers.
 struct ReplicationLogger {
     what: &'static str,
     last: Option<ReplicationError>,
 }
 
 impl ReplicationLogger {
-    /// `result`: why there is no copy.
+    /// Logs the result of a round (`None` for success) if it differs from the previous result.
     fn tell(&mut self, primary: &str, result: Option<ReplicationError>) {
         let what = self.what;
         match &result {
@@ -49,26 +49,27 @@ impl AclResolver {
         self.config.primary.is_some()
     }
 
-    /// The primary datacenter, while this datacenter has never got tokens from there. Until then, a
-    /// token that is unknown here may be valid, and clients do not retry after "ACL not found".
+    /// The name of the primary datacenter, as long as its tokens have never been replicated here.
+    /// Until then an unknown token may be valid, and must not get "ACL not found", after which
+    /// clients do not retry.
     pub(super) async fn awaited_primary(&self) -> Option<&str> {
         let primary = self.config.primary.as_deref()?;
-        // Even a local token ends the wait: only a token of the primary can have led to it.
+        // Even a local token ends the wait, because creating it required a token of the primary.
         if self.copy().book.has_tokens() {
             return None;
         }
-        // A whole copy would contain the replication token itself.
+        // Full replication would at least have copied the replication token, so it has not run yet.
         if self.tokens().replication.is_some() || self.store.known_leader().is_none() {
             return Some(primary);
         }
-        // A partial copy stays empty until somebody uses a valid token.
+        // A partial copy stays empty until somebody uses a valid token, so ask for its status.
         match self.store.run(&Caller::Anybody, ReadReplication {}).await {
             Ok(Ok(status)) if status["Enabled"] == false || status["ReplicatedIndex"] != 0 => None,
             _ => Some(primary),
         }
     }
 
-    /// Copies what another datacenter keeps for all, while this server leads.
+    /// Replicates from the primary datacenter while this server leads.
     pub(super) async fn follow_primary(&self) {
         let Some(primary) = self.config.primary.as_deref() else { return };
         let mut tokens = ReplicationLogger { what: "tokens and policies", last: None };
@@ -82,11 +83,14 @@ impl AclResolver {
             let leads = view.lead().is_some_and(|(leader, _)| leader == view.local_id);
             let token = self.tokens().replication.clone();
             let caller = token.as_deref().map_or(Caller::Anybody, Caller::new);
-            let (is_controlled, has_token) = (self.is_controlled(), token.is_some());
+            let is_controlled = self.is_controlled();
+            let has_token = token.is_some();
             let is_partial = is_controlled && !has_token;
-            self.store.set_keeper(Some(primary).filter(|_| leads && is_partial), &caller);
+            let token_source = if leads && is_partial { Some(primary) } else { None };
+            self.store.set_token_source(token_source, &caller);
             let is_too_old = rules.last.as_ref().is_some_and(ReplicationError::needs_upgrade);
-            self.store.set_intention_source(Some(primary).filter(|_| !is_too_old && !is_partial));
+            let intention_source = if is_too_old || is_partial { None } else { Some(primary) };
+            self.store.set_intention_source(intention_source);
             if !leads {
                 continue;
             }
@@ -109,13 +113,13 @@ impl AclResolver {
         }
     }
 
-    /// Returns why it does not work.
+    /// Replicates until nothing differs from the primary. Returns the error if a round fails.
     async fn copy_all(
         &self,
         what: ReplicationScope<'_>,
         primary: &str,
     ) -> Option<ReplicationError> {
-        // As long as there is something new, there may be more.
+        // A round copies a limited amount, so repeat until one brings nothing new.
         loop {
             match self.store.follow(what, primary).await {
                 Ok(true) => sleep(ACL_POLL_INTERVAL).await,

@@ -35,13 +35,13 @@ async fn the_settings_of_an_agent_apply_to_its_first_copy_and_to_a_saved_one() {
     let _host = TestHost::install();
     let config = AccessConfig { connections: Some(false), ..AccessConfig::default() };
     let check = |agent: &Agent| {
-        let gate = agent.handle.access();
-        assert!(!gate.with_book(|acls| acls.may_connect("web", "db")));
-        let who = gate.somebody(&Caller::new(SECRET)).unwrap();
+        let resolver = agent.handle.access();
+        assert!(!resolver.with_book(|acls| acls.may_connect("web", "db")));
+        let who = resolver.somebody(&Caller::new(SECRET)).unwrap();
         assert!(who.may(Kind::Service, "web", Access::Write));
-        assert_eq!(gate.seen().take(), [], "a policy for this datacenter has allowed that");
+        assert_eq!(resolver.seen().take(), [], "a policy for this datacenter has allowed that");
         assert!(who.may(Kind::Service, "db", Access::Write));
-        assert_eq!(gate.seen().take().len(), 1, "only the default has allowed that");
+        assert_eq!(resolver.seen().take().len(), 1, "only the default has allowed that");
     };
     let records = [switch(false), token("a", SECRET), policy("a", "web")];
     let first = Agent::with_access(config.clone());
@@ -65,11 +65,12 @@ async fn the_settings_of_an_agent_apply_to_its_first_copy_and_to_a_saved_one() {
 async fn a_request_waits_a_moment_for_the_first_copy() {
     let _host = TestHost::install();
     let agent = Agent::with_access(denying());
-    let (gate, caller) = (agent.handle.access(), Caller::new(SECRET));
-    let (who, ms) = timed(gate.who(&caller)).await;
+    let resolver = agent.handle.access();
+    let caller = Caller::new(SECRET);
+    let (who, ms) = timed(resolver.who(&caller)).await;
     assert!(matches!(who, Err(AccessError::NoCopy(_))) && (1500..2500).contains(&ms), "{ms}");
     agent.set_acls(&[switch(true), token("a", SECRET)]);
-    let (who, ms) = timed_with(gate.who(&caller), 500, || agent.copy_acls()).await;
+    let (who, ms) = timed_with(resolver.who(&caller), 500, || agent.copy_acls()).await;
     assert!(who.unwrap().accessor() == "a" && ms < 700, "{ms}");
 }
 
@@ -77,15 +78,16 @@ async fn a_request_waits_a_moment_for_the_first_copy() {
 async fn a_local_token_stays_in_its_datacenter_even_if_the_copy_lacks_it() {
     let _host = TestHost::install();
     let agent = Agent::with_access(denying());
-    let gate = agent.handle.access();
-    assert_eq!(timed(gate.elsewhere(&Caller::Anybody)).await, (Caller::Anybody, 0));
+    let resolver = agent.handle.access();
+    assert_eq!(timed(resolver.elsewhere(&Caller::Anybody)).await, (Caller::Anybody, 0));
 
-    let (global, local) = (Caller::new(SECRET), Caller::new(OTHER_SECRET));
+    let global = Caller::new(SECRET);
+    let local = Caller::new(OTHER_SECRET);
     agent.know(&[switch(true), token("a", SECRET)]);
-    assert_eq!(gate.elsewhere(&global).await, global);
+    assert_eq!(resolver.elsewhere(&global).await, global);
     agent.set_acls(&[switch(true), local_token("b", OTHER_SECRET)]);
     agent.answer(&ReadOwnToken::ROUTE, managed(200, json!({"AccessorID": "b"})));
-    let (there, _) = timed_with(gate.elsewhere(&local), 500, || agent.copy_acls()).await;
+    let (there, _) = timed_with(resolver.elsewhere(&local), 500, || agent.copy_acls()).await;
     assert_eq!(there.secret(), NOBODY);
 }
 
@@ -93,28 +95,28 @@ async fn a_local_token_stays_in_its_datacenter_even_if_the_copy_lacks_it() {
 async fn a_chosen_secret_is_remembered_for_a_while() {
     let _host = TestHost::install();
     let agent = Agent::with_access(denying());
-    let gate = agent.handle.access();
+    let resolver = agent.handle.access();
     agent.know(&[switch(true), token("a", "chosen")]);
     agent.answer(&ReadOwnToken::ROUTE, managed(200, json!({"AccessorID": "a"})));
     for secret in ["one", "two", "one", "two"] {
-        assert_eq!(gate.who(&Caller::new(secret)).await.unwrap().accessor(), "a");
+        assert_eq!(resolver.who(&Caller::new(secret)).await.unwrap().accessor(), "a");
     }
     assert_eq!(agent.take(&ReadOwnToken::ROUTE).len(), 2);
     sleep(3 * SECRET_CACHE_TTL).await;
-    gate.who(&Caller::new("two")).await.unwrap();
-    assert_eq!(Vec::from_iter(gate.chosen.locked().keys()), ["two"]);
+    resolver.who(&Caller::new("two")).await.unwrap();
+    assert_eq!(Vec::from_iter(resolver.chosen.locked().keys()), ["two"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_prepared_query_works_as_soon_as_the_leader_has_it() {
     let _host = TestHost::install();
     let agent = Agent::with_access(AccessConfig::default());
-    let gate = agent.handle.access();
+    let resolver = agent.handle.access();
     agent.know(&[]);
     agent.set_acls(&[query("web.eu")]);
-    let (found, ms) = timed_with(gate.prepared("web.eu"), 500, || agent.copy_acls()).await;
+    let (found, ms) = timed_with(resolver.prepared("web.eu"), 500, || agent.copy_acls()).await;
     assert!(found.is_ok_and(|query| query.name == "web.eu") && ms < 700, "{ms}");
-    assert!(gate.has_prepared_below("eu") && !gate.has_prepared_below("us"));
+    assert!(resolver.has_prepared_below("eu") && !resolver.has_prepared_below("us"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -126,7 +128,7 @@ async fn catching_up_waits_only_for_what_may_still_come() {
         (None, false, 5000, 1500..2500, 0),
         (Some(LEADER), true, 5000, 0..1, 1),
         (Some(LEADER), false, 500, 500..700, 1),
-        // The answer would be another whole copy.
+        // No query is sent before the first copy arrives, because it would transfer everything.
         (Some(LEADER), false, 5000, 1500..2500, 0),
     ] {
         let agent = Agent::with_access(AccessConfig::default());

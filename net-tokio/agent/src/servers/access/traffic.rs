@@ -19,23 +19,23 @@ use tokio::time::sleep;
 
 use super::{AclResolver, REPORT_INTERVAL};
 
-/// Most pairs with counters. Each side of a pair counts.
+/// Maximum number of counted pairs of services. Inbound and outbound traffic count separately.
 const MAX_COUNTED_PAIRS: usize = 5000;
-/// Seconds without a report after which a pair gives its place to a new one. Proxies report open
-/// connections once an hour.
+/// Seconds without a report after which a pair's counters may be evicted. This is twice the
+/// interval at which proxies report open connections.
 const IDLE_SECONDS: u64 = 2 * 3600;
 /// Most pairs in one request to the leader.
 const MAX_PAIRS_PER_REQUEST: usize = 500;
-/// Time until the leader is asked again, if it has not taken a request.
+/// Time before a failed report to the leader is retried.
 const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     /// The sums and the second of the last report, by source, destination and side.
     counts: BTreeMap<(String, String, bool), (Count, u64)>,
-    /// Number of counts for which there was no place.
+    /// Number of counts that were dropped because [`MAX_COUNTED_PAIRS`] was reached.
     dropped: u64,
-    /// What has not been compared with the copy yet.
+    /// Sightings that have not yet been compared with the pairs that the leader knows.
     new: BTreeSet<Sighting>,
 }
 
@@ -75,13 +75,20 @@ impl Traffic {
     }
 }
 
-/// What a count says about its pair.
+/// Turns a count into an allowed sighting of its pair, a refused one, or both.
 fn sightings(count: &Count) -> impl Iterator<Item = Sighting> {
     let is_refused = count.refused > 0;
-    // All zeros stand for open connections. A failed one shows that the source needs the other.
+    // A count of all zeros reports connections that are still open. A failed connection counts as
+    // allowed too, because it shows that the source needs the destination.
     let is_allowed = !is_refused || count.connections > 0 || count.failed > 0;
-    let outcomes = [is_allowed.then_some(false), is_refused.then_some(true)];
-    outcomes.into_iter().flatten().map(|is_refused| Sighting {
+    let mut outcomes = Vec::new();
+    if is_allowed {
+        outcomes.push(false);
+    }
+    if is_refused {
+        outcomes.push(true);
+    }
+    outcomes.into_iter().map(|is_refused| Sighting {
         source: count.source.clone(),
         destination: count.destination.clone(),
         is_refused,
@@ -89,7 +96,7 @@ fn sightings(count: &Count) -> impl Iterator<Item = Sighting> {
 }
 
 impl AclResolver {
-    /// Takes over the report of a proxy. The caller has checked the names and the rights.
+    /// Records a proxy's traffic report. The caller must have checked names and permissions.
     pub fn count(&self, counts: Vec<Count>) {
         let notices = &self.published.history.notices;
         for count in &counts {
@@ -108,13 +115,13 @@ impl AclResolver {
         self.traffic.locked().add(counts, since_epoch().as_secs());
     }
 
-    /// The sums of all reports, and the number of counts for which there was no place.
+    /// The sums of all traffic reports, and the number of counts dropped at the limit.
     pub fn counts(&self) -> (Vec<Count>, u64) {
         let traffic = self.traffic.locked();
         (traffic.sums(), traffic.dropped)
     }
 
-    /// Tells the leader about the pairs that the copy lacks, or has with another day.
+    /// Reports pairs of services to the leader if they are new, or were last seen on another day.
     pub(super) async fn report_pairs(&self) {
         loop {
             sleep(REPORT_INTERVAL).await;
@@ -129,7 +136,7 @@ impl AclResolver {
         }
     }
 
-    /// Returns whether the leader knows it now.
+    /// Reports sightings unless the leader already has them. Returns `false` if the report fails.
     async fn tell(&self, seen: &[Sighting]) -> bool {
         if self.with_book(|acls| acls.pairs().changes(seen, since_epoch().as_secs()).is_empty()) {
             return true;
@@ -144,7 +151,8 @@ mod tests {
     use super::*;
 
     fn count(source: &str, connections: u64, refused: u64) -> Count {
-        let (source, destination) = (source.into(), "db".into());
+        let source = source.into();
+        let destination = "db".into();
         Count { source, destination, connections, refused, ..Count::default() }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_base::cache::{BoundedCache, Capacity};
 use store::limits::{LimitError, MAX_NAME_BYTES, check_length};
 
-/// Maximum number of certificates that an agent keeps. It is more than the services of an agent.
+/// Maximum number of certificates that an agent keeps. It exceeds the limit of services per agent.
 pub(super) const MAX_CERTIFICATES: usize = 20_000;
 
 const CAPACITY: Capacity = Capacity {
@@ -41,7 +41,7 @@ impl ActiveServices {
     /// Notes that a service needs its certificate.
     ///
     /// # Errors
-    /// Its name is too long, or too many others need theirs.
+    /// Fails if the service's name is too long, or too many services already use certificates.
     pub(super) fn admit(&mut self, service: &str) -> Result<(), AdmitError> {
         check_length("the service name", service, MAX_NAME_BYTES)?;
         if self.0.insert(service.to_owned(), (), 0) { Ok(()) } else { Err(AdmitError::Full) }

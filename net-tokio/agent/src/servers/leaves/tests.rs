@@ -26,13 +26,15 @@ fn store() -> Arc<Store> {
     Arc::new(Store::new(links, Arc::new(History::new(id)), None, None, "consul".into()))
 }
 
-/// A certificate that was issued so many seconds ago, and lives for so many more.
+/// A certificate that was issued `age` seconds ago, and expires in `rest` seconds.
 fn leaf(age: u64, rest: u64) -> Arc<Leaf> {
     let key = new_key().unwrap();
     let params = for_authority("web", Duration::from_secs(rest)).unwrap();
     let certificate = params.self_signed(&key).unwrap().pem();
     let content = read_authority(&certificate).unwrap();
-    let (key, root, index) = (key.serialize_pem(), "r".to_owned(), now_ms() - age * 1000);
+    let key = key.serialize_pem();
+    let root = "r".to_owned();
+    let index = now_ms() - age * 1000;
     Arc::new(Leaf {
         key,
         certificate,
@@ -70,7 +72,8 @@ fn a_file_has_the_certificates_for_the_next_start() {
         leaves.open(dir.path().to_owned());
         leaves
     };
-    let (first, web) = (opened(), leaf(10, 5000));
+    let first = opened();
+    let web = leaf(10, 5000);
     first.keep("web", &web);
     first.keep("expired", &leaf(10, 0));
     first.save();
@@ -103,7 +106,9 @@ fn half_of_its_life_is_enough_for_a_certificate() {
             key_id: String::new(),
             pem: String::new(),
         };
-        let (key, certificate, root) = (String::new(), String::new(), "one".to_owned());
+        let key = String::new();
+        let certificate = String::new();
+        let root = "one".to_owned();
         // The index is from a clock that was a year ahead.
         let index = (NOW + 365 * 86_400) * 1000;
         let leaf =
@@ -175,7 +180,8 @@ async fn failures_and_expired_certificates_are_forgotten() {
 
 #[test]
 fn the_oldest_certificate_makes_room() {
-    let (leaves, new) = (Leaves::default(), leaf(0, 5000));
+    let leaves = Leaves::default();
+    let new = leaf(0, 5000);
     leaves.keep("oldest", &leaf(100, 5000));
     (0..MAX_CERTIFICATES).for_each(|n| leaves.keep(&n.to_string(), &new));
     assert!(!leaves.has("oldest"));

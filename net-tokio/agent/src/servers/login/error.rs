@@ -7,7 +7,7 @@ use super::{
     jwt::JwtError,
 };
 
-/// Why a token does not count, or an auth method does not work.
+/// Why a bearer token is rejected, or an auth method does not work.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LoginError {
     #[error("{0}")]

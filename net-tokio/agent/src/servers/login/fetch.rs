@@ -1,4 +1,4 @@
-//! Small requests to other systems, which answer in JSON.
+//! Small HTTP requests to identity providers, which answer in JSON.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -17,11 +17,11 @@ use tokio_rustls::rustls::{ClientConfig, Error, RootCertStore, pki_types::Certif
 
 /// Time for the whole request.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of times that an answer may lead to another address.
+/// Maximum number of redirects that a request follows.
 const MAX_REDIRECTS: u32 = 5;
-/// The key sets of Kubernetes are only sent as their own type.
+/// The `Accept` header. Kubernetes serves its key set only as `application/jwk-set+json`.
 const ACCEPTED_TYPES: &str = "application/json, application/jwk-set+json, */*;q=0.5";
-/// Most bytes of an answer.
+/// Maximum size of a response body.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -62,11 +62,11 @@ pub(crate) enum CaPemError {
 #[derive(Clone, Copy, Default)]
 pub(super) struct JsonRequest<'a> {
     pub(super) url: &'a str,
-    /// Who may have issued the certificate of the server, in PEM. Empty: whom this host trusts.
+    /// The CAs that verify the server, in PEM. If empty, the system's trust store is used.
     pub(super) cas: &'a str,
-    /// The token of this agent there. Empty: none.
+    /// The bearer token to send, or empty for none.
     pub(super) token: &'a str,
-    /// What to send. `None`: nothing.
+    /// The body of a POST request. `None` makes it a GET request.
     pub(super) body: Option<&'a Value>,
 }
 
@@ -76,20 +76,21 @@ pub(super) async fn fetch(wanted: JsonRequest<'_>) -> Result<Value, FetchError> 
     found.map_err(|cause| FetchError { url: masked(wanted.url), cause })
 }
 
-/// Also asks where the answer says that the content is.
+/// Sends the request, and follows safe redirects.
 async fn follow(wanted: JsonRequest<'_>, limit: Limit) -> Result<Value, FetchFailure> {
     let mut url: Uri = wanted.url.parse()?;
     for _ in 0..=MAX_REDIRECTS {
         let (response, _connection) =
             send(outgoing(&wanted, &url.to_string()), &Trust(wanted.cas), limit).await?;
-        // A request with content is not sent to anybody else.
-        let next = redirect(&url, &response).filter(|_| wanted.body.is_none()).transpose()?;
+        // A request with a body follows no redirect, so that the body reaches no other server.
+        let next =
+            if wanted.body.is_none() { redirect(&url, &response).transpose()? } else { None };
         let Some(next) = next else { return content(response, limit).await };
         let is_same = next.authority() == url.authority() && next.scheme() == url.scheme();
-        // Others must not get the token, and everybody on the way could change the answer.
-        if !is_same && !wanted.token.is_empty()
-            || url.scheme_str() == Some("https") && next.scheme_str() != Some("https")
-        {
+        let leaks_token = !is_same && !wanted.token.is_empty();
+        // Without TLS, anybody on the path could change the response.
+        let drops_tls = url.scheme_str() == Some("https") && next.scheme_str() != Some("https");
+        if leaks_token || drops_tls {
             return Err(FetchFailure::UnsafeRedirect(masked(&next.to_string())));
         }
         url = next;
@@ -129,7 +130,7 @@ async fn content(response: Response<Incoming>, limit: Limit) -> Result<Value, Fe
     serde_json::from_slice(&body).map_err(FetchFailure::Json)
 }
 
-/// The certificates of CAs in PEM. Empty: those that this host trusts.
+/// The trusted CAs in PEM. If empty, the system's trust store is used.
 struct Trust<'a>(&'a str);
 
 impl Secure for Trust<'_> {
@@ -151,7 +152,7 @@ impl Secure for Trust<'_> {
     }
 }
 
-/// The certificates of CAs in PEM.
+/// Parses and validates CA certificates in PEM.
 pub(super) fn cas(pem: &str) -> Result<Vec<CertificateDer<'static>>, CaPemError> {
     let all = match tls::pem::certificates(pem) {
         Err(tls::pem::PemError::NoCertificate) => Err(CaPemError::Empty),

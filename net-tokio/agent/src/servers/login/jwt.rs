@@ -15,7 +15,7 @@ use x509_parser::{
     x509::SubjectPublicKeyInfo,
 };
 
-/// Most bytes of a token.
+/// Maximum size of a token.
 const MAX_TOKEN_BYTES: usize = 64 << 10;
 
 /// Why a token or a public key cannot be read.
@@ -24,10 +24,10 @@ pub enum JwtError {
     /// The token exceeds the limit.
     #[error("it has more than {MAX_TOKEN_BYTES} bytes")]
     TooLong,
-    /// It does not consist of header, claims and signature.
+    /// The token does not consist of header, claims and signature.
     #[error("compact JWS format must have three parts")]
     NotCompact,
-    /// One of them cannot be decoded.
+    /// The header, the claims or the signature is not valid Base64.
     #[error("a part of it is no Base64")]
     Base64,
     /// The header is no JSON.
@@ -51,7 +51,7 @@ pub enum JwtError {
 #[derive(Debug)]
 pub struct Signed<'a> {
     pub(super) algorithm: String,
-    /// The key that has signed it, as its owner calls it.
+    /// The ID of the signing key, from the header's `kid`.
     key: Option<String>,
     message: &'a str,
     claims: Vec<u8>,
@@ -69,7 +69,7 @@ pub struct Key {
 enum KeyMaterial {
     /// Modulus and exponent.
     Rsa(Vec<u8>, Vec<u8>),
-    /// A point on a curve, which its length tells.
+    /// An ECDSA public key. The length of the point identifies the curve.
     Point(Vec<u8>),
     Ed25519(Vec<u8>),
 }
@@ -78,7 +78,7 @@ fn decode(part: &str) -> Option<Vec<u8>> {
     URL_SAFE_NO_PAD.decode(part.trim_end_matches('=')).ok()
 }
 
-/// A number without zeros in front.
+/// Strips the leading zeros of a big-endian number.
 fn number(bytes: &[u8]) -> Vec<u8> {
     bytes.iter().copied().skip_while(|byte| *byte == 0).collect()
 }
@@ -95,8 +95,8 @@ fn rsa(algorithm: &str) -> Option<&'static RsaParameters> {
     })
 }
 
-/// Whether the owner of a point on a curve has signed a message. The length of the point tells the
-/// curve, which has to fit the algorithm.
+/// Verifies an ECDSA signature with the public key `point`. The length of the point identifies the
+/// curve, which must match the algorithm.
 fn is_by_point(algorithm: &str, point: &[u8], message: &[u8], signature: &[u8]) -> bool {
     let algorithm: &EcdsaVerificationAlgorithm = match (algorithm, point.len()) {
         ("ES256", 65) => &signature::ECDSA_P256_SHA256_FIXED,
@@ -111,7 +111,7 @@ impl<'a> Signed<'a> {
     /// Takes a token apart.
     ///
     /// # Errors
-    /// It is no signed token.
+    /// Fails if the token is too long, is not a compact JWS, or has an unsupported header.
     pub fn parse(token: &'a str) -> Result<Self, JwtError> {
         let token = token.trim();
         if token.len() > MAX_TOKEN_BYTES {
@@ -124,7 +124,7 @@ impl<'a> Signed<'a> {
         let message = &token[..head.len() + 1 + claims.len()];
         let part = |text| decode(text).ok_or(JwtError::Base64);
         let head: Value = serde_json::from_slice(&part(head)?).map_err(JwtError::Header)?;
-        // Extensions that must be understood.
+        // `crit` lists extensions that a verifier must understand, and none is supported here.
         if head.get("crit").is_some() {
             return Err(JwtError::CriticalExtension);
         }
@@ -140,9 +140,11 @@ impl<'a> Signed<'a> {
         Some(serde_json::from_slice(&self.claims).map_err(JwtError::Claims))
     }
 
-    /// The algorithm has to fit the kind of the key, so a public key is never taken for a secret.
+    /// Whether `key` has signed this token. The algorithm must match the key's type, so that a
+    /// public key is never used as an HMAC secret.
     pub fn is_by(&self, key: &Key) -> bool {
-        let (message, signature) = (self.message.as_bytes(), &self.signature);
+        let message = self.message.as_bytes();
+        let signature = &self.signature;
         match &key.content {
             KeyMaterial::Rsa(n, e) => rsa(&self.algorithm).is_some_and(|parameters| {
                 RsaPublicKeyComponents { n, e }.verify(parameters, message, signature).is_ok()
@@ -157,7 +159,7 @@ impl<'a> Signed<'a> {
 }
 
 impl Key {
-    /// A key from a set of keys (JWKS). `None`: it cannot check the signatures of tokens.
+    /// Parses a key of a JWKS. Returns `None` if the key cannot verify token signatures.
     pub fn from_jwk(jwk: &Value) -> Option<Self> {
         if jwk["use"].as_str().is_some_and(|purpose| purpose != "sig") {
             return None;
@@ -177,7 +179,7 @@ impl Key {
     /// A key or a certificate in PEM.
     ///
     /// # Errors
-    /// There is no key that can check the signatures of tokens.
+    /// Fails if `pem` contains no supported RSA, ECDSA or Ed25519 public key.
     pub(super) fn from_pem(pem: &str) -> Result<Self, JwtError> {
         let pem = pem.as_bytes();
         let content = match SubjectPublicKeyInfoDer::from_pem_slice(pem) {
@@ -200,7 +202,7 @@ fn content(info: &SubjectPublicKeyInfo<'_>) -> Option<KeyMaterial> {
         PublicKey::EC(point) if matches!(point.data().len(), 65 | 97 | 133) => {
             Some(KeyMaterial::Point(point.data().to_vec()))
         }
-        // Its object identifier is 1.3.101.112.
+        // 1.3.101.112 is the object identifier of Ed25519.
         PublicKey::Unknown(bytes) if info.algorithm.algorithm.to_string() == "1.3.101.112" => {
             Some(KeyMaterial::Ed25519(bytes.to_vec()))
         }

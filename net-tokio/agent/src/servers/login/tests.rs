@@ -1,4 +1,4 @@
-//! Tokens of other systems, and where their keys are.
+//! Tests the verification of bearer tokens, and the discovery of their keys.
 
 use std::sync::{Arc, Mutex};
 
@@ -41,7 +41,7 @@ fn encode(bytes: impl AsRef<[u8]>) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// A key of another system.
+/// The signing key of an identity provider.
 struct Signer {
     name: &'static str,
     key: EcdsaKeyPair,
@@ -49,7 +49,8 @@ struct Signer {
 
 impl Signer {
     fn new(name: &'static str) -> Self {
-        let (algorithm, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
+        let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
+        let random = SystemRandom::new();
         let secret = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
         Self { name, key: EcdsaKeyPair::from_pkcs8(algorithm, secret.as_ref(), &random).unwrap() }
     }
@@ -88,7 +89,7 @@ async fn serve_with(answer: impl Fn(&str) -> Option<Value> + Send + 'static) -> 
             let mut request = Vec::new();
             while !is_complete(&request) && stream.read_buf(&mut request).await.unwrap() > 0 {}
             let (status, body) = match answer(str::from_utf8(&request).unwrap()) {
-                // A text is the address of the answer.
+                // A JSON string stands for a redirect to that URL.
                 Some(Value::String(place)) => {
                     (format!("302 Found\r\nlocation: {place}"), String::new())
                 }
@@ -128,9 +129,11 @@ async fn ask(logins: &Logins, method: &Method, bearer: Option<String>) -> Result
 
 #[test]
 fn a_signature_counts_with_the_right_key_and_algorithm() {
-    let (one, two) = (Signer::new("one"), Signer::new("two"));
+    let one = Signer::new("one");
+    let two = Signer::new("two");
     let key = |signer: &Signer| Key::from_jwk(&signer.public()).unwrap();
-    let (keys, token) = ([key(&one), key(&two)], two.sign("web"));
+    let keys = [key(&one), key(&two)];
+    let token = two.sign("web");
     let verify = |token: &str, keys: &[Key]| Signed::parse(token).unwrap().verify(keys).is_some();
     assert!(verify(&token, &keys) && !verify(&token, &keys[..1]));
     let (message, signature) = token.rsplit_once('.').unwrap();
@@ -151,7 +154,8 @@ fn a_signature_counts_with_the_right_key_and_algorithm() {
 
 #[tokio::test]
 async fn keys_are_fetched_again_when_another_one_signs() {
-    let (one, two) = (Signer::new("one"), Signer::new("two"));
+    let one = Signer::new("one");
+    let two = Signer::new("two");
     let answers = Arc::new(Mutex::new(BTreeMap::new()));
     let address = serve(Arc::clone(&answers)).await;
     let publish = |signer: &Signer| {
@@ -175,7 +179,7 @@ async fn keys_are_fetched_again_when_another_one_signs() {
     tokio::time::advance(2 * MIN_JWKS_INTERVAL).await;
     tokio::time::resume();
     assert!(ask(&logins, &by_set, Some(two.sign("web"))).await.is_ok());
-    // The system is down, and the keys are old.
+    // Expired cached keys still verify tokens while the provider is down.
     answers.lock().unwrap().clear();
     tokio::time::pause();
     tokio::time::advance(2 * JWKS_TTL).await;
@@ -197,7 +201,7 @@ async fn a_provider_says_where_its_keys_are() {
         answers.lock().unwrap().insert("/keys".into(), json!({ "keys": [signer.public()] }));
         assert_eq!(ask(&logins, &by_provider, None).await.is_ok(), is_right, "{issuer}");
     }
-    // The token does not say that it comes from this provider.
+    // The login fails because the token's `iss` claim does not name this provider.
     let e = ask(&logins, &by_provider, Some(signer.sign("web"))).await.unwrap_err();
     assert!(e.contains("invalid issuer"), "{e}");
 }
@@ -289,7 +293,7 @@ async fn an_answer_may_be_at_another_address() {
             _ => assert!(found.clone().unwrap_err().contains(want), "{found:?}"),
         }
     }
-    // The token of this agent stays with the one who has given it.
+    // A request with a bearer token must not follow a redirect to another server.
     let wanted =
         JsonRequest { url: &format!("{here}/b/d?e=1"), token: "secret", ..JsonRequest::default() };
     assert!(fetch(wanted).await.unwrap_err().to_string().contains("not safe"));

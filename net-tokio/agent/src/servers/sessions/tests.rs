@@ -38,7 +38,8 @@ fn session(node: &str, checks: &[&str]) -> Session {
 
 #[test]
 fn a_session_depends_on_its_checks_and_gets_an_anchor_only_while_all_is_well() {
-    let (passing, critical) = (Some((CheckStatus::Passing, 5)), Some((CheckStatus::Critical, 5)));
+    let passing = Some((CheckStatus::Passing, 5));
+    let critical = Some((CheckStatus::Critical, 5));
     for (status, check, checks, health, has_anchor) in [
         (Status::Alive, passing, &[NODE_CHECK, "ready"][..], Health::Good, true),
         (Status::Alive, critical, &[NODE_CHECK], Health::Good, true),
@@ -46,7 +47,7 @@ fn a_session_depends_on_its_checks_and_gets_an_anchor_only_while_all_is_well() {
         (Status::Alive, None, &["ready"], Health::CheckMissing, false),
         (Status::Failed, passing, &[NODE_CHECK], Health::NodeFailed, false),
         (Status::Failed, None, &["ready"], Health::NodeFailed, false),
-        // Nobody knows what the check says now.
+        // The check of a failed node is outdated, so its critical status is ignored.
         (Status::Failed, critical, &["ready"], Health::Good, false),
         (Status::Left, passing, &[], Health::Bad, false),
     ] {
@@ -61,12 +62,13 @@ fn a_session_depends_on_its_checks_and_gets_an_anchor_only_while_all_is_well() {
 
 #[test]
 fn a_failure_from_before_the_session_does_not_end_it_at_once() {
-    let (session, began) = (session("web", &["ready"]), Some(Anchor::new(Some(NODE), 5)));
+    let session = session("web", &["ready"]);
+    let began = Some(Anchor::new(Some(NODE), 5));
     for (status, stamp, health) in [
         (Status::Alive, 4, Health::CheckMissing),
         (Status::Alive, 5, Health::Bad),
         (Status::Alive, 6, Health::Bad),
-        // An older agent has no stamps.
+        // An older agent sends no stamps, so its failure always counts.
         (Status::Alive, 0, Health::Bad),
         (Status::Left, 4, Health::Bad),
     ] {

@@ -49,7 +49,8 @@ async fn an_enrolled_server_signs_its_own_certificate_before_it_has_the_log() {
 #[tokio::test(start_paused = true)]
 async fn only_a_known_server_gets_the_certificate_of_a_server() {
     let _host = TestHost::install();
-    let (ca, [server, client, stranger]) = (authority("own"), [10, 11, 99]);
+    let ca = authority("own");
+    let [server, client, stranger] = [10, 11, 99];
     for (from, is_server, serves_servers, is_signed) in [
         (server, true, true, true),
         (server, true, false, false),
@@ -57,10 +58,13 @@ async fn only_a_known_server_gets_the_certificate_of_a_server() {
         (stranger, true, true, false),
         (client, false, false, true),
     ] {
-        let (agent, issuer) = (Agent::start(Setup::default()), server_tls(&ca).issuer.unwrap());
+        let agent = Agent::start(Setup::default());
+        let issuer = server_tls(&ca).issuer.unwrap();
         put_ca(&agent, now(), &ca);
-        let (issuer, wanted) = (Issuer { serves_servers, ..issuer }, application(is_server));
-        let (store, ip) = (agent.handle.store(), [127, 0, 0, from].into());
+        let issuer = Issuer { serves_servers, ..issuer };
+        let wanted = application(is_server);
+        let store = agent.handle.store();
+        let ip = [127, 0, 0, from].into();
         let answer = store.answer_application(&issuer, ip, &wanted).await;
         let case = (from, is_server, serves_servers);
         assert_eq!(matches!(answer, Response::Signed(_)), is_signed, "{case:?}");
@@ -88,7 +92,8 @@ async fn only_the_snapshot_of_an_enrolled_cluster_waits_for_the_first_ca() {
 async fn a_restore_fails_if_its_cas_are_refused_unless_the_leader_is_too_old() {
     let _host = TestHost::install();
     let agent = Agent::start(Setup::default());
-    let (store, cas) = (agent.handle.store(), [("key".into(), "CA".to_owned())]);
+    let store = agent.handle.store();
+    let cas = [("key".into(), "CA".to_owned())];
     assert_eq!(timed(store.restore_agent_cas(&Caller::Anybody, &[])).await, (Ok(()), 0));
     let denied = Err(StoreError::Denied("true".into()));
     for (status, result) in [(200, Ok(())), (501, Ok(())), (403, denied)] {
@@ -102,7 +107,8 @@ async fn a_restore_fails_if_its_cas_are_refused_unless_the_leader_is_too_old() {
 async fn failed_connections_tell_which_side_lacks_a_ca() {
     let _host = TestHost::install();
     let agent = Agent::start(Setup { is_client: true, ..Setup::default() });
-    let (store, leader) = (agent.handle.store(), SocketAddr::from(([127, 0, 0, 10], 8300)));
+    let store = agent.handle.store();
+    let leader = SocketAddr::from(([127, 0, 0, 10], 8300));
     let signs = || (store.is_distrusted(), store.meets_unknown_ca());
     store.keys().failures.add("connection", leader, &io::ErrorKind::UnexpectedEof.into());
     assert_eq!(signs(), (false, false), "it may be starting");

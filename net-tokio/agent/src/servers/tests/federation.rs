@@ -1,4 +1,4 @@
-//! Other datacenters: which ones are near, which ones answer, and how questions get there.
+//! Other datacenters: which ones are near, which ones answer, and how requests get there.
 
 use std::sync::Arc;
 
@@ -90,7 +90,8 @@ fn datacenters_are_sorted_by_their_median_server_and_servers_by_name() {
 #[test]
 fn a_server_pings_only_other_datacenters_and_knows_the_silent_ones() {
     simulate(async |rig| {
-        let (_dc2, dc3) = (ponging(2), ponging(3));
+        let _dc2 = ponging(2);
+        let dc3 = ponging(3);
         let servers = [("a.dc2", 2), ("a.dc3", 3), ("a.dc4", 4), ("a.dc1", 5)];
         let servers = servers.map(|(name, n)| named(name, server(n)));
         let own = Federated::start(&rig, Keys::default(), servers.into());
@@ -106,7 +107,8 @@ fn a_server_pings_only_other_datacenters_and_knows_the_silent_ones() {
 #[test]
 fn a_datacenter_that_has_left_gets_no_more_pings() {
     simulate(async |rig| {
-        let (peer, member) = (ponging(2), named("a.dc2", server(2)));
+        let peer = ponging(2);
+        let member = named("a.dc2", server(2));
         let own = Federated::start(&rig, Keys::default(), vec![member.clone()]);
         sleep(secs(1)).await;
         let mut view = View::clone(&own.pool.view.load());
@@ -122,7 +124,8 @@ fn a_datacenter_that_has_left_gets_no_more_pings() {
 #[test]
 fn a_server_that_issues_certificates_asks_a_datacenter_for_its_cas_first() {
     simulate(async |rig| {
-        let (settings, domain) = (IssuerSettings::default(), "dc1.consul".into());
+        let settings = IssuerSettings::default();
+        let domain = "dc1.consul".into();
         let keys = Keys::new(Some(ServerTls {
             certificates: Certificates::new(TlsSettings::default()).unwrap(),
             domain: "consul".into(),
@@ -166,7 +169,8 @@ fn without_other_servers_a_server_knows_no_datacenter_and_a_client_misses_its_se
 fn after_a_lost_answer_only_a_read_goes_to_the_next_server() {
     simulate(async |rig| {
         rig.set([server(2), server(3)]);
-        let (_lost, next) = (Peer::start(2, |_, _| Reaction::Close), ponging(3));
+        let _lost = Peer::start(2, |_, _| Reaction::Close);
+        let next = ponging(3);
         let agent = rig.start(client(1));
         for (method, want) in [("PUT", Err(StoreError::Unknown)), ("GET", Ok(Replied::Pong))] {
             let asked = Asked::http_as(&Caller::Anybody, method.into(), "/".into(), "".into());

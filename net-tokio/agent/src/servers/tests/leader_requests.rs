@@ -27,7 +27,7 @@ use crate::{
 
 const BLOCKING: ReadOptions = ReadOptions { is_stale: false, blocking: Some((1, secs(60))) };
 
-/// Client 1. Of the servers 2, 3 and 4, the first one leads.
+/// Starts client 1 in a cluster with the servers 2, 3 and 4, of which server 2 leads.
 fn client_of_three(rig: &Rig) -> Agent {
     rig.set([2, 3, 4].map(server));
     rig.lead(2, 1);
@@ -45,7 +45,8 @@ async fn read(store: &Store, reading: ReadOptions) -> Result<(), StoreError> {
 #[test]
 fn a_blocking_query_takes_a_detour_to_a_leader_that_it_cannot_reach() {
     simulate(async |rig| {
-        let (agent, follower) = (client_of_three(&rig), answering(3));
+        let agent = client_of_three(&rig);
+        let follower = answering(3);
         assert_eq!(read(agent.store(), BLOCKING).await, Ok(()));
         assert_eq!(follower.requests().len(), 1);
     });
@@ -54,7 +55,8 @@ fn a_blocking_query_takes_a_detour_to_a_leader_that_it_cannot_reach() {
 #[test]
 fn requests_on_a_detour_try_the_direct_connection_only_now_and_then() {
     simulate(async |rig| {
-        let (agent, _follower) = (client_of_three(&rig), answering(3));
+        let agent = client_of_three(&rig);
+        let _follower = answering(3);
         for _ in 0..60 {
             assert_eq!(read(agent.store(), ReadOptions::default()).await, Ok(()));
             sleep(ms(300)).await;
@@ -108,7 +110,8 @@ fn a_renewal_on_a_detour_is_in_time_after_a_firewall_has_forgotten_all_connectio
 fn in_a_large_cluster_only_queries_for_acls_wait_before_they_connect() {
     simulate(async |rig| {
         rig.set((1..400_u128).map(|n| {
-            let (id, name) = (NodeId::from_bytes(n.to_be_bytes()), format!("other{n}"));
+            let id = NodeId::from_bytes(n.to_be_bytes());
+            let name = format!("other{n}");
             let record = Record::of_client(id, Name::new(name).unwrap(), port(9));
             Member::new(Arc::new(record), Status::Alive)
         }));
@@ -118,7 +121,8 @@ fn in_a_large_cluster_only_queries_for_acls_wait_before_they_connect() {
         for (query, waits) in [(Query::Access(1), true), (Query::Key("a".into()), false)] {
             let mut times = JoinSet::new();
             for n in 10..20 {
-                let (store, query) = (Arc::clone(rig.start(client(n)).store()), query.clone());
+                let store = Arc::clone(rig.start(client(n)).store());
+                let query = query.clone();
                 times.spawn(timed(async move {
                     store.query(&Caller::Anybody, query, BLOCKING).await.unwrap();
                 }));
@@ -144,8 +148,8 @@ fn a_server_asks_the_leader_of_its_raft_if_that_is_newer_and_alive() {
 
 #[test]
 fn a_request_waits_until_its_server_has_failed_or_was_deposed() {
-    // Whether it is for the leader, who leads a moment later by gossip and by the Raft of this
-    // server, the status of the asked server then, and whether the request waits for the answer.
+    // Columns: whether the request needs the leader; who leads a moment later according to gossip
+    // and to local Raft; the asked server's status then; whether the request keeps waiting.
     for case @ (leads, by_gossip, by_raft, status, waits) in [
         (true, 2, 2, Status::Alive, true),
         (true, 3, 3, Status::Alive, false),
@@ -172,7 +176,8 @@ fn a_request_waits_until_its_server_has_failed_or_was_deposed() {
 #[test]
 fn a_request_without_an_answer_is_lost_after_its_time() {
     simulate(async |rig| {
-        let (agent, _leader) = (client_of_three(&rig), Peer::silent(2));
+        let agent = client_of_three(&rig);
+        let _leader = Peer::silent(2);
         let asked = agent.store().attempt_there(id(2), request(Request::LogEnd), secs(3), true);
         let (delivery, time) = timed(asked).await;
         assert!(matches!(delivery, Delivery::Lost) && time.as_secs() == 3, "{time:?}");

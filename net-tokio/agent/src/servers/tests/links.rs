@@ -35,7 +35,8 @@ fn a_connection_names_its_node_only_to_a_server_that_reads_that() {
 fn a_connection_to_a_silent_host_ends_within_seconds() {
     simulate(async |rig| {
         rig.set([server(2)]);
-        let (agent, _peer) = (rig.start(client(1)), Peer::silent(2));
+        let agent = rig.start(client(1));
+        let _peer = Peer::silent(2);
         agent.store().links.open(id(2)).await.unwrap();
         let is_short = |set: &Timeout| matches!(set, Timeout::Keepalive(time) if *time < secs(8));
         assert!(rig.host.state().timeouts.iter().any(is_short));
@@ -98,7 +99,8 @@ fn requests_get_their_answers_on_a_replaced_connection_but_fail_on_a_closed_one(
 fn only_an_old_connection_to_that_server_is_replaced() {
     simulate(async |rig| {
         rig.set([server(2), server(3)]);
-        let (agent, _peers) = (rig.start(client(1)), [2, 3].map(Peer::silent));
+        let agent = rig.start(client(1));
+        let _peers = [2, 3].map(Peer::silent);
         let links = &agent.store().links;
         tokio::join!(links.open(id(2)), links.open(id(3)));
         for want in [[true, true], [false, true]] {
@@ -113,7 +115,8 @@ fn only_an_old_connection_to_that_server_is_replaced() {
 fn a_request_does_not_wait_for_an_attempt_that_has_lost_its_first_packet() {
     simulate(async |rig| {
         rig.set([server(2)]);
-        let (agent, _peer) = (rig.start(client(1)), Peer::silent(2));
+        let agent = rig.start(client(1));
+        let _peer = Peer::silent(2);
         let links = &agent.store().links;
         rig.host.state().black_hole = Some(port(2));
         let later = async {
@@ -144,7 +147,8 @@ fn packets_for_a_server_that_is_down_do_not_open_a_connection_each() {
 fn connections_for_packets_stay_only_to_servers() {
     simulate(async |rig| {
         rig.set([server(2), server(3)]);
-        let (agent, others) = (rig.start(server(1)), [2, 3].map(Peer::silent));
+        let agent = rig.start(server(1));
+        let others = [2, 3].map(Peer::silent);
         let mut peers = Peers::new(Arc::clone(&agent.store().view), agent.store().keys().clone());
         [2, 3].into_iter().for_each(|n| peers.send(id(n), packet()));
         sleep(secs(1)).await;
@@ -158,7 +162,8 @@ fn connections_for_packets_stay_only_to_servers() {
 #[test]
 fn a_server_reads_a_stream_for_a_moment_after_its_answer() {
     simulate(async |rig| {
-        let (_leader, agent) = (rig.start_leader(None).await, rig.start(client(2)));
+        let _leader = rig.start_leader(None).await;
+        let agent = rig.start(client(2));
         let route = Route::of(&agent.view(), id(1)).unwrap();
         let (mut rd, mut wr) = agent.store().links.connect(route, Purpose::Stream).await.unwrap();
         assert_eq!(rd.receive().await.unwrap(), b"refused");
@@ -175,7 +180,8 @@ fn a_server_reads_a_stream_for_a_moment_after_its_answer() {
 fn a_stream_waits_for_a_leader_and_takes_a_detour_to_it() {
     simulate(async |rig| {
         rig.set([server(2), server(3)]);
-        let (agent, follower) = (rig.start(client(1)), Peer::silent(3));
+        let agent = rig.start(client(1));
+        let follower = Peer::silent(3);
         let mut stream = Box::pin(agent.store().stream_to_server(false));
         assert!(timeout(secs(1), &mut stream).await.is_err());
         rig.lead(2, 1);
@@ -188,7 +194,8 @@ fn a_stream_waits_for_a_leader_and_takes_a_detour_to_it() {
 fn no_stream_goes_to_an_old_leader_or_to_this_agent() {
     simulate(async |rig| {
         rig.set([old_server(2, 3)]);
-        let (agent, _peers) = (rig.start(server(1)), [1, 2].map(Peer::silent));
+        let agent = rig.start(server(1));
+        let _peers = [1, 2].map(Peer::silent);
         for n in [1, 2] {
             rig.lead(n, n.into());
             assert!(agent.store().stream_to_server(false).await.is_none());

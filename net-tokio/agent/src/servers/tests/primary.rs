@@ -22,7 +22,7 @@ use crate::{
 const PRIMARY: &str = "primary";
 const ALL: ReplicationScope<'static> = ReplicationScope::All(&Caller::Anybody);
 
-/// A leader for which every group is new.
+/// A secondary datacenter's leader, whose store treats every replicated group of records as new.
 fn secondary(rig: &Rig) -> Agent {
     rig.set([server(2)]);
     let agent = rig.start(server(1));
@@ -40,7 +40,7 @@ fn secondary(rig: &Rig) -> Agent {
     agent
 }
 
-/// Gives these answers, each after its time. From then on, it says that nothing differs.
+/// A primary datacenter that gives each answer after its delay, and then reports no differences.
 fn primary(answers: &[(Duration, u16, &'static str)]) -> Peer {
     let mut answers = Vec::from(answers).into_iter();
     Peer::start(2, move |_, _| {
@@ -50,7 +50,7 @@ fn primary(answers: &[(Duration, u16, &'static str)]) -> Peer {
     })
 }
 
-/// The paths and parameters that it was asked for.
+/// The paths and parameters of the requests that the primary has received.
 fn targets(primary: &Peer) -> Vec<String> {
     let target = |request| {
         let Request::Pass(_, passed) = request else { return None };
@@ -98,10 +98,13 @@ fn a_refusal_of_the_primary_says_what_to_repair() {
 
 #[test]
 fn after_a_forwarded_change_a_partial_copy_asks_only_for_used_tokens() {
-    for (keeper, want) in [(None, "/v1/acl/replicate"), (Some(PRIMARY), "/v1/acl/used?used=true")] {
+    for (replication, want) in
+        [(None, "/v1/acl/replicate"), (Some(PRIMARY), "/v1/acl/used?used=true")]
+    {
         simulate(async |rig| {
-            let (agent, primary) = (secondary(&rig), primary(&[]));
-            agent.store().set_keeper(keeper, &Caller::Anybody);
+            let agent = secondary(&rig);
+            let primary = primary(&[]);
+            agent.store().set_token_source(replication, &Caller::Anybody);
             let change = manage("PUT", "/v1/acl/policy");
             agent.store().forward_change(&Caller::Anybody, PRIMARY, &change).await;
             assert_eq!(targets(&primary), ["/v1/acl/policy", want]);
@@ -112,8 +115,9 @@ fn after_a_forwarded_change_a_partial_copy_asks_only_for_used_tokens() {
 #[test]
 fn the_primary_gets_what_a_read_selects_but_neither_blocks_nor_filters() {
     simulate(async |rig| {
-        let (agent, primary) = (secondary(&rig), primary(&[]));
-        agent.store().set_keeper(Some(PRIMARY), &Caller::Anybody);
+        let agent = secondary(&rig);
+        let primary = primary(&[]);
+        agent.store().set_token_source(Some(PRIMARY), &Caller::Anybody);
         let query = [("index", "7"), ("policy", "p"), ("filter", "f"), ("role", "r")];
         let query = query.map(|(name, value)| (name.into(), value.into())).into();
         let read = Manage { query, ..manage("GET", "/v1/acl/tokens") };
@@ -128,7 +132,7 @@ fn the_primary_is_asked_again_about_an_unknown_token_only_after_a_while() {
     simulate(async |rig| {
         let agent = secondary(&rig);
         let _primary = primary(&[(ms(0), 200, "{}"), (ms(0), 200, r#"{"token/ab": {}}"#)]);
-        agent.store().set_keeper(Some(PRIMARY), &Caller::Anybody);
+        agent.store().set_token_source(Some(PRIMARY), &Caller::Anybody);
         for (pause, is_known) in [(0, false), (1, false), (30, true)] {
             sleep(secs(pause)).await;
             assert_eq!(agent.store().learn_token(&Caller::Token("new".into())).await, is_known);
@@ -136,7 +140,7 @@ fn the_primary_is_asked_again_about_an_unknown_token_only_after_a_while() {
     });
 }
 
-/// It may have a token that is deleted by now.
+/// The overtaken answer may contain a token that has since been deleted.
 #[test]
 fn an_answer_that_another_one_has_overtaken_is_fetched_again() {
     simulate(async |rig| {

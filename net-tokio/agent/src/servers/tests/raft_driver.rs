@@ -42,7 +42,7 @@ async fn put(agent: &Agent, bytes: usize) -> Result<(), StoreError> {
     agent.store().write(&Caller::Anybody, Command::Keys(vec![op])).await.map(drop)
 }
 
-/// How often a leader that keeps the lead is asked in seven seconds to give it up.
+/// Makes `leader` refuse leadership transfers, and counts the requests for one in seven seconds.
 async fn requests_to_hand_over(leader: &Agent) -> usize {
     let request = Request::Remove(leader.info.id);
     let refused = request.clone();
@@ -120,7 +120,8 @@ fn a_snapshot_replaces_a_long_log_in_the_file() {
 fn a_catalog_that_may_be_outdated_gives_no_anchor_and_no_snapshot() {
     simulate(async |rig| {
         let (agent, _running) = rig.start_leader(None).await;
-        let (store, session) = (agent.store(), session());
+        let store = agent.store();
+        let session = session();
         let name = session.id.to_string();
         agent.history().expect_cluster(true);
         store.write(&Caller::Anybody, Command::CreateSession(Box::new(session))).await.unwrap();
@@ -149,7 +150,8 @@ fn a_request_between_two_ticks_meets_the_latest_members() {
 fn the_query_of_a_client_that_has_gone_is_forgotten() {
     simulate(async |rig| {
         let (agent, _running) = rig.start_leader(None).await;
-        let (store, key) = (agent.store(), Key::from("a"));
+        let store = agent.store();
+        let key = Key::from("a");
         let query = || Query::Key(key.clone());
         let (index, ..) = store.query(&Caller::Anybody, query(), Default::default()).await.unwrap();
         let reading = ReadOptions { is_stale: false, blocking: Some((index, secs(600))) };
@@ -216,7 +218,8 @@ fn the_others_elect_a_leader_when_theirs_has_left_without_a_word() {
 fn a_change_of_the_members_keeps_the_connections_to_servers() {
     simulate(async |rig| {
         rig.set_voters(&[1, 2]);
-        let (_running, peer) = (rig.start_server(1), Peer::silent(2));
+        let _running = rig.start_server(1);
+        let peer = Peer::silent(2);
         for n in 3..6 {
             sleep(secs(1)).await;
             rig.set([client(n)]);
@@ -231,7 +234,8 @@ fn nothing_remains_of_a_server_that_has_left() {
         let _leader = rig.start_leader(None).await;
         let tasks = || Handle::current().metrics().num_alive_tasks();
         sleep(secs(1)).await;
-        let (before, (agent, running)) = (tasks(), rig.start_server(2));
+        let before = tasks();
+        let (agent, running) = rig.start_server(2);
         until(|| agent.view().voters().len() == 2).await;
         agent.store().leave().await;
         drop((agent, running));
@@ -242,7 +246,8 @@ fn nothing_remains_of_a_server_that_has_left() {
 
 #[test]
 fn a_newer_server_asks_for_the_lead_when_the_others_can_take_part() {
-    // The versions of the leader and of the third server, and whether that has just started.
+    // Columns: the protocol versions of the leader and of the third server, whether the third has
+    // just started, and whether a transfer is requested.
     for (old, other, is_new, asks) in
         [(5, 5, false, true), (5, 5, true, false), (2, 2, false, false)]
     {

@@ -40,7 +40,7 @@ use crate::{
 pub(crate) use agent::{Agent, CATALOG_BYTES, Setup};
 pub(crate) use peer::{Peer, Reaction};
 
-/// The time of each piece of work on the disk.
+/// The simulated duration of each disk operation.
 pub(crate) const DISK_TIME: Duration = ms(10);
 
 pub(crate) const fn ms(count: u64) -> Duration {
@@ -61,7 +61,8 @@ pub(crate) fn port(n: u8) -> SocketAddr {
 }
 
 fn member(n: u8, role: Role, version: u8) -> Member {
-    let (name, addr) = (Name::new(format!("n{n}")).unwrap(), SocketAddr::new(port(n).ip(), 8301));
+    let name = Name::new(format!("n{n}")).unwrap();
+    let addr = SocketAddr::new(port(n).ip(), 8301);
     let record = Record { role, protocol: (1, version), ..Record::of_client(id(n), name, addr) };
     Member::new(Arc::new(record), Status::Alive)
 }
@@ -74,7 +75,7 @@ pub(crate) fn server(n: u8) -> Member {
     old_server(n, PROTOCOL_VERSIONS.1)
 }
 
-/// `version`: the newest one of the protocol that it speaks.
+/// Server `n`, which speaks protocol versions up to `version`.
 pub(crate) fn old_server(n: u8, version: u8) -> Member {
     member(n, SERVER, version)
 }
@@ -124,7 +125,7 @@ pub(crate) async fn timed<T>(work: impl Future<Output = T>) -> (T, Duration) {
 /// Runs a test. It fails after five minutes on the paused clock.
 pub(crate) fn simulate(test: impl AsyncFnOnce(Rig)) {
     let mut builder = Builder::new_current_thread();
-    // It orders the branches of `select!`.
+    // The seed makes the branch order of `select!` repeatable.
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(b"rig"));
     let runtime = builder.enable_time().start_paused(true).build().unwrap();
@@ -136,7 +137,7 @@ pub(crate) fn simulate(test: impl AsyncFnOnce(Rig)) {
     let views = Arc::new(Mutex::new(vec![first.into()]));
     let test = Box::pin(test(Rig { host: Arc::clone(&host), log, views }));
     runtime.block_on(async { timeout(secs(300), test).await.expect("the test hangs") });
-    // Its tasks end while the host is still there.
+    // Drop the runtime first, so that its tasks end while the `TestHost` is still installed.
     drop(runtime);
     assert_eq!(Arc::strong_count(&host), 1, "the host would outlive its test");
 }
@@ -152,7 +153,7 @@ pub(crate) fn edit(published: &Published, change: impl FnOnce(&mut View)) {
 pub(crate) struct Rig {
     pub(crate) host: Arc<TestHost>,
     pub(crate) log: Arc<Log>,
-    /// The first one is for agents that start later.
+    /// The views of all agents. The first is the template for agents that start later.
     views: Arc<Mutex<Vec<Published>>>,
 }
 
@@ -211,7 +212,7 @@ impl Rig {
         Agent::start(self, published, setup)
     }
 
-    /// Starts agent `n` with a real server, which keeps nothing.
+    /// Starts agent `n` with a real Raft server that has no data directory.
     pub(crate) fn start_server(&self, n: u8) -> (Agent, StoreServer) {
         let mut agent = self.start(server(n));
         let running = agent.serve(None, Control::default());

@@ -27,7 +27,7 @@ async fn load(path: &str) -> Image {
     image.unwrap()
 }
 
-/// Writes each one by itself.
+/// Waits for each write before sending the next, so that they are not batched.
 async fn write(writer: &mut Writer, writes: impl IntoIterator<Item = Write>) {
     for write in writes {
         writer.write(write);
@@ -48,7 +48,8 @@ fn entry(index: u64) -> Write {
 
 /// A snapshot of the first entry, which has written this key.
 fn snapshot(key: &Key) -> Box<Snapshot> {
-    let (mut state, at) = (State::default(), Position { term: 1, index: 1 });
+    let mut state = State::default();
+    let at = Position { term: 1, index: 1 };
     state.apply(1, Command::Keys(vec![Op { key: key.clone(), verb: Verb::Set("".into(), 0) }]));
     Box::new(Snapshot { at, state, base: at })
 }
@@ -109,14 +110,16 @@ fn a_snapshot_is_finished_without_further_writes_unless_its_state_is_replaced() 
 #[test]
 fn without_a_file_a_snapshot_does_not_stay_in_memory() {
     simulate(async |_| {
-        let ((writer, _), key) = (open(None).await, Key::from("a"));
+        let (writer, _) = open(None).await;
+        let key = Key::from("a");
         writer.keep(snapshot(&key));
         sleep(secs(1)).await;
         assert_eq!(Arc::strong_count(&key), 1);
     });
 }
 
-/// A server that joins others begins anew twice: as an outdated one, and when they accept it.
+/// A server that joins others wipes its data twice: when it finds itself outdated, and when they
+/// accept it. The second wipe must not overwrite the backup from the first.
 #[test]
 fn the_copy_of_replaced_data_is_never_an_empty_log() {
     simulate(async |_| {

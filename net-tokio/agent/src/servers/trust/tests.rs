@@ -21,11 +21,13 @@ use crate::{
 #[tokio::test(start_paused = true)]
 async fn an_unknown_ca_is_asked_for_once_a_second() {
     let host = TestHost::install();
-    let (own, theirs) = (authority("dc1"), authority("dc2"));
+    let own = authority("dc1");
+    let theirs = authority("dc2");
     let [old, new] =
         [("a.dc2", 20), ("b.dc2", 21)].map(|(n, id)| member(n, id, SERVER, Status::Alive));
     let _peer = Peer::in_pool(20, "*", Response::Signed(theirs.certificate().into()));
-    let (keys, addr) = (Keys::new(Some(server_tls(&own))), View::server_addr(&new).unwrap());
+    let keys = Keys::new(Some(server_tls(&own)));
+    let addr = View::server_addr(&new).unwrap();
     tokio::spawn(datacenters(vec![old, new], keys.clone()).keep_trust("dc2".into()));
     pass(10_500).await;
     assert_eq!(host.state().dialed, []);

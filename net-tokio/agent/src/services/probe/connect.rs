@@ -19,23 +19,23 @@ use super::{
 use crate::services::listening::{Socket, covers, sockets};
 
 /// Connects to `host:port`, and closes the connection again.
-pub(super) async fn tcp(target: &str, tls: Option<&Tls>, terms: ProbeContext<'_>) -> ProbeResult {
-    open(target, tls, &[], terms).await?;
+pub(super) async fn tcp(target: &str, tls: Option<&Tls>, context: ProbeContext<'_>) -> ProbeResult {
+    open(target, tls, &[], context).await?;
     let kind = if tls.is_some() { "TCP+TLS" } else { "TCP" };
     Ok((CheckStatus::Passing, format!("{kind} connect {target}: Success")))
 }
 
 /// Sends an empty datagram to `host:port`, and waits for an answer.
-pub(super) async fn udp(target: &str, terms: ProbeContext<'_>) -> ProbeResult {
+pub(super) async fn udp(target: &str, context: ProbeContext<'_>) -> ProbeResult {
     let failed =
         |what: &dyn Display| ProbeError::Udp { target: target.into(), cause: what.to_string() };
-    let addresses = resolve(target, terms.limit).await.map_err(|e| failed(&e))?;
+    let addresses = resolve(target, context.limit).await.map_err(|e| failed(&e))?;
     let ask = |address: SocketAddr| async move {
         let socket = UdpClient::connect(address).await?;
         socket.send(&[]).await?;
         socket.recv(&mut [0]).await
     };
-    let answer = terms.limit.wait("no answer to a datagram", first(&addresses, &ask)).await;
+    let answer = context.limit.wait("no answer to a datagram", first(&addresses, &ask)).await;
     match answer.map_err(|e| failed(&e))? {
         Ok(_) => Ok((CheckStatus::Passing, format!("UDP connect {target}: Success"))),
         Err(all) => Err(failed(&all.last().map(|e| words(e)).unwrap_or_default())),
@@ -48,7 +48,7 @@ pub(super) async fn listening(target: &str) -> ProbeResult {
         parse_target(target).ok_or_else(|| ProbeError::ListenAddress(target.into()))?;
     let takes = move |s: &Socket| s.address.port() == at.port() && covers(s.address.ip(), at.ip());
     let look = move || sockets(protocol).map(|all| all.iter().any(takes));
-    // The kernel can skip a line if other sockets are closed at the same time.
+    // Look twice, because the kernel's table can skip a line while other sockets are being closed.
     let found = spawn_blocking(move || io::Result::Ok(look()? || look()?)).await;
     match found.map_err(io::Error::other).flatten().map_err(ProbeError::SocketTable)? {
         true => Ok((CheckStatus::Passing, format!("A program listens on {target}"))),
@@ -56,19 +56,18 @@ pub(super) async fn listening(target: &str) -> ProbeResult {
     }
 }
 
-/// Connects to `host:port`. `protocols`: those that can be spoken inside TLS, by their names in
-/// ALPN.
+/// Connects to `host:port`. With TLS, offers `protocols` through ALPN.
 pub(super) async fn open(
     target: &str,
     tls: Option<&Tls>,
     protocols: &[&str],
-    terms: ProbeContext<'_>,
+    context: ProbeContext<'_>,
 ) -> Result<Box<dyn Stream>, ProbeError> {
-    let stream = Box::new(dial(target, terms.limit).await?);
+    let stream = Box::new(dial(target, context.limit).await?);
     let Some(tls) = tls else { return Ok(stream) };
     let host = target.rsplit_once(':').map_or(target, |(host, _)| host);
-    let trust = Trust { tls, own: terms.tls, is_anonymous: terms.is_confined };
-    Ok(trust.start(stream, host, protocols, terms.limit).await?.stream)
+    let trust = Trust { tls, own: context.tls, is_anonymous: context.is_confined };
+    Ok(trust.start(stream, host, protocols, context.limit).await?.stream)
 }
 
 /// The innermost cause of an error.

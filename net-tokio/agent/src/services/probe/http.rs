@@ -19,40 +19,46 @@ use crate::services::Probe;
 /// Runs an HTTP check. Also returns the status of the response.
 pub(super) async fn get(
     probe: &Probe,
-    terms: ProbeContext<'_>,
+    context: ProbeContext<'_>,
 ) -> Result<(StatusCode, (CheckStatus, String)), ProbeError> {
     let Probe::Http { url, method, headers, body, disable_redirects, tls } = probe else {
         return Err(ProbeError::NotHttpCheck);
     };
     let mut headers = headers.clone();
-    // As in Consul: filters of logs look for this name.
+    // Send Consul's default headers, because access log filters match on its user agent.
     for (name, value) in [(USER_AGENT, "Consul Health Check"), (ACCEPT, "text/plain, text/*, */*")]
     {
         if !headers.iter().any(|(given, _)| given.eq_ignore_ascii_case(name.as_str())) {
             headers.push((name.to_string(), vec![value.to_owned()]));
         }
     }
-    let (body, disable_redirects) = (body.clone().into(), *disable_redirects);
-    let is_confined = terms.is_confined;
+    let body = body.clone().into();
+    let disable_redirects = *disable_redirects;
+    let is_confined = context.is_confined;
     let outgoing = Outgoing { url, method, headers, body, disable_redirects, is_confined };
-    // All hosts see the output, and a query from a container's environment can have a secret.
+    // Every agent sees the output, so omit the query string of a container's check, which can
+    // contain a secret from its environment.
     let url = masked(url);
-    let url = url.split_once('?').filter(|_| is_confined).map_or(url.as_str(), |(url, _)| url);
+    let url = match url.split_once('?') {
+        Some((without_query, _)) if is_confined => without_query,
+        _ => url.as_str(),
+    };
     let failed = |cause| ProbeError::Http { method: method.clone(), url: url.into(), cause };
-    let trust = Trust { tls, own: terms.tls, is_anonymous: is_confined };
-    let (response, _connection) = send(outgoing, &trust, terms.limit).await.map_err(failed)?;
-    let (status, can_be_endless) = (response.status(), can_be_endless(&response));
+    let trust = Trust { tls, own: context.tls, is_anonymous: is_confined };
+    let (response, _connection) = send(outgoing, &trust, context.limit).await.map_err(failed)?;
+    let status = response.status();
+    let can_be_endless = can_be_endless(&response);
     let is_redirect = status.is_redirection() && response.headers().contains_key(LOCATION);
     if is_redirect && is_confined && !disable_redirects {
-        // The container answers, so it stays in DNS.
+        // The container did answer, so report only a warning, which keeps it in DNS.
         let why = "to another host or port; use a path that the container answers itself";
         let output = format!("HTTP {method} {url}: {status} {why}");
         return Ok((status, (CheckStatus::Warning, output)));
     }
-    let mut text = Tail::new(terms.output_bytes);
+    let mut text = Tail::new(context.output_bytes);
     let mut body = response.into_body();
     loop {
-        let why = match timeout_at(terms.limit.end, body.frame()).await {
+        let why = match timeout_at(context.limit.end, body.frame()).await {
             Ok(Some(Ok(frame))) => {
                 text.add(frame.data_ref().map_or(&[], |data| data));
                 continue;
@@ -61,15 +67,17 @@ pub(super) async fn get(
             _ if can_be_endless => break,
             Ok(Some(Err(e))) if is_closed(&e) => "the connection was closed".into(),
             Ok(Some(Err(e))) => words(&e),
-            Err(_) => format!("its end did not come within {:?}", terms.limit.time),
+            Err(_) => format!("its end did not come within {:?}", context.limit.time),
         };
-        let (method, url, got) = (method.clone(), url.into(), text.total);
+        let method = method.clone();
+        let url = url.into();
+        let got = text.total;
         return Err(ProbeError::HttpBody { method, url, status, why, got });
     }
     Ok((status, (rate(status), format!("HTTP {method} {url}: {status} Output: {}", text.text()))))
 }
 
-/// Whether an answer is complete without an end: nothing says that it has one.
+/// Whether a response may never end: it has no length and no chunking, or is an event stream.
 fn can_be_endless(response: &Response<Incoming>) -> bool {
     let headers = response.headers();
     let is_stream = |v: &hyper::header::HeaderValue| v.as_bytes().starts_with(b"text/event-stream");

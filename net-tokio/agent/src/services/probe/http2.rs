@@ -17,7 +17,7 @@ use super::{
 
 /// The path of the gRPC health service.
 const HEALTH_PATH: &str = "/grpc.health.v1.Health/Check";
-/// Largest answer of the health service, in bytes. A real one has seven.
+/// Maximum size of a response of the health service. A normal response has seven bytes.
 const MAX_ANSWER_BYTES: usize = 64 << 10;
 /// The names of gRPC's error codes.
 const CODES: [&str; 17] = [
@@ -43,16 +43,20 @@ const CODES: [&str; 17] = [
 const STATUSES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 
 /// Sends a ping to `host:port`.
-pub(super) async fn ping(target: &str, tls: Option<&Tls>, terms: ProbeContext<'_>) -> ProbeResult {
-    let stream = open(target, tls, &["h2"], terms).await?;
+pub(super) async fn ping(
+    target: &str,
+    tls: Option<&Tls>,
+    context: ProbeContext<'_>,
+) -> ProbeResult {
+    let stream = open(target, tls, &["h2"], context).await?;
     let failed = |e: h2::Error| ProbeError::Ping(reason(&e));
-    let started = terms.limit.wait("no HTTP/2 connection", client::handshake(stream)).await?;
-    // Dropping the first part would end the connection.
+    let started = context.limit.wait("no HTTP/2 connection", client::handshake(stream)).await?;
+    // Keep `_requests` alive, because dropping it would close the connection.
     let (_requests, mut connection) = started.map_err(failed)?;
     let mut pings = connection.ping_pong().ok_or(ProbeError::PingUnavailable)?;
     let _connection = Task::start(async { drop(connection.await) });
     let answered =
-        terms.limit.wait("HTTP2 ping failed: no answer", pings.ping(Ping::opaque())).await?;
+        context.limit.wait("HTTP2 ping failed: no answer", pings.ping(Ping::opaque())).await?;
     answered.map_err(failed)?;
     Ok((CheckStatus::Passing, "HTTP2 ping was successful".into()))
 }
@@ -61,7 +65,7 @@ pub(super) async fn ping(target: &str, tls: Option<&Tls>, terms: ProbeContext<'_
 pub(super) async fn health(
     target: &str,
     tls: Option<&Tls>,
-    terms: ProbeContext<'_>,
+    context: ProbeContext<'_>,
 ) -> ProbeResult {
     let (address, service) = target.split_once('/').unwrap_or((target, ""));
     let scheme = if tls.is_some() { "https" } else { "http" };
@@ -72,16 +76,16 @@ pub(super) async fn health(
         .header(TE, "trailers")
         .body(Full::<Bytes>::from(health_request(service)?))
         .map_err(ProbeError::GrpcRequest)?;
-    let stream = open(address, tls, &["h2"], terms).await?;
+    let stream = open(address, tls, &["h2"], context).await?;
     let answer = async {
         let (answer, _connection) = exchange(stream, true, request).await?;
         let (head, body) = answer.into_parts();
         let body = Limited::new(body, MAX_ANSWER_BYTES).collect().await?;
         Ok::<_, Box<dyn std::error::Error + Send + Sync>>((head, body))
     };
-    let answer = terms.limit.wait("no answer", answer).await?;
+    let answer = context.limit.wait("no answer", answer).await?;
     let (head, body) = answer.map_err(|e| ProbeError::GrpcTransport(reason(&*e)))?;
-    // An error without a message has no trailers, but more headers.
+    // A gRPC error without a body has its status in the headers instead of the trailers.
     let trailer = |name| body.trailers().and_then(|t| t.get(name)).or(head.headers.get(name));
     let text = |name| trailer(name).and_then(|v| v.to_str().ok()).unwrap_or_default();
     match text("grpc-status") {
@@ -110,7 +114,7 @@ fn refusal(service: &str, code: &str, message: &str) -> String {
     }
 }
 
-/// Why there is no answer.
+/// Explains an HTTP/2 transport error for the check's output.
 fn reason(e: &(dyn std::error::Error + 'static)) -> String {
     for e in std::iter::successors(Some(e), |&e| e.source()) {
         let inner = e.downcast_ref::<h2::Error>();
@@ -118,7 +122,7 @@ fn reason(e: &(dyn std::error::Error + 'static)) -> String {
             return "the server closed the connection; it may expect TLS, or not speak HTTP/2"
                 .into();
         }
-        // It does not know the bytes that came.
+        // These errors mean that one side could not parse the other's bytes as HTTP/2.
         if inner.is_some_and(|e| e.is_library() || e.is_go_away()) {
             return format!("the server does not speak HTTP/2 on this port ({e})");
         }

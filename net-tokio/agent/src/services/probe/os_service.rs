@@ -11,9 +11,10 @@ use tokio::time::timeout_at;
 
 use super::{ProbeContext, ProbeError, ProbeResult};
 
-pub(super) async fn check(name: &str, terms: ProbeContext<'_>) -> ProbeResult {
+pub(super) async fn check(name: &str, context: ProbeContext<'_>) -> ProbeResult {
     let owned = name.to_owned();
-    let state = match timeout_at(terms.limit.end, spawn_blocking(move || state_of(&owned))).await {
+    let state = match timeout_at(context.limit.end, spawn_blocking(move || state_of(&owned))).await
+    {
         Ok(state) => state.map_err(io::Error::other).flatten(),
         Err(_) => Err(io::ErrorKind::TimedOut.into()),
     };

@@ -22,13 +22,13 @@ const STATE_BYTES: usize = 4096;
 
 /// Runs a program until it exits. If the future is dropped before, or the time is over, the program
 /// and all processes that it has started are killed.
-pub(super) async fn run(args: &[String], terms: ProbeContext<'_>) -> ProbeResult {
+pub(super) async fn run(args: &[String], context: ProbeContext<'_>) -> ProbeResult {
     let (program, rest) = args.split_first().ok_or(ProbeError::NoArgs)?;
     let (mut child, mut output) = start(program, rest).map_err(|e| ProbeError::ScriptStart {
         program: program.clone(),
         cause: obstacle(program, &e),
     })?;
-    let mut tail = Tail::new(terms.output_bytes);
+    let mut tail = Tail::new(context.output_bytes);
     let mut buffer = [0; 4096];
     let mut is_open = true;
     let exit = loop {
@@ -38,14 +38,14 @@ pub(super) async fn run(args: &[String], terms: ProbeContext<'_>) -> ProbeResult
                 _ => is_open = false,
             },
             exit = child.0.wait() => break exit,
-            () = sleep_until(terms.limit.end) => {
+            () = sleep_until(context.limit.end) => {
                 let output = tail.text_with_note();
-                return Err(ProbeError::ScriptTimeout { time: terms.limit.time, output });
+                return Err(ProbeError::ScriptTimeout { time: context.limit.time, output });
             }
         }
     };
-    // What the program has written just before. A process that it has left behind can keep the
-    // pipe open and write for ever, so this ends with what fits into a pipe.
+    // Read what the program wrote just before it exited. A leftover child process can keep the pipe
+    // open and write forever, so stop after one pipe buffer (64 KiB).
     for _ in 0..16 {
         match output.try_read(&mut buffer) {
             Ok(n) if n > 0 => tail.add(&buffer[..n]),
@@ -138,24 +138,24 @@ pub(super) async fn run_in_container(
     docker: &str,
     container: &str,
     args: &[String],
-    terms: ProbeContext<'_>,
+    context: ProbeContext<'_>,
 ) -> ProbeResult {
     let command = |words: &[&str]| -> Vec<String> {
         [docker].iter().chain(words).chain(&[container]).map(|word| (*word).to_owned()).collect()
     };
     let exec = [&command(&["exec"]), args].concat();
-    let (status, output) = run(&exec, terms).await?;
+    let (status, output) = run(&exec, context).await?;
     if status != CheckStatus::Warning {
         return Ok((status, output));
     }
-    // Docker itself exits with 1, too, if it cannot run the program.
+    // Docker also exits with 1 if the container is not running, which is critical and no warning.
     let inspect = command(&["container", "inspect", "--format={{.State.Status}}"]);
-    let (_, state) = run(&inspect, ProbeContext { output_bytes: STATE_BYTES, ..terms }).await?;
+    let (_, state) = run(&inspect, ProbeContext { output_bytes: STATE_BYTES, ..context }).await?;
     let is_running = state.lines().any(|line| line == "running");
     Ok((if is_running { status } else { CheckStatus::Critical }, output))
 }
 
-/// Starts a program. Its two outputs are one pipe.
+/// Starts a program, with stdout and stderr on the same pipe.
 fn start(program: &str, args: &[String]) -> io::Result<(Program, OutputPipe)> {
     let (reader, writer) = OutputPipe::new()?;
     let program = Program::start(program, args, &[], (writer.try_clone()?, writer))?;

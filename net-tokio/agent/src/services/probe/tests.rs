@@ -17,11 +17,12 @@ use tokio::{
 use super::*;
 use crate::services::CheckFields;
 
-/// Nobody listens there. Another test may get a port that was free a moment ago.
+/// A port on which nothing listens. A just-released port would not do: another test may get it.
 const CLOSED: &str = "127.0.0.1:1";
 
 fn definition(fields: CheckFields) -> CheckDefinition {
-    let (id, interval) = (Some("a".to_owned()), Some(Duration::from_secs(10)));
+    let id = Some("a".to_owned());
+    let interval = Some(Duration::from_secs(10));
     CheckDefinition::new(CheckFields { id, interval, ..fields }).unwrap()
 }
 
@@ -71,7 +72,7 @@ async fn a_program_that_does_not_start_has_a_reason() {
     .enumerate()
     {
         let path = dir.path().join(number.to_string()).display().to_string();
-        // A file that this process has opened for writing could not be started.
+        // Let a shell write the file: an open write handle in this process could cause ETXTBSY.
         let write = "printf %s \"$1\" > \"$0\" && chmod $2 \"$0\"";
         let args = ["-c", write, &path, text, mode];
         let written = std::process::Command::new("sh").args(args).status();
@@ -101,11 +102,11 @@ case "$*" in
     *) echo "Cannot connect to the Docker daemon" >&2; exit 1 ;;
 esac
 "#;
-    // A file that this process has opened for writing could not be started.
+    // Let a shell write the file: an open write handle in this process could cause ETXTBSY.
     let write = "printf %s \"$1\" > \"$0\" && chmod +x \"$0\"";
     let written = std::process::Command::new("sh").args(["-c", write, &docker, fake]).status();
     assert!(written.unwrap().success());
-    let terms = ProbeContext::new(Duration::from_secs(60), 99);
+    let context = ProbeContext::new(Duration::from_secs(60), 99);
     for (container, program, status, output) in [
         ("up", "true", CheckStatus::Passing, "fine\n"),
         ("up", "false", CheckStatus::Warning, "low\n"),
@@ -114,10 +115,10 @@ esac
         ("gone", "true", CheckStatus::Critical, "Cannot connect to the Docker daemon\n"),
     ] {
         let args = [program.to_owned()];
-        let run = script::run_in_container(&docker, container, &args, terms).await;
+        let run = script::run_in_container(&docker, container, &args, context).await;
         assert_eq!(run.unwrap(), (status, output.to_owned()), "{program} in {container}");
     }
-    let none = script::run_in_container("/no/docker", "up", &["true".to_owned()], terms).await;
+    let none = script::run_in_container("/no/docker", "up", &["true".to_owned()], context).await;
     assert!(none.unwrap_err().to_string().starts_with("cannot run '/no/docker': "));
 }
 
@@ -125,7 +126,7 @@ esac
 async fn a_script_that_is_too_slow_is_killed_with_its_children() {
     let dir = tempfile::tempdir().unwrap();
     let pids = dir.path().join("pids");
-    // The second one starts when the group still has time, and would sleep for a minute.
+    // The script starts a child that would sleep for a minute, and writes both process IDs.
     let text = format!("sleep 60 & echo $$ $! > {0}.new; mv {0}.new {0}; wait", pids.display());
     let check = definition(CheckFields { timeout: Some(Duration::from_secs(60)), ..script(&text) });
     let running = Task::start(async move { drop(run(&check, 20, None).await) });
@@ -137,7 +138,7 @@ async fn a_script_that_is_too_slow_is_killed_with_its_children() {
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     };
-    // The end of a run that is too slow is the same: its future is dropped.
+    // Dropping the future kills the script in the same way as a timeout does.
     drop(running);
     for pid in both.split_whitespace() {
         let is_running = || {
@@ -158,7 +159,8 @@ async fn serve_http() -> (String, Task) {
     async fn answer(
         request: Request<hyper::body::Incoming>,
     ) -> Result<Response<Full<Bytes>>, hyper::http::Error> {
-        let (method, path) = (request.method().as_str(), request.uri().path());
+        let method = request.method().as_str();
+        let path = request.uri().path();
         let header = |name| request.headers().get(name).and_then(|v| v.to_str().ok());
         let (code, body) = match (method, path) {
             ("POST", "/echo") => (200, header("x").unwrap_or_default().to_owned()),
@@ -207,7 +209,7 @@ async fn http_statuses() {
         format!("HTTP GET {}: 429 Too Many Requests Output: {}", url("/busy"), "y".repeat(20));
     assert_eq!(get("/busy").await, ("warning", busy));
     assert_eq!(get("/other").await.0, "critical");
-    // Other programs accept such URLs, too.
+    // Unescaped characters in a URL are escaped, because other HTTP clients accept them too.
     let (status, output) = get("?q={a=\"b c\"}").await;
     assert!(status == "passing" && output.ends_with("=%7Ba=%22b%20c%22%7D"), "{output}");
     let http = Some(url("/headers"));
@@ -244,7 +246,8 @@ fn issue(dir: &Path) -> TlsSettings {
     };
     let mut ca = CertificateParams::default();
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let (own, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+    let own = KeyPair::generate().unwrap();
+    let key = KeyPair::generate().unwrap();
     let ca_file = write("ca.pem", ca.self_signed(&own).unwrap().pem());
     let certificate = CertificateParams::new(vec!["node-1".to_owned()]).unwrap();
     let certificate = certificate.signed_by(&key, &Issuer::new(ca, own)).unwrap();
@@ -284,9 +287,9 @@ async fn a_check_can_use_the_certificates_of_the_agent() {
         assert!(output.contains(want), "{output}");
     }
     let tls = CheckTls { certificates, name: "node-1".into() };
-    let terms = ProbeContext::new(check.timeout, 99);
-    let terms = ProbeContext { tls: Some(&tls), is_confined: true, ..terms };
-    let output = super::run(&check, terms).await.output;
+    let context = ProbeContext::new(check.timeout, 99);
+    let context = ProbeContext { tls: Some(&tls), is_confined: true, ..context };
+    let output = super::run(&check, context).await.output;
     assert!(output.contains("checks from labels have none"), "{output}");
     let (_, output) = status_of(CheckFields { tls_skip_verify: Some(true), ..fields }).await;
     assert!(
@@ -328,7 +331,8 @@ async fn serve_bytes(answer: &'static [u8], keeps: bool) -> (String, Task) {
 
 #[tokio::test]
 async fn http_answers_of_simple_servers() {
-    let (long, brief) = (Duration::from_secs(60), Duration::from_secs(1));
+    let long = Duration::from_secs(60);
+    let brief = Duration::from_secs(1);
     let headers = "X: 1\r\n".repeat(1000);
     let many = format!("200 OK\r\n{headers}Content-Length: 2\r\n\r\nok");
     for (answer, keeps, timeout, want) in [
@@ -354,7 +358,8 @@ async fn http_answers_of_simple_servers() {
         let whole =
             if answer.starts_with('2') { format!("HTTP/1.1 {answer}") } else { answer.into() };
         let (address, _server) = serve_bytes(whole.leak().as_bytes(), keeps).await;
-        let (http, timeout) = (Some(format!("http://{address}")), Some(timeout));
+        let http = Some(format!("http://{address}"));
+        let timeout = Some(timeout);
         let (status, output) =
             status_of(CheckFields { http, timeout, ..CheckFields::default() }).await;
         assert!(output.ends_with(want), "{answer:?}: {output}");
@@ -498,7 +503,8 @@ async fn grpc_health() {
     let (status, output) = ping(None).await;
     assert!(status == "critical" && output.starts_with("TLS: "), "{output}");
     let (closed, _server) = serve_bytes(b"", false).await;
-    let (h2ping, h2ping_use_tls) = (Some(closed), Some(false));
+    let h2ping = Some(closed);
+    let h2ping_use_tls = Some(false);
     let closed = status_of(CheckFields { h2ping, h2ping_use_tls, ..CheckFields::default() }).await;
     assert!(closed.1.contains("the server closed the connection; "), "{}", closed.1);
 }

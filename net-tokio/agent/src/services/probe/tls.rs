@@ -32,16 +32,16 @@ use crate::services::CheckTls;
 
 pub(super) use quorate_base::transport::Duplex as Stream;
 
-/// Time after which the certificates of this host are read again.
+/// Time after which the system's trust store is read again.
 const SYSTEM_ROOTS_TTL: Duration = Duration::from_secs(60);
 
-/// The certificates that a check accepts, and its own one.
+/// Which server certificates a check accepts, and which client certificate it presents.
 #[derive(Clone, Copy)]
 pub(super) struct Trust<'a> {
     pub(super) tls: &'a Tls,
-    /// Those of the agent, if checks may use them.
+    /// The agent's certificates, if checks may use them.
     pub(super) own: Option<&'a CheckTls>,
-    /// Whether it only trusts the agent's CA, and shows no client certificate.
+    /// Whether the check uses only the agent's CA, and presents no client certificate.
     pub(super) is_anonymous: bool,
 }
 
@@ -88,12 +88,14 @@ async fn config(Trust { tls, own, is_anonymous }: Trust<'_>) -> io::Result<Clien
     } else if let Some(trusted) = trusted {
         trusted
     } else {
-        spawn_blocking(|| of_host(provider)).await?.map_err(io::Error::other)?
+        spawn_blocking(|| system_verifier(provider)).await?.map_err(io::Error::other)?
     };
     let config = config.dangerous().with_custom_certificate_verifier(verifier);
-    Ok(match certificate.filter(|_| !is_anonymous) {
-        Some(own) => config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
-        None => config.with_no_client_auth(),
+    Ok(match certificate {
+        Some(own) if !is_anonymous => {
+            config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)))
+        }
+        _ => config.with_no_client_auth(),
     })
 }
 
@@ -131,7 +133,7 @@ fn about_certificate(e: &CertificateError) -> String {
              or set TLSSkipVerify"
                 .into()
         }
-        // They cannot say for which hosts they are.
+        // X.509 certificates before version 3 have no subjectAltName.
         e if has_old_version(e) => {
             "the certificate has an old version of the format; make one of version 3, which has \
              host names in subjectAltName"
@@ -151,7 +153,7 @@ fn about_certificate(e: &CertificateError) -> String {
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
             let expected = expected.to_str();
-            // They look like `DnsName("a")`.
+            // rustls formats each presented name like `DnsName("a")`.
             let name = |name: &String| name.split('"').nth(1).unwrap_or(name).to_owned();
             match presented.iter().map(name).collect::<Vec<_>>().join(", ") {
                 names if names.is_empty() => format!(
@@ -172,8 +174,8 @@ fn about_certificate(e: &CertificateError) -> String {
     }
 }
 
-/// The verifier with the certificates of this host. Reads files.
-fn of_host(provider: Arc<CryptoProvider>) -> Result<Arc<dyn ServerCertVerifier>, String> {
+/// A verifier for the system's trust store. Blocks on file IO unless it is cached.
+fn system_verifier(provider: Arc<CryptoProvider>) -> Result<Arc<dyn ServerCertVerifier>, String> {
     static LAST: Mutex<Option<(Instant, Arc<dyn ServerCertVerifier>)>> = Mutex::new(None);
     let mut last = LAST.locked();
     if let Some((read, verifier)) = &*last
@@ -192,8 +194,8 @@ fn digest(certificate: &[u8]) -> [u8; 32] {
     Sha256::digest(certificate).into()
 }
 
-/// Accepts the certificates of these CAs, and those in `own` themselves, as other programs
-/// do. `own`: their SHA-256.
+/// Accepts certificates issued by `cas`. Like other TLS clients, it also accepts a certificate that
+/// is itself in the trust store, whose SHA-256 digests are in `own`.
 fn trusting(
     cas: Vec<CertificateDer<'static>>,
     own: BTreeSet<[u8; 32]>,
@@ -240,14 +242,17 @@ mod tests {
         let provider = Arc::new(provider());
         let own = CertificateDer::from(STANDARD.decode(OWN).unwrap());
         let store = |in_it| trusting(vec![own.clone()], in_it, Arc::clone(&provider)).unwrap();
-        let (store, other) = (store(BTreeSet::from([digest(&own)])), store(BTreeSet::new()));
+        let other = store(BTreeSet::new());
+        let store = store(BTreeSet::from([digest(&own)]));
         let verify = |store: &Arc<dyn ServerCertVerifier>, host: &'static str, seconds| {
-            let (name, now) = (ServerName::try_from(host).unwrap(), Duration::from_secs(seconds));
+            let name = ServerName::try_from(host).unwrap();
+            let now = Duration::from_secs(seconds);
             let now = UnixTime::since_unix_epoch(now);
             let verified = store.verify_server_cert(&own, &[], &name, &[], now);
             verified.map(drop).map_err(|e| words(&e))
         };
-        let (soon, late) = (1_800_000_000, 5_000_000_000);
+        let soon = 1_800_000_000;
+        let late = 5_000_000_000;
         assert_eq!(verify(&store, "localhost", soon), Ok(()));
         for (store, host, now, want) in [
             (&store, "other", soon, "the certificate is not for other, but for localhost; "),

@@ -1,4 +1,4 @@
-//! What an older version of quorate has dropped.
+//! Recovers the fields of services and checks that an older version has dropped.
 //!
 //! After a downgrade, the older version reads `services.json` and writes it without the fields that
 //! it does not know. It does not know the journal either. So this version keeps a copy of what it
@@ -13,12 +13,13 @@ use serde_json::Value;
 
 use super::{FILE, Stored, files};
 
-/// The copy in the data directory. It is a link to the file, so it takes no space and no time.
+/// The copy of `services.json`. It is a hard link, so it costs no space and no write.
 pub(super) const COPY: &str = "services.copy";
 
-/// Keeps what is in the file now. `bytes`: the same, in case the system has no links.
+/// Hard-links the copy to the current `services.json`, or writes `bytes` if linking fails.
 pub(super) fn keep(dir: &Path, bytes: &[u8]) -> Result<(), PersistError> {
-    let (copy, link) = (dir.join(COPY), dir.join(format!("{COPY}.tmp")));
+    let copy = dir.join(COPY);
+    let link = dir.join(format!("{COPY}.tmp"));
     let linked = match fs::remove_file(&link) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
         _ => fs::hard_link(dir.join(FILE), &link).and_then(|()| fs::rename(&link, &copy)),
@@ -30,15 +31,17 @@ pub(super) fn keep(dir: &Path, bytes: &[u8]) -> Result<(), PersistError> {
 pub(super) fn complete(dir: &Path, file: &[u8], mut stored: Stored) -> Stored {
     let Ok(copy) = fs::read(dir.join(COPY)) else { return stored };
     let parsed = |bytes| serde_json::from_slice::<Value>(bytes).ok();
-    let (Some(older), Some(newer)) = (parsed(file), parsed(&copy)) else { return stored };
+    let Some(older) = parsed(file) else { return stored };
+    let Some(newer) = parsed(&copy) else { return stored };
     let Ok(mut known) = from_json::<Stored>(&copy) else { return stored };
     known.apply(files::read_journal(dir, known.journal));
 
     let stays = |section: &str| {
-        let (older, newer) = (by_id(&older[section]), by_id(&newer[section]));
+        let older = by_id(&older[section]);
+        let newer = by_id(&newer[section]);
         move |id: &str| match (older.get(id), newer.get(id)) {
             (Some(older), Some(newer)) => is_part(older, newer),
-            // It is only in the journal.
+            // The entry is only in the journal, which the older version never read.
             (None, None) => true,
             _ => false,
         }
@@ -52,7 +55,7 @@ pub(super) fn complete(dir: &Path, file: &[u8], mut stored: Stored) -> Stored {
     for (id, last) in known.results {
         stored.results.entry(id).or_insert(last);
     }
-    // The older version does not know them at all.
+    // The older version does not know tag overrides, so all of them come from the copy.
     stored.tags = known.tags;
     stored
 }
@@ -158,7 +161,8 @@ mod tests {
         assert_eq!(by_id(&again, "ttl").unwrap().notes, "changed");
     }
 
-    /// `tests/releases` has the files. If this fails, do not change them.
+    /// The files in `tests/releases` were written by releases. If this fails, fix the code, not
+    /// them.
     #[test]
     fn everything_in_the_file_of_a_release_is_kept() {
         let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/releases");

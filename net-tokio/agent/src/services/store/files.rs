@@ -2,11 +2,11 @@
 //!
 //! `services.json` has the whole content. Writing all of it for each change would cost more with
 //! every service, so changes are added to `services.journal`, one line for each write. Now and then
-//! the file is written anew, and an empty journal begins. It also happens at the end of the agent,
-//! so that versions without a journal find everything. `downgrade` handles a crash before that.
+//! the file is rewritten, and an empty journal begins. That also happens at shutdown, so that
+//! versions without a journal find everything. `downgrade` handles a crash before that.
 //!
-//! A journal begins with the number that is in its file. One with another number is older than the
-//! file, and does not count.
+//! Each rewrite puts a new random number into both the file and the journal's header. A journal
+//! with another number is left over from before the rewrite, and is ignored.
 
 use std::{
     io::{self, Write},
@@ -78,7 +78,7 @@ pub(super) fn read_journal(dir: &Path, number: u64) -> Vec<JournalEntry> {
     if number == 0 || header.is_none_or(|h| h.journal != number) {
         return Vec::new();
     }
-    // The last line may be incomplete after a crash. Nobody was told that it is saved.
+    // Skip a last line that a crash has cut short. Its write was never acknowledged.
     let complete = lines.filter(|line| line.ends_with(b"\n"));
     let log = |e: &io::Error| {
         tracing::error!(
@@ -96,36 +96,40 @@ enum Work {
     Replace(Stored),
 }
 
-/// Both files, open for writing.
+/// Writes `services.json` and its journal.
 pub(super) struct Files {
     dir: PathBuf,
-    /// `None`: the whole content has to be written next.
+    /// The open journal. `None` if `services.json` has to be rewritten first.
     journal: Option<File>,
-    /// Sizes of the file and of the changes in its journal, in bytes.
-    sizes: (usize, usize),
+    /// The size of `services.json`.
+    file_bytes: usize,
+    /// The size of the journal without its header.
+    journal_bytes: usize,
     /// When the whole content may be written next.
     due: Instant,
 }
 
 impl Files {
     pub(super) fn new(dir: PathBuf) -> Self {
-        Self { dir, journal: None, sizes: (0, 0), due: Instant::now() }
+        Self { dir, journal: None, file_bytes: 0, journal_bytes: 0, due: Instant::now() }
     }
 
-    /// Whether the file misses something, and for how long it may.
+    /// When to rewrite `services.json`, or `None` if it is up to date.
     fn due(&self) -> Option<Instant> {
-        (self.journal.is_none() || self.sizes.1 > 0).then_some(self.due)
+        let is_behind = self.journal.is_none() || self.journal_bytes > 0;
+        is_behind.then_some(self.due)
     }
 
     fn next(&self, registry: &mut Registry, stops: bool) -> Work {
         let keys = registry.take_unsaved();
-        let (file, journal) = self.sizes;
-        // A small file costs little more than a line, and versions without a journal can read it.
-        let is_behind = self.due().is_some() || !keys.is_empty() && file <= MAX_BYTES_PER_SECOND;
+        // Prefer rewriting a small file: it costs little more than a journal line, and versions
+        // without a journal can read it.
+        let is_small = self.file_bytes <= MAX_BYTES_PER_SECOND;
+        let is_behind = self.due().is_some() || (is_small && !keys.is_empty());
         let is_due = is_behind && self.due <= Instant::now();
-        let is_long = journal > file + JOURNAL_BYTES;
+        let is_long = self.journal_bytes > self.file_bytes + JOURNAL_BYTES;
         let has_news = !keys.is_empty() || self.due().is_some();
-        // Only now is it certain when each TTL ends.
+        // At shutdown, TTL checks force a rewrite, because only then are their deadlines final.
         let is_last =
             stops && (has_news || registry.checks().values().find_map(time_left).is_some());
         if self.journal.is_none() || is_due || is_long || is_last {
@@ -145,8 +149,9 @@ impl Files {
             Work::Replace(stored) => self.replace(stored),
         };
         if done.is_err() {
-            // The journal may end with half a line.
-            (self.journal, self.due) = (None, Instant::now() + RETRY_INTERVAL);
+            // The journal may now end with half a line, so abandon it and rewrite both files.
+            self.journal = None;
+            self.due = Instant::now() + RETRY_INTERVAL;
         }
         done
     }
@@ -159,11 +164,11 @@ impl Files {
             let path = self.dir.join(JOURNAL);
             PersistError::Io { action: "write", path, source }
         })?;
-        if self.sizes.1 == 0 {
-            let seconds = u64::try_from(self.sizes.0 / MAX_BYTES_PER_SECOND).unwrap_or(u64::MAX);
+        if self.journal_bytes == 0 {
+            let seconds = u64::try_from(self.file_bytes / MAX_BYTES_PER_SECOND).unwrap_or(u64::MAX);
             self.due = Instant::now() + MIN_REWRITE_INTERVAL + Duration::from_secs(seconds);
         }
-        self.sizes.1 += line.len();
+        self.journal_bytes += line.len();
         Ok(())
     }
 
@@ -174,8 +179,9 @@ impl Files {
         let bytes = encode(&Stored { journal, ..stored })?;
         replace_file(&self.dir, FILE, &bytes, true)?;
         downgrade::keep(&self.dir, &bytes)?;
-        self.sizes = (bytes.len(), 0);
-        // From here on, the old journal does not count.
+        self.file_bytes = bytes.len();
+        self.journal_bytes = 0;
+        // The file has a new journal number, so nothing may be appended to the old journal.
         self.journal = None;
         replace_file(&self.dir, JOURNAL, &line(&Header { journal })?, true)?;
         let path = self.dir.join(JOURNAL);
@@ -203,8 +209,10 @@ pub(in crate::services) async fn save(
     dir: Option<PathBuf>,
     done: watch::Sender<Progress>,
 ) {
-    let (mut changes, mut urgent) = (local.changes(), local.urgent.subscribe());
-    let (mut files, mut log) = (dir.clone().map(Files::new), LogLimit::default());
+    let mut changes = local.changes();
+    let mut urgent = local.urgent.subscribe();
+    let mut files = dir.clone().map(Files::new);
+    let mut log = LogLimit::default();
     loop {
         urgent.borrow_and_update();
         let number = *changes.borrow_and_update();
@@ -248,7 +256,8 @@ mod tests {
 
     fn register(registry: &mut Registry, name: &str, ttl: Option<Duration>) {
         let checks = ttl.map(|ttl| CheckFields { ttl: Some(ttl), ..CheckFields::default() });
-        let (name, checks) = (Some(name.into()), Vec::from_iter(checks));
+        let name = Some(name.into());
+        let checks = Vec::from_iter(checks);
         let service = ServiceDefinition::new(ServiceFields { name, checks, ..Default::default() });
         registry.put_service(service.unwrap(), Source::Api, false).unwrap();
     }
@@ -256,7 +265,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stop_writes_the_file_if_it_lacks_a_change_or_the_end_of_a_ttl() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut files, mut registry) = (Files::new(dir.path().into()), Registry::new("one"));
+        let mut files = Files::new(dir.path().into());
+        let mut registry = Registry::new("one");
         let mut write = |registry: &mut Registry, stops| {
             let work = files.next(registry, stops);
             let is_whole = matches!(work, Work::Replace(_));

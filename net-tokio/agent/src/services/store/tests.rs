@@ -23,7 +23,8 @@ fn a_missing_file_is_empty_and_an_unreadable_one_is_an_error() {
 
 #[test]
 fn the_log_says_what_is_lost() {
-    let (dir, log) = (tempfile::tempdir().unwrap(), Log::capture());
+    let dir = tempfile::tempdir().unwrap();
+    let log = Log::capture();
     let services = [("x".repeat(100_000), ServiceRecord::default())].into();
     assert!(restored(Stored { services, ..Stored::default() }).services().is_empty());
     assert_eq!(log.count("saved service not restored"), 1);

@@ -42,7 +42,8 @@ fn list(names: &[Name]) -> String {
 fn quorum(s: &BootstrapStatus) -> Option<String> {
     let q = s.quorum.as_ref()?;
     let voters: Vec<String> = q.voters.iter().map(|v| v.addr.to_string()).collect();
-    let (cluster, count) = (q.cluster, voters.len());
+    let cluster = q.cluster;
+    let count = voters.len();
     let plural = if count == 1 { "" } else { "s" };
     let part = if s.voter { "one of them" } else { "not one of them" };
     let voters = voters.join(", ");
@@ -51,7 +52,8 @@ fn quorum(s: &BootstrapStatus) -> Option<String> {
 
 /// The line for a server that cannot form a quorum with this one, with advice.
 pub(super) fn conflict(server: &Record, why: BootstrapConflict) -> String {
-    let (name, addr) = (&server.name, server.addr);
+    let name = &server.name;
+    let addr = server.addr;
     match why {
         BootstrapConflict::Expect { ours, theirs } => format!(
             "bootstrap: different -bootstrap-expect: {name} {addr} has {theirs}, this server has \

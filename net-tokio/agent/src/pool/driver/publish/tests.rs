@@ -30,7 +30,8 @@ fn publisher() -> Publisher {
         view: empty,
         revision: None,
         degraded: BTreeSet::new(),
-        time: Default::default(),
+        origin: Duration::ZERO,
+        unix_time: Duration::ZERO,
         coordinate: (Coordinate::ORIGIN, Instant::ZERO),
         shared: Shared::default(),
         meta: Meta::default(),
@@ -55,8 +56,7 @@ fn merge<const N: usize>(p: &mut Publisher, members: [MemberState; N]) -> Touche
     p.merge(changed, Vec::new(), News::default(), |_| None)
 }
 
-/// The number of the last change of the list, and those at which member `n` was created, its
-/// entry changed and its health changed.
+/// The index of the view, and the create, modify and check indexes of member `n`, counted in steps.
 fn indexes(p: &Publisher, n: u8) -> (u64, [u64; 3]) {
     let m = p.view.member(NodeId::from_bytes([n; 16])).unwrap();
     let step = next_index(0, Duration::ZERO);
@@ -73,7 +73,8 @@ fn touched(changed: &[Topic], forgotten: &[Topic]) -> Touched {
 #[test]
 fn each_change_touches_only_the_answers_that_differ() {
     use Topic::{Checks, Members, Nodes};
-    let (node, checks) = (Topic::node("n2"), Topic::node_checks("n2"));
+    let node = Topic::node("n2");
+    let checks = Topic::node_checks("n2");
     let mut p = publisher();
     let me = || (record(1, 0), Status::Alive, false, true);
     let two = |incarnation, status, suspect| (record(2, incarnation), status, suspect, true);
@@ -144,7 +145,8 @@ fn people_can_replace_the_service_of_a_server() {
     };
     merge(&mut p, [server(Status::Alive)]);
     let own = ServiceRecord { name: "consul".into(), port: 8500, ..ServiceRecord::default() };
-    let (owner, key) = (NodeId::from_bytes([2; 16]), RecordKey::service("consul").unwrap());
+    let owner = NodeId::from_bytes([2; 16]);
+    let key = RecordKey::service("consul").unwrap();
     let change = |p: &mut Publisher, body| {
         p.merge(
             Changed::new(),
@@ -166,7 +168,8 @@ fn people_can_replace_the_service_of_a_server() {
 #[test]
 fn the_services_of_a_node_change_with_it() {
     let mut p = publisher();
-    let (instances, service) = (Topic::instances("consul"), Topic::service("consul"));
+    let instances = Topic::instances("consul");
+    let service = Topic::service("consul");
     for (status, listed) in [(Status::Alive, true), (Status::Failed, false)] {
         let t = merge(&mut p, [server(status)]);
         assert!(t.contains(&(service.clone(), true)), "{t:?}");
@@ -181,13 +184,13 @@ fn the_services_of_a_node_change_with_it() {
     assert!(p.view.services.get("consul").is_none());
 }
 
-/// The number of things that are looked at when a host without an agent appears and changes, and
-/// when a member does, if there are as many others of each.
+/// Counts the steps of work when an external node appears and changes, and when a member does, in a
+/// view with `others` further nodes of each kind.
 fn steps_with(others: u32) -> [usize; 4] {
     let mut p = publisher();
     let history = Arc::clone(&p.published.history);
     assert!(history.at(Duration::from_secs(1), true).is_none());
-    p.time.1 = Duration::from_secs(100);
+    p.unix_time = Duration::from_secs(100);
     let of = |n: u32, port| {
         let name = Name::new(format!("n{n}")).unwrap();
         let id = NodeId::from_bytes([n.to_be_bytes(); 4].concat().try_into().unwrap());

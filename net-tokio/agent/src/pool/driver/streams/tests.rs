@@ -112,7 +112,7 @@ async fn an_aborted_stream_is_reset_and_has_no_more_input() {
     s.abort(id);
     let e = timeout(TIMEOUT, remote.read(&mut [0; 8])).await.unwrap().unwrap_err();
     assert_eq!(e.kind(), io::ErrorKind::ConnectionReset);
-    // The next input belongs to another stream.
+    // The aborted stream yields no more input, so the next input is from a new connection.
     let (other, _remote) = accepted(&mut s, addr).await;
     assert_ne!(other, id);
 }

@@ -43,7 +43,7 @@ use crate::{
 
 /// The server in [`view`].
 pub(crate) const LEADER: NodeId = NodeId::from_bytes([10; 16]);
-/// Secrets that nobody has chosen.
+/// A secret in UUID form, which counts as generated and not as chosen by a user.
 pub(crate) const SECRET: &str = "11111111-1111-4111-8111-111111111111";
 pub(crate) const OTHER_SECRET: &str = "22222222-2222-4222-8222-222222222222";
 
@@ -54,14 +54,15 @@ pub(crate) fn switch(denies: bool) -> Record {
     ("acl/switch/".into(), json!({"is_on": true, "denies": denies}))
 }
 
-/// A token with the policy of the same ID. Agents do not learn a secret that somebody has chosen.
+/// A token linked to the policy with the same ID. A non-UUID secret is left out, as the leader does
+/// for agents.
 pub(crate) fn token(accessor: &str, secret: &str) -> Record {
     let secret = if is_uuid(secret) { secret } else { "" };
     let token = json!({"accessor": accessor, "secret": secret, "policies": [accessor]});
     (format!("acl/token/{accessor}"), token)
 }
 
-/// That of a host is one.
+/// A token that is valid only in this datacenter, like the token of an enrolled host.
 pub(crate) fn local_token(accessor: &str, secret: &str) -> Record {
     let (key, mut token) = token(accessor, secret);
     token["is_local"] = true.into();
@@ -89,7 +90,7 @@ pub(crate) fn server(name: &str, last: u8, protocol: u8, status: Status) -> Memb
     server
 }
 
-/// No two CAs may have the same name.
+/// Creates a CA. Each CA in a test needs a distinct name.
 pub(crate) fn authority(name: &str) -> Authority {
     Authority::create(name, Duration::from_secs(86_400)).unwrap()
 }
@@ -97,7 +98,8 @@ pub(crate) fn authority(name: &str) -> Authority {
 /// The certificates of a server with this CA, by default in a cluster with enrollment.
 pub(crate) fn server_tls(ca: &Authority) -> ServerTls {
     let settings = IssuerSettings { authority: Some(ca.clone()), ..IssuerSettings::default() };
-    let (domain, zones) = ("dc1.consul".into(), vec!["consul".into()]);
+    let domain = "dc1.consul".into();
+    let zones = vec!["consul".into()];
     let certificates = Certificates::new(TlsSettings {
         ca_text: Some(ca.certificate().into()),
         verify_outgoing: true,
@@ -117,13 +119,13 @@ pub(crate) async fn pass(ms: u64) {
     sleep(Duration::from_millis(ms)).await;
 }
 
-/// The result, and after how many milliseconds it has come.
+/// Runs `work`, and returns its result with the elapsed milliseconds.
 pub(crate) async fn timed<T>(work: impl Future<Output = T>) -> (T, u128) {
     let (result, time) = rig::timed(work).await;
     (result, time.as_millis())
 }
 
-/// The same, while something happens after `ms` milliseconds.
+/// Like [`timed`], but also calls `event` after `ms` milliseconds.
 pub(crate) async fn timed_with<T>(
     work: impl Future<Output = T>,
     ms: u64,
@@ -138,7 +140,7 @@ pub(crate) async fn timed_with<T>(
 
 type Handler = Box<dyn Fn(&Manage) -> Response + Send + Sync>;
 
-/// Leaves a request open until it has an answer.
+/// A model of the leader. It leaves a request pending until it has an answer for it.
 #[derive(Default)]
 struct Leader {
     index: u64,
@@ -274,7 +276,7 @@ pub(crate) struct Setup {
 
 pub(crate) struct Agent {
     pub(crate) handle: AgentHandle,
-    /// For a test that starts its services.
+    /// The parts that a test needs to start the agent's local services.
     pub(crate) local: Option<LocalParts>,
     published: Published,
     leader: watch::Sender<Leader>,
@@ -284,7 +286,8 @@ pub(crate) struct Agent {
 
 impl Agent {
     pub(crate) fn start(Setup { access, keys, is_client, datacenters }: Setup) -> Self {
-        let (mut info, mut view) = (info(), view(20));
+        let mut info = info();
+        let mut view = view(20);
         if is_client {
             let own = &view.by_name("agent-two").unwrap().record;
             info = AgentInfo { name: own.name.clone(), id: own.id, role: Role::Client, ..info };
@@ -293,7 +296,8 @@ impl Agent {
         let published = Published::from(view);
         let (node, commands) = NodeHandle::new(info, published.clone());
         let pool = Pool::start(commands, keys.clone());
-        let (data_dir, runs_store) = (Some(DIR.into()), !is_client);
+        let data_dir = Some(DIR.into());
+        let runs_store = !is_client;
         let config =
             HandleConfig { access, data_dir, keys, check_tls: None, runs_store, datacenters };
         let (handle, local, calls) = AgentHandle::with(node, published.clone(), config);
@@ -330,7 +334,8 @@ impl Agent {
         self.change_view(|view| {
             let cluster = view.bootstrap().quorum.as_ref().map(|quorum| quorum.cluster);
             for id in voters {
-                let (is_serving, voters) = (leader == Some(*id), voters.to_vec());
+                let is_serving = leader == Some(*id);
+                let voters = voters.to_vec();
                 view.set_lead(
                     *id,
                     Some(Lead { term: 1, is_serving, voters, cluster, ..Lead::default() }),
@@ -345,13 +350,13 @@ impl Agent {
             .send_modify(|leader| (leader.index, leader.acls) = (leader.index + 1, records.into()));
     }
 
-    /// Gives the agent a copy of them.
+    /// Gives the agent a copy of the leader's ACLs.
     pub(crate) fn copy_acls(&self) {
         let leader = self.leader.borrow();
         self.handle.access().update(leader.index, true, encoded(&leader.acls));
     }
 
-    /// Both of these.
+    /// Sets the ACLs both at the leader and in the agent's copy.
     pub(crate) fn know(&self, records: &[Record]) {
         self.set_acls(records);
         self.copy_acls();
@@ -387,7 +392,7 @@ impl Agent {
         std::mem::take(&mut self.requests.locked())
     }
 
-    /// The same, but returns only one operation.
+    /// Takes all requests that the leader has received, and returns those for `route`.
     pub(crate) fn take(&self, route: &Route) -> Vec<(Instant, Manage)> {
         let of_route = |(at, request)| match request {
             Request::Manage(request) if route.is_for(&request) => Some((at, *request)),

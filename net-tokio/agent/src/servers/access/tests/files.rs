@@ -16,7 +16,7 @@ async fn running(config: AccessConfig) -> Agent {
     agent
 }
 
-/// Whether a restart would bring them back. `None`: there is no copy.
+/// Whether the tokens `a` and `b` would be valid after a restart. `None` if no copy is saved.
 fn saved() -> Option<[bool; 2]> {
     let copy = Deletions::default().load_copy(Path::new(DIR))?;
     Some([SECRET, OTHER_SECRET].map(|secret| copy.book.who(secret, 0).is_some()))

@@ -23,7 +23,7 @@ fn recovery(agent: &Agent) -> Who {
     who
 }
 
-/// Whether it may read a service, register one, and read the keyring.
+/// Whether `who` may read a service, register one, and read the keyring.
 fn extras(who: &Who) -> [bool; 3] {
     let service = |access| who.may(Kind::Service, "web", access);
     [service(Access::Read), service(Access::Write), who.may_whole(Whole::Keyring, Access::Read)]
@@ -41,7 +41,7 @@ async fn the_recovery_token_has_only_its_rules_unless_default_allow_is_known() {
         (true, Some(acls_off()), false),
         (true, Some(switch(true)), false),
         (true, Some(switch(false)), true),
-        // The servers may deny.
+        // Without a copy, default allow does not apply, because the servers may have deny rules.
         (false, None, false),
         (false, Some(switch(true)), false),
         (false, Some(switch(false)), true),
@@ -71,7 +71,7 @@ async fn without_servers_the_recovery_token_also_may_do_what_anybody_may() {
         sleep(CATCH_UP_TIMEOUT).await;
         let who = recovery(&agent);
         assert_eq!(extras(&who), want, "{denies} {expects_cluster}");
-        // Those with the same ID share cached responses.
+        // Callers with the same rights ID share cached responses, so these IDs must all differ.
         let anybody = agent.handle.access().somebody(&Caller::Anybody);
         assert!([who].iter().chain(&anybody).all(|who| ids.insert(who.rights_id())));
     }
@@ -100,7 +100,8 @@ async fn without_a_copy_the_recovery_token_may_recover_only_a_server_that_has_no
 #[tokio::test(start_paused = true)]
 async fn the_token_of_a_prepared_query_does_not_count_in_a_copy_without_acls() {
     let _host = TestHost::install();
-    let (agent, query) = (start(true), Prepared { token: "a".into(), ..Prepared::default() });
+    let agent = start(true);
+    let query = Prepared { token: "a".into(), ..Prepared::default() };
     for (switch, counts) in [(acls_off(), false), (switch(true), true)] {
         agent.know(&[switch, token("a", OTHER_SECRET)]);
         assert_eq!(agent.handle.access().asker(&query, recovery(&agent)).is_ok(), counts);

@@ -45,7 +45,8 @@ async fn a_partial_copy_is_compared_less_often_but_asks_about_unknown_tokens() {
 #[tokio::test(start_paused = true)]
 async fn many_changes_are_copied_in_quick_rounds_with_pauses() {
     let _host = TestHost::install();
-    let (agent, other) = (secondary(true), server("other", 20, message::SINCE, Status::Alive));
+    let agent = secondary(true);
+    let other = server("other", 20, message::SINCE, Status::Alive);
     let groups = Replied::Http { status: 200, headers: Vec::new(), body: "{}".into() };
     let _peer = Peer::in_pool(20, "dc1", message::Response::Passed(groups));
     agent.set_member(other);

@@ -43,17 +43,17 @@ use crate::{
 /// The size of an agent's catalog.
 pub(crate) const CATALOG_BYTES: usize = 2 << 20;
 
-/// How an agent differs from the usual one.
+/// Options for an agent under test.
 #[derive(Default)]
 pub(crate) struct Setup {
     pub(crate) datacenters: Option<Arc<Datacenters>>,
-    /// Whether it remembers a member from an earlier run.
+    /// Whether the agent remembers a member from an earlier run.
     pub(crate) has_saved_peers: bool,
 }
 
 type Script = Box<dyn FnMut(&Call) -> Option<Response> + Send>;
 
-/// Lies between the store and the server in its process.
+/// Records the requests from the store to its local server, and lets a script answer them.
 #[derive(Default)]
 struct Tap {
     calls: Vec<Call>,
@@ -64,9 +64,9 @@ pub(crate) struct Agent {
     handle: AgentHandle,
     published: Published,
     tap: Arc<Mutex<Tap>>,
-    /// What the script has not answered.
+    /// The requests that the script has left to the real server.
     passed: Option<mpsc::Receiver<LocalRequest>>,
-    /// Whether its node refuses to publish records.
+    /// Whether the agent's gossip node refuses to publish records.
     pub(crate) refuses_records: Arc<AtomicBool>,
     _tasks: [Task; 2],
 }
@@ -82,15 +82,19 @@ impl Deref for Agent {
 impl Agent {
     pub(super) fn start(rig: &Rig, published: Published, setup: Setup) -> Self {
         let own = published.view.load().local().unwrap().record.clone();
-        let (name, id, role) = (own.name.clone(), own.id, own.role);
+        let name = own.name.clone();
+        let id = own.id;
+        let role = own.role;
         let info = AgentInfo { name, id, role, advertise: own.addr, ..info() };
         let mut node = node(&info, setup.has_saved_peers);
         let publisher = Publisher::new(&mut node, info.label.clone(), Duration::ZERO);
         let (handle, commands) = NodeHandle::new(info, published.clone());
-        let (runs_store, datacenters) = (role.is_server(), setup.datacenters);
+        let runs_store = role.is_server();
+        let datacenters = setup.datacenters;
         let config = HandleConfig { runs_store, datacenters, ..HandleConfig::default() };
         let (handle, _, requests) = AgentHandle::with(handle, published.clone(), config);
-        let (tap, refuses_records) = (Arc::default(), Arc::default());
+        let tap = Arc::default();
+        let refuses_records = Arc::default();
         let (pass, passed) = servers::channel();
         let gossip = Gossip {
             rig: rig.clone(),
@@ -111,18 +115,19 @@ impl Agent {
         edit(&self.published, change);
     }
 
-    /// Answers requests for the server in this process. With `None`, the real one gets them.
+    /// Lets `script` answer requests for the local server. If it returns `None`, the real server
+    /// does.
     pub(crate) fn script(&self, script: impl FnMut(&Call) -> Option<Response> + Send + 'static) {
         self.store().is_reading.store(false, Relaxed);
         self.tap.locked().script = Some(Box::new(script));
     }
 
-    /// The requests for that server since the last call.
+    /// Takes the requests that the local server has been sent since the last call.
     pub(crate) fn calls(&self) -> Vec<Call> {
         std::mem::take(&mut self.tap.locked().calls)
     }
 
-    /// Who waits for the sessions of that server.
+    /// Takes the pending request for the local server's sessions.
     pub(crate) fn wants_sessions(&self) -> Option<oneshot::Sender<Vec<Session>>> {
         self.store().sessions_request.locked().take()
     }
@@ -193,8 +198,8 @@ fn node(info: &AgentInfo, has_saved_peers: bool) -> Node {
     node
 }
 
-/// Stands in for the driver of the node. All agents learn at once what a server says about itself.
-/// Shared records stay here.
+/// Stands in for the gossip driver. A server's leader announcement reaches all agents at once,
+/// while shared records appear only in this agent's view.
 struct Gossip {
     rig: Rig,
     node: Node,

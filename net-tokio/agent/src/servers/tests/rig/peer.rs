@@ -26,10 +26,10 @@ use crate::rpc::{
 
 /// What a peer does with a request.
 pub(crate) enum Reaction {
-    /// It answers after this time.
+    /// Sends the response after this delay.
     After(Duration, Response),
     Silence,
-    /// It ends the connection.
+    /// Closes the connection.
     Close,
 }
 
@@ -42,9 +42,9 @@ impl Reaction {
 /// What has reached a peer.
 #[derive(Default)]
 pub(crate) struct Seen {
-    /// For each connection, the node that it has named.
+    /// The node ID in the handshake of each connection.
     pub(crate) connections: Vec<Option<NodeId>>,
-    /// Number of those that have ended.
+    /// Number of connections that have ended.
     pub(crate) closed: usize,
     pub(crate) requests: Vec<(Instant, Request)>,
 }
@@ -65,24 +65,27 @@ impl Peer {
         Self::listen(n, &["dc1", ALL_DATACENTERS], Box::new(script))
     }
 
-    /// One that never answers.
+    /// A peer that never answers.
     pub(crate) fn silent(n: u8) -> Self {
         Self::start(n, |_, _| Reaction::Silence)
     }
 
-    /// One that belongs to a single pool, and gives the same answer to everything after 5 ms.
+    /// A peer that belongs to a single pool, and gives `answer` to every request after 5 ms.
     pub(crate) fn in_pool(n: u8, pool: &str, answer: Response) -> Self {
         Self::listen(n, &[pool], Box::new(move |_, _| Reaction::After(ms(5), answer.clone())))
     }
 
     fn listen(n: u8, pools: &[&str], script: Script) -> Self {
         let labels = Vec::from_iter(pools.iter().map(|pool| Label::new(*pool).unwrap()));
-        let (listener, seen) = (TcpListener::bind(port(n)).unwrap(), Arc::default());
-        let (shared, script) = (Arc::clone(&seen), Arc::new(Mutex::new(script)));
+        let listener = TcpListener::bind(port(n)).unwrap();
+        let seen = Arc::default();
+        let shared = Arc::clone(&seen);
+        let script = Arc::new(Mutex::new(script));
         let accept = async move {
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
-                let (seen, script) = (Arc::clone(&shared), Arc::clone(&script));
+                let seen = Arc::clone(&shared);
+                let script = Arc::clone(&script);
                 connections.spawn(serve(stream, labels.clone(), seen, script));
             }
         };
