@@ -88,8 +88,8 @@ impl Delta {
     pub(super) fn answers(&mut self, all: &Resources) -> Vec<Response> {
         let mut answers: Vec<_> =
             Kind::ALL.into_iter().filter_map(|kind| self.changes(kind, all)).collect();
-        // Last, because an old listener may have used them. Envoy itself drops what it has asked
-        // for by name.
+        // Clusters are removed last, because an old listener may have used them. Envoy itself
+        // drops the other kinds, which it has asked for by name.
         let gone = self.gone(Kind::Cluster, all);
         if !gone.is_empty() {
             answers.push(self.answer(Kind::Cluster, Vec::new(), gone));
@@ -104,7 +104,7 @@ impl Delta {
     }
 
     fn changes(&mut self, kind: Kind, all: &Resources) -> Option<Response> {
-        // In the same answer, because a new listener may need the port of an old one.
+        // Old listeners are removed in the answer that adds new ones, which may need their ports.
         let gone = if kind == Kind::Listener { self.gone(kind, all) } else { Vec::new() };
         let own = self.kinds.get_mut(&kind)?;
         let resource = |(name, item): (&String, &Item)| Resource {

@@ -26,7 +26,7 @@ pub(super) const UNAUTHENTICATED: u16 = 16;
 /// Why a stream ends.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum StreamEnd {
-    /// The client has ended it, or the connection is lost.
+    /// The client has ended the stream, or the connection is lost.
     Closed,
     /// The client gets this status and text.
     Refused(u16, &'static str),
@@ -49,7 +49,7 @@ impl From<h2::Error> for StreamEnd {
 pub(super) struct GrpcCall {
     from: RecvStream,
     to: SendStream<Bytes>,
-    /// The beginning of the next requests.
+    /// Bytes that were received and not yet decoded as a request.
     unread: BytesMut,
 }
 
@@ -66,7 +66,7 @@ impl GrpcCall {
         decode(self.read_bytes().await?)
     }
 
-    /// The same, for [`decode`].
+    /// The bytes of the next request, which [`decode`] can read. Cancel safe.
     pub(super) async fn read_bytes(&mut self) -> Result<Bytes, StreamEnd> {
         loop {
             if let Some(message) = take_bytes(&mut self.unread)? {

@@ -24,6 +24,14 @@ pub trait Typed: Message + Sized {
     }
 }
 
+/// Encodes a message together with further fields of the same type of Envoy's API.
+pub(super) fn merged<T: Typed, A: Typed>(message: &T, additions: &A) -> Any {
+    debug_assert_eq!(T::URL, A::URL);
+    let mut value = message.encode_to_vec();
+    value.extend(additions.encode_to_vec());
+    Any { type_url: T::URL.to_owned(), value: value.into() }
+}
+
 /// Defines messages. A field has its number, name and type, and then its kind for `prost`.
 macro_rules! messages {
     ($(
@@ -40,7 +48,7 @@ macro_rules! messages {
     )*};
 }
 
-// General ones.
+// General messages.
 messages! {
     Any {
         1 type_url: String [string],
@@ -249,7 +257,64 @@ messages! {
     }
 }
 
-// Rules.
+// Further fields of messages above, whose structs are public and so cannot get new fields. In
+// Protocol Buffers, a message whose bytes are appended to another one of its type merges with it.
+messages! {
+    ClusterAdditions = "config.cluster.v3.Cluster" {
+        19 outlier_detection: Option<OutlierDetection> [message],
+    }
+    OutlierDetection {
+        1 consecutive_5xx: Option<u32> [message],
+        2 interval: Option<Duration> [message],
+        3 base_ejection_time: Option<Duration> [message],
+        4 max_ejection_percent: Option<u32> [message],
+        5 enforcing_consecutive_5xx: Option<u32> [message],
+    }
+    ListenerAdditions = "config.listener.v3.Listener" {
+        20 connection_balance_config: Option<BalanceConfig> [message],
+    }
+    BalanceConfig {
+        1 exact_balance: Option<Empty> [message],
+    }
+    TcpProxyAdditions = "extensions.filters.network.tcp_proxy.v3.TcpProxy" {
+        5 access_log: Vec<AccessLog> [message, repeated],
+    }
+}
+
+// Access logs.
+messages! {
+    AccessLog {
+        1 name: String [string],
+        4 typed_config: Option<Any> [message],
+    }
+    FileLog = "extensions.access_loggers.file.v3.FileAccessLog" {
+        1 path: String [string],
+        5 log_format: Option<LogFormat> [message],
+    }
+    StdoutLog = "extensions.access_loggers.stream.v3.StdoutAccessLog" {
+        1 log_format: Option<LogFormat> [message],
+    }
+    StderrLog = "extensions.access_loggers.stream.v3.StderrAccessLog" {
+        1 log_format: Option<LogFormat> [message],
+    }
+    LogFormat {
+        2 json_format: Option<JsonObject> [message],
+        5 text_format_source: Option<DataSource> [message],
+    }
+    JsonObject {
+        1 fields: BTreeMap<String, JsonValue> [btree_map = "string, message"],
+    }
+    JsonValue {
+        3 string_value: Option<String> [string, optional],
+        5 struct_value: Option<JsonObject> [message],
+        6 list_value: Option<JsonList> [message],
+    }
+    JsonList {
+        1 values: Vec<JsonValue> [message, repeated],
+    }
+}
+
+// The RBAC filter, which enforces intentions.
 messages! {
     RbacFilter = "extensions.filters.network.rbac.v3.RBAC" {
         1 rules: Option<Rbac> [message],

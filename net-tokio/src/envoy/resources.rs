@@ -4,11 +4,13 @@
 //! listener depends on as little as possible, and must stay the same from one version of quorate
 //! to the next.
 
+mod access_logs;
 mod expose;
 mod intentions;
 mod parts;
 #[cfg(test)]
 pub(super) mod tests;
+mod tuning;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +30,7 @@ use super::message::{
     Any, Assignment, BindConfig, Cluster, CommonTls, ConnectionOptions, DataSource, DownstreamTls,
     EdsClusterConfig, Extension, ExtensionSource, Filter, FilterChain, FilterChainMatch,
     LbEndpoint, Listener, RbacFilter, Secret, SocketOption, StringMatcher, TcpKeepalive,
-    TlsCertificate, TransportSocketMatch, Typed, UpstreamTls,
+    TlsCertificate, TransportSocketMatch, Typed, UpstreamTls, merged,
 };
 use parts::{
     CA_SECRET, CLIENTS_SECRET, LEAF_SECRET, ads, assignment, listener, tcp_proxy, tls, transport,
@@ -58,7 +60,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// All of them, in the order in which Envoy needs them.
+    /// All kinds, in the order in which Envoy needs them.
     pub(super) const ALL: [Self; 5] =
         [Self::Secret, Self::Cluster, Self::Instances, Self::Filter, Self::Listener];
 
@@ -83,7 +85,8 @@ pub(super) struct Item {
     /// A hash of the content, so that it is the same after a restart of the agent.
     pub(super) version: String,
     pub(super) body: Any,
-    /// Whether the agent does not know the destination yet. What Envoy has is better then.
+    /// Whether the resource was made before the agent knew the destination's instances. Such a
+    /// guess never replaces a version that Envoy already has.
     pub(super) is_guess: bool,
 }
 
@@ -138,14 +141,17 @@ impl Resources {
         all
     }
 
-    /// Those of one kind.
+    /// The resources of one kind, by name.
     pub(super) fn of(&self, kind: Kind) -> &BTreeMap<String, Item> {
         &self.0[kind as usize]
     }
 
     fn add<T: Typed>(&mut self, name: &str, message: &T, is_guess: bool) {
-        let Some(kind) = Kind::of(T::URL) else { return };
-        let body = message.any();
+        self.add_encoded(name, message.any(), is_guess);
+    }
+
+    fn add_encoded(&mut self, name: &str, body: Any, is_guess: bool) {
+        let Some(kind) = Kind::of(&body.type_url) else { return };
         let hash = digest(&SHA256, &body.value);
         let version = store::hex(&hash.as_ref()[..12]);
         self.0[kind as usize].insert(name.to_owned(), Item { version, body, is_guess });
@@ -183,7 +189,8 @@ impl Resources {
             false => (None, Some(source)),
         };
         let rules = Filter { name: INTENTIONS_FILTER.into(), typed_config, config_discovery };
-        let filters = vec![rules, tcp_proxy(LOCAL_CLUSTER, "public_listener")];
+        let settings = &own.sidecar.settings;
+        let filters = vec![rules, tcp_proxy(LOCAL_CLUSTER, "public_listener", settings)];
         let chain = |common_tls_context, filter_chain_match| FilterChain {
             filter_chain_match,
             filters: filters.clone(),
@@ -200,13 +207,15 @@ impl Resources {
         // The numbers of Linux: SO_KEEPALIVE, TCP_KEEPIDLE, TCP_KEEPINTVL and TCP_KEEPCNT.
         let (idle, interval, probes) = if own.has_rto_max { PEER_KEEPALIVE } else { KEEPALIVE };
         let mut options = vec![(1, 9, 1), (6, 4, idle), (6, 5, interval), (6, 6, probes)];
-        options.extend(own.has_rto_max.then_some(RTO_MAX));
-        options.retain(|_| address.1 != 0 && quorate_host::net::proxy::HAS_LINUX_SOCKET_OPTIONS);
+        if own.has_rto_max { options.push(RTO_MAX); }
+        let is_unix_socket = address.1 == 0;
+        if is_unix_socket || !quorate_host::net::proxy::HAS_LINUX_SOCKET_OPTIONS { options.clear(); }
+        let balance = tuning::balance(&settings["Config"], "balanceinboundconnections");
         for at in parts::dual_stack(own.sidecar, address) {
             let mut public = listener("public_listener", &at, former.clone());
             public.filter_chains.push(current.clone());
             public.socket_options = options.iter().copied().map(socket_option).collect();
-            self.add(&public.name, &public, false);
+            self.add_encoded(&public.name, merged(&public, &balance), false);
         }
     }
 
@@ -217,32 +226,40 @@ impl Resources {
         to: &Destination,
         reach: Option<&Endpoints>,
     ) {
-        let (name, is_guess) = (cluster_name(to), reach.is_none());
+        let name = cluster_name(to);
+let is_guess = reach.is_none();
+let settings = &own.sidecar.settings;
         let upstreams = own.sidecar.upstreams.iter().filter(|upstream| upstream.destination == *to);
         let Some(patience_ms) = upstreams.clone().map(|u| u.patience_ms).max() else { return };
         let found = reach.filter(|reach| !reach.service.is_empty());
         let mut cluster = cluster(own.setup, to, found, patience_ms);
-        cluster.upstream_bind_config =
-            own.has_rto_max.then(|| BindConfig { socket_options: vec![socket_option(RTO_MAX)] });
-        self.add(&name, &cluster, is_guess);
+        if own.has_rto_max {
+            cluster.upstream_bind_config = Some(BindConfig { socket_options: vec![socket_option(RTO_MAX)] });
+        }
+        let config = upstream_config(settings, to);
+        cluster.circuit_breakers = Some(tuning::circuit_breakers(config));
+        self.add_encoded(&name, merged(&cluster, &tuning::passive_health_check(config)), is_guess);
 
         let targets = found.into_iter().flat_map(endpoints);
         self.add(&name, &assignment(&name, targets), reach.is_none_or(|reach| reach.is_unseen));
 
-        // Rules by name only keep new connections out. With this change of the listener, Envoy
-        // also ends the open ones, and no others.
+        // The destination's RBAC filter only keeps new connections out. A denying filter at this
+        // end changes the upstream's listener, so Envoy also ends the open connections there.
         let rules = found.and_then(|reach| reach.rules.as_ref());
         let is_forbidden = rules.is_some_and(|rules| !rules.allow(&own.sidecar.service));
+        let mut chain = FilterChain::default();
+        if is_forbidden {
+            chain.filters.push(parts::filter(&parts::rules(&Rules::default())));
+        }
+        chain.filters.push(tcp_proxy(&name, &name, settings));
+        let balance = tuning::balance(config, "balanceoutboundconnections");
         for upstream in upstreams {
-            let refusal = is_forbidden.then(|| parts::filter(&parts::rules(&Rules::default())));
-            let filters = refusal.into_iter().chain([tcp_proxy(&name, &name)]).collect();
-            let chain = FilterChain { filters, ..FilterChain::default() };
             for at in parts::dual_stack(own.sidecar, &upstream.listen) {
                 let mut listener = listener("upstream", &at, chain.clone());
                 if let Some(pipe) = listener.address.as_mut().and_then(|at| at.pipe.as_mut()) {
-                    pipe.mode = socket_mode(&own.sidecar.settings, upstream).unwrap_or_default();
+                    pipe.mode = socket_mode(settings, upstream).unwrap_or_default();
                 }
-                self.add(&listener.name, &listener, is_guess);
+                self.add_encoded(&listener.name, merged(&listener, &balance), is_guess);
             }
         }
     }
@@ -317,6 +334,18 @@ fn cluster(
         upstream_connection_options: Some(ConnectionOptions { tcp_keepalive }),
         ..parts::cluster(&cluster_name(to), patience_ms, 0)
     }
+}
+
+/// The `Config` of the upstream that leads to a destination. Several upstreams with one destination
+/// share an Envoy cluster, so the first one counts.
+fn upstream_config<'a>(settings: &'a Value, to: &Destination) -> &'a Value {
+    let mut upstreams = settings["Upstreams"].as_array().into_iter().flatten();
+    let found = upstreams.find(|given| {
+        let is_query = given["DestinationType"] == "prepared_query";
+        let datacenter = given["Datacenter"].as_str().unwrap_or_default();
+        given["DestinationName"] == to.name && is_query == to.is_query && datacenter == to.datacenter
+    });
+    found.map_or(&Value::Null, |given| &given["Config"])
 }
 
 /// The permissions that the registration gives to the Unix socket of an upstream.

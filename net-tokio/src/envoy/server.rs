@@ -36,7 +36,7 @@ use super::{
 /// The method for Envoy.
 const METHOD: &str =
     "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources";
-/// The answer for all others.
+/// The error for a call of a gRPC method that the agent does not have.
 const OTHER_METHOD: &str = "quorate has only DeltaAggregatedResources of Envoy's API version 3; \
                             create the bootstrap file with 'quorate connect envoy -bootstrap'";
 /// The first bytes of a connection with HTTP/2.
@@ -68,7 +68,7 @@ pub(crate) fn start(
     listeners: Vec<Acceptor>,
     http: HttpStreams,
 ) -> Vec<Task> {
-    // A low limit of open files has reduced that of HTTP.
+    // The limit of HTTP connections already allows for a low limit of open files, so follow it.
     let most = http.max_connections().clamp(256, MAX_CONNECTIONS);
     let limit = ConnectionLimit::new(most).per_address(usize::MAX);
     let server = Arc::new(GrpcServer { handle: handle.clone(), http, limit });
@@ -104,7 +104,7 @@ async fn listen(listener: Acceptor, server: Arc<GrpcServer>) {
     }
 }
 
-/// Serves a connection. Returns what the operator has to know.
+/// Serves a connection. Returns a warning for the log, if the operator has to know how it ended.
 async fn serve(
     server: Arc<GrpcServer>,
     accepted: Accepted,
@@ -177,7 +177,7 @@ async fn answer(
     let caller = Caller::new(String::from_utf8_lossy(token.unwrap_or_default()).trim());
     let Ok(mut call) = GrpcCall::accept(body, respond) else { return };
     let end = match head.uri.path() {
-        // The stream has the private key of a service.
+        // The stream carries a service's private key, which a read-only client must not get.
         METHOD if !server.http.may_write(ip) => {
             Err(StreamEnd::Refused(PERMISSION_DENIED, READ_ONLY))
         }
@@ -209,7 +209,7 @@ mod tests {
         let (mut client, connection) = h2::client::handshake(own).await.unwrap();
         let fields =
             [":method", "POST", ":scheme", "http", ":authority", "a", ":path", METHOD, "x"];
-        // HTTP/2 counts 32 bytes more for each of the five.
+        // HTTP/2 counts 32 bytes of overhead for each of the five header fields.
         let least = fields.concat().len() + 5 * 32;
         let streams = Vec::from_iter(sizes.iter().map(|bytes| {
             let request =

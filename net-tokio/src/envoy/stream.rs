@@ -35,7 +35,7 @@ use super::{
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time until a listener is sent again whose port was taken.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// What Envoy says about such a listener.
+/// The words in Envoy's error about a listener whose port is taken.
 const BIND_ERROR: &str = "cannot bind";
 /// Maximum number of characters that the log shows of a text from Envoy.
 const MAX_LOGGED_CHARS: usize = 500;
@@ -58,7 +58,7 @@ struct XdsStream<'a> {
     /// See [`HAS_RTO_MAX`].
     has_rto_max: bool,
     needs_inline_filters: bool,
-    /// `None`: Envoy must get nothing now.
+    /// The proxy's setup. While it is `None`, no resources are sent to Envoy.
     setup: Option<Arc<Setup>>,
     followed: BTreeMap<Destination, UpstreamWatch>,
     resources: Resources,
@@ -67,14 +67,14 @@ struct XdsStream<'a> {
     repeat_at: Option<Instant>,
     /// The problem of the setup that the log has named last.
     told: String,
-    /// The same for what Envoy has refused, by kind.
+    /// Envoy's last refusal that the log has named, for each kind of resource.
     refusals: BTreeMap<Kind, String>,
 }
 
 /// Serves a stream.
 ///
 /// # Errors
-/// Why it has ended. It does not end otherwise.
+/// Always ends with an error, which says why the stream was closed.
 pub(super) async fn serve(
     handle: &AgentHandle,
     caller: Caller,
@@ -223,7 +223,8 @@ impl XdsStream<'_> {
                 {
                     self.resources.set_destination(own, to, Some(&reach));
                 }
-                (followed.latest, followed.told) = (Some(reach), String::new());
+                followed.latest = Some(reach);
+followed.told.clear();
             }
             Err(why) => {
                 let why = why.to_string();
@@ -239,7 +240,7 @@ impl XdsStream<'_> {
     }
 }
 
-/// Whether a problem is another one than the last. It becomes the last one.
+/// Stores `problem` in `last`, and returns whether it differs from the one before.
 fn is_news(last: &mut String, problem: &str) -> bool {
     std::mem::replace(last, problem.to_owned()) != problem
 }

@@ -6,7 +6,7 @@ use quorate_http::OLDEST_ENVOY;
 
 /// The first version that loads a network filter with `config_discovery` (ECDS).
 const FILTER_DISCOVERY: (u32, u32) = (1, 28);
-/// For Envoy's own log.
+/// The error that an Envoy which is too old gets, and prints in its own log.
 pub(super) const TOO_OLD: &str = "this Envoy is too old; quorate needs version 1.23 or later";
 
 /// The way to `node.user_agent_build_version.version` in a request.
@@ -37,12 +37,12 @@ pub(super) struct Version {
 }
 
 impl Version {
-    /// `None`: the client names none, and counts as a current Envoy.
+    /// Reads Envoy's version from a request. A client that names none counts as a current Envoy.
     pub(super) fn of(request: Bytes) -> Option<Self> {
         Request::decode(request).ok()?.node?.build?.version.filter(|version| version.major > 0)
     }
 
-    /// Such an Envoy refuses the regular expressions, or ignores the names in certificates.
+    /// Whether this Envoy would refuse our regular expressions, or ignore names in certificates.
     pub(super) fn is_too_old(self) -> bool {
         (self.major, self.minor) < OLDEST_ENVOY
     }

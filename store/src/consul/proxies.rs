@@ -116,23 +116,19 @@ fn find_ignored(settings: &Value, notes: &mut Vec<(NoteTopic, String)>) {
         find_ignored(item, notes);
     }
     for (name, value) in settings.as_object().into_iter().flatten() {
-        let topic = match &*plain_name(name) {
+        let per_connection = "applies to TCP connections, and not to HTTP requests";
+        let (topic, change) = match &*plain_name(name) {
             _ if is_empty(value) => continue,
             "meta" => continue,
-            "accesslogs" if value["Enabled"] == true => NoteTopic::ProxySetting,
-            "limits"
-            | "passivehealthcheck"
-            | "maxrequestheaderskb"
-            | "localrequesttimeoutms"
-            | "localidletimeoutms" => NoteTopic::ProxySetting,
-            "balanceinboundconnections"
-            | "balanceoutboundconnections"
-            | "envoylistenertracingjson" => NoteTopic::Harmless,
+            "accesslogs" if value["Enabled"] == true => (NoteTopic::ProxySetting, per_connection),
+            "limits" | "passivehealthcheck" => (NoteTopic::ProxySetting, per_connection),
+            "maxrequestheaderskb" | "localrequesttimeoutms" | "localidletimeoutms" => (NoteTopic::ProxySetting, "has no effect"),
+            "envoylistenertracingjson" => (NoteTopic::Harmless, "has no effect"),
             _ => {
                 find_ignored(value, notes);
                 continue;
             }
         };
-        notes.push((topic, format!("{name} has no effect")));
+        notes.push((topic, format!("{name} {change}")));
     }
 }

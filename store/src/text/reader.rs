@@ -28,6 +28,14 @@ pub fn plain_name(name: &str) -> String {
     name.replace('_', "").to_ascii_lowercase()
 }
 
+/// The field of an object whose [`plain_name`] is `name`, or `null`. In JSON that was made from
+/// HCL, the object may be wrapped in a list.
+pub fn setting<'a>(object: &'a Value, name: &str) -> &'a Value {
+    let fields = object.as_object().or_else(|| object[0].as_object());
+    let found = fields.into_iter().flatten().find(|(key, _)| plain_name(key) == name);
+    found.map_or(&Value::Null, |(_, value)| value)
+}
+
 /// Takes a field out of an object, however its name is written. `null` means that there is none.
 pub fn take_field(object: &mut Map<String, Value>, name: &str) -> Option<Value> {
     let name = object.keys().find(|key| plain_name(key) == name)?.clone();

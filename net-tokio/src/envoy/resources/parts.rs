@@ -1,25 +1,27 @@
-//! What several resources consist of.
+//! Builders for the parts that several of Envoy's resources share.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use quorate_proxy::plan::{self, Rules};
+use serde_json::Value;
 
+use super::access_logs;
 use crate::envoy::message::{
     Address, Assignment, Authenticated, CircuitBreakers, Cluster, CombinedValidation, CommonTls,
     ConfigSource, DataSource, Duration, Empty, Endpoint, Filter, FilterChain, LbEndpoint, Listener,
     Locality, Metadata, NameMatcher, Permission, Pipe, Policy, Principal, Principals, Rbac,
     RbacFilter, Regex, SecretSource, SocketAddress, StringMatcher, Struct, StructValue, TcpProxy,
-    Thresholds, TlsParameters, TransportSocket, Typed, Validation,
+    Thresholds, TlsParameters, TransportSocket, Typed, Validation, TcpProxyAdditions, merged,
 };
 
 /// The secret with the key and the certificate of the service.
 pub(super) const LEAF_SECRET: &str = "certificate";
 /// The secret with the certificates of the CAs.
 pub(super) const CA_SECRET: &str = "authorities";
-/// The secret with the same certificates, and the names of the clients that intentions allow.
+/// The secret with the CA certificates, and the names of the clients that intentions allow.
 pub(super) const CLIENTS_SECRET: &str = "clients";
 /// Number of connections of a cluster without a limit. Envoy's default is 1,024.
-const UNLIMITED_CONNECTIONS: u32 = 1_000_000;
+pub(super) const UNLIMITED_CONNECTIONS: u32 = 1_000_000;
 /// Number of instances that are tried for one connection.
 const MAX_CONNECT_ATTEMPTS: u32 = 5;
 /// Values of enumerations: the version of the API, a cluster with a host name, the type of a name
@@ -97,7 +99,7 @@ pub(super) fn local(name: &str, at: &plan::Address, patience_ms: u32, most: u32)
     let is_ip = at.0 == "localhost" || at.0.parse::<IpAddr>().is_ok();
     let is_name = at.1 != 0 && !is_ip;
     // A service without a port takes no connections.
-    let at = Some(at.clone()).filter(|(_, port)| *port != 0 || !is_ip);
+    let at = if is_ip && at.1 == 0 { None } else { Some(at) };
     Cluster {
         discovery_type: if is_name { STRICT_DNS } else { 0 },
         load_assignment: Some(assignment(name, at.iter().map(|at| endpoint(at, 1, None)))),
@@ -106,13 +108,13 @@ pub(super) fn local(name: &str, at: &plan::Address, patience_ms: u32, most: u32)
 }
 
 /// The addresses of the listeners for one address. Envoy's socket for `::` accepts only IPv6, and
-/// `ipv4_compat` cannot be changed on an open socket, so IPv4 gets a listener of its own. `sidecar`
-/// may use that port for something else.
+/// `ipv4_compat` cannot be changed on an open socket, so IPv4 gets a listener of its own. That one is
+/// left out if `sidecar` has another listener on the port.
 pub(super) fn dual_stack(sidecar: &plan::Sidecar, at: &plan::Address) -> Vec<plan::Address> {
     let mut others = sidecar.upstreams.iter().map(|one| &one.listen).chain(&sidecar.listen);
     let is_any = at.0.parse().is_ok_and(|ip: Ipv6Addr| ip.is_unspecified());
     let is_free = is_any && !others.any(|other| other.1 == at.1 && other != at);
-    [at.clone()].into_iter().chain(is_free.then(|| ("0.0.0.0".into(), at.1))).collect()
+    if is_free { vec![at.clone(), ("0.0.0.0".into(), at.1)] } else { vec![at.clone()] }
 }
 
 /// A listener. Its name contains its address, which Envoy cannot always change.
@@ -132,16 +134,18 @@ pub(super) fn filter<T: Typed>(settings: &T) -> Filter {
 }
 
 /// Passes bytes to a cluster, however long a connection is idle.
-pub(super) fn tcp_proxy(cluster: &str, stat_prefix: &str) -> Filter {
-    filter(&TcpProxy {
+pub(super) fn tcp_proxy(cluster: &str, stat_prefix: &str, settings: &Value) -> Filter {
+    let proxy = TcpProxy {
         stat_prefix: stat_prefix.to_owned(),
         cluster: cluster.to_owned(),
         max_connect_attempts: Some(MAX_CONNECT_ATTEMPTS),
         idle_timeout: Some(Duration::default()),
-    })
+    };
+    let logs = TcpProxyAdditions { access_log: access_logs::of(settings) };
+    Filter { typed_config: Some(merged(&proxy, &logs)), ..filter(&proxy) }
 }
 
-/// TLS with the certificate of the service. `other`: the name that the other side needs in its one.
+/// TLS with the certificate of the service. `other` must match the peer's certificate.
 pub(super) fn tls(other: StringMatcher) -> Option<CommonTls> {
     tls_with(CA_SECRET, vec![other])
 }

@@ -4,7 +4,7 @@ use prost::Message;
 use serde_json::json;
 
 use super::*;
-use crate::envoy::message::{HttpManager, Principal, TcpProxy};
+use crate::envoy::message::{ClusterAdditions, Duration, FileLog, HttpManager, ListenerAdditions, OutlierDetection, Principal, StderrLog, StdoutLog, TcpProxy, TcpProxyAdditions};
 
 pub(in crate::envoy) const ID: &str = "web-sidecar-proxy";
 
@@ -302,4 +302,79 @@ fn a_proxy_that_needs_a_missing_feature_gets_nothing() {
         ProxySetup::new(&setup, ID, false)
             .is_err_and(|why| why.to_string().contains("cluster peering"))
     );
+}
+
+fn with_settings(settings: Value) -> Resources {
+    let mut setup = setup();
+    sidecar(&mut setup).settings = settings;
+    resources(&setup, None)
+}
+
+#[test]
+fn an_upstream_has_its_limits_and_its_passive_health_check() {
+    let all = with_settings(json!({ "Upstreams": [
+        { "DestinationName": "DB", "Datacenter": "dc2", "Config": { "limits": {} } },
+        { "DestinationName": "DB", "Config": {
+            "limits": [{ "max_connections": "5", "max_pending_requests": 6 }],
+            "PassiveHealthCheck": {
+                "Interval": "1.5s", "BaseEjectionTime": 9_000_000_000_u64, "MaxFailures": 2,
+                "EnforcingConsecutive5xx": 0, "MaxEjectionPercent": 200,
+            },
+        } },
+    ] }));
+    let limits = &get::<Cluster>(&all, "service_DB").circuit_breakers.unwrap().thresholds[0];
+    assert_eq!((limits.max_connections, limits.max_pending_requests), (Some(5), Some(6)));
+    let want = OutlierDetection {
+        consecutive_5xx: Some(2),
+        interval: Some(Duration { seconds: 1, nanos: 500_000_000 }),
+        base_ejection_time: Some(Duration { seconds: 9, nanos: 0 }),
+        max_ejection_percent: Some(100),
+        enforcing_consecutive_5xx: Some(0),
+    };
+    assert_eq!(get::<ClusterAdditions>(&all, "service_DB").outlier_detection, Some(want));
+
+    let zero = json!({ "DestinationName": "DB", "Config": { "Limits": { "MaxConnections": 0 } } });
+    let clusters = |settings| versions(&with_settings(settings), Kind::Cluster);
+    assert_eq!(clusters(json!({ "Upstreams": [zero] })), clusters(json!({})));
+}
+
+const LISTENERS: [&str; 2] = ["public_listener:0.0.0.0:21000", "upstream:127.0.0.1:5000"];
+
+#[test]
+fn listeners_balance_connections_in_the_direction_that_is_asked_for() {
+    let balanced = |settings| {
+        let all = with_settings(settings);
+        LISTENERS.map(|name| get::<ListenerAdditions>(&all, name).connection_balance_config.is_some())
+    };
+    let config = json!({ "balance_inbound_connections": "exact_balance" });
+    assert_eq!(balanced(json!({ "Config": config })), [true, false]);
+    let config = json!({ "BalanceOutboundConnections": "exact_balance" });
+    let upstream = json!({ "DestinationName": "DB", "Config": config });
+    assert_eq!(balanced(json!({ "Upstreams": [upstream] })), [false, true]);
+}
+
+#[test]
+fn access_logs_have_their_sink_and_format() {
+    for name in LISTENERS {
+        let sink = |logs: Value| {
+            let listener: Listener = get(&with_settings(json!({ "AccessLogs": logs })), name);
+            let filter = listener.filter_chains.last().unwrap().filters.last().unwrap();
+            open::<TcpProxyAdditions>(&filter.typed_config).access_log.pop()?.typed_config
+        };
+        assert_eq!(sink(json!({ "Type": "stderr" })), None);
+
+        let log: StdoutLog = open(&sink(json!({ "Enabled": true })));
+        let fields = log.log_format.unwrap().json_format.unwrap().fields;
+        assert_eq!(fields["bytes_sent"].string_value.as_deref(), Some("%BYTES_SENT%"));
+
+        let logs = json!({ "Enabled": true, "Type": "stderr", "JSONFormat": r#"{"a": [""]}"# });
+        let format = open::<StderrLog>(&sink(logs)).log_format.unwrap().json_format.unwrap();
+        let list = format.fields["a"].list_value.as_ref().unwrap();
+        assert_eq!(list.values[0].string_value.as_deref(), Some(""));
+
+        let logs = json!({ "enabled": true, "type": "file", "path": "/a", "text_format": "b" });
+        let log: FileLog = open(&sink(logs));
+        assert_eq!(log.path, "/a");
+        assert_eq!(log.log_format.unwrap().text_format_source.unwrap().inline_string, "b\n");
+    }
 }
