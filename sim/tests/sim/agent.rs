@@ -15,7 +15,7 @@ fn a_sample_of_the_scenarios_passes() {
 }
 
 #[test]
-#[ignore = "needs minutes of CPU time"]
+#[ignore = "needs much CPU time"]
 fn long_simulation_of_the_other_scenarios() {
     replay(|position| position % SAMPLE != 0);
 }

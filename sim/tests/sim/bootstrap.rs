@@ -57,7 +57,8 @@ fn moments(seed: u64) -> Vec<u64> {
 }
 
 #[test]
-fn a_server_may_crash_or_be_isolated_at_any_time() {
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_a_server_that_crashes_or_is_isolated_at_any_time() {
     let mut runs = 0;
     for seed in 1..=4 {
         let moments = moments(seed);
@@ -117,7 +118,8 @@ fn every_order_of_start_forms_the_quorum() {
 /// other, there is a quorum. If no server is in contact with two others, there is none. In all
 /// other cases it depends on the proposer. There are never two (S11).
 #[test]
-fn four_servers_with_every_assignment_of_views() {
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_four_servers_with_every_assignment_of_views() {
     let links: Vec<(u32, u32)> =
         (1..=4).flat_map(|a| (1..=4).filter(move |b| *b != a).map(move |b| (a, b))).collect();
     let case = |dead: u32| {

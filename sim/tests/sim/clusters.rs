@@ -6,7 +6,8 @@ use sim::{
 };
 
 #[test]
-fn reused_addresses_neither_merge_nor_split_clusters() {
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_clusters_that_reuse_addresses() {
     let what = Sweep { aim: Aim::Clusters, seeds: 30, jobs: 2, ..Sweep::default() };
     let report = sweep(&what, || {});
     let failed: Vec<_> = report.failed.iter().map(|f| (f.seed, &f.failure.message)).collect();

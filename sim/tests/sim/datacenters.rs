@@ -21,7 +21,8 @@ fn mistakes_do_not_come_back() {
 }
 
 #[test]
-fn servers_far_apart_do_not_take_each_other_for_failed() {
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_servers_that_are_far_apart() {
     let program = Program::wan();
     let what = Sweep { aim: Aim::Datacenters, seeds: 100, jobs: 2, program, ..Sweep::default() };
     let report = sweep(&what, || {});

@@ -14,7 +14,8 @@ fn passes(subject: Subject, seeds: u64) {
 }
 
 #[test]
-fn raft_servers_pass_their_drills() {
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_raft_servers_in_their_drills() {
     passes(Subject::Raft, 40);
 }
 
@@ -31,7 +32,7 @@ fn gossip_passes_its_drills() {
 /// Tries a sample of the link faults. `.ci/run release` tries all of them.
 #[cfg(feature = "turmoil")]
 #[test]
-#[ignore = "needs minutes of CPU time"]
+#[ignore = "needs much CPU time"]
 fn long_simulation_of_whole_agents_beside_a_blocked_link() {
     for seed in (0..sim_agent::LINK_FAULTS).step_by(71) {
         let scenario = sim_agent::generate_link_fault(seed);
@@ -41,7 +42,7 @@ fn long_simulation_of_whole_agents_beside_a_blocked_link() {
 
 #[cfg(feature = "turmoil")]
 #[test]
-#[ignore = "needs minutes of CPU time"]
+#[ignore = "needs much CPU time"]
 fn long_simulation_of_whole_agents_in_each_drill() {
     for seed in 0..40 {
         let scenario = sim_agent::generate_drills(seed);

@@ -126,7 +126,8 @@ fn an_unencrypted_run_recovers() {
 }
 
 #[test]
-fn a_sweep_of_key_rotations_passes_and_meets_its_goals() {
+#[ignore = "needs much CPU time"]
+fn long_simulation_of_key_rotations() {
     let what = Sweep { aim: Aim::Keys, seeds: 100, jobs: 2, ..Sweep::default() };
     let report = sweep(&what, || {});
     let failed: Vec<String> = report
