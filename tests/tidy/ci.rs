@@ -76,7 +76,8 @@ fn files_in(dir: &str) -> Vec<String> {
 
 /// The files and original lines of all hunks of a patch.
 fn expected(patch: &str) -> Vec<(String, Vec<String>)> {
-    let (mut file, mut hunks) = (String::new(), Vec::<(String, Vec<String>)>::new());
+    let mut file = String::new();
+    let mut hunks = Vec::<(String, Vec<String>)>::new();
     for line in patch.lines() {
         if let Some(path) = line.strip_prefix("+++ b/") {
             file = path.to_owned();

@@ -58,8 +58,8 @@ impl Delta {
         let Some(kind) = Kind::of(&request.type_url) else { return Ok(()) };
         let is_first = !self.kinds.contains_key(&kind);
         let own = self.kinds.entry(kind).or_default();
-        let (added, removed) =
-            (request.resource_names_subscribe, request.resource_names_unsubscribe);
+        let added = request.resource_names_subscribe;
+        let removed = request.resource_names_unsubscribe;
         if !is_first && added.is_empty() && removed.is_empty() {
             return Ok(());
         }
@@ -136,7 +136,8 @@ impl Delta {
 
     fn answer(&mut self, kind: Kind, resources: Vec<Resource>, gone: Vec<String>) -> Response {
         self.answers += 1;
-        let (type_url, nonce) = (kind.url().to_owned(), self.answers.to_string());
+        let type_url = kind.url().to_owned();
+        let nonce = self.answers.to_string();
         Response { resources, type_url, nonce, removed_resources: gone }
     }
 }

@@ -159,7 +159,8 @@ mod tests {
         let sent = ["web", "", "db"].map(|id| Node { id: id.into(), metadata: None });
         let bytes: Vec<u8> = sent.iter().flat_map(framed).collect();
         for size in 1..=bytes.len() {
-            let (mut unread, mut got) = (BytesMut::new(), Vec::new());
+            let mut unread = BytesMut::new();
+            let mut got = Vec::new();
             for part in bytes.chunks(size) {
                 unread.extend_from_slice(part);
                 got.extend(std::iter::from_fn(|| take::<Node>(&mut unread).unwrap()));

@@ -207,9 +207,13 @@ impl Resources {
         // The numbers of Linux: SO_KEEPALIVE, TCP_KEEPIDLE, TCP_KEEPINTVL and TCP_KEEPCNT.
         let (idle, interval, probes) = if own.has_rto_max { PEER_KEEPALIVE } else { KEEPALIVE };
         let mut options = vec![(1, 9, 1), (6, 4, idle), (6, 5, interval), (6, 6, probes)];
-        if own.has_rto_max { options.push(RTO_MAX); }
+        if own.has_rto_max {
+            options.push(RTO_MAX);
+        }
         let is_unix_socket = address.1 == 0;
-        if is_unix_socket || !quorate_host::net::proxy::HAS_LINUX_SOCKET_OPTIONS { options.clear(); }
+        if is_unix_socket || !quorate_host::net::proxy::HAS_LINUX_SOCKET_OPTIONS {
+            options.clear();
+        }
         let balance = tuning::balance(&settings["Config"], "balanceinboundconnections");
         for at in parts::dual_stack(own.sidecar, address) {
             let mut public = listener("public_listener", &at, former.clone());
@@ -227,14 +231,15 @@ impl Resources {
         reach: Option<&Endpoints>,
     ) {
         let name = cluster_name(to);
-let is_guess = reach.is_none();
-let settings = &own.sidecar.settings;
+        let is_guess = reach.is_none();
+        let settings = &own.sidecar.settings;
         let upstreams = own.sidecar.upstreams.iter().filter(|upstream| upstream.destination == *to);
         let Some(patience_ms) = upstreams.clone().map(|u| u.patience_ms).max() else { return };
         let found = reach.filter(|reach| !reach.service.is_empty());
         let mut cluster = cluster(own.setup, to, found, patience_ms);
         if own.has_rto_max {
-            cluster.upstream_bind_config = Some(BindConfig { socket_options: vec![socket_option(RTO_MAX)] });
+            cluster.upstream_bind_config =
+                Some(BindConfig { socket_options: vec![socket_option(RTO_MAX)] });
         }
         let config = upstream_config(settings, to);
         cluster.circuit_breakers = Some(tuning::circuit_breakers(config));
@@ -343,7 +348,9 @@ fn upstream_config<'a>(settings: &'a Value, to: &Destination) -> &'a Value {
     let found = upstreams.find(|given| {
         let is_query = given["DestinationType"] == "prepared_query";
         let datacenter = given["Datacenter"].as_str().unwrap_or_default();
-        given["DestinationName"] == to.name && is_query == to.is_query && datacenter == to.datacenter
+        given["DestinationName"] == to.name
+            && is_query == to.is_query
+            && datacenter == to.datacenter
     });
     found.map_or(&Value::Null, |given| &given["Config"])
 }

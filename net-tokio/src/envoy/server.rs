@@ -76,7 +76,8 @@ pub(crate) fn start(
 }
 
 async fn listen(listener: Acceptor, server: Arc<GrpcServer>) {
-    let (mut connections, mut warned) = (JoinSet::new(), None::<Instant>);
+    let mut connections = JoinSet::new();
+    let mut warned = None::<Instant>;
     loop {
         let problem = tokio::select! {
             Some(ended) = connections.join_next() => match ended {
@@ -153,7 +154,8 @@ async fn serve_http2(
     let Ok(connection) = timeout(IDLE_TIMEOUT, builder.handshake(stream)).await else {
         return Ok(());
     };
-    let (mut connection, mut calls) = (connection?, JoinSet::new());
+    let mut connection = connection?;
+    let mut calls = JoinSet::new();
     loop {
         tokio::select! {
             accepted = connection.accept() => {
@@ -218,7 +220,8 @@ mod tests {
         }));
         let _client = Task::start(async { drop(connection.await) });
         let _server = Task::start(async move { drop(serve_http2(&server, other, None).await) });
-        let (mut statuses, mut bodies) = (Vec::new(), Vec::new());
+        let mut statuses = Vec::new();
+        let mut bodies = Vec::new();
         for (response, body) in streams {
             statuses
                 .push(response.await.map(|head| head.status().as_u16()).map_err(|e| e.reason()));

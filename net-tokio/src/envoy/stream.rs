@@ -82,7 +82,8 @@ pub(super) async fn serve(
 ) -> Result<(), StreamEnd> {
     let first = timeout(FIRST_REQUEST_TIMEOUT, call.read_bytes()).await;
     let first = first.map_err(|_| StreamEnd::invalid("no request within a minute"))??;
-    let (version, first) = (Version::of(first.clone()), decode::<Request>(first)?);
+    let version = Version::of(first.clone());
+    let first = decode::<Request>(first)?;
     let id = first.node.as_ref().map(|node| node.id.clone()).filter(|id| !id.is_empty());
     let id = id.ok_or(StreamEnd::invalid("node.id is missing; set it to the ID of the proxy"))?;
     tracing::debug!(service_id = %shown(&id), "envoy connected: {}", shown(&id));
@@ -155,7 +156,8 @@ impl XdsStream<'_> {
             if kind == Kind::Listener && error.message.contains(BIND_ERROR) {
                 self.repeat_at.get_or_insert_with(|| Instant::now() + BIND_RETRY_INTERVAL);
             }
-            let (id, why) = (shown(&self.id), shown(error.message.trim()));
+            let id = shown(&self.id);
+            let why = shown(error.message.trim());
             if is_news(self.refusals.entry(kind).or_default(), &why) {
                 tracing::warn!(
                     service_id = %id, error = %why,
@@ -169,7 +171,8 @@ impl XdsStream<'_> {
     }
 
     fn on_setup(&mut self, setup: Update<Setup>) {
-        let (id, setup) = (shown(&self.id), setup.map_err(|e| e.to_string()));
+        let id = shown(&self.id);
+        let setup = setup.map_err(|e| e.to_string());
         let built =
             setup.and_then(|new| self.rebuild(&new).map(|()| new).map_err(|e| e.to_string()));
         match &built {
@@ -224,12 +227,14 @@ impl XdsStream<'_> {
                     self.resources.set_destination(own, to, Some(&reach));
                 }
                 followed.latest = Some(reach);
-followed.told.clear();
+                followed.told.clear();
             }
             Err(why) => {
                 let why = why.to_string();
                 if is_news(&mut followed.told, &why) {
-                    let (id, name, why) = (shown(&self.id), shown(&to.name), shown(&why));
+                    let id = shown(&self.id);
+                    let name = shown(&to.name);
+                    let why = shown(&why);
                     tracing::warn!(
                         service_id = %id, destination = %name, error = %why,
                         "envoy waits for instances: {id} upstream={name} ({why})"

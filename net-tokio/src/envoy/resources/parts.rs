@@ -11,7 +11,7 @@ use crate::envoy::message::{
     ConfigSource, DataSource, Duration, Empty, Endpoint, Filter, FilterChain, LbEndpoint, Listener,
     Locality, Metadata, NameMatcher, Permission, Pipe, Policy, Principal, Principals, Rbac,
     RbacFilter, Regex, SecretSource, SocketAddress, StringMatcher, Struct, StructValue, TcpProxy,
-    Thresholds, TlsParameters, TransportSocket, Typed, Validation, TcpProxyAdditions, merged,
+    TcpProxyAdditions, Thresholds, TlsParameters, TransportSocket, Typed, Validation, merged,
 };
 
 /// The secret with the key and the certificate of the service.

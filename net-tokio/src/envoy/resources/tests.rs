@@ -4,7 +4,10 @@ use prost::Message;
 use serde_json::json;
 
 use super::*;
-use crate::envoy::message::{ClusterAdditions, Duration, FileLog, HttpManager, ListenerAdditions, OutlierDetection, Principal, StderrLog, StdoutLog, TcpProxy, TcpProxyAdditions};
+use crate::envoy::message::{
+    ClusterAdditions, Duration, FileLog, HttpManager, ListenerAdditions, OutlierDetection,
+    Principal, StderrLog, StdoutLog, TcpProxy, TcpProxyAdditions,
+};
 
 pub(in crate::envoy) const ID: &str = "web-sidecar-proxy";
 
@@ -86,7 +89,8 @@ fn certificates_rules_and_instances_change_no_listener_and_no_cluster() {
     let before = resources(&setup(), None);
     let mut setup = Setup { authorities: "others".into(), ..setup() };
     let web = setup.services.get_mut("web").unwrap();
-    (web.certificate, web.rules.default) = ("renewed".into(), true);
+    web.certificate = "renewed".into();
+    web.rules.default = true;
     let rules = Some(Rules { sources: [("shop".into(), false)].into(), default: true });
     let after =
         resources(&setup, Some(&Endpoints { rules, ..reach(&[("10.0.0.1:1", Transport::Proxy)]) }));
@@ -111,7 +115,8 @@ fn only_instances_with_tls_and_an_ip_address_are_sent() {
 
 #[test]
 fn each_endpoint_has_its_weight_and_offers_its_selectors() {
-    let (one, two) = ("10.0.0.1:20999", "10.0.0.2:21000");
+    let one = "10.0.0.1:20999";
+    let two = "10.0.0.2:21000";
     let selectors = vec![plan::selector("a"), plan::selector("b")];
     let reach = Endpoints {
         weights: [(one.into(), 9)].into(),
@@ -139,7 +144,8 @@ fn each_endpoint_has_its_weight_and_offers_its_selectors() {
 fn the_address_for_all_of_ipv6_gets_ipv4_too() {
     let mut setup = setup();
     let own = sidecar(&mut setup);
-    (own.listen, own.upstreams[0].listen) = (Some(("::".into(), 21_000)), ("::".into(), 5000));
+    own.listen = Some(("::".into(), 21_000));
+    own.upstreams[0].listen = ("::".into(), 5000);
     for host in ["::", "127.0.0.1"] {
         own.upstreams.push(Upstream { listen: (host.into(), 5001), ..own.upstreams[0].clone() });
     }
@@ -344,7 +350,8 @@ const LISTENERS: [&str; 2] = ["public_listener:0.0.0.0:21000", "upstream:127.0.0
 fn listeners_balance_connections_in_the_direction_that_is_asked_for() {
     let balanced = |settings| {
         let all = with_settings(settings);
-        LISTENERS.map(|name| get::<ListenerAdditions>(&all, name).connection_balance_config.is_some())
+        LISTENERS
+            .map(|name| get::<ListenerAdditions>(&all, name).connection_balance_config.is_some())
     };
     let config = json!({ "balance_inbound_connections": "exact_balance" });
     assert_eq!(balanced(json!({ "Config": config })), [true, false]);
