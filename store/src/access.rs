@@ -27,7 +27,7 @@ mod translate;
 
 pub use acl_replica::AclReplica;
 pub(crate) use acl_replica::INDEX_BITS;
-pub use acl_state::{AclState, Denied, Who};
+pub use acl_state::{AclState, Denied, PERMISSION_DENIED, Who};
 pub use caller::{Caller, NOBODY};
 pub use records::{Switch, is_uuid};
 pub(crate) use rules::NamedRule;

@@ -79,14 +79,20 @@ pub enum Problem {
 }
 
 impl Problem {
+    /// How the error about an unknown sidecar begins. These words are part of the protocol.
+    pub const UNKNOWN_ID: &str = "no service has the ID ";
+    /// How the error about an ordinary service ends. These words are part of the protocol.
+    pub const NO_PROXY: &str = " is not a proxy";
+
     pub fn decode(why: &str) -> Self {
-        match why {
-            _ if why.starts_with("no service has the ID ") => Self::Unregistered,
-            _ if why.ends_with(" is not a proxy") => Self::Unregistered,
-            // The colon tells an ACL error from the operating system's "Permission denied".
-            _ if why.contains("Permission denied: ") => Self::PermissionDenied,
-            _ if why.contains("ACL not found") => Self::UnknownToken,
-            _ => Self::Other,
+        if why.starts_with(Self::UNKNOWN_ID) || why.ends_with(Self::NO_PROXY) {
+            Self::Unregistered
+        } else if why.contains(store::access::PERMISSION_DENIED) {
+            Self::PermissionDenied
+        } else if why.contains(store::manage::UNKNOWN_TOKEN) {
+            Self::UnknownToken
+        } else {
+            Self::Other
         }
     }
 

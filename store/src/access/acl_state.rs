@@ -104,9 +104,14 @@ pub struct Who {
 
 shows!(Who { accessor });
 
+/// How each error about a missing permission begins. Proxies and Consul's clients recognize the
+/// error by it. The colon tells it from the operating system's "Permission denied".
+#[doc(hidden)]
+pub const PERMISSION_DENIED: &str = "Permission denied: ";
+
 /// Why somebody may not do something.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("Permission denied: {who} lacks {right}; {instead}this rule gives it: {rule}")]
+#[error("{PERMISSION_DENIED}{who} lacks {right}; {instead}this rule gives it: {rule}")]
 pub struct Denied {
     who: String,
     right: String,

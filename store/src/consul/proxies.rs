@@ -122,7 +122,9 @@ fn find_ignored(settings: &Value, notes: &mut Vec<(NoteTopic, String)>) {
             "meta" => continue,
             "accesslogs" if value["Enabled"] == true => (NoteTopic::ProxySetting, per_connection),
             "limits" | "passivehealthcheck" => (NoteTopic::ProxySetting, per_connection),
-            "maxrequestheaderskb" | "localrequesttimeoutms" | "localidletimeoutms" => (NoteTopic::ProxySetting, "has no effect"),
+            "maxrequestheaderskb" | "localrequesttimeoutms" | "localidletimeoutms" => {
+                (NoteTopic::ProxySetting, "has no effect")
+            }
             "envoylistenertracingjson" => (NoteTopic::Harmless, "has no effect"),
             _ => {
                 find_ignored(value, notes);

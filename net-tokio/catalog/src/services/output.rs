@@ -5,6 +5,10 @@ pub(super) const SHOWN_OUTPUT: usize = 300;
 /// Minimum time between two published outputs of a check whose status stays the same, in seconds.
 const MIN_UPDATE_SECONDS: u64 = 10;
 
+/// What separates the status from the response body in the output of an HTTP check, as in Consul.
+#[doc(hidden)]
+pub const BODY_MARK: &str = " Output: ";
+
 /// The start of a Python traceback. The cause of the failure is in its last line.
 const TRACEBACK: &str = "Traceback ";
 
@@ -17,7 +21,7 @@ pub fn gist(output: &str) -> &str {
     let Some(first) = lines.next() else { return "" };
     // An HTTP check appends the response body after `Output:`. Do not search it, because a page can
     // contain any word.
-    if first.contains(" Output: ") {
+    if first.contains(BODY_MARK) {
         return first;
     }
     if first.starts_with(TRACEBACK) {

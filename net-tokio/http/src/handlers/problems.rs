@@ -15,6 +15,7 @@ use quorate_catalog::{
     lead::outage,
     record::{CheckRecord, CheckStatus},
     services::means_maintenance,
+    services::output::BODY_MARK,
     topics::changed_at,
     view::{AgentInfo, Check, Instance, Member, ServiceListing, Status, UNKNOWN_AGE, View},
 };
@@ -130,7 +131,7 @@ fn reason(check: &CheckRecord, id: &str, is_maintenance: bool) -> String {
     let is_network = NETWORK_CHECK_TYPES.contains(&check.kind.as_str())
         || ["HTTP ", "GET ", "Get ", "dial "].iter().any(|start| line.starts_with(start));
     if is_network {
-        line = line.split_once(" Output: ").map_or(line, |(head, _)| head);
+        line = line.split_once(BODY_MARK).map_or(line, |(head, _)| head);
         line = line.rsplit_once(": ").map_or(line, |(_, reason)| reason);
     }
     match line {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use quorate_agent::services::{
     CheckFields, DefinitionError, Found, Outcome, ServiceDefinition, ServiceFields,
 };
-use quorate_catalog::record::CheckStatus;
+use quorate_catalog::{record::CheckStatus, services::output::BODY_MARK};
 use serde::Deserialize;
 
 use super::job::{CheckNames, Declared, JobLevel};
@@ -116,7 +116,7 @@ impl CheckResult {
                 // Format the output like that of the agent's own HTTP checks, so that `quorate why`
                 // shows the status and not the response body.
                 let page = self.output.trim();
-                let mark = if page.is_empty() { "" } else { " Output: " };
+                let mark = if page.is_empty() { "" } else { BODY_MARK };
                 (CheckStatus::Critical, format!("HTTP status {code}{mark}{page}"))
             }
         };
