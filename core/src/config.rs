@@ -17,7 +17,7 @@ use crate::{
 /// sent a newer message only if its record says that it understands it. Version 2 added
 /// `PlacedAck` and the catalog. Versions 3, 4 and 6 added requests to servers, and log entries.
 /// Version 4 also added `Heartbeat` and `Refer`, and version 5 cluster IDs.
-/// `docs/protocol.md` lists them.
+/// `docs/internals/protocol.md` lists them.
 pub const PROTOCOL_VERSIONS: (u8, u8) = (1, 6);
 
 /// Identity and behaviour of a node.
@@ -49,7 +49,8 @@ pub struct Config {
     pub limits: Arc<Limits>,
 }
 
-/// Intervals, timeouts and multipliers. `docs/constants.md` says what other values would change.
+/// Intervals, timeouts and multipliers. `docs/internals/constants.md` says what other values would
+/// change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tuning {
     /// Time between two heartbeats, and the shortest one between two regular probes (SWIM's

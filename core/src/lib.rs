@@ -15,7 +15,7 @@
 //! is counted in [`Stats`] and dropped.
 //!
 //! The protocol is SWIM (Das, Gupta, Motivala 2002) with Lifeguard (Dadgar, Phillips, Currey 2018).
-//! `docs/protocol.md` has its rules.
+//! `docs/internals/protocol.md` has its rules.
 #![no_std]
 #![forbid(unsafe_code)]
 

@@ -4,7 +4,8 @@
 //! $ cargo run --release -p sim --example tables [CONSTANT...]
 //! ```
 //!
-//! It prints the tables of `sim compare`. `docs/constants.md` says what follows from them.
+//! It prints the tables of `sim compare`. `docs/internals/constants.md` says what follows from
+//! them.
 
 use std::process::ExitCode;
 

@@ -309,7 +309,7 @@ mod tests {
         assert_eq!(of_table, names);
     }
 
-    /// A value as `docs/constants.md` shows it.
+    /// A value as `docs/internals/constants.md` shows it.
     fn shown(c: &Constant, value: u64) -> String {
         match c.unit {
             Unit::Ms if value == 0 => "never".into(),

@@ -1,4 +1,4 @@
-//! `sim`: run, sweep, shrink, render, compare, list. See `docs/simulator.md`.
+//! `sim`: run, sweep, shrink, render, compare, list. See `docs/internals/simulator.md`.
 #![forbid(unsafe_code)]
 
 mod cli;

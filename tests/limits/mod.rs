@@ -1,5 +1,5 @@
-//! Tries each input of `docs/limits.md` at its limit and just past it. The agent runs under a cap
-//! on memory, so an input that is multiplied on its way ends it.
+//! Tries each input of `docs/reference/limits.md` at its limit and just past it. The agent runs
+//! under a cap on memory, so an input that is multiplied on its way ends it.
 
 mod cluster;
 mod network;

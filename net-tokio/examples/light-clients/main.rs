@@ -1,6 +1,6 @@
 //! Plays thousands of client agents for the real servers of a cluster from `quorate init`.
 //! `scripts/many-clients` starts it in a network namespace in which all of 10.0.0.0/8 is local.
-//! `docs/sizing.md` says what these light clients leave out.
+//! `docs/reference/sizing.md` says what these light clients leave out.
 //!
 //! - `client` runs an agent's own code for each of them, with its own address and TLS connections.
 //! - `gossip` makes them members. It has a thread of its own, so that they never miss a probe.

@@ -108,8 +108,8 @@ pub(super) fn local(name: &str, at: &plan::Address, patience_ms: u32, most: u32)
 }
 
 /// The addresses of the listeners for one address. Envoy's socket for `::` accepts only IPv6, and
-/// `ipv4_compat` cannot be changed on an open socket, so IPv4 gets a listener of its own. That one is
-/// left out if `sidecar` has another listener on the port.
+/// `ipv4_compat` cannot be changed on an open socket, so IPv4 gets a listener of its own. That one
+/// is left out if `sidecar` has another listener on the port.
 pub(super) fn dual_stack(sidecar: &plan::Sidecar, at: &plan::Address) -> Vec<plan::Address> {
     let mut others = sidecar.upstreams.iter().map(|one| &one.listen).chain(&sidecar.listen);
     let is_any = at.0.parse().is_ok_and(|ip: Ipv6Addr| ip.is_unspecified());

@@ -64,7 +64,8 @@ fn positive(value: &Value) -> Option<u32> {
     number(value).filter(|number| *number > 0)
 }
 
-/// Reads a duration. Envoy counts in milliseconds, so a shorter one leaves Envoy's default in place.
+/// Reads a duration. Envoy counts in milliseconds, so a shorter one leaves Envoy's default in
+/// place.
 fn duration(value: &Value) -> Option<Duration> {
     let time = Field { name: "", value: value.clone() }.duration().ok()??;
     if time.as_millis() == 0 {

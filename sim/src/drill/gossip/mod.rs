@@ -1,4 +1,4 @@
-//! Drills for the gossip protocol: the results, times and costs in docs/protocol.md.
+//! Drills for the gossip protocol: the results, times and costs in docs/internals/protocol.md.
 
 mod catalog;
 mod lists;

@@ -1,4 +1,4 @@
-//! Drills for Raft servers: the times and outcomes that docs/store.md promises.
+//! Drills for Raft servers: the times and outcomes that docs/concepts/consistency.md promises.
 
 mod access;
 mod admission;

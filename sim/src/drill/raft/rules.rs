@@ -1,4 +1,4 @@
-//! What tokens with random policies may do, compared with docs/acl-rules.md.
+//! What tokens with random policies may do, compared with docs/reference/acl-rules.md.
 
 use std::{fmt::Debug, sync::Arc};
 

@@ -1,4 +1,5 @@
-//! Drills for one agent whose peers follow a script: the rules of docs/protocol.md one by one.
+//! Drills for one agent whose peers follow a script: the rules of docs/internals/protocol.md one by
+//! one.
 //!
 //! In a pool of real nodes, gossip and anti-entropy hide each other's bugs. Scripted peers repair
 //! nothing, so each broken rule shows.
