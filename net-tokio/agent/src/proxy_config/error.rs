@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 
+use quorate_proxy::plan::Problem;
 use store::{access::Denied, prepared::NotPrepared};
 
 use crate::{
@@ -37,10 +38,10 @@ pub enum ProxyConfigError {
     #[error("{0}")]
     Certificate(String),
     /// The sidecar with this ID is not registered.
-    #[error("no service has the ID {0:?} here")]
+    #[error("{phrase}{0:?} here", phrase = Problem::UNKNOWN_ID)]
     Unregistered(String),
     /// This ID belongs to an ordinary service.
-    #[error("the service {0:?} is not a proxy")]
+    #[error("the service {0:?}{phrase}", phrase = Problem::NO_PROXY)]
     NotProxy(String),
     /// This virtual IP is not assigned.
     #[error("no service has the virtual address {0}")]

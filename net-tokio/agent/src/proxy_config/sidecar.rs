@@ -7,7 +7,7 @@ use quorate_proxy::plan::{Address, Destination, PATIENCE_MS, Sidecar, Upstream};
 use serde_json::Value;
 use store::{
     access::AclState,
-    text::fields::{is_empty, plain_name},
+    text::reader::{is_empty, plain_name, setting},
 };
 
 /// The keys of a proxy's `Config` for which `service-defaults` has a setting of the same name.
@@ -20,12 +20,9 @@ const SERVICE_CONFIG: [&str; 6] = [
     "max_request_headers_kb",
 ];
 
-/// Looks up a field in snake_case or CamelCase. Configuration files may wrap the object in a list.
-fn field<'a>(of: &'a Value, name: &str) -> &'a Value {
-    let fields = of.as_object().or_else(|| of[0].as_object());
-    let found = fields.into_iter().flatten().find(|(key, _)| plain_name(key) == name);
-    found.map_or(&Value::Null, |(_, value)| value)
-}
+/// The keys of an upstream's `Config` that Envoy reads, and that `UpstreamConfig` can provide.
+const UPSTREAM_CONFIG: [&str; 3] =
+    ["limits", "passive_health_check", "balance_outbound_connections"];
 
 fn text(value: &Value) -> Option<String> {
     value.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
@@ -65,26 +62,70 @@ impl<'a> Defaults<'a> {
 
     /// A proxy setting from its registration, else `service-defaults`, else `proxy-defaults`.
     pub(super) fn number(&self, settings: &Value, name: &str) -> Option<u32> {
-        let places = [&settings["Config"], self.service, field(self.proxy, "config")];
-        places.into_iter().find_map(|place| number(field(place, name)))
+        let places = [&settings["Config"], self.service, setting(self.proxy, "config")];
+        places.into_iter().find_map(|place| number(setting(place, name)))
+    }
+
+    /// Where an upstream's settings come from, in the order of precedence: its registration, its
+    /// override in `service-defaults`, and the defaults for all upstreams there.
+    fn upstream_sources<'b>(&'b self, upstream: &'b Value) -> [&'b Value; 3] {
+        let all = setting(self.service, "upstreamconfig");
+        let mut overrides = setting(all, "overrides").as_array().into_iter().flatten();
+        let own = overrides.find(|one| *setting(one, "name") == upstream["DestinationName"]);
+        [&upstream["Config"], own.unwrap_or(&Value::Null), setting(all, "defaults")]
     }
 
     /// The connect timeout for an upstream, in milliseconds.
     fn patience(&self, upstream: &Value) -> u32 {
-        let all = field(self.service, "upstreamconfig");
-        let mut overrides = field(all, "overrides").as_array().into_iter().flatten();
-        let own = overrides.find(|one| *field(one, "name") == upstream["DestinationName"]);
-        let places = [Some(&upstream["Config"]), own, Some(field(all, "defaults"))];
-        let mut places = places.into_iter().flatten();
-        places.find_map(|place| number(field(place, "connecttimeoutms"))).unwrap_or(PATIENCE_MS)
+        let mut sources = self.upstream_sources(upstream).into_iter();
+        sources
+            .find_map(|source| number(setting(source, "connecttimeoutms")))
+            .unwrap_or(PATIENCE_MS)
+    }
+
+    /// Adds each key of [`UPSTREAM_CONFIG`] that an upstream leaves to `service-defaults`.
+    fn complete_upstream(&self, upstream: &mut Value) {
+        let config = &upstream["Config"];
+        if !upstream.is_object() || !(config.is_null() || config.is_object()) {
+            return;
+        }
+        for name in UPSTREAM_CONFIG {
+            let [own, central @ ..] =
+                self.upstream_sources(upstream).map(|source| setting(source, &plain_name(name)));
+            let central = central.into_iter().find(|value| !is_empty(value)).cloned();
+            if own.is_null()
+                && let Some(value) = central
+            {
+                upstream["Config"][name] = value;
+            }
+        }
+    }
+
+    /// Takes `AccessLogs` from `proxy-defaults`, unless the registration has its own.
+    ///
+    /// Only `proxy-defaults` can name a file. Otherwise, whoever may register a service could make
+    /// a running Envoy append any text to any file that it can write.
+    fn complete_access_logs(&self, settings: &mut Value) {
+        let central = setting(self.proxy, "accesslogs");
+        let own = &settings["AccessLogs"];
+        if is_empty(own) {
+            if !is_empty(central) {
+                settings["AccessLogs"] = central.clone();
+            }
+            return;
+        }
+        let mut own = own.as_object().or_else(|| own[0].as_object()).cloned().unwrap_or_default();
+        own.retain(|name, value| plain_name(name) != "path" || value == setting(central, "path"));
+        settings["AccessLogs"] = own.into();
     }
 
     /// Adds what a registration leaves out: first from `service-defaults`, then from
     /// `proxy-defaults`.
     fn complete(&self, settings: &mut Value) {
-        let for_service = SERVICE_CONFIG.map(|name| (name, field(self.service, &plain_name(name))));
+        let for_service =
+            SERVICE_CONFIG.map(|name| (name, setting(self.service, &plain_name(name))));
         let for_service = for_service.into_iter().filter(|(_, value)| !value.is_null());
-        let for_all = field(self.proxy, "config");
+        let for_all = setting(self.proxy, "config");
         let for_all = for_all.as_object().or_else(|| for_all[0].as_object());
         let for_all = for_all.into_iter().flatten().map(|(name, value)| (name.as_str(), value));
         let own = settings["Config"].as_object().into_iter().flatten();
@@ -97,7 +138,7 @@ impl<'a> Defaults<'a> {
                 settings["Config"][name] = value.clone();
             }
         }
-        let mut exposed = [self.service, self.proxy].into_iter().map(|e| field(e, "expose"));
+        let mut exposed = [self.service, self.proxy].into_iter().map(|e| setting(e, "expose"));
         let expose = exposed.find(|e| !e.is_null());
         if let Some(expose) = expose
             && is_empty(&settings["Expose"])
@@ -121,6 +162,12 @@ pub(super) fn read(acls: &AclState, record: &ServiceRecord) -> Option<Sidecar> {
     let service = text(&settings["DestinationServiceName"])?;
     let defaults = Defaults::of(acls, &service);
     defaults.complete(&mut settings);
+    defaults.complete_access_logs(&mut settings);
+    if let Some(Value::Array(upstreams)) = settings.get_mut("Upstreams") {
+        for upstream in upstreams {
+            defaults.complete_upstream(upstream);
+        }
+    }
     let config = &settings["Config"];
     let host = text(&config["bind_address"]).unwrap_or_else(|| record.address.clone());
     let host = if host.is_empty() { "0.0.0.0".to_owned() } else { host };
@@ -154,6 +201,46 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    /// The settings that the proxy of `web` gets from its registration and one config entry.
+    fn completed(entry_key: &str, entry: &Value, mut proxy: Value) -> Value {
+        let mut acls = AclState::new("dc1");
+        acls.set(&format!("acl/config/{entry_key}"), entry.to_string().as_bytes());
+        proxy["DestinationServiceName"] = "web".into();
+        let extra = [("Kind", json!(PROXY)), ("Proxy", proxy)];
+        let extra = extra.map(|(name, value)| (name.to_owned(), value.to_string())).to_vec();
+        read(&acls, &ServiceRecord { extra, ..Default::default() }).unwrap().settings
+    }
+
+    #[test]
+    fn upstreams_get_the_limits_that_they_leave_out() {
+        let limits = |most: u32| json!({"MaxConnections": most});
+        let entry = json!({"UpstreamConfig": {
+            "Defaults": {"Limits": limits(1)}, "Overrides": [{"Name": "db", "Limits": limits(2)}],
+        }});
+        let proxy = json!({"Upstreams": [
+            {"DestinationName": "mail"},
+            {"DestinationName": "db"},
+            {"DestinationName": "db", "Config": {"Limits": limits(3)}},
+        ]});
+        let got = completed("service-defaults/web", &entry, proxy);
+        let got = [0, 1, 2].map(|n| setting(&got["Upstreams"][n]["Config"], "limits").clone());
+        assert_eq!(got, [1, 2, 3].map(limits));
+    }
+
+    #[test]
+    fn only_proxy_defaults_can_name_a_log_file() {
+        let central = json!({"Enabled": true, "Type": "file", "Path": "/a"});
+        let entry = json!({"AccessLogs": central});
+        for (own, want) in [
+            (json!({}), central.clone()),
+            (central.clone(), central),
+            (json!([{"type": "file", "path": "/b", "PATH": "/c"}]), json!({"type": "file"})),
+        ] {
+            let got = completed("proxy-defaults/global", &entry, json!({"AccessLogs": own}));
+            assert_eq!(got["AccessLogs"], want);
+        }
+    }
 
     #[test]
     fn a_registration_counts_before_config_entries() {

@@ -76,7 +76,7 @@ const BEFORE_THE_JOIN: &str = r#"
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessError {
     /// There is no such token, or it has expired. Consul's clients match on this error text.
-    #[error("ACL not found")]
+    #[error("{}", store::manage::UNKNOWN_TOKEN)]
     Unknown,
     /// The agent has no copy of the ACLs yet. The text says why, or where to look.
     #[error(

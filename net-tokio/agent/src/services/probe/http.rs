@@ -10,7 +10,7 @@ use quorate_base::{
     connect::is_closed,
     request::{Outgoing, send},
 };
-use quorate_catalog::{record::CheckStatus, url::masked};
+use quorate_catalog::{record::CheckStatus, services::output::BODY_MARK, url::masked};
 use tokio::time::timeout_at;
 
 use super::{ProbeContext, ProbeError, Tail, connect::words, tls::Trust};
@@ -74,7 +74,7 @@ pub(super) async fn get(
         let got = text.total;
         return Err(ProbeError::HttpBody { method, url, status, why, got });
     }
-    Ok((status, (rate(status), format!("HTTP {method} {url}: {status} Output: {}", text.text()))))
+    Ok((status, (rate(status), format!("HTTP {method} {url}: {status}{BODY_MARK}{}", text.text()))))
 }
 
 /// Whether a response may never end: it has no length and no chunking, or is an event stream.
