@@ -1,5 +1,7 @@
 //! Runs the store of a few agents on a paused clock, with a network and a disk in memory. There is
 //! no gossip: a test says what the agents see. Random numbers are the same in every run.
+//!
+//! Of the harnesses for a Raft cluster, only this one runs the agent's tasks and RPC connections.
 
 mod agent;
 mod peer;
