@@ -40,6 +40,11 @@ pub enum Unsupported {
     Resolvers,
 }
 
+/// The page that errors name for what replaces Consul's gateways and HTTP routes.
+pub(crate) const INGRESS_GUIDE: &str = "docs/guides/https-ingress.md";
+/// The page that errors name for what replaces Consul's service splitters and resolvers.
+pub(crate) const CANARY_GUIDE: &str = "docs/guides/canary-releases.md";
+
 /// Keys of a proxy's `Config` that replace a part of what the agent sends to Envoy.
 pub const ENVOY_OVERRIDES: [&str; 4] = [
     "envoy_public_listener_json",

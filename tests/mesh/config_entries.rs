@@ -160,6 +160,34 @@ fn what_is_refused_is_named() {
 }
 
 #[test]
+fn errors_for_splitters_and_gateways_point_to_their_guides() {
+    let Some(lab) = lab!() else { return };
+    let agent = server(&lab);
+    let canary = "; see docs/guides/canary-releases.md";
+    let ingress = "; see docs/guides/https-ingress.md";
+    for (kind, guide) in [
+        ("service-splitter", canary),
+        ("service-resolver", canary),
+        ("service-router", ingress),
+        ("http-route", ingress),
+        ("ingress-gateway", ingress),
+        ("api-gateway", ingress),
+    ] {
+        let (status, why) = write(&agent, kind, "web", json!({}));
+        assert!(status == 400 && why.to_string().contains(guide), "{kind}: {why}");
+    }
+
+    let gateway = json!({"Name": "edge", "Kind": "ingress-gateway", "Port": 443});
+    let (status, why) = ask(&agent, "PUT", "/v1/agent/service/register", &gateway);
+    assert!(status == 400 && why.to_string().contains(ingress), "{why}");
+
+    for words in [["connect", "envoy", "-gateway=ingress"], ["connect", "expose", "-service=web"]] {
+        let out = agent.run(&words);
+        assert!(out.stderr.contains(ingress), "{words:?}: {}", out.stderr);
+    }
+}
+
+#[test]
 fn cas_and_blocking_queries_take_effect() {
     let Some(lab) = lab!() else { return };
     let agent = server(&lab);

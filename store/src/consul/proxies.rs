@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::output::{NoteTopic, Output};
 use crate::{
     access::AclState,
-    mesh::{ENVOY_OVERRIDES, Unsupported},
+    mesh::{ENVOY_OVERRIDES, INGRESS_GUIDE, Unsupported},
     state::migration::{CALLER_IDENTITY, UNACCEPTED_LOSS},
     text::reader::{is_empty, plain_name},
 };
@@ -23,7 +23,7 @@ pub fn missing_feature(kind: &str, proxy: &Value) -> Option<String> {
             "terminating" => "give the service a proxy of its own",
             _ => "let a program such as Traefik or nginx connect to the service",
         };
-        return lacks(&format!("{kind} gateways"), advice);
+        return lacks(&format!("{kind} gateways"), &format!("{advice}; see {INGRESS_GUIDE}"));
     }
     if proxy["Mode"] == "transparent" {
         return Some(Unsupported::TransparentProxy.to_string());

@@ -36,7 +36,8 @@ pub(crate) fn settings(kind: &str) -> Result<Settings, BodyError> {
         PROXY => Ok(mesh::PROXY_DEFAULTS),
         _ => {
             let why = why_unsupported(kind).map(|why| format!(" ({why})")).unwrap_or_default();
-            Err(format!("invalid config entry kind: {kind}{why}").into())
+            let see = guide_for(kind).map(|page| format!("; see {page}")).unwrap_or_default();
+            Err(format!("invalid config entry kind: {kind}{why}{see}").into())
         }
     }
 }
@@ -57,6 +58,18 @@ fn why_unsupported(kind: &str) -> Option<&'static str> {
         }
         _ => return None,
     })
+}
+
+/// The page of the manual that shows how to do the job of an unsupported kind of config entry.
+fn guide_for(kind: &str) -> Option<&'static str> {
+    match kind {
+        "service-splitter" | "service-resolver" => Some(mesh::CANARY_GUIDE),
+        "service-router" | "http-route" | "tcp-route" => Some(mesh::INGRESS_GUIDE),
+        _ if kind.ends_with("-gateway") || kind.ends_with("-certificate") => {
+            Some(mesh::INGRESS_GUIDE)
+        }
+        _ => None,
+    }
 }
 
 /// Refuses a kind that Consul does not know either. Tools read and clean up all of Consul's kinds,
