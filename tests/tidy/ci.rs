@@ -135,11 +135,13 @@ const BENCHMARKS: [&str; 17] = [
 ];
 
 /// Scripts that are used in a way that [`started_by`] does not see, and the file that uses each.
-const HELPERS: [(&str, &str); 7] = [
+const HELPERS: [(&str, &str); 9] = [
     ("compare-with-consul", "tests/compatibility/recorded_answers.rs"),
     ("debian-packages", "scripts/image"),
     ("harness.py", "scripts/agent-memory"),
     ("migration_lab.py", "scripts/try-migrate"),
+    ("manual_lab.py", "scripts/try-recipes"),
+    ("recipe-stand-ins", "scripts/try-recipes"),
     ("many-envoys", "scripts/try-envoy"),
     ("screenshot", "tests/ui/readme_picture.rs"),
     ("two-hosts", "tests/manual/tours.rs"),
