@@ -287,7 +287,9 @@ impl Checks {
     }
 
     pub(crate) fn begin_restore(&mut self) {
-        (self.epoch, self.is_restoring, self.holder) = (self.epoch + 1, true, None);
+        self.epoch = self.epoch + 1;
+        self.is_restoring = true;
+        self.holder = None;
         self.registers.clear();
         self.created.clear();
         self.instances.restore();
@@ -312,7 +314,7 @@ impl Checks {
 
     /// A request has read or written a version of a key. Values are unique, and indexes order all
     /// writes. So the history is linearizable if none is below the `floor` at its beginning.
-    pub(crate) fn version(&mut self, key: &str, (index, value): (u64, &str), floor: u64) {
+    pub(crate) fn version(&mut self, key: &str, index: u64, value: &str, floor: u64) {
         let register = self.registers.entry(key.into()).or_default();
         let first_index = *register.indexes.entry(value.into()).or_insert(index);
         let first_value = register.values.entry(index).or_insert_with(|| value.into()).clone();
@@ -343,15 +345,18 @@ impl Checks {
     /// An agent has accepted the revocable token, or has said that it does not exist.
     pub(crate) fn token(&mut self, host: usize, works: bool, remark: &str) {
         // New servers know no token until the restore, which says nothing about a failed deletion.
-        if self.revoked.is_some_and(|is_acknowledged| is_acknowledged || self.epoch == 0) && !works
-        {
+        let is_deleted =
+            self.revoked.is_some_and(|is_acknowledged| is_acknowledged || self.epoch == 0);
+        if is_deleted && !works {
             self.refusing.insert(host);
         }
         if self.refusing.contains(&host) {
             let why = || format!("it works again at n{}{remark}", host + 1);
             self.check("deleted-token", !works, why);
             // After a known failure, the agent has to refuse it again first.
-            self.refusing.retain(|refusing| *refusing != host || !works);
+            if works {
+                self.refusing.remove(&host);
+            }
         }
     }
 }
@@ -362,17 +367,17 @@ mod tests {
 
     fn broken(history: impl FnOnce(&mut Checks)) -> Option<&'static str> {
         let mut checks = Checks::default();
-        checks.version("k", (5, "a"), 0);
+        checks.version("k", 5, "a", 0);
         history(&mut checks);
         checks.outcome.failure.map(|failure| failure.invariant)
     }
 
     #[test]
     fn wrong_histories_break_their_invariants() {
-        assert_eq!(broken(|c| c.version("k", (6, "b"), c.floor("k"))), None);
-        assert_eq!(broken(|c| c.version("k", (4, "b"), c.floor("k"))), Some("not-linearizable"));
-        assert_eq!(broken(|c| c.version("k", (5, "b"), 0)), Some("not-linearizable"));
-        assert_eq!(broken(|c| c.version("k", (7, "a"), 0)), Some("written-twice"));
+        assert_eq!(broken(|c| c.version("k", 6, "b", c.floor("k"))), None);
+        assert_eq!(broken(|c| c.version("k", 4, "b", c.floor("k"))), Some("not-linearizable"));
+        assert_eq!(broken(|c| c.version("k", 5, "b", 0)), Some("not-linearizable"));
+        assert_eq!(broken(|c| c.version("k", 7, "a", 0)), Some("written-twice"));
         let hold = |c: &mut Checks| (0..2).for_each(|host| c.acquire(host, Duration::MAX));
         assert_eq!(broken(hold), Some("two-holders"));
         let revive = |c: &mut Checks| {

@@ -48,14 +48,18 @@ impl Response {
 
 /// The clients of one host, and their HTTP port. Errors are texts for the report.
 #[derive(Clone, Debug)]
-pub(crate) struct Client(pub(crate) Stack, pub(crate) u16);
+pub(crate) struct Client {
+    pub(crate) stack: Stack,
+    /// The port of the HTTP API on the host's loopback address.
+    pub(crate) port: u16,
+}
 
 impl Client {
     async fn connect(&self, port: u16) -> Result<TcpStream, String> {
-        if lock(&self.0.network).links[self.0.host].is_off {
+        if lock(&self.stack.network).links[self.stack.host].is_off {
             return Err("the host is off".into());
         }
-        let stream = self.0.connect(SocketAddr::from(([127, 0, 0, 1], port))).await;
+        let stream = self.stack.connect(SocketAddr::from(([127, 0, 0, 1], port))).await;
         stream.map(TcpStream::Simulated).map_err(|e| e.to_string())
     }
 
@@ -69,7 +73,7 @@ impl Client {
         let (method, path) = line.split_once(' ').expect("a method and a path");
         let request = Request::builder().method(method).uri(path).header("host", "localhost");
         let request = request.header("x-consul-token", token).body(Full::new(body));
-        let stream = TokioIo::new(self.connect(self.1).await?);
+        let stream = TokioIo::new(self.connect(self.port).await?);
         let (mut sender, connection) = http1::handshake(stream).await.map_err(|e| e.to_string())?;
         tokio::spawn(connection);
         sender.send_request(request.expect("a valid request")).await.map_err(|e| e.to_string())
@@ -101,7 +105,7 @@ impl Client {
             let last_contact = Duration::from_millis(number("x-consul-lastcontact").unwrap_or(0));
             let body = body.collect().await.map_err(|e| e.to_string())?.to_bytes();
             if head.status == 200 {
-                lock(&self.0.network).acknowledged(line);
+                lock(&self.stack.network).acknowledged(line);
             }
             Ok(Response { status: head.status.as_u16(), index, last_contact, body })
         };

@@ -100,7 +100,8 @@ pub(crate) const fn enrolls_by_itself(host: usize) -> bool {
 
 /// The configuration file of a host, with the gossip key of this number.
 pub(crate) fn config(scenario: &Scenario, host: usize, key: u8) -> String {
-    let (is_primary, is_foreign) = (host < scenario.primary(), host >= scenario.members());
+    let is_primary = host < scenario.primary();
+    let is_foreign = host >= scenario.members();
     let is_server = !is_primary || host < scenario.servers;
     let servers: Vec<_> = (1..=scenario.servers).map(|n| format!("n{n}")).collect();
     let mut config = json!({
@@ -221,11 +222,14 @@ pub(crate) fn programs(scenario: &Scenario) -> Vec<(usize, String, String)> {
         let name = format!("n{}-proxy-{service}", host + 1);
         (host, name, format!("connect proxy -sidecar-for={service}"))
     };
-    let proxies = [(0, "db"), (scenario.primary() - 1, "web")].map(proxy);
-    let proxies = proxies.into_iter().filter(|_| scenario.has("mesh"));
     let cache = |host| {
         let arguments = format!("connect proxy -proxy-id=cache-sidecar-proxy -token={PROXY_TOKEN}");
         (host, format!("n{}-proxy-cache", host + 1), arguments)
     };
-    (0..hosts).map(agent).chain(proxies).chain((0..caches(scenario)).map(cache)).collect()
+    let mut programs: Vec<_> = (0..hosts).map(agent).collect();
+    if scenario.has("mesh") {
+        programs.extend([(0, "db"), (scenario.primary() - 1, "web")].map(proxy));
+    }
+    programs.extend((0..caches(scenario)).map(cache));
+    programs
 }

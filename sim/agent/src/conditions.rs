@@ -185,7 +185,8 @@ impl Conditions {
 
     /// Whether the packets of a host would reach most servers.
     fn is_heard(&self, host: usize) -> bool {
-        let (servers, state) = (0..self.servers, &self.hosts[host]);
+        let servers = 0..self.servers;
+        let state = &self.hosts[host];
         let reached = servers.clone().filter(|server| self.passes(host, *server)).count();
         2 * reached > self.servers
             && !(state.is_full || state.blocks_a_port() || state.address.is_none())
@@ -229,7 +230,8 @@ impl Conditions {
 
     /// Whether all packets between two hosts pass.
     fn passes(&self, a: usize, b: usize) -> bool {
-        let (first, second) = (&self.hosts[a], &self.hosts[b]);
+        let first = &self.hosts[a];
+        let second = &self.hosts[b];
         let is_open = |host: &HostState| !host.is_degraded() && !host.blocks_a_port();
         a == b
             || first.faults.side == second.faults.side
@@ -276,7 +278,10 @@ impl Conditions {
     /// Since when each of two agents must have the catalog records of the other one.
     pub(crate) fn linked_since(&self, a: usize, b: usize) -> Option<Duration> {
         let works = |host: usize| self.hosts.get(host).is_some_and(|state| !state.is_full);
-        (works(a) && works(b) && self.are_linked(a, b)).then(|| self.since([a, b]))?
+        if !works(a) || !works(b) || !self.are_linked(a, b) {
+            return None;
+        }
+        self.since([a, b])
     }
 
     /// Since when a sound agent must know that the agent of another host does not run.
@@ -284,7 +289,10 @@ impl Conditions {
         let is_sound = self.hosts.iter().all(|state| !state.is_degraded());
         let HostState { started_at, is_stopping, .. } = self.hosts.get(gone)?;
         let is_gone = started_at.is_none() && !is_stopping && self.partial_faults() == 0;
-        self.linked_since(host, host).filter(|_| is_sound && is_gone)?;
+        if !is_sound || !is_gone {
+            return None;
+        }
+        self.linked_since(host, host)?;
         // An agent that hears nobody needs longer, because nobody confirms its suspicions.
         (0..self.hosts.len())
             .filter(|other| *other != host)
@@ -307,7 +315,10 @@ impl Conditions {
             && !self.hosts[host].blocks_a_port()
             && !servers.clone().any(|server| self.hosts[server].is_degraded())
             && reached.any(|server| has_quorum(&server));
-        is_served.then(|| self.since(servers.chain([host])))?
+        if !is_served {
+            return None;
+        }
+        self.since(servers.chain([host]))
     }
 
     /// Since when an agent has reached a server with data, whether that has a quorum or not.
@@ -316,13 +327,19 @@ impl Conditions {
         let running = (0..self.servers).filter(|server| self.hosts[*server].started_at.is_some());
         let is_reached = |server| self.linked_since(host, server).is_some();
         let reaches_all = running.clone().next().is_some() && running.clone().all(is_reached);
-        reaches_all.then(|| self.since((0..self.servers).chain([host])))?
+        if !reaches_all {
+            return None;
+        }
+        self.since((0..self.servers).chain([host]))
     }
 
     /// Since when an agent must know that half of the servers or more are dead.
     pub(crate) fn lacks_quorum_since(&self, host: usize) -> Option<Duration> {
         let dead = (0..self.servers).filter_map(|server| self.missed_since(host, server));
-        (2 * dead.clone().count() >= self.servers).then(|| dead.max())?
+        if 2 * dead.clone().count() < self.servers {
+            return None;
+        }
+        dead.max()
     }
 
     /// Since when nothing at all has been wrong.
@@ -330,7 +347,10 @@ impl Conditions {
         let all = 0..self.hosts.len();
         let is_calm = self.partial_faults() == 0
             && all.clone().all(|host| self.linked_since(0, host).is_some());
-        is_calm.then(|| self.since(all))?
+        if !is_calm {
+            return None;
+        }
+        self.since(all)
     }
 }
 
@@ -342,7 +362,8 @@ mod tests {
     fn after(time: Duration, change: impl FnOnce(&mut [HostState])) -> Conditions {
         let address = Some([10, 0, 0, 1].into());
         let up = HostState { started_at: Some(Duration::ZERO), address, ..HostState::default() };
-        let (mut states, mut conditions) = (vec![up; 4], Conditions::new(3, 4));
+        let mut states = vec![up; 4];
+        let mut conditions = Conditions::new(3, 4);
         conditions.update(Duration::ZERO, false, states.iter().cloned());
         change(&mut states);
         for now in [RECOVERY, RECOVERY + time] {
@@ -362,7 +383,8 @@ mod tests {
         assert!(is_served(RECOVERY, |hosts| hosts[0].faults.blocked_port = Some(8301)));
         assert!(!is_served(RECOVERY, |hosts| hosts[3].faults.side = true));
         assert!(!is_served(RECOVERY, |hosts| {
-            (hosts[0].started_at, hosts[1].is_full) = (None, true);
+            hosts[0].started_at = None;
+            hosts[1].is_full = true;
         }));
     }
 }

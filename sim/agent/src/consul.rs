@@ -54,11 +54,16 @@ fn text(value: &Value) -> &str {
 
 impl Consul {
     pub(crate) fn new(scenario: &Scenario) -> Self {
-        let (hosts, random) = (scenario.primary(), Random::new(scenario.seed, "consul"));
-        let (indexes, records, session_ends) = Default::default();
-        let (index, has_leader, slow_percent) = (100_000, true, 0);
-        let mut consul =
-            Self { hosts, random, index, indexes, records, session_ends, has_leader, slow_percent };
+        let mut consul = Self {
+            hosts: scenario.primary(),
+            random: Random::new(scenario.seed, "consul"),
+            index: 100_000,
+            indexes: BTreeMap::new(),
+            records: BTreeMap::new(),
+            session_ends: BTreeMap::new(),
+            has_leader: true,
+            slow_percent: 0,
+        };
         if scenario.has("acl") {
             let policy = json!({"ID": GLOBAL_MANAGEMENT, "Name": "global-management"});
             consul.set(TOKEN, "first", json!({"SecretID": MANAGEMENT, "Policies": [policy]}));
@@ -119,13 +124,17 @@ impl Consul {
         let end = Instant::now() + SESSION_LIFETIME;
         Some(match *path {
             ["kv", ..] => {
-                let (name, session) = (path[1..].join("/"), query.strip_prefix("acquire="));
+                let name = path[1..].join("/");
+                let session = query.strip_prefix("acquire=");
                 let is_free = self.key(&name).is_none_or(|entry| entry["Session"] == "");
                 let succeeds = match session {
                     Some(id) => is_free && self.session_ends.contains_key(id),
                     None => !query.starts_with("cas=0") || self.key(&name).is_none(),
                 };
-                succeeds.then(|| self.set_key(&name, "", session.unwrap_or(""))).is_some().into()
+                if succeeds {
+                    self.set_key(&name, "", session.unwrap_or(""));
+                }
+                succeeds.into()
             }
             ["txn"] => {
                 let op = &body[0]["KV"];
@@ -244,10 +253,16 @@ async fn respond(
         Duration::from_millis(random.between(0, if is_slow { 3000 } else { 10 }))
     };
     sleep(delay()).await;
-    let answer = Some(lock(consul)).filter(|c| c.has_leader).map(|mut c| c.answer(host, &request));
+    let answer = {
+        let mut consul = lock(consul);
+        if consul.has_leader { Some(consul.answer(host, &request)) } else { None }
+    };
     sleep(delay()).await;
-    let answer = answer.filter(|_| lock(consul).has_leader);
-    let (status, index, body) = answer.unwrap_or((500, 0, "No cluster leader".into()));
+    // If the leader was lost during the delay, the client gets an error for an applied request.
+    let (status, index, body) = match answer {
+        Some(answer) if lock(consul).has_leader => answer,
+        _ => (500, 0, "No cluster leader".into()),
+    };
     let response = Response::builder().status(status).header("x-consul-index", index);
     Ok(response.body(body.into()).expect("a valid response"))
 }

@@ -19,7 +19,8 @@ impl User {
     fn expect<T: PartialEq + std::fmt::Debug>(
         &self,
         invariant: &'static str,
-        (got, want): (Result<T, String>, T),
+        got: Result<T, String>,
+        want: T,
     ) -> Result<(), Pending> {
         self.checks().outcome.reached.insert(invariant);
         let why = match got {
@@ -32,7 +33,8 @@ impl User {
 
     /// Checks this host's agent. `listening`: the hosts on which `web` runs.
     pub(crate) async fn converged(&self, listening: &BTreeSet<usize>) -> Result<(), Pending> {
-        let (client, primary) = (&self.client, self.scenario.primary());
+        let client = &self.client;
+        let primary = self.scenario.primary();
         let healthy = |is_primary: bool| -> BTreeSet<u16> {
             let members = listening.range(..self.scenario.members());
             members
@@ -41,63 +43,56 @@ impl User {
                 .collect()
         };
         let own = healthy(self.host() < primary);
-        self.expect("no-leader", (client.ask("PUT /v1/kv/ready", "").await.map(drop), ()))?;
-        self.expect("catalog", (client.lookup("web.service.consul.").await, own.clone()))?;
+        self.expect("no-leader", client.ask("PUT /v1/kv/ready", "").await.map(drop), ())?;
+        self.expect("catalog", client.lookup("web.service.consul.").await, own.clone())?;
         let listed = client.ask("GET /v1/health/service/web?passing", "").await;
-        self.expect("catalog", (listed.map(|response| ports(&response.json())), own.clone()))?;
+        self.expect("catalog", listed.map(|response| ports(&response.json())), own.clone())?;
         let watched = self.checks().watched.get(&self.host()).cloned();
-        self.expect("blocking-query", (Ok(watched.unwrap_or_default()), own))?;
+        self.expect("blocking-query", Ok(watched.unwrap_or_default()), own)?;
         if self.scenario.has("wan") {
-            self.expect(
-                "catalog",
-                (client.lookup("web.service.dc1.consul.").await, healthy(true)),
-            )?;
-            self.expect(
-                "catalog",
-                (client.lookup("web.service.dc2.consul.").await, healthy(false)),
-            )?;
+            self.expect("catalog", client.lookup("web.service.dc1.consul.").await, healthy(true))?;
+            self.expect("catalog", client.lookup("web.service.dc2.consul.").await, healthy(false))?;
         }
         self.has_registrations().await?;
         self.has_voters().await?;
         if self.scenario.has("snapshots") && self.host() < self.scenario.servers {
-            self.expect("snapshot", (snapshots::are_current(&self.machine), ()))?;
+            self.expect("snapshot", snapshots::are_current(&self.machine), ())?;
         }
-        let (revoked, is_allowed, has_expiring_token) = {
-            let checks = self.checks();
-            (checks.revoked, checks.is_allowed, checks.has_expiring_token)
-        };
+        let revoked = self.checks().revoked;
+        let is_allowed = self.checks().is_allowed;
+        let has_expiring_token = self.checks().has_expiring_token;
         if self.scenario.has("acl") && revoked != Some(false) {
-            self.expect("acl", (self.token_works(REVOCABLE).await, revoked.is_none()))?;
+            self.expect("acl", self.token_works(REVOCABLE).await, revoked.is_none())?;
         }
         // A leader whose clock is ahead sets a later expiry.
         if has_expiring_token && !self.scenario.has_step(Kind::Clock) {
-            self.expect("acl", (self.token_works(EXPIRING).await, false))?;
+            self.expect("acl", self.token_works(EXPIRING).await, false)?;
         }
-        self.expect("certificate", (self.has_certificate().await, ()))?;
-        let is_allowed = is_allowed.filter(|_| self.scenario.shares_intentions(self.host()));
+        self.expect("certificate", self.has_certificate().await, ())?;
+        if !self.scenario.shares_intentions(self.host()) {
+            return Ok(());
+        }
         let Some(is_allowed) = is_allowed else { return Ok(()) };
         let check =
             client.ask("GET /v1/connect/intentions/check?source=web&destination=db", "").await;
-        self.expect("intention", (check.map(|r| r.json()["Allowed"] == true), is_allowed))?;
+        self.expect("intention", check.map(|r| r.json()["Allowed"] == true), is_allowed)?;
         if self.scenario.has("mesh") && self.host() + 1 == primary {
-            self.expect("intention", (Ok(client.echoes(UPSTREAM_PORT).await), is_allowed))?;
+            self.expect("intention", Ok(client.echoes(UPSTREAM_PORT).await), is_allowed)?;
         }
         Ok(())
     }
 
     /// The instances of `api` are those that were registered and not abandoned, and they pass.
     async fn has_registrations(&self) -> Result<(), Pending> {
-        let (registered, primary) = (self.checks().registered.clone(), self.scenario.primary());
+        let registered = self.checks().registered.clone();
+        let primary = self.scenario.primary();
         let here =
             registered.into_iter().filter(|(n, _)| (*n < primary) == (self.host() < primary));
         for (host, is_wanted) in here.filter_map(|(host, is)| Some((host, is?))) {
             let filter = if is_wanted { "?passing" } else { "" };
             let listed = self.client.ask(&format!("GET /v1/health/service/api{filter}"), "").await;
             let is_listed = listed.map(|r| ports(&r.json()).contains(&(WEB_PORT + host as u16)));
-            self.expect(
-                "registration",
-                (is_listed.map(|is| (host + 1, is)), (host + 1, is_wanted)),
-            )?;
+            self.expect("registration", is_listed.map(|is| (host + 1, is)), (host + 1, is_wanted))?;
         }
         Ok(())
     }
@@ -109,7 +104,7 @@ impl User {
             let servers = response.json()["Servers"].as_array().cloned().unwrap_or_default();
             servers.iter().map(|server| server["Voter"] == true).collect()
         });
-        self.expect("voters", (voters, vec![true; self.scenario.servers]))
+        self.expect("voters", voters, vec![true; self.scenario.servers])
     }
 
     /// A service gets a certificate that is valid now, from the CA that signs now.
@@ -123,11 +118,13 @@ impl User {
             let parsed = parse_x509_pem(text.as_str().unwrap_or_default().as_bytes());
             parsed.map(|(_, pem)| pem).map_err(|e| e.to_string())
         };
-        let (leaf, root) = (pem(&leaf["CertPEM"])?, pem(&root.ok_or("no active CA")?["RootCert"])?);
+        let leaf = pem(&leaf["CertPEM"])?;
+        let root = pem(&root.ok_or("no active CA")?["RootCert"])?;
         let leaf = leaf.parse_x509().map_err(|e| e.to_string())?;
         let root = root.parse_x509().map_err(|e| e.to_string())?;
         let now = self.machine.now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        let (from, to) = (leaf.validity().not_before, leaf.validity().not_after);
+        let from = leaf.validity().not_before;
+        let to = leaf.validity().not_after;
         if !(from.timestamp()..to.timestamp()).contains(&(now as i64)) {
             return Err(format!("the certificate is valid from {from} to {to}"));
         }

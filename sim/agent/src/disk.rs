@@ -103,7 +103,8 @@ impl Disk {
     pub(crate) fn stat(&self, inode: Option<usize>) -> Metadata {
         let Some(inode) = inode else { return Metadata { is_dir: true, ..Metadata::default() } };
         let Inode { current, modified, .. } = &self.inodes[inode];
-        let (len, allocated) = (current.len(), current.len().next_multiple_of(BLOCK_BYTES));
+        let len = current.len();
+        let allocated = current.len().next_multiple_of(BLOCK_BYTES);
         let [len, allocated, inode] = [len, allocated, inode].map(|n| n as u64);
         Metadata { is_file: true, is_dir: false, len, allocated, inode, modified: *modified }
     }
@@ -118,7 +119,8 @@ impl Disk {
     pub(crate) fn write(
         &mut self,
         inode: usize,
-        (offset, bytes): (usize, &[u8]),
+        offset: usize,
+        bytes: &[u8],
         now: SystemTime,
     ) -> io::Result<()> {
         self.change(inode, offset + bytes.len(), Change::Write(offset, bytes.to_vec()))?;
@@ -241,9 +243,9 @@ mod tests {
             let mut disk = Disk::default();
             disk.install(path, "old");
             let inode = disk.open(path, Some(WriteOptions::IN_PLACE)).unwrap().unwrap();
-            disk.write(inode, (0, b"new"), SystemTime::UNIX_EPOCH).unwrap();
+            disk.write(inode, 0, b"new", SystemTime::UNIX_EPOCH).unwrap();
             disk.sync_file(inode);
-            disk.write(inode, (3, b"er"), SystemTime::UNIX_EPOCH).unwrap();
+            disk.write(inode, 3, b"er", SystemTime::UNIX_EPOCH).unwrap();
             disk.lose_power(&mut Random::new(seed, ""));
             String::from_utf8(disk.inodes[inode].current.clone()).unwrap()
         };

@@ -62,7 +62,8 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
         return procedures::generate(seed, if is_dense { 40 } else { 12 });
     }
     let mut random = Random::new(seed, "scenario");
-    let (servers, clients) = (random.pick(&[1, 3, 3, 3]), random.pick(&[1, 2, 2, 3]));
+    let servers = random.pick(&[1, 3, 3, 3]);
+    let clients = random.pick(&[1, 2, 2, 3]);
     // Consecutive seeds go through all kinds, so that a short sweep has each.
     let general = Kind::ALL.iter().copied().filter(|kind| {
         *kind != Kind::Up
@@ -128,8 +129,8 @@ fn aim_at_leader(scenario: &mut Scenario) {
     let mut random = Random::new(scenario.seed, "aim");
     if random.percent(20) {
         let at_ms = scenario.steps.last().map_or(0, |step| step.at_ms) + 5000;
-        let (host, fault) =
-            (random.bits() as usize % scenario.primary(), random.pick(&[3, 4, 4, 4, 5, 6]));
+        let host = random.bits() as usize % scenario.primary();
+        let fault = random.pick(&[3, 4, 4, 4, 5, 6]);
         scenario.steps.extend([
             Step::new(at_ms, Kind::Heal, 0, 0),
             Step::new(at_ms, Kind::Up, 0, 0),
@@ -161,24 +162,31 @@ const fn needed_feature(kind: Kind) -> Option<&'static str> {
 /// operator has hesitated before, and every fourth has given up.
 fn generate_migration(seed: u64) -> Scenario {
     let mut random = Random::new(seed, "migration");
-    let (servers, clients) = (3, random.pick(&[1, 2]));
-    let features = ["acl", "tls", "mesh"].into_iter().filter(|_| random.percent(40));
-    let (features, hosts) = (features.chain(["consul"]).collect(), servers + clients);
-    let (back, finish) = (random.bits() as usize % hosts, (Kind::Finish, 0, 0));
+    let servers = 3;
+    let clients = random.pick(&[1, 2]);
+    let mut features = random.subset(&["acl", "tls", "mesh"], 40);
+    features.push("consul");
+    let hosts = servers + clients;
+    let back = random.bits() as usize % hosts;
+    let finish = (Kind::Finish, 0, 0);
     let mut plan = Vec::from_iter((0..hosts).rev().map(|host| (Kind::Migrate, host, 1)));
     plan.extend([(Kind::Migrate, back, 0), finish, (Kind::Migrate, back, 1)]);
     plan.extend([(random.pick(&[Kind::Revoke, Kind::Intention]), 0, 0), finish, finish, finish]);
-    let (mut steps, mut at_ms, slow) = (Vec::new(), 0, random.pick(&[1, 20, 60]));
+    let mut steps = Vec::new();
+    let mut at_ms = 0;
+    let slow = random.pick(&[1, 20, 60]);
     let mut add = |after_ms, (kind, host, number)| {
         at_ms += after_ms;
         steps.push(Step::new(at_ms, kind, host, number));
     };
     if seed % 8 == 5 {
-        hesitate(Random::new(seed, "hesitation"), hosts, slow)
-            .into_iter()
-            .for_each(|s| add(s.0, s.1));
+        for (after_ms, step) in hesitate(Random::new(seed, "hesitation"), hosts, slow) {
+            add(after_ms, step);
+        }
     } else if seed % 16 == 9 {
-        give_up(Random::new(seed, "abort"), hosts, slow).into_iter().for_each(|s| add(s.0, s.1));
+        for (after_ms, step) in give_up(Random::new(seed, "abort"), hosts, slow) {
+            add(after_ms, step);
+        }
     }
     for step in plan {
         add(0, (Kind::ConsulSlow, 0, slow));
@@ -235,7 +243,8 @@ fn hesitate(mut random: Random, hosts: usize, slow: i64) -> Vec<Timed> {
 fn give_up(mut random: Random, hosts: usize, slow: i64) -> Vec<Timed> {
     let first = random.bits() as usize % hosts;
     let each = |number| (0..hosts).map(move |n| (Kind::Migrate, (first + n) % hosts, number));
-    let (abort, start) = ((Kind::Abort, 0, 0), (Kind::StartAgain, first, 0));
+    let abort = (Kind::Abort, 0, 0);
+    let start = (Kind::StartAgain, first, 0);
     let mut plan = Vec::from_iter(each(1).chain(each(0)));
     plan.insert(random.between(1, 2 * hosts as u64 - 1) as usize, abort);
     plan.push(abort);
@@ -286,7 +295,8 @@ const LASTING: [(Kind, i64, Option<&str>); 15] = [
 /// a fault, odd seeds lose 5% of all packets.
 pub fn generate_diagnosis(seed: u64, has_fault: bool) -> Scenario {
     let mut random = Random::new(seed, "diagnosis");
-    let (servers, clients) = (3, random.pick(&[1, 2, 3]));
+    let servers = 3;
+    let clients = random.pick(&[1, 2, 3]);
     let (kind, number, need) = LASTING[(seed % LASTING.len() as u64) as usize];
     let host = match (kind, number) {
         (Kind::Block, 8300 | 8302) => random.between(0, 2),
@@ -300,9 +310,12 @@ pub fn generate_diagnosis(seed: u64, has_fault: bool) -> Scenario {
     let optional = optional.filter(|w| random.percent(30) && fits(*w) || need == Some(*w));
     let features = optional.chain(["acl", "tls", "snapshots", "doctor"]).collect();
     let loss = |host| Step::new(0, Kind::Lose, host, 5);
-    let steps = match has_fault {
-        true => vec![Step::new(BOOTSTRAPPED_MS, kind, host, number)],
-        false => (0..servers + clients).filter(|_| seed % 2 == 1).map(loss).collect(),
+    let steps = if has_fault {
+        vec![Step::new(BOOTSTRAPPED_MS, kind, host, number)]
+    } else if seed % 2 == 1 {
+        (0..servers + clients).map(loss).collect()
+    } else {
+        Vec::new()
     };
     Scenario { servers, clients, seed, features, steps }
 }
@@ -370,7 +383,8 @@ fn add_steps(scenario: &mut Scenario, kinds: &[Kind], random: &mut Random, is_de
             at_ms += 10 * random.between(0, 1600);
         } else if random.percent(70) {
             let longest = if is_dense { random.pick(&[100, 600]) } else { 1200 };
-            let (at_ms, host) = (at_ms + 10 * random.between(1, longest), host * sequel.form().1);
+            let at_ms = at_ms + 10 * random.between(1, longest);
+            let host = host * sequel.form().1;
             scenario.steps.push(Step::new(at_ms, sequel, host, 0));
         }
     }
@@ -380,7 +394,8 @@ fn add_steps(scenario: &mut Scenario, kinds: &[Kind], random: &mut Random, is_de
 /// a join that its operator wants: it has never seen a member there, and its gossip pool has no
 /// bootstrapped servers. docs/cluster.md says that the two then merge.
 fn invites_stranger(scenario: &Scenario, index: usize) -> bool {
-    let (step, before) = (scenario.steps[index], &scenario.steps[..index]);
+    let step = scenario.steps[index];
+    let before = &scenario.steps[..index];
     let has_moved = |s: &Step| s.host == step.host && matches!(s.kind, Kind::Move | Kind::Reuse);
     let adds_agent =
         |s: &Step| s.kind == Kind::Restore || s.kind == Kind::Replace && s.host != step.host;

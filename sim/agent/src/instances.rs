@@ -63,7 +63,8 @@ impl Instance {
     pub(crate) const fn new(
         service: &'static str,
         listing: Option<Listing>,
-        (host, since): (usize, Duration),
+        host: usize,
+        since: Duration,
     ) -> Self {
         Self {
             service,
@@ -100,7 +101,8 @@ impl Instances {
                 true
             }
             Durability::Held if instance.host == host => {
-                (instance.listing, instance.since) = (None, now);
+                instance.listing = None;
+                instance.since = now;
                 instance.durability = Durability::SavedAt(now);
                 true
             }

@@ -227,10 +227,18 @@ pub(crate) enum Blackout {
 
 impl Network {
     pub(crate) fn new(seed: u64, links: Vec<Link>) -> Self {
-        let (udp, listeners, connections) = Default::default();
-        let (busy, datagrams, random) = (BTreeSet::new(), Vec::new(), Random::new(seed, "network"));
-        let (now, next_id, blackout) = (0, 0, Blackout::None);
-        Self { now, links, udp, listeners, connections, busy, datagrams, blackout, next_id, random }
+        Self {
+            now: 0,
+            links,
+            udp: BTreeMap::new(),
+            listeners: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            busy: BTreeSet::new(),
+            datagrams: Vec::new(),
+            blackout: Blackout::None,
+            next_id: 0,
+            random: Random::new(seed, "network"),
+        }
     }
 
     /// A client has got the status 200 for a request such as `PUT /v1/kv/a`.
@@ -261,7 +269,7 @@ impl Network {
     }
 
     /// The host that gets a packet. `None`: it is lost.
-    fn route(&self, sender: usize, (from, to): (SocketAddr, SocketAddr), id: u64) -> Option<usize> {
+    fn route(&self, sender: usize, from: SocketAddr, to: SocketAddr, id: u64) -> Option<usize> {
         let own = &self.links[sender];
         if own.is_off || !self.has_address(sender, from.ip()) {
             return None;
@@ -272,7 +280,8 @@ impl Network {
         if self.firewall_between(from, to).is_some() {
             return None;
         }
-        let (own, other) = (&own.faults, &self.links[host].faults);
+        let own = &own.faults;
+        let other = &self.links[host].faults;
         let loss = own.loss_percent.max(other.loss_percent);
         let is_lost = loss > 0 && self.random.of(id << 32 | self.now) % 100 < loss;
         let is_blocked = other.blocked_port == Some(to.port()) || self.is_cut(sender, host, to);
@@ -319,8 +328,9 @@ impl Network {
         let now = self.now;
         let end = self.end(id, side);
         if end.error.is_none() {
-            let (host, is_syn) = (end.host, matches!(segment, Segment::Syn));
-            let sender = host.filter(|_| !end.address.ip().is_loopback());
+            let host = end.host;
+            let is_syn = matches!(segment, Segment::Syn);
+            let sender = if end.address.ip().is_loopback() { None } else { host };
             end.sent.push_back((now, segment));
             self.busy.insert(id);
             if let Some(traffic) = sender.map(|host| &mut self.links[host].traffic) {
@@ -362,7 +372,7 @@ impl Network {
         for (n, (sender, datagram)) in std::mem::take(&mut self.datagrams).into_iter().enumerate() {
             let Datagram { from, to, .. } = datagram;
             self.links[sender].traffic.datagrams += 1;
-            let Some(host) = self.route(sender, (from, to), !(n as u64)) else { continue };
+            let Some(host) = self.route(sender, from, to, !(n as u64)) else { continue };
             let is_narrow = [sender, host].iter().any(|h| self.links[*h].faults.has_small_mtu);
             let fits = host == sender || !is_narrow || datagram.bytes.len() <= SMALL_DATAGRAM_BYTES;
             match self.udp.get_mut(&(host, to.port())) {
@@ -386,8 +396,9 @@ impl Network {
     /// The host that gets a packet from one end, and whether it knows the connection.
     fn reach(&self, id: u64, side: usize) -> Option<(usize, bool)> {
         let connection = self.connections.get(&id).filter(|c| !c.is_forgotten)?;
-        let (own, other) = (&connection.ends[side], &connection.ends[1 - side]);
-        let host = self.route(own.host?, (own.address, other.address), id * 2 + side as u64)?;
+        let own = &connection.ends[side];
+        let other = &connection.ends[1 - side];
+        let host = self.route(own.host?, own.address, other.address, id * 2 + side as u64)?;
         Some((host, other.host == Some(host) && other.error.is_none()))
     }
 
@@ -407,7 +418,8 @@ impl Network {
         }
         let reach = self.reach(id, side);
         let is_one_way = reach.is_some_and(|(host, _)| self.lacks_acks(id, side, host));
-        let Some((host, is_known)) = reach.filter(|_| !is_one_way || is_open) else {
+        let receiver = if is_one_way && !is_open { None } else { reach };
+        let Some((host, is_known)) = receiver else {
             let end = self.end(id, side);
             end.next_attempt = now + RETRANSMISSION.max((now - since) / 2);
             if now - since >= ticks(end.send_timeout) || end.is_closed && end.resets {
@@ -430,7 +442,8 @@ impl Network {
                 }
                 Segment::Fin if is_known => other.has_fin = true,
                 Segment::Accepted if is_known && !other.is_closed => {
-                    (other.is_established, other.send_timeout) = (true, SEND_TIMEOUT);
+                    other.is_established = true;
+                    other.send_timeout = SEND_TIMEOUT;
                 }
                 _ => self.end(id, side).fail(ErrorKind::ConnectionReset),
             }
@@ -447,7 +460,9 @@ impl Network {
             None => return self.end(id, 0).fail(ErrorKind::ConnectionRefused),
         }
         let end = self.end(id, 1);
-        (end.host, end.is_closed, end.is_established) = (Some(host), false, true);
+        end.host = Some(host);
+        end.is_closed = false;
+        end.is_established = true;
         end.send_timeout = SEND_TIMEOUT;
         self.send(id, 1, Segment::Accepted);
     }

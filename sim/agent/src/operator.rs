@@ -29,7 +29,8 @@ fn intention(is_allowed: bool) -> String {
 impl User {
     /// Repeats a request until it succeeds. Otherwise the run fails.
     pub(crate) async fn insist(&self, line: &str, body: impl Into<Bytes>) -> Option<Response> {
-        let (body, end) = (body.into(), Instant::now() + PATIENCE);
+        let body = body.into();
+        let end = Instant::now() + PATIENCE;
         loop {
             match self.client.ask(line, body.clone()).await {
                 Ok(response) => return Some(response),
@@ -105,8 +106,9 @@ impl User {
         self.client.ask("PUT /v1/snapshot", archive(index, &records)).await?;
         self.see(format!("Consul's snapshot of index {index} is restored"));
         let mut checks = self.checks();
-        (checks.is_restoring, checks.is_allowed) = (false, Some(is_allowed));
-        ["a", "b"].into_iter().for_each(|key| checks.version(key, (index, "old"), 0));
+        checks.is_restoring = false;
+        checks.is_allowed = Some(is_allowed);
+        ["a", "b"].into_iter().for_each(|key| checks.version(key, index, "old", 0));
         if self.keeps_sessions() {
             // No user has this number.
             checks.acquire(self.scenario.members(), until);

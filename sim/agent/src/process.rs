@@ -62,8 +62,10 @@ pub(crate) struct Process {
     random: Mutex<Random>,
     signals: Mutex<BTreeMap<Signal, Arc<Notify>>>,
     locals: Locals,
-    /// How far its monotonic clock has to jump, and who is told.
-    jump: (Mutex<Duration>, Notify),
+    /// How far the monotonic clock of the process still has to jump.
+    pending_jump: Mutex<Duration>,
+    /// Wakes the task that advances the clock by `pending_jump`.
+    jump_requested: Notify,
     /// A killed process writes nothing, although its destructors run.
     pub(crate) is_killed: Arc<AtomicBool>,
     /// The first line of the last thing that it has printed.
@@ -118,7 +120,8 @@ impl Process {
             name,
             signals: Mutex::default(),
             locals: Locals::default(),
-            jump: Default::default(),
+            pending_jump: Mutex::default(),
+            jump_requested: Notify::new(),
             is_killed: Arc::default(),
             printed: Mutex::default(),
             output: Mutex::default(),
@@ -136,8 +139,8 @@ impl Process {
         let process = Arc::clone(self);
         tokio::spawn(async move {
             loop {
-                process.jump.1.notified().await;
-                let time = std::mem::take(&mut *lock(&process.jump.0));
+                process.jump_requested.notified().await;
+                let time = std::mem::take(&mut *lock(&process.pending_jump));
                 tokio::time::advance(time).await;
             }
         });
@@ -145,8 +148,8 @@ impl Process {
 
     /// Advances its monotonic clock in the next tick.
     pub(crate) fn jump(&self, time: Duration) {
-        *lock(&self.jump.0) += time;
-        self.jump.1.notify_one();
+        *lock(&self.pending_jump) += time;
+        self.jump_requested.notify_one();
     }
 
     fn disk(&self) -> io::Result<MutexGuard<'_, Disk>> {
@@ -247,7 +250,8 @@ impl simulated::Disk for Process {
         write: Option<WriteOptions>,
     ) -> io::Result<Box<dyn simulated::File>> {
         let inode = self.disk()?.open(path, write)?;
-        let (machine, is_killed) = (Arc::clone(&self.machine), Arc::clone(&self.is_killed));
+        let machine = Arc::clone(&self.machine);
+        let is_killed = Arc::clone(&self.is_killed);
         let appends = write.is_some_and(|options| options.append);
         Ok(Box::new(OpenFile { machine, is_killed, path: path.into(), inode, appends }))
     }
@@ -316,7 +320,7 @@ impl simulated::File for OpenFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
         let (mut disk, inode) = self.file()?;
         let offset = if self.appends { disk.stat(self.inode).len } else { offset };
-        disk.write(inode, (offset as usize, bytes), self.machine.now()).map(|()| bytes.len())
+        disk.write(inode, offset as usize, bytes, self.machine.now()).map(|()| bytes.len())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

@@ -33,6 +33,17 @@ impl Random {
         self.bits() % 100 < percent
     }
 
+    /// Chooses each item with a probability of `percent`. Draws one number for each item.
+    pub(crate) fn subset<T: Copy>(&mut self, from: &[T], percent: u64) -> Vec<T> {
+        let mut chosen = Vec::new();
+        for item in from {
+            if self.percent(percent) {
+                chosen.push(*item);
+            }
+        }
+        chosen
+    }
+
     pub(crate) fn pick<T: Clone>(&mut self, from: &[T]) -> T {
         from[(self.bits() % from.len() as u64) as usize].clone()
     }

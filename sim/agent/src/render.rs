@@ -29,7 +29,9 @@ pub fn html(scenario: &Scenario, outcome: &Outcome) -> String {
         let _ = write!(page, "\n<tr class={class}><td>{:.2}", event.at.as_secs_f64());
         for column in &columns {
             page += "<td>";
-            page.extend((*column == event.source).then(|| escape(&event.text)));
+            if *column == event.source {
+                page += &escape(&event.text);
+            }
         }
     }
     page + "</table>\n"

@@ -136,8 +136,8 @@ impl World {
         });
         let network = Arc::new(Mutex::new(Network::new(scenario.seed, links.collect())));
         let machine = |host| {
-            let (name, stack) =
-                (format!("n{}", host + 1), Stack { network: network.clone(), host });
+            let name = format!("n{}", host + 1);
+            let stack = Stack { network: network.clone(), host };
             Arc::new(Machine { name, stack, disk: Mutex::default(), clock_offset_ms: 0.into() })
         };
         let machines: Vec<_> = (0..hosts).map(machine).collect();
@@ -155,12 +155,17 @@ impl World {
             }
             Ok(())
         });
-        let programs =
-            cluster::programs(scenario).into_iter().filter(|_| !scenario.has("operator"));
-        let programs = programs.map(|program| Program::new(&mut sim, program)).collect();
-        let (scenario, checks) = (Arc::new(scenario.clone()), Arc::clone(checks));
+        let mut programs = Vec::new();
+        // The simulated operator adds its own programs, whose command lines change during the run.
+        if !scenario.has("operator") {
+            for (host, name, arguments) in cluster::programs(scenario) {
+                programs.push(Program::new(&mut sim, host, name, &arguments));
+            }
+        }
+        let scenario = Arc::new(scenario.clone());
+        let checks = Arc::clone(checks);
         let user = |machine: &Arc<Machine>| User {
-            client: Client(machine.stack.clone(), 8500),
+            client: Client { stack: machine.stack.clone(), port: 8500 },
             machine: Arc::clone(machine),
             scenario: Arc::clone(&scenario),
             checks: Arc::clone(&checks),
@@ -208,7 +213,8 @@ impl World {
         }
         // The last host may be in the second datacenter, which is just joining.
         let last = self.users.iter().rfind(|user| self.scenario.shares_intentions(user.host()))?;
-        let (first, last) = (self.users[0].clone(), last.clone());
+        let first = self.users[0].clone();
+        let last = last.clone();
         self.wait_for(
             async move { tokio::join!(biased; first.set_up(), last.set_first_intention()) },
         )?;
@@ -216,7 +222,8 @@ impl World {
         self.converge(STARTUP)?;
         lock(&self.checks).is_gentle = self.scenario.steps.iter().all(|s| GENTLE.contains(&s.kind));
         lock(&self.checks).has_restarted = false;
-        let (ready_at, mut last_ms) = (self.machines[0].now(), 0);
+        let ready_at = self.machines[0].now();
+        let mut last_ms = 0;
         for step in self.scenario.steps.clone() {
             self.wait(Duration::from_millis(step.at_ms - last_ms))?;
             last_ms = step.at_ms;
@@ -268,7 +275,9 @@ impl World {
         }
         for index in 0..self.programs.len() {
             let Program { host, name, process, returns_at, .. } = &self.programs[index];
-            let (host, returns_at, running) = (*host, *returns_at, process.borrow().clone());
+            let host = *host;
+            let returns_at = *returns_at;
+            let running = process.borrow().clone();
             if running.is_none() && returns_at.is_some_and(|at| at <= self.now()) {
                 self.launch(index);
                 continue;
@@ -299,7 +308,8 @@ impl World {
 
     fn update_conditions(&self) {
         let state = |host: usize| {
-            let (program, machine) = (&self.programs[host], &self.machines[host]);
+            let program = &self.programs[host];
+            let machine = &self.machines[host];
             let is_running = program.process.borrow().is_some() && program.returns_at.is_none();
             let Link { address, faults, .. } = lock(&self.network).links[host].clone();
             let skew_ms = machine.clock_offset_ms.load(Relaxed) - self.skipped_ms;
@@ -313,13 +323,15 @@ impl World {
             }
         };
         let mut checks = lock(&self.checks);
-        let (now, is_suspended) = (checks.now(), checks.is_restoring || checks.has_clone);
+        let now = checks.now();
+        let is_suspended = checks.is_restoring || checks.has_clone;
         checks.conditions.update(now, is_suspended, (0..self.scenario.primary()).map(state));
     }
 
     /// Whether the agent of `solo` is away for long, and no other agent stays up to remember it.
     fn is_solo_forgotten(&self) -> bool {
-        let (agents, now) = (&self.programs[..self.scenario.primary()], self.now());
+        let agents = &self.programs[..self.scenario.primary()];
+        let now = self.now();
         let stays = |p: &Program| p.returns_at.is_none() && p.started_at + SHORT_RESTART <= now;
         let returns_at = agents.last().and_then(|solo| solo.returns_at);
         returns_at.is_some_and(|at| at > now + SHORT_RESTART) && !agents.iter().any(stays)
@@ -351,7 +363,8 @@ impl World {
     /// Lets the operator do something in the background, after what was begun before.
     fn operate<F: Future<Output = ()> + 'static>(&mut self, work: impl FnOnce(User) -> F) {
         let host = self.random.bits() as usize % self.scenario.primary();
-        let (work, turn) = (work(self.users[host].clone()), Arc::clone(&self.operator));
+        let work = work(self.users[host].clone());
+        let turn = Arc::clone(&self.operator);
         self.spawn(async move {
             let _turn = turn.lock().await;
             work.await;
@@ -362,7 +375,8 @@ impl World {
     fn converge(&mut self, time: Duration) -> Option<()> {
         let end = self.now() + time;
         loop {
-            let (users, turn) = (self.users.clone(), Arc::clone(&self.operator));
+            let users = self.users.clone();
+            let turn = Arc::clone(&self.operator);
             let listening = self.listening.keys().copied().collect();
             let all = self.wait_for(async move {
                 let _turn = turn.lock().await;
@@ -378,7 +392,10 @@ impl World {
             };
             let has_time = self.now() < end;
             lock(&self.checks).check(invariant, has_time, || why);
-            self.wait(Duration::from_secs(1)).filter(|()| has_time)?;
+            self.wait(Duration::from_secs(1))?;
+            if !has_time {
+                return None;
+            }
         }
     }
 
@@ -401,11 +418,13 @@ impl World {
         lock(&self.consul).has_leader = true;
         lock(&self.consul).slow_percent = 0;
         for (link, lease) in lock(&self.network).links.iter_mut().zip(&self.leases) {
-            (link.faults, link.address) = (Faults::default(), Some(*lease));
+            link.faults = Faults::default();
+            link.address = Some(*lease);
         }
         for machine in &self.machines {
             let mut disk = lock(&machine.disk);
-            (disk.is_full, disk.operations_left) = (false, None);
+            disk.is_full = false;
+            disk.operations_left = None;
             machine.clock_offset_ms.store(self.skipped_ms, Relaxed);
         }
     }
@@ -433,7 +452,8 @@ impl World {
         let now = self.now();
         let Program { host, name, process, returns_at, started_at } = &mut self.programs[index];
         if process.borrow().is_none() {
-            (*returns_at, *started_at) = (None, now);
+            *returns_at = None;
+            *started_at = now;
             let seed = self.random.bits();
             process.replace(Some(Process::new(&self.machines[*host], name.clone(), seed)));
             self.sim.bounce(name.as_str());
@@ -442,7 +462,8 @@ impl World {
 
     fn kill(&mut self, index: usize) {
         if index < self.machines.len() {
-            let (now, mut checks) = (self.now(), lock(&self.checks));
+            let now = self.now();
+            let mut checks = lock(&self.checks);
             checks.instances.agent_ends(index, now);
             checks.has_restarted = true;
         }
@@ -481,12 +502,13 @@ impl World {
 
 impl Program {
     /// Adds a program to turmoil. It does not run yet.
-    fn new(sim: &mut Sim<'_>, (host, name, arguments): (usize, String, String)) -> Self {
+    fn new(sim: &mut Sim<'_>, host: usize, name: String, arguments: &str) -> Self {
         let process: Rc<RefCell<Option<Arc<Process>>>> = Rc::default();
-        let (slot, words): (_, Vec<_>) =
-            (Rc::clone(&process), arguments.split(' ').map(Into::into).collect());
+        let slot = Rc::clone(&process);
+        let words: Vec<_> = arguments.split(' ').map(Into::into).collect();
         sim.host(name.as_str(), move || {
-            let (process, words) = (slot.borrow().clone(), words.clone());
+            let process = slot.borrow().clone();
+            let words = words.clone();
             async move {
                 if let Some(process) = process {
                     process.enter();

@@ -193,7 +193,7 @@ impl Scenario {
     /// Reads a scenario file.
     ///
     /// # Errors
-    /// The first line that is wrong.
+    /// Fails at the first invalid line. The error has its number, and says what was expected there.
     pub fn parse(text: &str) -> Result<Self, ParseError> {
         let lines = text.trim_start_matches('\u{feff}').lines().zip(1..);
         let words = |text: &'_ str| -> Vec<String> {
@@ -216,26 +216,33 @@ impl Scenario {
 
     fn cluster(words: &[String]) -> Option<Self> {
         let [a, servers, b, clients, c, seed, rest @ ..] = words else { return None };
-        let (servers, clients): (usize, usize) = (servers.parse().ok()?, clients.parse().ok()?);
+        let servers: usize = servers.parse().ok()?;
+        let clients: usize = clients.parse().ok()?;
         let features = rest.iter().map(|word| FEATURES.into_iter().find(|known| known == word));
         let features = features.collect::<Option<_>>()?;
         let is_valid = [a, b, c] == ["servers", "clients", "seed"]
             && (1..=5).contains(&servers)
             && clients <= MAX_HOSTS - servers;
-        let seed = seed.parse().ok().filter(|_| is_valid)?;
+        if !is_valid {
+            return None;
+        }
+        let seed = seed.parse().ok()?;
         Some(Self { servers, clients, seed, features, steps: Vec::new() })
     }
 
     fn step(&self, words: &[String]) -> Result<Step, String> {
         let time = || {
-            let seconds: f64 =
-                words.get(1).filter(|_| words[0] == "at")?.strip_suffix('s')?.parse().ok()?;
+            if words.first()? != "at" {
+                return None;
+            }
+            let seconds: f64 = words.get(1)?.strip_suffix('s')?.parse().ok()?;
             (0.0..=MAX_SECONDS as f64).contains(&seconds).then(|| (seconds * 1000.0).round() as u64)
         };
         let at_ms = time().ok_or(format!("a time up to {MAX_SECONDS}s, as in `at 1.5s heal`"))?;
         let known = STEPS.iter().position(|(word, _)| words.get(2).is_some_and(|w| w == word));
         let known = known.ok_or("one of the steps that `sim agent --words` lists")?;
-        let (kind, mut rest) = (Kind::ALL[known], words[3..].iter());
+        let kind = Kind::ALL[known];
+        let mut rest = words[3..].iter();
         let (word, hosts, range) = kind.form();
         if kind.is_procedure() && !self.has("operator") {
             return Err(format!("the feature `operator` for `{word}`"));
@@ -254,7 +261,10 @@ impl Scenario {
             let expected = format!("a number from {} to {}", range.start(), range.end());
             step.number = number.filter(|n| range.contains(n)).ok_or(expected)?;
         }
-        rest.next().map_or(Ok(step), |_| Err(format!("nothing more after `{word}`")))
+        if rest.next().is_some() {
+            return Err(format!("nothing more after `{word}`"));
+        }
+        Ok(step)
     }
 
     /// Whether the cluster has a feature.

@@ -20,7 +20,8 @@ pub(crate) struct SavedSnapshot {
 
 /// The snapshots on a host, the newest one last. Fails if one of them is corrupt.
 pub(crate) fn saved(machine: &Machine) -> Result<Vec<SavedSnapshot>, String> {
-    let (mut disk, mut all) = (lock(&machine.disk), Vec::new());
+    let mut disk = lock(&machine.disk);
+    let mut all = Vec::new();
     let paths = disk.read_dir(Path::new(SNAPSHOT_DIR)).unwrap_or_default();
     for path in paths.iter().filter(|path| path.extension().is_some_and(|e| e == "snap")) {
         let inode = disk.open(path, None).ok().flatten().expect("it was listed");
@@ -40,6 +41,8 @@ pub(crate) fn saved(machine: &Machine) -> Result<Vec<SavedSnapshot>, String> {
 pub(crate) fn are_current(machine: &Machine) -> Result<(), String> {
     let ages: Vec<_> = saved(machine)?.iter().map(|snapshot| snapshot.age).collect();
     let is_recent = ages.iter().flatten().any(|age| *age <= 2 * SNAPSHOT_INTERVAL);
-    let holds = is_recent && ages.len() <= SNAPSHOTS_RETAINED;
-    holds.then_some(()).ok_or_else(|| format!("its snapshots have the ages {ages:?}"))
+    if !is_recent || ages.len() > SNAPSHOTS_RETAINED {
+        return Err(format!("its snapshots have the ages {ages:?}"));
+    }
+    Ok(())
 }

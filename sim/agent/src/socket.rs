@@ -54,7 +54,7 @@ impl Stack {
             return Err(ErrorKind::AddrInUse.into());
         }
         network.listeners.insert((self.host, addr.port()), Port::new(addr.ip()));
-        Ok(Box::new(TcpPort(self.clone(), addr)))
+        Ok(Box::new(TcpPort { stack: self.clone(), address: addr }))
     }
 
     pub(crate) fn bind_udp(&self, addr: SocketAddr) -> io::Result<Box<dyn Datagrams>> {
@@ -64,7 +64,7 @@ impl Stack {
             return Err(ErrorKind::AddrInUse.into());
         }
         network.udp.insert((self.host, addr.port()), Port::new(addr.ip()));
-        Ok(Box::new(UdpPort(self.clone(), addr)))
+        Ok(Box::new(UdpPort { stack: self.clone(), address: addr }))
     }
 
     pub(crate) fn connect(&self, to: SocketAddr) -> Connecting {
@@ -90,28 +90,34 @@ impl Stack {
 }
 
 #[derive(Debug)]
-struct TcpPort(Stack, SocketAddr);
+struct TcpPort {
+    stack: Stack,
+    address: SocketAddr,
+}
 
 impl Listener for TcpPort {
     fn local_addr(&self) -> SocketAddr {
-        self.0.inside(self.1)
+        self.stack.inside(self.address)
     }
 
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<Arc<dyn Stream>>> {
-        let mut network = lock(&self.0.network);
-        let port = network.listeners.get_mut(&(self.0.host, self.1.port())).expect("it is bound");
+        let mut network = lock(&self.stack.network);
+        let port = network
+            .listeners
+            .get_mut(&(self.stack.host, self.address.port()))
+            .expect("it is bound");
         let Some(id) = port.waiting.pop_front() else {
             port.waker = Some(cx.waker().clone());
             return Poll::Pending;
         };
-        Poll::Ready(Ok(Arc::new(TcpSocket { stack: self.0.clone(), id, side: 1 })))
+        Poll::Ready(Ok(Arc::new(TcpSocket { stack: self.stack.clone(), id, side: 1 })))
     }
 }
 
 impl Drop for TcpPort {
     fn drop(&mut self) {
-        let mut network = lock(&self.0.network);
-        let port = network.listeners.remove(&(self.0.host, self.1.port()));
+        let mut network = lock(&self.stack.network);
+        let port = network.listeners.remove(&(self.stack.host, self.address.port()));
         for id in port.into_iter().flat_map(|port| port.waiting) {
             network.end(id, 1).resets = true;
             network.close(id, 1);
@@ -161,9 +167,13 @@ impl Stream for TcpSocket {
     fn poll_write(&self, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut network = lock(&self.stack.network);
         let end = network.end(self.id, self.side);
-        if let Some(kind) = end.error.or(end.is_shut_down.then_some(ErrorKind::BrokenPipe)) {
+        if let Some(kind) = end.error {
             return Poll::Ready(Err(kind.into()));
-        } else if !bytes.is_empty() {
+        }
+        if end.is_shut_down {
+            return Poll::Ready(Err(ErrorKind::BrokenPipe.into()));
+        }
+        if !bytes.is_empty() {
             network.send(self.id, self.side, Segment::Data(bytes.to_vec()));
         }
         Poll::Ready(Ok(bytes.len()))
@@ -197,17 +207,21 @@ impl Drop for TcpSocket {
 }
 
 #[derive(Debug)]
-struct UdpPort(Stack, SocketAddr);
+struct UdpPort {
+    stack: Stack,
+    address: SocketAddr,
+}
 
 impl UdpPort {
     fn with<T>(&self, work: impl FnOnce(&mut Port<Datagram>) -> T) -> T {
-        work(lock(&self.0.network).udp.get_mut(&(self.0.host, self.1.port())).expect("it is bound"))
+        let mut network = lock(&self.stack.network);
+        work(network.udp.get_mut(&(self.stack.host, self.address.port())).expect("it is bound"))
     }
 }
 
 impl Datagrams for UdpPort {
     fn local_addr(&self) -> SocketAddr {
-        self.0.inside(self.1)
+        self.stack.inside(self.address)
     }
 
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<()> {
@@ -222,19 +236,19 @@ impl Datagrams for UdpPort {
         let Datagram { from, to, bytes } = datagram.ok_or(ErrorKind::WouldBlock)?;
         let len = bytes.len().min(out.len());
         out[..len].copy_from_slice(&bytes[..len]);
-        Ok(Received { len, from, to: Some(self.0.inside(to).ip()) })
+        Ok(Received { len, from, to: Some(self.stack.inside(to).ip()) })
     }
 
     fn send(&self, bytes: &[u8], to: SocketAddr, _: Option<IpAddr>) -> io::Result<()> {
-        let mut network = lock(&self.0.network);
-        let from = SocketAddr::new(network.source(self.0.host, to.ip())?, self.1.port());
-        network.datagrams.push((self.0.host, Datagram { from, to, bytes: bytes.to_vec() }));
+        let mut network = lock(&self.stack.network);
+        let from = SocketAddr::new(network.source(self.stack.host, to.ip())?, self.address.port());
+        network.datagrams.push((self.stack.host, Datagram { from, to, bytes: bytes.to_vec() }));
         Ok(())
     }
 }
 
 impl Drop for UdpPort {
     fn drop(&mut self) {
-        lock(&self.0.network).udp.remove(&(self.0.host, self.1.port()));
+        lock(&self.stack.network).udp.remove(&(self.stack.host, self.address.port()));
     }
 }

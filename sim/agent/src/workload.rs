@@ -66,7 +66,7 @@ pub(crate) async fn echo(listener: TcpListener) {
 
 impl User {
     pub(crate) const fn host(&self) -> usize {
-        self.client.0.host
+        self.client.stack.host
     }
 
     #[track_caller]
@@ -90,7 +90,7 @@ impl User {
 
     /// When the agent of a client was started, if it runs.
     fn agent_life(&self, client: &Client) -> Option<Duration> {
-        self.checks().conditions.started_at(client.0.host)
+        self.checks().conditions.started_at(client.stack.host)
     }
 
     fn agent_started_at(&self) -> Option<Duration> {
@@ -107,7 +107,7 @@ impl User {
     /// A client on any host of the first datacenter.
     fn some_agent(&self, random: &mut Random) -> Client {
         let host = random.bits() as usize % self.scenario.primary();
-        Client(Stack { host, ..self.client.0.clone() }, self.client.1)
+        Client { stack: Stack { host, ..self.client.stack.clone() }, port: self.client.port }
     }
 
     /// Runs a program in a task of its own, with its own random numbers.
@@ -120,7 +120,8 @@ impl User {
 
     /// Starts all programs of this host.
     pub(crate) async fn work(self) {
-        let (host, scenario) = (self.host(), &self.scenario);
+        let host = self.host();
+        let scenario = &self.scenario;
         if scenario.has("drills") {
             return self.start("watch", async |user, _| user.watch().await);
         }
@@ -181,7 +182,8 @@ impl User {
 
     /// Looks services up, and uses the revocable token.
     async fn look(&self, mut random: Random) {
-        let (mut last, name) = (None, format!("n{}", self.host() + 1));
+        let mut last = None;
+        let name = format!("n{}", self.host() + 1);
         loop {
             let is_gentle = self.checks().is_gentle;
             let pause = random.between(50, if is_gentle { 400 } else { 2000 });
@@ -249,7 +251,7 @@ impl User {
     /// The agent that gets requests for the KV store and sessions.
     fn store(&self) -> Client {
         match self.scenario.has("consul") && !self.checks().moved.contains(&self.host()) {
-            true => Client(self.client.0.clone(), CONSUL_PORT),
+            true => Client { stack: self.client.stack.clone(), port: CONSUL_PORT },
             false => self.client.clone(),
         }
     }
@@ -274,6 +276,6 @@ impl User {
             let is_drained = !response.as_ref().is_err_and(|why| why.contains("did not confirm"));
             self.checks().check("lost-write", is_drained, || format!("not drained: {line}"));
         }
-        if client.1 == self.store().1 { response } else { Err("the agent was killed".into()) }
+        if client.port == self.store().port { response } else { Err("the agent was killed".into()) }
     }
 }

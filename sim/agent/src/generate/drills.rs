@@ -63,7 +63,8 @@ pub const LINK_FAULTS: u64 = 210;
 /// Three servers and two clients with one blocked link or port. [`LINK_FAULTS`] consecutive seeds
 /// have each of them, with each server as the leader.
 pub fn generate_link_fault(seed: u64) -> Scenario {
-    let (servers, hosts) = (3, 5);
+    let servers = 3;
+    let hosts = 5;
     let mut faults = Vec::new();
     for (host, peer) in (0..hosts).flat_map(|host| (0..hosts).map(move |peer| (host, peer))) {
         let fault = |kind, port| Step { peer, ..Step::new(4000, kind, host, port) };
@@ -72,7 +73,9 @@ pub fn generate_link_fault(seed: u64) -> Scenario {
             faults.extend(ports.map(|port| fault(Kind::Block, port)));
         } else {
             faults.extend(ports.chain([0]).map(|port| fault(Kind::Cut, port)));
-            faults.extend((host < peer).then(|| fault(Kind::Sever, 0)));
+            if host < peer {
+                faults.push(fault(Kind::Sever, 0));
+            }
         }
     }
     assert_eq!((faults.len() * servers) as u64, LINK_FAULTS);

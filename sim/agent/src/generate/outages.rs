@@ -21,7 +21,7 @@ pub fn generate_outage(seed: u64) -> Scenario {
     let servers = random.pick(&[1, 3, 3]);
     let clients = random.pick(&[2, 3, 4, 5, 9]);
     let mut features = vec!["outages"];
-    features.extend(["packed", "tls"].into_iter().filter(|_| random.percent(20)));
+    features.extend(random.subset(&["packed", "tls"], 20));
     // After 30 s without trouble, members are steady, and are declared failed much sooner.
     let at_ms = random.pick(&[5000, 35_000]);
     let scenario = Scenario { servers, clients, seed, features, steps: Vec::new() };

@@ -79,13 +79,14 @@ struct Generator {
 pub(super) fn generate(seed: u64, length: u64) -> Scenario {
     let mut random = Random::new(seed, "operator");
     let (servers, clients) = random.pick(&[(1, 2), (1, 2), (3, 1), (3, 1), (3, 2)]);
-    let features = random.percent(60).then_some("mesh").into_iter().chain(["operator"]).collect();
+    let features = if random.percent(60) { vec!["mesh", "operator"] } else { vec!["operator"] };
     let mut scenario = Scenario { servers, clients, seed, features, steps: Vec::new() };
     let mut machines = [vec![Need::Server; servers], vec![Need::Client; clients]].concat();
     machines.resize(scenario.members(), Need::Free);
     let mut generator =
         Generator { random, machines, named: Vec::new(), off: Vec::new(), needs_healing: false };
-    let (mut at_ms, mut sequels) = (0, &[][..]);
+    let mut at_ms = 0;
+    let mut sequels = &[][..];
     // Consecutive seeds go through the procedures, so that a short sweep has all of them.
     let procedures = STEPS.iter().filter(|(kind, weight, ..)| kind.is_procedure() && *weight > 0);
     let procedures: Vec<_> = procedures.copied().collect();
@@ -190,7 +191,8 @@ impl Generator {
     fn note(&mut self, Step { kind, host, peer, number, .. }: Step) {
         let servers: Vec<_> =
             (0..self.machines.len()).filter(|m| self.machines[*m] == Need::Server).collect();
-        let (has, is_needed) = (self.machines[host], servers == [host]);
+        let has = self.machines[host];
+        let is_needed = servers == [host];
         match (kind, number) {
             (Crash | Poweroff | TakeOver, _) | (Remove, 0 | 2) => self.off.push(host),
             (Isolate, _) | (Remove, 1) => self.needs_healing = true,

@@ -95,7 +95,8 @@ impl World {
         if self.scenario.has_step(Kind::Heal) {
             return self.findings_end();
         }
-        let (servers, began) = (self.scenario.servers, self.now() - 3 * SETTLE_TIME);
+        let servers = self.scenario.servers;
+        let began = self.now() - 3 * SETTLE_TIME;
         let mut faults = self.scenario.steps.clone();
         faults.retain(|step| !expected(step, servers, step.host).is_empty());
         if faults.is_empty() {
@@ -105,7 +106,9 @@ impl World {
         let can_ask =
             |n: &usize| !faults.iter().any(|s| s.host == *n && silences.contains(&s.kind));
         let mut askers: Vec<_> = (0..self.scenario.primary()).filter(can_ask).collect();
-        if let Some(first) = askers.first().filter(|_| !faults.is_empty()) {
+        if !faults.is_empty()
+            && let Some(first) = askers.first()
+        {
             self.findings(*first)?;
             self.wait((began + SETTLING).saturating_sub(self.now()))?;
         }
@@ -119,7 +122,9 @@ impl World {
             let why = || format!("n{} finds {}", host + 1, Value::from(all.clone()));
             lock(&self.checks).check("false-alarm", unrelated.is_none(), why);
             lock(&self.checks).check("missed-cause", missed.is_none() || has_time, why);
-            askers.pop_if(|_| missed.is_none());
+            if missed.is_none() {
+                askers.pop();
+            }
         }
         if faults.is_empty() {
             return Some(());

@@ -14,7 +14,8 @@ macro_rules! ensure {
 /// Ends the drill unless two values are equal.
 macro_rules! ensure_eq {
     ($got:expr, $due:expr, $($what:tt)+) => {{
-        let (got, due) = (&$got, &$due);
+        let got = &$got;
+        let due = &$due;
         ensure!(got == due, "{}: {got:?} instead of {due:?}", format_args!($($what)+));
     }};
 }
@@ -109,7 +110,9 @@ impl World {
         let has_passed = result.is_ok();
         lock(&self.checks).check(invariant, has_passed, || result.err().unwrap_or_default());
         // After a known failure, nobody knows what the drill has left behind.
-        has_passed.then_some(())?;
+        if !has_passed {
+            return None;
+        }
         self.heal();
         (0..self.machines.len()).for_each(|host| self.start(host));
         self.converge(STARTUP)

@@ -32,7 +32,8 @@ impl World {
     /// The token of the migration is deleted in Consul before its successor has been copied, and
     /// once more after an abort.
     fn rotate_token(&mut self) -> Option<()> {
-        let (user, consul) = (self.users.last()?.clone(), Arc::clone(&self.consul));
+        let user = self.users.last()?.clone();
+        let consul = Arc::clone(&self.consul);
         let aborts = self.scenario.has_step(Kind::Abort);
         self.wait_for(async move {
             lock(&consul).replace_token("", "old");
@@ -99,10 +100,14 @@ impl User {
 
     /// Clients leave Consul before that is recorded, and return only after the record is gone.
     pub(super) async fn migrate(&self, moves: bool) {
-        self.checks().moved.extend(moves.then_some(self.host()));
+        if moves {
+            self.checks().moved.insert(self.host());
+        }
         let request = format!("{} /v1/agent/migration", if moves { "PUT" } else { "DELETE" });
         if self.client.ask(&request, "").await.is_ok() {
-            self.checks().moved.retain(|host| moves || *host != self.host());
+            if !moves {
+                self.checks().moved.remove(&self.host());
+            }
             self.see(format!("{request} succeeds"));
         }
     }
@@ -127,7 +132,8 @@ impl User {
             let Ok(status) = self.client.ask(STATUS, "").await else {
                 continue;
             };
-            let (status, may_finish) = (status.json(), self.checks().accepts_catalog);
+            let status = status.json();
+            let may_finish = self.checks().accepts_catalog;
             let why = || "the handover has ignored that the catalogs differ".into();
             self.checks().check("operator", may_finish || status["Phase"] != "finished", why);
             if status["Phase"] != "finishing" {

@@ -101,16 +101,18 @@ impl World {
             && ![Kind::Clock, Kind::Damage, Kind::Clone]
                 .into_iter()
                 .any(|k| self.scenario.has_step(k));
-        for other in (0..self.scenario.primary()).filter(|_| is_comparable) {
-            let theirs = self.history(other, since)?;
-            lock(&self.checks).check("history", history.is_ok() && theirs == history, || {
-                format!(
-                    "n{} and n{} differ: {}",
-                    host + 1,
-                    other + 1,
-                    difference(&history, &theirs)
-                )
-            });
+        if is_comparable {
+            for other in 0..self.scenario.primary() {
+                let theirs = self.history(other, since)?;
+                lock(&self.checks).check("history", history.is_ok() && theirs == history, || {
+                    format!(
+                        "n{} and n{} differ: {}",
+                        host + 1,
+                        other + 1,
+                        difference(&history, &theirs)
+                    )
+                });
+            }
         }
         let catalog = self.external_ports(host)?;
         (0..self.machines.len()).for_each(|host| self.power_off(host));

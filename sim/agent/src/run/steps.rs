@@ -65,8 +65,13 @@ impl World {
             process.signal(signal).notify_one();
             // A second SIGTERM ends it before it can say that it will be back.
             let is_second = signal == Signal::Terminate && program.returns_at.is_some();
-            lock(&self.checks).is_gentle &= !(is_second && host + 1 == self.scenario.primary());
-            program.returns_at = program.returns_at.or((signal == Signal::Terminate).then_some(at));
+            let runs_solo = host + 1 == self.scenario.primary();
+            if is_second && runs_solo {
+                lock(&self.checks).is_gentle = false;
+            }
+            if signal == Signal::Terminate && !is_second {
+                program.returns_at = Some(at);
+            }
         }
     }
 
@@ -74,7 +79,8 @@ impl World {
     fn leave(&mut self, host: usize, pause: Duration) {
         self.programs[host].returns_at = Some(self.now() + pause);
         let Some(process) = self.programs[host].process.borrow().clone() else { return };
-        let (client, pending) = (self.users[host].client.clone(), Rc::clone(&self.leaves));
+        let client = self.users[host].client.clone();
+        let pending = Rc::clone(&self.leaves);
         self.spawn(async move {
             let mut request = pin!(client.ask("PUT /v1/agent/leave", ""));
             let is_gone = || process.is_killed.load(Relaxed);
@@ -102,7 +108,7 @@ impl World {
             if self.listening.contains_key(&host) { Health::Passing } else { Health::Critical };
         let listing =
             Listing { node: self.machines[host].name.clone(), tag: String::new(), health };
-        let instance = Instance::new("web", Some(listing), (host, self.now() + WEB_CHECK_TIME));
+        let instance = Instance::new("web", Some(listing), host, self.now() + WEB_CHECK_TIME);
         let instance = Instance { is_immediate: false, ..instance };
         lock(&self.checks).instances.0.insert(address.port(), instance);
     }
@@ -115,7 +121,8 @@ impl World {
 
     pub(super) fn apply(&mut self, step: Step) -> Option<()> {
         let Step { kind, host, number, .. } = step;
-        let (user, has_acls) = (self.users[host].clone(), self.scenario.has("acl"));
+        let user = self.users[host].clone();
+        let has_acls = self.scenario.has("acl");
         match kind {
             Kind::Drill | Kind::Lead | Kind::Endure => self.drill(step)?,
             Kind::Toggle => self.toggle(host),
@@ -175,7 +182,8 @@ impl World {
 
     /// Applies a step that is a fault of a process, a host or the network.
     fn inject(&mut self, Step { kind, host, peer, number, .. }: Step) {
-        let (network, machine) = (Arc::clone(&self.network), Arc::clone(&self.machines[host]));
+        let network = Arc::clone(&self.network);
+        let machine = Arc::clone(&self.machines[host]);
         // The configuration file of a host behind NAT has its address.
         let may_move = !self.scenario.is_behind_nat(host);
         let is_client = (self.scenario.servers..self.scenario.primary()).contains(&host);
@@ -219,7 +227,8 @@ impl World {
             Kind::Unplug => lock(&network).links[host].address = None,
             Kind::Move if may_move => self.lease(host, None),
             Kind::Reuse if may_move && self.scenario.has("foreign") => {
-                let (foreign, address) = (self.scenario.members(), self.leases[host]);
+                let foreign = self.scenario.members();
+                let address = self.leases[host];
                 self.power_off(host);
                 self.lease(host, None);
                 self.lease(foreign, Some(address));
@@ -288,7 +297,8 @@ impl World {
     /// Waits until the cluster is healthy, and accepts new hosts.
     fn prepare_new_hosts(&mut self) -> Option<()> {
         self.recover()?;
-        let (user, key) = (self.users[0].clone(), self.key);
+        let user = self.users[0].clone();
+        let key = self.key;
         self.wait_for(async move { user.finish_rotation(key).await })?
     }
 
@@ -306,7 +316,8 @@ impl World {
     /// Replaces all servers of a healthy cluster. Nobody touches a client.
     fn restore(&mut self) -> Option<()> {
         self.prepare_new_hosts()?;
-        let (user, operator) = (self.users[0].clone(), self.users[0].clone());
+        let user = self.users[0].clone();
+        let operator = self.users[0].clone();
         let snapshot: Bytes = if self.scenario.has("snapshots") {
             // The next one has all that the operator has done.
             self.wait(2 * SNAPSHOT_INTERVAL)?;
@@ -316,7 +327,8 @@ impl World {
             self.wait_for(async move { user.insist("GET /v1/snapshot", "").await })??.body
         };
         lock(&self.checks).begin_restore();
-        let (servers, has_invitations) = (self.scenario.servers, self.scenario.has("invite"));
+        let servers = self.scenario.servers;
+        let has_invitations = self.scenario.has("invite");
         for host in 0..servers {
             self.replace_disk(host);
             if !has_invitations {
@@ -330,7 +342,10 @@ impl World {
         lock(&self.checks).is_restoring = false;
         if has_invitations {
             lock(&self.checks).conditions.disturb_all_for(NEW_CLUSTER_TIME);
+            for host in 1..servers {
+                self.invite(host)?;
+            }
         }
-        (1..servers).filter(|_| has_invitations).try_for_each(|host| self.invite(host))
+        Some(())
     }
 }

@@ -155,8 +155,10 @@ impl Round<'_> {
     }
 
     fn begin(&self) -> Beginning {
-        let (mut state, remote) = (self.state.borrow_mut(), self.replication_bound());
-        let (checks, hosts) = (self.user.checks(), 0..self.user.scenario.primary());
+        let mut state = self.state.borrow_mut();
+        let remote = self.replication_bound();
+        let checks = self.user.checks();
+        let hosts = 0..self.user.scenario.primary();
         state.versions.observe(&checks);
         let versions = &state.versions;
         let copied =
@@ -179,8 +181,8 @@ impl Round<'_> {
         let is_sound = self.user.has_had_only(&[scenario.primary()], &[Kind::RotateCa])
             && !self.user.has_had(Kind::Block);
         let checks = self.user.checks();
-        let calm = checks.conditions.calm_since().filter(|since| *since + bound <= checks.now());
-        calm.filter(|_| is_sound).map(|_| bound)
+        let calm_since = checks.conditions.calm_since()?;
+        if is_sound && calm_since + bound <= checks.now() { Some(bound) } else { None }
     }
 
     fn request(&self, token: usize, probe: &Probe) -> Request {
@@ -211,11 +213,15 @@ impl Round<'_> {
 
     /// A request whose verdict at an agent the latest version changes.
     fn find_witness(&self, host: usize, random: &mut Random) -> Option<(usize, Probe)> {
-        let tokens = Some(self.tokens(1)).filter(|tokens| !tokens.is_empty())?;
+        let tokens = self.tokens(1);
+        if tokens.is_empty() {
+            return None;
+        }
         let mut state = self.state.borrow_mut();
         let [old, new] = state.versions.since(state.versions.latest() - 1) else { return None };
         let (token, seed, probe) = (0..40).find_map(|_| {
-            let (token, seed) = (random.pick(&tokens), Random::new(random.bits(), "witness"));
+            let token = random.pick(&tokens);
+            let seed = Random::new(random.bits(), "witness");
             let fixtures = &state.fixtures;
             let probe = Generator { random: &mut seed.clone(), fixtures, host }.local();
             let [before, after] = [old, new].map(|acls| self.expected(acls, (token, &probe), host));
@@ -230,15 +236,19 @@ impl Round<'_> {
         let is_primary = host < self.user.scenario.primary();
         let is_served = is_primary && self.user.checks().conditions.served_since(host).is_some();
         let remote_percent = if is_served { 45 } else { 25 * u64::from(is_primary) };
-        let (tokens, state) = (self.tokens(random.pick(&[0, 0, 0, 20])), self.state.borrow());
-        let (fixtures, mut all) = (&state.fixtures, Vec::new());
+        let tokens = self.tokens(random.pick(&[0, 0, 0, 20]));
+        let state = self.state.borrow();
+        let fixtures = &state.fixtures;
+        let mut all = Vec::new();
         let recent = &state.witnesses[state.witnesses.len().saturating_sub(6)..];
         if !recent.is_empty() {
             let (token, mut seed) = random.pick(recent);
             all.push((token, Generator { random: &mut seed, fixtures, host }.local()));
         }
-        for _ in (0..4).filter(|_| !tokens.is_empty()) {
-            let (token, is_remote) = (random.pick(&tokens), random.percent(remote_percent));
+        let count = if tokens.is_empty() { 0 } else { 4 };
+        for _ in 0..count {
+            let token = random.pick(&tokens);
+            let is_remote = random.percent(remote_percent);
             let mut generator = Generator { random, fixtures, host };
             all.push((token, if is_remote { generator.remote() } else { generator.local() }));
         }
@@ -261,13 +271,15 @@ impl Round<'_> {
 
     /// With default allow, `acl suggest` has a rule for what a token without rules has done.
     async fn expect_suggestions(&self, mut random: Random) {
-        for number in (0..3).filter(|_| self.settings.allows_by_default) {
+        if !self.settings.allows_by_default {
+            return;
+        }
+        for number in 0..3 {
             sleep(SUGGESTION_DELAY).await;
-            let (host, began) = (self.user.pick_agent(&mut random), self.user.checks().now());
-            let (name, token) = (
-                format!("{number}-{}-suggested", self.epoch),
-                self.state.borrow().fixtures.token.1.clone(),
-            );
+            let host = self.user.pick_agent(&mut random);
+            let began = self.user.checks().now();
+            let name = format!("{number}-{}-suggested", self.epoch);
+            let token = self.state.borrow().fixtures.token.1.clone();
             let line = format!("GET /v1/agent/health/service/name/{name}");
             let used = self
                 .user
@@ -277,8 +289,9 @@ impl Round<'_> {
             let listed =
                 self.user.exchange(host, Request::new("GET /v1/acl/suggestions", &"")).await;
             let is_used = !token.is_empty() && used.is_some_and(|response| response.status == 404);
-            if let Some(listed) =
-                listed.filter(|_| is_used && self.user.is_fully_served(host, began))
+            if let Some(listed) = listed
+                && is_used
+                && self.user.is_fully_served(host, began)
             {
                 self.check("acl-suggest", listed.text().contains(&name), || {
                     format!("no rule for the service {name}, which was read at n{}", host + 1)
@@ -289,7 +302,10 @@ impl Round<'_> {
 
     async fn send_probes(&self, host: usize, probes: &[(usize, Probe)]) -> Option<()> {
         let requests: Vec<_> = probes.iter().map(|(token, p)| self.request(*token, p)).collect();
-        let began = (!requests.is_empty()).then(|| self.begin())?;
+        if requests.is_empty() {
+            return None;
+        }
+        let began = self.begin();
         let mut pipeline = self.user.pipeline(host, &requests).await?;
         for (token, probe) in probes {
             let response = pipeline.receive(ANSWER_TIMEOUT).await;
@@ -356,11 +372,12 @@ impl Round<'_> {
 
     /// Compares a response with the model.
     fn judge(&self, host: usize, began: &Beginning, asked: (usize, &Probe), response: &Response) {
-        let ((token, probe), object) = (asked, self.state.borrow().objects[asked.0].clone());
-        let Some(got) = probe.verdict(response).filter(|_| self.has_run_since(host, began.at))
-        else {
+        let (token, probe) = asked;
+        let object = self.state.borrow().objects[asked.0].clone();
+        let Some(got) = probe.verdict(response) else { return };
+        if !self.has_run_since(host, began.at) {
             return;
-        };
+        }
         if probe.refers_to_catalog() && self.may_withhold_services(host, began) {
             return;
         }
@@ -394,7 +411,8 @@ impl Round<'_> {
                 format!("{} [{}], with default allow and {why}", said(), rules())
             });
         }
-        let (is_unknown, is_remote) = (got == Verdict::UnknownToken, host + 1 == began.due.len());
+        let is_unknown = got == Verdict::UnknownToken;
+        let is_remote = host + 1 == began.due.len();
         if let Some((earliest, latest)) = object.expiry {
             if latest < began.clock {
                 return self
@@ -413,7 +431,7 @@ impl Round<'_> {
             });
         };
         self.check("acl-decision", true, String::new);
-        self.expect_age(host, began, asked, (got, newest));
+        self.expect_age(host, began, asked, got, newest);
     }
 
     /// The version that has decided must not be too old. `newest`: it is at most this one.
@@ -422,10 +440,13 @@ impl Round<'_> {
         host: usize,
         began: &Beginning,
         asked: (usize, &Probe),
-        (got, newest): (Verdict, usize),
+        got: Verdict,
+        newest: usize,
     ) {
-        let ((token, probe), remark) = (asked, self.user.checks().conditions.remark());
-        let (is_unknown, is_remote) = (got == Verdict::UnknownToken, host + 1 == began.due.len());
+        let (token, probe) = asked;
+        let remark = self.user.checks().conditions.remark();
+        let is_unknown = got == Verdict::UnknownToken;
+        let is_remote = host + 1 == began.due.len();
         let said = || probe.text(host, got);
         let is_cached = self.may_be_cached(asked, newest);
         let expect = |invariant, version: usize, why: &str| {
@@ -445,7 +466,7 @@ impl Round<'_> {
         };
         if is_remote {
             let how = if self.user.scenario.has("replication") { "with" } else { "without" };
-            let due = began.due[host] * usize::from(self.replication_bound().is_some());
+            let due = if self.replication_bound().is_some() { began.due[host] } else { 0 };
             return expect(
                 "acl-replication",
                 due,
@@ -457,12 +478,12 @@ impl Round<'_> {
         if probe.decider == Decider::Leader && !is_unknown {
             let is_current = got == Verdict::Allowed || self.user.is_fully_served(host, began.at);
             let version = self.state.borrow().versions.acknowledged(began.at);
-            return expect("acl-leader", version * usize::from(is_current), "the leader has");
+            return expect("acl-leader", if is_current { version } else { 0 }, "the leader has");
         } else if probe.decider != Decider::Agent && !is_served {
             return;
         }
         expect("acl-monotonic", began.floors[host], "it has had");
-        let due = began.due[host] * usize::from(is_served);
+        let due = if is_served { began.due[host] } else { 0 };
         expect("acl-current", due, &format!("it reaches a server{remark}, which has"));
         for OwnChange { host: own, version, what, at } in &self.state.borrow().own_changes {
             if *own == host && *at <= began.at && self.has_run_since(host, *at) {
@@ -504,7 +525,8 @@ impl Round<'_> {
     fn learn(&self, host: usize, began: &Beginning, asked: (usize, &Probe), got: Verdict) {
         let is_revived = began.refused.contains(&(host, asked.0)) && got != Verdict::UnknownToken;
         self.check("deleted-token", !is_revived, || format!("it works again at n{}", host + 1));
-        let (mut state, now) = (self.state.borrow_mut(), self.user.checks().now());
+        let mut state = self.state.borrow_mut();
+        let now = self.user.checks().now();
         let floor = began.floors[host];
         let window = state.versions.since(floor);
         if asked.1.decider != Decider::Agent || asked.0 == ANONYMOUS {

@@ -37,9 +37,11 @@ impl User {
         let mut abandoned = None;
         for port in (first + 2 * lane..first + PORTS_PER_HOST).step_by(4) {
             self.wait_for_agent(&mut random).await;
-            let (node, health) = (self.machine.name.clone(), Health::Passing);
+            let node = self.machine.name.clone();
+            let health = Health::Passing;
             let listing = Listing { node, tag: String::new(), health };
-            let (user, random) = (self, &mut random);
+            let user = self;
+            let random = &mut random;
             Deployment { user, random, port, listing, status: health, alias: None }.run().await;
             // What stays would fill the catalog of a `packed` cluster. The last instance that is
             // still checked does stay. With a full disk, even a failed registration is in effect.
@@ -94,7 +96,9 @@ impl Deployment<'_> {
     /// Sends a request that changes the instance.
     async fn change(&self, client: &Client, line: &str, body: &Value) -> Option<()> {
         self.user.checks().instances.0.remove(&self.port);
-        self.alias.inspect(|(port, _)| drop(self.user.checks().instances.0.remove(port)));
+        if let Some((port, _)) = self.alias {
+            self.user.checks().instances.0.remove(&port);
+        }
         let life = self.user.agent_started_at()?;
         client.ask(line, body.to_string()).await.ok()?;
         self.user.see(format!("{line} succeeds for app:{}", self.port));
@@ -103,13 +107,14 @@ impl Deployment<'_> {
 
     /// Notes what the last request has changed.
     fn note(&self, listing: Option<Listing>, adjust: impl FnOnce(&mut Instance)) {
-        let mut instance = Instance::new("app", listing, (self.user.host(), self.user.now()));
+        let mut instance = Instance::new("app", listing, self.user.host(), self.user.now());
         adjust(&mut instance);
         let mut checks = self.user.checks();
         if let Some((port, host)) = self.alias {
             let health = instance.listing.as_ref().map_or(Health::Critical, |own| own.health);
             let listing = Listing { node: format!("n{}", host + 1), tag: "alias".into(), health };
-            let (listing, source) = (Some(listing), Some(instance.host));
+            let listing = Some(listing);
+            let source = Some(instance.host);
             let mut alias = Instance { listing, host, source, ..instance.clone() };
             alias.is_immediate = false;
             // A third host would have to pass the change on.
@@ -147,18 +152,20 @@ impl Deployment<'_> {
     }
 
     async fn add_alias(&mut self) -> Option<()> {
-        let (client, port) = (self.user.some_agent(self.random), self.port + 1);
+        let client = self.user.some_agent(self.random);
+        let port = self.port + 1;
         let mut check = json!({"AliasService": self.port.to_string()});
-        if client.0.host != self.user.host() {
+        if client.stack.host != self.user.host() {
             check["AliasNode"] = json!(self.listing.node);
         }
-        let (id, tags) = (port.to_string(), ["alias"]);
+        let id = port.to_string();
+        let tags = ["alias"];
         let service = json!({"ID": id, "Name": "app", "Port": port, "Tags": tags, "Check": check});
         // An empty disk would forget it.
-        if self.user.scenario.keeps_disk(client.0.host)
+        if self.user.scenario.keeps_disk(client.stack.host)
             && client.ask("PUT /v1/agent/service/register", service.to_string()).await.is_ok()
         {
-            self.alias = Some((port, client.0.host));
+            self.alias = Some((port, client.stack.host));
         }
         Some(())
     }
@@ -192,8 +199,8 @@ impl Deployment<'_> {
         self.register(&format!("{SHORT_TTL:?}")).await?;
         self.user.checks().instances.0.remove(&self.port);
         sleep(SHORT_TTL / 2).await;
-        let (line, client) =
-            (format!("PUT /v1/agent/check/pass/service:{}", self.port), &self.user.client);
+        let line = format!("PUT /v1/agent/check/pass/service:{}", self.port);
+        let client = &self.user.client;
         self.change(client, &line, &Value::Null).await?;
         for (health, time) in
             [(Health::Passing, SHORT_TTL * 3 / 4), (Health::Critical, SHORT_TTL / 2)]
@@ -203,8 +210,9 @@ impl Deployment<'_> {
             let got = all.get(&self.port).map(|listings| listings[0].health);
             let is_same_agent = self.user.agent_started_at() == life;
             let mut checks = self.user.checks();
-            (is_same_agent && !checks.has_clone && checks.monotonic() < began + 2 * SHORT_TTL)
-                .then_some(())?;
+            if !is_same_agent || checks.has_clone || checks.monotonic() >= began + 2 * SHORT_TTL {
+                return None;
+            }
             checks.check("ttl-check", got == Some(health), || {
                 format!("app:{} is {got:?} instead of {health:?}", self.port)
             });
@@ -214,12 +222,16 @@ impl Deployment<'_> {
 
     /// A held registration ends with its connection.
     async fn hold(&mut self) -> Option<()> {
-        let (definition, life) = (self.definition(FOREVER), self.user.agent_started_at()?);
+        let definition = self.definition(FOREVER);
+        let life = self.user.agent_started_at()?;
         let line = "PUT /v1/agent/service/register?hold";
         let connection = self.user.client.hold(line, definition.to_string()).await?;
-        (self.user.agent_started_at() == Some(life)).then_some(())?;
+        if self.user.agent_started_at() != Some(life) {
+            return None;
+        }
         self.note(Some(self.listing.clone()), |instance| {
-            (instance.durability, instance.is_immediate) = (Durability::Held, false);
+            instance.durability = Durability::Held;
+            instance.is_immediate = false;
         });
         self.pause().await?;
         drop(connection);
@@ -231,7 +243,7 @@ impl Deployment<'_> {
     fn informed_agent(&mut self) -> Option<Client> {
         let client = self.user.some_agent(self.random);
         let checks = self.user.checks();
-        checks.conditions.linked_since(client.0.host, self.user.host())?;
+        checks.conditions.linked_since(client.stack.host, self.user.host())?;
         let is_known = checks.instances.0.get(&self.port)?.since + PROPAGATION <= checks.now();
         is_known.then_some(client)
     }
@@ -240,7 +252,8 @@ impl Deployment<'_> {
     async fn note_remote(&self, listing: Option<Listing>, source: usize) -> Option<()> {
         let began = self.user.now();
         self.note(listing, |instance| {
-            (instance.source, instance.is_immediate) = (Some(source), false);
+            instance.source = Some(source);
+            instance.is_immediate = false;
             instance.durability = Durability::SavedAt(instance.since + 2 * PROPAGATION);
         });
         sleep(2 * PROPAGATION).await;
@@ -251,18 +264,21 @@ impl Deployment<'_> {
     async fn override_tag(&mut self) -> Option<()> {
         let Some(client) = self.informed_agent() else { return Some(()) };
         self.listing.tag = format!("o{}", self.random.bits() % 1_000_000);
-        let (id, tags) = (self.port.to_string(), [&self.listing.tag]);
+        let id = self.port.to_string();
+        let tags = [&self.listing.tag];
         let service = json!({"ID": id, "Service": "app", "Tags": tags});
         let body = json!({"Node": self.listing.node, "SkipNodeUpdate": true, "Service": service});
         self.change(&client, "PUT /v1/catalog/register", &body).await?;
-        self.note_remote(Some(self.listing.clone()), client.0.host).await
+        self.note_remote(Some(self.listing.clone()), client.stack.host).await
     }
 
     async fn deregister(&mut self) -> Option<()> {
-        if let Some(client) = self.informed_agent().filter(|_| self.random.percent(40)) {
+        if let Some(client) = self.informed_agent()
+            && self.random.percent(40)
+        {
             let body = json!({"Node": self.listing.node, "ServiceID": self.port.to_string()});
             self.change(&client, "PUT /v1/catalog/deregister", &body).await?;
-            return self.note_remote(None, client.0.host).await;
+            return self.note_remote(None, client.stack.host).await;
         }
         let line = format!("PUT /v1/agent/service/deregister/{}", self.port);
         self.change(&self.user.client, &line, &Value::Null).await?;

@@ -27,14 +27,17 @@ impl User {
 
     /// Gives the node up as soon as nobody knows its state.
     async fn manage_external_node(&self, port: u16, random: &mut Random) -> Option<()> {
-        let (id, mut node) = (format!("00000000-0000-4000-8000-{port:012}"), format!("far-{port}"));
-        let (mut last, epoch) = (None::<Instance>, self.checks().begin()?);
+        let id = format!("00000000-0000-4000-8000-{port:012}");
+        let mut node = format!("far-{port}");
+        let mut last = None::<Instance>;
+        let epoch = self.checks().begin()?;
         for left in (0..random.between(2, 6)).rev() {
             let client = self.some_agent(random);
             let life = self.agent_life(&client)?;
             let mut remark = last.as_ref().map_or("", |last| self.remark_on_order(last, &client));
             if last.is_some() && left > 0 && random.percent(10) {
-                (node, remark) = (format!("{node}x"), ", after a rename");
+                node = format!("{node}x");
+                remark = ", after a rename";
             }
             let health = random.pick(&[Health::Passing, Health::Passing, Health::Critical]);
             let listing = Listing { node: node.clone(), tag: format!("v{left}"), health };
@@ -49,14 +52,16 @@ impl User {
             };
             self.checks().instances.0.remove(&port);
             client.ask(line, body.to_string()).await.ok()?;
-            self.is_in(epoch).then_some(())?;
-            self.see(format!("{line} succeeds at n{} for {node}", client.0.host + 1));
-            let instance = Instance::new("far", listing, (client.0.host, self.now()));
+            if !self.is_in(epoch) {
+                return None;
+            }
+            self.see(format!("{line} succeeds at n{} for {node}", client.stack.host + 1));
+            let instance = Instance::new("far", listing, client.stack.host, self.now());
             let instance = Instance { durability: Durability::External, remark, ..instance };
             self.checks().instances.0.insert(port, instance);
             if self.agent_life(&client) != Some(life) {
                 let now = self.now();
-                self.checks().instances.agent_ends(client.0.host, now);
+                self.checks().instances.agent_ends(client.stack.host, now);
             }
             let longest = random.pick(&[500, 6000, 9000]);
             sleep(Duration::from_millis(random.between(longest / 2, longest))).await;
@@ -68,7 +73,7 @@ impl User {
     /// Says if an agent need not have had the previous write of a node yet.
     fn remark_on_order(&self, last: &Instance, client: &Client) -> &'static str {
         let checks = self.checks();
-        let is_linked = checks.conditions.linked_since(last.host, client.0.host).is_some();
+        let is_linked = checks.conditions.linked_since(last.host, client.stack.host).is_some();
         match is_linked && last.since + PROPAGATION <= checks.now() {
             _ if !last.remark.is_empty() => last.remark,
             true => "",
@@ -80,7 +85,8 @@ impl User {
     pub(super) async fn probe_catalog(&self, mut random: Random) {
         for round in 0.. {
             sleep(Duration::from_millis(random.between(2000, 8000))).await;
-            let (client, node) = (self.some_agent(&mut random), format!("probe-{round}"));
+            let client = self.some_agent(&mut random);
+            let node = format!("probe-{round}");
             if random.percent(50) {
                 self.race_on_service(&client, &node, random.percent(50)).await;
             } else {
@@ -114,10 +120,12 @@ impl User {
             false => (attempt(1).await, attempt(2).await),
         };
         let winners = first? + second?;
-        (self.is_in(epoch) && self.agent_life(client)? == life).then_some(())?;
+        if !self.is_in(epoch) || self.agent_life(client)? != life {
+            return None;
+        }
         let how = if is_at_once { "at once" } else { "in turn" };
         self.checks().check("catalog-cas", winners == 1, || {
-            format!("{winners} of two transactions {how} have won at n{}", client.0.host + 1)
+            format!("{winners} of two transactions {how} have won at n{}", client.stack.host + 1)
         });
         Some(())
     }

@@ -37,10 +37,12 @@ impl User {
         &self,
         request: impl Future<Output = Result<T, String>>,
     ) -> Option<T> {
-        let (began, here) = (self.now(), self.host());
+        let began = self.now();
+        let here = self.host();
         let result = request.await;
         let mut checks = self.checks();
-        let (time, remark) = (checks.now() - began, checks.conditions.remark());
+        let time = checks.now() - began;
+        let remark = checks.conditions.remark();
         let outcome = result.as_ref().err().map_or("a success", String::as_str);
         let why = || format!("at n{}, after {time:?}{remark}: {outcome}", here + 1);
         let is_due = |since: Option<Duration>| {
@@ -58,11 +60,10 @@ impl User {
     pub(super) async fn write(&self, mut random: Random) {
         for number in 0.. {
             sleep(Duration::from_millis(random.between(10, 1500))).await;
-            let (key, value) = (random.pick(&["a", "b"]), format!("{}-{number}", self.host() + 1));
-            let (epoch, floor) = {
-                let checks = self.checks();
-                (checks.begin(), checks.floor(key))
-            };
+            let key = random.pick(&["a", "b"]);
+            let value = format!("{}-{number}", self.host() + 1);
+            let epoch = self.checks().begin();
+            let floor = self.checks().floor(key);
             let is_current = || epoch.is_some() && self.checks().begin() == epoch;
             let (version, floor) = match random.between(0, 6) {
                 0..=1 => {
@@ -70,11 +71,20 @@ impl User {
                     (self.expect_service(get(&self.store(), &path)).await, floor)
                 }
                 2..=3 => (self.set(key, &value).await, floor + 1),
-                4 => (self.read_stale(key).await.filter(|_| epoch == Some(0)), 0),
+                4 => {
+                    let version = self.read_stale(key).await;
+                    // After a restore, a stale read may still return a version from before it.
+                    if epoch != Some(0) {
+                        continue;
+                    }
+                    (version, 0)
+                }
                 _ => {
                     let request = format!("PUT /v1/kv/new/{value}?cas=0&dc=dc1");
                     let response = self.expect_service(self.ask_store(&request, "")).await;
-                    if let Some(response) = response.filter(|_| is_current()) {
+                    if let Some(response) = response
+                        && is_current()
+                    {
                         self.checks().created.push(format!("new/{value}"));
                         let holds = response.json() == true;
                         self.checks().check("written-twice", holds, || format!("{request}: false"));
@@ -82,9 +92,11 @@ impl User {
                     continue;
                 }
             };
-            if let Some((index, value)) = version.filter(|_| is_current()) {
+            if let Some((index, value)) = version
+                && is_current()
+            {
                 self.see(format!("{key} is {value:?} at {index}"));
-                self.checks().version(key, (index, &value), floor);
+                self.checks().version(key, index, &value, floor);
             }
         }
     }
@@ -98,7 +110,8 @@ impl User {
 
     /// Any server answers a stale read, also without a leader.
     async fn read_stale(&self, key: &str) -> Option<Version> {
-        let (began, here) = (self.now(), self.host());
+        let began = self.now();
+        let here = self.host();
         let result = get(&self.store(), &format!("{key}?dc=dc1&stale")).await;
         let since = self.checks().conditions.reaches_server_since(here);
         if since.is_some_and(|since| since <= began) && !self.scenario.has("consul") {
@@ -130,7 +143,9 @@ impl User {
         let answers = tokio::join!(biased; a.ask(&line, "0"), b.ask(&line, "1"), c.ask(&line, "2"));
         let answers = [answers.0, answers.1, answers.2].map(|a| Some(a.ok()?.json() == true));
         let (_, value) = get(&c, key).await.ok()?;
-        self.is_in(epoch).then_some(())?;
+        if !self.is_in(epoch) {
+            return None;
+        }
         let fits = |n: usize| answers[n].is_none_or(|has_won| has_won == (value == n.to_string()));
         let holds = (0..3).all(fits) && (value != "old" || answers.contains(&None));
         self.checks().check("key-cas", holds, || format!("{key} is {value} after {answers:?}"));
@@ -139,9 +154,11 @@ impl User {
 
     /// A blocking query returns when its key is written or deleted, and not before.
     async fn wait_for_key(&self, key: &str, random: &mut Random) -> Option<()> {
-        let (reader, writer) = (self.some_agent(random), self.some_agent(random));
+        let reader = self.some_agent(random);
+        let writer = self.some_agent(random);
         let (method, value) = random.pick(&[("PUT", "new"), ("DELETE", "")]);
-        let (began, mode) = (self.now(), random.pick(&["", "&stale", "&recurse"]));
+        let began = self.now();
+        let mode = random.pick(&["", "&stale", "&recurse"]);
         writer.ask(&format!("PUT /v1/kv/{key}/"), "old").await.ok()?;
         let path = format!(
             "{key}/?wait=10s&index={}{mode}",
@@ -153,13 +170,16 @@ impl User {
             writer.ask(&format!("{method} /v1/kv/{key}/"), value).await.map(|_| self.now())
         };
         let ((read, woken_at), written_at) = tokio::join!(biased; read, write);
-        let (written_at, mut checks) = (written_at.ok()?, self.checks());
+        let written_at = written_at.ok()?;
+        let mut checks = self.checks();
         let remark = checks.conditions.remark_since(began);
         // A server that the leader does not reach may be behind for as long as that lasts.
-        (mode != "&stale" || checks.conditions.calm_since().is_some()).then_some(())?;
-        checks.conditions.served_since(reader.0.host).filter(|since| *since <= began)?;
-        let (is_new, is_soon) =
-            (read.as_ref().ok()?.1 == value, woken_at <= written_at + WAKE_TIME);
+        if mode == "&stale" && checks.conditions.calm_since().is_none() {
+            return None;
+        }
+        checks.conditions.served_since(reader.stack.host).filter(|since| *since <= began)?;
+        let is_new = read.as_ref().ok()?.1 == value;
+        let is_soon = woken_at <= written_at + WAKE_TIME;
         checks.check("blocking-query", is_new && is_soon, || {
             format!("{path} has {read:?} at {woken_at:?}, after a write at {written_at:?}{remark}")
         });
@@ -168,14 +188,18 @@ impl User {
 
     /// A key stays until its last TTL is over, and then goes. A write without a TTL removes that.
     async fn let_key_expire(&self, key: &str, random: &mut Random) -> Option<()> {
-        let (client, epoch) = (self.some_agent(random), self.checks().begin()?);
+        let client = self.some_agent(random);
+        let epoch = self.checks().begin()?;
         let mut ttl = Duration::from_millis(random.between(1000, 5000));
         let mut began = self.checks().true_time();
         client.ask(&format!("PUT /v1/kv/{key}?ttl={}ms", ttl.as_millis()), "a").await.ok()?;
-        let (renewal, mut expires) = (random.between(0, 4), true);
+        let renewal = random.between(0, 4);
+        let mut expires = true;
         if renewal < 3 {
             sleep(ttl / 2).await;
-            (ttl, began, expires) = (ttl * 2, self.checks().true_time(), renewal > 0);
+            ttl = ttl * 2;
+            began = self.checks().true_time();
+            expires = renewal > 0;
             let text = format!("{}ms", ttl.as_millis());
             let verb = json!([{"KV": {"Verb": "expire", "Key": key, "TTL": text}}]).to_string();
             let (line, body) = match renewal {
@@ -188,22 +212,27 @@ impl User {
         let end = self.now() + ttl + EXPIRY_TIME;
         while self.now() < end + Duration::from_secs(if expires { 20 } else { 0 }) {
             sleep(Duration::from_millis(random.between(100, 1000))).await;
-            let (client, asked_at) = (self.some_agent(random), self.now());
+            let client = self.some_agent(random);
+            let asked_at = self.now();
             let Ok((index, _)) = get(&client, key).await else { continue };
             let mut checks = self.checks();
-            (checks.begin() == Some(epoch)).then_some(())?;
+            if checks.begin() != Some(epoch) {
+                return None;
+            }
             // A server that starts with a wrong clock cannot know how long it was down.
             let is_exact = !self.scenario.has_step(Kind::Clock) || !checks.has_restarted;
             let age = checks.true_time() - began;
             let may_be_gone = expires && (age + WAKE_TIME >= ttl || !is_exact);
-            let settled = checks.led_since(client.0.host).filter(|_| is_exact);
+            let settled = if is_exact { checks.led_since(client.stack.host) } else { None };
             let due = settled.map(|at| end.max(at + EXPIRY_TIME_OF_NEW_LEADER));
             let must_be_gone = expires && due.is_some_and(|due| due <= asked_at);
             let holds = if index == 0 { may_be_gone } else { !must_be_gone };
             checks.check("key-ttl", holds, || {
                 format!("{key} has the index {index} after {age:?} of {ttl:?} (renewal {renewal})")
             });
-            (index != 0).then_some(())?;
+            if index == 0 {
+                return None;
+            }
         }
         Some(())
     }

@@ -50,7 +50,8 @@ impl User {
         let mut random = Random::new(self.scenario.seed, "leaves");
         let hosts = [self.pick_agent(&mut random), self.scenario.primary() - 1];
         while self.host() == 0 && !self.scenario.has("consul") {
-            let (epoch, mut leaves) = (self.next_epoch().await, BTreeMap::new());
+            let epoch = self.next_epoch().await;
+            let mut leaves = BTreeMap::new();
             while self.checks().begin() == Some(epoch) {
                 sleep(Duration::from_millis(random.between(300, 1500))).await;
                 for (host, leaf) in &mut leaves {
@@ -77,7 +78,8 @@ impl User {
         host: usize,
         all: &mut BTreeMap<usize, Leaf>,
     ) -> Option<()> {
-        let (began, clock) = (self.checks().now(), self.wall_clock());
+        let began = self.checks().now();
+        let clock = self.wall_clock();
         let is_served = self.is_fully_served(host, began);
         let roots = Request::new("GET /v1/connect/ca/roots?services-only", &"");
         let requests =
@@ -89,7 +91,7 @@ impl User {
         let response = pipeline.receive(TIMEOUT).await;
         let pem = response.as_ref().ok().and_then(|response| parse(&response.json()["CertPEM"]));
         if let Some(old) = all.get(&host) {
-            self.expect_kept(epoch, (host, began), old, (pem.as_ref(), response.as_ref()));
+            self.expect_kept(epoch, host, began, old, pem.as_ref(), response.as_ref());
         }
         let pem = pem?;
         if all.get(&host).is_none_or(|old| old.pem != pem) {
@@ -101,10 +103,8 @@ impl User {
         }
         let leaf = all.get_mut(&host)?;
         let skew = Duration::from_secs(if self.has_had(Kind::Clock) { 7200 } else { 2 });
-        let (left, is_served) = (
-            (leaf.end + skew).saturating_sub(clock),
-            is_served && self.is_fully_served(host, began),
-        );
+        let left = (leaf.end + skew).saturating_sub(clock);
+        let is_served = is_served && self.is_fully_served(host, began);
         let least = if is_served { HALF_LIFE } else { Duration::from_secs(1) };
         self.check_in(epoch, "leaf-renewed", left >= least, || {
             format!("n{} gives a certificate that expires in {} s", host + 1, left.as_secs())
@@ -126,9 +126,11 @@ impl User {
     fn expect_kept(
         &self,
         epoch: u32,
-        (host, began): (usize, Duration),
+        host: usize,
+        began: Duration,
         old: &Leaf,
-        (pem, response): (Option<&Pem>, Result<&Response, &Silence>),
+        pem: Option<&Pem>,
+        response: Result<&Response, &Silence>,
     ) {
         let started_at = self.checks().conditions.started_at(host);
         let has_it =

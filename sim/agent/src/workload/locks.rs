@@ -20,16 +20,15 @@ impl User {
         let session = json!({"TTL": "10s", "LockDelay": "0s", "Checks": [], "NodeChecks": []});
         while self.keeps_sessions() && self.host() < self.scenario.primary() {
             sleep(Duration::from_millis(random.between(1000, 6000))).await;
-            let (epoch, until) = {
-                let checks = self.checks();
-                (checks.begin(), checks.monotonic() + SESSION_TTL)
-            };
+            let epoch = self.checks().begin();
+            let until = self.checks().monotonic() + SESSION_TTL;
             let created = self.ask_store("PUT /v1/session/create", session.to_string()).await;
             let Some(id) = created.ok().and_then(|r| r.json()["ID"].as_str().map(String::from))
             else {
                 continue;
             };
-            let (highest, mut token) = (self.checks().fencing_token, None);
+            let highest = self.checks().fencing_token;
+            let mut token = None;
             let acquired = self.ask_store(&format!("PUT /v1/kv/lock?acquire={id}"), "").await;
             if acquired.is_ok_and(|r| r.json() == true)
                 && epoch.is_some()
@@ -59,11 +58,19 @@ impl User {
     /// Reads the `LockIndex` of a session's lock. It is above all that were seen before, and of
     /// which `highest` has the last one with its epoch.
     async fn fencing_token(&self, session: &str, highest: (u64, u32)) -> Option<u64> {
-        let epoch = self.checks().begin().filter(|_| !self.scenario.has("consul"))?;
+        if self.scenario.has("consul") {
+            return None;
+        }
+        let epoch = self.checks().begin()?;
         let entry = self.client.ask("GET /v1/kv/lock", "").await.ok()?.json()[0].take();
-        let token = entry["LockIndex"].as_u64().filter(|_| entry["Session"] == session)?;
+        if entry["Session"] != session {
+            return None;
+        }
+        let token = entry["LockIndex"].as_u64()?;
         let mut checks = self.checks();
-        (checks.begin() == Some(epoch)).then_some(())?;
+        if checks.begin() != Some(epoch) {
+            return None;
+        }
         let is_rebuilt = highest.1 != epoch && self.scenario.has_step(Kind::Restore);
         let remark = if is_rebuilt { ", after the loss of all servers" } else { "" };
         checks.check("fencing-token", token > highest.0, || {
@@ -83,8 +90,10 @@ impl User {
         let line = format!("PUT /v1/kv/state?lock=lock&lock-index={}", token?);
         let is_written = self.client.ask(&line, "").await.ok()?.json() == true;
         let mut checks = self.checks();
-        (checks.begin() == epoch && until.is_none_or(|until| checks.monotonic() < until))
-            .then_some(())?;
+        let may_have_expired = until.is_some_and(|until| checks.monotonic() >= until);
+        if checks.begin() != epoch || may_have_expired {
+            return None;
+        }
         checks.check("fencing-token", is_written == until.is_some(), || {
             format!("{line} returns {is_written} at n{}", self.host() + 1)
         });

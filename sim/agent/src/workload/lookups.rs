@@ -33,7 +33,8 @@ pub(super) fn listings(response: &Response) -> BTreeMap<u16, Vec<Listing>> {
             _ => Health::Critical,
         };
         let health = entry["Checks"].as_array().into_iter().flatten().map(health).max();
-        let (node, tag) = (text(&entry["Node"]["Node"]), text(&entry["Service"]["Tags"][0]));
+        let node = text(&entry["Node"]["Node"]);
+        let tag = text(&entry["Service"]["Tags"][0]);
         let port = entry["Service"]["Port"].as_u64().unwrap_or_default() as u16;
         let health = health.unwrap_or(Health::Passing);
         all.entry(port).or_default().push(Listing { node, tag, health });
@@ -52,8 +53,10 @@ enum Due {
 impl User {
     /// What this host's agent must say now about the instances of a service, by port.
     fn due(&self, service: &str) -> BTreeMap<u16, Due> {
-        let (checks, here) = (self.checks(), self.host());
-        let (conditions, now) = (&checks.conditions, checks.now());
+        let checks = self.checks();
+        let here = self.host();
+        let conditions = &checks.conditions;
+        let now = checks.now();
         let due = |instance: &Instance| {
             let is_owned = instance.durability != Durability::External;
             if is_owned && conditions.missed_since(here, instance.host).is_some() {
@@ -84,8 +87,10 @@ impl User {
         service: &str,
         lookup: impl Future<Output = Result<T, String>>,
     ) -> Option<(T, BTreeMap<u16, Due>)> {
-        let (began, mut due) = (self.now(), self.due(service));
-        let (result, after) = (lookup.await, self.due(service));
+        let began = self.now();
+        let mut due = self.due(service);
+        let result = lookup.await;
+        let after = self.due(service);
         due.retain(|port, due| after.get(port) == Some(due));
         let here = self.host();
         let mut checks = self.checks();
@@ -105,7 +110,8 @@ impl User {
             Durability::External => "external-node",
             _ => "instance",
         };
-        let (mut checks, Instance { service, listing, remark, .. }) = (self.checks(), instance);
+        let mut checks = self.checks();
+        let Instance { service, listing, remark, .. } = instance;
         checks.check(invariant, holds, || {
             let here = self.host() + 1;
             format!("n{here} has {got} for {service}:{port} instead of {listing:?}{remark}")
@@ -144,9 +150,8 @@ impl User {
         let (response, due) = self.look_up(service, self.client.ask(&request, "")).await?;
         let mut all = listings(&response);
         for (port, due) in due {
-            let (Due::Listed(instance), got) = (due, all.remove(&port).unwrap_or_default()) else {
-                continue;
-            };
+            let got = all.remove(&port).unwrap_or_default();
+            let Due::Listed(instance) = due else { continue };
             let holds = got.iter().eq(&instance.listing);
             self.compare(port, &instance, holds, format!("{got:?}"));
         }
@@ -167,7 +172,8 @@ impl User {
 
     /// Looks up the services that come and go, and follows one of them with blocking queries.
     pub(super) async fn discover(&self, mut random: Random) {
-        let (followed, watched) = (random.pick(&["app", "app", "far"]), RefCell::new(None));
+        let followed = random.pick(&["app", "app", "far"]);
+        let watched = RefCell::new(None);
         let look = async {
             loop {
                 sleep(Duration::from_millis(random.between(50, 1000))).await;
@@ -203,12 +209,14 @@ impl User {
         loop {
             let request = format!("GET /v1/health/service/{service}?index={index}&wait={WAIT:?}");
             let began = self.checks().monotonic();
-            let (response, before) = (self.client.ask(&request, "").await, watched.take());
+            let response = self.client.ask(&request, "").await;
+            let before = watched.take();
             let (Ok(response), Some(agent)) = (response, self.agent_started_at()) else {
                 sleep(Duration::from_millis(500)).await;
                 continue;
             };
-            let (result, mut checks) = (listings(&response), self.checks());
+            let result = listings(&response);
+            let mut checks = self.checks();
             let why =
                 || format!("at n{}, {request} has the index {}", self.host() + 1, response.index);
             if let Some(before) = before.filter(|before| before.agent == agent) {

@@ -215,7 +215,8 @@ impl Round<'_> {
     }
 
     async fn set_intention(&self, pair: usize, action: Option<bool>, random: &mut Random) -> bool {
-        let (mut next, (source, destination)) = (*self.versions.borrow().last(), PAIRS[pair]);
+        let mut next = *self.versions.borrow().last();
+        let (source, destination) = PAIRS[pair];
         next.intentions[pair] = action;
         let source = if random.percent(30) { source.to_uppercase() } else { source.into() };
         let path =
@@ -256,7 +257,8 @@ impl Round<'_> {
     /// Changes something for a while. What has had a failed attempt stays as it is, because that
     /// attempt may still take effect.
     async fn administer(&self, mut random: Random) {
-        let (random, count) = (&mut random, self.instances.borrow().len());
+        let random = &mut random;
+        let count = self.instances.borrow().len();
         (0..count).for_each(|host| self.toggle(host));
         let mut is_token_free = self.user.scenario.has("acl");
         if is_token_free {
@@ -277,7 +279,8 @@ impl Round<'_> {
             sleep(Duration::from_millis(random.between(longest / 4, longest))).await;
             let pause = Duration::from_millis(random.between(2500, 4000));
             let mut action = || random.pick(&[None, Some(true), Some(!is_open)]);
-            let (actions, host) = ([action(), action()], random.bits() as usize % count);
+            let actions = [action(), action()];
+            let host = random.bits() as usize % count;
             match random.between(u64::from(!is_open) * 4, 9) {
                 0 => {
                     self.toggle(host);
@@ -333,7 +336,8 @@ impl Round<'_> {
 
     /// The oldest version that the proxies on each host may have now.
     fn floors(&self) -> Vec<usize> {
-        let (mut versions, checks) = (self.versions.borrow_mut(), self.user.checks());
+        let mut versions = self.versions.borrow_mut();
+        let checks = self.user.checks();
         versions.observe(&checks);
         let floor = |host| {
             let due = versions.due(&checks, host, AT_ONCE);
@@ -355,13 +359,9 @@ impl Round<'_> {
     }
 
     /// Data has passed, so both proxies must have a version that allows it.
-    fn expect_permission(
-        &self,
-        floors: &[usize],
-        instance: usize,
-        (what, patience): (&str, Duration),
-    ) {
-        let (versions, remark) = (self.versions.borrow(), self.user.checks().conditions.remark());
+    fn expect_permission(&self, floors: &[usize], instance: usize, what: &str, patience: Duration) {
+        let versions = self.versions.borrow();
+        let remark = self.user.checks().conditions.remark();
         for (host, needs_token) in [(self.source, false), (instance, true)] {
             // The floors do not rise during a partial fault, so that its failures name it.
             let due = versions.due(&self.user.checks(), host, AT_ONCE + patience);
@@ -422,10 +422,10 @@ impl Round<'_> {
         let mut sample = Vec::new();
         for number in self.epoch << 16.. {
             sleep(Duration::from_millis(random.between(100, 600))).await;
-            let (floors, began) = (self.floors(), self.now());
-            let (stream, mut answer) =
-                (self.user.connect_on(self.source, CACHE_UPSTREAM_PORT), None);
-            let mut stream = stream.await;
+            let floors = self.floors();
+            let began = self.now();
+            let mut stream = self.user.connect_on(self.source, CACHE_UPSTREAM_PORT).await;
+            let mut answer = None;
             if let Some(stream) = &mut stream {
                 answer = Some(echo(stream, number, CONNECT_TIMEOUT).await);
             }
@@ -439,7 +439,7 @@ impl Round<'_> {
                 sample.clear();
                 continue;
             };
-            self.expect_permission(&floors, instance, ("a new", self.now() - began));
+            self.expect_permission(&floors, instance, "a new", self.now() - began);
             self.instances.borrow_mut()[instance].was_reached = true;
             self.expect_choice(&mut sample, instance, is_due.then_some(began));
             if self.open.borrow().len() < MAX_OPEN {
@@ -457,8 +457,8 @@ impl Round<'_> {
 
     /// In a calm cluster, only healthy instances get connections, in proportion to their weights.
     fn expect_choice(&self, sample: &mut Vec<usize>, instance: usize, began: Option<Duration>) {
-        let (instances, calm) =
-            (self.instances.borrow(), self.user.checks().conditions.calm_since());
+        let instances = self.instances.borrow();
+        let calm = self.user.checks().conditions.calm_since();
         let Some((began, calm)) = began.zip(calm).filter(|(began, calm)| calm <= began) else {
             return sample.clear();
         };
@@ -510,9 +510,8 @@ impl Round<'_> {
             sleep(Duration::from_millis(200)).await;
             let next = self.open.borrow_mut().pop();
             let Some(mut connection) = next else { continue };
-            let (floors, Connection { number, instance, opened_at, .. }) =
-                (self.floors(), &connection);
-            let (number, instance, opened_at) = (*number, *instance, *opened_at);
+            let floors = self.floors();
+            let Connection { number, instance, opened_at, .. } = connection;
             let answer = echo(&mut connection.stream, number, ECHO_TIMEOUT).await;
             let now = self.floors();
             connection.floor = connection.floor.min(now[self.source]).min(now[instance]);
@@ -525,7 +524,7 @@ impl Round<'_> {
                 });
             }
             if answer.is_ok() {
-                self.expect_permission(&floors, instance, ("an open", ECHO_TIMEOUT));
+                self.expect_permission(&floors, instance, "an open", ECHO_TIMEOUT);
                 self.open.borrow_mut().insert(0, connection);
             } else if answer == Err(Silence::TimedOut) {
                 self.silent.replace(Some(connection));

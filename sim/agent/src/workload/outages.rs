@@ -23,7 +23,7 @@ type HttpLookup<'a> = (&'a str, &'a dyn Fn(&Value) -> bool);
 
 impl User {
     /// Judges an answer about a service whose only instance is on the host `owner`.
-    fn judge_answer(&self, owner: usize, has_instance: bool, question: &str) {
+    fn judge_answer(&self, owner: usize, has_instance: bool, lookup: &str) {
         let here = self.host();
         let may_leave = |host: usize| {
             self.scenario.steps.iter().any(|step| step.kind == Kind::Leave && step.host == host)
@@ -34,7 +34,7 @@ impl User {
         let mut checks = self.checks();
         if has_third_member && checks.conditions.is_known_healthy(here, owner) {
             checks.check("healthy-service", has_instance, || {
-                format!("n{} finds no instance on the healthy n{}: {question}", here + 1, owner + 1)
+                format!("n{} finds no instance on the healthy n{}: {lookup}", here + 1, owner + 1)
             });
         }
     }
@@ -140,7 +140,7 @@ impl User {
                 && known != Some(listings(&current))
             {
                 result = timeout(WAKE_TIME, &mut query).await;
-                let why = || format!("n{} misses a change: {request}", agent.0.host + 1);
+                let why = || format!("n{} misses a change: {request}", agent.stack.host + 1);
                 self.checks().check("shared-watch", result.is_ok(), why);
             }
             let result = match result {
@@ -155,7 +155,7 @@ impl User {
             // Only the first move to another agent may cost an answer. `app` changes all the time.
             if is_calm && service == "web" && known.is_some() && self.now() < began + WAIT {
                 needless_answers += 1;
-                let why = || format!("n{} does not wait: {request}", agent.0.host + 1);
+                let why = || format!("n{} does not wait: {request}", agent.stack.host + 1);
                 self.checks().check("shared-watch", needless_answers <= 1, why);
             }
             index = response.index;

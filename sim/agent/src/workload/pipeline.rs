@@ -88,7 +88,8 @@ fn take_response(received: &mut Vec<u8>) -> Option<Response> {
         end += body.len();
     }
     received.drain(..end);
-    let (status, index) = (head.get(9..12)?.parse().ok()?, number("x-consul-index: ").unwrap_or(0));
+    let status = head.get(9..12)?.parse().ok()?;
+    let index = number("x-consul-index: ").unwrap_or(0);
     Some(Response { status, index, last_contact: Duration::ZERO, body: body.into() })
 }
 
@@ -114,7 +115,8 @@ impl User {
 
     /// Sends requests to the agent of any host. `None`: none has left.
     pub(super) async fn pipeline(&self, host: usize, requests: &[Request]) -> Option<Pipeline> {
-        let (mut stream, mut text) = (self.connect_on(host, HTTP_PORT).await?, String::new());
+        let mut stream = self.connect_on(host, HTTP_PORT).await?;
+        let mut text = String::new();
         for Request { line, token, body } in requests {
             let length = body.len();
             // Writing to a string cannot fail.
@@ -137,7 +139,8 @@ mod tests {
     fn responses_are_taken_once_they_are_complete() {
         let stream = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n2\r\nbc\r\n\
                       0\r\n\r\nHTTP/1.1 403 Forbidden\r\ncontent-length: 2\r\n\r\nno";
-        let (mut received, mut taken) = (Vec::new(), Vec::new());
+        let mut received = Vec::new();
+        let mut taken = Vec::new();
         for byte in stream.bytes() {
             received.push(byte);
             taken.extend(take_response(&mut received).map(|r| (r.status, r.text())));

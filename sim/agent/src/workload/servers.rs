@@ -17,15 +17,17 @@ impl User {
         let mut last: Option<(Duration, Value)> = None;
         loop {
             sleep(Duration::from_millis(random.between(500, 3000))).await;
-            let (client, began) = (self.some_agent(&mut random), self.now());
+            let client = self.some_agent(&mut random);
+            let began = self.now();
             self.expect_health(&client).await;
             let Ok(leader) = client.ask("GET /v1/status/leader", "").await else { continue };
-            let (leader, calm) = (leader.json(), self.checks().conditions.calm_since());
+            let leader = leader.json();
+            let calm = self.checks().conditions.calm_since();
             let Some(calm) = calm.filter(|since| *since <= began) else { continue };
             let before = last.replace((began, leader.clone())).filter(|(at, _)| calm <= *at);
             let holds = leader != "" && before.as_ref().is_none_or(|(_, old)| *old == leader);
             self.checks().check("stable-leader", holds, || {
-                format!("n{} names {leader} after {before:?}", client.0.host + 1)
+                format!("n{} names {leader} after {before:?}", client.stack.host + 1)
             });
             if self.scenario.servers > 1 && random.percent(10) {
                 self.transfer_leadership(&client, calm, &leader).await;
@@ -36,13 +38,16 @@ impl User {
 
     /// Autopilot calls exactly the servers healthy that run.
     async fn expect_health(&self, client: &Client) -> Option<()> {
-        let (began, here) = (self.now(), client.0.host);
+        let began = self.now();
+        let here = client.stack.host;
         let line = "GET /v1/operator/autopilot/health";
         let response = client.send(line, MANAGEMENT, "".into()).await.ok()?;
         let report = response.json();
         let mut checks = self.checks();
         checks.conditions.served_since(here).filter(|since| *since <= began)?;
-        checks.conditions.remark_since(began).is_empty().then_some(())?;
+        if !checks.conditions.remark_since(began).is_empty() {
+            return None;
+        }
         for server in 0..self.scenario.servers {
             let is_up = checks.conditions.linked_since(here, server).is_some();
             if is_up || checks.conditions.missed_since(here, server).is_some() {

@@ -79,22 +79,23 @@ impl User {
     pub(super) async fn run_jobs(&self, mut random: Random) {
         for round in 0.. {
             self.wait_for_agent(&mut random).await;
-            let (name, cause) = (format!("job-{}-{round}", self.host()), random.pick(&Cause::ALL));
+            let name = format!("job-{}-{round}", self.host());
+            let cause = random.pick(&Cause::ALL);
             let epoch = self.checks().begin();
             let Some(epoch) = epoch else { continue };
-            let (created_at, now) = (self.now(), self.checks().monotonic());
-            let (session, disks) = (String::new(), self.checks().lost_disks(self.host()));
-            let (user, random, renewed_at, seen_at) = (self, &mut random, now, now);
+            let created_at = self.now();
+            let now = self.checks().monotonic();
+            let disks = self.checks().lost_disks(self.host());
             let mut job = Job {
-                user,
-                random,
+                user: self,
+                random: &mut random,
                 name,
                 cause,
-                session,
+                session: String::new(),
                 epoch,
                 created_at,
-                renewed_at,
-                seen_at,
+                renewed_at: now,
+                seen_at: now,
                 disks,
             };
             job.run().await;
@@ -117,7 +118,8 @@ impl Job<'_> {
     }
 
     async fn run(&mut self) -> Option<()> {
-        let (has_delay, deletes) = (self.random.percent(50), self.random.percent(30));
+        let has_delay = self.random.percent(50);
+        let deletes = self.random.percent(30);
         let delay = if has_delay { LOCK_DELAY } else { Duration::ZERO };
         let behavior = if deletes { "delete" } else { "release" };
         let mut session =
@@ -130,7 +132,9 @@ impl Job<'_> {
         }
         self.session = self.put("session/create", &session).await?["ID"].as_str()?.into();
         let acquire = format!("kv/{}?acquire={}", self.name, self.session);
-        (self.put(&acquire, &Value::Null).await? == true).then_some(())?;
+        if self.put(&acquire, &Value::Null).await? != true {
+            return None;
+        }
         if self.work().await? {
             self.end().await?;
         }
@@ -139,19 +143,23 @@ impl Job<'_> {
 
     /// Asks any agent whether the session exists. Returns that agent's host, too.
     async fn exists(&mut self) -> Option<Option<(bool, usize)>> {
-        let (client, began) = (self.user.some_agent(self.random), self.user.checks().monotonic());
+        let client = self.user.some_agent(self.random);
+        let began = self.user.checks().monotonic();
         let response = client.ask(&format!("GET /v1/session/info/{}", self.session), "").await;
-        self.user.is_in(self.epoch).then_some(())?;
+        if !self.user.is_in(self.epoch) {
+            return None;
+        }
         let exists = response.ok().map(|response| response.json()[0].is_object());
         if exists == Some(true) {
             self.seen_at = began;
         }
-        Some(exists.map(|exists| (exists, client.0.host)))
+        Some(exists.map(|exists| (exists, client.stack.host)))
     }
 
     /// The session has ended, although the job has not done that.
     fn expect_reason(&self) {
-        let (mut checks, host) = (self.user.checks(), self.user.host());
+        let mut checks = self.user.checks();
+        let host = self.user.host();
         let has_lapsed =
             self.cause == Cause::NotRenewed && checks.monotonic() >= self.renewed_at + SESSION_TTL;
         let is_healthy =
@@ -166,7 +174,8 @@ impl Job<'_> {
     /// Holds the lock for a while, and as long as the agent is down. Returns false if the session
     /// has ended meanwhile.
     async fn work(&mut self) -> Option<bool> {
-        let (host, longest) = (self.user.host(), self.random.pick(&[3, 8, 25]));
+        let host = self.user.host();
+        let longest = self.random.pick(&[3, 8, 25]);
         let end = self.user.now() + Duration::from_secs(self.random.between(longest / 2, longest));
         let mut replaced_at = None;
         while self.user.now() < end
@@ -174,9 +183,13 @@ impl Job<'_> {
             || replaced_at.is_some()
         {
             sleep(Duration::from_millis(self.random.between(500, 2000))).await;
-            let (began, now) = (self.user.now(), self.user.checks().monotonic());
+            let began = self.user.now();
+            let now = self.user.checks().monotonic();
             if self.user.checks().lost_disks(host) > self.disks {
-                (*replaced_at.get_or_insert(began) + PATIENCE > began).then_some(())?;
+                let noticed_at = *replaced_at.get_or_insert(began);
+                if began >= noticed_at + PATIENCE {
+                    return None;
+                }
             } else if self.cause == Cause::NotRenewed
                 && self
                     .put(&format!("session/renew/{}", self.session), &Value::Null)
@@ -200,16 +213,19 @@ impl Job<'_> {
             checks.check("session-ends", has_time, || {
                 format!("{} has its session, although n{} {how}", self.name, host + 1)
             });
-            has_time.then_some(())?;
+            if !has_time {
+                return None;
+            }
         }
         Some(true)
     }
 
     /// Ends the session by its cause, and waits for that.
     async fn end(&mut self) -> Option<()> {
-        let (name, life, null) = (self.name.clone(), self.user.agent_started_at(), Value::Null);
-        let (fail, pass) =
-            ["fail", "pass"].map(|to| format!("agent/check/{to}/service:{name}")).into();
+        let name = self.name.clone();
+        let life = self.user.agent_started_at();
+        let null = Value::Null;
+        let [fail, pass] = ["fail", "pass"].map(|to| format!("agent/check/{to}/service:{name}"));
         let deregister = format!("agent/service/deregister/{name}");
         match self.cause {
             Cause::Destroyed => {
@@ -220,13 +236,16 @@ impl Job<'_> {
             Cause::CheckLapses => self.register(&format!("{CHECK_TTL:?}")).await?,
             Cause::CheckRemoved => _ = self.put(&deregister, &null).await?,
             Cause::CheckFailsBriefly => {
-                _ = (self.put(&fail, &null).await?, self.put(&pass, &null).await?)
+                self.put(&fail, &null).await?;
+                self.put(&pass, &null).await?;
             }
             Cause::ServiceRestarts => {
-                _ = (self.put(&deregister, &null).await?, self.register(FOREVER).await?)
+                self.put(&deregister, &null).await?;
+                self.register(FOREVER).await?;
             }
         }
-        let (caused_at, host) = (self.user.now(), self.user.host());
+        let caused_at = self.user.now();
+        let host = self.user.host();
         // A full disk saves nothing, and the TTL of a check begins anew with its agent.
         let is_durable = self.user.checks().conditions.linked_since(host, host).is_some()
             && self.cause != Cause::CheckLapses;
@@ -240,18 +259,26 @@ impl Job<'_> {
                 Some((false, _)) => return Some(()),
                 Some((true, _)) => {
                     let has_restarted = self.user.agent_started_at() != life;
-                    let (mut checks, cause) = (self.user.checks(), self.cause);
+                    let mut checks = self.user.checks();
+                    let cause = self.cause;
                     let has_disk = checks.lost_disks(host) == self.disks;
-                    (!has_restarted || is_durable && has_disk).then_some(())?;
-                    let served = checks.led_since(host);
-                    let served = served.or((cause == Cause::Destroyed).then_some(caused_at));
+                    let survives_restart = is_durable && has_disk;
+                    if has_restarted && !survives_restart {
+                        return None;
+                    }
+                    let served = match checks.led_since(host) {
+                        None if cause == Cause::Destroyed => Some(caused_at),
+                        since => since,
+                    };
                     let has_time =
                         served.is_none_or(|at| began < caused_at.max(at) + cause.bound());
                     let remark = checks.conditions.remark();
                     checks.check("session-ends", has_time, || {
                         format!("{name} has its session after {cause:?}{remark}")
                     });
-                    has_time.then_some(())?;
+                    if !has_time {
+                        return None;
+                    }
                 }
                 None => {}
             }
@@ -262,12 +289,15 @@ impl Job<'_> {
 
     /// The key is released or deleted. Another session gets it after the lock delay.
     async fn take_over(&mut self, delay: Duration, deletes: bool) -> Option<()> {
-        let (client, ended_at): (Client, _) = (self.user.some_agent(self.random), self.user.now());
+        let client: Client = self.user.some_agent(self.random);
+        let ended_at = self.user.now();
         let line = format!("GET /v1/kv/{}", self.name);
         let key = client.send(&line, MANAGEMENT, "".into()).await.ok()?;
         let session = json!({"LockDelay": "0s", "Checks": [], "NodeChecks": []}).to_string();
         let successor = client.ask("PUT /v1/session/create", session).await.ok()?.json();
-        (self.user.is_in(self.epoch) && key.status < 500).then_some(())?;
+        if !self.user.is_in(self.epoch) || key.status >= 500 {
+            return None;
+        }
         let is_free = key.json()[0]["Session"].is_null() && (key.status == 404) == deletes;
         self.user.checks().check("lock-release", is_free, || format!("{line}: {}", key.text()));
         let line = format!("PUT /v1/kv/{}?acquire={}", self.name, successor["ID"].as_str()?);
@@ -276,8 +306,10 @@ impl Job<'_> {
             let is_acquired = client.ask(&line, "").await.ok()?.json() == true;
             {
                 let mut checks = self.user.checks();
-                (checks.begin() == Some(self.epoch)).then_some(())?;
-                let served = checks.led_since(client.0.host);
+                if checks.begin() != Some(self.epoch) {
+                    return None;
+                }
+                let served = checks.led_since(client.stack.host);
                 let holds = match is_acquired {
                     true => checks.monotonic() >= self.seen_at + delay,
                     false => served.is_none_or(|at| began < ended_at.max(at) + delay + REVIEW_TIME),

@@ -61,6 +61,7 @@ impl<S> Versions<S> {
 
     pub(super) fn acknowledge(&mut self, now: Duration) {
         self.acknowledged_at.push(now);
+        debug_assert!(self.acknowledged_at.len() <= self.states.len(), "no change was proposed");
     }
 
     /// The latest version that was acknowledged by then.
@@ -75,8 +76,10 @@ impl<S> Versions<S> {
 
     /// An agent has this version or a later one.
     pub(super) fn raise(&mut self, host: usize, version: usize, now: Duration) {
-        if version > self.floor(host) {
-            self.replicas.get_mut(host).into_iter().for_each(|r| r.floors.push((now, version)));
+        if version > self.floor(host)
+            && let Some(replica) = self.replicas.get_mut(host)
+        {
+            replica.floors.push((now, version));
         }
     }
 
@@ -97,8 +100,12 @@ impl<S> Versions<S> {
 
     /// The version that an agent must have, if changes reach it within `bound`.
     pub(super) fn due(&self, checks: &Checks, host: usize, bound: Duration) -> usize {
-        let since = checks.conditions.served_since(host).filter(|at| *at + bound <= checks.now());
-        since.map_or(0, |_| self.acknowledged(checks.now().saturating_sub(bound)))
+        match checks.conditions.served_since(host) {
+            Some(since) if since + bound <= checks.now() => {
+                self.acknowledged(checks.now().saturating_sub(bound))
+            }
+            _ => 0,
+        }
     }
 }
 

@@ -89,8 +89,8 @@ fn registrations(node: &str, neighbor: &str) -> Vec<(Value, Need)> {
 
 fn register_others(w: &mut World, host: usize) -> Checked {
     let proxy = json!({"Upstreams": [{"DestinationName": "x", "LocalBindPort": 6001}]});
-    let (connect, check) =
-        (json!({"User": "1001", "SidecarService": {"Proxy": proxy}}), json!({"TTL": "1h"}));
+    let connect = json!({"User": "1001", "SidecarService": {"Proxy": proxy}});
+    let check = json!({"TTL": "1h"});
     let inside = json!({"DestinationServiceName": "other", "LocalServicePort": 6003});
     let all = [
         json!({"Name": "other-far", "Address": "192.0.2.8", "Port": 6004}),
@@ -126,7 +126,7 @@ fn register_again(w: &mut World, caller: (usize, &str)) -> Checked {
 }
 
 /// A check needs its service or the node, its ID, and what it follows.
-fn add_checks(w: &mut World, caller: (usize, &str), (others, nodes): (usize, usize)) -> Checked {
+fn add_checks(w: &mut World, caller: (usize, &str), others: usize, nodes: usize) -> Checked {
     w.put(caller.0, "agent/service/register", json!({"Name": "mine"}))?;
     let ttl = |id, service| json!({"ID": id, "Name": "added", "ServiceID": service, "TTL": "1h"});
     let alias = json!({"ID": "alias", "Name": "alias", "AliasService": "other-1"});
@@ -220,7 +220,7 @@ pub(super) fn register(w: &mut World, host: usize) -> Checked {
                 register_others(w, host)?;
             }
         }
-        add_checks(w, (host, &secret), (others, nodes))?;
+        add_checks(w, (host, &secret), others, nodes)?;
     }
     let ids = ["other-1", "other-far", "other-proxy", "_nomad-task-2"];
     ids.iter().try_for_each(|id| w.deregister(host, id))
@@ -236,7 +236,8 @@ pub(super) fn set_tokens(w: &mut World, _: usize) -> Checked {
     w.reconfigure(host, json!({"acl": acl}))?;
     w.serves(host)?;
     let rules = "service \"solo\" { policy = \"read\" }\nnode_prefix \"n\" { policy = \"read\" }";
-    let ([_, secret], chosen) = (create_token(w, host, rules)?, format!("chosen-{}", w.ms()));
+    let [_, secret] = create_token(w, host, rules)?;
+    let chosen = format!("chosen-{}", w.ms());
     w.put(host, "acl/create", json!({"ID": chosen, "Type": "management"}))?;
     let query = json!({"Name": chosen, "Token": secret, "Service": {"Service": "web"}});
     w.request(0, "POST /v1/query", &query)?;
@@ -279,13 +280,15 @@ pub(super) fn set_tokens(w: &mut World, _: usize) -> Checked {
 pub(super) fn match_intentions(w: &mut World, host: usize) -> Checked {
     let name = format!("target-{}", w.ms());
     let line = format!("GET /v1/connect/intentions/match?by=destination&name={name}");
-    let (mut is_allowed, mut sources) = (connects_by_default(&w.scenario), Vec::new());
+    let mut is_allowed = connects_by_default(&w.scenario);
+    let mut sources = Vec::new();
     for source in ["*", "caller"] {
         let index = w.send((host, MANAGEMENT), "GET /v1/config/service-intentions", "")?.index;
         is_allowed = !is_allowed;
         sources.push(json!({"Name": source, "Action": if is_allowed { "allow" } else { "deny" }}));
         let entry = json!({"Kind": "service-intentions", "Name": name, "Sources": sources});
-        let (client, began) = (w.users[w.neighbor(host)].client.clone(), w.ms());
+        let client = w.users[w.neighbor(host)].client.clone();
+        let began = w.ms();
         w.spawn(async move {
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
             drop(client.ask("PUT /v1/config", entry.to_string()).await);

@@ -31,10 +31,11 @@ fn series(name: &str) -> &str {
 
 /// Makes a server look as if it was set up this long ago.
 fn set_age(w: &World, host: usize, age: Duration) -> Checked {
-    let (id, at) = (w.data_file(host, "node-id")?, w.machines[host].now() - age);
+    let id = w.data_file(host, "node-id")?;
+    let at = w.machines[host].now() - age;
     let file = inode(w, host, "node-id").ok_or("no node ID")?;
     let mut disk = lock(&w.machines[host].disk);
-    disk.write(file, (0, &id), at).map_err(|e| e.to_string())?;
+    disk.write(file, 0, &id, at).map_err(|e| e.to_string())?;
     disk.sync_file(file);
     Ok(())
 }
@@ -119,7 +120,8 @@ fn lose_data(w: &mut World, host: usize) -> Checked {
 
 /// A scheduled snapshot can be restored, and metrics and `doctor` say whether it is safe.
 pub(super) fn keep(w: &mut World, host: usize) -> Checked {
-    let (host, node) = (host % w.scenario.servers, format!("saved-{}", w.ms()));
+    let host = host % w.scenario.servers;
+    let node = format!("saved-{}", w.ms());
     let service = json!({"Service": node, "Port": 1});
     let body = json!({"Node": node, "Address": "192.0.2.1", "Service": service});
     w.put(host, "catalog/register", body)?;

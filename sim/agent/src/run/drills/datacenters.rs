@@ -13,13 +13,14 @@ pub(super) fn fail_over(w: &mut World, host: usize) -> Checked {
     if !w.scenario.has("wan") {
         return Ok(());
     }
-    let (far, name) = (w.scenario.primary(), format!("remote-{}", w.ms()));
+    let far = w.scenario.primary();
+    let name = format!("remote-{}", w.ms());
     ensure_eq!(w.get(host, "catalog/datacenters")?, json!(["dc1", "dc2"]), "the nearest first");
     ensure_eq!(w.get(far, "catalog/datacenters")?, json!(["dc2", "dc1"]), "the nearest first");
     let failovers = [json!({"NearestN": 1}), json!({"Datacenters": ["dc1", "dc2", "DC2"]})];
     for (n, failover) in failovers.into_iter().enumerate() {
-        let (query, service) =
-            (format!("{name}-{n}"), json!({"Service": name, "Failover": failover}));
+        let query = format!("{name}-{n}");
+        let service = json!({"Service": name, "Failover": failover});
         w.request(host, "POST /v1/query", &json!({"Name": query, "Service": service}))?;
         let found = w.get(host, &format!("query/{query}/execute"))?;
         ensure_eq!(found["Failovers"], 1, "datacenters that are asked in vain");
@@ -91,14 +92,16 @@ fn replicate_entries(w: &mut World, hosts: [usize; 2]) -> Checked {
 
 /// A global token works in both datacenters until it is deleted, and a local one only in its own.
 pub(super) fn replicate(w: &mut World, host: usize) -> Checked {
-    let (far, copies_all) = (w.scenario.primary(), w.scenario.has("replication"));
+    let far = w.scenario.primary();
+    let copies_all = w.scenario.has("replication");
     if w.scenario.has("wan") && w.scenario.shares_intentions(far) {
         replicate_entries(w, [host, far])?;
     }
     if !w.scenario.has("wan") || !w.scenario.has("acl") {
         return Ok(());
     }
-    let (writer, time) = (w.random.pick(&[host, far]), if copies_all { 2000 } else { 12_000 });
+    let writer = w.random.pick(&[host, far]);
+    let time = if copies_all { 2000 } else { 12_000 };
     let [accessor, secret] = create_token(w, writer, r#"agent_prefix "n" { policy = "read" }"#)?;
     let unused = format!("acl/token/{accessor}");
     w.within(2000, |w| has_status(w, (far, MANAGEMENT), &unused, 200))?;
@@ -217,7 +220,8 @@ fn add_third(w: &mut World, host: usize) -> Checked {
 /// A client without the TLS that its servers require names that as the cause.
 fn omit_tls(w: &mut World, host: usize) -> Checked {
     let mut config = w.config_like(host);
-    (config["auto_encrypt"], config["verify_server_hostname"]) = (json!({}), json!(false));
+    config["auto_encrypt"] = json!({});
+    config["verify_server_hostname"] = json!(false);
     w.start_guest(host, &config);
     w.pass(1000)?;
     w.within(8000, |w| w.refuses(host, "PUT /v1/kv/ready", "whether it requires TLS", 8000))?;

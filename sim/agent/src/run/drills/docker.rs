@@ -47,7 +47,8 @@ impl Engine {
     }
 
     fn inspect(&self, path: &str) -> Option<Value> {
-        let (all, id) = (&self.0.borrow().running, path.split('/').nth(2)?);
+        let all = &self.0.borrow().running;
+        let id = path.split('/').nth(2)?;
         if id == "json" {
             return Some(all.keys().map(|port| json!({"Id": port.to_string()})).collect());
         }
@@ -63,7 +64,7 @@ impl Engine {
     fn start(&self, w: &World, host: usize) -> Checked<oneshot::Sender<()>> {
         let engine = self.clone();
         self.take_events();
-        w.serve((host, ENGINE_PORT), async move |path: String, mut stream| {
+        w.serve(host, ENGINE_PORT, async move |path: String, mut stream| {
             if !path.starts_with("/events") {
                 let found = engine.inspect(&path).map(|body| response(200, &body.to_string()));
                 return drop(stream.write_all(&found.unwrap_or(response(404, ""))).await);
@@ -92,7 +93,9 @@ fn has_service(w: &mut World, host: usize, name: &str, is_due: bool) -> Checked 
 /// A saved script check is dropped after scripts were turned off.
 fn probe_ports(w: &mut World, host: usize) -> Checked {
     let [open, checked, late, unreachable, blocked, refusing] = [11, 12, 13, 14, 15, 16];
-    let (engine, other, shop) = (Engine::default(), w.neighbor(host), "SERVICE_NAME=shop-a");
+    let engine = Engine::default();
+    let other = w.neighbor(host);
+    let shop = "SERVICE_NAME=shop-a";
     (open..=refusing).for_each(|port| engine.set(port, &[shop]));
     engine.set(checked, &[shop, "SERVICE_CHECK_TTL=1h", PASSING]);
     // A simulated host runs no programs, so this one is not due for years.
@@ -109,15 +112,15 @@ fn probe_ports(w: &mut World, host: usize) -> Checked {
     w.reconfigure(host, all)?;
     w.within(2000, |w| w.resolves(host, SHOP, &Vec::from_iter(open..=refusing)))?;
     has_service(w, host, "scripted", true)?;
-    let _far = w.serve((other, blocked), async |_, _| {})?;
+    let _far = w.serve(other, blocked, async |_, _| {})?;
     let listener = w.machines[host].stack.listen(([0; 4], open).into());
     let listener = TcpListener::Simulated(listener.map_err(|e| e.to_string())?);
     drop(running);
     let first = async move { timeout(PATIENCE, listener.accept()).await.is_ok() };
     ensure_eq!(w.wait_for(first), Some(true), "it probes a port");
-    let _near = w.serve((host, open), async |_, _| {})?;
+    let _near = w.serve(host, open, async |_, _| {})?;
     w.pass(300)?;
-    let _late = w.serve((host, late), async |_, _| {})?;
+    let _late = w.serve(host, late, async |_, _| {})?;
     lock(&w.network).links[other].faults.blocked_port = Some(blocked);
     w.within(4000, |w| w.resolves(host, SHOP, &[open, checked, late, unreachable, blocked]))?;
     w.within(8000, |w| w.resolves(host, SHOP, &[open, checked, late, unreachable]))?;
@@ -131,7 +134,8 @@ fn probe_ports(w: &mut World, host: usize) -> Checked {
 
 /// Containers come and go, also with lost events, and while the engine or the agent is down.
 pub(super) fn follow(w: &mut World, host: usize) -> Checked {
-    let (engine, shop) = (Engine::default(), ["SERVICE_NAME=shop-a", "SERVICE_ID=shop-a-1"]);
+    let engine = Engine::default();
+    let shop = ["SERVICE_NAME=shop-a", "SERVICE_ID=shop-a-1"];
     engine.set(9001, &shop);
     let running = engine.start(w, host)?;
     w.reconfigure(host, settings(&["shop-*", "mail"]))?;
@@ -156,7 +160,7 @@ pub(super) fn follow(w: &mut World, host: usize) -> Checked {
     w.pass(1000)?;
     let lines = ["not registered: forbidden", "belongs to web", "docker connected"];
     ensure_eq!(lines.map(|line| w.logged(host, line)), [1; 3], "the log lines {lines:?}");
-    let _open = [9002, 9004].map(|port| w.serve((host, port), async |_, _| {}));
+    let _open = [9002, 9004].map(|port| w.serve(host, port, async |_, _| {}));
     drop(running);
     w.pass(1500)?;
     w.resolves(host, SHOP, &[9002, 9005])?;

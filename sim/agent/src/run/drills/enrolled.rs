@@ -59,7 +59,8 @@ pub(super) fn withhold(w: &mut World, _: usize) -> Checked {
     }
     ensure_eq!(w.logged(host, "no token of this host may write extra"), 2, "warnings");
     // A reload adds a service whose token only the leader can identify.
-    let (chosen, rules) = (format!("chosen-{}", w.ms()), r#"service "new" { policy = "write" }"#);
+    let chosen = format!("chosen-{}", w.ms());
+    let rules = r#"service "new" { policy = "write" }"#;
     w.put(0, "acl/create", json!({"ID": chosen, "Rules": rules}))?;
     let new = json!({"name": "new", "port": 4, "token": chosen});
     w.set_settings(host, &json!({"services": [services[0], services[1], new]}));

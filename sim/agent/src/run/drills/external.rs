@@ -42,7 +42,8 @@ pub(super) fn transact(w: &mut World, host: usize) -> Checked {
 
 /// Of simultaneous `cas` on `far` at these agents, one wins. Other simultaneous writes all count.
 pub(super) fn race(w: &mut World, hosts: &[usize]) -> Checked {
-    let (mut swaps, mut checks) = (Vec::new(), Vec::new());
+    let mut swaps = Vec::new();
+    let mut checks = Vec::new();
     let mut indexes = Vec::new();
     for host in hosts {
         indexes.push(w.get(*host, "catalog/service/far")?[0]["ModifyIndex"].clone());
@@ -59,7 +60,9 @@ pub(super) fn race(w: &mut World, hosts: &[usize]) -> Checked {
     for ((port, swap), check) in swaps.into_iter().zip(checks) {
         let statuses = [w.finish(swap)?.status, w.finish(check)?.status];
         ensure!(matches!(statuses, [200 | 409, 200]), "simultaneous writes get {statuses:?}");
-        winners.extend((statuses[0] == 200).then_some(port));
+        if statuses[0] == 200 {
+            winners.push(port);
+        }
     }
     ensure!(winners.len() == 1, "{winners:?} have won one cas");
     w.within(700, |w| {
@@ -158,7 +161,8 @@ fn end_session(w: &mut World, host: usize) -> Checked {
 
 /// Acknowledged writes reach all agents, also after every copy was lost, and after a restore.
 pub(super) fn follow(w: &mut World, host: usize) -> Checked {
-    let (other, client) = (w.neighbor(host), w.scenario.primary() - 1);
+    let other = w.neighbor(host);
+    let client = w.scenario.primary() - 1;
     register(w, host, "box", 1, &[1])?;
     all_resolve(w, 700, &[1])?;
     transact(w, other)?;

@@ -23,7 +23,9 @@ fn damage(w: &mut World, host: usize, name: &str) {
 /// The log names a corrupt copy, and the agent replaces it.
 pub(super) fn corrupt_copies(w: &mut World, host: usize) -> Checked {
     let mut names = vec!["access.json", "catalog", "cluster", "service-certificates"];
-    names.extend(w.scenario.has("tls").then_some(CERTIFICATES));
+    if w.scenario.has("tls") {
+        names.push(CERTIFICATES);
+    }
     w.pass(6000)?;
     w.terminate(host)?;
     if w.random.percent(30) {
@@ -62,7 +64,9 @@ pub(super) fn corrupt_state(w: &mut World, host: usize) -> Checked {
         (&["state.0", "state.1"], "nonsense"),
         (&["serf/local.keyring"], "[]"),
     ];
-    cases.extend((host < w.scenario.servers).then_some((&["store.redb"][..], "nonsense")));
+    if host < w.scenario.servers {
+        cases.push((&["store.redb"], "nonsense"));
+    }
     for (names, content) in cases {
         let intact: Vec<_> = names.iter().map(|n| w.data_file(host, n)).collect::<Checked<_>>()?;
         names.iter().for_each(|name| w.set_data_file(host, name, Some(content.into())));
@@ -88,7 +92,8 @@ fn register(w: &mut World, host: usize, port: u16) -> Checked {
         "TTL": "1h", "Status": "passing", "Notes": "note",
         "FailuresBeforeWarning": 1, "FailuresBeforeCritical": 2,
     });
-    let (id, meta) = (format!("kept-{port}"), json!({"text": "x".repeat(400)}));
+    let id = format!("kept-{port}");
+    let meta = json!({"text": "x".repeat(400)});
     let service = json!({
         "ID": id, "Name": "kept", "Port": port, "Tags": ["a", "b"], "Meta": meta, "Check": check,
     });
@@ -110,9 +115,12 @@ pub(super) fn save_services(w: &mut World, host: usize) -> Checked {
     let tagged = json!({"name": "tagged", "port": 5, "tags": ["old"], "enable_tag_override": true});
     w.reconfigure(host, json!({"services": [tagged]}))?;
     w.pass(3000)?;
-    let (count, syncs, began) = (w.random.pick(&[15, 40]), w.syncs(host), w.ms());
+    let count = w.random.pick(&[15, 40]);
+    let syncs = w.syncs(host);
+    let began = w.ms();
     (1..=count).try_for_each(|port| register(w, host, port))?;
-    let (syncs, time) = (w.syncs(host) - syncs, w.ms() - began);
+    let syncs = w.syncs(host) - syncs;
+    let time = w.ms() - began;
     let is_cheap = syncs <= u64::from(count) + 12 + time / 300 && time < 200 * u64::from(count);
     ensure!(is_cheap, "{count} registrations take {syncs} syncs and {time} ms");
     let service = json!({"ID": "tagged", "Service": "tagged", "Tags": ["new"]});
@@ -168,7 +176,8 @@ pub(super) fn downgrade(w: &mut World, host: usize) -> Checked {
     // An edited file has no checksum, although it may end like one.
     file["comment"] = json!("edited");
     drop_field(&mut file["services"], "kept-2");
-    (file["services"]["kept-3"]["port"], file["results"]) = (json!(33), json!({}));
+    file["services"]["kept-3"]["port"] = json!(33);
+    file["results"] = json!({});
     w.set_data_file(host, "services.json", Some(file.to_string().into()));
     w.bring_up(host)?;
     w.resolves(host, "kept.service", &[1, 4, 5, 6, 7, 33])?;
@@ -188,7 +197,8 @@ pub(super) fn downgrade(w: &mut World, host: usize) -> Checked {
 
 /// An agent starts on a full disk. It retries its writes seldom, and until they succeed.
 pub(super) fn fill_disk(w: &mut World, _: usize) -> Checked {
-    let (host, name) = (w.scenario.primary() - 1, format!("full-{}", w.ms()));
+    let host = w.scenario.primary() - 1;
+    let name = format!("full-{}", w.ms());
     w.pass(2000)?;
     w.terminate(host)?;
     lock(&w.machines[host].disk).is_full = true;
@@ -333,7 +343,8 @@ pub(super) fn renew(w: &mut World, host: usize) -> Checked {
 
 /// A large catalog is saved at a stop. After a write to an external node, it is saved soon.
 pub(super) fn save_catalog(w: &mut World, host: usize) -> Checked {
-    let (name, count) = (format!("far-{}", w.ms()), w.random.pick(&[1, 12]));
+    let name = format!("far-{}", w.ms());
+    let count = w.random.pick(&[1, 12]);
     let meta = Value::from_iter((0..16).map(|n| (format!("m{n}"), "x".repeat(500))));
     w.pass(2000)?;
     for port in 1..=count {
@@ -357,7 +368,8 @@ pub(super) fn save_catalog(w: &mut World, host: usize) -> Checked {
         return Ok(());
     }
     // It also saves a new node ID, and with this setting no gossip key.
-    let (host, id) = (w.scenario.primary() - 1, format!("00000000-0000-4000-8000-{:012}", w.ms()));
+    let host = w.scenario.primary() - 1;
+    let id = format!("00000000-0000-4000-8000-{:012}", w.ms());
     w.heal();
     w.terminate(host)?;
     w.set_data_file(host, "serf", None);
@@ -375,7 +387,8 @@ pub(super) fn save_catalog(w: &mut World, host: usize) -> Checked {
 
 /// Without servers, a service keeps a certificate that is due, but none that has expired.
 pub(super) fn keep_leaf(w: &mut World, _: usize) -> Checked {
-    let (host, name) = (w.scenario.primary() - 1, format!("s{}", w.ms()));
+    let host = w.scenario.primary() - 1;
+    let name = format!("s{}", w.ms());
     let path = format!("agent/connect/ca/leaf/{name}");
     let serial = |w: &mut World| Ok::<_, String>(w.get(host, &path)?["SerialNumber"].clone());
     let first = serial(w)?;

@@ -47,7 +47,8 @@ impl World {
     pub(super) fn config_like(&self, host: usize) -> Value {
         let text = cluster::config(&self.scenario, host, self.key);
         let mut config: Value = serde_json::from_str(&text).unwrap_or_default();
-        (config["node_name"], config["services"]) = (json!("guest"), json!([]));
+        config["node_name"] = json!("guest");
+        config["services"] = json!([]);
         config
     }
 
@@ -83,7 +84,8 @@ impl World {
 
     /// Sends a request with the management token, and does not wait.
     pub(super) fn begin(&self, host: usize, line: &str, body: String) -> Pending {
-        let (client, line) = (self.users[host].client.clone(), line.to_owned());
+        let client = self.users[host].client.clone();
+        let line = line.to_owned();
         let (sender, pending) = oneshot::channel();
         self.spawn(async move {
             drop(sender.send(client.send(&line, MANAGEMENT, body.into()).await));

@@ -56,14 +56,18 @@ async fn pass_record(from: &mut TcpStream, to: &mut TcpStream) -> io::Result<Vec
 
 /// Forwards one port of the first host to another one, until the sender is dropped.
 pub(super) fn relay(w: &World, from: u16, to: u16) -> Checked<(Choices, oneshot::Sender<()>)> {
-    let (stack, to) = (w.machines[0].stack.clone(), SocketAddr::new(w.leases[0], to));
+    let stack = w.machines[0].stack.clone();
+    let to = SocketAddr::new(w.leases[0], to);
     let listener = stack.listen(SocketAddr::from(([0; 4], from))).map_err(|e| e.to_string())?;
-    let (listener, choices) = (TcpListener::Simulated(listener), Choices::default());
-    let (seen, (stop, stopped)) = (Rc::clone(&choices), oneshot::channel());
+    let listener = TcpListener::Simulated(listener);
+    let choices = Choices::default();
+    let seen = Rc::clone(&choices);
+    let (stop, stopped) = oneshot::channel();
     let accept = async move {
         let mut connections = JoinSet::new();
         while let Ok((mut client, _)) = listener.accept().await {
-            let (seen, connecting) = (Rc::clone(&seen), stack.connect(to));
+            let seen = Rc::clone(&seen);
+            let connecting = stack.connect(to);
             connections.spawn_local(async move {
                 let mut server = TcpStream::Simulated(connecting.await?);
                 pass_record(&mut client, &mut server).await?;

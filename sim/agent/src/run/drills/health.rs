@@ -19,12 +19,14 @@ fn has_status(w: &mut World, host: usize, id: &str, status: &str, output: &str) 
 /// An HTTP check runs at once and then once in each interval, and obeys its thresholds.
 pub(super) fn probe(w: &mut World, host: usize) -> Checked {
     let target = Rc::new((Cell::new(500), Cell::new(0)));
-    let (shared, (code, requests)) = (Rc::clone(&target), &*target);
-    let _server = w.serve((host, PORT), async move |_, mut stream| {
+    let shared = Rc::clone(&target);
+    let (code, requests) = &*target;
+    let _server = w.serve(host, PORT, async move |_, mut stream| {
         shared.1.set(shared.1.get() + 1);
         drop(stream.write_all(&response(shared.0.get(), "")).await);
     })?;
-    let (passes, warns) = (w.random.between(1, 3), w.random.between(1, 2));
+    let passes = w.random.between(1, 3);
+    let warns = w.random.between(1, 2);
     let fails = warns + w.random.between(0, 2);
     let mut check = json!({
         "HTTP": format!("http://127.0.0.1:{PORT}/"), "Interval": "1s",
@@ -36,7 +38,8 @@ pub(super) fn probe(w: &mut World, host: usize) -> Checked {
     ensure!(requests.get() > 0, "a new check does not run at once");
     w.pass(1000)?;
     let await_request = |w: &mut World| {
-        let (before, began) = (requests.get(), w.ms());
+        let before = requests.get();
+        let began = w.ms();
         while requests.get() == before {
             ensure!(w.ms() < began + 1100, "a check misses its interval");
             w.pass(10)?;
@@ -44,7 +47,9 @@ pub(super) fn probe(w: &mut World, host: usize) -> Checked {
         w.pass(100)
     };
     await_request(w)?;
-    let (mut status, began, before) = ("critical", w.ms(), requests.get());
+    let mut status = "critical";
+    let began = w.ms();
+    let before = requests.get();
     for next in [200, 500, w.random.pick(&[200, 429]), 500] {
         code.set(next);
         for streak in 1..=w.random.between(1, 4) {
@@ -62,7 +67,8 @@ pub(super) fn probe(w: &mut World, host: usize) -> Checked {
     ensure_eq!(requests.get() - before, (w.ms() - began + 500) / 1000, "the number of requests");
     w.deregister(host, "probed")?;
     // A service that registers as healthy has a random part of an interval to start listening.
-    (check["Status"], check["Interval"]) = (json!("passing"), json!("87600h"));
+    check["Status"] = json!("passing");
+    check["Interval"] = json!("87600h");
     requests.set(0);
     w.put(host, "agent/service/register", json!({"Name": "probed", "Check": check}))?;
     w.pass(1500)?;
@@ -78,7 +84,8 @@ pub(super) fn probe(w: &mut World, host: usize) -> Checked {
 
 /// A TTL check says why it has failed, and so do its aliases. Its service goes after a minute.
 pub(super) fn lapse(w: &mut World, host: usize) -> Checked {
-    let (other, node) = (w.neighbor(host), w.machines[host].name.clone());
+    let other = w.neighbor(host);
+    let node = w.machines[host].name.clone();
     let check = json!({"TTL": "2s", "DeregisterCriticalServiceAfter": "5s"});
     w.put(host, "agent/service/register", json!({"Name": "lapsing", "Check": check}))?;
     let checks = json!([

@@ -79,7 +79,8 @@ fn find_nobody(w: &mut World) -> Checked {
     w.start_guest(0, &config);
     w.pass(2000)?;
     let warning = |target: &str| format!("[WARN] retry_join: {target}: ");
-    let (twice, end) = (warning(&format!("{closed}: {closed}")), "giving up: rounds=2".to_owned());
+    let twice = warning(&format!("{closed}: {closed}"));
+    let end = "giving up: rounds=2".to_owned();
     let lines = [warning("nowhere"), warning(&closed), twice, end].map(|l| w.logged(0, &l));
     ensure_eq!(lines, [2, 2, 0, 1], "log lines about two addresses, a repetition, and the end");
     w.refuses(0, "GET /v1/catalog/nodes", "connection refused", 2500)?;
@@ -245,7 +246,8 @@ fn first_answer(w: &mut World, host: usize, due: &[u16]) -> Checked<u64> {
 /// A restarted agent waits for the others that had services, unless they are known to have failed.
 fn restart_together(w: &mut World) -> Checked {
     for host in 0..4 {
-        let services = Vec::from_iter((host < 3).then(|| json!({"name": "app", "port": host + 1})));
+        let services =
+            if host < 3 { json!([{"name": "app", "port": host + 1}]) } else { json!([]) };
         w.start_guest(host, &client(json!({"retry_join": ["n1", "n2"], "services": services})));
     }
     w.within(3000, |w| w.resolves(0, "app.service", &[1, 2, 3]))?;
@@ -257,7 +259,8 @@ fn restart_together(w: &mut World) -> Checked {
     let early = w.begin(0, "GET /v1/health/service/app?passing", String::new());
     w.pass(600)?;
     w.launch(2);
-    let (began, found) = (w.ms(), ports(&w.finish(early)?.json()));
+    let began = w.ms();
+    let found = ports(&w.finish(early)?.json());
     let time = w.ms() - began;
     ensure!(found.len() == 3 && time <= 900, "{time} ms after the last start, it has {found:?}");
     w.pass(2000)?;
@@ -306,11 +309,15 @@ fn find_successors(w: &mut World) -> Checked {
 /// Runs each of these on machines without other agents.
 pub(super) fn begin_clusters(w: &mut World, _: usize) -> Checked {
     let hosts = w.scenario.members();
-    let small = [find_itself, find_nobody, meet_datacenter, rendezvous, forget_keys, lose_server];
-    let large =
-        [meet_namesake, restart_together, find_successors].into_iter().filter(|_| hosts >= 4);
+    let mut parts: Vec<fn(&mut World) -> Checked> =
+        vec![find_itself, find_nobody, meet_datacenter, rendezvous, forget_keys, lose_server];
+    if hosts >= 4 {
+        parts.push(meet_namesake);
+        parts.push(restart_together);
+        parts.push(find_successors);
+    }
     w.lend(0..hosts, |w| {
-        small.into_iter().chain(large).try_for_each(|part| {
+        parts.into_iter().try_for_each(|part| {
             (0..hosts).for_each(|host| w.kill(host));
             w.forget_logs();
             part(w)

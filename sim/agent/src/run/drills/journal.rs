@@ -14,7 +14,8 @@ const JOURNAL: &str = "services.journal";
 /// Its metadata has so many times 500 bytes.
 fn register(w: &mut World, host: usize, port: u16, size: usize) -> Checked {
     let meta = Value::from_iter((0..size).map(|n| (format!("m{n}"), "x".repeat(500))));
-    let (id, check) = (format!("noted-{port}"), json!({"TTL": "1h", "Status": "passing"}));
+    let id = format!("noted-{port}");
+    let check = json!({"TTL": "1h", "Status": "passing"});
     let service = json!({"ID": id, "Name": "noted", "Port": port, "Meta": meta, "Check": check});
     w.put(host, "agent/service/register", service).map(drop)
 }
@@ -22,14 +23,16 @@ fn register(w: &mut World, host: usize, port: u16, size: usize) -> Checked {
 /// A small file is replaced at once, and a large one later. The history only grows.
 fn write(w: &mut World, host: usize) -> Checked {
     w.pass(3000)?;
-    let (history, catalog) = (inode(w, host, "history"), ("catalog", 1));
+    let history = inode(w, host, "history");
+    let catalog = ("catalog", 1);
     register(w, host, 1, 0)?;
     contains(w, host, FILE, "noted-1")?;
     ensure_eq!(inode(w, host, "services.copy"), inode(w, host, FILE), "the inode of the copy");
     (11..=15).try_for_each(|port| register(w, host, port, 16))?;
     rests(w, host, 5000, &[(FILE, 2), catalog])?;
     contains(w, host, FILE, "noted-15")?;
-    let (file, mut copies) = (inode(w, host, FILE), vec![inode(w, host, "catalog")]);
+    let file = inode(w, host, FILE);
+    let mut copies = vec![inode(w, host, "catalog")];
     for port in 2..=5 {
         register(w, host, port, 0)?;
         w.pass(400)?;
@@ -88,14 +91,16 @@ fn overrule(w: &mut World, host: usize) -> Checked {
     w.deregister(host, "noted-7")?;
     w.terminate(host)?;
     w.set_data_file(host, JOURNAL, Some(old));
-    let (node, history) = (w.machines[host].name.clone(), w.data_file(host, "history")?.len());
+    let node = w.machines[host].name.clone();
+    let history = w.data_file(host, "history")?.len();
     w.put(0, "catalog/deregister", json!({"Node": node, "ServiceID": "noted-2"}))?;
     w.put(0, "catalog/deregister", json!({"Node": node, "CheckID": "service:noted-3"}))?;
     let check = json!({"id": "both", "name": "configured", "ttl": "1h", "status": "passing"});
     w.set_settings(host, &settings("edited", &[], &[check]));
     w.bring_up(host)?;
     w.pass(3000)?;
-    let (services, checks) = (w.get(host, "agent/services")?, w.get(host, "agent/checks")?);
+    let services = w.get(host, "agent/services")?;
+    let checks = w.get(host, "agent/checks")?;
     ensure_eq!(services["retagged"]["Tags"], json!(["edited"]), "tags after an edit");
     ensure_eq!(checks["both"]["Name"], "configured", "a check that is also in a file");
     ensure_eq!(w.logged(host, "saved check not restored"), 1, "warnings about a lost check");

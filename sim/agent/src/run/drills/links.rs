@@ -25,7 +25,8 @@ pub(super) fn prepare(w: &mut World, leader: usize) -> Checked {
 
 /// All agents serve their clients under the faults that have just begun, and keep their sessions.
 pub(super) fn serve(w: &mut World, _: usize) -> Checked {
-    let (users, since) = (w.users[..w.scenario.primary()].to_vec(), w.now());
+    let users = w.users[..w.scenario.primary()].to_vec();
+    let since = w.now();
     let sessions = |w: &mut World| -> Checked<Vec<Value>> {
         let all = w.get(0, "session/list")?;
         let old = all.as_array().into_iter().flatten().filter(|s| s["Name"] == "before");
@@ -34,7 +35,8 @@ pub(super) fn serve(w: &mut World, _: usize) -> Checked {
     let results = w.wait_for(async move {
         let mut clients = JoinSet::new();
         for (host, user) in users.iter().enumerate() {
-            let (user, other) = (user.clone(), users[(host + 1) % users.len()].clone());
+            let user = user.clone();
+            let other = users[(host + 1) % users.len()].clone();
             clients.spawn_local(async move { Visitor { user, other, since }.run().await });
         }
         clients.join_all().await
@@ -70,10 +72,11 @@ impl Visitor {
     }
 
     async fn send(&self, at: &User, line: &str, token: &str, body: Value) -> Checked<Response> {
-        let (began, body) =
-            (at.now(), if body.is_null() { String::new() } else { body.to_string() });
+        let began = at.now();
+        let body = if body.is_null() { String::new() } else { body.to_string() };
         let response = at.client.send(line, token, body.into()).await;
-        let (time, host) = (at.now() - began, at.host() + 1);
+        let time = at.now() - began;
+        let host = at.host() + 1;
         let is_late = time > REQUEST_TIME && at.now() > self.since + RECOVERY_TIME;
         ensure!(!is_late, "{line} at n{host} has taken {time:?}");
         response.map_err(|why| format!("{line} at n{host}: {why}"))
@@ -86,7 +89,9 @@ impl Visitor {
     }
 
     async fn round(&self, name: &str) -> Checked {
-        let (own, other, null) = (&self.user, &self.other, || Value::Null);
+        let own = &self.user;
+        let other = &self.other;
+        let null = || Value::Null;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let id = text(&self.ask(own, "PUT /v1/session/create", null()).await?["ID"]);
         self.ask(own, &format!("PUT /v1/kv/{name}?acquire={id}"), null()).await?;
@@ -99,7 +104,8 @@ impl Visitor {
         self.ask(own, "GET /v1/snapshot", null()).await?;
 
         let token = self.ask(other, "PUT /v1/acl/token", json!({})).await?;
-        let (secret, accessor) = (text(&token["SecretID"]), text(&token["AccessorID"]));
+        let secret = text(&token["SecretID"]);
+        let accessor = text(&token["AccessorID"]);
         let status = async || {
             Checked::Ok(self.send(own, "GET /v1/agent/members", &secret, null()).await?.status)
         };

@@ -92,7 +92,8 @@ pub(super) fn join(w: &mut World, _: usize) -> Checked {
     w.start(host);
     let output = w.exits(host, 2000)?;
     ensure!(output.contains("connection refused"), "start_join gives no reason: {output}");
-    let (rounds, began) = (w.random.between(2, 4), w.ms());
+    let rounds = w.random.between(2, 4);
+    let began = w.ms();
     w.set_settings(host, &json!({"retry_max": rounds}));
     w.start(host);
     w.exits(host, 2000 * rounds + 500)?;
@@ -119,7 +120,8 @@ pub(super) fn join(w: &mut World, _: usize) -> Checked {
     let before = w.usage(host)[2];
     w.forget_logs();
     w.pass(20_000)?;
-    let (attempts, lines) = (w.usage(host)[2] - before, w.logged(host, "retry_join"));
+    let attempts = w.usage(host)[2] - before;
+    let lines = w.logged(host, "retry_join");
     ensure!((1..=4).contains(&attempts) && lines == 0, "{attempts} connections, {lines} log lines");
     w.reconfigure(host, json!({"start_join": ["n1"], "retry_max": 1}))?;
     w.pass(3000)?;
@@ -139,7 +141,8 @@ pub(super) fn miss_history(w: &mut World, host: usize) -> Checked {
         w.set_isolated(host, true)
     }
     w.pass(2000)?;
-    let (owner, count) = (if is_off { other } else { host }, w.random.pick(&[1, 3, 110]));
+    let owner = if is_off { other } else { host };
+    let count = w.random.pick(&[1, 3, 110]);
     let ids: Vec<_> = (0..count).map(|number| format!("app-{number}")).collect();
     for id in &ids {
         w.put(owner, "agent/service/register", json!({"ID": id, "Name": "app"}))?;
@@ -170,7 +173,8 @@ pub(super) fn miss_rotation(w: &mut World, _: usize) -> Checked {
     if !w.scenario.has("invite") {
         return Ok(());
     }
-    let (host, other) = (w.scenario.primary() - 1, 0);
+    let host = w.scenario.primary() - 1;
+    let other = 0;
     w.kill(host);
     w.pass(8000)?;
     w.within(30_000, |w| w.put(other, "operator/keyring/rotate", Value::Null).map(drop))?;

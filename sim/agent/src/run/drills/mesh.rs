@@ -25,7 +25,8 @@ const REACTION: u64 = 2000;
 
 /// Number of log lines with a text, of the proxy of a service.
 fn logged(w: &World, service: &str, text: &str) -> usize {
-    let (checks, end) = (lock(&w.checks), format!("-proxy-{service}"));
+    let checks = lock(&w.checks);
+    let end = format!("-proxy-{service}");
     let lines = checks.logs.iter().flatten();
     lines.filter(|(by, line)| by.ends_with(&end) && line.contains(text)).count()
 }
@@ -89,7 +90,8 @@ fn shake_hands(w: &mut World) -> Checked {
     let (choices, _relay) = relay(w, PORTS[0], PORTS[1])?;
     w.deregister(0, "db-sidecar-proxy")?;
     register(w, DB_PORT + 1)?;
-    let (failed, carried) = (counter(w, "proxy_failed")?, counter(w, "proxy_connections")?);
+    let failed = counter(w, "proxy_failed")?;
+    let carried = counter(w, "proxy_connections")?;
     connects(w, false, "at a closed port")?;
     logs(w, "web", "the service behind that proxy does not accept it")?;
     logs(w, "db", &format!(":{}", DB_PORT + 1))?;
@@ -135,7 +137,9 @@ fn change_token(w: &mut World) -> Checked {
     let id = w.get(0, &format!("acl/token/{accessor}"))?["Policies"][0]["ID"].clone();
     let path = format!("acl/policy/{}", id.as_str().unwrap_or_default());
     w.reconfigure(host, json!({"acl": {"tokens": {"default": secret}}}))?;
-    let (right, unread, unnamed) = (("write", "read"), ("write", "deny"), ("read", "read"));
+    let right = ("write", "read");
+    let unread = ("write", "deny");
+    let unnamed = ("read", "read");
     let mut missing = None;
     for (web, db) in [right, unread, right, unnamed, right, unnamed] {
         w.forget_logs();

@@ -50,7 +50,8 @@ pub(super) fn delete_token(w: &mut World, _: usize) -> Checked {
     }
     let host = w.scenario.primary() - 1;
     let rules = r#"agent_prefix "n" { policy = "read" }"#;
-    let (kept, deleted) = (create_token(w, 0, rules)?, create_token(w, 0, rules)?);
+    let kept = create_token(w, 0, rules)?;
+    let deleted = create_token(w, 0, rules)?;
     let decides = |w: &mut World, due: [u16; 2]| {
         let mut status = |secret: &str| w.send((host, secret), "GET /v1/agent/self", "");
         ensure_eq!([status(&kept[1])?.status, status(&deleted[1])?.status], due, "two tokens");
@@ -105,7 +106,8 @@ fn reset_bootstrap(w: &mut World, host: usize, weak_token: &str) -> Checked {
     const FILE: &str = "acl-bootstrap-reset";
     let refusal = w.put(host, "acl/bootstrap", Value::Null).err().unwrap_or_default();
     let index = refusal.split("reset index: ").nth(1).and_then(|rest| rest.split(')').next());
-    let index = index.filter(|_| refusal.contains(FILE)).ok_or(refusal.as_str())?;
+    ensure!(refusal.contains(FILE), "{refusal}");
+    let index = index.ok_or(refusal.as_str())?;
     let other = w.send((host, weak_token), "PUT /v1/acl/token", "{}")?;
     ensure!(other.status == 403 && !other.text().contains(FILE), "it says {}", other.text());
     let leader = leader(w)?;

@@ -68,7 +68,8 @@ pub(super) fn schedule(w: &mut World, host: usize) -> Checked {
     saves(w, 0, 5)?;
     lock(&w.machines[host].disk).is_full = true;
     w.pass(6000)?;
-    let (failures, files) = (w.logged(host, "snapshot failed"), w.data_files(host, "snapshots"));
+    let failures = w.logged(host, "snapshot failed");
+    let files = w.data_files(host, "snapshots");
     ensure!((2..=5).contains(&failures) && files.len() == 2, "{failures} failures leave {files:?}");
     w.heal();
     saves(w, 2500, saved(w) + 1)?;
@@ -120,9 +121,11 @@ fn take_detour(w: &mut World, client: usize, leader: usize) -> Checked {
     w.pass(500)?;
     w.get(client, "snapshot")?;
     w.serves(client)?;
-    let (began, before) = (w.ms(), w.usage(client)[2]);
+    let began = w.ms();
+    let before = w.usage(client)[2];
     (0..10).try_for_each(|_| w.get(client, "kv/ready").map(drop))?;
-    let (time, connections) = (w.ms() - began, w.usage(client)[2] - before);
+    let time = w.ms() - began;
+    let connections = w.usage(client)[2] - before;
     ensure!(time <= 2500 && connections <= 4, "10 reads take {time} ms, {connections} connections");
     w.heal();
     w.within(7000, |w| {
@@ -134,7 +137,8 @@ fn take_detour(w: &mut World, client: usize, leader: usize) -> Checked {
     let query = json!({"Name": format!("detour-{}", w.ms()), "Service": {"Service": "web"}});
     w.request(0, "POST /v1/query", &query)?;
     w.pass(1000)?;
-    let (connected, is_federated) = (connected_servers(w, client), w.scenario.has("wan"));
+    let connected = connected_servers(w, client);
+    let is_federated = w.scenario.has("wan");
     ensure!(connected.len() == 1 || is_federated, "it has connections to {connected:?}");
     Ok(())
 }
@@ -144,7 +148,8 @@ pub(super) fn save_without_leader(w: &mut World, _: usize) -> Checked {
     if w.scenario.servers < 3 {
         return Ok(());
     }
-    let (client, old) = (w.scenario.primary() - 1, leader(w)?);
+    let client = w.scenario.primary() - 1;
+    let old = leader(w)?;
     let saves = |w: &mut World, path: &str, time| {
         let began = w.ms();
         let status = w.send((client, MANAGEMENT), &format!("GET /v1/snapshot{path}"), "")?.status;
@@ -173,7 +178,8 @@ fn fails_with(w: &mut World, host: usize, texts: &[String], time: u64) -> Checke
 
 /// A write that fails names the missing servers, or the port that is blocked.
 pub(super) fn explain(w: &mut World, _: usize) -> Checked {
-    let (host, servers) = (w.scenario.primary() - 1, w.scenario.servers);
+    let host = w.scenario.primary() - 1;
+    let servers = w.scenario.servers;
     if servers == 1 {
         w.kill(host);
         lock(&w.network).links[0].faults.blocked_port = Some(8300);
@@ -223,7 +229,8 @@ pub(super) fn restart_leader(w: &mut World, host: usize) -> Checked {
     w.forget_logs();
     let began = w.ms();
     w.terminate(old)?;
-    let (time, other) = (w.ms() - began, (old + 1) % w.scenario.servers);
+    let time = w.ms() - began;
+    let other = (old + 1) % w.scenario.servers;
     let elections = w.logged(other, "leader elected");
     ensure!(
         time <= 1500 && elections == 1,

@@ -50,7 +50,8 @@ fn alternates(w: &World, host: usize) -> Checked {
         let bytes = file.get(SEQUENCE_AT..).and_then(<[u8]>::first_chunk);
         Ok(u64::from_le_bytes(*bytes.ok_or("a state file is too short")?))
     };
-    let (first, second) = (sequence(SLOTS[0])?, sequence(SLOTS[1])?);
+    let first = sequence(SLOTS[0])?;
+    let second = sequence(SLOTS[1])?;
     ensure!(first.abs_diff(second) == 1, "n{} keeps the saves {first} and {second}", host + 1);
     Ok(())
 }
@@ -58,7 +59,8 @@ fn alternates(w: &World, host: usize) -> Checked {
 /// No fault of one state file brings a generation back, although no member could correct it.
 fn use_generations(w: &mut World, host: usize) -> Checked {
     let old = [w.data_file(host, SLOTS[0])?, w.data_file(host, SLOTS[1])?];
-    let (mut last, slot) = (generation(w, host)?, w.random.pick(&[0, 1]));
+    let mut last = generation(w, host)?;
+    let slot = w.random.pick(&[0, 1]);
     w.set_isolated(host, true);
     let lost = [Fault::Lost(slot), Fault::Lost(slot)];
     let outdated = [Fault::Outdated(0), Fault::Outdated(1)];
@@ -88,7 +90,8 @@ fn use_generations(w: &mut World, host: usize) -> Checked {
 
 /// A gossip key that finds no space is saved later, with few attempts.
 fn install_key(w: &mut World, host: usize, key: &str) -> Checked {
-    let (client, body) = (w.users[0].client.clone(), json!({"Key": key}).to_string());
+    let client = w.users[0].client.clone();
+    let body = json!({"Key": key}).to_string();
     lock(&w.machines[host].disk).is_full = true;
     let refused = lock(&w.machines[host].disk).refused;
     w.spawn(async move { drop(client.ask("POST /v1/operator/keyring", body).await) });
@@ -103,7 +106,8 @@ fn install_key(w: &mut World, host: usize, key: &str) -> Checked {
 
 /// A new node ID is kept, wherever a crash interrupts the change.
 fn change_id(w: &mut World, host: usize) -> Checked {
-    let (id, slot) = (w.data_file(host, "node-id")?, w.data_file(host, SLOTS[0])?);
+    let id = w.data_file(host, "node-id")?;
+    let slot = w.data_file(host, SLOTS[0])?;
     w.set_settings(host, &json!({"node_id": OTHER_ID}));
     w.start(host);
     let end = w.ms() + 3000;
@@ -150,7 +154,8 @@ fn start_over(w: &mut World, host: usize) -> Checked {
 
 /// An agent keeps its identity through faults of its files, and writes only what has changed.
 pub(super) fn keep_identity(w: &mut World, _: usize) -> Checked {
-    let (host, key) = (w.scenario.primary() - 1, gossip_key(200));
+    let host = w.scenario.primary() - 1;
+    let key = gossip_key(200);
     w.pass(2000)?;
     install_key(w, host, &key)?;
     let files = |w: &World| ["cluster", KEYRING].map(|name| inode(w, 0, name));

@@ -68,8 +68,10 @@ impl World {
         line: &str,
         body: impl Into<Bytes>,
     ) -> Checked<Response> {
-        let (client, body) = (self.users[host].client.clone(), body.into());
-        let (line, token) = (line.to_owned(), token.to_owned());
+        let client = self.users[host].client.clone();
+        let body = body.into();
+        let line = line.to_owned();
+        let token = token.to_owned();
         self.wait_for(async move { client.send(&line, &token, body).await }).ok_or(FAILED)?
     }
 
@@ -95,7 +97,8 @@ impl World {
 
     /// The ports of a name such as `web.service`.
     pub(super) fn resolve(&mut self, host: usize, name: &str) -> Checked<Vec<u16>> {
-        let (client, name) = (self.users[host].client.clone(), format!("{name}.consul."));
+        let client = self.users[host].client.clone();
+        let name = format!("{name}.consul.");
         self.wait_for(async move { client.lookup(&name).await }).ok_or(FAILED)?.map(Vec::from_iter)
     }
 
@@ -122,7 +125,8 @@ impl World {
 
     /// Number of log lines with a text, since the drill has begun.
     pub(super) fn logged(&self, host: usize, text: &str) -> usize {
-        let (checks, name) = (lock(&self.checks), &self.machines[host].name);
+        let checks = lock(&self.checks);
+        let name = &self.machines[host].name;
         checks.logs.iter().flatten().filter(|(by, line)| by == name && line.contains(text)).count()
     }
 
@@ -199,7 +203,8 @@ impl World {
     /// Runs an HTTP server, until the result is dropped. `answer` gets the path of each request.
     pub(super) fn serve(
         &self,
-        (host, port): (usize, u16),
+        host: usize,
+        port: u16,
         answer: impl AsyncFn(String, TcpStream) + Clone + 'static,
     ) -> Checked<oneshot::Sender<()>> {
         let listener = self.machines[host].stack.listen(SocketAddr::from(([0; 4], port)));

@@ -366,7 +366,7 @@ impl Audit {
 
 impl Operator {
     pub(super) fn client(&self, machine: usize) -> Client {
-        Client(self.world.machines[machine].stack.clone(), 8500)
+        Client { stack: self.world.machines[machine].stack.clone(), port: 8500 }
     }
 
     /// Sends one request to the agent of a machine.

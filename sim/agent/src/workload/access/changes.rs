@@ -87,7 +87,8 @@ impl Round<'_> {
 
     /// Creates what requests refer to.
     async fn set_up(&self, issuer: &Issuer, random: &mut Random) {
-        let (accessor, secret) = (uuid(random), uuid(random));
+        let accessor = uuid(random);
+        let secret = uuid(random);
         let token = json!({"AccessorID": accessor, "SecretID": secret});
         self.insist(Request::new("PUT /v1/acl/token", &token), random).await;
         let keys = STORED_KEYS.iter().map(|key| json!({"KV": {"Verb": "set", "Key": key}}));
@@ -107,8 +108,10 @@ impl Round<'_> {
         }
         let mut state = self.state.borrow_mut();
         state.fixtures.session = session["ID"].as_str().unwrap_or_default().into();
-        (state.fixtures.query, state.fixtures.token) = (id.into(), (accessor, secret));
-        let (id, secret) = (ANONYMOUS_ID.into(), "anonymous".into());
+        state.fixtures.query = id.into();
+        state.fixtures.token = (accessor, secret);
+        let id = ANONYMOUS_ID.into();
+        let secret = "anonymous".into();
         // With `invite`, DNS depends on the anonymous token.
         let is_pinned = self.user.scenario.has("invite");
         state.objects.push(Object { kind: "token", id, secret, is_pinned, ..Object::default() });
@@ -121,16 +124,13 @@ impl Round<'_> {
     }
 
     fn grants(&self, random: &mut Random, is_token: bool) -> Grants {
-        let mut some = |kind, percent| {
-            let mut all = self.numbers(kind);
-            all.retain(|_| random.percent(percent));
-            all
-        };
-        let (policies, roles) = (some("policy", 50), some("role", if is_token { 40 } else { 0 }));
+        let mut some = |kind, percent| random.subset(&self.numbers(kind), percent);
+        let policies = some("policy", 50);
+        let roles = some("role", if is_token { 40 } else { 0 });
         let service = (random.pick(&["acl-a", "acl-b"]), random.pick(&[None, None, Some("dc2")]));
         let node = (random.pick(&["n1", "n2", EXTERNAL_NODE]), random.pick(&["dc1", "dc1", "dc2"]));
-        let (service, node) =
-            (random.percent(30).then_some(service), random.percent(20).then_some(node));
+        let service = random.percent(30).then_some(service);
+        let node = random.percent(20).then_some(node);
         Grants { policies, roles, service, node, has_template: random.percent(10) }
     }
 
@@ -151,7 +151,8 @@ impl Round<'_> {
         let grants = match record {
             Record::Policy(Policy { rules, datacenter }) => {
                 let rules = rules.iter().map(Rule::text).collect::<Vec<_>>().join("\n");
-                let (name, only) = (self.name(number), datacenter.as_slice());
+                let name = self.name(number);
+                let only = datacenter.as_slice();
                 return json!({"Name": name, "Rules": rules, "Datacenters": only});
             }
             Record::Role(grants) | Record::Token(grants) => grants,
@@ -221,11 +222,14 @@ impl Round<'_> {
 
     fn creation(&self, kind: &'static str, random: &mut Random) -> Change {
         let mut object = Object { kind, ..Object::default() };
-        let (number, record) = (self.state.borrow().objects.len(), self.record(kind, random));
+        let number = self.state.borrow().objects.len();
+        let record = self.record(kind, random);
         let mut body = self.body(number, &record);
         if kind == "token" {
-            (object.id, object.secret) = (uuid(random), uuid(random));
-            (body["AccessorID"], body["SecretID"]) = (json!(object.id), json!(object.secret));
+            object.id = uuid(random);
+            object.secret = uuid(random);
+            body["AccessorID"] = json!(object.id);
+            body["SecretID"] = json!(object.secret);
             if random.percent(30) {
                 body["ExpirationTTL"] = json!(format!("{TOKEN_TTL:?}"));
                 object.expiry = Some((self.wall_clock().0 + TOKEN_TTL, Duration::MAX));
@@ -236,7 +240,8 @@ impl Round<'_> {
     }
 
     fn login(&self, issuer: &Issuer, random: &mut Random) -> Change {
-        let (mut grants, is_host) = (Grants::default(), random.percent(30));
+        let mut grants = Grants::default();
+        let is_host = random.percent(30);
         grants.node = is_host.then_some((EXTERNAL_NODE, "dc1"));
         let kind = random.pick(&["service", "policy", "role"]);
         let (kind, name) = match self.numbers(kind).pop() {
@@ -262,7 +267,8 @@ impl Round<'_> {
             None => acls.remove(&number),
         };
         self.state.borrow_mut().versions.propose(acls);
-        let (host, began) = (self.user.pick_agent(random), self.begin());
+        let host = self.user.pick_agent(random);
+        let began = self.begin();
         let witness = self.find_witness(host, random);
         let mut requests = vec![request.clone()];
         requests.extend(witness.iter().map(|(token, probe)| self.request(*token, probe)));
@@ -272,7 +278,8 @@ impl Round<'_> {
             let path = format!("PUT /v1/acl/token/{}", self.state.borrow().fixtures.token.0);
             requests.insert(0, Request::new(path, &json!({"Description": uuid(random)})));
         }
-        let (mut pipeline, mut response) = (self.user.pipeline(host, &requests).await, None);
+        let mut pipeline = self.user.pipeline(host, &requests).await;
+        let mut response = None;
         if let Some(pipeline) = &mut pipeline
             && (!is_second || pipeline.receive(CHANGE_TIMEOUT).await.is_ok())
         {
@@ -315,15 +322,19 @@ impl Round<'_> {
     }
 
     fn acknowledge(&self, number: usize, what: &str, answer: &Value) {
-        let (mut state, latest) = (self.state.borrow_mut(), self.wall_clock().1);
+        let mut state = self.state.borrow_mut();
+        let latest = self.wall_clock().1;
         state.versions.acknowledge(self.user.checks().now());
         let version = state.versions.latest();
         let object = &mut state.objects[number];
         let text = |field: &str| answer[field].as_str().unwrap_or_default().to_owned();
         if object.id.is_empty() {
-            (object.id, object.secret) = (text("ID") + &text("AccessorID"), text("SecretID"));
+            object.id = text("ID") + &text("AccessorID");
+            object.secret = text("SecretID");
         }
-        if let Some((_, end)) = object.expiry.as_mut().filter(|_| !object.is_pinned) {
+        if !object.is_pinned
+            && let Some((_, end)) = &mut object.expiry
+        {
             *end = (*end).min(latest + TOKEN_TTL);
         }
         self.user.see(format!("ACL version {version} is {what} of {} {number}", object.kind));
@@ -333,7 +344,8 @@ impl Round<'_> {
     async fn make_mistake(&self, issuer: &Issuer, random: &mut Random) {
         let (accessor, secret) = self.state.borrow().fixtures.token.clone();
         let policy = self.name(random.pick(&self.numbers("policy")));
-        let (token, new) = (&*format!("PUT /v1/acl/token/{accessor}"), "PUT /v1/acl/token");
+        let token = &*format!("PUT /v1/acl/token/{accessor}");
+        let new = "PUT /v1/acl/token";
         let (line, body) = random.pick(
             &[
                 (token, json!({"SecretID": uuid(&mut random.clone())})),
@@ -361,7 +373,8 @@ impl Round<'_> {
             true => issuer.wrong_login(random, self.unix_time()),
             false => (Request::new(line, &body), body.to_string()),
         };
-        let (host, began) = (self.user.pick_agent(random), self.unix_time());
+        let host = self.user.pick_agent(random);
+        let began = self.unix_time();
         if let Some(response) = self.user.exchange(host, request.clone()).await {
             // A jump of the clocks can make a claim valid.
             let holds = response.status != 200 || self.unix_time() > began + 60;

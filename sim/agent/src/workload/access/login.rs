@@ -80,7 +80,8 @@ impl Issuer {
             ("name", json!("no identity")),
             ("unsigned", json!(true)),
         ]);
-        let (mut claims, what) = (right.clone(), format!("the claim {claim} = {value}"));
+        let mut claims = right.clone();
+        let what = format!("the claim {claim} = {value}");
         claims[claim] = value;
         (self.login_with(&claims, if claim == "unsigned" { &right } else { &claims }), what)
     }

@@ -68,14 +68,15 @@ impl Rule {
         let level = random.pick(&[Read, Read, listing, Write, Write, Deny]);
         let intentions =
             random.pick(&[None, None, Some(Write), Some(Write), Some(Read), Some(Deny)]);
-        let intentions = intentions.filter(|_| resource == "service");
+        let intentions = if resource == "service" { intentions } else { None };
         Self { intentions, ..Self::new(resource, is_prefix, name, level) }
     }
 
     /// The rule in HCL.
     pub(super) fn text(&self) -> String {
         let Self { resource, name, .. } = self;
-        let (suffix, level) = (if self.is_prefix { "_prefix" } else { "" }, self.level.word());
+        let suffix = if self.is_prefix { "_prefix" } else { "" };
+        let level = self.level.word();
         let more = self.intentions.map(|level| format!(" intentions = {:?}", level.word()));
         match more.unwrap_or_default() {
             _ if WHOLES.contains(resource) => format!("{resource} = {level:?}"),
@@ -213,13 +214,15 @@ impl Rights {
         if resource == "query" && needed == Read && manages_acls() {
             return true;
         }
-        let (levels, name) = (self.levels(resource), spelling(resource, name));
+        let levels = self.levels(resource);
+        let name = spelling(resource, name);
         let is_tree = matches!(need, Need::Tree(..));
         if is_tree && levels.iter().any(|((_, n), level)| n.starts_with(&name) && *level != Write) {
             return false;
         }
         let prefixes = (0..=name.len()).rev().map(|length| (true, name[..length].to_owned()));
-        let mut subjects = (!is_tree).then(|| (false, name.clone())).into_iter().chain(prefixes);
+        let exact = if is_tree { None } else { Some((false, name.clone())) };
+        let mut subjects = exact.into_iter().chain(prefixes);
         let by_default = self.settings.allows_by_default && resource != "acl";
         subjects.find_map(|subject| levels.get(&subject)).map_or(by_default, |l| l.allows(needed))
     }

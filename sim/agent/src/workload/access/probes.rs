@@ -75,7 +75,8 @@ fn need(resource: &'static str, name: &str, level: Level) -> Need {
 }
 
 fn probe(line: impl Into<String>, needs: impl Into<Vec<Need>>) -> Probe {
-    let (line, needs) = (line.into(), needs.into());
+    let line = line.into();
+    let needs = needs.into();
     Probe { line, body: String::new(), needs, decider: Decider::Agent, sign: Sign::Status }
 }
 
@@ -173,8 +174,10 @@ impl Generator<'_> {
     }
 
     fn key(&mut self) -> Probe {
-        let (key, stored) = (self.random.pick(&KEYS), self.random.pick(STORED_KEYS));
-        let (spare, tree) = (self.random.pick(&KEYS[3..]), self.random.pick(&["acl/b", "acl/b/"]));
+        let key = self.random.pick(&KEYS);
+        let stored = self.random.pick(STORED_KEYS);
+        let spare = self.random.pick(&KEYS[3..]);
+        let tree = self.random.pick(&["acl/b", "acl/b/"]);
         let txn = |verb, key: &str, need| {
             let ops = json!([{"KV": {"Verb": verb, "Key": key, "Index": 1}}]);
             probe("PUT /v1/txn", [need]).body(&ops)
@@ -195,9 +198,9 @@ impl Generator<'_> {
                 let ops = [("set", key), ("get", stored)];
                 let ops = ops.map(|(verb, key)| json!({"KV": {"Verb": verb, "Key": key}}));
                 let needs = [need("key", key, Write), need("key", stored, Read)];
-                let (key, sign) = (stored == key, Sign::Shows(format!("{stored:?}")));
+                let sign = Sign::Shows(format!("{stored:?}"));
                 // The result of a write names its key.
-                let needs = &needs[..if key { 1 } else { 2 }];
+                let needs = &needs[..if stored == key { 1 } else { 2 }];
                 probe("PUT /v1/txn", needs).body(&json!(ops)).sign(sign)
             }
             _ => txn("cas", key, need("key", key, Write)),
@@ -206,9 +209,11 @@ impl Generator<'_> {
 
     /// Lists are filtered. An instance needs its service and its node.
     fn lookup(&mut self) -> Probe {
-        let (node, name) = (self.node(), self.random.pick(&[GUARDED_SERVICE, "ACL-B"]));
-        let (service, host) = (need("service", name, Read), need("node", &node, Read));
-        let both = [service.clone(), host.clone()];
+        let node = self.node();
+        let name = self.random.pick(&[GUARDED_SERVICE, "ACL-B"]);
+        let service = need("service", name, Read);
+        let read_node = need("node", &node, Read);
+        let both = [service.clone(), read_node.clone()];
         let get = |path: &str, needs: &[Need]| probe(format!("GET /v1/{path}"), needs);
         match self.random.between(0, 13) {
             0 => get(&format!("health/service/{name}"), &both).shows(&node),
@@ -218,19 +223,20 @@ impl Generator<'_> {
             4 => get(&format!("catalog/node/{node}"), &both).shows(GUARDED_ID),
             5 => get(&format!("catalog/node-services/{node}"), &both).shows(GUARDED_ID),
             6 => get("catalog/services", &[service]).shows(GUARDED_SERVICE),
-            7 => get("catalog/nodes", &[host]).shows(&node),
-            8 => get("agent/members", &[host]).shows(&node),
+            7 => get("catalog/nodes", &[read_node]).shows(&node),
+            8 => get("agent/members", &[read_node]).shows(&node),
             9 => get("agent/services", &[service]).shows(GUARDED_ID),
             10 => get("agent/checks", &[service]).shows(GUARDED_CHECK),
-            11 => get("health/state/any", &[host]).shows(&node),
+            11 => get("health/state/any", &[read_node]).shows(&node),
             12 => get(&format!("prometheus/sd?service={name}"), &both).shows(&node),
-            _ => get(&format!("coordinate/node/{node}"), &[host]),
+            _ => get(&format!("coordinate/node/{node}"), &[read_node]),
         }
     }
 
     /// Adds to a service something that belongs to another one, or to the node.
     fn claim(&mut self, service: &mut Value, name: &str) -> Vec<Need> {
-        let (guarded, node) = (need("service", GUARDED_SERVICE, Write), self.node());
+        let guarded = need("service", GUARDED_SERVICE, Write);
+        let node = self.node();
         let (field, value, needs) = match self.random.between(0, 6) {
             0 => ("ID", json!(GUARDED_ID), vec![guarded]),
             1 => ("ID", json!("consul"), vec![need("service", "consul", Write)]),
@@ -257,7 +263,8 @@ impl Generator<'_> {
 
     /// A check ID, and what taking it needs.
     fn check_id(&mut self) -> (String, Need) {
-        let (guarded, node) = (need("service", GUARDED_SERVICE, Write), self.node());
+        let guarded = need("service", GUARDED_SERVICE, Write);
+        let node = self.node();
         match self.random.between(0, 3) {
             0 => (GUARDED_CHECK.into(), guarded),
             1 => (format!("_service_maintenance:{GUARDED_ID}"), guarded),
@@ -269,7 +276,8 @@ impl Generator<'_> {
     /// The table "Permissions for service registration", at the agent. No gateway is supported, and
     /// no transparent proxy.
     fn registration(&mut self) -> Probe {
-        let (name, node) = (self.random.pick(&SERVICES[..2]), self.node());
+        let name = self.random.pick(&SERVICES[..2]);
+        let node = self.node();
         let mut service = json!({"Name": name, "ID": "acl-new", "Port": 9, "Kind": "mesh-gateway"});
         let mut needs = vec![need("service", name, Write)];
         match self.random.between(0, 7) {
@@ -280,12 +288,12 @@ impl Generator<'_> {
                 needs.push(need);
             }
             4 => {
-                let (read, host) =
-                    (need("service", GUARDED_SERVICE, Read), need("node", &node, Read));
+                let read = need("service", GUARDED_SERVICE, Read);
+                let read_node = need("node", &node, Read);
                 let later = [need("service", "acl-ab", Read), need("node", "acl-none", Read)];
                 let (check, more) = self.random.pick(&[
                     (json!({"AliasService": GUARDED_ID}), vec![read]),
-                    (json!({"AliasNode": node}), vec![host]),
+                    (json!({"AliasNode": node}), vec![read_node]),
                     (json!({"AliasService": "acl-ab", "AliasNode": "acl-none"}), later.into()),
                 ]);
                 service["Check"] = check;
@@ -303,25 +311,41 @@ impl Generator<'_> {
 
     /// Adds a sidecar. Ports and virtual IPs count only beside a host proxy.
     fn claim_port(&mut self, service: &mut Value, name: &str) -> Vec<Need> {
-        let (port, web) = (WEB_PORT + self.host as u16, need("service", "web", Write));
+        let port = WEB_PORT + self.host as u16;
+        let web = need("service", "web", Write);
         let mut proxy = json!({"Mode": "transparent"});
         let needed = match self.random.between(0, 3) {
-            0 => (service["Port"] = json!(port), Some(web)),
-            1 => (proxy["LocalServicePort"] = json!(port), Some(web)),
-            2 => (service["Address"] = json!("240.0.0.9"), Some(need("node", &self.node(), Write))),
-            _ => ((), None),
+            0 => {
+                service["Port"] = json!(port);
+                Some(web)
+            }
+            1 => {
+                proxy["LocalServicePort"] = json!(port);
+                Some(web)
+            }
+            2 => {
+                service["Address"] = json!("240.0.0.9");
+                Some(need("node", &self.node(), Write))
+            }
+            _ => None,
         };
         service["Kind"] = json!("");
         service["Connect"] = json!({"SidecarService": {"Port": 10, "Proxy": proxy}});
         let sidecar = need("service", &format!("{name}-sidecar-proxy"), Write);
-        needed.1.filter(|_| self.fixtures.has_host_proxy).into_iter().chain([sidecar]).collect()
+        match needed {
+            Some(needed) if self.fixtures.has_host_proxy => vec![needed, sidecar],
+            _ => vec![sidecar],
+        }
     }
 
     /// The same table in the catalog, and in a transaction that has an unknown verb.
     fn catalog_change(&mut self) -> Probe {
-        let (name, node) = (self.random.pick(&SERVICES[..2]), self.node());
-        let (guarded, own) = (need("service", GUARDED_SERVICE, Write), need("node", &node, Write));
-        let (named, external) = (need("service", name, Write), need("node", EXTERNAL_NODE, Write));
+        let name = self.random.pick(&SERVICES[..2]);
+        let node = self.node();
+        let guarded = need("service", GUARDED_SERVICE, Write);
+        let own = need("node", &node, Write);
+        let named = need("service", name, Write);
+        let external = need("node", EXTERNAL_NODE, Write);
         let (op, needs) = match self.random.between(0, 9) {
             0..=2 => {
                 let mut service = json!({"Service": name, "ID": "acl-new"});
@@ -366,8 +390,9 @@ impl Generator<'_> {
 
     /// Requests about an instance or a check of the agent.
     fn instance(&mut self) -> Probe {
-        let (read, write) = ([Read, Write].map(|l| need("service", GUARDED_SERVICE, l))).into();
-        let (name, node) = (self.random.pick(&SERVICES), self.node());
+        let [read, write] = [Read, Write].map(|level| need("service", GUARDED_SERVICE, level));
+        let name = self.random.pick(&SERVICES);
+        let node = self.node();
         let put = |path: &str, need| probe(format!("PUT /v1/agent/{path}"), [need]);
         let get = |path: &str, need| probe(format!("GET /v1/agent/{path}"), [need]);
         match self.random.between(0, 9) {
@@ -394,7 +419,8 @@ impl Generator<'_> {
     }
 
     fn agent(&mut self) -> Probe {
-        let (node, event) = (self.node(), self.random.pick(&EVENTS));
+        let node = self.node();
+        let event = self.random.pick(&EVENTS);
         let name = self.random.pick(&SERVICES);
         match self.random.between(0, 10) {
             0 => probe("GET /v1/agent/version", [need("agent", &node, Read)]),
@@ -429,7 +455,8 @@ impl Generator<'_> {
     }
 
     fn session_or_query(&mut self) -> Probe {
-        let (Fixtures { session, query, token, .. }, node) = (self.fixtures, self.node());
+        let Fixtures { session, query, token, .. } = self.fixtures;
+        let node = self.node();
         let [read, write] = [Read, Write].map(|level| need("query", QUERY, level));
         let shown = Sign::MayShow(session.clone());
         let made = match self.random.between(0, 9) {
@@ -460,7 +487,8 @@ impl Generator<'_> {
 
     /// Intentions, config entries and leaf certificates.
     fn connections(&mut self) -> Probe {
-        let (name, node) = (self.random.pick(&SERVICES), self.node());
+        let name = self.random.pick(&SERVICES);
+        let node = self.node();
         let exact = |name| format!("/v1/connect/intentions/exact?source=acl-x&destination={name}");
         let config = |kind: &str| format!("/v1/config/{kind}/{name}");
         let leaf = |name: &str, need| {
