@@ -79,17 +79,18 @@ pub const INVARIANTS: [&str; 59] = [
     "quiet-log",
 ];
 
-/// How the log lines begin that an agent may write while nothing is wrong with the cluster.
+/// The prefixes of the log lines that an agent may write while nothing is wrong with the cluster.
 const EXPECTED_LOGS: [&str; 3] = ["[INFO]", "[WARN] check critical", "[WARN] service critical"];
-/// With the feature `snapshots`, a server's file overrides the schedule that `init` has written.
+/// Part of a warning that is expected with the feature `snapshots`, because a server's
+/// configuration file then overrides the schedule that `init` has written.
 const SET_TWICE: &str = "has no effect: snapshots.";
 
-/// Something that has happened.
+/// One entry in the trace of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// Virtual time since the start, without outages.
     pub at: Duration,
-    /// The process, or `world`.
+    /// The name of the process or host that the event belongs to, or `world` for the simulator.
     pub source: String,
     /// A log line, a step, or what a client has seen.
     pub text: String,
@@ -104,7 +105,8 @@ impl fmt::Display for Event {
 /// A broken invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// One of [`INVARIANTS`], or `exit`, `operator` or `panic`, or one for `doctor` or a drill.
+    /// The name of the broken invariant: one of [`INVARIANTS`], `exit`, `operator`, `panic`, or an
+    /// invariant that only `doctor` scenarios, the simulated operator or a drill check.
     pub invariant: &'static str,
     /// What a user has seen.
     pub message: String,
@@ -115,7 +117,8 @@ pub struct Failure {
 pub struct Outcome {
     /// Virtual time, without outages.
     pub elapsed: Duration,
-    /// Of all that clients have seen, with its times. Logs do not count: they name random keys.
+    /// A hash of everything that clients have seen and when, which shows whether two runs were
+    /// identical. Log lines are left out, because they name random keys.
     pub hash: u64,
     /// The first failure, which ends the run.
     pub failure: Option<Failure>,
@@ -125,12 +128,12 @@ pub struct Outcome {
     pub is_cut_short: bool,
     /// The steps that were applied, and the invariants that were checked.
     pub reached: BTreeSet<&'static str>,
-    /// All events, if they were asked for.
+    /// The trace of the run. Empty unless the caller of `run` has set `keeps_events`.
     pub events: Vec<Event>,
 }
 
 impl Outcome {
-    /// The failure, and then the known ones.
+    /// The failure that ended the run, if any, followed by the known failures.
     pub fn all_failures(&self) -> impl Iterator<Item = &Failure> {
         self.failure.iter().chain(self.known.values())
     }
@@ -143,20 +146,22 @@ struct Register {
     indexes: BTreeMap<String, u64>,
 }
 
-/// What the clients of a run know together.
+/// The state that all simulated clients share to check invariants: what was acknowledged, what they
+/// have seen, and the outcome so far.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     pub(crate) outcome: Outcome,
     pub(crate) keeps_events: bool,
     pub(crate) expects_quiet_logs: bool,
-    /// During drills: the log lines, each with its process.
+    /// The log lines, each after the name of its process. `None` unless a drill collects them.
     pub(crate) logs: Option<Vec<(String, String)>>,
     pub(crate) conditions: Conditions,
-    /// The faults that `aim` has caused. They hit the leader, and not the host in the step.
+    /// The faults that `aim` steps have injected. They are recorded because the scenario does not
+    /// show which host was the leader, and so was hit.
     pub(crate) leader_faults: Vec<Step>,
     /// The time that has passed in jumps, on the monotonic clocks of all hosts.
     pub(crate) skipped: Duration,
-    /// The time that has passed in outages.
+    /// The total time for which `outage` steps have kept all hosts without power.
     pub(crate) outages: Duration,
     /// Whether any agent has been started since the cluster was ready.
     pub(crate) has_restarted: bool,
@@ -165,29 +170,34 @@ pub(crate) struct Checks {
     /// The tasks of the clients, which end before the cluster comes to rest.
     pub(crate) programs: Vec<AbortHandle>,
     pub(crate) instances: Instances,
-    /// The last `LockIndex` of the lock, and its epoch.
+    /// The last `LockIndex` that a holder of the shared lock has read, and the `epoch` at that
+    /// time.
     pub(crate) fencing_token: (u64, u32),
     /// The hosts that have got an empty disk, once for each time.
     emptied: Vec<usize>,
-    /// Counts restores. A restore takes back what was written after its snapshot.
+    /// The number of snapshot restores so far. A restore undoes later writes, so clients compare
+    /// only results from the same epoch.
     pub(crate) epoch: u32,
     pub(crate) is_restoring: bool,
     registers: BTreeMap<String, Register>,
-    /// Who believes to hold the lock, and until when.
+    /// The host whose client believes that it holds the shared lock, and until when.
     holder: Option<(usize, Duration)>,
-    /// Whether an operator has begun to delete the token, and whether that was acknowledged.
+    /// `None` until an operator begins to delete the `REVOCABLE` token. From then on, whether the
+    /// deletion was acknowledged.
     pub(crate) revoked: Option<bool>,
-    /// The hosts that have refused it since.
+    /// The hosts whose agents have refused the deleted token, and so must never accept it again.
     refusing: BTreeSet<usize>,
     /// Whether all steps so far leave services in DNS.
     pub(crate) is_gentle: bool,
-    /// Whether the foreign host runs a copy of a member.
+    /// Whether the host of the other cluster has booted from a copy of a member's disk.
     pub(crate) has_clone: bool,
-    /// The last acknowledged intention. `None`: a later one may have taken effect.
+    /// Whether the last acknowledged intention lets `web` connect to `db`. `None` if a later write
+    /// may have taken effect without an acknowledgement.
     pub(crate) is_allowed: Option<bool>,
     /// The hosts whose clients have moved from Consul.
     pub(crate) moved: BTreeSet<usize>,
-    /// Whether an operator has accepted that the model of Consul has another catalog.
+    /// Whether an operator has asked for the handover from Consul with `accept=catalog`, so that it
+    /// may finish although the catalogs differ.
     pub(crate) accepts_catalog: bool,
     /// The new keys whose writes were acknowledged since the last restore.
     pub(crate) created: Vec<String>,
@@ -212,7 +222,8 @@ impl Checks {
         }
     }
 
-    /// Takes a log line of a process.
+    /// Records a log line of a process, and checks that the agents of a healthy cluster do not
+    /// warn.
     pub(crate) fn hear(&mut self, source: &str, line: String) {
         let is_expected = |start| line.starts_with(start);
         let is_agent = self.expects_quiet_logs && !source.contains('-');
@@ -222,7 +233,8 @@ impl Checks {
                 format!("nothing is wrong, but {source} logs {line}")
             });
         }
-        // A leader without gossip serves until the others declare it failed, and then hands over.
+        // A leader whose gossip port is blocked serves until the others declare it failed, and then
+        // hands over. Count that as a leadership transfer, because the new leader restarts TTLs.
         if line.contains("store leader elected") && !self.conditions.remark().is_empty() {
             self.transferred_at = self.now();
         }
@@ -232,7 +244,7 @@ impl Checks {
         self.log(source, line);
     }
 
-    /// Notes something that a user sees.
+    /// Adds something that a user has observed to the trace and to the hash of the run.
     pub(crate) fn see(&mut self, source: &str, text: String) {
         let seed = self.outcome.hash ^ self.outcome.elapsed.as_millis() as u64;
         self.outcome.hash = xxh3_64_with_seed(text.as_bytes(), seed);
@@ -244,13 +256,14 @@ impl Checks {
         self.outcome.elapsed
     }
 
-    /// The time by which TTLs run out.
+    /// The time on the hosts' monotonic clocks, which includes clock jumps. TTLs are measured by
+    /// it.
     pub(crate) fn monotonic(&self) -> Duration {
         self.outcome.elapsed + self.skipped
     }
 
-    /// Since when an agent has had full service from the same leader. A new one begins to measure
-    /// the times of sessions and keys anew.
+    /// Since when the same leader has been available to the agent of `host`. Deadlines for the
+    /// expiry of sessions and keys count from then, because a new leader restarts their timers.
     pub(crate) fn led_since(&self, host: usize) -> Option<Duration> {
         self.conditions.served_since(host).map(|since| since.max(self.transferred_at))
     }
@@ -260,7 +273,8 @@ impl Checks {
         self.monotonic() + self.outages
     }
 
-    /// A failure ends the run, unless it is a known one.
+    /// Records that `invariant` was checked. If it does not hold, the run ends with the message
+    /// from `why`, unless `tests/known-failures.txt` lists the failure.
     pub(crate) fn check(
         &mut self,
         invariant: &'static str,
@@ -281,13 +295,14 @@ impl Checks {
         }
     }
 
-    /// The epoch for a request that begins now. `None`: its answer says nothing.
+    /// The epoch (the number of restores) for a request that begins now. Returns `None` during a
+    /// restore, when a response cannot be checked.
     pub(crate) const fn begin(&self) -> Option<u32> {
         if self.is_restoring { None } else { Some(self.epoch) }
     }
 
     pub(crate) fn begin_restore(&mut self) {
-        self.epoch = self.epoch + 1;
+        self.epoch += 1;
         self.is_restoring = true;
         self.holder = None;
         self.registers.clear();
@@ -295,7 +310,7 @@ impl Checks {
         self.instances.restore();
     }
 
-    /// A host gets an empty disk, so its agent is a new one.
+    /// Drops the expectations about the agent of a host that gets an empty disk.
     pub(crate) fn forget(&mut self, host: usize) {
         self.refusing.remove(&host);
         self.registered.remove(&host);
@@ -312,8 +327,11 @@ impl Checks {
         self.registers.get(key).and_then(|r| r.values.keys().next_back().copied()).unwrap_or(0)
     }
 
-    /// A request has read or written a version of a key. Values are unique, and indexes order all
-    /// writes. So the history is linearizable if none is below the `floor` at its beginning.
+    /// Checks a version of a key that a request has read or written.
+    ///
+    /// Each write has a unique value, and Raft indexes order all writes. The history is therefore
+    /// linearizable if each value has one index, and no request sees an index below its `floor`,
+    /// which comes from the requests that had finished when it began.
     pub(crate) fn version(&mut self, key: &str, index: u64, value: &str, floor: u64) {
         let register = self.registers.entry(key.into()).or_default();
         let first_index = *register.indexes.entry(value.into()).or_insert(index);
@@ -326,7 +344,8 @@ impl Checks {
         });
     }
 
-    /// A client has got or kept the lock, with a session that lasts at least `until` then.
+    /// Records that the client on `host` holds the lock at least until `until`, and checks that no
+    /// other client holds it.
     pub(crate) fn acquire(&mut self, host: usize, until: Duration) {
         let now = self.monotonic();
         if until > now {
@@ -342,9 +361,11 @@ impl Checks {
         self.holder.take_if(|(holder, _)| *holder == host);
     }
 
-    /// An agent has accepted the revocable token, or has said that it does not exist.
+    /// Records whether an agent has accepted the `REVOCABLE` token. An agent that has refused the
+    /// token after its deletion must never accept it again.
     pub(crate) fn token(&mut self, host: usize, works: bool, remark: &str) {
-        // New servers know no token until the restore, which says nothing about a failed deletion.
+        // Rebuilt servers refuse every token until the snapshot is restored. After a restore, a
+        // refusal therefore does not prove that an unacknowledged deletion has taken effect.
         let is_deleted =
             self.revoked.is_some_and(|is_acknowledged| is_acknowledged || self.epoch == 0);
         if is_deleted && !works {
@@ -353,7 +374,8 @@ impl Checks {
         if self.refusing.contains(&host) {
             let why = || format!("it works again at n{}{remark}", host + 1);
             self.check("deleted-token", !works, why);
-            // After a known failure, the agent has to refuse it again first.
+            // The run continues after a known failure. Do not report this agent again until it has
+            // refused the token once more.
             if works {
                 self.refusing.remove(&host);
             }

@@ -46,7 +46,7 @@ impl Response {
     }
 }
 
-/// The clients of one host, and their HTTP port. Errors are texts for the report.
+/// The HTTP and DNS client of one host. Its errors are strings, which go into failure messages.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     pub(crate) stack: Stack,
@@ -112,7 +112,7 @@ impl Client {
         timeout(HTTP_TIMEOUT, exchange).await.unwrap_or_else(|_| Err("no answer".into()))
     }
 
-    /// The same with the management token. Any status but 200 is an error.
+    /// Sends a request with the management token. Any status but 200 is an error.
     pub(crate) async fn ask(&self, line: &str, body: impl Into<Bytes>) -> Result<Response, String> {
         match self.send(line, MANAGEMENT, body.into()).await {
             Ok(response) if response.status == 200 => Ok(response),

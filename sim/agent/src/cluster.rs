@@ -40,23 +40,26 @@ pub(crate) const CACHE_PORT: u16 = 6379;
 pub(crate) const CACHE_UPSTREAM_PORT: u16 = 9192;
 /// The weight of the instance of `cache` on each of the first hosts.
 pub(crate) const CACHE_WEIGHTS: [u64; 2] = [1, 3];
-/// The token of their proxies.
+/// The ACL token of the sidecar proxies of the service `cache`.
 pub(crate) const PROXY_TOKEN: &str = "00000000-0000-4000-8000-000000000006";
-/// Files of which the agent can get a new copy.
+/// The files in the data directory that an agent can fetch again, so the step `damage` may corrupt
+/// them.
 pub(crate) const COPIES: [&str; 5] =
     ["access.json", "catalog", "history", "certificates.pem", "service-certificates"];
 
-/// Whether the servers take changes, and nobody expects `doctor` to be quiet about them.
+/// Whether the workload may keep changing ACLs and intentions. It may not in `doctor` scenarios,
+/// where that would cause findings, or during a migration from Consul.
 fn has_administrators(scenario: &Scenario) -> bool {
     !scenario.has("doctor") && !scenario.has("consul")
 }
 
-/// Whether generated tokens are in use.
+/// Whether the ACL workload runs, which generates tokens and checks what they may do.
 pub(crate) fn has_acl_clients(scenario: &Scenario) -> bool {
     scenario.has("acl") && has_administrators(scenario)
 }
 
-/// Whether agents have the registration of a host proxy, which makes ports belong to services.
+/// Whether each agent registers a host proxy. With a host proxy, a registration that uses another
+/// service's port needs permission for that service.
 pub(crate) fn has_host_proxy(scenario: &Scenario) -> bool {
     has_acl_clients(scenario) && !scenario.has("mesh")
 }
@@ -71,7 +74,7 @@ pub(crate) fn caches(scenario: &Scenario) -> usize {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AclSettings {
     pub(crate) allows_by_default: bool,
-    /// `acl.enable_key_list_policy`
+    /// The setting `acl.enable_key_list_policy`: whether listing keys needs a `list` rule.
     pub(crate) lists_need_rule: bool,
 }
 

@@ -1,5 +1,8 @@
-//! What really works in the cluster, and since when. Invariants with a time bound ask here
-//! whether the manual promises anything at this moment.
+//! Tracks the true state of the cluster, to tell when the manual's time bounds apply.
+//!
+//! A request may fail or be slow during a fault, and for a while after it. Each change of a host
+//! therefore sets a deadline by which the cluster must have adapted. A client checks a time bound
+//! only if the deadlines of all hosts involved had passed before its request began.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -14,7 +17,8 @@ pub(crate) const DETECTION: Duration = Duration::from_secs(6);
 pub(crate) const RECOVERY: Duration = Duration::from_secs(15);
 /// An agent that is down for less than this is back before its sessions end.
 const SHORT_ABSENCE: Duration = Duration::from_secs(4);
-/// Hosts that fall silent within this time of each other stay a last resort for [`GROUP_PATIENCE`].
+/// If hosts fall silent within this time of each other, agents suspect a partition. For
+/// [`GROUP_PATIENCE`], a lookup may then return their instances if it finds no others.
 const GROUP_WINDOW: Duration = Duration::from_secs(10);
 const GROUP_PATIENCE: Duration = Duration::from_secs(30);
 const WAN_PORT: u16 = 8302;
@@ -22,9 +26,9 @@ const WAN_PORT: u16 = 8302;
 /// The true state of a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HostState {
-    /// When its agent was started. `None`: it does not run, or was told to exit.
+    /// When the host's agent was started. `None` if the agent does not run, or was told to exit.
     pub(crate) started_at: Option<Duration>,
-    /// Whether it was told to exit, and still runs. The others then wait for its return.
+    /// Whether the agent was told to exit but still runs. Other agents then expect it to restart.
     pub(crate) is_stopping: bool,
     pub(crate) address: Option<IpAddr>,
     pub(crate) faults: Faults,
@@ -38,7 +42,7 @@ impl HostState {
         self.started_at.is_some() && self.address.is_some()
     }
 
-    /// The manual bounds no time for such a host.
+    /// Whether the host has a fault under which the manual promises no time bound.
     const fn is_degraded(&self) -> bool {
         self.faults.loss_percent > 0 || self.faults.has_small_mtu || self.has_wrong_clock
     }
@@ -56,8 +60,10 @@ impl HostState {
     }
 }
 
-/// The hosts of the first datacenter. Each answer is the time since which a promise has been in
-/// force without a break, or `None`. So it binds a request that has begun after that time.
+/// The true state of the hosts of the first datacenter.
+///
+/// Each `*_since` method returns the time since which a guarantee has applied without a break, or
+/// `None` if it does not apply now. The guarantee covers requests that began after that time.
 #[derive(Debug, Default)]
 pub(crate) struct Conditions {
     servers: usize,
@@ -66,7 +72,7 @@ pub(crate) struct Conditions {
     settles_at: Vec<Duration>,
     /// From when on no leader has a reason to end the sessions of each host.
     healthy_from: Vec<Duration>,
-    /// How long each agent has been down since it has last settled.
+    /// Each agent's total downtime since it last ran past its deadline in `settles_at`.
     down_for: Vec<Duration>,
     /// When each host was last down, or had a fault of its link.
     troubled_at: Vec<Option<Duration>>,
@@ -134,7 +140,8 @@ impl Conditions {
                 self.healthy_from[host] = now + RECOVERY;
             }
         }
-        // The pairs change only with a host's state, or when a bound comes into force.
+        // `known_healthy` can change only when a host changes or a deadline passes, so skip the
+        // work in all other ticks.
         if has_changed || self.settles_at.contains(&now) {
             self.update_known_healthy();
         }
@@ -177,13 +184,13 @@ impl Conditions {
         !self.hears_quorum(host) || is_in_group
     }
 
-    /// Whether an agent is linked to most servers.
+    /// Whether the agent of `host` can exchange packets with a majority of the servers.
     fn hears_quorum(&self, host: usize) -> bool {
         let linked = (0..self.servers).filter(|server| self.are_linked(host, *server));
         2 * linked.count() > self.servers
     }
 
-    /// Whether the packets of a host would reach most servers.
+    /// Whether the packets of a host would reliably reach a majority of the servers.
     fn is_heard(&self, host: usize) -> bool {
         let servers = 0..self.servers;
         let state = &self.hosts[host];
@@ -194,7 +201,8 @@ impl Conditions {
             && self.partial_faults() <= 1
     }
 
-    /// Something has happened to a host that its state does not show.
+    /// Gives a host time to recover from a fault that `HostState` does not show, such as lost
+    /// connections.
     pub(crate) fn disturb(&mut self, host: usize) {
         if let Some(at) = self.settles_at.get_mut(host) {
             *at = (self.now + RECOVERY).max(*at);
@@ -212,7 +220,8 @@ impl Conditions {
         }
     }
 
-    /// All agents have been seen to work together, so only the last changes need more time.
+    /// Shortens all deadlines after the cluster was seen to converge. Only the latest changes still
+    /// need time to spread.
     pub(crate) fn settle(&mut self) {
         self.settles_at.iter_mut().for_each(|at| *at = (self.now + PROPAGATION).min(*at));
         self.healthy_from.iter_mut().for_each(|at| *at = self.now.min(*at));
@@ -254,12 +263,13 @@ impl Conditions {
         cuts + all.filter(|host| self.hosts[*host].blocks_a_port()).count()
     }
 
-    /// What a message should say about the network. Known failures are matched by it.
+    /// A suffix for failure messages that says that a link or port is blocked now, or an empty
+    /// string. `tests/known-failures.txt` can match this text.
     pub(crate) fn remark(&self) -> &'static str {
         self.remark_since(self.now)
     }
 
-    /// The same for all the time since then.
+    /// Like [`Self::remark`], but for a link or port that was blocked at any time after `since`.
     pub(crate) fn remark_since(&self, since: Duration) -> &'static str {
         let is_blocked = self.blocked_at.is_some_and(|at| at >= since);
         if is_blocked { ", while one link or port is blocked" } else { "" }
@@ -284,7 +294,7 @@ impl Conditions {
         self.since([a, b])
     }
 
-    /// Since when a sound agent must know that the agent of another host does not run.
+    /// Since when the agent of `host` must have detected that the agent of `gone` does not run.
     pub(crate) fn missed_since(&self, host: usize, gone: usize) -> Option<Duration> {
         let is_sound = self.hosts.iter().all(|state| !state.is_degraded());
         let HostState { started_at, is_stopping, .. } = self.hosts.get(gone)?;

@@ -40,11 +40,11 @@ pub(crate) struct Consul {
     /// The index of the last write, and that of the last one for each type of record.
     index: u64,
     indexes: BTreeMap<u8, u64>,
-    /// By type and name, as snapshots have them.
+    /// All records by type and name, in the form that Consul's snapshots use.
     records: BTreeMap<(u8, String), Value>,
     session_ends: BTreeMap<String, Instant>,
     pub(crate) has_leader: bool,
-    /// The share of delays that last for seconds.
+    /// The percentage of a write's delays that may last for seconds instead of milliseconds.
     pub(crate) slow_percent: u64,
 }
 
@@ -73,7 +73,7 @@ impl Consul {
         consul
     }
 
-    /// Null deletes a record.
+    /// Stores a record at the next index and returns it. `Value::Null` deletes the record.
     fn set(&mut self, kind: u8, name: &str, mut record: Value) -> Value {
         self.index += 1;
         self.indexes.insert(kind, self.index);
@@ -119,7 +119,7 @@ impl Consul {
         self.set(SESSION, id, Value::Null)
     }
 
-    /// `None`: not found.
+    /// Applies a write request, and returns the body of its response, or `None` for status 404.
     fn write(&mut self, host: usize, path: &[&str], query: &str, mut body: Value) -> Option<Value> {
         let end = Instant::now() + SESSION_LIFETIME;
         Some(match *path {
@@ -220,7 +220,7 @@ impl Consul {
         }
         let kind = match path[0] {
             "snapshot" => {
-                // Sessions come before keys.
+                // Reverse the order of types, because Consul's snapshots have sessions before keys.
                 let all = self.records.iter().rev().map(|((kind, _), r)| (*kind, r.clone()));
                 return (200, self.index, archive(self.index, &Vec::from_iter(all)));
             }

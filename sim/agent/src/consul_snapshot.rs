@@ -4,7 +4,7 @@ use flate2::{Compression, write::GzEncoder};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-/// The types of records.
+/// The bytes that mark the types of records in a Consul snapshot.
 pub(crate) const KEY: u8 = 2;
 pub(crate) const SESSION: u8 = 3;
 pub(crate) const TOKEN: u8 = 17;
@@ -31,7 +31,8 @@ fn msgpack(value: &Value) -> Vec<u8> {
     }
 }
 
-/// The file with these records. One more key makes it so large that it needs two Raft entries.
+/// Builds a snapshot file with `records`. Adds a large key, so that a restore needs two Raft
+/// entries.
 pub(crate) fn archive(last_index: u64, records: &[(u8, Value)]) -> Vec<u8> {
     let mut state = [&b"\x81\xa9LastIndex"[..], &msgpack(&last_index.into())].concat();
     let large = (KEY, json!({"Key": "large", "Value": "x".repeat(270_000)}));

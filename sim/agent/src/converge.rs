@@ -64,7 +64,8 @@ impl User {
         if self.scenario.has("acl") && revoked != Some(false) {
             self.expect("acl", self.token_works(REVOCABLE).await, revoked.is_none())?;
         }
-        // A leader whose clock is ahead sets a later expiry.
+        // A leader whose clock is ahead gives the token a later expiry, so skip this check if the
+        // scenario changes a clock.
         if has_expiring_token && !self.scenario.has_step(Kind::Clock) {
             self.expect("acl", self.token_works(EXPIRING).await, false)?;
         }
@@ -82,7 +83,8 @@ impl User {
         Ok(())
     }
 
-    /// The instances of `api` are those that were registered and not abandoned, and they pass.
+    /// Checks that each registered instance of `api` passes, and that the deregistered and
+    /// abandoned ones are gone.
     async fn has_registrations(&self) -> Result<(), Pending> {
         let registered = self.checks().registered.clone();
         let primary = self.scenario.primary();

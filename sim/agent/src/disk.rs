@@ -12,7 +12,7 @@ use quorate_host::simulated::{Metadata, WriteOptions};
 
 use crate::random::Random;
 
-/// A file may grow to a multiple of this on a full disk.
+/// The size of a disk block. On a full disk, a file can still grow to the end of its last block.
 const BLOCK_BYTES: usize = 4096;
 
 #[derive(Clone, Debug)]
@@ -33,7 +33,8 @@ impl Change {
     }
 }
 
-/// Unlike [`Vec::resize`], this is fast in a debug build.
+/// Extends `bytes` with zeros to `len`, or truncates it if `may_shrink`. [`Vec::resize`] would be
+/// slow in a debug build.
 fn grow(bytes: &mut Vec<u8>, len: usize, may_shrink: bool) {
     match len.checked_sub(bytes.len()) {
         Some(more) => bytes.extend_from_slice(&vec![0; more]),
@@ -48,11 +49,12 @@ struct Inode {
     synced: Vec<u8>,
     unsynced: Vec<Change>,
     modified: Option<SystemTime>,
-    /// Whether a program has created it for all users.
+    /// Whether the file was created with read permission for all users.
     is_public: bool,
 }
 
-/// See the module documentation.
+/// The file system of a host, with both the current state and what is synced to survive a power
+/// failure.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Disk {
     inodes: Vec<Inode>,
@@ -64,7 +66,7 @@ pub(crate) struct Disk {
     pub(crate) syncs: u64,
     /// How many writes have found no space.
     pub(crate) refused: u64,
-    /// The power fails when this reaches zero.
+    /// The number of disk operations until the power fails. `None` if no failure is scheduled.
     pub(crate) operations_left: Option<u32>,
 }
 
@@ -214,7 +216,8 @@ impl Disk {
         synced.clone_from(current);
     }
 
-    /// Each file keeps none, the first half, or all of its unsynced changes.
+    /// Simulates a power failure. Each file keeps none, the first half, or all of its unsynced
+    /// changes. Unsynced directory entries are lost half of the time.
     pub(crate) fn lose_power(&mut self, random: &mut Random) {
         self.operations_left = None;
         let halves = Random::new(random.bits(), "torn");

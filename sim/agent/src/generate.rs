@@ -85,7 +85,7 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
     let mut scenario = Scenario { servers, clients, seed, features, steps: Vec::new() };
     let is_useful = |kind: &Kind| needed_feature(*kind).is_none_or(|need| scenario.has(need));
     let mut useful: Vec<_> = general.filter(is_useful).collect();
-    // These steps go through the most code.
+    // Make these steps more likely, because they exercise the most code.
     useful.extend([Kind::Outage, Kind::Restore, Kind::Tear, Kind::Blackout, Kind::Age]);
     useful.extend([Kind::Cut, Kind::Sever, Kind::Block, Kind::Crash]);
     useful.extend([Kind::Aim; 6]);
@@ -97,7 +97,8 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
         false => (0..random.between(1, 4)).map(|_| random.pick(&useful)).collect(),
     };
     kinds.insert(0, first);
-    // Both are harmless unless certificates depend on the store.
+    // Outages and restores find few bugs unless agents need certificates from the servers, so most
+    // such scenarios get TLS.
     let needs_tls = kinds.contains(&Kind::Outage) || kinds.contains(&Kind::Restore);
     if needs_tls && !scenario.has("tls") && random.percent(70) {
         scenario.features.push("tls");
@@ -123,8 +124,9 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
     scenario
 }
 
-/// One scenario in five ends with a partial fault of the leader, alone and for so long that
-/// sessions can end. Among other faults, no bound would be in force.
+/// Ends one scenario in five with a blocked port or link at the leader, for long enough that
+/// sessions could expire. All other faults are healed first, because no time bound would be checked
+/// while they last.
 fn aim_at_leader(scenario: &mut Scenario) {
     let mut random = Random::new(scenario.seed, "aim");
     if random.percent(20) {
@@ -157,9 +159,9 @@ const fn needed_feature(kind: Kind) -> Option<&'static str> {
     }
 }
 
-/// Hosts move from Consul, one goes back, and the operator asks for the handover too early and in
-/// time. A fault follows each request for the handover, and some of the other steps. Every second
-/// operator has hesitated before, and every fourth has given up.
+/// Generates a live migration. Hosts move from Consul, one goes back, and the operator asks for the
+/// handover, first too early and then in time. A fault follows each such request, and some other
+/// steps. Half of the scenarios begin with [`hesitate`], and a quarter with [`give_up`].
 fn generate_migration(seed: u64) -> Scenario {
     let mut random = Random::new(seed, "migration");
     let servers = 3;
@@ -203,7 +205,7 @@ fn generate_migration(seed: u64) -> Scenario {
     Scenario { servers, clients, seed, features, steps }
 }
 
-/// A step with its host and number, and the milliseconds since the one before it.
+/// The milliseconds since the previous step, followed by a step's kind, host and number.
 type Timed = (u64, (Kind, usize, i64));
 
 /// All hosts move, the handover is refused, some go back and move again, and the operator
@@ -222,7 +224,7 @@ fn hesitate(mut random: Random, hosts: usize, slow: i64) -> Vec<Timed> {
     for step in plan {
         steps.push((10 * random.between(20, 100), step));
         if step.0 == Kind::TryFinish {
-            // The comparison of the catalogs takes three seconds.
+            // Leave time for the handover to compare the catalogs, which takes three seconds.
             steps.push((10 * random.between(200, 500), (Kind::Up, 0, 0)));
         }
         if random.percent(20) {
@@ -238,8 +240,9 @@ fn hesitate(mut random: Random, hosts: usize, slow: i64) -> Vec<Timed> {
     steps
 }
 
-/// An abort is refused, and succeeds after all hosts have gone back. In a second migration, a
-/// forced one races the handover, and leaves the clients at quorate. Then a third one starts.
+/// The steps of an operator who aborts migrations. The first abort is refused, and succeeds after
+/// all hosts have returned to Consul. In a second migration, a forced abort races the handover, and
+/// leaves the clients at quorate. Then a third migration starts.
 fn give_up(mut random: Random, hosts: usize, slow: i64) -> Vec<Timed> {
     let first = random.bits() as usize % hosts;
     let each = |number| (0..hosts).map(move |n| (Kind::Migrate, (first + n) % hosts, number));
@@ -263,7 +266,8 @@ fn give_up(mut random: Random, hosts: usize, slow: i64) -> Vec<Timed> {
     steps
 }
 
-/// An import shortly before one of the steps. A server restarts during it, or soon after.
+/// Adds the import of a Consul snapshot shortly before a random step. A server restarts during the
+/// import, or soon after it.
 fn add_import(scenario: &mut Scenario, random: &mut Random) {
     let at_ms = random.pick(&scenario.steps).at_ms.saturating_sub(10 * random.between(0, 30));
     scenario.steps.push(Step::new(at_ms, Kind::Import, 0, 0));
@@ -272,7 +276,8 @@ fn add_import(scenario: &mut Scenario, random: &mut Random) {
     scenario.steps.push(Step::new(at_ms, Kind::Restart, host, 0));
 }
 
-/// The lasting faults that `doctor` has to name, each with its number and what it needs.
+/// The lasting faults that `doctor` must diagnose: the step, its numeric argument, and the feature
+/// that the scenario needs for it.
 const LASTING: [(Kind, i64, Option<&str>); 15] = [
     (Kind::Crash, 0, None),
     (Kind::Poweroff, 0, None),
@@ -303,7 +308,8 @@ pub fn generate_diagnosis(seed: u64, has_fault: bool) -> Scenario {
         (Kind::Clone | Kind::Reuse, _) => random.between(3, 2 + clients as u64),
         _ => random.between(0, 2 + clients as u64),
     } as usize;
-    // Some faults have no effect behind NAT.
+    // Some faults have no effect behind NAT, so omit `nat` if the fault hits the last host, which
+    // would be behind it.
     let fits = |word| word != "nat" || !has_fault || host + 1 < servers + clients;
     let optional = ["mesh", "wan", "nat", "foreign", "invite"].into_iter();
     let optional = optional.filter(|word| *word != "invite" || need.is_none());
@@ -329,11 +335,11 @@ pub fn generate_recovery(seed: u64) -> Scenario {
 /// An ordinary scenario, after which `doctor` must find no fault.
 pub fn generate_recovery_with_profile(seed: u64, profile: Profile) -> Scenario {
     let mut scenario = generate_with_profile(seed, profile, false);
-    // An operator asks `doctor` at the end anyway.
+    // A scenario with the simulated operator already ends with `doctor`, so it needs no change.
     if scenario.has("operator") {
         return scenario;
     }
-    // These leave health checks critical.
+    // Remove the steps that leave health checks critical, which `doctor` would rightly report.
     scenario.steps.retain(|step| ![Kind::Toggle, Kind::Register].contains(&step.kind));
     let at_ms = scenario.steps.last().map_or(0, |step| step.at_ms) + 5000;
     scenario.steps.push(Step::new(at_ms, Kind::Heal, 0, 0));
@@ -344,7 +350,8 @@ pub fn generate_recovery_with_profile(seed: u64, profile: Profile) -> Scenario {
 fn add_steps(scenario: &mut Scenario, kinds: &[Kind], random: &mut Random, is_dense: bool) {
     let (factor, pauses) = if is_dense { (2, [20, 30, 250]) } else { (1, [30, 300, 800]) };
     let mut at_ms = scenario.steps.last().map_or(0, |step| step.at_ms);
-    // One fault at a time, each for so long that the time bounds come into force.
+    // A lasting scenario has one fault at a time, each for long enough that the invariants with a
+    // time bound are checked.
     let is_lasting = !is_dense && random.percent(40);
     for count in 0..factor * random.between(3, if is_lasting { 5 } else { 9 }) {
         let longest = random.pick(&pauses);
@@ -390,9 +397,11 @@ fn add_steps(scenario: &mut Scenario, kinds: &[Kind], random: &mut Random, is_de
     }
 }
 
-/// Whether a step gives a join address to the foreign host while some agent cannot tell that from
-/// a join that its operator wants: it has never seen a member there, and its gossip pool has no
-/// bootstrapped servers. docs/cluster.md says that the two then merge.
+/// Whether the step at `index` could rightly merge the foreign cluster with this one.
+///
+/// A `reuse` step can give a `retry_join` address to the foreign host. An agent cannot tell that
+/// from an intended join if it has never seen a member at that address, and its gossip pool has no
+/// bootstrapped servers. docs/cluster.md says that the two clusters then merge.
 fn invites_stranger(scenario: &Scenario, index: usize) -> bool {
     let step = scenario.steps[index];
     let before = &scenario.steps[..index];

@@ -21,7 +21,8 @@ pub(crate) enum Health {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Listing {
     pub(crate) node: String,
-    /// Its only tag, which changes with each registration.
+    /// The instance's only tag. It changes with each registration, so it reveals an outdated
+    /// listing.
     pub(crate) tag: String,
     pub(crate) health: Health,
 }
@@ -29,11 +30,12 @@ pub(crate) struct Listing {
 /// What becomes of an instance when the agent that has accepted it is killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Durability {
-    /// It stays as it is, if the agent is killed after this time. Before, anything may happen.
+    /// The instance is on disk from this time on. If the agent is killed earlier, its state is
+    /// unknown.
     SavedAt(Duration),
-    /// It goes, like the connection that has registered it.
+    /// The instance was registered with `?hold`, so it ends with its connection to the agent.
     Held,
-    /// It stays, and does not depend on any agent.
+    /// The instance belongs to an external node, so it outlives any agent.
     External,
 }
 
@@ -41,25 +43,28 @@ pub(crate) enum Durability {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Instance {
     pub(crate) service: &'static str,
-    /// `None`: it is deregistered.
+    /// How the instance must be listed. `None` if it is deregistered.
     pub(crate) listing: Option<Listing>,
-    /// The host whose agent owns it, or has accepted it for an external node.
+    /// The host whose agent owns the instance, or has accepted it for an external node.
     pub(crate) host: usize,
-    /// Another host that the change has to come from.
+    /// The host where the change originates, if it has to travel to `host` first. That is so for
+    /// alias checks and for writes through the catalog API.
     pub(crate) source: Option<usize>,
-    /// When it has become true.
+    /// When this state took effect.
     pub(crate) since: Duration,
-    /// Whether the agent of `host` must show it from that moment on.
+    /// Whether the agent of `host` must show this state at `since`, with no time for propagation.
     pub(crate) is_immediate: bool,
     pub(crate) durability: Durability,
-    /// Whether a crash may have left it only in the Raft log, from where the leader spreads it.
+    /// Whether a crash may have left the change only in the Raft log, so that agents learn of it
+    /// only when there is a leader.
     pub(crate) needs_leader: bool,
-    /// What a message should say about its history. Known failures are matched by it.
+    /// A suffix for failure messages about the instance's history. `tests/known-failures.txt` can
+    /// match this text.
     pub(crate) remark: &'static str,
 }
 
 impl Instance {
-    /// One that the agent of its own host has acknowledged just now.
+    /// An instance whose change the agent of `host` has saved and acknowledged at `since`.
     pub(crate) const fn new(
         service: &'static str,
         listing: Option<Listing>,
@@ -84,12 +89,14 @@ impl Instance {
     }
 }
 
-/// By port: each instance has one of its own. One that is missing here may be in any state.
+/// The expected instances, by their unique ports. An instance without an entry may be in any state,
+/// and is not checked.
 #[derive(Debug, Default)]
 pub(crate) struct Instances(pub(crate) BTreeMap<u16, Instance>);
 
 impl Instances {
-    /// The agent of a host has ended.
+    /// Updates the expectations after the agent of `host` has ended, as each instance's
+    /// [`Durability`] says.
     pub(crate) fn agent_ends(&mut self, host: usize, now: Duration) {
         self.0.retain(|_, instance| match instance.durability {
             Durability::External if instance.host == host => {
@@ -123,7 +130,7 @@ impl Instances {
         });
     }
 
-    /// A restore replaces the external nodes.
+    /// Stops checking the instances of external nodes, because a snapshot restore replaces them.
     pub(crate) fn restore(&mut self) {
         self.0.retain(|_, instance| instance.durability != Durability::External);
     }

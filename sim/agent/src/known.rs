@@ -1,6 +1,6 @@
 //! The faults that seeds find, and that are not repaired yet.
 
-/// Its first lines describe the format.
+/// The list of known failures. The file's header describes its format.
 const LIST: &str = include_str!("../../../tests/known-failures.txt");
 
 /// A line of `tests/known-failures.txt`.
@@ -14,7 +14,7 @@ pub struct KnownFailure {
     pub fault: &'static str,
 }
 
-/// The known failures of this layer.
+/// The known failures of the agent simulator: the lines of the list that begin with `sim`.
 pub fn known_failures() -> impl Iterator<Item = KnownFailure> {
     parse(LIST)
 }

@@ -65,10 +65,11 @@ pub use run::{OPERATOR_INVARIANTS, run};
 pub use scenario::{ParseError, STEPS, Scenario, is_procedure};
 pub use shrink::shrink;
 
-/// The directory with the scenarios of this layer.
+/// The directory with the scenario files of the agent simulator.
 pub const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
 
-/// A run has one thread. The locks exist because the agent's tasks must be `Send`.
+/// Locks a mutex, and panics instead of deadlocking if it is already locked. A run has only one
+/// thread: the mutexes exist because the agent's tasks must be `Send`.
 #[track_caller]
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     match mutex.try_lock() {

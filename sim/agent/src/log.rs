@@ -1,4 +1,4 @@
-//! Takes the logs of all processes of a run.
+//! Captures the logs of all processes of a run.
 
 use std::fmt::{self, Write as _};
 

@@ -1,6 +1,7 @@
 //! The network between hosts. Packets arrive at the start of a tick.
 //!
-//! No length of a TCP segment decides anything, because the lengths of signatures are random.
+//! The simulation never depends on the length of a TCP segment. TLS signatures vary in length at
+//! random, so runs would not be reproducible otherwise.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -24,7 +25,8 @@ const SMALL_DATAGRAM_BYTES: usize = 548;
 
 /// The address that a host behind NAT has on its interface.
 const PRIVATE_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 1, 2));
-/// Its gossip port, and the port under which others reach it. Other ports keep their numbers.
+/// The gossip port of a host behind NAT, and the port under which other hosts reach it. All other
+/// ports keep their numbers.
 pub(crate) const PUBLISHED_PORT: (u16, u16) = (8301, 31234);
 
 pub(crate) const fn ticks(time: Duration) -> u64 {
@@ -107,18 +109,18 @@ pub(crate) enum Segment {
 /// One end of a TCP connection.
 #[derive(Debug)]
 pub(crate) struct End {
-    /// `None`: nobody has accepted the connection yet.
+    /// The host at this end. `None` if no host has accepted the connection yet.
     pub(crate) host: Option<usize>,
     pub(crate) address: SocketAddr,
     pub(crate) received: VecDeque<Vec<u8>>,
-    /// What is not acknowledged, with the tick at which it was first sent.
+    /// The unacknowledged segments, each with the tick at which it was first sent.
     sent: VecDeque<(u64, Segment)>,
     next_attempt: u64,
     last_heard: u64,
     pub(crate) is_established: bool,
     pub(crate) has_fin: bool,
     pub(crate) is_shut_down: bool,
-    /// No process has it any more. The kernel answers data with a reset.
+    /// Whether no process has the socket open. The kernel then answers data with a reset.
     pub(crate) is_closed: bool,
     pub(crate) resets: bool,
     pub(crate) error: Option<ErrorKind>,
@@ -159,15 +161,15 @@ impl End {
     }
 }
 
-/// The end that has opened it, and the other one.
+/// A TCP connection. `ends[0]` has opened it, and `ends[1]` accepts it.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) ends: [End; 2],
-    /// A firewall drops all its packets.
+    /// Whether a stateful firewall has forgotten the connection, and so drops all its packets.
     is_forgotten: bool,
 }
 
-/// A bound port, with what waits there.
+/// A bound port, with its queue of datagrams or of connections to accept.
 #[derive(Debug)]
 pub(crate) struct Port<T> {
     pub(crate) bound: IpAddr,
@@ -197,30 +199,31 @@ pub(crate) struct Datagram {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// See the module documentation.
+/// The simulated network: the link of each host, all sockets, and the packets in flight.
 #[derive(Debug)]
 pub(crate) struct Network {
     /// The current tick.
     pub(crate) now: u64,
     pub(crate) links: Vec<Link>,
-    /// By host and port.
+    /// The bound UDP ports, by host and port number.
     pub(crate) udp: BTreeMap<(usize, u16), Port<Datagram>>,
     pub(crate) listeners: BTreeMap<(usize, u16), Port<u64>>,
     pub(crate) connections: BTreeMap<u64, Connection>,
     /// The connections with unacknowledged segments.
     busy: BTreeSet<u64>,
-    /// With their senders.
+    /// The datagrams to deliver in the next tick, each with the host that has sent it.
     pub(crate) datagrams: Vec<(usize, Datagram)>,
     pub(crate) blackout: Blackout,
     next_id: u64,
     random: Random,
 }
 
-/// A power failure of all hosts that follows an acknowledgement.
+/// A power failure of all hosts right after a write is acknowledged, which tests that the write was
+/// durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Blackout {
     None,
-    /// It waits for a write whose path begins like this.
+    /// The power fails after the next successful write whose HTTP path has this prefix.
     After(&'static str),
     Due,
 }
@@ -241,7 +244,8 @@ impl Network {
         }
     }
 
-    /// A client has got the status 200 for a request such as `PUT /v1/kv/a`.
+    /// Notes that a request such as `PUT /v1/kv/a` has got status 200, which may trigger a pending
+    /// [`Blackout`].
     pub(crate) fn acknowledged(&mut self, line: &str) {
         if let (Blackout::After(prefix), Some((method, path))) =
             (self.blackout, line.split_once(' '))
@@ -305,7 +309,8 @@ impl Network {
         cuts.iter().any(|(peer, port)| *peer == host && port.is_none_or(|port| port == to.port()))
     }
 
-    /// Whether the answers to what one end sends to a host are lost on a cut link.
+    /// Whether a cut link loses the acknowledgements that `host` sends back to this end of a
+    /// connection.
     fn lacks_acks(&self, id: u64, side: usize, host: usize) -> bool {
         let own = &self.connections[&id].ends[side];
         own.host.is_some_and(|sender| self.is_cut(host, sender, own.address))
@@ -380,7 +385,8 @@ impl Network {
                 _ => {}
             }
         }
-        // An answer leaves in the next tick.
+        // Only segments from earlier ticks are due. A reply that they cause leaves in the next
+        // tick.
         let due = std::mem::take(&mut self.busy).into_iter().flat_map(|id| [(id, 0), (id, 1)]);
         for (id, side) in due.collect::<Vec<_>>() {
             self.transmit(id, side);
@@ -402,6 +408,11 @@ impl Network {
         Some((host, other.host == Some(host) && other.error.is_none()))
     }
 
+    /// Tries to deliver the segments that one end of a connection has queued.
+    ///
+    /// The model has no sequence numbers: an attempt delivers the whole queue in order, or nothing.
+    /// A failed attempt is repeated with backoff until the send timeout ends the connection. A
+    /// connection therefore survives a short partition without losing or reordering data.
     fn transmit(&mut self, id: u64, side: usize) {
         let now = self.now;
         let end = self.end(id, side);
@@ -409,7 +420,8 @@ impl Network {
         if now < end.next_attempt || since == now {
             return;
         }
-        // Without acknowledgements, no handshake ends. Data arrives until the window is full.
+        // On a link that is cut in the reverse direction, no handshake completes. An established
+        // connection still delivers data for a moment, as if until its TCP window were full.
         let is_open = end.is_established && now - end.last_heard < RETRANSMISSION;
         let [opener, target] = &self.connections[&id].ends;
         let firewall = self.firewall_between(opener.address, target.address);

@@ -16,7 +16,7 @@ use crate::{
 
 /// How long an operator repeats a request that must succeed.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// The same for one that has to outlast the faults.
+/// How long an operator repeats a request that has to outlast the scenario's faults.
 const LONG_PATIENCE: Duration = Duration::from_secs(300);
 const IMPORTED_SESSION: &str = "00000000-0000-4000-8000-000000000005";
 
@@ -110,7 +110,8 @@ impl User {
         checks.is_allowed = Some(is_allowed);
         ["a", "b"].into_iter().for_each(|key| checks.version(key, index, "old", 0));
         if self.keeps_sessions() {
-            // No user has this number.
+            // The imported session holds the lock. Record it under a host number that no client
+            // has.
             checks.acquire(self.scenario.members(), until);
         }
         Ok(())
@@ -161,7 +162,8 @@ impl User {
         }
     }
 
-    /// Finishes a rotation that has failed. A new host begins with the latest gossip key.
+    /// Repeats the rotation to gossip key number `key` until it succeeds. A new host is configured
+    /// with that key, so it could not join after a failed rotation.
     pub(crate) async fn finish_rotation(&self, key: u8) -> Option<()> {
         let end = Instant::now() + PATIENCE;
         while key > 0
@@ -180,14 +182,16 @@ impl User {
     pub(crate) async fn rotate_key(&self, number: u8) -> Result<(), String> {
         let body = json!({"Key": gossip_key(number)}).to_string();
         self.client.ask("POST /v1/operator/keyring", body.clone()).await?;
-        // A member that is down would be locked out, as the manual says.
+        // Use the key only if every member has installed it, because any other member would be
+        // locked out. A clone makes the count unreliable.
         if self.checks().has_clone {
             return Err("a copy may have answered for a member".into());
         }
         let pools = self.client.ask("GET /v1/operator/keyring", "").await?.json();
         let pools = pools.as_array().into_iter().flatten();
         let copies: u64 = pools.filter_map(|pool| pool["Keys"][gossip_key(number)].as_u64()).sum();
-        // Servers are in two pools.
+        // Each server counts twice, because it has a keyring for the LAN pool and one for the WAN
+        // pool.
         let wanted = 2 * self.scenario.members() - self.scenario.clients;
         if copies != wanted as u64 {
             return Err(format!("{copies} of {wanted} keyrings have the new gossip key"));

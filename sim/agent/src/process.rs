@@ -42,7 +42,7 @@ pub(crate) struct Machine {
     pub(crate) name: String,
     pub(crate) stack: Stack,
     pub(crate) disk: Mutex<Disk>,
-    /// How far its wall clock is ahead of the run's.
+    /// How far the host's wall clock is ahead of the simulation's virtual time.
     pub(crate) clock_offset_ms: AtomicI64,
 }
 
@@ -57,7 +57,7 @@ impl Machine {
 /// A running program.
 pub(crate) struct Process {
     pub(crate) machine: Arc<Machine>,
-    /// Its name in the log.
+    /// The name of the process in the trace.
     pub(crate) name: String,
     random: Mutex<Random>,
     signals: Mutex<BTreeMap<Signal, Arc<Notify>>>,
@@ -66,21 +66,23 @@ pub(crate) struct Process {
     pending_jump: Mutex<Duration>,
     /// Wakes the task that advances the clock by `pending_jump`.
     jump_requested: Notify,
-    /// A killed process writes nothing, although its destructors run.
+    /// Whether the process was killed. Its destructors still run, so this flag keeps them from
+    /// writing to the disk.
     pub(crate) is_killed: Arc<AtomicBool>,
-    /// The first line of the last thing that it has printed.
+    /// The first line of the process's latest output.
     pub(crate) printed: Mutex<String>,
-    /// All that it has printed.
+    /// Everything that the process has printed.
     pub(crate) output: Mutex<String>,
     pub(crate) has_exited: AtomicBool,
-    /// Whether its exit code is 0.
+    /// Whether the process has exited with code 0.
     pub(crate) has_succeeded: AtomicBool,
 }
 
 thread_local! {
     /// The processes of this thread's run, by their event loops.
     static RUNNING: RefCell<Vec<(Id, Arc<Process>)>> = const { RefCell::new(Vec::new()) };
-    /// The process outside of these, such as one that is being killed.
+    /// The process for code that runs on none of the event loops in `RUNNING`, such as the
+    /// destructors of a killed process.
     static OTHER: RefCell<Option<Arc<Process>>> = const { RefCell::new(None) };
 }
 
@@ -93,7 +95,8 @@ pub(crate) fn current() -> Arc<Process> {
     RUNNING.with_borrow(find).or_else(|| OTHER.with_borrow(Clone::clone)).expect("a run has begun")
 }
 
-/// Lets this thread run simulated hosts until it is dropped.
+/// A guard that redirects this thread's calls of `quorate_host` to the simulator until it is
+/// dropped.
 pub(crate) struct Installed;
 
 impl Installed {
@@ -146,7 +149,7 @@ impl Process {
         });
     }
 
-    /// Advances its monotonic clock in the next tick.
+    /// Advances the monotonic clock of this process by `time` in the next tick.
     pub(crate) fn jump(&self, time: Duration) {
         *lock(&self.pending_jump) += time;
         self.jump_requested.notify_one();
@@ -185,7 +188,8 @@ impl Host for Process {
 
     fn blocking_time(&self) -> Duration {
         let mut random = lock(&self.random);
-        // With slow disks, a write that was acknowledged too early is not done by then.
+        // Slow the disks down while a blackout is pending, so that a write that was acknowledged
+        // too early is still unfinished when the power fails.
         let is_slow = lock(&self.machine.stack.network).blackout != Blackout::None;
         let most = if is_slow || random.percent(2) { 200 } else { 5 };
         Duration::from_millis(random.between(1, most))
@@ -236,7 +240,8 @@ impl simulated::Network for Process {
     }
 
     fn bind_udp(&self, addr: SocketAddr) -> io::Result<Box<dyn Datagrams>> {
-        // No other host is in its VPN, so such a socket gets no more than one on loopback.
+        // No other host is in the VPN, so a socket on the VPN address can be bound to loopback
+        // instead.
         let is_vpn = self.vpn_address() == Some(addr.ip());
         let ip = if is_vpn { Ipv4Addr::LOCALHOST.into() } else { addr.ip() };
         self.machine.stack.bind_udp(SocketAddr::new(ip, addr.port()))
@@ -291,7 +296,7 @@ struct OpenFile {
     machine: Arc<Machine>,
     is_killed: Arc<AtomicBool>,
     path: PathBuf,
-    /// `None`: it is a directory.
+    /// `None` if the open file is a directory.
     inode: Option<usize>,
     appends: bool,
 }
@@ -336,7 +341,7 @@ impl simulated::File for OpenFile {
         Ok(())
     }
 
-    /// A host runs one agent at a time.
+    /// Always succeeds, because a simulated host runs only one agent at a time.
     fn try_lock(&self) -> io::Result<bool> {
         Ok(true)
     }

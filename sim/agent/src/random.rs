@@ -14,7 +14,8 @@ impl Random {
         Self { key: xxh3_64_with_seed(purpose.as_bytes(), seed), count: 0 }
     }
 
-    /// The number for one subject, which does not advance the sequence.
+    /// A random number that depends only on this generator's key and `subject`. Does not advance
+    /// the sequence.
     pub(crate) fn of(&self, subject: u64) -> u64 {
         xxh3_64_with_seed(&subject.to_le_bytes(), self.key)
     }

@@ -47,15 +47,16 @@ pub use procedures::OPERATOR_INVARIANTS;
 
 /// Time for a new cluster to converge.
 const STARTUP: Duration = Duration::from_secs(40);
-/// The same after the faults.
+/// Time for the cluster to converge after all faults have ended.
 const CONVERGENCE: Duration = Duration::from_secs(120);
 /// Time for which the last step's fault lasts.
 const LAST_STEP: Duration = Duration::from_secs(5);
-/// Time for which clients go on after that, so that they compare all that they have written.
+/// Time for which clients keep running after the final convergence, so that they check all that
+/// they have written.
 const AFTERMATH: Duration = Duration::from_secs(6);
 /// A restarted agent waits a little longer than this for others that were restarted, too.
 const SHORT_RESTART: Duration = Duration::from_millis(1500);
-/// A new certificate is valid at hosts whose clocks are less behind than this.
+/// The largest clock skew at which a host still accepts a newly issued certificate.
 const MAX_SKEW_MS: i64 = 60_000;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
@@ -64,7 +65,8 @@ type Task = Pin<Box<dyn Future<Output = ()>>>;
 pub fn run(scenario: &Scenario, keeps_events: bool) -> Outcome {
     let checks = Arc::new(Mutex::new(Checks::default()));
     lock(&checks).keeps_events = keeps_events;
-    // The conditions show none of these, which give agents a reason to warn.
+    // These features and steps give agents reasons to warn that `Conditions` does not track, so the
+    // logs are not checked with them.
     lock(&checks).expects_quiet_logs =
         ["wan", "consul", "operator", "drills"].iter().all(|f| !scenario.has(f))
             && [Kind::Clock, Kind::Tear].into_iter().all(|kind| !scenario.has_step(kind));
@@ -86,9 +88,9 @@ pub fn run(scenario: &Scenario, keeps_events: bool) -> Outcome {
 struct Program {
     host: usize,
     name: String,
-    /// Its process, if it runs. turmoil starts it.
+    /// The running process, if any. The slot is shared with the closure by which turmoil starts it.
     process: Rc<RefCell<Option<Arc<Process>>>>,
-    /// When it starts again, if it was told to exit.
+    /// When the program starts again, if it was told to exit.
     returns_at: Option<Duration>,
     started_at: Duration,
 }
@@ -105,23 +107,25 @@ struct World {
     consul: Arc<Mutex<Consul>>,
     /// Runs tasks on the event loop of all users.
     tasks: mpsc::UnboundedSender<Task>,
-    /// The hosts on which `web` listens. Dropping a value stops it.
+    /// The hosts on which `web` listens. Dropping a host's sender closes its listener.
     listening: BTreeMap<usize, oneshot::Sender<()>>,
     /// The hosts that start again at once after their next torn write.
     reboots: BTreeSet<usize>,
     /// The address that each host gets from DHCP.
     leases: Vec<IpAddr>,
-    /// The requests of the operator, one after the other.
+    /// Each background task of the operator holds this mutex, so that the tasks run in order.
     operator: Arc<tokio::sync::Mutex<()>>,
-    /// Each request to leave holds a reference until it has ended.
+    /// Counts the pending requests to `/v1/agent/leave`: each holds a clone until it ends.
     leaves: Rc<()>,
-    /// The number of the latest gossip key, and that of the latest new address.
+    /// The number of the latest gossip key.
     key: u8,
+    /// The number of address changes so far, which is also the last byte of the newest address.
     moves: u8,
-    /// How far the true time is ahead of the run's, after outages.
+    /// How far correct wall clocks are ahead of virtual time, because of outages and clock jumps.
     skipped_ms: i64,
     random: Random,
-    /// It is dropped after the processes.
+    /// This field is last so that it is dropped last: destructors of processes still use the
+    /// simulated operating system.
     _installed: Installed,
 }
 
@@ -141,7 +145,8 @@ impl World {
             Arc::new(Machine { name, stack, disk: Mutex::default(), clock_offset_ms: 0.into() })
         };
         let machines: Vec<_> = (0..hosts).map(machine).collect();
-        // Destructors of killed processes may run as this one.
+        // A placeholder process for the destructors of killed processes. It counts as killed, so
+        // they cannot write to a disk.
         let nobody = Process::new(&machines[0], "world".into(), scenario.seed);
         nobody.is_killed.store(true, Relaxed);
         let _installed = Installed::new(nobody);
@@ -193,7 +198,8 @@ impl World {
         }
     }
 
-    /// Like all methods that let time pass, it returns `None` after a failure.
+    /// Runs the scenario. Like all methods that let time pass, this returns `None` once an
+    /// invariant has failed.
     fn run(mut self) -> Option<()> {
         if self.scenario.has("operator") {
             return procedures::run(self);
@@ -211,7 +217,8 @@ impl World {
         if self.scenario.has("consul") {
             self.start_migration()?;
         }
-        // The last host may be in the second datacenter, which is just joining.
+        // Write the first intention at the last host, to cover a write in a second datacenter that
+        // is still joining.
         let last = self.users.iter().rfind(|user| self.scenario.shares_intentions(user.host()))?;
         let first = self.users[0].clone();
         let last = last.clone();
@@ -286,7 +293,7 @@ impl World {
             // A proxy exits if its agent is not up yet. Its supervisor starts it again.
             let is_proxy = index >= self.machines.len();
             let why = format!("{name} has exited: {}", lock(&process.printed));
-            // It may refuse to start without space or an address.
+            // An agent may refuse to start if its disk is full or its host has no address.
             let has_address = lock(&self.network).links[host].address.is_some();
             let is_excused = is_proxy
                 || returns_at.is_some()
@@ -328,7 +335,8 @@ impl World {
         checks.conditions.update(now, is_suspended, (0..self.scenario.primary()).map(state));
     }
 
-    /// Whether the agent of `solo` is away for long, and no other agent stays up to remember it.
+    /// Whether the service `solo` may rightly vanish from DNS: the agent with its only instance is
+    /// down for long, and no other agent stays up to remember it.
     fn is_solo_forgotten(&self) -> bool {
         let agents = &self.programs[..self.scenario.primary()];
         let now = self.now();
@@ -360,7 +368,7 @@ impl World {
         }
     }
 
-    /// Lets the operator do something in the background, after what was begun before.
+    /// Runs `work` in the background at a random host, after the operator's earlier tasks.
     fn operate<F: Future<Output = ()> + 'static>(&mut self, work: impl FnOnce(User) -> F) {
         let host = self.random.bits() as usize % self.scenario.primary();
         let work = work(self.users[host].clone());
@@ -439,7 +447,7 @@ impl World {
         }
     }
 
-    /// The same for a host with an empty disk.
+    /// Starts a host that has an empty disk, with an invitation if the cluster uses them.
     fn add(&mut self, host: usize) -> Option<()> {
         if self.scenario.has("invite") && host < self.scenario.primary() {
             return self.invite(host);

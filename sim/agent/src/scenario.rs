@@ -4,7 +4,7 @@
 
 use std::{fmt, ops::RangeInclusive};
 
-/// Most hosts of the first datacenter.
+/// The maximum number of hosts in the first datacenter.
 const MAX_HOSTS: usize = 18;
 /// The empty machines that an operator can set up.
 const SPARE_HOSTS: usize = 2;
@@ -21,7 +21,8 @@ macro_rules! steps {
         impl Kind {
             pub(crate) const ALL: &[Self] = &[$(Self::$kind,)+];
 
-            /// Its word, how many hosts follow it, and the range of the number after that.
+            /// The syntax of the step: its keyword, how many hosts follow, and the range of its
+            /// numeric argument, if it has one.
             pub(crate) const fn form(self) -> (&'static str, usize, Option<RangeInclusive<i64>>) {
                 match self { $(Self::$kind => ($word, $hosts, $range),)+ }
             }
@@ -117,12 +118,12 @@ steps! {
 }
 
 impl Kind {
-    /// Whether it needs the feature `drills`.
+    /// Whether the step needs the feature `drills`.
     pub(crate) const fn is_drill(self) -> bool {
         matches!(self, Self::Drill | Self::Lead | Self::Endure)
     }
 
-    /// Whether it needs the feature `operator`.
+    /// Whether the step needs the feature `operator`.
     pub(crate) const fn is_procedure(self) -> bool {
         self as usize >= Self::Add as usize && self as usize <= Self::Doctor as usize
     }
@@ -133,13 +134,13 @@ pub fn is_procedure(word: &str) -> bool {
     Kind::ALL.iter().any(|kind| kind.is_procedure() && kind.form().0 == word)
 }
 
-/// One step.
+/// One step of a scenario, such as `at 1.5s crash n2`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Step {
-    /// Since the cluster was ready.
+    /// When the step is applied, in milliseconds since the cluster was ready.
     pub(crate) at_ms: u64,
     pub(crate) kind: Kind,
-    /// Counted from 0.
+    /// The index of the host that the step applies to: 0 is `n1`.
     pub(crate) host: usize,
     /// The second host of a link.
     pub(crate) peer: usize,
@@ -152,7 +153,7 @@ impl Step {
     }
 }
 
-/// What a cluster has. docs/simulator.md describes each.
+/// The features that the first line of a scenario can enable. docs/simulator.md describes each.
 pub(crate) const FEATURES: [&str; 15] = [
     "acl",
     "tls",
@@ -181,7 +182,7 @@ pub struct Scenario {
     pub(crate) steps: Vec<Step>,
 }
 
-/// Why a text is no scenario.
+/// A syntax error in a scenario file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: expected {expected}")]
 pub struct ParseError {
@@ -311,7 +312,8 @@ impl Scenario {
         self.servers + self.clients
     }
 
-    /// The same with the server of the second one, or spare machines. The foreign host follows.
+    /// Number of hosts in the cluster: those of the first datacenter, plus the server of the second
+    /// one or the operator's spare machines. This is also the index of the foreign host.
     pub(crate) fn members(&self) -> usize {
         self.primary()
             + usize::from(self.has("wan"))

@@ -12,7 +12,8 @@ use crate::{
 /// `budget` runs.
 pub fn shrink(mut scenario: Scenario, invariant: &str, budget: usize) -> Scenario {
     let mut tried = BTreeSet::from([scenario.to_string()]);
-    // A known failure of the same invariant is another fault.
+    // Find out which failure to preserve, so that shrinking does not drift from a new failure to a
+    // known one of the same invariant.
     let first = run(&scenario, false);
     let is_new = first.failure.is_some_and(|failure| failure.invariant == invariant);
     let known = first.known.into_keys().find(|known| known.invariant == invariant && !is_new);
@@ -25,7 +26,8 @@ pub fn shrink(mut scenario: Scenario, invariant: &str, budget: usize) -> Scenari
             && tried.insert(candidate.to_string())
             && is_same(run(candidate, false))
     };
-    // A run that does not converge costs many that pass, so the smallest guesses come first.
+    // A run that fails to converge takes as long as many passing runs, so try the smallest
+    // candidates first.
     if let Some(smallest) = guesses(&scenario).into_iter().find(&mut fails) {
         scenario = smallest;
     }
@@ -42,7 +44,8 @@ pub fn shrink(mut scenario: Scenario, invariant: &str, budget: usize) -> Scenari
     }
 }
 
-/// Each step alone: with one feature and few clients, and then in the whole cluster.
+/// Candidates that keep only one step: first with one feature and at most one client, then with the
+/// whole cluster.
 fn guesses(scenario: &Scenario) -> Vec<Scenario> {
     let alone =
         scenario.steps.iter().map(|step| Scenario { steps: vec![*step], ..scenario.clone() });
@@ -54,7 +57,8 @@ fn guesses(scenario: &Scenario) -> Vec<Scenario> {
     small.filter(is_valid).chain(alone).collect()
 }
 
-/// The scenario without one of its parts: a client, then its features, then its steps.
+/// The scenario without the part at `index`: 0 is a client, followed by each feature and then each
+/// step.
 fn without(scenario: &Scenario, index: usize) -> Option<Scenario> {
     let mut smaller = scenario.clone();
     match index.checked_sub(1) {

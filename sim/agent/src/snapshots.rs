@@ -13,7 +13,7 @@ use crate::{
 /// A file that can be restored.
 pub(crate) struct SavedSnapshot {
     index: u64,
-    /// `None`: the clock has stepped back since.
+    /// The age of the file. `None` if the clock has stepped back to before it was written.
     age: Option<Duration>,
     pub(crate) content: Vec<u8>,
 }

@@ -83,7 +83,7 @@ impl User {
         self.checks().now()
     }
 
-    /// Whether no restore has begun since [`Checks::begin`] has returned this.
+    /// Whether no snapshot restore has begun since [`Checks::begin`] returned `epoch`.
     fn is_in(&self, epoch: u32) -> bool {
         self.checks().begin() == Some(epoch)
     }
@@ -142,7 +142,9 @@ impl User {
         self.start("acls", async |user, _| user.use_acls().await);
         self.start("mesh", async |user, _| user.use_mesh().await);
         self.start("certificates", async |user, _| user.use_certificates().await);
-        // The model of Consul has no catalog, and `doctor` would name the failing health checks.
+        // The remaining clients run only in the first datacenter. They are also left out with
+        // Consul, whose model has no catalog, and with `doctor`, which would report their failing
+        // checks.
         if host >= scenario.primary() || scenario.has("consul") || scenario.has("doctor") {
             return;
         }
@@ -225,7 +227,7 @@ impl User {
         loop {
             sleep(Duration::from_secs(3)).await;
             if self.checks().registered.get(&self.host()) == Some(&Some(true)) {
-                // The next one follows soon.
+                // Ignore a failure, because the next heartbeat follows soon.
                 let _ = self.client.ask("PUT /v1/agent/check/pass/service:api", "").await;
             }
         }
@@ -256,7 +258,8 @@ impl User {
         }
     }
 
-    /// A move kills the Consul agent, so its open requests get no answer.
+    /// Sends a KV or session request to Consul or quorate, whichever serves this host. If the host
+    /// switches meanwhile, the response is dropped, because a real move kills the Consul agent.
     async fn ask_store(&self, line: &str, body: impl Into<Bytes>) -> Result<Response, String> {
         let client = self.store();
         let response = client.ask(line, body).await;

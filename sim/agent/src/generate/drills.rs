@@ -5,13 +5,16 @@ use crate::{
     scenario::{DRILL_COUNT, Kind, Scenario, Step},
 };
 
+/// The drill that does nothing in a cluster with several servers. Drills are named by their index
+/// in `run::drills::DRILLS`.
 const NEEDS_ONE_SERVER: usize = 30;
 /// The drills that do nothing in a cluster from `init`.
 const NEED_OWN_SETTINGS: [usize; 7] = [10, 18, 19, 20, 31, 38, 39];
-/// The drills that take long, and so are only the first one of a scenario.
+/// The drills that take long. To keep runs short, they occur only as a scenario's first drill.
 const ONLY_FIRST: [usize; 3] = [37, 38, 39];
 
-/// The least number of servers, and the features, without which a drill does nothing.
+/// The minimum number of servers and the features that a drill needs. Without them, it does
+/// nothing.
 const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
     match drill {
         15 | 16 | 28 | 37 | 38 => (3, &[]),
@@ -27,8 +30,8 @@ const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
     }
 }
 
-/// Three drills in a small cluster. Consecutive seeds begin with each drill in turn. The features
-/// that the first one needs come before those of the others.
+/// Generates three drills in a small cluster. Consecutive seeds begin with each drill in turn. If
+/// the drills need conflicting features, the first drill wins.
 pub fn generate_drills(seed: u64) -> Scenario {
     let mut random = Random::new(seed, "drills");
     let numbers = [seed, random.bits(), random.bits()];

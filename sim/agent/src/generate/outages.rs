@@ -22,7 +22,8 @@ pub fn generate_outage(seed: u64) -> Scenario {
     let clients = random.pick(&[2, 3, 4, 5, 9]);
     let mut features = vec!["outages"];
     features.extend(random.subset(&["packed", "tls"], 20));
-    // After 30 s without trouble, members are steady, and are declared failed much sooner.
+    // Begin early or late: after 30 s without trouble, failure detection trusts a member's link,
+    // and declares the member failed much sooner.
     let at_ms = random.pick(&[5000, 35_000]);
     let scenario = Scenario { servers, clients, seed, features, steps: Vec::new() };
     let mut script = Script { scenario, random, at_ms };
@@ -50,7 +51,7 @@ impl Script {
         self.at_ms += 10 * self.random.between(min_ms / 10, max_ms / 10);
     }
 
-    /// At least one host, and not all of them.
+    /// Picks a random group of hosts: at least one, but not all.
     fn group(&mut self) -> Vec<usize> {
         let mut hosts = Vec::from_iter(0..self.scenario.primary());
         hosts.sort_by_cached_key(|_| self.random.bits());
@@ -99,7 +100,8 @@ impl Script {
         self.pause(5000, 20_000);
     }
 
-    /// The hosts are really gone, so their instances have to go.
+    /// Kills the agents or cuts the power of a group of hosts. Unlike after a partition, their
+    /// instances must then leave DNS.
     fn lose_hosts(&mut self) {
         let kind = self.random.pick(&[Kind::Poweroff, Kind::Crash]);
         for host in self.group() {
@@ -108,7 +110,8 @@ impl Script {
         self.pause(15_000, 25_000);
     }
 
-    /// The clients still reach the server, which falls behind.
+    /// Blocks the Raft port between one server and the others. The server falls behind, while
+    /// clients can still reach it.
     fn cut_off_a_server_from_raft(&mut self) {
         let server = self.random.bits() as usize % self.scenario.servers;
         for peer in (0..self.scenario.servers).filter(|peer| *peer != server) {

@@ -1,7 +1,8 @@
 //! Makes the scenario of an operator.
 //!
-//! Steps are drawn by weight. A step makes some others more likely as the next one, and the hosts
-//! that it has named. A rough idea of what each machine has keeps most steps from doing nothing.
+//! Steps are drawn by weight. After each step, its typical follow-ups and the hosts that it has
+//! named become more likely. The generator roughly tracks what is installed on each machine, so
+//! that most steps apply.
 
 use crate::{
     random::Random,
@@ -96,7 +97,8 @@ pub(super) fn generate(seed: u64, length: u64) -> Scenario {
         let (kind, _, need, next) =
             if index == focus_at { focus } else { generator.choose(sequels) };
         let random = &mut generator.random;
-        // A machine that is off stays so for longer than it takes to type a command.
+        // Wait longer before a restart, because a machine stays off for longer than it takes to
+        // type the next command.
         at_ms += 100 * random.between(1, if kind == Restart { 150 } else { 10 });
         let joins = [Add, Join, Renew, Rename, TakeOver, Reinstall].contains(&kind);
         if joins && random.percent(20) {
@@ -148,7 +150,8 @@ impl Generator {
         self.random.pick(&all.collect::<Vec<_>>())
     }
 
-    /// A machine that fits, and probably one that was named lately.
+    /// Picks a machine that meets `need`, preferring the two that steps have named last. With
+    /// `takes_strays`, those two qualify even if they do not meet `need`.
     fn machine(&mut self, need: Need, takes_strays: bool) -> usize {
         let fits = |machine: &usize| match (need, self.machines[*machine]) {
             (Need::Any, _) => true,

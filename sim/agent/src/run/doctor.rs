@@ -11,32 +11,36 @@ use crate::{
     scenario::{Kind, Step},
 };
 
-/// Time for gossip and Raft to react to a fault. Only the time of an answer is checked before.
+/// Time for gossip and Raft to react to a fault. Until it has passed, only the response time of
+/// `doctor` is checked, and not its findings.
 const SETTLING: Duration = Duration::from_secs(20);
 /// Time in which each asked agent must have named the cause.
 const DIAGNOSIS: Duration = Duration::from_secs(60);
-/// A new sidecar is critical until its next health check.
+/// Time to wait before expecting no findings, because a new sidecar is critical until its next
+/// health check.
 const SIDECAR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const ANSWER_TIME: Duration = Duration::from_secs(5);
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_hours(24);
-/// The advice for snapshots that stay on their servers.
+/// The ID of the finding that advises copying snapshots off their servers.
 pub(super) const LOCAL_SNAPSHOTS: &str = "snapshots-not-copied";
 
-/// The IDs that may describe a step. None: it is no fault.
+/// The IDs of the findings that `doctor` on host `asker` may report for a step. Empty if the step
+/// is not a fault.
 fn expected(step: &Step, servers: usize, asker: usize) -> &'static [&'static str] {
     match (step.kind, step.number) {
         (Kind::Crash, _) => &["agent-down"],
         (Kind::Isolate | Kind::Unplug, _) if asker == step.host => &["isolated"],
         (Kind::Poweroff | Kind::Isolate | Kind::Unplug, _) => &["host-unreachable"],
-        // A client has no other port that would show that its address works. Between two
-        // refutations, it looks like a host that is off. Both findings name the port.
+        // A client has only the gossip port, so nothing else shows that its address works. Until it
+        // refutes a suspicion, it looks like a host that is off. Accept both findings, because both
+        // name the port.
         (Kind::Block, 8301) if step.host >= servers && asker != step.host => {
             &["address-unreachable", "host-unreachable"]
         }
         (Kind::Block, _) => &["port-blocked"],
         (Kind::Narrow, _) => &["mtu"],
-        // At times, too little arrives to measure the loss.
+        // Sometimes too few packets arrive to measure the loss, so other findings are allowed, too.
         (Kind::Lose, 6..) => &["packet-loss", "no-answer", "port-blocked", "address-unreachable"],
         (Kind::Fill, _) => &["disk-full"],
         (Kind::Clock, ..-3 | 4..) => &["clock-skew"],
@@ -47,7 +51,7 @@ fn expected(step: &Step, servers: usize, asker: usize) -> &'static [&'static str
     }
 }
 
-/// Those of them of which one must appear.
+/// The subset of the allowed finding `ids` of which `doctor` must report at least one.
 fn required(step: &Step, ids: &'static [&'static str]) -> &'static [&'static str] {
     if step.kind == Kind::Lose { &ids[..1] } else { ids }
 }
@@ -58,8 +62,9 @@ fn describes(finding: &Value, step: &Step, ids: &[&str]) -> bool {
 }
 
 impl World {
-    /// Whether a server may take its first day to be over. From then on, [`LOCAL_SNAPSHOTS`] is
-    /// right: a simulated host starts no program that could copy them.
+    /// Whether a server's clock may show that the cluster is over a day old. From then on, the
+    /// finding [`LOCAL_SNAPSHOTS`] is correct, because nothing copies snapshots off a simulated
+    /// host.
     pub(super) fn may_be_a_day_old(&self) -> bool {
         let is_far =
             |s: &Step| s.kind == Kind::Clock && s.number.unsigned_abs() >= DAY.as_secs() / 2;
@@ -67,7 +72,8 @@ impl World {
         skipped + self.now() >= DAY || self.scenario.steps.iter().any(is_far)
     }
 
-    /// The findings at a host. Advice counts if the cluster is well configured.
+    /// The findings of `doctor` at a host. Mere advice is included only if the cluster is
+    /// configured so well that there should be none.
     fn findings(&mut self, host: usize) -> Option<Vec<Value>> {
         let client = self.users[host].client.clone();
         let (answer, time) = self.wait_for(async move {
@@ -87,10 +93,12 @@ impl World {
         self.wait(SETTLE_TIME).map(|()| all)
     }
 
-    /// Each agent that can be asked names each fault, and nothing else. Then the faults end, and so
-    /// do the findings. A scenario with `heal` has only that second part.
+    /// Checks that `doctor` on each reachable agent reports each injected fault and nothing else,
+    /// and that the findings end once the faults do. For a scenario with a `heal` step, checks only
+    /// that they end.
     pub(super) fn diagnose(&mut self) -> Option<()> {
-        // Proxies report once a second, so failures of the startup may still count.
+        // Proxies report once a second. Wait until their reports no longer include failures from
+        // the startup.
         self.wait(3 * SETTLE_TIME)?;
         if self.scenario.has_step(Kind::Heal) {
             return self.findings_end();

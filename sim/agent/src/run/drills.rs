@@ -1,5 +1,5 @@
-//! Drills: a healthy cluster without other clients meets one situation of the manual at a time.
-//! So its outcome, its time, its cost and its log lines can be checked closely.
+//! Drills: scripted tests that put a healthy cluster through one situation of the manual at a time.
+//! No other workload runs, so a drill can check outcome, timing, cost and log lines closely.
 
 /// Ends the drill unless the condition holds.
 macro_rules! ensure {
@@ -48,12 +48,13 @@ use crate::{
     scenario::{DRILL_COUNT, Kind, Step},
 };
 
-/// The error says what was seen.
+/// The result of a drill or of a part of it. The error describes the wrong behavior.
 type Checked<T = ()> = Result<T, String>;
 /// The name of an invariant, and the drill that checks it at a host.
 type Drill = (&'static str, fn(&mut World, usize) -> Checked);
 
-/// The step `drill` names one by its place. `generate::drills` knows what each one needs.
+/// All drills. The step `drill` selects one by its index, and `generate::drills` lists the features
+/// that each index needs.
 const DRILLS: [Drill; DRILL_COUNT] = [
     ("check-pace", health::probe),
     ("check-expiry", health::lapse),
@@ -109,7 +110,8 @@ impl World {
         let result = drill(self, host % self.scenario.primary());
         let has_passed = result.is_ok();
         lock(&self.checks).check(invariant, has_passed, || result.err().unwrap_or_default());
-        // After a known failure, nobody knows what the drill has left behind.
+        // End the run even after a known failure, because the drill has left the cluster in an
+        // unknown state.
         if !has_passed {
             return None;
         }

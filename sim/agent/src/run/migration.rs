@@ -29,8 +29,9 @@ impl World {
         if self.scenario.has("acl") { self.rotate_token() } else { Some(()) }
     }
 
-    /// The token of the migration is deleted in Consul before its successor has been copied, and
-    /// once more after an abort.
+    /// Checks that the migration can continue with a new token after its token was deleted in
+    /// Consul, before quorate has copied the new one. Repeats that after an abort, if the scenario
+    /// has one.
     fn rotate_token(&mut self) -> Option<()> {
         let user = self.users.last()?.clone();
         let consul = Arc::clone(&self.consul);
@@ -50,7 +51,8 @@ impl World {
         })
     }
 
-    /// Does what the steps have left. Then quorate has to have everything, without Consul.
+    /// Completes the migration from wherever the steps have left it. Then takes Consul down, and
+    /// checks that quorate has all data.
     pub(super) fn finish_migration(&mut self) -> Option<()> {
         let users = self.users.clone();
         self.wait_for(async move {
@@ -76,7 +78,8 @@ impl World {
         self.converge(CONVERGENCE)
     }
 
-    /// The host that leads, as the last one sees it.
+    /// The Raft leader according to the last host of the first datacenter. Returns `Some(None)` if
+    /// it names none, and `None` if the run has failed.
     pub(super) fn leader(&mut self) -> Option<Option<usize>> {
         let client = self.users[self.scenario.primary() - 1].client.clone();
         let named = self.wait_for(async move { client.ask("GET /v1/status/leader", "").await })?;
@@ -98,7 +101,8 @@ impl User {
         }
     }
 
-    /// Clients leave Consul before that is recorded, and return only after the record is gone.
+    /// Moves this host from Consul to quorate, or back. Its clients switch to quorate before the
+    /// move is recorded, and return to Consul only after the record is deleted.
     pub(super) async fn migrate(&self, moves: bool) {
         if moves {
             self.checks().moved.insert(self.host());
@@ -112,7 +116,8 @@ impl User {
         }
     }
 
-    /// The model of Consul has no services, so the catalogs differ.
+    /// Asks for the handover with `accept=catalog`. The catalogs always differ, because the model
+    /// of Consul has no services.
     pub(super) async fn ask_for_handover(&self, parameters: &str) {
         self.checks().accepts_catalog = true;
         let asked = self.client.ask(&format!("{FINISH}?accept=catalog{parameters}"), "").await;
@@ -124,7 +129,7 @@ impl User {
         if number == 1 {
             return self.ask_for_handover("&timeout=1s").await;
         }
-        // To accept one loss skips no other check.
+        // Accepting the loss of the CA must not skip the comparison of the catalogs.
         let asked = self.client.ask(&format!("{FINISH}?accept=ca"), "").await;
         self.see(asked.map_or_else(|why| why, |_| "the handover is tried".into()));
         for _ in 0..MAX_LOOKS {
@@ -142,7 +147,8 @@ impl User {
         }
     }
 
-    /// Only a host that has moved or the end of the handover keeps it from ending the migration.
+    /// Aborts the migration. Checks that this is refused only if the handover has finished, or if a
+    /// host has moved and the abort is not forced.
     pub(super) async fn abort(&self, is_forced: bool) {
         let status = async || self.client.ask(STATUS, "").await.ok().map(|status| status.json());
         let Some(before) = status().await else { return };

@@ -62,21 +62,23 @@ pub const OPERATOR_INVARIANTS: [&str; 12] = [
 
 /// Time in which a command must succeed, and the cluster must agree with the model.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// After this time, what looks like a known failure counts as one.
+/// How long to wait before recording a mismatch that matches a known failure. Waiting for all of
+/// `PATIENCE` would only slow the run.
 const SHORT_PATIENCE: Duration = Duration::from_secs(8);
-/// Time between two searches of gossip for members to reap, and of the leader for their hosts.
+/// The interval at which gossip looks for failed members to reap.
 const REAP_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval at which the leader looks for ephemeral hosts whose members were reaped.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
 /// The operator writes this many keys in turn.
 const KEYS: u64 = 5;
-/// By how much the clock is ahead at `init`.
+/// The hours by which the first host's clock may be ahead at `init`. The seed picks one entry.
 const WRONG_HOURS: [i64; 8] = [0, 0, 0, 0, 3, -3, 400 * 24, -40 * 365 * 24];
 
 struct Operator {
     world: World,
     model: Model,
     has_mesh: bool,
-    /// One for each of the world's programs.
+    /// The command line of each entry of `world.programs`.
     command_lines: Vec<CommandLine>,
     /// The previous disk of each machine.
     old_disks: BTreeMap<usize, (Disk, HostModel)>,
@@ -84,20 +86,23 @@ struct Operator {
     backups: Vec<(Vec<u8>, State)>,
     /// The scheduled snapshots of a former cluster, by machine.
     kept_snapshots: BTreeMap<usize, Vec<PathBuf>>,
-    /// When the next command loses its power.
+    /// If set, the power fails during the next command. The number selects the disk operation or
+    /// tick.
     interruption: Option<u32>,
     /// A machine that starts during the next command, and when.
     boot: Option<(usize, Duration)>,
     /// How the next invitation is passed to `join`.
     paste: i64,
-    /// Whether only hosts were added since the newest invitation.
+    /// Whether the newest invitation may be used again, because the steps since then have only
+    /// added hosts.
     may_reuse_invitation: bool,
     /// Whether the next `join` has `-rotate`.
     rotates: bool,
     /// Whether an evicted host still has the gossip key, because a voter was down.
     owes_key: bool,
-    /// Counts installations, and writes.
+    /// The number of hosts installed so far, which gives each a unique port.
     installations: u16,
+    /// The number of KV writes so far, which gives each a unique value.
     writes: u64,
 }
 
@@ -198,7 +203,8 @@ impl Operator {
             _ => {
                 let interruption = self.interruption.take();
                 self.may_reuse_invitation &= matches!(step.kind, Kind::Add | Kind::Misjoin);
-                // The operator takes one server away at a time. Faults do not wait.
+                // Before a procedure that may take a server away, a careful operator waits until
+                // all servers vote again. Faults strike without that wait.
                 if matches!(
                     step.kind,
                     Erase | Evict | EvictAtBoot | Recover | Reinstall | Remove | TakeOver
@@ -212,7 +218,8 @@ impl Operator {
                     self.follow_manual(step)?;
                 }
                 (self.interruption, self.paste) = (None, 0);
-                // The next step may come before the new vote.
+                // Do not wait after `erase`, so that the next step can hit before the erased server
+                // votes again.
                 if step.kind != Erase {
                     self.await_votes()?;
                 }
@@ -222,7 +229,7 @@ impl Operator {
         Some(())
     }
 
-    /// Applies a step that needs no quorum. Returns false for another one.
+    /// Applies a step if it is of a kind that needs no quorum. Returns whether it was.
     fn inject(&mut self, Step { kind, host, number, .. }: Step) -> Option<bool> {
         let all = self.model.machines(|_| true);
         match kind {
@@ -340,10 +347,11 @@ impl Operator {
             if grant.is_none_or(|grant| !grant.terms.is_ephemeral) {
                 continue;
             }
-            // The leader looks after the jumps of the clock, so it may need a day more.
+            // The leader notices the expiry only between clock jumps, so allow one more day.
             let is_due = hours >= REAP_HOURS + 24;
             if is_due && self.is_valid(&token)? {
-                // A jump does not advance the timers of gossip. Then the leader looks twice.
+                // A clock jump does not advance gossip's timers, so wait for it to reap the member.
+                // The leader then needs two of its periodic passes.
                 self.world.wait(REAP_INTERVAL)?;
                 (0..2).try_for_each(|_| self.world.age(LOOK_INTERVAL))?;
             }
@@ -354,8 +362,9 @@ impl Operator {
         Some(())
     }
 
-    /// The operator notices old VMs and copies before the next procedure, and switches them off.
-    /// A stray server may vote, so it does not outlast a fault either.
+    /// Switches off strays before a procedure, as an operator would. A stray is an agent that runs
+    /// without being enrolled, such as an old VM or a copy. A stray server is also switched off
+    /// before a fault, because it might vote.
     fn put_strays_away(&mut self, step: Step) -> Option<()> {
         use Kind::{Crash, Doctor, Evict, Heal, Isolate, Join, Poweroff, Restart};
         let stays = |model: &Model, machine: usize, host: &HostModel| match step.kind {

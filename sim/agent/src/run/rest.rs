@@ -1,5 +1,6 @@
-//! The end of a run: the clients stop, and the cluster must come to rest. In a long rest, the
-//! agents must also agree on their history, and have it on disk with their catalog.
+//! The end of a run: the clients stop, and the idle cluster must use little network and disk. Some
+//! runs idle for longer, and also check that the agents agree on their history of changes, and have
+//! saved it and their catalog.
 
 use std::{
     collections::BTreeSet,
@@ -14,14 +15,16 @@ use crate::{lock, network::Traffic, random::Random, scenario::Kind};
 /// Time in which the last changes of the clients spread.
 const WIND_DOWN: Duration = Duration::from_secs(3);
 const SHORT_REST: Duration = Duration::from_secs(5);
-/// Longer than the time between two saves of the catalog, and two comparisons of the history.
+/// The length of the long idle period. It exceeds the intervals at which agents save their catalog
+/// and compare their histories.
 const LONG_REST: Duration = Duration::from_secs(65);
 const LONG_REST_PERCENT: u64 = 12;
 /// The history of a new agent begins this long after it has the catalog, at the latest.
 const HISTORY_DELAY: Duration = Duration::from_secs(5);
 /// Time in which an agent that is alone answers after its start.
 const START_TIME: Duration = Duration::from_secs(4);
-/// Further time in which it has tried to reach all members of its last run.
+/// Time after [`START_TIME`] in which a restarted agent has tried to reach all members that it
+/// knew.
 const CONTACT_TIME: Duration = Duration::from_secs(4);
 
 /// What a host may use during the short rest, as a client and as a server. Each limit is at least
@@ -40,14 +43,16 @@ impl World {
         [datagrams, segments, connections, lock(&self.machines[host].disk).syncs]
     }
 
-    /// `ready_at`: the time on the wall clocks when the cluster was ready.
+    /// Stops the clients, and checks that the idle cluster stays within [`LIMITS`]. `ready_at` is
+    /// the wall-clock time at which the cluster first converged.
     pub(super) fn rest(&mut self, ready_at: SystemTime) -> Option<()> {
         let programs = std::mem::take(&mut lock(&self.checks).programs);
         programs.iter().for_each(tokio::task::AbortHandle::abort);
         self.wait(WIND_DOWN)?;
         let before: Vec<_> = (0..self.scenario.members()).map(|host| self.usage(host)).collect();
         self.wait(SHORT_REST)?;
-        // Known failures are matched by these.
+        // Add the circumstances to failure messages, so that `tests/known-failures.txt` can match
+        // them.
         let remark = |applies, text| if applies { text } else { "" };
         let rebuilt =
             remark(self.scenario.has_step(Kind::Restore), ", after the loss of all servers");
@@ -91,12 +96,14 @@ impl World {
         Some(all.map(changes))
     }
 
-    /// `since`: the start of the history that all agents have, in seconds since 1970.
+    /// Idles for long, and checks that the agents have the same history, and that history and
+    /// catalog survive a power failure. Compares the history from `since` on, in Unix seconds.
     fn rest_longer(&mut self, since: u64) -> Option<()> {
         self.wait(LONG_REST)?;
         let host = self.random.bits() as usize % self.scenario.primary();
         let history = self.history(host, since)?;
-        // A new agent begins with the leader's history, and a clock step moves what it has noted.
+        // Histories may rightly differ after these steps: an agent that has lost its files begins
+        // with the leader's history, and a clock step shifts timestamps.
         let is_comparable = (0..self.scenario.primary()).all(|h| self.scenario.keeps_disk(h))
             && ![Kind::Clock, Kind::Damage, Kind::Clone]
                 .into_iter()
@@ -119,7 +126,8 @@ impl World {
         self.start(host);
         self.wait(START_TIME)?;
         let ports = self.external_ports(host)?;
-        // It names another node once it has tried to reach it, and tries three at a time.
+        // The history names another node only once the agent has tried to reach it. That takes a
+        // while, because the agent tries three at a time.
         self.wait(CONTACT_TIME)?;
         let kept = self.history(host, since)?;
         lock(&self.checks).check("history", kept == history, || {
@@ -129,7 +137,8 @@ impl World {
                 difference(&history, &kept)
             )
         });
-        // An agent that has only its saved catalog gives an error in place of an empty list.
+        // Treat an error as an empty list, because an agent that has only its saved catalog never
+        // claims that a service has no instances.
         let has_all = catalog == Ok(ports.clone().unwrap_or_default());
         lock(&self.checks).check("cold-start", has_all, || {
             format!("n{} has other external nodes: {}", host + 1, difference(&catalog, &ports))

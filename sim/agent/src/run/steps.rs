@@ -27,7 +27,8 @@ use crate::{
     workload::echo,
 };
 
-/// Shorter than the time in which a certificate must be renewed.
+/// The longest single jump of the clocks. It is short enough that agents can renew their
+/// certificates between jumps.
 const MAX_JUMP: Duration = Duration::from_secs(8 * 3600);
 const TIME_BETWEEN_JUMPS: Duration = Duration::from_secs(3);
 
@@ -41,7 +42,7 @@ const WRITES: [&str; 7] = [
     "/v1/config",
     "/v1/agent/check/fail",
 ];
-/// The faults of the step `aim`, with their numbers.
+/// The faults that the step `aim` can inject at the leader, each with its numeric argument.
 const LEADER_FAULTS: [(Kind, i64); 7] = [
     (Kind::Crash, 0),
     (Kind::Poweroff, 0),
@@ -57,13 +58,15 @@ const NEW_CLUSTER_TIME: Duration = Duration::from_secs(60);
 const WEB_CHECK_TIME: Duration = Duration::from_millis(2500);
 
 impl World {
-    /// Sends a signal to an agent that runs. After SIGTERM, it starts again this much later.
+    /// Sends a signal to the agent of `host`, if it runs. After SIGTERM, the agent starts again
+    /// `seconds` later.
     pub(super) fn signal(&mut self, host: usize, signal: Signal, seconds: u64) {
         let at = self.now() + Duration::from_secs(seconds);
         let program = &mut self.programs[host];
         if let Some(process) = &*program.process.borrow() {
             process.signal(signal).notify_one();
-            // A second SIGTERM ends it before it can say that it will be back.
+            // A second SIGTERM ends the agent before it can announce its restart, so its services
+            // may leave DNS.
             let is_second = signal == Signal::Terminate && program.returns_at.is_some();
             let runs_solo = host + 1 == self.scenario.primary();
             if is_second && runs_solo {
@@ -75,7 +78,7 @@ impl World {
         }
     }
 
-    /// Asks the agent that runs now to leave. It starts again this much later.
+    /// Asks the agent of `host` to leave the cluster, and starts it again after `pause`.
     fn leave(&mut self, host: usize, pause: Duration) {
         self.programs[host].returns_at = Some(self.now() + pause);
         let Some(process) = self.programs[host].process.borrow().clone() else { return };
@@ -89,6 +92,8 @@ impl World {
         });
     }
 
+    /// Starts or stops the listener of the service `web` on a host, and records the expected
+    /// health.
     pub(super) fn toggle(&mut self, host: usize) {
         let address = SocketAddr::from(([0; 4], WEB_PORT + host as u16));
         if self.listening.remove(&host).is_none()
@@ -142,7 +147,8 @@ impl World {
                 user.see(rotated.map_or_else(|why| why, |_| "the gossip key is replaced".into()));
             }),
             Kind::RotateKey => {
-                // The operator removes no key, and a keyring has room for eight.
+                // Cycle through seven new keys, because the operator removes none and a keyring
+                // holds only eight.
                 self.key = self.key % 7 + 1;
                 let number = self.key;
                 self.operate(|user| async move { drop(user.rotate_key(number).await) });
@@ -184,7 +190,8 @@ impl World {
     fn inject(&mut self, Step { kind, host, peer, number, .. }: Step) {
         let network = Arc::clone(&self.network);
         let machine = Arc::clone(&self.machines[host]);
-        // The configuration file of a host behind NAT has its address.
+        // A host behind NAT cannot change its address, because its configuration file advertises
+        // it.
         let may_move = !self.scenario.is_behind_nat(host);
         let is_client = (self.scenario.servers..self.scenario.primary()).contains(&host);
         match kind {
@@ -233,7 +240,8 @@ impl World {
                 self.lease(host, None);
                 self.lease(foreign, Some(address));
             }
-            // No protocol protects a server that returns with an old copy of its votes.
+            // Clone only clients: Raft is not safe if a server returns with an old copy of its
+            // votes.
             Kind::Clone if is_client && may_move && self.scenario.has("foreign") => {
                 let foreign = self.scenario.members();
                 self.power_off(foreign);
@@ -251,13 +259,15 @@ impl World {
             }
             Kind::Clock => machine.clock_offset_ms.store(self.skipped_ms + number * 1000, Relaxed),
             Kind::Heal => self.heal(),
-            // The scenario lacks what these need.
+            // These steps do nothing if the scenario lacks their feature, or the host does not
+            // qualify.
             Kind::Move | Kind::Reuse | Kind::Clone | Kind::Expire | Kind::Revoke => {}
             _ => unreachable!("the step {kind:?} has no effect"),
         }
     }
 
-    /// No process runs meanwhile, so only the wall clocks advance.
+    /// Cuts the power of all hosts for `ms` milliseconds. No process runs meanwhile, so it is
+    /// enough to advance the wall clocks.
     pub(super) fn outage(&mut self, ms: i64) {
         lock(&self.checks).outages += Duration::from_millis(ms.unsigned_abs());
         if ms > 0 {
@@ -313,13 +323,15 @@ impl World {
         Some(())
     }
 
-    /// Replaces all servers of a healthy cluster. Nobody touches a client.
+    /// Gives all servers of a healthy cluster empty disks, and restores a snapshot. The clients
+    /// must recover without help.
     fn restore(&mut self) -> Option<()> {
         self.prepare_new_hosts()?;
         let user = self.users[0].clone();
         let operator = self.users[0].clone();
         let snapshot: Bytes = if self.scenario.has("snapshots") {
-            // The next one has all that the operator has done.
+            // Wait for the next scheduled snapshot, so that it includes all of the operator's
+            // changes.
             self.wait(2 * SNAPSHOT_INTERVAL)?;
             let mut saved = snapshots::saved(&self.machines[0]).expect("snapshots are intact");
             saved.pop().expect("a healthy server has a snapshot").content.into()

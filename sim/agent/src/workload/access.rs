@@ -1,5 +1,6 @@
-//! Clients of the ACL system. An administrator changes it all the time, and requests with its
-//! tokens must get the verdict of a reference model, for a version that the agent may have.
+//! The ACL workload. An administrator keeps changing policies, roles and tokens, and each change
+//! makes a new version of a reference model. An agent's replica may lag, so each response must
+//! match the model in some version that the agent may still have.
 //!
 //! - `changes` is the administrator, and `login` has its auth method.
 //! - `probes` generates the requests.
@@ -34,37 +35,40 @@ pub(crate) use login::Issuer;
 use model::{Acls, Rights};
 use probes::{Decider, Fixtures, Generator, Probe, Verdict};
 
-/// What "at once" means: the time in which a change reaches an agent.
+/// The time in which an ACL change must reach an agent. The manual calls this "at once".
 const AT_ONCE: Duration = Duration::from_secs(1);
-/// The same for the second datacenter, with a replication token and without one.
+/// The time in which an ACL change must reach the second datacenter: with a replication token, and
+/// without one.
 const REPLICATION: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
-/// An agent without a replica says so after two seconds.
+/// How long to wait for a response. An agent without an ACL replica returns its error only after
+/// two seconds.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Time in which an agent that was started answers.
 const STARTUP: Duration = Duration::from_secs(3);
-/// Time in which the leader knows what an agent has allowed by default.
+/// Time in which an agent reports to the leader what it has allowed by default, for `acl suggest`.
 const SUGGESTION_DELAY: Duration = Duration::from_secs(4);
 const TOKEN_TTL: Duration = Duration::from_secs(60);
-/// The number of the anonymous token.
+/// The index of the anonymous token in `State::objects`.
 const ANONYMOUS: usize = 0;
 
 fn uuid(random: &mut Random) -> String {
     format!("{:08x}-0000-4000-8000-{:012x}", random.bits() >> 32, random.bits() >> 16)
 }
 
-/// What stays the same in all versions of a record.
+/// The properties of a policy, role or token that stay the same through its updates.
 #[derive(Clone, Debug, Default)]
 struct Object {
     /// `policy`, `role` or `token`.
     kind: &'static str,
-    /// Empty until the servers have chosen it.
+    /// The record's ID, or a token's accessor ID. Empty until the servers have assigned it.
     id: String,
     secret: String,
     /// The earliest and the latest time at which a token expires, since 1970.
     expiry: Option<(Duration, Duration)>,
-    /// The token of a login exists only in its datacenter.
+    /// Whether the token comes from a login, and so exists only in its own datacenter.
     is_login: bool,
-    /// Whether it must not be changed any more.
+    /// Whether the administrator must leave the record alone, for example because an unacknowledged
+    /// change may still take effect.
     is_pinned: bool,
 }
 
@@ -95,14 +99,14 @@ struct Beginning {
     at: Duration,
     /// The earliest wall clock of any host.
     clock: Duration,
-    /// For each host, the oldest version that it may have.
+    /// For each host, the oldest ACL version that its agent may have, given its earlier responses.
     floors: Vec<usize>,
-    /// The version that has had time to reach it.
+    /// For each host, the newest ACL version that has had time to reach it.
     due: Vec<usize>,
     refused: BTreeSet<(usize, usize)>,
 }
 
-/// The time from one restore to the next. Each has records of its own.
+/// The ACL workload from one snapshot restore to the next. Each round creates its own records.
 struct Round<'a> {
     user: &'a User,
     epoch: u32,
@@ -203,7 +207,8 @@ impl Round<'_> {
         }
     }
 
-    /// The tokens of these versions whose secrets are known.
+    /// The tokens with known secrets that exist in the latest version, or in the `back` versions
+    /// before it.
     fn tokens(&self, back: usize) -> Vec<usize> {
         let state = self.state.borrow();
         let versions = state.versions.since(state.versions.latest().saturating_sub(back));
@@ -211,7 +216,8 @@ impl Round<'_> {
         all.into_iter().filter(|number| !state.objects[*number].secret.is_empty()).collect()
     }
 
-    /// A request whose verdict at an agent the latest version changes.
+    /// Searches for a token and a request that the latest ACL version decides differently than the
+    /// previous one. Its response shows whether an agent has the change.
     fn find_witness(&self, host: usize, random: &mut Random) -> Option<(usize, Probe)> {
         let tokens = self.tokens(1);
         if tokens.is_empty() {
@@ -315,17 +321,19 @@ impl Round<'_> {
         Some(())
     }
 
-    /// Whether one process of the agent has run since then.
+    /// Whether the agent of `host` has run without a restart since `time`.
     fn has_run_since(&self, host: usize, time: Duration) -> bool {
         let is_remote = host >= self.user.scenario.primary();
         let has_run =
             |host| self.user.checks().conditions.started_at(host).is_some_and(|at| at < time);
-        // Only an outage of all hosts restarts it without a step that names it.
+        // Starts are not tracked in the second datacenter. Its agent restarts only by a step that
+        // names it, or by an outage of all hosts, which host 0 shows too.
         let others = [Kind::Outage, Kind::Age, Kind::RotateCa, Kind::Isolate, Kind::Lose];
         has_run(host) || is_remote && has_run(0) && self.user.has_had_only(&[host], &others)
     }
 
-    /// An agent that has a token needs no server for it, also after a restart.
+    /// Checks that an agent whose ACL replica has the token answers without a server, also after a
+    /// restart.
     fn expect_answer(
         &self,
         host: usize,
@@ -354,7 +362,8 @@ impl Round<'_> {
         }
     }
 
-    /// Whether an agent with default allow need not have a replica, and has not shown one.
+    /// Whether an agent with default allow may still be without an ACL replica: none is due yet,
+    /// and no refusal has shown that it has one.
     fn may_lack_replica(&self, host: usize, began: &Beginning) -> bool {
         let refused_at = self.state.borrow().refused_at.get(&host).copied();
         self.settings.allows_by_default
@@ -371,6 +380,10 @@ impl Round<'_> {
     }
 
     /// Compares a response with the model.
+    ///
+    /// The response does not say which ACL version has decided it. After the special cases (no
+    /// replica yet, expired and local tokens), this finds the newest version that gives the same
+    /// verdict. There must be such a version, and `expect_age` checks that it is recent enough.
     fn judge(&self, host: usize, began: &Beginning, asked: (usize, &Probe), response: &Response) {
         let (token, probe) = asked;
         let object = self.state.borrow().objects[asked.0].clone();
@@ -434,7 +447,8 @@ impl Round<'_> {
         self.expect_age(host, began, asked, got, newest);
     }
 
-    /// The version that has decided must not be too old. `newest`: it is at most this one.
+    /// Checks that the agent has not decided by outdated ACLs. `newest` is the newest version that
+    /// gives the verdict `got`.
     fn expect_age(
         &self,
         host: usize,
@@ -474,7 +488,8 @@ impl Round<'_> {
             );
         }
         let is_served = self.user.checks().conditions.served_since(host).is_some();
-        // A server that has lost its leadership may refuse by old rules.
+        // A deposed leader may still refuse by old rules, so a refusal must be current only while
+        // the agent has had a working leader.
         if probe.decider == Decider::Leader && !is_unknown {
             let is_current = got == Verdict::Allowed || self.user.is_fully_served(host, began.at);
             let version = self.state.borrow().versions.acknowledged(began.at);
@@ -500,7 +515,7 @@ impl Round<'_> {
         self.learn(host, began, asked, got);
     }
 
-    /// Whether a list may have been filtered for an earlier form of this very token.
+    /// Whether the response may be a cached list that was filtered before this token was updated.
     fn may_be_cached(&self, (token, probe): (usize, &Probe), version: usize) -> bool {
         let state = self.state.borrow();
         let [old, new, ..] = state.versions.since(version) else { return false };
@@ -512,7 +527,8 @@ impl Round<'_> {
     /// The latest version that gives this verdict.
     fn newest_match(&self, host: usize, asked: (usize, &Probe), got: Verdict) -> Option<usize> {
         let scenario = &self.user.scenario;
-        // Without a replication token, a token and its policies are copied one by one.
+        // Without a replication token, the second datacenter copies a token and its policies one by
+        // one. It may then mix versions, so accept both allowed and denied.
         let is_mixed = host >= scenario.primary() && !scenario.has("replication");
         self.state.borrow().versions.since(0).iter().rposition(|acls| {
             let want = self.expected(acls, asked, host);
@@ -521,7 +537,8 @@ impl Round<'_> {
         })
     }
 
-    /// A verdict shows how new a replica is at least. A deleted token never works again.
+    /// Raises the oldest version that the agent's replica may have, as far as the verdict proves
+    /// it. Also checks that a deleted token never works again.
     fn learn(&self, host: usize, began: &Beginning, asked: (usize, &Probe), got: Verdict) {
         let is_revived = began.refused.contains(&(host, asked.0)) && got != Verdict::UnknownToken;
         self.check("deleted-token", !is_revived, || format!("it works again at n{}", host + 1));
@@ -532,7 +549,8 @@ impl Round<'_> {
         if asked.1.decider != Decider::Agent || asked.0 == ANONYMOUS {
             return;
         } else if got == Verdict::UnknownToken {
-            // It is not just newer than the replica.
+            // Count the token as deleted only if the replica has had it. Otherwise it may just be
+            // too new.
             if state.versions.since(0)[..=floor].iter().any(|acls| acls.contains_key(&asked.0)) {
                 state.refused.insert((host, asked.0));
             }

@@ -24,14 +24,15 @@ struct Deployment<'a> {
     random: &'a mut Random,
     port: u16,
     listing: Listing,
-    /// The status of its TTL check, which maintenance mode overrides.
+    /// The status of the instance's TTL check. Maintenance mode overrides it in listings.
     status: Health,
     /// The port and host of an instance whose alias check follows this one.
     alias: Option<(u16, usize)>,
 }
 
 impl User {
-    /// Deploys one instance after the other on this host. `lane` tells such programs apart.
+    /// Deploys one instance after the other on this host. Concurrent calls need different values of
+    /// `lane` (0 or 1), which give them separate ports.
     pub(super) async fn deploy(&self, lane: u16, mut random: Random) {
         let first = FIRST_PORT + self.host() as u16 * PORTS_PER_HOST;
         let mut abandoned = None;
@@ -43,8 +44,10 @@ impl User {
             let user = self;
             let random = &mut random;
             Deployment { user, random, port, listing, status: health, alias: None }.run().await;
-            // What stays would fill the catalog of a `packed` cluster. The last instance that is
-            // still checked does stay. With a full disk, even a failed registration is in effect.
+            // Deregister leftovers, which would fill the small catalog of a `packed` cluster. Keep
+            // only the latest one whose state is known, so that lookups still check it. An instance
+            // in an unknown state may exist: on a full disk, even a failed registration takes
+            // effect.
             let is_listed = self.checks().instances.0.get(&port).map(|it| it.listing.is_some());
             let leftover = match is_listed {
                 Some(true) => abandoned.replace(port),
@@ -52,7 +55,7 @@ impl User {
                 None => Some(port),
             };
             if let Some(port) = leftover {
-                // The next port is that of its alias.
+                // Stop checking the instance, and also its alias, which has the next port.
                 self.checks().instances.0.retain(|other, _| ![port, port + 1].contains(other));
                 let line = format!("PUT /v1/agent/service/deregister/{port}");
                 let _ = self.client.ask(&line, "").await;
@@ -85,7 +88,7 @@ impl Deployment<'_> {
         self.deregister().await
     }
 
-    /// Most changes last until all agents must have them.
+    /// Waits between two changes, usually for long enough that all agents must have the first one.
     async fn pause(&mut self) -> Option<()> {
         let longest = self.random.pick(&[300, 6000, 9000]);
         sleep(Duration::from_millis(self.random.between(longest / 2, longest))).await;
@@ -117,7 +120,8 @@ impl Deployment<'_> {
             let source = Some(instance.host);
             let mut alias = Instance { listing, host, source, ..instance.clone() };
             alias.is_immediate = false;
-            // A third host would have to pass the change on.
+            // Do not check the alias after a change at another agent: that takes one more hop than
+            // `Instance` can describe.
             if instance.source.is_none() {
                 checks.instances.0.insert(port, alias);
             }
@@ -125,7 +129,8 @@ impl Deployment<'_> {
         checks.instances.0.insert(self.port, instance);
     }
 
-    /// The status of a health check is saved in the background, if the disk has space.
+    /// Records that a new check status is not durable at once: it is saved in the background, and
+    /// perhaps never if the scenario fills a disk.
     fn save_later(&self, instance: &mut Instance) {
         let may_fail = self.user.scenario.has_step(Kind::Fill);
         let at = if may_fail { Duration::MAX } else { instance.since + STATUS_SAVE_TIME };
@@ -134,7 +139,7 @@ impl Deployment<'_> {
 
     fn definition(&mut self, ttl: &str) -> Value {
         self.listing.tag = format!("v{}", self.random.bits() % 1_000_000);
-        // Some records do not fit into a datagram.
+        // Sometimes add so much metadata that the record does not fit into a gossip datagram.
         let meta = (0..self.random.pick(&[0, 0, 0, 5])).map(|n| (format!("m{n}"), "x".repeat(400)));
         json!({
             "Meta": Value::from_iter(meta),
@@ -161,7 +166,7 @@ impl Deployment<'_> {
         let id = port.to_string();
         let tags = ["alias"];
         let service = json!({"ID": id, "Name": "app", "Port": port, "Tags": tags, "Check": check});
-        // An empty disk would forget it.
+        // Use only a host that keeps its disk, because it would otherwise lose the alias.
         if self.user.scenario.keeps_disk(client.stack.host)
             && client.ask("PUT /v1/agent/service/register", service.to_string()).await.is_ok()
         {
@@ -176,7 +181,8 @@ impl Deployment<'_> {
         self.change(&self.user.client, &line, &json!({"Status": name(self.status)})).await?;
         self.listing.health = self.status;
         self.note(Some(self.listing.clone()), |instance| self.save_later(instance));
-        // What follows may change nothing else, and then saves nothing.
+        // Wait until the status is on disk. The next request counts as durable at once, but saves
+        // nothing if it changes nothing.
         sleep(STATUS_SAVE_TIME).await;
         (!self.user.scenario.has_step(Kind::Fill)).then_some(())
     }
@@ -220,7 +226,7 @@ impl Deployment<'_> {
         self.deregister().await.and(None)
     }
 
-    /// A held registration ends with its connection.
+    /// Registers the instance with `?hold`, and expects it to end when the connection closes.
     async fn hold(&mut self) -> Option<()> {
         let definition = self.definition(FOREVER);
         let life = self.user.agent_started_at()?;
@@ -239,7 +245,8 @@ impl Deployment<'_> {
         Some(())
     }
 
-    /// Another agent, which must have the instance as it is now.
+    /// Picks a random agent. Returns `None` unless it must already know the instance's current
+    /// state.
     fn informed_agent(&mut self) -> Option<Client> {
         let client = self.user.some_agent(self.random);
         let checks = self.user.checks();

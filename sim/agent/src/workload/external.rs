@@ -25,7 +25,8 @@ impl User {
         }
     }
 
-    /// Gives the node up as soon as nobody knows its state.
+    /// Registers one external node, changes it a few times, and removes it. Stops early if a failed
+    /// request or a restore leaves its state unknown.
     async fn manage_external_node(&self, port: u16, random: &mut Random) -> Option<()> {
         let id = format!("00000000-0000-4000-8000-{port:012}");
         let mut node = format!("far-{port}");
@@ -70,7 +71,8 @@ impl User {
         Some(())
     }
 
-    /// Says if an agent need not have had the previous write of a node yet.
+    /// A suffix for failure messages, which says if the agent of `client` may still have lacked the
+    /// node's previous write.
     fn remark_on_order(&self, last: &Instance, client: &Client) -> &'static str {
         let checks = self.checks();
         let is_linked = checks.conditions.linked_since(last.host, client.stack.host).is_some();
@@ -92,7 +94,7 @@ impl User {
             } else {
                 self.mistype(&client, &node, &mut random).await;
             }
-            // A node that stays disturbs nobody.
+            // Ignore a failed cleanup, because a leftover node affects no other check.
             let _ =
                 client.ask("PUT /v1/catalog/deregister", json!({"Node": node}).to_string()).await;
         }

@@ -11,9 +11,10 @@ use crate::{client::Client, cluster::MANAGEMENT, random::Random, scenario::Kind}
 
 /// Time in which an agent with full service answers a request for the leader.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
-/// Time in which a key goes after its TTL.
+/// Time in which a key must be deleted after its TTL has ended.
 const EXPIRY_TIME: Duration = Duration::from_secs(1);
-/// The same after the election of a leader, which spares keys for 5 s.
+/// Time after an election in which an expired key must be deleted. A new leader deletes no keys for
+/// 5 s.
 const EXPIRY_TIME_OF_NEW_LEADER: Duration = Duration::from_secs(6);
 
 /// The index and the value of a key. A missing one has the index 0.
@@ -108,7 +109,8 @@ impl User {
         Some((response.json()["Results"][0]["KV"]["ModifyIndex"].as_u64()?, value.into()))
     }
 
-    /// Any server answers a stale read, also without a leader.
+    /// Reads a key with `?stale`, and checks that this succeeds if the servers are reachable, even
+    /// without a leader.
     async fn read_stale(&self, key: &str) -> Option<Version> {
         let began = self.now();
         let here = self.host();
@@ -173,7 +175,8 @@ impl User {
         let written_at = written_at.ok()?;
         let mut checks = self.checks();
         let remark = checks.conditions.remark_since(began);
-        // A server that the leader does not reach may be behind for as long as that lasts.
+        // Check a stale read only without faults, because a server that the leader cannot reach may
+        // lag indefinitely.
         if mode == "&stale" && checks.conditions.calm_since().is_none() {
             return None;
         }
@@ -186,7 +189,8 @@ impl User {
         Some(())
     }
 
-    /// A key stays until its last TTL is over, and then goes. A write without a TTL removes that.
+    /// Checks that a key exists until its latest TTL has ended, and is then deleted. A write
+    /// without a TTL must cancel the expiry.
     async fn let_key_expire(&self, key: &str, random: &mut Random) -> Option<()> {
         let client = self.some_agent(random);
         let epoch = self.checks().begin()?;
@@ -197,7 +201,7 @@ impl User {
         let mut expires = true;
         if renewal < 3 {
             sleep(ttl / 2).await;
-            ttl = ttl * 2;
+            ttl *= 2;
             began = self.checks().true_time();
             expires = renewal > 0;
             let text = format!("{}ms", ttl.as_millis());
@@ -219,7 +223,8 @@ impl User {
             if checks.begin() != Some(epoch) {
                 return None;
             }
-            // A server that starts with a wrong clock cannot know how long it was down.
+            // A server that starts with a wrong clock cannot know how long it was down, so the time
+            // of the expiry is not checked then.
             let is_exact = !self.scenario.has_step(Kind::Clock) || !checks.has_restarted;
             let age = checks.true_time() - began;
             let may_be_gone = expires && (age + WAKE_TIME >= ttl || !is_exact);

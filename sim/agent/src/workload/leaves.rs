@@ -23,13 +23,13 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// The certificate that an agent has given last.
 struct Leaf {
     pem: Pem,
-    /// When it expires, since 1970.
+    /// When the certificate expires, as Unix time.
     end: Duration,
-    /// When it was first seen.
+    /// When the agent first returned this certificate.
     seen_at: Duration,
-    /// Whether its agent has had the time to save it.
+    /// Whether the agent has had time to save the certificate.
     is_saved: bool,
-    /// The ID of the last CA against which it was verified.
+    /// The ID of the last CA against which the certificate was verified.
     root: Value,
 }
 
@@ -45,7 +45,8 @@ fn is_signed(leaf: &Pem, roots: &Value) -> Option<()> {
 }
 
 impl User {
-    /// Asks two agents in turn, for the whole cluster.
+    /// Keeps fetching leaf certificates from two agents, and checks them. Only the user of the
+    /// first host does this.
     pub(super) async fn use_certificates(&self) {
         let mut random = Random::new(self.scenario.seed, "leaves");
         let hosts = [self.pick_agent(&mut random), self.scenario.primary() - 1];
@@ -122,7 +123,8 @@ impl User {
         Some(())
     }
 
-    /// An agent gives the same certificate until it is due, also after a restart without servers.
+    /// Checks that an agent returns the same certificate until its renewal is due, also after a
+    /// restart without servers.
     fn expect_kept(
         &self,
         epoch: u32,

@@ -9,7 +9,8 @@ use super::{SESSION_TTL, User};
 use crate::{random::Random, scenario::Kind};
 
 impl User {
-    /// Whether the node stays. Its sessions end with it.
+    /// Whether no step makes this host's node leave, replaces it or clones it, which could end its
+    /// sessions.
     pub(crate) fn keeps_sessions(&self) -> bool {
         let ends = [Kind::Leave, Kind::Replace, Kind::Clone];
         !self.scenario.steps.iter().any(|s| s.host == self.host() && ends.contains(&s.kind))
@@ -55,8 +56,8 @@ impl User {
         }
     }
 
-    /// Reads the `LockIndex` of a session's lock. It is above all that were seen before, and of
-    /// which `highest` has the last one with its epoch.
+    /// Reads the `LockIndex` of the lock that `session` holds, and checks that it has risen.
+    /// `highest` is the previous `LockIndex`, with the epoch in which it was seen.
     async fn fencing_token(&self, session: &str, highest: (u64, u32)) -> Option<u64> {
         if self.scenario.has("consul") {
             return None;
@@ -80,7 +81,9 @@ impl User {
         Some(token)
     }
 
-    /// A fenced write succeeds while the session lasts for sure, and not after its end.
+    /// Checks a write with the fencing token `token`. It must succeed before `until`, while the
+    /// session certainly exists. It must fail if `until` is `None`, which means that the session
+    /// was destroyed.
     async fn expect_fenced_write(
         &self,
         token: Option<u64>,

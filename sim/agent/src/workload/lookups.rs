@@ -46,7 +46,7 @@ pub(super) fn listings(response: &Response) -> BTreeMap<u16, Vec<Listing>> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Due {
     Listed(Instance),
-    /// Its agent is dead.
+    /// The instance must not be in DNS, because the agent of this host, which owns it, is dead.
     NotInDns(usize),
 }
 
@@ -81,7 +81,8 @@ impl User {
         all.filter_map(|(port, instance)| Some((*port, due(instance)?))).collect()
     }
 
-    /// Runs a lookup. Returns its result, and what was due for all of its time.
+    /// Runs a lookup. Returns its result, and the expectations that held both before and after it.
+    /// The others cannot be checked, because they raced with the lookup.
     async fn look_up<T>(
         &self,
         service: &str,
@@ -190,7 +191,8 @@ impl User {
         tokio::join!(biased; look, self.follow(followed, &watched));
     }
 
-    /// A blocking query that has begun before a read, and has another result, returns soon.
+    /// If `read` differs from the result that the pending blocking query waits on, checks that this
+    /// query returns soon.
     async fn expect_wake_up(&self, read: &Response, watched: &RefCell<Option<Waiting>>) {
         let Some(waiting) = watched.borrow().clone() else { return };
         if waiting.since + WAKE_TIME < self.now() && waiting.result != listings(read) {
@@ -234,8 +236,8 @@ impl User {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Waiting {
     since: Duration,
-    /// When its agent was started.
+    /// When the queried agent was started, which reveals a restart.
     agent: Duration,
-    /// The result whose index it has.
+    /// The previous result, whose index the query has sent.
     result: BTreeMap<u16, Vec<Listing>>,
 }

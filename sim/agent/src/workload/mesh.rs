@@ -29,12 +29,13 @@ use crate::{
     scenario::Kind,
 };
 
-/// What "at once" means: the time in which a change reaches a proxy.
+/// The time in which a change must reach a proxy. The manual calls this "at once".
 const AT_ONCE: Duration = Duration::from_secs(2);
-/// A proxy waits five seconds for each instance.
+/// How long a client waits for a new connection. The proxy may try both instances, for five seconds
+/// each.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(12);
 const ECHO_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time after which a proxy prefers an instance again that has failed.
+/// Time after which a proxy stops avoiding an instance that it has failed to reach.
 const PENALTY: Duration = Duration::from_secs(6);
 const SIDECAR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of consecutive connections whose shares are compared with the weights.
@@ -48,25 +49,27 @@ const PAIRS: [(&str, &str); 4] = [("web", "cache"), ("*", "cache"), ("web", "*")
 /// The steps that end no connection.
 const GENTLE: [Kind; 5] = [Kind::Crash, Kind::Restart, Kind::Upgrade, Kind::RotateCa, Kind::Age];
 
-/// What the servers have.
+/// One version of the servers' state that decides whether `web` may connect to `cache`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Permissions {
-    /// Whether each of [`PAIRS`] allows, if it exists.
+    /// For each of [`PAIRS`], whether its intention allows connections. `None` if it has no
+    /// intention.
     intentions: [Option<bool>; 4],
     /// Whether the token of the proxies exists, and may write `cache`.
     has_token: bool,
-    /// False until all has been written once.
+    /// False until the administrator has set all intentions and the token once. Until then, any
+    /// outcome is accepted.
     is_known: bool,
 }
 
 #[derive(Debug, Default)]
 struct Instance {
-    /// Its tasks, while it listens.
+    /// The task that serves the instance. `None` while the instance is stopped.
     server: Option<JoinSet<()>>,
     is_in_maintenance: bool,
-    /// When one of these has changed.
+    /// When `server` or `is_in_maintenance` last changed.
     changed_at: Duration,
-    /// Whether a connection has reached it.
+    /// Whether any connection has reached the instance.
     was_reached: bool,
     stopped_at: Option<Duration>,
 }
@@ -86,11 +89,11 @@ struct Connection {
     number: u32,
     instance: usize,
     opened_at: Duration,
-    /// The oldest version that a proxy may have had since.
+    /// The oldest version of the permissions that either proxy may have had since `opened_at`.
     floor: usize,
 }
 
-/// The time from one restore to the next.
+/// The mesh workload from one snapshot restore to the next.
 struct Round<'a> {
     user: &'a User,
     epoch: u32,
@@ -100,11 +103,12 @@ struct Round<'a> {
     instances: RefCell<Vec<Instance>>,
     accepted: Accepted,
     open: RefCell<Vec<Connection>>,
-    /// One that has not answered in time.
+    /// A connection that has not answered in time. `expect_ends` checks that it recovers or closes.
     silent: RefCell<Option<Connection>>,
 }
 
-/// An instance of `cache`. It answers the number of a connection with its own.
+/// Runs an instance of `cache`. A client sends the number of its connection, and gets `instance`
+/// back.
 async fn serve(listener: TcpListener, instance: u32, accepted: Accepted) {
     let mut connections = JoinSet::new();
     while let Ok((mut stream, _)) = listener.accept().await {
@@ -114,7 +118,7 @@ async fn serve(listener: TcpListener, instance: u32, accepted: Accepted) {
             let mut known = None;
             while let Ok(number) = stream.read_u32().await {
                 accepted.borrow_mut().insert(*known.insert(number));
-                // The next read fails, too.
+                // Ignore a failed write: the next read then fails too, and ends the loop.
                 let _ = stream.write_u32(instance).await;
             }
             known.map(|number| accepted.borrow_mut().remove(&number))
@@ -122,7 +126,7 @@ async fn serve(listener: TcpListener, instance: u32, accepted: Accepted) {
     }
 }
 
-/// The instance at the other end.
+/// Sends the connection's number, and returns the index of the `cache` instance that answers.
 async fn echo(stream: &mut TcpStream, number: u32, patience: Duration) -> Result<usize, Silence> {
     let exchange = async { stream.write_u32(number).await.and(stream.read_u32().await) };
     let answer = timeout(patience, exchange).await.map_err(|_| Silence::TimedOut)?;
@@ -156,7 +160,8 @@ impl User {
                 () = round.expect_ends() => {}
             }
             drop(round);
-            // The ports of the instances are free after that.
+            // Let the aborted tasks close their listeners before the next round binds the same
+            // ports.
             sleep(ECHO_TIMEOUT).await;
         }
     }
@@ -205,7 +210,8 @@ impl Round<'_> {
         }
     }
 
-    /// Makes one change. Returns the same as [`Self::insist`].
+    /// Sends the request that changes the permissions to `next`, until it is acknowledged. Returns
+    /// false if an attempt has failed.
     async fn change(&self, next: Permissions, request: Request, random: &mut Random) -> bool {
         self.versions.borrow_mut().propose(next);
         self.user.see(format!("the mesh gets {next:?}"));
@@ -254,8 +260,8 @@ impl Round<'_> {
         self.change(next, Request::new(line, &token), random).await
     }
 
-    /// Changes something for a while. What has had a failed attempt stays as it is, because that
-    /// attempt may still take effect.
+    /// Keeps changing the intentions, the proxies' token and the instances. After a failed attempt,
+    /// the intentions or the token are left alone, because that attempt may still take effect.
     async fn administer(&self, mut random: Random) {
         let random = &mut random;
         let count = self.instances.borrow().len();
@@ -358,12 +364,14 @@ impl Round<'_> {
             .all(|p| p.is_known && p.has_token && self.allows(p))
     }
 
-    /// Data has passed, so both proxies must have a version that allows it.
+    /// Called after a connection has carried data. Checks that each of the two proxies may have a
+    /// version of the permissions that allows this.
     fn expect_permission(&self, floors: &[usize], instance: usize, what: &str, patience: Duration) {
         let versions = self.versions.borrow();
         let remark = self.user.checks().conditions.remark();
         for (host, needs_token) in [(self.source, false), (instance, true)] {
-            // The floors do not rise during a partial fault, so that its failures name it.
+            // `floors` does not rise while a link or port is blocked. Apply the deadline here
+            // instead, so that a failure is reported during that fault, and its message names it.
             let due = versions.due(&self.user.checks(), host, AT_ONCE + patience);
             let window = versions.since(floors[host].max(due));
             let allows =
@@ -387,7 +395,7 @@ impl Round<'_> {
             || started_at.is_none_or(|at| at + SIDECAR_CHECK_INTERVAL + AT_ONCE <= now)
     }
 
-    /// Whether a connection that has begun then must have reached an instance.
+    /// Whether a connection that was opened at `began` must have reached an instance.
     fn must_connect(&self, floors: &[usize], began: Duration) -> bool {
         let instances = self.instances.borrow();
         let is_ready = |(host, one): &(usize, &Instance)| {
@@ -396,7 +404,8 @@ impl Round<'_> {
         };
         let calm = self.user.checks().conditions.calm_since();
         let is_calm = calm.is_some_and(|since| since <= began);
-        // An agent that is down renews no certificate, and its instance is the last choice.
+        // Once hours have passed, a stopped agent is no longer harmless: it renews no certificate,
+        // and proxies choose its instance last.
         let has_aged = self.user.has_had(Kind::Age);
         let all_hosts: Vec<_> = (0..=self.source).collect();
         let is_gentle = match has_aged {
@@ -497,7 +506,8 @@ impl Round<'_> {
                 continue;
             };
             let has_ended = timeout(DEAD_HOST, stream.read_u32()).await.is_ok();
-            // Some packets pass a link that loses others.
+            // Excuse packet loss: enough packets may pass to keep the connection open without an
+            // answer.
             self.check("mesh-ends", has_ended || self.user.has_had(Kind::Lose), || {
                 format!("a connection to n{} neither works nor ends", instance + 1)
             });

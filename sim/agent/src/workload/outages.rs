@@ -28,7 +28,8 @@ impl User {
         let may_leave = |host: usize| {
             self.scenario.steps.iter().any(|step| step.kind == Kind::Leave && step.host == host)
         };
-        // In a cluster of two, the silence of the other member always counts.
+        // In a cluster of two, an agent always takes the other member's silence for a failure, so
+        // this check needs a third member.
         let has_third_member = (0..self.scenario.primary())
             .any(|host| host != here && host != owner && !may_leave(host));
         let mut checks = self.checks();
@@ -152,7 +153,8 @@ impl User {
                 continue;
             };
             let is_calm = self.checks().conditions.calm_since().is_some_and(|at| at <= began);
-            // Only the first move to another agent may cost an answer. `app` changes all the time.
+            // `web` does not change in a healthy cluster, unlike `app`, so its query must block.
+            // Only the first switch to another agent may return early.
             if is_calm && service == "web" && known.is_some() && self.now() < began + WAIT {
                 needless_answers += 1;
                 let why = || format!("n{} does not wait: {request}", agent.stack.host + 1);

@@ -18,7 +18,7 @@ pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
-    /// Such as `GET /v1/kv/a`.
+    /// The method and the path, such as `GET /v1/kv/a`.
     pub(crate) line: String,
     pub(crate) token: String,
     pub(crate) body: String,
@@ -113,7 +113,7 @@ impl User {
         self.pipeline(host, &[request]).await?.receive(CHANGE_TIMEOUT).await.ok()
     }
 
-    /// Sends requests to the agent of any host. `None`: none has left.
+    /// Sends requests to the agent of `host` on one connection. Returns `None` if none was sent.
     pub(super) async fn pipeline(&self, host: usize, requests: &[Request]) -> Option<Pipeline> {
         let mut stream = self.connect_on(host, HTTP_PORT).await?;
         let mut text = String::new();

@@ -36,7 +36,7 @@ impl User {
         }
     }
 
-    /// Autopilot calls exactly the servers healthy that run.
+    /// Checks that autopilot reports running servers as healthy, and dead ones as unhealthy.
     async fn expect_health(&self, client: &Client) -> Option<()> {
         let began = self.now();
         let here = client.stack.host;
@@ -62,7 +62,8 @@ impl User {
         Some(())
     }
 
-    /// In a calm cluster, another server takes over. The other clients must notice nothing.
+    /// Transfers the leadership, and checks that another server leads unless a fault has
+    /// intervened. `calm` is the time since which the cluster has had no fault.
     async fn transfer_leadership(&self, client: &Client, calm: Duration, old: &Value) {
         let result = client.ask("POST /v1/operator/raft/transfer-leader", "").await.map(drop);
         let now = self.now();

@@ -1,5 +1,6 @@
-//! Jobs whose session depends on their node, a health check or a TTL. A session ends when one of
-//! them says so, and not before. Then its lock is free, after the lock delay.
+//! Jobs that hold a lock with a session that depends on their node, a health check or a TTL. The
+//! session must end when one of these fails or expires, and not before. Its lock must then be free
+//! after the lock delay.
 
 use std::time::Duration;
 
@@ -11,11 +12,11 @@ use crate::{client::Client, cluster::MANAGEMENT, random::Random};
 
 /// Time for which the node of a session may be failed, or its check unknown.
 const NODE_GRACE: Duration = Duration::from_secs(10);
-/// Time in which the leader acts on what its agent knows.
+/// Time in which the leader ends a session once its agent knows of a reason.
 const REVIEW_TIME: Duration = Duration::from_secs(2);
 const LOCK_DELAY: Duration = Duration::from_secs(3);
 const CHECK_TTL: Duration = Duration::from_secs(2);
-/// A job gives up if nothing is due for this long.
+/// How long a job waits for its session to end while faults keep any deadline from applying.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What ends a session.
@@ -45,7 +46,7 @@ impl Cause {
         !matches!(self, Self::Destroyed | Self::NotRenewed)
     }
 
-    /// The time after it in which the session ends.
+    /// The time in which a session must end after this cause.
     fn bound(self) -> Duration {
         match self {
             Self::Destroyed => Duration::ZERO,
@@ -57,11 +58,12 @@ impl Cause {
     }
 }
 
-/// A method returns `None` if nothing more can be said about the session.
+/// One session with its lock, from creation to takeover. A method returns `None` if a fault leaves
+/// the session's state unknown, which ends the job.
 struct Job<'a> {
     user: &'a User,
     random: &'a mut Random,
-    /// The ID of its service, and the KV key that it locks.
+    /// The ID of the job's service, and also the KV key that the job locks.
     name: String,
     cause: Cause,
     session: String,
@@ -70,7 +72,8 @@ struct Job<'a> {
     /// Monotonic times: when the last renewal has begun, and when the session has last existed.
     renewed_at: Duration,
     seen_at: Duration,
-    /// Number of disks that its host has lost before.
+    /// The number of disks that the host had lost when the job began. A higher count means that it
+    /// was replaced.
     disks: usize,
 }
 
@@ -99,7 +102,7 @@ impl User {
                 disks,
             };
             job.run().await;
-            // What stays disturbs nobody.
+            // Ignore a failed cleanup, because a leftover service affects no other check.
             let _ = job.put(&format!("agent/service/deregister/{}", job.name), &Value::Null).await;
         }
     }
@@ -156,7 +159,8 @@ impl Job<'_> {
         Some(exists.map(|exists| (exists, client.stack.host)))
     }
 
-    /// The session has ended, although the job has not done that.
+    /// Called when the session has ended by itself. Checks that there was a reason: an expired TTL
+    /// or an unhealthy node.
     fn expect_reason(&self) {
         let mut checks = self.user.checks();
         let host = self.user.host();
@@ -220,7 +224,7 @@ impl Job<'_> {
         Some(true)
     }
 
-    /// Ends the session by its cause, and waits for that.
+    /// Triggers `self.cause`, and checks that the session ends in time.
     async fn end(&mut self) -> Option<()> {
         let name = self.name.clone();
         let life = self.user.agent_started_at();
@@ -246,7 +250,8 @@ impl Job<'_> {
         }
         let caused_at = self.user.now();
         let host = self.user.host();
-        // A full disk saves nothing, and the TTL of a check begins anew with its agent.
+        // A restart of the agent may undo the cause: a full disk has not saved it, and the TTL of a
+        // check may begin anew.
         let is_durable = self.user.checks().conditions.linked_since(host, host).is_some()
             && self.cause != Cause::CheckLapses;
         while self.user.now() < caused_at + PATIENCE {

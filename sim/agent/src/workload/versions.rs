@@ -17,19 +17,24 @@ pub(super) const SAVE_DELAY: Duration = Duration::from_secs(5);
 /// What is known of one agent's replica.
 #[derive(Clone, Debug, Default)]
 struct Replica {
-    /// When its process was started, and how far the clocks had jumped by then.
+    /// When the agent was started, and how far the clocks had jumped by then.
     process: Option<(Duration, Duration)>,
-    /// The last time at which that process ran, without a jump.
+    /// When the agent was last seen running, not counting the time after a clock jump.
     ran_at: Duration,
-    /// Since when it has at least which version.
+    /// Lower bounds in rising order: from each time on, the replica has had at least this version.
     floors: Vec<(Duration, usize)>,
 }
 
-/// See the module documentation. Version 0 is the state before the first change.
+/// All versions of a replicated state, and the oldest one that each agent may still have. Version 0
+/// is the state before the first change.
+///
+/// A running agent never goes back to an older version. A restart may take it back, but not behind
+/// a version that it had for [`SAVE_DELAY`] before it stopped.
 #[derive(Debug)]
 pub(super) struct Versions<S> {
     states: Vec<S>,
-    /// When each was acknowledged. The last one may be missing.
+    /// When each version was acknowledged. The latest version has no entry while its change is
+    /// pending.
     acknowledged_at: Vec<Duration>,
     replicas: Vec<Replica>,
 }
@@ -54,7 +59,8 @@ impl<S> Versions<S> {
         &self.states[self.latest()]
     }
 
-    /// A change begins.
+    /// Adds a version before its request is sent, because agents may have it before the
+    /// acknowledgement.
     pub(super) fn propose(&mut self, state: S) {
         self.states.push(state);
     }
@@ -64,7 +70,7 @@ impl<S> Versions<S> {
         debug_assert!(self.acknowledged_at.len() <= self.states.len(), "no change was proposed");
     }
 
-    /// The latest version that was acknowledged by then.
+    /// The latest version that was acknowledged at or before `time`.
     pub(super) fn acknowledged(&self, time: Duration) -> usize {
         self.acknowledged_at.partition_point(|at| *at <= time) - 1
     }
@@ -74,7 +80,7 @@ impl<S> Versions<S> {
         self.replicas.get(host).and_then(|r| r.floors.last()).map_or(0, |(_, version)| *version)
     }
 
-    /// An agent has this version or a later one.
+    /// Records that the agent of `host` has at least `version`.
     pub(super) fn raise(&mut self, host: usize, version: usize, now: Duration) {
         if version > self.floor(host)
             && let Some(replica) = self.replicas.get_mut(host)
@@ -83,7 +89,7 @@ impl<S> Versions<S> {
         }
     }
 
-    /// Notices restarts. An agent then has what it has saved.
+    /// Lowers the floor of each restarted agent to the version that it has certainly saved.
     pub(super) fn observe(&mut self, checks: &Checks) {
         for (host, replica) in self.replicas.iter_mut().enumerate() {
             let Some(started_at) = checks.conditions.started_at(host) else { continue };
@@ -91,7 +97,8 @@ impl<S> Versions<S> {
                 replica.floors.retain(|(at, _)| *at + SAVE_DELAY <= replica.ran_at);
                 replica.process = Some((started_at, checks.skipped));
             }
-            // A jump makes a write look slow, and the agent then waits long with the next one.
+            // Count on no more saves after a clock jump. The jump makes a disk write look slow, so
+            // the agent delays the next one for long.
             if replica.process == Some((started_at, checks.skipped)) {
                 replica.ran_at = checks.now();
             }
@@ -134,7 +141,8 @@ impl User {
         }
     }
 
-    /// Checks an invariant, unless a restore has begun. `why` may use the checks.
+    /// Checks an invariant, unless a restore has ended `epoch`. `why` runs while `Checks` is
+    /// unlocked, so it may call `self.checks()`.
     pub(super) fn check_in(
         &self,
         epoch: u32,
@@ -174,7 +182,8 @@ impl User {
         self.has_had_only(&[host], &[of_links, others].concat())
     }
 
-    /// Whether an agent has had full service since then, on a network without partial faults.
+    /// Whether the agent of `host` has reached a quorum of servers ever since `since`, and no link
+    /// or port is blocked now.
     pub(super) fn is_fully_served(&self, host: usize, since: Duration) -> bool {
         let conditions = &self.checks().conditions;
         conditions.served_since(host).is_some_and(|at| at <= since)

@@ -22,18 +22,19 @@ const MAX_TEXT_CHARS: usize = 100;
 /// One change of the code.
 #[derive(Debug)]
 pub(crate) struct Mutant {
-    /// A hash of file, function, kind and text. Changes elsewhere do not affect it.
+    /// A hash of file, function, kind and text, so that edits elsewhere do not change the ID.
     pub(crate) id: u64,
     pub(crate) line: usize,
     pub(crate) function: String,
     pub(crate) function_lines: (usize, usize),
     pub(crate) kind: &'static str,
-    /// The code that changes. From the second equal one in a function on, it has a number.
+    /// The code that the mutant changes. Repetitions within a function get the suffixes `#2`, `#3`
+    /// and so on.
     pub(crate) text: String,
 }
 
-/// Returns the code with all mutants, and their list. The functions in `skipped` get none.
-/// With ` drop` after their name, they only keep all their statements.
+/// Returns the code with all mutants, and their list. A function that is named in `skipped` gets no
+/// mutants. An entry `NAME drop` skips only the mutants that drop a statement.
 pub(crate) fn instrument(
     file: &str,
     code: &str,
@@ -55,7 +56,8 @@ pub(crate) fn instrument(
 struct Function {
     name: String,
     lines: (usize, usize),
-    /// Variables that are declared without a value. Their assignments must stay.
+    /// Variables that are declared without a value. Dropping an assignment to one would not
+    /// compile.
     unset: BTreeSet<String>,
 }
 
@@ -115,7 +117,8 @@ impl Walk<'_> {
         let lines = (at.start().line, braces.close().end().line);
         let inner = Function { name, lines, unset: BTreeSet::new() };
         let outer = mem::replace(&mut self.function, inner);
-        // To drop the only statement is the same mutant.
+        // If the body is one droppable statement, an early return would duplicate its `drop`
+        // mutant.
         let is_one_call = matches!(&body.stmts[..], [Stmt::Expr(e, _)] if self.is_optional(e));
         for value in values.iter().filter(|_| !(is_unit && is_one_call)) {
             let on = self.add("return", at, value);
@@ -125,7 +128,8 @@ impl Walk<'_> {
         self.function = outer;
     }
 
-    /// `is_unit`: the block is known to have the type `()`.
+    /// Adds the mutants of a block. `is_unit` says that the block has the type `()`, so that its
+    /// last expression may be dropped too.
     fn block(&mut self, block: &Block, is_unit: bool) {
         for (i, statement) in block.stmts.iter().enumerate() {
             let has_no_value = is_unit || i + 1 < block.stmts.len();
@@ -153,7 +157,7 @@ impl Walk<'_> {
         }
     }
 
-    /// An expression of the type `()`.
+    /// Adds the mutants of an expression that is known to have the type `()`.
     fn unit(&mut self, expr: &Expr) {
         match expr {
             _ if self.is_optional(expr) => self.omit(expr.span(), expr),
@@ -215,7 +219,8 @@ impl Walk<'_> {
             return;
         }
         self.condition(&branch.cond);
-        // An `else` may use what the pattern has moved.
+        // Add a `skip` mutant only without an `else`, which might use a value that the pattern has
+        // moved.
         if matches!(*branch.cond, Expr::Let(_)) && other.is_none() {
             let span = branch.cond.span();
             let on = self.add("skip", span, &self.text(span));
@@ -233,7 +238,8 @@ impl Walk<'_> {
     /// Swaps `&&` and `||`. The right side is still evaluated only if it matters.
     fn swap(&mut self, binary: &ExprBinary) {
         let (span, operator) = (binary.span(), binary.op.span());
-        // The text begins at the operator, so that those of a chain differ.
+        // The mutant's text begins at the operator, so that the mutants of `a && b && c` get
+        // different texts.
         let text = format!("{} {}", self.text(operator), self.text(binary.right.span()));
         let on = self.add("swap", operator, &text);
         let not = if matches!(binary.op, BinOp::Or(_)) { "!" } else { "" };
@@ -308,7 +314,7 @@ impl Visit<'_> for Walk<'_> {
         self.visit_expr(&arm.body);
     }
 
-    // Types can contain constant expressions.
+    // Skip types: their expressions are constant, so they cannot contain a runtime switch.
     fn visit_type(&mut self, _: &Type) {}
 
     fn visit_expr(&mut self, expr: &Expr) {

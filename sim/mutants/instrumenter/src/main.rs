@@ -1,5 +1,5 @@
-//! `sim-mutants FILE... [FILE:FUNCTION...]` puts all mutants into these files, in place, and leaves
-//! out these functions. It prints one line for each mutant. See `docs/mutation.md`.
+//! `sim-mutants FILE... [FILE:FUNCTION...]` rewrites each `FILE` in place with all its mutants,
+//! except in each named `FUNCTION`. It prints one line for each mutant. See `docs/mutation.md`.
 #![forbid(unsafe_code)]
 
 mod instrument;

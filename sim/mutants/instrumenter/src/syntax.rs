@@ -7,7 +7,7 @@ use syn::{
 
 const LOG_MACROS: [&str; 7] = ["trace", "debug", "info", "warn", "error", "println", "eprintln"];
 const METRICS: [&str; 3] = ["stats", "counters", "metrics"];
-/// Without these calls, the code after them may not compile.
+/// The calls that no mutant drops, because the code after them might not compile.
 const NEEDED_CALLS: [&str; 4] = ["drop", "exit", "abort", "resume_unwind"];
 /// Methods whose closure returns `bool`.
 const PREDICATES: &str = "all any extract_if filter find is_err_and is_none_or is_ok_and \
@@ -76,7 +76,7 @@ pub(crate) fn is_optional_call(expr: &Expr) -> bool {
     }
 }
 
-/// Whether an expression begins at the metrics, as `self.stats.writes` does.
+/// Whether an expression accesses a variable or field in [`METRICS`], as `self.stats.writes` does.
 fn is_metric(expr: &Expr) -> bool {
     match expr {
         Expr::Path(path) => METRICS.contains(&&*name(&path.path)),
@@ -94,7 +94,7 @@ fn is_log(call: &Macro) -> bool {
     LOG_MACROS.contains(&&*name(&call.path))
 }
 
-/// Whether a function of this name, which returns nothing, logs or counts.
+/// Whether the name of a function without a result suggests that it only logs or updates metrics.
 pub(crate) fn is_reporter(name: &str) -> bool {
     name == "count" || matches!(name.split('_').next(), Some("log" | "warn"))
 }
@@ -117,7 +117,7 @@ pub(crate) fn only_reports(expr: &Expr) -> bool {
     }
 }
 
-/// Whether a block has statements that log or count, and beside them only `let`.
+/// Whether a block only logs or updates metrics, apart from plain `let` statements.
 pub(crate) fn block_only_reports(block: &Block) -> bool {
     let mut others = block.stmts.iter().filter(|s| !is_plain_let(s)).peekable();
     others.peek().is_some()
@@ -143,7 +143,7 @@ pub(crate) fn logs_an_error(expr: &Expr) -> bool {
         && only_reports(expr)
 }
 
-/// The values with which a function can return at once.
+/// The values that a `return` mutant can return early from a function with this return type.
 pub(crate) fn early_values(output: &ReturnType) -> &'static [&'static str] {
     let ReturnType::Type(_, output) = output else { return &["()"] };
     let Type::Path(output) = &**output else { return &[] };

@@ -1,7 +1,8 @@
 //! The switch of each mutant. Only the instrumented copy of the code depends on this crate.
 //!
-//! The variable `MUTANT` has the ID of the mutant that is on. If `MUTANTS_REACHED` names a file,
-//! a process appends the ID of each site when it first gets there. So killed processes count, too.
+//! The environment variable `MUTANT` has the ID of the active mutant. If `MUTANTS_REACHED` names a
+//! file, a process appends the ID of each mutant as soon as it first reaches it, so that the list
+//! is complete even if the process is killed.
 #![forbid(unsafe_code)]
 
 use std::{
@@ -15,7 +16,7 @@ const UNKNOWN: u8 = 0;
 const OFF: u8 = 1;
 const ON: u8 = 2;
 
-/// The state of one site in this process.
+/// A place in the code that has a mutant. Caches whether that mutant is on in this process.
 #[derive(Debug)]
 pub struct Site(AtomicU8);
 

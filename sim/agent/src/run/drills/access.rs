@@ -16,7 +16,7 @@ node_prefix "" { policy = "deny" }
 agent_prefix "" { policy = "deny" }
 "#;
 
-/// Returns the accessor and the secret of a token that may do nothing else.
+/// Creates a token with `rules` on top of [`DENY_ALL`]. Returns its accessor ID and its secret.
 pub(super) fn create_token(w: &mut World, host: usize, rules: &str) -> Checked<[String; 2]> {
     let name = format!("drill-{}", w.ms());
     w.put(host, "acl/policy", json!({"Name": name, "Rules": format!("{DENY_ALL}{rules}")}))?;
@@ -24,7 +24,8 @@ pub(super) fn create_token(w: &mut World, host: usize, rules: &str) -> Checked<[
     Ok(["AccessorID", "SecretID"].map(|field| token[field].as_str().unwrap_or_default().into()))
 }
 
-/// What a registration of the service `mine` needs besides `service:write` on that.
+/// The permission that a registration of the service `mine` needs besides `service:write` on
+/// `mine`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Need {
     Nothing,
@@ -34,7 +35,8 @@ enum Need {
     WriteNode,
 }
 
-/// The cases of registration in docs/acl-rules.md, each also with a harmless neighbor.
+/// The registrations that need an extra permission according to docs/acl-rules.md, mixed with
+/// similar ones that need none.
 fn registrations(node: &str, neighbor: &str) -> Vec<(Value, Need)> {
     let check = |id: &str| json!({"Check": {"CheckID": id, "TTL": "1h"}});
     let sidecar = |proxy| json!({"Port": 6100, "Connect": {"SidecarService": {"Proxy": proxy}}});
@@ -110,7 +112,8 @@ fn decides(w: &mut World, caller: (usize, &str), body: &Value, is_allowed: bool)
     Ok(())
 }
 
-/// A service keeps a port that it shares with another one, but cannot pass it on.
+/// Checks that a token may register its service again on a port that it already shares with another
+/// service, but may not move it to another service's port.
 fn register_again(w: &mut World, caller: (usize, &str)) -> Checked {
     let proxy = json!({"LocalServicePort": 6000});
     let plain = json!({"ID": "own-1", "Name": "mine", "Port": 6000});
@@ -125,7 +128,9 @@ fn register_again(w: &mut World, caller: (usize, &str)) -> Checked {
     Ok(())
 }
 
-/// A check needs its service or the node, its ID, and what it follows.
+/// Checks that registering a health check needs permission for its service or node, for the owner
+/// of its ID, and for the target of an alias. `others` and `nodes` are the token's access to other
+/// services and to nodes: deny (0), read (1) or write (2).
 fn add_checks(w: &mut World, caller: (usize, &str), others: usize, nodes: usize) -> Checked {
     w.put(caller.0, "agent/service/register", json!({"Name": "mine"}))?;
     let ttl = |id, service| json!({"ID": id, "Name": "added", "ServiceID": service, "TTL": "1h"});
@@ -146,8 +151,8 @@ fn add_checks(w: &mut World, caller: (usize, &str), others: usize, nodes: usize)
     w.deregister(caller.0, "mine")
 }
 
-/// Only with a token from an auth method of Nomad, its services share ports, and have sidecars
-/// whose ports are inside the allocation.
+/// Checks that only a token from Nomad's auth method may register Nomad services that share a port,
+/// or whose sidecar uses a port inside the allocation.
 fn register_jobs(w: &mut World, host: usize, policy: &str) -> Checked {
     let now = w.machines[host].now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     for method in ["nomad", "other"] {
@@ -250,7 +255,8 @@ pub(super) fn set_tokens(w: &mut World, _: usize) -> Checked {
     w.heal();
     let applies = |w: &mut World, tokens: &[(&str, u16)]| {
         w.resolves(host, "solo.service", &[1])?;
-        // An agent that has restarted without its cluster gives SERVFAIL in place of NXDOMAIN.
+        // Treat an error as an empty answer: an agent that has restarted without its cluster
+        // returns SERVFAIL instead of NXDOMAIN.
         let hidden = w.resolve(host, "web.service").unwrap_or_default();
         ensure_eq!(hidden.len(), 0, "instances of web that the DNS token may not read");
         for (token, status) in tokens {

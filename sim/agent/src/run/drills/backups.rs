@@ -40,14 +40,16 @@ fn set_age(w: &World, host: usize, age: Duration) -> Checked {
     Ok(())
 }
 
-/// The metric has the time of the first snapshot, and `doctor` reminds of a copy.
+/// Checks that the metric shows the time of the first snapshot, and that `doctor` reminds the
+/// operator to copy snapshots elsewhere.
 fn save_first(w: &mut World, host: usize) -> Checked {
     let began = w.machines[host].now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     w.bring_up(host)?;
     saves(w, host, 8000, 1)?;
     let at = metric(w, host, &["snapshot_last_success"])?;
     ensure!((began..began + 15).contains(&at), "the last success is at {at}, the start at {began}");
-    // In a cluster from `init`, the other servers have snapshots, too, and may be older.
+    // Skip the reminder in a cluster from `init`: the other servers save snapshots too, and may be
+    // past their first day.
     if w.scenario.servers > 1 && w.scenario.has("invite") {
         return Ok(());
     }
@@ -58,7 +60,8 @@ fn save_first(w: &mut World, host: usize) -> Checked {
     })
 }
 
-/// A restore brings one snapshot forward. That removes its own remains, and no other file.
+/// Checks that a restore triggers one snapshot ahead of schedule, which removes this server's
+/// partial files and no others.
 fn restore(w: &mut World, host: usize, node: &str) -> Checked {
     let own = w.data_files(host, "snapshots").concat();
     let content = w.data_file(host, &format!("snapshots/{own}"))?;
@@ -81,13 +84,15 @@ fn restore(w: &mut World, host: usize, node: &str) -> Checked {
     foreign.iter().try_for_each(|name| w.data_file(host, name).map(drop))
 }
 
-/// A lower `retain` helps on a full disk. The log says what is wrong with a corrupt file.
+/// Checks that a lower `retain` deletes old snapshots even on a full disk, and that the log says
+/// what is wrong with a corrupt one.
 fn fail(w: &mut World, host: usize) -> Checked {
     w.terminate(host)?;
     let newest = format!("snapshots/{}", own_files(w, host).last().ok_or("no snapshot")?);
     lock(&w.machines[host].disk).damage(&data_path(&newest), true);
     w.set_settings(host, &json!({"snapshots": {"interval": "2s", "retain": 1}}));
-    // Beside other servers, one with a full disk would lag, and so save nothing.
+    // Fill the disk only of a single server. With several, the full one would lag behind, and not
+    // even try to save.
     lock(&w.machines[host].disk).is_full = w.scenario.servers == 1;
     w.bring_up(host)?;
     w.within(8000, |w| {
@@ -100,7 +105,8 @@ fn fail(w: &mut World, host: usize) -> Checked {
     saves(w, host, 4000, 3)
 }
 
-/// A file with an index that the log lacks is from lost data. It stays, and a new series begins.
+/// Checks that a server keeps a snapshot whose index is ahead of its Raft log, because it may hold
+/// lost data. New snapshots get another name prefix.
 fn lose_data(w: &mut World, host: usize) -> Checked {
     w.terminate(host)?;
     let last = own_files(w, host).pop().ok_or("no snapshot")?;

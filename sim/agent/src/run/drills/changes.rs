@@ -9,8 +9,9 @@ use super::{
 };
 use crate::lock;
 
-/// Beside an older server, gossip carries the external nodes, and no such server keeps the lead.
-/// After its upgrade, the log has these nodes.
+/// Runs the server `old` with an older protocol version, and then upgrades it. Until the upgrade,
+/// it must give up any leadership, and gossip must carry the external nodes. Afterwards, these
+/// nodes must be in the Raft log.
 fn upgrade(w: &mut World, old: usize) -> Checked {
     let client = w.scenario.primary() - 1;
     w.reconfigure(old, json!({"protocol": 5}))?;
@@ -44,7 +45,8 @@ fn upgrade(w: &mut World, old: usize) -> Checked {
     w.put(client, "catalog/deregister", json!({"Node": "box"})).map(drop)
 }
 
-/// A new server joins both gossip pools. If it is lost, it leaves them after 10 s.
+/// Checks that a fourth server joins the LAN and WAN gossip pools, and is marked as left in both
+/// once it has been dead for 10 s.
 fn lose_spare(w: &mut World, host: usize) -> Checked {
     let has_status = |w: &mut World, due: u64| {
         let found = [w.status_of(0, "", "guest")?, w.status_of(0, "?wan=1", "guest")?];

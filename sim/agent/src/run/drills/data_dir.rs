@@ -5,7 +5,8 @@ use serde_json::Value;
 use super::{Checked, World, tools::data_path};
 use crate::{cluster::MANAGEMENT, lock};
 
-/// It changes when the file is replaced. `None`: there is no such file.
+/// The inode of a file in the data directory, which changes when the file is replaced. `None` if
+/// the file does not exist.
 pub(super) fn inode(w: &World, host: usize, name: &str) -> Option<usize> {
     lock(&w.machines[host].disk).open(&data_path(name), None).ok().flatten()
 }
@@ -23,7 +24,7 @@ pub(super) fn contains(w: &World, host: usize, name: &str, part: &str) -> Checke
     Ok(())
 }
 
-/// Lets time pass. Each file may be replaced at most so often.
+/// Waits for `time`, and checks that no file in `limits` is replaced more often than its limit.
 pub(super) fn rests(w: &mut World, host: usize, time: u64, limits: &[(&str, usize)]) -> Checked {
     let look = |w: &World| Vec::from_iter(limits.iter().map(|(name, _)| inode(w, host, name)));
     let mut seen = vec![look(w)];

@@ -47,7 +47,8 @@ pub(super) fn fail_over(w: &mut World, host: usize) -> Checked {
     ensure!(outcome.contains("carried out or not"), "a write that was under way gets {outcome:?}");
     w.pass(4000)?;
     fails(w, "dc2", 700)?;
-    // Nothing listens for the registration of the host proxy, and that finding comes first.
+    // The registered host proxy does not really run. The finding about that takes precedence, and
+    // may hide `wan-unreachable`.
     let is_hidden = has_host_proxy(&w.scenario);
     w.within(60_000, |w| {
         let findings = w.get(0, "quorate/doctor")?["Findings"].to_string();
@@ -64,7 +65,7 @@ fn has_status(w: &mut World, at: (usize, &str), path: &str, status: u16) -> Chec
     Ok(())
 }
 
-/// What is written or deleted in either datacenter is so in both.
+/// Checks that writing or deleting a config entry in either datacenter takes effect in both.
 fn replicate_entries(w: &mut World, hosts: [usize; 2]) -> Checked {
     let name = format!("copied-{}", w.ms());
     let sources = json!([{"Name": "web", "Action": "allow"}]);
@@ -114,7 +115,8 @@ pub(super) fn replicate(w: &mut World, host: usize) -> Checked {
         let token = json!({"Local": true, "Policies": policies});
         locals.push((own, other, w.put(own, "acl/token", token)?));
     }
-    // The primary is asked only once about a token that it does not know.
+    // dc2 remembers that the primary does not know a token, so it must refuse the token quickly
+    // even when cut off.
     let unknown = (far, "11111111-0000-4000-8000-000000000001");
     has_status(w, unknown, "agent/self", 403)?;
     w.set_isolated(far, true);
@@ -147,7 +149,7 @@ pub(super) fn replicate(w: &mut World, host: usize) -> Checked {
         let [id, secret] =
             ["AccessorID", "SecretID"].map(|f| token[f].as_str().unwrap_or_default());
         has_status(w, (own, secret), "acl/token/self", 200)?;
-        // No global token has its policy any more.
+        // The local token's policy must still apply, although no global token links to it any more.
         has_status(w, (own, secret), "agent/self", 200)?;
         has_status(w, (other, secret), "acl/token/self", 403)?;
         let path = format!("catalog/nodes?dc=dc{}", if other == far { 2 } else { 1 });
@@ -172,7 +174,8 @@ fn lose_connections(w: &mut World, far: usize) -> Checked {
     Ok(())
 }
 
-/// One server with a WAN link is enough, in both directions.
+/// Checks that requests pass between the datacenters in both directions while only one server has a
+/// WAN link.
 fn lose_links(w: &mut World, far: usize) -> Checked {
     for server in 0..w.scenario.servers - 1 {
         lock(&w.network).links[far].faults.cuts.push((server, Some(8300)));

@@ -21,9 +21,10 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 struct Containers {
-    /// The variables of each. Its published port is also its ID.
+    /// The environment variables of each running container, by its published port, which is also
+    /// its ID.
     running: BTreeMap<u16, Vec<&'static str>>,
-    /// The ports that are not published on all addresses.
+    /// The bind address of each port that is not published on `0.0.0.0`.
     addresses: BTreeMap<u16, String>,
     events: String,
 }
@@ -32,7 +33,7 @@ struct Containers {
 struct Engine(Rc<RefCell<Containers>>);
 
 impl Engine {
-    /// Without variables, the container dies.
+    /// Starts the container with this port, or stops it if `variables` is empty.
     fn set(&self, port: u16, variables: &[&'static str]) {
         let mut all = self.0.borrow_mut();
         all.running.insert(port, variables.into());
@@ -89,8 +90,9 @@ fn has_service(w: &mut World, host: usize, name: &str, is_due: bool) -> Checked 
     Ok(())
 }
 
-/// Without the engine, a port counts as closed if it refuses twice, or was open and is silent.
-/// A saved script check is dropped after scripts were turned off.
+/// Checks how the agent probes containers while Docker is down: a port counts as closed if it
+/// refuses twice, or was open and falls silent. Also checks that a saved script check is dropped
+/// once scripts are disabled.
 fn probe_ports(w: &mut World, host: usize) -> Checked {
     let [open, checked, late, unreachable, blocked, refusing] = [11, 12, 13, 14, 15, 16];
     let engine = Engine::default();
@@ -98,7 +100,7 @@ fn probe_ports(w: &mut World, host: usize) -> Checked {
     let shop = "SERVICE_NAME=shop-a";
     (open..=refusing).for_each(|port| engine.set(port, &[shop]));
     engine.set(checked, &[shop, "SERVICE_CHECK_TTL=1h", PASSING]);
-    // A simulated host runs no programs, so this one is not due for years.
+    // A simulated host cannot run scripts, so give the script check an interval of years.
     let script = ["SERVICE_CHECK_SCRIPT=true", "SERVICE_CHECK_INTERVAL=87600h"];
     engine.set(17, &[&script[..], &["SERVICE_NAME=scripted", PASSING]].concat());
     let far = w.leases[other].to_string();

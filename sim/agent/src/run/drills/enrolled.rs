@@ -33,7 +33,8 @@ fn limit(w: &mut World, host: usize, is_limited: bool) -> Checked {
     w.put(0, &path, policy).map(drop)
 }
 
-/// A limited host announces what one of its tokens allows, also after a restart without servers.
+/// Checks that a host with a restricted policy announces only the services that one of its tokens
+/// may write, also after a restart without servers.
 pub(super) fn withhold(w: &mut World, _: usize) -> Checked {
     if !w.scenario.has("invite") {
         return Ok(());

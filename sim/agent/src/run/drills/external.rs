@@ -1,4 +1,4 @@
-//! The copies that agents have of external nodes follow the log.
+//! Checks that each agent's copy of the external nodes follows the Raft log.
 
 use serde_json::{Value, json};
 
@@ -7,7 +7,8 @@ use crate::{cluster::MANAGEMENT, lock};
 
 const NODE_ID: &str = "eeeeeeee-0000-4000-8000-000000000001";
 
-/// Registers an instance of `far`. Its own agent has it at once.
+/// Registers the service `far` on an external node, and checks that the agent of `host` resolves it
+/// to the ports `due` at once.
 pub(super) fn register(w: &mut World, host: usize, node: &str, port: u16, due: &[u16]) -> Checked {
     let service = json!({"Service": "far", "Port": port});
     let check = json!({"CheckID": "up", "ServiceID": "far", "Status": "passing"});
@@ -40,7 +41,8 @@ pub(super) fn transact(w: &mut World, host: usize) -> Checked {
     w.request(host, "DELETE /v1/kv/far/?recurse", &Value::Null).map(drop)
 }
 
-/// Of simultaneous `cas` on `far` at these agents, one wins. Other simultaneous writes all count.
+/// Sends concurrent writes to the agents of `hosts`. Exactly one `cas` on the service `far` must
+/// win, and all unconditional writes must take effect.
 pub(super) fn race(w: &mut World, hosts: &[usize]) -> Checked {
     let mut swaps = Vec::new();
     let mut checks = Vec::new();
@@ -72,7 +74,8 @@ pub(super) fn race(w: &mut World, hosts: &[usize]) -> Checked {
     })
 }
 
-/// An agent whose copy lacks a service accepts a check for it, and has both afterwards.
+/// Checks that an agent whose catalog still lacks a new external service accepts a health check for
+/// it, and then lists the service.
 fn write_behind(w: &mut World) -> Checked {
     let client = w.scenario.primary() - 1;
     let mut network = lock(&w.network);
@@ -171,7 +174,8 @@ pub(super) fn follow(w: &mut World, host: usize) -> Checked {
     write_behind(w).and_then(|()| follow_session(w, host))?;
     rename(w, host).and_then(|()| end_session(w, other))?;
     let snapshot = w.send((host, MANAGEMENT), "GET /v1/snapshot", "")?.body;
-    // The client has saved a copy, and misses the removal.
+    // Stop the client once it knows the node, so that it misses the removal and restarts with an
+    // outdated catalog.
     all_resolve(w, 700, &[4])?;
     w.terminate(client)?;
     w.put(0, "catalog/deregister", json!({"Node": "renamed"}))?;

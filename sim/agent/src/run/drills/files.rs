@@ -20,7 +20,8 @@ fn damage(w: &mut World, host: usize, name: &str) {
     lock(&w.machines[host].disk).damage(&data_path(name), w.random.percent(30));
 }
 
-/// The log names a corrupt copy, and the agent replaces it.
+/// Corrupts files that the agent can recreate, and checks that it names them in its log and
+/// replaces them.
 pub(super) fn corrupt_copies(w: &mut World, host: usize) -> Checked {
     let mut names = vec!["access.json", "catalog", "cluster", "service-certificates"];
     if w.scenario.has("tls") {
@@ -54,7 +55,8 @@ pub(super) fn corrupt_copies(w: &mut World, host: usize) -> Checked {
     Ok(())
 }
 
-/// An agent does not start with these files, and says why.
+/// Corrupts files that the agent cannot recreate, and checks that it refuses to start and names the
+/// file.
 pub(super) fn corrupt_state(w: &mut World, host: usize) -> Checked {
     let id = w.get(host, "agent/self")?["Config"]["NodeID"].clone();
     w.terminate(host)?;
@@ -110,7 +112,8 @@ fn services_and_checks(w: &mut World, host: usize) -> Checked<[Value; 2]> {
     Ok([w.get(host, "agent/services")?, w.get(host, "agent/checks?filter=ServiceName==kept")?])
 }
 
-/// A registration costs about one sync. It, its status and overridden tags survive a restart.
+/// Checks that a registration costs about one disk sync, and that services, check statuses and
+/// overridden tags survive a restart.
 pub(super) fn save_services(w: &mut World, host: usize) -> Checked {
     let tagged = json!({"name": "tagged", "port": 5, "tags": ["old"], "enable_tag_override": true});
     w.reconfigure(host, json!({"services": [tagged]}))?;
@@ -156,7 +159,8 @@ pub(super) fn save_services(w: &mut World, host: usize) -> Checked {
     journal::follow(w)
 }
 
-/// After a downgrade, the agent restores what the older version has dropped, but keeps its changes.
+/// Edits `services.json` as an older version would during a downgrade. The agent must then restore
+/// the fields that the older version has dropped, but keep its real changes.
 pub(super) fn downgrade(w: &mut World, host: usize) -> Checked {
     [1, 2, 3, 6, 7].into_iter().try_for_each(|port| register(w, host, port))?;
     w.put(host, "agent/check/warn/service:kept-1", Value::Null)?;
@@ -173,7 +177,7 @@ pub(super) fn downgrade(w: &mut World, host: usize) -> Checked {
     saved_check(&mut file, "kept-3")?["notes"] = json!("changed");
     let tags = [("kept-6", json!(["a", "c"])), ("kept-7", json!(["a", "b", "c"]))];
     tags.iter().for_each(|(id, tags)| file["services"][id]["tags"] = tags.clone());
-    // An edited file has no checksum, although it may end like one.
+    // The agent must not mistake another string field at the end of an edited file for a checksum.
     file["comment"] = json!("edited");
     drop_field(&mut file["services"], "kept-2");
     file["services"]["kept-3"]["port"] = json!(33);
@@ -241,12 +245,13 @@ pub(super) fn fill_disk(w: &mut World, _: usize) -> Checked {
     w.resolves(host, &format!("{name}.service"), &before)
 }
 
-/// An agent's certificate has the name that it wants, and none of a service or of another role.
+/// Checks that an agent's certificate has the DNS name `wanted`, but not the name of a service, and
+/// the name of a server only on a server.
 fn has_names(w: &World, host: usize, wanted: &str) -> Checked {
     let file = w.data_file(host, CERTIFICATES)?;
     let blocks = Pem::iter_from_buffer(&file).map_while(Result::ok);
     let all = Vec::from_iter(blocks.filter(|pem| pem.label == "CERTIFICATE"));
-    // Another drill rotates the CA of `init`.
+    // A cluster from `init` may have more CA certificates, because another drill rotates its CA.
     ensure!(all.len() == 2 || w.scenario.has("invite"), "it has {} certificates", all.len());
     let own = all.first().ok_or("no certificate")?.parse_x509().map_err(|e| e.to_string())?;
     let names = own.subject_alternative_name().ok().flatten().ok_or("it has no names")?;
@@ -256,7 +261,8 @@ fn has_names(w: &World, host: usize, wanted: &str) -> Checked {
     Ok(())
 }
 
-/// As an older version has written it.
+/// Removes the checksum from the certificate file, so that it looks as if an older version had
+/// written it.
 fn remove_checksum(w: &World, host: usize) -> Checked {
     let file = text(w, host, CERTIFICATES)?;
     let (content, _) = file.split_once("# checksum").ok_or("it has no checksum")?;
@@ -264,7 +270,8 @@ fn remove_checksum(w: &World, host: usize) -> Checked {
     Ok(())
 }
 
-/// A client says once why it gets no certificate. After a success, it reacts quickly again.
+/// Checks that a client without servers warns only once that it gets no certificate, and that a
+/// successful renewal resets its backoff.
 fn renew_without_servers(w: &mut World) -> Checked {
     let host = w.scenario.primary() - 1;
     let is_renewed = |w: &mut World| {
@@ -286,7 +293,7 @@ fn renew_without_servers(w: &mut World) -> Checked {
     if w.scenario.has("invite") {
         return Ok(());
     }
-    // It also uses a certificate that it cannot save.
+    // The agent must use a new certificate even if a full disk keeps it from saving it.
     w.terminate(host)?;
     w.set_data_file(host, CERTIFICATES, None);
     lock(&w.machines[host].disk).is_full = true;
@@ -296,7 +303,8 @@ fn renew_without_servers(w: &mut World) -> Checked {
     w.within(3000, is_renewed)
 }
 
-/// An agent keeps its certificate until it is due, lacks a name, or is damaged.
+/// Checks that an agent renews its certificate only when it is old enough, lacks a configured name,
+/// or is damaged.
 pub(super) fn renew(w: &mut World, host: usize) -> Checked {
     if !w.scenario.has("tls") {
         return Ok(());
@@ -341,7 +349,8 @@ pub(super) fn renew(w: &mut World, host: usize) -> Checked {
     renew_without_servers(w)
 }
 
-/// A large catalog is saved at a stop. After a write to an external node, it is saved soon.
+/// Checks that even a large catalog is saved when the agent stops, and soon after a write to an
+/// external node.
 pub(super) fn save_catalog(w: &mut World, host: usize) -> Checked {
     let name = format!("far-{}", w.ms());
     let count = w.random.pick(&[1, 12]);
@@ -367,7 +376,8 @@ pub(super) fn save_catalog(w: &mut World, host: usize) -> Checked {
     if w.scenario.has("invite") {
         return Ok(());
     }
-    // It also saves a new node ID, and with this setting no gossip key.
+    // The agent must also save a newly configured node ID, and no gossip key with
+    // `disable_keyring_file`.
     let host = w.scenario.primary() - 1;
     let id = format!("00000000-0000-4000-8000-{:012}", w.ms());
     w.heal();
@@ -379,13 +389,15 @@ pub(super) fn save_catalog(w: &mut World, host: usize) -> Checked {
     ensure!(w.data_files(host, "serf").is_empty(), "a gossip key is on disk");
     w.reconfigure(host, json!({}))?;
     ensure_eq!(w.get(host, "agent/self")?["Config"]["NodeID"], id, "the node ID");
-    // A replaced node ID can start a known exchange of datagrams, which a restart ends.
+    // A changed node ID can cause lasting gossip traffic. Restart all hosts to end it before the
+    // next drill.
     w.pass(5000)?;
     w.outage(0);
     Ok(())
 }
 
-/// Without servers, a service keeps a certificate that is due, but none that has expired.
+/// Checks that an agent without servers keeps serving a leaf certificate that is due for renewal,
+/// but never an expired one.
 pub(super) fn keep_leaf(w: &mut World, _: usize) -> Checked {
     let host = w.scenario.primary() - 1;
     let name = format!("s{}", w.ms());

@@ -1,5 +1,5 @@
-//! Guests: other agents that run for a while on the machines of the cluster, without its proxies.
-//! Also requests that overlap with others.
+//! Helpers for drills that run guests: temporary agents with their own configuration on the
+//! cluster's machines, without proxies. Also has helpers for concurrent requests.
 
 use std::{mem, ops::Range, path::Path};
 
@@ -14,7 +14,7 @@ use crate::{
     lock,
 };
 
-/// The status of a member.
+/// The values of `Status` in `/v1/agent/members`.
 pub(super) const ALIVE: u64 = 1;
 pub(super) const LEFT: u64 = 3;
 pub(super) const FAILED: u64 = 4;
@@ -75,7 +75,8 @@ impl World {
         })
     }
 
-    /// The status of the member whose name begins like this. `pool`: the query string.
+    /// The status that the agent of host `at` lists for the member whose name begins with `name`.
+    /// `pool` is empty for the LAN pool, or `?wan=1`.
     pub(super) fn status_of(&mut self, at: usize, pool: &str, name: &str) -> Checked<Option<u64>> {
         let all = self.get(at, &format!("agent/members{pool}"))?;
         let is_it = |member: &&Value| member["Name"].as_str().is_some_and(|n| n.starts_with(name));
@@ -97,7 +98,7 @@ impl World {
         self.wait_for(pending).and_then(Result::ok).ok_or("another invariant is broken")?
     }
 
-    /// A request fails with this text, within this time.
+    /// Checks that a request fails within `time` milliseconds, with an error that contains `text`.
     pub(super) fn refuses(&mut self, host: usize, line: &str, text: &str, time: u64) -> Checked {
         let began = self.ms();
         let error = self.request(host, line, &Value::Null).err().unwrap_or_default();
@@ -106,7 +107,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether the problems that an agent knows have a text, as they should.
+    /// Checks that `/v1/quorate/problems` contains `text` if `is_due`, and lacks it otherwise.
     pub(super) fn has_problem(&mut self, host: usize, text: &str, is_due: bool) -> Checked {
         let problems = self.get(host, "quorate/problems")?.to_string();
         ensure_eq!(problems.contains(text), is_due, "{text:?} is among {problems}");

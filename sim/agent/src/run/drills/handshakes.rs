@@ -11,7 +11,7 @@ use tokio::{
 
 use super::{Checked, World};
 
-/// Numbers of TLS 1.3.
+/// The code points of TLS 1.3 for a cipher suite, a key exchange group and two extensions.
 pub(super) const AES_128_GCM: u16 = 0x1301;
 pub(super) const SECP384R1: u16 = 24;
 const PRE_SHARED_KEY: u16 = 41;
@@ -19,7 +19,7 @@ const KEY_SHARE: u16 = 51;
 /// Where the record of a `ServerHello` has the length of the session ID.
 const SESSION_ID_AT: usize = 43;
 
-/// What a server has chosen.
+/// The parameters that a TLS server has chosen in its `ServerHello`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Choice {
     pub(super) cipher: u16,
@@ -33,7 +33,7 @@ fn parse(hello: &[u8]) -> Option<Choice> {
     let number = |at: usize| hello.get(at..)?.first_chunk().copied().map(u16::from_be_bytes);
     let mut at = SESSION_ID_AT + 1 + usize::from(*hello.get(SESSION_ID_AT)?);
     let mut choice = Choice { cipher: number(at)?, group: 0, resumes: false };
-    // The cipher, the compression, and the length of all extensions.
+    // Skip the cipher suite, the compression method, and the length of the extensions.
     at += 2 + 1 + 2;
     while let Some(extension) = number(at) {
         match extension {

@@ -66,7 +66,8 @@ pub(super) fn probe(w: &mut World, host: usize) -> Checked {
     }
     ensure_eq!(requests.get() - before, (w.ms() - began + 500) / 1000, "the number of requests");
     w.deregister(host, "probed")?;
-    // A service that registers as healthy has a random part of an interval to start listening.
+    // A check that starts as passing first runs at a random point of its interval, which gives the
+    // service time to listen. With an interval of years, no request may come now.
     check["Status"] = json!("passing");
     check["Interval"] = json!("87600h");
     requests.set(0);
@@ -82,7 +83,8 @@ pub(super) fn probe(w: &mut World, host: usize) -> Checked {
     w.deregister(host, "probed")
 }
 
-/// A TTL check says why it has failed, and so do its aliases. Its service goes after a minute.
+/// Checks that an expired TTL check and its aliases say why they fail, and that the service is
+/// deregistered after a minute.
 pub(super) fn lapse(w: &mut World, host: usize) -> Checked {
     let other = w.neighbor(host);
     let node = w.machines[host].name.clone();

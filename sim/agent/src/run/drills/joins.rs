@@ -1,4 +1,4 @@
-//! Small clusters of guests, whose agents look for each other, restart, and are replaced.
+//! Drills with small temporary clusters, whose agents join each other, restart, and are replaced.
 
 use serde_json::{Value, json};
 
@@ -41,7 +41,8 @@ fn meets(w: &mut World, at: usize, name: &str, time: u64) -> Checked {
     })
 }
 
-/// With only its own address, an agent is the whole cluster. Its catalog works without servers.
+/// Checks that an agent whose only join address is its own counts as joined, and that its catalog
+/// works without servers.
 fn find_itself(w: &mut World) -> Checked {
     for setting in ["start_join", "retry_join"] {
         let limits = json!({"catalog_max_size": 65_536});
@@ -70,8 +71,8 @@ fn find_itself(w: &mut World) -> Checked {
     Err("a full catalog refuses nothing".into())
 }
 
-/// An agent that is in its own list gives up on the others, and stays. Until they have joined it,
-/// default allow lets clients look, and change nothing.
+/// Checks that an agent that is in its own `retry_join` list keeps running after it gives up on the
+/// other addresses. Until it has joined, default allow must permit only reads.
 fn find_nobody(w: &mut World) -> Checked {
     let closed = format!("{}:9", w.leases[0]);
     let targets = json!(["n1", "nowhere", closed]);
@@ -94,15 +95,15 @@ fn find_nobody(w: &mut World) -> Checked {
     w.refuses(0, "GET /v1/agent/members", "has not received tokens", 2500)
 }
 
-/// A single server needs nobody in its lists. It keeps trying an address of another cluster, and
-/// warns if that has the same name.
+/// Checks that a single server works although its join addresses fail. It must keep trying an
+/// address that belongs to another cluster, and warn if both datacenters have the same name.
 fn meet_namesake(w: &mut World) -> Checked {
     w.start_guest(0, &server(json!({})));
     w.start_guest(1, &server(json!({"retry_join": ["n2:9"]})));
     w.pass(2500)?;
     ensure_eq!(w.resolve(1, "unknown.service")?, [0; 0], "a lookup at a single server");
     w.has_problem(1, "connection refused", false)?;
-    // A cluster gets its ID with its second member.
+    // Give each server a client, because a cluster gets its ID only with its second member.
     for (host, server) in [(2, "n1"), (3, "n2")] {
         w.start_guest(host, &client(json!({"retry_join": [server]})));
         w.serves(host)?;
@@ -126,7 +127,8 @@ fn meet_namesake(w: &mut World) -> Checked {
     meets(w, 1, "n1", 6000)
 }
 
-/// The server of another datacenter is no stranger, and its silence is a problem.
+/// Checks that a server of another datacenter causes no warning about duplicate names, and that its
+/// failure is listed as a problem.
 fn meet_datacenter(w: &mut World) -> Checked {
     w.start_guest(0, &server(json!({})));
     w.start_guest(1, &server(json!({"datacenter": "faraway", "retry_join_wan": ["n1"]})));
@@ -138,7 +140,8 @@ fn meet_datacenter(w: &mut World) -> Checked {
     w.within(15_000, |w| w.has_problem(0, "faraway", true))
 }
 
-/// Agents with the same name and token meet, and ask ever more seldom.
+/// Checks that agents with the same `atlas_infrastructure` and token find each other, and poll the
+/// rendezvous server with backoff.
 fn rendezvous(w: &mut World) -> Checked {
     let atlas = client(json!({
         "atlas_join": true,
@@ -161,7 +164,8 @@ fn rendezvous(w: &mut World) -> Checked {
     Ok(())
 }
 
-/// A server keeps the keyrings of both pools, and forgets them together.
+/// Checks that the LAN and WAN keyrings survive a restart, and that deleting the LAN keyring file
+/// resets both.
 fn forget_keys(w: &mut World) -> Checked {
     let key = gossip_key(9);
     w.start_guest(0, &server(json!({})));
@@ -234,7 +238,8 @@ fn lose_server(w: &mut World) -> Checked {
     })
 }
 
-/// Returns the time of an agent's first answer about `app`, which has these ports.
+/// Starts an agent, and checks that its first DNS answer for `app` has the ports `due`. Returns the
+/// milliseconds until that answer.
 fn first_answer(w: &mut World, host: usize, due: &[u16]) -> Checked<u64> {
     let began = w.ms();
     w.launch(host);
@@ -243,7 +248,8 @@ fn first_answer(w: &mut World, host: usize, due: &[u16]) -> Checked<u64> {
     Ok(w.ms() - began)
 }
 
-/// A restarted agent waits for the others that had services, unless they are known to have failed.
+/// Checks that a restarted agent delays its first answers until the agents that had services are
+/// back, unless they are known to have failed.
 fn restart_together(w: &mut World) -> Checked {
     for host in 0..4 {
         let services =
@@ -272,8 +278,8 @@ fn restart_together(w: &mut World) -> Checked {
     Ok(())
 }
 
-/// Beside other members, clients join the successor of a pruned member, and that of their server,
-/// although these know no address.
+/// Checks that a client that still has other members joins a new agent at the address of a pruned
+/// member or of its dead server. The new agents have no join addresses themselves.
 fn find_successors(w: &mut World) -> Checked {
     w.start_guest(0, &server(json!({})));
     w.start_guest(2, &client(json!({})));
@@ -292,7 +298,8 @@ fn find_successors(w: &mut World) -> Checked {
     w.pass(5000)?;
     w.start_guest(0, &server(json!({"node_name": "second"})));
     meets(w, 1, "second", 1500)?;
-    // Without the old servers, only a client follows that has no other address.
+    // Once the old servers are pruned, only a client with no other join address finds the next
+    // server, so start such a client.
     w.start_guest(3, &client(json!({"retry_join": ["n1"]})));
     w.pass(1500)?;
     w.kill(0);
@@ -306,7 +313,7 @@ fn find_successors(w: &mut World) -> Checked {
     w.serves(3)
 }
 
-/// Runs each of these on machines without other agents.
+/// Runs each drill of this file, and kills all agents before each one.
 pub(super) fn begin_clusters(w: &mut World, _: usize) -> Checked {
     let hosts = w.scenario.members();
     let mut parts: Vec<fn(&mut World) -> Checked> =

@@ -1,4 +1,4 @@
-//! What it costs to save registrations, and what a start does with them.
+//! Checks which files a registration writes, and how an agent restores registrations at startup.
 
 use serde_json::{Value, json};
 
@@ -11,7 +11,7 @@ use crate::lock;
 const FILE: &str = "services.json";
 const JOURNAL: &str = "services.journal";
 
-/// Its metadata has so many times 500 bytes.
+/// Registers an instance of `noted` with `size` metadata entries of 500 bytes each.
 fn register(w: &mut World, host: usize, port: u16, size: usize) -> Checked {
     let meta = Value::from_iter((0..size).map(|n| (format!("m{n}"), "x".repeat(500))));
     let id = format!("noted-{port}");
@@ -20,7 +20,8 @@ fn register(w: &mut World, host: usize, port: u16, size: usize) -> Checked {
     w.put(host, "agent/service/register", service).map(drop)
 }
 
-/// A small file is replaced at once, and a large one later. The history only grows.
+/// Checks that a registration rewrites a small `services.json` at once and a large one later, and
+/// only appends to the history file.
 fn write(w: &mut World, host: usize) -> Checked {
     w.pass(3000)?;
     let history = inode(w, host, "history");
@@ -51,7 +52,8 @@ fn settings(tag: &str, others: &[Value], checks: &[Value]) -> Value {
     json!({"services": Vec::from_iter(others.iter().chain([&tagged])), "checks": checks})
 }
 
-/// The journal has tags and what sessions need. A crash may cut its last line.
+/// Checks that the journal restores overridden tags and the health checks of sessions, even if a
+/// crash has truncated its last line.
 fn crash(w: &mut World, host: usize) -> Checked {
     w.set_settings(host, &settings("old", &[json!({"name": "passing-by"})], &[]));
     w.put(host, "agent/reload", Value::Null)?;
@@ -65,7 +67,7 @@ fn crash(w: &mut World, host: usize) -> Checked {
     w.kill(host);
     let journal = w.data_file(host, JOURNAL)?;
     w.set_data_file(host, JOURNAL, Some([&journal[..], br#"{"services":{"#].concat()));
-    // It has to rely on its own files.
+    // Isolate the agent, so that it can restore its services only from its own files.
     w.set_isolated(host, true);
     w.bring_up(host)?;
     let services = w.get(host, "agent/services")?;
@@ -80,7 +82,8 @@ fn crash(w: &mut World, host: usize) -> Checked {
     w.put(host, &format!("session/destroy/{id}"), Value::Null).map(drop)
 }
 
-/// Configuration files and removals through the catalog count more than what was saved.
+/// Checks that configuration files and deregistrations through the catalog API take precedence over
+/// saved registrations.
 fn overrule(w: &mut World, host: usize) -> Checked {
     for (id, service) in [("both", "noted-1"), ("orphan", "passing-by")] {
         let check = json!({"ID": id, "Name": "saved", "ServiceID": service, "TTL": "1h"});
@@ -113,7 +116,7 @@ fn overrule(w: &mut World, host: usize) -> Checked {
     Ok(())
 }
 
-/// Follows registrations through the files of the client, which has none yet.
+/// Runs the checks of this file on the last client, which must have no saved registrations yet.
 pub(super) fn follow(w: &mut World) -> Checked {
     let host = w.scenario.primary() - 1;
     write(w, host)?;

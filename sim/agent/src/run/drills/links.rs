@@ -1,4 +1,4 @@
-//! One blocked link or port takes no service from any agent.
+//! Checks that every agent keeps serving all requests while one link or port is blocked.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use tokio::{task::JoinSet, time::sleep};
 use super::{Checked, World, servers::transfer_lead};
 use crate::{client::Response, cluster::MANAGEMENT, workload::User};
 
-/// Time after the fault at which service is back.
+/// Time after the start of the fault by which requests must succeed again.
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
-/// Time for a request after that.
+/// Time that a request may take once [`RECOVERY_TIME`] has passed.
 const REQUEST_TIME: Duration = Duration::from_secs(1);
-/// Longer than it takes to find a host failed, and to end its sessions.
+/// How long the fault lasts: longer than it takes to declare a host failed and end its sessions.
 const FAULT_TIME: Duration = Duration::from_secs(30);
 const ROUND_INTERVAL: Duration = Duration::from_millis(1500);
 
@@ -50,7 +50,7 @@ pub(super) fn serve(w: &mut World, _: usize) -> Checked {
 /// A client of one agent.
 struct Visitor {
     user: User,
-    /// Where it changes what its own agent must learn.
+    /// A user on another host, who makes changes that must reach the agent of `user`.
     other: User,
     /// When the fault began.
     since: Duration,

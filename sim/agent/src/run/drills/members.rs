@@ -35,7 +35,8 @@ fn lists_web(w: &mut World, at: usize, of: usize, is_due: bool) -> Checked {
     Ok(())
 }
 
-/// The services of an agent that has stopped stay for 10 s. Its first answer is current and quick.
+/// Checks that the services of a gracefully stopped agent stay in DNS for 10 s, and that its first
+/// answer after a restart is quick and current.
 pub(super) fn stop_briefly(w: &mut World, host: usize) -> Checked {
     let other = w.neighbor(host);
     w.terminate(host)?;
@@ -57,8 +58,9 @@ pub(super) fn stop_briefly(w: &mut World, host: usize) -> Checked {
     w.deregister(other, "news")
 }
 
-/// An agent that hears nobody prefers its own instance. Without that, it keeps all others, until
-/// it hears one of them or sees them killed.
+/// Checks DNS on an agent that hears no other member. It returns only its own instance while that
+/// is healthy. Otherwise it returns those of the silent hosts, until it hears one of them again. It
+/// never returns those of agents that were killed.
 pub(super) fn cut_off(w: &mut World, host: usize) -> Checked {
     let others: Vec<_> = (0..w.scenario.primary()).filter(|other| *other != host).collect();
     if others.len() < 3 {
@@ -115,7 +117,7 @@ pub(super) fn join(w: &mut World, _: usize) -> Checked {
     ensure!(error.contains("connection refused"), "a write does not name the cause: {error}");
     (0..host).for_each(|other| w.start(other));
     w.serves(host)?;
-    // Beside other members, the address that never answers is tried ever more seldom, and silently.
+    // Once the agent has joined, it must retry the dead address with backoff and without logging.
     w.pass(12_000)?;
     let before = w.usage(host)[2];
     w.forget_logs();
@@ -129,7 +131,8 @@ pub(super) fn join(w: &mut World, _: usize) -> Checked {
     w.reconfigure(host, json!({}))
 }
 
-/// The history has what an agent has missed, and what only it has seen. A power failure keeps it.
+/// Checks that agents exchange the history of changes that one of them has missed, and that the
+/// history survives a power failure.
 pub(super) fn miss_history(w: &mut World, host: usize) -> Checked {
     let other = w.neighbor(host);
     w.pass(6000)?;
@@ -147,7 +150,7 @@ pub(super) fn miss_history(w: &mut World, host: usize) -> Checked {
     for id in &ids {
         w.put(owner, "agent/service/register", json!({"ID": id, "Name": "app"}))?;
     }
-    // The resolution of the history is one second.
+    // The history has a resolution of one second, so wait to keep the deregistrations apart.
     w.pass(2000)?;
     ids.iter().try_for_each(|id| w.deregister(owner, id))?;
     w.pass(2000)?;

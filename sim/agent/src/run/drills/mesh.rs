@@ -23,7 +23,7 @@ use crate::{
 /// Time in which a proxy follows a change.
 const REACTION: u64 = 2000;
 
-/// Number of log lines with a text, of the proxy of a service.
+/// The number of log lines of the proxy of `service` that contain `text`.
 fn logged(w: &World, service: &str, text: &str) -> usize {
     let checks = lock(&w.checks);
     let end = format!("-proxy-{service}");
@@ -123,7 +123,8 @@ fn lose_registration(w: &mut World) -> Checked {
     w.put(0, "agent/reload", Value::Null).map(drop)
 }
 
-/// A proxy carries connections exactly while its token has both permissions.
+/// Checks that the proxy of `web` carries connections exactly while its token may write `web` and
+/// read `db`.
 fn change_token(w: &mut World) -> Checked {
     let host = w.scenario.primary() - 1;
     let rules = |web: &str, db: &str| {
@@ -168,7 +169,8 @@ pub(super) fn follow(w: &mut World, _: usize) -> Checked {
     if w.scenario.has("acl") {
         change_token(w)?;
     }
-    // The other proxy goes on with what it knows, so this one has to refuse.
+    // Without its agent, the proxy of `web` keeps its old intentions, so the proxy of `db` must be
+    // the one that refuses.
     w.forget_logs();
     w.kill(w.scenario.primary() - 1);
     w.deregister(0, "db-sidecar-proxy")?;
@@ -179,7 +181,7 @@ pub(super) fn follow(w: &mut World, _: usize) -> Checked {
     w.forget_logs();
     set_intention(w, false)?;
     ensure!(counter(w, "proxy_refused")? > refused, "a refusal is not counted");
-    // A proxy repeats a warning only after 10 s.
+    // Allow 11 s, because a proxy repeats a warning only after 10 s.
     w.within(11_000, |w| {
         connects(w, false, "again")?;
         ["web", "db"].iter().try_for_each(|at| logs(w, at, "web may not connect to db"))
@@ -204,7 +206,8 @@ pub(super) fn evict(w: &mut World, _: usize) -> Checked {
         stream.read_u8().await.ok().map(|_| stream)
     });
     let mut stream = open.flatten().ok_or("web does not connect to db")?;
-    // Its proxy goes on with what it knows, so the other one has to act.
+    // Without its agent, the evicted host's proxy never learns of the eviction, so the proxy of
+    // `db` must end the connection.
     w.kill(host);
     w.pass(3000)?;
     w.put(0, &format!("agent/force-leave/n{}?evict", host + 1), Value::Null)?;

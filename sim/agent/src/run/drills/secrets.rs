@@ -10,14 +10,15 @@ use crate::{
     lock,
 };
 
-/// The files that tell nothing.
+/// The files that hold no secrets, so all users may read them.
 const PUBLIC: [&str; 7] =
     ["node-id", "state.0", "state.1", "cluster", "address", "founder", "ca.pem"];
-/// Where the version of a sealed file is, and its complement.
+/// The offsets of the format version and of its bitwise complement in the header of a state file.
 const VERSION_AT: usize = 8;
 const COMPLEMENT_AT: usize = 12;
 
-/// Only the agent's user reads its files. It changes nothing in those of a newer version.
+/// Checks that only the agent's user can read files with secrets, and that the agent leaves a state
+/// file of a newer version untouched.
 pub(super) fn guard(w: &mut World, host: usize) -> Checked {
     w.get(host, "agent/connect/ca/leaf/web")?;
     w.pass(6000)?;
@@ -42,8 +43,8 @@ pub(super) fn guard(w: &mut World, host: usize) -> Checked {
     Ok(())
 }
 
-/// A token that an agent has refused stays deleted there, however soon and often the power fails.
-/// Then an operator gets new tokens in the less usual ways.
+/// Checks that an agent keeps refusing a deleted token, however soon and often its power fails.
+/// Then checks a reset of `acl bootstrap`, and a DNS token with a chosen secret.
 pub(super) fn delete_token(w: &mut World, _: usize) -> Checked {
     if !w.scenario.has("acl") {
         return Ok(());
@@ -59,7 +60,8 @@ pub(super) fn delete_token(w: &mut World, _: usize) -> Checked {
     };
     let snapshot = w.send((0, MANAGEMENT), "GET /v1/snapshot", "")?.body;
     w.pass(3000)?;
-    // The replica was saved a moment ago, so the next one waits.
+    // Make the agent save its ACL replica now, so that it delays the next save, which has the
+    // deletion.
     w.put(0, "acl/token", json!({}))?;
     let pause = w.random.between(0, 8) * 20;
     w.pass(pause)?;
@@ -67,7 +69,8 @@ pub(super) fn delete_token(w: &mut World, _: usize) -> Checked {
     for is_configured in [true, w.scenario.has("invite")] {
         w.power_off(host);
         if !is_configured {
-            // Only its replica says that ACLs are on.
+            // Disable ACLs in the settings: the agent must still enforce them because of its saved
+            // ACL replica.
             w.set_settings(host, &json!({"acl": {"enabled": false}}));
             w.set_data_file(host, "catalog", None);
         }
@@ -91,7 +94,8 @@ pub(super) fn delete_token(w: &mut World, _: usize) -> Checked {
     choose_dns_token(w, host)
 }
 
-/// DNS works with a token whose secret somebody has chosen, so that the replica lacks its hash.
+/// Checks that DNS works with a token whose secret a user has chosen, although the agent's ACL
+/// replica has no hash of such a secret.
 fn choose_dns_token(w: &mut World, host: usize) -> Checked {
     let rules = r#"service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }"#;
     let chosen = format!("dns-{}", w.ms());
@@ -101,7 +105,8 @@ fn choose_dns_token(w: &mut World, host: usize) -> Checked {
     w.reconfigure(host, json!({}))
 }
 
-/// Only a refused `acl bootstrap` names the reset file, and only the next one uses it up.
+/// Checks that only the error of `acl bootstrap` mentions the reset file, and that only the next
+/// `acl bootstrap` removes the file.
 fn reset_bootstrap(w: &mut World, host: usize, weak_token: &str) -> Checked {
     const FILE: &str = "acl-bootstrap-reset";
     let refusal = w.put(host, "acl/bootstrap", Value::Null).err().unwrap_or_default();

@@ -82,7 +82,8 @@ pub(super) fn schedule(w: &mut World, host: usize) -> Checked {
     Ok(())
 }
 
-/// The file of a server stays small under overwrites. Any agent streams a large snapshot.
+/// Checks that `store.redb` stays small when keys are overwritten, and that any agent can save and
+/// restore a large snapshot.
 pub(super) fn grow(w: &mut World, host: usize) -> Checked {
     let writes = if w.scenario.servers == 1 { 70 } else { 14 };
     (0..writes).try_for_each(|n| write_large(w, 0, n % 2, n as u8))?;
@@ -133,7 +134,8 @@ fn take_detour(w: &mut World, client: usize, leader: usize) -> Checked {
         ensure!(connected_servers(w, client).contains(&leader), "it stays on the detour");
         Ok(())
     })?;
-    // A change ends the blocking query for its replica of the ACLs.
+    // The client's blocking query for its ACL replica still uses the other server. Make a change
+    // that ends this query, so that the connection can close.
     let query = json!({"Name": format!("detour-{}", w.ms()), "Service": {"Service": "web"}});
     w.request(0, "POST /v1/query", &query)?;
     w.pass(1000)?;
@@ -143,7 +145,7 @@ fn take_detour(w: &mut World, client: usize, leader: usize) -> Checked {
     Ok(())
 }
 
-/// `snapshot save` waits for the next leader, and with `-stale` for none.
+/// Checks that `snapshot save` waits for the next leader, and needs no leader with `-stale`.
 pub(super) fn save_without_leader(w: &mut World, _: usize) -> Checked {
     if w.scenario.servers < 3 {
         return Ok(());
@@ -211,12 +213,14 @@ pub(super) fn renew_session(w: &mut World, _: usize) -> Checked {
     w.put(host, &format!("session/renew/{id}"), Value::Null)?;
     ensure!(w.ms() - began <= 2500, "a renewal takes {} ms", w.ms() - began);
     w.put(host, &format!("session/destroy/{id}"), Value::Null)?;
-    // Its other connections would time out during the next drill.
+    // Restart all hosts, because the other forgotten connections would time out during the next
+    // drill.
     w.outage(0);
     Ok(())
 }
 
-/// The chosen server takes the lead. A server with an old disk keeps a copy of it.
+/// Checks that a leader hands over when it stops. Then restarts it with an outdated `store.redb`,
+/// which it must keep as `store.redb.replaced`.
 pub(super) fn restart_leader(w: &mut World, host: usize) -> Checked {
     if w.scenario.servers < 3 {
         return Ok(());

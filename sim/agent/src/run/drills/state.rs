@@ -17,11 +17,12 @@ use crate::{
 
 const SLOTS: [&str; 2] = ["state.0", "state.1"];
 const KEYRING: &str = "serf/local.keyring";
-/// Where a state file has the number of its save.
+/// The offset of the sequence number in a state file. Each save increments that number.
 const SEQUENCE_AT: usize = 20;
 const OTHER_ID: &str = "00000000-0000-4000-8000-000000000098";
 
-/// What happens while the power is off.
+/// A fault that is applied while the host is off. The number is the index of a state file in
+/// `SLOTS`.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Lost(usize),
@@ -30,7 +31,7 @@ enum Fault {
     FullDisk,
 }
 
-/// Returns the generation, when it is on disk.
+/// Starts the agent, waits until it has saved its new generation, and returns that generation.
 fn boot(w: &mut World, host: usize) -> Checked<u64> {
     w.forget_logs();
     w.bring_up(host)?;
@@ -43,7 +44,8 @@ fn generation(w: &mut World, host: usize) -> Checked<u64> {
     Ok(shown.as_str().and_then(|text| text.parse().ok()).ok_or("no generation")?)
 }
 
-/// A save never overwrites the only copy of the previous one.
+/// Checks that saves alternate between the two state files, so that none overwrites the only copy
+/// of the previous state.
 fn alternates(w: &World, host: usize) -> Checked {
     let sequence = |name| -> Checked<u64> {
         let file = w.data_file(host, name)?;
@@ -56,7 +58,8 @@ fn alternates(w: &World, host: usize) -> Checked {
     Ok(())
 }
 
-/// No fault of one state file brings a generation back, although no member could correct it.
+/// Checks that the agent's generation rises with each start, whatever happens to one state file.
+/// The host is isolated, so that no other member can correct it.
 fn use_generations(w: &mut World, host: usize) -> Checked {
     let old = [w.data_file(host, SLOTS[0])?, w.data_file(host, SLOTS[1])?];
     let mut last = generation(w, host)?;
@@ -72,7 +75,8 @@ fn use_generations(w: &mut World, host: usize) -> Checked {
             Fault::Damaged(n) => lock(&w.machines[host].disk).damage(&data_path(SLOTS[n]), false),
             Fault::FullDisk => lock(&w.machines[host].disk).is_full = true,
         }
-        // The damaged file may have had a higher one.
+        // The damaged file may have held a higher generation than the intact one, so the agent must
+        // skip a number.
         let margin = u64::from(matches!(fault, Fault::Damaged(_)));
         let next = boot(w, host)?;
         ensure!(next > last + margin, "{fault:?}: the generation {next} follows {last}");
@@ -88,7 +92,7 @@ fn use_generations(w: &mut World, host: usize) -> Checked {
     w.serves(host)
 }
 
-/// A gossip key that finds no space is saved later, with few attempts.
+/// Checks that a gossip key that is installed on a full disk is saved later, with few attempts.
 fn install_key(w: &mut World, host: usize, key: &str) -> Checked {
     let client = w.users[0].client.clone();
     let body = json!({"Key": key}).to_string();
@@ -128,7 +132,8 @@ fn change_id(w: &mut World, host: usize) -> Checked {
     Ok(())
 }
 
-/// Missing files are no error. What a crash or another version has left does no harm.
+/// Checks that an agent starts without errors if files are missing, and copes with files that a
+/// crash or another version has left.
 fn start_over(w: &mut World, host: usize) -> Checked {
     let missing = ["catalog", "services.json", "services.journal"];
     SLOTS.iter().chain(&missing).for_each(|name| w.set_data_file(host, name, None));
@@ -143,7 +148,8 @@ fn start_over(w: &mut World, host: usize) -> Checked {
     let open = lock(&w.machines[host].disk).readable_by_all(Path::new(DATA_DIR));
     ensure!(!open.contains(&data_path("services.json")), "everybody can read {open:?}");
     w.kill(host);
-    // It has the same header and checksum as a catalog, with another version.
+    // A state file has the same header and checksum as a catalog, so it serves as a catalog of
+    // another format version.
     let other = w.data_file(host, SLOTS[0])?;
     w.set_data_file(host, "catalog.unreadable", None);
     w.set_data_file(host, "catalog", Some(other.clone()));
@@ -164,7 +170,8 @@ pub(super) fn keep_identity(w: &mut World, _: usize) -> Checked {
     use_generations(w, host)?;
     w.pass(2000)?;
     w.power_off(host);
-    // No member hears of these runs, so the disk can go back to this state.
+    // Keep a copy of the disk. Going back to it is safe, because the host is isolated during the
+    // following starts.
     let disk = lock(&w.machines[host].disk).clone();
     w.set_isolated(host, true);
     if !w.scenario.has("invite") {

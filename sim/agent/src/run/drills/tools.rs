@@ -103,7 +103,7 @@ impl World {
     }
 
     pub(super) fn resolves(&mut self, host: usize, name: &str, ports: &[u16]) -> Checked {
-        // After a crash, an agent may have no copy of the catalog yet.
+        // Retry once after an error, because an agent may have no catalog yet right after a crash.
         let found = self
             .resolve(host, name)
             .or_else(|_| self.pass(1000).and_then(|()| self.resolve(host, name)))?;
@@ -111,7 +111,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether `doctor` has a finding, as it should.
+    /// Checks that `doctor` reports the finding `id` if `is_due`, and does not report it otherwise.
     pub(super) fn finds(&mut self, host: usize, id: &str, is_due: bool) -> Checked {
         let findings = self.get(host, "quorate/doctor")?["Findings"].to_string();
         ensure_eq!(findings.contains(&format!("{id:?}")), is_due, "{id} is among {findings}");
@@ -123,7 +123,8 @@ impl World {
         (host + 1) % self.scenario.primary()
     }
 
-    /// Number of log lines with a text, since the drill has begun.
+    /// The number of the agent's log lines that contain `text`, since the drill began or
+    /// `forget_logs` was called.
     pub(super) fn logged(&self, host: usize, text: &str) -> usize {
         let checks = lock(&self.checks);
         let name = &self.machines[host].name;
@@ -139,7 +140,7 @@ impl World {
         content.ok_or_else(|| format!("n{} has no file {name}", host + 1))
     }
 
-    /// `None` removes it.
+    /// Writes a file in the data directory, or removes it if `content` is `None`.
     pub(super) fn set_data_file(&self, host: usize, name: &str, content: Option<Vec<u8>>) {
         let mut disk = lock(&self.machines[host].disk);
         match content {
@@ -162,7 +163,7 @@ impl World {
         lock(&self.network).links[host].faults.side = is_isolated;
     }
 
-    /// The agent exits within this time. Returns what it has printed.
+    /// Checks that the agent exits within `time` milliseconds. Returns its output.
     pub(super) fn exits(&mut self, host: usize, time: u64) -> Checked<String> {
         let process = self.programs[host].process.borrow().clone().ok_or("it does not run")?;
         self.programs[host].returns_at = Some(Duration::MAX);
@@ -189,7 +190,8 @@ impl World {
         self.within(15_000, |w| w.put(host, "kv/ready", Value::Null).map(drop))
     }
 
-    /// Sets what an agent has besides its usual configuration, from its next start on.
+    /// Writes settings that override an agent's usual configuration from its next start or reload
+    /// on.
     pub(super) fn set_settings(&self, host: usize, settings: &Value) {
         lock(&self.machines[host].disk).install(Path::new(SETTINGS_FILE), settings.to_string());
     }

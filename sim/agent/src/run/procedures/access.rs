@@ -12,7 +12,7 @@ use super::{
 };
 use crate::cluster::MANAGEMENT;
 
-/// Time in which an agent has done what it does by itself after a change.
+/// Time in which an agent has finished reacting to a change in the background.
 pub(super) const REACTION_TIME: Duration = Duration::from_secs(3);
 const SERVICE_FILE: &str = "/etc/quorate.d/cache.hcl";
 const DELETED: &str = "it was deleted";
@@ -65,7 +65,7 @@ fn with_pem(settings: &str, key: &str, pem: &str) -> String {
     format!("{before}{begin}{pem}END_OF_PEM{after}")
 }
 
-/// What puts a new agent CA into the settings of a server.
+/// Creates an agent CA, and returns a function that puts it into the text of a server's settings.
 pub(in crate::run) fn new_agent_ca(name: &str) -> impl Fn(String) -> String + use<> {
     let (certificate, key) = new_ca(name);
     move |text| with_pem(&with_pem(&text, "root_cert", &certificate), "private_key", &key)
@@ -95,7 +95,8 @@ impl Operator {
         Some(())
     }
 
-    /// Deletes the token of a host (0), its management token (1), or tries its policy (2).
+    /// Deletes the token of a host (0) or its management token (1), or checks that deleting its
+    /// policy is refused (2).
     pub(super) fn delete(&mut self, machine: usize, what: i64) -> Option<()> {
         let host = self.model.hosts.get(&machine).filter(|host| host.is_enrolled());
         let Some(host) = host.filter(|host| self.model.knows(host)).cloned() else {
@@ -130,7 +131,7 @@ impl Operator {
         let (server, line) =
             self.console(&format!("acl policy update -id={id} -rules=@/etc/rules"))?;
         rules += &own.concat();
-        // The first attempt lacks a line.
+        // First leave out a rule that every host needs, and check that the update is refused.
         let needed = ["node_prefix \"\"", "service_prefix \"\"", "node ", "agent "];
         let forgotten = needed[self.writes as usize % needed.len()];
         let rest = rules.split_inclusive('\n').filter(|line| !line.starts_with(forgotten));
@@ -174,7 +175,7 @@ impl Operator {
                 self.host(machine).services.insert("api");
             }
             (1, true) if host.services.contains("api") => {
-                // It may be repeated after a power failure.
+                // Accept "not found", because the command is repeated if the power fails during it.
                 let line = format!("services deregister -id=api {token}");
                 self.insist_or(machine, &line, &["404", "Unknown service"])?;
                 self.host(machine).services.remove("api");
@@ -265,7 +266,7 @@ impl Operator {
             return Some(());
         }
         self.model.agent_ca += 1;
-        // `tls ca create` gives all of them this name.
+        // Use the same name for every CA, as `tls ca create` does.
         let edit = new_agent_ca("Quorate Agent CA");
         for server in servers {
             self.edit_settings(server, &edit);

@@ -31,7 +31,7 @@ const REMOVAL_TIME: Duration = Duration::from_secs(3);
 const ELECTION_TIME: Duration = Duration::from_secs(20);
 /// An expired invitation is listed for this long.
 const INVITATION_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The model knows the expiry of an invitation only this exactly.
+/// The tolerance for the expiry time of an invitation, which the model knows only roughly.
 pub(super) const EXPIRY_MARGIN: Duration = Duration::from_secs(5);
 /// Each audit tries this many of the latest revoked secrets, and as many older ones.
 const REVOKED_SAMPLE: usize = 4;
@@ -56,7 +56,7 @@ struct Mismatch {
 
 type Verdict<T = ()> = Result<T, Mismatch>;
 
-/// All that the requests of one audit need.
+/// A copy of the state that the concurrent requests of one audit need.
 struct Audit {
     model: Model,
     clients: Vec<Client>,
@@ -64,7 +64,7 @@ struct Audit {
     node_ids: Vec<String>,
     has_mesh: bool,
     now: SystemTime,
-    /// Chooses the older revoked secrets.
+    /// A random number that selects which older revoked secrets this audit tries.
     draw: usize,
 }
 
@@ -98,7 +98,8 @@ fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().into()
 }
 
-/// The names of the enrolled hosts that vote. Gossip may have forgotten them, but not their IDs.
+/// The names of the enrolled hosts that vote. They are matched by node ID, because the Raft
+/// configuration lacks the names of members that gossip has forgotten.
 fn voters(configuration: &Value, model: &Model, node_ids: &[String]) -> BTreeSet<String> {
     let votes = |machine: &usize| {
         let mut peers = items(&configuration["Servers"]);
@@ -108,8 +109,9 @@ fn voters(configuration: &Value, model: &Model, node_ids: &[String]) -> BTreeSet
     enrolled.filter(votes).map(|machine| model.hosts[&machine].name.clone()).collect()
 }
 
-/// Whether a server that has lost its log has a new vote. The former one has the same node ID, and
-/// is its only entry until the leader adds it again. From then on, the server gets the log.
+/// Whether a server that has lost its Raft log votes again. Its old entry in the Raft configuration
+/// has the same node ID, so being listed proves nothing. The server must also have applied entries,
+/// which it gets only after the leader has added it again.
 async fn has_new_vote(client: &Client, node_id: &str) -> Result<bool, String> {
     let own = get(client, "GET /v1/agent/self", MANAGEMENT).await?;
     if own["Stats"]["raft"]["applied_index"] == "0" {
@@ -131,7 +133,8 @@ impl Audit {
         Mismatch { invariant, subject: Subject::Host(machine), message }
     }
 
-    /// Returns the voters. The first mismatch is the one that is closest to a cause.
+    /// Runs all checks, and returns the names of the voters. Of several mismatches, returns the one
+    /// that is likeliest to be the cause of the others.
     async fn run(self: Rc<Self>) -> Verdict<BTreeSet<String>> {
         let model = &self.model;
         if !model.has_quorum() {
@@ -163,7 +166,8 @@ impl Audit {
         all.into_iter().chain([invitations, strays]).collect::<Verdict>().and(voters)
     }
 
-    /// No revoked secret works, all others do, and nobody can bootstrap the ACLs.
+    /// Checks that a sample of the revoked secrets is refused, and that hosts that are down keep
+    /// their tokens.
     async fn check_secrets(&self, server: &Client) -> Verdict {
         let all = &self.model.revoked;
         let older = all.iter().cycle().skip(self.draw % all.len().max(1));
@@ -186,7 +190,7 @@ impl Audit {
         Ok(())
     }
 
-    /// The tokens of a host work, and it has the keys of this cluster.
+    /// Checks that the tokens of a host work, and that its agent returns the KV data of the model.
     async fn check_host(&self, machine: usize) -> Verdict {
         let (host, client) = (&self.model.hosts[&machine], &self.clients[machine]);
         let wrong = |why: String| self.of_host("host-works", machine, &why);
@@ -272,7 +276,8 @@ impl Audit {
                     return Err(self.of_host("host-works", *owner, &why));
                 }
             }
-            // An agent in doubt lists instances on failed hosts, but only if it finds no others.
+            // An agent that suspects that it is cut off lists instances on failed hosts, but only
+            // if it finds no others.
             let is_alive = |host: &HostModel| model.works(host) && found.contains(&host.port);
             let is_last_resort =
                 model.may_be_in_doubt(machine) && !model.hosts.values().any(is_alive);
@@ -309,7 +314,8 @@ impl Audit {
         Ok(())
     }
 
-    /// Each server that is up votes, and no removed one. A dead one goes only if it is replaced.
+    /// Checks that each running server votes and no removed one does. A dead server may lose its
+    /// vote only as `may_go` describes.
     async fn check_voters(&self, server: &Client) -> Verdict<BTreeSet<String>> {
         let listed = get(server, RAFT_CONFIGURATION, MANAGEMENT).await;
         let (model, listed) = (&self.model, listed.map_err(of_cluster("voters"))?);
@@ -325,7 +331,8 @@ impl Audit {
                 || host.hours_down >= REAP_HOURS
                 || host.awaits_vote
                 || !model.voters.contains(&host.name);
-            // Without its token, it gets no new gossip key, and needs `join` to get a vote again.
+            // A server without its token gets no new gossip key, so it need not regain a lost vote
+            // until `join` is repeated.
             let is_due = host.is_up() && (model.knows(host) || model.voters.contains(&host.name));
             if host.is_enrolled() && !host.is_adrift && !votes && (is_due || !may_go) {
                 return Err(self.of_host("voters", machine, "it is no voter"));
@@ -424,8 +431,9 @@ impl Operator {
         Some(())
     }
 
-    /// Waits for the new votes of servers that have lost their logs. If the others are no quorum,
-    /// only the cluster knows whether such a vote has come before the fault.
+    /// Waits until the servers that have lost their Raft logs vote again. If the other servers have
+    /// no quorum, both outcomes are accepted: the model cannot know whether the vote was restored
+    /// before the quorum was lost.
     pub(super) fn await_votes(&mut self) -> Option<()> {
         let is_awaited = |host: &HostModel| host.is_enrolled() && host.is_up() && host.awaits_vote;
         for machine in self.model.machines(is_awaited) {
@@ -451,7 +459,8 @@ impl Operator {
         Some(())
     }
 
-    /// A server that was removed votes no more. After a known failure, the operator helps.
+    /// Checks that a removed server leaves the Raft configuration. After a known failure, removes
+    /// it with `raft remove-peer`.
     pub(super) fn expect_no_vote(&mut self, name: &str) -> Option<()> {
         let (end, ids) = (self.world.now() + REMOVAL_TIME, self.node_ids());
         let enrolled = self.model.machines(HostModel::is_enrolled);

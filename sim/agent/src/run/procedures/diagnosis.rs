@@ -18,9 +18,10 @@ use crate::{cluster::MANAGEMENT, run::doctor::LOCAL_SNAPSHOTS};
 /// The finding about a gossip key that an evicted host has.
 const KEY_EXPOSED: &str = "gossip-key-exposed";
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
-/// A refused join or a failed mesh connection counts for this long.
+/// How long `doctor` keeps reporting a refused join or a failed mesh connection.
 const NOTICE_TIME: Duration = Duration::from_secs(100);
-/// A clone needs the most repairs: of its node ID, its name and its token.
+/// The limit on repairs of one host in a row. A clone needs the most: of its node ID, its name and
+/// its token.
 const MAX_REPAIRS_OF_A_HOST: usize = 4;
 
 #[derive(Clone, Debug)]
@@ -44,20 +45,22 @@ impl Finding {
         }
     }
 
-    /// Whether it names a host with this defect: as a fault, unless gossip has forgotten the host.
+    /// Whether this finding accounts for `defect` on the host `name`. It must have the severity of
+    /// a fault, unless gossip has forgotten the host.
     fn explains(&self, name: &str, defect: Defect) -> bool {
         let is_named = self.nodes.iter().any(|node| node == name);
         let is_about_others = self.id == "isolated" && defect == Defect::Down;
         let is_symptom = ["check-failing", "mesh-failing", KEY_EXPOSED].contains(&self.id.as_str());
-        // The conflict of node IDs is reported for a while after it has ended.
+        // A conflict of node IDs is still reported for a while after its end, so it explains only a
+        // clone.
         let is_past = self.id == "duplicate-id" && defect != Defect::Cloned
-            // That is the member of an old VM with its name.
+            // This finding is about an old VM with the same name, and not about the missing token.
             || self.id == "address-reused" && defect == Defect::NoToken;
         let is_forgotten = self.id == "host-missing" && defect == Defect::Down;
         (self.is_fault || is_forgotten) && (is_named && !is_symptom && !is_past || is_about_others)
     }
 
-    /// The command of its repair that begins with a word.
+    /// The first `quorate` command in the finding's fix that begins with `word`.
     fn command(&self, word: &str) -> Option<&str> {
         let mut quoted =
             self.fix.split("'quorate ").skip(1).filter_map(|rest| rest.split('\'').next());
@@ -78,7 +81,8 @@ impl Operator {
             found["Findings"].as_array().into_iter().flatten().map(Finding::of).collect();
         let why = || format!("its exit code does not fit its output: {}", output.text);
         self.check("doctor-answer", output.is_success == all.is_empty(), why)?;
-        // A host that has been limited since it registered `api` withholds that.
+        // Ignore the correct finding about a host that no longer announces `api` because its policy
+        // was restricted after the registration.
         let withholds = |name: &String| {
             let mut named = self.model.hosts.values().filter(|host| host.name == *name);
             named.any(|host| host.services.contains("api") && !self.model.allows(host, "api"))
@@ -88,8 +92,8 @@ impl Operator {
         Some(all)
     }
 
-    /// Asks until a finding matches. `what`: the fault, for the message. Returns none after a known
-    /// failure.
+    /// Repeats `doctor` until a finding matches. `what` describes the fault for the failure
+    /// message. Returns `Some(None)` after a known failure.
     fn await_finding(
         &mut self,
         (server, flags): (usize, &str),
@@ -127,7 +131,7 @@ impl Operator {
             self.observe_clone(clone)?;
         }
         let mut all = self.model.machines(|_| true);
-        // Whoever is logged in at a host begins with that one.
+        // Repair `machine` first, because the operator is logged in there.
         all.sort_by_key(|other| *other != machine);
         for patient in all {
             for _ in 0..MAX_REPAIRS_OF_A_HOST {
@@ -149,7 +153,8 @@ impl Operator {
 
     fn repair_quorum(&mut self, are_gone: bool) -> Option<()> {
         if let Some(server) = self.model.able_voters().pop() {
-            // Gossip takes a server for a voter that has a new log, and still the former vote.
+            // A server that has lost its Raft log still looks like a voter in gossip. That hides
+            // the loss of the quorum, so accept a finding about a dead server, too.
             let is_hidden = self.model.able_voters() != self.model.live_voters();
             let down = self.model.hosts.values().filter(|h| h.is_enrolled() && !h.is_up());
             let down: Vec<_> = down.filter(|h| h.terms.is_server).map(|h| h.name.clone()).collect();
@@ -174,14 +179,16 @@ impl Operator {
         self.model.has_quorum().then_some(())
     }
 
-    /// The fault that `doctor` has to name. `None`: the manual does not say that it can see it.
+    /// Describes the fault that `doctor` must report for a defect. `None` if the manual does not
+    /// promise that `doctor` detects it.
     fn visible_fault(&self, host: &HostModel, defect: Defect) -> Option<String> {
         let is_reaped = host.hours_down >= REAP_HOURS;
         let has_record = self.model.state.records.contains_key(&host.name);
         let is_replaced = host.terms.is_server && !self.model.voters.contains(&host.name);
         Some(match defect {
             Defect::Down if self.model.may_be_forgotten(host) => return None,
-            // A restore has taken its record and tokens, and autopilot its vote: nothing is left.
+            // The cluster has no trace of this server: a restore has dropped its record and tokens,
+            // and autopilot has removed its vote.
             Defect::Down if is_replaced && !has_record => return None,
             Defect::Down if host.terms.is_server && is_reaped => {
                 "a server that has been down for three days".into()
@@ -211,7 +218,7 @@ impl Operator {
         if host.is_founder && self.has_enrolled_itself(machine, host, defect)? {
             return Some(());
         }
-        // Only root on that host notices these.
+        // These defects show only when root runs `doctor` on the affected host.
         let is_only_local = defect == Defect::NoManagementToken
             || defect == Defect::NoToken && self.model.may_be_forgotten(host);
         let finding = match self.visible_fault(host, defect) {
@@ -249,7 +256,8 @@ impl Operator {
         }
     }
 
-    /// The founder creates its own tokens again, unless they were revoked.
+    /// Whether the host that ran `init` has recreated its lost token, as it may unless the token
+    /// was revoked. Updates the model if so.
     fn has_enrolled_itself(
         &mut self,
         machine: usize,
@@ -270,7 +278,8 @@ impl Operator {
         if has_token && defect == Defect::NoToken {
             let terms = Terms { is_limited: false, ..host.terms };
             self.model.enroll(&HostModel { terms, ..host.clone() });
-            // That has taken it for a former host with its name.
+            // `enroll` has marked every host with this name as removed, including this one, so undo
+            // that.
             self.host(machine).status = Status::Enrolled;
         } else if has_token {
             let grant = Grant { node: host.name.clone(), kind: "management", terms: host.terms };
@@ -284,7 +293,8 @@ impl Operator {
         let (host, fix) = (self.host(machine).clone(), &finding.fix);
         let is_down = self.model.defect(&host) == Some(Defect::Down);
         let says_start = ["start", "check the network"].iter().any(|text| fix.contains(text));
-        // Every second operator does only this part of the advice.
+        // Half of the time, the operator only renames the clone's data directory, and skips the
+        // rest of the advice.
         let is_hasty = fix.contains("rename its data_dir")
             && host.status == Status::Clone
             && self.writes.is_multiple_of(2);
@@ -292,7 +302,8 @@ impl Operator {
             self.evict(machine, command)?;
             self.power_off(machine);
         } else if is_down {
-            // A host whose network is down is found by the doctor that runs there.
+            // Advice to run `doctor` on the host counts as helpful, because that would find a
+            // network fault there.
             self.bring_back(machine);
             return Some(says_start || finding.command("doctor").is_some());
         } else if finding.command("join").is_some() && fix.contains("invitation") && !is_hasty {
@@ -331,15 +342,15 @@ impl Operator {
         self.world.wait(BOOT_TIME)
     }
 
-    /// Nothing is broken, so `doctor` finds no fault. It advises three servers exactly if there are
-    /// fewer, and a copy of the snapshots only after the first day.
+    /// Checks that `doctor` finds no fault after all repairs. It must advise three servers exactly
+    /// if there are fewer, and may advise copying snapshots only after the first day.
     fn expect_silence(&mut self) -> Option<()> {
         let is_stray = |h: &HostModel| !h.is_enrolled() && h.is_up() || h.is_copy() && h.is_running;
         for machine in self.model.machines(is_stray) {
             self.put_away(machine)?;
         }
-        // A host that was away brings back the members of those whose end the cluster has not
-        // recorded.
+        // If the cluster has no record of a host's removal, an agent that was away can bring the
+        // host back as a gossip member. Prune such members again.
         let unrecorded = self.model.revoked.iter().filter(|revoked| !revoked.is_recorded);
         let mut names: BTreeSet<_> = unrecorded.map(|revoked| revoked.grant.node.clone()).collect();
         if !names.is_empty() {
@@ -349,7 +360,8 @@ impl Operator {
             names.insert(self.host(machine).name.clone());
             self.wipe(machine);
         }
-        // Their machines may have been used for other hosts since.
+        // Also take the names of records and of removed hosts that came back, because `model.hosts`
+        // lacks those whose machines were reused.
         names.extend(self.model.state.records.keys().chain(&self.model.returned).cloned());
         for name in names {
             if self.model.holder(&name).is_none() {

@@ -35,7 +35,7 @@ const WRONG_TERMS: [(&str, &str); 6] = [
     ("-service=a*", "letters, digits"),
     ("-revoke=000000000000", "no invitation has this ID"),
 ];
-/// The history of a token whose host was removed as the manual says.
+/// The reason that failure messages give for the revocation of a pruned host's token.
 const PRUNED: &str = "force-leave -prune has removed its host";
 
 /// The text of an error without the name of this host and the addresses of servers.
@@ -58,7 +58,8 @@ fn as_server(token: &str) -> String {
 }
 
 impl Operator {
-    /// A server for a command, and the command with the operator's own token if root has none.
+    /// Picks a live server on which to run `line`. Returns it and the command, with the operator's
+    /// own `-token` added if that server has no valid management token.
     pub(super) fn console(&mut self, line: &str) -> Option<(usize, String)> {
         let servers = Some(self.model.live_voters()).filter(|servers| !servers.is_empty())?;
         let server = self.world.random.pick(&servers);
@@ -66,7 +67,8 @@ impl Operator {
         if management.is_some_and(|secret| self.model.state.grants.contains_key(secret)) {
             return Some((server, line.into()));
         }
-        // Flags come before operands, and the only ones that follow no flag are paths.
+        // `-token` must precede the operands. Insert it before the first flag or path, because
+        // every other operand already follows a flag.
         let mut words: Vec<_> = line.split(' ').map(String::from).collect();
         let at = words.iter().position(|word| word.starts_with('-') || word.contains('/'));
         words.insert(at.unwrap_or(words.len()), format!("-token={MANAGEMENT}"));
@@ -79,7 +81,7 @@ impl Operator {
         self.insist(server, &line)
     }
 
-    /// Removes the host with a name, which does not run.
+    /// Removes the stopped host `name` with `force-leave -prune`.
     pub(super) fn prune(&mut self, name: &str) -> Option<()> {
         let (server, line) = self.console(&format!("force-leave -prune {name}"))?;
         self.insist_or(server, &line, &["No node found"])?;
@@ -127,7 +129,7 @@ impl Operator {
         let name = self.free_name(machine);
         let line = format!("init -node={name} {flags}");
         self.insist(machine, &line)?;
-        // The manual lets the operator repeat it.
+        // Run `init` again, because the manual says that repeating it is safe.
         self.insist(machine, &line)?;
         self.model.voters = [name.clone()].into();
         let host = self.new_host(name, Terms { is_server: true, ..Terms::default() });
@@ -195,7 +197,8 @@ impl Operator {
 
     /// Runs `join` for a host until it succeeds. Returns false after a known failure.
     pub(super) fn join(&mut self, machine: usize, mut host: HostModel) -> Option<bool> {
-        // A rotation that is repeated after its last write takes a second use.
+        // Allow two uses, because `join -rotate` takes a second one if it is repeated after its
+        // last write.
         let (invitation, flag) = match self.rotates {
             true => {
                 (self.invite(host.terms, 2, HOUR).and(self.model.invitations.pop())?, "-rotate")
@@ -225,7 +228,8 @@ impl Operator {
         if !self.check("join", !is_copy, why)? {
             return Some(false);
         }
-        // A founder that has come to lead since a restore has created its tokens again.
+        // `join` uses up no invitation if the cluster knows the host. That includes the host of
+        // `init` if it has become the leader since a restore, and so has recreated its tokens.
         let is_known = self.model.knows(&host) || host.is_founder && output.contains("not used");
         if !is_known || token != host.token {
             let used = self.model.invitations.iter_mut().filter(|i| i.id == invitation.id);
@@ -269,7 +273,7 @@ impl Operator {
                 return Some(false);
             }
             self.stop(machine)?;
-            // Gossip counts an agent that restarts as alive for a moment.
+            // Wait, because gossip counts a gracefully stopped agent as alive for a moment.
             self.world.wait(2 * RETRY_INTERVAL)?;
         } else {
             self.world.wait(RETRY_INTERVAL)?;
@@ -294,7 +298,8 @@ impl Operator {
         self.write(machine, "/etc/services.json", json!({"services": all}).to_string());
         let registration = (machine, "services register /etc/services.json");
         let end = self.world.now() + PATIENCE;
-        // If it fails for good, the audit says why.
+        // Give up silently if the registration keeps failing, because the next audit reports the
+        // cause.
         while !self.run(registration.0, registration.1)?.is_success
             && self.world.now() < end
             && self.exit_message(machine).is_none()
@@ -306,7 +311,7 @@ impl Operator {
         Some(())
     }
 
-    /// Clears a machine that has no enrolled host. Returns false for another one.
+    /// Wipes a machine unless it has an enrolled host. Returns whether the machine is free.
     pub(super) fn vacate(&mut self, machine: usize) -> bool {
         let is_free = self.model.hosts.get(&machine).is_none_or(|host| !host.is_enrolled());
         if is_free && self.model.hosts.contains_key(&machine) {
@@ -339,7 +344,8 @@ impl Operator {
         self.join(machine, host)
     }
 
-    /// Something is wrong with an invitation or a name. `join` names it, and leaves nothing behind.
+    /// Runs `join` with a wrong invitation or node name. Checks that the error names the mistake,
+    /// and that no files are left behind.
     pub(super) fn misjoin(&mut self, machine: usize, mistake: i64) -> Option<()> {
         if !self.vacate(machine) {
             return Some(());
@@ -391,7 +397,8 @@ impl Operator {
         self.check("refusal", left.is_none(), || format!("a refused join leaves {left:?}"))?;
         if mistake == 6 {
             self.prune(&name)?;
-            // Its `join` had ended before the last file, and is repeated with the revoked token.
+            // The pruned host looks as if its `join` had stopped before the last file. Repeating
+            // `join` must work, although the token on its disk is revoked.
             self.enroll_phantom(&name)?;
             self.wipe(self.world.scenario.members());
             self.prune(&name)?;

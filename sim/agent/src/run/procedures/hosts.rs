@@ -16,7 +16,7 @@ const KEYRING: &str = "/var/lib/quorate/serf/local.keyring";
 pub(super) const BOOT_TIME: Duration = Duration::from_secs(8);
 
 impl Operator {
-    /// The enrolled host on a machine, if the quorum outlasts it.
+    /// The enrolled host on a machine, if the cluster keeps its quorum without it.
     pub(super) fn spare_host(&self, machine: usize) -> Option<HostModel> {
         let host = self.model.hosts.get(&machine).filter(|host| host.is_enrolled());
         host.filter(|_| self.model.can_spare(machine)).cloned()
@@ -27,7 +27,8 @@ impl Operator {
         self.model.hosts.get(&machine).filter(|host| self.model.works(host)).cloned()
     }
 
-    /// Switches a stray off, and removes the member that it may have become.
+    /// Switches off a machine whose agent is not enrolled, and removes the gossip member that it
+    /// may have become.
     pub(super) fn put_away(&mut self, machine: usize) -> Option<()> {
         let HostModel { name, terms, status, .. } = self.host(machine).clone();
         let may_vote = terms.is_server && status == Status::Removed;
@@ -36,8 +37,9 @@ impl Operator {
         }
         self.power_off(machine);
         if !self.model.has_quorum() {
-            // It would stay a member or a voter that the model does not know. A removed client is
-            // pruned before the next `doctor`.
+            // Nothing can be pruned without a quorum. End the run if the agent could remain a
+            // member or voter that the model does not know. A removed client is harmless, because
+            // it is pruned before the next `doctor`.
             let is_out = matches!(status, Status::LockedOut | Status::Elsewhere | Status::Lost);
             return (is_out || !may_vote && self.model.returned.contains(&name)).then_some(());
         }
@@ -64,7 +66,7 @@ impl Operator {
         self.observe_clone(machine)?;
         let host = &self.model.hosts[&machine];
         let is_replaced = self.model.holder(&host.name).is_some_and(|holder| holder != machine);
-        // It would take the name back, which is the step `take-over`.
+        // Skip a replaced host: `join` would take its name back, which the step `take-over` covers.
         if is_replaced && !host.is_copy() {
             return Some(());
         }
@@ -129,7 +131,8 @@ impl Operator {
         self.run_rotation((server, &line), false)
     }
 
-    /// Ends what earlier steps have left undone. Returns whether nothing stops another rotation.
+    /// Rotates the gossip key, to complete what earlier steps have left undone. Returns whether the
+    /// next rotation must succeed.
     fn prepare_rotation(&mut self) -> Option<bool> {
         let is_calm = self.model.hosts.values().all(|host| !host.is_up() || self.model.works(host));
         self.rotate_key().map(|()| is_calm && !self.has_dead_voter())
@@ -179,7 +182,8 @@ impl Operator {
         self.model.live_voters().len() < self.model.voters.len()
     }
 
-    /// Runs a command that rotates the gossip key. It refuses that exactly if a voter is down.
+    /// Runs a command that rotates the gossip key, and checks that it is refused exactly if a voter
+    /// is down.
     fn run_rotation(&mut self, (server, line): (usize, &str), may_be_unknown: bool) -> Option<()> {
         let may_refuse = self.has_dead_voter();
         let is_over = |o: &Output| o.is_success || may_refuse && o.text.contains("would lock out");
@@ -198,7 +202,8 @@ impl Operator {
         if !output.is_success {
             return Some(());
         }
-        // Autopilot may have removed that voter in the meantime.
+        // The rotation may have succeeded because autopilot has removed the dead voter, so update
+        // the model first.
         self.observe_voters()?;
         let why = || format!("'{line:.60}' locks out a voter that is down");
         self.check("refusal", !self.has_dead_voter(), why)?;
@@ -208,7 +213,8 @@ impl Operator {
         Some(())
     }
 
-    /// Evicts a host. One that is neither down nor in order may not hear of it, so it is stopped.
+    /// Evicts a host. A host that runs with a defect is switched off first, because it might not
+    /// learn of its eviction.
     pub(super) fn evict_any(&mut self, machine: usize) -> Option<()> {
         if self.model.hosts.get(&machine).is_some_and(|host| self.model.has_expired(host)) {
             return self.evict(machine, "force-leave -evict NODE");
@@ -220,7 +226,8 @@ impl Operator {
         self.evict(machine, "force-leave -evict NODE")
     }
 
-    /// Evicts a host that is off, and starts meanwhile. The first attempt succeeds.
+    /// Evicts a host that is off, and boots it `root_ms` squared milliseconds into the command. The
+    /// first attempt must succeed.
     pub(super) fn evict_at_boot(&mut self, machine: usize, root_ms: i64) -> Option<()> {
         if self.spare_host(machine).and(self.working_host(machine)).is_none() {
             return Some(());
@@ -233,7 +240,8 @@ impl Operator {
         self.evict(machine, "force-leave -evict NODE")
     }
 
-    /// Runs a command of the manual or of `doctor` that removes a host with its gossip key.
+    /// Runs a command from the manual or from `doctor` that removes a host and rotates the gossip
+    /// key.
     pub(super) fn evict(&mut self, machine: usize, command: &str) -> Option<()> {
         let host = self.host(machine).clone();
         let name = host.name.clone();
@@ -243,7 +251,8 @@ impl Operator {
         let (server, line) = self.console(&command.replace("NODE", &name))?;
         self.owes_key = true;
         self.model.has_exposed_key |= has_record;
-        // After a restore, the cluster may know nothing of it. Then only the gossip key is left.
+        // After a restore, the cluster may have no record of the host. Then only the gossip key
+        // remains to be rotated.
         self.run_rotation((server, &line), !has_record)?;
         if !self.owes_key {
             let [own, current] =
@@ -263,7 +272,8 @@ impl Operator {
         Some(all.filter_map(|member| member["Name"].as_str().map(String::from)).collect())
     }
 
-    /// The tokens of a host have leaked.
+    /// Replaces the tokens of a host with `join -rotate`, as after a leak, and checks that all are
+    /// new.
     pub(super) fn renew(&mut self, machine: usize) -> Option<()> {
         let Some(host) = self.working_host(machine) else { return Some(()) };
         self.rotates = true;
@@ -297,7 +307,8 @@ impl Operator {
         }
         self.world.lease(machine, None);
         for host in self.model.hosts.values_mut() {
-            // No later server on this machine has the address that they know.
+            // The address that other hosts remember for this machine now leads nowhere, even if it
+            // becomes a server again.
             if host.known_servers.remove(&machine) {
                 host.known_servers.insert(usize::MAX);
             }
@@ -335,13 +346,14 @@ impl Operator {
         }
         self.power_off(machine);
         self.erase_data(machine);
-        // It gets another node ID than its clones have.
+        // The host gets a new node ID, so its clones now share only its token.
         let token = self.host(machine).token.clone();
         let copies = self.model.hosts.values_mut().filter(|h| h.is_copy() && h.token == token);
         copies.for_each(|copy| copy.status = Status::Copy);
         let host = self.host(machine);
         host.services.clear();
-        // Until `join`, it may know neither a member nor the gossip key, so it cannot invite.
+        // Until `join`, the host may know neither a member nor the gossip key. Mark it, so that it
+        // is not chosen to run `invite`.
         host.is_adrift = true;
         self.start(machine);
         self.world.wait(RETRY_INTERVAL)?;
@@ -369,8 +381,8 @@ impl Operator {
         self.world.wait(RETRY_INTERVAL)
     }
 
-    /// Learns whether a clone has taken the place of its original. It keeps that when the original
-    /// returns.
+    /// Asks the cluster whether a clone has replaced its original as a member, and updates the
+    /// model. The clone keeps that place even when the original returns.
     pub(super) fn observe_clone(&mut self, machine: usize) -> Option<()> {
         let HostModel { name, has_run_alone, .. } = self.host(machine).clone();
         let mut is_member = false;
@@ -421,7 +433,8 @@ impl Operator {
         self.model.hosts.insert(machine, moved);
         self.start(machine);
         self.insist(machine, "services register -name=web -port=1")?;
-        // The old cluster still contacts its failed member, which has the former services.
+        // The old cluster still has the host as a failed member with its former services, so the
+        // model keeps them for the audit.
         self.host(machine).services.clone_from(&host.services);
         self.world.wait(BOOT_TIME)?;
         let members = self.insist(foreign, "members")?;
@@ -456,7 +469,7 @@ impl Operator {
         self.prune(&host.name)
     }
 
-    /// Starts a server without ACLs on the foreign machine, and returns that.
+    /// Starts a separate cluster of one server without ACLs. Returns the index of its machine.
     pub(super) fn start_plain_cluster(&mut self, settings: &str) -> Option<usize> {
         let foreign = self.world.scenario.members();
         self.wipe(foreign);

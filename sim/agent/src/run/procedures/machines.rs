@@ -77,7 +77,8 @@ impl World {
         agents.chain(proxies).chain([(0, "shell".into())]).map(add).collect()
     }
 
-    /// Starts agents and proxies again that have failed. Until then, their output stays readable.
+    /// Restarts failed agents and proxies after a delay, as systemd does. Their output stays
+    /// readable until the restart.
     pub(in crate::run) fn supervise(&mut self) -> Option<()> {
         let now = self.now();
         for index in 0..2 * self.machines.len() {
@@ -119,7 +120,8 @@ impl Operator {
         self.write(machine, SETTINGS, edit(text) + "\n");
     }
 
-    /// Gives a setting the present address of its machine. This file overrides that of `join`.
+    /// Sets the setting `key` to the machine's current address, in a file that overrides the one
+    /// from `join`.
     pub(super) fn set_address(&self, machine: usize, key: &str) {
         let setting = format!("{key} = \"{}\"\n", self.world.leases[machine]);
         self.write(machine, &format!("/etc/quorate.d/own-{key}.hcl"), setting);
@@ -134,7 +136,7 @@ impl Operator {
         process.as_ref().is_some_and(|process| !process.has_exited.load(Relaxed))
     }
 
-    /// The last words of an agent that has ended by itself.
+    /// The last message of an agent that has exited by itself.
     pub(super) fn exit_message(&self, machine: usize) -> Option<String> {
         let process = self.world.programs[machine].process.borrow().clone()?;
         process.has_exited.load(Relaxed).then(|| lock(&process.printed).clone())
@@ -161,7 +163,8 @@ impl Operator {
         self.note_return(machine);
     }
 
-    /// A host that comes back finds the cluster only at the servers that it knows.
+    /// Updates the model for a host that is up again. It cannot find the cluster if none of the
+    /// servers that it knows is left.
     fn note_return(&mut self, machine: usize) {
         let servers = self.model.machines(|host| host.is_enrolled() && host.terms.is_server);
         let Some(host) = self.model.hosts.get_mut(&machine).filter(|h| h.is_up()) else { return };
@@ -175,7 +178,7 @@ impl Operator {
     fn note_stop(&mut self, machine: usize) {
         let reaped = self.model.machines(|host| host.hours_down >= REAP_HOURS);
         if let Some(host) = self.model.hosts.get_mut(&machine) {
-            // Only its memory has the servers that gossip has reaped.
+            // An agent keeps reaped servers only in memory, so it forgets them when it stops.
             host.known_servers.retain(|server| !(host.is_running && reaped.contains(server)));
             (host.is_running, host.is_confirmed) = (false, false);
         }
@@ -248,7 +251,8 @@ impl Operator {
     pub(super) fn run(&mut self, machine: usize, line: &str) -> Option<Output> {
         let (shell, word) = (self.world.programs.len() - 1, line.split(' ').next()?);
         let mut ticks_left = self.interruption.take_if(|_| word != "invite");
-        // These write their files within one tick.
+        // `init` and `join` write all their files within one tick, so interrupt them after a number
+        // of disk operations instead of ticks.
         if matches!(word, "init" | "join") {
             self.disk(machine).operations_left = ticks_left.take();
         }
@@ -276,7 +280,8 @@ impl Operator {
         let verdict =
             if is_cut { "power failure" } else { ["fails", "ok"][usize::from(is_success)] };
         let mut checks = lock(&self.world.checks);
-        // Invitations have the fingerprint of a random key.
+        // Hash only the subcommand and its result. Arguments and output may contain an invitation,
+        // which differs between runs because it has the fingerprint of a random key.
         checks.see("shell", format!("n{}$ quorate {word}: {verdict}", machine + 1));
         checks.log("shell", format!("{line:.80}: {:.600}", text.replace('\n', " | ")));
         drop(checks);
@@ -312,7 +317,8 @@ impl Operator {
         self.insist_or(machine, line, &[])
     }
 
-    /// The same, but these errors say that an earlier attempt has done the work.
+    /// Like [`Self::insist`], but also accepts the errors in `done`, which mean that an earlier
+    /// attempt has done the work.
     pub(super) fn insist_or(
         &mut self,
         machine: usize,

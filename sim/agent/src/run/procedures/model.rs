@@ -9,7 +9,7 @@ use std::{
 
 /// Gossip forgets a member that has been failed for this many hours.
 pub(super) const REAP_HOURS: i64 = 72;
-/// The history of an ephemeral host that the cluster has forgotten.
+/// The value of `Revoked::history` for the token of an ephemeral host that has expired.
 pub(super) const REAPED: &str = "its host has been failed for three days";
 /// The services that a limited host may register.
 pub(super) const ALLOWED_SERVICES: [&str; 2] = ["web", "db"];
@@ -18,9 +18,10 @@ pub(super) const ALLOWED_SERVICES: [&str; 2] = ["web", "db"];
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Terms {
     pub(super) is_server: bool,
-    /// Whether its hosts may register only [`ALLOWED_SERVICES`].
+    /// Whether the invited hosts may register only [`ALLOWED_SERVICES`].
     pub(super) is_limited: bool,
-    /// Whether it has unlimited uses, so that its hosts are forgotten after they have failed.
+    /// Whether the invitation has unlimited uses, so that the cluster forgets its hosts after they
+    /// fail.
     pub(super) is_ephemeral: bool,
 }
 
@@ -35,16 +36,18 @@ pub(super) struct Grant {
 /// What a snapshot contains.
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
-    /// By their secrets.
+    /// The valid tokens of hosts, by secret.
     pub(super) grants: BTreeMap<String, Grant>,
     /// The secret of the host token that each record names, by the name of its host.
     pub(super) records: BTreeMap<String, String>,
-    /// The names of the records that were removed or replaced, by that secret. They never return.
+    /// The names of removed or replaced hosts, by the secret of their token. A restore does not
+    /// bring their records back.
     pub(super) ended: BTreeMap<String, String>,
     pub(super) keys: BTreeMap<String, String>,
     /// Whether `web` may connect to `db`.
     pub(super) is_allowed: bool,
-    /// The secrets whose revocation it has. Only a saved one has them.
+    /// The secrets that the snapshot records as revoked. Empty in the live state, where
+    /// `Model::revoked` has them.
     pub(super) revoked: BTreeSet<String>,
 }
 
@@ -53,9 +56,9 @@ pub(super) struct State {
 pub(super) struct Revoked {
     pub(super) secret: String,
     pub(super) grant: Grant,
-    /// How that came about, for messages.
+    /// Why the secret was revoked, for failure messages.
     pub(super) history: String,
-    /// Whether the cluster remembers that, so that a restore does not undo it.
+    /// Whether the cluster has recorded the revocation, so that a restore does not undo it.
     pub(super) is_recorded: bool,
 }
 
@@ -66,14 +69,14 @@ pub(super) struct Invitation {
     /// All that `invite` has printed.
     pub(super) printed: String,
     pub(super) terms: Terms,
-    /// `None`: unlimited.
+    /// How many more hosts can use the invitation. `None` means unlimited.
     pub(super) uses_left: Option<u64>,
     pub(super) expires: SystemTime,
     pub(super) is_revoked: bool,
 }
 
 impl Invitation {
-    /// As `invite -list` has it.
+    /// The status of the invitation, as `invite -list` prints it.
     pub(super) fn status(&self, now: SystemTime) -> &'static str {
         match self.uses_left {
             _ if self.is_revoked => "revoked",
@@ -84,22 +87,23 @@ impl Invitation {
     }
 }
 
-/// What the installation on a machine is to the cluster. All but the first are strays.
+/// How the installation on a machine relates to the cluster. One that is not `Enrolled` is called a
+/// stray.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Status {
     #[default]
     Enrolled,
-    /// It has the disk of another host, and with it the node ID.
+    /// The machine has a copy of another host's disk, including the node ID.
     Clone,
-    /// It has the token of another host, and a node ID of its own.
+    /// The machine has the token of another host, but a node ID of its own.
     Copy,
-    /// It was removed or replaced, and still has the gossip key.
+    /// The host was removed or replaced, and still has the gossip key.
     Removed,
-    /// The gossip key was rotated since then.
+    /// The host was removed or replaced, and the gossip key has been rotated since.
     LockedOut,
-    /// It was a server before the loss of all servers.
+    /// The host was a server before all servers were lost and the cluster was rebuilt.
     Lost,
-    /// It has joined another cluster.
+    /// The host has joined another cluster.
     Elsewhere,
 }
 
@@ -111,30 +115,35 @@ pub(super) struct HostModel {
     pub(super) status: Status,
     pub(super) token: String,
     pub(super) management: Option<String>,
-    /// Whether `init` has set it up, so that its settings have the initial management token.
+    /// Whether `init` has set the host up, so that its settings have the initial management token.
     pub(super) is_founder: bool,
-    /// That of all its services. No other installation has it, so an answer names the host.
+    /// The port of the host's `web` and `api` services. It is unique, so a DNS answer identifies
+    /// the host.
     pub(super) port: u16,
     pub(super) services: BTreeSet<&'static str>,
-    /// Whether its agent was started, and whether its network works.
+    /// Whether the host's agent was started.
     pub(super) is_running: bool,
+    /// Whether the host's network works.
     pub(super) is_connected: bool,
     pub(super) hours_down: i64,
-    /// The machines that were servers when it was last seen to work.
+    /// The machines that were servers when this host last passed an audit.
     pub(super) known_servers: BTreeSet<usize>,
-    /// Whether it has come back when none of these was left.
+    /// Whether the host cannot find the cluster without `join`, as when none of `known_servers` is
+    /// left.
     pub(super) is_adrift: bool,
-    /// Whether it was down when the gossip pool began anew.
+    /// Whether the host was down when the cluster was rebuilt, so that the new gossip pool has
+    /// never seen it.
     pub(super) is_unseen: bool,
-    /// Whether it is a clone that has run while its original was down.
+    /// Whether the host is a clone that has run while its original was down.
     pub(super) has_run_alone: bool,
-    /// Whether it has lost its Raft log, and was not seen with a new vote since.
+    /// Whether the server has lost its Raft log, and has not been seen to vote again.
     pub(super) awaits_vote: bool,
-    /// Whether it has worked since it last needed the servers.
+    /// Whether the host has passed an audit since it last needed the servers, as after a restart.
+    /// If so, it must keep working without a quorum.
     pub(super) is_confirmed: bool,
-    /// The number of the agent CA with which it was set up.
+    /// The value of `Model::agent_ca` when the host was set up.
     pub(super) agent_ca: u32,
-    /// The repair that it has just had, for messages.
+    /// The repair that the host has just had, for failure messages.
     pub(super) repair: Option<String>,
 }
 
@@ -147,12 +156,14 @@ impl HostModel {
         self.status == Status::Enrolled
     }
 
-    /// Gossip does not ask for a token, so the manual keeps a host out only by a new gossip key.
+    /// Whether the host may be a live gossip member. Gossip checks no ACL token, so only a new
+    /// gossip key keeps a removed host out.
     pub(super) const fn may_be_member(&self) -> bool {
         self.is_up() && !matches!(self.status, Status::LockedOut | Status::Elsewhere)
     }
 
-    /// Whether gossip keeps its member while it is silent, because nobody has removed it.
+    /// Whether gossip may list the host as failed while it is silent, because nobody has removed
+    /// it.
     pub(super) const fn may_be_failed(&self) -> bool {
         matches!(self.status, Status::Enrolled | Status::Lost | Status::Elsewhere)
     }
@@ -161,7 +172,8 @@ impl HostModel {
         matches!(self.status, Status::Clone | Status::Copy)
     }
 
-    /// Whether it is a copy that competes with a host for its place among the members.
+    /// Whether this installation is a copy of `host` that competes with it for the same member
+    /// name.
     fn is_rival_of(&self, host: &Self) -> bool {
         self.is_copy() && self.token == host.token && self.name == host.name
     }
@@ -170,7 +182,7 @@ impl HostModel {
         std::iter::once(&self.token).chain(&self.management)
     }
 
-    /// The service whose sidecar proxy it runs in the mesh.
+    /// The service whose sidecar proxy this host runs.
     pub(super) fn sidecar(&self) -> &'static str {
         if self.services.contains("db") { "db" } else { "web" }
     }
@@ -202,18 +214,18 @@ impl fmt::Display for Defect {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Model {
-    /// By machine. An empty one has none.
+    /// The installations, by machine. An empty machine has no entry.
     pub(super) hosts: BTreeMap<usize, HostModel>,
     pub(super) state: State,
     /// The tokens that were valid before a restore or an expiry, and the names of their records.
     remembered: (BTreeMap<String, Grant>, BTreeMap<String, String>),
     /// The host tokens that only a lost Raft log has known. Nothing can revoke their certificates.
     pub(super) lost: BTreeSet<String>,
-    /// The latest one last.
+    /// The revoked secrets, oldest first.
     pub(super) revoked: Vec<Revoked>,
     pub(super) invitations: Vec<Invitation>,
-    /// The names of the voters. Autopilot decides when a dead one goes, so they are taken from the
-    /// cluster after they were checked.
+    /// The names of the voters. The model cannot predict when autopilot removes a dead one, so each
+    /// successful audit copies them from the cluster.
     pub(super) voters: BTreeSet<String>,
     /// The names of removed hosts that were started again, and so have become members.
     pub(super) returned: BTreeSet<String>,
@@ -242,7 +254,7 @@ impl Model {
         host.secrets().all(|secret| self.state.grants.contains_key(secret))
     }
 
-    /// `None`: it works, or does not belong to the cluster.
+    /// What is wrong with a host. `None` if it works, or does not belong to the cluster.
     pub(super) fn defect(&self, host: &HostModel) -> Option<Defect> {
         let is_clone = |other: &HostModel| other.is_running && other.is_rival_of(host);
         let grant = self.state.grants.get(&host.token);
@@ -262,8 +274,9 @@ impl Model {
         host.is_enrolled() && self.defect(host).is_none()
     }
 
-    /// Whether the servers may have neither a record nor a member for a host, after a restore. The
-    /// leader prunes a failed one with the name of a former record.
+    /// Whether the servers may have neither a record nor a gossip member for a host after a
+    /// restore. One cause is that the leader prunes a failed member with the name of a removed
+    /// host.
     pub(super) fn may_be_forgotten(&self, host: &HostModel) -> bool {
         let may_be_pruned = self.state.ended.values().any(|name| *name == host.name);
         !self.state.records.contains_key(&host.name)
@@ -294,7 +307,8 @@ impl Model {
         self.machines(|host| self.votes(host) && host.is_up() && !host.is_adrift)
     }
 
-    /// Those of them that count for a quorum. The vote of a lost log is listed, but never cast.
+    /// The live voters that count toward a quorum. A server that has lost its Raft log is still
+    /// listed as a voter, but does not vote.
     pub(super) fn able_voters(&self) -> Vec<usize> {
         self.live_voters().into_iter().filter(|m| !self.hosts[m].awaits_vote).collect()
     }
@@ -303,7 +317,7 @@ impl Model {
         2 * self.able_voters().len() > self.voters.len()
     }
 
-    /// Whether the quorum outlasts the host on a machine.
+    /// Whether the cluster keeps its quorum without the host on `machine`.
     pub(super) fn can_spare(&self, machine: usize) -> bool {
         2 * self.able_voters().iter().filter(|m| **m != machine).count() > self.voters.len()
     }
@@ -314,8 +328,9 @@ impl Model {
         !self.has_quorum() || !others.any(HostModel::may_be_member)
     }
 
-    /// A clone whose original is down has taken its place, as a host that has moved does.
-    /// `is_member`: the servers list it, which they may only if the original has been down.
+    /// Lets a clone take the place of its original if that is down, because the cluster sees only a
+    /// host with a new address. `is_member` says that the servers list the clone, which counts only
+    /// if the original has been down before.
     pub(super) fn promote_clone(&mut self, machine: usize, is_member: bool) {
         let clone = self.hosts[&machine].clone();
         let has_yielded = |h: &HostModel| !h.is_up() || is_member && clone.has_run_alone;
@@ -326,11 +341,13 @@ impl Model {
         }
     }
 
-    /// Notes what a step means for the strays, and what they do to the hosts that are down.
+    /// Updates the state of clones and copies after a step that may have removed or stopped their
+    /// originals.
     pub(super) fn note_strays(&mut self) {
         let all: Vec<HostModel> = self.hosts.values().cloned().collect();
         for host in self.hosts.values_mut() {
-            // What removes the original, or gives it new secrets, ends those of its copies.
+            // A copy shares its original's token, so it counts as removed once no enrolled host has
+            // that token.
             if host.is_copy() && !all.iter().any(|h| h.is_enrolled() && h.token == host.token) {
                 host.status = Status::Removed;
             }
@@ -340,14 +357,14 @@ impl Model {
         }
     }
 
-    /// Gives a host the record under its name.
+    /// Stores the record of a host under its name, and ends any record with another token there.
     pub(super) fn record(&mut self, host: &HostModel) {
         self.lost.remove(&host.token);
         let old = self.state.records.insert(host.name.clone(), host.token.clone());
         self.state.ended.extend(old.filter(|old| *old != host.token).zip(Some(host.name.clone())));
     }
 
-    /// Adds the tokens of a host. Other ones with its name end.
+    /// Adds the tokens of a host, and revokes all other tokens for its name.
     pub(super) fn enroll(&mut self, host: &HostModel) {
         let is_own = |secret: &String| host.secrets().any(|own| own == secret);
         self.revoke(|s, g| g.node == host.name && !is_own(s), "another host has taken its name");
@@ -428,14 +445,15 @@ impl Model {
         hosts.for_each(|host| host.name = new.into());
     }
 
-    /// Takes a secret as valid that has turned out to be.
+    /// Makes a revoked secret valid again in the model, after a known failure has shown that the
+    /// cluster accepts it.
     pub(super) fn reinstate(&mut self, secret: &str) {
         for revoked in self.revoked.extract_if(.., |revoked| revoked.secret == secret) {
             self.state.grants.entry(revoked.secret).or_insert(revoked.grant);
         }
     }
 
-    /// The Raft log is lost, with all that no snapshot has.
+    /// Forgets everything that only the Raft log had, after that log was lost.
     pub(super) fn lose_log(&mut self) {
         self.invitations.clear();
         self.lost.extend(self.hosts.values().map(|host| host.token.clone()));
@@ -446,7 +464,7 @@ impl Model {
         (self.was_rebuilt, self.has_exposed_key) = (true, false);
     }
 
-    /// What a snapshot has now.
+    /// The content of a snapshot that is saved now.
     pub(super) fn save(&self) -> State {
         let recorded = self.revoked.iter().filter(|revoked| revoked.is_recorded);
         State { revoked: recorded.map(|r| r.secret.clone()).collect(), ..self.state.clone() }
@@ -470,7 +488,8 @@ impl Model {
         self.revoked.extract_if(.., |r| self.state.grants.contains_key(&r.secret)).collect()
     }
 
-    /// Who a message is about, with what sets this host apart. Known failures are matched by it.
+    /// The host's name and special circumstances, for a failure message. `tests/known-failures.txt`
+    /// can match this text.
     pub(super) fn describe(&self, host: &HostModel) -> String {
         let is_namesake =
             |h: &HostModel| h.name == host.name && h.port != host.port && h.is_running;

@@ -21,7 +21,8 @@ use crate::cluster::{DATA_DIR, MANAGEMENT, SNAPSHOT_DIR, SNAPSHOT_FILE};
 const MAX_BACKUPS: usize = 3;
 /// The default interval of scheduled snapshots.
 const INTERVAL: Duration = Duration::from_secs(3600);
-/// A session that ends leaves its lock free at once.
+/// The request body for a session without a lock delay, so that the next step can take the lock at
+/// once.
 const SESSION: &str = r#"{"LockDelay": "0s", "TTL": "10s", "NodeChecks": []}"#;
 
 /// The part `DATACENTER-NODE-CLUSTER` of the name of a scheduled snapshot.
@@ -47,7 +48,8 @@ impl Operator {
         Some(())
     }
 
-    /// Puts a snapshot on a server. Returns that, and the command that restores it.
+    /// Copies a snapshot to a server. Returns that server, and the command that restores the
+    /// snapshot.
     fn stage(&mut self, snapshot: &[u8], token: &str) -> Option<(usize, String)> {
         let (server, _) = self.console("")?;
         self.write(server, SNAPSHOT_FILE, snapshot);
@@ -69,14 +71,16 @@ impl Operator {
         }
     }
 
-    /// Restores a snapshot of this cluster, and removes again what it has brought back.
+    /// Restores a snapshot of this cluster. Then removes the former hosts and deleted tokens that
+    /// the snapshot has brought back.
     fn restore(&mut self, snapshot: &[u8], state: State, token: &str) -> Option<()> {
         let (server, line) = self.stage(snapshot, token)?;
         self.interruption.take_if(|_| token != MANAGEMENT);
         self.insist(server, &line)?;
         let before = self.model.state.clone();
         let returned = self.model.restore(state);
-        // The founder creates its own tokens again, if it leads.
+        // The host that ran `init` recreates its own tokens if it is the leader, so ask the cluster
+        // whether it has.
         for machine in self.model.machines(|host| host.is_founder && host.is_enrolled()) {
             self.world.wait(REACTION_TIME)?;
             let host = self.host(machine).clone();
@@ -90,7 +94,7 @@ impl Operator {
                         .state
                         .grants
                         .retain(|old, g| g.node != host.name || !is_replaced(old));
-                    // So it does with its policy.
+                    // The host also recreates its policy, without any restriction of services.
                     let terms = Terms { is_limited: false, ..grant.terms };
                     self.model
                         .state
@@ -143,7 +147,8 @@ impl Operator {
         self.restore(&snapshot, state, &token)
     }
 
-    /// Nobody gets a management token from `acl bootstrap`. Returns it after a known failure.
+    /// Checks that `acl bootstrap` is refused. After a known failure, returns the secret that it
+    /// has given out.
     fn check_bootstrap(&mut self, after: &str) -> Option<Option<String>> {
         let (server, _) = self.console("")?;
         let response = self.request((server, ""), "PUT /v1/acl/bootstrap", "")?;
@@ -152,7 +157,8 @@ impl Operator {
         self.check("acl-bootstrap", secret.is_none(), why).map(|_| secret)
     }
 
-    /// The operator gets a management token as if all others were lost. That works only once.
+    /// Resets `acl bootstrap` to get a management token, as if all others were lost. Checks that
+    /// the reset works only once.
     pub(super) fn reset_bootstrap(&mut self) -> Option<()> {
         const BEFORE_INDEX: &str = "reset index: ";
         self.interruption = None;
@@ -162,7 +168,7 @@ impl Operator {
         self.check("acl-bootstrap", error.contains(BEFORE_INDEX), why)?.then_some(())?;
         let digits = error.split_once(BEFORE_INDEX)?.1.chars().take_while(char::is_ascii_digit);
         let (index, file) = (digits.collect::<String>(), format!("{DATA_DIR}/acl-bootstrap-reset"));
-        // One of them leads.
+        // Only the leader reads the reset file, so write it on all servers.
         let servers = self.model.live_voters();
         servers.iter().for_each(|server| self.write(*server, &file, index.clone()));
         let token: Value = serde_json::from_str(&self.insist(server, &line)?).unwrap_or_default();
@@ -184,7 +190,8 @@ impl Operator {
             self.expect_refusal(machine, &line, "nothing to recover")?;
         }
         let mut lost = self.model.machines(|host| host.is_enrolled() && host.terms.is_server);
-        // Without a quorum, those that still run are survivors, too.
+        // If the quorum is already lost, all voters that still run survive. Otherwise only this one
+        // does.
         let survivors =
             if self.model.has_quorum() { vec![machine] } else { self.model.able_voters() };
         lost.retain(|server| !survivors.contains(server));
@@ -221,7 +228,8 @@ impl Operator {
             self.power_off(*server);
             self.host(*server).status = Status::Lost;
         }
-        // The new gossip key keeps them out, but the snapshot may have their tokens.
+        // Switch off removed hosts: the rotated gossip key keeps them out, but the snapshot may
+        // bring their tokens back.
         let removed = self.model.machines(|host| host.status == Status::Removed && host.is_running);
         removed.into_iter().for_each(|stray| self.power_off(stray));
         self.wipe(machine);
@@ -244,7 +252,8 @@ impl Operator {
         self.reach_clients(machine)
     }
 
-    /// A client that has joined after the snapshot, or does not know the address, needs `join`.
+    /// Repeats `join` on the clients that cannot find the rebuilt cluster: those that joined after
+    /// the snapshot, or do not know the address of `server`.
     fn reach_clients(&mut self, server: usize) -> Option<()> {
         for machine in self.model.machines(|host| host.is_enrolled() && !host.terms.is_server) {
             let host = self.host(machine).clone();
@@ -258,8 +267,8 @@ impl Operator {
         Some(())
     }
 
-    /// The Raft log of a server is damaged, and the operator removes it. The only server then
-    /// begins anew, and gets a snapshot.
+    /// Deletes the Raft log of a server, as an operator does with a damaged one. If it is the only
+    /// server, it bootstraps again, and a snapshot is restored.
     pub(super) fn lose_raft_log(&mut self, machine: usize) -> Option<()> {
         let host = self.working_host(machine).filter(|host| host.terms.is_server);
         let servers = self.model.machines(|host| host.is_enrolled() && host.terms.is_server);

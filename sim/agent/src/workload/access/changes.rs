@@ -26,7 +26,7 @@ const MANAGEMENT_POLICY: &str = "/v1/acl/policy/00000000-0000-0000-0000-00000000
 /// A change of one record.
 struct Change {
     number: usize,
-    /// `None`: it is deleted.
+    /// The new content of the record. `None` deletes it.
     record: Option<Record>,
     request: Request,
     /// `a creation`, `an update` or `a deletion`.
@@ -75,7 +75,8 @@ impl Round<'_> {
 
     fn expect_success(&self, host: usize, request: &Request, response: &Response) {
         let since = self.user.checks().now().saturating_sub(CHANGE_TIMEOUT);
-        // A leader does not know the version of a server that was replaced before it has joined.
+        // The leader may refuse changes while it does not know the protocol version of a server
+        // that was replaced, until that server is removed.
         let awaits_removal = self.user.has_had(Kind::Replace) && response.text().contains("(gone;");
         let is_due = self.user.is_fully_served(host, since)
             && !response.text().contains("leader")
@@ -85,7 +86,8 @@ impl Round<'_> {
         });
     }
 
-    /// Creates what requests refer to.
+    /// Creates the token, keys, prepared query, session and auth method that generated requests
+    /// use.
     async fn set_up(&self, issuer: &Issuer, random: &mut Random) {
         let accessor = uuid(random);
         let secret = uuid(random);
@@ -96,7 +98,8 @@ impl Round<'_> {
         let query =
             json!({"Name": QUERY, "Token": secret, "Service": {"Service": GUARDED_SERVICE}});
         self.insist(Request::new("POST /v1/query", &query), random).await;
-        // A restore may have brought back that of an earlier round.
+        // A restore may have brought back the query of an earlier round, so look up its ID and
+        // overwrite it.
         let explain = Request::new(format!("GET /v1/query/{QUERY}/explain"), &"");
         let id = self.insist(explain, random).await["Query"]["ID"].take();
         let id = id.as_str().unwrap_or_default();
@@ -112,7 +115,8 @@ impl Round<'_> {
         state.fixtures.token = (accessor, secret);
         let id = ANONYMOUS_ID.into();
         let secret = "anonymous".into();
-        // With `invite`, DNS depends on the anonymous token.
+        // With `invite`, DNS depends on the anonymous token, so the administrator must not change
+        // it.
         let is_pinned = self.user.scenario.has("invite");
         state.objects.push(Object { kind: "token", id, secret, is_pinned, ..Object::default() });
     }
@@ -146,7 +150,8 @@ impl Round<'_> {
         }
     }
 
-    /// A record as the API takes it. Links have an ID or a name.
+    /// The request body for a record. Half of its links to policies and roles use IDs, and half use
+    /// names.
     fn body(&self, number: usize, record: &Record) -> Value {
         let grants = match record {
             Record::Policy(Policy { rules, datacenter }) => {
@@ -272,7 +277,7 @@ impl Round<'_> {
         let witness = self.find_witness(host, random);
         let mut requests = vec![request.clone()];
         requests.extend(witness.iter().map(|(token, probe)| self.request(*token, probe)));
-        // A script often makes several changes in a row.
+        // Sometimes send an unrelated change first, because scripts often make several in a row.
         let is_second = random.percent(30);
         if is_second {
             let path = format!("PUT /v1/acl/token/{}", self.state.borrow().fixtures.token.0);
@@ -303,12 +308,14 @@ impl Round<'_> {
         }
     }
 
-    /// The first attempt may still take effect at any time, so the record stays as it is now.
+    /// Repeats a failed change until it is acknowledged. The first attempt may still take effect at
+    /// any time, so the record is never changed again.
     async fn repeat(&self, number: usize, mut request: Request, what: &str, random: &mut Random) {
         let object = self.state.borrow().objects[number].clone();
         self.state.borrow_mut().objects[number].is_pinned = true;
         if object.is_login && object.secret.is_empty() {
-            // Nobody has got its secret.
+            // The response to the login was lost, so nobody can use its token, and no retry is
+            // needed.
             return self.acknowledge(number, what, &Value::Null);
         } else if object.is_login {
             request = Request::new(format!("DELETE /v1/acl/token/{}", object.id), &"");
@@ -376,7 +383,8 @@ impl Round<'_> {
         let host = self.user.pick_agent(random);
         let began = self.unix_time();
         if let Some(response) = self.user.exchange(host, request.clone()).await {
-            // A jump of the clocks can make a claim valid.
+            // Excuse a success after a clock jump, which can make the time claims of a wrong login
+            // valid.
             let holds = response.status != 200 || self.unix_time() > began + 60;
             self.check("acl-change", holds, || {
                 format!("n{} accepts {} with {what}", host + 1, request.line)

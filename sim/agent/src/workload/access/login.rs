@@ -1,4 +1,4 @@
-//! An issuer of JSON Web Tokens, its auth method, and the binding rules of that.
+//! An issuer of JSON Web Tokens, with an auth method and binding rules that accept them.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use rcgen::{KeyPair, PKCS_ED25519, SigningKey as _};

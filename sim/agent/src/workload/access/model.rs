@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, rc::Rc};
 
 use crate::{cluster::AclSettings, random::Random};
 
-/// What a rule allows. Among rules for the same thing, the last one here takes precedence.
+/// What a rule allows. Among rules for the same name, the later variant of this enum takes
+/// precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Level {
     Read,
@@ -84,7 +85,8 @@ impl Rule {
         }
     }
 
-    /// What it says about a resource.
+    /// The access that this rule gives to a type of resource. `None` if the rule is about another
+    /// type.
     fn level_for(&self, resource: &str) -> Option<Level> {
         match (resource, self.resource) {
             ("intention", "service") if self.level == Deny => self.intentions.or(Some(Deny)),
@@ -97,12 +99,13 @@ impl Rule {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Policy {
     pub(super) rules: Vec<Rule>,
-    /// The only datacenter in which it counts.
+    /// The only datacenter in which the policy applies. `None` means all.
     pub(super) datacenter: Option<&'static str>,
 }
 
 impl Policy {
-    /// Of repeated rules without a name, the last one counts, and each one that denies.
+    /// The policy's effective rules. If a rule without a name, such as `operator`, is repeated,
+    /// only the last one and any `deny` apply.
     fn rules_in_force(&self) -> Vec<Rule> {
         let mut rules: Vec<Rule> = Vec::new();
         for rule in &self.rules {
@@ -124,7 +127,7 @@ pub(super) struct Grants {
     pub(super) service: Option<(&'static str, Option<&'static str>)>,
     /// A node identity, and its datacenter.
     pub(super) node: Option<(&'static str, &'static str)>,
-    /// Whether it has the templated policy `builtin/dns`.
+    /// Whether the token or role has the templated policy `builtin/dns`.
     pub(super) has_template: bool,
 }
 
@@ -142,7 +145,7 @@ pub(super) type Acls = BTreeMap<usize, Rc<Record>>;
 #[derive(Clone, Debug)]
 pub(super) enum Need {
     Item(&'static str, String, Level),
-    /// To change everything with this prefix.
+    /// Permission to write every name with this prefix, for the given type of resource.
     Tree(&'static str, &'static str),
     /// To list the keys with this prefix, which needs a rule only with `enable_key_list_policy`.
     Listing(&'static str),
@@ -160,7 +163,8 @@ fn spelling(resource: &str, name: &str) -> String {
 }
 
 impl Rights {
-    /// `None`: there is no such token.
+    /// Collects the rules that apply to `token` in the datacenter `dc`. `None` if the token does
+    /// not exist.
     pub(super) fn of(acls: &Acls, token: usize, dc: &str, settings: AclSettings) -> Option<Self> {
         let mut rights = Self { rules: Vec::new(), settings };
         rights.add(acls, acls.get(&token)?, dc);

@@ -1,7 +1,7 @@
 //! Generated requests, each with the permissions that it needs.
 //!
-//! Permissions are checked before anything else. So a request that would change what others rely on
-//! has a mistake: with the permission it gets status 400, and without it 403.
+//! A request that would change what other clients rely on is made invalid on purpose. Agents check
+//! permissions first, so it gets status 400 with the permission, and 403 without it.
 
 use serde_json::{Value, json};
 
@@ -16,7 +16,7 @@ use crate::{
     random::Random,
 };
 
-/// The keys that exist. Requests delete only others.
+/// The KV keys that always exist. Generated requests never delete them.
 pub(super) const STORED_KEYS: &[&str] = KEYS.split_at(3).0;
 pub(super) const QUERY: &str = "acl-q";
 
@@ -36,17 +36,18 @@ pub(super) enum Decider {
     Leader,
 }
 
-/// How a response that is no error shows the permission.
+/// How to tell from a response other than 403 whether the request was allowed.
 #[derive(Clone, Debug)]
 enum Sign {
     Status,
-    /// The body has this text.
+    /// The body contains this text exactly if the request was allowed.
     Shows(String),
-    /// The same for something that may not exist.
+    /// This text in the body proves that the request was allowed. Its absence proves nothing,
+    /// because the item may not exist.
     MayShow(String),
-    /// The request fails with this text.
+    /// An allowed request fails with status 500 and this text.
     Fails(&'static str),
-    /// Status 404 says nothing.
+    /// The status decides, except that 404 says nothing about the permission.
     IfFound,
 }
 
@@ -59,7 +60,7 @@ pub(super) struct Probe {
     sign: Sign,
 }
 
-/// What requests refer to.
+/// The objects that the administrator has created for generated requests to refer to.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fixtures {
     /// A session on the first node.
@@ -101,17 +102,17 @@ impl Probe {
         self.decider == Decider::Agent && matches!(self.sign, Sign::Shows(_))
     }
 
-    /// Whether it needs a leader once the agent has allowed it.
+    /// Whether the request needs a leader once the agent has allowed it.
     pub(super) fn may_write_log(&self) -> bool {
         self.line.starts_with("PUT /v1/catalog/")
     }
 
-    /// Whether its permissions depend on what the catalog has of the agent's services.
+    /// Whether the permissions for the request depend on the agent's services being in the catalog.
     pub(super) fn refers_to_catalog(&self) -> bool {
         self.line == "PUT /v1/txn" && self.body.contains(GUARDED_ID)
     }
 
-    /// Whether default allow permits it at an agent that has never reached its cluster.
+    /// Whether default allow permits the request at an agent that has never reached its cluster.
     pub(super) fn is_open_before_the_join(&self) -> bool {
         let is_open = |need: &Need| {
             matches!(need, Need::Item("agent", ..))
@@ -120,12 +121,12 @@ impl Probe {
         self.decider == Decider::Agent && self.needs.iter().all(is_open)
     }
 
-    /// What has happened, for a message.
+    /// Describes the request and its verdict for a failure message.
     pub(super) fn text(&self, host: usize, got: Verdict) -> String {
         format!("n{} says {got:?} to {} {}", host + 1, self.line, self.body).trim().into()
     }
 
-    /// `None`: the response says nothing about permissions.
+    /// The verdict that a response shows. `None` if it says nothing about permissions.
     pub(super) fn verdict(&self, response: &Response) -> Option<Verdict> {
         let body = String::from_utf8_lossy(&response.body);
         Some(match (response.status, &self.sign) {
@@ -199,7 +200,8 @@ impl Generator<'_> {
                 let ops = ops.map(|(verb, key)| json!({"KV": {"Verb": verb, "Key": key}}));
                 let needs = [need("key", key, Write), need("key", stored, Read)];
                 let sign = Sign::Shows(format!("{stored:?}"));
-                // The result of a write names its key.
+                // If both operations have the same key, the result of the write already shows it,
+                // so the read permission makes no difference.
                 let needs = &needs[..if stored == key { 1 } else { 2 }];
                 probe("PUT /v1/txn", needs).body(&json!(ops)).sign(sign)
             }
@@ -207,7 +209,8 @@ impl Generator<'_> {
         }
     }
 
-    /// Lists are filtered. An instance needs its service and its node.
+    /// A request for a list that ACLs filter. An instance shows only with read access to both its
+    /// service and its node.
     fn lookup(&mut self) -> Probe {
         let node = self.node();
         let name = self.random.pick(&[GUARDED_SERVICE, "ACL-B"]);
@@ -233,7 +236,8 @@ impl Generator<'_> {
         }
     }
 
-    /// Adds to a service something that belongs to another one, or to the node.
+    /// Adds a field to a registration that claims something of another service or of the node.
+    /// Returns the extra permissions that this needs.
     fn claim(&mut self, service: &mut Value, name: &str) -> Vec<Need> {
         let guarded = need("service", GUARDED_SERVICE, Write);
         let node = self.node();
@@ -261,7 +265,8 @@ impl Generator<'_> {
         needs
     }
 
-    /// A check ID, and what taking it needs.
+    /// A check ID that belongs to another service or to the node, and the permission needed to use
+    /// it.
     fn check_id(&mut self) -> (String, Need) {
         let guarded = need("service", GUARDED_SERVICE, Write);
         let node = self.node();
@@ -273,8 +278,8 @@ impl Generator<'_> {
         }
     }
 
-    /// The table "Permissions for service registration", at the agent. No gateway is supported, and
-    /// no transparent proxy.
+    /// A registration at the agent, from the manual's table "Permissions for service registration".
+    /// It asks for an unsupported gateway or transparent proxy, so it never takes effect.
     fn registration(&mut self) -> Probe {
         let name = self.random.pick(&SERVICES[..2]);
         let node = self.node();
@@ -309,7 +314,8 @@ impl Generator<'_> {
         probe("PUT /v1/agent/service/register", needs).body(&service)
     }
 
-    /// Adds a sidecar. Ports and virtual IPs count only beside a host proxy.
+    /// Adds a sidecar, and perhaps claims the port of `web` or a virtual IP. Returns the extra
+    /// permissions. Such a claim needs one only if the agent has a host proxy.
     fn claim_port(&mut self, service: &mut Value, name: &str) -> Vec<Need> {
         let port = WEB_PORT + self.host as u16;
         let web = need("service", "web", Write);
@@ -338,7 +344,8 @@ impl Generator<'_> {
         }
     }
 
-    /// The same table in the catalog, and in a transaction that has an unknown verb.
+    /// A write through the catalog API or a transaction. Each transaction also has an unknown verb,
+    /// so it never takes effect.
     fn catalog_change(&mut self) -> Probe {
         let name = self.random.pick(&SERVICES[..2]);
         let node = self.node();
@@ -485,7 +492,7 @@ impl Generator<'_> {
         made.by(Decider::Leader)
     }
 
-    /// Intentions, config entries and leaf certificates.
+    /// A request about intentions, config entries or leaf certificates.
     fn connections(&mut self) -> Probe {
         let name = self.random.pick(&SERVICES);
         let node = self.node();
@@ -516,7 +523,7 @@ impl Generator<'_> {
         made.by(Decider::Leader)
     }
 
-    /// The ACL system and the servers.
+    /// A request that manages ACLs, autopilot, the CA or snapshots.
     fn management(&mut self) -> Probe {
         let (accessor, secret) = &self.fixtures.token;
         let [read, write] = [Read, Write].map(|level| [need("acl", "", level)]);
