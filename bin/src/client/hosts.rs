@@ -6,16 +6,16 @@ use std::{
 };
 
 use hyper::Method;
-use quorate_core::CommandError;
 use serde_json::json;
 use store::manage::ops::HostSummary;
 use tokio::time::{Instant, sleep};
 
 use super::{
     error::{CommandResult, Context as _, refuse},
-    http::Client,
+    http::{Client, HttpError},
     keyring::ROTATE_TIMEOUT,
     members::Member,
+    refusal::Refusal,
 };
 use crate::{
     cli::parse::Parsed,
@@ -86,7 +86,9 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     let path = format!("/v1/agent/force-leave/{}?evict", escape(name));
     let said = client.send(Method::PUT, &path, ROTATE_TIMEOUT).await;
     // Nothing remembers a host that is newer than the snapshot of `init -restore`.
-    let step = match said.as_ref().is_err_and(|e| e.to_string().contains("No node found")) {
+    let is_member = members.iter().any(|m| m.name.eq_ignore_ascii_case(name));
+    let is_unknown = known.is_empty() && !is_member;
+    let step = match is_unknown && matches!(said, Err(HttpError::Status { code: 500, .. })) {
         true => "Error: see 'quorate hosts'; if it is removed already, run 'keyring -rotate'",
         false => "Error",
     };
@@ -94,10 +96,10 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     if !said.is_empty() {
         return refuse(format!("Error: {}", String::from_utf8_lossy(&said)));
     }
-    let (busy, end) = (CommandError::KeyringBusy.to_string(), Instant::now() + BUSY_TIMEOUT);
+    let end = Instant::now() + BUSY_TIMEOUT;
     let rotated = loop {
         match client.send(Method::PUT, "/v1/operator/keyring/rotate", ROTATE_TIMEOUT).await {
-            Err(e) if e.to_string().contains(&busy) && Instant::now() < end => {
+            Err(e) if Refusal::of(&e) == Refusal::KeyringBusy && Instant::now() < end => {
                 sleep(RETRY_INTERVAL).await
             }
             rotated => break rotated,

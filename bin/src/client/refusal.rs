@@ -1,11 +1,14 @@
 //! Decodes the refusals on which commands act.
 //!
-//! The HTTP API sends errors as plain text, as Consul does. So the words below are part of its
-//! format, and no other module looks into the body of an error.
+//! The HTTP API sends errors as plain text, as Consul does, and gives many of them the same status.
+//! The words below are therefore part of its format: they must match agents of all released
+//! versions. Commands decide by [`Refusal`], and never search the text of an error themselves.
 
 use store::manage::UNKNOWN_TOKEN;
 
 use super::http::HttpError;
+
+const KEYRING_BUSY: &str = "another keyring operation is running";
 
 /// What an agent has refused.
 #[derive(Debug, PartialEq, Eq)]
@@ -17,6 +20,8 @@ pub(super) enum Refusal<'a> {
     LostData(&'a str),
     /// The member that `force-leave` names is alive.
     MemberAlive,
+    /// The agent runs another keyring operation, so the request can be repeated later.
+    KeyringBusy,
     Other,
 }
 
@@ -27,6 +32,7 @@ impl<'a> Refusal<'a> {
         match (code, obstacle) {
             (403, _) if body.contains(UNKNOWN_TOKEN) => Self::UnknownToken,
             (400, _) if body.contains("?ttl") => Self::InvalidTtl,
+            (500, _) if body.contains(KEYRING_BUSY) => Self::KeyringBusy,
             (_, Some((servers, _advice))) if servers.contains(" lost ") => Self::LostData(servers),
             _ => Self::Other,
         }
@@ -44,6 +50,12 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_busy_keyring_of_this_version_is_decoded() {
+        let body = quorate_core::CommandError::KeyringBusy.to_string();
+        assert_eq!(Refusal::of(&HttpError::Status { code: 500, body }), Refusal::KeyringBusy);
+    }
+
+    #[test]
     fn the_refusals_of_released_versions_are_decoded() {
         let lost = "2 of 3 servers are missing: s0 has lost its data, s1 is down";
         let no_leader = format!("No cluster leader: {lost}; to continue with the data of s2, ...");
@@ -52,6 +64,7 @@ mod tests {
             (403, "Permission denied", Refusal::Other),
             (400, "Invalid value for ?ttl: it is too short", Refusal::InvalidTtl),
             (400, "Missing key name", Refusal::Other),
+            (500, "another keyring operation is running on this agent", Refusal::KeyringBusy),
             (500, &no_leader, Refusal::LostData(lost)),
             (500, "No cluster leader: 2 of 3 servers are down; start them", Refusal::Other),
         ] {

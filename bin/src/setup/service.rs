@@ -3,7 +3,9 @@
 use std::{path::Path, process::Stdio, sync::Arc, time::Duration};
 
 use hyper::Method;
+use net_tokio::catalog::doctor::{Finding, is_closed_to_all};
 use quorate_host::{fs, process};
+use serde::Deserialize as _;
 use serde_json::Value;
 use tokio::{
     process::Command,
@@ -241,19 +243,21 @@ impl Service {
             return Ok(false);
         }
         // Other ports may be closed on purpose.
-        let port = format!("TCP to port {} from other agents", self.gossip_port);
-        let is_own = |finding: &&Value| items(&finding["Nodes"]).any(|node| *node == *self.node);
+        let blames_gossip_port = |finding: &Finding| {
+            finding.nodes.contains(&self.node) && is_closed_to_all(finding, self.gossip_port)
+        };
         let end = Instant::now() + PORT_TIMEOUT;
         while let Some(found) = get("/v1/quorate/doctor?local").await {
-            let mut causes =
-                items(&found["Findings"]).filter(is_own).filter_map(|f| f["Cause"].as_str());
-            match (causes.find(|why| why.contains(&port)), step) {
+            let mut findings =
+                items(&found["Findings"]).filter_map(|f| Finding::deserialize(f).ok());
+            let cause = findings.find(blames_gossip_port).map(|finding| finding.cause);
+            match (cause, step) {
                 (None, _) => return Ok(true),
                 _ if Instant::now() < end => sleep(PORT_TIMEOUT / 10).await,
                 (Some(why), Some(step)) => {
                     return Err(SetupError::Invalid(format!("{why}: {step}")));
                 }
-                (Some(why), None) => return Err(SetupError::NotReady(why.into())),
+                (Some(why), None) => return Err(SetupError::NotReady(why)),
             }
         }
         Ok(false)

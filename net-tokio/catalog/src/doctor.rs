@@ -27,6 +27,7 @@ use std::collections::BTreeMap;
 use store::manage::ops::HostSummary;
 
 pub use finding::{CHECK_FAILING, DNS_DENIED, Diagnosis, Examination, Finding, Severity, listed};
+pub use network::is_closed_to_all;
 pub use records::{HOST_TOKEN, SERVICE_WITHHELD};
 use report::{Survey, is_expected};
 pub use services::own_connections;

@@ -23,6 +23,8 @@ const FETCH_KEY: &str =
 const SET_KEY: &str = "on the host without the current key, stop the agent, rename \
                        serf/local.keyring in data_dir, and start it with that key in encrypt";
 const READ_LOG: &str = "check the load of the host, and the log: journalctl -u quorate";
+/// Names the other end of the failed tests in a finding that blames the owner of the port.
+const FROM_ALL: &str = "from other agents";
 
 /// The tests of a host's ports, each with who has made it.
 type Inbound<'a> = Vec<(&'a Member, &'a PortTest)>;
@@ -92,7 +94,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
         let link = bad_link(&tests);
         if let Some(test) = link {
             bad_links.insert(m.record.id);
-            found.push(blocked(survey, test, "from other agents").on(m));
+            found.push(blocked(survey, test, FROM_ALL).on(m));
         }
         match response {
             _ if link.is_some_and(|test| test.reach == Reach::Lossy) => {}
@@ -218,13 +220,25 @@ fn ports(
                 let (.., targets) = by_source.entry(key).or_insert((*from, *test, Vec::new()));
                 targets.push(&to.record.name);
             } else if named.insert(test.port) {
-                found.push(blocked(survey, test, "from other agents").on(to));
+                found.push(blocked(survey, test, FROM_ALL).on(to));
             }
         }
     }
     for (from, test, targets) in by_source.into_values() {
         found.push(blocked(survey, test, &format!("of {}", listed(targets))).on(from));
     }
+}
+
+/// How the cause of `port-blocked` begins for TCP. A finding has no field for its port, so these
+/// words are a format: [`is_closed_to_all`] reads them, also from agents of other versions.
+fn tcp_path(port: u16, end: &str) -> String {
+    format!("TCP to port {port} {end}")
+}
+
+/// Whether a finding says that no other agent reaches this TCP port on the finding's nodes.
+#[doc(hidden)]
+pub fn is_closed_to_all(finding: &Finding, port: u16) -> bool {
+    finding.id == "port-blocked" && finding.cause.starts_with(&tcp_path(port, FROM_ALL))
 }
 
 /// Describes a failed test. `end`: the words for the host that is not blamed.
@@ -259,7 +273,7 @@ fn blocked(survey: &Survey, test: &PortTest, end: &str) -> Finding {
             let what = if reach == Reach::Refused { "is refused" } else { "does not arrive" };
             Finding::fault(
                 "port-blocked",
-                format!("TCP to port {port} {end} {what}"),
+                format!("{} {what}", tcp_path(port, end)),
                 allow(port, "tcp"),
             )
         }
@@ -300,5 +314,34 @@ fn datacenters(survey: &Survey, found: &mut Vec<Finding>) {
             _ => format!("no server of the datacenter {} answers", listed(silent)),
         };
         found.push(Finding::fault("wan-unreachable", cause, fix).on(m));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing;
+
+    #[test]
+    fn a_closed_tcp_port_is_recognized_in_findings_of_this_and_of_released_versions() {
+        let view = testing::view(1).into();
+        let survey = Survey { view, responses: BTreeMap::new(), refuting: BTreeSet::new() };
+        let finding = |reach, end| {
+            let test = PortTest {
+                to: survey.view.local_id,
+                port: Port::Gossip,
+                addr: "127.0.0.10:8301".parse().unwrap(),
+                reach,
+                error: String::new(),
+            };
+            blocked(&survey, &test, end)
+        };
+        assert!(is_closed_to_all(&finding(Reach::Refused, FROM_ALL), 8301));
+        assert!(is_closed_to_all(&finding(Reach::Unreachable, FROM_ALL), 8301));
+        assert!(!is_closed_to_all(&finding(Reach::Refused, FROM_ALL), 830));
+        assert!(!is_closed_to_all(&finding(Reach::Refused, "of web-1"), 8301));
+        assert!(!is_closed_to_all(&finding(Reach::NoDatagrams, FROM_ALL), 8301));
+        let released = "TCP to port 8301 from other agents does not arrive";
+        assert!(is_closed_to_all(&Finding::fault("port-blocked", released, ""), 8301));
     }
 }

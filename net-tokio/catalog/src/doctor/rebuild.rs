@@ -42,8 +42,9 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
         let absences = found.iter_mut().filter(|f| ABSENCES.contains(&&*f.id));
         absences.for_each(|f| f.fix.insert_str(0, RESTORE_FIRST));
     } else if hosts.len() <= 1 {
-        // A client gets no records, and servers without their data have only that of the founder.
-        let joins = found.iter_mut().filter(|f| f.fix.ends_with("with a new invitation"));
+        // A client gets no host records, and servers that have lost their data have only the record
+        // of the founder. In both cases a loss of data cannot be ruled out.
+        let joins = found.iter_mut().filter(|f| is_repaired_by_rejoin(survey, f));
         joins.for_each(|f| f.fix.push_str(UNLESS_LOST));
     }
     let (nodes, cause) = (
@@ -66,6 +67,19 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
         removal(survey)
     );
     found.push(Finding { nodes, ..Finding::fault("former-server", cause, fix).observable() });
+}
+
+/// Whether, in a cluster from `init`, the repair of a finding is `join` with a new invitation.
+fn is_repaired_by_rejoin(survey: &Survey, finding: &Finding) -> bool {
+    match finding.id.as_str() {
+        HOST_TOKEN | "duplicate-id" => true,
+        // These findings have another repair on a host that was set up by hand.
+        "gossip-key-mismatch" | "join-failed" | "proxy-token" => survey
+            .reports()
+            .filter(|(m, _)| finding.nodes.contains(m.record.name.as_str()))
+            .all(|(_, report)| report.is_enrolled),
+        _ => false,
+    }
 }
 
 /// Whether the asker is the only server, and has just started. After `init`, with or without
@@ -101,4 +115,41 @@ fn former_servers(survey: &Survey, hosts: &[HostSummary]) -> BTreeSet<String> {
     let others = recorded.iter().filter(|host| is_gone(&host.node));
     let names = members.map(|(m, _)| m.record.name.to_string());
     names.chain(others.map(|host| host.node.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::{
+        doctor::{diagnose_hosts, report::Report},
+        testing,
+    };
+
+    /// The repair for the enrolled client `agent-two`, if the leader has only these host records.
+    fn repair_of_client(recorded: &[&str]) -> String {
+        let view = Arc::new(testing::view(1));
+        let report = Arc::new(Report { is_enrolled: true, ..Report::default() });
+        let alive = view.members().filter(|m| m.status == Status::Alive);
+        let responses =
+            alive.map(|m| (m.record.id, Response::Report(Arc::clone(&report), (0, 0)))).collect();
+        let survey = Survey { view, responses, refuting: BTreeSet::new() };
+        let record = |node: &&str| HostSummary { node: (*node).into(), ..HostSummary::default() };
+        let hosts = Vec::from_iter(recorded.iter().map(record));
+        let mut found = diagnose_hosts(&survey, Some(&hosts), &|_| true).findings.into_iter();
+        found.find(|f| f.id == HOST_TOKEN && f.nodes.contains("agent-two")).unwrap().fix
+    }
+
+    #[test]
+    fn a_server_that_knows_only_itself_advises_a_restore_before_a_rejoin() {
+        let repair = repair_of_client(&["agent-one"]);
+        assert!(repair.contains("restore a snapshot first"), "{repair}");
+    }
+
+    #[test]
+    fn a_server_with_other_host_records_advises_no_restore() {
+        let repair = repair_of_client(&["agent-one", "down"]);
+        assert!(!repair.contains("restore"), "{repair}");
+    }
 }
