@@ -16,7 +16,7 @@ use crate::{
 };
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Largest number of days.
+/// Largest value of `-days`.
 const MAX_DAYS: u32 = 36_500;
 
 const SERVER_WARNING: &str = "\
@@ -63,7 +63,9 @@ fn certificate(p: &Parsed) -> Result<String, String> {
     let datacenter = p.one("dc").unwrap_or("dc1");
     let name = format!("{kind}.{datacenter}.{domain}");
     let mut names = Vec::new();
-    if let Some(node) = p.one("node").filter(|_| kind == "server") {
+    if kind == "server"
+        && let Some(node) = p.one("node")
+    {
         names.push(format!("{node}.{name}"));
     }
     names.extend([name.clone(), "localhost".to_owned()]);
@@ -100,7 +102,7 @@ fn certificate(p: &Parsed) -> Result<String, String> {
     Ok(format!("{warning}==> Using {ca} and {ca_key}\n{saved}"))
 }
 
-/// The time of `-days`.
+/// The lifetime that `-days` sets, or `default` days.
 fn days(p: &Parsed, default: u32) -> Result<Duration, String> {
     let Some(text) = p.one("days") else { return Ok(DAY * default) };
     let number = text.parse().ok().filter(|n| (1..=MAX_DAYS).contains(n));
@@ -115,7 +117,8 @@ fn read(file: &str) -> Result<String, String> {
     decode(&bytes).map(std::borrow::Cow::into_owned).map_err(|e| failed(&e))
 }
 
-/// Writes the two files. Neither replaces another one, and only this user can read the key.
+/// Writes the certificate and the key. Fails if either file exists. Only this user can read the
+/// key.
 fn save(files: &[String; 2], certificate: &str, key: &str) -> Result<String, String> {
     let mut said = String::new();
     if let Some(file) = files.iter().find(|file| Path::new(file).exists()) {

@@ -1,6 +1,6 @@
 //! Flags of commands.
 //!
-//! Invariant: a flag's `name` has no dashes. `-name` and `--name` mean the same.
+//! Invariant: a flag's `name` has no leading dashes. `-name` and `--name` mean the same.
 
 /// Which values a flag takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub(crate) enum Takes {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Flag {
-    /// The name without dashes.
+    /// The name without leading dashes.
     pub(crate) name: &'static str,
     pub(crate) takes: Takes,
     /// One to three sentences. A flag with an empty text is hidden.
@@ -42,7 +42,7 @@ pub(crate) const fn one(name: &'static str, value: &'static str, help: &'static 
     Flag { name, takes: Takes::One(value), help }
 }
 
-/// The same, for a flag that may be repeated.
+/// A flag with a value that may be repeated.
 pub(crate) const fn many(name: &'static str, value: &'static str, help: &'static str) -> Flag {
     Flag { name, takes: Takes::Many(value), help }
 }

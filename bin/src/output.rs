@@ -10,14 +10,14 @@ use quorate_host::{process, simulated::require_os};
 
 use crate::text::printable;
 
-/// Control characters that are printed as they are. Other members could use the rest to change what
-/// a terminal shows.
+/// Control characters that are printed as they are. All others are escaped, because text from other
+/// members could use them to change what a terminal shows.
 const LAYOUT: [char; 2] = ['\n', '\t'];
 
 /// Writes to standard output.
 ///
 /// # Errors
-/// It is closed, for example by `| head`, or its disk is full.
+/// Fails if standard output is closed, for example by `| head`, or its disk is full.
 pub(crate) fn write_out(text: &str) -> io::Result<()> {
     process::write_stdout(&printable(text, &LAYOUT))
 }
@@ -51,7 +51,7 @@ pub(crate) fn note(text: &str) {
 
 /// Prints to standard error and returns exit code 1.
 pub(crate) fn fail(text: &str) -> ExitCode {
-    // In one piece, because the log may go to the same place.
+    // Write the text and its line end in one call, so that no log line gets between them.
     note(&format!("{}\n", printable(text.trim_end(), &LAYOUT)));
     ExitCode::FAILURE
 }
@@ -69,7 +69,7 @@ pub(crate) enum RunState<'a> {
     Running,
     /// Why the agent does not run.
     Down(&'a str),
-    /// Why it is not enrolled yet. It runs, and tries again.
+    /// Why the agent is not enrolled yet. It keeps running, and tries again.
     Enrolling(&'a str),
 }
 
@@ -96,7 +96,8 @@ impl<'a> RunState<'a> {
     }
 }
 
-/// Writes to the terminal. If this fails, it is gone, and a signal ends the command.
+/// Writes to the terminal. Errors are ignored: they mean that the terminal is gone, and then a
+/// signal ends the command.
 pub(crate) fn put(text: &str) {
     let mut out = io::stdout().lock();
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());

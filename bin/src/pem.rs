@@ -3,17 +3,17 @@
 use net_tokio::certificates::tls::pem::encode;
 use rcgen::{KeyPair, PublicKeyData};
 
-/// The number of the curve `prime256v1`.
+/// The OID of the curve `prime256v1`, in DER.
 const CURVE: [u8; 10] = [6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
 
-/// A value with its kind and length (X.690).
+/// Encodes a DER value: tag, length and content (X.690).
 fn wrap(kind: u8, content: &[u8]) -> Vec<u8> {
     let size = u8::try_from(content.len()).unwrap_or(u8::MAX);
     let length = if size < 128 { vec![size] } else { vec![0x81, size] };
     [&[kind], &length[..], content].concat()
 }
 
-/// The key in the older format, which Consul's commands need.
+/// The key as SEC1 in PEM, which Consul's commands need instead of PKCS#8.
 pub(crate) fn key_pem(key: &KeyPair) -> String {
     const BEFORE: [u8; 5] = [2, 1, 1, 4, 32];
     let newer = key.serialize_der();

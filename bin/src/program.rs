@@ -44,25 +44,27 @@ pub(crate) fn success(status: ExitStatus) -> Result<(), ExitError> {
 
 /// The signals that end the command. They are passed on to the program that it runs.
 pub(crate) struct Signals {
-    /// `None`: a program that `nohup` has started goes on without its terminal.
+    /// `None` if SIGHUP is ignored, as under `nohup`, so that the command outlives its terminal.
     hangup: Option<process::Signals>,
     interrupt: process::Signals,
     terminate: process::Signals,
-    /// It is passed on as SIGTERM.
+    /// SIGQUIT, which is passed on as SIGTERM.
     quit: process::Signals,
 }
 
 impl Signals {
-    /// Waits for them from now on, so that they do not end the process. Stray ones do nothing.
+    /// Catches the signals from now on, so that they do not end the process at once. Other signals
+    /// that would end it, such as SIGUSR1, have no effect.
     pub(crate) fn new() -> io::Result<Self> {
         process::survive_stray_signals()?;
         let catch = process::Signals::catch;
-        let hangup = (!process::ignores_hangup()).then(|| catch(Signal::Hangup)).transpose()?;
-        let (interrupt, terminate) = (catch(Signal::Interrupt)?, catch(Signal::Terminate)?);
+        let hangup = if process::ignores_hangup() { None } else { Some(catch(Signal::Hangup)?) };
+        let interrupt = catch(Signal::Interrupt)?;
+        let terminate = catch(Signal::Terminate)?;
         Ok(Self { hangup, interrupt, terminate, quit: process::Signals::catch_quit()? })
     }
 
-    /// The next one that arrives.
+    /// Waits for the next signal, and returns what to pass on to the program.
     pub(crate) async fn next(&mut self) -> Stop {
         let hangup = async {
             let Some(hangup) = &mut self.hangup else { return future::pending().await };
@@ -101,7 +103,8 @@ impl Child {
         self.signal(signal);
         if timeout(GRACE, self.gone()).await.is_err() {
             self.signal(Stop::Kill);
-            // A process that waits for a disk can outlive the signal, but does nothing more.
+            // Wait only for the program itself. Another process of its group can outlive SIGKILL
+            // while it waits for a disk, but runs no more code.
             let _ = self.child.wait().await;
         }
     }

@@ -62,7 +62,7 @@ fn is_idle(path: &str) -> bool {
     matches!(target, Some(KeyBinding::Protection | KeyBinding::Idle(_)))
 }
 
-/// The flags of a command that no other table has.
+/// The flags of a command, except those in the manual's tables of shared flags and agent flags.
 fn own_flags(spec: &Spec) -> impl Iterator<Item = &'static Flag> {
     let is_shared = |flag: &Flag| {
         SHARED.into_iter().flatten().any(|s| (s.name, s.help) == (flag.name, flag.help))
@@ -92,22 +92,14 @@ fn command(spec: &Spec) -> Row {
 fn setting(key: &Key<Settings>) -> Row {
     let flag = keys::flags().find(|(path, _)| *path == key.path).map(|(_, flag)| flag);
     let others = flag.map(dashed).into_iter().chain(keys::other_names(key.path).map(String::from));
-    let kind = match key.target.expects() {
-        "true or false" => "bool",
-        "a list of strings" => "list",
-        "an object" => "block",
-        "an object of strings" | "an object of durations" => "map",
-        text if text.ends_with("whole number") => "number",
-        text if text.starts_with("a duration") => "duration",
-        _ => "string",
-    };
+    let kind = key.target.type_name();
     let default = default(key, flag).map_or(String::new(), |value| format!(": {value}"));
-    let reload = if key.is_at_once { "; reloadable" } else { "" };
+    let reload = if key.is_reloadable { "; reloadable" } else { "" };
     (key.path.to_owned(), vec![code(others), format!("{kind}{default}{reload}")])
 }
 
-/// The default in the help of its flag, or else in its field. The help comes first, because `plan`
-/// computes many defaults.
+/// The default of a setting, from the help of its flag, or else from its field in `Settings`. The
+/// help comes first, because many defaults are computed by `plan` and are not in the field.
 fn default(key: &Key<Settings>, flag: Option<&Flag>) -> Option<String> {
     if let Some((_, rest)) = flag.and_then(|flag| flag.help.split_once(" Default")) {
         return rest.split(". ").next().map(|text| text.trim_matches([':', ' ', '.']).to_owned());

@@ -117,7 +117,8 @@ fn unknown(words: &[String]) -> ExitCode {
     if matches!(next.trim_start_matches('-'), "h" | "help") {
         return print(&text);
     }
-    let (given, group) = (words[..=group.len()].join(" "), group.join(" "));
+    let given = words[..=group.len()].join(" ");
+    let group = group.join(" ");
     let names = topics::all().map(|t| t.name).filter(|n| n.starts_with(&group) && *n != group);
     let near = closest(&given, names).map(|n| format!(" (did you mean {n}?)")).unwrap_or_default();
     let code = fail(&format!("Unknown command: {given}{near}\n\n{text}"));
@@ -225,7 +226,8 @@ mod tests {
         }
     }
 
-    /// The entry point of Consul's image finds out like this whether something is a command.
+    /// The entry point script of Consul's image searches the usage line to find out whether an
+    /// argument is a command.
     #[test]
     fn the_usage_of_a_group_names_it() {
         for (words, line) in [

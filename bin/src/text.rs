@@ -14,7 +14,8 @@ pub(crate) fn closest<'a>(
     candidates: impl IntoIterator<Item = &'a str>,
 ) -> Option<&'a str> {
     let letters = |word: &str| word.replace(['_', '-'], "").to_ascii_lowercase();
-    let (limit, word) = (((word.len() + 1) / 3).clamp(1, 3), letters(word));
+    let limit = ((word.len() + 1) / 3).clamp(1, 3);
+    let word = letters(word);
     candidates
         .into_iter()
         .map(|c| (distance(&word, &letters(c)), c))
@@ -23,7 +24,8 @@ pub(crate) fn closest<'a>(
         .map(|(_, c)| c)
 }
 
-/// Number of letters to change, add, remove or swap. Words longer than 64 bytes are not compared.
+/// The edit distance: the number of letters to change, add, remove or swap. Words longer than 64
+/// bytes are not compared.
 fn distance(a: &str, b: &str) -> usize {
     if a.len() > 64 || b.len() > 64 { usize::MAX } else { strsim::osa_distance(a, b) }
 }
@@ -67,7 +69,8 @@ pub(crate) fn lines(all: impl IntoIterator<Item = impl AsRef<str>>) -> String {
 
 /// Fills lines of up to `width` bytes. Each begins with `prefix`, and has a space before each word.
 pub(crate) fn wrap<'a>(prefix: &str, words: impl Iterator<Item = &'a str>, width: usize) -> String {
-    let (mut out, mut line) = (String::new(), prefix.to_owned());
+    let mut out = String::new();
+    let mut line = prefix.to_owned();
     for word in words {
         if line.len() + 1 + word.len() > width {
             out += &(std::mem::replace(&mut line, prefix.to_owned()) + "\n");

@@ -6,20 +6,21 @@ use net_tokio::http::ReloadSender;
 use quorate_host::thread::spawn_blocking;
 use tokio::{sync::oneshot, time::sleep};
 
-use crate::config::settings::Given;
+use crate::config::settings::ConfigPath;
 
-/// Time between two looks at the files. Those that are still being written change in the meantime.
+/// Time between two polls of the files. A reload waits until two polls agree, so that it does not
+/// read a file that is still being written.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Asks for a reload after each change since these files and directories were read, as soon as they
 /// have stayed the same for a second. Ends when the agent stops.
-pub(super) async fn reload_on_change(paths: Vec<Given>, reloads: ReloadSender) {
+pub(super) async fn reload_on_change(paths: Vec<ConfigPath>, reloads: ReloadSender) {
     if paths.is_empty() {
         return;
     }
     let look = || {
         let paths = paths.clone();
-        spawn_blocking(move || paths.iter().map(Given::look).collect::<Vec<_>>())
+        spawn_blocking(move || paths.iter().map(ConfigPath::look).collect::<Vec<_>>())
     };
     let mut read: Vec<_> = paths.iter().map(|given| given.stamps.clone()).collect();
     let mut last = read.clone();
@@ -32,7 +33,7 @@ pub(super) async fn reload_on_change(paths: Vec<Given>, reloads: ReloadSender) {
             if reloads.send(done).await.is_err() {
                 return;
             }
-            // The log has the result.
+            // The reload logs its own result, so this only waits for its end.
             let _ = result.await;
         }
         sleep(FILE_POLL_INTERVAL).await;
@@ -65,7 +66,7 @@ mod tests {
         let file = dir.path().join("a.hcl");
         fs::write(&file, "server = true").unwrap();
         let (sender, mut reloads) = mpsc::channel(1);
-        let given = Given::new(dir.path(), false);
+        let given = ConfigPath::new(dir.path(), false);
         let task = tokio::spawn(reload_on_change(vec![given], sender));
         sleep(3 * FILE_POLL_INTERVAL).await;
         fs::write(dir.path().join("agent.log"), "a line").unwrap();

@@ -15,9 +15,9 @@ use crate::config::{addr::Host, error::ConfigError, files::Format, settings::Set
 /// The variable that the image sets to `/consul`.
 const PLACE: &str = "QUORATE_IMAGE";
 const JSON: &str = "CONSUL_LOCAL_CONFIG";
-/// Those with the name of a network interface: to listen on for agents, and for clients.
+/// The variables that name a network interface, for `bind_addr` and for `client_addr`.
 const INTERFACES: [&str; 2] = ["CONSUL_BIND_INTERFACE", "CONSUL_CLIENT_INTERFACE"];
-/// Those with a directory, and its usual place.
+/// The variables that name a directory, each with its default below `/consul`.
 const CONFIG: (&str, &str) = ("CONSUL_CONFIG_DIR", "config");
 const DATA: (&str, &str) = ("CONSUL_DATA_DIR", "data");
 
@@ -35,7 +35,7 @@ fn is_own_name(word: &str) -> bool {
 }
 
 /// In the image, replaces this process by another program, such as `sh -c 'consul agent'`. Returns
-/// only if that is not possible: outside the image, and without such a program.
+/// `Ok` outside the image, or if there is no such program.
 pub(crate) fn start_other(words: &[String]) -> io::Result<()> {
     let [program, arguments @ ..] = words else { return Ok(()) };
     if process::variable_os(PLACE).is_none() {
@@ -47,7 +47,7 @@ pub(crate) fn start_other(words: &[String]) -> io::Result<()> {
     }
 }
 
-/// What the image and its user have set.
+/// The settings from the environment variables of the container image.
 #[derive(Debug, Default)]
 pub(super) struct Image {
     config: Option<PathBuf>,
@@ -63,9 +63,9 @@ impl Image {
         let given = |name: &str| variable(name).filter(|value| !value.is_empty());
         let Some(place) = given(PLACE).map(PathBuf::from) else { return Self::default() };
         let directory = |(name, usual)| given(name).map_or(place.join(usual), PathBuf::from);
-        // Consul's own data may be beside it.
+        // Use a subdirectory, because the volume may also hold Consul's own data.
         let data = directory(DATA).join("quorate");
-        // Version 0.3.0 did not know the variable.
+        // Version 0.3.0 ignored `CONSUL_DATA_DIR`, so its data may be in the default directory.
         let old = place.join(DATA.1).join("quorate");
         let is_old = !fs::exists(&data) && fs::exists(old.join("node-id"));
         Self {
@@ -76,7 +76,8 @@ impl Image {
         }
     }
 
-    /// Reads the settings that come before those of other files.
+    /// Reads the image's configuration directory and `CONSUL_LOCAL_CONFIG`. Other files override
+    /// both.
     pub(super) fn add_files(&self, settings: &mut Settings) -> Result<(), ConfigError> {
         if let Some(directory) = self.config.as_ref().filter(|path| fs::is_dir(path)) {
             settings.add_path(directory, None)?;
@@ -148,7 +149,7 @@ mod tests {
             image.data.unwrap()
         };
         assert_eq!(data(), other.join("quorate"));
-        // That version knew no other place.
+        // Data that version 0.3.0 has left in the default directory stays in use.
         let old = dir.path().join("data/quorate");
         std::fs::create_dir_all(&old).unwrap();
         std::fs::write(old.join("node-id"), "").unwrap();

@@ -31,7 +31,7 @@ use crate::config::plan::log::LogPlan;
 #[derive(Clone, Debug)]
 pub(crate) struct Sink {
     file: Option<Arc<Mutex<LogFile>>>,
-    /// `None`: the caller has the log.
+    /// The queue of lines to write. `None` if the caller has its own subscriber ([`inherit`]).
     queue: Option<Queue>,
     /// Changes the log level at run time.
     filter: reload::Handle<Targets, Registry>,
@@ -42,7 +42,7 @@ impl Sink {
     /// Reopens the log file, for example after log rotation. Returns `false` if none is set.
     ///
     /// # Errors
-    /// The file cannot be opened. The old one stays in use.
+    /// Fails if the file cannot be opened. The old file then stays in use.
     pub(super) fn reopen(&self) -> io::Result<bool> {
         let Some(file) = &self.file else { return Ok(false) };
         file.locked().reopen().map(|()| true)

@@ -41,7 +41,7 @@ impl LogFile {
     /// Opens the path again, for example after another program has renamed the file.
     ///
     /// # Errors
-    /// The file cannot be opened. The old one stays in use.
+    /// Fails if the file cannot be opened. The old file then stays in use.
     pub(super) fn reopen(&mut self) -> io::Result<()> {
         (self.file, self.bytes, self.created) = open(&self.path)?;
         Ok(())
@@ -56,7 +56,8 @@ impl LogFile {
             && let Err(e) = self.rotate(now)
         {
             // Continue with the current file, and try again when it would be full again.
-            (self.bytes, self.created) = (0, now);
+            self.bytes = 0;
+            self.created = now;
             let _ = writeln!(self.file, "cannot rotate the log file: {e}");
         }
         if self.file.write_all(line).is_ok() {
@@ -103,7 +104,7 @@ impl LogFile {
 }
 
 fn open(path: &Path) -> io::Result<(File, u64, SystemTime)> {
-    // This sets the mode of a new file. Any other failure repeats below.
+    // Create a missing file first, to set its mode. The `open` below reports any real error.
     let _ = quorate_host::fs::create_new(path, 0o664);
     let file = OpenOptions::new().create(true).append(true).open(path)?;
     let data = file.metadata()?;
@@ -164,7 +165,7 @@ mod tests {
     #[test]
     fn another_program_can_rotate_the_file() {
         let dir = tempfile::tempdir().unwrap();
-        // The directories above it are created.
+        // Missing parent directories of the log file are created.
         let path = dir.path().join("new/dir/a.log");
         let mut log = LogFile::open(&path, ROTATION).unwrap();
         let now = log.created;

@@ -23,7 +23,7 @@ fn is_own(target: &str) -> bool {
     OWN.iter().any(|own| target.starts_with(own))
 }
 
-/// What is logged at a level.
+/// The filter for a log level. Below `trace`, libraries log only warnings and errors.
 pub(super) fn targets(level: Level) -> Targets {
     let libraries = if level == Level::TRACE { level } else { level.min(Level::WARN) };
     OWN.iter().fold(Targets::new().with_default(libraries), |t, own| t.with_target(*own, level))
@@ -69,7 +69,7 @@ impl Visit for Fields {
     fn record_str(&mut self, field: &Field, value: &str) {
         let name = if field.name() == "message" { "@message" } else { field.name() };
         let name = name.strip_prefix(TEXT_PREFIX).unwrap_or(name);
-        // JSON has a form of its own for these.
+        // Line ends and tabs stay, because JSON has its own escapes for them.
         self.0.insert(name.to_owned(), printable(value, &['\n', '\r', '\t']).into());
     }
 

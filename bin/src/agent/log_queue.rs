@@ -15,21 +15,21 @@ use tracing::warn;
 
 /// Number of lines that can wait. Further lines are lost.
 const CAPACITY: usize = 4096;
-/// Time to write the lines that still wait at the end.
+/// How long [`Queue::flush`] waits for the queued lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Lines that wait to be written. Clones share the queue.
 #[derive(Clone, Debug)]
 pub(super) struct Queue {
     jobs: SyncSender<Job>,
-    /// Lines that did not fit, since the last one that did.
+    /// Number of lines that were dropped because the queue was full, and are not reported yet.
     lost: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
 enum Job {
     Write(Vec<u8>),
-    /// Confirms that everything before it is written.
+    /// Asks the thread to confirm that all earlier lines are written.
     Confirm(SyncSender<()>),
 }
 
@@ -74,7 +74,7 @@ fn run(jobs: &Receiver<Job>, lost: &AtomicU64, mut write: impl FnMut(&[u8])) {
         }
         let count = lost.swap(0, Relaxed);
         if count > 0 {
-            // It becomes the last line of the queue, behind which lines are missing.
+            // This warning goes to the end of the queue, which is where the lines were dropped.
             warn!(%count, "log lines missing here: count={count} (nothing has read them in time)");
         }
     }

@@ -6,12 +6,12 @@
 //! A module uses only those below it in this list:
 //!
 //! - `run` runs the agent.
-//! - `enrollment` says when that of an enrolled host stops, and starts again.
+//! - `enrollment` decides when the agent of an enrolled host stops, and starts again.
 //! - `reload` applies a changed configuration, and `follow` notices that its files have changed.
 //! - `watches` runs programs after changes.
 //! - `log` writes the log to each of these places:
 //! - `log_file`, `log_queue`, `monitor`, `syslog`
-//! - `log_line` has the form of its lines.
+//! - `log_line` formats the log lines.
 //! - `files`, `image`, `pid_file` and `systemd` are about the system around the agent.
 
 mod enrollment;
@@ -81,9 +81,10 @@ fn block_on(p: &Parsed) -> ExitCode {
     code
 }
 
-/// The same on the current event loop.
+/// Runs an agent on the current event loop until it exits.
 pub(crate) async fn serve(p: &Parsed, start_log: fn(&LogPlan) -> io::Result<Sink>) -> ExitCode {
-    // A reload uses the same host data, so that it does not see changes that need a restart.
+    // A reload reuses the host name and addresses from the start. Otherwise, a change of them would
+    // look like a changed setting that needs a restart.
     let host = Host::current();
     let plan = match Box::pin(first_plan(p, &host)).await {
         Ok(plan) => plan,
@@ -105,7 +106,7 @@ pub(crate) async fn serve(p: &Parsed, start_log: fn(&LogPlan) -> io::Result<Sink
     });
     let words = p.clone();
     let restart = Arc::new(move || self::plan(&words, &Host::current()));
-    let code = run::run(plan, sink.clone(), (replan, restart), until_stdin_ends).await;
+    let code = run::run(plan, sink.clone(), replan, restart, until_stdin_ends).await;
     sink.flush();
     code
 }
@@ -122,7 +123,8 @@ async fn first_plan(p: &Parsed, host: &Host) -> Result<Plan, SetupError> {
     }
     // The first process of a container gets only the signals that it catches.
     let catch = |signal| Signals::catch(signal).map_err(|e| SetupError::Invalid(e.to_string()));
-    let (mut interrupt, mut terminate) = (catch(Signal::Interrupt)?, catch(Signal::Terminate)?);
+    let mut interrupt = catch(Signal::Interrupt)?;
+    let mut terminate = catch(Signal::Terminate)?;
     tokio::select! {
         biased;
         () = interrupt.recv() => {}
@@ -140,11 +142,15 @@ fn plan(p: &Parsed, host: &Host) -> Result<Plan, ConfigError> {
     Plan::new(mode, settings, host)
 }
 
-/// The files that an agent has written at its enrollment come before all others.
+/// Reads all settings. If the agent has enrolled by itself, the files that it wrote into its data
+/// directory are read first, so that all other files override them.
 fn read_all(p: &Parsed, host: &Host) -> Result<(Mode, Settings), ConfigError> {
     let (mode, settings) = read(p, host, Settings::default())?;
     let is_new = mode == Mode::Normal && !settings.agent.enrollment.is_on();
-    let dir = settings.data_dir.as_deref().filter(|_| is_new).map(layout::in_data_dir);
+    if !is_new {
+        return Ok((mode, settings));
+    }
+    let dir = settings.data_dir.as_deref().map(layout::in_data_dir);
     let Some(dir) = dir.filter(|dir| fs::exists(dir.join(layout::SETTINGS))) else {
         return Ok((mode, settings));
     };
@@ -229,7 +235,7 @@ mod tests {
         let with = plan("-atlas-join -atlas-token=x -atlas-endpoint=10.0.0.5").unwrap();
         let meeting = |plan: &Plan| (plan.agent.rendezvous, plan.agent.meeting_point.clone());
         assert_eq!(meeting(&with), (None, Some(point("10.0.0.5"))));
-        // The agent where the others meet can meet them as well.
+        // The agent that runs the rendezvous point also uses it to find the others.
         let own = plan("-atlas-join -atlas-token=x -rendezvous -bind=10.0.0.7").unwrap();
         let addr = "10.0.0.7:7223";
         assert_eq!(meeting(&own), (addr.parse().ok(), Some(point(addr))));
@@ -241,7 +247,7 @@ mod tests {
             let e = plan(flags).unwrap_err().to_string();
             assert!(e.starts_with(want), "{e}");
         }
-        // Version 0.1.0 started with these flags, too.
+        // These flags have no effect without an endpoint, but version 0.1.0 accepted them.
         let alone = plan("-atlas-join -atlas-token=x").unwrap();
         assert_eq!(meeting(&alone), (None, None));
         assert!(

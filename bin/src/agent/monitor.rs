@@ -12,7 +12,7 @@ use tracing_subscriber::{Layer, Registry, filter::Targets, layer::Context, reloa
 
 use super::log_line::{line, targets};
 
-/// Number of lines that can wait for a client. It misses further ones.
+/// Number of lines that are queued for a slow client. Further lines are dropped for that client.
 const CAPACITY: usize = 512;
 
 #[derive(Debug)]
@@ -20,15 +20,15 @@ struct Listener {
     request: LogRequest,
     filter: Targets,
     lines: mpsc::Sender<Bytes>,
-    /// Number of lines that it has missed.
+    /// Number of lines that were dropped because the client's queue was full.
     missed: watch::Sender<u64>,
 }
 
-/// Passes log lines to clients. Clones share them.
+/// Passes log lines to clients. Clones share the list of clients.
 #[derive(Clone, Debug)]
 pub(super) struct Monitor {
     listeners: Arc<Mutex<Vec<Listener>>>,
-    /// Lets everything through that a client wants.
+    /// The log filter, set to the most verbose level that any client wants.
     filter: reload::Handle<Targets, Registry>,
 }
 

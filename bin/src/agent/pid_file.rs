@@ -34,7 +34,7 @@ impl PidFile {
         Ok(Self(path.to_owned()))
     }
 
-    /// Writes the process ID, once this is the agent that runs.
+    /// Writes the process ID. Call it only once it is certain that no other agent runs instead.
     pub(super) fn write(&self) {
         if let Err(e) = fs::write(&self.0, process::id().to_string()) {
             let path = self.0.display();

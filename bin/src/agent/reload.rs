@@ -52,10 +52,11 @@ pub(super) struct Reloader {
 }
 
 impl Reloader {
-    /// The agent has started. From now on, `doctor` finds out whether it would start again.
+    /// Connects the reloader to the started agent. From now on, `doctor` also checks whether the
+    /// agent would start again with the present files.
     pub(super) fn attach(&mut self, handle: &AgentHandle) {
         self.handle = Some(handle.clone());
-        // A pipe can be read only once.
+        // Skip that check if the configuration came from a pipe, which can be read only once.
         if self.plan.paths.iter().all(|given| fs::is_file(&given.path) || fs::is_dir(&given.path)) {
             let replan = Arc::clone(&self.replan);
             let notice = |e: ConfigError| Notice::about(CONFIG_INVALID, &e.without_values());
@@ -69,7 +70,8 @@ impl Reloader {
     /// `log_level`, services and checks. Returns the names of other settings that have changed.
     ///
     /// # Errors
-    /// The configuration is wrong, or the agent refuses it: the old one stays in effect.
+    /// Fails if the configuration is invalid or the agent refuses it, and keeps the old one. Also
+    /// fails if the new services are in effect, but could not be saved or announced.
     pub(super) async fn reload(&mut self) -> Result<String, ReloadError> {
         let result = self.apply().await;
         self.refusal = match (&result, &self.handle) {
@@ -83,7 +85,8 @@ impl Reloader {
 
     async fn apply(&mut self) -> Result<String, ReloadError> {
         info!("Configuration reload triggered");
-        let (sink, replan) = (self.sink.clone(), Arc::clone(&self.replan));
+        let sink = self.sink.clone();
+        let replan = Arc::clone(&self.replan);
         match run_blocking(move || sink.reopen()).await {
             Ok(true) => info!("log file reopened"),
             Ok(false) => {}
@@ -93,13 +96,14 @@ impl Reloader {
         }
         let Some(handle) = &self.handle else { return Ok(String::new()) };
         let read = spawn_blocking(move || read(&replan)).await.map_err(refused)?;
-        let (new, told) = read.map_err(|e| refused_as(e.without_values(), &e))?;
-        for w in new.warnings.iter().chain(&told) {
+        let (new, certificate_warnings) = read.map_err(|e| refused_as(e.without_values(), &e))?;
+        for w in new.warnings.iter().chain(&certificate_warnings) {
             warn!("{w}");
         }
         reread();
-        let mut late = None;
-        // The reload that ends a migration keeps what was registered over a definition in a file.
+        let mut incomplete = None;
+        // A reload without `consul_addr` ends a migration. It does not apply unchanged service
+        // files again, which would undo what programs have since registered under the same IDs.
         let ends = new.agent.consul_addr.is_none() && self.plan.agent.consul_addr.take().is_some();
         let errors = match ends && new.agent.services == self.plan.agent.services {
             true => Vec::new(),
@@ -110,7 +114,7 @@ impl Reloader {
                 // The new services and checks are in effect.
                 LocalError::NotSaved(_) | LocalError::Node(_) | LocalError::Stopped => {
                     warn!(error = %e, "{e}");
-                    late = Some(ReloadError::Incomplete(e));
+                    incomplete = Some(ReloadError::Incomplete(e));
                 }
                 e => return Err(refused(e)),
             }
@@ -129,7 +133,7 @@ impl Reloader {
         self.plan.watches = new.watches.clone();
         self.watches.set(handle, &new.watches);
         handle.store().keys().set_configured(new.agent.keys.as_ref());
-        // 'keyring -use' may have come first.
+        // A new `encrypt` needs no restart if 'keyring -use' has already made it the primary key.
         let has_key = new.agent.keys.as_ref().is_some_and(|keys| handle.encrypts_with(keys));
         self.set_log_level(new.log.level);
         let mut restart = needs_restart(&self.plan, &new);
@@ -138,7 +142,7 @@ impl Reloader {
         if !restart.is_empty() {
             warn!(settings = %restart, "restart required: {restart}");
         }
-        late.map_or(Ok(restart), Err)
+        incomplete.map_or(Ok(restart), Err)
     }
 
     pub(super) fn set_log_level(&mut self, level: Level) {
@@ -171,22 +175,23 @@ impl Reloader {
 /// Reads the configuration and the certificates that it names. Also returns warnings about those.
 fn read(replan: &Replan) -> Result<(Plan, Vec<String>), ConfigError> {
     let new = replan()?;
-    let told = check_certificates(&new, |e| Err(ConfigError::Tls(e)))?;
-    Ok((new, told))
+    let certificate_warnings = check_certificates(&new, |e| Err(ConfigError::Tls(e)))?;
+    Ok((new, certificate_warnings))
 }
 
-/// What in the present files would end a reload or a start.
+/// The error in the present files that would make a reload or a start fail.
 fn obstacle(replan: &Replan) -> Option<ConfigError> {
     let mistakes = match read(replan) {
         Ok((plan, _)) => plan.agent.services.mistakes(),
         Err(e) => return Some(e),
     };
-    // An application may have registered that service.
+    // A check of an unknown service may be valid: a program can register the service over HTTP.
     let is_sure = |e: &LocalError| !matches!(e, LocalError::CheckOfNothing(..));
     mistakes.into_iter().find(is_sure).map(ConfigError::Local)
 }
 
-/// The proxy reads the host's token from a file, as the same user.
+/// A notice if the agent may not read a file with the host's token. The proxy runs as the same
+/// user, and would start without a token.
 fn unreadable(tokens: &[PathBuf]) -> Option<Notice> {
     let is_closed =
         |path: &&PathBuf| fs::File::open(path).is_err_and(|e| e.kind() == PermissionDenied);
@@ -198,7 +203,7 @@ fn refused(why: impl ToString) -> ReloadError {
     refused_as(why.to_string(), &why)
 }
 
-/// The same for a reason that may have secrets.
+/// Like [`refused`], for a reason that may contain secrets. `doctor` gets only `shown`.
 fn refused_as(shown: String, why: &impl ToString) -> ReloadError {
     let why = why.to_string();
     warn!(error = %why, "reload failed: {why} (the previous configuration stays in effect)");
@@ -216,10 +221,11 @@ async fn run_blocking<T: Send + 'static, E: ToString>(
 /// The names of changed settings that are read at startup only. `old` is the plan in effect.
 fn needs_restart(old: &Plan, new: &Plan) -> Vec<&'static str> {
     if old.is_same(new) {
-        // A default was written out, or left out.
+        // The files may differ, by a default that is now written out or omitted, but the effect
+        // does not.
         return Vec::new();
     }
-    let changed = new.late.iter().filter(|setting| !old.late.contains(setting));
+    let changed = new.restart_only.iter().filter(|setting| !old.restart_only.contains(setting));
     changed.map(|(key, _)| *key).collect()
 }
 
@@ -242,7 +248,7 @@ mod tests {
         let old = plan(r#""server": true, "ports": {"http": 8500}, "log_rotate_bytes": 1"#);
         for (json, want) in [
             (r#""server": true, "ports": {"http": 8500}, "log_rotate_bytes": 1"#, ""),
-            // The defaults make no difference.
+            // Writing out a default needs no restart.
             (r#""server": true, "log_rotate_bytes": 1, "retry_interval": "30s""#, ""),
             (
                 r#""server": true, "bootstrap_expect": 3, "log_rotate_bytes": 1,

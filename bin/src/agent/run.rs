@@ -116,7 +116,7 @@ impl Requests {
         };
         let hangup = Signals::catch(Signal::Hangup)?;
         let metrics = Signals::catch(Signal::User1)?;
-        // Without this, it would end the process.
+        // Catch SIGUSR2 only to ignore it. Its default action would end the process.
         drop(Signals::catch(Signal::User2)?);
         Ok((Self { exits, hangup, metrics, reloads, waiting: None }, sender))
     }
@@ -171,12 +171,12 @@ pub(crate) fn watch_stdin() -> oneshot::Receiver<()> {
     rx
 }
 
-/// Says which files are not used, or will not help.
+/// Warns about problems with certificate files, and about Consul's files in the data directory.
 fn warn_about_files(plan: &Plan) {
-    // Errors end the start, which names them.
+    // Errors are ignored here, because the start fails with them later.
     let told = check_certificates(plan, |e| Err(ConfigError::Tls(e)));
     told.iter().flatten().for_each(|w| warn!("{w}"));
-    // Somebody may have only exchanged the program.
+    // The operator may have replaced Consul's binary, and expect its data to be used.
     if plan.agent.data_dir.as_ref().is_some_and(|dir| fs::exists(dir.join("serf/local.snapshot"))) {
         warn!(
             "the data directory has files of Consul, which quorate does not read: it starts \
@@ -194,11 +194,13 @@ enum RunEnd {
     Restart(Box<Plan>),
 }
 
-/// Runs an agent until it exits. `restart` plans for the present addresses of the host.
+/// Runs an agent until it exits. `replan` reads the configuration for a reload. `restart` reads it
+/// for a new start in this process, with the addresses that the host has by then.
 pub(super) async fn run(
     mut plan: Plan,
     sink: Sink,
-    (replan, restart): (Replan, Replan),
+    replan: Replan,
+    restart: Replan,
     until_stdin_ends: bool,
 ) -> ExitCode {
     let (mut requests, reloads) = match Requests::new(until_stdin_ends) {
@@ -206,7 +208,7 @@ pub(super) async fn run(
         Err(e) => return refuse(&format!("cannot install signal handlers: {e}")),
     };
     plan.warnings.iter().for_each(|w| warn!("{w}"));
-    // Dropping it removes the file, on every return path.
+    // Dropping `pid_file` removes the file, on every return path.
     let pid_file = match plan.pid_file.as_deref().map(PidFile::open).transpose() {
         Ok(file) => file,
         Err(e) => return refuse(&e.to_string()),
@@ -241,10 +243,13 @@ pub(super) async fn run(
         config.http.max_connections = connections;
         config.http.log = Some(reloader.sink.monitor());
         config.revision = COMMIT.to_owned();
-        match run_once((&plan, &restart), &mut requests, &mut reloader, pid_file.as_ref()).await {
+        match run_once(&plan, &restart, &mut requests, &mut reloader, pid_file.as_ref()).await {
             RunEnd::Exit(code) => return code,
             RunEnd::Removed => is_removed = true,
-            RunEnd::Restart(next) => (plan, is_removed) = (*next, false),
+            RunEnd::Restart(next) => {
+                plan = *next;
+                is_removed = false;
+            }
         }
     }
 }
@@ -264,7 +269,8 @@ async fn suspend(agent: Agent, reloader: &mut Reloader, next: Option<Box<Plan>>)
 }
 
 async fn run_once(
-    (plan, restart): (&Plan, &Replan),
+    plan: &Plan,
+    restart: &Replan,
     requests: &mut Requests,
     reloader: &mut Reloader,
     pid_file: Option<&PidFile>,
@@ -274,7 +280,8 @@ async fn run_once(
         Err(code) => return RunEnd::Exit(code),
     };
     pid_file.into_iter().for_each(PidFile::write);
-    let (handle, mut tasks) = (agent.handle().clone(), Vec::new());
+    let handle = agent.handle().clone();
+    let mut tasks = Vec::new();
     let end = if let Some(request) = early {
         Ok(request)
     } else {
@@ -334,8 +341,11 @@ async fn exit(
     refuse(&stopped.to_string())
 }
 
-/// Starts the agent. If a request to exit comes in the meantime, the agent may be a member already.
-/// So it gets a moment to finish the start, and can then say goodbye. A second request ends that.
+/// Starts the agent. Also returns a request to exit that has arrived during the start.
+///
+/// At that point the agent may be a member already, and exiting at once would look like a failure
+/// to the others. It therefore gets [`START_TIMEOUT`] to finish the start, so that it can leave
+/// gracefully. A second request ends the wait.
 async fn start(
     config: AgentConfig,
     requests: &mut Requests,

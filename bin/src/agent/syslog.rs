@@ -33,7 +33,7 @@ pub(super) struct Syslog {
 struct State {
     /// `None` until a daemon has listened.
     socket: Option<UnixDatagram>,
-    /// Lines since the last one that was sent.
+    /// Number of lines that were dropped since the last one that was sent.
     lost: u64,
 }
 

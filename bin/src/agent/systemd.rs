@@ -8,11 +8,11 @@ use tracing::warn;
 
 /// Time between two messages while the agent starts.
 const STARTUP_NOTIFY_INTERVAL: Duration = Duration::from_secs(2);
-/// What each of them adds to the time that systemd allows for the start.
+/// The time by which each startup message extends systemd's start timeout.
 const MORE_TIME: Duration = Duration::from_secs(30);
 
-/// Waits for the start of the agent. A server that reads a large store may need more time than
-/// systemd allows.
+/// Waits for the start of the agent, and keeps extending systemd's start timeout, because a server
+/// that reads a large store may need longer.
 pub(super) async fn starting<T>(start: impl Future<Output = T>) -> T {
     let mut start = pin!(start);
     let mut status = "";

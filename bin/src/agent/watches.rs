@@ -48,9 +48,9 @@ const OUTPUT_BYTES: usize = 400;
 #[derive(Default)]
 pub(super) struct Watches {
     running: Vec<RunningWatch>,
-    /// Answers their requests.
+    /// The in-process HTTP server that answers the requests of the watches.
     server: Option<Arc<HttpStreams>>,
-    /// Whether they were set before.
+    /// Whether [`Watches::set`] has been called before.
     has_begun: bool,
 }
 
@@ -66,7 +66,8 @@ impl Watches {
     /// handler does not run without a reason.
     pub(super) fn set(&mut self, handle: &AgentHandle, wanted: &[Watch]) {
         let mut old = std::mem::take(&mut self.running);
-        // An agent that has just started has got no event that is older than its watches.
+        // A watch that a reload adds skips the events that the agent has already. At the agent's
+        // start, all events count as new.
         let has_begun = std::mem::replace(&mut self.has_begun, true);
         let events = if has_begun { handle.events().list(None) } else { Vec::new() };
         for watch in wanted {
@@ -75,10 +76,11 @@ impl Watches {
                 continue;
             }
             let new = || Arc::new(HttpStreams::for_watches(handle.clone()));
-            let agent = (handle.clone(), Arc::clone(self.server.get_or_insert_with(new)));
+            let server = Arc::clone(self.server.get_or_insert_with(new));
             let (ends, ended) = oneshot::channel();
-            let news = SeenEvents::after(events.iter().map(|e| e.id.to_string()), &watch.path);
-            let task = tokio::spawn(run(agent, watch.clone(), news, ended));
+            let seen_events =
+                SeenEvents::after(events.iter().map(|e| e.id.to_string()), &watch.path);
+            let task = tokio::spawn(run(handle.clone(), server, watch.clone(), seen_events, ended));
             self.running.push(RunningWatch { watch: watch.clone(), _ends: ends, task });
         }
     }
@@ -89,7 +91,7 @@ impl Watches {
         let tasks: Vec<_> = self.running.into_iter().map(|running| running.task).collect();
         async {
             for task in tasks {
-                // It fails if the watch has panicked, which is in the log.
+                // A task fails only if it has panicked, and the panic is already in the log.
                 let _ = task.await;
             }
         }
@@ -98,23 +100,26 @@ impl Watches {
 
 /// Follows a state, and hands it to the handler, until `ended`.
 async fn run(
-    (handle, server): (AgentHandle, Arc<HttpStreams>),
+    handle: AgentHandle,
+    server: Arc<HttpStreams>,
     watch: Watch,
-    news: SeenEvents,
+    seen_events: SeenEvents,
     ended: oneshot::Receiver<()>,
 ) {
     let token = watch.token.iter().map(|token| ("x-consul-token", token.clone()));
     let client = Client::own(server, token.collect());
     let (latest, states) = watch::channel(None);
     // An agent that has just started cannot answer yet, so the first failure is not reported.
-    let (mut last, mut reported) = (None, None);
+    let mut last = None;
+    let mut reported = None;
     let what = match &watch.handler {
         Handler::Certificate(files) => format!("no new certificate, trying again: {files}"),
         handler => format!("watch failed, trying again: {handler}"),
     };
     let (refused, refusals) = watch::channel(());
     let mut failed = |e: &HttpError| {
-        // Other errors have findings of their own, such as the lack of a leader.
+        // Tell `doctor` only about ACL refusals. Other causes, such as the lack of a leader, have
+        // findings of their own.
         if matches!(e, HttpError::Status { code: 403, .. }) {
             refused.send_replace(());
         }
@@ -126,7 +131,9 @@ async fn run(
         last = text;
         true
     };
-    let (client, path, handler) = (&client, &watch.path, &watch.handler);
+    let client = &client;
+    let path = &watch.path;
+    let handler = &watch.handler;
     let report = report_refusals(&handle, path, refusals);
     // Dropping `latest` at its end tells the handler that no state follows.
     let follow = async move {
@@ -149,19 +156,21 @@ async fn run(
             _ = ended => {}
         }
     };
-    tokio::join!(follow, serve(&handle, &watch, client, news, states));
+    tokio::join!(follow, serve(&handle, &watch, client, seen_events, states));
 }
 
-/// Tells `doctor` that a watch fails. Its handler's arguments and output may have secrets.
+/// Tells `doctor` that a watch fails, until the result is dropped. The notice leaves out the
+/// handler's arguments and output, which may contain secrets.
 fn hold_failure(handle: &AgentHandle, path: &str, why: &str) -> Arc<Notice> {
     let path = path.split('?').next().unwrap_or_default();
     handle.history().notices.hold(Notice::about(WATCH_FAILED, &format!("{path:.128}\n{why}")))
 }
 
-/// Reports refused requests for as long as they repeat. One that is accepted blocks for minutes.
+/// Tells `doctor` about refused requests for as long as they repeat. The notice expires by time,
+/// because an accepted request is a blocking query, and shows its success only after minutes.
 async fn report_refusals(handle: &AgentHandle, path: &str, mut refusals: watch::Receiver<()>) {
     while refusals.changed().await.is_ok() {
-        // The first one may be that of an agent that has just started.
+        // Report only from the second refusal on: an agent that has just started may refuse once.
         let mut _held = None;
         while let Ok(Ok(())) = timeout(REFUSAL_TTL, refusals.changed()).await {
             let why = "its ACL token does not exist, or may not read that";
@@ -170,19 +179,20 @@ async fn report_refusals(handle: &AgentHandle, path: &str, mut refusals: watch::
     }
 }
 
-/// Runs the handler for each state. What changes while it runs comes next, in one step.
+/// Runs the handler for each state. Changes during a run lead to one more run, with the last state.
 async fn serve(
     handle: &AgentHandle,
     Watch { handler, path, .. }: &Watch,
     client: &Client,
-    mut news: SeenEvents,
+    mut seen_events: SeenEvents,
     mut states: watch::Receiver<Option<(u64, Bytes)>>,
 ) {
-    let (mut unwritten, mut _failure) = (None, None);
+    let mut unwritten = None;
+    let mut _failure = None;
     // An error means that the watch has ended. A state that has just come does not count then.
     while states.changed().await.is_ok() && states.has_changed().is_ok() {
         let Some((index, state)) = states.borrow_and_update().clone() else { continue };
-        let Some(state) = news.of(state) else { continue };
+        let Some(state) = seen_events.of(state) else { continue };
         let done = match handler {
             Handler::Program { words, is_shell } => {
                 run_program(handler, words, *is_shell, index, &state, &mut states).await
@@ -199,7 +209,7 @@ async fn serve(
                 {
                     continue;
                 }
-                // The key is in the files only.
+                // The reload command gets no input, because the state contains the private key.
                 run_program(handler, slice::from_ref(&files.reload), true, index, b"", &mut states)
                     .await
             }
@@ -213,8 +223,8 @@ async fn serve(
     }
 }
 
-/// Writes a certificate into its files, again and again until that works. Returns `false` if there
-/// is another one before, or its watch has ended. `tell` gets the error of each attempt.
+/// Writes a certificate into its files, and retries until that works. Returns `false` if a newer
+/// certificate arrives first, or the watch ends. `tell` gets the error of each attempt.
 async fn write(
     files: &Arc<CertificateFiles>,
     client: &Client,
@@ -284,7 +294,8 @@ async fn run_program(
     let mut command = program::command(&words, is_shell);
     let output = pipe(&mut command).map_err(|e| e.to_string())?;
     let mut group = ProcessGroup(start(command, index).map_err(|e| format!("cannot start: {e}"))?);
-    // A service that the program has started may keep the pipe open and write into it.
+    // Read the output in a separate task: a daemon that the program starts may keep the pipe open
+    // after the program has ended.
     let output = tokio::spawn(log_output(handler.to_string(), output));
     let ended = async {
         feed(&mut group.0, state).await;
@@ -321,7 +332,7 @@ async fn run_program(
         group.0.stop(Stop::Terminate).await;
     }
     let Err(e) = ended else { return Ok(()) };
-    // All that could write have ended, apart from services.
+    // The process group has ended, but a daemon may still hold the pipe, so limit the wait.
     let last = timeout(ORPHAN_GRACE, output).await.ok().and_then(Result::ok).unwrap_or_default();
     Err(if last.is_empty() { e.to_string() } else { format!("{e}: {last}") })
 }
@@ -335,7 +346,8 @@ fn pipe(command: &mut tokio::process::Command) -> io::Result<OutputPipe> {
 
 /// Logs the output of a program at the level `debug`. Returns the end of it.
 async fn log_output(handler: String, mut output: OutputPipe) -> String {
-    let (mut last, mut buffer) = (Vec::new(), [0; 4096]);
+    let mut last = Vec::new();
+    let mut buffer = [0; 4096];
     while let Ok(n @ 1..) = output.read(&mut buffer).await {
         let text = String::from_utf8_lossy(&buffer[..n]);
         debug!(%handler, "watch handler output: {handler}: {text}");
@@ -399,7 +411,7 @@ mod tests {
         assert_eq!(run_script(&script).await, Ok(()));
         let pid: i32 = std::fs::read_to_string(file).unwrap().trim().parse().unwrap();
         let pid = rustix::process::Pid::from_raw(pid).unwrap();
-        // The system may still have an entry for it, if nobody has asked for its exit code.
+        // The process may remain as a zombie, if nobody has collected its exit code.
         let state = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
         assert!(state.is_err() || state.unwrap().contains(") Z "));
     }

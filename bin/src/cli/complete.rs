@@ -113,7 +113,7 @@ fn next(words: &[&str]) -> String {
     found.iter().map(|(word, about)| format!("{word}\t{about}\n")).collect()
 }
 
-/// The next words of the commands that begin with some words.
+/// The subcommands that can follow the words `before`, with their summaries.
 fn commands(before: &[&str]) -> Vec<(String, &'static str)> {
     let last_word = |name: &str| name.rsplit(' ').next().unwrap_or(name).to_owned();
     topics::children(&before.join(" ")).map(|t| (last_word(t.name), t.summary)).collect()

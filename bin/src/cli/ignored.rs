@@ -1,5 +1,5 @@
-//! Flags that have no effect beside, or without, another one. Scripts may pass them, so they are
-//! no error.
+//! Warnings about flags that have no effect with, or without, some other flag. They are not errors,
+//! because existing scripts may pass such flags.
 
 use super::parse::Parsed;
 
@@ -49,7 +49,7 @@ fn has_other_type(p: &Parsed, types: &[&str]) -> bool {
     p.given("type").is_some_and(|given| !types.contains(&given))
 }
 
-/// A line for each such flag of a command line.
+/// A warning for each flag of the command line that has no effect.
 pub(crate) fn warnings(p: &Parsed) -> Vec<String> {
     let is_given = |flag: &str| p.is_on(flag) || p.many(flag).iter().any(|value| !value.is_empty());
     let mut lines = Vec::new();

@@ -80,8 +80,8 @@ fn describe(out: &mut String, flag: &Flag) {
     let _ = writeln!(out, ".TP\n\\fB\\-{}\\fR{value}\n{}", escape(flag.name), escape(flag.help));
 }
 
-/// Text as `man` prints it unchanged, so that a shell takes it. A dot at the start of a line would
-/// be a request.
+/// Escapes text so that `man` prints it unchanged, and examples can be pasted into a shell. A dot
+/// at the start of a line would be a roff request.
 fn escape(text: &str) -> String {
     let text = text.replace('\\', "\\e").replace('-', "\\-").replace('\'', "\\(aq");
     if text.starts_with('.') { format!("\\&{text}") } else { text }

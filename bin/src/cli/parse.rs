@@ -51,7 +51,7 @@ impl Parsed {
         self.matches.try_get_one::<String>(name).ok().flatten().map(String::as_str)
     }
 
-    /// The value of a flag that is not empty. Scripts pass variables that may not be set.
+    /// The value of a flag. An empty value counts as missing, because scripts pass unset variables.
     pub(crate) fn given(&self, name: &str) -> Option<&str> {
         self.one(name).filter(|value| !value.is_empty())
     }
@@ -104,9 +104,12 @@ fn normalise(spec: &Spec, words: &[String]) -> Vec<String> {
             out.extend(rest.cloned());
             break;
         }
-        let bare = word.strip_prefix("--").or_else(|| word.strip_prefix('-'));
-        // A lone `-` stands for the standard input.
-        let Some(bare) = bare.filter(|_| word != "-") else {
+        // A lone `-` is no flag: it stands for the standard input.
+        let bare = match word.as_str() {
+            "-" => None,
+            _ => word.strip_prefix("--").or_else(|| word.strip_prefix('-')),
+        };
+        let Some(bare) = bare else {
             if matches!(spec.operands, Operands::Verbatim(_)) {
                 if wants_help(spec, rest.as_slice()) {
                     out.push("--help".into());
@@ -130,8 +133,8 @@ fn normalise(spec: &Spec, words: &[String]) -> Vec<String> {
     out
 }
 
-/// Whether the words after the first verbatim operand ask for help. The arguments of a program are
-/// its own.
+/// Whether the words after the first verbatim operand ask for help. A `-h` among the arguments of
+/// the program that `watch` or `lock` runs belongs to that program.
 fn wants_help(spec: &Spec, later: &[String]) -> bool {
     let own = match spec.action {
         Action::Ask(Ask::Watch) => 0,
@@ -164,7 +167,8 @@ fn clap_command(spec: &Spec) -> Command {
 /// Rewrites an error of clap, which names flags with two dashes.
 fn explain(spec: &Spec, e: &clap::Error) -> String {
     let context = |kind| e.get(kind).map(ToString::to_string).unwrap_or_default();
-    let (arg, value) = (context(ContextKind::InvalidArg), context(ContextKind::InvalidValue));
+    let arg = context(ContextKind::InvalidArg);
+    let value = context(ContextKind::InvalidValue);
     let name = arg.trim_start_matches('-').split(['=', '[', ' ']).next().unwrap_or_default();
     match e.kind() {
         ErrorKind::UnknownArgument => {

@@ -6,7 +6,8 @@ use super::parse::Parsed;
 use crate::config::{error::ConfigError, files::Format, key::KeyBinding, keys, settings::Settings};
 
 impl Parsed {
-    /// The first step: as in Consul, the items of flags come first in a list.
+    /// Adds the flags that fill lists. Call it before reading files: as in Consul, the items from
+    /// flags come first in a list.
     pub(crate) fn add_lists(&self, settings: &mut Settings) -> Result<(), ConfigError> {
         if !self.operands().is_empty() {
             return Err(ConfigError::ExtraArguments(self.operands().join(" ")));
@@ -14,7 +15,7 @@ impl Parsed {
         self.add_flags(settings, true)
     }
 
-    /// The second step: the files that the flags name.
+    /// Reads the files of `-config-file` and `-config-dir`, in the order of the command line.
     pub(crate) fn add_files(&self, settings: &mut Settings) -> Result<(), ConfigError> {
         let format = Format::of_flag(self.one("config-format"))?;
         for (name, path) in self.interleaved(&["config-file", "config-dir"]) {
@@ -26,7 +27,7 @@ impl Parsed {
         Ok(())
     }
 
-    /// The last step: other flags replace the files.
+    /// Adds the remaining flags, and then `-hcl`. Call it last, because they override the files.
     pub(crate) fn add_overrides(&self, settings: &mut Settings) -> Result<(), ConfigError> {
         self.add_flags(settings, false)?;
         let mut texts = self.many("hcl").into_iter();

@@ -7,7 +7,7 @@ mod envoy;
 pub(crate) mod migrate;
 pub(crate) mod setup;
 
-pub(crate) use connect::{Document, Rule};
+pub(crate) use connect::{ConfigCommand, IntentionCommand};
 
 use std::sync::LazyLock;
 
@@ -42,13 +42,13 @@ pub(crate) enum Action {
     Validate,
     /// Run a proxy for a service.
     Proxy,
-    /// Prepare the host for it.
+    /// Prepare the host for the proxy's virtual addresses.
     Prepare,
     Version,
     CreateCa,
     /// Make a certificate for an agent or a command.
     CreateCertificate,
-    /// Ask an agent.
+    /// Send requests to the HTTP API of an agent.
     Ask(Ask),
 }
 
@@ -57,7 +57,7 @@ pub(crate) enum Action {
 pub(crate) enum Ask {
     /// Tokens, policies and roles.
     Acl(Acl),
-    /// Show how programs get certificates.
+    /// Show the settings for ACME clients.
     Acme,
     AutopilotShow,
     AutopilotChange,
@@ -73,12 +73,12 @@ pub(crate) enum Ask {
     Hosts,
     Info,
     /// Work with config entries.
-    Config(Document),
+    Config(ConfigCommand),
     /// Keep the certificate of a service in files.
     Certificate,
     CaShow,
     CaChange,
-    Intention(Rule),
+    Intention(IntentionCommand),
     Invite,
     Join,
     Keyring,
@@ -95,7 +95,7 @@ pub(crate) enum Ask {
     Migrate(migrate::Step),
     Monitor,
     /// Show the state of the bootstrap quorum.
-    Operator,
+    BootstrapStatus,
     RaftPeers,
     /// Continue after the loss of a majority.
     RaftRecover,
@@ -132,7 +132,7 @@ const fn run(name: &'static str, action: Action, flags: &'static [&'static [Flag
     Spec { name, action, operands: Operands::None, flags }
 }
 
-/// The same for one that asks an agent.
+/// A command without operands that sends requests to an agent.
 const fn ask(name: &'static str, what: Ask, flags: &'static [&'static [Flag]]) -> Spec {
     run(name, Action::Ask(what), flags)
 }
@@ -151,8 +151,10 @@ impl Spec {
             Action::Ask(_) | Action::Proxy => &[CLIENT],
             _ => &[],
         };
-        let is_agent = self.action == Action::Agent;
-        let settings = keys::flags().filter(move |_| is_agent).map(|(_, flag)| flag);
+        let mut settings = Vec::new();
+        if self.action == Action::Agent {
+            settings.extend(keys::flags().map(|(_, flag)| flag));
+        }
         self.flags.iter().chain(implied).copied().flatten().chain(settings)
     }
 
@@ -218,7 +220,7 @@ pub(crate) fn find(name: &str) -> Option<&'static Spec> {
     COMMANDS.iter().find(|c| c.name == name)
 }
 
-/// Finds the command with which the arguments begin, and returns the others as well.
+/// Finds the command with which the arguments begin. Also returns the remaining arguments.
 pub(crate) fn select(words: &[String]) -> Option<(&'static Spec, &[String])> {
     COMMANDS.iter().find_map(|spec| {
         let count = spec.name.split(' ').count();

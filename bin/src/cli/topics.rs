@@ -74,7 +74,8 @@ mod tests {
     /// The arguments that a shell passes to `quorate` for this line.
     fn arguments(line: &str) -> Vec<String> {
         let (_, rest) = line.split_once("quorate ").expect(line);
-        let (mut words, mut quote) = (vec![String::new()], None);
+        let mut words = vec![String::new()];
+        let mut quote = None;
         for c in rest.chars() {
             match (quote, c) {
                 (None, '|' | '>' | ')') => break,

@@ -15,18 +15,18 @@ use super::{
 use crate::{
     cli::{
         parse::Parsed,
-        table::access::{Acl, Thing},
+        table::access::{Acl, AclKind},
     },
     output,
     text::{escape, printable},
 };
 
-/// Length of a whole ID. A shorter one is the beginning of one.
+/// Length of a complete ID. A shorter argument is taken as a prefix of an ID.
 const ID_CHARS: usize = 36;
 
 type Object = Map<String, Value>;
 
-impl Thing {
+impl AclKind {
     const fn name(self) -> &'static str {
         match self {
             Self::Policy => "policy",
@@ -41,7 +41,7 @@ impl Thing {
         matches!(self, Self::Method | Self::Rule)
     }
 
-    /// The path for new ones.
+    /// The API path at which objects of this kind are created.
     fn base(self) -> String {
         format!("/v1/acl/{}", self.name().replace(' ', "-"))
     }
@@ -62,11 +62,11 @@ pub(super) async fn command(what: Acl, p: &Parsed, client: &Client) -> CommandRe
     let requests = Requests { p, client };
     let done = match what {
         Acl::Bootstrap => requests.bootstrap().await,
-        Acl::Create(thing) => requests.create(thing).await,
-        Acl::Delete(thing) => requests.delete(thing).await,
-        Acl::List(thing) => requests.list(thing).await,
-        Acl::Read(thing) => requests.read(thing).await,
-        Acl::Update(thing) => requests.update(thing).await,
+        Acl::Create(kind) => requests.create(kind).await,
+        Acl::Delete(kind) => requests.delete(kind).await,
+        Acl::List(kind) => requests.list(kind).await,
+        Acl::Read(kind) => requests.read(kind).await,
+        Acl::Update(kind) => requests.update(kind).await,
         Acl::Clone => requests.copy().await,
         Acl::SetAgentToken => requests.set_agent_token().await,
         Acl::ListTemplates => requests.list_templates().await,
@@ -91,33 +91,34 @@ impl Requests<'_> {
         self.client.get_raw(&self.p.with_query(path, &[])).await
     }
 
-    /// Sends an object. Returns the one in the answer.
+    /// Sends an object with PUT, and returns the object in the answer.
     async fn put(&self, path: &str, body: Object) -> CommandResult<Object> {
-        let (path, body) = (self.p.with_query(path, &[]), Value::Object(body).to_string());
+        let path = self.p.with_query(path, &[]);
+        let body = Value::Object(body).to_string();
         Ok(serde_json::from_slice(&self.client.put(&path, body).await?)?)
     }
 
-    fn shown(&self, thing: Thing, mut found: Object) -> String {
+    fn shown(&self, kind: AclKind, mut found: Object) -> String {
         if self.p.given("format") == Some("json") {
-            if thing == Thing::Policy {
+            if kind == AclKind::Policy {
                 found.entry("Datacenters").or_insert(Value::Null);
             }
             return show::json(&Value::Object(found));
         }
-        show::one(thing, &found, self.p.is_on("meta"))
+        show::one(kind, &found, self.p.is_on("meta"))
     }
 
-    /// The whole ID for a beginning of one.
-    async fn whole_id(&self, thing: Thing, id: &str) -> CommandResult<String> {
-        if thing == Thing::Token && id == "anonymous" {
+    /// Expands a unique prefix of an ID to the complete ID.
+    async fn whole_id(&self, kind: AclKind, id: &str) -> CommandResult<String> {
+        if kind == AclKind::Token && id == "anonymous" {
             return Ok("00000000-0000-0000-0000-000000000002".to_owned());
         }
         if id.len() == ID_CHARS {
             return Ok(id.to_owned());
         }
-        let name = if thing == Thing::Rule { "rule" } else { thing.name() };
-        let field = if thing == Thing::Token { "AccessorID" } else { "ID" };
-        let all: Vec<Object> = self.get(&thing.list()).await?;
+        let name = if kind == AclKind::Rule { "rule" } else { kind.name() };
+        let field = if kind == AclKind::Token { "AccessorID" } else { "ID" };
+        let all: Vec<Object> = self.get(&kind.list()).await?;
         let ids = all.iter().filter_map(|found| found.get(field)?.as_str());
         match ids.filter(|known| known.starts_with(id)).collect::<Vec<_>>()[..] {
             [id] => Ok(id.to_owned()),
@@ -127,31 +128,31 @@ impl Requests<'_> {
     }
 
     /// The ID that `-id` or `-name` means. An auth method has only its name.
-    async fn id(&self, thing: Thing) -> CommandResult<String> {
-        let step = format!("Error determining {} ID", thing.name());
+    async fn id(&self, kind: AclKind) -> CommandResult<String> {
+        let step = format!("Error determining {} ID", kind.name());
         if let Some(id) = self.p.given("accessor-id").or(self.p.given("id")) {
-            return self.whole_id(thing, id).await.context(&step);
+            return self.whole_id(kind, id).await.context(&step);
         }
-        // The names of tokens are not unique.
-        let name = if thing == Thing::Token { None } else { self.p.given("name") };
+        // `-name` cannot select a token, because the names of tokens are not unique.
+        let name = if kind == AclKind::Token { None } else { self.p.given("name") };
         let Some(name) = name else {
-            return refuse(match thing {
-                Thing::Token | Thing::Rule => "Must specify the -id parameter",
-                Thing::Method => "Must specify the -name parameter",
+            return refuse(match kind {
+                AclKind::Token | AclKind::Rule => "Must specify the -id parameter",
+                AclKind::Method => "Must specify the -name parameter",
                 _ => "Must specify either the -id or -name parameters",
             });
         };
-        if thing == Thing::Method {
+        if kind == AclKind::Method {
             return Ok(name.to_owned());
         }
-        if thing == Thing::Policy && name == "builtin/global-read-only" {
+        if kind == AclKind::Policy && name == "builtin/global-read-only" {
             return Ok("00000000-0000-0000-0000-000000000002".to_owned());
         }
-        let all: Vec<Object> = self.get(&thing.list()).await.context(&step)?;
+        let all: Vec<Object> = self.get(&kind.list()).await.context(&step)?;
         let found =
             all.iter().find(|found| found.get("Name").and_then(Value::as_str) == Some(name));
         let id = found.and_then(|found| found.get("ID")?.as_str());
-        let missing = || format!("No such {} with name {}", thing.name(), printable(name, &[]));
+        let missing = || format!("No such {} with name {}", kind.name(), printable(name, &[]));
         id.map(str::to_owned).ok_or_else(missing).context(step)
     }
 
@@ -164,15 +165,15 @@ impl Requests<'_> {
             wanted.insert("BootstrapSecret".into(), text.trim().into());
         }
         let made = self.put("/v1/acl/bootstrap", wanted).await;
-        Ok(self.shown(Thing::Token, made.context("Failed ACL bootstrapping")?))
+        Ok(self.shown(AclKind::Token, made.context("Failed ACL bootstrapping")?))
     }
 
-    async fn list(&self, thing: Thing) -> CommandResult<String> {
-        let path = self.p.with_query(&thing.list(), &[("authmethod", self.p.given("method"))]);
+    async fn list(&self, kind: AclKind) -> CommandResult<String> {
+        let path = self.p.with_query(&kind.list(), &[("authmethod", self.p.given("method"))]);
         let all = self.client.get_raw::<Vec<Object>>(&path).await;
-        let mut all = all.context(format!("Failed to retrieve the {} list", thing.name()))?;
-        if thing == Thing::Token {
-            // Consul's command always shows it.
+        let mut all = all.context(format!("Failed to retrieve the {} list", kind.name()))?;
+        if kind == AclKind::Token {
+            // Consul's command always shows `Legacy`, even if the agent leaves the field out.
             for token in &mut all {
                 token.entry("Legacy").or_insert(false.into());
             }
@@ -180,111 +181,115 @@ impl Requests<'_> {
         if self.p.given("format") == Some("json") {
             return Ok(show::json(&all.into()));
         }
-        // Scripts read these lines by their position, and their output ends up in logs.
+        // Leave out two fields: scripts read the lines by their position, so no line may be added,
+        // and their output ends up in logs, where no secret belongs.
         for object in &mut all {
             object.retain(|field, _| !["SecretID", "MaxTokenTTL"].contains(&field.as_str()));
         }
-        Ok(show::all(thing, &all, self.p.is_on("meta")))
+        Ok(show::all(kind, &all, self.p.is_on("meta")))
     }
 
-    async fn find(&self, thing: Thing, id: &str) -> CommandResult<Object> {
+    async fn find(&self, kind: AclKind, id: &str) -> CommandResult<Object> {
         let expanded = self.p.is_on("expanded").then_some("true");
-        let path = self.p.with_query(&thing.path(id), &[("expanded", expanded)]);
+        let path = self.p.with_query(&kind.path(id), &[("expanded", expanded)]);
         match self.client.get_raw(&path).await {
-            Err(HttpError::Status { code: 404, .. }) if thing.is_for_logins() => {
-                let field = if thing == Thing::Method { "name" } else { "ID" };
-                refuse(format!("{} not found with {field} {id:?}", capital(thing.name())))
+            Err(HttpError::Status { code: 404, .. }) if kind.is_for_logins() => {
+                let field = if kind == AclKind::Method { "name" } else { "ID" };
+                refuse(format!("{} not found with {field} {id:?}", capital(kind.name())))
             }
-            found => found.context(format!("Error reading {} {id:?}", thing.name())),
+            found => found.context(format!("Error reading {} {id:?}", kind.name())),
         }
     }
 
-    async fn read(&self, thing: Thing) -> CommandResult<String> {
-        let id = if self.p.is_on("self") { "self".to_owned() } else { self.id(thing).await? };
-        let found = self.find(thing, &id).await?;
+    async fn read(&self, kind: AclKind) -> CommandResult<String> {
+        let id = if self.p.is_on("self") { "self".to_owned() } else { self.id(kind).await? };
+        let found = self.find(kind, &id).await?;
         if self.p.is_on("expanded") && !found.contains_key("ExpandedPolicies") {
             return refuse("-expanded needs the permission acl:read, and servers newer than 0.6");
         }
-        Ok(self.shown(thing, found))
+        Ok(self.shown(kind, found))
     }
 
-    async fn delete(&self, thing: Thing) -> CommandResult<String> {
-        let (id, name) = (self.id(thing).await?, thing.name());
-        let done = self.client.delete(&self.p.with_query(&thing.path(&id), &[])).await;
+    async fn delete(&self, kind: AclKind) -> CommandResult<String> {
+        let id = self.id(kind).await?;
+        let name = kind.name();
+        let done = self.client.delete(&self.p.with_query(&kind.path(&id), &[])).await;
         done.context(format!("Error deleting {name} {id:?}"))?;
         Ok(format!("{} {id:?} deleted successfully\n", capital(name)))
     }
 
-    async fn create(&self, thing: Thing) -> CommandResult<String> {
-        let (mut new, name) = (Object::new(), thing.name());
-        let (word, required): (_, &[&str]) = match thing {
-            Thing::Token => ("", &[]),
-            Thing::Policy | Thing::Role => ("require", &["name"]),
-            Thing::Method => ("required", &["type", "name"]),
-            Thing::Rule => ("required", &["method", "bind-name"]),
+    async fn create(&self, kind: AclKind) -> CommandResult<String> {
+        let mut new = Object::new();
+        let name = kind.name();
+        let (word, required): (_, &[&str]) = match kind {
+            AclKind::Token => ("", &[]),
+            AclKind::Policy | AclKind::Role => ("require", &["name"]),
+            AclKind::Method => ("required", &["type", "name"]),
+            AclKind::Rule => ("required", &["method", "bind-name"]),
         };
         if let Some(flag) = required.iter().find(|flag| self.p.given(flag).is_none()) {
             return self.p.wrong_usage(&format!("Missing {word} '-{flag}' flag"));
         }
-        self.fill(thing, &mut new, true).await?;
+        self.fill(kind, &mut new, true).await?;
         let is_empty = |list| new.get(list).and_then(Value::as_array).is_none_or(Vec::is_empty);
         let grants_nothing = LISTS.iter().all(|l| is_empty(l.0)) && is_empty(templates::FIELD);
-        if matches!(thing, Thing::Token | Thing::Role) && grants_nothing {
-            let roles = if thing == Thing::Token { "-role-name, -role-id, " } else { "" };
+        if matches!(kind, AclKind::Token | AclKind::Role) && grants_nothing {
+            let roles = if kind == AclKind::Token { "-role-name, -role-id, " } else { "" };
             return refuse(format!(
                 "Cannot create a {name} without specifying -policy-name, -policy-id, {roles}\
                  -service-identity, or -node-identity at least once"
             ));
         }
-        let made = self.put(&thing.base(), new).await;
-        Ok(self.shown(thing, made.context(format!("Failed to create new {name}"))?))
+        let made = self.put(&kind.base(), new).await;
+        Ok(self.shown(kind, made.context(format!("Failed to create new {name}"))?))
     }
 
-    async fn update(&self, thing: Thing) -> CommandResult<String> {
-        let (name, replaces) = (thing.name(), self.p.is_on("no-merge"));
-        let (a, flag) = if thing == Thing::Method { ("an", "name") } else { ("a", "id") };
-        if thing.is_for_logins() && self.p.given(flag).is_none() {
+    async fn update(&self, kind: AclKind) -> CommandResult<String> {
+        let name = kind.name();
+        let replaces = self.p.is_on("no-merge");
+        let (a, flag) = if kind == AclKind::Method { ("an", "name") } else { ("a", "id") };
+        if kind.is_for_logins() && self.p.given(flag).is_none() {
             let what = format!("{a} {name} without specifying the -{flag} parameter");
             return refuse(format!("Cannot update {what}"));
         }
-        let id = self.id(thing).await?;
-        let starts_empty = replaces && !thing.is_for_logins();
-        let mut changed = if starts_empty { Object::new() } else { self.find(thing, &id).await? };
+        let id = self.id(kind).await?;
+        let starts_empty = replaces && !kind.is_for_logins();
+        let mut changed = if starts_empty { Object::new() } else { self.find(kind, &id).await? };
         if replaces {
-            // These cannot change.
+            // Even `-no-merge` keeps the fields that cannot be changed.
             changed.retain(|field, _| ["ID", "AuthMethod", "Name", "Type"].contains(&&**field));
         }
         if self.p.is_on("upgrade-legacy") && changed.remove("Rules").is_none() {
             return refuse("Can't use -upgrade-legacy on a non-legacy token");
         }
-        self.fill(thing, &mut changed, false).await?;
-        let made = self.put(&thing.path(&id), changed).await;
-        Ok(self.shown(thing, made.context(format!("Error updating {name} {id:?}"))?))
+        self.fill(kind, &mut changed, false).await?;
+        let made = self.put(&kind.path(&id), changed).await;
+        Ok(self.shown(kind, made.context(format!("Error updating {name} {id:?}"))?))
     }
 
     async fn copy(&self) -> CommandResult<String> {
-        let id = self.id(Thing::Token).await?;
+        let id = self.id(AclKind::Token).await?;
         let mut new = Object::new();
         if let Some(text) = self.p.given("description") {
             new.insert("Description".into(), text.into());
         }
         let made = self.put(&format!("/v1/acl/token/{id}/clone"), new).await;
-        Ok(self.shown(Thing::Token, made.context("Error cloning token")?))
+        Ok(self.shown(AclKind::Token, made.context("Error cloning token")?))
     }
 
     /// Sets the fields that have a flag.
-    async fn fill(&self, thing: Thing, object: &mut Object, is_new: bool) -> CommandResult<()> {
+    async fn fill(&self, kind: AclKind, object: &mut Object, is_new: bool) -> CommandResult<()> {
         for (flag, name) in FIELDS {
             object.extend(self.p.one(flag).map(|value| ((*name).into(), value.into())));
         }
-        match thing {
-            Thing::Token | Thing::Role => self.fill_lists(thing, object).await?,
-            Thing::Method => self.fill_config(object, is_new)?,
-            Thing::Rule => {
+        match kind {
+            AclKind::Token | AclKind::Role => self.fill_lists(kind, object).await?,
+            AclKind::Method => self.fill_config(object, is_new)?,
+            AclKind::Rule => {
                 object.extend(self.variables("bind-vars")?.map(|all| ("BindVars".into(), all)));
                 object.entry("BindType").or_insert_with(|| "service".into());
             }
-            Thing::Policy => {
+            AclKind::Policy => {
                 if let Some(argument) = self.p.one("rules") {
                     let rules = kv::text(argument).context("Error loading rules")?;
                     object.insert("Rules".into(), rules.into());
@@ -298,8 +303,8 @@ impl Requests<'_> {
         Ok(())
     }
 
-    async fn fill_lists(&self, thing: Thing, object: &mut Object) -> CommandResult<()> {
-        self.fill_templates(thing, object)?;
+    async fn fill_lists(&self, kind: AclKind, object: &mut Object) -> CommandResult<()> {
+        self.fill_templates(kind, object)?;
         if self.p.is_on("local") {
             object.insert("Local".into(), true.into());
         }
@@ -310,9 +315,11 @@ impl Requests<'_> {
             }
             let mut new = self.grants(list).await?;
             // As in Consul, the flags add to the lists of a role, and replace those of a token.
-            let merges = thing != Thing::Token || self.p.is_on(merge) || !has("");
-            let known = object.remove(list).filter(|_| merges);
-            let mut all = known.and_then(|v| v.as_array().cloned()).unwrap_or_default();
+            let merges = kind != AclKind::Token || self.p.is_on(merge) || !has("");
+            let mut all = match object.remove(list) {
+                Some(Value::Array(known)) if merges => known,
+                _ => Vec::new(),
+            };
             let same = |a: &Value, b: &Value, name: &str| !a[name].is_null() && a[name] == b[name];
             // As in Consul, a service identity replaces the one with its name. A node can have one
             // for each datacenter.
@@ -325,8 +332,7 @@ impl Requests<'_> {
         Ok(())
     }
 
-    /// The values of a flag, and of the one that adds such values to a token. An empty one stands
-    /// for none.
+    /// The values of `-FLAG` and of `-append-FLAG`. Empty values are skipped.
     fn both(&self, flag: &str) -> impl Iterator<Item = &str> {
         let more = self.p.many(&format!("{APPEND}{flag}"));
         self.p.many(flag).into_iter().chain(more).filter(|value| !value.is_empty())
@@ -342,9 +348,9 @@ impl Requests<'_> {
 
     /// The elements of a list that the flags describe.
     async fn grants(&self, list: &str) -> CommandResult<Vec<Value>> {
-        let (thing, ids, names) = match list {
-            "Policies" => (Thing::Policy, "policy-id", "policy-name"),
-            "Roles" => (Thing::Role, "role-id", "role-name"),
+        let (kind, ids, names) = match list {
+            "Policies" => (AclKind::Policy, "policy-id", "policy-name"),
+            "Roles" => (AclKind::Role, "role-id", "role-name"),
             "ServiceIdentities" => {
                 let all = self.both("service-identity").map(|text| {
                     let (name, places) = text.split_once(':').unwrap_or((text, ""));
@@ -365,8 +371,8 @@ impl Requests<'_> {
         };
         let mut all: Vec<Value> = self.both(names).map(|name| json!({ "Name": name })).collect();
         for id in self.both(ids) {
-            let whole = self.whole_id(thing, id).await;
-            let whole = whole.context(format!("Error resolving {} ID {id}", thing.name()))?;
+            let whole = self.whole_id(kind, id).await;
+            let whole = whole.context(format!("Error resolving {} ID {id}", kind.name()))?;
             all.push(json!({ "ID": whole }));
         }
         Ok(all)
@@ -405,7 +411,8 @@ const FIELDS: &[(&str, &str)] = &[
     ("selector", "Selector"),
 ];
 
-/// What tokens and roles may do: each list, its flags, and the one that keeps what a token has.
+/// The lists of permissions in tokens and roles. Each row has the JSON field, the flags that fill
+/// it, and the flag that keeps the existing items of a token.
 const LISTS: [(&str, &[&str], &str); 4] = [
     ("Policies", &["policy-id", "policy-name"], "merge-policies"),
     ("Roles", &["role-id", "role-name"], "merge-roles"),

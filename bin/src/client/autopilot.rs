@@ -53,7 +53,7 @@ pub(super) async fn show(p: &Parsed, client: &Client) -> CommandResult {
 fn lines(found: &Map<String, Value>) -> String {
     let line = |name: &&str| {
         let value = match found.get(*name) {
-            // These are names, which can be empty.
+            // Tag names are quoted, so that an empty one is visible.
             Some(Value::String(tag)) if name.ends_with("Tag") => format!("{tag:?}"),
             Some(Value::String(text)) => printable(text, &[]).into_owned(),
             other => other.map(Value::to_string).unwrap_or_default(),

@@ -20,7 +20,7 @@ const PATH: &str = "/v1/connect/ca/configuration";
 pub(super) async fn show(p: &Parsed, client: &Client) -> CommandResult {
     let answer = client.get_raw::<Value>(&p.with_query(PATH, &[])).await;
     let mut found = answer.context("Error querying CA configuration")?;
-    // As in Consul, it is only in the answer of the agent.
+    // Consul's API returns this field, but Consul's command does not print it.
     found.as_object_mut().and_then(|f| f.remove("ForceWithoutCrossSigning"));
     Ok(output::print(&pretty_json(&found)))
 }
@@ -29,7 +29,8 @@ pub(super) async fn show(p: &Parsed, client: &Client) -> CommandResult {
 async fn settings(p: &Parsed, client: &Client) -> CommandResult<Vec<u8>> {
     let read = |path| read_file(path).context(format!("Error reading config file: {path}"));
     let file = p.one("config-file").map(read).transpose()?;
-    let (certificate, password) = (p.one("root-cert"), p.one("password-file"));
+    let certificate = p.one("root-cert");
+    let password = p.one("password-file");
     let Some(key) = p.one("private-key") else {
         if certificate.or(password).is_some() {
             return refuse("-root-cert and -password-file need -private-key");

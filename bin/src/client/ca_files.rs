@@ -10,7 +10,7 @@ use pem::Pem;
 
 use super::error::{CommandResult, Context as _};
 
-/// The certificates and the private key in PEM. `password_file`: that for PKCS#12.
+/// Returns the certificates and the private key in PEM. `password_file` unlocks a PKCS#12 file.
 pub(super) fn read(
     certificate_file: &str,
     key_file: &str,
@@ -29,7 +29,8 @@ pub(super) fn read(
             None => Ok((text.clone(), text)),
         }
     };
-    let (certificates, key) = (both(certificate_file)?.0, both(key_file)?.1);
+    let certificates = both(certificate_file)?.0;
+    let key = both(key_file)?.1;
     CaSigner::from_pem(&certificates, &key).map_err(|e| e.to_string())?;
     Ok((certificates, key))
 }

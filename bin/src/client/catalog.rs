@@ -125,11 +125,13 @@ fn health(body: &[u8], node: Option<&str>, is_tagged: bool) -> Result<Table, Htt
             let sum = counts.iter().sum::<usize>();
             let mut cells = vec![name.to_owned(), sum.to_string()];
             cells.extend(counts.iter().map(ToString::to_string));
-            cells.extend(is_tagged.then(|| tags.into_iter().collect::<Vec<_>>().join(",")));
+            if is_tagged {
+                cells.push(tags.into_iter().collect::<Vec<_>>().join(","));
+            }
             (counts[2] < sum, Row { cells, is_problem: counts[0] < sum })
         })
         .collect();
-    // The same order as that of `why`: first those without any healthy instance.
+    // As in `why`, the services without any healthy instance come first.
     rows.sort_by_key(|(is_up, row)| (*is_up, !row.is_problem));
     let head = &["Service", "Instances", "Passing", "Warning", "Critical", "Tags"];
     let head = &head[..head.len() - usize::from(!is_tagged)];

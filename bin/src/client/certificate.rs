@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{cli::parse::Parsed, config::settings::CertificateFiles, output, program};
 
-/// The answer of the agent, as far as it is needed.
+/// The certificate and the private key in the agent's answer.
 #[derive(Debug, Deserialize)]
 struct Leaf {
     #[serde(rename = "CertPEM")]
@@ -42,7 +42,8 @@ struct Leaf {
     key: String,
 }
 
-/// The CAs of services in the agent's list, in PEM. Those of agents have no trust domain.
+/// The CAs for services in the agent's list of roots, in PEM. The list also has the CAs for agents,
+/// which are recognized by their empty trust domain.
 fn service_cas(list: &[u8]) -> CommandResult<String> {
     let list: serde_json::Value = serde_json::from_slice(list)?;
     let roots = list["Roots"].as_array().into_iter().flatten();
@@ -52,7 +53,7 @@ fn service_cas(list: &[u8]) -> CommandResult<String> {
     if all.is_empty() { refuse("the agent knows no CA of services yet") } else { Ok(all) }
 }
 
-/// What is in a text with certificates or keys.
+/// The DER contents of all blocks in a PEM text.
 fn ders(text: &str) -> Vec<Vec<u8>> {
     pem::parse_many(text).unwrap_or_default().into_iter().map(pem::Pem::into_contents).collect()
 }
@@ -131,9 +132,11 @@ impl CertificateFiles {
         let dir = Directory::create(&self.dir).map_err(|e| self.cannot_write(&e))?;
         let link = format!(".{}", self.service);
         let stamp = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-        let (old, fresh) = (dir.read_link(&link), format!("{link}-{stamp}"));
+        let old = dir.read_link(&link);
+        let fresh = format!("{link}-{stamp}");
         let replaced = self.replace(&dir, &fresh, owner, &contents);
-        // Whoever owns the directory can let the link point anywhere.
+        // Remove only a directory that this code has named, because the owner of `dir` can make the
+        // link point anywhere.
         let is_own = |name: &String| {
             let stamp = name.strip_prefix(&link).and_then(|rest| rest.strip_prefix('-'));
             stamp.is_some_and(|stamp| stamp.bytes().all(|byte| byte.is_ascii_digit()))
@@ -141,7 +144,7 @@ impl CertificateFiles {
         let unused = if dir.read_link(&link).as_ref() == Some(&fresh) { old } else { Some(fresh) };
         if let Some(unused) = unused.filter(is_own) {
             let names: Vec<&str> = contents.iter().map(|(name, ..)| name.as_str()).collect();
-            // Nothing points to it, so it does no harm if it stays.
+            // No link points to the unused directory, so it does no harm if it stays.
             let _ = dir.remove_subdirectory(&unused, &names);
         }
         replaced
@@ -158,20 +161,23 @@ impl CertificateFiles {
         owner: Owner,
         contents: &[(String, Vec<u8>, bool)],
     ) -> CommandResult<()> {
-        // The names of new files change each time.
+        // Errors name only the directory. The names of the new files change with each attempt, and
+        // a repeated error would look like a new one.
         let here = |e: io::Error| self.cannot_write(&e);
         let fresh = dir.create_subdirectory(fresh_name).map_err(here)?;
         for (name, bytes, is_secret) in contents {
             let mut file = fresh.create_file(name).map_err(here)?;
             file.write_all(bytes).and_then(|()| file.sync_all()).map_err(here)?;
             set_owner(&file, owner.user, owner.group).map_err(|e| {
-                let (owner, what) = (&self.owner, "usually, only root can do that");
+                let owner = &self.owner;
+                let what = "usually, only root can do that";
                 format!("cannot give the files to {owner}: {e}; {what}")
             })?;
             let mode = if *is_secret { owner.mode() } else { 0o644 };
             set_mode(&file, mode).map_err(here)?;
         }
-        let (link, temporary) = (format!(".{}", self.service), format!("{fresh_name}.link"));
+        let link = format!(".{}", self.service);
+        let temporary = format!("{fresh_name}.link");
         dir.set_link(&link, fresh_name, &temporary).map_err(here)?;
         for (name, ..) in contents {
             dir.set_link(name, &format!("{link}/{name}"), &temporary)
@@ -191,19 +197,25 @@ impl fmt::Display for CertificateFiles {
 /// Writes the certificate of a service, and each new one, until the command is ended.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let files = Arc::new(wanted(p)?);
-    let (mut next, mut is_first) = (None, true);
+    let mut next = None;
+    let mut is_first = true;
     loop {
-        match follow(p, (&files, next.as_ref().unwrap_or(client)), is_first).await {
-            ControlFlow::Continue(client) => (next, is_first) = (Some(client), false),
+        match follow(p, &files, next.as_ref().unwrap_or(client), is_first).await {
+            ControlFlow::Continue(client) => {
+                next = Some(client);
+                is_first = false;
+            }
             ControlFlow::Break(code) => return Ok(code),
         }
     }
 }
 
-/// The same with one token. Continues if its file has another one, as after `join`.
+/// Writes each new certificate, using the token of `client`. Returns `Continue` with a new client
+/// if a request fails and the token file has changed, as after `join`.
 async fn follow(
     p: &Parsed,
-    (files, client): (&Arc<CertificateFiles>, &Client),
+    files: &Arc<CertificateFiles>,
+    client: &Client,
     mut is_first: bool,
 ) -> ControlFlow<ExitCode, Client> {
     let path = files.path();
@@ -214,7 +226,8 @@ async fn follow(
             output::fail(&format!("Error: no certificate for {}: {e}", files.service));
             let is_new = |new: &Client| !is_first && !["", client.token()].contains(&new.token());
             next = options::client(p, variable).ok().filter(is_new);
-            // A service that waits for its certificate at the start must learn that there is none.
+            // Do not retry the first request: a service that waits for its certificate at startup
+            // must learn that there is none.
             !is_first && next.is_none()
         };
         let Some((_, state)) = states.changed(failed).await else {
@@ -245,7 +258,7 @@ async fn follow(
     }
 }
 
-/// What the flags say.
+/// Reads from the flags which files to write.
 fn wanted(p: &Parsed) -> CommandResult<CertificateFiles> {
     let (&[service], Some(dir)) = (&p.operands()[..], p.given("out")) else {
         return p.wrong_usage("Name one service, and the directory for its files with -out.");
@@ -264,7 +277,7 @@ pub(crate) const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Writes a certificate, as the agent has sent it, into its files.
 ///
 /// # Errors
-/// What does not work. The old files are still there.
+/// Fails if the agent sends no CAs, or the files cannot be written. The old files then stay.
 pub(crate) async fn renew(
     files: &Arc<CertificateFiles>,
     client: &Client,
@@ -275,11 +288,11 @@ pub(crate) async fn renew(
     let roots = service_cas(&roots.context("no authorities")?)?;
     let files = Arc::clone(files);
     let write = move || files.write(&leaf, &roots);
-    // An agent has other things to do in the meantime.
+    // Write on another thread, because this also runs on the event loop of an agent.
     spawn_blocking(write).await.unwrap_or_else(|e| Err(e.to_string().into()))
 }
 
-/// Time after which a program that is still running does not hold up the next certificate.
+/// How long to wait for the reload command. After that, it no longer delays the next certificate.
 const HANDLER_WAIT: Duration = Duration::from_secs(300);
 
 async fn run(command: &str) -> Result<(), program::ExitError> {

@@ -57,7 +57,7 @@ pub(super) fn describe(f: &Finding) -> String {
 fn describe_as(severity: &str, f: &Finding) -> String {
     let place =
         if f.nodes.is_empty() { String::new() } else { format!(" on {}", listed(&f.nodes)) };
-    // The texts come from other members.
+    // Escape the texts, because they come from other members.
     let line = format!("{severity} {}{place}: {}", f.id, f.cause);
     format!("{}\n    fix: {}\n", printable(&line, &[]), printable(&f.fix, &[]))
 }
@@ -76,8 +76,10 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         || read_own(&own_dir().join(HOST_TOKEN)).is_ok_and(|t| t == client.token());
     let is_local = p.switch("local").unwrap_or_else(|| !is_elsewhere && has_host_token());
     let path = p.with_query("/v1/quorate/doctor", &[("local", is_local.then_some("1"))]);
-    let (mut client, mut answer) = (client.clone(), client.get_raw(&path).await);
-    // Until a host has moved, and after it has gone back, Consul has the usual port.
+    let mut client = client.clone();
+    let mut answer = client.get_raw(&path).await;
+    // During a migration, Consul answers at the usual port unless this host is redirected. Ask the
+    // agent that runs beside Consul then.
     if matches!(answer, Err(HttpError::Status { code: 404, .. }))
         && let Some(beside) = agent_beside_consul(p)
     {
@@ -106,7 +108,8 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     }
 }
 
-/// Adds what only the files of this host show. The other findings may follow from it.
+/// Adds `restore-pending`, which only the files of this host reveal. It is listed first, because
+/// the other findings may be its consequences.
 fn with_pending_restore(mut examined: Examination, client: &Client) -> Examination {
     if let Some(path) = pending_restore(client.token()) {
         let cause = "'init -restore' has created this cluster, but has not restored the snapshot";
@@ -140,7 +143,7 @@ fn summary(examined: &Examination) -> String {
     }
 }
 
-/// Whether the agent lacks even a route that older versions of quorate have.
+/// Whether Consul answers: it lacks even a route that older versions of quorate have.
 async fn is_consul(client: &Client) -> bool {
     let answer = client.get_raw::<IgnoredAny>("/v1/quorate/problems").await;
     matches!(answer, Err(HttpError::Status { code: 404, .. }))
@@ -189,14 +192,15 @@ async fn not_examined(p: &Parsed, client: &Client, e: HttpError) -> Finding {
     }
 }
 
-/// Looks for the reason in the journal of the packaged service, and in the configuration.
+/// Explains why no agent runs, from the journal of the packaged service and from the configuration.
 async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Finding {
     let start = "run 'systemctl start quorate'";
     let down = |cause: String, fix: String| Finding::fault("agent-down", cause, fix);
     let is_service = dir.is_none() && is_local;
-    // Its agent does not read the package's files, and Consul's need the flags in its unit.
+    // The files of a migrated host are not validated: its agent does not read the package's files,
+    // and Consul's files are complete only with the flags in the unit.
     let is_migrated = is_service && migrated_paths().is_some();
-    // Another user may not read the files.
+    // The user who runs this command may lack the permission to read the package's files.
     let is_packaged = is_service && !is_migrated && fs::read_dir(CONFIG_DIR).is_ok();
     if is_packaged && is_removed() {
         let fix = "run 'quorate join' here with a new invitation, or stop the agent";
@@ -208,7 +212,7 @@ async fn not_running(dir: Option<&str>, is_local: bool, refusal: String) -> Find
     }
     let dir = dir.or(is_packaged.then_some(CONFIG_DIR));
     let obstacle = match dir.map(|dir| validate(&[dir], None, &Host::current())) {
-        // This user may not be the agent's.
+        // The agent may run as another user, who can read the file.
         Some(Err(ConfigError::Read { cause, .. })) if cause.kind() == PermissionDenied => None,
         Some(Err(e)) => Some(e.without_values()),
         Some(Ok(warnings)) => warnings.into_iter().find_map(|warning| match warning {
@@ -233,7 +237,7 @@ fn is_removed() -> bool {
     tag.is_some() && tag == read(DATA_DIR, REMOVED)
 }
 
-/// The last lines of the packaged service.
+/// The last lines in the systemd journal of the packaged service.
 async fn journal() -> Option<String> {
     require_os().ok()?;
     let mut command = Command::new("journalctl");
@@ -263,7 +267,8 @@ fn last_run(journal: &str) -> Option<Finding> {
 /// [`ConfigError::without_values`] for an error of which only the text is left.
 fn without_values(why: &str) -> Option<String> {
     let place = Regex::new(r"[^\s(]+: line \d+, column \d+").ok()?;
-    // The value of such a key, the user of a URL, or a stray argument.
+    // Matches what may be a secret in a flag: the value after `secret=`, `token=` or `password=`,
+    // the credentials in a URL, or a stray argument.
     let of_flag = r"(?i)((secret|token|password)\w*=)[^\s']+|(://)[^\s/]+@|(arguments: ).+";
     let of_flag = Regex::new(of_flag).ok()?;
     Some(match place.find(why) {

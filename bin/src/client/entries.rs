@@ -1,4 +1,4 @@
-//! `config`: what operators say about services in one document, such as all intentions for one.
+//! `config`: reads and writes config entries, such as `service-intentions`.
 
 use std::io;
 
@@ -11,22 +11,23 @@ use super::{
     http::Client,
 };
 use crate::{
-    cli::{parse::Parsed, table::Document},
+    cli::{parse::Parsed, table::ConfigCommand},
     output,
     text::{escape, lines, pretty_json},
 };
 
 const PATH: &str = "/v1/config";
 
-pub(super) async fn command(what: Document, p: &Parsed, client: &Client) -> CommandResult {
-    // As in Consul, 0 means that there is no such entry.
+pub(super) async fn command(what: ConfigCommand, p: &Parsed, client: &Client) -> CommandResult {
+    // As in Consul, the default index 0 means that the entry must not exist yet.
     let index = p.is_on("cas").then(|| p.one("modify-index").unwrap_or("0"));
-    // As in `kv delete`, 0 is no index of something that is to be deleted.
-    let given = p.given("modify-index").filter(|given| what != Document::Write && *given != "0");
+    // As in `kv delete`, `-modify-index=0` counts as not given, because no existing entry has it.
+    let given =
+        p.given("modify-index").filter(|given| what != ConfigCommand::Write && *given != "0");
     if given.is_some() && index.is_none() {
         return refuse("Cannot specify -modify-index without -cas!");
     }
-    if what == Document::Write {
+    if what == ConfigCommand::Write {
         return write(p, client, index).await;
     }
     let entry = p.given("filename").map(read).transpose().context("Failed to load data")?;
@@ -38,11 +39,11 @@ pub(super) async fn command(what: Document, p: &Parsed, client: &Client) -> Comm
         None => p.given(name).ok_or_else(|| format!("Must specify the -{name} parameter")),
     };
     let kind = flag("kind")?;
-    let name = if what == Document::List { "" } else { flag("name")? };
+    let name = if what == ConfigCommand::List { "" } else { flag("name")? };
     let path = format!("{PATH}/{}/{}", escape(kind), escape(name));
     match what {
-        Document::List => list(p, client, kind).await,
-        Document::Delete => {
+        ConfigCommand::List => list(p, client, kind).await,
+        ConfigCommand::Delete => {
             let answer = client.delete(&p.with_query(&path, &[("cas", index)])).await;
             match answer.context(format!("Error deleting config entry {kind}/{name}"))? {
                 done if done.starts_with(b"false") => {

@@ -26,7 +26,7 @@ use crate::{cli::parse::Parsed, output, text::escape};
 #[derive(Debug, Default)]
 struct Proxy {
     id: String,
-    /// The service behind it.
+    /// The name of the service that the proxy stands in front of.
     service: String,
     /// `Proxy.Config`, with the settings of `proxy-defaults`.
     config: Map<String, Value>,
@@ -40,8 +40,8 @@ type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let env = |name: &str| variable(&|name| std::env::var(name).ok(), name);
     let file = find(p, client, &env).await.and_then(|proxy| {
-        let way = xds_endpoint::XdsEndpoint::new(p, &env, proxy.ports.as_deref())?;
-        bootstrap::file(p, &proxy, &way, client.token())
+        let xds = xds_endpoint::XdsEndpoint::new(p, &env, proxy.ports.as_deref())?;
+        bootstrap::file(p, &proxy, &xds, client.token())
     });
     match file.context("Error")? {
         file if p.is_on("bootstrap") => Ok(output::print(&format!("{file:#}\n"))),
@@ -68,7 +68,8 @@ async fn find(p: &Parsed, client: &Client, env: Variables<'_>) -> CommandResult<
     let answer = client.read(&format!("/v1/agent/service/{}", escape(&id)), READ_TIMEOUT).await;
     let (headers, body) = answer.context(format!("cannot read the proxy {id}"))?;
     let service: Value = serde_json::from_slice(&body).map_err(HttpError::Body)?;
-    let (kind, settings) = (service["Kind"].as_str().unwrap_or_default(), &service["Proxy"]);
+    let kind = service["Kind"].as_str().unwrap_or_default();
+    let settings = &service["Proxy"];
     if let Some(why) = missing_feature(kind, settings) {
         return refuse(why);
     }
@@ -79,7 +80,8 @@ async fn find(p: &Parsed, client: &Client, env: Variables<'_>) -> CommandResult<
         Ok(defaults) => defaults,
         Err(HttpError::Status { code: 404, .. }) => Value::Null,
         Err(e) => {
-            // They concern only metrics here. The proxy has to start while servers are down.
+            // Only warn: here the defaults affect only metrics, and the proxy has to start even
+            // while the servers are down.
             eprintln!("Warning: proxy-defaults not used for the bootstrap file: {e}");
             Value::Null
         }
@@ -122,7 +124,7 @@ fn start(p: &Parsed, mut content: Value, token: &str) -> String {
     if !token.is_empty() {
         bootstrap::hide_token(&mut content);
     }
-    // It can have a private key.
+    // Keep the bootstrap file off the disk, because it can contain a private key.
     let (_file, path) = match in_memory("bootstrap.json", &content.to_string()) {
         Ok(file) => file,
         Err(e) if e.kind() == io::ErrorKind::Unsupported => {
@@ -130,10 +132,11 @@ fn start(p: &Parsed, mut content: Value, token: &str) -> String {
         }
         Err(e) => return format!("Error: cannot pass the bootstrap file to Envoy: {e}"),
     };
-    let (program, more) = (p.given("envoy-binary").unwrap_or("envoy"), p.operands());
+    let program = p.given("envoy-binary").unwrap_or("envoy");
+    let more = p.operands();
     let mut command = Command::new(program);
     command.arg("--config-path").arg(path);
-    // Otherwise only one Envoy could run on a host.
+    // With hot restart enabled, only one Envoy could run on a host.
     let own = ["--restart-epoch", "--disable-hot-restart"];
     if !more.iter().any(|word| own.iter().any(|flag| word.starts_with(flag))) {
         command.arg("--disable-hot-restart");

@@ -1,4 +1,4 @@
-//! Why a command fails. It prints the error, and exits with 1.
+//! The errors of commands. A command that fails prints its error, and exits with 1.
 
 use std::{error::Error, io, process::ExitCode};
 

@@ -35,13 +35,13 @@ fn warn_if_filtered(client: &Client) -> bool {
     is_filtered
 }
 
-/// The same at the end of each command.
+/// Warns at the end of a command if ACLs have filtered one of its answers.
 pub(super) fn warn_at_exit(ask: Ask, p: &Parsed, client: &Client) {
     let is_silent = match ask {
-        // They have words of their own.
+        // These commands have their own messages about filtered answers.
         Ask::ForceLeave | Ask::Migrate(_) | Ask::RaftRecover | Ask::Suggest | Ask::Why => true,
         Ask::Watch => !p.operands().is_empty(),
-        // They only look something up in a list.
+        // These commands read a list only to look something up, and do not print it.
         Ask::Envoy | Ask::KvDelete | Ask::Lock | Ask::Rtt => true,
         _ => false,
     };
@@ -50,8 +50,8 @@ pub(super) fn warn_at_exit(ask: Ask, p: &Parsed, client: &Client) {
     }
 }
 
-/// The same at once, and also without a token. The agent does not tell such a caller that there is
-/// more, so this takes another request. Returns whether it has warned.
+/// Warns now if ACLs have hidden a part of a list, and returns whether it has warned. The agent
+/// does not mark filtered answers for a caller without a token, so this may take another request.
 pub(super) async fn warn_if_hidden(p: &Parsed, client: &Client, listed: Listed<'_>) -> bool {
     let (resource, name) = match listed {
         Listed::Catalog => return warn_about_catalog(p, client).await,
@@ -80,7 +80,7 @@ async fn warn_about_catalog(p: &Parsed, client: &Client) -> bool {
     let Some(seen) = hidden.and_then(|problem| problem["Reasons"][0]["Text"].as_str()) else {
         return warn_if_filtered(client);
     };
-    // One note is enough.
+    // Clear the mark, so that `warn_at_exit` does not warn a second time.
     client.take_filtered();
     warn("hide", seen);
     true

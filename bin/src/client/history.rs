@@ -45,12 +45,12 @@ pub(super) fn moment(text: &str, now: &Zoned) -> Option<i64> {
     text.parse().ok().or_else(|| time().map(Timestamp::as_second))
 }
 
-/// The time in a flag, in seconds since 1970. `None`: it is not there.
+/// The time in a flag, in seconds since 1970. `None` if the flag is not given.
 pub(super) fn flag(p: &Parsed, name: &str) -> CommandResult<Option<i64>> {
     let Some(text) = p.given(name) else { return Ok(None) };
     let now = Zoned::now();
     match moment(text, &now) {
-        // The clock of the agent may be a little ahead.
+        // Allow a minute, because the agent's clock may be a little ahead.
         Some(second) if name != "until" && second > now.timestamp().as_second() + 60 => {
             refuse(format!("'{text}' in -{name} is in the future."))
         }
@@ -69,7 +69,9 @@ pub(super) fn service(p: &Parsed) -> CommandResult<Option<&str>> {
 
 /// Prints the changes, the oldest first.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
-    let (service, from, to) = (service(p)?, flag(p, "since")?, flag(p, "until")?);
+    let service = service(p)?;
+    let from = flag(p, "since")?;
+    let to = flag(p, "until")?;
     if from.zip(to).is_some_and(|(from, to)| from > to) {
         return refuse("-since is later than -until.");
     }
@@ -91,27 +93,30 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let now = Zoned::now();
     let is_unchanged =
         all.iter().all(|c| c.kind == "event") && !warn_if_hidden(p, client, Listed::Catalog).await;
-    if let Some(name) = service.filter(|_| is_unchanged) {
+    if is_unchanged && let Some(name) = service {
         eprintln!("No change of a service '{}' is known.", printable(name, &[]));
     }
-    if let (true, Some(name)) = (is_unchanged && all.is_empty(), p.one("node")) {
+    if is_unchanged
+        && all.is_empty()
+        && let Some(name) = p.one("node")
+    {
         eprintln!("No change of a node '{}' is known.", printable(name, &[]));
     }
     if let Some(begin) = begin.filter(|begin| from.is_none_or(|from| begin.as_second() > from)) {
-        // Not part of the list, which programs may read.
+        // This note goes to standard error, because programs may parse the list.
         eprintln!("This agent knows nothing of the time before {}.", local(begin, &now));
     }
     Ok(output::print(&all.iter().map(|c| line(c, &now)).collect::<String>()))
 }
 
-/// A time for people.
+/// Formats a time in the local time zone.
 pub(super) fn local(time: Timestamp, now: &Zoned) -> String {
     time.to_zoned(now.time_zone().clone()).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
 fn line(change: &ChangeJson, now: &Zoned) -> String {
     let time = change.time.parse::<Timestamp>().unwrap_or_default();
-    // Names and outputs come from other members.
+    // Escape the text, because names and check outputs come from other members.
     format!("{}  {}\n", local(time, now), printable(&change.text, &[]))
 }
 

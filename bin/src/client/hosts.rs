@@ -44,13 +44,15 @@ pub(super) async fn list(p: &Parsed, client: &Client) -> CommandResult {
         hosts.sort_by(|a, b| a.node.cmp(&b.node));
     }
     let head = ["Node", "Role", "State", "Version", "Services", "ID"];
-    let (mut rows, mut objects) = (vec![head.map(String::from).to_vec()], Vec::new());
+    let mut rows = vec![head.map(String::from).to_vec()];
+    let mut objects = Vec::new();
     for host in hosts {
         let member = members.get(&host.node);
         let status = member.map_or(absent, |m| m.status());
         let version = member.and_then(|m| m.tag("build").split(':').next());
         let mut object = json!(host);
-        (object["Status"], object["Version"]) = (json!(status), json!(version));
+        object["Status"] = json!(status);
+        object["Version"] = json!(version);
         objects.push(object);
         let role = if host.server { "server" } else { "client" };
         let state = host.lacks.iter().fold(status.to_owned(), |all, part| all + ", no " + part);

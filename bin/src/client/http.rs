@@ -49,7 +49,7 @@ use crate::text::printable;
 
 /// Largest accepted answer. Snapshots are not limited.
 const MAX_BODY_BYTES: usize = 1 << 30;
-/// Data between a client and the agent of the same process that neither has read.
+/// Buffer size of the pipe to an agent in the same process, and of the chunks of an upload.
 const PIPE_BYTES: usize = 64 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -117,13 +117,14 @@ enum AgentRoute {
 /// Sends requests to one agent.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
-    way: AgentRoute,
+    route: AgentRoute,
     /// Sent with each request, with names in lower case.
     headers: Vec<(&'static str, String)>,
-    /// For HTTPS: the certificates to trust, and the name that the agent must have one for, if it
-    /// is not the host.
+    /// For HTTPS: the certificates to trust, and the name to verify in the agent's certificate if
+    /// it differs from the host name in the address.
     tls: Option<(Arc<Certificates>, Option<String>)>,
-    /// For a process that outlives its agent: who had the agent's port first.
+    /// For a process that outlives its agent: remembers which Unix user first listened on the
+    /// agent's port, so that another user who takes the port gets no token.
     port_owners: Option<Arc<PortOwners>>,
     /// Whether ACLs have filtered an answer to this client, or to one of its clones.
     is_filtered: Arc<AtomicBool>,
@@ -135,34 +136,35 @@ impl Client {
         Self::over(AgentRoute::Endpoint(endpoint), headers)
     }
 
-    fn over(way: AgentRoute, headers: Vec<(&'static str, String)>) -> Self {
-        Self { way, headers, tls: None, port_owners: None, is_filtered: Arc::default() }
+    fn over(route: AgentRoute, headers: Vec<(&'static str, String)>) -> Self {
+        Self { route, headers, tls: None, port_owners: None, is_filtered: Arc::default() }
     }
 
-    /// The same over HTTPS. `name`: the one in the agent's certificate, if it is not the host.
+    /// Makes the client use HTTPS. `name` is verified in the agent's certificate, instead of the
+    /// host name in the address.
     pub(crate) fn with_tls(self, certificates: Arc<Certificates>, name: Option<String>) -> Self {
         Self { tls: Some((certificates, name)), ..self }
     }
 
-    /// The same, but it sends nothing to another local user who takes the agent's port.
+    /// Makes the client send nothing to another local user who has taken the agent's port.
     pub(crate) fn with_port_owners(self, owners: Arc<PortOwners>) -> Self {
         Self { port_owners: Some(owners), ..self }
     }
 
-    /// The same with another token.
+    /// Replaces the client's ACL token.
     pub(crate) fn with_token(mut self, token: &str) -> Self {
         self.headers.retain(|(name, _)| *name != "x-consul-token");
         self.headers.push(("x-consul-token", token.to_owned()));
         self
     }
 
-    /// The same with one more header.
+    /// Adds a header to each request.
     pub(super) fn with_header(mut self, name: &'static str, value: &str) -> Self {
         self.headers.push((name, value.to_owned()));
         self
     }
 
-    /// The token that it sends, or an empty text.
+    /// The ACL token that the client sends, or an empty string.
     pub(crate) fn token(&self) -> &str {
         let found = self.headers.iter().find(|(name, _)| *name == "x-consul-token");
         found.map_or("", |(_, token)| token)
@@ -178,7 +180,7 @@ impl Client {
         self.is_filtered.load(Ordering::Relaxed)
     }
 
-    /// The same, and forgets it.
+    /// Returns [`Client::is_filtered`], and resets it.
     pub(super) fn take_filtered(&self) -> bool {
         self.is_filtered.swap(false, Ordering::Relaxed)
     }
@@ -211,7 +213,8 @@ impl Client {
     /// parts.
     pub(crate) async fn follow(
         &self,
-        (method, path): (&Method, &str),
+        method: &Method,
+        path: &str,
         pause: Duration,
         mut each: impl FnMut(&[u8]) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>, HttpError> {
@@ -269,7 +272,7 @@ impl Client {
 
     /// The host in URLs and headers.
     fn authority(&self) -> String {
-        match &self.way {
+        match &self.route {
             AgentRoute::Endpoint(endpoint) => endpoint.authority(),
             AgentRoute::Own(_) => "localhost".into(),
         }
@@ -281,7 +284,8 @@ impl Client {
         format!("{scheme}://{}{path}", self.authority())
     }
 
-    /// Like [`Client::read`]. `None`: there is nothing, but the answer says since when.
+    /// Like [`Client::read`], but a 404 with an `X-Consul-Index` is no error. Its body is `None`,
+    /// and a blocking query can continue from its index.
     pub(crate) async fn read_if_any(
         &self,
         path: &str,
@@ -319,7 +323,8 @@ impl Client {
     ) -> Result<(StatusCode, HeaderMap, Bytes), HttpError> {
         let answer = async {
             let answer = self.open(method, path, whole(body)).await?;
-            let (status, headers) = (answer.status(), answer.headers().clone());
+            let status = answer.status();
+            let headers = answer.headers().clone();
             Ok((status, headers, collect(answer).await?))
         };
         let answer = timeout(limit, answer).await.unwrap_or(Err(TransportError::Timeout(limit)));
@@ -345,11 +350,12 @@ impl Client {
         body: Content,
     ) -> Result<Response<Incoming>, TransportError> {
         let mut authority = self.authority();
-        let stream: Box<dyn Duplex> = match &self.way {
+        let stream: Box<dyn Duplex> = match &self.route {
             AgentRoute::Endpoint(Endpoint::Tcp { host, port }) => {
                 let stream = connect(host, *port).await?;
                 if let (Some(owners), None) = (&self.port_owners, &self.tls) {
-                    let (own, other) = (stream.local_addr()?, stream.peer_addr()?);
+                    let own = stream.local_addr()?;
+                    let other = stream.peer_addr()?;
                     owners
                         .confirm_agent(own, other, !self.token().is_empty())
                         .map_err(|e| TransportError::Other(e.into()))?;
@@ -365,13 +371,13 @@ impl Client {
             AgentRoute::Own(server) => {
                 let (stream, other) = duplex(PIPE_BYTES);
                 let server = Arc::clone(server);
-                // It ends with the answer.
+                // The server's task ends once it has sent the answer.
                 tokio::spawn(async move { server.serve(other).await });
                 Box::new(stream)
             }
         };
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        // It ends with the answer, too.
+        // This task drives the connection, and ends once the answer has been read.
         tokio::spawn(connection);
         let mut request = Request::builder()
             .method(method)
@@ -400,7 +406,7 @@ fn whole(body: Bytes) -> Content {
 #[derive(Debug)]
 struct FileBody {
     file: File,
-    /// Its size in bytes. `None`: it is a pipe.
+    /// The size of the file in bytes. `None` for a pipe.
     size: Option<u64>,
     /// Number of bytes that were read.
     sent: Arc<AtomicU64>,
@@ -410,7 +416,7 @@ impl Body for FileBody {
     type Data = Bytes;
     type Error = io::Error;
 
-    /// Reads the next part. This process has nothing else to do in the meantime.
+    /// Reads the next chunk. Blocking is fine, because the command has nothing else to do.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
@@ -471,14 +477,14 @@ fn connection_error(e: &hyper::Error) -> String {
         return "EOF".into();
     }
     match e.source().and_then(|cause| cause.downcast_ref::<io::Error>()) {
-        // With TLS 1.3, a refused certificate is known only now.
+        // With TLS 1.3, a client learns only after the handshake that its certificate is refused.
         Some(cause) if cause.kind() == io::ErrorKind::InvalidData => tls_reason(cause),
         Some(cause) => reason(cause),
         None => e.to_string(),
     }
 }
 
-/// Why there is no TLS with the other side.
+/// Explains a TLS failure, with the flag that repairs it.
 fn tls_reason(e: &io::Error) -> String {
     const UNKNOWN_CA: &str = "x509: certificate signed by unknown authority; -ca-file or \
                               CONSUL_CACERT must name the file of that authority";

@@ -31,9 +31,9 @@ pub(super) struct Import {
     pub(super) key: String,
     pub(super) flags: u64,
     pub(super) value: Vec<u8>,
-    /// It is written only if it has this `ModifyIndex`, or with 0 if it does not exist.
+    /// For check-and-set: the `ModifyIndex` that the key must have, or 0 if it must not exist.
     pub(super) cas: Option<u64>,
-    /// Its TTL, such as `30s`.
+    /// The TTL of the key, such as `30s`.
     pub(super) ttl: Option<String>,
 }
 
@@ -51,7 +51,8 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     write_all(Keys { client, flags: p }, &all, ["Imported", "imported", "import"]).await
 }
 
-/// Writes keys in batches, and prints their names. The words say what that is called.
+/// Writes keys in batches, and prints their names. The last parameter names the operation in
+/// messages, such as `["Imported", "imported", "import"]`.
 pub(super) async fn write_all(
     keys: Keys<'_>,
     all: &[Import],
@@ -128,7 +129,7 @@ fn add_items(mut value: Value, items: &mut Vec<Value>) {
     }
 }
 
-/// Reads the entry at a place, counted from 1.
+/// Parses one entry of an export. `place` is its position for error messages, counted from 1.
 fn import(item: Value, place: usize, prefix: &str) -> CommandResult<Import> {
     let wrong = |what: &str| refuse(format!("Cannot unmarshal data: entry {place}: {what}"));
     let Value::Object(mut fields) = item else { return wrong("it is not an object") };
@@ -184,14 +185,15 @@ fn fitting(all: &[Import]) -> usize {
 async fn write(keys: Keys<'_>, all: &[Import]) -> (usize, Option<String>) {
     if all.len() > 1 {
         match write_together(keys, all).await {
-            // The agent accepts only smaller requests.
+            // The transaction is too large for this agent, so write the keys one by one.
             Err((_, HttpError::Status { code: 413, .. })) => {}
             Err((at, e)) => return (0, Some(failure(&all[at], &e))),
             Ok(()) => return (all.len(), None),
         }
     }
     for (done, e) in all.iter().enumerate() {
-        let (flags, cas) = (e.flags.to_string(), e.cas.map(|index| index.to_string()));
+        let flags = e.flags.to_string();
+        let cas = e.cas.map(|index| index.to_string());
         let parameters =
             [("flags", Some(&*flags)), ("cas", cas.as_deref()), ("ttl", e.ttl.as_deref())];
         match keys.put(&e.key, &parameters, e.value.clone()).await {
@@ -210,18 +212,19 @@ fn failure(e: &Import, why: &impl Display) -> String {
 /// Why a transaction was refused.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Refusal {
+struct TxnErrors {
     errors: Vec<ErrorJson>,
 }
 
-/// Writes all of these keys, or none. An error has the place of the key that caused it. That is the
-/// first one if the agent does not name any.
+/// Writes these keys in one transaction. An error has the position of the key that caused it, or 0
+/// if the agent names none.
 async fn write_together(keys: Keys<'_>, all: &[Import]) -> Result<(), (usize, HttpError)> {
     let ops = all.iter().map(|e| {
         let value = STANDARD.encode(&e.value);
         let mut op = json!({"Verb": "set", "Key": e.key, "Flags": e.flags, "Value": value});
         if let Some(index) = e.cas {
-            (op["Verb"], op["Index"]) = ("cas".into(), index.into());
+            op["Verb"] = "cas".into();
+            op["Index"] = index.into();
         }
         json!({ "KV": op })
     });
@@ -229,7 +232,7 @@ async fn write_together(keys: Keys<'_>, all: &[Import]) -> Result<(), (usize, Ht
     let sent = keys.client.put(&keys.flags.with_query("/v1/txn", &[]), body).await;
     let Err(e) = sent else { return Ok(()) };
     if let HttpError::Status { code, body } = &e
-        && let Ok(Refusal { errors }) = serde_json::from_str(body)
+        && let Ok(TxnErrors { errors }) = serde_json::from_str(body)
         && let Some(first) = errors.into_iter().find(|e| (e.op_index as usize) < all.len())
     {
         return Err((first.op_index as usize, HttpError::Status { code: *code, body: first.what }));
@@ -264,7 +267,8 @@ mod tests {
     #[test]
     fn lists_can_be_in_the_form_of_other_programs() {
         let want = [import("a", 0, b"x"), import("b", 1 << 53, b"")];
-        let (a, b) = (r#"{"key":"a","value":"eA=="}"#, r#"{"key":"b","flags":9007199254740992}"#);
+        let a = r#"{"key":"a","value":"eA=="}"#;
+        let b = r#"{"key":"b","flags":9007199254740992}"#;
         for text in [
             format!("{a}\n{b}\n"),
             format!("[{a},\r\n{b}]"),

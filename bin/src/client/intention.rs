@@ -15,14 +15,14 @@ use super::{
     http::{Client, HttpError},
 };
 use crate::{
-    cli::{parse::Parsed, table::Rule},
+    cli::{parse::Parsed, table::IntentionCommand},
     output,
     text::{escape, table},
 };
 
 const PATH: &str = "/v1/connect/intentions";
 
-/// An intention, as far as it is shown.
+/// The fields of an intention that the commands use.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Intention {
@@ -44,14 +44,15 @@ impl Intention {
         format!("{} => {} ({})", self.source_name, self.destination_name, self.action)
     }
 
-    /// The same without namespaces. In a request's body, they would be a part of the names.
+    /// Removes the default namespace from both names. In the body of a request, the agent would
+    /// take it for a part of the service name.
     fn plain(self) -> CommandResult<Self> {
         let plain = |name: &str| {
             let wrong = || format!("Error: {name:?}: there are no namespaces; name only a service");
             service_name(name).map(String::from).ok_or_else(wrong)
         };
-        let (source_name, destination_name) =
-            (plain(&self.source_name)?, plain(&self.destination_name)?);
+        let source_name = plain(&self.source_name)?;
+        let destination_name = plain(&self.destination_name)?;
         Ok(Self { source_name, destination_name, ..self })
     }
 
@@ -61,15 +62,15 @@ impl Intention {
     }
 }
 
-pub(super) async fn command(rule: Rule, p: &Parsed, client: &Client) -> CommandResult {
+pub(super) async fn command(rule: IntentionCommand, p: &Parsed, client: &Client) -> CommandResult {
     match rule {
-        Rule::Check => check(p, client).await,
-        Rule::Create => create(p, client).await,
-        Rule::Delete => delete(p, client).await,
-        Rule::Get => Ok(output::print(&details(&needed(p, client).await?))),
-        Rule::List => list(p, client).await,
-        Rule::Match => matching(p, client).await,
-        Rule::Suggest => suggest::command(p, client).await,
+        IntentionCommand::Check => check(p, client).await,
+        IntentionCommand::Create => create(p, client).await,
+        IntentionCommand::Delete => delete(p, client).await,
+        IntentionCommand::Get => Ok(output::print(&details(&needed(p, client).await?))),
+        IntentionCommand::List => list(p, client).await,
+        IntentionCommand::Match => matching(p, client).await,
+        IntentionCommand::Suggest => suggest::command(p, client).await,
     }
 }
 
@@ -92,7 +93,7 @@ async fn check(p: &Parsed, client: &Client) -> CommandResult {
     }
 }
 
-/// What the flags and files of `create` say.
+/// The intentions to create, from the operands and flags, or from files.
 fn wanted(p: &Parsed) -> CommandResult<Vec<Intention>> {
     let operands = p.operands();
     if p.is_on("file") {
@@ -155,11 +156,12 @@ async fn find(p: &Parsed, client: &Client, operands: &[&str]) -> CommandResult<O
     found.map(Some).context("Error reading the intention")
 }
 
-/// The same, or an error that says which one is missing.
+/// The intention that the operands name. Fails if it does not exist.
 async fn needed(p: &Parsed, client: &Client) -> CommandResult<Intention> {
     let operands = &p.operands()[..];
     let none = || {
-        let (source, destination) = (operands[0], operands[1]);
+        let source = operands[0];
+        let destination = operands[1];
         format!(
             "Error: Intention with source {source:?} and destination {destination:?} not found."
         )

@@ -30,7 +30,7 @@ pub(super) struct Entry {
     pub(super) create_index: u64,
     /// The index of the last change.
     pub(super) modify_index: u64,
-    /// When it is deleted, if it was read with `?ttl`.
+    /// When the key expires. The agent sends it only if the key was read with `?ttl`.
     pub(super) expiration_time: Option<String>,
 }
 
@@ -39,15 +39,20 @@ fn from_base64<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<u8>, D::Error>
     STANDARD.decode(text).map_err(D::Error::custom)
 }
 
-/// The value of parameters that only have to be there.
+/// The value for query parameters that act by their presence, such as `recurse`.
 pub(super) const ON: Option<&str> = Some("true");
+
+/// The value of a query parameter that is sent only if `is_on`.
+pub(super) const fn on_if(is_on: bool) -> Option<&'static str> {
+    if is_on { ON } else { None }
+}
 
 /// The key/value store.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Keys<'a> {
     /// Sends the requests.
     pub(super) client: &'a Client,
-    /// The datacenter is one of the flags.
+    /// The command line, for `-datacenter` and `-stale`.
     pub(super) flags: &'a Parsed,
 }
 
@@ -74,8 +79,8 @@ impl Keys<'_> {
         Ok((index.unwrap_or(0), serde_json::from_slice(&body)?))
     }
 
-    /// Whether there is this key, or any that begins with it if `is_tree`. What the token may not
-    /// read does not exist for it.
+    /// Whether this key exists, or with `is_tree` any key with this prefix. A key that the token
+    /// may not read counts as missing.
     pub(super) async fn exists(&self, key: &str, is_tree: bool) -> Result<bool, HttpError> {
         let found = match is_tree {
             true => self.names(key, "/").await.map(|names| !names.is_empty()),
@@ -107,9 +112,11 @@ impl Keys<'_> {
         Ok(serde_json::from_slice(&self.client.put(&self.path(key, parameters), value).await?)?)
     }
 
-    /// Whether the agent lets keys expire. Others ignore `?ttl`, and would keep a key for ever.
+    /// Whether the agent supports a TTL on keys. Consul and older agents ignore `?ttl`, and would
+    /// keep the key for ever.
     pub(super) async fn can_expire(&self) -> Result<bool, HttpError> {
-        // No agent writes a key without a name, and this is no valid time.
+        // The probe writes nothing, because every agent refuses an empty key. An agent that knows
+        // `?ttl` complains about the invalid TTL first.
         match self.put("", &[("ttl", Some("0"))], Vec::new()).await {
             Err(e @ HttpError::Status { code: 400, .. }) => {
                 Ok(Refusal::of(&e) == Refusal::InvalidTtl)

@@ -11,7 +11,7 @@ use super::{
     error::{CommandResult, Context as _, refuse},
     hidden::{Listed, warn_if_hidden},
     http::Client,
-    keys::{Entry, Keys, ON, cannot_open},
+    keys::{Entry, Keys, ON, cannot_open, on_if},
     request::CHANGE_TIMEOUT,
     user_file,
 };
@@ -24,8 +24,8 @@ const NO_TTL: &str = "this agent would keep the key for ever; upgrade it, or lea
 /// Maximum size of the input of `kv put`: the largest value fits in Base64.
 const MAX_VALUE_INPUT_BYTES: u64 = 2 * MAX_INPUT_BYTES;
 
-/// The only argument: a key, or a prefix if `is_tree`. As in Consul, it can have a slash in front
-/// of the key's name. The slash belongs to the name if there is such a key.
+/// The only argument: a key, or a prefix if `is_tree`. As in Consul, a leading slash is dropped,
+/// unless a key with that slash exists.
 pub(super) async fn key(keys: Keys<'_>, is_tree: bool) -> CommandResult<String> {
     let given = keys.flags.operand()?.unwrap_or_default();
     let Some(name) = given.strip_prefix('/') else { return Ok(given.to_owned()) };
@@ -38,7 +38,7 @@ pub(super) fn data(argument: &str) -> CommandResult<Vec<u8>> {
     data_up_to(argument, MAX_INPUT_BYTES)
 }
 
-/// The same with another limit, in bytes.
+/// Like [`data`], but reads up to `limit` bytes.
 pub(super) fn data_up_to(argument: &str, limit: u64) -> CommandResult<Vec<u8>> {
     if argument == "-" {
         return read_limited(io::stdin(), limit).context("Error! Failed to read stdin");
@@ -92,8 +92,8 @@ pub(super) async fn get(p: &Parsed, client: &Client) -> CommandResult {
         warn_if_hidden(p, client, Listed::Keys(key)).await;
         return Ok(output::print_data(String::from_iter(lines).as_bytes()));
     }
-    let ttl = ON.filter(|_| p.is_on("detailed"));
-    let parameters = [("recurse", ON.filter(|_| is_tree)), ("ttl", ttl)];
+    let ttl = on_if(p.is_on("detailed"));
+    let parameters = [("recurse", on_if(is_tree)), ("ttl", ttl)];
     let (_, found) = keys.read(key, &parameters, CHANGE_TIMEOUT).await.context(QUERY_FAILED)?;
     if is_tree {
         warn_if_hidden(p, client, Listed::Keys(key)).await;
@@ -122,7 +122,7 @@ pub(super) fn format(entries: &[Entry], is_tree: bool, p: &Parsed) -> Vec<u8> {
     out
 }
 
-/// Everything about an entry, up to the place where the value begins.
+/// The lines of `kv get -detailed` for an entry, ending with the label of its value.
 fn details(e: &Entry) -> String {
     let all = [
         ("CreateIndex", e.create_index.to_string()),
@@ -142,11 +142,11 @@ struct Write<'a> {
     key: &'a str,
     value: Vec<u8>,
     parameters: Vec<(&'static str, Option<String>)>,
-    /// If the condition was met.
+    /// The message after a successful write.
     done: &'static str,
-    /// If it was not.
+    /// The message if the condition of `-cas`, `-acquire` or `-release` was not met.
     refused: String,
-    /// If there was another answer, or none.
+    /// The beginning of the message if the request has failed.
     failed: String,
 }
 
@@ -178,13 +178,14 @@ impl<'a> Write<'a> {
         if key.is_empty() {
             return Err("the key is empty").context(failed);
         } else if key.starts_with('/') {
-            // As Go's client does, because `get` and `delete` take it for a part of the path.
+            // Refuse a leading slash as Go's client does, because `get` and `delete` drop it.
             return refuse(format!("{failed}: Invalid key. Key must not begin with a '/': {key}"));
         }
         if cas {
             failed = format!("Error! Did not write to {key}");
         }
-        let (index, conflict) = (index.map(|i| i.to_string()), format!("{failed}: CAS failed"));
+        let index = index.map(|i| i.to_string());
+        let conflict = format!("{failed}: CAS failed");
         let (condition, done, refused) = match (cas, acquire, release) {
             (true, ..) => (("cas", index), "Data written to", &*conflict),
             (_, true, _) => {
@@ -230,7 +231,7 @@ pub(super) async fn delete(p: &Parsed, client: &Client) -> CommandResult {
     if index.is_some() && is_tree {
         return refuse("Cannot specify both -cas and -recurse!");
     }
-    let parameters = [("recurse", ON.filter(|_| is_tree)), ("cas", index.as_deref())];
+    let parameters = [("recurse", on_if(is_tree)), ("cas", index.as_deref())];
     let step = format!("Error! Did not delete key {key}");
     if !keys.delete(&key, &parameters).await.context(&step)? {
         return Err("CAS failed").context(step);
@@ -257,7 +258,8 @@ fn to_json(entries: Vec<Entry>) -> Vec<u8> {
 
 /// JSON with this indentation.
 pub(super) fn indented(value: &Value, indent: &str) -> String {
-    let (mut out, format) = (Vec::new(), PrettyFormatter::with_indent(indent.as_bytes()));
+    let mut out = Vec::new();
+    let format = PrettyFormatter::with_indent(indent.as_bytes());
     // Writing to memory cannot fail.
     let _ = value.serialize(&mut Serializer::with_formatter(&mut out, format));
     String::from_utf8_lossy(&out).into_owned() + "\n"

@@ -18,12 +18,12 @@ use crate::{output, program::Signals, text::table};
 use history::History;
 use screen::Screen;
 
-/// The agent answers after 10 seconds at the latest, also without a change. If the answer is much
-/// later, the agent hangs.
+/// The `wait` parameter of the blocking query, and the timeout after which the agent counts as
+/// hung.
 const WAIT: (&str, Duration) = ("&wait=10s", Duration::from_secs(15));
 /// Shortest time between two requests. Changes in the meantime appear together.
 const MIN_REQUEST_INTERVAL: Duration = Duration::from_millis(250);
-/// The same if the agent does not answer, or answers without waiting for a change.
+/// Time between two requests if the agent does not answer, or does not block until a change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A table. The first cell of a row identifies it.
@@ -37,7 +37,7 @@ pub(super) struct Table {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Row {
-    /// One for each column.
+    /// The text of each column.
     pub(super) cells: Vec<String>,
     /// Whether the row needs attention. It is shown before others if there is no space for all.
     pub(super) is_problem: bool,
@@ -54,11 +54,11 @@ impl Table {
 /// Where the table is shown.
 enum Output {
     Terminal(Screen, History),
-    /// The text that was printed last.
+    /// A pipe or a file, with the text that was printed last.
     Plain(Option<String>),
 }
 
-/// What is shown.
+/// The state of a command with `-watch`.
 struct Live {
     output: Output,
     /// The time of the last answer.
@@ -94,7 +94,7 @@ pub(super) async fn run<E: ToString>(
             if let ControlFlow::Break(code) = live.borrow_mut().take(answer, failure) {
                 return code;
             }
-            // Without an index, the next answer comes at once.
+            // Without an index, the next query does not block, so pause for longer.
             sleep(if index == 0 { RETRY_INTERVAL } else { MIN_REQUEST_INTERVAL }).await;
         }
     };

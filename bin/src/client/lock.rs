@@ -145,7 +145,8 @@ async fn acquire(
     }
 }
 
-/// Releases the lock, and deletes its keys if nobody else has it. Returns what happened to them.
+/// Releases the lock, and deletes its key if nobody else holds it. Returns the message for
+/// `-verbose`.
 async fn give_back(slot: &Slot<'_>) -> CommandResult<&'static str> {
     let released = slot.release().await;
     slot.end_session().await;
@@ -169,7 +170,8 @@ async fn run(
     if !p.is_on("pass-stdin") {
         command.stdin(Stdio::null());
     }
-    // With a terminal it has no group of its own: it could not read from the terminal then.
+    // On a terminal, the child stays in this process group, because a background group cannot read
+    // from the terminal.
     let mut child = match Child::start(command, !has_terminal()) {
         Ok(child) => child,
         Err(e) => {

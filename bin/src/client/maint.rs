@@ -11,8 +11,10 @@ use crate::{cli::parse::Parsed, output, text::escape};
 
 /// Changes the maintenance mode. Without flags, it is shown.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
-    let (enable, disable) = (p.is_on("enable"), p.is_on("disable"));
-    let (service, reason) = (p.given("service"), p.given("reason"));
+    let enable = p.is_on("enable");
+    let disable = p.is_on("disable");
+    let service = p.given("service");
+    let reason = p.given("reason");
     let what = match (enable, disable) {
         (true, true) => "Only one of -enable or -disable may be provided",
         (false, _) if reason.is_some() => "Reason may only be provided with -enable",

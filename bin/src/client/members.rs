@@ -81,7 +81,8 @@ impl Member {
             _ => "unknown",
         };
         let build = self.tag("build").split(':').next().unwrap_or_default();
-        let (address, [protocol, dc]) = (self.address(), ["vsn", "dc"].map(|tag| self.tag(tag)));
+        let address = self.address();
+        let [protocol, dc] = ["vsn", "dc"].map(|tag| self.tag(tag));
         let row = [&self.name, &address, self.status(), kind, build, protocol, dc, self.segment()];
         row.map(String::from).to_vec()
     }
@@ -109,7 +110,7 @@ impl Client {
 
 /// The members in an answer: servers first, then by name.
 fn sorted(body: &[u8]) -> Result<Vec<Member>, MembersError> {
-    // A client has no list of the servers of other datacenters.
+    // For `-wan`, a client agent answers `null`, because it is not in the WAN pool.
     let members: Option<Vec<Member>> = serde_json::from_slice(body)?;
     let mut members = members.unwrap_or_default();
     members.sort_by(|a, b| {

@@ -3,7 +3,7 @@
 //! - `prepare` sets up a host, and `remove` has `cleanup` and `abort`.
 //! - `preflight` says what will not work, and checks that each loss is accepted.
 //! - `consul` finds the running agent, `units` writes units, and `record` keeps what was found.
-//! - `environment` has the variables of that agent.
+//! - `environment` has the environment variables of the Consul agent.
 //! - `changes` shows and makes the changes to a host, and `redirect` has the nftables rules.
 //! - `interrupt` says what a signal has left behind.
 
@@ -45,7 +45,8 @@ use record::Record;
 const PATH: &str = "/v1/quorate/migration";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const HOST_PATH: &str = "/v1/agent/migration";
-/// The same after a new snapshot, if the last one has losses. They may have been repaired since.
+/// Like [`HOST_PATH`], but takes a new snapshot of Consul if the last one shows losses, because the
+/// operator may have removed their causes since.
 const FRESH_HOST_PATH: &str = "/v1/agent/migration?fresh";
 /// Time for a step that needs a snapshot of Consul.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(660);
@@ -53,7 +54,8 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(660);
 const START_PATIENCE: Duration = Duration::from_secs(15);
 /// Time for which `prepare` waits for a leader. Most hosts start before there is one.
 const LEADER_PATIENCE: Duration = Duration::from_secs(3);
-/// A difference counts if this many comparisons show it, a second apart.
+/// A difference between the catalogs of Consul and quorate counts only if this many comparisons
+/// show it, a second apart.
 const COMPARISONS: usize = 4;
 const STOP_CONSUL: &str =
     "Stop Consul's servers now.\nAfter 'migrate prepare', 'quorate migrate cleanup' does that.\n";
@@ -130,7 +132,7 @@ async fn run(
             false => Ok(format!("The migration has finished. {NOTHING_TO_DO}")),
         };
     }
-    // These two also work if no agent can be asked.
+    // `prepare` and `abort` also work if no agent can be asked.
     let client = &match step {
         Step::Prepare => return prepare(p, record).await,
         Step::Abort => return remove::abort(p, record, client).await,
@@ -159,7 +161,8 @@ async fn run(
     }
 }
 
-/// Ends with the status, but without a snapshot of Consul: every host runs this.
+/// Runs `migrate prepare`, and returns the status. It takes no snapshot of Consul for that, because
+/// every host runs this command.
 async fn prepare(p: &Parsed, known: Option<Record>) -> CommandResult<String> {
     let Some(record) = prepare::run(p, known).await? else { return Ok(String::new()) };
     let client = record.client(p, Redirect::target(record.addr))?;
@@ -229,7 +232,7 @@ async fn status(client: &Client, previews: bool) -> CommandResult<String> {
     add_host(client, describe(client, &status).await).await
 }
 
-/// For the token of a client, which lacks `acl:write`.
+/// The status of this host alone, for a token that lacks `acl:write`, as on a client.
 async fn status_without_cluster(client: &Client) -> CommandResult<String> {
     match get::<HostStatus>(client, FRESH_HOST_PATH).await {
         Ok(host) if host.is_finished => Ok("Phase: finished\n".into()),
@@ -256,7 +259,8 @@ async fn add_host(client: &Client, mut out: String) -> CommandResult<String> {
 }
 
 async fn check_move(client: &Client, host: &HostStatus, p: &Parsed) -> CommandResult<()> {
-    let (accepted, is_forced) = (preflight::accepted(p)?, p.is_on("force"));
+    let accepted = preflight::accepted(p)?;
+    let is_forced = p.is_on("force");
     if !host.has_copy {
         return refuse("quorate does not copy Consul's records; see 'quorate migrate status'");
     } else if let Some(why) = &host.obstacle {
@@ -267,7 +271,7 @@ async fn check_move(client: &Client, host: &HostStatus, p: &Parsed) -> CommandRe
     host.findings.check(client, &accepted).await
 }
 
-/// After the handover, it only restores the redirect.
+/// Redirects this host's clients to quorate. After the handover, it only restores the redirect.
 async fn move_host(client: &Client, p: &Parsed) -> CommandResult<String> {
     let sources = redirect::source_rules(p.many("allow-from").iter().map(|cidr| &**cidr))?;
     let mut host: HostStatus = get(client, HOST_PATH).await?;
@@ -311,7 +315,8 @@ async fn move_host(client: &Client, p: &Parsed) -> CommandResult<String> {
     Ok(out)
 }
 
-/// The leader has to agree first, or the handover could leave these clients behind.
+/// Sends this host's clients back to Consul. The leader has to agree first, or a concurrent
+/// handover could leave these clients writing to Consul.
 async fn undo(client: &Client, is_forced: bool) -> CommandResult<String> {
     match get::<HostStatus>(client, HOST_PATH).await {
         Ok(HostStatus { redirect: None, .. }) => {
@@ -347,7 +352,8 @@ async fn clean(client: &Client) -> CommandResult<String> {
     }
     if let Some(ports) = &host.redirect {
         // The agent needs a moment to notice the handover and Consul's stop.
-        let (end, mut has_ports) = (Instant::now() + Duration::from_secs(5), host.has_ports);
+        let end = Instant::now() + Duration::from_secs(5);
+        let mut has_ports = host.has_ports;
         while !has_ports {
             if Instant::now() > end {
                 return refuse("Consul still has its ports; stop and disable it first");
@@ -361,7 +367,7 @@ async fn clean(client: &Client) -> CommandResult<String> {
     Ok("quorate has Consul's ports. Remove consul_addr from its configuration.\n".into())
 }
 
-/// Starts or finishes, and waits for the result.
+/// Starts or finishes the migration, and waits for the result.
 async fn change(client: &Client, step: Step, path: &str) -> CommandResult<String> {
     if step == Step::Start {
         if let Ok(status) = get::<MigrationStatus>(client, PATH).await
@@ -369,9 +375,11 @@ async fn change(client: &Client, step: Step, path: &str) -> CommandResult<String
         {
             return Ok(describe(client, &status).await);
         }
-        // A cluster that cannot reach Consul would refuse KV requests from now on.
+        // Check first that the agent reaches Consul. After the start, KV requests are forwarded to
+        // Consul, and would all fail.
         match get::<Vec<String>>(client, &format!("{HOST_PATH}/differences")).await {
-            // While copies stall, only a start makes a new token known.
+            // Go on with an unknown token: if the copying of Consul's ACLs has stalled, quorate
+            // learns a new token only through a start.
             Err(CommandError::Http(e)) if Refusal::of(&e) == Refusal::UnknownToken => {}
             other => drop(other?),
         }
@@ -380,7 +388,7 @@ async fn change(client: &Client, step: Step, path: &str) -> CommandResult<String
     let began = Instant::now();
     while began.elapsed() < SNAPSHOT_TIMEOUT {
         sleep(POLL_INTERVAL).await;
-        // The next leader goes on.
+        // Keep polling during an election, because the next leader continues the step.
         let Ok(status) = get::<MigrationStatus>(client, PATH).await else { continue };
         return match (step, &*status.phase) {
             (Step::Start, "forwarding") => Ok(describe(client, &status).await),
@@ -398,7 +406,7 @@ async fn change(client: &Client, step: Step, path: &str) -> CommandResult<String
     refuse("no result yet; see 'quorate migrate status', and set -consul-addr on all servers")
 }
 
-/// The hosts that the handover waits for. `of_consul`: its members.
+/// The hosts that the handover waits for. `of_consul` has the names of Consul's members.
 async fn names_left(
     client: &Client,
     of_consul: &BTreeSet<String>,

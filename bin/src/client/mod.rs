@@ -4,7 +4,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - `revert` gets keys back from snapshots.
-//! - `acl`, `hosts`, `import`, `raft`, `saved`, `why`
+//! - `acl`, `hosts`, `import`, `raft`, `saved` and `why` build on other commands.
 //! - `doctor` names faults.
 //! - `ca`, `autopilot`, `bootstrap`, `catalog`, `certificate`, `entries`, `envoy`, `event`,
 //!   `history`, `intention`, `invite`, `keyring`, `kv`, `lock`, `maint`, `members`, `monitor`,
@@ -120,7 +120,7 @@ async fn dispatch(ask: Ask, p: &Parsed, client: &Client) -> CommandResult {
         Ask::Join => join(p, client).await,
         Ask::Rtt => rtt::command(p, client).await,
         Ask::Keyring => keyring::command(p, client).await,
-        Ask::Operator => bootstrap::command(client).await,
+        Ask::BootstrapStatus => bootstrap::command(client).await,
         Ask::Leave => leave(client).await,
         Ask::KvDelete => kv::delete(p, client).await,
         Ask::KvExport => kv::export(p, client).await,
@@ -209,7 +209,8 @@ async fn force_leave(p: &Parsed, client: &Client) -> CommandResult {
     let said = said.context("Error force leaving")?;
     let text = String::from_utf8_lossy(&said);
     match refusal::Refusal::of_force_leave(&said) {
-        // Scripts remove a name before they use it again, so this is no error.
+        // Only warn about a live member: scripts run `force-leave` before they reuse a name, and
+        // must not fail.
         Some(refusal::Refusal::MemberAlive) => output::note(&format!("{text}\n")),
         // The agent was told to remove itself.
         Some(_) => return refuse(format!("Error force leaving: {text}")),

@@ -24,14 +24,15 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
             Err(_) => ControlFlow::Break(()),
         }
     };
-    let answer = client.follow((&hyper::Method::GET, &path), Duration::MAX, print).await;
+    let answer = client.follow(&hyper::Method::GET, &path, Duration::MAX, print).await;
     match answer.context("Error starting monitor")? {
         ControlFlow::Break(()) => Ok(ExitCode::SUCCESS),
         ControlFlow::Continue(()) => refuse(format!("The log has ended: {}.", cause(client).await)),
     }
 }
 
-/// Why the log has ended. The stream does not say it, but this route needs the same permission.
+/// Why the log has ended. The stream gives no reason, so this tries `/v1/agent/self`, which needs
+/// the same permission.
 async fn cause(client: &Client) -> String {
     match client.read("/v1/agent/self", READ_TIMEOUT).await {
         Err(HttpError::Status { code: 403, body }) => {

@@ -21,7 +21,7 @@ use crate::{
     output,
 };
 
-/// Has the token of a proxy that `connect envoy` starts.
+/// The environment variable in which `connect envoy` passes the ACL token to Envoy.
 pub(crate) const ENVOY_TOKEN_VARIABLE: &str = "QUORATE_ENVOY_TOKEN";
 
 /// Why the options cannot be used.
@@ -59,10 +59,11 @@ pub(crate) fn client(
         let text = text.map_err(|cause| OptionsError::TokenFile { path, cause })?;
         token = Some(text).filter(|text| !text.is_empty()).or(token);
     }
-    // Whoever names a file wants its permissions, and not those of the host, even if it is empty.
+    // If the user names a token file, never fall back to the host's token, even if the file is
+    // empty.
     let names_file = p.one("token-file").is_some() || var("TOKEN_FILE").is_some();
     let may_use_own = token.is_none() && !names_file && !is_tls;
-    let own = may_use_own.then(|| token_of_host(p, &endpoint, &env)).flatten();
+    let own = if may_use_own { token_of_host(p, &endpoint, &env) } else { None };
     let token = token.or(own.clone());
     let basic = |login: Vec<u8>| format!("Basic {}", STANDARD.encode(login));
     let headers = [
@@ -80,8 +81,8 @@ pub(crate) fn client(
         return Ok(client);
     }
     let file = |flag, name| option(flag, name).map(PathBuf::from);
-    let (cert_file, key_file) =
-        (file("client-cert", "CLIENT_CERT"), file("client-key", "CLIENT_KEY"));
+    let cert_file = file("client-cert", "CLIENT_CERT");
+    let key_file = file("client-key", "CLIENT_KEY");
     if cert_file.is_some() != key_file.is_some() {
         return Err(OptionsError::Half);
     }
@@ -113,7 +114,8 @@ fn token_of_host(
         _ => return None,
     };
     let files: &[&str] = match p.spec.action {
-        // Envoy shows its token at its admin port, and `acme` hands its permissions to a program.
+        // These commands never get the host's tokens: Envoy shows its token at its admin port, and
+        // `acme` hands the token's permissions to another program.
         Action::Ask(Ask::Envoy | Ask::Acme) => &[],
         Action::Proxy => &[layout::HOST_TOKEN],
         _ => &[layout::MANAGEMENT_TOKEN, layout::HOST_TOKEN],
@@ -135,18 +137,18 @@ fn token_of_host(
 /// The value of `QUORATE_NAME` or `CONSUL_NAME`, unless it is empty.
 pub(super) fn variable(env: &impl Fn(&str) -> Option<String>, name: &str) -> Option<String> {
     let all = ["QUORATE", "CONSUL"].into_iter();
-    // Files of variables with line ends of Windows leave one at the end of each value.
+    // Trim the value, because an environment file with Windows line ends leaves a `\r` in it.
     all.filter_map(|prefix| Some(env(&format!("{prefix}_{name}"))?.trim().to_owned()))
         .find(|v| !v.is_empty())
 }
 
-/// An address without the user and password in it, as in `http://user:password@host`, and these.
+/// Splits `http://user:password@host` into the address without credentials, and the credentials.
 fn without_login(addr: &str) -> (String, Option<Vec<u8>>) {
     let (scheme, rest) = match addr.split_once("://") {
         Some((scheme, rest)) if !scheme.eq_ignore_ascii_case("unix") => (scheme, rest),
         _ => return (addr.to_owned(), None),
     };
-    // A password may contain what ends an address elsewhere.
+    // Split at the last `@`, because a password may contain `@` or `/`.
     let Some((login, host)) = rest.rsplit_once('@') else { return (addr.to_owned(), None) };
     (format!("{scheme}://{host}"), Some(percent_decode_str(login).collect()))
 }

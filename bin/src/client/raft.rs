@@ -61,8 +61,8 @@ pub(super) async fn transfer(p: &Parsed, client: &Client) -> CommandResult {
     Ok(output::print("Success\n"))
 }
 
-/// Before a forced leave: what to say if this member is a server that nobody can take out of the
-/// log, because there is no leader.
+/// The warning for `force-leave` if the member is a Raft voter that cannot be removed, because
+/// there is no leader.
 pub(super) async fn stays_voter(client: &Client, name: &str) -> Option<String> {
     if has_leader(client).await? {
         return None;
@@ -98,7 +98,7 @@ pub(super) async fn recover(p: &Parsed, client: &Client) -> CommandResult {
         confirm()?;
     }
     client.put("/v1/operator/raft/recover", "").await.context("Error recovering")?;
-    // Until it leads, the answers to other commands still say that data is lost.
+    // Wait until the server leads. Before that, other commands would still report lost data.
     for _ in 0..50 {
         if has_leader(client).await != Some(false) {
             break;
@@ -120,8 +120,10 @@ fn plan(reason: Option<&str>, servers: &[Server], members: &[Member]) -> String 
     let member = |s: &Server| members.iter().find(|m| m.tag("id") == s.id);
     let is_lost = |s: &&&Server| member(s).is_none_or(|m| m.status() != "alive");
     let lost: Vec<&&Server> = voters.iter().filter(is_lost).collect();
-    let (count, alive) = (voters.len(), voters.len() - lost.len());
-    // The agent has a name only for its members, so ACLs have left this one out of the list.
+    let count = voters.len();
+    let alive = voters.len() - lost.len();
+    // The Raft configuration has names only for members. If a named server is missing from the
+    // member list, ACLs have hidden it.
     let is_hidden = |s: &Server| s.node != "(unknown)" && member(s).is_none();
     let mut out = if let Some(reason) = reason {
         format!("{reason}.\n")
@@ -153,10 +155,10 @@ fn plan(reason: Option<&str>, servers: &[Server], members: &[Member]) -> String 
     out
 }
 
-/// Asks once.
+/// Asks the user to confirm the recovery.
 ///
 /// # Errors
-/// The answer is not yes, or nobody can answer.
+/// Fails if the answer is not `yes`, or standard input is not a terminal.
 fn confirm() -> CommandResult<()> {
     if !io::stdin().is_terminal() {
         return refuse("Error: nobody can confirm this without a terminal; add -yes");
@@ -189,7 +191,8 @@ mod tests {
 
     #[test]
     fn before_a_recovery_the_missing_servers_are_named() {
-        let (alive, failed) = (1, 4);
+        let alive = 1;
+        let failed = 4;
         let (mut servers, mut members) = cluster(&[alive, failed, alive]);
         let text = plan(None, &servers, &members);
         assert!(text.starts_with("2 of 3 servers are alive, but"), "{text}");

@@ -44,7 +44,8 @@ impl Client {
         self.send(Method::DELETE, path, CHANGE_TIMEOUT).await
     }
 
-    /// Lets the agent leave. During a migration, it would otherwise take the request for Consul's.
+    /// Makes the agent leave. The header marks the request as meant for quorate: during a
+    /// migration, the agent would otherwise assume that it is meant for Consul.
     pub(super) async fn leave(&self) -> Result<(), HttpError> {
         self.clone().with_header(FOR_QUORATE, "1").put("/v1/agent/leave", "").await.map(drop)
     }

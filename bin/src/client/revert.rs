@@ -8,7 +8,7 @@ use super::{
     error::{CommandError, CommandResult, Context as _, refuse},
     http::Client,
     import::{Import, write_all},
-    keys::{Entry, Keys, ON},
+    keys::{Entry, Keys, on_if},
     kv::{self, NO_KEY, QUERY_FAILED},
     request::CHANGE_TIMEOUT,
     saved::{self, Saved, SavedKey},
@@ -20,8 +20,8 @@ struct Wanted {
     /// A key, or a prefix.
     name: String,
     is_tree: bool,
-    /// Whether keys that exist get their old value. A prefix has keys that were changed on purpose,
-    /// so that needs a snapshot that the user has chosen.
+    /// Whether existing keys get their old value. Under a prefix, some keys were probably changed
+    /// on purpose, so they are overwritten only if the user has chosen the snapshot.
     overwrites: bool,
     /// What the cluster has now.
     current: BTreeMap<String, Entry>,
@@ -32,13 +32,14 @@ fn is_same(a: &Entry, b: &Entry) -> bool {
 }
 
 impl Wanted {
-    /// The write that brings a key back, if that is wanted. It fails if the key changes before.
+    /// The write that restores a key, or `None` if the key stays as it is. The write is a
+    /// check-and-set, so it fails if the key changes in the meantime.
     fn write(&self, (old, end): SavedKey) -> Option<Import> {
         let now = self.current.get(&old.key);
         let is_locked = old.session.is_some() || now.is_some_and(|now| now.session.is_some());
         let stays = now.is_some_and(|now| !self.overwrites || is_same(now, &old));
         let left_ms = end.map(|end| end.saturating_sub(now_ms()));
-        // The keys of locks, and those with a TTL, come and go by themselves.
+        // Skip expired keys, and locks under a prefix: they come and go by themselves.
         if stays || self.is_tree && is_locked || left_ms == Some(0) {
             return None;
         }
@@ -58,8 +59,8 @@ impl Wanted {
         }
     }
 
-    /// Whether the key has got back a value that it had before. Then the newest other value is
-    /// likely the one that somebody has reverted.
+    /// Whether the key is already back at a value that it had before. If so, another revert would
+    /// likely restore the very value that somebody has just reverted.
     fn is_set_back(&self, all: &[Saved]) -> bool {
         let Some(now) = self.current.get(&self.name) else { return false };
         let is_former =
@@ -68,7 +69,8 @@ impl Wanted {
         read.any(|found| found.iter().any(is_former))
     }
 
-    /// Whether a key of a snapshot has been deleted since, and is back. Locks do that all the time.
+    /// Whether a key of a snapshot has since been deleted and created again with the same value.
+    /// Locks do not count, because that is normal for them.
     fn has_returned(&self, (old, _): &SavedKey) -> bool {
         self.current.get(&old.key).is_some_and(|now| {
             let is_locked = old.session.is_some() || now.session.is_some();
@@ -94,7 +96,8 @@ impl Wanted {
 }
 
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
-    let (keys, is_tree) = (Keys { client, flags: p }, p.is_on("recurse"));
+    let keys = Keys { client, flags: p };
+    let is_tree = p.is_on("recurse");
     let name = kv::key(keys, is_tree).await?;
     if p.operand()?.is_none() || name.is_empty() && !is_tree {
         return refuse(NO_KEY);
@@ -102,7 +105,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         return p.wrong_usage("-list shows one key; for a prefix, use -dry-run");
     }
     let all = saved::select(p, client).await?;
-    let parameters = [("recurse", ON.filter(|_| is_tree))];
+    let parameters = [("recurse", on_if(is_tree))];
     let found = keys.read::<Entry>(&name, &parameters, CHANGE_TIMEOUT).await;
     let current = found.context(QUERY_FAILED)?.1.into_iter().map(|e| (e.key.clone(), e)).collect();
     let is_chosen = p.one("at").is_some() || all[0].is_named();
@@ -110,7 +113,8 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if p.is_on("list") {
         return Ok(output::print(&versions(&wanted, &all)?));
     }
-    // A newer snapshot whose deleted keys are all back. What it lacks was deleted before.
+    // The newest snapshot whose deleted keys are all back already. Going further back would restore
+    // keys that were deleted earlier, perhaps on purpose.
     let mut reverted = None;
     for saved in &all {
         let Some(found) = wanted.read(saved, &all)? else { continue };
@@ -152,7 +156,8 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     refuse(wanted.not_found(&all))
 }
 
-/// A table with the newest snapshot of each version of a key. Values may be secret or binary.
+/// A table with the newest snapshot of each version of a key. It shows sizes instead of values,
+/// which may be secret or binary.
 fn versions(wanted: &Wanted, all: &[Saved]) -> CommandResult<String> {
     let row = |time: String, entry: Option<&Entry>, file: String| {
         let cells = entry.map(|e| [e.modify_index, e.value.len() as u64, e.flags]);

@@ -68,7 +68,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
 /// Returns the line to print.
 ///
 /// # Errors
-/// The name of the node that has no coordinate.
+/// Returns the name of a node that has no coordinate.
 fn estimate<'a>(
     entries: &[NodeCoordinate],
     one: &'a str,

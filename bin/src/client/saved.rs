@@ -28,18 +28,18 @@ use crate::{
 
 /// Maximum size of the keys that are taken from one snapshot. They are in memory together.
 const MAX_SELECTED_BYTES: usize = 1 << 30;
-/// What a key counts besides its name and its value.
+/// The estimated memory of a key besides its name and its value.
 const ENTRY_BYTES: usize = 256;
 const WHERE: &str = "run this as root on a server, or name a file or directory with -snapshot";
 
-/// A snapshot.
+/// A snapshot file.
 pub(super) struct Saved {
     pub(super) path: PathBuf,
-    /// When it was saved, since 1970. `None`: the user has named the file.
+    /// When the snapshot was saved, since 1970. `None` if the user has named the file.
     time: Option<Duration>,
 }
 
-/// A key in it, and when that expires, in milliseconds since 1970.
+/// A key from a snapshot, and its expiry in milliseconds since 1970 if it has a TTL.
 pub(super) type SavedKey = (Entry, Option<u64>);
 
 impl Saved {
@@ -47,13 +47,13 @@ impl Saved {
         self.time.is_none()
     }
 
-    /// When it was saved, by the local clock.
+    /// When the snapshot was saved, in the local time zone.
     pub(super) fn time(&self) -> String {
         let time = self.time.and_then(|time| Timestamp::UNIX_EPOCH.checked_add(time).ok());
         time.map_or_else(|| "-".into(), |time| history::local(time, &Zoned::now()))
     }
 
-    /// Says on standard error that the command uses it.
+    /// Says on standard error that the command uses this snapshot.
     pub(super) fn announce(&self) {
         let time = if self.is_named() { String::new() } else { format!(" of {}", self.time()) };
         output::note(&format!("From the snapshot{time}: {}\n", self.path.display()));
@@ -62,19 +62,23 @@ impl Saved {
     /// Reads one key, or all with a prefix. Other keys take no memory.
     pub(super) fn read(&self, wanted: &str, is_tree: bool) -> CommandResult<Vec<SavedKey>> {
         let path = self.path.display().to_string();
-        // The agent's user owns the directory of scheduled snapshots.
+        // The agent's user owns the directory of scheduled snapshots, so root must not follow links
+        // there.
         let file = match self.is_named() {
             true => user_file::open(&self.path),
             false => fs::open_guarded(&self.path),
         };
         let file =
             file.map_err(|e| cannot_open(&path, &e)).context("Error opening snapshot file")?;
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         let scanned = snapshot::scan(BufReader::new(file), |parts| {
             State::scan_keys(parts, |key, entry| {
                 if key.strip_prefix(wanted).is_some_and(|rest| is_tree || rest.is_empty()) {
                     bytes += key.len() + entry.value.len() + ENTRY_BYTES;
-                    found.extend((bytes <= MAX_SELECTED_BYTES).then(|| converted(&key, entry)));
+                    if bytes <= MAX_SELECTED_BYTES {
+                        found.push(converted(&key, entry));
+                    }
                 }
             })
         });
@@ -110,7 +114,8 @@ pub(super) async fn select(p: &Parsed, client: &Client) -> CommandResult<Vec<Sav
     if let Some(flag) = ["snapshot", "at"].into_iter().find(|flag| p.one(flag) == Some("")) {
         return p.wrong_usage(&format!("-{flag} is empty"));
     }
-    let (named, at) = (p.one("snapshot").map(PathBuf::from), history::flag(p, "at")?);
+    let named = p.one("snapshot").map(PathBuf::from);
+    let at = history::flag(p, "at")?;
     let (dir, datacenter, node) = match named {
         Some(path) if !fs::is_dir(&path) => {
             return match at {
@@ -122,7 +127,8 @@ pub(super) async fn select(p: &Parsed, client: &Client) -> CommandResult<Vec<Sav
             let all = client.get_raw::<Vec<String>>("/v1/catalog/datacenters").await;
             (dir, all.context(QUERY_FAILED)?.into_iter().next().unwrap_or_default(), None)
         }
-        // The agent may be that of another host, and of another cluster.
+        // Select only the files with the agent's node name, because `-http-addr` may name an agent
+        // of another host, and of another cluster.
         None => {
             let dir = own_directory()?;
             let own = client.get_raw::<AgentSelf>("/v1/agent/self").await;
@@ -145,7 +151,8 @@ pub(super) async fn select(p: &Parsed, client: &Client) -> CommandResult<Vec<Sav
 
 /// Where the configuration of this host lets its server save snapshots.
 fn own_directory() -> CommandResult<PathBuf> {
-    let (mut paths, mut settings) = (layout::own_paths(), Settings::default());
+    let mut paths = layout::own_paths();
+    let mut settings = Settings::default();
     paths.iter().try_for_each(|path| settings.add_path(path, None)).map_err(|e| match e {
         ConfigError::Read { path, cause } => unreadable(&path, &cause),
         e => format!("Error! {e}"),
@@ -170,7 +177,8 @@ fn scheduled(dir: &Path, datacenter: &str, node: Option<&str>) -> CommandResult<
     all.retain(|(name, _)| name.is_from(datacenter, node));
     let Some((newest, _)) = all.iter().max_by_key(|(name, _)| (name.time, name.index)).copied()
     else {
-        let (dir, of) = (dir.display(), node.unwrap_or(datacenter));
+        let dir = dir.display();
+        let of = node.unwrap_or(datacenter);
         return refuse(format!("Error! {dir} has no scheduled snapshot of {of}; {WHERE}"));
     };
     let (mut own, others): (Vec<_>, Vec<_>) =
@@ -180,7 +188,7 @@ fn scheduled(dir: &Path, datacenter: &str, node: Option<&str>) -> CommandResult<
         let dir = dir.display();
         return refuse(format!("Error! {dir} has snapshots of several clusters; name one file"));
     }
-    // The index decides, because clocks can step.
+    // Sort by Raft index rather than by time, because clocks can step.
     own.sort_by_key(|(name, _)| std::cmp::Reverse((name.index, name.time)));
     let saved = |(name, path): (SnapshotName<'_>, &PathBuf)| Saved {
         path: path.clone(),

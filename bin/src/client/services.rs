@@ -40,7 +40,8 @@ pub(super) async fn register(p: &Parsed, client: &Client) -> CommandResult {
 }
 
 pub(super) async fn deregister(p: &Parsed, client: &Client) -> CommandResult {
-    let (files, id) = (p.operands(), p.given("id"));
+    let files = p.operands();
+    let id = p.given("id");
     let ids = match (files.is_empty(), id) {
         (true, None) => refuse("Service deregistration requires at least one argument or -id."),
         (false, Some(_)) => refuse("Service deregistration requires arguments or -id, not both."),
@@ -116,7 +117,8 @@ fn body(mut service: ServiceFields) -> Value {
     let sidecar = service.sidecar.take().map(|sidecar| body(*sidecar));
     let proxy = service.proxy.take().and_then(|text| serde_json::from_str::<Value>(&text).ok());
     let native = service.native.then_some(true);
-    let (unit, user) = (service.unit.take(), service.user.take());
+    let unit = service.unit.take();
+    let user = service.user.take();
     let checks = service.checks.iter_mut().map(|check| {
         let mut check = object(check);
         let id = check.remove("Id").map(|id| ("CheckId".to_owned(), id));
@@ -126,21 +128,26 @@ fn body(mut service: ServiceFields) -> Value {
     let checks = checks.collect::<Vec<_>>();
     let ports: Vec<_> = service.ports.iter_mut().map(|port| object(port)).collect();
     let mut body = object(&mut service);
-    body.extend((!ports.is_empty()).then(|| ("Ports".to_owned(), json!(ports))));
+    if !ports.is_empty() {
+        body.insert("Ports".into(), json!(ports));
+    }
     body.insert("Checks".into(), json!(checks));
     body.extend(proxy.map(|proxy| ("Proxy".to_owned(), proxy)));
     if native.is_some() || sidecar.is_some() || unit.is_some() || user.is_some() {
         let mut connect = json!({ "Native": native, "SidecarService": sidecar });
-        // Consul refuses fields that it does not know.
+        // Send quorate's own fields only if they are set, because Consul refuses unknown fields.
         for (name, value) in [("Unit", unit), ("User", user)] {
-            value.into_iter().for_each(|value| connect[name] = value.into());
+            if let Some(value) = value {
+                connect[name] = value.into();
+            }
         }
         body.insert("Connect".into(), connect);
     }
     body.into()
 }
 
-/// The fields that have a value. Other agents may not know the rest.
+/// The fields that have a value, as JSON. Empty ones are left out, because Consul or an older agent
+/// may not know them.
 fn object(fields: &mut dyn Fields) -> Map<String, Value> {
     let each = fields.fields().into_iter().map(|(name, slot)| {
         let words = name.split('_').map(|word| word[..1].to_ascii_uppercase() + &word[1..]);

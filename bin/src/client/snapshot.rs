@@ -39,10 +39,10 @@ const PATH: &str = "/v1/snapshot";
 const CORRUPT: &str = "Error verifying snapshot";
 /// The longest time without progress while a snapshot is sent or received.
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// Number of parts that wait to be checked.
+/// Number of chunks that can be queued for the thread that verifies a snapshot.
 const MAX_QUEUED_CHUNKS: usize = 4;
-/// What `inspect` calls the kinds of the cluster's own records, in its text and in JSON. The
-/// latter are Consul's names, as far as it has such records.
+/// The kinds of records that `inspect` counts: the internal name, the label in text output, and the
+/// name in JSON output, which is Consul's if Consul has such records.
 const KINDS: [(&str, &str, &str); 11] = [
     ("token", "ACL tokens", "ACLToken"),
     ("policy", "ACL policies", "ACLPolicy"),
@@ -65,9 +65,9 @@ struct Inventory {
     /// The number of the cluster's own records, by kind.
     kinds: BTreeMap<String, usize>,
     extras: Option<Extras>,
-    /// What a restore leaves out or changes, if it is from Consul.
+    /// For a snapshot of Consul: what a restore leaves out or changes.
     notes: Vec<String>,
-    /// The names of the losses among the notes.
+    /// The names under which `-accept` takes the losses in `notes`.
     losses: Vec<&'static str>,
 }
 
@@ -149,7 +149,7 @@ pub(super) fn scan<T>(
         let reading =
             scope.spawn(move || consul::unpack(input, |part, _| parts.send(part).is_ok(), keep));
         let found = look(unpacked.iter());
-        // Otherwise, the other thread would wait for somebody who reads the rest.
+        // Drain what `look` has not read, or the reading thread would block on the full channel.
         unpacked.iter().for_each(drop);
         (reading.join(), found)
     });
@@ -166,7 +166,8 @@ fn measure(
     let (copies, copied) = sync_channel(MAX_QUEUED_CHUNKS);
     thread::scope(|scope| {
         let counting = scope.spawn(move || State::inventory(copied.into_iter()));
-        // The other thread ends early for a snapshot of Consul, whose report has the numbers.
+        // A failed send is fine: for a snapshot of Consul, the counting thread ends early, and the
+        // numbers come from the conversion's report.
         let parts = parts.inspect(move |part| drop(copies.send(part.clone())));
         State::scan_keys(parts, |key, entry| usage.add(&key, entry.value.len()))?;
         counting.join().ok()?
@@ -205,7 +206,7 @@ fn verified_with(
 pub(crate) fn inspect(p: &Parsed) -> CommandResult {
     let is_json = p.wants_json()?;
     let mut usage = KeyUsage::from_flags(p)?;
-    // What is missing of this limit has been read.
+    // `take` only counts the bytes that are read, which gives the size even of a pipe.
     let mut input = BufReader::new(open(p)?).take(u64::MAX);
     let mut start = Vec::new();
     input.by_ref().take(FIRST_META_BYTES).read_to_end(&mut start).context(CORRUPT)?;
@@ -223,7 +224,8 @@ pub(crate) fn inspect(p: &Parsed) -> CommandResult {
         details.extend(["\n", &usage.table()]);
     }
     let size = u64::MAX - input.limit() + io::copy(&mut input, &mut io::sink()).unwrap_or(0);
-    let (index, Contents { keys, sessions }) = (found.index, found.contents);
+    let index = found.index;
+    let Contents { keys, sessions } = found.contents;
     Ok(output::print(&format!(
         "Size          {size}\nIndex         {index}\nKeys          {keys}\n\
          Sessions      {sessions}\n\n{details}"
@@ -232,14 +234,14 @@ pub(crate) fn inspect(p: &Parsed) -> CommandResult {
 
 /// Replaces everything that servers keep.
 pub(super) async fn restore(p: &Parsed, client: &Client) -> CommandResult {
-    // A wrong name must not use up the ACL bootstrap.
+    // Check `-accept` first, so that a typing error does not use up the one-time ACL bootstrap.
     parse_losses(&p.many("accept").join(",")).context("Error")?;
     match p.is_on("bootstrap") {
         true => restore_new(p, client, open(p)?).await?,
         false => restore_with_token(p, client, open(p)?).await?,
     }
     if let Some(path) = layout::pending_restore(client.token()) {
-        // If it stays, `doctor` names it.
+        // If the marker file cannot be removed, `doctor` reports it.
         let _ = fs::remove_guarded(&path);
         let _ = path.parent().map(|dir| fs::open_guarded(dir)?.sync_all());
     }
@@ -261,7 +263,8 @@ async fn is_token_gone(p: &Parsed, client: &Client) -> bool {
 
 async fn restore_with_token(p: &Parsed, client: &Client, file: File) -> CommandResult<()> {
     upload(p, client, file).await?;
-    // The leader creates an initial management token again.
+    // Look twice, because the leader recreates a configured initial management token shortly after
+    // the restore.
     let stays_gone = async {
         tokio::time::sleep(Duration::from_secs(2)).await;
         is_token_gone(p, client).await
@@ -276,10 +279,13 @@ async fn restore_with_token(p: &Parsed, client: &Client, file: File) -> CommandR
     Ok(())
 }
 
-/// Restores with the first token of new servers. It can be created only once, so it is shown
-/// at once, and again unless the tokens of the snapshot have replaced it.
+/// `restore -bootstrap`: creates the first ACL token of new servers, and restores with it.
+///
+/// That token can be created only once, so its secret is printed in advance. It is printed again at
+/// the end, unless the snapshot's tokens have replaced it.
 async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> CommandResult<()> {
-    // A pipe can be read only once.
+    // Verify the file before the bootstrap is used up. A pipe cannot be read twice, so it is
+    // skipped.
     if user_file::size(&file).is_some() {
         verified(BufReader::new(&mut file))?;
         file.rewind().context("Error reading snapshot file")?;
@@ -298,7 +304,8 @@ async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> CommandResu
         _ => format!("Error bootstrapping ACLs: {e}"),
     })?;
     let restored = upload(p, &first, file).await;
-    // At an agent of 0.5, a snapshot from before any bootstrap lets anybody create the first token.
+    // With version 0.5, restoring a snapshot from before any ACL bootstrap lets anybody create the
+    // first token. If our token is gone, try to bootstrap again at once.
     let is_replaced = restored.is_ok() && is_token_gone(p, &first).await;
     match if is_replaced { bootstrap(p, client, &secret).await } else { Ok(first) } {
         Ok(owner) => eprintln!("The new servers have this management token: {}", owner.token()),
@@ -313,22 +320,24 @@ async fn restore_new(p: &Parsed, client: &Client, mut file: File) -> CommandResu
 
 /// Creates the first token, and returns a client that sends it.
 async fn bootstrap(p: &Parsed, client: &Client, secret: &str) -> Result<Client, HttpError> {
-    let (client, path) = (client.clone().with_token(NOBODY), "/v1/acl/bootstrap");
+    let client = client.clone().with_token(NOBODY);
+    let path = "/v1/acl/bootstrap";
     let body = json!({ "BootstrapSecret": secret }).to_string();
     let created = client.put(&p.with_query(path, &[]), body).await?;
     let created: Value = serde_json::from_slice(&created).unwrap_or_default();
     Ok(client.with_token(created["SecretID"].as_str().unwrap_or(NOBODY)))
 }
 
-/// Saves everything that servers keep. It is checked while it is written.
+/// Saves a snapshot of the servers' state, and verifies it while it is written.
 pub(super) async fn save(p: &Parsed, client: &Client) -> CommandResult {
     let path = file(p)?;
     let (parts, received) = sync_channel(MAX_QUEUED_CHUNKS);
     let checking = thread::spawn(move || verified(Joined::new(received.into_iter().map(Ok))));
-    let (mut target, mut written) = (None, Ok(()));
+    let mut target = None;
+    let mut written = Ok(());
     let url = p.with_query(PATH, &[]);
-    let saved = client.follow((&Method::GET, &url), TIMEOUT, |part| {
-        // If it is damaged, the thread does not read the rest.
+    let saved = client.follow(&Method::GET, &url, TIMEOUT, |part| {
+        // A send fails if the verifying thread has found damage. Its error is reported below.
         let _ = parts.send(Bytes::copy_from_slice(part));
         written = write(&mut target, Path::new(path), part);
         if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -347,8 +356,7 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> CommandResult {
 /// A file that only its owner can read. The old one stays as it is until [`SnapshotFile::finish`].
 struct SnapshotFile {
     file: File,
-    /// The name until it is complete, and the one after that. `None`: it is a pipe or a device,
-    /// such as /dev/stdout.
+    /// The temporary path and the final path. `None` for a pipe or a device, such as /dev/stdout.
     names: Option<(PathBuf, PathBuf)>,
 }
 
@@ -377,13 +385,13 @@ impl SnapshotFile {
 impl Drop for SnapshotFile {
     fn drop(&mut self) {
         if let Some((new, _)) = &self.names {
-            // The first error says more.
+            // Ignore a failure here, because the error that has led to this cleanup says more.
             let _ = fs::remove_file(new);
         }
     }
 }
 
-/// Writes a part. The first one creates the file.
+/// Writes a chunk of the snapshot. The first chunk creates the file.
 fn write(target: &mut Option<SnapshotFile>, path: &Path, part: &[u8]) -> io::Result<()> {
     let target = match target {
         Some(target) => target,

@@ -31,7 +31,7 @@ use super::{
 use crate::{cli::parse::Parsed, output, text::printable};
 use registered::Registered;
 
-/// Prints the definitions. What it cannot see goes to standard error.
+/// Prints the suggested definitions. Warns on standard error about what the command cannot inspect.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     if let Some(why) = lacks(Feature::PortOwners) {
         return refuse(format!("Error: {why}"));

@@ -28,7 +28,7 @@ pub(super) fn create_private(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Its size in bytes. `None`: it is no regular file.
+/// The size of a regular file in bytes. `None` for a pipe or a device.
 pub(super) fn size(file: &File) -> Option<u64> {
     file.metadata().ok().filter(|m| m.is_file).map(|m| m.len)
 }

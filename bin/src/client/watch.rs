@@ -31,11 +31,11 @@ use crate::{
 };
 use seen_events::SeenEvents;
 
-/// The agent answers after 5 minutes at the latest, also without a change.
+/// Timeout of a blocking query. The agent answers after 5 minutes, even without a change.
 pub(crate) const WAIT: Duration = Duration::from_secs(330);
-/// Time to wait after a failed request: this long for each failure in a row, up to the second
-/// value.
-const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// The pause after a failed request grows by this step with each consecutive failure.
+const RETRY_STEP: Duration = Duration::from_secs(1);
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 /// What to do about a result that ACLs have filtered.
 pub(crate) const FILTERED_ADVICE: &str = "give the watch a token that may read all of it";
@@ -64,20 +64,20 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let is_shell = p.switch("shell") != Some(false);
     let failed = |e: &HttpError| {
         output::fail(&format!("Error querying Consul agent: {e}"));
-        // A request that is wrong stays wrong.
+        // Retry everything but a 400, because an invalid request stays invalid.
         !matches!(e, HttpError::Status { code: 400, .. })
     };
     let mut states = States::new(client, &path, WAIT).when_filtered(|| {
         output::fail(&format!("Warning: ACLs hide some or all of the result; {FILTERED_ADVICE}"));
     });
-    let mut news = SeenEvents::new(&path);
+    let mut seen_events = SeenEvents::new(&path);
     loop {
         let next = tokio::select! {
             next = states.changed(failed) => next,
             _ = signals.next() => return Ok(ExitCode::SUCCESS),
         };
         let Some((index, state)) = next else { return Ok(ExitCode::FAILURE) };
-        let Some(state) = news.of(state) else { continue };
+        let Some(state) = seen_events.of(state) else { continue };
         match run(&program, is_shell, index, &state, &mut signals).await {
             Ok(ControlFlow::Continue(())) => {}
             Ok(ControlFlow::Break(())) => return Ok(ExitCode::SUCCESS),
@@ -86,10 +86,10 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     }
 }
 
-/// What the flags describe.
+/// Reads from the flags what to watch.
 ///
 /// # Errors
-/// `-passingonly` is neither `true` nor `false`.
+/// Fails if `-passingonly` is neither `true` nor `false`.
 fn subject(p: &Parsed) -> CommandResult<Subject> {
     let text = |name| p.given(name).map(String::from);
     let wrong = |text: &str| format!("-passingonly is '{text}'; use true or false");
@@ -124,16 +124,16 @@ async fn located(client: &Client, path: &str) -> Result<String, HttpError> {
     Ok(if has_slash { path.to_owned() } else { format!("{KEYS}{rest}") })
 }
 
-/// Asks again and again. The agent answers when something has changed, or after some time.
+/// The successive states at an API path, read with blocking queries.
 pub(crate) struct States<'a> {
     client: &'a Client,
-    /// With a `?`.
+    /// The path to query. It contains a `?`, so that parameters can be appended.
     path: &'a str,
-    /// What [`located`] has made of it for the first answer.
+    /// The path as [`located`] has resolved it. It is fixed after the first answer.
     located: Option<String>,
     limit: Duration,
     index: u64,
-    /// The parameter that names what is known.
+    /// The `index=` or `hash=` parameter for the next blocking query.
     known: String,
     last: Option<Bytes>,
     /// Number of failed requests in a row.
@@ -143,7 +143,7 @@ pub(crate) struct States<'a> {
 }
 
 impl<'a> States<'a> {
-    /// Asks for a path with a `?`. An answer may take as long as `limit`.
+    /// Follows a path, which must contain a `?`. `limit` is the timeout of each query.
     pub(crate) fn new(client: &'a Client, path: &'a str, limit: Duration) -> Self {
         let known = "index=0".to_owned();
         Self {
@@ -164,7 +164,7 @@ impl<'a> States<'a> {
         Self { on_filtered: Some(Box::new(warn)), ..self }
     }
 
-    /// The next answer and its index. It can be the same again.
+    /// The next answer and its index. The state may be unchanged.
     pub(super) async fn next(&mut self) -> Result<(u64, Bytes), HttpError> {
         let base = match self.located.clone() {
             Some(base) => base,
@@ -176,12 +176,12 @@ impl<'a> States<'a> {
         let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let index = header("x-consul-index").and_then(|text| text.parse().ok()).unwrap_or(0);
         let is_filtered = header("x-consul-results-filtered-by-acls") == Some("true");
-        if let Some(warn) = self.on_filtered.take_if(|_| is_filtered) {
+        if is_filtered && let Some(warn) = self.on_filtered.take() {
             warn();
         }
-        // An index that falls is that of another agent.
+        // A lower index comes from another agent, so start again without one.
         self.index = if index < self.index { 0 } else { index };
-        // Services of the agent have a hash instead.
+        // `/v1/agent/service/ID` blocks on a content hash instead of an index.
         self.known = match header("x-consul-contenthash") {
             Some(hash) => format!("hash={hash}"),
             None => format!("index={}", self.index),
@@ -196,7 +196,8 @@ impl<'a> States<'a> {
         mut failed: impl FnMut(&HttpError) -> bool,
     ) -> Option<(u64, Bytes)> {
         loop {
-            let (began, known) = (Instant::now(), self.known.clone());
+            let began = Instant::now();
+            let known = self.known.clone();
             match self.next().await {
                 Ok((index, state)) => {
                     self.failures = 0;
@@ -204,13 +205,13 @@ impl<'a> States<'a> {
                         self.last = Some(state.clone());
                         return Some((index, state));
                     }
-                    // A server that does not wait, or a cache in between, would be flooded.
-                    let pause = if self.known == known { RETRY.0 } else { UNCHANGED_PAUSE };
+                    // Pause, so as not to flood a server or a cache that answers without blocking.
+                    let pause = if self.known == known { RETRY_STEP } else { UNCHANGED_PAUSE };
                     sleep_until(began + pause).await;
                 }
                 Err(e) if failed(&e) => {
                     self.failures += 1;
-                    sleep((RETRY.0 * self.failures).min(RETRY.1)).await;
+                    sleep((RETRY_STEP * self.failures).min(MAX_RETRY_PAUSE)).await;
                 }
                 Err(_) => return None,
             }
@@ -218,7 +219,7 @@ impl<'a> States<'a> {
     }
 }
 
-/// The least time between two requests if only the index changes. That of a prefix without keys
+/// The least time between two requests if only the index changes. The index of an empty prefix
 /// changes with each write to any key.
 const UNCHANGED_PAUSE: Duration = Duration::from_millis(100);
 
@@ -229,8 +230,10 @@ fn shown(path: &str, state: Option<Bytes>) -> Bytes {
     let Some(state) = state else {
         return Bytes::from_static(if is_pretty { &b"null\n"[..] } else { b"null" });
     };
-    let entries = path.starts_with(KEYS).then(|| serde_json::from_slice(&state));
-    let Some(Ok(Value::Array(mut entries))) = entries else { return state };
+    if !path.starts_with(KEYS) {
+        return state;
+    }
+    let Ok(Value::Array(mut entries)) = serde_json::from_slice(&state) else { return state };
     for entry in entries.iter_mut().filter_map(Value::as_object_mut) {
         entry.entry("Session").or_insert_with(|| "".into());
     }
@@ -263,7 +266,7 @@ async fn run(
         ended = ended => return ended.map(ControlFlow::Continue),
         _ = signals.next() => {}
     }
-    // Shells let their background jobs ignore the signal of Ctrl-C.
+    // Always send SIGTERM, because the background jobs of a shell ignore SIGINT.
     child.stop(Stop::Terminate).await;
     Ok(ControlFlow::Break(()))
 }

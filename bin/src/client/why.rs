@@ -46,7 +46,7 @@ struct Instance {
     node: Node,
     service: Service,
     checks: Vec<Check>,
-    /// Why DNS leaves it out, whatever its health.
+    /// Why DNS leaves the instance out, regardless of its health.
     #[serde(skip)]
     left_out: Option<String>,
 }
@@ -54,14 +54,15 @@ struct Instance {
 /// Explains the state of each instance, or everything that is wrong. The exit code is 1 if the
 /// agent does not know the service.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
-    let (name, second) = (history::service(p)?.unwrap_or_default(), history::flag(p, "at")?);
+    let name = history::service(p)?.unwrap_or_default();
+    let second = history::flag(p, "at")?;
     let at = second.map(|second| second.to_string());
     let parameters = Vec::from_iter(at.as_deref().map(|at| ("at", Some(at))));
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = second.and_then(|at| at.try_into().ok()).map_or(now, Duration::from_secs);
     let shown = answer(Inquiry { p, client, parameters: &parameters, now }, name).await?;
     if let Some(at) = second.and_then(|at| Timestamp::from_second(at).ok()) {
-        // Not part of the answer, which programs may read.
+        // This note goes to standard error, because programs may parse the answer.
         eprintln!("As it was at {}:", history::local(at, &Zoned::now()));
     }
     Ok(output::print(&shown))
@@ -88,7 +89,7 @@ async fn answer(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
         return problems(cx).await;
     }
     let literal = DnsName { name, ..DnsName::default() };
-    // The name of a service or a node may look like one in DNS.
+    // Try the name literally first, because a service or node name may look like a DNS name.
     let answer = of_service(cx, &literal).await;
     if answer.is_ok() || !name.contains('.') {
         return answer;
@@ -99,15 +100,15 @@ async fn answer(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
     of_service(Inquiry { parameters: &parameters, ..cx }, &wanted).await
 }
 
-/// The findings of `doctor`, without those that `why` has its own lines for. What keeps it from
-/// examining goes to standard error, so that the answer stays the same for scripts.
+/// The findings of `doctor`, except those that `why` reports in its own way. If the examination is
+/// incomplete, the reason goes to standard error, so that the output stays the same for scripts.
 async fn findings(cx: Inquiry<'_>) -> Diagnosis {
     if cx.parameters.iter().any(|(name, _)| *name == "at") {
         return Diagnosis::default();
     }
     let note = |why: &str| _ = output::fail(&format!("The cluster was not fully examined: {why}"));
     let found = doctor::examine(cx.p, cx.client, cx.parameters).await.inspect_err(|e| match e {
-        // An older agent.
+        // An older agent has no `doctor`, which needs no note.
         HttpError::Status { code: 404, .. } => {}
         HttpError::Status { code: 403, .. } => {
             note("that needs an operator's ACL token; 'quorate doctor' names the rules.");
@@ -120,7 +121,7 @@ async fn findings(cx: Inquiry<'_>) -> Diagnosis {
     found
 }
 
-/// The same without a wait for silent agents.
+/// Like [`findings`], but does not wait for agents that do not answer.
 async fn quick_findings(cx: Inquiry<'_>) -> Diagnosis {
     let parameters = &[cx.parameters, &[("quick", Some("1"))]].concat();
     let found = findings(Inquiry { parameters, ..cx }).await;
@@ -141,7 +142,7 @@ fn faults_and_advice(found: &[Finding]) -> (String, Option<String>) {
 async fn of_service(cx: Inquiry<'_>, wanted: &DnsName<'_>) -> CommandResult<String> {
     let name = wanted.name;
     let mut all: Vec<Instance> = cx.list(&format!("/v1/health/service/{}", escape(name))).await?;
-    // Nobody remembers the rules and connections of an earlier time.
+    // Intentions and connections have no history, so they are explained only for the present.
     let more = match cx.parameters.iter().all(|(_, value)| value.is_none()) {
         true => connections::explain(cx.p, cx.client, name, &all, cx.now).await,
         false => String::new(),
@@ -172,7 +173,7 @@ async fn problems(cx: Inquiry<'_>) -> CommandResult<String> {
     let all: Vec<Problem> = cx.list("/v1/quorate/problems").await?;
     let mut shown: String = all.iter().map(|problem| summary(problem, cx.now)).collect();
     if cx.parameters.is_empty() && all.iter().any(|problem| problem.kind != Kind::Hidden) {
-        // Hosts that are down delay the rest by seconds.
+        // Print the problems now, because `doctor` takes seconds if hosts are down.
         if output::write_out(&shown).is_ok() {
             shown.clear();
         }
@@ -204,7 +205,7 @@ async fn related_problems(cx: Inquiry<'_>, name: &str) -> String {
     all.iter().filter(is_meant).map(|p| summary(p, cx.now)).collect()
 }
 
-/// What is wrong with a node. People may look for it in the same way as for a service.
+/// What is wrong with a node. `why` accepts a node name in place of a service name.
 async fn of_node(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
     let checks: Vec<Value> = cx.list(&format!("/v1/health/node/{}", escape(name))).await?;
     let all: Vec<Problem> = cx.list("/v1/quorate/problems").await?;
@@ -247,7 +248,7 @@ async fn of_node(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
 /// What is known of a name that no agent uses now: the host may have left, or the name may have a
 /// typing error.
 async fn without_trace(client: &Client, name: &str) -> CommandResult<String> {
-    // They only help to find out what was meant.
+    // Both lists only serve to suggest what was meant, so errors are ignored.
     let members: Vec<Member> = client.get_raw(MEMBERS).await.unwrap_or_default();
     let services: BTreeMap<String, Value> =
         client.get_raw("/v1/catalog/services").await.unwrap_or_default();
@@ -268,7 +269,7 @@ async fn without_trace(client: &Client, name: &str) -> CommandResult<String> {
     ))
 }
 
-/// A time span for people.
+/// The time from `since` to `now`, in whole seconds.
 fn age(now: Duration, since: Duration) -> SignedDuration {
     let age = now.saturating_sub(since).as_secs();
     SignedDuration::from_secs(i64::try_from(age).unwrap_or(i64::MAX))
@@ -332,7 +333,7 @@ fn summary(p: &Problem, now: Duration) -> String {
         let before = age(since, Duration::from_secs(event.time));
         format!("    {before:#} before that: {}", event.text)
     });
-    // Names and outputs come from other members.
+    // Escape the lines, because names and check outputs come from other members.
     text::lines(std::iter::once(line).chain(event))
 }
 
@@ -374,7 +375,7 @@ fn explain(i: &Instance, now: Duration) -> String {
         };
         out.push(format!("    {what} for {age:#}{detail}"));
     }
-    // Names and outputs come from other members.
+    // Escape the lines, because names and check outputs come from other members.
     text::lines(out)
 }
 

@@ -186,14 +186,16 @@ impl Host {
         env::split_paths(&self.path).any(|dir| fs::is_file(dir.join(name)))
     }
 
-    /// The addresses of interfaces that are up, except those that need the name of an interface.
+    /// The addresses of interfaces that are up, except link-local IPv6 addresses, which need a
+    /// zone.
     pub(crate) fn reachable(&self) -> Vec<IpAddr> {
         let is_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
         let up = self.addrs.iter().filter(|a| a.is_up());
         up.map(|a| a.ip).filter(|ip| !is_local(ip)).collect()
     }
 
-    /// Whether this host has an address, and it is more than a stopgap until the network is up.
+    /// Whether this host still has `ip` and should keep advertising it. Loopback, link-local and
+    /// container addresses are only stopgaps until the network is up.
     pub(crate) fn can_keep(&self, ip: IpAddr) -> bool {
         let is_local = matches!(ip, IpAddr::V4(v4) if v4.is_link_local()) || ip.is_loopback();
         !is_local && self.addrs.iter().any(|a| a.ip == ip && a.is_up() && !self.is_for_guests(a))
@@ -222,7 +224,8 @@ impl Host {
         if found.iter().any(|a| !self.is_for_guests(a)) {
             found.retain(|a| !self.is_for_guests(a));
         } else if let ([public], [_, ..]) = (&*matching(is_public_v4), &*found) {
-            // The agent listens on it anyway, and no other host reaches the container bridge.
+            // All private addresses are on container bridges, which no other host reaches. Use the
+            // only public address, on which the agent listens anyway.
             return Ok(public.ip);
         }
         match found.as_slice() {

@@ -10,8 +10,9 @@ use super::{
     settings::Settings,
 };
 
-/// Adds the settings of `connect.ca_config`. As in Consul, their names may be written as
-/// `LeafCertTTL`, and others belong to other kinds of CAs.
+/// Adds the settings of `connect.ca_config`. As in Consul, names may also be written like
+/// `LeafCertTTL`. Unknown names only cause a warning, because they may belong to other CA
+/// providers.
 pub(super) fn add_ca(settings: &mut Settings, found: Found<'_>) -> Result<(), ConfigError> {
     let source = found.source;
     for (_, entries) in found.objects()? {

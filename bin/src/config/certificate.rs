@@ -40,7 +40,7 @@ pub(super) fn add_certificates(
         let wrong = |what| source.syntax(at, format!("certificate: {what}"));
         let watch = fields.watch().map_err(wrong)?;
         match settings.watches.iter().find(|known| target(known) == target(&watch)) {
-            // The same file may be read twice.
+            // An identical block is no conflict, because the same file may be read twice.
             Some(known) if *known == watch => {}
             Some(_) => {
                 let what = "another block writes the same files; set another service, or another \
@@ -53,7 +53,7 @@ pub(super) fn add_certificates(
     Ok(())
 }
 
-/// What decides which files a watch writes.
+/// The service and the directory, which together determine the files that a watch writes.
 fn target(watch: &Watch) -> Option<(&String, &PathBuf)> {
     watch.files().map(|files| (&files.service, &files.dir))
 }

@@ -4,22 +4,24 @@ use store::{manage::check_entry, mesh::ENTRY_LISTS, text::Tree};
 
 use super::{error::ConfigError, ignored::CONNECT, key::Found, settings::Settings};
 
-/// The kind that protects services. Others may contain settings that only other proxies know.
+/// The kind of config entry that restricts access, so that an invalid one stops the agent. Other
+/// kinds only cause a warning, because they may have settings for other proxies.
 const PROTECTS: &str = "service-intentions";
 
 /// Adds config entries.
 ///
 /// # Errors
-/// An entry with rules for connections that cannot count as they are written.
+/// Fails if an entry has no kind, or has intentions that cannot be enforced as they are written.
 pub(super) fn add_entries(settings: &mut Settings, found: Found<'_>) -> Result<(), ConfigError> {
     let source = found.source;
     for (at, entries) in found.objects()? {
         let entry = Tree::Object(entries).json(ENTRY_LISTS);
         let of_kind = |(name, value): (&String, &serde_json::Value)| {
-            name.eq_ignore_ascii_case("kind").then(|| value.as_str().map(str::to_owned))?
+            if name.eq_ignore_ascii_case("kind") { value.as_str().map(str::to_owned) } else { None }
         };
         let kind = entry.as_object().and_then(|all| all.iter().find_map(of_kind));
-        let (kind, body) = (kind.unwrap_or_default(), entry.to_string().into_bytes());
+        let kind = kind.unwrap_or_default();
+        let body = entry.to_string().into_bytes();
         match check_entry(&body) {
             Ok(()) => settings.agent.server.entries.push(body),
             Err(what) if kind == PROTECTS || kind.is_empty() => return Err(source.syntax(at, what)),
@@ -43,8 +45,8 @@ mod tests {
     #[test]
     fn entries_are_used_ignored_or_refused() {
         let read = |entry: &str| {
-            let (mut s, text) =
-                (Settings::default(), format!("config_entries {{ bootstrap {entry} }}"));
+            let mut s = Settings::default();
+            let text = format!("config_entries {{ bootstrap {entry} }}");
             let added = s.add_text("a.hcl".as_ref(), Format::Hcl, &text);
             added.map(|()| (s.agent.server.entries.len(), s.idle.len())).map_err(|e| e.to_string())
         };

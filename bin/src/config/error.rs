@@ -25,7 +25,8 @@ impl fmt::Display for Place {
     }
 }
 
-/// Names of users in a container mean nothing on the host, where the file may be.
+/// The advice for a file that the agent may not read. It gives the numeric ID of the user, because
+/// a user name in a container means nothing on the host, where the file may be.
 fn read_advice(cause: &io::Error) -> String {
     if cause.kind() != io::ErrorKind::PermissionDenied {
         return String::new();
@@ -69,7 +70,7 @@ pub(crate) enum ConfigError {
         files.join(", ")
     )]
     Skipped { cause: Box<Self>, files: Vec<String> },
-    /// A value that does not fit, with its place.
+    /// An invalid value, with its position in a file.
     #[error("{cause} ({place})")]
     Placed { cause: Box<Self>, place: Place },
     /// The agent does not accept a service or check.
@@ -167,8 +168,9 @@ pub(crate) enum ConfigError {
 }
 
 impl ConfigError {
-    /// The message for `doctor`, whose output people pass on. It has the place, and no text from
-    /// there: a mistake can make a secret look like any value, or like a key.
+    /// The message for `doctor`, whose output people share. It gives the position but quotes
+    /// nothing from the file, because a syntax mistake can make a secret look like any value or
+    /// key.
     pub(crate) fn without_values(&self) -> String {
         match self {
             Self::Skipped { cause, .. } => cause.without_values(),

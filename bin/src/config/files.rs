@@ -17,7 +17,7 @@ use super::{
     error::ConfigError,
     key::{Found, Key, KeyBinding},
     keys, precedence,
-    settings::{FileStamps, Given, Settings, check_inside},
+    settings::{ConfigPath, FileStamps, Settings, check_inside},
     value::{Source, is_plain_name, set},
 };
 
@@ -57,20 +57,20 @@ impl Format {
     }
 }
 
-impl Given {
+impl ConfigPath {
     /// A file or directory that is about to be read.
     pub(crate) fn new(path: &Path, has_any_name: bool) -> Self {
         let given = Self { path: path.to_owned(), has_any_name, stamps: Vec::new() };
         Self { stamps: given.look(), ..given }
     }
 
-    /// Its files as they are now.
+    /// The current metadata of the configuration files at this path, for detecting changes.
     pub(crate) fn look(&self) -> FileStamps {
         let mut files = fs::read_dir(&self.path).unwrap_or_else(|_| vec![self.path.clone()]);
         // Other files in a directory do not count, such as a log.
         files.retain(|f| *f == self.path || self.has_any_name || Format::of_file(f).is_some());
         files.sort();
-        // Also of the target of a link, which tools exchange to change several files at once.
+        // Follow links, because tools swap a link to change several files at once.
         files.into_iter().map(|path| (path.clone(), fs::metadata(&path).ok())).collect()
     }
 }
@@ -93,7 +93,7 @@ impl Settings {
         path: &Path,
         format: Option<Format>,
     ) -> Result<(), ConfigError> {
-        self.paths.push(Given::new(path, format.is_some()));
+        self.paths.push(ConfigPath::new(path, format.is_some()));
         let unreadable = |cause| ConfigError::Read { path: path.to_owned(), cause };
         if !fs::metadata(path).map_err(unreadable)?.is_dir {
             return self.add_file(path, format);
@@ -166,7 +166,7 @@ impl Settings {
     ) -> Result<(), ConfigError> {
         let mut seen = BTreeSet::new();
         for Entry { key: name, at, value } in entries {
-            // Consul 1.9 has telemetry.disable_compat_1.9.
+            // A key has no dots, except for `disable_compat_1.9` in Consul's `telemetry`.
             if name.contains('.') && section != "telemetry" {
                 let what = format!("'{name}' is not a key; write nested settings as an object");
                 return Err(source.syntax(at, what));
@@ -230,7 +230,7 @@ impl Settings {
         Found { value, ..found }.store(key.target, self)?;
         if let KeyBinding::List(field) = key.target {
             field(self).retain(|item| !item.is_empty());
-            // It would count as not set, and allow every name.
+            // Refuse an empty list, which would count as not set and so allow every service.
             if key.path.ends_with(".allowed_services") && field(self).is_empty() {
                 let expected = "a list with at least one name (omit it to allow all services)";
                 return Err(source.wrong(found.at, key.path, expected, "an empty list"));
@@ -295,7 +295,7 @@ impl Settings {
             KeyBinding::Idle(idle) => {
                 self.ignore(idle, format!("-{name}"), &Tree::Text(value.to_owned()));
             }
-            // They have no flags.
+            // No flag sets these kinds of keys.
             KeyBinding::Section
             | KeyBinding::Objects(_)
             | KeyBinding::Durations(_)

@@ -1,4 +1,4 @@
-//! Keys of Consul that have no effect in quorate, and what it would do with them.
+//! Keys of Consul that have no effect in quorate, and what Consul would do with them.
 //!
 //! quorate accepts them, so that existing files work, and warns about them. Typing errors inside
 //! their values are errors, as in Consul.
@@ -9,7 +9,7 @@ use store::text::Tree;
 pub(crate) struct Ignored {
     /// What Consul would do, for the warning.
     pub(crate) would: &'static str,
-    /// Whether Consul would do with this value what quorate does. It needs no warning then.
+    /// Whether this value makes Consul behave as quorate does anyway, so that it needs no warning.
     pub(crate) is_same: fn(&Tree) -> bool,
     /// Full names, without those in [`INSIDE`].
     pub(crate) keys: &'static [&'static str],
@@ -54,8 +54,8 @@ pub(crate) const IGNORED: &[Ignored] = &[
         "ui_config.metrics_provider_options_json", "ui_config.metrics_proxy", "ui_content_path",
         "ui_dir",
     ]),
-    // They are about the inside of Consul, and nobody misses them: every agent has its own copy of
-    // the tokens, and needs none for its own requests.
+    // These keys tune Consul's internals, and need no warning. For example, every agent of quorate
+    // has its own copy of the ACLs, and needs no token for its own requests.
     silent("work in another way inside", &[
         "acl.disabled_ttl", "acl.enable_token_replication", "acl.policy_ttl", "acl.role_ttl",
         "acl.token_ttl", "acl.tokens.agent", "acl.tokens.config_file_service_registration",
@@ -65,7 +65,7 @@ pub(crate) const IGNORED: &[Ignored] = &[
         "raft_logstore", "raft_prevote_disabled", "raft_protocol", "raft_snapshot_interval",
         "raft_snapshot_threshold", "raft_trailing_logs", "telemetry.disable_compat_1.9",
     ]),
-    // Without the servers, the copy of the tokens counts.
+    // While no server answers, quorate uses its copy of the ACLs, like Consul's `*-cache` policies.
     Ignored {
         would: "decide in another way while no server answers",
         is_same: |value| matches!(value, Tree::Text(t) if t.is_empty() || t.ends_with("-cache")),
@@ -80,7 +80,7 @@ pub(crate) const IGNORED: &[Ignored] = &[
         "tls.defaults.use_auto_cert",
         "tls.https.use_auto_cert", "tls.internal_rpc.use_auto_cert",
     ]),
-    // The order of the server counts.
+    // quorate always prefers the server's order of cipher suites.
     silent("choose ciphers in another way", &["tls_prefer_server_cipher_suites"]),
     on("connect several datacenters", &[
         "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6",
@@ -150,9 +150,9 @@ pub(crate) const IGNORED: &[Ignored] = &[
         "telemetry.statsite_prefix",
     ]),
     unless("leave out metrics", &["telemetry.filter_default"]),
-    // The metrics for Prometheus are always there.
+    // quorate always serves metrics for Prometheus.
     silent("keep metrics for Prometheus", &["telemetry.prometheus_retention_time"]),
-    // Every name of a key is valid.
+    // quorate always accepts any name for a KV key.
     silent("accept all names of keys", &["disable_kv_key_validation"]),
     on("let the Atlas service use its API", &["atlas_acl_token"]),
     on("write an audit log", &["audit"]),
@@ -202,7 +202,7 @@ const INSIDE: &[(&str, &[&str])] = &[
 const SAME: &[(&str, &str)] =
     &[("service.proxy.upstreams.mesh_gateway", "service.proxy.mesh_gateway")];
 
-/// The name of a section in the table of inner keys, and these keys. `None` if its content is free.
+/// The name of a section in [`INSIDE`], and the keys that it allows. `None` if it allows any key.
 pub(crate) fn inside(section: &str) -> Option<(&'static str, &'static [&'static str])> {
     let same = SAME.iter().find(|(name, _)| *name == section);
     let section = same.map_or(section, |(_, original)| original);

@@ -28,17 +28,18 @@ pub(crate) enum KeyBinding<S: 'static> {
     Map(Field<S, Vec<(String, String)>>),
     /// An object of durations. Later objects replace only the keys that they contain.
     Durations(Field<S, Vec<(String, Duration)>>),
-    /// An object, or several of them, with other keys.
+    /// One or more objects with a table of keys of their own, which this function reads.
     Objects(Reader<S>),
     /// An object whose keys are in this table.
     Section,
-    /// Restricts access in Consul.
+    /// A key that restricts access in Consul, and that quorate lacks. The agent refuses to start if
+    /// it is turned on.
     Protection,
     /// A key of Consul without effect here.
     Idle(&'static Ignored),
 }
 
-// Deriving them would need a `Copy` type `S`.
+// Deriving `Clone` and `Copy` would require them of `S`, too.
 impl<S> Clone for KeyBinding<S> {
     fn clone(&self) -> Self {
         *self
@@ -48,11 +49,22 @@ impl<S> Clone for KeyBinding<S> {
 impl<S> Copy for KeyBinding<S> {}
 
 impl<S: Default> KeyBinding<S> {
-    /// Gives a single value its default. Lists and objects keep what they have, because others add
-    /// to them.
+    /// Resets a single value to its default. Lists and objects are left alone, because later files
+    /// and flags only add to them.
     pub(crate) fn unset(self, settings: &mut S) {
         if let Self::One(at) = self {
             at(settings).copy(at(&mut S::default()));
+        }
+    }
+
+    /// The name of the type in the manual's table of settings.
+    pub(crate) fn type_name(self) -> &'static str {
+        match self {
+            Self::One(at) => at(&mut S::default()).type_name(),
+            Self::List(_) => "list",
+            Self::Map(_) | Self::Durations(_) => "map",
+            Self::Section | Self::Objects(_) => "block",
+            Self::Protection | Self::Idle(_) => "string",
         }
     }
 
@@ -73,12 +85,12 @@ impl<S: Default> KeyBinding<S> {
 pub(crate) struct Key<S: 'static> {
     /// The full name, such as `ports.http`.
     pub(crate) path: &'static str,
-    /// Its type and field.
+    /// The type of the key, and the field that it sets.
     pub(crate) target: KeyBinding<S>,
-    /// The flag of `agent` that sets it.
+    /// The flag of `agent` that sets this key.
     pub(super) flag: Option<Flag>,
-    /// Whether a reload changes it. If not, the agent needs a restart.
-    pub(crate) is_at_once: bool,
+    /// Whether a reload applies a new value. If not, the agent needs a restart.
+    pub(crate) is_reloadable: bool,
 }
 
 impl<S> Clone for Key<S> {
@@ -108,16 +120,17 @@ impl<S> Key<S> {
         Self { flag: Some(Flag { help, ..self.flag.expect("the help of a flag") }), ..self }
     }
 
-    pub(super) const fn at_once(self) -> Self {
-        Self { is_at_once: true, ..self }
+    pub(super) const fn reloadable(self) -> Self {
+        Self { is_reloadable: true, ..self }
     }
 }
 
 pub(super) const fn key<S>(path: &'static str, target: KeyBinding<S>) -> Key<S> {
-    Key { path, target, flag: None, is_at_once: false }
+    Key { path, target, flag: None, is_reloadable: false }
 }
 
-/// The keys of an object: those in a table, and the names of fields.
+/// The keys that an object may have: those in the table, and the names of the [`Fields`] that the
+/// function returns.
 pub(super) type Keys<S> = (&'static [Key<S>], fn(&mut S) -> Option<&mut dyn Fields>);
 
 /// A value in a file.
@@ -160,7 +173,8 @@ impl Found<'_> {
         section: &str,
         keys: Keys<S>,
     ) -> Result<Vec<(usize, S)>, ConfigError> {
-        let (source, whole) = (self.source, Found { name: section, ..self });
+        let source = self.source;
+        let whole = Found { name: section, ..self };
         let each = whole.objects()?.into_iter().map(|(at, entries)| {
             let mut one = S::default();
             let found = Found { source, name: section, at, value: Tree::Object(entries) };
@@ -175,7 +189,8 @@ impl Found<'_> {
         (table, fields): Keys<S>,
         into: &mut S,
     ) -> Result<(), ConfigError> {
-        let (source, section) = (self.source, self.name);
+        let source = self.source;
+        let section = self.name;
         for Entry { key, at, value } in self.objects()?.into_iter().flat_map(|(_, all)| all) {
             if let Some(known) = table.iter().find(|known| known.path.eq_ignore_ascii_case(&key)) {
                 let name = &format!("{section}.{}", known.path);
@@ -201,7 +216,8 @@ impl Found<'_> {
         to: &mut Vec<(String, T)>,
         read: impl Fn(Found<'_>, &mut T) -> Result<(), ConfigError>,
     ) -> Result<(), ConfigError> {
-        let (source, name) = (self.source, self.name);
+        let source = self.source;
+        let name = self.name;
         for Entry { key, at, value } in self.objects()?.into_iter().flat_map(|(_, all)| all) {
             let mut member = T::default();
             read(Found { source, name: &format!("{name}.{key}"), at, value }, &mut member)?;

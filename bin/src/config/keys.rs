@@ -80,8 +80,8 @@ pub(super) fn values_until_restart(s: &mut Settings) -> Vec<(&'static str, Strin
         KeyBinding::Durations(at) => Some(format!("{:?}", at(s))),
         _ => None,
     };
-    let late = settings().filter(|key| !key.is_at_once);
-    late.filter_map(|key| Some((key.path, value(key)?))).collect()
+    let restart_only = settings().filter(|key| !key.is_reloadable);
+    restart_only.filter_map(|key| Some((key.path, value(key)?))).collect()
 }
 
 #[cfg(test)]
@@ -94,7 +94,7 @@ mod tests {
         let paths: Vec<_> = all().collect();
         assert_eq!(paths.iter().collect::<BTreeSet<_>>().len(), paths.len());
         for path in paths {
-            // One name contains a version of Consul.
+            // The last dot in `telemetry.disable_compat_1.9` does not separate a section.
             if let Some((head, _)) = path.trim_end_matches("_1.9").rsplit_once('.') {
                 assert!(matches!(find(head).unwrap().target, KeyBinding::Section), "{path}");
             }

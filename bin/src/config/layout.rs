@@ -23,19 +23,19 @@ pub(crate) const CONFIG_DIR: &str = quorate_host::fs::CONFIG_DIR;
 pub(crate) const DATA_DIR: &str = quorate_host::fs::DATA_DIR;
 /// The packages run the agent and the proxy as this user.
 pub(crate) const AGENT_USER: &str = "quorate";
-/// Names another directory than [`CONFIG_DIR`].
+/// The environment variable that overrides [`CONFIG_DIR`].
 pub(crate) const DIR_VARIABLE: &str = "QUORATE_CONFIG_DIR";
 
-/// On a host that comes from Consul, the agent reads it after Consul's files.
+/// On a host that has migrated from Consul, the agent reads this directory after Consul's files.
 pub(crate) const OVERRIDES_DIR: &str = "/etc/quorate-consul.d";
-/// What `migrate prepare` has found on such a host.
+/// The file with what `migrate prepare` has found on the host.
 pub(crate) const MIGRATION_RECORD: &str = "/etc/quorate-migration.json";
 
-/// The settings. It is written last: a host that has it is enrolled.
+/// The settings of an enrolled host. This file is written last, so it marks a complete enrollment.
 pub(crate) const SETTINGS: &str = "cluster.hcl";
 /// The addresses of the servers.
 pub(crate) const SERVERS: &str = "cluster-servers.hcl";
-/// The directory with the files that are no settings.
+/// The subdirectory for tokens, the CA certificate and marker files.
 pub(crate) const CREDENTIALS: &str = "cluster";
 pub(crate) const CA: &str = "cluster/ca.pem";
 pub(crate) const HOST_TOKEN: &str = "cluster/host-token";
@@ -43,10 +43,10 @@ pub(crate) const MANAGEMENT_TOKEN: &str = "cluster/management-token";
 /// The next secrets of a host, until `join` has put them in place.
 pub(crate) const NEW_HOST_TOKEN: &str = "cluster/host-token.new";
 pub(crate) const NEW_MANAGEMENT_TOKEN: &str = "cluster/management-token.new";
-/// It exists until the agent and the proxy have restarted with new secrets.
+/// A marker that exists until the agent and the proxy have restarted with new secrets.
 pub(crate) const RESTART_PENDING: &str = "cluster/restart-pending";
-/// It exists until `init -restore` begins to send its snapshot, or `snapshot restore` has done
-/// that. Version 0.5.0 leaves an empty one behind.
+/// A marker that exists until `init -restore` begins to send its snapshot, or `snapshot restore`
+/// has succeeded. Version 0.5.0 leaves an empty file behind, which does not count.
 pub(crate) const RESTORE_PENDING: &str = "cluster/restore-pending";
 /// In the data directory: `init` has created a cluster here.
 pub(crate) const FOUNDER: &str = "founder";
@@ -63,7 +63,7 @@ pub(crate) fn public_ca() -> PathBuf {
     Path::new(CONFIG_DIR).with_file_name(PUBLIC_CA)
 }
 
-/// The directory of an agent that enrolls by itself. It may not write its configuration.
+/// Where an agent that enrolls by itself keeps its files, as it may not write to [`CONFIG_DIR`].
 pub(crate) fn in_data_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("enrollment")
 }
@@ -109,7 +109,10 @@ pub(crate) fn migrated_paths() -> Option<Vec<PathBuf>> {
 /// All files and directories with this host's configuration.
 pub(crate) fn own_paths() -> Vec<PathBuf> {
     let is_named = process::variable(DIR_VARIABLE).is_some_and(|dir| !dir.is_empty());
-    migrated_paths().filter(|_| !is_named).unwrap_or_else(|| vec![own_dir()])
+    if !is_named && let Some(paths) = migrated_paths() {
+        return paths;
+    }
+    vec![own_dir()]
 }
 
 /// The text of a small file, without white space at its ends.
@@ -122,13 +125,13 @@ fn text_of(file: File) -> io::Result<String> {
     text.map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
 }
 
-/// The same for a file that this module names. The agent's user may own its directory, so root
-/// follows no link of that user.
+/// Like [`read_text`], for a file that this module names. The agent's user may own its directory,
+/// so root follows no link of that user.
 pub(crate) fn read_own(path: &Path) -> io::Result<String> {
     text_of(fs::open_guarded(path)?)
 }
 
-/// Replaces such a file. `is_secret`: only this user can read it.
+/// Replaces a file that this module names. With `is_secret`, only this user can read it.
 pub(crate) fn write_own(
     dir: &Path,
     name: &str,
@@ -138,7 +141,7 @@ pub(crate) fn write_own(
     write_shared(dir, name, text, is_secret, None)
 }
 
-/// The same. If root writes it, `group` can read it from its first moment.
+/// Like [`write_own`]. If root writes the file, `group` can read it as soon as it exists.
 pub(crate) fn write_shared(
     dir: &Path,
     name: &str,

@@ -5,7 +5,7 @@
 //!
 //! - `enrollment`, `grpc`
 //! - `dns`, `exposure`, `http`, `log`, `rendezvous`, `pool`, `registration`, `server`, `tls`
-//! - `values` checks what several of them have.
+//! - `values` checks ports, addresses and networks for the other modules.
 
 mod dns;
 mod enrollment;
@@ -38,7 +38,7 @@ use super::{
     addr::Host,
     error::ConfigError,
     keys,
-    settings::{Given, Settings, Watch},
+    settings::{ConfigPath, Settings, Watch},
     value::{Secret, is_plain_name},
 };
 use log::LogPlan;
@@ -57,7 +57,7 @@ pub(crate) struct LeaveOn {
 /// The checked configuration of an agent.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    /// The agent itself. It lacks what only a running process has, such as its log.
+    /// The configuration of the agent, without what only a running process has, such as its log.
     pub(crate) agent: AgentConfig,
     pub(crate) leave_on: LeaveOn,
     pub(crate) log: LogPlan,
@@ -68,11 +68,11 @@ pub(crate) struct Plan {
     /// The invitation in the settings, and its file. They are read at startup.
     invitation: (Option<Secret>, Option<PathBuf>),
     /// The files and directories that were read.
-    pub(crate) paths: Vec<Given>,
-    /// Files and directories whose changes lead to a reload. `None`: it has to be asked for.
-    pub(crate) followed: Option<Vec<Given>>,
+    pub(crate) paths: Vec<ConfigPath>,
+    /// Files and directories whose changes trigger a reload. `None` without `auto_reload_config`.
+    pub(crate) followed: Option<Vec<ConfigPath>>,
     /// The values of settings that need a restart, with their keys.
-    pub(crate) late: Vec<(&'static str, String)>,
+    pub(crate) restart_only: Vec<(&'static str, String)>,
     /// Warnings for the operator, one line each.
     pub(crate) warnings: Vec<String>,
 }
@@ -83,7 +83,8 @@ impl Plan {
     /// # Errors
     /// The first [`ConfigError`]. It names skipped files, which may contain what is missing.
     pub(crate) fn new(mode: Mode, s: Settings, host: &Host) -> Result<Self> {
-        let (files, places) = (s.skipped.clone(), s.defined.settings.clone());
+        let files = s.skipped.clone();
+        let places = s.defined.settings.clone();
         let placed = |cause: ConfigError| match cause.key().and_then(|key| places.get(key)) {
             Some(place) => ConfigError::Placed { cause: Box::new(cause), place: place.clone() },
             None => cause,
@@ -98,7 +99,7 @@ impl Plan {
     fn of(mode: Mode, mut s: Settings, host: &Host) -> Result<Self> {
         check_protections(&s)?;
         check_platform(&s, mode)?;
-        let late = keys::values_until_restart(&mut s);
+        let restart_only = keys::values_until_restart(&mut s);
         let warnings = [&s.warnings[..], &s.defined.warnings].concat();
         let mut cx = Context { mode, host, warnings };
         let mut agent = s.agent.clone();
@@ -121,7 +122,7 @@ impl Plan {
         pool::join(&s, &mut cx, &mut agent.pool)?;
         agent.access.switch = server::access(&s, &mut cx)?;
         agent.access.connections = server::connections(&s)?;
-        // A datacenter can be its own primary one.
+        // `access.primary` stays `None` if this datacenter is itself the primary one.
         let primary = s.primary_datacenter.take().or(s.acl_datacenter.clone());
         let is_other = |name: &String| !name.eq_ignore_ascii_case(agent.label.as_str());
         agent.access.primary = primary.filter(is_other);
@@ -147,7 +148,8 @@ impl Plan {
             interrupt: !s.skip_leave_on_interrupt.unwrap_or(is_server),
             terminate: s.leave_on_terminate.unwrap_or(!is_server),
         };
-        (agent.services.services, agent.services.checks) = (s.services, s.checks);
+        agent.services.services = s.services;
+        agent.services.checks = s.checks;
         if s.disable_watches && s.watches.iter().any(|watch| watch.files().is_some()) {
             cx.warn("certificate has no effect: disable_watches is set");
         }
@@ -161,7 +163,7 @@ impl Plan {
             invitation: (s.invitation, s.invitation_file),
             paths: s.paths.clone(),
             followed: s.reloads_itself.then_some(s.paths),
-            late,
+            restart_only,
             warnings: cx.warnings,
         })
     }
@@ -173,7 +175,7 @@ impl Plan {
     /// Whether an agent with the other plan would do the same.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         let shown = |p: &Self| format!("{:?}", (&p.agent, p.leave_on, &p.log, &p.pid_file));
-        // The text does not contain secrets.
+        // The `Debug` text hides secrets, so the parts with secrets are compared directly.
         self.agent.keys == other.agent.keys
             && self.agent.access == other.agent.access
             && self.agent.registration == other.agent.registration
@@ -188,9 +190,11 @@ impl Plan {
 fn check_settings(s: &Settings, checks: &mut CheckSettings) -> Result {
     if let Some(value) = s.check_output_max_size {
         let key = "check_output_max_size";
-        let size = usize::try_from(value).ok().filter(|_| (1..=OUTPUT_LIMIT).contains(&value));
-        checks.output_max_size =
-            size.ok_or(ConfigError::Range { key, value, allowed: "1 to 1048576 bytes" })?;
+        let error = ConfigError::Range { key, value, allowed: "1 to 1048576 bytes" };
+        if !(1..=OUTPUT_LIMIT).contains(&value) {
+            return Err(error);
+        }
+        checks.output_max_size = usize::try_from(value).map_err(|_| error)?;
     }
     checks.sidecar_ports = sidecar_ports(s, checks.sidecar_ports)?;
     checks.scripts = match (s.enable_script_checks, s.enable_local_script_checks) {
@@ -217,7 +221,8 @@ fn sidecar_ports(s: &Settings, (first, last): (u16, u16)) -> Result<(u16, u16)> 
     Ok((first, last))
 }
 
-/// Refuses settings that would protect the agent in Consul.
+/// Refuses security settings of Consul that quorate lacks, rather than run without their
+/// protection.
 fn check_protections(s: &Settings) -> Result {
     let shown: Vec<String> = s.protections.values().flatten().cloned().collect();
     if shown.is_empty() { Ok(()) } else { Err(ConfigError::Protection(shown)) }
@@ -235,14 +240,20 @@ fn encrypt(key: Option<&str>) -> Result<Option<Keyring>> {
 
 /// Refuses settings that this operating system cannot honour.
 fn check_platform(s: &Settings, mode: Mode) -> Result<()> {
-    let server = lacks(Feature::Server).filter(|_| s.server && mode != Mode::Dev);
-    let syslog = lacks(Feature::Syslog).filter(|_| s.enable_syslog);
     let has_files = s.watches.iter().any(|watch| watch.files().is_some());
-    let files = lacks(Feature::CertificateFiles).filter(|_| has_files);
     let addresses = [&s.http_addr, &s.https_addr, &s.grpc_addr, &s.grpc_tls_addr];
     let has_sockets = addresses.into_iter().flatten().any(|text| text.contains(http::UNIX));
-    let sockets = lacks(Feature::UnixSockets).filter(|_| has_sockets);
-    server.or(syslog).or(files).or(sockets).map_or(Ok(()), |why| Err(ConfigError::Platform(why)))
+    for (feature, is_needed) in [
+        (Feature::Server, s.server && mode != Mode::Dev),
+        (Feature::Syslog, s.enable_syslog),
+        (Feature::CertificateFiles, has_files),
+        (Feature::UnixSockets, has_sockets),
+    ] {
+        if is_needed && let Some(why) = lacks(feature) {
+            return Err(ConfigError::Platform(why));
+        }
+    }
+    Ok(())
 }
 
 fn data_dir(s: &Settings, cx: &mut Context<'_>) -> Result<Option<PathBuf>> {
@@ -276,10 +287,11 @@ fn label(s: &Settings) -> Result<Label> {
     }
 }
 
-/// Sets the addresses of all servers for clients.
+/// Sets the listen addresses for HTTP, HTTPS and DNS.
 fn client_addrs(s: &Settings, host: &Host, agent: &mut AgentConfig) -> Result {
     let listen = |own, port| listen(s, host, own, port);
-    let (http, https) = (s.http_port.unwrap_or(8500), s.https_port.unwrap_or(-1));
+    let http = s.http_port.unwrap_or(8500);
+    let https = s.https_port.unwrap_or(-1);
     agent.http.addrs = listen(("addresses.http", &s.http_addr), ("ports.http", http))?;
     agent.http.https_addrs = listen(("addresses.https", &s.https_addr), ("ports.https", https))?;
     let dns = s.dns_port.unwrap_or(8600);

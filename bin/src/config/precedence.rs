@@ -17,7 +17,8 @@ pub(super) fn setting(name: &'static str) -> &'static str {
     OTHER_NAMES.iter().find(|(other, _)| *other == name).map_or(name, |(_, setting)| setting)
 }
 
-/// Higher for a newer name. Consul has moved its settings into sections.
+/// Ranks the names of a setting, the newer one higher. Newer names have more dots, because Consul
+/// has moved its settings into sections.
 fn rank(name: &'static str) -> (usize, bool) {
     (name.matches('.').count(), setting(name) == name)
 }
@@ -62,7 +63,8 @@ fn stays(old: &Assignment, new: &Assignment) -> bool {
     is_newer && is_lax
 }
 
-/// Says that a value has no effect, unless nothing of it is lost. Values can be secrets.
+/// The warning that `lost` is overridden by `kept`, unless that is harmless or intended. It quotes
+/// no values, because they can be secrets.
 fn warning(lost: &Assignment, kept: &Assignment) -> Option<String> {
     let is_listed = |word| kept.value.split_whitespace().any(|other| other == word);
     let is_list = lost.name.starts_with("addresses.") || lost.name == "client_addr";
@@ -71,7 +73,8 @@ fn warning(lost: &Assignment, kept: &Assignment) -> Option<String> {
     // Repeated keys have a warning of their own, and flags are meant to override files.
     let is_repeated = lost.name == kept.name && lost.place.path == kept.place.path;
     let is_flag = kept.place.path.as_os_str() == "-hcl" && lost.place.path != kept.place.path;
-    // So are the files for quorate. Consul still needs the values in its own.
+    // The files in `OVERRIDES_DIR` are meant to override, too: Consul still needs the old values in
+    // its own files.
     let overrides = |one: &Assignment| one.place.path.starts_with(OVERRIDES_DIR);
     let is_meant = is_flag || overrides(kept) && !overrides(lost);
     (!is_kept && !is_repeated && !is_meant && !lost.value.is_empty()).then(|| {

@@ -33,9 +33,9 @@ struct Service {
     tag: Option<String>,
     /// The service behind this proxy, as in older versions of Consul.
     destination: Option<String>,
-    /// Its token, and that of its sidecar.
+    /// The ACL tokens of the service and of its sidecar.
     tokens: Vec<Secret>,
-    /// Offsets of its checks.
+    /// The byte offsets of the service's checks in the file.
     checks_at: Vec<usize>,
     /// Settings without effect: purpose, name and value.
     idle: Vec<(&'static Ignored, String, Tree)>,
@@ -65,7 +65,7 @@ struct Connect {
     unit: Option<String>,
     user: Option<String>,
     sidecar: Option<Service>,
-    /// Whether it asks for a proxy that the agent starts, as in older versions of Consul.
+    /// Whether the service asks for a managed proxy, which older versions of Consul started.
     has_managed: bool,
 }
 
@@ -104,23 +104,25 @@ pub(super) fn add_services(settings: &mut Settings, found: Found<'_>) -> Result<
         let fields = service.fields;
         let place = source.place(at);
         let mut usable = fields.clone();
-        // Older versions have started with it.
+        // Only warn, because older versions accepted invalid named ports.
         if let Err(why) = fields.named_ports() {
             settings.warnings.push(format!("{place}: only the default port is used: {why}"));
-            (usable.port, usable.ports) = (fields.default_port(), Vec::new());
+            usable.port = fields.default_port();
+            usable.ports = Vec::new();
         }
         let wrong = |what| ConfigError::Definition { place: place.clone(), what };
         let definition = ServiceDefinition::new(usable).map_err(wrong)?;
         let definition = definition.with_localities(&service.localities);
-        let (id, number) = (definition.id.clone(), settings.services.len());
+        let id = definition.id.clone();
+        let number = settings.services.len();
         if let Some((first, index)) = settings.defined.services.get(&id) {
-            // The same file may be read twice, or definitions copied.
+            // An identical definition is no conflict: it may be a copy, or its file was read twice.
             if settings.services[*index] == definition {
                 continue;
             }
             return Err(ConfigError::SameId { place, what: "service", id, first: first.clone() });
         }
-        // Older versions have started with it.
+        // Only warn, because older versions accepted such a proxy.
         if let Some(why) = definition.missing_feature() {
             settings.warnings.push(format!("{place}: Envoy cannot work for '{id}': {why}"));
         } else if let Some(why) = definition.invalid_upstream() {
@@ -149,7 +151,8 @@ fn define_check(
         Some(service) => &settings.services[service].checks[index],
         None => &settings.checks[index],
     };
-    let (id, new) = (definition(index).id.clone(), definition(index));
+    let id = definition(index).id.clone();
+    let new = definition(index);
     match settings.defined.checks.get(&id) {
         Some((_, old)) if definition(*old) == new => {}
         Some((first, _)) => {
@@ -158,7 +161,7 @@ fn define_check(
         }
         None => {
             if let Some(why) = new.probe.fault() {
-                // Older versions have started with it.
+                // Only warn, because older versions accepted such a check.
                 let warning = format!("{place}: the check '{id}' can never pass: {why}");
                 settings.warnings.push(warning);
             }
@@ -188,7 +191,7 @@ fn add_own_checks(service: &mut Service, found: Found<'_>) -> Result<(), ConfigE
     Ok(())
 }
 
-/// Older versions have started with a token of any type.
+/// Reads the token of a service. A value of the wrong type is ignored, as older versions did.
 fn add_token(service: &mut Service, found: Found<'_>) -> Result<(), ConfigError> {
     let mut token = None::<Secret>;
     let _ = found.store(One(|token| token), &mut token);
@@ -219,7 +222,8 @@ fn add_ports(service: &mut Service, found: Found<'_>) -> Result<(), ConfigError>
     Ok(())
 }
 
-/// Refuses a namespace or partition other than the default one. Everybody would see what is in it.
+/// Refuses a namespace or partition other than the default one. quorate has neither, so everybody
+/// would see what was meant to be isolated.
 fn refuse<S>(_: &mut S, found: Found<'_>) -> Result<(), ConfigError> {
     if found.value.is_default() {
         return Ok(());
@@ -258,7 +262,8 @@ fn add_connect(service: &mut Service, found: Found<'_>) -> Result<(), ConfigErro
     let mut connect = Connect::default();
     Found { name: "service.connect", ..found }.read(CONNECT, &mut connect)?;
     service.fields.native = connect.native.unwrap_or_default();
-    (service.fields.unit, service.fields.user) = (connect.unit, connect.user);
+    service.fields.unit = connect.unit;
+    service.fields.user = connect.user;
     if connect.has_managed {
         service.idle.push((&ignored::CONNECT, "service.connect.proxy".into(), Tree::Bool(true)));
     }
@@ -290,7 +295,9 @@ impl Service {
         if self.fields.tags.is_empty() {
             self.fields.tags.extend(self.tag.take());
         }
-        if let Some(name) = self.destination.take().filter(|_| self.fields.proxy.is_none()) {
+        if let Some(name) = self.destination.take()
+            && self.fields.proxy.is_none()
+        {
             let settings = json!({ "DestinationServiceName": name });
             self.fields.proxy = Some(settings.to_string());
         }

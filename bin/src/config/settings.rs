@@ -71,15 +71,14 @@ pub(crate) struct Settings {
     pub(crate) grpc_tls_port: Option<i64>,
     /// `tls.grpc.use_auto_cert`.
     pub(crate) grpc_has_issued: Option<bool>,
-    /// Certificates, and what they protect: for all, for proxies, for HTTPS, and for the server
-    /// port.
+    /// The sections `tls.defaults`, `tls.grpc`, `tls.https` and `tls.internal_rpc`, in this order.
     pub(crate) tls: TlsLayer,
     pub(crate) tls_grpc: TlsLayer,
     pub(crate) tls_https: TlsLayer,
     pub(crate) tls_servers: TlsLayer,
-    /// `acl`: whether access control is on, and what nobody in particular may do.
+    /// `acl.enabled`.
     pub(crate) acl_enabled: Option<bool>,
-    /// It turns access control on, too.
+    /// The old name of the primary datacenter. Setting it also turns ACLs on.
     pub(crate) acl_datacenter: Option<String>,
     pub(crate) acl_default_policy: Option<String>,
     pub(crate) default_intention_policy: Option<String>,
@@ -126,11 +125,11 @@ pub(crate) struct Settings {
     pub(crate) enable_local_script_checks: bool,
     pub(crate) check_output_max_size: Option<i64>,
     pub(crate) services: Vec<ServiceDefinition>,
-    /// The same as they were given.
+    /// The services as the files give them, without defaults, for `services register`.
     pub(crate) given_services: Vec<(ServiceFields, Localities)>,
-    /// The tokens in them.
+    /// The ACL tokens in the service definitions.
     pub(crate) service_tokens: Vec<Secret>,
-    /// Definitions of checks that belong to no service in the same definition.
+    /// The checks that are defined outside of any service block.
     pub(crate) checks: Vec<CheckDefinition>,
     /// Where services and checks are defined.
     pub(crate) defined: Defined,
@@ -141,7 +140,7 @@ pub(crate) struct Settings {
     /// Names of the settings without effect, by what Consul would do with them.
     pub(crate) idle: Vec<(&'static str, Vec<String>)>,
     /// The files and directories that were given.
-    pub(crate) paths: Vec<Given>,
+    pub(crate) paths: Vec<ConfigPath>,
     /// Size of the files that were read, in bytes.
     pub(crate) file_bytes: usize,
     /// Files that were not read because of their names.
@@ -167,31 +166,31 @@ pub(crate) struct TlsLayer {
 
 /// A file or directory with settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Given {
+pub(crate) struct ConfigPath {
     pub(crate) path: PathBuf,
-    /// Whether the names of the files in it do not matter.
+    /// Whether files count regardless of their extension, because `-config-format` is set.
     pub(crate) has_any_name: bool,
-    /// Its files just before they were read.
+    /// The metadata of the files just before they were read.
     pub(crate) stamps: FileStamps,
 }
 
 /// Each file with its inode, size and time. `None`: it cannot be read.
 pub(crate) type FileStamps = Vec<(PathBuf, Option<Metadata>)>;
 
-/// What the operator says about the CA.
+/// The settings in `connect.ca_config`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CaSettings {
     /// Lifetime of certificates (`leaf_cert_ttl`).
     pub(crate) leaf_ttl: Option<Duration>,
     /// Lifetime of CAs (`root_cert_ttl`).
     pub(crate) root_ttl: Option<Duration>,
-    /// The certificate of an own CA, in PEM (`root_cert`).
+    /// The certificate of the operator's own CA, in PEM (`root_cert`).
     pub(crate) certificate: Option<String>,
-    /// Its key, in PEM (`private_key`).
+    /// The private key of the operator's own CA, in PEM (`private_key`).
     pub(crate) key: Option<Secret>,
 }
 
-/// A watch of a configuration file.
+/// A watch that a configuration file defines.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Watch {
     /// The path of the request, with a `?`.
@@ -201,7 +200,7 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// The files, if it keeps a certificate in some.
+    /// The certificate files, if this watch comes from a `certificate` block.
     pub(super) fn files(&self) -> Option<&CertificateFiles> {
         if let Handler::Certificate(files) = &self.handler { Some(files) } else { None }
     }
@@ -212,13 +211,13 @@ impl Watch {
 pub(crate) enum Handler {
     /// A program with its arguments, or a text for a shell.
     Program { words: Vec<String>, is_shell: bool },
-    /// A request. The state becomes its body.
+    /// An HTTP request, with the watched state as its body.
     Http(Box<CheckDefinition>),
-    /// The state is a certificate, which belongs into files.
+    /// Writes the watched certificate into these files.
     Certificate(Arc<CertificateFiles>),
 }
 
-/// The password that Java programs use if they are told none.
+/// The default password of Java keystores.
 const PASSWORD: &str = "changeit";
 
 /// The name of a service is unusable for its certificate files.
@@ -233,7 +232,7 @@ pub(crate) struct CertificateFiles {
     pub(crate) dir: PathBuf,
     /// Who owns the files: `USER`, `USER:GROUP` or `:GROUP`. Empty: whoever writes them.
     pub(crate) owner: String,
-    /// Protects the file for Java.
+    /// The password of the PKCS#12 keystore.
     pub(crate) password: Secret,
     /// What a shell runs after each new certificate. Empty: nothing.
     pub(crate) reload: String,
@@ -245,7 +244,8 @@ impl CertificateFiles {
         if service.contains('/') || service.starts_with('.') {
             return Err(InvalidFileName(service.to_owned()));
         }
-        let (owner, reload) = (String::new(), String::new());
+        let owner = String::new();
+        let reload = String::new();
         Ok(Self { service: service.to_owned(), dir, owner, password: PASSWORD.into(), reload })
     }
 
@@ -259,16 +259,16 @@ impl CertificateFiles {
 /// other.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Defined {
-    /// With the index in [`Settings::services`].
+    /// The position of each service, and its index in [`Settings::services`].
     pub(super) services: BTreeMap<String, (Place, usize)>,
-    /// With the index of the service whose definition contains the check, and the index there.
-    /// Without a service, it is the index in [`Settings::checks`].
+    /// The position of each check, the index of the service that contains it, and its index in that
+    /// service. Without a service, the last index is into [`Settings::checks`].
     pub(super) checks: BTreeMap<String, (Place, (Option<usize>, usize))>,
     /// Where files set other settings, by their keys. Those from flags are missing.
     pub(super) settings: BTreeMap<&'static str, Place>,
-    /// The single values in files that count, by the setting that their keys stand for.
+    /// For each setting with a single value, the assignment in a file that is in effect.
     pub(super) values: BTreeMap<&'static str, Assignment>,
-    /// Warnings about those that do not count.
+    /// Warnings about assignments that another one overrides.
     pub(super) warnings: Vec<String>,
 }
 
@@ -278,11 +278,11 @@ pub(super) struct Assignment {
     /// Its key, which can be an older name of the setting.
     pub(super) name: &'static str,
     pub(super) place: Place,
-    /// Empty: it counts as not set.
+    /// The value as text. An empty value counts as not set.
     pub(super) value: String,
 }
 
-// The value can be a secret.
+// `Debug` leaves out the value, which can be a secret.
 store::shows!(Assignment { name, place });
 
 impl Settings {
@@ -297,7 +297,8 @@ impl Settings {
             (text, path) => (text.clone().map(|text| text.0), path.clone()),
         };
         let text = match given {
-            // The command that was to set it may have failed.
+            // An empty variable is an error, because the command that should fill it may have
+            // failed.
             (None, None) if process::variable(process::INVITATION_VARIABLE).is_some() => {
                 return Err(ConfigError::Issuing("QUORATE_INVITATION is empty; set or remove it"));
             }
@@ -314,13 +315,13 @@ impl Settings {
         text.parse().map(Some).map_err(ConfigError::Invitation)
     }
 
-    /// The pool of all datacenters.
+    /// The settings of the WAN gossip pool, which are created at their first use.
     pub(super) fn wan(&mut self) -> &mut PoolConfig {
         let any = SocketAddr::new(LOOPBACK, 0);
         self.agent.wan.get_or_insert_with(|| PoolConfig::new(any, Tuning::wan()))
     }
 
-    /// Notes that a file has this object. Some turn a feature on, even if they are empty.
+    /// Notes that a file has this section. Some sections turn a feature on, even if they are empty.
     pub(super) fn mention(&mut self, section: &str) {
         let enabled = match section {
             "docker" => &mut self.agent.registration.docker.enabled,
@@ -335,7 +336,11 @@ impl Settings {
     pub(super) fn protect(&mut self, key: &'static str, value: &Tree, shown: String) {
         let is_default = key == "partition" && matches!(value, Tree::Text(t) if t == "default");
         let place = self.protections.entry(key).or_default();
-        *place = place.take().or(Some(shown)).filter(|_| !value.is_off() && !is_default);
+        if value.is_off() || is_default {
+            *place = None;
+        } else {
+            place.get_or_insert(shown);
+        }
     }
 
     /// Records a setting without effect, unless it is what quorate does anyway.

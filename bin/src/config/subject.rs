@@ -42,7 +42,7 @@ impl Subject {
     /// The path of the request, with a `?`.
     ///
     /// # Errors
-    /// What is missing or wrong, in Consul's words.
+    /// Fails if the type is missing or unknown, or if its parameters are missing or in conflict.
     pub(crate) fn path(&self) -> Result<String, SubjectError> {
         let service = self.service.as_deref().map(escape);
         let mut parameters = Vec::new();
@@ -51,7 +51,9 @@ impl Subject {
             Some("services") => "/v1/catalog/services".to_owned(),
             Some("service") => {
                 let service = service.ok_or(SubjectError::Missing("service"))?;
-                parameters.extend(self.passing_only.filter(|on| *on).map(|_| ("passing", "1")));
+                if self.passing_only == Some(true) {
+                    parameters.push(("passing", "1"));
+                }
                 parameters.extend(self.tags.iter().map(|tag| ("tag", &**tag)));
                 format!("/v1/health/service/{service}")
             }
@@ -88,7 +90,9 @@ impl Subject {
         };
         parameters.extend(self.filter.as_deref().map(|filter| ("filter", filter)));
         parameters.extend(self.datacenter.as_deref().map(|dc| ("dc", dc)));
-        parameters.extend((self.is_stale == Some(true)).then_some(("stale", "")));
+        if self.is_stale == Some(true) {
+            parameters.push(("stale", ""));
+        }
         Ok(query(&path, parameters))
     }
 }

@@ -82,11 +82,11 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
         .flag("node-id", "uuid")
         .help("ID of the node. Default: a random ID, kept in the data directory."),
     setting("node_meta", Map(|s| &mut s.node_meta))
-        .at_once()
+        .reloadable()
         .flag("node-meta", "key:value")
         .help("Metadata of the node. May be repeated."),
-    setting("locality.region", One(|s| &mut s.region)).at_once(),
-    setting("locality.zone", One(|s| &mut s.zone)).at_once(),
+    setting("locality.region", One(|s| &mut s.region)).reloadable(),
+    setting("locality.zone", One(|s| &mut s.zone)).reloadable(),
     setting("datacenter", One(|s| &mut s.datacenter))
         .flag("datacenter", "name")
         .help("Datacenter of the agent. Default dc1."),
@@ -212,7 +212,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("ui", One(|s| &mut s.ui))
         .switch("ui")
         .help("Serve the web UI at /ui/. Always on with -dev."),
-    // Other agents.
+    // Joining other agents.
     setting("start_join", List(|s| &mut s.agent.pool.start_join)).flag("join", "address").help(
         "Address of an agent to join at startup. The agent exits if no join succeeds. May be \
          repeated.",
@@ -280,7 +280,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
          need not be in their cluster.",
     ),
     setting("ports.rendezvous", One(|s| &mut s.rendezvous_port)),
-    // Older versions of Consul have the keys of Atlas.
+    // The rendezvous reuses the keys that older versions of Consul had for HashiCorp's Atlas.
     setting("atlas_join", One(|s| &mut s.atlas_join))
         .switch("atlas-join")
         .help("Join all agents that have the same -atlas and -atlas-token."),
@@ -292,7 +292,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
         .help("Secret for -atlas-join. Default: the variable ATLAS_TOKEN."),
     setting("atlas_endpoint", One(|s| &mut s.atlas_endpoint))
         .flag("atlas-endpoint", "address")
-        .help("Address of the agent with -rendezvous."),
+        .help("For -atlas-join: address of the agent that runs with -rendezvous."),
     setting("encrypt", One(|s| &mut s.encrypt)).flag("encrypt", "key").help(
         "Gossip encryption key, the same on all agents: 16, 24 or 32 bytes in Base64. Generate \
          one with 'quorate keygen'.",
@@ -312,7 +312,7 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("skip_leave_on_interrupt", One(|s| &mut s.skip_leave_on_interrupt)),
     // The log and the process.
     setting("log_level", One(|s| &mut s.log_level))
-        .at_once()
+        .reloadable()
         .flag("log-level", "level")
         .help("Log level: trace, debug, info, warn or err. Default info."),
     setting("log_json", One(|s| &mut s.log_json))
@@ -341,23 +341,23 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
         .switch("auto-reload-config")
         .help("Reload configuration files when they change."),
     // Services, checks and watches.
-    setting("service", Objects(services::add_services)).at_once(),
-    setting("services", Objects(services::add_services)).at_once(),
-    setting("check", Objects(services::add_checks)).at_once(),
-    setting("checks", Objects(services::add_checks)).at_once(),
+    setting("service", Objects(services::add_services)).reloadable(),
+    setting("services", Objects(services::add_services)).reloadable(),
+    setting("check", Objects(services::add_checks)).reloadable(),
+    setting("checks", Objects(services::add_checks)).reloadable(),
     setting("enable_script_checks", One(|s| &mut s.enable_script_checks))
-        .at_once()
+        .reloadable()
         .switch("enable-script-checks")
         .help(
             "Enable script health checks, even those registered over HTTP. Anyone who can reach \
              the HTTP API can then run commands on this host.",
         ),
     setting("enable_local_script_checks", One(|s| &mut s.enable_local_script_checks))
-        .at_once()
+        .reloadable()
         .switch("enable-local-script-checks")
         .help("Enable script health checks from configuration files only."),
     setting("check_output_max_size", One(|s| &mut s.check_output_max_size))
-        .at_once()
+        .reloadable()
         .flag("check_output_max_size", "bytes")
         .help("Maximum size of a health check's stored output. Default 4096."),
     setting("docker.enabled", One(|s| &mut s.agent.registration.docker.enabled)),
@@ -384,13 +384,13 @@ pub(super) const SETTINGS: &[Key<Settings>] = &[
     setting("nomad.namespaces", List(|s| &mut s.agent.registration.nomad.namespaces)),
     setting("nomad.plain_namespaces", List(|s| &mut s.agent.registration.nomad.plain_namespaces)),
     setting("discard_check_output", One(|s| &mut s.agent.services.settings.discard_output))
-        .at_once(),
-    setting("ports.sidecar_min_port", One(|s| &mut s.sidecar_min_port)).at_once(),
-    setting("ports.sidecar_max_port", One(|s| &mut s.sidecar_max_port)).at_once(),
-    setting("watches", Objects(watches::add_watches)).at_once(),
-    setting("certificate", Objects(certificate::add_certificates)).at_once(),
-    setting("certificates", Objects(certificate::add_certificates)).at_once(),
-    setting("disable_watches", One(|s| &mut s.disable_watches)).at_once(),
+        .reloadable(),
+    setting("ports.sidecar_min_port", One(|s| &mut s.sidecar_min_port)).reloadable(),
+    setting("ports.sidecar_max_port", One(|s| &mut s.sidecar_max_port)).reloadable(),
+    setting("watches", Objects(watches::add_watches)).reloadable(),
+    setting("certificate", Objects(certificate::add_certificates)).reloadable(),
+    setting("certificates", Objects(certificate::add_certificates)).reloadable(),
+    setting("disable_watches", One(|s| &mut s.disable_watches)).reloadable(),
 ];
 
 /// The rows of `tls.defaults`, `tls.grpc`, `tls.https` and `tls.internal_rpc`.
@@ -413,7 +413,7 @@ macro_rules! tls {
     };
 }
 
-/// Certificates.
+/// The settings of the four `tls` sections.
 pub(super) const TLS: [[Key<Settings>; 9]; 4] = [
     tls!("tls.defaults", tls),
     tls!("tls.grpc", tls_grpc),
@@ -452,7 +452,7 @@ pub(super) const OTHER_NAMES: &[(&str, &str)] = &[
     ("verify_server_hostname", "tls.internal_rpc.verify_server_hostname"),
 ];
 
-/// Objects whose keys are in these tables.
+/// The names of all sections, such as `acl.tokens`, derived from the keys in this file.
 pub(super) static SECTIONS: LazyLock<Vec<&str>> = LazyLock::new(|| {
     let keys = SETTINGS.iter().chain(TLS.as_flattened()).map(|key| key.path);
     let keys =

@@ -1,4 +1,4 @@
-//! `quorate validate`: finds what would end the start of an agent, without starting one.
+//! `quorate validate`: finds what would keep an agent from starting, without starting one.
 
 use std::{
     collections::BTreeSet,
@@ -30,13 +30,13 @@ use super::{
 
 /// A problem of a valid configuration.
 pub(crate) enum Warning {
-    /// The agent cannot start with it on this host.
+    /// A problem that keeps the agent from starting on this host.
     Obstacle(String),
     Other(String),
 }
 
-/// Checks configuration files and directories together. Returns warnings. Some of them are about
-/// this host and this user: the files may be for others.
+/// Checks configuration files and directories together, and returns warnings. Problems with this
+/// host or this user are only warnings, because the files may be meant for another one.
 ///
 /// # Errors
 /// The first [`ConfigError`]. A missing data directory comes last, because it may be set by a flag.
@@ -49,7 +49,8 @@ pub(crate) fn validate(
     if settings.data_dir.is_none() {
         let rest = Settings { data_dir: Some(".".into()), ..settings.clone() };
         let (plan, _) = plan_anywhere(rest, host)?;
-        // Other files or flags may define more services, and allow scripts.
+        // The configuration is incomplete, so report only errors that no further file or flag
+        // can remove.
         let is_sure =
             |e: &LocalError| matches!(e, LocalError::TooLong(..) | LocalError::TooMany(_));
         if let Some(e) = plan.agent.services.mistakes().into_iter().find(is_sure) {
@@ -64,7 +65,7 @@ pub(crate) fn validate(
             LocalError::CheckOfNothing(..) => plan.warnings.push(format!(
                 "{e} (the agent starts only if an application has registered this service)"
             )),
-            // People also allow them with a flag.
+            // Only warn, because a flag of the agent may allow script checks.
             LocalError::Scripts(_) => plan.warnings.push(format!(
                 "{e} (nothing to do if the agent is started with a flag that allows them)"
             )),
@@ -73,7 +74,7 @@ pub(crate) fn validate(
     }
     let warnings = std::mem::take(&mut plan.warnings);
     let told = check_certificates(&plan, |e| match e {
-        // The files may be on another host, or belong to another user.
+        // Only warn, because the files may be on another host, or belong to another user.
         TlsError::Read { .. } => Ok(e.to_string()),
         e => Err(ConfigError::Tls(e)),
     })?;
@@ -111,12 +112,18 @@ pub(crate) fn check_certificates(
     or_else: impl Fn(TlsError) -> Result<String, ConfigError>,
 ) -> Result<Vec<String>, ConfigError> {
     let agent = &plan.agent;
-    let of_https = Some(&agent.tls.https).filter(|_| !agent.http.https_addrs.is_empty());
-    let of_grpc = Some(&agent.tls.grpc).filter(|_| !agent.grpc.tls_addrs.is_empty());
+    let mut in_use = Vec::new();
+    if !agent.http.https_addrs.is_empty() {
+        in_use.push(&agent.tls.https);
+    }
+    if !agent.grpc.tls_addrs.is_empty() {
+        in_use.push(&agent.tls.grpc);
+    }
+    in_use.push(&agent.tls.servers);
     let name = format!("server.{}.{}", agent.label, agent.domain);
     let needs_name = agent.role.is_server() && agent.tls.servers.verify_server_hostname;
     let mut told = Vec::new();
-    for tls in of_https.into_iter().chain(of_grpc).chain([&agent.tls.servers]) {
+    for tls in in_use {
         match tls.check(needs_name.then_some(&*name)) {
             Ok(warning) => told.extend(warning),
             Err(e) => told.push(or_else(e)?),
@@ -126,7 +133,8 @@ pub(crate) fn check_certificates(
     Ok(told)
 }
 
-/// The plan, also if this host does not have the addresses that it needs. The error says why.
+/// Makes the plan even if this host lacks the configured addresses, by using loopback instead. In
+/// that case, it also returns the original error.
 fn plan_anywhere(
     settings: Settings,
     host: &Host,
@@ -134,7 +142,8 @@ fn plan_anywhere(
     match Plan::new(Mode::Normal, settings.clone(), host) {
         Err(e) if depends_on_host(&e) => {
             let here = Some("127.0.0.1".to_owned());
-            let (bind_addr, client_addr) = (here.clone(), here);
+            let bind_addr = here.clone();
+            let client_addr = here;
             let gossip = Settings { bind_addr, serf_lan: None, advertise_addr: None, ..settings };
             // Warnings depend on the addresses for clients, so those stay if they can.
             let plan = Plan::new(Mode::Normal, gossip.clone(), host).or_else(|_| {
@@ -167,7 +176,7 @@ fn obstacles(plan: &Plan) -> Vec<Warning> {
     let dns = plan.agent.dns.addrs.iter().map(|a| ("addresses.dns", a.ip()));
     let mut seen: Vec<IpAddr> = Vec::new();
     for (key, ip) in [("bind_addr", plan.agent.pool.bind.ip())].into_iter().chain(http).chain(dns) {
-        // Any free port will do. Those of the plan may be in use by the running agent.
+        // Test only the IP address, because the running agent may hold the planned ports.
         if !seen.contains(&ip)
             && let Err(e) = check_local(ip)
         {
@@ -190,32 +199,39 @@ fn obstacles(plan: &Plan) -> Vec<Warning> {
     found
 }
 
-/// The user of the agent, if root asks and it is another one: the owner of the data directory, or
-/// before the first start that of the packages.
+/// The user that runs the agent: the owner of the data directory, or before the first start the
+/// package's user. `None` unless this command runs as root and the agent does not.
 fn agent_user(plan: &Plan) -> Option<User> {
     let is_packaged = plan.paths.iter().any(|given| given.path.starts_with(CONFIG_DIR));
     let owner = plan.agent.data_dir.as_ref().and_then(|dir| fs::owner(dir).ok());
-    let packaged = || user::find(AGENT_USER).filter(|_| is_packaged);
+    let packaged = || if is_packaged { user::find(AGENT_USER) } else { None };
     let found = owner.map(|(id, group)| User { id, group }).or_else(packaged);
     found.filter(|found| found.id != 0 && user::is_privileged())
 }
 
 /// Where the proxy of an enrolled host finds its token.
 pub(crate) fn host_token_files(plan: &Plan) -> Vec<PathBuf> {
+    if !plan.agent.enrollment.is_on() {
+        return Vec::new();
+    }
     let dirs = plan.paths.iter().filter(|given| fs::is_file(given.path.join(SETTINGS)));
-    dirs.filter(|_| plan.agent.enrollment.is_on()).map(|dir| dir.path.join(HOST_TOKEN)).collect()
+    dirs.map(|dir| dir.path.join(HOST_TOKEN)).collect()
 }
 
-/// The files that root has just read, and the agent cannot. `has_any_name`: their names do not
-/// matter.
+/// Warnings about files that root has just read, but that the agent's user cannot read. With
+/// `has_any_name`, files count regardless of their extension.
 fn unreadable(plan: &Plan, has_any_name: bool) -> Vec<Warning> {
     let Some(agent) = agent_user(plan) else { return Vec::new() };
-    let (mut paths, tls) = (BTreeSet::new(), &plan.agent.tls);
+    let mut paths = BTreeSet::new();
+    let tls = &plan.agent.tls;
     let mut add = |path: &PathBuf, has_any_name: bool| {
         let counts = |file: &PathBuf| has_any_name || Format::of_file(file).is_some();
         let inside = fs::read_dir(path).unwrap_or_default().into_iter();
         let files = inside.chain([path.clone()]).filter(|file| fs::is_file(file) && counts(file));
-        paths.extend(files.chain(fs::is_dir(path).then(|| path.clone())));
+        paths.extend(files);
+        if fs::is_dir(path) {
+            paths.insert(path.clone());
+        }
     };
     plan.paths.iter().for_each(|given| add(&given.path, has_any_name));
     for tls in [&tls.https, &tls.grpc, &tls.servers] {
@@ -236,7 +252,7 @@ fn unreadable(plan: &Plan, has_any_name: bool) -> Vec<Warning> {
     let tokens = host_token_files(plan).into_iter().filter_map(|p| user::closed_to(agent, &p));
     let tokens = tokens.filter(|path| !closed.contains(path));
     let tokens = tokens.map(|p| Warning::Other(warning(&p, "the proxy starts without a token")));
-    // What lies in root's home is a draft, and that directory must stay closed.
+    // Never advise opening `/root` to the agent. Files there are drafts.
     let files = closed.iter().filter(|path| *path != Path::new("/root"));
     let files = files.map(|path| Warning::Obstacle(warning(path, "a reload or a start will fail")));
     files.chain(tokens).collect()

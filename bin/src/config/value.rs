@@ -16,20 +16,25 @@ pub(crate) trait Value: Any + fmt::Debug {
     /// The expected type, for error messages.
     fn expects(&self) -> &'static str;
 
+    /// The name of the type in the manual's table of settings.
+    fn type_name(&self) -> &'static str;
+
     /// Stores a value.
     ///
     /// # Errors
-    /// What was found instead of the expected type.
+    /// Fails if the value has another type. The error describes what was found.
     fn set(&mut self, value: Tree) -> Result<(), Cow<'static, str>>;
 
     /// Takes the value of another field of the same type.
     fn copy(&mut self, other: &dyn Value);
 }
 
-/// A type of values.
+/// A type that a setting can have.
 pub(crate) trait Kind: Clone + fmt::Debug + 'static {
-    /// Its name in error messages.
+    /// How error messages describe the type.
     const EXPECTS: &'static str;
+    /// The name of the type in the manual's table of settings.
+    const TYPE_NAME: &'static str = "string";
 
     /// Reads a value, or says what it is instead.
     fn read(value: Tree) -> Result<Self, Cow<'static, str>>;
@@ -38,6 +43,10 @@ pub(crate) trait Kind: Clone + fmt::Debug + 'static {
 impl<T: Kind> Value for T {
     fn expects(&self) -> &'static str {
         T::EXPECTS
+    }
+
+    fn type_name(&self) -> &'static str {
+        T::TYPE_NAME
     }
 
     fn set(&mut self, value: Tree) -> Result<(), Cow<'static, str>> {
@@ -55,6 +64,7 @@ impl<T: Kind> Value for T {
 
 impl<T: Kind> Kind for Option<T> {
     const EXPECTS: &'static str = T::EXPECTS;
+    const TYPE_NAME: &'static str = T::TYPE_NAME;
 
     fn read(value: Tree) -> Result<Self, Cow<'static, str>> {
         T::read(value).map(Some)
@@ -63,6 +73,7 @@ impl<T: Kind> Kind for Option<T> {
 
 impl Kind for bool {
     const EXPECTS: &'static str = "true or false";
+    const TYPE_NAME: &'static str = "bool";
 
     fn read(value: Tree) -> Result<Self, Cow<'static, str>> {
         match value {
@@ -75,6 +86,7 @@ impl Kind for bool {
 
 impl Kind for i64 {
     const EXPECTS: &'static str = "a whole number";
+    const TYPE_NAME: &'static str = "number";
 
     fn read(value: Tree) -> Result<Self, Cow<'static, str>> {
         match value {
@@ -90,6 +102,7 @@ macro_rules! positive {
     ($($kind:ty),*) => {$(
         impl Kind for $kind {
             const EXPECTS: &'static str = "0 or a larger whole number";
+            const TYPE_NAME: &'static str = "number";
 
             fn read(value: Tree) -> Result<Self, Cow<'static, str>> {
                 let value = i64::read(value)?;
@@ -103,6 +116,7 @@ positive!(u32, u64, usize);
 
 impl Kind for NonZeroUsize {
     const EXPECTS: &'static str = "1 or a larger whole number";
+    const TYPE_NAME: &'static str = "number";
 
     fn read(value: Tree) -> Result<Self, Cow<'static, str>> {
         Self::new(usize::read(value)?).ok_or_else(|| "0".into())
@@ -146,6 +160,7 @@ impl Kind for Secret {
 /// A program and its arguments. Unlike other lists, a later one replaces an earlier one.
 impl Kind for Vec<String> {
     const EXPECTS: &'static str = "a list of strings";
+    const TYPE_NAME: &'static str = "list";
 
     fn read(value: Tree) -> Result<Self, Cow<'static, str>> {
         match value {
@@ -183,6 +198,7 @@ impl Kind for Address {
 
 impl Kind for Duration {
     const EXPECTS: &'static str = "a duration in a string, such as \"30s\"";
+    const TYPE_NAME: &'static str = "duration";
 
     fn read(value: Tree) -> Result<Self, Cow<'static, str>> {
         let Tree::Text(text) = value else { return Err(value.kind().into()) };
@@ -198,7 +214,8 @@ impl Kind for Duration {
 pub(crate) struct Source<'a> {
     pub(super) path: &'a Path,
     text: &'a str,
-    /// The offset of the last place, with its line and column. The next one is usually behind it.
+    /// The offset, line and column from the last call of `place`. The next call usually asks for a
+    /// later offset, and continues counting from here.
     last: Cell<(usize, usize, usize)>,
 }
 
@@ -212,7 +229,12 @@ impl<'a> Source<'a> {
         let last = Some(self.last.get()).filter(|(offset, ..)| *offset <= at);
         let (offset, mut line, mut column) = last.unwrap_or((0, 1, 1));
         for c in self.text[offset..at].chars() {
-            (line, column) = if c == '\n' { (line + 1, 1) } else { (line, column + 1) };
+            if c == '\n' {
+                line += 1;
+                column = 1;
+            } else {
+                column += 1;
+            }
         }
         self.last.set((at, line, column));
         Place { path: self.path.to_owned(), line, column }
@@ -230,7 +252,8 @@ impl<'a> Source<'a> {
         expected: &'static str,
         found: impl Into<Cow<'static, str>>,
     ) -> ConfigError {
-        let (place, key) = (self.place(at), key.to_owned());
+        let place = self.place(at);
+        let key = key.to_owned();
         ConfigError::Type { place, key, expected, found: found.into() }
     }
 
@@ -241,7 +264,8 @@ impl<'a> Source<'a> {
         entry: &Entry,
         mut known: impl Iterator<Item = &'static str> + Clone,
     ) -> ConfigError {
-        let (place, name) = (self.place(entry.at), &entry.key);
+        let place = self.place(entry.at);
+        let name = &entry.key;
         let near = text::closest(name, known.clone());
         if near.is_none()
             && matches!(entry.value, Tree::Object(_))

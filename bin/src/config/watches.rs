@@ -113,7 +113,7 @@ impl Fields {
     }
 }
 
-/// A request like that of an HTTP check, which can do everything that is needed here.
+/// Builds an HTTP handler as an HTTP health check, whose code can already send such a request.
 fn http_handler(mut fields: CheckFields) -> Result<Handler, String> {
     fields.name = Some("watch".to_owned());
     fields.method.get_or_insert_with(|| "POST".to_owned());

@@ -78,7 +78,8 @@ fn is_free(p: &AgentAddrs) -> bool {
     both(p.gossip) && both(p.dns) && TcpListener::bind(p.http).is_ok()
 }
 
-/// Under Wine, a UDP socket takes its port on all addresses of an interface.
+/// Whether the agents can bind the same UDP port on their different addresses. Under Wine they
+/// cannot, because a UDP socket takes its port on all addresses of an interface.
 fn can_share_port(all: &[AgentAddrs]) -> bool {
     all.iter().map(|one| UdpSocket::bind(one.gossip)).collect::<io::Result<Vec<_>>>().is_ok()
 }
@@ -113,7 +114,8 @@ mod tests {
     fn a_busy_port_is_not_free() {
         let (tcp, _udp) = free_pair().unwrap();
         let busy = tcp.local_addr().unwrap();
-        let (gossip, dns) = (free_pair().unwrap(), free_pair().unwrap());
+        let gossip = free_pair().unwrap();
+        let dns = free_pair().unwrap();
         let addrs = AgentAddrs {
             name: "x".into(),
             gossip: gossip.0.local_addr().unwrap(),

@@ -1,5 +1,5 @@
-//! A second service reaches the first one through proxies. Then a rule forbids that, and an
-//! instance dies.
+//! The mesh part of the demo: the service `shop` reaches `web` through proxies. Then an intention
+//! denies that, and an instance dies.
 
 use std::{
     collections::BTreeSet,
@@ -26,11 +26,12 @@ const NAME: &str = "web.virtual.consul";
 /// Number of requests for each step.
 const REQUESTS: usize = 6;
 
-/// Shows it. `last`: the instance on the last agent.
+/// Runs the mesh part of the demo. `last` is the instance of `web` on the last agent.
 pub(super) async fn tour(
     agents: &mut Agents,
     all: &Cluster,
-    (screen, last): (&mut Screen, &mut Web),
+    screen: &mut Screen,
+    last: &mut Web,
 ) -> Result<(), DemoError> {
     let [first, others @ ..] = all;
     if let Some(why) = lacks(Feature::Proxy) {
@@ -44,7 +45,9 @@ pub(super) async fn tour(
     for (i, agent) in all.iter().enumerate() {
         let mut flags =
             vec![format!("-listen={}", free(agent.gossip.ip())?), format!("-virtual={}", i == 0)];
-        flags.extend((i == 0).then(|| format!("-{VIRTUAL_STATUS_FILE}={}", status.display())));
+        if i == 0 {
+            flags.push(format!("-{VIRTUAL_STATUS_FILE}={}", status.display()));
+        }
         agents.start_proxy(&format!("proxy-{}", i + 1), agent, &flags)?;
     }
     let (to, way) = match virtual_address(&status, first).await {
@@ -63,8 +66,8 @@ pub(super) async fn tour(
     };
     show(&format!("Each agent gets a proxy. shop connects to {way}, encrypted:"), others.len())
         .await?;
-    let (path, rule) =
-        ("/v1/connect/intentions/exact?source=shop&destination=web", r#"{"Action":"deny"}"#);
+    let path = "/v1/connect/intentions/exact?source=shop&destination=web";
+    let rule = r#"{"Action":"deny"}"#;
     first.send(Method::PUT, path, rule).await?;
     show("A rule forbids that (quorate intention create -deny shop web):", 0).await?;
     first.send(Method::DELETE, path, "").await?;
@@ -80,8 +83,8 @@ fn free(ip: IpAddr) -> Result<SocketAddr, DemoError> {
     found.map_err(system("cannot find a free port"))
 }
 
-/// The virtual address of `web`, if the first proxy gets the connections to it. It says that in the
-/// file `status`.
+/// The virtual IP of `web`, if the first proxy reports in the file `status` that it serves virtual
+/// IPs.
 async fn virtual_address(status: &Path, first: &AgentAddrs) -> Option<IpAddr> {
     let address = poll(async || {
         let is_virtual = fs::read(status).ok().and_then(|json| serde_json::from_slice(&json).ok());
@@ -97,8 +100,8 @@ async fn virtual_address(status: &Path, first: &AgentAddrs) -> Option<IpAddr> {
     address.await.ok().flatten()
 }
 
-/// Waits until all requests are answered by this number of instances, or none of them is. Returns
-/// the answers.
+/// Waits until all requests succeed and reach `count` different instances, or with 0 until all
+/// fail. Returns a summary of the answers.
 async fn until(to: SocketAddr, count: usize) -> Result<String, DemoError> {
     poll(async || {
         let mut answers = Vec::new();
@@ -107,7 +110,8 @@ async fn until(to: SocketAddr, count: usize) -> Result<String, DemoError> {
         }
         let different = Vec::from_iter(BTreeSet::from_iter(answers.iter().map(String::as_str)));
         if different.len() == count && (count == 0 || answers.len() == REQUESTS) {
-            let (count, texts) = (answers.len(), different.join("  "));
+            let count = answers.len();
+            let texts = different.join("  ");
             let text = format!("{count} of {REQUESTS} requests are answered  {texts}");
             return Ok(text.trim_end().to_owned());
         }

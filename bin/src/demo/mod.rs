@@ -112,7 +112,7 @@ async fn run(limit: Duration) -> Result<(), DemoError> {
             biased;
             _ = &mut exit => return Ok(()),
             () = &mut over => return Ok(()),
-            done = connections::tour(&mut agents, &all, (&mut screen, &mut last)) => done?,
+            done = connections::tour(&mut agents, &all, &mut screen, &mut last) => done?,
         }
         screen.print(&instructions(&agents, &all));
         tokio::select! {
@@ -127,7 +127,7 @@ async fn run(limit: Duration) -> Result<(), DemoError> {
     if shown.is_ok() {
         screen.print("\nStopping all agents ...\n");
     }
-    // Keep the logs that the message names.
+    // After a failure, keep the logs, because the error message points to them.
     agents.stop(!matches!(shown, Ok(()) | Err(DemoError::Interrupted))).await;
     shown
 }
@@ -168,7 +168,8 @@ async fn members([first, second, last]: &Cluster) -> Result<(&str, Vec<Member>),
 
 /// Updates the table forever.
 async fn show(agents: &mut Agents, all: &Cluster, screen: &mut Screen, started: Instant) {
-    let (mut ticks, mut all_alive) = (interval(REFRESH), None);
+    let mut ticks = interval(REFRESH);
+    let mut all_alive = None;
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
@@ -204,7 +205,10 @@ fn instructions(agents: &Agents, all: &Cluster) -> String {
         let _ = writeln!(out, "  {name}  pid {pid}  gossip {gossip}  HTTP {http}  DNS {dns}");
     }
     let [AgentAddrs { http, dns, .. }, .., AgentAddrs { name, .. }] = all;
-    let (ip, port, pid, dir) = (dns.ip(), dns.port(), agents.pid(all.len() - 1), agents.dir());
+    let ip = dns.ip();
+    let port = dns.port();
+    let pid = agents.pid(all.len() - 1);
+    let dir = agents.dir();
     format!(
         "{out}\nOpen http://{http}/ui/ in a browser, or try these commands in another \
          terminal:\n  \

@@ -28,7 +28,7 @@ use crate::client::http::HttpError;
 
 /// The name in DNS.
 const NAME: &str = "web.service.consul";
-/// After this time, other agents notice the end of a new agent's process at once.
+/// Time that a new agent must run before the others notice its death at once.
 const LIVENESS_DELAY: Duration = Duration::from_secs(1);
 /// Timeout of a DNS query.
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,7 +52,7 @@ impl Web {
         Ok(())
     }
 
-    /// Closes its port.
+    /// Closes the port of this instance.
     pub(super) async fn stop(&mut self) {
         if let Some(task) = self.task.take() {
             task.abort();
@@ -61,8 +61,8 @@ impl Web {
     }
 }
 
-/// Shows how the service is found, before and after the last agent was killed. That one is started
-/// again at the end. Returns the instance there.
+/// Shows how DNS finds the service, before and after the last agent is killed. Then it restarts
+/// that agent, and returns the instance on it.
 pub(super) async fn tour(
     agents: &mut Agents,
     all: &Cluster,
@@ -94,7 +94,8 @@ pub(super) async fn tour(
 
 /// Starts an instance and registers it with an agent.
 async fn offer(agent: &AgentAddrs) -> Result<Web, DemoError> {
-    let (at, text) = ((agent.http.ip(), 0).into(), format!("Hello from {}", agent.name));
+    let at = (agent.http.ip(), 0).into();
+    let text = format!("Hello from {}", agent.name);
     let mut web = Web { at, text, task: None };
     web.start().await?;
     let service = json!({"Name": "web", "Port": web.at.port()});

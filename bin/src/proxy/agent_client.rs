@@ -21,19 +21,25 @@ use crate::{client::http::Client, text::escape};
 
 /// Time until an agent that has not answered is asked again.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
-/// For each so many destinations, that time is added once more.
+/// The pause before a reconnect grows by [`RECONNECT_INTERVAL`] for each this many destinations.
 const DESTINATIONS_PER_INTERVAL: usize = 100;
 
-/// Calls `each` with the state at a path, and again after each change, or with the reason why it is
-/// not known. Never returns. `many`: for a destination, the proxy and the number of all of them,
-/// which must flood neither the agent nor the log.
+/// Calls `each` with the state at a path, and again after each change, or with the reason why the
+/// state is not known. Never returns. `what` names the state in the log.
+///
+/// A proxy follows each destination separately, and all these streams fail together. For them,
+/// `many` has the proxy, which limits the warnings, and the number of streams, which slows the
+/// reconnects.
 pub(super) async fn follow<T: DeserializeOwned>(
     client: &Client,
-    (request, what): ((&Method, &str), &str),
+    method: &Method,
+    path: &str,
+    what: &str,
     many: Option<(&Proxy, &ConnectionCount)>,
     mut each: impl FnMut(Result<T, &str>),
 ) {
-    let (mut told, mut is_logged) = (None, false);
+    let mut told = None;
+    let mut is_logged = false;
     let mut take = |state: Result<T, String>| match state {
         Ok(state) => {
             told = None;
@@ -53,14 +59,15 @@ pub(super) async fn follow<T: DeserializeOwned>(
         }
     };
     loop {
-        let (mut state, mut line) = (Value::Null, Vec::new());
+        let mut state = Value::Null;
+        let mut line = Vec::new();
         let read = |part: &[u8]| {
             for piece in part.split_inclusive(|byte| *byte == b'\n') {
                 line.extend_from_slice(piece);
                 if !line.ends_with(b"\n") {
                     continue;
                 }
-                // Other lines are empty, or from a newer agent.
+                // Lines that do not parse are skipped: they are heartbeats, or from a newer agent.
                 match serde_json::from_slice(&std::mem::take(&mut line)) {
                     Ok(Line::Changes(changes)) => {
                         apply(&mut state, changes);
@@ -72,7 +79,7 @@ pub(super) async fn follow<T: DeserializeOwned>(
             }
             ControlFlow::Continue(())
         };
-        if let Err(e) = client.follow(request, 3 * HEARTBEAT, read).await {
+        if let Err(e) = client.follow(method, path, 3 * HEARTBEAT, read).await {
             take(Err(e.to_string()));
         }
         let more = many.map_or(0, |(_, all)| all.get() / DESTINATIONS_PER_INTERVAL);
@@ -80,9 +87,9 @@ pub(super) async fn follow<T: DeserializeOwned>(
     }
 }
 
-/// Tells the agent what has happened. What it does not take stays in `waiting`.
+/// Sends the proxy's connection counts to the agent. Undelivered counts stay in `waiting`.
 pub(super) async fn report(client: &Client, proxy: &Proxy, waiting: &mut Vec<Count>) {
-    // Until then, the proxy goes on counting.
+    // Take new counts only after the old ones are delivered. The proxy keeps adding up meanwhile.
     if waiting.is_empty() {
         *waiting = proxy.counts();
     }
@@ -102,10 +109,13 @@ pub(super) fn subscriber(client: Arc<Client>, proxy: Arc<Proxy>) -> Subscribe {
     let all = ConnectionCount::default();
     Box::new(move |to, own| {
         let kind = if to.is_query { "&prepared" } else { "" };
-        let (name, datacenter) = (escape(&to.name), escape(&to.datacenter));
+        let name = escape(&to.name);
+        let datacenter = escape(&to.datacenter);
         let path = format!("/v1/quorate/proxy/reach/{name}?in={datacenter}{kind}");
         let what = format!("the instances of {}", to.name);
-        let (client, proxy, all) = (Arc::clone(&client), Arc::clone(&proxy), all.clone());
+        let client = Arc::clone(&client);
+        let proxy = Arc::clone(&proxy);
+        let all = all.clone();
         let task = tokio::spawn(async move {
             let _counted = all.add();
             let each = |reach: Result<_, &str>| match (own.upgrade(), reach) {
@@ -113,7 +123,7 @@ pub(super) fn subscriber(client: Arc<Client>, proxy: Arc<Proxy>) -> Subscribe {
                 (Some(targets), Err(why)) => proxy.set_reach_problem(&targets, why),
                 (None, _) => {}
             };
-            follow(&client, ((&Method::GET, &path), &what), Some((&proxy, &all)), each).await;
+            follow(&client, &Method::GET, &path, &what, Some((&proxy, &all)), each).await;
         });
         task.abort_handle()
     })
@@ -131,8 +141,6 @@ mod tests {
     use super::*;
     use crate::client::addr::Endpoint;
 
-    const REQUEST: ((&Method, &str), &str) = ((&Method::GET, "/"), "the setup");
-
     #[tokio::test]
     async fn lines_that_arrive_together_all_count() {
         let dir = tempfile::tempdir().unwrap();
@@ -148,7 +156,8 @@ mod tests {
             stream.write_all(answer.as_bytes()).await.unwrap();
             assert_eq!([states.recv().await, states.recv().await], [Some(Some(1)), Some(Some(2))]);
         };
-        tokio::select! { () = follow(&client, REQUEST, None, each) => {} () = agent => {} }
+        let following = follow(&client, &Method::GET, "/", "the setup", None, each);
+        tokio::select! { () = following => {} () = agent => {} }
     }
 
     #[tokio::test(start_paused = true)]
@@ -157,7 +166,12 @@ mod tests {
         let client = Client::new(Endpoint::Unix(dir.path().join("agent")), Vec::new());
         let mut problems = 0;
         let each = |state: Result<u8, &str>| problems += usize::from(state.is_err());
-        timeout(10 * RECONNECT_INTERVAL, follow(&client, REQUEST, None, each)).await.unwrap_err();
+        timeout(
+            10 * RECONNECT_INTERVAL,
+            follow(&client, &Method::GET, "/", "the setup", None, each),
+        )
+        .await
+        .unwrap_err();
         assert_eq!(problems, 1);
     }
 }

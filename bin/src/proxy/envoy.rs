@@ -1,6 +1,5 @@
-//! Reads the arguments and the bootstrap file of Envoy, so that quorate can take its place in a job
-//! of Nomad. From there, only the gRPC port of the agent can be reached, which answers proxies,
-//! too.
+//! Reads the arguments and the bootstrap file of Envoy, so that quorate can replace Envoy in a
+//! Nomad job. A job reaches only the agent's gRPC port, so that port also serves quorate's proxy.
 
 use std::{env, path::PathBuf};
 
@@ -16,7 +15,7 @@ use super::{
 };
 use crate::client::{addr::Endpoint, http::Client, options::ENVOY_TOKEN_VARIABLE};
 
-/// What counts of Envoy's arguments.
+/// The arguments of Envoy that quorate's proxy uses.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Arguments<'a> {
     file: &'a str,
@@ -25,13 +24,17 @@ pub(super) struct Arguments<'a> {
 }
 
 impl<'a> Arguments<'a> {
-    /// `None`: they name no bootstrap file, so they are not Envoy's.
+    /// Parses the arguments. `None` if they name no bootstrap file, and so are not meant for Envoy.
     pub(super) fn of(words: &'a [String]) -> Option<Self> {
-        words.first().filter(|first| first.starts_with('-') || *first == "envoy")?;
+        let first = words.first()?;
+        if !first.starts_with('-') && first != "envoy" {
+            return None;
+        }
         let value = |names: &[&str]| {
             words.iter().enumerate().find_map(|(at, word)| match word.split_once('=') {
                 Some((name, value)) => names.contains(&name).then_some(value),
-                None => words.get(at + 1).filter(|_| names.contains(&&**word)).map(String::as_str),
+                None if names.contains(&&**word) => words.get(at + 1).map(String::as_str),
+                None => None,
             })
         };
         let threads = value(&["--concurrency"]).and_then(|number| number.parse().ok());
@@ -52,7 +55,7 @@ impl<'a> Arguments<'a> {
         }
     }
 
-    /// Reads the file.
+    /// Reads the proxy's options from the bootstrap file.
     pub(super) fn options(&self) -> Result<Options, ProxyError> {
         let wrong = |cause| ProxyError::Bootstrap { file: self.file.into(), cause };
         Ok(Options { threads: self.threads, ..read(self.file).map_err(wrong)? })
@@ -96,7 +99,7 @@ fn client(file: &Value) -> Result<Client, Cause> {
     if agent["transport_socket"].is_null() {
         return Ok(client);
     }
-    // Like Envoy with this file, it checks the CA, and no name.
+    // Verify the CA of the agent's certificate but not its name, as Envoy does with this file.
     let settings = TlsSettings {
         ca_text: text(agent, "trusted_ca", "inline_string"),
         ca_file: text(agent, "trusted_ca", "filename").map(PathBuf::from),
@@ -108,10 +111,11 @@ fn client(file: &Value) -> Result<Client, Cause> {
     Ok(client.with_tls(Certificates::new(settings)?, None))
 }
 
-/// Nomad writes a path that begins with `alloc`, which is right only for some of its drivers.
+/// Resolves the path of the agent's socket. Nomad writes a relative path that begins with `alloc`,
+/// which is right only for some of its task drivers.
 fn socket(path: PathBuf) -> PathBuf {
     match (path.strip_prefix("alloc"), env::var_os("NOMAD_ALLOC_DIR")) {
-        // The whole path can be too long for a socket.
+        // Change the directory, because the absolute path can be too long for a Unix socket.
         (Ok(rest), Some(dir)) if env::set_current_dir(&dir).is_ok() => rest.to_owned(),
         _ => path,
     }

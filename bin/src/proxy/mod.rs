@@ -41,7 +41,7 @@ pub(crate) fn command(p: &Parsed) -> ExitCode {
     }
 }
 
-/// The same on the current event loop, and with the caller's log.
+/// Like [`command`], but on the current event loop, and with the caller's log.
 pub(crate) async fn serve(p: &Parsed) -> ExitCode {
     let options = match client(p) {
         Ok(client) => Options::of(p, client),

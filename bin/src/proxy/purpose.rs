@@ -19,15 +19,15 @@ use crate::{
     text::escape,
 };
 
-/// Longest time for a request that does not wait.
+/// Timeout for requests to the agent, except for blocking queries.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Where other hosts reach the proxy of a host. Those of single services follow.
+/// The default port of the host proxy. The ports of sidecar proxies begin right above it.
 const PORT: u16 = 20_999;
 
-/// See the module documentation.
+/// Which services a proxy serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// All services of the host. An empty host in the address means that of the agent.
+    /// All services of the host, at this listen address. Without an IP, it uses the agent's.
     Host(Address),
     /// The registered proxy with this ID.
     Registered(String),
@@ -51,9 +51,9 @@ pub(super) struct Options {
     pub(super) threads: Option<usize>,
     /// The limit of open files, if there is one.
     pub(super) files: Option<u64>,
-    /// Whether it exits when its input is closed, as in the demo.
+    /// Whether the proxy exits when its standard input is closed, as in the demo.
     pub(super) follows_input: bool,
-    /// Where it tells the demo whether it has got the virtual addresses.
+    /// The file in which the proxy tells the demo whether it has got the virtual addresses.
     pub(super) status_file: Option<String>,
 }
 
@@ -105,7 +105,7 @@ impl Options {
     }
 }
 
-/// Reads the value of a flag, with a default for the host.
+/// Parses the `address:port` of a flag. An empty address becomes `default`.
 fn address(flag: &str, text: &str, default: &str) -> Result<Address, ProxyError> {
     let wrong = || ProxyError::Address { flag: flag.into(), text: text.into() };
     let (host, port) = split(text).filter(|(_, port)| *port > 0).ok_or_else(wrong)?;
@@ -123,7 +123,7 @@ fn given(p: &Parsed, service: &str) -> Result<Purpose, ProxyError> {
         let wrong = || ProxyError::Upstream(given.into());
         let (name, at) = given.split_once(':').ok_or_else(wrong)?;
         let at = if at.contains(':') { at.to_owned() } else { format!(":{at}") };
-        // As in Consul, the name may say what it is.
+        // As in Consul, a suffix `.service` or `.query` gives the type of the upstream.
         let (name, is_query) = match name.rsplit_once('.') {
             Some((name, kind @ ("service" | "query"))) => (name.to_owned(), kind == "query"),
             _ => (name.to_owned(), false),
@@ -148,13 +148,15 @@ fn given(p: &Parsed, service: &str) -> Result<Purpose, ProxyError> {
 }
 
 impl Purpose {
-    /// Does what has to come first. Returns the request with which the agent tells the setup.
+    /// Looks up or registers the proxy, if its purpose needs that. Returns the method and path of
+    /// the request that streams the proxy's setup from the agent.
     pub(super) async fn begin(&self, client: &Client) -> Result<(Method, String), PrepareError> {
         let asked = match self {
             Self::Host((_, port)) => {
                 return Ok((Method::PUT, format!("/v1/quorate/proxy/host/{port}")));
             }
-            // As in Consul, somebody may register it later.
+            // The ID is not checked here: as in Consul, the proxy may be registered after its
+            // start.
             Self::Registered(id) => format!("id={}", escape(id)),
             Self::SidecarFor(service) => format!("id={}", escape(&sidecar(client, service).await?)),
             Self::Given(sidecar, id) => {
@@ -165,7 +167,8 @@ impl Purpose {
                         "Address": if host == "0.0.0.0" { "" } else { host }, "Port": port,
                         "Proxy": { "DestinationServiceName": sidecar.service },
                     });
-                    let (path, body) = ("/v1/agent/service/register", service.to_string().into());
+                    let path = "/v1/agent/service/register";
+                    let body = service.to_string().into();
                     client.exchange(Method::PUT, path, body, REQUEST_TIMEOUT).await?;
                 }
                 format!("service={}", escape(&sidecar.service))

@@ -45,7 +45,7 @@ pub(super) fn run(options: Options) -> Result<(), ProxyError> {
     if let Some(why) = lacks(Feature::Proxy) {
         return Err(ProxyError::Io(io::Error::new(io::ErrorKind::Unsupported, why)));
     }
-    // After an upgrade, the system names the old file, which is deleted.
+    // Remember the path now. After an upgrade, `current_exe` would name the old, deleted file.
     let program = std::env::current_exe()?;
     let start = handover::start(&program).map_err(ProxyError::Handover)?;
     if matches!(start, Start::Done) {
@@ -59,7 +59,7 @@ pub(super) fn run(options: Options) -> Result<(), ProxyError> {
     done
 }
 
-/// The same on the current event loop.
+/// Runs a proxy on the current event loop.
 pub(super) async fn begin(
     options: Options,
     program: &Path,
@@ -68,33 +68,37 @@ pub(super) async fn begin(
     let client = options.client.clone().with_port_owners(Arc::default());
     let request = options.purpose.begin(&client).await;
     let (method, path) = request.map_err(ProxyError::Prepare)?;
-    serve(options, (&method, &path), (program, start)).await.map_err(ProxyError::Io)
+    serve(options, &method, &path, program, start).await.map_err(ProxyError::Io)
 }
 
 async fn serve(
     options: Options,
-    request: (&Method, &str),
-    (program, start): (&Path, Start),
+    method: &Method,
+    path: &str,
+    program: &Path,
+    start: Start,
 ) -> io::Result<()> {
-    let (mut terminate, mut interrupt) =
-        (Signals::catch(Signal::Terminate)?, Signals::catch(Signal::Interrupt)?);
+    let mut terminate = Signals::catch(Signal::Terminate)?;
+    let mut interrupt = Signals::catch(Signal::Interrupt)?;
     let proxy = Arc::new(Proxy::new(options.allows_plain_text));
     proxy.set_file_limit(options.files.unwrap_or(0));
     let client = Arc::new(options.client.clone().with_port_owners(Arc::clone(proxy.port_owners())));
-    let (mut listeners, mut callers) = (Listeners::default(), Callers::default());
+    let mut listeners = Listeners::default();
+    let mut callers = Callers::default();
     callers.containers.clone_from(&options.containers);
     callers.port_owners = Arc::clone(proxy.port_owners());
     let subscribe = agent_client::subscriber(Arc::clone(&client), Arc::clone(&proxy));
     let destinations = Destinations::new(subscribe, Arc::clone(&proxy));
     let mut old = None;
-    if let Start::Heir(legacy, sockets, line) = start {
-        for (address, socket) in legacy.addresses.into_iter().zip(sockets) {
+    if let Start::Heir(state, sockets, line) = start {
+        for (address, socket) in state.addresses.into_iter().zip(sockets) {
             listeners.add(address, socket)?;
         }
-        legacy.destinations.iter().for_each(|to| drop(destinations.get(to)));
-        (callers.holders, listeners.has_prepared) = (legacy.holders, legacy.has_prepared);
-        *proxy.port_owners().all() = legacy.port_owners;
-        old = Some((handover::drive(line)?, legacy.destinations));
+        state.destinations.iter().for_each(|to| drop(destinations.get(to)));
+        callers.holders = state.holders;
+        listeners.has_prepared = state.has_prepared;
+        *proxy.port_owners().all() = state.port_owners;
+        old = Some((handover::drive(line)?, state.destinations));
     }
     let processors = || quorate_host::thread::parallelism().min(DEFAULT_MAX_THREADS);
     let threads = options.threads.unwrap_or_else(processors);
@@ -108,7 +112,7 @@ async fn serve(
         Err(why) => proxy.set_problem(why),
     };
     let settings =
-        agent_client::follow(&client, (request, "the settings of this proxy"), None, each);
+        agent_client::follow(&client, method, path, "the settings of this proxy", None, each);
     let reports = async {
         let mut waiting = Vec::new();
         loop {
@@ -116,7 +120,8 @@ async fn serve(
             agent_client::report(&client, &proxy, &mut waiting).await;
         }
     };
-    let (status_file, is_in_charge) = (options.status_file.as_deref(), false);
+    let status_file = options.status_file.as_deref();
+    let is_in_charge = false;
     let mut running =
         RunningProxy { shared, listeners, changes, program, status_file, is_in_charge };
     tokio::select! {
@@ -184,8 +189,12 @@ struct RunningProxy<'a> {
 type Handover = Pin<Box<dyn Future<Output = io::Result<u32>>>>;
 
 impl RunningProxy<'_> {
-    /// Returns when another process has taken over, and all connections have ended. `old`: the
-    /// line to the process that this one replaces, and what its programs have connected to.
+    /// Serves until another process has taken over, and all connections have ended.
+    ///
+    /// A reload starts a new process, which inherits the listening sockets. In that process, `old`
+    /// has the connection to its predecessor, and the destinations that were in use there. It takes
+    /// over only after it has its setup and has waited for those destinations, so that the reload
+    /// does not delay new connections.
     async fn run(&mut self, old: Option<(UnixStream, Vec<Destination>)>) -> io::Result<()> {
         let mut hangup = Signals::catch(Signal::Hangup)?;
         if let Some((mut line, destinations)) = old {
@@ -204,8 +213,9 @@ impl RunningProxy<'_> {
         }
         self.is_in_charge = true;
         notify(&[NotifyState::Ready]);
-        let (mut ticks, mut heir): (_, Handover) = (interval(TICK), Box::pin(pending()));
-        // After a pause of the host, one tick makes up for all.
+        let mut ticks = interval(TICK);
+        let mut heir: Handover = Box::pin(pending());
+        // After the machine was suspended, tick once instead of catching up on all missed ticks.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let id = loop {
             tokio::select! {
@@ -223,7 +233,8 @@ impl RunningProxy<'_> {
         };
         notify(&[NotifyState::MainPid(id)]);
         info!(pid = %id, "replaced: pid={id} (this process exits with its last connection)");
-        (self.listeners, self.is_in_charge) = Default::default();
+        self.listeners = Listeners::default();
+        self.is_in_charge = false;
         self.drain().await;
         Ok(())
     }
@@ -237,7 +248,7 @@ impl RunningProxy<'_> {
         }
         self.listeners.set(wanted, &self.shared);
         if let Some(path) = self.status_file.take() {
-            // Without it, the demo does not use virtual addresses.
+            // If the write fails, the demo merely runs without virtual addresses.
             let _ = fs::write(path, self.listeners.has_virtual().to_string());
         }
     }
@@ -250,11 +261,11 @@ impl RunningProxy<'_> {
             Err(e) => return Box::pin(async { Err(e) }),
         };
         let holders = self.shared.callers.locked().holders.clone();
-        let (destinations, has_prepared) =
-            (self.shared.destinations.known(), self.listeners.has_prepared);
+        let destinations = self.shared.destinations.known();
+        let has_prepared = self.listeners.has_prepared;
         let port_owners = self.shared.proxy.port_owners().all().clone();
-        let legacy = HandoverState { addresses, destinations, holders, has_prepared, port_owners };
-        Box::pin(handover::pass_on(self.program.into(), legacy, sockets))
+        let state = HandoverState { addresses, destinations, holders, has_prepared, port_owners };
+        Box::pin(handover::pass_on(self.program.into(), state, sockets))
     }
 
     /// Waits for the end of the last connection.

@@ -4,11 +4,11 @@
 //!
 //! A module uses only those below it in this list:
 //!
-//! - `rebuild` corrects the findings of the others after `init -restore`.
+//! - `rebuild` corrects the findings of the other modules after `init -restore`.
 //! - `network`, `hosts`, `servers`, `services`, `setup` and `migration` have the rules.
 //! - `records` compares the records of enrolled hosts with the members and voters.
-//! - `finding` is their result.
-//! - [`report`] is their input.
+//! - `finding` has the result of the rules.
+//! - [`report`] has the input of the rules.
 
 mod finding;
 mod hosts;
@@ -33,12 +33,13 @@ use report::{Survey, is_expected};
 pub use services::own_connections;
 pub use setup::reminders;
 
-/// All findings that the caller may read, faults first. Equal ones of several nodes become one.
+/// All findings that the caller may read, faults first. Findings that differ only in their nodes
+/// and services are merged.
 pub fn diagnose(survey: &Survey, may_read: &dyn Fn(&Finding) -> bool) -> Diagnosis {
     diagnose_hosts(survey, None, may_read)
 }
 
-/// The same with the records of enrolled hosts, if the leader has sent them.
+/// Like [`diagnose`], but also checks the records of enrolled hosts, if the leader has sent them.
 #[doc(hidden)]
 pub fn diagnose_hosts(
     survey: &Survey,
@@ -54,7 +55,9 @@ pub fn diagnose_hosts(
         servers::examine(survey, &mut found);
         services::examine(survey, &mut found);
         migration::examine(survey, &mut found);
-        enrolled.inspect(|hosts| records::examine(survey, hosts, &mut found));
+        if let Some(hosts) = enrolled {
+            records::examine(survey, hosts, &mut found);
+        }
     } else {
         found.extend(servers::last_voter(survey));
     }
@@ -63,7 +66,8 @@ pub fn diagnose_hosts(
     hosts::configuration(survey, &mut found);
     servers::failed_snapshots(survey, &mut found);
     setup::examine(survey, &mut found);
-    // DNS uses the token of its host, so `join` repairs both.
+    // DNS uses the token of its host. If that token is missing, `join` repairs DNS too, so
+    // `dns-denied` is left out.
     let tokenless = found.iter().filter(|f| f.id == HOST_TOKEN && may_read(f));
     let tokenless = tokenless.flat_map(|f| f.nodes.clone()).collect();
     found.retain(|f| f.id != DNS_DENIED || f.nodes.is_disjoint(&tokenless));

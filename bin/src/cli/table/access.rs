@@ -3,18 +3,18 @@
 use super::{Ask, Operands::Any, Spec, ask, client::FORMAT};
 use crate::flag::{Flag, many, one, switch};
 
-/// What a command works with.
+/// The kind of ACL object that a command works with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Thing {
+pub(crate) enum AclKind {
     /// Rules with a name.
     Policy,
     /// Several policies with a name.
     Role,
-    /// What clients send.
+    /// The secret that clients send with their requests.
     Token,
-    /// An auth method: it says whose tokens count.
+    /// An auth method, which says whose bearer tokens are accepted for a login.
     Method,
-    /// A binding rule: it says what their owners may do.
+    /// A binding rule, which says what permissions a login gets.
     Rule,
 }
 
@@ -22,29 +22,30 @@ pub(crate) enum Thing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Acl {
     Bootstrap,
-    Create(Thing),
-    Delete(Thing),
-    List(Thing),
-    Read(Thing),
-    Update(Thing),
+    Create(AclKind),
+    Delete(AclKind),
+    List(AclKind),
+    Read(AclKind),
+    Update(AclKind),
     Clone,
     SetAgentToken,
     ListTemplates,
     ReadTemplate,
     /// Show the rules that a templated policy has with a variable.
     PreviewTemplate,
-    /// Show policies that allow what programs do.
+    /// Suggest policies that allow the requests that programs were seen to make.
     Suggest,
-    /// Rewrite old rules.
+    /// Translate legacy rules, from before Consul 1.4.
     Translate,
-    /// Get a token for one of another system.
+    /// Exchange a bearer token of another system, such as a JWT, for an ACL token.
     Login,
-    /// Delete such a token.
+    /// Delete a token that a login has created.
     Logout,
 }
 
 pub(super) const META: &[Flag] = &[switch("meta", "Also show the hash and the Raft indexes.")];
-const ID: &[Flag] = &[one("id", "id", "The ID, or a unique prefix of it.")];
+const ID: &[Flag] =
+    &[one("id", "id", "ID of the policy, role or binding rule, or a unique prefix of the ID.")];
 const ACCESSOR: &[Flag] = &[
     one("accessor-id", "id", "Accessor ID of the token, or a unique prefix of it."),
     one("id", "id", "Alias of -accessor-id."),
@@ -143,13 +144,22 @@ const MERGE: &[Flag] = &[
 const METHOD: &[Flag] = &[
     one("name", "name", "Name of the auth method."),
     one("display-name", "text", "Display name of the auth method."),
-    one("max-token-ttl", "time", "TTL of its tokens, at least 1m. Default: no expiry."),
+    one(
+        "max-token-ttl",
+        "time",
+        "TTL of the tokens that logins create, at least 1m. Default: no expiry.",
+    ),
     one(
         "token-locality",
         "local|global",
-        "Whether its tokens are local, or valid in all datacenters. Default local.",
+        "Whether the tokens that logins create are local, or valid in all datacenters. \
+         Default local.",
     ),
-    one("token-name-format", "text", "Name of its tokens. ${value.NAME} interpolates a claim."),
+    one(
+        "token-name-format",
+        "text",
+        "Name of the tokens that logins create. ${value.NAME} interpolates a claim.",
+    ),
     one("config", "json|@file|-", "Configuration of the auth method, in JSON."),
     one("kubernetes-host", "url", "For type kubernetes: URL of the API server."),
     one("kubernetes-ca-cert", "pem|@file", "CA certificate of the Kubernetes API server."),
@@ -176,8 +186,8 @@ const RULE: &[Flag] = &[
     one(
         "bind-name",
         "name",
-        "Name of that service, node, role or policy. ${value.NAME} interpolates a claim of the \
-         login.",
+        "Name of the service, node, role or policy that a login gets. ${value.NAME} interpolates \
+         a claim of the login.",
     ),
     one("selector", "filter", "Expression that selects logins. Default: all logins."),
 ];
@@ -208,32 +218,40 @@ const fn acl(name: &'static str, action: Acl, flags: &'static [&'static [Flag]])
 
 const OWN_TOKEN: &[Flag] = &[switch("self", "Show the token that this command uses.")];
 const EXPANDED: &[Flag] =
-    &[switch("expanded", "Also show the rules of its policies, roles and identities.")];
+    &[switch("expanded", "Also show the rules of the token's policies, roles and identities.")];
 
 pub(super) const ROWS: &[Spec] = &[
-    acl("acl auth-method create", Acl::Create(Thing::Method), &[METHOD_TYPE, METHOD, DESCRIPTION]),
-    acl("acl auth-method delete", Acl::Delete(Thing::Method), &[METHOD_NAME]),
-    acl("acl auth-method list", Acl::List(Thing::Method), &[]),
-    acl("acl auth-method read", Acl::Read(Thing::Method), &[METHOD_NAME]),
-    acl("acl auth-method update", Acl::Update(Thing::Method), &[METHOD, DESCRIPTION, NO_MERGE]),
-    acl("acl binding-rule create", Acl::Create(Thing::Rule), &[RULE_METHOD, RULE, DESCRIPTION]),
-    acl("acl binding-rule delete", Acl::Delete(Thing::Rule), &[ID]),
-    acl("acl binding-rule list", Acl::List(Thing::Rule), &[RULE_METHOD]),
-    acl("acl binding-rule read", Acl::Read(Thing::Rule), &[ID]),
-    acl("acl binding-rule update", Acl::Update(Thing::Rule), &[ID, RULE, DESCRIPTION, NO_MERGE]),
+    acl(
+        "acl auth-method create",
+        Acl::Create(AclKind::Method),
+        &[METHOD_TYPE, METHOD, DESCRIPTION],
+    ),
+    acl("acl auth-method delete", Acl::Delete(AclKind::Method), &[METHOD_NAME]),
+    acl("acl auth-method list", Acl::List(AclKind::Method), &[]),
+    acl("acl auth-method read", Acl::Read(AclKind::Method), &[METHOD_NAME]),
+    acl("acl auth-method update", Acl::Update(AclKind::Method), &[METHOD, DESCRIPTION, NO_MERGE]),
+    acl("acl binding-rule create", Acl::Create(AclKind::Rule), &[RULE_METHOD, RULE, DESCRIPTION]),
+    acl("acl binding-rule delete", Acl::Delete(AclKind::Rule), &[ID]),
+    acl("acl binding-rule list", Acl::List(AclKind::Rule), &[RULE_METHOD]),
+    acl("acl binding-rule read", Acl::Read(AclKind::Rule), &[ID]),
+    acl("acl binding-rule update", Acl::Update(AclKind::Rule), &[ID, RULE, DESCRIPTION, NO_MERGE]),
     acl("acl bootstrap", Acl::Bootstrap, &[FORMAT]).takes(Any("[file|-]")),
-    acl("acl policy create", Acl::Create(Thing::Policy), &[NAME, DESCRIPTION, RULES]),
-    acl("acl policy delete", Acl::Delete(Thing::Policy), &[ID, NAME]),
-    acl("acl policy list", Acl::List(Thing::Policy), &[]),
-    acl("acl policy read", Acl::Read(Thing::Policy), &[ID, NAME]),
-    acl("acl policy update", Acl::Update(Thing::Policy), &[ID, NAME, DESCRIPTION, RULES, NO_MERGE]),
-    acl("acl role create", Acl::Create(Thing::Role), &[NAME, DESCRIPTION, GRANTS]),
-    acl("acl role delete", Acl::Delete(Thing::Role), &[ID, NAME]),
-    acl("acl role list", Acl::List(Thing::Role), &[]),
-    acl("acl role read", Acl::Read(Thing::Role), &[ID, NAME]),
+    acl("acl policy create", Acl::Create(AclKind::Policy), &[NAME, DESCRIPTION, RULES]),
+    acl("acl policy delete", Acl::Delete(AclKind::Policy), &[ID, NAME]),
+    acl("acl policy list", Acl::List(AclKind::Policy), &[]),
+    acl("acl policy read", Acl::Read(AclKind::Policy), &[ID, NAME]),
+    acl(
+        "acl policy update",
+        Acl::Update(AclKind::Policy),
+        &[ID, NAME, DESCRIPTION, RULES, NO_MERGE],
+    ),
+    acl("acl role create", Acl::Create(AclKind::Role), &[NAME, DESCRIPTION, GRANTS]),
+    acl("acl role delete", Acl::Delete(AclKind::Role), &[ID, NAME]),
+    acl("acl role list", Acl::List(AclKind::Role), &[]),
+    acl("acl role read", Acl::Read(AclKind::Role), &[ID, NAME]),
     acl(
         "acl role update",
-        Acl::Update(Thing::Role),
+        Acl::Update(AclKind::Role),
         &[ID, NAME, DESCRIPTION, GRANTS, CHANGE_TEMPLATES, NO_MERGE],
     ),
     acl("acl set-agent-token", Acl::SetAgentToken, &[]).takes(Any("<kind> <token>")),
@@ -244,15 +262,15 @@ pub(super) const ROWS: &[Spec] = &[
     acl("acl token clone", Acl::Clone, &[ACCESSOR, DESCRIPTION, FORMAT]),
     acl(
         "acl token create",
-        Acl::Create(Thing::Token),
+        Acl::Create(AclKind::Token),
         &[DESCRIPTION, GRANTS, ROLES, NEW_TOKEN, TOKEN_NAME],
     ),
-    acl("acl token delete", Acl::Delete(Thing::Token), &[ACCESSOR]),
-    acl("acl token list", Acl::List(Thing::Token), &[]),
-    acl("acl token read", Acl::Read(Thing::Token), &[ACCESSOR, OWN_TOKEN, EXPANDED]),
+    acl("acl token delete", Acl::Delete(AclKind::Token), &[ACCESSOR]),
+    acl("acl token list", Acl::List(AclKind::Token), &[]),
+    acl("acl token read", Acl::Read(AclKind::Token), &[ACCESSOR, OWN_TOKEN, EXPANDED]),
     acl(
         "acl token update",
-        Acl::Update(Thing::Token),
+        Acl::Update(AclKind::Token),
         &[ACCESSOR, DESCRIPTION, GRANTS, ROLES, MERGE, CHANGE_TEMPLATES, TOKEN_NAME],
     ),
     acl("acl translate-rules", Acl::Translate, &[TRANSLATE]).takes(Any("<rules|@file|->")),

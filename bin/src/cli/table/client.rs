@@ -1,4 +1,4 @@
-//! The commands that ask an agent, and the small ones that do not.
+//! The flags of most commands that ask an agent, and of small local commands such as `keygen`.
 
 use super::{
     Action, Ask,
@@ -22,14 +22,26 @@ pub(super) const CLIENT: &[Flag] = &[
         "CA certificate to trust for HTTPS. Can also be set with CONSUL_CACERT. Default: the \
          system's CAs.",
     ),
-    one("ca-path", "dir", "Directory of CA certificates for HTTPS, or CONSUL_CAPATH."),
-    one("client-cert", "path", "Client certificate for HTTPS, or CONSUL_CLIENT_CERT."),
-    one("client-key", "path", "Private key of -client-cert, or CONSUL_CLIENT_KEY."),
+    one(
+        "ca-path",
+        "dir",
+        "Directory of CA certificates for HTTPS. Can also be set with CONSUL_CAPATH.",
+    ),
+    one(
+        "client-cert",
+        "path",
+        "Client certificate for HTTPS. Can also be set with CONSUL_CLIENT_CERT.",
+    ),
+    one(
+        "client-key",
+        "path",
+        "Private key of -client-cert. Can also be set with CONSUL_CLIENT_KEY.",
+    ),
     one(
         "tls-server-name",
         "name",
-        "Name to verify in the agent's TLS certificate, or CONSUL_TLS_SERVER_NAME. Default: the \
-         host of -http-addr.",
+        "Name to verify in the agent's TLS certificate. Can also be set with \
+         CONSUL_TLS_SERVER_NAME. Default: the host of -http-addr.",
     ),
     one("token-file", "path", "File with the ACL token. It overrides -token."),
 ];
@@ -84,8 +96,18 @@ const REGISTER: &[Flag] = &[
         "name=address",
         "Tagged address of the instance, such as lan=10.0.0.7:80. May be repeated.",
     ),
-    one("user", "name", "The mesh proxy takes the processes of this user for the service."),
-    one("unit", "name", "The same for the processes of this systemd unit."),
+    one(
+        "user",
+        "name",
+        "Unix user that runs the service. Its outgoing mesh connections get the service's \
+         identity.",
+    ),
+    one(
+        "unit",
+        "name",
+        "The systemd unit that runs the service. Its outgoing mesh connections get the \
+         service's identity.",
+    ),
     one("kind", "kind", ""),
 ];
 
@@ -165,10 +187,10 @@ const HISTORY: &[Flag] = &[
     one(
         "since",
         "time",
-        "Show later changes only. Write the time like 1h (an hour ago), 03:12, or \
+        "Show only the changes after this time. Write the time like 1h (an hour ago), 03:12, or \
          '2026-12-24 18:00'.",
     ),
-    one("until", "time", "Show earlier changes only."),
+    one("until", "time", "Show only the changes before this time, written as for -since."),
     one("node", "name", "Show only the changes on this node."),
 ];
 
@@ -236,8 +258,8 @@ const SAVED: &[Flag] = &[
     one(
         "snapshot",
         "path",
-        "Read this snapshot, or the scheduled ones in this directory. Default with -at and for \
-         'kv revert': those of this server.",
+        "Read the keys from this snapshot file, or from the scheduled snapshots in this \
+         directory. Without it, -at and 'kv revert' read the scheduled snapshots of this server.",
     ),
     one(
         "at",
@@ -250,7 +272,8 @@ const SAVED: &[Flag] = &[
 const KV_REVERT: &[Flag] = &[
     switch(
         "recurse",
-        "Bring back the deleted keys with this prefix. With -at or one file, also changed ones.",
+        "Bring back the deleted keys with this prefix. If -at or -snapshot selects one \
+         snapshot, also revert the keys that have changed.",
     ),
     switch("list", "List the versions of the key in the snapshots, and write nothing."),
     switch("dry-run", "Show which keys would be written, and write nothing."),
@@ -321,7 +344,7 @@ const AUTOPILOT: &[Flag] = &[
         "time",
         "Time that a new server must be healthy before it becomes a voter.",
     ),
-    // They have no effect in the free edition of Consul, either.
+    // These flags are accepted and ignored, as in the free edition of Consul.
     one("redundancy-zone-tag", "name", ""),
     switch("disable-upgrade-migration", ""),
     one("upgrade-version-tag", "name", ""),
@@ -349,7 +372,7 @@ const CERTIFICATE: &[Flag] = &[
     one("days", "days", "Lifetime of the certificate. Default 365."),
     one("dc", "name", "Datacenter. Default dc1."),
     one("domain", "name", "Domain of the cluster. Default consul."),
-    one("node", "name", "With -server: also the name NODE.server.DATACENTER.DOMAIN."),
+    one("node", "name", "With -server: add the DNS SAN NODE.server.DATACENTER.DOMAIN."),
     many("additional-dnsname", "name", "Additional DNS SAN. localhost is always included."),
     many("additional-ipaddress", "address", "Additional IP SAN. 127.0.0.1 is always included."),
 ];
@@ -366,12 +389,17 @@ const SUGGEST: &[Flag] = &[
 
 const RESTORE: &[Flag] = &[
     switch("bootstrap", "Restore onto new servers with ACLs that have no token yet."),
-    many("accept", "name", "Accept a loss that 'snapshot inspect' names. May be repeated."),
+    many(
+        "accept",
+        "name",
+        "Restore a snapshot of Consul although this feature is lost. 'snapshot inspect' lists \
+         the names. May be repeated.",
+    ),
 ];
 
 const INSPECT: &[Flag] = &[
     switch("kvdetails", "Also show the number and size of the KV keys, by prefix."),
-    one("kvdepth", "number", "With -kvdetails: path segments of a prefix. Default 2."),
+    one("kvdepth", "number", "With -kvdetails: group keys by this many path segments. Default 2."),
     one("kvfilter", "prefix", "With -kvdetails: count only the keys with this prefix."),
 ];
 
@@ -403,7 +431,7 @@ pub(super) const ROWS: &[Spec] = &[
     ask("operator autopilot get-config", Ask::AutopilotShow, &[READ]),
     ask("operator autopilot set-config", Ask::AutopilotChange, &[AUTOPILOT, READ]),
     ask("operator autopilot state", Ask::AutopilotState, &[FORMAT, READ]),
-    ask("operator bootstrap status", Ask::Operator, &[]),
+    ask("operator bootstrap status", Ask::BootstrapStatus, &[]),
     ask("operator raft list-peers", Ask::RaftPeers, &[READ]),
     ask("operator raft recover", Ask::RaftRecover, &[RECOVER]),
     ask("operator raft remove-peer", Ask::RaftRemove, &[REMOVE_PEER, READ]),

@@ -11,16 +11,16 @@ use crate::flag::{Flag, many, one, switch};
 
 /// What a command does with intentions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rule {
+pub(crate) enum IntentionCommand {
     /// Say whether a service may connect to another one.
     Check,
     Create,
     Delete,
     Get,
     List,
-    /// List those about a service.
+    /// List the intentions that match a service.
     Match,
-    /// Show rules for what proxies have seen.
+    /// Suggest intentions for the connections that proxies have seen.
     Suggest,
 }
 
@@ -39,7 +39,7 @@ const MATCH: &[Flag] = &[
 
 /// What a command does with config entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Document {
+pub(crate) enum ConfigCommand {
     Delete,
     List,
     Read,
@@ -110,13 +110,17 @@ const PROXY_FLAGS: &[Flag] = &[
 const CA_FLAGS: &[Flag] = &[
     one("config-file", "file", "The new CA configuration, in JSON."),
     one("private-key", "file", "The private key of your own CA: PEM, DER or PKCS#12."),
-    one("root-cert", "file", "Its certificates, if they are not in the same file."),
+    one(
+        "root-cert",
+        "file",
+        "The certificates of your own CA, if they are not in the file of -private-key.",
+    ),
     one("password-file", "file", "The password of a PKCS#12 file."),
 ];
 
 const PREPARE: &[Flag] = &[
     one("user", "name", "User that runs the proxy."),
-    switch("remove", "Undo the setup. A reboot undoes it, too."),
+    switch("remove", "Remove the virtual addresses from this host. A reboot removes them, too."),
 ];
 
 const PAIR: Operands = Any("<source> <destination>");
@@ -124,19 +128,20 @@ const PAIR: Operands = Any("<source> <destination>");
 pub(super) const ROWS: &[Spec] = &[
     ask("acme", Ask::Acme, &[]),
     ask("certificate", Ask::Certificate, &[FILES]).takes(Any("<service>")),
-    ask("config delete", Ask::Config(Document::Delete), &[KIND, NAME, FILENAME, CAS, READ]),
-    ask("config list", Ask::Config(Document::List), &[KIND, FILTER, READ]),
-    ask("config read", Ask::Config(Document::Read), &[KIND, NAME, READ]),
-    ask("config write", Ask::Config(Document::Write), &[CAS, READ]).takes(Any("<file|->")),
+    ask("config delete", Ask::Config(ConfigCommand::Delete), &[KIND, NAME, FILENAME, CAS, READ]),
+    ask("config list", Ask::Config(ConfigCommand::List), &[KIND, FILTER, READ]),
+    ask("config read", Ask::Config(ConfigCommand::Read), &[KIND, NAME, READ]),
+    ask("config write", Ask::Config(ConfigCommand::Write), &[CAS, READ]).takes(Any("<file|->")),
     ask("connect ca get-config", Ask::CaShow, &[READ]),
     ask("connect ca set-config", Ask::CaChange, &[CA_FLAGS]),
     run("connect prepare", Action::Prepare, &[PREPARE]),
     run("connect proxy", Action::Proxy, &[PROXY_FLAGS]),
-    ask("intention check", Ask::Intention(Rule::Check), &[READ]).takes(PAIR),
-    ask("intention create", Ask::Intention(Rule::Create), &[CREATE, READ]).takes(PAIR),
-    ask("intention delete", Ask::Intention(Rule::Delete), &[READ]).takes(PAIR),
-    ask("intention get", Ask::Intention(Rule::Get), &[READ]).takes(PAIR),
-    ask("intention list", Ask::Intention(Rule::List), &[READ]),
-    ask("intention match", Ask::Intention(Rule::Match), &[MATCH, READ]).takes(Any("<service>")),
-    ask("intention suggest", Ask::Intention(Rule::Suggest), &[FORMAT, READ]),
+    ask("intention check", Ask::Intention(IntentionCommand::Check), &[READ]).takes(PAIR),
+    ask("intention create", Ask::Intention(IntentionCommand::Create), &[CREATE, READ]).takes(PAIR),
+    ask("intention delete", Ask::Intention(IntentionCommand::Delete), &[READ]).takes(PAIR),
+    ask("intention get", Ask::Intention(IntentionCommand::Get), &[READ]).takes(PAIR),
+    ask("intention list", Ask::Intention(IntentionCommand::List), &[READ]),
+    ask("intention match", Ask::Intention(IntentionCommand::Match), &[MATCH, READ])
+        .takes(Any("<service>")),
+    ask("intention suggest", Ask::Intention(IntentionCommand::Suggest), &[FORMAT, READ]),
 ];

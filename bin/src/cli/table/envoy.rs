@@ -24,9 +24,14 @@ const FLAGS: &[Flag] = &[
     one(
         "grpc-ca-file",
         "path",
-        "CA certificate for the agent's gRPC port, or CONSUL_GRPC_CACERT. Default: -ca-file.",
+        "CA certificate for the agent's gRPC port. Can also be set with CONSUL_GRPC_CACERT. \
+         Default: -ca-file.",
     ),
-    one("grpc-ca-path", "dir", "Directory of CA certificates for gRPC, or CONSUL_GRPC_CAPATH."),
+    one(
+        "grpc-ca-path",
+        "dir",
+        "Directory of CA certificates for gRPC. Can also be set with CONSUL_GRPC_CAPATH.",
+    ),
     one("grpc-client-cert", "path", "Client certificate that Envoy presents to the agent."),
     one("grpc-client-key", "path", "Private key of -grpc-client-cert."),
     one(
@@ -58,7 +63,7 @@ const FLAGS: &[Flag] = &[
     switch("register", ""),
     one("service", "name", ""),
     one("wan-address", "address", ""),
-    // The agent refuses all but the default ones.
+    // The agent accepts only the default namespace and partition.
     one("namespace", "name", ""),
     one("partition", "name", ""),
 ];

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{Object, Requests};
 use crate::{
-    cli::table::access::Thing,
+    cli::table::access::AclKind,
     client::{
         error::{CommandResult, Context as _, refuse},
         http::reason,
@@ -27,7 +27,8 @@ const KUBERNETES: &[(&str, &str)] = &[
 ];
 
 impl Requests<'_> {
-    /// Sets the configuration of an auth method. `is_new`: some flags are required.
+    /// Sets the configuration of an auth method from the flags. A new method (`is_new`) of type
+    /// `kubernetes` needs either `-config` or all `-kubernetes-*` flags.
     pub(super) fn fill_config(&self, object: &mut Object, is_new: bool) -> CommandResult<()> {
         if let Some(argument) = self.p.given("config") {
             let text = kv::text(argument).context("Error loading configuration file")?;
@@ -52,7 +53,8 @@ impl Requests<'_> {
         let needed =
             |flag| self.p.given(flag).ok_or_else(|| format!("Missing required '-{flag}' flag"));
         let method = needed("method")?;
-        let (sink, from) = (needed("token-sink-file")?, needed("bearer-token-file")?);
+        let sink = needed("token-sink-file")?;
+        let from = needed("bearer-token-file")?;
         let bearer = net_tokio::base::input::read_text(from)
             .map_err(|e| format!("open {}: {}", printable(from, &[]), reason(&e)))?;
         if bearer.trim().is_empty() {
@@ -61,20 +63,20 @@ impl Requests<'_> {
         let unwritable = |e: io::Error| {
             format!("Error writing token to {}: {}", printable(sink, &[]), reason(&e))
         };
-        // First, so that no token is created that nobody gets.
+        // Create the file before the login, so that no token is created that cannot be saved.
         let new = format!("{sink}.new");
         let mut file = create_secret_file(sink, &new).map_err(unwritable)?;
         let meta: Value = self.p.pairs("meta").collect();
         let body = json!({ "AuthMethod": method, "BearerToken": bearer.trim(), "Meta": meta });
         let path = self.p.with_query("/v1/acl/login", &[]);
         let answer = self.client.post(&path, body.to_string()).await.map_err(|e| {
-            // Nothing was written to it.
+            // The temporary file is still empty, so it does no harm if it cannot be removed.
             let _ = fs::remove_file(&new);
             format!("Error logging in: {e}")
         })?;
         let token: Value = serde_json::from_slice(&answer)?;
         let secret = token["SecretID"].as_str().ok_or("the answer has no SecretID")?;
-        // Readers see the old secret or the new one.
+        // The rename is atomic, so readers see either the old secret or the new one.
         let kept = file.write_all(secret.as_bytes()).and_then(|()| fs::rename(&new, sink));
         kept.map_err(unwritable)?;
         Ok(String::new())
@@ -101,19 +103,19 @@ impl Requests<'_> {
         Ok(new + "\n")
     }
 
-    /// The rules of a token that has its own.
+    /// The rules that are embedded in a legacy token.
     async fn rules_of(&self, id: &str, is_secret: bool) -> CommandResult<String> {
         let step = "Error reading token";
         let token: Value = match is_secret {
             true => {
                 let secret = escape(id);
                 let found = self.get(&format!("/v1/acl/info/{secret}")).await;
-                // Errors contain the address.
+                // An error contains the URL, and the URL contains the secret.
                 found.map_err(|e| e.to_string().replace(&*secret, "<hidden>")).context(step)?
             }
             false => {
-                let id = self.whole_id(Thing::Token, id).await.context(step)?;
-                self.get(&Thing::Token.path(&id)).await.context(step)?
+                let id = self.whole_id(AclKind::Token, id).await.context(step)?;
+                self.get(&AclKind::Token.path(&id)).await.context(step)?
             }
         };
         let rules = token.get("Rules").or_else(|| token.get(0)?.get("Rules"));
@@ -127,7 +129,7 @@ fn create_secret_file(sink: &str, new: &str) -> io::Result<File> {
     if let Some(directory) = Path::new(sink).parent() {
         quorate_host::fs::create_dir_all(directory)?;
     }
-    // One that is left from a crash may be open to others.
+    // Do not reuse a file that a crash has left behind, because others may have access to it.
     match fs::remove_file(new) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
         _ => quorate_host::fs::create_new(new, 0o600),

@@ -6,7 +6,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::Value;
 
 use super::Object;
-use crate::{cli::table::access::Thing, client::kv::indented, text::printable};
+use crate::{cli::table::access::AclKind, client::kv::indented, text::printable};
 
 /// JSON, indented by four spaces.
 pub(super) fn json(value: &Value) -> String {
@@ -40,12 +40,14 @@ const OPTIONAL: [&str; 10] = [
 
 /// The titles and values of the fields, in the order in which they are shown. The name of a field
 /// is its title without spaces.
-fn fields(thing: Thing, object: &Object, with_meta: bool) -> Vec<(&'static str, String)> {
-    let own: &[&str] = match thing {
-        Thing::Token => &["AccessorID", "SecretID", "Name", "Description", "Local", "Auth Method"],
-        Thing::Policy => &["ID", "Name", "Description", "Datacenters"],
-        Thing::Role => &["ID", "Name", "Description"],
-        Thing::Method => &[
+fn fields(kind: AclKind, object: &Object, with_meta: bool) -> Vec<(&'static str, String)> {
+    let own: &[&str] = match kind {
+        AclKind::Token => {
+            &["AccessorID", "SecretID", "Name", "Description", "Local", "Auth Method"]
+        }
+        AclKind::Policy => &["ID", "Name", "Description", "Datacenters"],
+        AclKind::Role => &["ID", "Name", "Description"],
+        AclKind::Method => &[
             "Name",
             "Type",
             "DisplayName",
@@ -54,25 +56,29 @@ fn fields(thing: Thing, object: &Object, with_meta: bool) -> Vec<(&'static str, 
             "TokenLocality",
             "TokenNameFormat",
         ],
-        Thing::Rule => {
+        AclKind::Rule => {
             &["ID", "AuthMethod", "Description", "BindType", "BindName", "BindVars", "Selector"]
         }
     };
     let mut titles = own.to_vec();
-    if thing == Thing::Token {
+    if kind == AclKind::Token {
         titles.extend(["Create Time", "Expiration Time", "Legacy"]);
     }
     if with_meta {
-        titles.extend((!thing.is_for_logins()).then_some("Hash"));
+        if !kind.is_for_logins() {
+            titles.push("Hash");
+        }
         titles.extend(["Create Index", "Modify Index"]);
     }
     let value = |title: &str| {
         let text = text(object, &title.replace(' ', ""));
-        match text.strip_suffix('Z').filter(|_| title.ends_with(" Time")) {
-            // As Go prints it.
-            Some(time) => format!("{} +0000 UTC", time.replace('T', " ")),
-            None if title == "Hash" => store::hex(&STANDARD.decode(text).unwrap_or_default()),
-            None => text,
+        match text.strip_suffix('Z') {
+            // Print times in Go's default format, as Consul does.
+            Some(time) if title.ends_with(" Time") => {
+                format!("{} +0000 UTC", time.replace('T', " "))
+            }
+            _ if title == "Hash" => store::hex(&STANDARD.decode(text).unwrap_or_default()),
+            _ => text,
         }
     };
     let all = titles.into_iter().map(|title| (title, value(title)));
@@ -115,7 +121,7 @@ fn grants(object: &Object, indent: &str) -> String {
     out
 }
 
-/// A line for each field. `width`: that of the titles.
+/// Formats a line for each field, with the titles padded to `width`.
 fn aligned(all: Vec<(&str, String)>, indent: &str, width: usize) -> String {
     let line = |(title, value): (&str, String)| {
         let gap = if title.len() >= width { " " } else { "" };
@@ -124,17 +130,17 @@ fn aligned(all: Vec<(&str, String)>, indent: &str, width: usize) -> String {
     all.into_iter().map(line).collect()
 }
 
-pub(super) fn one(thing: Thing, object: &Object, with_meta: bool) -> String {
-    let width = match thing {
-        Thing::Token => 18,
-        Thing::Method => 15,
+pub(super) fn one(kind: AclKind, object: &Object, with_meta: bool) -> String {
+    let width = match kind {
+        AclKind::Token => 18,
+        AclKind::Method => 15,
         _ => 14,
     };
-    let mut out = aligned(fields(thing, object, with_meta), "", width);
+    let mut out = aligned(fields(kind, object, with_meta), "", width);
     let rules = text(object, "Rules");
-    if thing == Thing::Method {
+    if kind == AclKind::Method {
         let _ = writeln!(out, "Config:\n{:#}", object.get("Config").unwrap_or(&Value::Null));
-    } else if thing == Thing::Policy || !rules.is_empty() {
+    } else if kind == AclKind::Policy || !rules.is_empty() {
         let _ = writeln!(out, "Rules:\n{rules}");
     }
     out + &grants(object, "") + &expansion(object, with_meta)
@@ -146,13 +152,13 @@ fn expansion(token: &Object, with_meta: bool) -> String {
     if !token.contains_key("ExpandedPolicies") {
         return out;
     }
-    for (field, title, thing) in
-        [("ExpandedRoles", "Role", Thing::Role), ("ExpandedPolicies", "Policy", Thing::Policy)]
+    for (field, title, kind) in
+        [("ExpandedRoles", "Role", AclKind::Role), ("ExpandedPolicies", "Policy", AclKind::Policy)]
     {
         let all = token.get(field).and_then(Value::as_array);
         for object in all.into_iter().flatten().filter_map(Value::as_object) {
             let _ = writeln!(out, "\n{title}:");
-            for line in one(thing, object, with_meta).lines() {
+            for line in one(kind, object, with_meta).lines() {
                 let _ = writeln!(out, "   {line}");
             }
         }
@@ -188,14 +194,14 @@ pub(super) fn template(object: &Object, with_meta: bool) -> String {
     out
 }
 
-/// All of a kind.
-pub(super) fn all(thing: Thing, all: &[Object], with_meta: bool) -> String {
-    if thing == Thing::Token {
-        return Vec::from_iter(all.iter().map(|token| one(thing, token, with_meta))).join("\n");
+/// Formats a list of ACL objects of one kind.
+pub(super) fn all(kind: AclKind, all: &[Object], with_meta: bool) -> String {
+    if kind == AclKind::Token {
+        return Vec::from_iter(all.iter().map(|token| one(kind, token, with_meta))).join("\n");
     }
-    let heading = if thing == Thing::Rule { "ID" } else { "Name" };
+    let heading = if kind == AclKind::Rule { "ID" } else { "Name" };
     let listed = |object| {
-        let mut rest = fields(thing, object, with_meta);
+        let mut rest = fields(kind, object, with_meta);
         rest.retain(|(title, _)| *title != heading);
         format!("{}:\n{}{}", text(object, heading), aligned(rest, "   ", 14), grants(object, "   "))
     };

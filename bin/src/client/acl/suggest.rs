@@ -1,4 +1,5 @@
-//! `acl suggest`: policies that allow what programs do, before the cluster is closed.
+//! `acl suggest`: policies that allow the requests seen so far, to apply before
+//! `acl.default_policy` changes to `deny`.
 
 use std::{fmt::Write as _, fs, path::Path};
 
@@ -11,7 +12,7 @@ use crate::{
     text::printable,
 };
 
-/// The accessor of those who have no token.
+/// The accessor ID of the anonymous token, which requests without a token use.
 const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
 
 /// A policy for a token.

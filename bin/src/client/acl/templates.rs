@@ -7,7 +7,7 @@ use store::text::{Entry, Tree, hcl};
 
 use super::{APPEND, Object, Requests, show};
 use crate::{
-    cli::table::access::Thing,
+    cli::table::access::AclKind,
     client::{
         error::{CommandResult, Context as _, refuse},
         kv,
@@ -15,7 +15,7 @@ use crate::{
     text::{escape, printable},
 };
 
-/// The field of tokens and roles.
+/// The JSON field in which tokens and roles list their templated policies.
 pub(super) const FIELD: &str = "TemplatedPolicies";
 const FILE_FORM: &str = r#"write TemplatedPolicy "builtin/service" { Name = "web" }"#;
 
@@ -48,13 +48,13 @@ impl Requests<'_> {
         let path = self.p.with_query(&path("preview", name), &[]);
         let answer = self.client.post(&path, policy["TemplateVariables"].to_string()).await;
         let answer = answer.context("Failed to generate the templated policy preview")?;
-        Ok(self.shown(Thing::Policy, serde_json::from_slice(&answer)?))
+        Ok(self.shown(AclKind::Policy, serde_json::from_slice(&answer)?))
     }
 
     /// Changes the templated policies of a token or role as the flags say.
-    pub(super) fn fill_templates(&self, thing: Thing, object: &mut Object) -> CommandResult<()> {
+    pub(super) fn fill_templates(&self, kind: AclKind, object: &mut Object) -> CommandResult<()> {
         // Like `-policy-name`, the plain flags add to a role, and replace what a token has.
-        let plain_replaces = thing == Thing::Token && !self.p.is_on("merge-policies");
+        let plain_replaces = kind == AclKind::Token && !self.p.is_on("merge-policies");
         let known = object.get(FIELD).and_then(Value::as_array);
         let mut all = known.cloned().unwrap_or_default();
         let mut added = Vec::new();

@@ -1,5 +1,5 @@
-//! Envoy's bootstrap file, in version 3 of its API: the way to the agent, and what cannot come from
-//! there, such as the admin interface and metrics.
+//! Envoy's bootstrap file, in version 3 of its API. It says how to reach the agent, and has the
+//! settings that xDS cannot deliver, such as the admin interface and metrics.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
@@ -29,11 +29,11 @@ const UPSTREAM_TAGS: [(&str, &str); 4] = [
     ("consul.upstream.datacenter", r"^tcp\.((?:service|query)_[^.@]+@([^.]+)\.)"),
 ];
 
-/// The whole file. `token`: what Envoy sends to the agent.
+/// Builds the bootstrap file. `token` is the ACL token that Envoy sends to the agent.
 pub(super) fn file(
     p: &Parsed,
     proxy: &Proxy,
-    way: &XdsEndpoint,
+    xds: &XdsEndpoint,
     token: &str,
 ) -> CommandResult<Value> {
     if proxy.text("envoy_bootstrap_json_tpl").is_some() {
@@ -44,7 +44,7 @@ pub(super) fn file(
     }
     let (admin, to_admin) = admin_addresses(p.given("admin-bind").unwrap_or("localhost:19000"))?;
     let mut listeners = admin_listeners(p, proxy)?;
-    let mut clusters = vec![agent(way)?];
+    let mut clusters = vec![agent(xds)?];
     if !listeners.is_empty() {
         clusters.push(cluster(ADMIN, &to_admin));
     }
@@ -70,7 +70,8 @@ pub(super) fn file(
                 }],
             },
         },
-        // The default is too small for long names of services in other datacenters.
+        // Envoy's default size limit for regular expressions is too small for long names of
+        // services in other datacenters.
         "layered_runtime": {
             "layers": [{ "name": "base", "static_layer": { REGEX_SIZE: 4096 } }],
         },
@@ -165,9 +166,10 @@ fn cluster(name: &str, address: &Value) -> Value {
     })
 }
 
-/// The cluster of the agent. It is the first one: quorate's own proxy reads it, too.
-fn agent(way: &XdsEndpoint) -> CommandResult<Value> {
-    let address = match &way.endpoint {
+/// The Envoy cluster that leads to the agent. It must be the first cluster in the file, because
+/// quorate's own proxy looks for it there.
+fn agent(xds: &XdsEndpoint) -> CommandResult<Value> {
+    let address = match &xds.endpoint {
         Endpoint::Unix(path) => json!({ "pipe": { "path": path.to_string_lossy() } }),
         Endpoint::Tcp { host, port } => socket(match host.parse::<IpAddr>() {
             Ok(ip) => SocketAddr::new(ip, *port),
@@ -178,13 +180,13 @@ fn agent(way: &XdsEndpoint) -> CommandResult<Value> {
     let http2 = json!({ "explicit_http_config": { "http2_protocol_options": {} } });
     cluster["typed_extension_protocol_options"][format!("envoy.{HTTP_OPTIONS}")] =
         typed(HTTP_OPTIONS, http2);
-    if let Some(cas) = &way.cas {
+    if let Some(cas) = &xds.cas {
         let text = |pem: &String| json!({ "inline_string": pem });
         let mut common = json!({
             "tls_params": { "tls_maximum_protocol_version": "TLSv1_3" },
             "validation_context": { "trusted_ca": text(cas) },
         });
-        if let Some((certificate, key)) = &way.own {
+        if let Some((certificate, key)) = &xds.own {
             common["tls_certificates"] =
                 json!([{ "certificate_chain": text(certificate), "private_key": text(key) }]);
         }
@@ -211,7 +213,7 @@ fn admin_listeners(p: &Parsed, proxy: &Proxy) -> CommandResult<Vec<Value>> {
     let mut listeners = Vec::new();
     for ((name, address), mut wanted, page) in all {
         let Some(address) = address else { continue };
-        // Other methods change the proxy.
+        // Allow only GET, because other methods of the admin API change the proxy.
         wanted["headers"] = json!([{ "name": ":method", "string_match": { "exact": "GET" } }]);
         let route =
             json!({ "match": wanted, "route": { "cluster": ADMIN, "prefix_rewrite": page } });
@@ -248,7 +250,8 @@ fn sinks(proxy: &Proxy) -> CommandResult<Vec<Value>> {
         [("envoy_statsd_url", "StatsdSink"), ("envoy_dogstatsd_url", "DogStatsdSink")]
     {
         let Some(given) = proxy.text(name) else { continue };
-        // As in Consul, the host can have an address of its own in a variable.
+        // As in Consul, the URL or its IP address can come from an environment variable, so that it
+        // can differ between hosts.
         let url = match given.strip_prefix('$') {
             Some(variable) => std::env::var(variable.trim_matches(['{', '}'])).unwrap_or_default(),
             None => given.replace("${HOST_IP}", &std::env::var("HOST_IP").unwrap_or_default()),

@@ -17,7 +17,7 @@ use net_tokio::base::input::{read_file, read_text};
 const DEFAULT: &str = "127.0.0.1:8502";
 const HTTPS: &str = "https://";
 
-/// See the module documentation.
+/// The gRPC address of the agent, and the certificates that Envoy needs for it.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct XdsEndpoint {
     pub(super) endpoint: Endpoint,
@@ -54,7 +54,8 @@ impl XdsEndpoint {
             let end = address.rsplit_once(':').map(|(_, port)| format!(":{port}"));
             urls.iter().any(|url| end.as_ref().is_some_and(|end| url.ends_with(end)))
         };
-        // Nomad passes a Unix socket, and does not say to which port it leads.
+        // An address without a scheme, or Nomad's Unix socket, does not say whether it has TLS.
+        // Infer that from the CA flags and from the agent's ports.
         let lower = address.to_ascii_lowercase();
         let is_tls = lower.starts_with(HTTPS)
             || !lower.starts_with("http://")
@@ -68,7 +69,8 @@ impl XdsEndpoint {
             "the agent's gRPC port has TLS, but no authority is named; set -grpc-ca-file (in \
              Nomad: consul.grpc_ca_file)",
         )?;
-        // Never that of -client-cert: jobs can read this file, and Nomad passes its own key.
+        // Never fall back to -client-cert: Nomad passes its own key there, and its jobs can read
+        // the bootstrap file.
         let own = match (p.given("grpc-client-cert"), p.given("grpc-client-key")) {
             (Some(certificate), Some(key)) => Some((pem(certificate)?, pem(key)?)),
             (None, None) => None,

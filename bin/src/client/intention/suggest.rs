@@ -28,7 +28,7 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     Ok(output::print(&script(&found, p.given("datacenter"), datacenters.len() > 1)))
 }
 
-/// A word for a shell.
+/// Quotes a word for a shell, if necessary.
 fn quoted(word: &str) -> String {
     match word.chars().all(|c| c.is_ascii_alphanumeric() || "-_.=".contains(c)) {
         true => word.to_owned(),
@@ -40,11 +40,13 @@ fn quoted(word: &str) -> String {
 fn create(rule: &SuggestedIntention, datacenter: Option<&str>) -> String {
     let mut words = Vec::from_iter(datacenter.map(|name| format!("-datacenter={name}")));
     if rule.action == "deny" {
-        // There may be one that allows everything.
+        // `-replace` is needed because an intention that allows everything may exist already.
         words.extend(["-deny".to_owned(), "-replace".to_owned()]);
     }
     let names = [rule.source_name.clone(), rule.destination_name.clone()];
-    words.extend(names.iter().any(|name| name.starts_with('-')).then(|| "--".to_owned()));
+    if names.iter().any(|name| name.starts_with('-')) {
+        words.push("--".to_owned());
+    }
     let words: Vec<String> = words.iter().chain(&names).map(|word| quoted(word)).collect();
     format!("quorate intention create {}", words.join(" "))
 }
@@ -69,7 +71,7 @@ fn script(found: &Suggestion, datacenter: Option<&str>, has_others: bool) -> Str
     let (later, now): (Vec<_>, Vec<_>) =
         found.rules.iter().partition(|rule| rule.action == "deny" && has_others);
     for (n, rule) in (1..).zip(&now) {
-        // The rest must not be forbidden if an exception is missing.
+        // Chain the commands with `&&`, so that the final deny is skipped if an allow has failed.
         lines.push(create(rule, datacenter) + if n < now.len() { " &&" } else { "" });
     }
     for rule in later {
@@ -91,10 +93,13 @@ fn script(found: &Suggestion, datacenter: Option<&str>, has_others: bool) -> Str
         ("Left out, because the rules forbid them now", &pairs(true)),
         ("These rules stay, and allow more than was seen", &found.wider),
     ] {
-        lines.extend((!all.is_empty()).then(|| format!("# {title}:")));
+        if !all.is_empty() {
+            lines.push(format!("# {title}:"));
+        }
         lines.extend(all.iter().map(|text| format!("#   {text}")));
     }
-    // Names come from other members. A new line in one of them would end a comment.
+    // Escape each line: names come from other members, and a line end in a name would turn the rest
+    // of a comment into a command.
     text::lines(lines)
 }
 
@@ -106,7 +111,8 @@ mod tests {
 
     fn found() -> Suggestion {
         let rule = |from: &str, to: &str, action: &str| {
-            let (source_name, destination_name) = (from.into(), to.into());
+            let source_name = from.into();
+            let destination_name = to.into();
             let action = action.into();
             SuggestedIntention { source_name, destination_name, action }
         };

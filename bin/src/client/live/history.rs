@@ -8,7 +8,7 @@ use super::{Row, Table};
 
 /// How long a change is shown.
 const RECENT: SignedDuration = SignedDuration::from_mins(10);
-/// Longest text that is shown after it was replaced, in characters.
+/// A changed cell shows its old text only up to this many characters.
 const OLD_TEXT: usize = 24;
 
 /// The latest table, with the last change of each row.
@@ -28,7 +28,7 @@ struct TrackedRow {
 #[derive(Debug)]
 struct Change {
     at: Zoned,
-    /// The cells before it. `None`: the row is new.
+    /// The row's cells before the change. `None` if the row is new or removed.
     before: Option<Vec<String>>,
 }
 
@@ -37,7 +37,7 @@ impl History {
     pub(super) fn update(&mut self, table: Table, now: &Zoned) {
         let is_first = self.head.is_empty();
         self.head = table.head;
-        // Two rows can have the same name. Then their order counts.
+        // Rows with the same name are matched with their old versions in order.
         let mut old: HashMap<String, Vec<TrackedRow>> = HashMap::new();
         for known in self.rows.drain(..).rev() {
             old.entry(known.row.cells[0].clone()).or_default().push(known);
@@ -46,9 +46,8 @@ impl History {
             let change = match old.get_mut(&row.cells[0]).and_then(Vec::pop) {
                 None if is_first => None,
                 None => Some(Change { at: now.clone(), before: None }),
-                Some(known) if known.row.cells == row.cells => {
-                    known.change.filter(|_| !known.is_removed)
-                }
+                Some(known) if known.row.cells == row.cells && known.is_removed => None,
+                Some(known) if known.row.cells == row.cells => known.change,
                 Some(known) => Some(Change { at: now.clone(), before: Some(known.row.cells) }),
             };
             self.rows.push(TrackedRow { row, is_removed: false, change });
@@ -73,7 +72,7 @@ impl History {
         let mut all: Vec<_> = self.rows.iter().collect();
         if all.len() > limit {
             all.sort_by_cached_key(|known| {
-                let change = known.change.as_ref().filter(|_| known.is_recent(now));
+                let change = known.recent_change(now);
                 let age = change.map(|c| now.duration_since(&c.at));
                 (!known.row.is_problem, age.is_none(), age)
             });
@@ -85,13 +84,17 @@ impl History {
 }
 
 impl TrackedRow {
-    fn is_recent(&self, now: &Zoned) -> bool {
-        self.change.as_ref().is_some_and(|c| now.duration_since(&c.at) < RECENT)
+    fn recent_change(&self, now: &Zoned) -> Option<&Change> {
+        self.change.as_ref().filter(|c| now.duration_since(&c.at) < RECENT)
     }
 
-    /// The time of the last change, and the cells. Those that have changed say so.
+    fn is_recent(&self, now: &Zoned) -> bool {
+        self.recent_change(now).is_some()
+    }
+
+    /// The time of the last change, followed by the cells. Changed cells get a note like `(was 3)`.
     fn cells(&self, now: &Zoned) -> Vec<String> {
-        let change = self.change.as_ref().filter(|_| self.is_recent(now));
+        let change = self.recent_change(now);
         let at = change.map(|c| c.at.strftime("%H:%M:%S").to_string()).unwrap_or_default();
         let mut cells = self.row.cells.clone();
         match change.map(|c| c.before.as_ref()) {
@@ -162,7 +165,8 @@ mod tests {
     #[test]
     fn problems_and_changes_come_first_if_there_is_little_space() {
         let mut history = History::default();
-        let (a, d) = (("a", "alive"), ("d", "failed"));
+        let a = ("a", "alive");
+        let d = ("d", "failed");
         update(&mut history, 0, &[a, ("b", "alive"), ("c", "alive"), d]);
         update(&mut history, 1, &[a, ("b", "left"), ("c", "alive"), d]);
         update(&mut history, 2, &[a, ("b", "left"), ("c", "left"), d]);

@@ -11,7 +11,7 @@ use crate::{
 
 /// Opens the alternate screen, and hides the cursor.
 const OPEN: &str = "\x1b[?1049h\x1b[?25l";
-/// The opposite.
+/// Shows the cursor, and leaves the alternate screen.
 const CLOSE: &str = "\x1b[?25h\x1b[?1049l";
 /// Columns and lines if the terminal does not know its size.
 const DEFAULT_SIZE: (usize, usize) = (80, 24);
@@ -24,7 +24,7 @@ pub(super) struct Screen {
 }
 
 impl Screen {
-    /// Prepares the terminal. `None`: standard output is none, or one that cannot move its cursor.
+    /// Prepares the terminal. `None` if standard output is not a terminal that can move its cursor.
     pub(super) fn open() -> Option<Self> {
         let terminal = Terminal::open()?;
         put(OPEN);
@@ -54,7 +54,7 @@ impl Drop for Screen {
 
 /// The text that replaces the content of the screen. Lines that have changed are bold.
 fn frame(title: &str, history: &History, now: &Zoned, (columns, lines): (usize, usize)) -> String {
-    // Without the title and the names of the columns.
+    // The title and the column names take two lines.
     let space = lines.saturating_sub(2);
     let rows = history.rows(now, space);
     let cells: Vec<_> = rows.iter().map(|row| row.0.clone()).collect();

@@ -15,7 +15,7 @@ use crate::client::{
     keys::Entry,
 };
 
-/// The flags of both kinds of keys.
+/// The KV flags with which Consul's client marks the keys of a semaphore.
 const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
 
 /// The value of `PREFIX/.lock`.
@@ -50,7 +50,7 @@ impl Slot<'_> {
         format!("{}/{}", self.settings.prefix, self.session)
     }
 
-    /// Begins to wait for a slot.
+    /// Creates the key `PREFIX/SESSION`, which marks this process as a contender for a slot.
     pub(super) async fn enter(&self) -> CommandResult<()> {
         let flags = SEMAPHORE_FLAGS.to_string();
         let parameters = [("acquire", Some(&*self.session)), ("flags", Some(&*flags))];
@@ -78,7 +78,8 @@ impl Slot<'_> {
     /// Writes the list if it has not changed since the index.
     async fn write(&self, list: &Holders, index: u64) -> Result<bool, HttpError> {
         let value = serde_json::to_vec(list)?;
-        let (index, flags) = (index.to_string(), SEMAPHORE_FLAGS.to_string());
+        let index = index.to_string();
+        let flags = SEMAPHORE_FLAGS.to_string();
         let parameters = [("cas", Some(&*index)), ("flags", Some(&*flags))];
         self.keys.put(&self.lock_key(), &parameters, value).await
     }

@@ -26,7 +26,7 @@ const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
 const SESSION_TTL: Duration = Duration::from_secs(15);
 /// Time to wait after a failed request.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two attempts during a lock delay. It follows when a session expires.
+/// Time between two attempts during the lock delay that follows the expiry of a session.
 const LOCK_DELAY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What to lock, and how.
@@ -38,7 +38,7 @@ pub(super) struct Settings {
     pub(super) name: String,
     /// Number of holders at the same time.
     pub(super) limit: u32,
-    /// Number of failed requests in a row that are no reason to give up.
+    /// Number of consecutive failed requests that are tolerated (`-monitor-retry`).
     pub(super) retries: u32,
 }
 
@@ -57,11 +57,11 @@ impl fmt::Display for Settings {
 pub(super) enum Attempt {
     /// This process has the lock.
     Held,
-    /// Others have it. Wait until something changes.
+    /// Other processes hold the lock. Wait until its keys change.
     Busy,
-    /// Something has changed at the same moment.
+    /// Another process has changed the keys first. Read them again.
     Raced,
-    /// Nobody may have it for a while.
+    /// The lock is free, but its lock delay has not passed.
     Delayed,
 }
 
@@ -89,15 +89,22 @@ impl<'a> Slot<'a> {
         self.keys.client.send(Method::PUT, &path, limit).await.map(drop)
     }
 
-    /// Renews the session again and again. Returns when it has ended, or may have ended.
+    /// Keeps renewing the session. Returns when it has ended, or may have ended.
+    ///
+    /// The TTL is counted from when the last successful renewal was sent, not from its answer. This
+    /// process therefore gives up no later than the leader could expire the session.
     pub(super) async fn keep_session(&self) {
-        let (mut renewed, mut pause) = (Instant::now(), SESSION_TTL / 2);
+        let mut renewed = Instant::now();
+        let mut pause = SESSION_TTL / 2;
         loop {
             sleep(pause).await;
             let sent = Instant::now();
             let rest = SESSION_TTL.saturating_sub(sent - renewed);
             match self.change_session("renew", rest).await {
-                Ok(()) => (renewed, pause) = (sent, SESSION_TTL / 2),
+                Ok(()) => {
+                    renewed = sent;
+                    pause = SESSION_TTL / 2;
+                }
                 Err(HttpError::Status { code: 404, .. }) => return,
                 Err(_) if renewed.elapsed() >= SESSION_TTL => return,
                 Err(_) => pause = RETRY_INTERVAL,
@@ -107,7 +114,7 @@ impl<'a> Slot<'a> {
 
     /// Ends the session. Others can get the lock at once if it was released before.
     pub(super) async fn end_session(&self) {
-        // It ends by itself, too, but later.
+        // If this fails, the session still expires after its TTL.
         let _ = self.change_session("destroy", SESSION_TTL).await;
     }
 
@@ -132,27 +139,30 @@ impl<'a> Slot<'a> {
         }
     }
 
-    /// The keys after the change that follows the `known` index, which it updates.
+    /// Waits for a change after the `known` index, updates that index, and returns the keys.
     async fn changed(&self, known: &mut u64) -> Result<Vec<Entry>, HttpError> {
         let mut failures = 0;
         loop {
             match self.read(*known).await {
                 Ok((index, entries)) => {
-                    // An index that falls is that of another cluster.
+                    // A lower index comes from another cluster, so start again without one.
                     *known = if index < *known { 0 } else { index };
                     return Ok(entries);
                 }
                 Err(e) if failures >= self.settings.retries => return Err(e),
-                Err(_) => (failures, *known) = (failures + 1, 0),
+                Err(_) => {
+                    failures += 1;
+                    *known = 0;
+                }
             }
             sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Waits for the lock. Returns `false` if `is_over` is first.
+    /// Waits for the lock. Returns `false` if `is_over` completes first.
     ///
     /// # Errors
-    /// The agent does not answer, or the keys are used for something else.
+    /// Fails if the agent does not answer, or the keys are not those of this kind of lock.
     pub(super) async fn acquire(&self, is_over: impl Future<Output = ()>) -> CommandResult<bool> {
         let mut is_over = pin!(is_over);
         if self.is_semaphore() {
@@ -226,10 +236,10 @@ impl<'a> Slot<'a> {
         }
     }
 
-    /// Deletes the keys if nobody has the lock. Returns whether that was so.
+    /// Deletes the lock's key if nobody holds the lock. Returns whether the key is gone.
     ///
     /// # Errors
-    /// The agent does not answer, or the keys are used for something else.
+    /// Fails if the agent does not answer, or the keys are not those of this kind of lock.
     pub(super) async fn clean_up(&self) -> CommandResult<bool> {
         let step = "failed to remove lock";
         let (_, entries) = self.read(0).await.context(step)?;

@@ -23,7 +23,7 @@ pub(super) const HIDDEN: &str = "<hidden>";
 pub(super) enum Change {
     /// A file that everybody can read.
     Write(PathBuf, String),
-    /// A file with secrets, which only root and this user can read. `shown` has none.
+    /// A file with secrets, which only root and `user` can read. `shown` is the text without them.
     WriteSecret {
         path: PathBuf,
         text: String,
@@ -36,9 +36,9 @@ pub(super) enum Change {
         path: PathBuf,
         text: String,
     },
-    /// A file, and its directory if that is ours and empty then.
+    /// Removes a file. Also removes its directory, if that is quorate's and has become empty.
     Remove(PathBuf),
-    /// The agent's files, and their directory if that is empty then. A mount point stays.
+    /// Removes the agent's files, and the data directory if it is then empty and no mount point.
     RemoveData,
     RemoveRedirect,
     /// The arguments of `systemctl`, separated by spaces.
@@ -72,10 +72,12 @@ impl Change {
         Self::Systemctl(arguments.into())
     }
 
-    /// Whether its file differs from what it should be. Others always count as needed.
+    /// Whether the change still has to be made. Changes that cannot be checked always count as
+    /// needed.
     pub(super) fn is_needed(&self) -> bool {
         match self {
-            // A marker is in a directory of Consul's user, who could make it a link to a device.
+            // Do not read an empty marker file: its directory belongs to Consul's user, who could
+            // make it a link to a device.
             Self::Write(path, text) if text.is_empty() => {
                 !path.symlink_metadata().is_ok_and(|file| file.is_file())
             }
@@ -88,7 +90,7 @@ impl Change {
         }
     }
 
-    /// What a dry run shows of its file.
+    /// The file content that a dry run shows for this change.
     fn content(&self) -> String {
         let text = match self {
             Self::Write(_, shown) | Self::WriteSecret { shown, .. } => shown.as_str(),
@@ -147,7 +149,8 @@ fn replace(path: &Path, text: &str, share: impl Fn(&fs::File) -> io::Result<()>)
     fs::File::open(dir)?.sync_all()
 }
 
-/// It follows no link inside the directory, which belongs to the agent's user.
+/// Empties the data directory. Links in it are not followed, because the agent's user controls
+/// them.
 fn remove_data() -> io::Result<()> {
     for path in record::agents_files()? {
         match path.symlink_metadata()?.is_dir() {

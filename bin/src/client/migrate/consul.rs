@@ -22,11 +22,11 @@ pub(super) struct Consul {
     pub(super) unit: String,
     pub(super) user: u32,
     pub(super) group: u32,
-    /// Its working directory.
+    /// The working directory of the Consul process.
     pub(super) dir: PathBuf,
     /// What follows `agent`, each as `-name` or `-name=value`.
     pub(super) flags: Vec<String>,
-    /// Its variables, as in `/proc/PID/environ`.
+    /// The environment of the Consul process, as in `/proc/PID/environ`.
     pub(super) environ: Vec<u8>,
 }
 
@@ -39,7 +39,8 @@ pub(super) fn parse_flags(flags: &[String]) -> CommandResult<Parsed> {
 /// Makes each flag one word, and the paths of configuration files absolute.
 fn normalise(words: &[&str], dir: &Path) -> CommandResult<Vec<String>> {
     let spec = parse_flags(&[])?.spec;
-    let (mut rest, mut flags) = (words.iter().copied(), Vec::new());
+    let mut rest = words.iter().copied();
+    let mut flags = Vec::new();
     while let Some(word) = rest.next() {
         let Some(bare) = word.strip_prefix("--").or(word.strip_prefix('-')) else {
             flags.push(word.into());
@@ -64,7 +65,10 @@ fn normalise(words: &[&str], dir: &Path) -> CommandResult<Vec<String>> {
 fn without_format(mut flags: Vec<String>) -> CommandResult<Vec<String>> {
     let count = flags.len();
     flags.retain(|flag| !flag.eq_ignore_ascii_case("-config-format=json"));
-    for flag in flags.iter().filter(|_| flags.len() < count) {
+    if flags.len() == count {
+        return Ok(flags);
+    }
+    for flag in &flags {
         let Some(("-config-dir" | "-config-file", path)) = flag.split_once('=') else { continue };
         let files = quorate_host::fs::read_dir(path).unwrap_or_else(|_| vec![path.into()]);
         let is_other = |f: &&PathBuf| f.is_file() && Format::of_file(f) != Some(Format::Json);
@@ -87,15 +91,18 @@ fn service(groups: &str) -> Option<&str> {
     (unit.ends_with(".service") && !unit.starts_with("user@")).then_some(unit)
 }
 
-/// Reads a process. `None`: it is no agent of Consul in a service, outside of containers.
+/// Reads `/proc/PID`, and also returns the arguments after `agent`. `None` unless the process is a
+/// Consul agent that runs in a systemd service, outside of containers.
 fn read(process: &Path) -> Option<(Consul, Vec<String>)> {
     let text = |name| fs::read_to_string(process.join(name)).ok();
     let link = |name| fs::read_link(process.join(name)).ok();
     let is_named = |path: &Path, name| path.file_name()?.to_str()?.starts_with(name).then_some(());
     let line = text("cmdline")?;
     let words = Vec::from_iter(line.split_terminator('\0').map(String::from));
-    is_named(Path::new(words.first()?), "consul")
-        .filter(|()| words.get(1).is_some_and(|w| w == "agent"))?;
+    is_named(Path::new(words.first()?), "consul")?;
+    if words.get(1)? != "agent" {
+        return None;
+    }
     let status = text("status")?;
     let field = |name| {
         let values = status.lines().find_map(|line| line.strip_prefix(name));
@@ -106,14 +113,16 @@ fn read(process: &Path) -> Option<(Consul, Vec<String>)> {
         || field("NSpid:").len() > 1
         || link("ns/net") != fs::read_link("/proc/self/ns/net").ok();
     let id = |name| field(name).get(1)?.parse().ok();
-    let (unit, dir) = (service(&text("cgroup")?)?.to_owned(), link("cwd")?);
-    let (user, group, environ) =
-        (id("Uid:")?, id("Gid:")?, fs::read(process.join("environ")).ok()?);
+    let unit = service(&text("cgroup")?)?.to_owned();
+    let dir = link("cwd")?;
+    let user = id("Uid:")?;
+    let group = id("Gid:")?;
+    let environ = fs::read(process.join("environ")).ok()?;
     let consul = Consul { unit, user, group, dir, flags: Vec::new(), environ };
     (!is_other).then(|| (consul, words[2..].to_vec()))
 }
 
-/// `wanted`: the name of its unit, if the operator has given one.
+/// Finds the running Consul agent. `wanted` is the name of its unit, if `-unit` is given.
 pub(super) async fn find(wanted: Option<&str>) -> CommandResult<Consul> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc")?.flatten() {

@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, fmt::Write as _, fs};
 
 use super::changes::{Change, HIDDEN};
 
-/// systemd reads it as root. Unlike the unit, it does not show it to other users.
+/// The environment file of quorate's unit. systemd reads it as root, and does not show its content
+/// to other users, as it would for variables in the unit itself.
 pub(super) const FILE: &str = "/etc/systemd/system/quorate.service.d/consul.env";
 /// What systemd and shells set for one run of one process.
 #[rustfmt::skip]
@@ -23,8 +24,8 @@ fn assignment(text: &str) -> Option<(String, String)> {
     Some((name.into(), value.trim_start_matches(['"', '\'']).into()))
 }
 
-/// What systemd gives a unit with these settings. `defaults`: what it gives all units. A value with
-/// rarer syntax is misread, and so counts as added.
+/// The variables that systemd gives a unit with these settings. `defaults` has those of all units.
+/// A value with unusual quoting is misread, which only makes [`added`] copy that variable, too.
 pub(super) fn given(defaults: &str, settings: &[(String, String)]) -> Variables {
     let values = |wanted: &str| {
         let all = Vec::from_iter(settings.iter().filter(|s| s.0 == wanted).map(|s| &*s.1));
@@ -50,7 +51,8 @@ pub(super) fn given(defaults: &str, settings: &[(String, String)]) -> Variables 
 /// The variables in a `/proc/PID/environ` that are not `given`, and the names of those that systemd
 /// cannot set.
 pub(super) fn added(environ: &[u8], given: &Variables) -> (Variables, Vec<String>) {
-    let (mut added, mut impossible) = (Variables::new(), Vec::new());
+    let mut added = Variables::new();
+    let mut impossible = Vec::new();
     for entry in environ.split(|byte| *byte == 0) {
         let text = String::from_utf8_lossy(entry);
         let Some((name, value)) = text.split_once('=') else { continue };
@@ -65,10 +67,11 @@ pub(super) fn added(environ: &[u8], given: &Variables) -> (Variables, Vec<String
     (added, impossible)
 }
 
-/// Any value may be a secret.
+/// The change that writes the environment file. Dry runs hide all values, which may be secrets.
 pub(super) fn write(variables: &Variables) -> Change {
     let head = "# Written by 'quorate migrate prepare', from the running Consul.\n";
-    let (mut text, mut shown) = (head.to_owned(), head.to_owned());
+    let mut text = head.to_owned();
+    let mut shown = head.to_owned();
     for (name, value) in variables {
         let escape = |value: String, c: char| value.replace(c, &format!("\\{c}"));
         let _ = writeln!(text, "{name}=\"{}\"", "\\\"$`".chars().fold(value.clone(), escape));

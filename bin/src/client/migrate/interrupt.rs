@@ -15,9 +15,12 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns at the first signal that would end the process.
 pub(super) async fn signal() {
-    let next = async |signal, is_wanted: bool| match is_wanted.then(|| Signals::catch(signal)) {
-        Some(Ok(mut signals)) => signals.recv().await,
-        _ => pending().await,
+    let next = async |signal, is_wanted: bool| {
+        if is_wanted && let Ok(mut signals) = Signals::catch(signal) {
+            signals.recv().await
+        } else {
+            pending().await
+        }
     };
     tokio::select! {
         biased;
@@ -46,7 +49,7 @@ pub(super) async fn state(step: Step, p: &Parsed, client: Option<&Client>) -> St
     text.into()
 }
 
-/// The leader goes on without the command.
+/// Describes the phase of the migration, which the leader continues after the command has ended.
 async fn of_cluster(client: Option<&Client>) -> String {
     let asking = async { get::<MigrationStatus>(client?, PATH).await.ok() };
     let phase = timeout(STATUS_TIMEOUT, asking).await.ok().flatten().map(|status| status.phase);

@@ -25,7 +25,7 @@ const ENVOY_TIMEOUT: Duration = Duration::from_secs(10);
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Findings {
     risks: Vec<String>,
-    /// The same by their names. An agent of version 0.5.0 has none.
+    /// The risks, keyed by their names for `-accept`. An agent of version 0.5.0 does not send them.
     losses: Option<BTreeMap<String, String>>,
     preflight: Option<Preflight>,
 }
@@ -63,7 +63,9 @@ async fn installed_envoy() -> Option<(u32, u32)> {
 
 impl Findings {
     async fn envoy(&self) -> Option<(u32, u32)> {
-        self.preflight.as_ref().filter(|found| found.may_have_envoy)?;
+        if !self.preflight.as_ref()?.may_have_envoy {
+            return None;
+        }
         installed_envoy().await
     }
 
@@ -86,7 +88,8 @@ impl Findings {
 
     /// The lines for `migrate status`.
     pub(super) async fn describe(&self) -> String {
-        let (mut out, envoy) = (String::new(), self.envoy().await);
+        let mut out = String::new();
+        let envoy = self.envoy().await;
         let losses = self.losses(envoy);
         for why in self.risks.iter().chain(losses.get("envoy")) {
             let _ = writeln!(out, "This host needs -force: {why}");

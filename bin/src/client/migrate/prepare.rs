@@ -53,7 +53,8 @@ const HEAD: &str = "# Written by 'quorate migrate prepare'.";
 
 /// Reads settings as the agent will. `own`: the texts that this command is about to write.
 fn read(flags: &[String], own: &[&str]) -> CommandResult<(Settings, Plan)> {
-    let (p, mut s) = (consul::parse_flags(flags)?, Settings::default());
+    let p = consul::parse_flags(flags)?;
+    let mut s = Settings::default();
     if p.is_on("dev") {
         return refuse(format!("Consul runs with -dev; {BY_HAND}"));
     }
@@ -77,15 +78,17 @@ fn locate(consul: &Consul, agent: &AgentConfig) -> CommandResult<Record> {
     if !agent.http.sockets.is_empty() || !agent.grpc.sockets.is_empty() {
         return refuse("Unix sockets cannot be redirected; give Consul only TCP addresses");
     }
-    let (is_plain, tls) = (!agent.http.addrs.is_empty(), &agent.tls.https);
+    let is_plain = !agent.http.addrs.is_empty();
+    let tls = &agent.tls.https;
     let listed = if is_plain { &agent.http.addrs } else { &agent.http.https_addrs };
     let accepts =
         |at: &SocketAddr| listed.iter().any(|l| l.ip() == at.ip() || l.ip().is_unspecified());
-    let port = listed.first().filter(|_| is_plain || tls.cert_file.is_some()).map(SocketAddr::port);
+    let is_usable = is_plain || tls.cert_file.is_some();
+    let port = if is_usable { listed.first().map(SocketAddr::port) } else { None };
     let port = port.ok_or("Consul has no HTTP port, and no HTTPS port with cert_file; add one")?;
     let mut hosts = vec![Ipv4Addr::LOCALHOST.to_string(), "localhost".into()];
     hosts.extend(listed.iter().chain([&agent.pool.advertise]).map(|at| at.ip().to_string()));
-    if let Some(file) = tls.cert_file.as_ref().filter(|_| !is_plain) {
+    if !is_plain && let Some(file) = &tls.cert_file {
         let file = consul.dir.join(file);
         let names = names_in(&read_text(&file).context(file.display().to_string())?);
         hosts.retain(|host| names.contains(host));
@@ -98,14 +101,16 @@ fn locate(consul: &Consul, agent: &AgentConfig) -> CommandResult<Record> {
     });
     let (addr, host) = found
         .ok_or("Consul's certificate names no address on which it listens; add an HTTP port")?;
-    let files = [
-        ("CONSUL_CACERT", tls.ca_file.as_ref()),
-        ("CONSUL_CAPATH", tls.ca_path.as_ref()),
-        ("CONSUL_CLIENT_CERT", tls.cert_file.as_ref().filter(|_| tls.verify_incoming)),
-        ("CONSUL_CLIENT_KEY", tls.key_file.as_ref().filter(|_| tls.verify_incoming)),
-    ];
+    let mut files =
+        vec![("CONSUL_CACERT", tls.ca_file.as_ref()), ("CONSUL_CAPATH", tls.ca_path.as_ref())];
+    if tls.verify_incoming {
+        files.push(("CONSUL_CLIENT_CERT", tls.cert_file.as_ref()));
+        files.push(("CONSUL_CLIENT_KEY", tls.key_file.as_ref()));
+    }
     let files = files.into_iter().filter_map(|(name, f)| Some((name.into(), consul.dir.join(f?))));
-    let (unit, user, is_server) = (consul.unit.clone(), consul.user, agent.role.is_server());
+    let unit = consul.unit.clone();
+    let user = consul.user;
+    let is_server = agent.role.is_server();
     let tls = (!is_plain).then(|| files.collect());
     let flags = consul::parse_flags(&consul.flags)?;
     let paths = flags.interleaved(&["config-file", "config-dir"]);
@@ -133,7 +138,7 @@ async fn lasting_settings(
         json!(DATA_DIR),
         json!(Vec::from_iter(peers.iter().map(at))),
     );
-    // The first agent finds nobody else, and must not exit.
+    // Retry the join for ever: the first prepared agent finds nobody else, and must not exit.
     if s.agent.pool.retry_max > 0 {
         out += "retry_max = 0\n";
     }
@@ -167,7 +172,8 @@ async fn management_token(agent: &AgentConfig, api: &Client) -> CommandResult<Op
     if !agent.role.is_server() || !agent.access.switch.is_some_and(|switch| switch.is_on) {
         return Ok(None);
     }
-    // Only with acl:write, Consul shows the secret of a token that is read by its accessor.
+    // Test whether the token has acl:write: only then does Consul show the secret of a token that
+    // is read by its accessor.
     let shown = async {
         let own: Value = api.get("/v1/acl/token/self").await?;
         let accessor = own["AccessorID"].as_str().unwrap_or("none");
@@ -175,7 +181,11 @@ async fn management_token(agent: &AgentConfig, api: &Client) -> CommandResult<Op
     };
     match shown.await {
         Ok(token) if token["SecretID"] == api.token() => {
-            Ok(Some(api.token().into()).filter(|_| known != Some(api.token())))
+            if known == Some(api.token()) {
+                Ok(None)
+            } else {
+                Ok(Some(api.token().into()))
+            }
         }
         _ if known.is_some() => Ok(None),
         shown => refuse(format!(
@@ -191,9 +201,9 @@ fn program() -> CommandResult<String> {
     let is_roots = |path: &Path| quorate_host::fs::owner(path).is_ok_and(|(user, _)| user == 0);
     let is_private =
         ["/home", "/root", "/run", "/tmp", "/var/tmp"].iter().any(|d| path.starts_with(d));
-    match path.to_str().filter(|_| !is_private && path.ancestors().all(is_roots)) {
-        Some(path) => Ok(path.into()),
-        None => refuse(format!(
+    match path.to_str() {
+        Some(text) if !is_private && path.ancestors().all(is_roots) => Ok(text.into()),
+        _ => refuse(format!(
             "a service cannot rely on {}; install quorate's package, or copy the binary to \
              /usr/local/bin as root",
             path.display()
@@ -213,12 +223,13 @@ fn check_unused(is_active: bool) -> CommandResult<()> {
 }
 
 fn client_addrs(agent: &AgentConfig) -> impl Iterator<Item = SocketAddr> {
-    let (http, grpc) = (&agent.http, &agent.grpc);
+    let http = &agent.http;
+    let grpc = &agent.grpc;
     let lists = [&http.addrs, &http.https_addrs, &grpc.addrs, &grpc.tls_addrs, &agent.dns.addrs];
     lists.into_iter().flatten().copied()
 }
 
-/// Refuses what would end the start of the agent.
+/// Fails if the agent could not start with this configuration.
 fn check_start(agent: &AgentConfig, is_active: bool) -> CommandResult<()> {
     let is_sure = |e: &LocalError| !matches!(e, LocalError::CheckOfNothing(..));
     if let Some(e) = agent.services.mistakes().into_iter().find(is_sure) {
@@ -226,12 +237,16 @@ fn check_start(agent: &AgentConfig, is_active: bool) -> CommandResult<()> {
     } else if agent.data_dir.as_deref() != Some(Path::new(DATA_DIR)) {
         return refuse(format!("-hcl or a file in {SETTINGS_DIR} sets data_dir; {BY_HAND}"));
     }
+    if is_active {
+        // The running agent holds the ports itself.
+        return Ok(());
+    }
     let server = match agent.role {
         Role::Server { port, .. } => Some(SocketAddr::new(agent.server.bind, port)),
         Role::Client => None,
     };
     let own = client_addrs(agent).map(Redirect::target).chain(server).chain([agent.pool.bind]);
-    for addr in own.filter(|_| !is_active) {
+    for addr in own {
         if let Some(user) = record::listeners(addr)?.first() {
             return refuse(format!("quorate needs {addr}, but uid={user} listens there"));
         }
@@ -243,7 +258,7 @@ fn warn(text: &str) {
     let _ = output::fail(&format!("Warning: {text}"));
 }
 
-/// The files of quorate's service. Warns of all that it does not get from Consul's.
+/// The files of quorate's systemd service. Warns about each setting of Consul's unit that is lost.
 async fn service(
     consul: &Consul,
     flags: Vec<String>,
@@ -303,7 +318,8 @@ async fn files(
     plan.warnings.iter().for_each(|warning| warn(warning));
     let has_privileged_port = client_addrs(&agent).any(|addr| addr.port() < 1024);
     let service = service(consul, flags, has_privileged_port).await?;
-    let (path, user) = (MIGRATION_SETTINGS.into(), consul.user);
+    let path = MIGRATION_SETTINGS.into();
+    let user = consul.user;
     let mut changes = vec![record.write()?, Change::Write(SETTINGS.into(), lasting)];
     changes.push(match secret {
         Some(secret) => {
@@ -320,7 +336,8 @@ async fn files(
     Ok((record, changes))
 }
 
-/// Returns the record, if an agent runs afterwards. `known`: that of an earlier run.
+/// Prepares this host. Returns its record, unless this is a dry run or the host has moved. `known`
+/// is the record of an earlier run.
 pub(super) async fn run(p: &Parsed, known: Option<Record>) -> CommandResult<Option<Record>> {
     if !redirect::has_systemd() {
         return refuse(format!("this command needs systemd; {BY_HAND}"));
@@ -343,8 +360,10 @@ pub(super) async fn run(p: &Parsed, known: Option<Record>) -> CommandResult<Opti
     let (record, mut changes) = files(p, &consul, is_active).await?;
     let is_dry = p.is_on("dry-run");
     if changes.iter().any(Change::is_needed) || !is_active {
-        // After an interruption, no agent runs with older files.
-        changes.splice(..0, is_active.then(|| Change::systemctl("stop quorate")));
+        // Stop the agent first, so that an interruption leaves none running with outdated files.
+        if is_active {
+            changes.insert(0, Change::systemctl("stop quorate"));
+        }
         changes.extend(["daemon-reload", "enable quorate", "start quorate"].map(Change::systemctl));
     } else if units::show(UNIT, "UnitFileState").await? != "enabled" {
         changes.push(Change::systemctl("enable quorate"));

@@ -23,13 +23,14 @@ use crate::{
 };
 
 pub(super) const FILE: &str = layout::MIGRATION_RECORD;
-/// The agent reads it after Consul's files. It is not the directory of the packages: Consul's user
-/// cannot read that one, and its files would replace Consul's DNS addresses.
+/// The directory that the agent reads after Consul's files. The package's directory is not used:
+/// Consul's user cannot read it, and its files would replace Consul's DNS addresses.
 pub(super) const SETTINGS_DIR: &str = layout::OVERRIDES_DIR;
 /// The settings that stay, and those that `cleanup` removes. The operator's files come after them.
 pub(super) const SETTINGS: &str = "/etc/quorate-consul.d/00-agent.hcl";
 pub(super) const MIGRATION_SETTINGS: &str = "/etc/quorate-consul.d/00-migration.hcl";
-/// Until `cleanup` removes it, the agent leaves Consul's ports free, so that Consul can restart.
+/// While this marker file exists, the agent leaves Consul's ports free, so that Consul can restart.
+/// `cleanup` removes it.
 pub(super) const KEEPS_PORTS: &str = "/var/lib/quorate/consul-keeps-ports";
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,7 +57,7 @@ pub(super) fn has_moved() -> bool {
     fs::exists(RULES_FILE)
 }
 
-/// Whether the agent has seen the handover. It may be stopped.
+/// Whether the agent has seen the handover. This reads a marker file, so the agent need not run.
 pub(super) fn has_finished() -> bool {
     fs::exists(Path::new(DATA_DIR).join("consul-migrated"))
 }
@@ -79,16 +80,16 @@ pub(super) fn agents_files() -> io::Result<Vec<PathBuf>> {
 }
 
 /// Whether an agent has used the data directory without `consul_addr`, such as after a move by
-/// snapshot. Then Consul lacks what it has.
+/// snapshot. The directory then holds data that Consul lacks.
 pub(super) fn has_own_data() -> io::Result<bool> {
-    // For a live migration, this file has content.
+    // This marker is empty after a move by snapshot, and has content in a live migration.
     let adopted = Path::new(DATA_DIR).join("consul-adopted").symlink_metadata();
     let is_alone = adopted.is_ok_and(|file| file.len() == 0) || !fs::exists(MIGRATION_SETTINGS);
     Ok(is_alone && !agents_files()?.is_empty())
 }
 
 impl Record {
-    /// `None`: `prepare` has not run here.
+    /// Reads the record. `None` if `prepare` has not run on this host.
     pub(super) fn read() -> CommandResult<Option<Self>> {
         let step = format!("cannot read {FILE}");
         match fs::read(FILE) {
@@ -109,15 +110,16 @@ impl Record {
         )
     }
 
-    /// A client for quorate's agent. `None`: the operator has named one. `CONSUL_HTTP_ADDR` does
-    /// not count, because it names Consul.
+    /// A client for quorate's agent, or `None` if the operator has given an address.
+    /// `CONSUL_HTTP_ADDR` does not count as such, because it names Consul.
     pub(super) fn agent(&self, p: &Parsed) -> Option<CommandResult<Client>> {
         let variable = process::variable("QUORATE_HTTP_ADDR").filter(|addr| !addr.is_empty());
         let addr = if self.is_complete { self.addr } else { Redirect::target(self.addr) };
         (p.given("http-addr").is_none() && variable.is_none()).then(|| self.client(p, addr))
     }
 
-    /// While an agent is down, any user can listen on its port, and would get the token.
+    /// A client for `addr`. Fails if a user other than root or Consul's listens there: while an
+    /// agent is down, any user can take its port, and would get the token.
     pub(super) fn client(&self, p: &Parsed, addr: SocketAddr) -> CommandResult<Client> {
         if let Some(user) = listeners(addr)?.into_iter().find(|user| ![0, self.user].contains(user))
         {

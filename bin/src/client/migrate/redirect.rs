@@ -23,15 +23,17 @@ const UNIT_FILE: &str = "/etc/systemd/system/quorate-redirect.service";
 pub(super) const RULES_FILE: &str = "/etc/quorate-redirect.nft";
 /// Time in which short connections end by themselves.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// A connection is closed this long after a request, which is then answered or a blocking query.
-/// For busy connections, the time shrinks after a number of looks.
+/// How long a connection must be silent before it is closed. By then, its last request has been
+/// answered or is a blocking query. Busy connections get the next shorter time after [`LOOKS`]
+/// polls.
 const SILENCES_MS: [u64; 4] = [1000, 100, 10, 0];
 const LOOKS: usize = 150;
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
-    /// Only the private port is translated. Without any rule, redirected connections would break.
+    /// Clients are not redirected. The rule for the private port stays, because without any NAT
+    /// rule, open redirected connections would break.
     Off,
     NewConnections,
     /// Connections that bypass quorate are refused, such as those from a gap in a firewall reload.
@@ -42,7 +44,8 @@ enum Stage {
 pub(super) fn source_rules<'a>(networks: impl Iterator<Item = &'a str>) -> io::Result<String> {
     let rule = |cidr: &str| {
         let (ip, bits) = cidr.split_once('/')?;
-        let (ip, bits): (IpAddr, u8) = (ip.parse().ok()?, bits.parse().ok()?);
+        let ip: IpAddr = ip.parse().ok()?;
+        let bits: u8 = bits.parse().ok()?;
         let (family, most) = if ip.is_ipv4() { ("ip", 32) } else { ("ip6", 128) };
         (bits <= most).then(|| format!("{family} saddr {ip}/{bits} jump moved\n"))
     };
@@ -50,12 +53,16 @@ pub(super) fn source_rules<'a>(networks: impl Iterator<Item = &'a str>) -> io::R
     networks.map(|cidr| rule(cidr).ok_or_else(|| wrong(cidr))).collect()
 }
 
-/// If connection tracking began with an answer of Consul, its client would never be redirected.
+/// Rules that exempt Consul's DNS answers from connection tracking, if tracking is not active yet.
+/// If the first tracked packet of a flow were an answer, its client would never be redirected.
 fn untracked_answers(redirect: &Redirect) -> String {
     let count = fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
     let is_tracking = count.is_ok_and(|count| count.trim() != "0");
-    let ports = redirect.dns.iter().filter(|_| !is_tracking).map(SocketAddr::port);
-    let rules = Vec::from_iter(ports.map(|port| format!("udp sport {port} notrack\n"))).concat();
+    let mut rules = String::new();
+    if !is_tracking {
+        rules
+            .extend(redirect.dns.iter().map(|addr| format!("udp sport {} notrack\n", addr.port())));
+    }
     format!("{TABLE} {{\nchain early {{\ntype filter hook output priority -300;\n{rules}}}\n}}\n")
 }
 
@@ -69,14 +76,17 @@ fn rules(redirect: &Redirect, sources: &str, stage: Stage) -> String {
     };
     let nat = |addr: &SocketAddr| format!("dnat to :{}\n", Redirect::target(*addr).port());
     let [mut moved, mut zoned, mut refused] = <[String; 3]>::default();
-    let (private, consul) = (Redirect::PRIVATE_PORT, redirect.consul_port);
+    let private = Redirect::PRIVATE_PORT;
+    let consul = redirect.consul_port;
     if stage >= Stage::NewConnections {
-        // Connection tracking may begin only now, and takes open connections for new ones.
-        let (all, is_new) =
-            (redirect.api.iter().chain(&redirect.dns), "tcp flags & (syn|ack) == syn");
+        // Match only SYN packets: connection tracking may begin only now, and would take open
+        // connections for new ones.
+        let all = redirect.api.iter().chain(&redirect.dns);
+        let is_new = "tcp flags & (syn|ack) == syn";
         moved.extend(all.map(|addr| format!("{} {is_new} {}", to(addr, "tcp"), nat(addr))));
         moved.extend(redirect.dns.iter().map(|addr| format!("{} {}", to(addr, "udp"), nat(addr))));
-        // A resolver that keeps its socket would keep its translation. In another zone, it is new.
+        // A resolver that keeps its UDP socket would keep its conntrack entry, and so stay with
+        // Consul. In another conntrack zone, its flow counts as new.
         let zone = format!("ct original zone set {private}\n");
         zoned.extend(redirect.dns.iter().map(|addr| format!("{} {zone}", to(addr, "udp"))));
     }
@@ -97,7 +107,8 @@ fn rules(redirect: &Redirect, sources: &str, stage: Stage) -> String {
     )
 }
 
-/// The service `nftables` deletes all rules when it starts or reloads.
+/// The unit that loads the rules at boot, and again whenever the service `nftables` starts or
+/// reloads, because that service deletes all rules.
 fn unit() -> String {
     format!(
         "[Unit]\nDescription=Redirect from Consul to quorate (quorate migrate host)\n\
@@ -141,7 +152,8 @@ pub(super) async fn check() -> io::Result<()> {
 
 /// Fails if a port would lead to another user. Drops the addresses at which nobody listens.
 pub(super) fn check_owners(redirect: &mut Redirect) -> io::Result<()> {
-    let (tcp, udp) = (listening_sockets(true)?, listening_sockets(false)?);
+    let tcp = listening_sockets(true)?;
+    let udp = listening_sockets(false)?;
     let users = |addr: SocketAddr| {
         let at_port = tcp.iter().chain(&udp).filter(|l| l.address.port() == addr.port());
         let overlaps =
@@ -151,7 +163,8 @@ pub(super) fn check_owners(redirect: &mut Redirect) -> io::Result<()> {
     for addrs in [&mut redirect.api, &mut redirect.dns] {
         addrs.retain(|addr| !users(*addr).is_empty());
         for (addr, target) in addrs.iter().map(|addr| (*addr, Redirect::target(*addr))) {
-            let (old, new) = (users(addr), users(target));
+            let old = users(addr);
+            let new = users(target);
             if new.is_empty() || new.iter().any(|user| *user != 0 && old.iter().any(|o| o != user))
             {
                 return Err(io::Error::other(format!(
@@ -199,7 +212,8 @@ pub(super) async fn install(redirect: &Redirect, sources: &str) -> io::Result<()
     Ok(())
 }
 
-/// New connections go to the program that has the port. Without `redirect`, open ones break.
+/// Removes the redirect, so that new connections reach whichever program has the port. If
+/// `redirect` is `None`, the whole table is deleted, which breaks open redirected connections.
 pub(super) async fn remove(redirect: Option<&Redirect>) -> io::Result<()> {
     if has_systemd() && fs::exists(UNIT_FILE) {
         run("systemctl", &["disable", "--now", UNIT]).await?;
@@ -211,7 +225,8 @@ pub(super) async fn remove(redirect: Option<&Redirect>) -> io::Result<()> {
     run("nft", &[&rules]).await.map(drop)
 }
 
-/// Ends the connections to Consul's ports that have arrived at the `old` place.
+/// Closes the connections that clients have opened to Consul's ports before the rules changed, so
+/// that they reconnect. `old` maps a port of Consul to where those connections have arrived.
 pub(super) async fn reconnect(
     redirect: &Redirect,
     old: fn(SocketAddr) -> SocketAddr,
@@ -226,7 +241,8 @@ pub(super) async fn reconnect(
         for server in all.iter().filter(|c| c.local.port() == old(*addr).port() && is_here(c.local))
         {
             let local = by_address.get(&server.peer);
-            // Other local clients have chosen their agent, by its private or second port.
+            // Spare local clients that have connected to another port than Consul's usual one: they
+            // have chosen their agent on purpose.
             if local.is_none_or(|ends| ends.iter().any(|c| c.peer.port() == addr.port())) {
                 servers.push(server);
             }
@@ -234,7 +250,9 @@ pub(super) async fn reconnect(
     }
     for silence in SILENCES_MS.iter().flat_map(|ms| [Duration::from_millis(*ms); LOOKS]) {
         for server in std::mem::take(&mut servers) {
-            servers.extend((!server.close_if_silent(silence)?).then_some(server));
+            if !server.close_if_silent(silence)? {
+                servers.push(server);
+            }
         }
         if !servers.is_empty() {
             sleep(CLOSE_POLL_INTERVAL).await;

@@ -27,10 +27,12 @@ use crate::{
 
 pub(super) const IS_FINISHED: &str = "the migration has finished, and cannot be undone";
 const IS_UNFINISHED: &str = "Consul still has the data; run 'quorate migrate finish' first";
-/// Time in which hosts go back that run `abort` at the same time.
+/// How long `abort` waits for other hosts to go back to Consul, as they may run it at the same
+/// time.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(20);
 const OTHERS_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which their last connections to quorate still need a leader.
+/// How long a server keeps running after an abort, because the last connections of other hosts to
+/// quorate still need a leader.
 const DRAIN_TIME: Duration = Duration::from_secs(5);
 
 pub(super) async fn cleanup(
@@ -46,9 +48,10 @@ pub(super) async fn cleanup(
         };
         return refuse(format!("'migrate prepare' has not set up this host; {advice}"));
     };
-    let (unit, is_dry) = (record.unit.clone(), p.is_on("dry-run"));
+    let unit = record.unit.clone();
+    let is_dry = p.is_on("dry-run");
     redirect::check().await?;
-    // Otherwise, this command was interrupted near its end.
+    // If the file is gone, an earlier `cleanup` was interrupted near its end.
     let is_bridged = fs::exists(MIGRATION_SETTINGS);
     let is_early = is_bridged && !get::<HostStatus>(client, HOST_PATH).await?.is_finished;
     if is_early && !is_dry {
@@ -67,7 +70,7 @@ pub(super) async fn cleanup(
     if is_dry {
         apply(&[Change::RemoveRedirect], true).await?;
     } else if is_bridged {
-        // A server of Consul exits with 1.
+        // A Consul server exits with 1 when it is stopped, which leaves its unit as failed.
         let _ = redirect::run("systemctl", &["reset-failed", &unit]).await;
         super::clean(client).await?;
     }
@@ -86,7 +89,8 @@ pub(super) async fn cleanup(
         ),
     };
     if is_early {
-        // The changes are of use before the handover, which cannot be undone.
+        // A dry run fails only now, because the operator should see the changes before the
+        // handover, which cannot be undone.
         print(&warning);
         return refuse(IS_UNFINISHED);
     } else if is_dry {
@@ -105,17 +109,20 @@ async fn retire(unit: &str, is_dry: bool, is_forced: bool) -> CommandResult<()> 
              {UNIT}, and repeat this command, or add -force"
         )),
     };
-    let (names, patterns) = (units::show(unit, "Names").await?, units::patterns(unit).await?);
+    let names = units::show(unit, "Names").await?;
+    let patterns = units::patterns(unit).await?;
     let others = patterns.iter().map(String::as_str).chain([unit]);
     let names = Vec::from_iter(names.split_whitespace().chain(others));
     let mut changes = units::move_dependents(&names);
     check(units::staying(unit, &names, &changes).await?.join(" "))?;
     changes.extend([units::retire(unit), Change::systemctl("daemon-reload")]);
-    // Its package may be gone already.
+    // Consul's package, and with it the unit, may have been removed already.
     let is_there = !units::show(unit, "FragmentPath").await?.is_empty();
-    changes.extend(is_there.then(|| Change::systemctl(format!("disable {unit}"))));
+    if is_there {
+        changes.push(Change::systemctl(format!("disable {unit}")));
+    }
     apply(&changes, is_dry).await?;
-    // Only systemd knows all sources of dependencies.
+    // Check again with systemd, which alone knows all sources of dependencies.
     if is_dry { Ok(()) } else { check(units::show(unit, units::BOUND).await?) }
 }
 
@@ -133,8 +140,8 @@ async fn end_migration(client: &Client, is_forced: bool) -> CommandResult<()> {
     send(client, Method::PUT, &format!("{PATH}/abort?force={is_forced}")).await.map(drop)
 }
 
-/// Sends the clients back to Consul. Returns when no other host has moved, because those need
-/// this agent for its services, and a server for the quorum.
+/// Sends the clients back to Consul, and waits until the other hosts have gone back, too. Hosts
+/// that still use quorate need this agent for its services, and a server for the quorum.
 async fn release(
     record: &Record,
     client: CommandResult<Client>,
@@ -153,18 +160,19 @@ async fn release(
         Err(e) if record::has_moved() && !is_forced => {
             return refuse(format!("{e} (if 'finish' has not succeeded, add -force)"));
         }
-        // The servers may be gone. Without this host's redirect, there was no handover.
+        // The servers may be gone already. Going on is safe unless this host is redirected, because
+        // a handover needs the redirect on every host.
         Err(_) => return Ok(()),
     };
     match record::has_moved() {
         true => _ = print(&super::undo(&client, false).await?),
-        // The leader has not heard of an `-undo -force`.
+        // After `host -undo -force`, the leader still counts this host as moved.
         false => _ = send(&client, Method::DELETE, HOST_PATH).await,
     }
     match end_migration(&client, is_forced).await {
         Ok(()) if record.is_server => sleep(DRAIN_TIME).await,
         Ok(()) => {}
-        // The servers have gone first.
+        // There is no leader, because the servers have run `abort` first.
         Err(e) if status_code(&e) == Some(500) => {}
         Err(e) => return refuse(format!("quorate still runs here: {e}")),
     }
@@ -196,7 +204,7 @@ pub(super) async fn abort(
         return refuse(format!("{IS_FINISHED}; run 'systemctl enable --now quorate'"));
     }
     if !is_dry {
-        // Otherwise, systemd would remember a failed start.
+        // Clear the unit's failed state, which systemd would keep after its files are gone.
         let _ = redirect::run("systemctl", &["reset-failed", UNIT]).await;
     }
     let is_ours = fs::read_to_string(units::UNIT_FILE).is_ok_and(|text| text == units::BARE_UNIT);
@@ -209,7 +217,7 @@ pub(super) async fn abort(
     Ok(if is_dry { String::new() } else { "This host is as before 'migrate prepare'.\n".into() })
 }
 
-/// The files of a host that was set up by hand are the operator's, so they stay.
+/// `abort` on a host that was set up without `prepare`. Its files are the operator's, so they stay.
 async fn abort_by_hand(p: &Parsed, client: &Client) -> CommandResult<String> {
     let is_forced = p.is_on("force");
     let host = match client.send(Method::GET, HOST_PATH, CHANGE_TIMEOUT).await {
@@ -230,7 +238,8 @@ async fn abort_by_hand(p: &Parsed, client: &Client) -> CommandResult<String> {
         }
         return Ok("Would send this host's clients back to Consul, and end the migration\n".into());
     }
-    // An agent without consul_addr may have the log of an abandoned migration.
+    // An agent without consul_addr answers 400, and has nothing to undo. Its Raft log may still
+    // hold an abandoned migration, which is ended below.
     if !matches!(host, Err(HttpError::Status { code: 400, .. })) {
         print(&super::undo(client, is_forced).await?);
     }

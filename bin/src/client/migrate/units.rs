@@ -1,4 +1,5 @@
-//! The systemd units: quorate's gets the settings of Consul's, and others follow it in the end.
+//! The systemd units of a migration. quorate's unit gets the settings of Consul's unit, and
+//! `cleanup` points the units that depend on Consul to quorate.
 
 use std::{
     collections::BTreeSet,
@@ -15,7 +16,7 @@ use super::{
 };
 
 pub(super) const UNIT: &str = "quorate.service";
-/// It is written only if no package has brought a unit.
+/// The file for [`BARE_UNIT`], which is written only if no package has installed a unit.
 pub(super) const UNIT_FILE: &str = "/etc/systemd/system/quorate.service";
 pub(super) const BARE_UNIT: &str = "# Written by 'quorate migrate prepare'. The settings are in \
     quorate.service.d.\n\n[Unit]\nDescription=quorate agent\n\n[Install]\n\
@@ -30,8 +31,8 @@ const DIRS: [&str; 4] = [
     "/lib/systemd/system",
 ];
 
-/// What the unit of quorate's packages sets. Script checks and watches must run as under Consul,
-/// and the host's resolver must stay as it is.
+/// The settings of quorate's packaged unit that the drop-in resets. Script checks and watches must
+/// run as they did under Consul, and the host's resolver must stay as it is.
 #[rustfmt::skip]
 const PACKAGED_LISTS: [&str; 9] = [
     "AmbientCapabilities", "ExecReload", "ExecStart", "ExecStartPost", "ExecStartPre",
@@ -73,7 +74,8 @@ const DEPENDENCIES: [&str; 14] = [
 /// such units.
 const BINDINGS: [&str; 5] = ["BindTo", "BindsTo", "PartOf", "Requires", "Requisite"];
 pub(super) const BOUND: &str = "RequiredBy,RequisiteOf,BoundBy,ConsistsOf";
-/// Where files belong to a package, or do not last.
+/// Directories whose units are not edited in place, because they belong to a package or do not
+/// last.
 const FOREIGN_DIRS: [&str; 4] = ["/lib", "/nix", "/run", "/usr"];
 
 /// The values of properties of a unit, which are separated by commas.
@@ -83,7 +85,7 @@ pub(super) async fn show(unit: &str, properties: &str) -> io::Result<String> {
     Ok(Vec::from_iter(values.filter(|value| !value.is_empty())).join(" "))
 }
 
-/// The same for lists of names or paths, in which `systemctl` quotes those with a backslash.
+/// Like [`show`], for lists of names or paths. Undoes the quoting of items with a backslash.
 async fn list(unit: &str, properties: &str) -> io::Result<BTreeSet<String>> {
     let shown = show(unit, properties).await?;
     Ok(shown.split_whitespace().map(|name| name.trim_matches('"').replace("\\\\", "\\")).collect())
@@ -108,7 +110,8 @@ fn is_inherited(section: &str, key: &str) -> bool {
 fn settings(text: &str) -> Vec<(String, String, String)> {
     let lines = text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
     let joined = Vec::from_iter(lines).join("\n").replace("\\\n", " ");
-    let (mut section, mut all) = ("", Vec::new());
+    let mut section = "";
+    let mut all = Vec::new();
     for line in joined.lines() {
         if line.starts_with('[') {
             section = line;
@@ -128,7 +131,7 @@ fn with_name(value: &str, unit: &str) -> String {
     Vec::from_iter(value.split("%%").map(fill)).join("%%")
 }
 
-/// A word of a command line in a unit.
+/// Quotes a word for a command line in a unit.
 fn quoted(word: &str) -> String {
     let word = word.replace('%', "%%").replace('$', "$$");
     if word.chars().all(|c| c.is_ascii_alphanumeric() || "-_=/.:,".contains(c)) {
@@ -165,12 +168,15 @@ pub(super) struct Service<'a> {
 }
 
 impl Service<'_> {
-    /// Consul's unit may have its secrets from files that others cannot read.
+    /// The changes that write the environment file and the drop-in. Only root may read a drop-in
+    /// with secrets, because they may come from files of Consul's unit that others cannot read.
     pub(super) fn write(&self) -> [Change; 2] {
         let mut variables = self.variables.clone();
         let secrets = self.command.iter().enumerate().filter(|(_, word)| is_secret(word));
         variables.extend(secrets.map(|(at, word)| (flag_variable(at), word.clone())));
-        let (path, text, shown) = (DROP_IN.into(), self.drop_in(false), self.drop_in(true));
+        let path = DROP_IN.into();
+        let text = self.drop_in(false);
+        let shown = self.drop_in(true);
         let drop_in = match text == shown {
             true => Change::Write(path, text),
             false => Change::WriteSecret { path, text, shown, user: 0 },
@@ -184,7 +190,7 @@ impl Service<'_> {
         for (section, key, value) in settings(text) {
             let mut value = with_name(&value, unit);
             if key == "EnvironmentFile" && value.starts_with('/') {
-                // A command in Consul's unit may have written it.
+                // Make the file optional, because a command in Consul's unit may create it.
                 value.insert(0, '-');
             } else if hides_secrets && SECRET_KEYS.contains(&&*key) {
                 value = HIDDEN.into();
@@ -193,25 +199,28 @@ impl Service<'_> {
                 let to = if section == "[Unit]" { &mut dependencies } else { &mut inherited };
                 let _ = writeln!(to, "{key}={value}");
             } else if key == "StateDirectory" {
-                // As a state directory of quorate, it would get another mode.
+                // Only make the directory writable. As a `StateDirectory` of quorate, systemd would
+                // change its mode.
                 for name in value.split_whitespace().filter_map(|dir| dir.split(':').next()) {
                     let _ = writeln!(inherited, "ReadWritePaths=-/var/lib/{name}");
                 }
             }
         }
-        // Both units have it, so the stop of one must not remove it.
+        // Both units share the runtime directory, so the stop of one must not remove it.
         if inherited.contains("RuntimeDirectory=") {
             inherited += "RuntimeDirectoryPreserve=yes\n";
         }
-        // A wrapper has chosen it.
+        // If the unit does not set Consul's working directory, a wrapper script has chosen it.
         let has_dir = ["WorkingDirectory=", "RootDirectory=", "RootImage="];
         if self.dir != Path::new("/") && !has_dir.iter().any(|key| inherited.contains(key)) {
-            // Consul's user chooses the name. A backslash at its end would swallow `User=`.
+            // Consul's user controls the directory's name, so it must not inject settings. A
+            // backslash at its end would continue the line, and swallow `User=`.
             let is_unsafe = |c: char| c.is_control() || c == '\\';
             let dir = self.dir.to_string_lossy().replace('%', "%%").replace(is_unsafe, "");
             let _ = writeln!(inherited, "WorkingDirectory=-{dir}");
         }
-        // Unlike an empty one, this value means all capabilities. A later list would add to it.
+        // `~` resets the bounding set to all capabilities; an empty value would mean none. If
+        // Consul's unit has its own list, skip the reset, because systemd would merge the two.
         if !inherited.contains("CapabilityBoundingSet=") {
             neutral += "CapabilityBoundingSet=~\n";
         }
@@ -249,7 +258,8 @@ impl Service<'_> {
                 Some(_) => {}
             }
         }
-        let (mut lines, mut keys) = (Vec::new(), BTreeSet::new());
+        let mut lines = Vec::new();
+        let mut keys = BTreeSet::new();
         for (key, program) in &all {
             let is_wrapper = key == "ExecStart" && !Path::new(program).ends_with("consul");
             if is_wrapper || ["ExecStartPre", "ExecStartPost"].contains(&&**key) {
@@ -258,7 +268,9 @@ impl Service<'_> {
                 keys.insert(format!("{key}="));
             }
         }
-        lines.extend((!keys.is_empty()).then(|| Vec::from_iter(keys).join(", ")));
+        if !keys.is_empty() {
+            lines.push(Vec::from_iter(keys).join(", "));
+        }
         lines
     }
 }
@@ -278,7 +290,9 @@ pub(super) fn retire(unit: &str) -> Change {
 /// The text of a unit, with quorate in the place of each dependency on one of these names.
 fn repointed(text: &str, names: &[&str]) -> String {
     let ends_word = |c: char| c.is_whitespace() || "=\\\"'".contains(c);
-    let (mut out, mut is_continued, mut is_dependency) = (String::new(), false, false);
+    let mut out = String::new();
+    let mut is_continued = false;
+    let mut is_dependency = false;
     for line in text.split_inclusive('\n') {
         let is_comment = line.trim_start().starts_with(['#', ';']);
         if !is_comment && !std::mem::replace(&mut is_continued, line.trim_end().ends_with('\\')) {
@@ -305,13 +319,18 @@ fn entries(dir: &Path) -> Vec<(String, PathBuf)> {
 /// Moves all dependencies on Consul's unit, which has these names. A drop-in cannot remove one, so
 /// the operator's files change, and those of packages get a copy, as with `systemctl edit --full`.
 pub(super) fn move_dependents(names: &[&str]) -> Vec<Change> {
-    let (own, mut files, mut links) = (Path::new(DIRS[0]), Vec::new(), BTreeSet::new());
+    let own = Path::new(DIRS[0]);
+    let mut files = Vec::new();
+    let mut links = BTreeSet::new();
     for (name, path) in DIRS.iter().flat_map(|dir| entries(Path::new(dir))) {
-        let Some((unit, kind)) = name.rsplit_once('.').filter(|_| !name.starts_with("quorate"))
-        else {
+        if name.starts_with("quorate") {
+            continue;
+        }
+        let Some((unit, kind)) = name.rsplit_once('.') else {
             continue;
         };
-        let (inner, is_consul) = (entries(&path), names.contains(&unit));
+        let inner = entries(&path);
+        let is_consul = names.contains(&unit);
         match kind {
             "d" if !is_consul => {
                 let inner = inner.into_iter().filter(|(file, _)| file.ends_with(".conf"));
@@ -341,7 +360,8 @@ pub(super) fn move_dependents(names: &[&str]) -> Vec<Change> {
         // A link to a file with another name is an alias, or a mask.
         let real =
             original.canonicalize().ok().filter(|f| f.file_name() == original.file_name())?;
-        // `systemctl enable` links a unit that is elsewhere. A copy would hide its later changes.
+        // `systemctl enable` creates a link to a unit that is stored elsewhere. Edit the target
+        // where possible, because a copy would hide later changes to it.
         let (path, original) = match path.is_symlink() {
             true if FOREIGN_DIRS.iter().any(|dir| real.starts_with(dir)) => (path, real),
             true => (real.clone(), real),
@@ -361,7 +381,10 @@ pub(super) async fn patterns(unit: &str) -> io::Result<Vec<String>> {
     let all = format!("{prefix}@*.service");
     let listed = run("systemctl", &["list-units", "--all", "--plain", "--no-legend", &all]).await?;
     let is_alone = listed.lines().all(|line| line.split_whitespace().any(|word| word == unit));
-    let specifiers = ["%i", "%I"].into_iter().filter(|_| is_alone);
+    if !is_alone {
+        return Ok(Vec::new());
+    }
+    let specifiers = ["%i", "%I"].into_iter();
     Ok(specifiers.map(|instance| format!("{prefix}@{instance}.service")).collect())
 }
 
@@ -399,7 +422,8 @@ pub(super) async fn staying(
 /// Consul, or on purpose.
 pub(super) async fn stopped_dependents(unit: &str) -> io::Result<Vec<String>> {
     let properties = "--property=ActiveState,UnitFileState,Type,InactiveExitTimestampMonotonic";
-    let (mut all, mut found) = (list(unit, BOUND).await?, Vec::new());
+    let mut all = list(unit, BOUND).await?;
+    let mut found = Vec::new();
     all.extend(list(UNIT, BOUND).await?);
     for other in all {
         let shown = run("systemctl", &["show", properties, &other]).await?;
@@ -420,7 +444,9 @@ mod tests {
     fn service(text: &str) -> Service<'_> {
         let command = ["/bin/q", "-bind={{ A \"b\" }}", "-node=5%$x"].map(String::from).to_vec();
         let consul = ("consul@a.service", text);
-        let (user, dir, variables) = ("c".into(), Path::new("/"), Variables::new());
+        let user = "c".into();
+        let dir = Path::new("/");
+        let variables = Variables::new();
         Service { consul, user, group: 7, dir, variables, command, has_privileged_port: false }
     }
 

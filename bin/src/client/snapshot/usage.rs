@@ -23,7 +23,7 @@ pub(super) struct KeyUsage<'a> {
 }
 
 impl<'a> KeyUsage<'a> {
-    /// `None`: the flags ask for no details.
+    /// Returns `None` without `-kvdetails`.
     pub(super) fn from_flags(p: &'a Parsed) -> CommandResult<Option<Self>> {
         let given = p.given("kvdepth").unwrap_or("2");
         let depth =
@@ -42,7 +42,7 @@ impl<'a> KeyUsage<'a> {
         group.count += 1;
     }
 
-    /// The largest group comes first.
+    /// The groups of keys, the largest first.
     pub(super) fn groups(&self) -> Vec<&Group> {
         let mut groups = Vec::from_iter(self.groups.values());
         groups.sort_by_key(|group| Reverse(group.sum));

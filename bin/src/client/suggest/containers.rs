@@ -19,7 +19,10 @@ use super::{
     programs,
 };
 use crate::{
-    client::{addr::Endpoint, http::Client},
+    client::{
+        addr::Endpoint,
+        http::{Client, HttpError},
+    },
     text::escape,
 };
 
@@ -32,7 +35,7 @@ struct Container {
     image: String,
     labels: Option<BTreeMap<String, String>>,
     ports: Option<Vec<Published>>,
-    /// Its variables, as `NAME=VALUE`.
+    /// The container's environment variables, as `NAME=VALUE`.
     #[serde(skip)]
     env: Vec<String>,
 }
@@ -65,8 +68,7 @@ pub(super) async fn add(ports: &mut Vec<Port>, warnings: &mut Vec<String>) {
                 "cannot see the containers of {}; check that the engine runs and that you may use \
                  it: {}",
                 path.display(),
-                // The rest is advice about agents.
-                e.to_string().split(';').next().unwrap_or_default()
+                engine_error(&e)
             )),
         }
     }
@@ -82,6 +84,14 @@ pub(super) async fn add(ports: &mut Vec<Port>, warnings: &mut Vec<String>) {
     ports.sort_by_key(|port| (port.number, port.protocol));
 }
 
+/// Describes a failed request to a container engine, without the advice that is meant for agents.
+fn engine_error(error: &HttpError) -> String {
+    match error {
+        HttpError::Body(cause) => format!("unexpected answer: {cause}"),
+        other => other.to_string(),
+    }
+}
+
 /// The sockets of the engines: the one in `DOCKER_HOST`, or else the usual ones that exist.
 fn engines(warnings: &mut Vec<String>) -> BTreeSet<PathBuf> {
     if let Some(host) = env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty()) {
@@ -92,7 +102,7 @@ fn engines(warnings: &mut Vec<String>) -> BTreeSet<PathBuf> {
         }
         return path.into_iter().collect();
     }
-    // Podman can have a link in Docker's place.
+    // Resolve links, so that Podman is asked only once if Docker's socket is a link to its socket.
     let existing = |path| match fs::canonicalize(&path) {
         Err(e) if e.kind() == ErrorKind::NotFound => None,
         found => Some(found.unwrap_or(path)),
@@ -103,7 +113,7 @@ fn engines(warnings: &mut Vec<String>) -> BTreeSet<PathBuf> {
 impl Container {
     async fn add_variables(&mut self, client: &Client) {
         let path = format!("/containers/{}/json", escape(&self.id));
-        // It may have ended in the meantime.
+        // The container may have ended since it was listed.
         let Ok(details) = client.get_raw::<serde_json::Value>(&path).await else { return };
         let all = details["Config"]["Env"].as_array().into_iter().flatten();
         self.env = all.filter_map(|pair| Some(pair.as_str()?.to_owned())).collect();
@@ -121,9 +131,11 @@ impl Container {
                 "udp" => Protocol::Udp,
                 _ => continue,
             };
-            let (number, inner) = (port.public_port, port.private_port);
+            let number = port.public_port;
+            let inner = port.private_port;
             let new = || {
-                let (ips, owner) = (BTreeSet::new(), self.owner(&labels, inner, has_several));
+                let ips = BTreeSet::new();
+                let owner = self.owner(&labels, inner, has_several);
                 Port { protocol, number, inner, ips, has_socket: false, owner }
             };
             let ips = &mut all.entry((number, protocol, self.id.clone())).or_insert_with(new).ips;
@@ -148,7 +160,8 @@ impl Container {
             has_check: labels.has_check(),
             compose: compose.map(|service| (project.to_owned(), service.to_owned())),
         };
-        let (general, labels) = (labeled(&labels.of_port(0)), labels.of_port(port));
+        let general = labeled(&labels.of_port(0));
+        let labels = labels.of_port(port);
         let labeled = labeled(&labels);
         let is_alike = labeled == Labeled { has_check: labeled.has_check, ..general };
         let is_apart = labels.has_own_name || !is_alike;

@@ -21,13 +21,13 @@ const RUNNERS: [&str; 16] = [
     "beam.smp", "bun", "daphne", "deno", "dotnet", "gunicorn", "java", "master", "node", "perl",
     "php", "puma", "python", "ruby", "uvicorn", "uwsgi",
 ];
-/// Programs that hold ports for others.
+/// Programs that listen on behalf of another program, such as a container.
 #[rustfmt::skip]
 const HOLDERS: [&str; 10] = [
     "conmon", "docker-proxy", "inetd", "pasta", "pasta.avx2", "rootlesskit", "rootlessport",
     "slirp4netns", "systemd", "xinetd",
 ];
-/// Units that run the programs of others.
+/// Units that run unrelated programs, so that their names say nothing about a service.
 const SHARED: [&str; 11] = [
     "atd",
     "containerd",
@@ -47,29 +47,30 @@ const SHARED: [&str; 11] = [
 pub(super) struct Port {
     pub(super) protocol: Protocol,
     pub(super) number: u16,
-    /// The number for the program. It differs if a container publishes the port.
+    /// The port number inside the container that publishes the port, or else the same as `number`.
     pub(super) inner: u16,
     pub(super) ips: BTreeSet<IpAddr>,
-    /// Whether the kernel lists it. Container engines can forward a port without a socket.
+    /// Whether the kernel lists a socket for the port. Container engines can forward without one.
     pub(super) has_socket: bool,
     pub(super) owner: Owner,
 }
 
-/// Who has a port.
+/// The process or container that listens on a port.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Owner {
-    /// The name of its program, or `container`. `None`: it cannot be seen.
+    /// The name of the program, or `container`. `None` if this user cannot inspect the process.
     pub(super) program: Option<String>,
-    /// The name of the user, or the number.
+    /// The name of the Unix user, or else the UID.
     pub(super) user: String,
-    /// What its ports have in common. Empty: unknown.
+    /// The key that groups ports into one service: a process ID, or `/CONTAINER/PORT`. Empty if the
+    /// owner is unknown.
     pub(super) group: String,
-    /// A name for its service. `None`: the port is all that is known.
+    /// The suggested service name. `None` if only the port is known.
     pub(super) name: Option<String>,
     pub(super) known: Option<&'static KnownProgram>,
     /// Whether connections are passed on, so that the program sees another client address.
     pub(super) is_forwarded: bool,
-    /// Whether it has asked not to be registered.
+    /// Whether the container opts out of registration with `SERVICE_IGNORE`.
     pub(super) is_ignored: bool,
     /// What the labels of its container say.
     pub(super) labeled: Labeled,
@@ -80,7 +81,7 @@ pub(super) struct Owner {
 /// What the labels of a container say about a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Labeled {
-    /// Whether they give it its name. Other instances can have that name, too.
+    /// Whether a label sets the service name. Other instances may then have that name, too.
     pub(super) has_name: bool,
     pub(super) id: Option<String>,
     pub(super) tags: Vec<String>,
@@ -100,17 +101,21 @@ pub(super) fn ports() -> io::Result<Vec<Port>> {
     // Workers can each have a socket on the same address. The first process stands for them.
     all.sort_by_key(|(_, socket)| holders.get(&socket.inode).copied().unwrap_or(u32::MAX));
     let own_unit = unit(&read("self", "cgroup"));
-    let (mut ports, mut seen, mut owners) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
+    let mut ports = BTreeMap::new();
+    let mut seen = BTreeSet::new();
+    let mut owners = BTreeMap::new();
     for (protocol, Socket { address, user, inode }) in all {
         if !seen.insert((protocol, address)) {
             continue;
         }
-        let (pid, number) = (holders.get(&inode).copied(), address.port());
+        let pid = holders.get(&inode).copied();
+        let number = address.port();
         let find = || owner(pid, user, own_unit.as_deref());
         let (owner, inner) = &*owners.entry((pid, user)).or_insert_with(find);
         let port =
             ports.entry((number, protocol, owner.group.clone(), user)).or_insert_with(|| {
-                let (inner, ips) = (inner.unwrap_or(number), BTreeSet::new());
+                let inner = inner.unwrap_or(number);
+                let ips = BTreeSet::new();
                 Port { protocol, number, inner, ips, has_socket: true, owner: owner.clone() }
             });
         port.ips.insert(address.ip());
@@ -118,11 +123,11 @@ pub(super) fn ports() -> io::Result<Vec<Port>> {
     Ok(ports.into_values().collect())
 }
 
-/// The ports that the kernel gives to programs that ask for any.
+/// The range of ephemeral ports, from which the kernel picks if a program asks for any port.
 pub(super) fn random_ports() -> RangeInclusive<u16> {
     let text = read("sys", "net/ipv4/ip_local_port_range");
     let mut numbers = text.split_whitespace().filter_map(|word| word.parse::<u16>().ok());
-    // Busy hosts extend the range over the ports of their services.
+    // Never start below 32768, because busy hosts extend the range over the ports of services.
     numbers.next().unwrap_or(0).max(32_768)..=numbers.next().unwrap_or(60_999)
 }
 
@@ -161,15 +166,16 @@ fn owner(pid: Option<u32>, user: u32, own_unit: Option<&str>) -> (Owner, Option<
         return (Owner { about: format!("user {user}"), user, ..Owner::default() }, None);
     };
     let file = |name| read(&pid.to_string(), name);
-    // The unit in which this command runs is that of a login or a script.
+    // Ignore the unit in which this command runs: it belongs to a login or a script, not a service.
     let unit = unit(&file("cgroup")).filter(|unit| Some(unit.as_str()) != own_unit);
     let short = file("comm");
-    // This program may have been installed under another name.
+    // Recognize quorate by the name of this process, as it may be installed under another name.
     let short = if short == read("self", "comm") { "quorate" } else { short.trim_end() };
     describe(pid, short, &file("cmdline"), unit.as_deref(), user)
 }
 
-/// As [`owner`], with what `/proc` says. Arguments can be secrets, so only names are taken.
+/// Does the work of [`owner`] on the texts from `/proc`. Arguments can contain secrets, so only
+/// names are taken from the command line.
 fn describe(
     pid: u32,
     short: &str,
@@ -179,7 +185,8 @@ fn describe(
 ) -> (Owner, Option<u16>) {
     let words: Vec<_> = line.split('\0').collect();
     let after = |flag: &str| words.iter().skip_while(|word| **word != flag).nth(1).copied();
-    // The kernel keeps 15 bytes of a name. Node.js has that of its thread there.
+    // Fall back to the command line if `comm` is of no use: the kernel cuts it at 15 bytes, and
+    // Node.js puts the name of its thread there.
     let first = base_name(words[0].split([' ', ':']).next().unwrap_or_default());
     let is_cut = short.len() == 15 && first.starts_with(short) || short == "MainThread";
     let program = if is_cut { first } else { short.split([' ', ':']).next().unwrap_or_default() };
@@ -188,7 +195,9 @@ fn describe(
     let mut owner = Owner { program: Some(program.to_owned()), user, about, ..Owner::default() };
     if HOLDERS.contains(&program) {
         owner.is_forwarded = true;
-        owner.name = after("-n").filter(|_| program == "conmon").map(str::to_owned);
+        if program == "conmon" {
+            owner.name = after("-n").map(str::to_owned);
+        }
         owner.group = owner.name.as_ref().map(|_| pid.to_string()).unwrap_or_default();
         return (owner, after("-container-port").and_then(|port| port.parse().ok()));
     }
@@ -196,8 +205,8 @@ fn describe(
         RUNNERS.contains(&program.trim_end_matches(|c: char| c == '.' || c.is_numeric()));
     let is_script = |word: &&str| {
         let endings = ["dll", "jar", "js", "mjs", "php", "pl", "py", "rb", "ts"];
-        let ending = word.rsplit_once('.').filter(|_| !word.contains([' ', '=', ':']));
-        ending.is_some_and(|(_, ending)| endings.contains(&ending))
+        let has_ending = word.rsplit_once('.').is_some_and(|(_, ending)| endings.contains(&ending));
+        has_ending && !word.contains([' ', '=', ':'])
     };
     let script = match program {
         "beam.smp" => after("-s"),
@@ -207,7 +216,8 @@ fn describe(
     };
     let script = script.and_then(|path| base_name(path).split('.').next());
     let stem = unit.and_then(|unit| unit.split('@').next());
-    let of_runner = [stem, script].into_iter().flatten().filter(|_| is_runner);
+    let runner_names = if is_runner { [stem, script] } else { [None, None] };
+    let of_runner = runner_names.into_iter().flatten();
     owner.known = of_runner.chain([program]).find_map(programs::by_name);
     owner.name = owner.known.map(|known| known.name).or(unit).or(script).map(str::to_owned);
     owner.name.get_or_insert_with(|| program.to_owned());
@@ -257,7 +267,7 @@ mod tests {
             ("python3.11", "python3 --key=a.py /srv/shop.py", None, Some("shop")),
             ("java", "java -cp a.jar -jar /srv/cart.jar", None, Some("cart")),
             ("MainThread", "node index.js", Some("cart"), Some("cart")),
-            // Only the programs in the table get questions, whatever their units are called.
+            // The unit names the service, but does not make socat a known program that is probed.
             ("socat", "socat", Some("redis"), Some("redis")),
             ("conmon", "conmon -c 12ab -n shop", None, Some("shop")),
             ("docker-proxy", "docker-proxy -container-port 80", None, None),

@@ -10,16 +10,16 @@ use net_tokio::base::listening::Protocol;
 
 use super::{
     host::{self, Owner, Port},
-    probe::{self, Finding},
-    programs::{self, DefaultPort, KnownProgram, Question},
+    probe::{self, ProbeResult},
+    programs::{self, DefaultPort, Handshake, KnownProgram},
     registered::Registered,
 };
 
-/// Most ports of one service. Programs with more have a range for their connections.
+/// Most ports of one service. A program with more probably opens a port for each connection.
 const MAX_PORTS: usize = 16;
-/// The usual port of gRPC. It is among those that the kernel chooses at random.
+/// The usual port of gRPC. It lies in the ephemeral range, but does not count as random.
 const GRPC_PORT: u16 = 50_051;
-/// Longest name in bytes. A label in DNS has 63, and a port may be added.
+/// Longest suggested service name. A DNS label has at most 63 bytes, and a port may be appended.
 const NAME_BYTES: usize = 50;
 /// Names and IDs that belong to the servers and to the host's proxy.
 const RESERVED: [&str; 2] = ["consul", "quorate-proxy"];
@@ -28,7 +28,7 @@ const RESERVED: [&str; 2] = ["consul", "quorate-proxy"];
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) services: Vec<Service>,
-    /// The other ports, each with the reason.
+    /// The ports that become no service, each with the reason.
     pub(super) left_out: Vec<(Port, String)>,
 }
 
@@ -36,11 +36,11 @@ pub(super) struct Plan {
 pub(super) struct Service {
     pub(super) name: String,
     pub(super) id: String,
-    /// `None`: that of the node.
+    /// The address of the service. `None` means the address of the node.
     pub(super) address: Option<IpAddr>,
-    /// The first one is the default. There is at least one.
+    /// The ports of the service, at least one. The first is the default port.
     pub(super) ports: Vec<SuggestedPort>,
-    /// What people should know about it.
+    /// Remarks that are printed as comments above the definition.
     pub(super) notes: Vec<&'static str>,
 }
 
@@ -48,12 +48,13 @@ pub(super) struct Service {
 pub(super) struct SuggestedPort {
     pub(super) name: String,
     pub(super) port: Port,
-    pub(super) finding: Finding,
+    pub(super) probed: ProbeResult,
 }
 
-/// Asks the ports, and makes the plan. `loopback`: also take those that only this host can reach.
+/// Probes the ports, and makes the plan. `loopback` includes ports that only this host can reach.
 pub(super) async fn make(ports: Vec<Port>, registered: &Registered, loopback: bool) -> Plan {
-    // Such a cluster is on this host only.
+    // If the agent advertises a loopback address, the whole cluster is on this host and reaches
+    // loopback ports.
     let is_alone = registered.address.is_some_and(|ip| ip.is_loopback());
     let owners = Owners::new(&ports);
     let mut plan = Plan::default();
@@ -64,7 +65,8 @@ pub(super) async fn make(ports: Vec<Port>, registered: &Registered, loopback: bo
         match admit(&port, registered, &owners, loopback || is_alone) {
             Ok(ip) => {
                 let is_hidden = ip.is_loopback() && !is_alone;
-                // The proxy of the host looks for a service on 127.0.0.1.
+                // 127.0.0.1 need not be written down, because the host proxy looks for a service
+                // there anyway.
                 let is_implied = is_hidden && ip == IpAddr::from([127, 0, 0, 1]);
                 let is_implied =
                     is_implied || ip.is_unspecified() || Some(ip) == registered.address;
@@ -136,8 +138,8 @@ fn admit(
     Err(why.to_owned())
 }
 
-/// What all ports of an owner say about each of them. Registered ones count, too, so that a second
-/// run comes to the same result.
+/// What is needed to judge a port by the other ports of its owner. Ports that are registered
+/// already count, too, so that a second run comes to the same result.
 struct Owners {
     random: RangeInclusive<u16>,
     /// The ports of each group.
@@ -148,8 +150,8 @@ struct Owners {
 
 impl Owners {
     fn new(ports: &[Port]) -> Self {
-        let (ranks, fixed) = Default::default();
-        let mut owners = Self { random: host::random_ports(), ranks, fixed };
+        let mut owners =
+            Self { random: host::random_ports(), ranks: BTreeMap::new(), fixed: BTreeSet::new() };
         for port in ports.iter().filter(|port| !port.owner.group.is_empty()) {
             owners.ranks.entry(port.owner.group.clone()).or_default().insert(rank(port));
             if !owners.is_random(port) && !port.ips.iter().all(IpAddr::is_loopback) {
@@ -180,7 +182,8 @@ fn rank(port: &Port) -> Rank {
     let at = port.owner.known.and_then(|known| known.ports.iter().position(|p| p.0 == port.inner));
     let at = match at {
         Some(at) => 2 * at,
-        // A program that has moved its main port can still have the others.
+        // An unusual port of a known program may be its main port under another number, so it ranks
+        // before the usual secondary ports.
         None if port.owner.known.and_then(KnownProgram::main).is_some() => 1,
         None => usize::MAX,
     };
@@ -197,12 +200,15 @@ fn best_ip(port: &Port, node: Option<IpAddr>) -> Option<IpAddr> {
     port.ips.iter().filter(is_usable).min_by_key(order).copied()
 }
 
-/// What the table says about a port of this program.
+/// The entry for this TCP port in the table of known programs.
 fn usual(known: Option<&KnownProgram>, port: &Port) -> Option<DefaultPort> {
-    known?.usual(port.inner).filter(|_| port.protocol == Protocol::Tcp)
+    if port.protocol != Protocol::Tcp {
+        return None;
+    }
+    known?.usual(port.inner)
 }
 
-/// Asks ports of one owner. Returns a name for the service, and its ports.
+/// Probes the ports of one owner. Returns a name for the service, and its ports.
 async fn examine(
     mut ports: Vec<(Port, IpAddr)>,
     owners: &Owners,
@@ -210,51 +216,55 @@ async fn examine(
 ) -> Option<(String, Vec<SuggestedPort>)> {
     let owner = ports.first()?.0.owner.clone();
     ports.sort_by_key(|(port, _)| rank(port));
-    let (mut all, mut name) = (Vec::<SuggestedPort>::new(), owner.name.clone());
+    let mut all = Vec::<SuggestedPort>::new();
+    let mut name = owner.name.clone();
     for (port, ip) in ports {
         if all.iter().any(|named| named.port.number == port.number) {
             left_out.push((port, "the service for its TCP port has this number".to_owned()));
             continue;
         }
         let (guess, usual) = expect(&port, owners.is_among_first(&port, 1));
-        let question = usual.map_or(Question::Silent, |usual| usual.2);
-        let finding = probe::examine(&port, ip, question).await;
-        let is_likely = finding.is_likely;
+        let handshake = usual.map_or(Handshake::Silent, |usual| usual.2);
+        let probed = probe::examine(&port, ip, handshake).await;
+        let is_likely = probed.is_likely;
         if name.is_none() && is_likely {
             name = Some(guess.map_or("web", |known| known.name).to_owned());
         }
         if name.is_none() {
-            let why = match (&owner.program, question) {
-                (None, Question::Silent) => "its program cannot be seen",
-                (_, Question::Silent) => "the program behind it cannot be seen",
+            let why = match (&owner.program, handshake) {
+                (None, Handshake::Silent) => "its program cannot be seen",
+                (_, Handshake::Silent) => "the program behind it cannot be seen",
                 _ => "its program cannot be seen, and has not answered as is usual on this port",
             };
             left_out.push((port, why.to_owned()));
             continue;
         }
-        let own = usual.filter(|_| is_likely || question == Question::Silent).map(|usual| usual.1);
-        // The number inside a container is the same on all hosts.
+        let has_usual_name = is_likely || handshake == Handshake::Silent;
+        let own = if has_usual_name { usual.map(|usual| usual.1) } else { None };
+        // Name the port by its number inside the container, which is the same on all hosts.
         let numbered = || format!("{}-{}", port.protocol.as_str(), port.inner);
         let name = own.map_or_else(numbered, str::to_owned);
         let is_taken = all.iter().any(|named| named.name == name);
         let name = if is_taken { format!("{name}-{}", all.len() + 1) } else { name };
-        all.push(SuggestedPort { name, port, finding });
+        all.push(SuggestedPort { name, port, probed });
     }
     Some((name?, all))
 }
 
-/// The program that a port probably belongs to, and what to ask it.
+/// The program that a port probably belongs to, and the table entry that says how to probe it.
 fn expect(port: &Port, is_main: bool) -> (Option<&'static KnownProgram>, Option<DefaultPort>) {
     let owner = &port.owner;
     if port.protocol == Protocol::Udp {
         return (owner.known, None);
     }
     if let Some(known) = owner.known {
-        return (Some(known), known.usual(port.inner).or(known.main().filter(|_| is_main)));
+        let moved_main = if is_main { known.main() } else { None };
+        return (Some(known), known.usual(port.inner).or(moved_main));
     }
-    // A program that can be seen, and is not in the table, is not what its port suggests.
+    // Guess by the port number only if the program is hidden. A visible program that is not in the
+    // table is not the one that usually has this port.
     let is_unseen = owner.program.is_none() || owner.is_forwarded;
-    let guess = programs::by_port(port.inner, &owner.user).filter(|_| is_unseen);
+    let guess = if is_unseen { programs::by_port(port.inner, &owner.user) } else { None };
     (guess, usual(guess, port).or(programs::web(port.inner)))
 }
 
@@ -281,8 +291,11 @@ fn name_uniquely(
     };
     services.sort_by_key(first);
     for service in &mut *services {
-        let (name, port) = (label(&service.name), &service.ports[0].port);
-        let (labeled, key, number) = (&port.owner.labeled, replica_key(port), port.number);
+        let name = label(&service.name);
+        let port = &service.ports[0].port;
+        let labeled = &port.owner.labeled;
+        let key = replica_key(port);
+        let number = port.number;
         let shared = match labeled.has_name {
             true => Some(name.clone()).filter(|name| !RESERVED.contains(&name.as_str())),
             false => key.as_ref().and_then(|key| replicas.get(key)).cloned(),

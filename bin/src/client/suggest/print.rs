@@ -35,13 +35,14 @@ pub(super) fn file(plan: &Plan) -> String {
     out
 }
 
-/// Writes a comment. Other users choose the names of their programs, so no line break in them may
-/// end it.
+/// Writes a comment. Line breaks are escaped, because other users choose the names of their
+/// programs, and could otherwise inject HCL.
 fn comment(out: &mut String, indent: &str, text: &str) {
     *out += &wrap(&format!("{indent}#"), printable(text, &[]).split(' '), COLUMNS);
 }
 
-/// A string in HCL. The author of an image chooses its labels, so nothing in them may end it.
+/// Quotes a string for HCL. The author of an image chooses its labels, and must not be able to
+/// inject HCL through them.
 fn quoted(text: &str) -> String {
     let escaped = text.chars().map(|c| match c {
         '"' | '\\' => format!("\\{c}"),
@@ -86,10 +87,10 @@ fn definition(out: &mut String, service: &Service) {
     out.push_str("}\n\n");
 }
 
-fn check(out: &mut String, SuggestedPort { port, finding, .. }: &SuggestedPort) {
+fn check(out: &mut String, SuggestedPort { port, probed, .. }: &SuggestedPort) {
     let title = format!("{} port {}", port.protocol.as_str().to_ascii_uppercase(), port.number);
-    comment(out, "  ", &format!("{title} {}", finding.note));
-    let mut fields = match &finding.check {
+    comment(out, "  ", &format!("{title} {}", probed.note));
+    let mut fields = match &probed.check {
         None => return,
         Some(Check::Http(url)) if url.starts_with("https") => {
             let advice = "To verify the certificate, replace tls_skip_verify with tls_server_name.";
@@ -101,8 +102,9 @@ fn check(out: &mut String, SuggestedPort { port, finding, .. }: &SuggestedPort) 
         Some(Check::Listening(at, Protocol::Tcp)) => format!("listening = \"{at}\""),
         Some(Check::Listening(at, Protocol::Udp)) => format!("listening = \"{at}/udp\""),
     };
-    // A container could send the check to the agent, or to anything else on the host.
-    if port.owner.is_forwarded && matches!(finding.check, Some(Check::Http(_))) {
+    // With an HTTP redirect, a container could point the check at the agent, or at anything else on
+    // the host.
+    if port.owner.is_forwarded && matches!(probed.check, Some(Check::Http(_))) {
         fields += "\n    disable_redirects = true";
     }
     let _ = writeln!(

@@ -1,4 +1,4 @@
-//! Puts one question to a port, and chooses a check that does the program no harm.
+//! Probes a port with one handshake, and chooses a health check that does the program no harm.
 
 use std::{
     io::ErrorKind,
@@ -17,9 +17,9 @@ use tokio::{
     time::timeout,
 };
 
-use super::{host::Port, programs::Question};
+use super::{host::Port, programs::Handshake};
 
-/// Time that a question may take.
+/// Timeout for each step of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of bytes that are read of an answer.
 const ANSWER_BYTES: usize = 16;
@@ -35,19 +35,20 @@ pub(super) enum Check {
     Listening(SocketAddr, Protocol),
 }
 
-/// What is known of a port after its question.
+/// The result of probing a port.
 #[derive(Debug)]
-pub(super) struct Finding {
-    /// Whether it has answered in the expected protocol, or the question would do harm.
+pub(super) struct ProbeResult {
+    /// Whether the guess about the program stands: the port has answered in the expected protocol,
+    /// or was not probed because that would do harm.
     pub(super) is_likely: bool,
-    /// `None`: no check is both possible and harmless.
+    /// The suggested health check. `None` if no check is both possible and harmless.
     pub(super) check: Option<Check>,
-    /// For people: what it has answered, and why it has this check.
+    /// The comment for the output: what the port has answered, and why it gets this check.
     pub(super) note: String,
 }
 
-/// Asks a port at the address `ip`, which can stand for all addresses.
-pub(super) async fn examine(port: &Port, ip: IpAddr, question: Question) -> Finding {
+/// Probes a port at `ip`. For a wildcard address, it tries the loopback addresses.
+pub(super) async fn examine(port: &Port, ip: IpAddr, handshake: Handshake) -> ProbeResult {
     let own: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
     let ips = if ip.is_unspecified() { &own[..] } else { &[ip] };
     let ips = ips.iter().filter(|own| covers(ip, **own));
@@ -58,32 +59,35 @@ pub(super) async fn examine(port: &Port, ip: IpAddr, question: Question) -> Find
             true => (Some(check), "The check only looks whether the port is open."),
             false => (None, "It has no socket on this host that a check could look at."),
         };
-        Finding { is_likely, check, note: format!("{note} {end}") }
+        ProbeResult { is_likely, check, note: format!("{note} {end}") }
     };
-    // A program that cannot be seen may forward connections, too.
+    // MySQL is probed only if it sees the connection come from loopback. A hidden program may be a
+    // forwarder, unless it runs as the user `mysql`.
     let is_direct = port.owner.program.is_some() || port.owner.user == "mysql";
     let is_direct = is_direct && !port.owner.is_forwarded;
     let is_local = is_direct && targets.iter().all(|to| own.contains(&to.ip()));
-    match question {
-        Question::Silent => return passive(false, "was not asked: its protocol is not known."),
-        Question::Mysql if !is_local => {
+    match handshake {
+        Handshake::Silent => return passive(false, "was not asked: its protocol is not known."),
+        Handshake::Mysql if !is_local => {
             return passive(true, "was not asked: MySQL blocks hosts that do not log in.");
         }
         _ => {}
     }
     let mut outcome = passive(false, "has not answered in the expected protocol.");
     for (tried, to) in targets.into_iter().enumerate() {
-        let answer = match question {
-            Question::Web(scheme) => get(&[scheme], to, "/").await,
-            Question::Health(path) => get(&["http", "https"], to, path).await,
-            _ => speak(question, to).await,
+        let answer = match handshake {
+            Handshake::Web(scheme) => get(&[scheme], to, "/").await,
+            Handshake::Health(path) => get(&["http", "https"], to, path).await,
+            _ => speak(handshake, to).await,
         };
         outcome = match answer {
-            // `::` may exclude IPv4.
+            // Try the next address, because a socket on `::` may not accept IPv4.
             Answer::Refused => continue,
             Answer::Other => return outcome,
             Answer::Passive(note) => passive(true, &note),
-            Answer::Active(check, note) => Finding { is_likely: true, check: Some(check), note },
+            Answer::Active(check, note) => {
+                ProbeResult { is_likely: true, check: Some(check), note }
+            }
         };
         if tried > 0 {
             outcome.note += " It takes only IPv6: set address if this host is known by IPv4.";
@@ -114,7 +118,7 @@ async fn get(schemes: &[&str], to: SocketAddr, path: &str) -> Answer {
             method: "GET".into(),
             headers: vec![("User-Agent".into(), vec!["quorate services suggest".into()])],
             body: String::new(),
-            // They can lead to other hosts.
+            // Redirects could lead the probe to other hosts.
             disable_redirects: true,
             tls: Tls { skip_verify: true, ..Tls::default() },
         };
@@ -128,7 +132,7 @@ async fn get(schemes: &[&str], to: SocketAddr, path: &str) -> Answer {
             return Answer::Active(Check::Http(url), note);
         }
         answer = Answer::Passive(format!("{note} An HTTP check needs a path that gives 200."));
-        // Servers say this to a request without TLS.
+        // Try the next scheme only after a 400, with which TLS servers answer plain HTTP.
         if status != StatusCode::BAD_REQUEST {
             break;
         }
@@ -136,16 +140,16 @@ async fn get(schemes: &[&str], to: SocketAddr, path: &str) -> Answer {
     answer
 }
 
-/// Asks in another protocol than HTTP.
-async fn speak(question: Question, to: SocketAddr) -> Answer {
-    let (protocol, request): (_, &[u8]) = match question {
-        Question::Postgres => ("PostgreSQL", b"\0\0\0\x08\x04\xd2\x16\x2f"),
-        Question::Redis => ("Redis", b"*1\r\n$4\r\nPING\r\n"),
-        Question::Memcached => ("memcached", b"version\r\n"),
-        Question::Amqp => ("AMQP", b"AMQP\0\0\x09\x01"),
-        Question::Mongo => ("MongoDB", IS_MASTER),
-        Question::Mysql => ("MySQL", b""),
-        Question::Greeting("SSH-") => ("SSH", b""),
+/// Probes a port in a protocol other than HTTP.
+async fn speak(handshake: Handshake, to: SocketAddr) -> Answer {
+    let (protocol, request): (_, &[u8]) = match handshake {
+        Handshake::Postgres => ("PostgreSQL", b"\0\0\0\x08\x04\xd2\x16\x2f"),
+        Handshake::Redis => ("Redis", b"*1\r\n$4\r\nPING\r\n"),
+        Handshake::Memcached => ("memcached", b"version\r\n"),
+        Handshake::Amqp => ("AMQP", b"AMQP\0\0\x09\x01"),
+        Handshake::Mongo => ("MongoDB", IS_MASTER),
+        Handshake::Mysql => ("MySQL", b""),
+        Handshake::Greeting("SSH-") => ("SSH", b""),
         _ => ("SMTP", b""),
     };
     let Ok(Ok(mut stream)) = timeout(PROBE_TIMEOUT, TcpStream::connect(to)).await else {
@@ -153,9 +157,11 @@ async fn speak(question: Question, to: SocketAddr) -> Answer {
     };
     let exchange = async {
         stream.write_all(request).await.ok()?;
-        // Unread bytes would reset the connection, which servers log as an error.
-        let (mut answer, mut part) = (Vec::new(), [0; 4096]);
-        while !fits(question, &answer) {
+        // Read with a large buffer: closing with unread bytes would reset the connection, which
+        // servers log as an error.
+        let mut answer = Vec::new();
+        let mut part = [0; 4096];
+        while !fits(handshake, &answer) {
             let count = stream.read(&mut part).await.ok()?;
             if count == 0 || answer.len() >= ANSWER_BYTES {
                 return None;
@@ -164,31 +170,33 @@ async fn speak(question: Question, to: SocketAddr) -> Answer {
         }
         Some(())
     };
-    match (timeout(PROBE_TIMEOUT, exchange).await, question) {
+    match (timeout(PROBE_TIMEOUT, exchange).await, handshake) {
         (Err(_) | Ok(None), _) => Answer::Other,
-        (_, Question::Postgres | Question::Redis | Question::Memcached) => {
+        (_, Handshake::Postgres | Handshake::Redis | Handshake::Memcached) => {
             Answer::Active(Check::Tcp(to), format!("speaks {protocol}."))
         }
         _ => Answer::Passive(format!("speaks {protocol}, whose servers log empty connections.")),
     }
 }
 
-/// Whether an answer begins like one to this question. A refusal in its protocol counts.
-fn fits(question: Question, answer: &[u8]) -> bool {
+/// Whether an answer begins as the protocol prescribes. An error in that protocol counts, too.
+fn fits(handshake: Handshake, answer: &[u8]) -> bool {
     let begins = |starts: &[&str]| starts.iter().any(|start| answer.starts_with(start.as_bytes()));
-    match question {
-        Question::Greeting(start) => begins(&[start]),
+    match handshake {
+        Handshake::Greeting(start) => begins(&[start]),
         // The first packet: version 10 of the protocol, or an error.
-        Question::Mysql => matches!(answer, [_, _, 0, 0, 10 | 0xff, ..]),
-        Question::Postgres => matches!(answer, b"S" | b"N"),
-        Question::Redis => begins(&["+PONG", "-NOAUTH", "-DENIED", "-LOADING", "-BUSY", "-MASTER"]),
-        Question::Memcached => begins(&["VERSION ", "CLIENT_ERROR"]),
+        Handshake::Mysql => matches!(answer, [_, _, 0, 0, 10 | 0xff, ..]),
+        Handshake::Postgres => matches!(answer, b"S" | b"N"),
+        Handshake::Redis => {
+            begins(&["+PONG", "-NOAUTH", "-DENIED", "-LOADING", "-BUSY", "-MASTER"])
+        }
+        Handshake::Memcached => begins(&["VERSION ", "CLIENT_ERROR"]),
         // The method Connection.Start, or the header of another version.
-        Question::Amqp => {
+        Handshake::Amqp => {
             matches!(answer, [1, 0, 0, _, _, _, _, 0, 10, 0, 10, ..]) || begins(&["AMQP"])
         }
         // `OP_REPLY` for the ID 1.
-        Question::Mongo => answer.get(8..16) == Some(&[1, 0, 0, 0, 1, 0, 0, 0][..]),
-        Question::Silent | Question::Web(_) | Question::Health(_) => false,
+        Handshake::Mongo => answer.get(8..16) == Some(&[1, 0, 0, 0, 1, 0, 0, 0][..]),
+        Handshake::Silent | Handshake::Web(_) | Handshake::Health(_) => false,
     }
 }

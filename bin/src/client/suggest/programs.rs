@@ -1,17 +1,17 @@
-//! The programs that are recognized, and the question for each of their ports.
+//! The programs that are recognized, and the handshake for each of their ports.
 
-use Question::{Amqp, Greeting, Health, Memcached, Mongo, Mysql, Postgres, Redis, Silent, Web};
+use Handshake::{Amqp, Greeting, Health, Memcached, Mongo, Mysql, Postgres, Redis, Silent, Web};
 
-/// What may be sent to a port. No question logs in or changes anything.
+/// What may be sent to a port. No handshake logs in or changes anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Question {
-    /// Nothing, not even a connection.
+pub(super) enum Handshake {
+    /// The port is not probed at all.
     Silent,
-    /// Nothing: the server speaks first, and begins with this text.
+    /// Sends nothing, and expects the server's greeting to begin with this text.
     Greeting(&'static str),
-    /// The same for MySQL, which counts each such connection against the client's address.
+    /// Waits for MySQL's greeting. MySQL counts each such connection against the client's address.
     Mysql,
-    /// Whether the server has TLS.
+    /// PostgreSQL's `SSLRequest`, which asks whether the server has TLS.
     Postgres,
     /// `PING`.
     Redis,
@@ -27,8 +27,8 @@ pub(super) enum Question {
     Health(&'static str),
 }
 
-/// A TCP port: its usual number, its name, and the question for it.
-pub(super) type DefaultPort = (u16, &'static str, Question);
+/// A TCP port: its usual number, its name, and the handshake for it.
+pub(super) type DefaultPort = (u16, &'static str, Handshake);
 
 /// A program that is recognized.
 #[derive(Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub(super) struct KnownProgram {
     pub(super) name: &'static str,
     /// Other names of its processes, units, images and users.
     aliases: &'static [&'static str],
-    /// The first one is the default.
+    /// The usual ports of the program, the main port first.
     pub(super) ports: &'static [DefaultPort],
 }
 
@@ -49,12 +49,13 @@ const fn known(
     KnownProgram { name, aliases, ports }
 }
 
-/// Ports that are assigned to the web. Web servers can pass other ports on to anything.
+/// The standard web ports. Other ports of a web server are not probed, because it can forward them
+/// to any kind of program.
 const WEB: &[DefaultPort] =
     &[(80, "http", Web("http")), (443, "https", Web("https")), (8080, "http-alt", Web("http"))];
 
-/// Ports that are enough to choose a question, if the program cannot be seen. Many programs share
-/// others, and a printer prints whatever comes to 9100.
+/// Ports whose number alone identifies the protocol, if the program is hidden. Guessing is unsafe
+/// for other ports: a printer, for example, prints whatever is sent to 9100.
 const TELLING: [u16; 8] = [22, 25, 3306, 5432, 5672, 6379, 11211, 27017];
 
 #[rustfmt::skip]
@@ -102,24 +103,24 @@ pub(super) fn by_name(name: &str) -> Option<&'static KnownProgram> {
 pub(super) fn by_port(port: u16, user: &str) -> Option<&'static KnownProgram> {
     // Nothing is sent to a port that is silent, so nothing could confirm the guess.
     let has_port = |known: &&KnownProgram| known.usual(port).is_some_and(|usual| usual.2 != Silent);
-    let by_number = || KNOWN.iter().find(has_port).filter(|_| TELLING.contains(&port));
+    let by_number = || if TELLING.contains(&port) { KNOWN.iter().find(has_port) } else { None };
     by_name(user).filter(has_port).or_else(by_number)
 }
 
-/// The port of the web with this number.
+/// The standard web port with this number.
 pub(super) fn web(port: u16) -> Option<DefaultPort> {
     WEB.iter().find(|usual| usual.0 == port).copied()
 }
 
 impl KnownProgram {
-    /// Its port with this usual number.
+    /// The program's usual port with this number.
     pub(super) fn usual(&self, port: u16) -> Option<DefaultPort> {
         self.ports.iter().find(|usual| usual.0 == port).copied()
     }
 
-    /// Its main port, if that may have any number.
+    /// The program's main port, which is also assumed under another number. Web servers have none.
     pub(super) fn main(&self) -> Option<DefaultPort> {
-        self.ports.first().copied().filter(|_| self.ports != WEB)
+        if self.ports == WEB { None } else { self.ports.first().copied() }
     }
 }
 

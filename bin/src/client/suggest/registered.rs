@@ -27,7 +27,7 @@ use crate::{
 /// The ports of an agent that has not said which ones it has.
 const USUAL_PORTS: [u16; 5] = [8300, 8301, 8302, 8500, 8600];
 
-/// See the module documentation.
+/// The services and ports that are known already, and must not be suggested again.
 #[derive(Debug, Default)]
 pub(super) struct Registered {
     /// The address under which the agent announces this host.
@@ -100,7 +100,7 @@ impl Registered {
             let addresses = value.as_array().into_iter().flatten().filter_map(|address| {
                 Some(address.as_str()?.split_once("://")?.1.parse::<SocketAddr>().ok()?.port())
             });
-            let port = value.as_u64().filter(|_| name.contains("Port"));
+            let port = if name.contains("Port") { value.as_u64() } else { None };
             self.agent.extend(addresses.chain(port.and_then(|port| u16::try_from(port).ok())));
         }
         let address = agent["Member"]["Addr"].as_str().unwrap_or_default();
@@ -142,7 +142,7 @@ impl Registered {
 
     /// The ID of the service that has this port.
     pub(super) fn service(&self, port: &Port) -> Option<&str> {
-        // A service can be that of another host, with the same port.
+        // Compare the address, too: a registered service can point to this port on another host.
         let has = |ip: IpAddr| {
             let is_here = || Some(ip) == self.address || is_local(ip);
             port.ips.contains(&ip) || port.ips.iter().any(|own| covers(*own, ip)) && is_here()

@@ -1,4 +1,4 @@
-//! What a handler gets of a state: all of it, but of a list of events only the new ones.
+//! Filters the result of an event watch, so that its handler gets each event only once.
 
 use std::collections::VecDeque;
 
@@ -14,11 +14,11 @@ const MAX_SEEN_EVENTS: usize = 1024;
 /// Keeps the events that a handler has had, or that are older than its watch.
 #[derive(Debug)]
 pub(crate) enum SeenEvents {
-    /// Every state is new as a whole.
+    /// The watch is not about events, so each state is passed on unchanged.
     State,
-    /// Of a list of events, those are new that are not known.
+    /// The watch is about events, and only unseen ones are passed on.
     Events {
-        /// Their IDs. The latest comes last.
+        /// The IDs of the events seen so far, the latest last.
         known: VecDeque<String>,
         /// Whether all events of the next list are old.
         are_old: bool,
@@ -26,7 +26,7 @@ pub(crate) enum SeenEvents {
 }
 
 impl SeenEvents {
-    /// For a watch of this path that begins now.
+    /// Creates the filter for a watch that begins now. The events in its first answer count as old.
     pub(crate) fn new(path: &str) -> Self {
         match path.starts_with(EVENTS) {
             true => Self::Events { known: VecDeque::new(), are_old: true },
@@ -34,8 +34,8 @@ impl SeenEvents {
         }
     }
 
-    /// The same if the agent has had these events before. Those of other datacenters are not among
-    /// them.
+    /// Like [`Self::new`], but only the events with the IDs in `old` count as old. `old` is ignored
+    /// for a watch that names a datacenter, because it has only local events.
     pub(crate) fn after(old: impl IntoIterator<Item = String>, path: &str) -> Self {
         match Self::new(path) {
             Self::Events { .. } if !path.contains("dc=") => {
@@ -48,7 +48,7 @@ impl SeenEvents {
     /// The part of a state that is new. `None` if there is none.
     pub(crate) fn of(&mut self, state: Bytes) -> Option<Bytes> {
         let Self::Events { known, are_old } = self else { return Some(state) };
-        // What is no list of events has no IDs, so it is passed on.
+        // An answer that is not a list has no event IDs, so it is passed on unchanged.
         let Ok(mut events) = serde_json::from_slice::<Vec<Value>>(&state) else {
             return Some(state);
         };

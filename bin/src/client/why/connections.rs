@@ -21,12 +21,12 @@ use crate::{
 const MAX_PROBED_INSTANCES: usize = 32;
 /// Longest time until a port answers. A firewall may drop the packets.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Number of refusals that are shown, and of services that depend on one.
+/// How many refusals, and how many dependent services, are shown.
 const MAX_LISTED: usize = 20;
 /// The length of a day in seconds.
 const DAY: u64 = 86_400;
 
-/// The lines for a service with these instances. Older agents know nothing of all that.
+/// The lines about the mesh connections of a service. Empty if the agent is too old to know them.
 pub(super) async fn explain(
     p: &Parsed,
     client: &Client,
@@ -46,9 +46,12 @@ pub(super) async fn explain(
         lines.push(format!("These depend on {name}: {}", listed(all, MAX_LISTED)));
     }
     let is_restricted = !found.rules.is_empty() && !instances.is_empty();
-    lines.extend(is_restricted.then(|| format!("Rules: {}", found.rules)));
+    if is_restricted {
+        lines.push(format!("Rules: {}", found.rules));
+    }
     lines.extend(refusals(&found, name, now.as_secs()));
-    // An address in another datacenter can be that of another host here.
+    // Probe only in the local datacenter: an address from another one may belong to an unrelated
+    // host here.
     if is_restricted && p.given("datacenter").is_none() {
         let open = answering(instances).await;
         if !open.is_empty() {
@@ -59,7 +62,7 @@ pub(super) async fn explain(
             ));
         }
     }
-    // Names come from other members.
+    // Escape the lines, because names come from other members.
     text::lines(lines)
 }
 

@@ -5,18 +5,20 @@
 pub(super) struct DnsName<'a> {
     /// A service or a node.
     pub(super) name: &'a str,
-    /// With dots between them. A tag may have dots itself.
+    /// The tags in the name, separated by dots. They are not split, because a tag may contain dots.
     pub(super) tags: &'a str,
     pub(super) datacenter: Option<&'a str>,
 }
 
 impl<'a> DnsName<'a> {
-    /// `datacenters` tells one of them from the first label of the domain.
+    /// Parses a DNS name. The known `datacenters` are needed to tell a datacenter from the first
+    /// label of the domain.
     pub(super) fn parse(text: &'a str, datacenters: &[String]) -> Option<Self> {
         let lower = text.to_ascii_lowercase();
         let kinds = [".service.", ".connect.", ".virtual.", ".node."];
         let (at, kind) = kinds.iter().filter_map(|kind| Some((lower.rfind(kind)?, *kind))).max()?;
-        let (front, domain) = (&text[..at], text[at + kind.len()..].trim_end_matches('.'));
+        let front = &text[..at];
+        let domain = text[at + kind.len()..].trim_end_matches('.');
         let is_known = |dc: &str| datacenters.iter().any(|known| known.eq_ignore_ascii_case(dc));
         let datacenter =
             domain.split_once('.').filter(|(dc, rest)| is_known(dc) || *rest == "consul");
@@ -26,7 +28,7 @@ impl<'a> DnsName<'a> {
             Some((name, tag)) => (tag, name),
             None => front.rsplit_once('.').unwrap_or(("", front)),
         };
-        // A named port is no tag.
+        // `NAME.port` in front of the service selects a named port, and not a tag.
         let tags = if tags.ends_with(".port") { "" } else { tags };
         (!name.is_empty()).then_some(Self { name, tags, datacenter: datacenter.map(|(dc, _)| dc) })
     }

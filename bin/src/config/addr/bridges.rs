@@ -13,7 +13,7 @@ const PREFIXES: &[&str] = &[
     "vmnet",
 ];
 
-/// Whether the name is that of such an interface.
+/// Whether the name is typical of an interface for containers or virtual machines.
 pub(super) fn is_known(interface: &str) -> bool {
     // Docker names the bridge of each further network after its ID.
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit());

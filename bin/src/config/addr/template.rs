@@ -130,7 +130,7 @@ enum Value {
 /// Replaces all templates in `text` by their results.
 ///
 /// # Errors
-/// What is wrong, without the text.
+/// Fails if a template is invalid. The error does not repeat `text`.
 pub(super) fn render(host: &Host, text: &str) -> Result<String, AddrTemplateError> {
     let mut out = String::new();
     let mut rest = text;
@@ -164,7 +164,8 @@ fn evaluate(host: &Host, pipeline: &str) -> Result<String, AddrTemplateError> {
 /// Splits a pipeline into commands, and each command into words. Texts are in double quotes or
 /// backquotes.
 fn commands(pipeline: &str) -> Result<Vec<Vec<String>>, AddrTemplateError> {
-    let (mut all, mut words) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut words = Vec::new();
     let mut chars = pipeline.chars().peekable();
     while let Some(c) = chars.next() {
         match c {

@@ -82,7 +82,7 @@ fn the_ipv6_address_to_advertise_by_default() {
         (&[public, ("eth0", "fd00::7/64")], Some("2a01:4f8::7")),
         (&[public, ("down1", "2a01:4f9::7/64")], Some("2a01:4f8::7")),
         (&[public, ("eth1", "2a01:4f9::7/64")], None),
-        // Consul refuses this one.
+        // Unlike Consul, quorate falls back to a unique local address.
         (&[("eth0", "fd00::7/64"), ("eth0", "10.1.0.7/16")], Some("fd00::7")),
         (&[("eth0", "10.1.0.7/16")], None),
     ] {
@@ -96,7 +96,8 @@ fn the_ipv6_address_to_advertise_by_default() {
 
 #[test]
 fn container_bridges_count_only_without_another_address() {
-    let (docker, compose) = (("docker0", "172.17.0.1/16"), ("br-0a1b2c3d4e5f", "172.18.0.1/16"));
+    let docker = ("docker0", "172.17.0.1/16");
+    let compose = ("br-0a1b2c3d4e5f", "172.18.0.1/16");
     let eth = ("eth0", "192.168.1.7/24");
     for (addrs, want) in [
         (&[docker, compose, ("cni0", "10.42.0.1/24"), eth][..], Some("192.168.1.7")),
@@ -110,7 +111,7 @@ fn container_bridges_count_only_without_another_address() {
         let host = Host { guest_bridges: vec!["shop".into()], ..host(addrs) };
         assert_eq!(host.advertised_for(ANY).ok(), want.map(ip), "{addrs:?}");
     }
-    // Without a default route, the larger network would come first.
+    // The Docker bridge is passed over, although its larger network would otherwise sort first.
     assert_eq!(host(&[docker, eth]).one("{{ GetPrivateIP }}"), Ok(ip("192.168.1.7")));
     // A bridge with the default route leads to other hosts, whatever its name.
     let bridged = Host { default_interface: Some("docker0".into()), ..host(&[docker, compose]) };

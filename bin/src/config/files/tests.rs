@@ -119,7 +119,7 @@ fn hcl_means_the_same_as_json() {
     ] {
         let mut want = Settings::default();
         file(&mut want, &format!("{{{json}}}")).unwrap();
-        // Only the places are others.
+        // HCL and JSON must give the same settings, apart from the positions in the file.
         let got = Settings { defined: want.defined.clone(), ..hcl(text).unwrap() };
         assert_eq!(format!("{got:?}"), format!("{want:?}"), "{text}");
     }
@@ -250,7 +250,7 @@ fn an_empty_value_counts_as_not_given() {
     ] {
         s.add_flag(name, key, "").unwrap();
     }
-    // Only the places are known.
+    // Apart from the recorded positions, the settings are still the defaults.
     s.defined = Settings::default().defined;
     assert_eq!(format!("{s:?}"), format!("{:?}", Settings::default()));
     s.add_flag("node-meta", "node_meta", "alone").unwrap();

@@ -27,7 +27,8 @@ pub(crate) fn is_substitute(dir: &Path, ip: IpAddr) -> bool {
     read(dir).first().is_some_and(|first| *first != ip)
 }
 
-/// Notes the address in use. If the host has returned to it, the later ones were stopgaps.
+/// Records the address in use. If the host has returned to an earlier address, those recorded after
+/// it were stopgaps, and are forgotten.
 pub(crate) fn add(dir: &Path, ip: IpAddr) -> Result<(), PersistError> {
     let known = read(dir);
     let all = Vec::from_iter(known.iter().copied().take_while(|old| *old != ip).chain([ip]));

@@ -1,4 +1,5 @@
-//! Warnings about settings that give every host of the network, or every container, too much.
+//! Warnings about settings that give too much access to every host of the network, or to every
+//! container.
 
 use net_tokio::{services::Scripts, start::AgentConfig};
 
@@ -12,7 +13,9 @@ pub(super) fn warnings(agent: &AgentConfig) -> Vec<String> {
     };
     let [http, grpc] = agent.open_addrs();
     let or = "set http_config.allow_write_http_from, or enable ACLs with default_policy = \"deny\"";
-    let scripts = http.filter(|_| agent.services.settings.scripts == Scripts::Always).map(|addr| {
+    let allows_scripts = agent.services.settings.scripts == Scripts::Always;
+    let open_to_scripts = if allows_scripts { http } else { None };
+    let scripts = open_to_scripts.map(|addr| {
         format!(
             "enable_script_checks is dangerous: every host that reaches {addr} can run programs on \
              this one{unless} (use enable_local_script_checks instead, {or})"
@@ -27,9 +30,11 @@ pub(super) fn warnings(agent: &AgentConfig) -> Vec<String> {
     scripts.into_iter().chain(grpc).collect()
 }
 
-/// Registration from Docker and Nomad needs no token, which surprises where ACLs deny by default.
+/// Warns that registration from Docker and Nomad needs no token, which an operator would not expect
+/// where ACLs deny by default.
 fn unrestricted_sources(agent: &AgentConfig) -> Vec<String> {
-    let (docker, nomad) = (&agent.registration.docker, &agent.registration.nomad);
+    let docker = &agent.registration.docker;
+    let nomad = &agent.registration.nomad;
     let all = [
         ("docker", "container", docker.enabled, &docker.allowed_services),
         ("nomad", "job", nomad.enabled, &nomad.allowed_services),
@@ -56,7 +61,8 @@ mod tests {
     /// The first words of the warnings.
     fn warned(text: &str) -> String {
         let mut s = Settings { bind_addr: Some("127.0.0.1".into()), ..Settings::default() };
-        (s.node_name, s.data_dir) = (Some("one".into()), Some("/d".into()));
+        s.node_name = Some("one".into());
+        s.data_dir = Some("/d".into());
         let text = text.replace("FILES", r#"cert_file = "/a", key_file = "/k", ca_file = "/c""#);
         s.add_text("a.hcl".as_ref(), Format::Hcl, &text).unwrap();
         let plan = Plan::new(Mode::Normal, s, &Host::current()).unwrap();

@@ -1,7 +1,7 @@
 //! The ports for proxies.
 //!
-//! Version 0.3.0 has started with any value of these settings. So an address that cannot be used
-//! leads to a warning, and its port stays closed.
+//! Version 0.3.0 accepted any value of these settings, and an upgrade must not stop an agent. An
+//! unusable address therefore only causes a warning, and its port stays closed.
 
 use std::net::SocketAddr;
 
@@ -16,7 +16,8 @@ use crate::config::settings::Settings;
 /// The port with `-dev`.
 const DEV_PORT: i64 = 8502;
 
-/// Sets the addresses, after the certificates. `used`: what other parts of the agent listen on.
+/// Sets the gRPC addresses. Call it after TLS is planned. `used` has the addresses on which other
+/// parts of the agent listen.
 pub(super) fn plan(
     s: &Settings,
     cx: &mut Context<'_>,
@@ -29,8 +30,8 @@ pub(super) fn plan(
         ("addresses.grpc_tls", &s.grpc_tls_addr),
         ("ports.grpc_tls", s.grpc_tls_port.unwrap_or(-1)),
     );
-    // Consul before 1.14 has one port, which has TLS if HTTPS is on. Later versions refuse such
-    // settings.
+    // Consul before 1.14 has a single gRPC port, which uses TLS if HTTPS is on. Later versions
+    // refuse such settings, so they can only have the old meaning.
     let is_wanted = s.tls_grpc.cert_file.is_some()
         || agent.tls.grpc.verify_incoming
         || s.grpc_has_issued == Some(true)
@@ -39,7 +40,8 @@ pub(super) fn plan(
     let has_certificate = agent.tls.grpc.cert_file.is_some() || agent.tls.grpc.issued.is_some();
     let all = [(secure, true), (plain, is_single)];
     for ((addr, port), is_tls) in all.into_iter().filter(|((_, port), _)| port.1 > 0) {
-        let (key, mut found) = (port.0, GrpcConfig::default());
+        let key = port.0;
+        let mut found = GrpcConfig::default();
         let problem = match addresses(s, cx, addr, port, &mut found) {
             Err(e) => Some(e.to_string()),
             Ok(()) if is_tls && !has_certificate => {
@@ -59,7 +61,11 @@ pub(super) fn plan(
         }
         used.extend(found.addrs.iter().map(|at| (key, *at)));
         agent.grpc.sockets.extend(found.sockets);
-        if is_tls { &mut agent.grpc.tls_addrs } else { &mut agent.grpc.addrs }.extend(found.addrs);
+        if is_tls {
+            agent.grpc.tls_addrs.extend(found.addrs);
+        } else {
+            agent.grpc.addrs.extend(found.addrs);
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use crate::config::{settings::Settings, value::is_plain_name};
 /// The start of a Unix socket in `addresses.http`.
 pub(super) const UNIX: &str = "unix://";
 
-/// Largest allowed size of a value. Each of them passes through the log of the servers at once.
+/// Upper bound of `limits.kv_max_value_size`. A KV value passes through the Raft log in one entry.
 const MAX_VALUE_BYTES: usize = 16 << 20;
 
 /// Checks the settings of the HTTP server. Removes its Unix sockets from `addresses.http`, so that
@@ -28,7 +28,7 @@ pub(super) fn plan(s: &mut Settings, mode: Mode, http: &mut HttpConfig) -> Resul
         s.http_port = Some(-1);
     }
     http.sockets = sockets(s, "addresses.http", &paths)?;
-    // The value of a key is the whole body.
+    // A KV value is sent as the whole request body, so this setting is the limit for bodies.
     if !(1..=MAX_VALUE_BYTES).contains(&http.body_bytes) {
         return invalid("limits.kv_max_value_size", http.body_bytes, "1 to 16777216 bytes");
     }
@@ -41,7 +41,7 @@ pub(super) fn plan(s: &mut Settings, mode: Mode, http: &mut HttpConfig) -> Resul
     http.writers = networks("http_config.allow_write_http_from", &s.writers)?;
     http.ui = s.ui.unwrap_or(mode == Mode::Dev);
     if let Some(max) = s.max_per_address {
-        // As in Consul, other numbers mean that there is no limit.
+        // As in Consul, zero or a negative number means no limit.
         let max = usize::try_from(max).ok().filter(|max| *max > 0);
         http.max_per_address = max.unwrap_or(usize::MAX);
     }
@@ -55,7 +55,8 @@ fn is_host_pattern(text: &str) -> bool {
 
 /// The Unix sockets for these words of a setting, which begin with [`UNIX`].
 pub(super) fn sockets(s: &Settings, key: &'static str, words: &[&str]) -> Result<Vec<UnixSocket>> {
-    // The user of a file from elsewhere may not exist here, which matters only to a socket.
+    // Look up `unix_sockets.user` only if there is a socket: in a file from another host, it may
+    // name a user who does not exist here.
     words.iter().map(|word| socket(s, key, &word[UNIX.len()..])).collect()
 }
 
@@ -116,7 +117,8 @@ mod tests {
         };
         let with = |addr: &str| Settings { http_addr: Some(addr.into()), ..base.clone() };
         let (both, s) = sockets(with("10.0.0.1 unix:///run/q.sock ::1"));
-        let (id, mode) = (Some(0), Some(0o770));
+        let id = Some(0);
+        let mode = Some(0o770);
         let socket = UnixSocket { path: "/run/q.sock".into(), user: id, group: id, mode };
         assert_eq!((both.unwrap(), s.http_addr), (vec![socket], Some("10.0.0.1 ::1".into())));
         let (only, s) = sockets(with("unix:///a unix:///b"));

@@ -37,7 +37,7 @@ pub(crate) struct Rotation {
 pub(crate) struct Facility(pub(crate) u8);
 
 impl Facility {
-    /// The names up to 11. The numbers 16 to 23 are `local0` to `local7`.
+    /// The names of the facilities 0 to 11. The numbers 16 to 23 are `local0` to `local7`.
     const NAMES: [&str; 12] = [
         "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron",
         "authpriv", "ftp",
@@ -67,7 +67,7 @@ impl LogPlan {
         let facility = s.syslog_facility.as_deref().unwrap_or("local0");
         let unknown = || invalid("syslog_facility", facility, "local0 to local7, daemon or user");
         let known = || Facility::named(facility).map_or_else(unknown, Ok);
-        let syslog = s.enable_syslog.then(known).transpose()?;
+        let syslog = if s.enable_syslog { Some(known()?) } else { None };
         let rotation = Rotation {
             bytes: u64::try_from(s.log_rotate_bytes).ok().filter(|n| *n > 0),
             after: s.log_rotate_duration.filter(|t| !t.is_zero()).unwrap_or(ROTATE_AFTER),

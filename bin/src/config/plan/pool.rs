@@ -22,7 +22,8 @@ use crate::config::{
     settings::Settings,
 };
 
-/// Consul's newest protocol version. In its files, it means the newest one.
+/// Consul's newest protocol version. Files written for Consul mean "the newest" by it, so it
+/// selects quorate's newest version.
 const CONSULS_NEWEST: i64 = 3;
 
 /// The oldest and the newest protocol version to use. As in Consul, 0 means the newest.
@@ -31,7 +32,7 @@ fn protocol(newest: i64, cx: &mut Context<'_>) -> Result<(u8, u8)> {
     match newest {
         0 | CONSULS_NEWEST => Ok((min, max)),
         value if value > max.into() => {
-            // Files for Consul can contain its versions, which go up to 3.
+            // Only warn, because the file may have been written for Consul, whose versions differ.
             cx.warn(format!(
                 "protocol is {value}: this agent uses version {max}, its newest (remove the \
                  setting if the file was written for Consul)"
@@ -94,9 +95,9 @@ fn without_cloud(text: &str, host: &Host) -> Option<String> {
     Some(format!("{provider} (Consul would ask this cloud for addresses; {why})"))
 }
 
-/// Sets the addresses of this agent in its pools, and for everybody else.
+/// Sets the bind and advertise addresses for LAN gossip, WAN gossip and the server port.
 pub(super) fn plan(s: &mut Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> Result {
-    let data_dir = agent.data_dir.clone().filter(|_| agent.enrollment.is_on());
+    let data_dir = if agent.enrollment.is_on() { agent.data_dir.clone() } else { None };
     let addrs = GossipAddrs { data_dir, ..GossipAddrs::new(s, cx)? };
     let published = published_port(s)?;
     let (bind, advertise, server_bind) = addrs.find(cx.host)?;
@@ -107,7 +108,7 @@ pub(super) fn plan(s: &mut Settings, cx: &mut Context<'_>, agent: &mut AgentConf
     agent.pool.allowed = allowed("serf_lan_allowed_cidrs", &s.allowed_lan, advertise)?;
     agent.versions = versions(s, cx)?;
     agent.outside = cx.addr("advertise_addr_wan", &s.advertise_addr_wan)?;
-    // If everybody uses the address of `serf_lan`, the server port needs no other.
+    // If other agents know only the address of `serf_lan`, the server port listens only there.
     let is_same = s.bind_addr.is_none() && agent.outside.is_none() && advertise == bind;
     agent.server.bind = if is_same { bind } else { server_bind };
     agent.wan = wan(s, cx, agent, GossipAddrs { is_wan: true, ..addrs })?;
@@ -149,15 +150,15 @@ fn versions(s: &Settings, cx: &mut Context<'_>) -> Result<Vec<IpAddr>> {
     Ok(all)
 }
 
-/// The pool of all datacenters. `None`: this agent does not take part. `agent` has its addresses in
-/// its own datacenter.
+/// The WAN gossip pool, or `None` if this agent does not take part. The LAN addresses in `agent`
+/// must be set already.
 fn wan(
     s: &mut Settings,
     cx: &mut Context<'_>,
     agent: &AgentConfig,
     addrs: GossipAddrs,
 ) -> Result<Option<PoolConfig>> {
-    // As in Consul, 0 turns it off as well.
+    // As in Consul, port 0 turns WAN gossip off, like a negative port.
     let is_off = s.serf_wan_port.is_some_and(|port| port <= 0);
     let wan = s.wan().clone();
     if !agent.role.is_server() || is_off || leaves_port_to_consul(s, &wan) {
@@ -168,13 +169,13 @@ fn wan(
     let advertise = agent.outside.unwrap_or_else(|| agent.pool.advertise.ip());
     let allowed = match allowed("serf_wan_allowed_cidrs", &s.allowed_wan, advertise) {
         Ok(allowed) => allowed,
-        // Version 0.2 has started with it.
+        // Only warn, because version 0.2 accepted such a value.
         Err(e) => {
             cx.warn(format!("this server cannot join other datacenters: {e}"));
             return Ok(None);
         }
     };
-    // Addresses that somebody has set for this pool alone stay.
+    // The WAN pool follows a change of the host's address only if it has no address of its own.
     let is_usual = bind == agent.pool.bind.ip() && agent.outside.is_none();
     let Tuning { protocol, coordinates, .. } = agent.pool.tuning;
     Ok(Some(PoolConfig {
@@ -209,9 +210,9 @@ struct GossipAddrs {
     /// Replaces `bind_addr` for gossip.
     listen: Option<String>,
     advertise: Option<String>,
-    /// That of an enrolled host.
+    /// The data directory, in which an enrolled host records its addresses. `None` on other hosts.
     data_dir: Option<PathBuf>,
-    /// The pool of all datacenters has the same address, and leaves the file to the other one.
+    /// Whether this is for the WAN pool, which leaves recording the address to the LAN pool.
     is_wan: bool,
 }
 
@@ -239,13 +240,16 @@ impl GossipAddrs {
         if let Some(ip) = addresses::read(dir).into_iter().find(fits) {
             return Ok(ip);
         }
-        // Version 0.5.0 has left only the certificate, which names all addresses of HTTPS, too.
+        // Version 0.5.0 did not record the address, so look for it in the agent's certificate. That
+        // also names all HTTPS addresses, so only a single match counts.
         host.advertised_for(any).or_else(|e| {
             let AddrError::Several { found, .. } = &e else { return Err(e) };
             let names = read_own(&dir.join(ISSUED)).map(|pem| names_in(&pem)).unwrap_or_default();
             let mut named = found.iter().map(|a| a.ip).filter(|ip| names.contains(&ip.to_string()));
-            let only = named.next().filter(|_| named.next().is_none());
-            only.ok_or(e)
+            match (named.next(), named.next()) {
+                (Some(only), None) => Ok(only),
+                _ => Err(e),
+            }
         })
     }
 
@@ -275,13 +279,14 @@ impl GossipAddrs {
                 .automatic(host, listen)
                 .map_err(|cause| ConfigError::Addr { key: "bind_addr", cause })?,
         };
-        // Both mean all addresses, of either kind.
+        // `0.0.0.0` and `::` both mean all addresses. Use the family of the advertised address.
         let all = |ip: IpAddr| match (ip.is_unspecified(), advertise) {
             (true, IpAddr::V4(_)) => Ipv4Addr::UNSPECIFIED.into(),
             (true, IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
             (false, _) => ip,
         };
-        let (bind, listen) = (all(bind), all(listen));
+        let bind = all(bind);
+        let listen = all(listen);
         if listen.is_ipv4() != advertise.is_ipv4() {
             return Err(ConfigError::Families { bind: listen, advertise });
         }
@@ -325,31 +330,34 @@ mod tests {
 
     #[test]
     fn an_enrolled_host_keeps_the_address_that_it_had() {
-        let (lo, docker) = (("lo", "127.0.0.1/8"), ("docker0", "172.17.0.1/16"));
-        let (public, private) = (("eth0", "8.8.4.7/24"), ("eth1", "10.1.0.7/16"));
+        let lo = ("lo", "127.0.0.1/8");
+        let docker = ("docker0", "172.17.0.1/16");
+        let public = ("eth0", "8.8.4.7/24");
+        let private = ("eth1", "10.1.0.7/16");
         let vpn = ("wg0", "100.64.0.7/10");
         for (had, addrs, want) in [
             ("10.1.0.7", &[private, vpn][..], "10.1.0.7"),
             ("8.8.4.7", &[public, docker, vpn], "8.8.4.7"),
             ("8.8.4.7", &[public, private, vpn], "8.8.4.7"),
-            // Docker starts later.
+            // The host has booted, and Docker has not created its bridge yet.
             ("8.8.4.7", &[public], "8.8.4.7"),
-            // It has used the VPN during an outage.
+            // The host has used the VPN during an outage, and returns to its first address.
             ("10.1.0.7 100.64.0.7", &[vpn, private], "10.1.0.7"),
             ("10.1.0.6 100.64.0.7 10.1.0.6 10.1.0.7", &[vpn, private], "10.1.0.7"),
-            // It has lost that address.
+            // The host no longer has its recorded address.
             ("10.1.0.6", &[public, private], "10.1.0.7"),
             ("8.8.4.7", &[("down0", "8.8.4.7/24"), private], "10.1.0.7"),
-            // It has started before the network.
+            // The agent once started before the network was up, and recorded a stopgap.
             ("172.17.0.1", &[docker, private], "10.1.0.7"),
             ("127.0.0.1", &[lo, private], "10.1.0.7"),
             ("169.254.0.7 10.1.0.7", &[("eth1", "169.254.0.7/16"), private], "10.1.0.7"),
-            // It has listened on IPv6.
+            // The recorded address is IPv6, but the agent now listens on IPv4.
             ("fd00::7", &[("eth1", "fd00::7/64"), private], "10.1.0.7"),
         ] {
             let dir = tempfile::tempdir().unwrap();
             had.split(' ').for_each(|ip| addresses::add(dir.path(), ip.parse().unwrap()).unwrap());
-            let (default, data_dir) = (addr::ANY, Some(dir.path().into()));
+            let default = addr::ANY;
+            let data_dir = Some(dir.path().into());
             let own = GossipAddrs {
                 default,
                 bind: None,

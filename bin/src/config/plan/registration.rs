@@ -7,7 +7,8 @@ use crate::config::value::is_plain_name;
 
 /// Refuses settings that contradict each other.
 pub(super) fn check(agent: &AgentConfig) -> Result {
-    let (docker, nomad) = (&agent.registration.docker, &agent.registration.nomad);
+    let docker = &agent.registration.docker;
+    let nomad = &agent.registration.nomad;
     if let Some(address @ Address::Tls(_)) = &docker.address {
         return invalid("docker.address", address, "the engine's socket on this host");
     }

@@ -10,13 +10,13 @@ use net_tokio::{
 use super::values::{Context, Result, port};
 use crate::config::{addr, error::ConfigError, settings::Settings};
 
-/// The agent was told to ask a service that is gone.
+/// The warning for `atlas_join` without an endpoint.
 const NO_ATLAS: &str = "atlas_join without effect: it needs atlas_endpoint, because HashiCorp's \
     Atlas service no longer exists; start one agent with -rendezvous, and set -atlas-endpoint to \
     its address on the others, or use -retry-join=mdns on a single network";
 
-/// Sets where the agent takes questions of others (`rendezvous`), and where it asks for others
-/// (`atlas_join`).
+/// Sets where the agent listens as a rendezvous point (`rendezvous`), and which rendezvous point it
+/// asks for other agents (`atlas_join`).
 pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> Result {
     let port =
         port("ports.rendezvous", s.rendezvous_port.unwrap_or(DEFAULT_RENDEZVOUS_PORT.into()))?;
@@ -25,7 +25,7 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
     Ok(())
 }
 
-/// `own`: where this agent takes questions itself.
+/// The rendezvous point for `atlas_join`. `own` is the address of this agent, if it is one itself.
 fn meeting_point(
     s: &Settings,
     own: Option<SocketAddr>,
@@ -57,7 +57,7 @@ fn meeting_point(
             let ip = if own.ip().is_unspecified() { addr::LOOPBACK } else { own.ip() };
             SocketAddr::new(ip, own.port()).to_string()
         }
-        // Such agents have always started. They have other ways to find each other.
+        // Only warn: earlier versions accepted this, and the agent may have other ways to join.
         (None, None) => {
             cx.warn(NO_ATLAS);
             return Ok(None);

@@ -1,4 +1,4 @@
-//! Servers, and who may do what.
+//! The settings of servers and of ACLs.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ pub(super) fn role(s: &Settings, cx: &mut Context<'_>) -> Result<Role> {
     if expect > 1 && bootstrap {
         return Err(ConfigError::ExpectAndBootstrap);
     }
-    // Both mean the same for a single server.
+    // `bootstrap` beside `bootstrap_expect = 1` is redundant, so it is dropped.
     let bootstrap = bootstrap && expect == 0;
     if !server {
         return if bootstrap { Err(ConfigError::BootstrapNeedsServer) } else { Ok(Role::Client) };
@@ -67,7 +67,8 @@ pub(super) fn role(s: &Settings, cx: &mut Context<'_>) -> Result<Role> {
     Ok(Role::Server { port, expect, bootstrap })
 }
 
-/// What the leader uses. As in Consul, 0 stands for the default.
+/// Checks the cluster ID and the settings of sessions and Autopilot. As in Consul, 0 stands for the
+/// default.
 pub(super) fn plan(server: &mut ServerConfig) -> Result {
     server.cluster_id =
         server.cluster_id.take().filter(|id| !id.is_empty()).map(|id| id.to_lowercase());
@@ -103,7 +104,7 @@ pub(super) fn check_snapshots(agent: &AgentConfig, cx: &mut Context<'_>) -> Resu
         && (program.is_empty() || !args.iter().any(|arg| arg.contains(FILE_PLACEHOLDER)))
     {
         let allowed = r#"a list with {} for the file, such as ["rsync", "{}", "backup:quorate/"]"#;
-        // A whole command line in one string can have a password.
+        // Show only the first word, because a whole command line can contain a password.
         let shown = program.split_once(' ').map(|(name, _)| format!("{name} ..."));
         return invalid("snapshots.command", shown.unwrap_or_else(|| program.clone()), allowed);
     }
@@ -126,7 +127,7 @@ fn allows(key: &'static str, policy: Option<&str>) -> Result<Option<bool>> {
     }
 }
 
-/// Whether services may connect without a rule. `None`: as access control says.
+/// Whether services may connect if no intention matches. `None` follows the default ACL policy.
 pub(super) fn connections(s: &Settings) -> Result<Option<bool>> {
     allows("default_intention_policy", s.default_intention_policy.as_deref())
 }

@@ -66,7 +66,7 @@ fn dev_mode_is_a_single_server_on_the_loopback_address() {
         ("127.0.0.1:8301", &None)
     );
     assert_eq!(p.agent.pool.advertise, p.agent.pool.bind);
-    // Many scripts start Consul in this way.
+    // Many scripts start Consul with both `-dev` and `-bootstrap-expect=1`.
     let one = Plan::new(Mode::Dev, settings(r#"{"bootstrap_expect": 1}"#), &host()).unwrap();
     assert_eq!(one.agent.role, Role::Server { port: 8300, expect: 1, bootstrap: false });
     let s = settings(r#"{"bootstrap_expect": 3}"#);
@@ -154,7 +154,7 @@ fn keys_of_all_lengths_are_accepted_and_never_shown() {
         assert_eq!(p.agent.keys.as_ref().unwrap().keys().next().unwrap().reveal(), vec![7; n]);
         assert!(!format!("{p:?}").contains("7, 7"));
     }
-    // Typed by hand: the last letter has bits that mean nothing.
+    // A key typed by hand can have unused bits set in its last Base64 letter. They are ignored.
     let p = plan(r#"{"encrypt": "Nwgk7kfcZcNRymDU+eNvkB=="}"#);
     let key = p.agent.keys.as_ref().unwrap().keys().next().unwrap().reveal().to_vec();
     assert_eq!(STANDARD.encode(key), "Nwgk7kfcZcNRymDU+eNvkA==");
@@ -207,7 +207,7 @@ fn listening_addresses() {
         ["127.0.0.1:8500", "127.0.0.1:9500"].map(|a| a.parse().unwrap())
     );
     assert_eq!(p.agent.dns.addrs, ["[::1]:9600".parse().unwrap()]);
-    // The package writes this, whatever the operator has chosen.
+    // The package's file adds port 53 to whatever `client_addr` the operator has chosen.
     for (own, found) in [
         ("", "127.0.0.1:8600 127.0.0.1:53"),
         (r#", "client_addr": "0.0.0.0""#, "0.0.0.0:8600 127.0.0.1:53"),
@@ -220,7 +220,7 @@ fn listening_addresses() {
         let shown: Vec<String> = p.agent.dns.addrs.iter().map(ToString::to_string).collect();
         assert_eq!(shown.join(" "), found, "{own}");
     }
-    // A port of IPv4 is another one than that of IPv6.
+    // The same port number on an IPv4 and on an IPv6 address is no conflict.
     plan(r#"{"ports": {"dns": 8500}, "addresses": {"http": "::1", "dns": "0.0.0.0"}}"#);
     let p = plan(r#"{"ports": {"dns": 0, "http": -1}}"#);
     assert!(p.agent.dns.addrs.is_empty() && p.agent.http.addrs.is_empty());
@@ -288,7 +288,7 @@ fn without_a_certificate_there_is_no_https() {
     assert_eq!((p.agent.http.https_addrs.len(), p.warnings.len()), (1, 0));
 }
 
-/// The key in these examples is public.
+/// The gossip key in this test is an example, and protects nothing.
 #[test]
 fn certificates_from_the_cluster_need_a_safe_way_to_it() {
     let key = r#""encrypt": "6mJxhf0Ovmkn9Bbhyu+Hp4BsOlTfGVqZfnWmZ4BKNvM=""#;
@@ -392,7 +392,8 @@ fn a_single_server_can_be_configured_in_both_ways() {
 
 #[test]
 fn join_addresses_can_be_templates_and_programs_of_clouds() {
-    let (aws, gce) = ("provider=aws tag_key=a tag_value=b", "provider=gce tag_value=b");
+    let aws = "provider=aws tag_key=a tag_value=b";
+    let gce = "provider=gce tag_value=b";
     let json = format!(
         r#"{{"retry_join": ["{aws}", "{gce}", "provider=aws", "{{{{ GetPrivateIP }}}}", "b:1"]}}"#
     );
@@ -410,7 +411,8 @@ fn join_addresses_can_be_templates_and_programs_of_clouds() {
     assert!(p.warnings[1].starts_with(&format!("{start}provider=aws needs tag_key")));
 }
 
-/// Except for addresses to listen on: the agent would accept connections on others than intended.
+/// Addresses to listen on are the exception: falling back to a default would accept connections on
+/// other addresses than intended.
 #[test]
 fn a_template_without_a_result_counts_as_not_given() {
     let none = r#""{{ GetInterfaceIP \"none\" }}""#;
@@ -462,7 +464,7 @@ fn settings_for_other_datacenters_do_not_end_the_start() {
     assert_eq!(wan(r#""ports": {"serf_wan": 0}"#), None);
     assert_eq!(wan(r#""ports": {"serf_wan": -1}"#), None);
     assert_eq!(wan(r#""ports": {"serf_lan": 8302}, "retry_join_wan": ["a"]"#), usual);
-    // Consul beside it could not start.
+    // With a moved LAN port, the agent may run beside Consul, and leaves it the WAN port.
     assert_eq!(wan(r#""ports": {"serf_lan": 8311}"#), None);
     assert_eq!(wan(r#""ports": {"serf_lan": 8301}"#), usual);
     assert_eq!(wan(r#""serf_wan_allowed_cidrs": ["10.0.0.0/8"]"#), usual);
@@ -482,10 +484,10 @@ fn other_datacenters_reach_a_server_at_its_bind_address() {
         (r#""bind_addr": "0.0.0.0", "serf_lan": "10.0.0.9""#, "0.0.0.0"),
         (r#""bind_addr": "10.0.0.8", "serf_lan": "10.0.0.9""#, "10.0.0.8"),
         (r#""serf_lan": "10.0.0.9", "advertise_addr_wan": "192.0.2.9""#, "0.0.0.0"),
-        // Another agent on this host can have the same port.
+        // Not the wildcard address, because another agent on this host can have the same port.
         (r#""serf_lan": "10.0.0.9""#, "10.0.0.9"),
         (r#""bind_addr": "10.0.0.9""#, "10.0.0.9"),
-        // Others are told to use the address of `serf_lan`.
+        // The address of `serf_lan` is advertised, so the server must listen there.
         (
             r#""bind_addr": "127.0.0.1", "serf_lan": "10.0.0.9", "advertise_addr": "10.0.0.9""#,
             "10.0.0.9",
@@ -511,7 +513,8 @@ fn each_key_takes_effect() {
             KeyBinding::Map(field) => field(&mut without).clear(),
             KeyBinding::Durations(field) => field(&mut without).clear(),
             KeyBinding::Objects(_) => {
-                (without.services, without.checks) = (Vec::new(), Vec::new());
+                without.services = Vec::new();
+                without.checks = Vec::new();
                 without.watches.clear();
                 without.agent.server.entries.clear();
                 without.ca = Default::default();

@@ -25,7 +25,8 @@ const MIN_LIFETIME: Duration = Duration::from_secs(5);
 /// Sets what protects HTTPS, gRPC and the server port.
 ///
 /// # Errors
-/// An unknown version, or certificates that the cluster cannot issue safely.
+/// Fails for an unknown TLS version, or if `auto_encrypt` cannot issue certificates safely with
+/// these settings.
 pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> Result {
     agent.tls.https = settings(&s.tls_https, &s.tls)?;
     agent.tls.servers = settings(&s.tls_servers, &s.tls)?;
@@ -33,7 +34,7 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
     overlaps(s, cx, agent);
     auto_encrypt(s, cx, agent)?;
     agent.tls.grpc.issued =
-        agent.tls.https.issued.clone().filter(|_| s.grpc_has_issued != Some(false));
+        if s.grpc_has_issued == Some(false) { None } else { agent.tls.https.issued.clone() };
     // As in Consul, the old key `verify_incoming` does not concern proxies.
     if s.tls_grpc.verify_incoming.is_none()
         && !s.defined.settings.contains_key("tls.defaults.verify_incoming")
@@ -48,7 +49,7 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
     agent.tls.for_checks = s.has_tls_for_checks.then(name);
     let has_certificate = agent.tls.https.cert_file.is_some() || agent.tls.https.issued.is_some();
     if !agent.http.https_addrs.is_empty() && !has_certificate {
-        // Consul starts as well, but no client can use its port.
+        // Only warn, because Consul also starts like this, with a port that no client can use.
         agent.http.https_addrs.clear();
         cx.warn(
             "ports.https has no effect: there is no certificate; set cert_file and key_file, or \
@@ -58,7 +59,8 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
     Ok(())
 }
 
-/// Where the values of a section must not simply replace or inherit the defaults.
+/// Handles the cases in which a `tls` section does not simply override or inherit `tls.defaults`.
+/// Most come from Consul's old top-level keys, which combine by other rules than the sections.
 fn overlaps(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) {
     let given = |setting: &str| s.defined.values.get(setting);
     let is_old = |setting: &str| given(setting).is_some_and(|found| found.name != setting);
@@ -67,19 +69,23 @@ fn overlaps(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) {
         is_for_all && !tls.verify_incoming && is_old(&format!("tls.{section}.verify_incoming"))
     };
     let all = &mut agent.tls;
-    // In Consul 1.8, each of the old keys is enough, and its templates set all three. Two
-    // exceptions would leave nothing of `verify_incoming`.
+    // In Consul 1.8, `verify_incoming = true` wins over `verify_incoming_https` and
+    // `verify_incoming_rpc`, and configuration templates often write all three. If both specific
+    // keys are false, they cannot be meant as exceptions, because nothing would be verified.
     let is_template = is_exempt("https", &all.https) && is_exempt("internal_rpc", &all.servers);
     for (section, tls) in
         [("https", &mut all.https), ("internal_rpc", &mut all.servers), ("grpc", &mut all.grpc)]
     {
-        // As in Consul, an empty value lets a section trust its own directory instead.
+        // As in Consul, an empty `ca_file` in a section drops the inherited file, so that `ca_path`
+        // applies.
         let file = given(&format!("tls.{section}.ca_file"));
         if file.is_some_and(|file| file.value.is_empty()) && tls.ca_path.is_some() {
             tls.ca_file = None;
         }
         let setting = format!("tls.{section}.verify_incoming");
-        if let Some(off) = given(&setting).filter(|_| is_exempt(section, tls)) {
+        if let Some(off) = given(&setting)
+            && is_exempt(section, tls)
+        {
             tls.verify_incoming = is_template;
             let effect = match is_template {
                 true => "has no effect: verify_incoming requires certificates (to make",
@@ -94,12 +100,16 @@ fn overlaps(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) {
             ));
         }
     }
-    // The old key belongs to `internal_rpc`, but makes no exception from the newer one for all.
+    // The old key `verify_server_hostname` maps to `tls.internal_rpc`, but must not turn off what
+    // `tls.defaults.verify_server_hostname` has turned on.
     let setting = "tls.internal_rpc.verify_server_hostname";
     let is_wanted = s.tls.verify_server_hostname == Some(true);
-    if let Some(off) = given(setting).filter(|_| is_wanted && is_old(setting))
-        && !std::mem::replace(&mut agent.tls.servers.verify_server_hostname, true)
+    if let Some(off) = given(setting)
+        && is_wanted
+        && is_old(setting)
+        && !agent.tls.servers.verify_server_hostname
     {
+        agent.tls.servers.verify_server_hostname = true;
         agent.tls.servers.verify_outgoing = true;
         cx.warn(format!(
             "{}: {} has no effect: tls.defaults.verify_server_hostname overrides it (to make an \
@@ -141,7 +151,8 @@ fn auto_encrypt(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> 
              to this agent",
         );
     }
-    // A server without a certificate first gets one over connections that only the key protects.
+    // A server without a certificate gets its first one over connections that only the gossip key
+    // protects.
     if is_server && !has_key && !(tls.verify_outgoing && tls.cert_file.is_some()) {
         return wrong(
             "auto_encrypt.allow_tls needs encrypt, or cert_file and verify_outgoing: otherwise \
@@ -160,12 +171,16 @@ fn auto_encrypt(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) -> 
              verify_server_hostname (Consul would copy it from the servers)",
         );
     }
-    (tls.admits_applicants, tls.verify_outgoing) = (is_server, tls.verify_outgoing || !is_server);
+    tls.admits_applicants = is_server;
+    if !is_server {
+        tls.verify_outgoing = true;
+    }
     let issued = Some(dir.join(ISSUED));
-    (agent.tls.https.issued, tls.issued) = (issued.clone(), issued);
+    agent.tls.https.issued = issued.clone();
+    tls.issued = issued;
     warn_of_reserved_names(s, cx, agent);
     let names = s.dns_san.iter().chain(&s.ip_san).cloned().collect();
-    let issuer = is_server.then(|| issuer(&s.ca)).transpose()?;
+    let issuer = if is_server { Some(issuer(&s.ca)?) } else { None };
     agent.tls.auto_encrypt = Some(AutoEncrypt { names, issuer });
     Ok(())
 }
@@ -204,17 +219,18 @@ fn issuer(s: &CaSettings) -> Result<IssuerSettings> {
     Ok(IssuerSettings { lifetime, authority_lifetime, authority })
 }
 
-/// The settings of one purpose. What it lacks comes from the defaults.
+/// The TLS settings of one section, such as `tls.https`. Missing values come from `tls.defaults`.
 fn settings(own: &TlsLayer, defaults: &TlsLayer) -> Result<TlsSettings> {
     let is_on = |own: Option<bool>, default: Option<bool>| own.or(default).unwrap_or(false);
     let version = own.min_version.as_deref().or(defaults.min_version.as_deref());
     let only_1_3 = match version.unwrap_or_default().to_ascii_lowercase().as_str() {
         "tls13" | "tlsv1_3" => true,
-        // Older ones are not spoken in any case.
+        // Versions before TLS 1.2 are accepted as a setting, but never used.
         "" | "tls10" | "tls11" | "tls12" | "tls_auto" | "tlsv1_0" | "tlsv1_1" | "tlsv1_2" => false,
         other => return invalid("tls_min_version", other, "TLSv1_2 or TLSv1_3"),
     };
-    // As in Consul. Otherwise nothing would look at the name.
+    // As in Consul, `verify_server_hostname` implies `verify_outgoing`, without which no name would
+    // be checked.
     let hostname = is_on(own.verify_server_hostname, defaults.verify_server_hostname);
     let suites = own.cipher_suites.as_deref().or(defaults.cipher_suites.as_deref());
     let suites = suites.into_iter().flat_map(|text| text.split(','));

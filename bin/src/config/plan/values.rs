@@ -37,7 +37,7 @@ pub(super) fn port(key: &'static str, value: i64) -> Result<u16> {
     }
 }
 
-/// Where the agent is planned, and what its operator should know.
+/// The mode and the host for which a plan is made, and the warnings collected so far.
 pub(super) struct Context<'a> {
     pub(super) mode: Mode,
     pub(super) host: &'a Host,
@@ -62,7 +62,7 @@ impl Context<'_> {
         }
     }
 
-    /// The first of them, if the setting is given.
+    /// The first address from [`Self::addrs`], if the setting is given.
     pub(super) fn addr(
         &mut self,
         key: &'static str,
@@ -79,8 +79,8 @@ pub(super) fn networks(key: &'static str, given: &[String]) -> Result<Vec<IpNet>
     given.iter().map(|text| network(text).map_or_else(|| wrong(text), Ok)).collect()
 }
 
-/// Where a server for clients listens: at `client_addr`, or at its `own` addresses. A port below 1
-/// turns it off.
+/// Where HTTP, DNS or gRPC listens: at its `own` addresses, or else at `client_addr`. A port below
+/// 1 turns it off.
 pub(super) fn listen(
     s: &Settings,
     host: &Host,
@@ -94,7 +94,8 @@ pub(super) fn listen(
         return Ok(Vec::new());
     }
     let port = port(port_key, value)?;
-    // Files of packages add an address to those that the operator has chosen.
+    // The word `client_addr` stands for that setting, so that a package's file can add an address
+    // to those that the operator has chosen.
     let text = own.as_deref().unwrap_or_default().replace("client_addr", chosen);
     // An address can have a port of its own.
     let parsed = text.split(' ').map(|word| word.parse::<SocketAddr>().map_err(|_| word));
@@ -115,7 +116,7 @@ pub(super) fn listen(
     Ok(all)
 }
 
-/// Whether a server that listens at `a` leaves no room for one at `b`.
+/// Whether a socket bound to `a` also occupies `b`.
 pub(super) fn covers(a: &SocketAddr, b: &SocketAddr) -> bool {
     let is_any = a.ip().is_unspecified() && a.is_ipv4() == b.is_ipv4();
     a.port() == b.port() && (is_any || a.ip() == b.ip())

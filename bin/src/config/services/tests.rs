@@ -172,7 +172,8 @@ fn keys_of_other_versions_work() {
          check { name = \"disk\" script = \"df | grep /\" interval = \"1m\" }",
     )
     .unwrap();
-    let (a, b) = (&s.services[0].record, &s.services[1].record);
+    let a = &s.services[0].record;
+    let b = &s.services[1].record;
     assert_eq!((&a.tags[..], a.enable_tag_override), (&["old".to_owned()][..], true));
     assert_eq!(b.port, 90);
     let shell = ["/bin/sh", "-c", "df | grep /"].map(str::to_owned);

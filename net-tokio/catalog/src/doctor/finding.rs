@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::view::Member;
 
-/// The ID of critical health checks, which `/v1/quorate/problems` has in more detail.
+/// The ID of the finding about critical health checks. `/v1/quorate/problems` has more detail.
 pub const CHECK_FAILING: &str = "check-failing";
-/// The ID of services that ACLs hide from DNS.
+/// The ID of the finding about services that ACLs hide from DNS.
 pub const DNS_DENIED: &str = "dns-denied";
 pub(super) const CLOCK_SKEW: &str = "clock-skew";
-/// Most names in a sentence.
+/// How many names [`listed`] shows before it only counts the rest.
 const MAX_LISTED: usize = 5;
 
 /// How urgent a finding is.
@@ -28,20 +28,21 @@ pub enum Severity {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Finding {
-    /// Its kind. IDs are stable, texts are not.
+    /// The kind of the finding, such as `disk-full`. IDs are stable, texts are not.
     #[serde(rename = "ID")]
     pub id: String,
-    /// How urgent it is.
+    /// How urgent the finding is.
     pub severity: Severity,
-    /// Where to repair it. Empty: it concerns the cluster.
+    /// The nodes that need the repair. Empty if the finding concerns the whole cluster.
     pub nodes: BTreeSet<String>,
-    /// All services that it concerns or names.
+    /// All services that the finding concerns or names.
     pub services: BTreeSet<String>,
     /// What is wrong.
     pub cause: String,
-    /// The command or setting that repairs it.
+    /// The command or setting that removes the cause.
     pub fix: String,
-    /// Whether it shows only what any member can observe, and nothing from inside its nodes.
+    /// Whether the finding shows only what any member can observe from outside. If not, a caller
+    /// also needs `agent:read` for the finding's nodes to see it.
     #[serde(skip)]
     pub is_observable: bool,
 }
@@ -50,9 +51,18 @@ pub struct Finding {
 impl Finding {
     /// Something that does not work.
     pub fn fault(id: &str, cause: impl Into<String>, fix: impl Into<String>) -> Self {
-        let (id, cause, fix) = (id.to_owned(), cause.into(), fix.into());
-        let (nodes, services) = Default::default();
-        Self { id, severity: Severity::Fault, nodes, services, cause, fix, is_observable: false }
+        let id = id.to_owned();
+        let cause = cause.into();
+        let fix = fix.into();
+        Self {
+            id,
+            severity: Severity::Fault,
+            nodes: BTreeSet::new(),
+            services: BTreeSet::new(),
+            cause,
+            fix,
+            is_observable: false,
+        }
     }
 
     /// A risk that may be intended.
@@ -79,16 +89,16 @@ impl Finding {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Diagnosis {
-    /// The agent that has asked the others.
+    /// The name of the agent that has collected the reports.
     pub node: String,
     /// Number of members that are alive or have failed.
     pub agents: usize,
-    /// Number of those that have sent a report.
+    /// Number of agents that have sent a report.
     pub answered: usize,
     /// Whether some agents were not waited for.
     #[serde(rename = "Partial")]
     pub is_partial: bool,
-    /// Faults come first.
+    /// The findings, with faults before advice.
     pub findings: Vec<Finding>,
 }
 
@@ -100,7 +110,7 @@ pub struct Examination {
     /// The findings.
     #[serde(flatten)]
     pub diagnosis: Diagnosis,
-    /// Whether they are only those that concern the agent that was asked.
+    /// Whether the findings are limited to the agent that was asked (`doctor -local`).
     #[serde(default, rename = "Local")]
     pub is_local: bool,
     /// Advice that does not count yet, because the cluster is new.

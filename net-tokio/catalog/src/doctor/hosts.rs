@@ -13,17 +13,18 @@ use super::{
 };
 use crate::view::{Member, Status};
 
-/// A disk with less space is full.
+/// A disk with less free space than this counts as full.
 const FULL_DISK_BYTES: u64 = 64 << 10;
-/// A disk with less space, and with less than 5%, is nearly full.
+/// A disk counts as nearly full if its free space is below both this size and 5%.
 const LOW_DISK_BYTES: u64 = 1 << 30;
-/// Largest difference between a clock and the median of all.
+/// Largest tolerated difference between a host's clock and the median of all clocks.
 const MAX_SKEW_MS: i64 = 3000;
-/// The leader confirms a copy of the ACLs every 30 s.
+/// Age at which an agent's copy of the ACLs counts as stale. The leader normally confirms the copy
+/// every 30 s.
 const MAX_ACL_AGE_SECONDS: u64 = 120;
 const DENY: &str = "set acl { enabled = true, default_policy = \"deny\" } on the servers";
 
-/// The faults that no other one explains.
+/// Adds the root causes, which no other finding explains: disks, certificates and clocks.
 pub(super) fn causes(survey: &Survey, found: &mut Vec<Finding>) {
     for (m, report) in survey.reports() {
         let fix = "free space in data_dir, or repair its disk: df -h; journalctl -u quorate";
@@ -67,13 +68,16 @@ fn clocks(survey: &Survey, found: &mut Vec<Finding>) {
         _ => None,
     });
     let all: Vec<_> = all.collect();
-    // The first server breaks a tie.
-    let votes = all.iter().chain(all.first().filter(|_| all.len() % 2 == 0));
-    let mut votes: Vec<_> = votes.map(|(_, ahead)| *ahead).collect();
+    let mut votes: Vec<_> = all.iter().map(|(_, ahead)| *ahead).collect();
+    // An even number of clocks has no single median, so the first server counts twice.
+    if all.len() % 2 == 0 {
+        votes.extend(all.first().map(|(_, ahead)| *ahead));
+    }
     votes.sort_unstable();
     let Some((low, high)) = votes.get(votes.len() / 2) else { return };
     for (m, (least, most)) in all {
-        let (ahead, behind) = (least.saturating_sub(*high), low.saturating_sub(most));
+        let ahead = least.saturating_sub(*high);
+        let behind = low.saturating_sub(most);
         let (ms, side) = (ahead, "ahead of").max((behind, "behind"));
         if ms > MAX_SKEW_MS {
             let seconds = ms.saturating_add(500) / 1000;
@@ -103,7 +107,8 @@ pub(super) fn conflicts(survey: &Survey, found: &mut Vec<Finding>) {
             found.push(finding.on(m).observable());
         }
     }
-    // An agent that is a member now was repaired.
+    // If the conflicting agent has since become a member, its conflict is over, so notices about
+    // the addresses of members are ignored.
     let members: BTreeSet<_> =
         running.iter().flat_map(|m| [m.record.addr.to_string(), m.address()]).collect();
     let open = |kind| {
@@ -117,7 +122,8 @@ pub(super) fn conflicts(survey: &Survey, found: &mut Vec<Finding>) {
         false => "and start it without -node-id",
     };
     for notice in [NoticeKind::NameTaken, NoticeKind::IdTaken].into_iter().flat_map(open) {
-        let (addr, name) = (&notice.subject, &notice.detail);
+        let addr = &notice.subject;
+        let name = &notice.detail;
         let finding = match notice.kind {
             NoticeKind::NameTaken => named(name, addr),
             _ => Finding::fault(
@@ -161,7 +167,11 @@ pub(super) fn configuration(survey: &Survey, found: &mut Vec<Finding>) {
 }
 
 fn security(m: &Member, report: &Report, found: &mut Vec<Finding>) {
-    let mut add = |applies: bool, finding: Finding| found.extend(applies.then(|| finding.on(m)));
+    let mut add = |applies: bool, finding: Finding| {
+        if applies {
+            found.push(finding.on(m));
+        }
+    };
     let cause = "an eviction is not finished: the evicted host has a gossip key that works here";
     let fix = "run 'quorate keyring -rotate' on a server";
     add(report.notes(KEY_EXPOSED), Finding::fault(KEY_EXPOSED, cause, fix));

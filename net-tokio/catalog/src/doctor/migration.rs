@@ -1,6 +1,7 @@
 //! A live migration: the health of Consul, and the hosts that lag behind.
 //!
-//! The ID of a finding is the subject of its notice. That has the kind which version 0.5.0 skips.
+//! The ID of each finding is also the subject of its notice. These notices have the kind `Unknown`,
+//! which version 0.5.0 skips.
 
 use std::collections::BTreeSet;
 
@@ -12,9 +13,9 @@ use crate::view::Status;
 
 /// The Consul agent of a host does not answer, or has no leader. The detail says which.
 pub const CONSUL_DOWN: &str = "consul-down";
-/// The leader's word on Consul's servers.
+/// The leader finds Consul's servers unhealthy. The detail says why.
 pub const CONSUL_UNHEALTHY: &str = "consul-unhealthy";
-/// The leader's last copy has failed, for the reason in the detail.
+/// The leader's last copy of Consul's ACLs and intentions has failed. The detail says why.
 pub const COPY_FAILED: &str = "migration-copy-failed";
 /// The detail is a member of Consul without an agent of quorate.
 pub const HOST_FORGOTTEN: &str = "host-forgotten";
@@ -26,10 +27,10 @@ pub const CONSUL_IN_USE: &str = "consul-in-use";
 pub const CONSUL_RUNS: &str = "consul-still-runs";
 /// After the handover, Consul is down on a host that waits for `migrate cleanup`.
 pub const CLEANUP_PENDING: &str = "cleanup-pending";
-/// The Envoy of the proxy in the detail was refused.
+/// An Envoy was refused because it is too old. The detail names its proxy.
 pub const OLD_ENVOY: &str = "envoy-too-old";
 
-/// The notice for one of these IDs.
+/// Creates the notice for one of the finding IDs of this module.
 pub fn notice(id: &str, detail: &str) -> Notice {
     Notice::new(NoticeKind::Unknown, id, detail)
 }
@@ -42,7 +43,8 @@ pub fn hosts_left<'a>(
     members: impl Iterator<Item = (&'a str, Status)>,
     has_moved: impl Fn(&str) -> bool,
 ) -> BTreeSet<String> {
-    let (mut all, mut ready) = (of_consul.clone(), BTreeSet::new());
+    let mut all = of_consul.clone();
+    let mut ready = BTreeSet::new();
     // A Consul client leaves while its host reboots, so quorate's members count, too.
     for (name, status) in members.filter(|(_, status)| *status != Status::Left) {
         let name = name.to_lowercase();

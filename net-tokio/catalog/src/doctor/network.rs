@@ -1,6 +1,7 @@
 //! Agents that do not answer, and ports that do not work.
 //!
-//! A port that nobody reaches is the fault of its host. Otherwise those who fail are named.
+//! If nobody reaches a port, the finding blames the host with that port. If some agents do, it
+//! blames the agents whose tests fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,10 +27,10 @@ const READ_LOG: &str = "check the load of the host, and the log: journalctl -u q
 /// Names the other end of the failed tests in a finding that blames the owner of the port.
 const FROM_ALL: &str = "from other agents";
 
-/// The tests of a host's ports, each with who has made it.
+/// The tests of one host's ports, each with the member that has run the test.
 type Inbound<'a> = Vec<(&'a Member, &'a PortTest)>;
 
-/// Why the asker can say nothing about the others.
+/// The finding that the local agent is cut off, in which case it cannot judge the other agents.
 pub(super) fn isolation(survey: &Survey) -> Option<Finding> {
     let (own, report) = survey.reports().find(|(m, _)| m.record.id == survey.view.local_id)?;
     let others: Vec<_> = survey.agents().filter(|(m, _)| m.record.id != own.record.id).collect();
@@ -39,7 +40,7 @@ pub(super) fn isolation(survey: &Survey) -> Option<Finding> {
     let count = |reach| {
         others.iter().filter(|(_, r)| matches!(r, Response::Missing(r) if *r == reach)).count()
     };
-    // If there is only one other, it is more likely that that one is down.
+    // With only one other host, it is more likely that the other host is down.
     let finding = if others.len() > 1 && count(Reach::Unreachable) == others.len() {
         let names = listed(others.iter().map(|(m, _)| &m.record.name));
         let fix = "check the network and the firewall of this host first: ip address; ip route; \
@@ -63,7 +64,8 @@ pub(super) fn isolation(survey: &Survey) -> Option<Finding> {
     Some(finding.on(own).observable())
 }
 
-/// The agents in doubt. It is only advice, because the cause has a finding of its own.
+/// Findings for agents that cannot tell whether they are cut off. They are only advice, because the
+/// cause has a finding of its own.
 pub(super) fn doubts(survey: &Survey) -> impl Iterator<Item = Finding> {
     survey.reports().filter_map(|(m, report)| {
         let cause = format!("the agent is in doubt: {}", report.details(IN_DOUBT).next()?);
@@ -86,7 +88,8 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     // Hosts whose own link is bad, which explains the tests that they have made.
     let mut bad_links = BTreeSet::new();
     let mut unexplained = Vec::new();
-    // What keeps the catalog from the asker keeps large reports from it, too.
+    // A network fault that keeps the catalog from the local agent also blocks large reports. A
+    // missing report is then not the fault of its sender.
     let mut own = survey.reports().filter(|(m, _)| m.record.id == survey.view.local_id);
     let lacks_catalog = own.any(|(_, report)| report.notes(CATALOG_MISSING));
     for (m, response) in survey.agents() {
@@ -99,7 +102,8 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
         match response {
             _ if link.is_some_and(|test| test.reach == Reach::Lossy) => {}
             Response::Missing(Reach::Unknown) if lacks_catalog => {}
-            // Anybody can cause such a notice, so it only explains why a member refuses.
+            // Anybody can cause a notice about another gossip key, so the notice counts only if the
+            // member at that address also rejects the handshake.
             Response::Missing(Reach::Rejected) if other_keys.contains(&m.address()) => {
                 let cause = "the agent at its address has another gossip key, or none";
                 let fix = if survey.is_enrolled() { FETCH_KEY } else { SET_KEY };
@@ -127,17 +131,20 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     datacenters(survey, found);
 }
 
-/// A test that shows what happens to the datagrams of all senders.
+/// A test that shows lost datagrams on a host's gossip port, if that port works for no sender.
 fn bad_link<'a>(tests: &Inbound<'a>) -> Option<&'a PortTest> {
     let gossip = || tests.iter().map(|(_, test)| *test).filter(|test| test.port == Port::Gossip);
+    if gossip().any(|test| test.reach == Reach::Works) {
+        return None;
+    }
     let kinds = [Reach::Lossy, Reach::NoLargeDatagrams, Reach::NoDatagrams];
-    let bad = kinds.into_iter().find_map(|reach| gossip().find(|test| test.reach == reach));
-    bad.filter(|_| gossip().all(|test| test.reach != Reach::Works))
+    kinds.into_iter().find_map(|reach| gossip().find(|test| test.reach == reach))
 }
 
 /// Why an agent has sent no report.
 fn silent(survey: &Survey, m: &Member, reach: Reach, tests: &Inbound<'_>) -> Finding {
-    let (addr, port) = (m.record.addr, m.record.addr.port());
+    let addr = m.record.addr;
+    let port = m.record.addr.port();
     let removal = removal(survey);
     let is_reached = tests.iter().any(|(_, t)| t.reach == Reach::Works && t.port != Port::Proxy);
     let gossips = m.status == Status::Alive && !m.suspect || survey.refuting.contains(&m.record.id);
@@ -181,7 +188,7 @@ fn allow(port: u16, protocol: &str) -> String {
         + &format!("{}{protocol}'", if protocol.is_empty() { "" } else { " proto " })
 }
 
-/// Assigns each failed test to one of its two ends.
+/// Blames each failed port test on either the testing host or the tested host.
 fn ports(
     survey: &Survey,
     all: Vec<(&Member, Inbound<'_>)>,
@@ -200,7 +207,8 @@ fn ports(
     // Hosts whose certificate, clock or recent start explains a failed handshake.
     let invalid = survey.reports().filter(|(m, report)| is_invalid(m, report));
     let invalid: BTreeSet<_> = invalid.map(|(m, _)| m.record.id).collect();
-    // Whoever gets through to one host is not why nobody gets through to another.
+    // An agent that reaches a kind of port on some host is not blamed when that port of another
+    // host rejects everybody.
     let passed = all.iter().flat_map(|(_, tests)| tests).filter(|(_, t)| t.reach == Reach::Works);
     let passed: BTreeSet<_> = passed.map(|(from, test)| (from.record.id, test.port)).collect();
     for (to, tests) in &all {
@@ -285,7 +293,8 @@ fn blocked(survey: &Survey, test: &PortTest, end: &str) -> Finding {
     Finding { is_observable, ..finding }
 }
 
-/// Nobody asks the servers of other datacenters, so a firewall looks like an outage.
+/// Adds the findings about links to other datacenters. Their servers are not asked for reports, so
+/// a firewall cannot be told from an outage.
 fn datacenters(survey: &Survey, found: &mut Vec<Finding>) {
     let fix = "run 'quorate doctor' in that datacenter, and open the ports 8300 and 8302 between \
                all servers; 'quorate members -wan' lists them";

@@ -47,10 +47,8 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
         let joins = found.iter_mut().filter(|f| is_repaired_by_rejoin(survey, f));
         joins.for_each(|f| f.fix.push_str(UNLESS_LOST));
     }
-    let (nodes, cause) = (
-        former_servers(survey, hosts),
-        "it has the data of another Raft cluster, as from before 'init -restore'",
-    );
+    let nodes = former_servers(survey, hosts);
+    let cause = "it has the data of another Raft cluster, as from before 'init -restore'";
     if nodes.is_empty() {
         return;
     }
@@ -82,22 +80,25 @@ fn is_repaired_by_rejoin(survey: &Survey, finding: &Finding) -> bool {
     }
 }
 
-/// Whether the asker is the only server, and has just started. After `init`, with or without
-/// `-restore`, it is about to create its own token.
+/// Whether the local agent is the only server, and has just started. After `init`, with or without
+/// `-restore`, such a server is about to create its own token, so the lack of one is no fault.
 fn is_founding(survey: &Survey) -> bool {
     let own = survey.view.local_id;
     survey.view.servers().map(|m| m.record.id).eq([own])
         && survey.reports().any(|(m, report)| m.record.id == own && report.notes(STARTING))
 }
 
-/// Whether servers with the CA refuse the token of a host, and the asker has no leader. Those from
-/// `init -restore` do that until they have their snapshot. Hosts notice it at different times.
+/// Whether the cluster seems to wait for `snapshot restore`: servers with the cluster's CA refuse
+/// the token of a host, and the local agent knows no leader. Servers from `init -restore` refuse
+/// host tokens until they have their snapshot. Hosts notice that at different times, so the notice
+/// of any host counts.
 fn awaits_restore(survey: &Survey) -> bool {
     survey.notices(NoticeKind::ProxyToken).any(|(_, notice)| notice.subject == HOST_TOKEN)
         && lead::cluster(&survey.view).is_none()
 }
 
-/// The silent servers of another Raft cluster. Those that answer are a split cluster.
+/// The servers that belong to another Raft cluster and do not answer. If such servers do answer,
+/// the finding is `split-cluster` instead.
 fn former_servers(survey: &Survey, hosts: &[HostSummary]) -> BTreeSet<String> {
     let view = &survey.view;
     let Some(own) = lead::cluster(view) else { return BTreeSet::new() };

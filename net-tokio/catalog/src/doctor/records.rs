@@ -10,12 +10,13 @@ use super::{
 };
 use crate::view::Status;
 
-/// The ID of a host without its credentials, and the subject of its notice.
+/// The ID of the finding about a host without its credentials, and the subject of its notice.
 #[doc(hidden)]
 pub const HOST_TOKEN: &str = "host-token";
 
-/// The ID of a service that no token of its host allows, and the subject of its notice. That has
-/// the kind which version 0.5.0 skips, and the service as its detail.
+/// The ID of the finding about a service that no token of its host allows, and the subject of its
+/// notice. The notice has the kind `Unknown`, which version 0.5.0 skips, and the service as its
+/// detail.
 #[doc(hidden)]
 pub const SERVICE_WITHHELD: &str = "service-not-announced";
 
@@ -39,8 +40,8 @@ pub(super) fn removal(survey: &Survey) -> &'static str {
     }
 }
 
-/// A host lacks a token or its policy. A live member with its name can be a former host, so it may
-/// be off all the same.
+/// The finding for a host whose token or policy (`part`) is missing. The repair allows for the host
+/// being off, because a live member with its name can be a former host.
 pub(super) fn lacks(part: &str) -> Finding {
     let fix = "run 'quorate join' there with a new invitation (start the host if it is off)";
     let cause = format!("the cluster has no {part} for this host");
@@ -54,14 +55,18 @@ fn denied(host: &HostSummary) -> Finding {
 }
 
 pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Finding>) {
-    let (view, removal) = (&survey.view, removal(survey));
+    let view = &survey.view;
+    let removal = removal(survey);
     for host in hosts {
         match view.member_by_name(&host.node).filter(|m| m.status != Status::Left) {
             Some(m) if m.status == Status::Alive => {
                 found.extend(host.lacks.first().map(|part| lacks(part).on(m)));
-                found.extend(host.denied.then(|| denied(host).on(m)));
+                if host.denied {
+                    found.push(denied(host).on(m));
+                }
             }
-            // It may run, but without a token it gets no new gossip key or certificate.
+            // The host may be running although it is not alive in gossip: without a token it gets
+            // no new gossip key or certificate.
             _ if !host.lacks.is_empty() => {
                 found.push(Finding { nodes: [host.node.clone()].into(), ..lacks(&host.lacks[0]) });
             }
@@ -84,13 +89,16 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
             found.push(lacks("token").on(m));
         }
     }
-    // Without the gossip key, such a host sends no report. Anybody can cause this notice, so it
-    // counts only for a member without a record. One that has failed has a finding already.
+    // A host whose token is refused lacks the gossip key and sends no report, so only a server's
+    // notice shows it. Anybody can cause that notice, so it counts only for a member that has left
+    // and has no record. A failed member has a finding already.
     for node in survey.reports().flat_map(|(_, report)| report.details(HOST_REFUSED)) {
         let left = view.member_by_name(node).filter(|m| m.status == Status::Left);
-        found.extend(
-            left.filter(|_| !names.contains(&node.to_owned())).map(|m| lacks("token").on(m)),
-        );
+        if let Some(m) = left
+            && !names.contains(&node.to_owned())
+        {
+            found.push(lacks("token").on(m));
+        }
     }
     for id in view.voters().into_iter().filter(|id| view.member(*id).is_none()) {
         if hosts.iter().all(|host| host.voter() != Some(id)) {

@@ -1,4 +1,4 @@
-//! What agents report about themselves. A report is sent as JSON, and grows with fields.
+//! What agents report about themselves. A report is sent as JSON, so new versions can add fields.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +22,7 @@ pub enum Port {
     Wan,
     /// The mesh proxy of a host.
     Proxy,
-    /// Only newer versions know it.
+    /// A kind of port that only newer versions know.
     #[serde(other)]
     Unknown,
 }
@@ -30,7 +30,7 @@ pub enum Port {
 /// The result of a test of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Reach {
-    /// It works.
+    /// The port works.
     Works,
     /// The TCP connection is refused.
     Refused,
@@ -56,11 +56,11 @@ pub enum Reach {
 /// A test of another host's port.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortTest {
-    /// The agent of that host.
+    /// The node ID of the tested host.
     pub to: NodeId,
     /// What the port is for.
     pub port: Port,
-    /// Where it is.
+    /// The address that was tested.
     pub addr: SocketAddr,
     /// The result.
     pub reach: Reach,
@@ -73,7 +73,7 @@ pub struct PortTest {
 pub enum NoticeKind {
     /// The agent at an address claims a member's name, which is the detail.
     NameTaken,
-    /// The same for that member's node ID.
+    /// The agent at an address claims a member's node ID. The detail is that member's name.
     IdTaken,
     /// The agent at an IP address has another gossip key.
     OtherKey,
@@ -83,22 +83,24 @@ pub enum NoticeKind {
     CertificateUnrenewed,
     /// The ACL token of a proxy does not exist.
     ProxyToken,
-    /// A service does not accept connections from its proxy. The detail is their source.
+    /// A service does not accept connections from its proxy. The detail is the source service.
     InboundFails,
-    /// No instance of a service takes connections from this host. The detail is their source.
+    /// No instance of a service accepts connections from this host. The detail is the source
+    /// service.
     OutboundFails,
     /// The last scheduled snapshot, or its command, has failed.
     SnapshotFails,
     /// A datacenter does not answer.
     SilentDatacenter,
-    /// Members or records of others have no room. The subject is the setting.
+    /// A limit keeps the agent from storing more members or catalog records. The subject is the
+    /// setting for that limit.
     LimitReached,
-    /// Only newer versions know it.
+    /// A kind that only newer versions know, or a notice that is identified by its subject.
     #[serde(other)]
     Unknown,
 }
 
-/// Something that a part of an agent has run into.
+/// A problem that a part of an agent has noticed, and reports to `doctor`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Notice {
     /// What has happened.
@@ -120,9 +122,9 @@ pub fn shortened(text: &str) -> String {
 pub mod subject {
     /// The last reload was refused. The detail is the reason, without values.
     pub const RELOAD_FAILED: &str = "reload-failed";
-    /// The agent would not start with its present files. The detail is as above.
+    /// The agent would not start with its present files. The detail is the reason, without values.
     pub const CONFIG_INVALID: &str = "config-invalid";
-    /// The files in its data directory are gone.
+    /// The files in the agent's data directory are gone.
     pub const DATA_REMOVED: &str = "data-removed";
     /// `connect.user` names nobody. The detail has a line with the user, and one with the service.
     pub const USER_UNKNOWN: &str = "user-unknown";
@@ -145,18 +147,18 @@ pub mod subject {
     pub const HOST_REFUSED: &str = "host-refused";
     /// An enrolled agent has just started, and may still lack its certificate. This is no finding.
     pub const STARTING: &str = "starting";
-    /// The detail of a server that is less than a day old.
+    /// The detail of [`SNAPSHOTS_LOCAL`] on a server that is less than a day old.
     pub const FIRST_DAY: &str = "first day";
 }
 
 impl Notice {
-    /// One with a [`subject`].
+    /// Creates a notice that is identified by a constant from [`subject`].
     #[doc(hidden)]
     pub fn about(subject: &str, detail: &str) -> Self {
         Self::new(NoticeKind::Unknown, subject, detail)
     }
 
-    /// Long texts are cut.
+    /// Creates a notice. A long subject or detail is truncated.
     pub fn new(kind: NoticeKind, subject: &str, detail: &str) -> Self {
         Self { kind, subject: shortened(subject), detail: shortened(detail) }
     }
@@ -166,9 +168,9 @@ impl Notice {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Snapshots {
-    /// Seconds between two of them.
+    /// Seconds between two scheduled snapshots.
     pub interval: u64,
-    /// Seconds since the last one, or since the agent's start.
+    /// Seconds since the last snapshot, or since the agent's start.
     pub age: u64,
 }
 
@@ -176,46 +178,47 @@ pub struct Snapshots {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
-    /// The ports that it has tested just now.
+    /// The agent's tests of other hosts' ports, made for this report.
     pub tests: Vec<PortTest>,
-    /// What it has run into.
+    /// The problems that the agent has noticed.
     pub notices: Vec<Notice>,
-    /// Why its last round of joins has found nobody.
+    /// Why the agent's last attempt to join has reached nobody.
     pub join_error: Option<String>,
     /// Available and total bytes of the file system with its data directory.
     pub disk: Option<(u64, u64)>,
-    /// Raft entries that a follower has not applied, seconds after the leader had them.
+    /// On a follower: the number of Raft entries that the leader had some seconds ago, and that are
+    /// still not applied here.
     pub lag: u64,
-    /// `None`: it has no scheduled snapshots.
+    /// The state of scheduled snapshots. `None` if the agent has none configured.
     pub snapshots: Option<Snapshots>,
-    /// Whether `quorate init` or an invitation has set it up.
+    /// Whether `quorate init` or an invitation has set up the host.
     pub is_enrolled: bool,
     /// Whether gossip is not encrypted.
     pub lacks_gossip_key: bool,
     /// Whether the key in `encrypt` is no longer in the keyring.
     pub has_old_key: bool,
-    /// Whether it uses or accepts RPC without TLS.
+    /// Whether the agent uses or accepts RPC without TLS.
     pub lacks_tls: bool,
     /// Whether ACLs are off, or allow by default.
     pub allows_by_default: bool,
     /// Whether only ACLs keep other hosts from writing over HTTP.
     pub has_open_http: bool,
-    /// The same for gRPC.
+    /// Whether only ACLs keep other hosts from using the gRPC port.
     pub has_open_grpc: bool,
     /// Whether script checks can be registered over HTTP.
     pub has_remote_scripts: bool,
-    /// Seconds that are left for its own certificate, and the warning, if it expires soon.
+    /// If the agent's certificate expires soon: the seconds that are left, and the warning.
     pub certificate: Option<(u64, String)>,
-    /// Seconds since the leader has confirmed its copy of the ACLs.
+    /// Seconds since the leader last confirmed the agent's copy of the ACLs.
     pub acl_age: u64,
     /// The domain of DNS, if the host's resolver does not forward it.
     pub unresolved_domain: Option<String>,
-    /// Services of which the token of DNS may read no instance.
+    /// Services of which the ACL token for DNS may read no instance.
     pub hidden_from_dns: Vec<String>,
 }
 
 impl Report {
-    /// The details of its notices with a [`subject`].
+    /// The details of the report's notices that have this [`subject`].
     pub(super) fn details(&self, subject: &'static str) -> impl Iterator<Item = &str> {
         let is_meant = move |n: &&Notice| n.kind == NoticeKind::Unknown && n.subject == subject;
         self.notices.iter().filter(is_meant).map(|notice| notice.detail.as_str())
@@ -226,12 +229,13 @@ impl Report {
     }
 }
 
-/// What has come of asking an agent.
+/// The result of asking an agent for its report.
 #[derive(Clone, Debug)]
 pub enum Response {
-    /// Its report, and by how many ms its clock is ahead of the asker's: at least, and at most.
+    /// The report, and the lower and upper bound in ms by which the sender's clock is ahead of the
+    /// local clock.
     Report(Arc<Report>, (i64, i64)),
-    /// Its protocol version has no reports.
+    /// The agent's protocol version has no reports.
     TooOld,
     /// Why there is no report.
     Missing(Reach),
@@ -240,11 +244,12 @@ pub enum Response {
 /// The responses of all agents.
 #[derive(Clone, Debug)]
 pub struct Survey {
-    /// The view when the last one had come.
+    /// The local agent's view when the last response arrived.
     pub view: Arc<View>,
-    /// They include that of the asker.
+    /// The response of each agent, including the local one.
     pub responses: BTreeMap<NodeId, Response>,
-    /// The members that have refuted a suspicion meanwhile. They run, and can send.
+    /// The members that have refuted a suspicion during the survey, which proves that they run and
+    /// can send.
     pub refuting: BTreeSet<NodeId>,
 }
 
@@ -255,8 +260,8 @@ pub fn is_expected(view: &View, m: &Member) -> bool {
         || m.status == Status::Failed && holder().is_none_or(|h| h.status != Status::Alive)
 }
 
-/// Whether other hosts can be in a cluster with this member. Those of `-dev` and `demo` are not,
-/// and get no advice about production.
+/// Whether other hosts can be in a cluster with this member. Agents of `-dev` and `demo` use
+/// loopback addresses, and get no advice about production.
 pub(super) fn is_networked(m: &Member) -> bool {
     !m.record.addr.ip().is_loopback()
 }

@@ -66,13 +66,15 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     }
 }
 
-/// Whether a failed test may keep a server from the leader. That of a third server does not.
+/// Whether a failed test of a server port may explain why `m` lags behind the leader. Only the
+/// ports of `m` and of the leader matter.
 fn is_cut_off(survey: &Survey, m: &Member) -> bool {
     let is_end = |id| id == m.record.id || survey.view.lead().is_none_or(|(to, _)| to == id);
     survey.failed_tests(Port::Server).any(|test| is_end(test.to))
 }
 
-/// The failure of a snapshot needs no leader and no other host, so only its own disk explains it.
+/// Adds the findings about failed scheduled snapshots. Saving one needs no leader and no other
+/// host, so only a finding about the server's own disk can explain the failure.
 pub(super) fn failed_snapshots(survey: &Survey, found: &mut Vec<Finding>) {
     for (m, notice) in survey.notices(NoticeKind::SnapshotFails) {
         let is_cause = |f: &Finding| {
@@ -88,7 +90,10 @@ pub(super) fn failed_snapshots(survey: &Survey, found: &mut Vec<Finding>) {
 
 fn overdue_snapshot(report: &Report) -> Option<Finding> {
     let has_failed = report.notices.iter().any(|n| n.kind == NoticeKind::SnapshotFails);
-    let Snapshots { interval, age } = report.snapshots.filter(|_| !has_failed)?;
+    if has_failed {
+        return None;
+    }
+    let Snapshots { interval, age } = report.snapshots?;
     let cause = format!("no scheduled snapshot has succeeded for {age} s");
     let is_late = age > interval.saturating_mul(2).saturating_add(SNAPSHOT_SECONDS);
     is_late.then(|| Finding::fault("snapshot-overdue", cause, CORRECT_SNAPSHOTS))
@@ -153,7 +158,8 @@ fn quorum(view: &View) -> Option<Finding> {
     Some(lost.fold(Finding::fault("quorum-lost", cause, fix), Finding::on))
 }
 
-/// The same after gossip has forgotten the lost servers.
+/// Reports a lost quorum after gossip has reaped the lost servers, when [`quorum`] cannot name
+/// them.
 fn reaped_quorum(view: &View) -> Option<Finding> {
     let voters = view.voters();
     let all = voters.len();
@@ -165,11 +171,15 @@ fn reaped_quorum(view: &View) -> Option<Finding> {
     is_lost.then(|| Finding::fault("quorum-lost", cause, fix))
 }
 
-/// A voter without any other member cannot tell whether it is cut off, or the last server.
+/// Reports a lost quorum on a voter that knows no other member. Such a voter cannot tell whether it
+/// is cut off or the last server, so the repair covers both cases.
 pub(super) fn last_voter(survey: &Survey) -> Option<Finding> {
     let view = &*survey.view;
     let is_last = survey.agents().count() == 1 && view.voters().contains(&view.local_id);
-    let mut finding = reaped_quorum(view).filter(|_| is_last)?;
+    if !is_last {
+        return None;
+    }
+    let mut finding = reaped_quorum(view)?;
     finding.fix.insert_str(0, "check this host and its network first; if the others are down, ");
     Some(finding.observable())
 }

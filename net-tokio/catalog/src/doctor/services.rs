@@ -12,7 +12,7 @@ use crate::{
     view::{Check, Instance, Member, Status, View},
 };
 
-/// Services that a sentence names. Reports are cut, so the number of the others is unknown.
+/// How many services a finding names. The rest is not counted, because reports are truncated.
 const MAX_NAMED: usize = 5;
 const MESH_FAILING: &str = "mesh-failing";
 const START_PROXY: &str = "run 'quorate connect proxy' (the unit quorate-proxy) at the \
@@ -95,7 +95,9 @@ fn checks(view: &View, found: &mut Vec<Finding>) {
             let fix = "'quorate why' shows the reason";
             Finding::fault(CHECK_FAILING, cause, fix).on(m).observable()
         };
-        found.extend((node.status() == CheckStatus::Critical).then(|| failing("the node")));
+        if node.status() == CheckStatus::Critical {
+            found.push(failing("the node"));
+        }
         for instance in node.instances.iter().filter(|i| i.status == CheckStatus::Critical) {
             if !instance.checks().iter().any(|check| is_planned(check)) {
                 let name = instance.record().name;
@@ -105,14 +107,17 @@ fn checks(view: &View, found: &mut Vec<Finding>) {
     }
 }
 
-/// Both proxies count a failed connection. That of the destination is nearer to the cause.
+/// Adds the findings about failing mesh connections. The proxies at both ends report a failure. The
+/// destination's report is preferred, because it is nearer to the cause.
 fn mesh(survey: &Survey, found: &mut Vec<Finding>) {
-    let (view, mut explained) = (&survey.view, BTreeSet::new());
+    let view = &survey.view;
+    let mut explained = BTreeSet::new();
     let skewed = found.iter().filter(|f| f.id == CLOCK_SKEW).flat_map(|f| f.nodes.clone());
     let skewed: BTreeSet<_> = skewed.collect();
     let kinds = [NoticeKind::InboundFails, NoticeKind::OutboundFails];
     for (m, notice) in kinds.into_iter().flat_map(|kind| survey.notices(kind)) {
-        let (to, is_inbound) = (&notice.subject, notice.kind == NoticeKind::InboundFails);
+        let to = &notice.subject;
+        let is_inbound = notice.kind == NoticeKind::InboundFails;
         if is_down(view, to) {
             continue;
         } else if is_inbound {
@@ -151,7 +156,8 @@ fn is_down(view: &View, name: &str) -> bool {
     })
 }
 
-/// A proxy reaches no local instance. It also leaves out one whose port another user holds.
+/// The finding for a proxy that reaches no local instance of a service. One possible cause is that
+/// another user holds the instance's port, because the proxy skips such an instance.
 fn not_accepted(view: &View, m: &Member, notice: &Notice) -> Finding {
     let to = &notice.subject;
     let instances = view.services.get(to).into_iter().flat_map(|s| s.instances().iter());
@@ -170,8 +176,8 @@ fn not_accepted(view: &View, m: &Member, notice: &Notice) -> Finding {
     failing(notice, &format!("{why}, or another user than {user} holds its port"), &fix)
 }
 
-/// The failing connections of the asker's own host that are not among the `shown` findings. Their
-/// cause is on another host, so these say only what the catalog has about that.
+/// Findings for the failing connections of the local host that are not among the `shown` ones. The
+/// cause is on another host, so they reveal only what the catalog says about that host.
 #[doc(hidden)]
 pub fn own_connections(survey: &Survey, shown: &[Finding]) -> Vec<Finding> {
     let view = &survey.view;

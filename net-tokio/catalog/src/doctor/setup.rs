@@ -28,13 +28,14 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     found.extend(local_snapshots(survey).filter(|(_, is_new)| !is_new).map(|(advice, _)| advice));
 }
 
-/// What becomes advice after the first day of the cluster.
+/// The findings that are only reminders on the cluster's first day, and count as advice later.
 #[doc(hidden)]
 pub fn reminders(survey: &Survey) -> Vec<Finding> {
     Vec::from_iter(local_snapshots(survey).filter(|(_, is_new)| *is_new).map(|(advice, _)| advice))
 }
 
-/// The present state of the files counts. Those that a reload has refused may have changed since.
+/// The finding about configuration files. An error in the present files takes precedence over the
+/// error of the last reload, because the files may have changed since.
 fn files(report: &Report) -> Option<Finding> {
     let [refused, invalid] = [RELOAD_FAILED, CONFIG_INVALID].map(|id| report.details(id).next());
     let cause = match (refused, invalid) {
@@ -81,16 +82,21 @@ fn users(report: &Report) -> impl Iterator<Item = Finding> {
 
 fn catalogs(survey: &Survey, found: &mut Vec<Finding>) {
     let effect = "the catalog does not arrive, so its DNS lacks services or has outdated ones";
-    let (mut unexplained, mut is_explained) = (Vec::new(), false);
+    let mut unexplained = Vec::new();
+    let mut is_explained = false;
     for (m, _) in survey.reports().filter(|(_, report)| report.notes(CATALOG_MISSING)) {
         let is_cause = |f: &&mut Finding| {
             NETWORK_FAULTS.contains(&&*f.id) && f.nodes.contains(m.record.name.as_str())
         };
-        let cause = found.iter_mut().find(is_cause).map(|f| f.cause += &format!("; {effect}"));
-        is_explained |= cause.is_some();
-        unexplained.extend(cause.is_none().then_some(m));
+        if let Some(finding) = found.iter_mut().find(is_cause) {
+            finding.cause += &format!("; {effect}");
+            is_explained = true;
+        } else {
+            unexplained.push(m);
+        }
     }
-    // Catalogs are exchanged, so whoever has only such a host to ask gets none, either.
+    // Agents get the catalog from each other. If all of them lack it, the network fault of one host
+    // also explains why its peers got none.
     if is_explained && survey.reports().all(|(_, report)| report.notes(CATALOG_MISSING)) {
         return;
     }
@@ -99,7 +105,8 @@ fn catalogs(survey: &Survey, found: &mut Vec<Finding>) {
     found.extend(unexplained.iter().map(|m| Finding::fault(CATALOG_MISSING, effect, fix).on(m)));
 }
 
-/// One server that copies its snapshots is enough. Also returns whether all of them are new.
+/// The advice to copy snapshots elsewhere, unless at least one server does. Also returns whether
+/// all servers with scheduled snapshots are less than a day old.
 fn local_snapshots(survey: &Survey) -> Option<(Finding, bool)> {
     let is_server = |m: &Member| m.record.role.is_server();
     let mut servers: Vec<_> = survey.reports().filter(|(m, _)| is_server(m)).collect();

@@ -74,7 +74,7 @@ fn results() {
             r#"{{ GetAllInterfaces | include "address" "/24$" | join "address" " " }}"#,
             "10.1.0.8 10.2.0.7 8.8.4.7",
         ),
-        // Consul's result contains all other addresses twice, or all of them.
+        // Consul differs here: with several RFCs, its `exclude` repeats addresses or excludes none.
         (
             "{{ GetAllInterfaces | exclude \"rfc\" \"1918|6598\" | include \"type\" \"ipv4\" \
              | join \"address\" \" \" }}",
