@@ -16,7 +16,7 @@ use crate::{
     scenario::Step,
 };
 
-/// All invariants. docs/simulator.md says what they mean.
+/// All invariants. docs/internals/simulator.md says what they mean.
 pub const INVARIANTS: [&str; 59] = [
     "foreign-instance",
     "empty-answer",

@@ -401,7 +401,7 @@ fn add_steps(scenario: &mut Scenario, kinds: &[Kind], random: &mut Random, is_de
 ///
 /// A `reuse` step can give a `retry_join` address to the foreign host. An agent cannot tell that
 /// from an intended join if it has never seen a member at that address, and its gossip pool has no
-/// bootstrapped servers. docs/cluster.md says that the two clusters then merge.
+/// bootstrapped servers. docs/reference/joining.md says that the two clusters then merge.
 fn invites_stranger(scenario: &Scenario, index: usize) -> bool {
     let step = scenario.steps[index];
     let before = &scenario.steps[..index];

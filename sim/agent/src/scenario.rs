@@ -153,7 +153,8 @@ impl Step {
     }
 }
 
-/// The features that the first line of a scenario can enable. docs/simulator.md describes each.
+/// The features that the first line of a scenario can enable. docs/internals/simulator.md describes
+/// each.
 pub(crate) const FEATURES: [&str; 15] = [
     "acl",
     "tls",

@@ -1,5 +1,5 @@
 //! The doctor's connections: those of RPC, but on the gossip port, and with messages in JSON.
-//! docs/protocol.md describes them.
+//! docs/internals/protocol.md describes them.
 
 use std::{io, net::SocketAddr, time::Duration};
 

@@ -1,7 +1,7 @@
 //! Messages on the server port: what agents ask each other, and packets between servers.
 //!
 //! A message may grow at its end: older versions skip what follows the part that they know, and
-//! newer ones take the default for what is missing. `docs/formats.md` has the rules.
+//! newer ones take the default for what is missing. `docs/internals/formats.md` has the rules.
 //!
 //! Most requests are for the store, and use the store's encoding. Each kind of request has a
 //! numeric tag. Up to version 0.3.0, store and agent requests shared one sequence of tags.

@@ -47,7 +47,8 @@ pub struct Finding {
     pub is_observable: bool,
 }
 
-// Give an ID as a literal or a constant: a test collects them from the calls for docs/findings.md.
+// Give an ID as a literal or a constant: a test collects them from the calls for
+// docs/reference/findings.md.
 impl Finding {
     /// Something that does not work.
     pub fn fault(id: &str, cause: impl Into<String>, fix: impl Into<String>) -> Self {

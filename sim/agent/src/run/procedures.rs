@@ -44,7 +44,7 @@ use machines::CommandLine;
 pub(super) use machines::SETTINGS;
 use model::{HostModel, Model, REAP_HOURS, State, Terms};
 
-/// The invariants that only this feature checks. docs/simulator.md says what they mean.
+/// The invariants that only this feature checks. docs/internals/simulator.md says what they mean.
 pub const OPERATOR_INVARIANTS: [&str; 12] = [
     "procedure",
     "refusal",
@@ -166,8 +166,8 @@ impl Operator {
         self.step(Step::new(last_ms, Kind::Doctor, 0, 0))
     }
 
-    /// Sets the cluster up as docs/secure-cluster.md says. The operator keeps a management token of
-    /// their own, and a first snapshot.
+    /// Sets the cluster up as docs/getting-started/secure-cluster.md says. The operator keeps a
+    /// management token of their own, and a first snapshot.
     fn set_up(&mut self) -> Option<()> {
         for machine in 0..self.world.machines.len() {
             self.wipe(machine);

@@ -1,4 +1,4 @@
-//! Instances of the service `app` that come, change and go, in all ways of docs/services.md.
+//! Instances of the service `app` that come, change and go, in all ways of docs/guides/services.md.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
 //! `sim-mutants FILE... [FILE:FUNCTION...]` rewrites each `FILE` in place with all its mutants,
-//! except in each named `FUNCTION`. It prints one line for each mutant. See `docs/mutation.md`.
+//! except in each named `FUNCTION`. It prints one line for each mutant. See
+//! `docs/internals/mutation.md`.
 #![forbid(unsafe_code)]
 
 mod instrument;

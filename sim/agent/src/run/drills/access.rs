@@ -35,8 +35,8 @@ enum Need {
     WriteNode,
 }
 
-/// The registrations that need an extra permission according to docs/acl-rules.md, mixed with
-/// similar ones that need none.
+/// The registrations that need an extra permission according to docs/reference/acl-rules.md, mixed
+/// with similar ones that need none.
 fn registrations(node: &str, neighbor: &str) -> Vec<(Value, Need)> {
     let check = |id: &str| json!({"Check": {"CheckID": id, "TTL": "1h"}});
     let sidecar = |proxy| json!({"Port": 6100, "Connect": {"SidecarService": {"Proxy": proxy}}});

@@ -1,4 +1,4 @@
-//! The files of scheduled snapshots, as docs/snapshots.md describes them.
+//! The files of scheduled snapshots, as docs/reference/snapshots.md describes them.
 
 use std::time::{Duration, UNIX_EPOCH};
 

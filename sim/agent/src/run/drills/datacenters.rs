@@ -1,4 +1,4 @@
-//! Two datacenters, as docs/datacenters.md describes them.
+//! Two datacenters, as docs/guides/datacenters.md describes them.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! An agent follows a model of Docker's engine, as docs/registration.md says.
+//! An agent follows a model of Docker's engine, as docs/guides/registration.md says.
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Hosts of a cluster from `init`, as docs/secure-cluster.md describes them.
+//! Hosts of a cluster from `init`, as docs/getting-started/secure-cluster.md describes them.
 
 use std::{path::Path, time::Duration};
 

@@ -1,4 +1,4 @@
-//! The data directory, as docs/operating.md describes it.
+//! The data directory, as docs/reference/data-directory.md describes it.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Two sidecar proxies, as docs/proxy.md describes them.
+//! Two sidecar proxies, as docs/concepts/service-mesh.md describes them.
 
 use std::{net::SocketAddr, path::Path, time::Duration};
 

@@ -1,4 +1,4 @@
-//! The procedures of docs/recovery.md.
+//! The procedures of docs/guides/recovery.md.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,4 @@
-//! A reference model of docs/access.md: what follows from policies, roles and tokens.
+//! A reference model of docs/guides/access.md: what follows from policies, roles and tokens.
 
 use std::{collections::BTreeMap, rc::Rc};
 
