@@ -36,7 +36,8 @@ pub(crate) struct Registration {
 }
 
 impl Registration {
-    /// Registers what the last run of the agent has found. `dir`: the data directory, if any.
+    /// Registers the Docker and Nomad services that the agent's last run has saved in `dir`, the
+    /// data directory.
     pub(crate) fn restore(
         config: &RegistrationConfig,
         local: &Arc<Local>,
@@ -57,7 +58,7 @@ impl Registration {
         }
     }
 
-    /// Starts to follow the sources.
+    /// Starts the tasks that watch Docker and Nomad for services, as far as they are configured.
     pub(crate) fn start(self, config: &RegistrationConfig, node: &NodeHandle) -> Vec<Task> {
         let mut tasks = Vec::new();
         if let Some(registrar) = self.docker {

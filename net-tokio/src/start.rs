@@ -83,9 +83,10 @@ pub use quorate_agent::snapshots::{FILE_PLACEHOLDER, SnapshotConfig};
 pub use quorate_certificates::renewal::AutoEncrypt;
 pub use tls::TlsConfig;
 
-/// How long a stopping agent waits for gossip to spread its announcement.
+/// How long a stopping agent waits for gossip to tell the other members that it stops.
 const GOODBYE_TIME: Duration = Duration::from_millis(100);
-/// Time for which a server that is a cluster by itself waits for its join addresses.
+/// How long a server that can form a cluster alone tries its join addresses before it answers
+/// lookups anyway.
 const SINGLE_SERVER_WAIT: Duration = Duration::from_secs(2);
 /// The longest time that startup waits for the gossip node to find its cluster again.
 const MAX_START_WAIT: Duration = Duration::from_secs(3);
@@ -106,7 +107,7 @@ pub struct Agent {
 struct ShutdownHooks(Vec<BoxFuture<'static, ()>>);
 
 impl ShutdownHooks {
-    /// Adds a part, if the agent has it. `end` runs at the shutdown.
+    /// Registers `end` to stop `part` at shutdown. Does nothing if `part` is `None`.
     fn add<P, F>(&mut self, part: Option<P>, end: impl FnOnce(P) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -409,7 +410,8 @@ fn own_node(
     })
 }
 
-/// Tells the other members that this agent stops without leaving, so that they wait for it.
+/// Tells the other members that this agent stops without leaving, so that they expect it to
+/// restart.
 async fn say_goodbye(handle: &AgentHandle) {
     if let (Ok(key), Ok(body)) = (stopping(), Body::new(Vec::new()))
         && handle.view().members().count() > 1

@@ -65,7 +65,7 @@ const SERVICE_RENEWAL: Duration = Duration::from_secs(36 * 3600);
 
 static FAILURES: AtomicUsize = AtomicUsize::new(0);
 
-/// Number of renewals that have failed.
+/// Number of session and certificate renewals that have failed, over all clients of this process.
 pub(crate) fn failures() -> usize {
     FAILURES.load(Ordering::Relaxed)
 }
@@ -92,7 +92,8 @@ pub(crate) struct Clients {
     members: Arc<Members>,
     /// The directory with the one certificate that all light clients share.
     dir: TempDir,
-    /// The real node as a client. It prepares the cluster, and keeps the history for all.
+    /// The client agent of this process's one real gossip node. It enrolls the light clients, and
+    /// fetches the change history that they share.
     own: AgentHandle,
     history: Option<JoinHandle<()>>,
     all: Vec<AgentHandle>,
@@ -163,7 +164,8 @@ impl Clients {
     pub(crate) async fn enroll(&mut self, invitation: &Invitation) -> Result {
         let store = Arc::clone(self.own.store());
         self.history = Some(tokio::spawn(async move {
-            // Wait for the current history step to end, because only then are its joins compared.
+            // Agents compare their change histories in periods of `STEP` seconds, and only finished
+            // periods. Wait for this period to end, so that its joins are fetched too.
             sleep(Duration::from_millis(STEP * 1000 - now_ms() % (STEP * 1000))).await;
             drop(timeout(HISTORY_TIME, store.follow_history()).await);
         }));
@@ -338,7 +340,7 @@ async fn start(agent: AgentHandle, host: u32, has_session: bool) -> Result {
     Ok(())
 }
 
-/// Renews something in each interval, and counts the failures.
+/// Spawns a task that calls `renew` once per `interval`, and counts each `false` as a failure.
 fn repeat<F>(host: u32, interval: Duration, renew: impl Fn() -> F + Send + 'static)
 where
     F: Future<Output = bool> + Send + 'static,

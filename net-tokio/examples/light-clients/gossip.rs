@@ -43,7 +43,7 @@ const FIRST_HOST: u32 = Ipv4Addr::new(10, 1, 0, 0).to_bits();
 /// The gossip port of the light members of the first process.
 const FIRST_PORT: u16 = 9301;
 const VERSION: Version = Version { generation: 1, incarnation: 0 };
-/// Time in which an update reaches all of 10,000 members in the simulator.
+/// Time in which gossip spreads an update to all of 10,000 members, as measured in the simulator.
 const DISSEMINATION: Duration = Duration::from_millis(20);
 const CLAIMS_PER_DATAGRAM: usize = 16;
 
@@ -93,7 +93,7 @@ pub(crate) struct Members {
     known: Mutex<HashSet<Vec<u8>>>,
 }
 
-/// Starts the real node.
+/// Starts the one real gossip node of this process, whose view all light clients share.
 fn start_node(process: u8, keys: Keyring) -> Result<(NodeHandle, Published)> {
     let addr = ([10, 0, 1, process], 8301).into();
     let name = Name::new(format!("view-{process}"))?;

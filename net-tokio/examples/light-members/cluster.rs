@@ -1,4 +1,5 @@
-//! What the light members know, and their datagrams.
+//! The state that all light members (simulated gossip members) share, and the datagrams that they
+//! exchange with the real agent.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -19,17 +20,19 @@ use tokio::{task::spawn_local, time::sleep};
 
 use crate::{Result, host};
 
-/// Hosts with a number below this are never replaced. Host 0 is the real node.
+/// Churn never replaces the hosts with a number below this. Host 0 is the real gossip node that all
+/// light members share.
 pub(crate) const STABLE_HOSTS: u32 = 101;
 /// An update reaches the agent up to this many milliseconds after the light members.
 const SPREAD_MS: u32 = 50;
 /// One in this many updates is not gossiped to the agent, which must get it by anti-entropy.
 const MISSED_ONE_IN: u32 = 400;
-/// Maximum size of the records in an announcement. The agent fetches larger ones.
+/// Maximum size of the catalog records in one gossip announcement. Larger changes are announced
+/// without their records, which the agent then fetches.
 const ANNOUNCED_BYTES: usize = 1200;
-/// Number of checks that fail at the same time.
+/// Number of failing health checks above which churn lets the oldest one pass again.
 const MAX_FAILING: usize = 1000;
-/// The cookie of the pings that measure pauses.
+/// The cookie that marks the pings which measure how long the agent stops answering gossip.
 const PAUSE_COOKIE: u64 = 1;
 
 pub(crate) struct Cluster {
@@ -279,7 +282,7 @@ impl Cluster {
         }
     }
 
-    /// Sends a ping whose ack shows that the agent gossips.
+    /// Pings the real agent. The gaps between its acks show how long its gossip stalls.
     pub(crate) fn ping(&mut self) {
         let Some(target) = self.agent_id.map(|id| wire::Mark::new(PAUSE_COOKIE, id)) else {
             return;

@@ -30,10 +30,10 @@ use cluster::{Cluster, STABLE_HOSTS};
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 type Shared = Rc<RefCell<Cluster>>;
 
-/// The time in which everything changes once: 1% per minute.
+/// The time in which churn makes as many changes as there are hosts or checks: 1% per minute.
 const TURNOVER: Duration = Duration::from_secs(6000);
 
-/// Time between two pings that measure pauses.
+/// Time between two of the pings that measure how long the real agent stops answering gossip.
 const PING_INTERVAL: Duration = Duration::from_millis(5);
 
 fn main() -> Result {

@@ -36,7 +36,8 @@ const REBINDABLE: &str = "Access is restricted: a foreign web page could use thi
 
 /// Where answers with [`Effect::ShowsTokens`] have secrets, as JSON pointers.
 const SECRET_FIELDS: [&str; 3] = ["/SecretID", "/Token", "/Query/Token"];
-/// The secrets in the `Config` of an auth method or CA, whose keys keep their author's spelling.
+/// The names of the secret fields in the `Config` of an auth method or CA. They are normalized
+/// here, because a stored `Config` spells its keys as the client did.
 const SECRET_SETTINGS: [&str; 2] = ["serviceaccountjwt", "privatekey"];
 const HIDDEN: &str = "<hidden>";
 

@@ -53,7 +53,7 @@ use crate::{
     upload::{Origin, Upload},
 };
 
-/// Parameters that do not change the reply of a handler.
+/// Query parameters that do not change a handler's reply, and so are left out of its cache key.
 const NEUTRAL_PARAMETERS: [&str; 6] = ["index", "wait", "dc", "stale", "consistent", "token"];
 
 /// Returns work that applies `?filter=` to a finished reply. `place` is the JSON pointer of the
@@ -76,7 +76,7 @@ pub(crate) struct Api {
     pub(super) memory: RequestMemory,
     /// Limits the open requests on all HTTP/2 connections.
     pub(super) http2_requests: ConnectionLimit,
-    /// What ACME clients have ordered.
+    /// The certificate orders and nonces of ACME clients.
     orders: Orders,
     /// Whether this API serves only the agent's own watches.
     pub(super) is_for_watches: bool,
@@ -322,8 +322,8 @@ impl Api {
                 if !self.is_complete(&view) {
                     return Err(ApiError::no_cluster(self));
                 }
-                // Holding the view would keep every record in memory that is replaced during the
-                // wait.
+                // Drop the view before blocking. It is a snapshot of the catalog, and would keep
+                // every record in memory that is replaced during the wait.
                 drop(view);
                 let topic = topic(call.param);
                 let watch = Watch { handle: self, topic: &topic, who: call.who() };
@@ -394,7 +394,8 @@ impl Api {
             let view = history::view_at(call, view, &topic, at)?;
             Ok(read(&view, &handle.info, &Call { past: &History::new(view.local_id), ..*call }))
         };
-        // A cached reply may be older than the client accepts.
+        // Bypass the cache if the view is older than `?max_stale` or `?consistent` allows, so that
+        // the handler can decide whether to refuse the request.
         let is_too_old = call.query.max_age()?.is_some_and(|max_age| self.view().age() > max_age);
         // These requests bypass the cache: distances and config entries change independently of the
         // view, and a query about the past is rarely repeated.
@@ -419,7 +420,8 @@ impl Api {
                 let work: Work = Arc::new(move |own, _, call| Ok(read(&pool, &own.info, call)));
                 (Some(all.node()), compute(self, call, work).await?)
             }
-            // As in Consul, a client knows no server of other datacenters.
+            // An agent outside the WAN pool answers `?wan` with `null`, as Consul's client agents
+            // do.
             (true, None) => return Ok(call.reply(&())),
         };
         let view = pool.map_or_else(|| self.view(), |pool| pool.view());
@@ -478,7 +480,8 @@ impl Api {
         compute(self, call, Arc::new(caching)).await
     }
 
-    /// Waits for an answer. Fails if the server stops first, so that clients keep what they have.
+    /// Waits for `answer`. Fails if the HTTP server stops first: after an error, a client keeps its
+    /// last result.
     async fn unless_stopped<T>(&self, answer: impl Future<Output = T>) -> Result<T, ApiError> {
         tokio::select! {
             // Poll the answer first: `agent/leave` completes just as the server stops, and must not

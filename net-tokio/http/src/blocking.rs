@@ -27,16 +27,18 @@ const CATCH_UP_TIME: Duration = Duration::from_millis(250);
 /// agents for the details, so gossip must have reached them by then.
 const SPREAD_TIME: Duration = Duration::from_millis(100);
 
-/// The state of a topic at the end of a wait.
+/// The indexes of the watched topic when a blocking query stops waiting.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Position {
     /// The index of the topic's last change at this agent.
     pub(super) own: u64,
-    /// The index for the client: `own`, or a portable one. See [`quorate_catalog::topics`].
+    /// The index to send to the client. It is `own`, unless the client came with another agent's
+    /// index: then it contains a digest that any agent can check. See [`quorate_catalog::topics`].
     pub(super) shown: u64,
 }
 
-/// A topic as one caller sees it.
+/// The part of the catalog (`topic`) that a blocking query waits on, with the caller's ACL
+/// permissions.
 #[derive(Clone, Copy)]
 pub(super) struct Watch<'a> {
     pub(super) handle: &'a AgentHandle,
@@ -54,8 +56,9 @@ impl Watch<'_> {
                 wait = wait.min(MAX_FALLBACK_WAIT);
             }
             wait += jitter(wait);
-            // An index from another agent is compared by digest. Small indexes are from no agent
-            // (clients begin with 1), and `?after=` works only with this agent's own.
+            // If the client has its index from another agent, compare the content by digest
+            // instead. That excludes indexes below `STEP`, which no agent issues (clients begin
+            // with 1), and `?after=`, which works only with this agent's own indexes.
             if index >= STEP && !is_own(index, changes.latest()) && !query.has("after") {
                 return Ok(Box::pin(self.wait_by_digest(index, wait)).await);
             }

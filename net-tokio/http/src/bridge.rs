@@ -58,7 +58,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// renewals and TTL checks.
 const MAX_BLOCKING_QUERIES: usize = 96;
 const MAX_REQUESTS: usize = 48;
-/// Limits for the connections that wait for the next request.
+/// Maximum number of idle connections to Consul that are kept for reuse, and for how long.
 const MAX_IDLE_CONNECTIONS: usize = 32;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -105,14 +105,16 @@ pub struct Bridge {
     tls: Option<CheckTls>,
     consul_user: Option<u32>,
     phase: watch::Sender<Phase>,
-    /// [`Progress::is_stalled`] as the leader last reported it.
+    /// Whether copying from Consul has stopped until an operator acts, as the leader last reported.
     pub(crate) is_stalled: AtomicBool,
-    /// [`Progress::is_behind`] as the leader last reported it, or `true` if no leader answers.
+    /// Whether quorate's copy of Consul's ACLs may be outdated, as the leader last reported. Also
+    /// `true` if no leader answers.
     pub(crate) is_behind: AtomicBool,
     /// Tokens that Consul has refused although quorate's copy of the ACLs still had them.
     pub(crate) deleted_tokens: Mutex<BTreeSet<String>>,
-    /// Keeps the copy of Consul's registrations from seeing a half-done change. A registration
-    /// holds the read lock until both Consul and quorate have it; the copy holds the write lock.
+    /// Keeps the task that mirrors Consul's registrations from seeing a half-done change. A request
+    /// holds the read lock until both Consul and quorate have its registration, and that task takes
+    /// the write lock.
     pub registrations: RwLock<()>,
 }
 
@@ -126,7 +128,8 @@ pub(crate) struct ConsulRequest<'a> {
     pub(crate) timeout: Duration,
 }
 
-/// A response of Consul. Its body arrives while the task runs.
+/// A response of Consul, with the task that drives its connection. Keep the task until the body is
+/// read.
 pub(crate) type ConsulResponse = (Response<Incoming>, Arc<Task>);
 /// Why Consul has not responded.
 type Cause = Box<dyn std::error::Error + Send + Sync>;
@@ -175,7 +178,8 @@ impl Bridge {
         Self { consul_user, ..self }
     }
 
-    /// The last phase that this agent has heard of. Only the final one is certain to be current.
+    /// The last phase of the migration that this agent has heard of. Any phase but `Finished` may
+    /// be outdated.
     pub fn phase(&self) -> Phase {
         *self.phase.borrow()
     }
@@ -224,8 +228,8 @@ impl Bridge {
         loop {
             let is_private = self.uses_private_url.load(Ordering::Relaxed);
             let url = if is_private { &self.private_url } else { &self.url };
-            // `migrate host` closes open connections to the public port. A write cannot be repeated
-            // safely, so it does not reuse those connections.
+            // `migrate host` closes open connections to Consul's usual port when it redirects that
+            // port. A write cannot be retried safely, so it does not reuse such a connection.
             let may_reuse = is_private || self.redirect.is_none() || request.method == "GET";
             let idle = if may_reuse { self.take_idle(url) } else { None };
             let connection = match idle {
@@ -357,7 +361,7 @@ pub(crate) fn token_for_consul<'a>(handle: &AgentHandle, caller: &'a Caller) -> 
     }
 }
 
-/// Sends the leader an operation about this node.
+/// Builds an operation by calling `about` with this node's name, and runs it on the leader.
 pub(crate) async fn ask_leader<O: Operation>(
     handle: &AgentHandle,
     caller: &Caller,

@@ -8,13 +8,15 @@ use quorate_base::relay::SERVERS;
 use quorate_host::{fs, process};
 use store::names;
 
-/// The header with which the web UI marks its requests. Another origin needs a preflight for it.
+/// The header with which the web UI marks its requests. A page of another origin can set it only if
+/// a CORS preflight allows that.
 const UI_HEADER: &str = "x-requested-with";
 /// Domains in which nobody on the internet can create a name.
 const PRIVATE_DOMAINS: [&str; 9] =
     ["localhost", "local", "localdomain", "internal", "home.arpa", "home", "corp", "lan", "test"];
 
-/// The names of this host. They are read when a browser first uses a public name.
+/// The DNS names of this host, which count as safe from DNS rebinding. They are read when a browser
+/// first uses a name in a public domain.
 static HOST_NAMES: LazyLock<Vec<String>> = LazyLock::new(|| {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let name = process::host_name();
@@ -33,23 +35,26 @@ fn host_names(name: &str, hosts: &str, resolv_conf: &str) -> Vec<String> {
     aliases.flatten().chain([name]).map(str::to_owned).chain(qualified).collect()
 }
 
-/// Where a request comes from.
+/// Which kind of web page has made a browser send a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Page {
-    /// No page, the web UI, or an origin that the configuration allows.
+    /// The request is not from a browser, or is from the web UI or an origin that the configuration
+    /// allows.
     Trusted,
     /// A page of another origin.
     CrossOrigin,
-    /// A page whose host name leads to this agent now, but which another server may have sent.
+    /// A page that may use DNS rebinding: its host name resolves to this agent now, but an
+    /// attacker's server may have delivered the page.
     Rebindable,
 }
 
-/// How browsers reach this agent.
+/// The settings and names of this agent that decide which web pages it trusts.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Site<'a> {
-    /// `http_config.response_headers`
+    /// The setting `http_config.response_headers`, whose CORS headers can allow other origins.
     pub(super) response_headers: &'a HeaderMap,
-    /// `http_config.allowed_hosts`
+    /// The setting `http_config.allowed_hosts`: further host names that are safe from DNS
+    /// rebinding.
     pub(super) allowed_hosts: &'a [String],
     /// Whether the request uses TLS, where the certificate check rules out DNS rebinding.
     pub(super) is_tls: bool,

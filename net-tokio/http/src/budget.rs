@@ -20,14 +20,16 @@ use crate::{
     reply::{Content, LimitedBuffer, MAX_JSON_BYTES, Reply, Spill},
 };
 
-/// Steps to look up a node or a service. One step is the time to decode a record: about 0.15 µs.
+/// The cost of looking up a node or a service, in steps. A step is the unit of work: the time to
+/// decode one record, about 0.15 µs.
 pub(crate) const LOOKUP: usize = 4;
-/// Steps to make one element of a list.
+/// The cost of building one element of a JSON list, in steps.
 pub(crate) const ELEMENT: usize = 32;
 
-/// Steps of an attempt on the event loop: about 1 ms.
+/// The steps of work that a handler may do on the event loop before it moves to a thread: about 1
+/// ms.
 const LOOP_STEPS: usize = 8000;
-/// Steps of a short attempt: about 0.5 s.
+/// The steps of work that a handler may do in its first attempt on a thread: about 0.5 s.
 const SHORT_STEPS: usize = 3_000_000;
 /// The largest body that is sent as a whole, and so can be cached.
 const WHOLE_BYTES: usize = 8 << 20;
@@ -42,16 +44,18 @@ pub(crate) struct Client {
     pub(crate) memory: BodyMemory,
 }
 
-/// What happens when the buffer is full.
+/// What happens when a response body outgrows its buffer.
 #[derive(Debug)]
 enum Overflow {
     /// The request fails.
     Refuse,
-    /// The attempt ends.
+    /// The handler stops, and is run again with a larger budget or a streamed body.
     GiveUp,
-    /// The handler goes on without a body, because its headers depend on all elements.
+    /// The body is dropped, but the handler goes on, because the response headers depend on all
+    /// elements of its list. A later run streams the body.
     Discard,
-    /// The client gets the buffer, maybe compressed.
+    /// The buffer is sent to the client as one part of a streamed body, through the gzip encoder if
+    /// there is one.
     Send(Option<Box<Mutex<GzEncoder<Vec<u8>>>>>),
 }
 
@@ -61,7 +65,7 @@ pub(crate) struct Budget {
     steps_left: AtomicUsize,
     max_bytes: usize,
     overflow: Overflow,
-    /// `None`: the attempt runs on the event loop.
+    /// The channel from a worker thread to the HTTP client. `None` on the event loop.
     client: Option<Client>,
     is_spent: AtomicBool,
     lacks_body: AtomicBool,
@@ -111,7 +115,8 @@ impl Budget {
         self.client.is_none()
     }
 
-    /// Ends the attempt.
+    /// Marks the budget as used up, so that the handler stops and this attempt does not count as
+    /// complete.
     pub(crate) fn give_up(&self) {
         self.is_spent.store(true, Relaxed);
     }
@@ -138,7 +143,8 @@ impl Budget {
         self.lacks_body.load(Relaxed)
     }
 
-    /// Whether the handler's reply is the whole response.
+    /// Whether the handler has finished within this budget, so that its reply has the complete
+    /// body.
     pub(crate) fn has_sufficed(&self) -> bool {
         !self.is_spent.load(Relaxed)
             && !self.lacks_body()
@@ -150,7 +156,8 @@ impl Budget {
         LimitedBuffer::new(self.max_bytes, Some(self))
     }
 
-    /// The reply with what is left in the buffer.
+    /// Builds the reply from the bytes in `out`. For a streamed body, those are only the unsent
+    /// rest.
     pub(crate) fn reply(&self, out: LimitedBuffer<'_>, written: serde_json::Result<()>) -> Reply {
         let body = match (out.finish(written), &self.client) {
             _ if self.lacks_body() => None,

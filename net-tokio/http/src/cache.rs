@@ -33,9 +33,9 @@ impl Version {
         Self { members: view.members_version(), index, view_index: view.index }
     }
 
-    /// Whether a reply of this version is new enough for a request that has seen `wanted`. A newer
-    /// view also counts, so that requests that wait for a thread can share a reply although members
-    /// change meanwhile.
+    /// Whether a cached reply of this version may answer a request that arrived at version
+    /// `wanted`. A reply from a newer view may, even if its member list differs, so that requests
+    /// that queue for a thread can still share one reply.
     fn serves(&self, wanted: &Self) -> bool {
         self.index == wanted.index
             && (self.members == wanted.members || self.view_index > wanted.view_index)

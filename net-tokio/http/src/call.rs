@@ -1,4 +1,4 @@
-//! What a handler gets of a request.
+//! A parsed and authorized HTTP request, as handlers receive it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -22,7 +22,7 @@ use crate::{
 pub(crate) struct Call<'a> {
     /// The request path, without double slashes in its fixed part.
     pub(crate) path: &'a str,
-    /// The decoded variable part of the path, or an empty text.
+    /// The decoded path parameter, such as the key in `/v1/kv/KEY`. Empty if the route has none.
     pub(crate) param: &'a str,
     pub(crate) query: &'a Query,
     /// The request body, or nothing.
@@ -41,7 +41,8 @@ pub(crate) struct Call<'a> {
     pub(crate) permit: &'a Permit,
     /// This agent's history of changes in the cluster.
     pub(crate) past: &'a History,
-    /// The filter, if the handler applies it.
+    /// The parsed `?filter=` that the handler has to apply. `None` if there is none, or if the
+    /// finished reply is filtered instead.
     pub(crate) filter: Option<&'a TimedFilter>,
     /// With `?merge-central-config`, the agent whose config entries complete the listed proxies.
     pub(crate) central_config: Option<&'a AgentHandle>,
@@ -101,7 +102,7 @@ impl<'a> Call<'a> {
         self.budget.affords(steps)
     }
 
-    /// Whether the handler may go on.
+    /// Whether the request's work budget and the time limit of its filter let the handler continue.
     pub(crate) fn goes_on(&self) -> bool {
         self.spend(0)
     }

@@ -43,14 +43,14 @@ use crate::{
 
 /// Parts of a streamed body that a thread may queue before it has to wait for the event loop.
 const MAX_QUEUED_PARTS: usize = 2;
-/// Time for which a request waits while all threads for streams are in use.
+/// How long a request waits for a thread while all are busy streaming other large responses.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 const TOO_MANY: &str =
     "too many large responses are being sent; try again later, or ask for a part of the catalog";
 /// A stream is cut off if its client reads nothing for this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest duration of a stream, which is limited because its view keeps replaced records in
-/// memory.
+/// Longest time for streaming one response. It is limited because the response holds a snapshot of
+/// the catalog, which keeps replaced records in memory.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
 
 type Outcome = Result<Reply, ApiError>;
@@ -114,7 +114,7 @@ fn attempt(work: &Work, handle: &AgentHandle, view: &Arc<View>, call: &Call<'_>)
 /// The result of an attempt on a thread.
 enum Head {
     Whole(Outcome),
-    /// The body follows in parts.
+    /// The reply has only the status and headers, and the body is streamed afterwards.
     OfStream(Reply),
     Unfinished,
 }
@@ -169,7 +169,9 @@ impl Job {
         attempt(&self.work, &self.handle, view, &call)
     }
 
-    /// Whether the headers can depend on the last element of a list.
+    /// Whether the handler must visit its whole list before the response can begin. That is so if
+    /// the response depends on the total count, on finding a healthy instance, or on whether ACLs
+    /// hide an element.
     fn needs_all_elements(&self, view: &View) -> bool {
         let hides = || {
             let who = self.permit.unobserved();

@@ -17,7 +17,8 @@ use tracing::Level;
 
 use crate::{bridge::Bridge, socket::UnixSocket};
 
-/// Default maximum number of open connections: 10,000 blocking queries, and enough for all others.
+/// Default maximum number of open HTTP connections. It leaves room for other requests next to
+/// 10,000 blocking queries.
 pub const MAX_CONNECTIONS: usize = 16_384;
 
 /// Requests a reload of the configuration. The reply has the names of changed settings that need a
@@ -121,7 +122,7 @@ impl HttpConfig {
 /// Which log lines a client of `agent/monitor` wants, and in which format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRequest {
-    /// The least important level.
+    /// The most verbose log level to include.
     pub level: Level,
     /// Whether each line is a JSON object.
     pub json: bool,

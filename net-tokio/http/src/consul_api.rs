@@ -231,8 +231,9 @@ impl<'a> ConsulApi<'a> {
     }
 }
 
-/// Converts `records` with the roles and policies in `grants`. The notes that `grants` cause by
-/// themselves are left out, because each change of a role or a policy leads to a snapshot.
+/// Converts Consul's ACL `records`, which may refer to the roles and policies in `grants`. Notes
+/// about `grants` themselves are left out: a changed role or policy is copied with a full snapshot,
+/// which reports them.
 fn convert_with(
     mut records: Vec<(AclKind, Value)>,
     grants: &[(AclKind, Value)],

@@ -68,7 +68,7 @@ pub enum ApiError {
     /// An event filter is invalid.
     #[error("{0}")]
     EventFilter(#[from] EventFilterError),
-    /// The node refused an event.
+    /// This agent's gossip node refused to fire a user event.
     #[error("{0}")]
     Event(CommandError),
     /// Two parameters that exclude each other.
@@ -159,7 +159,7 @@ pub enum ApiError {
     /// The request's token cannot be resolved.
     #[error(transparent)]
     Unidentified(#[from] AccessError),
-    /// An agent has no token with this name.
+    /// The path of `agent/token/NAME` names an unknown kind of agent token.
     #[error("Token '{0}' is unknown; use default, dns, agent, recovery or replication")]
     NoToken(String),
     /// An ACL endpoint was called while ACLs are off. Clients match on Consul's text and status.
@@ -208,10 +208,10 @@ pub enum ApiError {
         /// How to make the change at that agent.
         how: String,
     },
-    /// A check of a service that its node does not have.
+    /// A check in a registration refers to a service that its node does not have.
     #[error("Missing service registration: there is no service with the ID '{0}' on '{1}'")]
     NoSuchService(String, String),
-    /// A node without an agent cannot leave.
+    /// `force-leave` names an external node, which has no agent and so is not a gossip member.
     #[error("'{0}' has no agent; remove it with PUT /v1/catalog/deregister {{\"Node\": \"{0}\"}}")]
     NoAgent(String),
     /// A member that is alive cannot be removed from the catalog.
@@ -226,7 +226,7 @@ pub enum ApiError {
     /// The tokens of a removed host were not deleted.
     #[error("the host's tokens still work, so repeat this command: {0}")]
     TokensKept(String),
-    /// The node refused a command.
+    /// This agent's gossip node refused a command.
     #[error("agent: {0}")]
     Command(CommandError),
     /// The text is not a valid name, so no member has it.
@@ -235,7 +235,7 @@ pub enum ApiError {
     /// The agent is shutting down.
     #[error("the agent is shutting down")]
     Stopped,
-    /// The node did not answer in time.
+    /// This agent's gossip node did not answer in time.
     #[error("the agent is busy and did not answer in time; try again")]
     Busy,
     /// There is no prepared query that can answer.
@@ -247,10 +247,10 @@ pub enum ApiError {
     /// A step of a live migration from Consul has failed.
     #[error("{0}")]
     Migration(String),
-    /// The store cannot answer.
+    /// A request to the servers' Raft store has failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A lock for a session that does not exist.
+    /// A request tries to lock a key with a session that does not exist.
     #[error("invalid session \"{0}\"")]
     NoSession(String),
     /// The definition of a session is invalid. Clients expect Consul's text and status 500.
@@ -270,7 +270,7 @@ pub enum ApiError {
     Internal(String),
 }
 
-/// The client should try again later.
+/// The status for temporary overload, which tells the client to try again later.
 const BUSY: StatusCode = StatusCode::TOO_MANY_REQUESTS;
 
 impl ApiError {

@@ -8,8 +8,8 @@ use store::text::filter::{
 /// What `?filter=` can select in the reply of a route.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Filterable {
-    /// The place of the list or object whose elements are filtered, as a JSON pointer. `None`: the
-    /// reply does not contain the elements. Handlers that read the view always filter themselves.
+    /// The JSON pointer of the list or object to filter in the finished reply. With `None`, the
+    /// handler has to apply the filter itself, as handlers that read the catalog view always do.
     pub(crate) place: Option<&'static str>,
     /// The fields of an element.
     pub(crate) fields: &'static [Field],
@@ -33,7 +33,7 @@ macro_rules! fields {
     ($($($name:ident),+: $kind:expr;)+) => { &[$($(Field(stringify!($name), $kind)),+),+] };
 }
 
-/// A member, with the names and numbers of Serf.
+/// The filterable fields of a gossip member, with Serf's field names.
 pub(crate) const MEMBER: &[Field] = fields! {
     Name, Addr: Text;
     Port: Number;
@@ -68,7 +68,7 @@ const WEIGHTS: &[Field] = &[Field("Passing", Number), Field("Warning", Number)];
 
 const PORTS: &[Field] = &[Field("Name", Text), Field("Port", Number), Field("Default", Bool)];
 
-/// Other addresses of a service, by the name of the network.
+/// The fields of one entry in a service's `TaggedAddresses`.
 const ADDRESSES: &[Field] = &[Field("Address", Text), Field("Port", Number)];
 
 /// The fields of a service's `Proxy` object, which only mesh proxies fill.

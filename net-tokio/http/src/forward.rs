@@ -1,4 +1,4 @@
-//! Requests for other datacenters, which are passed on whole.
+//! Forwards HTTP requests to other datacenters.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ use crate::{
 
 pub(super) const TOKEN_HEADER: &str = "x-consul-token";
 
-/// The datacenter that a body names.
+/// The value of the field `Datacenter` in a JSON request body, if it has one.
 pub(super) fn in_body(body: &[u8]) -> Option<String> {
     let Ok(Value::Object(fields)) = serde_json::from_slice(body) else { return None };
     let (_, name) = fields.iter().find(|(key, _)| key.eq_ignore_ascii_case("datacenter"))?;
@@ -38,7 +38,7 @@ pub(super) fn in_body(body: &[u8]) -> Option<String> {
 #[derive(Clone, Copy)]
 pub(crate) struct RemoteRequest<'a> {
     pub(crate) method: &'a Method,
-    /// The fixed part of the path must have no double slashes.
+    /// The request's URI. Double slashes before the path parameter must already be removed.
     pub(crate) uri: &'a Uri,
     pub(crate) headers: &'a HeaderMap,
     pub(crate) body: &'a [u8],
@@ -177,7 +177,7 @@ fn translate(value: &mut Value) {
     }
 }
 
-/// Whether all checks of one of the instances pass, or only warn.
+/// Whether the JSON `body` of a `health/service` reply lists an instance without a critical check.
 fn has_healthy(body: &[u8]) -> bool {
     let all: Vec<Value> = serde_json::from_slice(body).unwrap_or_default();
     all.iter().any(|instance| {
@@ -192,7 +192,8 @@ pub(super) fn read(headers: Vec<(String, String)>) -> HeaderMap {
     headers.into_iter().filter_map(valid).collect()
 }
 
-/// The headers of an answer for another datacenter, without those of the connection.
+/// Converts response headers for the reply to a forwarded request. Leaves out those that the
+/// forwarding agent sets itself, such as `Content-Length`.
 pub(super) fn written(headers: &HeaderMap) -> Vec<(String, String)> {
     let is_own = |name: &HeaderName| {
         !matches!(*name, CONNECTION | CONTENT_LENGTH | DATE | TRANSFER_ENCODING)

@@ -36,7 +36,8 @@ pub(super) struct ClientIo<'a, T> {
     stalled: Option<Pin<Box<Sleep>>>,
     /// Whether data has arrived since the last write.
     unanswered: bool,
-    /// Runs once the client has closed its sending half before the answer.
+    /// A timer that starts when the client half-closes before it has its response. Until the timer
+    /// fires, hyper is not told of the end of input.
     half_closed: Option<Pin<Box<Sleep>>>,
     /// The end of a request that no longer fitted into hyper's read buffer after escaping.
     rest: Vec<u8>,
@@ -67,7 +68,8 @@ pub(super) fn escape_target(target: &[u8]) -> Vec<u8> {
 }
 
 impl<'a, T> ClientIo<'a, T> {
-    /// `head` lets reads fail if there is no memory for a large request head.
+    /// Wraps `io` with the write timeout `limit`. With `head`, reads fail if there is no memory for
+    /// a large request head.
     pub(super) fn new(io: T, limit: Duration, head: Option<&'a HeadMemory<'a>>) -> Self {
         Self {
             io,

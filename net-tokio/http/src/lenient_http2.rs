@@ -47,7 +47,8 @@ pub fn lenient_http2<T: AsyncRead + AsyncWrite>(
 ) -> impl AsyncRead + AsyncWrite + Unpin {
     let (reader, writer) = tokio::io::split(connection);
     let mut decoder = Codec::new(join(Queue::default(), sink()));
-    // A head that is only a little too large reaches the server, which answers with status 431.
+    // Decode up to twice the limit, so that a head that is only a little too large still reaches
+    // the server, which answers with status 431.
     decoder.set_max_recv_header_list_size(2 * max_head_bytes);
     let reader = RepairingReader {
         reader,
@@ -146,8 +147,8 @@ impl<R> RepairingReader<R> {
                 let flags = if head.is_end_stream() { FLAG_END_STREAM } else { 0 };
                 self.put_head(head.stream_id().into(), flags, &repaired(head));
             }
-            // Only this request is malformed. The server resets it when it sees a field that
-            // HTTP/2 forbids, and the other requests go on.
+            // Only this request is malformed. Pass on a head with a field that HTTP/2 forbids, so
+            // that the server resets this one stream and the other requests go on.
             Some(Err(h2::proto::Error::Reset(stream, ..))) => {
                 let mut forbidden = Vec::new();
                 put_field(&mut forbidden, "connection", b"close");
@@ -268,7 +269,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn mistakes_are_repaired_also_when_a_later_request_refers_to_them() {
-        // GET and http from the static table. The authority and the path enter the dynamic table.
+        // HPACK: `GET` and `http` come from the static table. `first` adds its authority and path
+        // to the dynamic table, and `again` refers to them there.
         let first = b"\x82\x86\x41\x00\x44\x07/?a=\"b\"";
         let again = b"\x82\x86\xbf\xbe";
         let mut malformed = again.to_vec();

@@ -13,7 +13,8 @@ use crate::{
     reply::{Layout, LimitedBuffer, Reply, pretty},
 };
 
-/// The length of the whole list, in a response that has only a part of it.
+/// The response header with the length of the whole list, for `?after=`, which omits unchanged
+/// elements.
 pub(crate) const TOTAL_HEADER: &str = "x-quorate-total";
 
 /// Writes the elements that match the request's filter as a JSON array, in the requested layout.

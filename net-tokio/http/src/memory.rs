@@ -17,8 +17,8 @@ use crate::error::ApiError;
 
 /// What all requests may hold together, in bytes.
 const TOTAL_BYTES: usize = 256 << 20;
-/// A head, body or filter up to this size does not count, so large ones cannot keep ordinary
-/// requests out. The number of connections limits their sum.
+/// A head, body or filter up to this size needs no reservation, so that ordinary requests still
+/// work when large ones have taken all memory. The connection limit bounds their sum.
 const EXEMPT_BYTES: usize = 16 << 10;
 /// Time that a request waits for memory before its body is read.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -88,7 +88,8 @@ impl<'a> HeadMemory<'a> {
         }
     }
 
-    /// Says that the head is complete, or that the next one begins.
+    /// Records that a request's head has been read (`true`), or that the next bytes belong to a new
+    /// head (`false`).
     pub(super) fn set_complete(&self, is_complete: bool) {
         self.is_complete.store(is_complete, Relaxed);
         self.read.store(0, Relaxed);

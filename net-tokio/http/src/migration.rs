@@ -109,8 +109,8 @@ const fn is_handing_over(phase: Phase) -> bool {
 }
 
 impl Bridge {
-    /// Follows the phase, and does the work of the leader while this server leads. Returns after
-    /// the handover.
+    /// Polls the migration's phase. While this server is the Raft leader, also copies Consul's
+    /// records and carries out the handover. Returns after the handover.
     pub async fn run(&self, handle: &AgentHandle) {
         let follow = async {
             while self.phase() != Phase::Finished {
@@ -136,7 +136,8 @@ impl Bridge {
         }
     }
 
-    /// After the handover: warns while clients reach Consul. Returns when quorate has the port.
+    /// After the handover, logs an error whenever Consul answers on its usual port again. Returns
+    /// once quorate has that port for good.
     pub async fn watch_redirect(&self) {
         let mut was_lost = false;
         while self.redirect.is_some() {
@@ -156,7 +157,8 @@ impl Bridge {
         }
     }
 
-    /// Whether the leader confirms that Consul owns the data.
+    /// Whether the leader confirms that the migration is unfinished, so that Consul still owns the
+    /// data.
     pub async fn is_needed(&self, handle: &AgentHandle) -> bool {
         self.progress(handle).await.is_ok_and(|now| now.phase != Phase::Finished)
     }
@@ -268,7 +270,8 @@ impl Bridge {
         reply
     }
 
-    /// Lets Consul answer, which checks the caller's token.
+    /// Sends the request to the local Consul agent, and returns its reply. Consul does the ACL
+    /// check.
     async fn relay(
         &self,
         handle: &AgentHandle,
@@ -381,8 +384,8 @@ impl Bridge {
         Ok(if is_delayed { Phase::Draining } else { phase })
     }
 
-    /// Waits for a token that Consul has just created through another host, and refuses one that
-    /// it has deleted.
+    /// Makes up for the lag of quorate's copy of Consul's ACLs. If the caller's token is new in
+    /// Consul, waits until it is copied. If Consul has deleted the token, refuses the request.
     async fn check_token(
         &self,
         handle: &AgentHandle,

@@ -81,7 +81,8 @@ impl Ownership<'_> {
         self.who.check(Kind::Node, self.node, Access::Write)
     }
 
-    /// The token of a host may write services, but only on its own node.
+    /// Requires `node:write` if the caller uses an enrolled host's token, so that a host can change
+    /// services only on its own node.
     pub(super) fn check_host(&self) -> Result<(), Denied> {
         if self.who.is_host() { self.change_node() } else { Ok(()) }
     }
@@ -287,7 +288,8 @@ impl Ownership<'_> {
         })
     }
 
-    /// Fails if the caller may not change a service, and the registration affects it.
+    /// Fails if the caller lacks `service:write` on `service`, and `is_affected` says that the
+    /// registration interferes with that service.
     fn refuse_if(&self, service: &str, is_affected: impl Fn() -> bool) -> Result<(), Denied> {
         let checked = self.who.check(Kind::Service, service, Access::Write);
         if checked.is_err() && is_affected() { checked } else { Ok(()) }
@@ -298,8 +300,8 @@ impl Ownership<'_> {
     }
 }
 
-/// Whether a token is from an auth method of Nomad. Anybody can choose an ID like those of Nomad,
-/// but only an operator names methods. This takes time in proportion to the ACLs.
+/// Whether the caller's token comes from one of Nomad's auth methods. Anybody can imitate Nomad's
+/// service IDs, but only an operator can name an auth method. Slow: it scans all ACL records.
 pub(super) fn is_from_nomad(acls: &AclState, who: &Who) -> bool {
     let end = format!("/token/{}", who.accessor());
     // The first match cannot be forged: tokens come before all entries whose names clients choose.
@@ -315,8 +317,8 @@ fn overriding<'a>(wanted: &'a Programs, theirs: &Programs) -> Option<(&'a str, &
     let [user, unit] = [&wanted.0, &wanted.1].map(|name| name.as_deref().unwrap_or_default());
     match theirs {
         (None, None) => Some((user, unit)),
-        // Only a unit without a user overrides, because services with different users can share a
-        // unit.
+        // The other service is identified by its user. Naming a unit together with a user does not
+        // take its processes, because services with different users can share a unit.
         (Some(_), None) if user.is_empty() => Some((user, unit)),
         _ => None,
     }

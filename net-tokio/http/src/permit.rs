@@ -25,7 +25,7 @@ pub(super) fn caller(query: &Query, headers: &HeaderMap) -> Caller {
 /// The ACL permission that a caller needs for a route.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Permission {
-    /// Nothing, not even a token that exists.
+    /// The route needs no permission, and accepts even an unknown token.
     Public,
     /// The handler leaves out what the caller may not read.
     Filtered,
@@ -34,7 +34,8 @@ pub(crate) enum Permission {
     /// The handler resolves and checks the token itself. The token can belong to a prepared query
     /// or an ACME account, or be created while a stream is open.
     HandlerResolves,
-    /// The token has to exist. The server that answers checks and filters.
+    /// This agent checks only that the token exists. The server that answers checks the permissions
+    /// and filters the result.
     LeaderChecks,
     /// The leader resolves the token, and checks what `store/src/manage/routes.rs` says.
     LeaderResolves,
@@ -81,7 +82,8 @@ impl Permission {
             Self::Item(kind, access) => who.check(kind, param, access),
             Self::Identity => who.check_identity(param),
             Self::ServiceId(Access::Read) => permit_read(handle, who, param),
-            // Root on an enrolled host can remove a service that it may not register.
+            // An enrolled host's own token may change any service at its agent, so that root can
+            // remove even a service that the host may not register.
             Self::ServiceId(_) if who.is_host() && !handle.store().is_other_host(who, caller) => {
                 Ok(())
             }
@@ -140,7 +142,8 @@ impl Permit {
         self.who.rights_id()
     }
 
-    /// Whether a reply that was made with an older permit may show too much or too little.
+    /// Whether the caller's permissions have changed since the check `older`, so that a reply
+    /// computed with `older` may show too much or too little.
     pub(crate) fn outdates(&self, older: &Self) -> bool {
         matches!(self.permission, Permission::Filtered | Permission::HandlerChecks)
             && self.cache_key() != older.cache_key()

@@ -17,7 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::error::ApiError;
 
-/// A body of up to this size is ordinary: the event loop handles it, and its memory does not count.
+/// A response body up to this size is built on the event loop, and is exempt from the memory limit.
 pub(crate) const SMALL_BYTES: usize = 256 << 10;
 /// Total size of the bodies above [`SMALL_BYTES`] that may wait for their clients to read them.
 const BUFFERED_BYTES: usize = 32 << 20;
@@ -42,11 +42,12 @@ type Shares = BTreeMap<(Lane, Option<Holder>), Weak<Semaphore>>;
 /// A class of work. Each has its own threads and queue, so that it cannot starve the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
-    /// Short work about one service or node. A client can send thousands of these at once.
+    /// A response about one service or node that is quick to compute. A client can request
+    /// thousands of these at once.
     Item,
-    /// Other short work, such as that for the web UI.
+    /// Any other response that is quick to compute, such as a list for the web UI.
     Catalog,
-    /// Long work, which may wait for its client.
+    /// A response that is slow to compute or streamed, so that its thread may wait for the client.
     Stream,
 }
 
@@ -80,7 +81,8 @@ impl Readers {
         share
     }
 
-    /// Waits until a lane has a thread to spare. Do not hold a view meanwhile.
+    /// Waits until this client may start a thread in `lane`. Do not hold a view meanwhile, because
+    /// it would keep replaced catalog records in memory.
     pub(crate) async fn turn(&self, lane: Lane) -> Result<Turn, ApiError> {
         let share = self.share(lane).acquire_owned().await.map_err(ApiError::internal)?;
         let permit = Arc::clone(&self.lanes[lane as usize]).acquire_owned().await;

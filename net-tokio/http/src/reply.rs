@@ -42,7 +42,8 @@ pub(crate) enum Layout {
 pub(crate) enum Content {
     Json,
     Text,
-    /// The value of a key. Browsers must not run it.
+    /// The raw value of a KV key. Anybody may have written it, so browsers must not run scripts in
+    /// it.
     Raw,
     /// A file of the web interface, with its type. It may load nothing from elsewhere.
     Page(&'static str),
@@ -107,7 +108,8 @@ pub(crate) struct Reply {
     pub(crate) stream: Option<Stream>,
 }
 
-/// The parts of a body that follow over time. Only one clone gets them.
+/// The channel of a streamed body. Clones of a reply share it, and only the first to take it can
+/// send the body.
 #[derive(Clone, Debug)]
 pub(crate) struct Stream {
     parts: Arc<Mutex<Option<mpsc::Receiver<Bytes>>>>,
@@ -134,19 +136,19 @@ impl Reply {
         Self::empty(StatusCode::MOVED_PERMANENTLY).with_header("location", to)
     }
 
-    /// A text whose parts follow over time. The reply ends when the sender is dropped.
+    /// A reply that streams text from `parts`, and ends when their sender is dropped.
     pub(crate) fn stream(parts: mpsc::Receiver<Bytes>) -> Self {
         let parts = Arc::new(Mutex::new(Some(parts)));
         let stream = Some(Stream { parts, is_file: false });
         Self { stream, ..Self::text(Content::Text, "") }
     }
 
-    /// An archive whose parts follow over time. An empty one marks its end.
+    /// A reply that streams a gzip archive from `parts`. An empty part marks the end.
     pub(crate) fn archive(parts: mpsc::Receiver<Bytes>) -> Self {
         Self::text(Content::Other("application/x-gzip"), "").with_parts(parts)
     }
 
-    /// Replaces the body by parts that follow over time. An empty one marks its end.
+    /// Replaces the body by one that is streamed from `parts`. An empty part marks the end.
     pub(crate) fn with_parts(self, parts: mpsc::Receiver<Bytes>) -> Self {
         let parts = Arc::new(Mutex::new(Some(parts)));
         Self { stream: Some(Stream { parts, is_file: true }), body: Bytes::new(), ..self }
@@ -228,7 +230,7 @@ impl<I: Iterator<Item: Serialize> + Clone> Serialize for LazyList<I> {
     }
 }
 
-/// Takes the content of a full buffer.
+/// Decides what happens to the bytes of a `LimitedBuffer` that has reached its limit.
 pub(super) trait Spill {
     /// Handles the bytes of a full buffer. Returns whether writing may continue.
     fn spill(&self, bytes: &[u8]) -> bool;
@@ -308,7 +310,7 @@ pub(super) fn pretty() -> PrettyFormatter<'static> {
     PrettyFormatter::with_indent(b"    ")
 }
 
-/// Writes a whole body.
+/// Writes `value` to `out` as a complete JSON body in the given layout.
 pub(super) fn write_json<T: Serialize>(
     out: &mut LimitedBuffer<'_>,
     value: &T,

@@ -53,7 +53,7 @@ pub struct Bootstrap {
     pub voters: Vec<Voter>,
 }
 
-/// The connections of a service.
+/// The observed mesh connections to and from one service.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Connections {
@@ -95,7 +95,7 @@ pub struct Dependent {
 pub struct Suggestion {
     /// Number of observed source and destination pairs on which the suggestion is based.
     pub pairs: usize,
-    /// Number of days for which pairs are kept.
+    /// Number of days for which an observed connection is remembered.
     pub days: u64,
     /// The intentions to write, in this order.
     pub rules: Vec<SuggestedIntention>,
@@ -176,7 +176,7 @@ pub struct Pool {
     pub wan: bool,
     pub datacenter: String,
     pub segment: String,
-    /// The members that failed, and their errors.
+    /// The error of each member on which the keyring operation has failed.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub messages: BTreeMap<String, String>,
     pub keys: Counts,
@@ -196,7 +196,7 @@ pub enum Kind {
     Gone,
     /// The KV store cannot be written.
     Store,
-    /// Another datacenter does not answer. Only servers know.
+    /// Another datacenter does not answer. Only servers report this problem.
     Datacenter,
     /// A node has failed, or one of its own checks.
     Node,
@@ -232,7 +232,7 @@ pub struct Problem {
     pub service_id: String,
     /// The node's name. Empty if the problem is about a whole service.
     pub node: String,
-    /// The name in DNS.
+    /// The DNS name of the affected service or node.
     pub name: String,
     /// When the problem began, in seconds since 1970, or 0 if unknown.
     pub since: u64,

@@ -52,7 +52,8 @@ impl Resource {
 pub(crate) enum RouteMatch<'p> {
     /// A resource, with the variable part of the path, not decoded yet.
     Found(&'static Resource, &'p str),
-    /// The variable part with this name is empty.
+    /// The path lacks its parameter, such as a service ID. The value names that parameter for the
+    /// error.
     Incomplete(&'static str),
     /// The path needs a slash at its end.
     Moved,
@@ -127,7 +128,7 @@ pub(crate) fn may_be_passed(method: &Method, path: &str) -> bool {
     path.starts_with("/v1/") && !route_of(method, path).is_some_and(is_private)
 }
 
-/// The datacenter that has to answer a request instead of `own`.
+/// The datacenter to which a request must be forwarded, or `None` if this one (`own`) answers it.
 pub(crate) fn datacenter(own: &str, route: &Route, query: &Query, body: &[u8]) -> Option<String> {
     let given = match route.scope {
         Scope::Host | Scope::Proxy | Scope::Global => None,

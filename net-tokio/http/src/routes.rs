@@ -51,17 +51,17 @@ pub(crate) type AsyncHandler = for<'a> fn(&'a ServerState, &'a Call<'a>) -> Repl
 /// How a request is handled.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Handler {
-    /// A read of the view.
+    /// The handler only reads the view, this agent's snapshot of the catalog.
     Plain(ViewHandler),
     /// A read of the view that accepts `dc`, `stale` and `consistent`.
     Status(ViewHandler),
-    /// Like `Status`, with index headers and blocking queries, which wait for a change of the
-    /// topic. The variable part of the path selects it. See [`quorate_agent::catalog::changes`].
+    /// Like `Status`, with index headers and blocking queries. The function maps the path parameter
+    /// to the topic whose changes wake a query. See [`quorate_agent::catalog::changes`].
     Blocking(ViewHandler, fn(&str) -> Topic),
     /// Like `Blocking` if the request has `index`, and like `Plain` otherwise. It also answers
     /// before the agent has reached a cluster.
     Members(ViewHandler),
-    /// A request that needs more than the view.
+    /// An asynchronous handler, for requests that need more than this agent's view of the catalog.
     Run(AsyncHandler),
     /// Like `Run`, for what the whole cluster shares. It accepts `dc`, `stale` and `consistent`.
     Shared(AsyncHandler),
@@ -76,7 +76,8 @@ pub(crate) enum Scope {
     Host,
     /// Like `Host`, but the route is also served to proxies on the gRPC ports.
     Proxy,
-    /// Any agent, whatever datacenter the request names.
+    /// The agent that receives the request, even if `?dc=` names another datacenter. Other agents
+    /// may forward it here.
     Global,
     /// The datacenter in the parameter `dc`.
     Dc,
@@ -87,7 +88,7 @@ pub(crate) enum Scope {
 /// An optional property of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flag {
-    /// The body is data, which is stored or passed on as it is.
+    /// The request body is opaque bytes, such as a KV value, so its text encoding is not converted.
     RawBody,
     /// The route's resource has no namespaces, so `?ns=` is ignored.
     NoNamespaces,
@@ -122,7 +123,7 @@ impl Route {
         self.flags.contains(&flag)
     }
 
-    /// The body as the handler reads it: data, or JSON in UTF-8.
+    /// Converts a JSON request body to plain UTF-8. The body of a `RawBody` route stays as it is.
     pub(crate) fn decoded<'a>(&self, body: &'a [u8]) -> Cow<'a, [u8]> {
         if self.has(Flag::RawBody) {
             return Cow::Borrowed(body);
@@ -130,7 +131,7 @@ impl Route {
         match text::decode(body) {
             Ok(Cow::Borrowed(text)) => Cow::Borrowed(text.as_bytes()),
             Ok(Cow::Owned(text)) => Cow::Owned(text.into_bytes()),
-            // The handler reports a text that is not valid.
+            // Pass undecodable bytes on, because the handler's JSON parser reports the error.
             Err(_) => Cow::Borrowed(body),
         }
     }

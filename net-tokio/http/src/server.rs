@@ -123,7 +123,8 @@ impl HttpServer {
 #[derive(Clone)]
 pub struct HttpStreams {
     api: Arc<Api>,
-    /// Keeps the channel open. Only [`HttpServer::shutdown`] sends.
+    /// Tells open requests to stop. Only [`HttpServer::shutdown`] sends, but each clone holds the
+    /// sender because a closed channel also means stop.
     stop: watch::Sender<bool>,
 }
 
@@ -265,7 +266,7 @@ async fn listen(listener: Acceptor, api: Arc<Api>, limit: ConnectionLimit) {
     }
     drop(listener);
     let all = async { while connections.join_next().await.is_some() {} };
-    // Connections that are still open are dropped with the set.
+    // Connections that outlast the grace period are closed when their task set is dropped.
     let _ = timeout(api.config.shutdown_grace, all).await;
 }
 
@@ -332,7 +333,8 @@ async fn send_refusal(mut stream: Box<dyn Duplex + '_>, why: ApiError) -> io::Re
     );
     stream.write_all((head + &why).as_bytes()).await?;
     stream.shutdown().await?;
-    // If unread data were left, the client would get a reset instead of the answer.
+    // Drain the request, because closing with unread data sends a TCP reset that can discard the
+    // answer.
     copy(&mut stream, &mut sink()).await
 }
 
@@ -452,7 +454,7 @@ fn is_snapshot(uri: &Uri) -> bool {
     without_empty_parts(uri.path()) == "/v1/snapshot"
 }
 
-/// Answers a client.
+/// Reads the body of a client's request within the memory limits, and answers the request.
 async fn answer(api: &Api, from: Origin, head: &Parts, body: Incoming) -> Reply {
     let config = &api.config;
     let announced = body.size_hint().upper().and_then(|bytes| usize::try_from(bytes).ok());

@@ -11,7 +11,7 @@ use tokio::{
 
 use crate::{config::HttpConfig, error::ApiError, readers::Readers};
 
-/// Timeout for reading the node's counters.
+/// Timeout for asking this agent's gossip node for its statistics.
 const STATS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The agent, with the settings and the lifetime of its HTTP server.

@@ -30,7 +30,8 @@ use tokio::{
 
 use super::{HttpConfig, api::Api, join_failure, join_failures, reply::Reply};
 
-/// A fake driver. Only joins of 127.0.0.11 succeed, and there is no member `x`.
+/// Fakes the task that runs the gossip node. Only joins of 127.0.0.11 succeed, and there is no
+/// member `x`.
 pub(super) fn driver(mut requests: mpsc::Receiver<Request>) -> JoinHandle<Vec<String>> {
     tokio::spawn(async move {
         let mut seen = Vec::new();
@@ -498,8 +499,8 @@ async fn near_is_ignored_if_the_node_does_not_answer() {
     let asked = std::iter::from_fn(|| parts.requests.try_recv().ok()).count();
     assert_eq!(asked, 2);
 
-    // The node answers once. The coordinates are cached, and used longer if it does not answer
-    // again.
+    // The fake gossip node answers only one request for coordinates, so later HTTP requests must be
+    // served from the cache.
     let here = Coordinate::ORIGIN;
     let others = [(NodeId::from_bytes([11; 16]), here)];
     let known = Coordinates::new(info().id, here, others);

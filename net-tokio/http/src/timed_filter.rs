@@ -19,10 +19,10 @@ const MAX_TIME: Duration = Duration::from_secs(2);
 /// Time per element that is not charged to the limit, so that a fast filter passes on any long
 /// list.
 const FREE_TIME: Duration = Duration::from_micros(10);
-/// On the event loop, the limits are smaller by this factor.
+/// On the event loop, a filter's limits on time and regex cost are divided by this number.
 const EVENT_LOOP_DIVISOR: u64 = 1000;
-/// Maximum product of the size of a filter and the length of a text for a regular expression. A
-/// match cannot be interrupted, and its worst case grows with that product.
+/// Limit on the filter's size times the length of a text that it matches with a regular expression.
+/// A match cannot be interrupted, and its worst-case time grows with that product.
 const MAX_MATCH_COST: u64 = 16 << 30;
 
 /// A filter with its remaining evaluation time. Once the time is used up, nothing matches.
@@ -35,7 +35,8 @@ pub(crate) struct TimedFilter {
 }
 
 impl TimedFilter {
-    /// Gives a filter the full time. `bytes` is the memory size of the parsed filter.
+    /// Wraps a filter, with none of its time limit used yet. `bytes` is the filter's size in
+    /// memory.
     pub(super) fn new(filter: Filter, bytes: usize) -> Self {
         Self::with_share(Arc::new(filter), bytes, 1)
     }

@@ -12,7 +12,7 @@ use crate::error::ApiError;
 /// Time for reading and discarding a body that is too large. Many clients read the reply only after
 /// they have sent the whole body.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum size of a discarded body.
+/// Maximum number of bytes that are read and discarded from a request body that is too large.
 const MAX_DRAIN_BYTES: usize = 32 << 20;
 /// Maximum size of a snapshot for an agent of version 0.3.0, which needs it as a whole.
 pub(super) const MAX_BUFFERED_SNAPSHOT_BYTES: usize = 1 << 30;
@@ -43,7 +43,7 @@ pub(super) enum Peer {
 pub(crate) struct Upload {
     body: Mutex<Option<Incoming>>,
     pub(super) from: Peer,
-    /// Maximum time without data.
+    /// How long the sender may pause before the upload times out.
     pub(super) pause: Duration,
 }
 

@@ -17,7 +17,7 @@ use super::{
 const LOOPBACK_V4: &str = "127.0.0.1";
 const LOOPBACK_V6: &str = "::1";
 
-/// Why a service on this host gets no connection.
+/// Why the proxy cannot pass an incoming connection to any local instance of its service.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BackendError {
     #[error("it has no healthy instance here")]
@@ -60,7 +60,8 @@ pub(super) struct Backend<'a> {
 impl<'a> Backend<'a> {
     fn new(service: &'a str, defined: Option<&'a Instance>, addresses: Vec<Address>) -> Self {
         let (user, unit) = defined.map_or(("", ""), |one| (&one.user, &one.unit));
-        // The key uses the last address, which stays the same when the host's address changes.
+        // The port's owner is remembered under this key. Use the last address, because it stays the
+        // same when the host's address changes.
         let at = addresses.last().map(|(host, port)| join(host, *port)).unwrap_or_default();
         let key = format!("{service} {at} user={user} unit={unit}");
         Self { claim: Claim { key, service, user, unit, is_contested: false }, addresses }
@@ -89,7 +90,7 @@ impl<'a> Backend<'a> {
         Self::new(service, Some(one), addresses.collect())
     }
 
-    /// The instance behind a registered proxy.
+    /// The local instance to which a sidecar forwards its incoming connections.
     pub(super) fn of_sidecar(setup: &'a Setup, sidecar: &'a Sidecar) -> Self {
         let id = sidecar.settings["DestinationServiceID"].as_str().unwrap_or_default();
         let defined = setup.services.get(&sidecar.service).and_then(|all| all.instances.get(id));

@@ -18,8 +18,8 @@ use super::plan::{Instance, Service, selector};
 pub(super) struct Turns([AtomicUsize; 32]);
 
 impl Turns {
-    /// The instances on this host in the order in which to try them. `selectors`: those that the
-    /// client accepts, or none for all healthy ones.
+    /// The service's instances on this host, in the order in which to try them. `selectors` names
+    /// the instances that the client accepts. If it is empty, all healthy ones qualify.
     pub(super) fn instances<'a>(
         &self,
         service: &'a Service,
@@ -50,7 +50,9 @@ pub(super) fn by_weight<T>(mut all: Vec<(T, u32)>, turn: usize) -> impl Iterator
         let unit = all.iter().fold(0, |unit, (_, weight)| gcd((*weight).into(), unit));
         let share = |(_, weight): &(T, u32)| u64::from(*weight).checked_div(unit).unwrap_or(1);
         let total = Some(all.iter().map(share).sum::<u64>()).filter(|total| *total > 0)?;
-        // Steps near the golden ratio spread the turns of each item evenly over a round.
+        // Walk through the total weight with a stride near its golden section, so that an item's
+        // turns are spread out and not consecutive. A stride coprime to `total` visits every
+        // position.
         let step = (total * 5 / 8..).find(|step| gcd(*step, total) == 1)?;
         let place = turn * u128::from(step) % u128::from(total);
         let mut end = 0;

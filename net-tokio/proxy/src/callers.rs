@@ -50,8 +50,7 @@ pub enum CallerError {
     Scanning(String, u64),
 }
 
-/// The units that held the ports of instances when the proxy first saw them: the port and the unit,
-/// by the ID of the instance.
+/// For each instance ID: its port, and the systemd unit that the proxy first saw listening there.
 pub type Holders = BTreeMap<String, (u16, String)>;
 
 /// Identifies the service of a local program by its Unix user and systemd unit.
@@ -61,7 +60,8 @@ pub struct Callers {
     pub holders: Holders,
     /// Container networks, in addition to those of the known bridge interfaces.
     pub containers: Vec<IpNet>,
-    /// The proxy's port owners. A unit holds a port only if the proxy accepts it as the listener.
+    /// Decides whether the process on a port really is the service. Only then is its unit recorded
+    /// in `holders`.
     pub port_owners: Arc<PortOwners>,
 }
 
@@ -128,8 +128,9 @@ impl Callers {
             let now = now.filter(|unit| accounts::is_dedicated(unit));
             let before = old.remove(id).filter(|(port, _)| *port == one.port).map(|(_, unit)| unit);
             let is_container = |unit: &str| !unit.ends_with(".service");
-            // Keep the first holder, because anybody can take a port while its service restarts. A
-            // container may replace a container, since its unit gets a new name each time.
+            // Keep the unit that listened first, because anybody can take a port while its service
+            // restarts. A container may replace a container, since its unit gets a new name each
+            // time.
             let holder = match (before, now) {
                 (Some(before), Some(now)) if is_container(&before) && is_container(&now) => {
                     Some(now)

@@ -17,8 +17,8 @@ use super::{
     targets::Targets,
 };
 
-/// Time for which the instances of a service are followed after its last connection. While the
-/// agent is down, only these services can be reached.
+/// How long the proxy stays subscribed to a destination's instances after the last connection to
+/// it. This is long because, while the agent is down, only subscribed destinations can be reached.
 const IDLE_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Maximum number of resolved destinations. Beyond it, the least recently used ones are dropped.
 const MAX_DESTINATIONS: usize = 2000;

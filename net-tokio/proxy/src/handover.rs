@@ -45,12 +45,14 @@ pub struct HandoverState {
     pub addresses: Vec<Address>,
     /// The destinations that local programs have connected to.
     pub destinations: Vec<Destination>,
-    /// The units that held the ports of instances.
+    /// The systemd unit first seen listening on each instance's port, which identifies its
+    /// programs.
     pub holders: Holders,
     /// Whether a proxy has set up the host for virtual addresses, and so must undo that when it
     /// stops.
     pub has_prepared: bool,
-    /// The first owner of each port.
+    /// The user and unit first seen listening on each local port, so that the new proxy trusts the
+    /// same processes.
     pub port_owners: BTreeMap<String, PortOwner>,
 }
 

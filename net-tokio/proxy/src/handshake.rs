@@ -21,7 +21,7 @@ use super::{
 pub(super) const PROTOCOL: &[u8] = b"quorate/1";
 /// Maximum number of unprocessed bytes that are buffered during a handshake.
 const MAX_HANDSHAKE_BYTES: usize = 64 << 10;
-/// Bytes that are read at once.
+/// Size of one read from the socket during a handshake.
 const READ_BYTES: usize = 4 << 10;
 
 /// The server proxy's decision about a connection.

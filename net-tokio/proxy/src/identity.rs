@@ -73,8 +73,8 @@ pub(super) struct Identity {
 
 store::shows!(Identity {});
 
-/// The TLS algorithms, with the fastest cipher first. Most peers are quorate proxies with the same
-/// list.
+/// The TLS algorithms, with the fastest cipher first. That cipher usually wins, because most peers
+/// are quorate proxies with the same order.
 fn algorithms() -> Arc<CryptoProvider> {
     use tokio_rustls::rustls::CipherSuite::TLS13_AES_128_GCM_SHA256;
     let mut provider = provider();

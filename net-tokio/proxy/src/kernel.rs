@@ -15,7 +15,8 @@ pub use quorate_host::net::kernel::{attach, check_addresses, prepare, prepare_ex
 
 const _: () = assert!(NETWORK == store::addresses::NETWORK);
 
-/// The IPv6 source address for a virtual address. `None`: this process cannot use it.
+/// Maps a client's virtual IPv4 address to the source address for connecting to a local IPv6
+/// listener. `None` if this process cannot bind that address.
 pub(super) fn source_v6(address: Ipv4Addr) -> Option<Ipv6Addr> {
     let source = Ipv6Addr::from_bits(SOURCES_V6.to_bits() | u128::from(address.to_bits()));
     (may_use_sources() && local_interface(source.into()).is_some()).then_some(source)

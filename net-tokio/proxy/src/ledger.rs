@@ -18,7 +18,8 @@ use super::{
     socket::Socket,
 };
 
-/// Longest time between two reports of a pair that has open connections.
+/// Two services with an open connection are reported to the agent at least this often, even without
+/// traffic.
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(3000);
 /// Shortest time between two lines in the log with the same text.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -60,8 +61,8 @@ struct Open {
 }
 
 impl Pair {
-    /// Carries a connection in a task of its own, which needs less memory than the one that has
-    /// opened it. `kept` lives as long as the connection.
+    /// Moves a connection's bytes in a new task, which needs less memory than the task that ran the
+    /// handshake. `kept` is dropped when the connection ends.
     pub(super) fn carry(
         self: &Arc<Self>,
         mut pipe: Pipe<impl Socket, impl Socket>,
@@ -90,7 +91,7 @@ impl Pair {
     }
 }
 
-/// The side, the destination and the source.
+/// Identifies a pair of services: where the destination is, its name, and the source's name.
 type Key = (Side, String, String);
 
 #[derive(Debug, Default)]

@@ -36,9 +36,10 @@ use super::{
 
 /// Pause after a failed accept, for example because of too many open files.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-/// Time between two looks at whether an interface has got an address in the virtual range.
+/// Time between two checks whether a network interface has an address in the range of virtual
+/// addresses.
 const RANGE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Stands for the address of the socket that gets the connections to all virtual addresses.
+/// A placeholder address, under which the one listener for all virtual addresses is stored.
 const VIRTUAL: &str = "virtual";
 
 /// Which kind of connections a listener accepts.
@@ -52,7 +53,7 @@ pub enum Role {
     Virtual,
 }
 
-/// What all listeners share.
+/// The state that all listeners share, and the threads to which they hand accepted connections.
 pub struct Dispatcher {
     /// Carries the connections.
     pub proxy: Arc<Proxy>,
@@ -252,7 +253,7 @@ pub struct Listeners {
     problems: BTreeMap<Address, String>,
     /// Whether a proxy has prepared the host for virtual addresses.
     pub has_prepared: bool,
-    /// When this process last checked the range of virtual addresses.
+    /// When this process last checked that no real network overlaps the virtual addresses.
     range_checked: Option<Instant>,
 }
 
@@ -369,7 +370,7 @@ impl Listeners {
     }
 }
 
-/// The permissions that an upstream wants for its socket.
+/// The file mode (`LocalBindSocketMode`) of the upstream that listens on the Unix socket `path`.
 fn mode(setup: &Setup, path: &str) -> Option<u32> {
     let mut all =
         setup.sidecars.values().filter_map(|s| s.settings["Upstreams"].as_array()).flatten();

@@ -23,7 +23,7 @@ use super::{
 /// The search for an instance gives up after this many times the timeout of one attempt.
 const MAX_TIMEOUTS: u32 = 4;
 
-/// Why there is no connection.
+/// Why an outgoing connection could not be opened.
 enum Failure {
     Forbidden,
     Other(String),
@@ -74,7 +74,8 @@ impl Proxy {
                 let kept = (Arc::clone(&targets), self.connections().add(), counted);
                 pair.carry(Pipe::new(socket, opening), host, kept);
                 self.recheck_host(host);
-                // Check again: a change before the connection entered the ledger has missed it.
+                // Check the intentions and the token again. An update ends only the connections in
+                // the ledger, so it would have missed this one while it was being opened.
                 if !allows(&targets, source) || self.setup().is_denied(source) {
                     pair.end();
                 }
@@ -169,7 +170,8 @@ impl Proxy {
     }
 }
 
-/// Whether the latest rules allow a connection, as far as this side knows them.
+/// Whether the destination's latest intentions allow `source`. Also true if this proxy does not
+/// know them, because the destination's proxy enforces them.
 fn allows(targets: &Targets, source: &str) -> bool {
     let rules =
         |known: Arc<PeerSet>| known.reach.rules.as_ref().is_none_or(|rules| rules.allow(source));

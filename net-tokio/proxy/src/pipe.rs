@@ -34,7 +34,7 @@ const OUTWARD: usize = 0;
 /// The index of the direction from the TLS peer to the local program.
 const INWARD: usize = 1;
 
-/// Most bytes that are read at once.
+/// Maximum number of bytes in one read from a socket.
 const CHUNK: usize = 128 << 10;
 /// Maximum size of a TLS record, with its header and encryption overhead.
 const RECORD: usize = (16 << 10) + 2053;
@@ -71,7 +71,7 @@ struct Unwritten {
     written: usize,
     /// Number of writes so far, including the shutdown. A change shows progress.
     writes: u64,
-    /// Why the side is broken. All further bytes for it are dropped.
+    /// The error with which the socket has failed. All further bytes for that socket are dropped.
     error: Option<io::ErrorKind>,
 }
 
@@ -207,7 +207,7 @@ impl<P: Socket, S: Socket> Pipe<P, S> {
         self.to_plain.error.or(self.to_secure.error)
     }
 
-    /// Notes that the source of a direction is gone.
+    /// Records that the socket from which `direction` reads has failed with the error `kind`.
     fn fail(&mut self, direction: usize, kind: io::ErrorKind) {
         let to_source = if direction == OUTWARD { &mut self.to_plain } else { &mut self.to_secure };
         to_source.error.get_or_insert(kind);

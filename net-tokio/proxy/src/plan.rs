@@ -38,7 +38,7 @@ pub struct Setup {
     pub host: String,
     /// The virtual addresses that differ from the default that is derived from a service's name.
     pub moved: BTreeMap<String, Ipv4Addr>,
-    /// The services whose certificates this proxy shows, by their names in lower case.
+    /// The local services whose identity this proxy presents in TLS, by their names in lower case.
     pub services: BTreeMap<String, Service>,
     /// The sidecar registrations that this proxy serves, by ID.
     pub sidecars: BTreeMap<String, Sidecar>,
@@ -55,13 +55,14 @@ pub struct Setup {
 pub struct FullSetup {
     #[serde(flatten)]
     pub setup: Setup,
-    /// The tags of the hosts whose certificates are revoked.
+    /// The revoked hosts, each as the number that identifies it in its service certificates.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub revoked: BTreeSet<u64>,
 }
 
 impl Setup {
-    /// Whether a service is left out because of the proxy's token.
+    /// Whether the proxy cannot serve `service` because its ACL token is unknown or lacks a
+    /// permission.
     pub(crate) fn is_denied(&self, service: &str) -> bool {
         self.problems.get(service).is_some_and(|why| Problem::decode(why).is_denial())
     }
@@ -101,13 +102,14 @@ impl Problem {
     }
 }
 
-/// Whether a problem is that the token does not exist, or lacks a permission.
+/// Whether the agent's error text `why` says that the proxy's token is unknown or lacks a
+/// permission.
 #[deprecated(note = "only quorate's own crates need it")]
 pub fn is_denial(why: &str) -> bool {
     Problem::decode(why).is_denial()
 }
 
-/// Whether a problem is that the agent does not know the registration of a sidecar.
+/// Whether the agent's error text `why` says that the sidecar is not registered.
 #[deprecated(note = "only quorate's own crates need it")]
 pub fn is_unregistered(why: &str) -> bool {
     Problem::decode(why) == Problem::Unregistered
@@ -201,7 +203,7 @@ pub struct Destination {
     pub datacenter: String,
 }
 
-/// How a [`Destination`] is reached now.
+/// The current instances and intentions of a [`Destination`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Endpoints {
@@ -217,13 +219,14 @@ pub struct Endpoints {
     /// Whether the agent has seen no instance since it started. A proxy then keeps the instances
     /// that it already knows, because their agents may be restarting too.
     pub is_unseen: bool,
-    /// The weights of the targets, where they are not 1. The proxy of a host has the sum of its
-    /// instances.
+    /// The load-balancing weights of the targets, omitted if 1. A host proxy's weight is the sum of
+    /// the weights of the instances behind it.
     pub weights: BTreeMap<String, u32>,
     /// For targets that are the proxy of a host: the `selector` of each instance that a prepared
     /// query has found there. Without an entry, that proxy chooses among all healthy ones.
     pub selectors: BTreeMap<String, Vec<String>>,
-    /// Number of instances that are missing in `selectors`, because their host has too many.
+    /// Number of instances left out of `selectors`, because one host has more than a TLS handshake
+    /// may name.
     pub omitted: usize,
     /// Whether no instance is healthy, and the targets are those on failed nodes.
     pub is_last_resort: bool,
@@ -234,7 +237,7 @@ pub struct Endpoints {
 pub use Endpoints as Reach;
 
 impl Endpoints {
-    /// The share of connections that a target gets.
+    /// The load-balancing weight of a target, which is 1 by default.
     pub fn weight(&self, target: &str) -> u32 {
         self.weights.get(target).copied().unwrap_or(1)
     }
@@ -286,7 +289,8 @@ pub struct Count {
     pub is_incoming: bool,
     /// Number of new connections.
     pub connections: u64,
-    /// Number of connections that a rule has refused or ended.
+    /// Number of connections that the proxy has denied or ended, for example because of an
+    /// intention.
     pub refused: u64,
     /// Number of connections that no instance has taken.
     pub failed: u64,

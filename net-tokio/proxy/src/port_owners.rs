@@ -24,11 +24,12 @@ use super::{
 const DYNAMIC_USERS: RangeInclusive<u32> = 61_184..=65_519;
 /// The key under which [`PortOwners`] records the owner of the agent's HTTP port.
 const AGENT: &str = "agent";
-/// The users and units that agents run as, and the variables that name further ones.
+/// The Unix users and systemd units that are trusted to be the agent, and the environment variables
+/// that can name further ones.
 const AGENT_OWNERS: [&str; 2] = ["quorate", "consul"];
 const AGENT_OWNER_VARIABLES: [&str; 2] = ["QUORATE_AGENT_USER", "SUDO_UID"];
 
-/// Why the process on a port gets no connection.
+/// Why the proxy refuses to connect to the process that listens on a local port.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OwnerError {
     /// The listening process has exited.
@@ -51,19 +52,20 @@ pub enum OwnerError {
     Untrusted(u32),
 }
 
-/// Why a port belongs to somebody else.
+/// Why the process that listens on a port is not accepted as its rightful owner.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OwnerConflict {
     /// A trusted process listens on the same port at another address.
     #[error("the service listens on another address")]
     OtherAddress,
-    /// This user listened earlier.
+    /// Another user, with this ID, was seen listening on the port first.
     #[error("uid={0} had the port first")]
     NotFirst(u32),
-    /// Several users have an equal claim.
+    /// Several users listen on the port at different addresses, and nothing shows which is the
+    /// service.
     #[error("another user has the same port")]
     SharedPort,
-    /// `connect.user` or `connect.unit` does not fit.
+    /// The process does not match the service's `connect.user` or `connect.unit`.
     #[error("the definition names somebody else")]
     NotNamed,
 }
@@ -125,7 +127,7 @@ impl PortOwner {
     }
 }
 
-/// What a definition says about the owner of a port.
+/// What a service's definition says about who may listen on its port.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Claim<'a> {
     /// Identifies the port in [`PortOwners`]. The key changes with the definition, so that the
@@ -153,8 +155,8 @@ impl Claim<'_> {
     /// Picks the service among the listeners on a port that has no recorded owner yet. `None` if no
     /// listener qualifies, or several users tie.
     fn choose<'a>(&self, all: &[&'a PortOwner]) -> Option<&'a PortOwner> {
-        // Any dedicated unit qualifies, because a definition names the programs that connect out,
-        // and another unit may listen for them.
+        // A systemd unit that runs only one program qualifies even if the definition names another:
+        // `connect.unit` names the programs that connect out, which need not be the listener.
         let is_open = self.is_open();
         let rank = |owner: &PortOwner| {
             let fits = [self.names(owner), accounts::is_dedicated(&owner.unit), is_open];
@@ -167,7 +169,7 @@ impl Claim<'_> {
     }
 }
 
-/// The first owner of each port. A proxy passes them on to the one that replaces it.
+/// The user and unit first seen listening on each port. A proxy passes them on to its replacement.
 #[derive(Debug, Default)]
 pub struct PortOwners(Mutex<BTreeMap<String, PortOwner>>);
 

@@ -14,7 +14,7 @@ use super::{
     tls::Tls,
 };
 
-/// Why a program may not connect under its name.
+/// Why a local program may not use the mesh identity that was determined for it.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ScreenError {
     #[error("connection refused: the proxy leaves out {0}: {1}")]

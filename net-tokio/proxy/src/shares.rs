@@ -19,10 +19,11 @@ use tokio::sync::Notify;
 pub(super) struct Shares {
     /// The process's limit of open files, or 0 if there is none.
     pub(super) files: AtomicUsize,
-    /// The number of outgoing connections of each program, by its description.
+    /// The number of outgoing connections of each local program, keyed by a text such as its user
+    /// and unit.
     callers: Mutex<BTreeMap<String, ConnectionCount>>,
-    /// Outgoing connections that are not open yet. They count extra, because one to a local service
-    /// comes back as an incoming connection.
+    /// Outgoing connections that are still being opened. They count twice against the file limit,
+    /// because one to a local service also arrives here as an incoming connection.
     pub(super) opening: ConnectionCount,
     /// Incoming connections that have not shown a certificate yet. Anybody can open those.
     handshakes: ConnectionCount,
@@ -39,7 +40,8 @@ impl Shares {
         if is_crowded { open / 8 } else { usize::MAX }
     }
 
-    /// Counts a program's new connection. `None` if the program has used up its share.
+    /// Counts a local program's new connection. `None` if file descriptors are scarce and the
+    /// program already has an eighth of the `open` connections.
     pub(super) fn admit(&self, caller: &str, open: usize) -> Option<CountedConnection> {
         let mut callers = self.callers.locked();
         if !callers.contains_key(caller) {

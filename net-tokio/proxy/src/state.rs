@@ -44,7 +44,7 @@ pub(super) struct LocalService {
 pub struct Proxy {
     pub(super) state: ArcSwap<State>,
     pub(super) ledger: Ledger,
-    /// The tags of the hosts whose certificates are revoked.
+    /// The revoked hosts, each as the number that identifies it in its service certificates.
     pub(super) revoked: ArcSwap<BTreeSet<u64>>,
     connections: ConnectionCount,
     pub(super) shares: Shares,
@@ -66,8 +66,8 @@ impl Proxy {
         Arc::clone(&self.state.load().setup)
     }
 
-    /// The number of connections. Callers also count those that they are about to hand to the
-    /// proxy.
+    /// The counter of the proxy's connections. Listeners also add those that are still being
+    /// opened.
     pub const fn connections(&self) -> &ConnectionCount {
         &self.connections
     }
@@ -78,12 +78,13 @@ impl Proxy {
         self.shares.files.store(usize::try_from(files).unwrap_or(0), Relaxed);
     }
 
-    /// Who has the ports of this host's services.
+    /// The record of which users and units listen on the ports of this host's services.
     pub const fn port_owners(&self) -> &Arc<PortOwners> {
         &self.port_owners
     }
 
-    /// Replaces the setup. Connections that its rules or its token forbid end at once.
+    /// Replaces the setup. Open connections end immediately if the new intentions deny them, or the
+    /// proxy's token no longer covers their service.
     pub fn set(&self, setup: Setup) {
         let old = self.state.load_full();
         let mut own = BTreeMap::new();

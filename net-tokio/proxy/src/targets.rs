@@ -20,10 +20,10 @@ use super::{
     plan::{Address, Endpoints, Transport, split},
 };
 
-/// Time for which an instance comes last after a connection to it has failed.
+/// For this long after a failed connection, an instance is tried only after all others.
 const FAILURE_PENALTY: Duration = Duration::from_secs(5);
 
-/// An instance, or the proxy of a host with several.
+/// An address to connect to: one instance, or a host proxy that may serve several.
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub(super) address: Address,
@@ -139,7 +139,8 @@ impl Targets {
         by_weight(good, turn).chain(by_weight(late, turn))
     }
 
-    /// Notes whether an instance has answered.
+    /// Records whether connecting to `target` has succeeded. A failed target is tried last for a
+    /// while.
     pub(super) fn note(&self, target: &Address, is_there: bool) {
         let mut failed = self.failed.locked();
         if is_there {

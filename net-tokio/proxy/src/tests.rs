@@ -224,7 +224,7 @@ async fn echo() -> u16 {
     port
 }
 
-/// Lets a proxy accept connections of others. Returns its address.
+/// Starts a loopback listener for incoming mesh connections to `proxy`. Returns its address.
 async fn listen(proxy: &Arc<Proxy>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy = Arc::clone(proxy);

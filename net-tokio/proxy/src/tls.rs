@@ -124,7 +124,7 @@ macro_rules! steps {
     }};
 }
 
-/// What to encrypt.
+/// What to send to the TLS peer: application data, or the end of the stream.
 #[derive(Clone, Copy)]
 pub(super) enum Say<'a> {
     Data(&'a [u8]),

@@ -1,4 +1,5 @@
-//! What one Envoy wants and has, and the answers that bring it up to date. There is no IO here.
+//! The state of a delta xDS stream: which resources one Envoy has subscribed to and received, and
+//! the responses that bring it up to date. There is no IO here.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,20 +8,22 @@ use super::{
     resources::{Item, Kind, Resources},
 };
 
-/// Maximum size of the names and versions that an Envoy may announce for one kind.
+/// Maximum total size of the resource names and versions that an Envoy may send for one resource
+/// type.
 const MAX_NAME_BYTES: usize = 1 << 20;
-/// What a name is assumed to take in memory besides its text.
+/// The estimated memory for storing a resource name, besides its text.
 const NAME_OVERHEAD_BYTES: usize = 64;
 /// The name that stands for all resources of a kind.
 const WILDCARD: &str = "*";
 
-/// The state of one kind of resources.
+/// An Envoy's subscription to one resource type, such as listeners or clusters.
 #[derive(Debug, Default)]
 struct Subscription {
     names: BTreeSet<String>,
-    /// The versions that Envoy has got, by name. An empty one has to be sent again.
+    /// The version of each resource that Envoy has, by name. An empty version forces a resend.
     versions: BTreeMap<String, String>,
-    /// Whether the first request was answered. Envoy waits for that, even if there is nothing.
+    /// Whether Envoy's first request for this type was answered. Envoy waits for that response even
+    /// if there are no resources.
     is_answered: bool,
 }
 
@@ -44,7 +47,7 @@ impl Subscription {
 #[derive(Debug, Default)]
 pub(super) struct Delta {
     kinds: BTreeMap<Kind, Subscription>,
-    /// Number of answers so far.
+    /// Number of xDS responses produced on this stream so far.
     answers: u64,
 }
 
@@ -53,7 +56,7 @@ pub(super) struct Delta {
 pub(super) struct TooManyNames;
 
 impl Delta {
-    /// Notes what a request asks for. Unknown kinds are ignored.
+    /// Updates the subscriptions from an xDS request. Unknown resource types are ignored.
     pub(super) fn read(&mut self, request: Request) -> Result<(), TooManyNames> {
         let Some(kind) = Kind::of(&request.type_url) else { return Ok(()) };
         let is_first = !self.kinds.contains_key(&kind);
@@ -63,7 +66,8 @@ impl Delta {
         if !is_first && added.is_empty() && removed.is_empty() {
             return Ok(());
         }
-        // Envoy may have dropped what it asks for again.
+        // Forget the versions of these resources. If Envoy subscribes to one again, it may have
+        // dropped its copy, so the resource must be resent.
         for name in added.iter().chain(&removed) {
             own.versions.remove(name);
             own.names.remove(name);
@@ -78,13 +82,15 @@ impl Delta {
         if own.bytes() > MAX_NAME_BYTES { Err(TooManyNames) } else { Ok(()) }
     }
 
-    /// Makes the next answers repeat all listeners. Envoy ignores those that it has.
+    /// Makes the next responses resend all listeners, so that Envoy retries those that it could not
+    /// bind. Envoy ignores the ones that it already runs.
     pub(super) fn repeat_listeners(&mut self) {
         let own = self.kinds.get_mut(&Kind::Listener);
         own.into_iter().flat_map(|own| own.versions.values_mut()).for_each(String::clear);
     }
 
-    /// The answers after which Envoy has these resources, in the order in which it needs them.
+    /// The xDS responses that bring Envoy up to date with `all`, in the order in which to send
+    /// them.
     pub(super) fn answers(&mut self, all: &Resources) -> Vec<Response> {
         let mut answers: Vec<_> =
             Kind::ALL.into_iter().filter_map(|kind| self.changes(kind, all)).collect();
@@ -97,7 +103,7 @@ impl Delta {
         answers
     }
 
-    /// The answer that takes all listeners from Envoy, unless it has none.
+    /// The xDS response that removes all of Envoy's listeners, or `None` if it has none.
     pub(super) fn withdraw_listeners(&mut self) -> Option<Response> {
         let gone = self.gone(Kind::Listener, &Resources::default());
         (!gone.is_empty()).then(|| self.answer(Kind::Listener, Vec::new(), gone))
@@ -118,7 +124,8 @@ impl Delta {
             return None;
         }
         own.versions.extend(new.iter().map(|r| (r.name.clone(), r.version.clone())));
-        // A changed cluster waits for its instances, even if they are the same.
+        // Resend the endpoints of each changed cluster, because Envoy does not use the cluster
+        // until it gets them again.
         if kind == Kind::Cluster
             && let Some(instances) = self.kinds.get_mut(&Kind::Instances)
         {
@@ -127,7 +134,8 @@ impl Delta {
         Some(self.answer(kind, new, gone))
     }
 
-    /// Forgets what Envoy has but should not have, and returns the names.
+    /// Returns the names of the resources that Envoy has but `all` lacks, and records them as
+    /// removed.
     fn gone(&mut self, kind: Kind, all: &Resources) -> Vec<String> {
         let Some(own) = self.kinds.get_mut(&kind) else { return Vec::new() };
         let gone = own.versions.extract_if(.., |name, _| !all.of(kind).contains_key(name));

@@ -10,7 +10,7 @@ use hyper::{
 };
 use prost::Message;
 
-/// Size of the flag and the length.
+/// Size of the prefix of each gRPC message: a compression flag and a 4-byte length.
 const PREFIX_BYTES: usize = 5;
 /// Maximum size of a request. Envoy's first one lists its extensions, in about 30 KiB.
 const MAX_REQUEST_BYTES: usize = 1 << 20;
@@ -33,7 +33,7 @@ pub(super) enum StreamEnd {
 }
 
 impl StreamEnd {
-    /// A request that cannot be used.
+    /// Ends the stream with the status `INVALID_ARGUMENT` and the message `why`.
     pub(super) const fn invalid(why: &'static str) -> Self {
         Self::Refused(INVALID_ARGUMENT, why)
     }
@@ -45,7 +45,7 @@ impl From<h2::Error> for StreamEnd {
     }
 }
 
-/// One call of a client.
+/// One gRPC call: the client's stream of requests, and our stream of responses.
 pub(super) struct GrpcCall {
     from: RecvStream,
     to: SendStream<Bytes>,
@@ -54,7 +54,7 @@ pub(super) struct GrpcCall {
 }
 
 impl GrpcCall {
-    /// Begins the answer.
+    /// Accepts a gRPC call by sending the response headers.
     pub(super) fn accept(from: RecvStream, mut to: SendResponse<Bytes>) -> Result<Self, StreamEnd> {
         let mut head = Response::new(());
         head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
@@ -92,7 +92,7 @@ impl GrpcCall {
         Ok(())
     }
 
-    /// Ends the answer.
+    /// Ends the call with trailers that carry the gRPC status for `end`.
     pub(super) fn finish(mut self, end: &StreamEnd) {
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", 0.into());
@@ -100,7 +100,7 @@ impl GrpcCall {
             trailers.insert("grpc-status", status.into());
             trailers.insert("grpc-message", HeaderValue::from_static(why));
         }
-        // The client may have gone already.
+        // Ignore an error, because the client may have disconnected already.
         let _ = self.to.send_trailers(trailers);
     }
 }

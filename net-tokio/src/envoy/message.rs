@@ -15,16 +15,17 @@ pub const HAS_RTO_MAX: &str = "has_tcp_rto_max_ms";
 
 /// A message that can be inside an [`Any`].
 pub trait Typed: Message + Sized {
-    /// The URL of its type.
+    /// The Protocol Buffers type URL of this message.
     const URL: &'static str;
 
-    /// The message with its type.
+    /// Encodes the message as an `Any`, together with its type URL.
     fn any(&self) -> Any {
         Any { type_url: Self::URL.to_owned(), value: self.encode_to_vec().into() }
     }
 }
 
-/// Encodes a message together with further fields of the same type of Envoy's API.
+/// Encodes `message` and `additions` as one message. Both describe the same Envoy type, and
+/// Protocol Buffers merges concatenated encodings.
 pub(super) fn merged<T: Typed, A: Typed>(message: &T, additions: &A) -> Any {
     debug_assert_eq!(T::URL, A::URL);
     let mut value = message.encode_to_vec();
@@ -102,7 +103,7 @@ messages! {
     }
 }
 
-// The stream.
+// The requests and responses of the delta xDS stream.
 messages! {
     Request {
         1 node: Option<Node> [message],

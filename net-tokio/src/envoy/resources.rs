@@ -36,18 +36,19 @@ use parts::{
     CA_SECRET, CLIENTS_SECRET, LEAF_SECRET, ads, assignment, listener, tcp_proxy, tls, transport,
 };
 
-/// The cluster of the service behind the proxy.
+/// The name of the Envoy cluster for the local service behind the proxy.
 const LOCAL_CLUSTER: &str = "local_app";
-/// The filter with the rules for incoming connections.
+/// The name of the RBAC filter that enforces intentions on incoming connections.
 const INTENTIONS_FILTER: &str = "intentions";
-/// Keepalive of incoming connections without [`RTO_MAX`], in the form of [`PEER_KEEPALIVE`]. Both
-/// are part of a listener, so they cannot change.
+/// TCP keepalive of incoming connections if the kernel lacks [`RTO_MAX`]: idle seconds, seconds
+/// between probes, and their number. Changing this or [`PEER_KEEPALIVE`] changes the listener, and
+/// Envoy then ends its connections.
 const KEEPALIVE: (u32, u32, u32) = (60, 10, 6);
 /// Level, name and value of `TCP_RTO_MAX_MS`. With it, Linux's 15 retransmissions to a dead host
 /// take about 20 seconds instead of 15 minutes. `TCP_USER_TIMEOUT` would also end connections whose
 /// receiver is alive and does not read.
 const RTO_MAX: (i64, i64, u32) = (6, 44, 1500);
-/// The type of a cluster whose instances are a resource of their own.
+/// Envoy's discovery type for a cluster whose endpoints are sent as a separate resource.
 const EDS: i32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +65,7 @@ impl Kind {
     pub(super) const ALL: [Self; 5] =
         [Self::Secret, Self::Cluster, Self::Instances, Self::Filter, Self::Listener];
 
-    /// The URL of its type.
+    /// The type URL that identifies this kind of resource in xDS.
     pub(super) const fn url(self) -> &'static str {
         match self {
             Self::Secret => Secret::URL,
@@ -100,9 +101,11 @@ pub(super) struct ProxySetup<'a> {
     setup: &'a Setup,
     pub(super) sidecar: &'a Sidecar,
     service: &'a Service,
-    /// See [`super::message::HAS_RTO_MAX`]. It stays the same while an Envoy runs.
+    /// Whether Envoy's kernel has the socket option `TCP_RTO_MAX_MS`. This never changes while an
+    /// Envoy runs. See [`super::message::HAS_RTO_MAX`].
     has_rto_max: bool,
-    /// Whether its listener must contain the intentions, so that a change of them drains it.
+    /// Whether this Envoy is too old to load filters as separate resources. The intentions are then
+    /// part of its listener, so each change of them drains its connections.
     pub(super) needs_inline_filters: bool,
 }
 
@@ -173,7 +176,8 @@ impl Resources {
         }
     }
 
-    /// Adds what other services connect to.
+    /// Adds the resources for incoming mesh connections: the public listener, its intentions
+    /// filter, and the cluster of the local service.
     fn add_incoming(&mut self, own: ProxySetup<'_>, address: &plan::Address) {
         let Service { rules, most, patience_ms, .. } = own.service;
         let local = parts::local(LOCAL_CLUSTER, &own.sidecar.local, *patience_ms, *most);
@@ -199,12 +203,15 @@ impl Resources {
                 require_client_certificate: Some(true),
             }),
         };
-        // Without a TLS inspector, this matches every connection.
+        // The listener has no TLS inspector, so Envoy takes every connection for `raw_buffer` and
+        // sends it to this chain.
         let all = FilterChainMatch { transport_protocol: "raw_buffer".into() };
         let current = chain(parts::tls_with(CLIENTS_SECRET, Vec::new()), Some(all));
-        // The chain of version 0.4 gets no new connections. Removing it would end its open ones.
+        // Keep the filter chain that quorate 0.4 configured. It gets no new connections, but
+        // removing it would end those that were opened before an upgrade.
         let former = chain(tls(parts::any_service()), None);
-        // The numbers of Linux: SO_KEEPALIVE, TCP_KEEPIDLE, TCP_KEEPINTVL and TCP_KEEPCNT.
+        // Each socket option is a level, a name and a value, with Linux's numbers for SO_KEEPALIVE,
+        // TCP_KEEPIDLE, TCP_KEEPINTVL and TCP_KEEPCNT.
         let (idle, interval, probes) = if own.has_rto_max { PEER_KEEPALIVE } else { KEEPALIVE };
         let mut options = vec![(1, 9, 1), (6, 4, idle), (6, 5, interval), (6, 6, probes)];
         if own.has_rto_max {
@@ -223,7 +230,8 @@ impl Resources {
         }
     }
 
-    /// Adds or replaces what leads to one destination. `None`: its instances are not known yet.
+    /// Adds or replaces the cluster, endpoints and upstream listeners for the destination `to`,
+    /// whose instances may still be unknown (`None`).
     pub(super) fn set_destination(
         &mut self,
         own: ProxySetup<'_>,
@@ -278,7 +286,8 @@ fn socket_option((level, name, value): (i64, i64, u32)) -> SocketOption {
 fn endpoints(reach: &Endpoints) -> impl Iterator<Item = LbEndpoint> {
     let targets = reach.targets.iter().filter(|(_, way)| **way != Transport::Plain);
     targets.filter_map(|(target, _)| {
-        // One host name would make Envoy refuse all instances.
+        // Skip targets without an IP address, because one host name would make Envoy refuse the
+        // whole list.
         let at = plan::split(target)
             .filter(|(host, port)| *port != 0 && host.parse::<IpAddr>().is_ok())?;
         let selectors = reach.selectors.get(target).map(Vec::as_slice);
@@ -309,7 +318,7 @@ fn cluster(
         let exact = uri(&setup.trust_domain, datacenter, &service);
         StringMatcher { exact, ignore_case: true, ..StringMatcher::default() }
     } else {
-        // Another datacenter may have a trust domain of its own.
+        // Accept any trust domain, because another datacenter may have its own.
         let name = uri("[^/]+", &regex::escape(datacenter), &regex::escape(&service));
         parts::matching(format!("(?i){name}"))
     };

@@ -33,7 +33,7 @@ use super::{
     stream,
 };
 
-/// The method for Envoy.
+/// The path of the gRPC method for delta xDS, through which Envoy gets its configuration.
 const METHOD: &str =
     "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources";
 /// The error for a call of a gRPC method that the agent does not have.
@@ -48,7 +48,8 @@ const MAX_CONNECTIONS: usize = 4096;
 const MAX_STREAMS: u32 = 4;
 /// Maximum size of the headers of a stream.
 const MAX_HEADER_BYTES: u32 = 64 << 10;
-/// Time after which a connection is closed that has not begun, or has no stream.
+/// A connection is closed after this time if it has not finished its handshake, or has no gRPC
+/// stream.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after a failed accept, for example because of too many open files.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -117,7 +118,7 @@ async fn serve(
         Accepted::Tcp(stream, None) => (Box::new(stream), Some(from), false),
         Accepted::Tcp(stream, Some(tls)) => match tls.accept(stream).await {
             Ok((stream, _)) => (stream, Some(from), true),
-            // Checks of the port connect, and send nothing.
+            // Do not warn: TCP health checks connect and close without sending anything.
             Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return None,
             Err(e) => {
                 return Some(format!(
@@ -148,7 +149,7 @@ async fn serve_http2(
     ip: Option<IpAddr>,
 ) -> Result<(), h2::Error> {
     let mut builder = h2::server::Builder::new();
-    // The library refuses headers of exactly the size that it is given.
+    // Add 1, because `h2` also refuses headers that are exactly as large as its limit.
     builder.max_concurrent_streams(MAX_STREAMS).max_header_list_size(MAX_HEADER_BYTES + 1);
     let stream = lenient_http2(stream, MAX_HEADER_BYTES as usize, || true);
     let Ok(connection) = timeout(IDLE_TIMEOUT, builder.handshake(stream)).await else {

@@ -1,4 +1,4 @@
-//! The stream of one Envoy: it gets each change that concerns it.
+//! The xDS stream of one Envoy, which is sent each change of its configuration.
 //!
 //! A stream is never refused because of its token or its registration. It stays open and silent
 //! until the agent knows them. After a refusal, Envoy would wait up to 30 seconds before it asks
@@ -33,7 +33,7 @@ use super::{
 };
 
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time until a listener is sent again whose port was taken.
+/// Delay before the listeners are sent again, after Envoy has reported that it cannot bind a port.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The words in Envoy's error about a listener whose port is taken.
 const BIND_ERROR: &str = "cannot bind";
@@ -46,7 +46,7 @@ type Update<T> = Result<Arc<T>, ProxyConfigError>;
 struct UpstreamWatch {
     news: News<Endpoints>,
     latest: Option<Arc<Endpoints>>,
-    /// The problem that the log has named last.
+    /// The last logged error about this destination, so that it is not logged again.
     told: String,
 }
 
@@ -55,7 +55,7 @@ struct XdsStream<'a> {
     caller: Caller,
     /// The ID of the proxy.
     id: String,
-    /// See [`HAS_RTO_MAX`].
+    /// Whether Envoy can set the socket option `TCP_RTO_MAX_MS`. See [`HAS_RTO_MAX`].
     has_rto_max: bool,
     needs_inline_filters: bool,
     /// The proxy's setup. While it is `None`, no resources are sent to Envoy.
@@ -63,15 +63,16 @@ struct XdsStream<'a> {
     followed: BTreeMap<Destination, UpstreamWatch>,
     resources: Resources,
     delta: Delta,
-    /// When listeners are sent again.
+    /// When to send the listeners again, after Envoy has failed to bind one.
     repeat_at: Option<Instant>,
-    /// The problem of the setup that the log has named last.
+    /// The last logged reason why the proxy has no setup. Empty while it has one.
     told: String,
-    /// Envoy's last refusal that the log has named, for each kind of resource.
+    /// For each resource type, the last logged error with which Envoy has rejected an update.
     refusals: BTreeMap<Kind, String>,
 }
 
-/// Serves a stream.
+/// Serves one Envoy's xDS stream: reads its subscriptions, and sends resources whenever they
+/// change.
 ///
 /// # Errors
 /// Always ends with an error, which says why the stream was closed.
@@ -98,7 +99,8 @@ pub(super) async fn serve(
         handle,
         caller,
         id,
-        // Older versions may not take socket options without a source address.
+        // Leave the option out for old Envoys, which may not accept socket options without a source
+        // address.
         has_rto_max: has_rto_max && !needs_inline_filters,
         needs_inline_filters,
         setup: None,
@@ -133,10 +135,12 @@ pub(super) async fn serve(
     }
 }
 
-/// Tells both the operator and Envoy why it gets nothing. Envoy asks again within 30 seconds.
+/// Refuses an Envoy that is too old, with a warning in the log and an error for Envoy. The warning
+/// is rate-limited, because Envoy retries within 30 seconds.
 fn refuse_old(handle: &AgentHandle, id: &str, Version { major, minor }: Version) -> StreamEnd {
     static LOG: LazyLock<Mutex<LogLimit>> = LazyLock::new(Mutex::default);
-    // Nobody has checked the token of this client, so only a registered proxy is a finding.
+    // Report the old Envoy to `quorate doctor` only if its ID is registered here. Its token has not
+    // been checked, so anybody could otherwise fill the report with made-up IDs.
     if handle.local().registry().services().contains_key(id) {
         handle.history().notices.add(notice(OLD_ENVOY, id));
     }
@@ -216,7 +220,8 @@ impl XdsStream<'_> {
         Poll::Pending
     }
 
-    /// After an error, Envoy keeps the instances that it has.
+    /// Handles an update of the instances of the destination `to`. If the update is an error, Envoy
+    /// keeps the instances that it has.
     fn on_reach(&mut self, to: &Destination, reach: Update<Endpoints>) {
         let Some(followed) = self.followed.get_mut(to) else { return };
         match reach {
@@ -250,7 +255,7 @@ fn is_news(last: &mut String, problem: &str) -> bool {
     std::mem::replace(last, problem.to_owned()) != problem
 }
 
-/// A text of a client, for one line of the log.
+/// Makes a text from Envoy safe for the log: shortens it, and replaces control characters.
 fn shown(text: &str) -> String {
     text.chars().take(MAX_LOGGED_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

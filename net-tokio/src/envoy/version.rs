@@ -9,7 +9,7 @@ const FILTER_DISCOVERY: (u32, u32) = (1, 28);
 /// The error that an Envoy which is too old gets, and prints in its own log.
 pub(super) const TOO_OLD: &str = "this Envoy is too old; quorate needs version 1.23 or later";
 
-/// The way to `node.user_agent_build_version.version` in a request.
+/// An xDS request, reduced to the fields that lead to `node.user_agent_build_version.version`.
 #[derive(Message)]
 struct Request {
     #[prost(message, tag = "1")]

@@ -27,7 +27,7 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKLOG_RETRY: Duration = Duration::from_millis(50);
 /// Maximum response size in bytes. It is large because Nomad repeats the job in each allocation.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
-/// Number of characters of an error's text that are shown.
+/// Maximum number of characters that an error quotes from a response of Docker or Nomad.
 const MAX_ERROR_CHARS: usize = 200;
 
 /// How to reach the API of Docker or Nomad.
@@ -107,7 +107,8 @@ impl Client {
         Ok((serde_json::from_slice(&bytes).map_err(unknown)?, index))
     }
 
-    /// Waits for the head of a successful answer. Its body arrives as long as this client exists.
+    /// Sends a GET, and returns a successful response as soon as its headers arrive. Keep this
+    /// client alive while reading the body.
     pub(super) async fn begin(
         &mut self,
         path: &str,

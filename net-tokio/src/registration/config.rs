@@ -31,7 +31,8 @@ pub struct DockerConfig {
     pub explicit: bool,
     /// Whether services get the addresses and ports of containers instead of published ones.
     pub internal: bool,
-    /// The address for ports that are published on all addresses. `None`: that of the node.
+    /// The service address for ports that are published on a wildcard address. `None` means the
+    /// node's address.
     pub ip: Option<IpAddr>,
     /// Tags for all services.
     pub tags: Vec<String>,

@@ -54,7 +54,8 @@ pub use labels::{Labels, PortLabels};
 const EVENTS_PATH: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%7D";
 /// Maximum number of concurrent requests. Several run, so that a hung container delays no others.
 const MAX_CONCURRENT_REQUESTS: usize = 8;
-/// Longest time for which answers are collected, so that many containers make one change.
+/// Longest time for which results of container inspections are collected, so that many containers
+/// cause only one update of the registry.
 const BATCH_TIME: Duration = Duration::from_secs(1);
 /// Time after which a container counts as running again if it has survived its stop signal.
 const STOP_TIME: Duration = Duration::from_secs(120);
@@ -81,13 +82,14 @@ struct Listed {
     id: String,
 }
 
-/// The result of a request.
+/// The container engine's response: the list of containers, or the inspection of one.
 enum Answer {
     List(Result<Vec<Listed>, FetchError>),
     Container(String, Result<Box<Container>, FetchError>),
 }
 
-/// Follows the engine, also through its restarts. Never returns.
+/// Keeps the services of Docker's or Podman's containers registered, and reconnects when the engine
+/// restarts. Never returns.
 pub(super) async fn follow(mut config: DockerConfig, node: NodeHandle, mut registrar: Registrar) {
     loop {
         let sockets = engine_sockets();
@@ -193,7 +195,8 @@ impl EngineSession<'_> {
                     bytes.drain(..end);
                     self.registrar.apply();
                 }
-                // Finish a round before starting the next: a slow engine may exceed the interval.
+                // List the containers again only once all from the previous list are inspected,
+                // which can take a slow engine longer than the interval.
                 _ = resync.tick(), if self.round.is_empty() => {
                     self.signals.retain(|_, at| at.elapsed() < STOP_TIME);
                     let mut client = Client::new(Arc::clone(&self.api));
@@ -220,7 +223,7 @@ impl EngineSession<'_> {
         }
     }
 
-    /// Queues all containers. Those that have probably died or are new come first.
+    /// Queues all containers for inspection. Those that have probably died or are new come first.
     fn begin_round(&mut self, list: Vec<Listed>) {
         let listed: BTreeSet<_> = list.into_iter().map(|listed| listed.id).collect();
         let known: BTreeSet<_> = self.registrar.owners().into_iter().collect();

@@ -40,12 +40,12 @@ use services::{Allocation, Entry, Results};
 
 /// Time between two polls for check results.
 const CHECK_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which the servers may hold a request until something changes.
+/// The `wait` time of blocking queries to Nomad's servers.
 const BLOCKING_WAIT: Duration = Duration::from_secs(60);
-/// Shortest time between two lists of allocations.
+/// Shortest time between two requests for the list of this node's allocations.
 const MIN_LIST_INTERVAL: Duration = Duration::from_millis(250);
-/// For this long after an allocation changes, its services are read in every round. The Nomad
-/// client registers them separately, a little before or after the change.
+/// For this long after an allocation changes, its services are read again with every poll of the
+/// checks. The Nomad client registers them separately, a little before or after the change.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// Largest file with a token, in bytes.
 const MAX_TOKEN_BYTES: usize = 1 << 16;

@@ -26,17 +26,18 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Time between two attempts to reach a source.
+/// Time between two attempts to reach Docker or Nomad.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two complete comparisons with a source. They repair what events have missed.
+/// Time between two full comparisons of the registered services with Docker or Nomad, which catch
+/// missed changes.
 pub(super) const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
-/// Time between two tests of the ports, while the source does not answer.
+/// Time between two connection tests of the services' ports, while Docker or Nomad does not answer.
 const PORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for connecting to a service's port.
 const PORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of ports that are tested at the same time.
 const MAX_CONCURRENT_PROBES: usize = 64;
-/// Largest file that is read, in bytes.
+/// Maximum size of the saved state file that is loaded at startup, in bytes.
 const MAX_FILE_BYTES: usize = 64 << 20;
 /// Number of characters of a warning that are logged.
 const MAX_WARNING_CHARS: usize = 500;
@@ -59,7 +60,8 @@ struct State {
     boot: String,
     /// The services of each container or allocation, by its ID.
     groups: BTreeMap<String, Group>,
-    /// Why ports are closed, by the IDs of their services.
+    /// For each service whose port was found closed during an outage of Docker or Nomad: the
+    /// connection error, by service ID.
     closed: BTreeMap<String, String>,
     /// The IDs of services refused for using another service's port. A restart does not restore
     /// them, so that they cannot claim the port first.
@@ -67,7 +69,7 @@ struct State {
     barred: BTreeSet<String>,
 }
 
-/// A period in which the source does not answer.
+/// A period in which Docker or Nomad does not answer.
 struct Outage {
     /// The reasons that have been logged, so that none is repeated.
     logged: BTreeSet<String>,
@@ -83,7 +85,7 @@ pub(super) struct Registrar {
     /// The setting `allowed_services`.
     allowed: Vec<String>,
     state: State,
-    /// When the registry has to be compared with `state`.
+    /// When `apply` next updates the agent's registry from `state`.
     due: Instant,
     /// The warnings about refused services from the last `apply`, so that none is logged twice.
     refused: Vec<String>,
@@ -234,7 +236,8 @@ impl Registrar {
         }
     }
 
-    /// Notes that the source does not answer, and tests the ports if it is time.
+    /// Records that Docker or Nomad does not answer. Its services stay registered, so their ports
+    /// are tested periodically instead.
     pub(super) async fn lost(&mut self, why: &str) {
         self.is_connected = false;
         let outage = self.outage.get_or_insert_with(|| Outage {
@@ -256,8 +259,9 @@ impl Registrar {
         self.apply();
     }
 
-    /// Connects to the services that have no check which the agent runs itself. A port that may be
-    /// for UDP, or out of this host's reach, counts as closed only if it was open before.
+    /// Tests the ports of the services for which the agent runs no check itself, and returns the
+    /// errors by service ID. A port that may be for UDP, or out of this host's reach, counts as
+    /// closed only if it was open before.
     async fn closed_ports(&mut self) -> BTreeMap<String, String> {
         let all = self.state.groups.values().flat_map(|group| &group.services);
         let unchecked = all.filter(|found| found.checks.iter().all(|c| c.probe == Probe::Copied));

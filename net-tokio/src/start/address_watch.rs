@@ -63,7 +63,7 @@ impl Scope {
     }
 }
 
-/// The addresses in use, and how the agent came to them.
+/// The gossip addresses in use, with the facts that decide whether to look for better ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Current {
     addrs: Addrs,
@@ -78,7 +78,7 @@ impl Current {
     }
 }
 
-/// The addresses in use.
+/// The addresses that gossip binds and advertises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Addrs {
     pub(super) bind: SocketAddr,
@@ -263,7 +263,7 @@ mod tests {
 
     const DOCKER: &str = "172.17.0.1";
 
-    /// The step of an agent that has started with these addresses.
+    /// Calls the real `step` for an agent that still has the addresses `now` with which it started.
     fn step(now: Addrs, choice: &Choice, has: impl Fn(IpAddr) -> bool) -> Step {
         super::step(Current::new(now, choice), choice, has)
     }

@@ -1,5 +1,5 @@
-//! Adopts the data directory of a Consul agent once: its node ID, gossip keys, tokens, services and
-//! checks. What this agent has already stays. Consul's files are only read.
+//! Imports the data directory of a Consul agent once: its node ID, gossip keys, tokens, services
+//! and checks. State that this agent already has is kept, and Consul's files are only read.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -46,7 +46,8 @@ fn optional<T>(path: &Path, read: io::Result<T>) -> Result<Option<T>, StartError
     }
 }
 
-/// Whether the agent has adopted an earlier state, for a live migration that was given up.
+/// Whether Consul's data was adopted for a live migration that never finished and is no longer
+/// configured. The adopted data is then outdated.
 fn is_abandoned(config: &AgentConfig) -> bool {
     if config.consul_addr.is_some() {
         return false;
@@ -183,8 +184,8 @@ pub fn is_settled(config: &AgentConfig) -> bool {
         || fs::read(own.join(ADOPTED)).is_ok_and(|text| text != FOR_MIGRATION)
 }
 
-/// Lists what would be lost in adopting the configured Consul data directory. The list is empty if
-/// none is configured.
+/// Lists what would be lost in adopting Consul's data from `consul_data_dir`, or without that
+/// setting from `data_dir`. The list is empty if the directory is not Consul's.
 #[doc(hidden)]
 pub fn adoption_warnings(config: &AgentConfig) -> Vec<String> {
     let dir = config.consul_data_dir.as_ref().or(config.data_dir.as_ref());
@@ -210,7 +211,8 @@ pub fn adoption_warnings(config: &AgentConfig) -> Vec<String> {
     warnings
 }
 
-/// Registers the services and checks, before other members hear of this agent.
+/// Registers the services and checks from Consul's data directory, before other members hear of
+/// this agent.
 pub(super) async fn services(
     consul: Option<PathBuf>,
     handle: &AgentHandle,

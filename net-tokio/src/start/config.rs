@@ -85,7 +85,7 @@ pub struct AgentConfig {
     pub registration: RegistrationConfig,
     /// Address on which to answer agents that look for each other, UDP (`-rendezvous`).
     pub rendezvous: Option<SocketAddr>,
-    /// Where to ask for other agents (`-atlas-join`).
+    /// The rendezvous server to ask for the addresses of other agents (`-atlas-join`).
     pub meeting_point: Option<MeetingPoint>,
     /// Whether a restarted agent rejoins the cluster even after a leave (`-rejoin`).
     pub rejoin_after_leave: bool,

@@ -7,11 +7,11 @@ use quorate_base::task::Task;
 use quorate_host::thread::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Time between two writes while there is always something new.
+/// Time between two writes of the history file while changes keep arriving.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of writes that may follow each other without a pause, after a quiet period.
 const MAX_WRITE_BURST: u32 = 5;
-/// Time until another attempt after an error.
+/// Delay before a failed write of the history file is retried.
 const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Loads the history and the service certificates of an earlier run. Returns the tasks that keep

@@ -126,7 +126,7 @@ pub(super) fn tasks(handle: &AgentHandle, config: &AgentConfig) -> [Option<Task>
     [start(handle, config), watch(handle, config)]
 }
 
-/// Tells `doctor` and the metrics how Consul is doing.
+/// Starts the task that reports Consul's health to `doctor` and the metrics during a migration.
 fn watch(handle: &AgentHandle, config: &AgentConfig) -> Option<Task> {
     let bridge = config.http.bridge.clone()?;
     let handle = handle.clone();
@@ -148,8 +148,9 @@ async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
     let mut warned = BTreeSet::new();
     let count = || {
         let registry = local.registry();
-        // Count definitions from files too: a reload hands mirrored ones back to their files
-        // without changing the totals, and they must then be aligned again.
+        // These counts detect changes of the local registry. Count the definitions from config
+        // files too, because a reload can replace mirrored ones by those without changing the
+        // totals.
         let of_services = registry.services().values().map(|service| service.source);
         let sources = of_services.chain(registry.checks().values().map(|check| check.source));
         let of_files = sources.filter(|source| *source == Source::File).count();
@@ -196,8 +197,9 @@ async fn follow(bridge: &Bridge, handle: &AgentHandle, consul: &Path) {
     }
 }
 
-/// Lets TTL checks expire when Consul's do. Their own timers would fire early: reports arrive here
-/// with a varying delay, and Vault sends them just in time.
+/// Repeats Consul's TTL reports here until they expire in Consul. The local TTL timers would
+/// otherwise fire early: reports are mirrored with a varying delay, and Vault sends them just in
+/// time.
 async fn repeat_reports(local: &Arc<Local>, files: &[Value], unexpired: &mut BTreeSet<String>) {
     let before = std::mem::take(unexpired);
     // Allow two extra seconds, because `Expires` is rounded down and the files are a moment old.

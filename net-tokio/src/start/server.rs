@@ -78,7 +78,7 @@ pub(super) fn start_tasks(handle: &AgentHandle, config: &AgentConfig) -> Vec<Tas
     save.into_iter().chain(note).chain([follow]).collect()
 }
 
-/// Answers clients of other datacenters.
+/// Answers the HTTP and DNS requests that other agents forward to this server.
 #[derive(Debug)]
 struct ForwardedRequests {
     http: HttpStreams,

@@ -1,5 +1,5 @@
-//! The certificates of this agent: what the configuration names, and where they are used. The one
-//! that the cluster has issued renews itself.
+//! Loads this agent's TLS certificates and assigns them to its ports. Also starts the renewal of
+//! the certificate that the cluster has issued.
 
 use std::{net::IpAddr, path::PathBuf, sync::Arc};
 

@@ -1,4 +1,5 @@
-//! The pool of the servers of all datacenters: a second node, with slower timeouts.
+//! The WAN gossip pool, which connects the servers of all datacenters. A server runs a second
+//! gossip node for it, with longer timeouts.
 
 use std::{
     collections::BTreeMap,
@@ -121,8 +122,9 @@ impl Wan {
         Ok(Some(Self { all, pool }))
     }
 
-    /// Starts the node, and the tasks that look for other servers and keep connections to their
-    /// datacenters. A datacenter does not need the others, so the agent goes on without them.
+    /// Starts the WAN gossip node, and the tasks that look for other servers and keep connections
+    /// to their datacenters. If the node fails, that is only logged, because a datacenter works
+    /// alone.
     pub(super) fn start(self, handle: &AgentHandle) -> RunningPool {
         let mut running = self.pool.start(|stopped| match stopped {
             Stopped::Fatal { reason } => {
@@ -162,7 +164,8 @@ fn server_tag(role: Role) -> String {
     }
 }
 
-/// Joins the other servers of this datacenter, which may know more datacenters.
+/// Keeps joining this datacenter's other servers in the WAN pool, because they may know more
+/// datacenters.
 pub(super) async fn meet_neighbours(handle: AgentHandle, all: Arc<Datacenters>) {
     // WAN members that claim this datacenter but are not in the LAN pool, each with the number of
     // consecutive polls that found it so.

@@ -124,7 +124,7 @@ pub(crate) async fn state(handle: &ServerState, call: &Call<'_>) -> Result<Reply
     })))
 }
 
-/// Asks all servers how they are, and returns the body of [`health`].
+/// Asks all servers for their Raft status, and returns the response body of [`health`].
 async fn examine(handle: &ServerState, call: &Call<'_>) -> Result<Value, ApiError> {
     let reading = ReadOptions { blocking: None, ..reading(call)? };
     let (_, answer, _) = handle.store().query(call.caller, Query::Servers, reading).await?;

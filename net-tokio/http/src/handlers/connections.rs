@@ -22,9 +22,9 @@ use crate::{
     responses::{Connections, Dependent, LeftOut, Peer, SuggestedIntention, Suggestion},
 };
 
-/// `POST /v1/quorate/proxy/counts`: a proxy reports its connections. The caller needs the mesh
-/// identity of its own end of each. Other counts are dropped without an error, because a proxy can
-/// have lost one of its services a moment ago.
+/// `POST /v1/quorate/proxy/counts`: a proxy reports its connections. A count is accepted only if
+/// the token may act as the service at the proxy's end. Others are dropped without an error,
+/// because the proxy may have lost one of its services a moment ago.
 pub(crate) async fn count(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let mut counts: Vec<Count> = serde_json::from_slice(call.body)
         .map_err(|e| ApiError::Parameter(format!("the body must be a list of counts: {e}")))?;

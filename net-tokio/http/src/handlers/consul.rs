@@ -59,7 +59,8 @@ impl ExternalNodes {
     }
 }
 
-/// Takes the external nodes out of the report of a snapshot, and notes those that are invalid.
+/// Converts the external nodes that the import of a Consul snapshot has collected in `report`. Adds
+/// a note to `report` for each invalid registration.
 pub fn consul_extras(report: &mut Report) -> Extras {
     let mut nodes = ExternalNodes::default();
     for (number, body) in std::mem::take(&mut report.external).into_iter().enumerate() {

@@ -181,7 +181,7 @@ fn set(fields: &mut impl Fields, name: &str, field: Field<'_>) -> Result<bool, B
     Ok(true)
 }
 
-/// Reads the members of an object that can have any names.
+/// Reads a JSON object with arbitrary keys, and parses each value with `read`.
 fn members<T>(
     field: Field<'_>,
     read: impl Fn(Field<'_>) -> Result<T, BodyError>,
@@ -190,7 +190,7 @@ fn members<T>(
     each.map(|(name, path, value)| Ok((name, read(Field { name: &path, value })?))).collect()
 }
 
-/// Reads an object that has nothing but [`Fields`].
+/// Parses a JSON object into the [`Fields`] of `F`. `what` names the object in messages.
 fn object_of<F: Fields + Default>(what: &str, object: Map<String, Value>) -> Result<F, BodyError> {
     let mut fields = F::default();
     registered(what, object, |name, field| set(&mut fields, name, field))?;
@@ -202,7 +202,8 @@ fn object_of<F: Fields + Default>(what: &str, object: Map<String, Value>) -> Res
 pub(crate) struct Registration {
     pub(crate) node: NodeRecord,
     pub(crate) datacenter: String,
-    /// Whether only services and checks are to be changed.
+    /// `SkipNodeUpdate`: whether an existing node stays as it is, and only its services and checks
+    /// change.
     pub(crate) skip_node: bool,
     /// Whether the node may lack an address, which Consul allows in a transaction.
     pub(crate) is_address_optional: bool,

@@ -25,7 +25,7 @@ use crate::{
     state::ServerState,
 };
 
-/// Time for the leader to list the hosts. `?quick` waits for an eighth of it.
+/// Timeout for asking the leader for the enrolled hosts. With `?quick`, it is an eighth of this.
 const HOSTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Advice on the ACL rules needed to see all findings, or with `is_local` those of the agent `own`.
@@ -67,7 +67,8 @@ fn concerns(f: &Finding, view: &View, own: &str) -> bool {
     f.nodes.contains(own) || is_shared && (f.nodes.is_empty() || f.nodes.iter().any(is_server))
 }
 
-/// The records of the enrolled hosts. If the leader sends none, other findings say why.
+/// Asks the leader for the enrolled hosts. A failure gives `None` and no error, because other
+/// findings of `doctor` report its cause.
 async fn hosts(server: &ServerState, call: &Call<'_>) -> Option<Vec<HostSummary>> {
     if !server.store().is_enrolled() || server.view().lead().is_none() {
         return None;

@@ -7,8 +7,8 @@ use quorate_catalog::view::{Instance, OfNode, SERVER_SERVICE, View};
 
 use crate::{call::Call, error::ApiError, handlers::instances::Instances};
 
-/// The prefix of the tags that define Fabio's routes. Each route needs an instance, so each of
-/// these tags counts as a separate lookup.
+/// The prefix of the service tags that define routes of the load balancer Fabio. Each route needs
+/// an instance, so the fallback to unreachable instances is decided for each such tag separately.
 const ROUTE_TAG: &str = "urlprefix-";
 
 /// Fails if the view is older than `?consistent` or `?max_stale` allows. Called before a lookup

@@ -46,7 +46,7 @@ struct Wanted {
     /// The KV key, the destination of an intention, or the node of a session.
     #[serde(default)]
     name: String,
-    /// Whether any name that begins with `name` is enough.
+    /// Whether `name` is a prefix, and the permission on any one name below it is enough.
     #[serde(default)]
     prefix: bool,
 }

@@ -14,9 +14,9 @@ use store::{access::Kind, state::migration::Phase};
 
 use crate::{call::Call, error::ApiError, handlers::kv::reading, reply::Reply, state::ServerState};
 
-/// Longest wait of a blocking query whose index is from Consul. It is short because Go's client
-/// retries on a closed connection only if that connection has had an answer. Otherwise a watch
-/// fails, and forgets its index.
+/// Longest wait of a blocking query whose index is from Consul, during a migration. An early answer
+/// protects watches: Go's HTTP client retries after a closed connection only if that connection has
+/// had an answer before, and a watch that fails forgets its index.
 const FOREIGN_INDEX_WAIT: Duration = Duration::from_secs(2);
 
 fn event_json(event: &FiredEvent, lamport_time: u64) -> Value {

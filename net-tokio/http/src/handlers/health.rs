@@ -31,7 +31,7 @@ use crate::{
 
 /// The states of a check.
 const STATES: [&str; 3] = ["passing", "warning", "critical"];
-/// Stands for all states.
+/// The value of `STATE` in `/v1/health/state/STATE` that selects checks in every state.
 const ANY: &str = "any";
 /// The ID of the check that says whether a member is alive.
 pub(crate) const SERF_HEALTH: &str = "serfHealth";
@@ -248,7 +248,8 @@ pub(crate) fn node(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
 /// `GET /v1/health/state/STATE`.
 pub(crate) fn state(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let wanted = call.param;
-    // Java's clients still offer this state, which no check can have.
+    // No check can be `unknown`, but Java clients still ask for that state, so answer with an empty
+    // list.
     if wanted == "unknown" {
         return List::new(call).end();
     }

@@ -38,7 +38,7 @@ use crate::{
 
 /// Maximum number of changes in a response. The latest ones are kept.
 const MAX_CHANGES: usize = 10_000;
-/// Says that a response lacks older changes.
+/// The response header that says that older changes were cut off at `MAX_CHANGES`.
 const TRUNCATED_HEADER: HeaderName = HeaderName::from_static("x-quorate-history-truncated");
 /// The default length of a timeline, in seconds.
 const DEFAULT_TIMELINE_SECONDS: u64 = 3600;
@@ -249,7 +249,7 @@ fn of_check(
     Some(ChangeJson { service, service_id, check_id, output, ..shown })
 }
 
-/// `GET /v1/quorate/history`: the changes of a span, the oldest first.
+/// `GET /v1/quorate/history`: the catalog changes in a time range, the oldest first.
 pub(crate) async fn list(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     compute(server, call, Arc::new(|_, view, call| changes(view, call))).await
 }
@@ -331,7 +331,7 @@ impl RowJson {
     }
 }
 
-/// The health of all services over a span. All times are in seconds since 1970.
+/// The health of all services over a time range. All times are in seconds since 1970.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct TimelineJson {

@@ -16,10 +16,11 @@ use crate::{
     handlers::nodes::NodeSelector,
 };
 
-/// Approximate batch size for several services. An instance takes 750 bytes. Smaller batches cost
-/// more time, because each batch decodes the records of its packed nodes again.
+/// Approximate number of instances decoded per batch when several services are listed, at 750 bytes
+/// each. Smaller batches are slower, because each batch decodes the records of its nodes again.
 const BATCH_INSTANCES: usize = 16_384;
-/// Batch size for a single service. It can be small, because each node is needed only once.
+/// Number of instances decoded per batch when one service is listed. It can be small, because each
+/// node is then decoded only once.
 const SINGLE_BATCH_INSTANCES: usize = 64;
 
 /// An instance with its node.
@@ -40,7 +41,8 @@ impl Found<'_> {
     }
 }
 
-/// One instance, or all instances of a service on a packed node.
+/// An entry of a batch: one decoded instance, or all instances of a service on a node whose records
+/// are stored packed.
 struct Slot<'a> {
     service: &'a str,
     member: &'a Member,

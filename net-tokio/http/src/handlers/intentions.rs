@@ -106,7 +106,8 @@ pub(crate) async fn exact(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     handle.access().with_book(|acls| show(call, acls.intentions().exact(source, destination)))
 }
 
-/// `GET /v1/connect/intentions/match`: the rules that can decide about connections of a service.
+/// `GET /v1/connect/intentions/match`: the intentions that apply to a service as source or as
+/// destination.
 pub(crate) async fn matching(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let side = match needed(call, "by")? {
         "source" => Side::Source,

@@ -155,7 +155,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Refuses a change after which another datacenter would have no common key with this one.
+/// Refuses a keyring change that would leave another datacenter without a gossip key in common with
+/// this one.
 async fn keep_together(
     handle: &AgentHandle,
     call: &Call<'_>,
@@ -188,7 +189,7 @@ async fn keep_together(
     )))
 }
 
-/// Lets a server of a datacenter run the operation.
+/// Forwards the keyring operation to a server of the given datacenter.
 async fn ask(
     handle: &AgentHandle,
     verb: Verb,

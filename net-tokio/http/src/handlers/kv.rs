@@ -173,7 +173,7 @@ pub(crate) fn expire(ttl: &str) -> Result<Verb, InvalidTtl> {
     }
 }
 
-/// A number in the query string.
+/// Parses the query parameter `name` as a number. `None` if it is absent.
 fn number(call: &Call<'_>, name: &str) -> Result<Option<u64>, ApiError> {
     let Some(text) = call.query.all(name).next() else { return Ok(None) };
     let wrong = |_| ApiError::Body(format!("Invalid value for ?{name}: '{text}'; use a number"));

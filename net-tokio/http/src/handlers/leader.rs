@@ -105,8 +105,9 @@ async fn ask(handle: &AgentHandle, route: &Route, call: &Call<'_>) -> Result<Rep
     Ok(Reply { status, meta, is_filtered, ..reply })
 }
 
-/// The leader of a new secondary datacenter would call a valid token unknown, because it has not
-/// copied any yet. This waits for that copy, or fails with an error after which clients retry.
+/// In a new secondary datacenter, waits until the ACL tokens are first replicated, because the
+/// leader would reject a valid token before that. If they do not arrive, fails with an error after
+/// which clients retry.
 async fn await_first_tokens(handle: &AgentHandle, caller: &Caller) -> Result<(), AccessError> {
     let access = handle.access();
     if !access.is_secondary()

@@ -249,7 +249,7 @@ pub(crate) async fn force(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     Ok(Reply::empty(StatusCode::OK))
 }
 
-/// Removes a failed server from the WAN pool, and leaves its own datacenter alone.
+/// Removes a failed server from the WAN pool only. Its membership in its LAN pool does not change.
 async fn force_in_wan(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     if call.query.has("evict") {
         return Err(ApiError::Exclusive("wan", "evict"));

@@ -179,7 +179,8 @@ pub(crate) async fn checks(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
     Ok(call.reply(&checks.collect::<BTreeMap<_, _>>()))
 }
 
-/// As in Consul, it is an error to remove what does not exist, but only with access control.
+/// Fails if the service or check to deregister is unknown. As in Consul, that is an error only if
+/// ACLs are enabled.
 fn known(handle: &AgentHandle, is_known: bool, what: impl Fn() -> String) -> Result<(), ApiError> {
     if is_known || !handle.access().is_controlled() {
         return Ok(());

@@ -57,8 +57,8 @@ fn check_scraper(call: &Call<'_>) -> Result<(), ApiError> {
     if has_token && call.who().may_scrape() { Ok(()) } else { Err(ApiError::Closed(NO_SCRAPER)) }
 }
 
-/// `GET /v1/prometheus/agents`. Each target has the address at which the client has reached this
-/// agent. Failed members stay, so that their `up` becomes 0.
+/// `GET /v1/prometheus/agents`: one scrape target per member. All targets point at this agent,
+/// which relays the scrapes. Failed members stay listed, so that their metric `up` becomes 0.
 pub(crate) async fn agents(server: &ServerState, call: &Call<'_>) -> Result<Reply, ApiError> {
     check_scraper(call)?;
     let host = call.headers.get(HOST).and_then(|host| host.to_str().ok());

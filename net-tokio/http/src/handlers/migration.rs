@@ -106,8 +106,8 @@ pub(crate) async fn show(server: &ServerState, call: &Call<'_>) -> Result<Reply,
     Ok(call.reply(&shown))
 }
 
-/// The kinds of data loss in the last snapshot. A leader of version 0.5.0 names none, which gives
-/// `other`.
+/// Asks the leader which kinds of Consul's data the migration would lose. A leader of version 0.5.0
+/// cannot name them, so the result is then `other`.
 async fn loss_names(handle: &AgentHandle) -> Vec<String> {
     let names = ask_leader(handle, &Caller::Anybody, |node| ReadLosses { node }).await;
     names.ok().filter(|names| !names.is_empty()).unwrap_or_else(|| vec!["other".into()])
@@ -257,8 +257,9 @@ fn service_details(service: &Value) -> Details {
     ]
 }
 
-/// The nodes and instances that are not critical. Each has what lookups show of it, the status of
-/// its own checks, and further fields. The status matters because `?passing` omits warnings.
+/// Collects a catalog's nodes and instances that are not critical, for comparison. Each entry has
+/// the values that lookups return, the status of its own checks, and further fields. The status
+/// matters because `?passing` omits warnings.
 fn healthy(
     nodes: &Value,
     is_wanted: impl Fn(&Value) -> bool,
@@ -330,7 +331,8 @@ pub(crate) async fn differences_of_hosts(
     compare(handle, consul, &call, is_host).await
 }
 
-/// A line for each difference between the wanted nodes of both catalogs.
+/// Compares the selected nodes in the catalogs of Consul and quorate. Returns a line per
+/// difference.
 async fn compare(
     handle: &AgentHandle,
     consul: ConsulApi<'_>,

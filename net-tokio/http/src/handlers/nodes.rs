@@ -114,8 +114,8 @@ impl<'a> NodeSelector<'a> {
         self.meta.is_empty()
     }
 
-    /// Puts things in the order of their nodes: by name, or with `?near` as in the view, which is
-    /// sorted by distance then. The sort is stable.
+    /// Sorts `all` by node name, or with `?near` by the order of the nodes in `view`, which is then
+    /// sorted by distance. The sort is stable.
     pub(crate) fn sort<T>(&self, view: &View, all: &mut [(&Member, T)]) {
         all.sort_by(|(a, _), (b, _)| order(a.record.name.as_str(), b.record.name.as_str()));
         if self.is_near {

@@ -57,7 +57,7 @@ async fn asked(handle: &AgentHandle, call: &Call<'_>) -> Result<(Prepared, Who),
     Ok((query, who))
 }
 
-/// The greatest number of instances in the answer.
+/// Parses `?limit=`, the maximum number of instances to return.
 fn limit(call: &Call<'_>) -> Result<usize, ApiError> {
     let Some(text) = call.query.get("limit") else { return Ok(usize::MAX) };
     let wrong = |_| ApiError::Parameter(format!("Bad limit: '{text}'; use a number of 0 or more"));
@@ -160,7 +160,8 @@ fn find(view: &View, call: &Call<'_>, query: &Prepared, who: &Who) -> Result<Rep
     let nodes = LazyList(found.iter().zip(&own).map(|((member, instance), node_checks)| {
         ServiceEntry::new(view, call, Found { member, instance, node_checks })
     }));
-    // Enforce the size limit. On the event loop, the budget is far smaller anyway.
+    // Serialize the instances once only to enforce `MAX_NODES_BYTES`. On the event loop that is
+    // unnecessary, because replies there have a far smaller limit.
     if !call.budget.is_on_event_loop() {
         to_json(&nodes, Layout::Compact, MAX_NODES_BYTES)?;
     }

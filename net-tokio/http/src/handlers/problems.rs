@@ -35,14 +35,14 @@ use crate::{
     responses::{Event, Kind, Problem, Reason},
 };
 
-/// Longest reason, in characters.
+/// Maximum length of the text that explains a problem, in characters.
 const MAX_REASON_CHARS: usize = 100;
 /// For how long a service is listed after its last host has left. The entry expires because the
 /// removal may be intended.
 const RECENT_SECONDS: u64 = 3600;
 /// Highest value of `?limit=`.
 const MAX_LIMIT: usize = 10_000;
-/// Checks whose output ends with the reason, after a colon.
+/// The types of checks whose output ends with the cause of a failure, after a colon.
 const NETWORK_CHECK_TYPES: [&str; 5] = ["grpc", "h2ping", "http", "tcp", "udp"];
 
 /// Why something is not healthy.
@@ -92,7 +92,8 @@ impl Cause {
     fn of_own(past: &History, instance: &Instance) -> Vec<Self> {
         let mut all: Vec<Self> =
             instance.checks().iter().filter_map(|check| Self::of_check(check)).collect();
-        // If the host was down just before the check failed, the outage began with the host's.
+        // If the host was down just before the check failed, date the outage from the host's
+        // failure.
         for cause in all.iter_mut().filter(|cause| cause.status == CheckStatus::Critical) {
             let away = past.away_before(instance.node, cause.since);
             if let Some(at) = away.filter(|at| *at < cause.since) {
@@ -107,8 +108,8 @@ impl Cause {
         let mut all = Self::of_own(past, instance);
         let of_node = view.by_id(instance.node).map(|m| (m, Self::of_node(view, past, m)));
         match of_node {
-            // A dead node's check results are outdated, so report the node instead. Keep their time
-            // if the instance failed before the node.
+            // A dead node's check results are outdated, so report the node's failure instead. If a
+            // check failed earlier than the node, date the problem from that check.
             Some((m, mut causes)) if !m.is_passing() => {
                 let own = all.iter().filter(|cause| cause.status == CheckStatus::Critical);
                 let first = own.map(|cause| cause.since).min().unwrap_or(u64::MAX);
@@ -123,7 +124,7 @@ impl Cause {
     }
 }
 
-/// What a check says, in a few words.
+/// Shortens a check's output, or its notes during maintenance, to a few words.
 fn reason(check: &CheckRecord, id: &str, is_maintenance: bool) -> String {
     let text = if is_maintenance { &check.notes } else { &check.output };
     let mut line = gist(text);
@@ -377,7 +378,8 @@ impl VisibleCatalog<'_> {
         all.collect()
     }
 
-    /// Says how much the caller may see, if that is not everything.
+    /// If ACLs hide part of the catalog, returns an entry that says how many services and nodes the
+    /// caller can read.
     fn hidden(&self) -> Option<Problem> {
         let Self { view, call, .. } = *self;
         if !call.who().is_controlled() {
@@ -404,7 +406,8 @@ impl VisibleCatalog<'_> {
     }
 }
 
-/// Why the other problems may be missing or wrong. `None`: this agent trusts its view.
+/// Reports that this agent may be cut off from the cluster, so that its list of problems is
+/// unreliable. `None` if it has contact.
 fn lack_of_contact(view: &View, past: &History) -> Option<Cause> {
     let lonely = lonely(view, past);
     let Some((time, why)) = view.doubt().zip(view.explain_doubt()) else { return lonely };

@@ -35,8 +35,8 @@ fn servers(view: &View, answer: Answer) -> Vec<Server> {
     let leader = view.lead().map(|(id, _)| id);
     let json = |(_, s): &(u64, store::state::Server)| {
         let member = view.by_id(s.node);
-        // A voter's ID is no member's if its server has lost its data directory. Fall back to the
-        // voter's address from the bootstrap.
+        // A server that has lost its data directory has a new node ID, so no member matches its
+        // Raft ID. Fall back to the address that the voter had at bootstrap.
         let first = || view.bootstrap().quorum.as_ref()?.voters.iter().find(|v| v.id == s.node);
         let address =
             member.and_then(View::server_addr).or_else(|| first().map(|v| view.voter_addr(v)));
@@ -165,7 +165,8 @@ pub(crate) async fn transfer(handle: &AgentHandle, call: &Call<'_>) -> Result<Re
     Ok(Reply::text(Content::Json, body))
 }
 
-/// `PUT /v1/operator/raft/recover`: this server continues without the others.
+/// `PUT /v1/operator/raft/recover`: after the quorum is lost, lets this server continue as the only
+/// voter.
 pub(crate) async fn recover(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     if handle.view().lead().is_some() {
         let why =

@@ -71,8 +71,9 @@ fn check_node(node: &NodeRecord, needs_address: bool) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The records that a registration writes: a node without an agent, a service and checks of it.
-/// `exists` tells whether the node has the service with this ID. An empty ID stands for the node.
+/// The catalog records to write for an external node: the node, its service and its checks.
+/// `exists` tells whether the node has the service with a given ID, or for an empty ID whether the
+/// node exists.
 pub(crate) fn records(
     r: Registration,
     exists: impl Fn(&str) -> bool,
@@ -80,7 +81,7 @@ pub(crate) fn records(
     let name = r.node.name.clone();
     let mut records = Vec::new();
     let mut new_service = None;
-    // As in Consul, a node without an address can appear with its first service or check.
+    // As in Consul, `SkipNodeUpdate` still creates a missing node, which then needs no address.
     if !r.skip_node || !exists("") {
         check_node(&r.node, !r.skip_node && !r.is_address_optional)?;
         records.push((node_key(&name).map_err(invalid)?, r.node.encode().map_err(invalid)?));
@@ -166,7 +167,8 @@ fn records_for_agent(
     Ok(records)
 }
 
-/// Whether others may change the tags of a service.
+/// Whether the catalog registration `new` may change the tags of an agent's service `old`
+/// (`EnableTagOverride`).
 fn has_free_tags(old: &ServiceRecord, new: &ServiceRecord) -> bool {
     old.enable_tag_override && names::same(&old.name, &new.name)
 }
@@ -363,7 +365,8 @@ fn renamed<'a>(view: &'a View, r: &Registration) -> Vec<&'a Member> {
     if known.is_some_and(is_kept) { Vec::new() } else { holders }
 }
 
-/// What a permitted deregistration writes, and the failed agent that it removes.
+/// Plans a deregistration that has passed its ACL check. Returns the records to write, and the
+/// member to force-leave if the request removes the whole node of a failed agent.
 pub(crate) fn deletions<'a>(
     view: &'a View,
     r: &Registration,
@@ -405,7 +408,8 @@ fn removals(view: &View, m: &Member, r: &Registration) -> Result<Vec<Entry>, Api
         } else if view.temporary.contains_key(&target) {
             writes.push((temporary_key(&target).map_err(invalid)?, None));
         } else if r.service_id.is_empty() || target.1.kind == RecordKind::SERVICE {
-            // The checks of a removed service need no request, because the agent removes them too.
+            // Ask the owning agent to remove the record. It removes a service's checks with the
+            // service, so those need no request of their own.
             writes.extend(ask_to_remove(m, target.1).map(|(key, body)| (key, Some(body))));
         }
     }
@@ -415,7 +419,8 @@ fn removals(view: &View, m: &Member, r: &Registration) -> Result<Vec<Entry>, Api
     Ok(writes)
 }
 
-/// Writes what `decide` returns.
+/// Calls `decide` with the current view, commits the catalog entries that it returns, and returns
+/// its second value.
 async fn write<T>(
     handle: &AgentHandle,
     call: &Call<'_>,

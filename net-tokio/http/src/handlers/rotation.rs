@@ -16,17 +16,21 @@ use super::{
 };
 use crate::{call::Call, error::ApiError, reply::Reply};
 
-/// Time for members that restart. Their services would leave DNS while they lack the key.
+/// How long a rotation waits for restarting members to return. If they missed the new key, their
+/// services would drop out of DNS until they had it.
 const RESTART_WAIT: Duration = Duration::from_secs(12);
-/// Time for the rotations that are ahead of this one, and again for evictions that disturb it.
+/// Longest wait for other key rotations to finish. The same limit then applies to this rotation's
+/// own attempts.
 const TURN_WAIT: Duration = Duration::from_secs(240);
-/// Time between two requests for the lease, and between two attempts.
+/// Time between two requests for the leader's rotation lease, and between two attempts to rotate.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// An attempt fails if a member comes or goes meanwhile, as an evicted host or its clone may.
+/// How often a failed rotation is retried. An attempt can fail just because a member joins or
+/// leaves meanwhile, as an evicted host or its clone may.
 const MAX_RETRIES: u32 = 2;
 
-/// Refuses to lock out a failed member. An enrolled host fetches the key when it is back, but that
-/// needs a leader, who may need its vote.
+/// Fails if a new gossip key could lock out a member that is down or unreachable. An enrolled host
+/// fetches the key from the leader when it returns, so in such a cluster only voters count: without
+/// them there may be no leader.
 fn check_members(handle: &AgentHandle) -> Result<(), ApiError> {
     let (view, is_enrolled) = (handle.view(), handle.store().is_enrolled());
     let voters = view.voters();
@@ -90,7 +94,7 @@ async fn await_evicted(
     Ok(has_waited)
 }
 
-/// Waits for members that restart, and then checks all.
+/// Waits for restarting members to return, and then fails if a new key would lock out any member.
 async fn await_members(handle: &AgentHandle) -> Result<(), ApiError> {
     let end = Instant::now() + RESTART_WAIT;
     let is_restarting = |m: &Member| m.status == Status::Failed && m.is_passing();
@@ -121,8 +125,8 @@ fn keys(pools: &[Value], field: &str) -> BTreeSet<String> {
     lists.flat_map(|list| list.keys().cloned()).collect()
 }
 
-/// Installs a new key, uses it, and removes the others. Returns it, unless an evicted host has been
-/// a member meanwhile, and so may have it.
+/// Installs a new gossip key, makes it the primary key, and removes the others. Returns the new
+/// key, or `None` if an evicted host was a member meanwhile and so may know it.
 async fn attempt(
     handle: &AgentHandle,
     call: &Call<'_>,
@@ -133,7 +137,7 @@ async fn attempt(
     let new = STANDARD.encode(new);
     let pools = step(handle, call, Verb::List, "").await?;
     let (all, primary) = (keys(&pools, "Keys"), keys(&pools, "PrimaryKeys"));
-    // Failed rotations would fill the keyrings.
+    // Remove unused keys first, or the leftovers of failed rotations would fill the keyrings.
     let unused = all.difference(&primary).map(|key| (Verb::Remove, key));
     let change = [(Verb::Install, &new), (Verb::Use, &new)];
     for (verb, key) in unused.chain(change).chain(primary.iter().map(|key| (Verb::Remove, key))) {
@@ -145,7 +149,7 @@ async fn attempt(
     Ok(Some(new))
 }
 
-/// Makes attempts until one succeeds, and returns its key.
+/// Retries the rotation until it succeeds or a limit is reached. Returns the new gossip key.
 async fn replace_keys(handle: &AgentHandle, call: &Call<'_>) -> Result<String, ApiError> {
     let (end, mut failures, mut ids) = (Instant::now() + TURN_WAIT, 0, BTreeSet::new());
     while Instant::now() < end {
@@ -164,20 +168,23 @@ async fn replace_keys(handle: &AgentHandle, call: &Call<'_>) -> Result<String, A
     ))
 }
 
-/// Takes or renews the lease. Returns `false` if another rotation has it.
+/// Takes or renews the leader's lease that allows one rotation at a time. Returns `false` if
+/// another rotation holds it.
 async fn hold(handle: &AgentHandle, call: &Call<'_>, holder: u64) -> Result<bool, ApiError> {
     match handle.store().run(call.caller, HoldRotation { holder }).await? {
-        // A leader of version 0.5.0 has no lease.
+        // A leader of version 0.5.0 does not know the lease, so go ahead without it.
         Err(Refusal::Unsupported(_)) => Ok(true),
         answer => answer.map_err(|e| ApiError::Keyring(e.to_string())),
     }
 }
 
-/// Replaces the keys when no other rotation runs. Scripts evict several hosts at once.
+/// Replaces the gossip keys while holding the rotation lease. Rotations could otherwise overlap,
+/// because scripts evict several hosts in parallel.
 async fn replace_keys_alone(handle: &AgentHandle, call: &Call<'_>) -> Result<String, ApiError> {
     let busy = || ApiError::Keyring("another rotation of the gossip key runs; repeat this".into());
     let (holder, end) = (random::u64().map_err(ApiError::internal)?, Instant::now() + TURN_WAIT);
-    // Without a leader, this names the cause.
+    // Without a leader, taking the lease would fail. Check the members first, because that error
+    // names the failed servers.
     if handle.view().lead().is_none() {
         check_members(handle)?;
     }
@@ -189,7 +196,8 @@ async fn replace_keys_alone(handle: &AgentHandle, call: &Call<'_>) -> Result<Str
     }
     let renewal = async {
         sleep(POLL_INTERVAL).await;
-        // The lease outlasts an election.
+        // Keep going if a renewal fails with an error, because the lease outlasts a leader
+        // election.
         while hold(handle, call, holder).await.unwrap_or(true) {
             sleep(POLL_INTERVAL).await;
         }
@@ -198,7 +206,7 @@ async fn replace_keys_alone(handle: &AgentHandle, call: &Call<'_>) -> Result<Str
         replaced = replace_keys(handle, call) => replaced,
         () = renewal => Err(busy()),
     };
-    // Otherwise it expires.
+    // Ignore a failure to release the lease, because it also expires by itself.
     let _ = handle.store().run(call.caller, ReleaseRotation { holder }).await;
     replaced
 }

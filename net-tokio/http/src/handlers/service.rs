@@ -46,7 +46,7 @@ impl AddressJson {
     }
 }
 
-/// Pairs as a JSON object.
+/// Key-value pairs that are serialized as a JSON object.
 #[derive(Debug)]
 struct Pairs(Vec<(String, String)>);
 
@@ -227,7 +227,7 @@ pub(crate) fn names(view: &View, _: &AgentInfo, call: &Call<'_>) -> Reply {
     let nodes = NodeSelector::new(call);
     let instances = view.services.instance_count();
     if nodes.are_all() && call.filter.is_none() {
-        // The work grows with the instances, because each can have different tags.
+        // Estimate the work from the number of instances, because each can add different tags.
         call.affords(instances / LOOKUP);
         let all = view.services.listings().take_while(|_| call.spend(2 * LOOKUP));
         let all = all.filter(|s| call.sees_service(s.name()));

@@ -27,7 +27,7 @@ use crate::{
     reply::{LazyList, Reply},
 };
 
-/// Lock delays below this number are seconds, and others nanoseconds.
+/// A numeric `LockDelay` below this value is read as seconds, and any other as nanoseconds.
 const SECONDS_BELOW: u64 = 1000;
 /// Maximum number of health checks of a session. The leader watches each of them.
 const MAX_CHECKS: usize = 1024;

@@ -47,9 +47,9 @@ use crate::{
 
 /// Maximum number of parts of a snapshot that are queued in a channel.
 pub(crate) const MAX_QUEUED_PARTS: usize = 4;
-/// Size of the parts that are sent.
+/// Size of the chunks in which a snapshot is streamed to the client.
 const PART_BYTES: usize = 64 << 10;
-/// Maximum size of an error message.
+/// Maximum size of the message that another agent returns for a forwarded snapshot request.
 const MAX_ERROR_BYTES: usize = 64 << 10;
 
 /// A writer that sends its bytes to a channel.
@@ -204,8 +204,8 @@ async fn replace(
     writer::replace(&handle, changes).await.map(|()| notes).map_err(|e| failed(e.to_string()))
 }
 
-/// Fails if services in Consul's snapshot may trust a header with the caller's identity, which a
-/// caller could forge under quorate. `-accept` overrides the error.
+/// Fails if services in Consul's snapshot may trust an HTTP header that names their mesh client,
+/// because clients could forge that header under quorate. `-accept` overrides the error.
 ///
 /// Only a cluster that replaces Consul is refused: one with a host of Consul, or a proxy for one of
 /// its services. Any other cluster, such as one for a rehearsal, is restored, and holds back the
@@ -302,7 +302,8 @@ async fn write(
         if is_last && let Some((to_scan, opens)) = scan.take() {
             // Closing the channel ends the scan.
             drop(to_scan);
-            // A snapshot without ACLs must not open a cluster that has them.
+            // If the snapshot has no ACLs, keep the cluster's, or the restore would give everybody
+            // access.
             if opens.await.unwrap_or(true) {
                 flag = KEEPS_ACLS;
             }
@@ -335,7 +336,7 @@ async fn write(
     written
 }
 
-/// Lets another datacenter answer a request, which may be for a snapshot.
+/// Forwards a request to another datacenter. A snapshot is streamed if that datacenter supports it.
 pub(crate) async fn pass(
     handle: &AgentHandle,
     caller: &Caller,

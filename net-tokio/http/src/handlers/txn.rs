@@ -37,7 +37,8 @@ use error::InvalidOp;
 
 /// Maximum number of operations.
 const MAX_OPS: usize = 128;
-/// Maximum number of attempts while others create and delete keys that `get-or-empty` reads.
+/// Maximum number of attempts at a transaction. It is retried when a `get-or-empty` has guessed
+/// wrongly whether its key exists, which concurrent writes can cause repeatedly.
 const MAX_ATTEMPTS: usize = 16;
 
 /// The operations that change a key.
@@ -209,7 +210,7 @@ struct Transaction {
     meta: Option<ReadMeta>,
 }
 
-/// Reads the body.
+/// Parses the request body of `/v1/txn` into its operations.
 fn transaction(body: &[u8]) -> Result<Transaction, ApiError> {
     let failed = |e: BodyError| ApiError::Body(format!("Failed to parse body: {e}"));
     let value = reader::json(body).map_err(failed)?;
@@ -222,7 +223,8 @@ fn transaction(body: &[u8]) -> Result<Transaction, ApiError> {
     let mut all = Transaction::default();
     for (value, place) in list.into_iter().zip(0..) {
         let object = Field { name: "an operation", value }.object().map_err(failed)?;
-        // Go's clients send null for each kind of operation that they do not mean.
+        // Skip null fields, which Go clients send for the kinds of operation that an entry does not
+        // use.
         for (kind, value) in object.into_iter().filter(|(_, value)| !value.is_null()) {
             all.add(place, &kind, value).map_err(failed)?;
         }

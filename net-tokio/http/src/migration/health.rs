@@ -36,7 +36,8 @@ const LOOKS_WITHOUT_CONSUL: usize = 20;
 const MAX_FORGOTTEN: usize = 16;
 
 impl Bridge {
-    /// Keeps the notices about Consul up to date. Returns when it is gone after the handover.
+    /// Keeps the `doctor` notices about Consul up to date. Returns once Consul is gone after the
+    /// handover.
     #[doc(hidden)]
     pub async fn watch_health(&self, handle: &AgentHandle) {
         let mut held = Vec::new();
@@ -117,7 +118,8 @@ impl Bridge {
         found
     }
 
-    /// After the handover: whether Consul still runs on this host, or its ports are kept for it.
+    /// After the handover, returns a notice if Consul still runs on this host, or if its ports are
+    /// still reserved for it.
     async fn examine_leftover(&self) -> Option<Notice> {
         let has_port = self.leads_to_quorate(&self.url).await == Some(false);
         let id = match &self.redirect {
@@ -142,7 +144,8 @@ fn trouble(health: &Value) -> Option<String> {
     let tolerance = &health["FailureTolerance"];
     match health["Healthy"] == true {
         false => Some(format!("failing servers: {failing}; {tolerance} more may fail")),
-        // Consul reports two servers as healthy once Autopilot has removed a dead third one.
+        // Warn although Consul reports itself healthy: it does so with two servers once Autopilot
+        // has removed a dead third one.
         true if servers.len() == 2 => Some("only two servers are left; none may fail".into()),
         true => None,
     }

@@ -45,21 +45,24 @@ use crate::{
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time between two polls of Consul's indexes.
 const CONSUL_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Changes of the catalog cause a snapshot at most this often. Large snapshots are rarer: the pause
-/// is this many times as long as the last one took.
+/// Changes of Consul's catalog are copied with a snapshot at most this often. After a slow
+/// snapshot, the interval is `CATALOG_PAUSE_FACTOR` times its duration.
 const CATALOG_INTERVAL: Duration = Duration::from_secs(30);
 const CATALOG_PAUSE_FACTOR: u32 = 20;
-/// Time before the handover seals Consul's data, in which agents can report unfinished writes.
+/// How long the handover waits before it takes Consul's final snapshot, so that agents can report
+/// writes that Consul is still working on.
 const DRAIN_TIME: Duration = Duration::from_millis(300);
-/// A difference between the catalogs counts if this many comparisons show it.
+/// A difference between the catalogs of Consul and quorate stops the handover only if this many
+/// comparisons in a row show it.
 const COMPARISONS: usize = 4;
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_TIMEOUT: Duration = Duration::from_secs(3);
-/// Number of changed tokens above which a snapshot is taken instead.
+/// If more tokens than this have changed in Consul, they are copied with a snapshot instead of one
+/// request each.
 const MAX_TOKEN_READS: usize = 500;
 const OPS_PER_COMMAND: usize = 32;
-/// Consul's lists in which a change requires a new snapshot. One kind of config entry is enough,
-/// because all kinds share an index.
+/// The paths of Consul's lists whose changes can be copied only with a new snapshot. Watching one
+/// kind of config entry is enough, because all kinds share an index.
 const COPIED: [&str; 8] = [
     "acl/policies",
     "acl/roles",
@@ -223,7 +226,8 @@ impl<'a> Attempt<'a> {
         Ok(())
     }
 
-    /// Records why a copy has failed.
+    /// Stores why copying from Consul has failed, and logs the error unless it equals `logged`, the
+    /// previous one.
     async fn report(&mut self, cause: &MigrationError, logged: &mut String) {
         let mut error = cause.to_string();
         if let MigrationError::Refused { status: StatusCode::FORBIDDEN, .. } = cause {
@@ -243,7 +247,8 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Deletes and sets some of the cluster's own entries.
+    /// Deletes the keys `gone` and writes `new` among the store's internal entries, such as ACL
+    /// records.
     async fn change(&self, gone: Vec<Key>, new: Entries) -> Result<(), MigrationError> {
         let gone = gone.into_iter().map(|key| Op { key, verb: Verb::Delete });
         let new = new.into_iter().map(|(key, value)| Op { key, verb: Verb::Set(value, 0) });
@@ -291,7 +296,8 @@ impl<'a> Attempt<'a> {
             }
             last => {
                 let nodes = consul.last_index(&["catalog/nodes"]).await?;
-                // Changing the record gives this snapshot its own fence: the record's new index.
+                // Save the migration's record to give it a new index. The snapshot carries that
+                // index as a fence, which tells it from the snapshots of earlier attempts.
                 self.migration.begun += 1;
                 self.save().await?;
                 let (commit, _) = self.stage(false, &mut memory.records).await?;
@@ -310,7 +316,8 @@ impl<'a> Attempt<'a> {
         self.save().await
     }
 
-    /// Whether it is time for a snapshot, because external nodes, hosts or losses may have changed.
+    /// Whether a new snapshot of Consul is due, because its external nodes, its hosts, or the data
+    /// that the migration would lose may have changed.
     async fn needs_catalog(&self, last: &LastCopy) -> Result<bool, MigrationError> {
         if self.migration.progress.has_losses {
             // Read the store again: a request for a snapshot may have arrived after `self.entries`
@@ -388,8 +395,8 @@ impl<'a> Attempt<'a> {
         self.migration.progress.phase = Phase::Forwarding;
         self.migration.handover_timeout_ms = None;
         self.migration.handover_error.clone_from(&error);
-        // This fails if an agent has delayed the handover, if it was committed after all, or if
-        // another leader goes on with it.
+        // Saving the abort fails if the record has changed: an agent has delayed the handover, the
+        // handover was committed after all, or another leader continues it.
         if self.save().await.is_ok() {
             memory.handover_end = None;
             tracing::warn!(error, "migration: handover aborted: {error}");
@@ -494,7 +501,8 @@ impl<'a> Attempt<'a> {
         cache: &mut RecordCache,
     ) -> Result<(Command, BTreeSet<&'static str>), MigrationError> {
         let notes = self.copy_logins(cache).await?;
-        // Remember the external nodes, to detect concurrent writes. The handover allows none.
+        // Remember the external nodes, so that the snapshot does not undo writes that happen
+        // meanwhile. During the handover there are no such writes.
         let before = (!is_handover).then(|| external::export(&self.handle.view()));
         let fence = Some(Fence { index: self.index, is_handover });
         let (parts, unpacked) = thread::channel::<(Bytes, bool)>(MAX_QUEUED_PARTS);

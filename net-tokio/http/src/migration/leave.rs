@@ -31,7 +31,7 @@ impl Bridge {
         }
     }
 
-    /// Lets Consul leave, if it runs.
+    /// Passes a leave request on to the local Consul agent, if that is running.
     pub(crate) async fn leave(
         &self,
         handle: &AgentHandle,

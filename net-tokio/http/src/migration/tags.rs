@@ -31,12 +31,13 @@ struct Difference {
 
 #[derive(Default)]
 pub(super) struct Copier {
-    /// The index of Consul's services and the instances here, at the last comparison.
+    /// What the last comparison was based on: Consul's index of its services, and quorate's
+    /// instances.
     compared: (u64, Instances),
     differences: BTreeSet<Difference>,
 }
 
-/// The instances of agents whose tags can be overridden.
+/// The service instances with `EnableTagOverride` on nodes that run an agent.
 fn overridable(view: &View) -> Instances {
     let mut all = Instances::new();
     for m in view.members() {

@@ -131,7 +131,8 @@ impl Connection {
 /// A guard that counts a request as open until the guard is dropped.
 struct OpenRequest {
     connection: Arc<Connection>,
-    /// `None`: too many requests are open, so this one is refused.
+    /// This request's slot in the limit of open HTTP/2 requests. With `None`, the request is
+    /// refused.
     permit: Option<Permit>,
 }
 

@@ -65,7 +65,7 @@ async fn a_wrong_filter_is_an_error_even_if_there_are_no_results() {
     assert_eq!(rig.get("/v1/catalog/datacenters?filter=Nope==1").await, r#"["dc1"]"#);
 }
 
-/// Whether the JSON contains all fields, with the right types.
+/// Asserts that the JSON `element` has all of `fields`, with the right types.
 fn check(path: &str, element: &Value, fields: &[Field]) {
     for Field(name, kind) in fields {
         let Some(value) = element.get(name) else {

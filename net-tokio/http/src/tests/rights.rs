@@ -26,8 +26,8 @@ const NODE: &str = "agent-one";
 /// The address of this agent. No interface has it, as behind NAT.
 const NODE_IP: &str = "192.0.2.10";
 
-/// ACLs with tokens whose secrets are their names. `web` and the hosts may write the service `web`.
-/// `one` is the host of this agent.
+/// ACLs in which each token's secret is its name. The token `web` and the host tokens may write the
+/// service `web`. `one` is the token of this agent's host.
 fn acls() -> AclState {
     let mut acls = AclState::new("dc1");
     let mut set = |key: String, value: Value| acls.set(&key, value.to_string().as_bytes());

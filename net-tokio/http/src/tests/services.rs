@@ -325,7 +325,8 @@ async fn a_total_outage_is_the_first_of_many_problems() {
     assert_eq!(all.len(), 153);
 }
 
-/// The node of `w4` has been silent for a minute. It has the only `db`, and the only tag `far`.
+/// A rig in which the node of `w4` has been unreachable for a minute. That node has the only
+/// instance of `db`, and the only instance with the tag `far`.
 fn in_doubt() -> Rig {
     let rig = with_services();
     let mut view = View::clone(&rig.view.load());

@@ -14,25 +14,25 @@ use crate::envoy::message::{
     TcpProxyAdditions, Thresholds, TlsParameters, TransportSocket, Typed, Validation, merged,
 };
 
-/// The secret with the key and the certificate of the service.
+/// The name of the Envoy secret with the service's key and certificate.
 pub(super) const LEAF_SECRET: &str = "certificate";
-/// The secret with the certificates of the CAs.
+/// The name of the Envoy secret with the CA certificates.
 pub(super) const CA_SECRET: &str = "authorities";
 /// The secret with the CA certificates, and the names of the clients that intentions allow.
 pub(super) const CLIENTS_SECRET: &str = "clients";
-/// Number of connections of a cluster without a limit. Envoy's default is 1,024.
+/// The connection limit that stands for "unlimited". Without a value, Envoy would allow only 1,024.
 pub(super) const UNLIMITED_CONNECTIONS: u32 = 1_000_000;
 /// Number of instances that are tried for one connection.
 const MAX_CONNECT_ATTEMPTS: u32 = 5;
-/// Values of enumerations: the version of the API, a cluster with a host name, the type of a name
-/// in a certificate, and versions of TLS.
+/// Values of Envoy's enums: the API version, the discovery type of a cluster with a host name, the
+/// SAN type, and TLS versions.
 const V3: i32 = 2;
 const STRICT_DNS: i32 = 1;
 const URI: i32 = 3;
 const TLS_1_2: i32 = 3;
 const TLS_1_3: i32 = 4;
 
-/// Says that a resource comes on the same stream.
+/// The config source that tells Envoy to fetch a resource over its existing xDS stream (ADS).
 pub(super) fn ads() -> Option<ConfigSource> {
     Some(ConfigSource { ads: Some(Empty {}), resource_api_version: V3 })
 }
@@ -41,7 +41,8 @@ fn address((host, port): &plan::Address) -> Option<Address> {
     Some(if *port == 0 {
         Address { socket_address: None, pipe: Some(Pipe { path: host.clone(), mode: 0 }) }
     } else {
-        // Envoy does not look names up for listeners.
+        // Translate these names to IP addresses, because Envoy does not resolve a listener's
+        // address.
         let address = match host.as_str() {
             "" => "0.0.0.0",
             "localhost" => "127.0.0.1",
@@ -52,7 +53,7 @@ fn address((host, port): &plan::Address) -> Option<Address> {
     })
 }
 
-/// An endpoint of a cluster. `selectors`: the instances to ask for there.
+/// An endpoint of a cluster. If it is a host proxy, `selectors` names the instances to ask it for.
 pub(super) fn endpoint(
     at: &plan::Address,
     weight: u32,
@@ -69,7 +70,8 @@ pub(super) fn endpoint(
     }
 }
 
-/// What links an endpoint to the transport that offers these selectors.
+/// The metadata by which Envoy matches an endpoint to the TLS settings that offer these instance
+/// selectors in ALPN.
 pub(super) fn label(selectors: &[String]) -> Struct {
     let value = StructValue { string_value: selectors.join(",") };
     Struct { fields: [("instances".into(), value)].into() }
@@ -81,7 +83,8 @@ pub(super) fn assignment(name: &str, all: impl Iterator<Item = LbEndpoint>) -> A
     Assignment { cluster_name: name.to_owned(), endpoints }
 }
 
-/// A cluster without instances. `most`: the limit of its connections, or 0.
+/// An Envoy cluster without endpoints. `patience_ms` is its connect timeout, and `most` its
+/// connection limit, or 0 for none.
 pub(super) fn cluster(name: &str, patience_ms: u32, most: u32) -> Cluster {
     let connect_timeout = (patience_ms > 0).then(|| Duration {
         seconds: i64::from(patience_ms / 1000),
@@ -94,7 +97,7 @@ pub(super) fn cluster(name: &str, patience_ms: u32, most: u32) -> Cluster {
     Cluster { name: name.to_owned(), connect_timeout, circuit_breakers, ..Cluster::default() }
 }
 
-/// The cluster of a port of the own service.
+/// An Envoy cluster that leads to the address `at` of the service behind this proxy.
 pub(super) fn local(name: &str, at: &plan::Address, patience_ms: u32, most: u32) -> Cluster {
     let is_ip = at.0 == "localhost" || at.0.parse::<IpAddr>().is_ok();
     let is_name = at.1 != 0 && !is_ip;
@@ -117,7 +120,8 @@ pub(super) fn dual_stack(sidecar: &plan::Sidecar, at: &plan::Address) -> Vec<pla
     if is_free { vec![at.clone(), ("0.0.0.0".into(), at.1)] } else { vec![at.clone()] }
 }
 
-/// A listener. Its name contains its address, which Envoy cannot always change.
+/// An Envoy listener. Its name contains its address, so that a new address makes a new listener:
+/// Envoy cannot always move an existing one.
 pub(super) fn listener(kind: &str, at: &plan::Address, chain: FilterChain) -> Listener {
     Listener {
         name: format!("{kind}:{}", plan::join(&at.0, at.1)),
@@ -127,13 +131,13 @@ pub(super) fn listener(kind: &str, at: &plan::Address, chain: FilterChain) -> Li
     }
 }
 
-/// A filter with its settings inside. Their type says what it does.
+/// A network filter with inline `settings`. Envoy picks the filter's implementation by their type.
 pub(super) fn filter<T: Typed>(settings: &T) -> Filter {
     let name = T::URL.rsplit('.').next().unwrap_or_default().to_owned();
     Filter { name, typed_config: Some(settings.any()), config_discovery: None }
 }
 
-/// Passes bytes to a cluster, however long a connection is idle.
+/// A TCP proxy filter that forwards connections to `cluster`, without an idle timeout.
 pub(super) fn tcp_proxy(cluster: &str, stat_prefix: &str, settings: &Value) -> Filter {
     let proxy = TcpProxy {
         stat_prefix: stat_prefix.to_owned(),
@@ -156,7 +160,8 @@ pub(super) fn validation(trusted_ca: Option<DataSource>, names: Vec<StringMatche
     Validation { trusted_ca, match_typed_subject_alt_names: names.collect() }
 }
 
-/// TLS in which the secret `trusted` validates the other side. Envoy adds `names` to its matchers.
+/// TLS settings that verify the peer with the Envoy secret named `trusted`. Envoy adds `names` to
+/// that secret's SAN matchers.
 pub(super) fn tls_with(trusted: &str, names: Vec<StringMatcher>) -> Option<CommonTls> {
     let secret = |name: &str| SecretSource { name: name.to_owned(), sds_config: ads() };
     Some(CommonTls {
@@ -178,8 +183,8 @@ pub(super) fn transport(context: &impl Typed) -> Option<TransportSocket> {
     Some(TransportSocket { name: "tls".into(), typed_config: Some(context.any()) })
 }
 
-/// Matches the name of every service. Certificates for hosts have no such name, and one with
-/// more slashes could end like that of another service.
+/// Matches the SPIFFE URI of any service. Certificates of hosts have no such URI. Extra slashes are
+/// refused, because they could make a URI end like that of another service.
 pub(super) fn any_service() -> StringMatcher {
     matching("spiffe://[^/]+/ns/[^/]+/dc/[^/]+/svc/[^/]+".into())
 }
@@ -189,7 +194,7 @@ pub(super) fn matching(regex: String) -> StringMatcher {
     StringMatcher { safe_regex: Some(Regex { regex }), ..StringMatcher::default() }
 }
 
-/// The filter that lets in whom the rules allow, from any datacenter.
+/// The RBAC filter that admits the services which the intentions allow, from any datacenter.
 pub(super) fn rules(rules: &Rules) -> RbacFilter {
     let named = |matcher| Principal {
         authenticated: Some(Authenticated { principal_name: Some(matcher) }),
@@ -210,6 +215,7 @@ pub(super) fn rules(rules: &Rules) -> RbacFilter {
     let policy = Policy { permissions: vec![Permission { any: true }], principals };
     let policy = Some(policy).filter(|policy| !policy.principals.is_empty());
     let policies = policy.map(|policy| ("intentions".to_owned(), policy)).into_iter().collect();
-    // Without policies, nobody may connect. With `rules: None`, everybody could.
+    // Always set `rules`: with no policies Envoy denies all, but with `rules: None` it would allow
+    // all.
     RbacFilter { rules: Some(Rbac { policies }), stat_prefix: "connect_authz".into() }
 }

@@ -68,8 +68,8 @@ fn sidecar(setup: &mut Setup) -> &mut Sidecar {
     setup.sidecars.get_mut(ID).unwrap()
 }
 
-/// If this fails, an upgrade of the agent would end all connections through Envoy. Adding a filter
-/// chain ends none.
+/// Envoy drains a listener that changes, so if this test fails, an upgrade of the agent would end
+/// all connections through Envoy. Adding a filter chain is safe.
 #[test]
 #[cfg(target_os = "linux")]
 fn listeners_are_those_of_earlier_versions() {
@@ -181,7 +181,7 @@ fn a_cluster_accepts_only_its_service() {
     }
 }
 
-/// Decides as Envoy's reference says.
+/// Whether an RBAC principal matches the certificate URI `name`, by the rules in Envoy's reference.
 fn admits(principal: &Principal, name: &str) -> bool {
     match principal {
         Principal { and_ids: Some(all), .. } => all.ids.iter().all(|one| admits(one, name)),
@@ -208,7 +208,7 @@ fn the_filter_decides_as_the_rules() {
         let named = [("web", bits % 3), ("shop", bits / 3 % 3)].into_iter();
         let sources = named.filter(|(_, n)| *n < 2).map(|(name, n)| (name.to_owned(), n == 1));
         let rules = Rules { sources: sources.collect(), default: bits >= 9 };
-        // Without this message, Envoy lets everybody in.
+        // `rules` must be present after decoding, because without it Envoy admits everybody.
         let filter = RbacFilter::decode(parts::rules(&rules).any().value).unwrap().rules.unwrap();
         assert!(filter.policies.values().all(|policy| !policy.principals.is_empty()));
         let principals: Vec<_> = filter.policies.values().flat_map(|p| &p.principals).collect();
@@ -241,7 +241,8 @@ fn the_handshake_decides_as_the_rules() {
     }
 }
 
-/// Rules look at the end of a name, so the handshake has to refuse these.
+/// The RBAC filter compares only the end of a SPIFFE URI, so the TLS handshake has to refuse a
+/// service name such as `shop/svc/web`.
 #[test]
 fn a_name_with_slashes_is_no_service() {
     let any = Some(parts::any_service());

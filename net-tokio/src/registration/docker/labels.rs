@@ -50,7 +50,7 @@ impl<'a> Labels<'a> {
         named.filter_map(|((port, _), _)| *port).collect()
     }
 
-    /// Whether any port gets a name.
+    /// Whether the container has a `SERVICE_NAME` or any `SERVICE_<port>_NAME`.
     pub(super) fn has_name(&self) -> bool {
         self.0.keys().any(|(_, key)| key == "name")
     }

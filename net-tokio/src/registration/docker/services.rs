@@ -56,8 +56,8 @@ impl Port {
     }
 }
 
-/// Where clients reach a port. An unspecified address stands for that of the host. `None`: it is
-/// published, but not for other hosts.
+/// Where clients reach a container's port. A wildcard IP stands for the host's address. `None` if
+/// the port is published only where other hosts cannot reach it.
 type PortAddress = Option<SocketAddr>;
 
 /// The services of a container that runs.
@@ -268,8 +268,8 @@ impl ServiceBuilder<'_> {
         first
     }
 
-    /// The ID of a service. No label can take the default ID of another container, so a service
-    /// that cannot have the `wanted` one is still registered.
+    /// Chooses a service's ID: `wanted`, from `SERVICE_ID`, if it is available, and otherwise the
+    /// default ID. The default is always free, because no label may take another container's.
     fn id(
         &self,
         port: Port,

@@ -128,7 +128,7 @@ impl Declared {
         !self.services.is_empty()
     }
 
-    /// The number of results that Nomad should have.
+    /// The number of checks that Nomad runs for the allocation, and so of the results to expect.
     pub(super) const fn check_count(&self) -> usize {
         self.running.len()
     }

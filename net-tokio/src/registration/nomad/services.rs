@@ -27,13 +27,15 @@ pub(super) struct Allocation {
     task_group: String,
     #[serde(default, deserialize_with = "or_empty")]
     job: JobLevel,
-    /// What remains of `job` after [`Allocation::slim`].
+    /// The services and checks that the job declares, which [`Allocation::slim`] extracts from
+    /// `job`.
     #[serde(skip)]
     declared: Declared,
 }
 
 impl Allocation {
-    /// Forgets all of the job but its services.
+    /// Extracts the services and checks of this allocation's task group, and drops the rest of the
+    /// job.
     pub(super) fn slim(mut self) -> Self {
         self.declared = Declared::new(std::mem::take(&mut self.job), &self.task_group);
         self

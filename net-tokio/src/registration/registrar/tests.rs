@@ -1,4 +1,4 @@
-//! A registrar without a source, in paused time.
+//! Tests of the registrar in paused time, without a real Docker or Nomad.
 
 use quorate_agent::{
     handle::AgentHandle,
@@ -53,7 +53,8 @@ async fn a_removed_service_comes_back_with_the_next_comparison() {
     }
 }
 
-/// Lets the source fail until the ports are tested. Returns whether one counts as closed.
+/// Reports an outage of the container engine for long enough that the registrar tests the services'
+/// ports. Returns whether it finds one closed.
 async fn outage(registrar: &mut Registrar) -> bool {
     registrar.lost("refused").await;
     sleep(2 * RETRY_INTERVAL).await;

@@ -65,8 +65,8 @@ pub(super) fn not_found(what: &str) -> Problem {
         .with_status(StatusCode::NOT_FOUND)
 }
 
-/// What reverse proxies say in `X-Forwarded-NAME`, or as `NAME=` in `Forwarded` (RFC 7239). The
-/// first value is about the client.
+/// The values that reverse proxies have put in `X-Forwarded-NAME`, or as `NAME=` in `Forwarded`
+/// (RFC 7239). The first value describes the original client's request.
 fn forwarded<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {
     let values = |header: &str| {
         let all = headers.get_all(header).into_iter().map(|v| v.to_str().unwrap_or("unknown"));
@@ -98,7 +98,8 @@ fn is_own(ip: IpAddr) -> bool {
     ip.is_loopback() || interfaces().iter().any(|one| one.address.is_some_and(|at| at.0 == ip))
 }
 
-/// Whether a client is on this host, as far as reverse proxies tell.
+/// Whether the client is on this host. Client addresses that a reverse proxy reports must be local
+/// too.
 fn is_local(from: Origin, headers: &HeaderMap) -> bool {
     let is_local = |client: &str| {
         let with_port = client.parse::<SocketAddr>().map(|address| address.ip());

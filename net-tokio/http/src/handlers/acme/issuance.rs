@@ -89,7 +89,7 @@ impl Drop for Signing<'_> {
 }
 
 impl AcmeContext<'_> {
-    /// The services and nodes to which names belong.
+    /// Finds the services and nodes that the DNS `names` of an order stand for.
     pub(super) fn owners(&self, names: &[String]) -> Result<AcmeLeaf, Problem> {
         let info = &self.handle.info;
         let view = self.handle.view();

@@ -86,7 +86,8 @@ struct State {
 }
 
 impl State {
-    /// Forgets expired orders. Past the limit, the token with the most bytes loses its oldest one.
+    /// Forgets expired orders. While the rest exceed `MAX_ORDER_BYTES`, drops the oldest order of
+    /// the ACL token whose orders take the most memory.
     fn trim(&mut self) {
         let now = now_ms() / 1000;
         let expired = self.orders.iter().take_while(|order| order.expires() < now).count();

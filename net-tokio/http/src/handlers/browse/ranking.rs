@@ -101,14 +101,14 @@ impl<'a> Ranking<'a> {
         self.is_cut = true;
     }
 
-    /// The number of all rows, and the node and ID of the first ones.
+    /// Returns the total number of rows, and the node and ID of the first `limit` rows.
     pub(super) fn finish(mut self) -> (usize, Vec<(Option<&'a Member>, String)>) {
         self.cut();
         (self.total, self.first.into_iter().map(|entry| (entry.node, entry.id)).collect())
     }
 }
 
-/// The texts of a row, each on a line.
+/// The searchable fields of one row, separated by line breaks.
 #[derive(Default)]
 pub(super) struct Texts(pub(super) String);
 
@@ -136,7 +136,7 @@ impl Search {
         Ok(Self { words, texts: Texts::default() })
     }
 
-    /// The budget steps for searching one row.
+    /// What searching one row costs of the request's work budget.
     pub(super) const fn steps(&self) -> usize {
         self.words.len() * LOOKUP
     }

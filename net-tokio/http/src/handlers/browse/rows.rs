@@ -48,7 +48,8 @@ impl Counts {
     }
 }
 
-/// A service is critical if DNS has none of its instances.
+/// A service's overall status: critical if no instance is passing or warning, passing if all
+/// instances pass, and warning otherwise.
 pub(super) const fn service_status(counts: Counts) -> CheckStatus {
     match counts {
         Counts { passing: 0, warning: 0, .. } => CheckStatus::Critical,

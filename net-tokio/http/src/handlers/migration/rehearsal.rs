@@ -17,7 +17,8 @@ use crate::{
 /// pass.
 type Rehearsal = fn(&AgentHandle, &Who, &Caller, &[u8]) -> Result<Option<Reply>, ApiError>;
 
-/// The rehearsal for a route that registers something with the agent.
+/// The dry-run function for the route `pattern`, or `None` if the route registers no service or
+/// check.
 pub(crate) fn of_route(pattern: &str) -> Option<Rehearsal> {
     match pattern {
         "/v1/agent/service/register" => Some(rehearse_service),

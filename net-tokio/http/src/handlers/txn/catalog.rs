@@ -218,7 +218,8 @@ impl CatalogOp {
             Kind::Check => r.check_id.clone_from(&target.id),
         }
         register::note_reads(view, &r, draft);
-        // A check-and-set needs the leader, which alone can order those of two agents.
+        // A check-and-set must go through the leader, which alone can order concurrent writes of
+        // two agents.
         draft.needs_order |= verb.ends_with("cas");
         let current = target.find(view);
         let exists = current.is_some();
@@ -271,7 +272,7 @@ impl CatalogOp {
 pub(super) struct Plan {
     pub(super) errors: Vec<ErrorJson>,
     results: Vec<(u32, CatalogItem, Value)>,
-    /// The failed agents to remove.
+    /// The failed agents whose nodes the transaction deletes. They are force-left after the commit.
     failed: Vec<Name>,
 }
 
@@ -301,8 +302,8 @@ pub(super) fn plan(
 }
 
 impl Plan {
-    /// Returns the results, once the draft is written. Those that are still current get the indexes
-    /// of the published view, so that a `cas` can follow.
+    /// Completes a committed transaction, and returns its results. Those that are still current get
+    /// the indexes that reads now show, so that the client can use them in a `cas`.
     pub(super) async fn finish(self, handle: &AgentHandle) -> Result<Vec<(u32, Value)>, ApiError> {
         for name in self.failed {
             handle.force_leave(name, false).await?;
